@@ -8,3 +8,8 @@ use glimpse_replication::Clock as _;
 pub(crate) fn now() -> Timestamp {
     Timestamp(SystemClock::default().wall().as_micros() as u64)
 }
+
+/// Returns the wall-clock time in Unix seconds.
+pub(crate) fn unix_seconds() -> u64 {
+    now().0 / 1_000_000
+}

@@ -270,19 +270,14 @@ pub(crate) fn manifest(granted: &Authorization) -> Result<Response, EdgeError> {
     Ok(([(header::CONTENT_TYPE, OCTETS), (header::ETAG, etag)], body).into_response())
 }
 
-/// Handles `GET .../glimpse/v1/chunks`.
-pub(crate) async fn chunks(
-    plane: &Arc<DataPlane>,
-    caller: &Arc<Caller>,
-    granted: Authorization,
-    head: &Parts,
-) -> Result<Response, EdgeError> {
+/// Handles `GET .../glimpse/v1/chunks`. The request decides the reader's priority.
+pub(crate) async fn chunks(mut reader: Reader, head: &Parts) -> Result<Response, EdgeError> {
     // An edge sends no block deltas, so it declines a base image instead of making its upstream index it.
     if head.uri.query().is_some_and(delta_base::is_inquiry) {
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
-    let indexes = batch::indexes(head.uri.query(), granted.image.chunk_count());
-    let indexes = indexes.filter(|_| granted.image.verified_by().is_some());
+    let indexes = batch::indexes(head.uri.query(), reader.image.chunk_count());
+    let indexes = indexes.filter(|_| reader.image.verified_by().is_some());
     let indexes = indexes.ok_or(EdgeError::Uncacheable(
         "the requested chunk indexes are invalid",
     ))?;
@@ -292,12 +287,7 @@ pub(crate) async fn chunks(
         _ if head.headers.contains_key("priority") => Priority::Interactive,
         _ => Priority::Bulk,
     };
-    let reader = Reader::new(
-        plane,
-        caller,
-        granted.image,
-        priority.lowered(&head.headers),
-    );
+    reader.priority = priority.lowered(&head.headers);
     reader.image.touch();
     let chunks = ChunkStream::new(reader.clone(), indexes);
     let state = (reader.slot()?, chunks, reader);

@@ -152,10 +152,8 @@ impl Disk for CachedDisk {
 
     async fn check(&self) -> Result<(), DiskError> {
         let authorize = |caller| self.reader(caller);
-        self.exports
-            .account
-            .with_session(&self.session, authorize)
-            .await?;
+        let account = &self.exports.account;
+        account.with_session(&self.session, authorize).await?;
         Ok(())
     }
 
@@ -165,28 +163,16 @@ impl Disk for CachedDisk {
 
     async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, DiskError> {
         let read = |caller| self.read_range(caller, range.clone());
-        Ok(self
-            .exports
-            .account
-            .with_session(&self.session, read)
-            .await?)
+        let account = &self.exports.account;
+        Ok(account.with_session(&self.session, read).await?)
     }
 }
 
 impl From<AccountError> for DiskError {
     fn from(failure: AccountError) -> Self {
-        match failure {
-            AccountError::Login => Self::Failed(failure.to_string()),
-            AccountError::Edge(failure) => failure.into(),
-        }
-    }
-}
-
-impl From<EdgeError> for DiskError {
-    fn from(failure: EdgeError) -> Self {
-        match failure.is_denial() {
-            true => Self::Denied(failure.to_string()),
-            false => Self::Failed(failure.to_string()),
+        match &failure {
+            AccountError::Edge(cause) if cause.is_denial() => Self::Denied(cause.to_string()),
+            AccountError::Edge(_) | AccountError::Login => Self::Failed(failure.to_string()),
         }
     }
 }

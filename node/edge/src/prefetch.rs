@@ -23,24 +23,16 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
-    authorization::Authorization,
-    caller::Caller,
     clock,
-    data::{ChunkStream, DataPlane, Reader},
+    data::{ChunkStream, Reader},
     error::EdgeError,
-    upstream::Priority,
 };
 
 /// Interval between progress lines, and between checks of whether `edge.link.prefetch_window` allows prefetching yet.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Starts a prefetch and returns a response that streams its progress.
-pub(crate) async fn serve_prefetch(
-    plane: &Arc<DataPlane>,
-    caller: &Arc<Caller>,
-    granted: Authorization,
-    head: &Parts,
-) -> Result<Response, EdgeError> {
+pub(crate) async fn serve_prefetch(reader: Reader, head: &Parts) -> Result<Response, EdgeError> {
     let (mut only_set, mut rate) = (false, 0);
     let query = head.uri.query().unwrap_or_default();
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
@@ -55,7 +47,6 @@ pub(crate) async fn serve_prefetch(
             }
         }
     }
-    let reader = Reader::new(plane, caller, granted.image, Priority::Prefetch);
     let slot = reader.slot()?;
     reader.request_continuation().await?;
     reader.image.touch();

@@ -73,9 +73,7 @@ impl RunningEdge {
             )));
         }
         let metrics = Arc::new(Metrics::new());
-        metrics
-            .node_start
-            .set((clock::now().0 / 1_000_000).cast_signed());
+        metrics.node_start.set(clock::unix_seconds().cast_signed());
         let mut api = bind_api(&config, &metrics)?;
         let site = &config.edge.site;
         let keys = (!site.listen.is_empty())

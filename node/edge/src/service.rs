@@ -28,12 +28,13 @@ use percent_encoding::percent_decode_str;
 use crate::{
     Edge,
     caller::Caller,
-    data::{Tee, VerifiedBy},
+    data::{Reader, Tee, VerifiedBy},
     download,
     error::EdgeError,
     headers::{CACHE_STATUS, VERIFIED, via_edges},
     offline, prefetch,
     proxy::{self, fields},
+    upstream::Priority,
 };
 
 /// The kinds of request that an edge may answer itself.
@@ -236,12 +237,13 @@ async fn serve(
     head: &Parts,
 ) -> Result<Response, EdgeError> {
     let (plane, granted) = (&edge.plane, edge.authorizer.authorize(caller, id).await?);
+    let reader = |image| Reader::new(plane, caller, image, Priority::Prefetch);
     match local {
         LocalRoute::File => download::file(plane, caller, granted, head).await,
         LocalRoute::Manifest => download::manifest(&granted),
-        LocalRoute::Chunks => Box::pin(download::chunks(plane, caller, granted, head)).await,
+        LocalRoute::Chunks => Box::pin(download::chunks(reader(granted.image), head)).await,
         LocalRoute::Prefetch => {
-            Box::pin(prefetch::serve_prefetch(plane, caller, granted, head)).await
+            Box::pin(prefetch::serve_prefetch(reader(granted.image), head)).await
         }
     }
 }

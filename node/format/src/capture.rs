@@ -92,3 +92,23 @@ impl Tail {
 pub(crate) fn bytes_at<const N: usize>(data: &[u8], offset: usize) -> Option<[u8; N]> {
     data.get(offset..)?.first_chunk().copied()
 }
+
+pub(crate) fn le16(data: &[u8], at: usize) -> Option<u64> {
+    Some(u16::from_le_bytes(bytes_at(data, at)?).into())
+}
+
+pub(crate) fn le32(data: &[u8], at: usize) -> Option<u64> {
+    Some(u32::from_le_bytes(bytes_at(data, at)?).into())
+}
+
+pub(crate) fn le64(data: &[u8], at: usize) -> Option<u64> {
+    bytes_at(data, at).map(u64::from_le_bytes)
+}
+
+pub(crate) fn be32(data: &[u8], at: usize) -> Option<u64> {
+    Some(u32::from_be_bytes(bytes_at(data, at)?).into())
+}
+
+pub(crate) fn be64(data: &[u8], at: usize) -> Option<u64> {
+    bytes_at(data, at).map(u64::from_be_bytes)
+}

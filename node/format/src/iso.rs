@@ -1,7 +1,11 @@
 //! Detects ISO 9660 and UDF from the first volume descriptor, which follows 32 KiB reserved for boot loaders. A hybrid
 //! ISO that can boot as a disk also has a partition table, so [`crate::gpt`] detects it as well.
 
-use crate::{Detection, Detector, capture::bytes_at, header::HeaderDetector};
+use crate::{
+    Detection, Detector,
+    capture::{bytes_at, le16, le32},
+    header::HeaderDetector,
+};
 
 /// Offset of the first volume descriptor.
 const DESCRIPTOR: u64 = 32 * 1024;
@@ -19,8 +23,8 @@ pub(crate) fn new_detector() -> Box<dyn Detector> {
             return Some(Detection::unknown_size());
         }
         // Both fields are stored in both byte orders, little endian first.
-        let blocks = u64::from(u32::from_le_bytes(bytes_at(descriptor, VOLUME_BLOCKS)?));
-        let block_size = u64::from(u16::from_le_bytes(bytes_at(descriptor, BLOCK_SIZE)?));
+        let blocks = le32(descriptor, VOLUME_BLOCKS)?;
+        let block_size = le16(descriptor, BLOCK_SIZE)?;
         Some(Detection::from_size(blocks * block_size))
     })
 }

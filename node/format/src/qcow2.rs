@@ -4,7 +4,11 @@
 //! Versions other than 2 and 3 are rejected too, as is every incompatible feature that is not known to be harmless. A
 //! valid version 1 header is reported as the separate format `qcow`.
 
-use crate::{Detection, Detector, Violation, capture::bytes_at, header::HeaderDetector};
+use crate::{
+    Detection, Detector, Violation,
+    capture::{be64, bytes_at},
+    header::HeaderDetector,
+};
 
 const MAGIC: &[u8] = b"QFI\xfb";
 const BACKING_FILE_OFFSET: usize = 8;
@@ -33,28 +37,28 @@ fn parse_version_1(header: &[u8]) -> Option<Detection> {
     if !is_valid {
         return None;
     }
-    let check = match u64::from_be_bytes(bytes_at(header, BACKING_FILE_OFFSET)?) {
+    let check = match be64(header, BACKING_FILE_OFFSET)? {
         0 => Ok(()),
         _ => Err(Violation::new("backing_file", "it has a backing file")),
     };
-    Some(Detection::from_size(u64::from_be_bytes(bytes_at(header, SIZE)?)).with_check(check))
+    Some(Detection::from_size(be64(header, SIZE)?).with_check(check))
 }
 
 fn parse(header: &[u8]) -> Option<Detection> {
     if parse_version_1(header).is_some() {
         return None;
     }
-    let size = u64::from_be_bytes(bytes_at(header, SIZE)?);
+    let size = be64(header, SIZE)?;
     Some(Detection::from_size(size).with_check(check(header)?))
 }
 
 fn check(header: &[u8]) -> Option<Result<(), Violation>> {
     let version = u32::from_be_bytes(bytes_at(header, MAGIC.len())?);
-    let backing_file = u64::from_be_bytes(bytes_at(header, BACKING_FILE_OFFSET)?);
+    let backing_file = be64(header, BACKING_FILE_OFFSET)?;
     let features = match version {
         // The field was added in version 3. Version 2 has other data at that offset.
         2 => 0,
-        _ => u64::from_be_bytes(bytes_at(header, INCOMPATIBLE_FEATURES)?),
+        _ => be64(header, INCOMPATIBLE_FEATURES)?,
     };
     let violation = |check, reason| Some(Err(Violation::new(check, reason)));
     if !matches!(version, 2 | 3) {

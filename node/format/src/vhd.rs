@@ -7,7 +7,7 @@
 
 use crate::{
     Detection, Detector, Step, Violation,
-    capture::{Region, Tail, bytes_at},
+    capture::{Region, Tail, be64, bytes_at},
 };
 
 const MAGIC: &[u8] = b"conectix";
@@ -60,7 +60,7 @@ impl Detector for FixedVhd {
 
     fn finish(&mut self) -> Option<Detection> {
         let footer = self.footer.data().filter(|data| data.starts_with(MAGIC))?;
-        let size = u64::from_be_bytes(bytes_at(footer, CURRENT_SIZE)?);
+        let size = be64(footer, CURRENT_SIZE)?;
         let is_fixed = bytes_at(footer, DISK_TYPE) == Some(FIXED.to_be_bytes());
         Some(match check(footer) {
             Ok(()) if !is_fixed => detection_from_footer(footer).with_check(Err(Violation::new(
@@ -132,9 +132,7 @@ impl Detector for Vhd {
 }
 
 fn detection_from_footer(copy: &[u8]) -> Detection {
-    bytes_at(copy, CURRENT_SIZE).map_or(Detection::unknown_size(), |size| {
-        Detection::from_size(u64::from_be_bytes(size))
-    })
+    be64(copy, CURRENT_SIZE).map_or(Detection::unknown_size(), Detection::from_size)
 }
 
 fn check(footer: &[u8]) -> Result<(), Violation> {

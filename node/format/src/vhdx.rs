@@ -7,7 +7,7 @@
 
 use crate::{
     Detection, Detector, Step, Violation,
-    capture::{Region, bytes_at},
+    capture::{Region, bytes_at, le64},
 };
 
 const MAGIC: &[u8] = b"vhdxfile";
@@ -153,7 +153,7 @@ fn metadata_region(table: &[u8]) -> Option<u64> {
     }
     let count = usize::try_from(u32::from_le_bytes(bytes_at(table, 8)?)).ok()?;
     let entry = entry(table, REGION_ENTRIES, count, METADATA_REGION)?;
-    let start = u64::from_le_bytes(bytes_at(entry?, 16)?);
+    let start = le64(entry?, 16)?;
     // The metadata region must come after both region tables, because the stream cannot be rewound to read it.
     (start >= REGION_TABLE_2 + TABLE_LENGTH as u64).then_some(start)
 }

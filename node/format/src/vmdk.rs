@@ -16,7 +16,7 @@ use text::{KeywordScanner, ScanResult};
 
 use crate::{
     Detection, Detector, Step, VMDK_TYPES, Violation,
-    capture::{MAX_REGION, Region, Tail, bytes_at},
+    capture::{MAX_REGION, Region, Tail, bytes_at, le64},
 };
 
 const MAGIC: &[u8] = b"KDMV";
@@ -170,10 +170,10 @@ impl SparseHeader {
         Some(Self {
             magic: bytes_at(sector, 0)?,
             version: u32::from_le_bytes(bytes_at(sector, 4)?),
-            capacity: u64::from_le_bytes(bytes_at(sector, 12)?),
-            descriptor_offset: u64::from_le_bytes(bytes_at(sector, 28)?),
-            descriptor_sectors: u64::from_le_bytes(bytes_at(sector, 36)?),
-            grain_directory: u64::from_le_bytes(bytes_at(sector, 56)?),
+            capacity: le64(sector, 12)?,
+            descriptor_offset: le64(sector, 28)?,
+            descriptor_sectors: le64(sector, 36)?,
+            grain_directory: le64(sector, 56)?,
         })
     }
 }

@@ -57,7 +57,7 @@ async fn summary(State(admin): State<Arc<Admin>>, request: Request) -> Response 
         json!({
             "kind": "edge",
             "authorized": authorized,
-            "now": clock::now().0 / 1_000_000,
+            "now": clock::unix_seconds(),
             "status": status,
             "cache": cache_summary(&admin.edge.cache),
         })

@@ -48,12 +48,9 @@ async fn wait_for_new_tickets(plane: &DataPlane) {
 fn confirm(plane: &DataPlane, tickets: &[(ImageId, Ticket)]) {
     if plane.config.auth.mode == AuthMode::Keystone {
         let interval = plane.config.edge.right_ttl.min(plane.grace() / 2);
+        let table = &plane.authorizations.table;
         for (id, ticket) in tickets {
-            plane
-                .authorizations
-                .table
-                .lock()
-                .confirm(*id, ticket, interval);
+            table.lock().confirm(*id, ticket, interval);
         }
     }
 }

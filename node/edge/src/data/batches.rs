@@ -26,7 +26,7 @@ const MIN_RUNNING_REQUESTS: usize = 2;
 const MAX_COLLECT_TIME: Duration = Duration::from_millis(50);
 
 /// The error for a frame that is malformed or holds another chunk.
-pub(super) const MISSING_CHUNK: EdgeError =
+pub(crate) const MISSING_CHUNK: EdgeError =
     EdgeError::InvalidResponse("it does not contain the requested chunk");
 
 /// The frame of one chunk, as the upstream sent it.
@@ -49,14 +49,12 @@ struct RequestedChunk {
 impl RequestedChunk {
     fn new(index: u32, permit: Option<LinkPermit>) -> (Self, oneshot::Receiver<Reply>) {
         let (reply, receiver) = oneshot::channel();
-        (
-            Self {
-                index,
-                permit,
-                reply,
-            },
-            receiver,
-        )
+        let chunk = Self {
+            index,
+            permit,
+            reply,
+        };
+        (chunk, receiver)
     }
 
     fn finish(self, frame: Result<ChunkFrame, EdgeError>) {
@@ -154,14 +152,7 @@ pub(super) async fn fetch_frame(
     if let Some(frame) = frame {
         return frame;
     }
-    *permit = Some(
-        reader
-            .plane
-            .upstream
-            .link
-            .acquire(Priority::Boot, reader.caller.project.get())
-            .await,
-    );
+    *permit = Some(reader.acquire_link(Priority::Boot).await);
     let urgent = reader.with_priority(Priority::Boot);
     fetch_alone(&urgent, index, permit, image.delta.offer()).await
 }

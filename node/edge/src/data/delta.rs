@@ -207,7 +207,7 @@ enum RebuildError {
 /// Returns an offer of the cached chunks of `base`, or `None` if there are too few. Looks up every chunk of the image.
 fn offer_of(plane: &DataPlane, base: &Image) -> Option<Arc<BaseOffer>> {
     // Chunks of zeros count as held, so that they do not split the ranges.
-    let is_held = |index: &u32| plane.count_cached(base, std::iter::once(*index)) == 1;
+    let is_held = |index: &u32| plane.is_cached(base, *index);
     let held = Vec::from_iter((0..base.chunk_count()).filter(is_held));
     let with_data = held.iter().filter(|index| !base.is_zero(**index));
     (with_data.count() >= MIN_NEW_CHUNKS).then(|| Arc::new(BaseOffer::partial(base.id, &held)))

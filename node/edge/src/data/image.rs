@@ -170,7 +170,7 @@ impl Image {
             record_hash: Mutex::default(),
             boot_set: Mutex::default(),
             project: std::sync::OnceLock::new(),
-            last_used: AtomicU64::new(clock::now().0 / 1_000_000),
+            last_used: AtomicU64::new(clock::unix_seconds()),
             unsaved: AtomicBool::new(true),
         }
     }
@@ -335,7 +335,7 @@ impl Image {
 
     pub(crate) fn touch(&self) {
         self.last_used
-            .store(clock::now().0 / 1_000_000, Ordering::Relaxed);
+            .store(clock::unix_seconds(), Ordering::Relaxed);
     }
 
     /// Marks the image as needing to be saved.

@@ -23,6 +23,7 @@ mod tee;
 mod verification;
 
 pub(crate) use self::{
+    batches::MISSING_CHUNK,
     image::{DataAttributes, FetchMethod, Image, VerifiedBy},
     images::{DownloadHeaders, ImageTable, get_or_add_image},
     plane::DataPlane,

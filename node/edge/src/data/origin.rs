@@ -23,12 +23,7 @@ pub(super) async fn fetch(
     }
     if image.fetch_method() != FetchMethod::Whole {
         if permit.is_none() {
-            permit = Some(
-                upstream
-                    .link
-                    .acquire(reader.priority, reader.caller.project.get())
-                    .await,
-            );
+            permit = Some(reader.acquire_link(reader.priority).await);
         }
         let began = Instant::now();
         if image.fetch_method() == FetchMethod::Chunks {

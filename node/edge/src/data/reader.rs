@@ -81,6 +81,12 @@ impl Reader {
         }
     }
 
+    /// Waits for a permit to fetch one chunk over the link, on behalf of the client's project.
+    pub(crate) async fn acquire_link(&self, priority: Priority) -> LinkPermit {
+        let project = self.caller.project.get();
+        self.plane.upstream.link.acquire(priority, project).await
+    }
+
     /// Builds a `GET` request with the client's credentials and this reader's priority.
     pub(super) fn request(&self, path: &str) -> Request<Body> {
         let mut request = self.caller.request(Method::GET, path);
@@ -131,7 +137,7 @@ impl Reader {
 
     /// Returns true if the chunk at `index` is cached or all zeros.
     pub(crate) fn is_cached(&self, index: u32) -> bool {
-        self.count_cached(index..index + 1) == 1
+        self.plane.is_cached(&self.image, index)
     }
 
     /// Returns the chunk at `index` if it is available without waiting.
@@ -218,13 +224,7 @@ impl Reader {
         let permit = match needs_link() && is_owner() && !self.plane.upstream.is_offline() {
             true => {
                 self.prepare_delta(index).await;
-                Some(
-                    self.plane
-                        .upstream
-                        .link
-                        .acquire(self.priority, self.caller.project.get())
-                        .await,
-                )
+                Some(self.acquire_link(self.priority).await)
             }
             false => None,
         };
@@ -386,6 +386,11 @@ impl DataPlane {
             }
         }
         zeros + self.cache.count_held(&names)
+    }
+
+    /// Returns true if the chunk at `index` is cached or all zeros.
+    pub(crate) fn is_cached(&self, image: &Image, index: u32) -> bool {
+        self.count_cached(image, index..index + 1) == 1
     }
 
     /// Reads and verifies a chunk if it is cached. Never fetches it.

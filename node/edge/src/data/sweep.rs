@@ -76,11 +76,7 @@ async fn sweep_once(reader: &Reader) -> Result<(), EdgeError> {
     for index in 0..image.chunk_count() {
         // Let more urgent fetches go first, by waiting for a link permit and releasing it at once. Limit the wait so
         // that the upstream does not close the idle connection.
-        let permit = reader
-            .plane
-            .upstream
-            .link
-            .acquire(Priority::Bulk, reader.caller.project.get());
+        let permit = reader.acquire_link(Priority::Bulk);
         drop(timeout(reader.plane.config.edge.health_timeout, permit).await);
         let chunk = splitter.next(image.chunk_len(index)).await?;
         if chunk.len() < image.chunk_len(index) as usize {

@@ -158,6 +158,11 @@ impl GrantTable {
         }
     }
 
+    fn image_grants(&self, id: ImageId) -> impl Iterator<Item = (&CallerKey, &Grant)> {
+        let entry = self.images.get(&id);
+        entry.into_iter().flat_map(|entry| &entry.grants)
+    }
+
     pub(super) fn latest(&self, id: ImageId) -> Option<&Grant> {
         let grants = self.images.get(&id)?.grants.values();
         grants.max_by_key(|grant| grant.requested_at)
@@ -165,11 +170,7 @@ impl GrantTable {
 
     /// Returns the image's newest valid authorization for each set of roles, newest first.
     pub(crate) fn latest_by_roles(&self, id: ImageId, grace: Duration) -> Vec<Grant> {
-        let all = self
-            .images
-            .get(&id)
-            .into_iter()
-            .flat_map(|entry| entry.grants.values());
+        let all = self.image_grants(id).map(|(_, grant)| grant);
         let mut grants: Vec<&Grant> = all.filter(|grant| grant.is_valid(grace)).collect();
         grants.sort_by_key(|grant| Reverse(grant.requested_at));
         let mut seen = HashSet::new();
@@ -203,17 +204,13 @@ impl GrantTable {
 
     /// Returns true if the upstream's change events have confirmed the image's state within this time.
     pub(crate) fn is_confirmed(&self, id: ImageId, within: Duration) -> bool {
-        let mut grants = self
-            .images
-            .get(&id)
-            .into_iter()
-            .flat_map(|entry| &entry.grants);
+        let mut grants = self.image_grants(id);
         grants.any(|(key, grant)| key.starts_with(&CONFIRMED_PREFIX) && grant.is_valid(within))
     }
 
     /// Returns when a client was last authorized for the image.
     fn last_requested(&self, id: ImageId) -> Option<Instant> {
-        let grants = self.images.get(&id)?.grants.iter();
+        let grants = self.image_grants(id);
         let of_clients = grants.filter(|(key, _)| !key.starts_with(&CONFIRMED_PREFIX));
         of_clients.map(|(_, grant)| grant.requested_at).max()
     }
@@ -268,12 +265,9 @@ impl GrantTable {
     fn evict(&mut self) {
         let mut all = Vec::with_capacity(self.count);
         for (id, entry) in &self.images {
-            all.extend(
-                entry
-                    .grants
-                    .iter()
-                    .map(|(caller, grant)| ((*id, *caller), grant)),
-            );
+            for (caller, grant) in &entry.grants {
+                all.push(((*id, *caller), grant));
+            }
         }
         all.sort_unstable_by_key(|(_, grant)| Reverse(grant.requested_at));
         // Rank each authorization within its project, starting with 1 for the newest.

@@ -15,7 +15,7 @@ use super::{
     Nova,
     base::if_exists,
     lazy::{LazyImages, LazyState},
-    plan::{Attachment, FileAction, FileFacts},
+    plan::{Attachment, FileAction},
     report::State,
     survey::{Disks, SurveyedFile},
 };
@@ -92,21 +92,16 @@ pub(super) fn describe(
     action: FileAction,
     no_links: Option<&str>,
 ) -> (State, Option<String>) {
-    let FileFacts {
-        is_wanted,
-        attachment,
-        has_disks,
-        is_open,
-        ..
-    } = found.facts;
+    let facts = found.facts;
+    let attachment = facts.attachment;
     let no_links = no_links.map(str::to_owned);
     let hold = match found.status.as_ref().and_then(|status| status.held_for) {
         None => String::new(),
         Some(time) if time.is_zero() => "; the upstream does not hold it".to_owned(),
         Some(time) => format!("; the upstream holds it for {} min", time.as_secs() / 60),
     };
-    if is_wanted == Some(false) {
-        let user = match (has_disks, is_open) {
+    if facts.is_wanted == Some(false) {
+        let user = match (facts.has_disks, facts.is_open) {
             (true, _) => "; an instance's disk still uses it",
             (false, true) => "; a guest still has it open",
             (false, false) => "",
@@ -122,14 +117,10 @@ pub(super) fn describe(
     if matches!(action, FileAction::RemoveLink | FileAction::Delete)
         || (attachment, action) == (Attachment::Absent, FileAction::Keep)
     {
-        return (
-            if no_links.is_some() {
-                State::Skipped
-            } else {
-                State::Waiting
-            },
-            no_links,
-        );
+        return match no_links {
+            Some(_) => (State::Skipped, no_links),
+            None => (State::Waiting, None),
+        };
     }
     let is_link = attachment == Attachment::Link || action == FileAction::InstallLink;
     match (&found.status, is_link) {

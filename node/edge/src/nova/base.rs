@@ -200,19 +200,18 @@ impl BaseDirectory {
         Ok(is_current.then_some(file))
     }
 
-    /// Replaces the link to a lazy image with its backing file, which must be complete, verified and synced. Returns
-    /// false, and changes nothing, if the entry is not that link.
-    pub(super) fn replace_link(&self, name: ImageName) -> io::Result<bool> {
+    /// Replaces the link to a lazy image with its backing file, which must be complete, verified and synced. Changes
+    /// nothing if the entry is not that link.
+    pub(super) fn replace_link(&self, name: ImageName) -> io::Result<()> {
         let locked = self.lock(name.id)?;
         if locked.entry()? != Entry::Link(name) {
-            return Ok(false);
+            return Ok(());
         }
         let new = self.layout.root().join("entry.new");
         if_exists(fs::remove_file(&new))?;
         fs::hard_link(self.layout.backing_file(name), &new)?;
         fs::rename(&new, &locked.path)?;
-        locked.sync()?;
-        Ok(true)
+        locked.sync()
     }
 }
 

@@ -9,6 +9,7 @@ use std::{
     path::Path,
 };
 
+use bytes::Buf as _;
 use glimpse_mount::layout::linked_image;
 
 use super::base::{entry_name, if_exists};
@@ -72,12 +73,8 @@ fn unreadable(path: &Path, cause: &io::Error) -> io::Error {
 
 /// Reads a big-endian number of `len` bytes.
 fn number(header: &[u8], at: usize, len: usize) -> Option<usize> {
-    let bytes = header.get(at..)?.get(..len)?;
-    Some(
-        bytes
-            .iter()
-            .fold(0, |sum, byte| (sum << 8) | usize::from(*byte)),
-    )
+    let value = header.get(at..)?.try_get_uint(len).ok()?;
+    usize::try_from(value).ok()
 }
 
 /// Returns the last component of a qcow2 file's backing file. Nova in a container may have written another directory.

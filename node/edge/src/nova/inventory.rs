@@ -170,12 +170,15 @@ pub(super) fn at_least_zero(bytes: i128) -> u64 {
     u64::try_from(bytes.max(0)).unwrap_or(u64::MAX)
 }
 
-/// Returns the bytes that a lazy image may take. A boot cannot wait for an eviction, so the image may exceed the budget
-/// by what the next updates can evict. It cannot borrow disk space that way.
-pub(super) fn room(nova: &Nova) -> io::Result<u64> {
+/// Returns true if a lazy image may take `bytes` more. A boot cannot wait for an eviction, so the image may exceed the
+/// budget by what the next updates can evict. It cannot borrow disk space that way.
+pub(super) fn has_space_for(nova: &Nova, bytes: u64) -> io::Result<bool> {
+    if bytes == 0 {
+        return Ok(true);
+    }
     let (_, used) = list(nova, true)?;
     let evictable = nova.evictable.load(Ordering::Relaxed);
-    signed_room(nova, used.saturating_sub(evictable)).map(at_least_zero)
+    Ok(i128::from(bytes) <= signed_room(nova, used.saturating_sub(evictable))?)
 }
 
 /// Locks the edge's directory for as long as the result lives. Hosts may share an instances directory.

@@ -1,7 +1,5 @@
-//! Decides what happens to each selected image and to each file that the edge has made. The functions are pure, because
-//! a wrong decision can take a disk from a guest.
-
-use super::catalog::Offer;
+//! Decides what happens to each file that the edge has made. The functions are pure, because a wrong decision can
+//! take a disk from a guest.
 
 /// How the entry in Nova's cache relates to one of the edge's files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,47 +78,9 @@ pub(super) fn decide_file(file: FileFacts) -> FileAction {
     }
 }
 
-/// What is known about a selected image for which the edge has no file.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct ImageFacts<'a> {
-    pub(super) offer: &'a Offer,
-    pub(super) has_entry: bool,
-    /// Every instance's disk that names the entry expects the format that the file would have.
-    pub(super) suits_disks: bool,
-    /// Why the edge can make no links, if it cannot.
-    pub(super) no_links: Option<&'static str>,
-    /// The disk space in bytes that the image is known to need.
-    pub(super) needed: u64,
-    /// The disk space in bytes that is left if unused lazy images are evicted.
-    pub(super) room: u64,
-}
-
-/// What to do for a selected image.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ImageAction {
-    CreateLazy,
-    Seed,
-    /// Leave the entry that Nova or someone else has made.
-    Foreign,
-    Skip(&'static str),
-}
-
 pub(super) const NO_UPSTREAM: &str =
     "the upstream is unreachable, or the edge cannot list its images";
 pub(super) const NO_ROOM: &str = "it does not fit into edge.nova.budget or the free disk space";
-
-pub(super) fn decide_image(image: ImageFacts<'_>) -> ImageAction {
-    match image.no_links {
-        _ if image.has_entry => ImageAction::Foreign,
-        _ if !image.suits_disks => {
-            ImageAction::Skip("an instance's disk may need it in another format")
-        }
-        Some(reason) if image.offer.is_lazy => ImageAction::Skip(reason),
-        _ if image.needed > image.room => ImageAction::Skip(NO_ROOM),
-        _ if image.offer.is_lazy => ImageAction::CreateLazy,
-        _ => ImageAction::Seed,
-    }
-}
 
 /// Returns the first of `candidates` that together free `bytes`. Each candidate comes with the bytes that it takes.
 pub(super) fn choose_evictions<T>(

@@ -11,6 +11,7 @@ use crate::{account::AccountError, caller::Caller};
 
 /// Authorizes the edge's login for the cached images after each successful listing.
 pub(super) async fn run(nova: Arc<Nova>, mut listings: watch::Receiver<Listing>) {
+    let authorizations = &nova.plane.authorizations;
     let mut authorized = BTreeSet::new();
     while listings.changed().await.is_ok() {
         let listing = listings.borrow_and_update().clone();
@@ -26,17 +27,15 @@ pub(super) async fn run(nova: Arc<Nova>, mut listings: watch::Receiver<Listing>)
         // An image that has left the cache is checked once more, because it may have been deleted.
         for id in &cached | &authorized {
             let max_age = 2 * nova.config.poll_interval;
-            if nova
-                .plane
-                .authorizations
-                .table
-                .lock()
-                .is_confirmed(id, max_age)
-            {
+            if authorizations.table.lock().is_confirmed(id, max_age) {
                 authorized.remove(&id);
                 continue;
             }
-            match renew(&nova, id).await {
+            let authorizer = &nova.authorizer;
+            let renew = |caller: Arc<Caller>| async move {
+                authorizer.authorize_upstream(&caller, id).await
+            };
+            match nova.with_login(renew).await.map(drop) {
                 Ok(()) if cached.contains(&id) => {
                     authorized.insert(id);
                 }
@@ -46,7 +45,7 @@ pub(super) async fn run(nova: Arc<Nova>, mut listings: watch::Receiver<Listing>)
                 Err(AccountError::Edge(cause)) => {
                     // The denial must also end the authorizations of the login's earlier tokens.
                     if cause.is_lasting() && authorized.remove(&id) {
-                        nova.plane.authorizations.invalidate_image(id);
+                        authorizations.invalidate_image(id);
                     }
                 }
                 Err(AccountError::Login) => break,
@@ -68,14 +67,4 @@ fn cached_images(nova: &Nova, known: BTreeSet<ImageId>) -> io::Result<BTreeSet<I
         cached.extend(stays.then_some(id));
     }
     Ok(cached)
-}
-
-async fn renew(nova: &Nova, id: ImageId) -> Result<(), AccountError> {
-    let authorize = |caller: Arc<Caller>| async move {
-        nova.authorizer
-            .authorize_upstream(&caller, id)
-            .await
-            .map(drop)
-    };
-    nova.with_login(authorize).await
 }

@@ -3,7 +3,6 @@
 
 use std::{collections::HashSet, io};
 
-use glimpse_mount::layout::ImageName;
 use glimpse_registry::image::ImageId;
 
 use super::{
@@ -26,18 +25,12 @@ impl Disks {
 
     /// Returns true if a disk may have the image's entry as its backing file.
     pub(super) fn need(&self, id: ImageId) -> bool {
-        self.0
-            .as_ref()
-            .ok()
-            .is_none_or(|disks| disks.contains_key(&entry_name(id)))
+        self.may_refer_to(&entry_name(id))
     }
 
-    /// Returns true if an instance may have its own link to the file, which it needs whatever becomes of the entry.
-    fn link_to(&self, name: ImageName) -> bool {
-        self.0
-            .as_ref()
-            .ok()
-            .is_none_or(|disks| disks.contains_key(&name.to_string()))
+    /// Returns true if an instance may use a file of this name, as a backing file or through its own copy of a link.
+    fn may_refer_to(&self, name: &str) -> bool {
+        !matches!(&self.0, Ok(disks) if !disks.contains_key(name))
     }
 
     /// Returns true if no disk can expect the image's entry in another format than `offer` has.
@@ -90,10 +83,8 @@ pub(super) fn survey<'a>(
     let mut surveyed = Vec::new();
     for (file, status) in files.into_iter().zip(statuses) {
         let is_seed = file.seeded_as.is_some();
-        let is_complete = is_seed
-            || status
-                .as_ref()
-                .is_some_and(|status| status.state == LazyState::Complete);
+        let state = status.as_ref().map(|status| status.state);
+        let is_complete = is_seed || state == Some(LazyState::Complete);
         let offer = matching_offer(catalog, &file, is_complete);
         let refusal = status.as_ref().and_then(|status| {
             let is_removed = !offered.contains(&file.name);
@@ -107,14 +98,13 @@ pub(super) fn survey<'a>(
                 is_wanted: catalog.map(|_| offer.is_ok()),
                 attachment: file.attachment(nova.base.entry(file.name.id)?),
                 is_complete,
-                is_open: !is_seed && (lazy.is_in_use(file.name) || disks.link_to(file.name)),
+                is_open: !is_seed
+                    && (lazy.is_in_use(file.name) || disks.may_refer_to(&file.name.to_string())),
                 has_disks: disks.need(file.name.id),
                 suits_disks: offer.is_ok_and(|offer| disks.accept(offer)),
                 can_link: no_links.is_none() && status.is_some(),
                 may_be_booting: no_links == Some(NO_UPSTREAM)
-                    && status
-                        .as_ref()
-                        .is_some_and(|status| status.state != LazyState::Offered),
+                    && state.is_some_and(|state| state != LazyState::Offered),
             },
             file,
             offer: offer.ok(),

@@ -3,7 +3,10 @@
 
 use std::{
     collections::{HashMap, HashSet},
-    io,
+    io::{
+        self,
+        ErrorKind::{AlreadyExists, WouldBlock},
+    },
     sync::{Arc, atomic::Ordering},
     time::Instant,
 };
@@ -18,7 +21,7 @@ use super::{
     catalog::{Catalog, Offer},
     inventory::{self, at_least_zero},
     lazy::{LazyImages, LazyState, OfferError},
-    plan::{self, Attachment, ImageAction, ImageFacts},
+    plan::{self, Attachment},
     report::{Finding, GRANT_ACCESS, Report, State},
     retries::Retries,
     seed::SeedError,
@@ -161,7 +164,8 @@ impl Updater {
         }
     }
 
-    /// Rejects as many unused lazy images as the missing room demands. Returns the disk space of all that are unused.
+    /// Marks unused lazy images for eviction, least recently used first, until enough disk space is free. Returns the
+    /// disk space of all that are unused.
     fn evict(&mut self, files: &mut [SurveyedFile<'_>], room: i128) -> u64 {
         let mut unused = Vec::new();
         for found in files {
@@ -228,12 +232,7 @@ impl Updater {
                 outcome.has_removed |= has_removed;
                 apply::describe(found, action, host.no_links)
             }
-            Err(cause)
-                if matches!(
-                    cause.kind(),
-                    io::ErrorKind::WouldBlock | io::ErrorKind::AlreadyExists
-                ) =>
-            {
+            Err(cause) if matches!(cause.kind(), WouldBlock | AlreadyExists) => {
                 (State::Waiting, Some(cause.to_string()))
             }
             Err(cause) => (
@@ -265,30 +264,30 @@ impl Updater {
             Some(SeedError::NoRoom(needed)) if !is_seeding => *needed,
             Some(_) | None => 0,
         };
-        let facts = ImageFacts {
-            offer,
-            has_entry: self.nova.base.entry(offer.name.id)? != Entry::Absent,
-            suits_disks: host.disks.accept(offer),
-            no_links: host.no_links,
-            needed,
-            room: host.room_after_eviction,
+        let skipped = |reason: &str| (State::Skipped, Some(reason.to_owned()));
+        let state = if self.nova.base.entry(offer.name.id)? != Entry::Absent {
+            (State::Foreign, None)
+        } else if !host.disks.accept(offer) {
+            skipped("an instance's disk may need it in another format")
+        } else if let Some(reason) = host.no_links.filter(|_| offer.is_lazy) {
+            skipped(reason)
+        } else if needed > host.room_after_eviction {
+            skipped(plan::NO_ROOM)
+        } else if offer.is_lazy {
+            outcome.offers.push(offer.clone());
+            let failure = self.failed_offers.cause(offer.name);
+            let state = match failure {
+                Some(OfferError::NoRoom | OfferError::Unsuitable(_)) => State::Skipped,
+                Some(OfferError::Refused(_)) => State::Failed,
+                Some(OfferError::Unavailable(_)) | None => State::Waiting,
+            };
+            (state, failure.map(ToString::to_string))
+        } else if is_seeding {
+            (State::Seeding, None)
+        } else {
+            self.schedule_seed(offer, needed, host.room, outcome)
         };
-        Ok(match plan::decide_image(facts) {
-            ImageAction::Foreign => (State::Foreign, None),
-            ImageAction::Skip(reason) => (State::Skipped, Some(reason.to_owned())),
-            ImageAction::CreateLazy => {
-                outcome.offers.push(offer.clone());
-                let failure = self.failed_offers.cause(offer.name);
-                let state = match failure {
-                    Some(OfferError::NoRoom | OfferError::Unsuitable(_)) => State::Skipped,
-                    Some(OfferError::Refused(_)) => State::Failed,
-                    Some(OfferError::Unavailable(_)) | None => State::Waiting,
-                };
-                (state, failure.map(ToString::to_string))
-            }
-            ImageAction::Seed if is_seeding => (State::Seeding, None),
-            ImageAction::Seed => self.schedule_seed(offer, needed, host.room, outcome),
-        })
+        Ok(state)
     }
 
     /// Chooses the image as the next to seed if nothing is in its way, and returns its state with the reason.

@@ -86,12 +86,16 @@ impl NovaCache {
     pub(crate) async fn run(self: Arc<Self>, stopping: CancellationToken) {
         let (_lock, lazy, is_on_network) = self.open().await;
         self.lazy.get_or_init(|| Arc::clone(&lazy));
-        let (mut tasks, (listings, listing)) = (JoinSet::new(), watch::channel(Listing::default()));
-        tasks.spawn(catalog::follow(Arc::clone(&self.nova), listings));
+        let mut tasks = JoinSet::new();
+        let (listing_sender, listing_receiver) = watch::channel(Listing::default());
+        tasks.spawn(catalog::follow(Arc::clone(&self.nova), listing_sender));
         if self.nova.authorizer.offline.is_some() {
-            tasks.spawn(renewal::run(Arc::clone(&self.nova), listing.clone()));
+            tasks.spawn(renewal::run(
+                Arc::clone(&self.nova),
+                listing_receiver.clone(),
+            ));
         }
-        self.update_loop(&lazy, listing, is_on_network, &stopping)
+        self.update_loop(&lazy, listing_receiver, is_on_network, &stopping)
             .await;
     }
 
@@ -143,22 +147,14 @@ impl NovaCache {
                 true => Some(ON_NETWORK),
                 false => (!self.listen(lazy, &mut serving)).then_some(NO_SOCKET),
             };
-            let Listing {
-                catalog,
-                failure,
-                keeps_failing,
-                has_fallback,
-            } = listing.borrow_and_update().clone();
-            let MountState {
-                is_mounted,
-                has_standby,
-                has_other_boot_id,
-            } = check_mount(nova, &mut mount_check).await;
+            let listed = listing.borrow_and_update().clone();
+            let mount = check_mount(nova, &mut mount_check).await;
             let no_view = unusable
-                .or((!is_mounted).then_some(NOT_MOUNTED))
-                .or(has_other_boot_id.then_some(OTHER_BOOT_ID));
+                .or((!mount.is_mounted).then_some(NOT_MOUNTED))
+                .or(mount.has_other_boot_id.then_some(OTHER_BOOT_ID));
             let is_stopping = stopping.is_cancelled();
-            let cannot_fetch = keeps_failing || nova.plane.upstream.is_offline();
+            let catalog = listed.catalog;
+            let cannot_fetch = listed.keeps_failing || nova.plane.upstream.is_offline();
             let no_links = no_view
                 .or(is_stopping.then_some(STOPPING))
                 .or(cannot_fetch.then_some(NO_UPSTREAM));
@@ -166,12 +162,11 @@ impl NovaCache {
             let updated =
                 blocking(move || shared.lock().update(catalog.as_deref(), no_links)).await;
             let mut outcome = updated.unwrap_or_else(|cause| failed(&cause));
-            outcome.report.is_mounted = is_mounted;
-            outcome.report.lacks_standby = is_mounted && !has_standby;
-            outcome
-                .report
-                .problems
-                .extend(self.other_problems(no_view.filter(|_| !has_fallback), failure));
+            outcome.report.is_mounted = mount.is_mounted;
+            outcome.report.lacks_standby = mount.is_mounted && !mount.has_standby;
+            let no_view = no_view.filter(|_| !listed.has_fallback);
+            let problems = self.other_problems(no_view, listed.failure);
+            outcome.report.problems.extend(problems);
             // Stop a seed that is no longer needed, as when Nova has downloaded the image itself.
             let running = updater.lock().seeding.as_ref().map(|offer| offer.name.id);
             let state = running

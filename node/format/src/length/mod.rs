@@ -12,7 +12,11 @@ mod walk;
 
 use walk::MinLength;
 
-use crate::{FormatError, capture::bytes_at, waiver_hint};
+use crate::{
+    FormatError,
+    capture::{be32, be64, le16, le32, le64},
+    waiver_hint,
+};
 
 const SECTOR: u64 = 512;
 
@@ -87,24 +91,4 @@ impl Geometry {
     fn block_count(self) -> Option<u64> {
         (self.block > 0).then(|| self.disk.div_ceil(self.block))
     }
-}
-
-fn le16(data: &[u8], at: usize) -> Option<u64> {
-    Some(u16::from_le_bytes(bytes_at(data, at)?).into())
-}
-
-fn le32(data: &[u8], at: usize) -> Option<u64> {
-    Some(u32::from_le_bytes(bytes_at(data, at)?).into())
-}
-
-fn le64(data: &[u8], at: usize) -> Option<u64> {
-    bytes_at(data, at).map(u64::from_le_bytes)
-}
-
-fn be32(data: &[u8], at: usize) -> Option<u64> {
-    Some(u32::from_be_bytes(bytes_at(data, at)?).into())
-}
-
-fn be64(data: &[u8], at: usize) -> Option<u64> {
-    bytes_at(data, at).map(u64::from_be_bytes)
 }

@@ -67,7 +67,7 @@ impl BootHistory {
             began: Instant::now(),
             report: Mutex::new(BootReport {
                 image,
-                started_at: clock::now().0 / 1_000_000,
+                started_at: clock::unix_seconds(),
                 waited_seconds: 0.0,
                 waited_bytes: 0,
             }),

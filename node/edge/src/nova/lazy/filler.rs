@@ -39,7 +39,7 @@ use super::{
 use crate::{
     account::AccountError,
     caller::Caller,
-    data::{Image, Reader},
+    data::{Image, MISSING_CHUNK, Reader},
     error::EdgeError,
     nova::{Nova, blocking, format},
     upstream::Priority,
@@ -268,10 +268,7 @@ impl Filler {
     }
 
     fn is_cached(&self, source: u32) -> bool {
-        self.nova
-            .plane
-            .count_cached(&self.image, source..source + 1)
-            == 1
+        self.nova.plane.is_cached(&self.image, source)
     }
 
     /// Returns the bytes for a chunk of the backing file.
@@ -360,7 +357,7 @@ impl Filler {
                 | EdgeError::TooManyNewCallers,
             ) => {
                 Box::pin(self.nova.reader(self.name, reader.priority)).await?;
-                Err(EdgeError::InvalidResponse("it does not contain the requested chunk").into())
+                Err(MISSING_CHUNK.into())
             }
             fetched => Ok(fetched?),
         }

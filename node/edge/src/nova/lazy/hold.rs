@@ -78,10 +78,7 @@ pub(super) async fn fetch(reader: Reader, token: &str, index: u32) -> Result<Byt
         }
         request
     };
-    let permit = upstream
-        .link
-        .acquire(reader.priority, reader.caller.project.get())
-        .await;
+    let permit = reader.acquire_link(reader.priority).await;
     let frame = upstream.get(make, MAX_FRAME_BYTES).await?;
     drop(permit);
     let (len, digest) = (image.chunk_len(index), image.chunk_digest(index));

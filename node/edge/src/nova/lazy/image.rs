@@ -30,29 +30,16 @@ use super::{
     pacing::Pacer,
     waits::Waits,
 };
-use crate::{
-    data::FetchMethod,
-    nova::{Nova, inventory},
-};
+use crate::{data::FetchMethod, nova::Nova};
 
 /// What all lazy images share.
 pub(super) struct Shared {
     pub(super) nova: Arc<Nova>,
     pub(super) pacer: Arc<Pacer>,
-    /// Held from the check of the room to the reservation, so that two images cannot count on the same space.
+    /// Held from the check of the free space to the reservation, so that two images cannot both count on it.
     pub(super) reserving: Mutex<()>,
     pub(super) waits: Waits,
     pub(super) stopping: CancellationToken,
-}
-
-impl Shared {
-    /// Checks that the edge may use `bytes` more of disk space. Blocks on disk I/O.
-    pub(super) fn check_room(&self, bytes: u64) -> io::Result<Result<(), LazyError>> {
-        Ok(match bytes == 0 || bytes <= inventory::room(&self.nova)? {
-            true => Ok(()),
-            false => Err(LazyError::NoRoom),
-        })
-    }
 }
 
 /// What the image's task is doing in this run of the edge. `Stage` is the part of it that survives a restart.
@@ -174,19 +161,15 @@ impl LazyImage {
 
     pub(super) fn status(&self) -> LazyStatus {
         let size = self.size();
-        let (state, missing_bytes) = match self.phase() {
-            Phase::Idle => (LazyState::Offered, size),
-            Phase::Starting => (LazyState::Filling, size),
-            Phase::Filling(filler) => (
-                LazyState::Filling,
-                filler.backing.missing().len() as u64 * u64::from(CHUNK_SIZE),
-            ),
-            Phase::Complete => (LazyState::Complete, 0),
-            Phase::Refused(_) => (LazyState::Refused, size),
-        };
-        let held_for = match self.phase() {
-            Phase::Filling(filler) => Some(filler.held_for()),
-            Phase::Idle | Phase::Starting | Phase::Complete | Phase::Refused(_) => None,
+        let (state, missing_bytes, held_for) = match self.phase() {
+            Phase::Idle => (LazyState::Offered, size, None),
+            Phase::Starting => (LazyState::Filling, size, None),
+            Phase::Filling(filler) => {
+                let missing = filler.backing.missing().len() as u64 * u64::from(CHUNK_SIZE);
+                (LazyState::Filling, missing, Some(filler.held_for()))
+            }
+            Phase::Complete => (LazyState::Complete, 0, None),
+            Phase::Refused(_) => (LazyState::Refused, size, None),
         };
         LazyStatus {
             held_for,

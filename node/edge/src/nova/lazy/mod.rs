@@ -42,7 +42,9 @@ pub(crate) use self::{
     boots::BootReport,
     image::{LazyState, LazyStatus},
 };
-use super::{Nova, blocking, catalog::Offer, plan::NO_ROOM, qcow2::Qcow2Error};
+use super::{
+    Nova, blocking, catalog::Offer, inventory::has_space_for, plan::NO_ROOM, qcow2::Qcow2Error,
+};
 use crate::{account::AccountError, error::EdgeError};
 
 /// How often the links of complete images are replaced, and the files of withdrawn images are removed.
@@ -179,7 +181,7 @@ impl LazyImages {
             let known = lazy.get(name);
             // The first open may have reserved the space in the meantime.
             if !known.as_ref().is_some_and(|image| image.is_reserved())
-                && lazy.shared.check_room(needed)?.is_err()
+                && !has_space_for(&lazy.shared.nova, needed)?
             {
                 return Ok(Err(OfferError::NoRoom));
             }

@@ -2,6 +2,8 @@
 
 use std::ops::{Range, RangeInclusive};
 
+use bytes::Buf as _;
+
 use super::{
     ENTRY_BYTES,
     Qcow2Error::{self, Invalid, Unsupported},
@@ -200,10 +202,8 @@ fn check_extensions(cluster: &[u8], mut at: usize) -> Result<(), Qcow2Error> {
 }
 
 fn number(bytes: &[u8], field: Range<usize>) -> Result<u64, Qcow2Error> {
-    let bytes = bytes.get(field).ok_or(Invalid("header"))?;
-    Ok(bytes
-        .iter()
-        .fold(0, |value, byte| (value << 8) | u64::from(*byte)))
+    let mut bytes = bytes.get(field).ok_or(Invalid("header"))?;
+    Ok(bytes.get_uint(bytes.len()))
 }
 
 fn require(condition: bool, otherwise: Qcow2Error) -> Result<(), Qcow2Error> {

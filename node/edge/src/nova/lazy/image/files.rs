@@ -16,7 +16,7 @@ use crate::{
     nova::{
         base::{Entry, if_exists},
         catalog::Offer,
-        inventory::{TRANSLATION, translation_path},
+        inventory::{TRANSLATION, has_space_for, translation_path},
         lazy::{
             backing::{self, BackingFile},
             error::LazyError,
@@ -61,19 +61,15 @@ impl LazyImage {
         offer: &Offer,
         size: u64,
     ) -> io::Result<Arc<Self>> {
-        let stage = Stage::Offered;
-        let image = Self::new(
-            shared,
-            offer.backing_name(),
-            SavedState {
-                size,
-                disk_format: offer.format.to_owned(),
-                source_tag: offer.needs_conversion().then_some(offer.name.tag),
-                stage,
-                hold: None,
-            },
-        );
-        image.write_state(stage)?;
+        let saved = SavedState {
+            size,
+            disk_format: offer.format.to_owned(),
+            source_tag: offer.needs_conversion().then_some(offer.name.tag),
+            stage: Stage::Offered,
+            hold: None,
+        };
+        let image = Self::new(shared, offer.backing_name(), saved);
+        image.write_state(Stage::Offered)?;
         image.prepare_files()?;
         Ok(image)
     }
@@ -81,11 +77,8 @@ impl LazyImage {
     /// Loads an image, if `file_name` is the name of a state file.
     pub(in crate::nova::lazy) fn load(shared: &Arc<Shared>, file_name: &str) -> Option<Arc<Self>> {
         let name = file_name.strip_suffix(STATE_SUFFIX)?.parse().ok()?;
-        let image = Self::new(
-            shared,
-            name,
-            state_file::read(&shared.nova.layout.images(), file_name)?,
-        );
+        let saved = state_file::read(&shared.nova.layout.images(), file_name)?;
+        let image = Self::new(shared, name, saved);
         if let Err(cause) = image.repair() {
             tracing::warn!(image.id = %image.name.id, %cause, "cannot open the files of a lazy image");
         }
@@ -197,8 +190,8 @@ impl LazyImage {
         let needed = filler
             .needed_bytes()
             .saturating_sub(filler.backing.disk_usage()?);
-        if let Err(no_room) = self.shared.check_room(needed)? {
-            return Ok(Err(no_room));
+        if !has_space_for(&self.shared.nova, needed)? {
+            return Ok(Err(LazyError::NoRoom));
         }
         match filler.reserve() {
             Err(cause)
