@@ -9,13 +9,13 @@ use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-use crate::{caller::Caller, data::DataPlane, error::EdgeError};
+use crate::{caller::Caller, data::EdgePlane, error::EdgeError};
 
 type ReadCredentials = Arc<dyn Fn() -> anyhow::Result<Cloud> + Send + Sync>;
 
 /// The credentials with which one part of the edge reads images.
 pub(crate) struct Account {
-    plane: Arc<DataPlane>,
+    plane: Arc<EdgePlane>,
     /// Names the user of the account in the log.
     user: &'static str,
     credentials: ReadCredentials,
@@ -44,7 +44,7 @@ pub(crate) enum AccountError {
 impl Account {
     /// Creates an account that calls `credentials` for each login, so that secrets can be rotated.
     pub(crate) fn new(
-        plane: &Arc<DataPlane>,
+        plane: &Arc<EdgePlane>,
         user: &'static str,
         credentials: impl Fn() -> anyhow::Result<Cloud> + Send + Sync + 'static,
     ) -> Self {

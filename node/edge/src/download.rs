@@ -29,7 +29,7 @@ use http_body::{Frame, SizeHint};
 use crate::{
     authorization::Authorization,
     caller::Caller,
-    data::{ChunkStream, DataPlane, DownloadVerifier, Reader, VerifiedBy},
+    data::{ChunkStream, DownloadVerifier, EdgePlane, Reader, VerifiedBy},
     error::EdgeError,
     headers::{CACHE_STATUS, VERIFIED},
     offline,
@@ -45,7 +45,7 @@ const MAX_INTERACTIVE_READ_BYTES: u64 = 64 << 20;
 
 /// Handles `GET` and `HEAD /v2/images/{id}/file`.
 pub(crate) async fn file(
-    plane: &Arc<DataPlane>,
+    plane: &Arc<EdgePlane>,
     caller: &Arc<Caller>,
     granted: Authorization,
     head: &Parts,
@@ -193,8 +193,8 @@ async fn streaming_body(
     let state = (chunks, reader.clone(), part, verifier, Duration::ZERO);
     let pieces = stream::try_unfold(
         state,
-        move |(mut chunks, reader, part, mut verifier, patience)| async move {
-            let Some(chunk) = chunks.next_within(patience).await? else {
+        move |(mut chunks, reader, part, mut verifier, retry_timeout)| async move {
+            let Some(chunk) = chunks.next_within(retry_timeout).await? else {
                 return Ok(None);
             };
             if let Some(verifier) = &verifier {
@@ -205,8 +205,11 @@ async fn streaming_body(
             }
             let piece = slice_chunk(&chunk.bytes, chunk.index, &part);
             reader.count_served(piece.len(), chunk.was_cached);
-            let patience = reader.plane.config.edge.link.patience;
-            Ok(Some((piece, (chunks, reader, part, verifier, patience))))
+            let retry_timeout = reader.plane.config.edge.link.patience;
+            Ok(Some((
+                piece,
+                (chunks, reader, part, verifier, retry_timeout),
+            )))
         },
     );
     let continuation = async {

@@ -58,11 +58,11 @@ use glimpse_host::{cache_audit::CacheAudit, overload::OverloadDetector, tls::Cer
 use parking_lot::Mutex;
 
 pub use self::run::{RunningEdge, StartError};
-use self::{authorization::Authorizer, data::DataPlane};
+use self::{authorization::Authorizer, data::EdgePlane};
 
-/// The state of an edge's listeners. It dereferences to the [`DataPlane`].
+/// The state of an edge's listeners. It dereferences to the [`EdgePlane`].
 pub(crate) struct Edge {
-    plane: Arc<DataPlane>,
+    plane: Arc<EdgePlane>,
     authorizer: Arc<Authorizer>,
     /// This edge's name in `Via` headers, which is unique to this process.
     pseudonym: String,
@@ -78,9 +78,9 @@ pub(crate) struct Edge {
 }
 
 impl Deref for Edge {
-    type Target = DataPlane;
+    type Target = EdgePlane;
 
-    fn deref(&self) -> &DataPlane {
+    fn deref(&self) -> &EdgePlane {
         &self.plane
     }
 }

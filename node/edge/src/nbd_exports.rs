@@ -112,14 +112,17 @@ impl CachedDisk {
         let reader = &self.reader(caller).await?;
         reader.image.touch();
         reader.record_boot_read(range.clone());
-        let patience = reader.plane.config.edge.link.patience;
+        let retry_timeout = reader.plane.config.edge.link.patience;
         let piece = |(index, within): (u32, Range<usize>)| async move {
             let (chunk, was_cached) = match reader.chunk_if_ready(index) {
                 Some(chunk) => (chunk, true),
                 None => {
                     // This can still count as a cache hit: the chunk may be on disk and only need verifying.
                     let was_cached = reader.is_cached(index);
-                    (Box::pin(reader.chunk(index, patience)).await?, was_cached)
+                    (
+                        Box::pin(reader.chunk(index, retry_timeout)).await?,
+                        was_cached,
+                    )
                 }
             };
             reader.count_served(within.len(), was_cached);

@@ -16,7 +16,7 @@ use crate::{
     Edge,
     authorization::Authorization,
     caller::Caller,
-    data::{DataPlane, Image},
+    data::{EdgePlane, Image},
     error::EdgeError,
     headers::OFFLINE,
     proxy::links::Links,
@@ -28,7 +28,7 @@ const CACHED_PROPERTY: &str = "glimpse_held";
 /// Adds the `Age` and `Glimpse-Offline` headers if this edge or an upstream edge is offline. `age` is the age of the
 /// authorization, and `upstream_seconds` is the number of seconds that the upstream edge has been offline.
 pub(crate) fn add_offline_headers(
-    plane: &DataPlane,
+    plane: &EdgePlane,
     headers: &mut HeaderMap,
     age: Duration,
     upstream_seconds: Option<u64>,

@@ -21,7 +21,7 @@ use serde::Serialize;
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    data::DataPlane,
+    data::EdgePlane,
     state_file::{read, write},
 };
 
@@ -74,7 +74,7 @@ impl StateSaver {
     }
 
     /// Saves the state periodically, for as long as the edge runs.
-    pub(crate) async fn run(self: Arc<Self>, plane: Arc<DataPlane>) {
+    pub(crate) async fn run(self: Arc<Self>, plane: Arc<EdgePlane>) {
         loop {
             drop(timeout(SAVE_INTERVAL, plane.authorizations.revoked.notified()).await);
             let (saver, plane) = (Arc::clone(&self), Arc::clone(&plane));
@@ -84,7 +84,7 @@ impl StateSaver {
     }
 
     /// Writes whatever has changed. Blocks on disk I/O.
-    pub(crate) fn save(&self, plane: &DataPlane) {
+    pub(crate) fn save(&self, plane: &EdgePlane) {
         let mut failing = self.failing.lock();
         let authorizations = plane.authorizations.to_save(plane.grace());
         let authorizations = self.write_if_changed(AUTHORIZATIONS_FILE, authorizations);

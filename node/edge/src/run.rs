@@ -33,7 +33,7 @@ use crate::{
     authorization::{self, Authorizer, OfflineAuthorizer},
     clock,
     data::{
-        DataPlane, ImageTable, boots,
+        EdgePlane, ImageTable, boots,
         site::{self, Site},
     },
     documents::Documents,
@@ -224,7 +224,7 @@ fn build(
         Some((cert, key)) => Some(Arc::new(Certificate::open(cert, key)?)),
         None => None,
     };
-    let plane = Arc::new(DataPlane {
+    let plane = Arc::new(EdgePlane {
         upstream: Upstream::new(&config.edge, &pseudonym, &metrics)
             .map_err(|cause| StartError::Settings(cause.to_string()))?,
         cache: Cache::open(glimpse_config::cache_config(&config, data_dir))?,

@@ -12,7 +12,7 @@ use glimpse_registry::image::ImageId;
 use http::Method;
 use serde_json::json;
 
-use crate::{caller, data::DataPlane, error::EdgeError, grants::Ticket, upstream};
+use crate::{caller, data::EdgePlane, error::EdgeError, grants::Ticket, upstream};
 
 const EVENTS_PATH: &str = "/v2/glimpse/v1/events";
 
@@ -23,7 +23,7 @@ const RESUBSCRIBE_DELAY: Duration = Duration::from_millis(200);
 const MAX_LINE_BYTES: usize = 64;
 
 /// Subscribes to the upstream's invalidation events, for as long as the edge runs.
-pub(crate) async fn listen(plane: Arc<DataPlane>) {
+pub(crate) async fn listen(plane: Arc<EdgePlane>) {
     loop {
         plane.upstream.wait_until_online().await;
         let tickets = plane.authorizations.table.lock().tickets(MAX_TICKETS);
@@ -38,14 +38,14 @@ pub(crate) async fn listen(plane: Arc<DataPlane>) {
 }
 
 /// Waits until the set of invalidation tokens has changed, then briefly for further changes.
-async fn wait_for_new_tickets(plane: &DataPlane) {
+async fn wait_for_new_tickets(plane: &EdgePlane) {
     plane.authorizations.tickets_changed.notified().await;
     tokio::time::sleep(RESUBSCRIBE_DELAY).await;
 }
 
 /// Records that the images which the upstream has not reported are unchanged. For new tokens, `edge.offline_grace`
 /// therefore counts from the loss of the link, and not from an image's last download.
-fn confirm(plane: &DataPlane, tickets: &[(ImageId, Ticket)]) {
+fn confirm(plane: &EdgePlane, tickets: &[(ImageId, Ticket)]) {
     if plane.config.auth.mode == AuthMode::Keystone {
         let interval = plane.config.edge.right_ttl.min(plane.grace() / 2);
         let table = &plane.authorizations.table;
@@ -58,7 +58,7 @@ fn confirm(plane: &DataPlane, tickets: &[(ImageId, Ticket)]) {
 /// Subscribes to the upstream's events for `tickets`, and invalidates the authorizations of each image that it reports.
 /// Returns `RESUBSCRIBE_DELAY` after the edge's set of invalidation tokens changes, so that even with constant changes
 /// the upstream has time to report the tokens that are already outdated.
-async fn process_events(plane: &DataPlane, tickets: &[(ImageId, Ticket)]) -> Result<(), EdgeError> {
+async fn process_events(plane: &EdgePlane, tickets: &[(ImageId, Ticket)]) -> Result<(), EdgeError> {
     let by_id: HashMap<_, _> = tickets
         .iter()
         .map(|(id, ticket)| (id.to_string(), ticket))

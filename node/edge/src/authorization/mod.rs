@@ -18,7 +18,7 @@ use glimpse_registry::image::ImageId;
 
 use crate::{
     caller::{Caller, Project},
-    data::{DataPlane, Image},
+    data::{EdgePlane, Image},
     error::EdgeError,
     grants::{Grant, Ticket},
     upstream,
@@ -48,7 +48,7 @@ pub(crate) struct Authorization {
 
 /// Authorizes clients from the cache, from the upstream, or locally while the edge is offline.
 pub(crate) struct Authorizer {
-    plane: Arc<DataPlane>,
+    plane: Arc<EdgePlane>,
     /// Verifies tokens locally while the edge is offline. Set only if `auth.mode` is `keystone`.
     pub(crate) offline: Option<OfflineAuthorizer>,
     /// Merges concurrent identical authorization requests to the upstream. Index 0 is for clients without a cached
@@ -60,7 +60,7 @@ pub(crate) struct Authorizer {
 }
 
 impl Authorizer {
-    pub(crate) fn new(plane: Arc<DataPlane>, offline: Option<OfflineAuthorizer>) -> Arc<Self> {
+    pub(crate) fn new(plane: Arc<EdgePlane>, offline: Option<OfflineAuthorizer>) -> Arc<Self> {
         let max_in_flight = plane.config.limits.concurrent_downloads;
         let flights = [(); 2].map(|()| SingleFlight::new(max_in_flight));
         Arc::new(Self {

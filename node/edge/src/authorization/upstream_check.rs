@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use super::{Authorization, Authorizer, offline_record};
 use crate::{
     caller::{Caller, Project},
-    data::{self, DataPlane, DownloadHeaders, FetchMethod},
+    data::{self, DownloadHeaders, EdgePlane, FetchMethod},
     error::EdgeError,
     grants::Grant,
     headers::{OFFLINE, copy_secret},
@@ -204,7 +204,7 @@ fn data_fingerprint(headers: &HeaderMap) -> [u8; 32] {
     blake3::hash(format!("{values:?}").as_bytes()).into()
 }
 
-async fn fetch_record(plane: &DataPlane, caller: &Caller, id: ImageId) -> Result<Bytes, EdgeError> {
+async fn fetch_record(plane: &EdgePlane, caller: &Caller, id: ImageId) -> Result<Bytes, EdgeError> {
     let path = format!("/v2/images/{id}");
     let request = || caller.request(Method::GET, &path);
     plane
@@ -216,7 +216,7 @@ async fn fetch_record(plane: &DataPlane, caller: &Caller, id: ImageId) -> Result
 /// Starts a download with the cheapest request that the upstream is likely to support: `HEAD`, a one-byte range, or a
 /// full `GET`. `previous` is how the image was fetched before.
 async fn probe(
-    plane: &DataPlane,
+    plane: &EdgePlane,
     caller: &Caller,
     id: ImageId,
     previous: FetchMethod,

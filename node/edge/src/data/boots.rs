@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::{ChunkStream, DataPlane, FetchMethod, Reader};
+use super::{ChunkStream, EdgePlane, FetchMethod, Reader};
 use crate::{
     caller::{self, CallerKey},
     upstream::Priority,
@@ -44,7 +44,7 @@ const MAX_REORDER_CHUNKS: u32 = 32;
 const MAX_BOOT_SET_BYTES: usize = 1 << 20;
 
 /// How often finished boot recordings are added to the boot sets, and the pinned chunks in the cache are updated.
-const TICK: Duration = Duration::from_millis(500);
+const LEARN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The boots that are being recorded, and the images whose boot sets are pinned.
 #[derive(Default)]
@@ -95,10 +95,10 @@ impl Reader {
     pub(crate) fn record_boot_read(&self, bytes: Range<u64>) {
         let key = (self.image.id, self.caller.address, self.caller.key);
         let mut recordings = self.plane.boots.recordings.lock();
-        let has_room = bytes.start == 0 && self.may_start_recording(recordings.values());
+        let may_record = bytes.start == 0 && self.may_start_recording(recordings.values());
         let boot = match recordings.entry(key) {
             Entry::Occupied(boot) => boot.into_mut(),
-            Entry::Vacant(entry) if has_room => {
+            Entry::Vacant(entry) if may_record => {
                 tokio::spawn(self.with_priority(Priority::Interactive).fetch_boot_set());
                 entry.insert(BootRecording {
                     started_at: Instant::now(),
@@ -182,16 +182,16 @@ impl Reader {
 }
 
 /// Periodically adds finished boot recordings to the boot sets and pins their chunks, for as long as the edge runs.
-pub(crate) async fn watch(plane: Arc<DataPlane>) {
+pub(crate) async fn watch(plane: Arc<EdgePlane>) {
     loop {
         learn(&plane, false).await;
-        tokio::time::sleep(TICK).await;
+        tokio::time::sleep(LEARN_INTERVAL).await;
     }
 }
 
 /// Ends the boot recordings that are older than `edge.boot_sets.window`, or all of them if `all` is true, and adds each
 /// to its image's boot set unless it looks like a copy or a header check. Returns the number of boots added.
-pub(crate) async fn learn(plane: &Arc<DataPlane>, all: bool) -> usize {
+pub(crate) async fn learn(plane: &Arc<EdgePlane>, all: bool) -> usize {
     let window = plane.config.edge.boot_sets.window;
     let is_over = |_: &_, boot: &mut BootRecording| all || boot.started_at.elapsed() >= window;
     let recordings = &plane.boots.recordings;
@@ -215,7 +215,7 @@ pub(crate) async fn learn(plane: &Arc<DataPlane>, all: bool) -> usize {
 }
 
 /// Pins the boot sets of the most recently used images, up to `cache.pinned_size`.
-fn pin(plane: &DataPlane) {
+fn pin(plane: &EdgePlane) {
     let max_chunks = (plane.config.cache.most_pinned() / u64::from(CHUNK_SIZE)) as usize;
     // Hold the lock throughout, so that a concurrent call cannot overwrite newer pins with older ones.
     let (mut names, mut pinned) = (HashSet::new(), plane.boots.pinned.lock());
@@ -236,7 +236,7 @@ fn pin(plane: &DataPlane) {
 }
 
 /// Returns a JSON description of each boot that is being recorded, newest first.
-pub(crate) fn list_recordings(plane: &DataPlane) -> Vec<Value> {
+pub(crate) fn list_recordings(plane: &EdgePlane) -> Vec<Value> {
     let recordings = plane.boots.recordings.lock();
     let mut boots = Vec::from_iter(recordings.iter());
     boots.sort_by_key(|(_, boot)| std::cmp::Reverse(boot.started_at));
@@ -252,7 +252,7 @@ pub(crate) fn list_recordings(plane: &DataPlane) -> Vec<Value> {
 }
 
 /// Returns a JSON description of each boot set for operators, and whether the set is fully cached.
-pub(crate) fn list(plane: &DataPlane) -> Vec<(Value, bool)> {
+pub(crate) fn list(plane: &EdgePlane) -> Vec<(Value, bool)> {
     let pinned = plane.boots.pinned.lock().clone();
     let listed = plane.images.all().into_iter().filter_map(|image| {
         let set = Some(image.boot_set.lock().clone()).filter(|set| !set.boots.is_empty())?;

@@ -18,7 +18,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{DataPlane, FetchMethod, Image, Reader, batches::ChunkFrame};
+use super::{EdgePlane, FetchMethod, Image, Reader, batches::ChunkFrame};
 use crate::{caller::CallerKey, upstream::Priority};
 
 /// How long the choice of a base image, or the decision to use none, applies.
@@ -205,7 +205,7 @@ enum RebuildError {
 }
 
 /// Returns an offer of the cached chunks of `base`, or `None` if there are too few. Looks up every chunk of the image.
-fn offer_of(plane: &DataPlane, base: &Image) -> Option<Arc<BaseOffer>> {
+fn offer_of(plane: &EdgePlane, base: &Image) -> Option<Arc<BaseOffer>> {
     // Chunks of zeros count as held, so that they do not split the ranges.
     let is_held = |index: &u32| plane.is_cached(base, *index);
     let held = Vec::from_iter((0..base.chunk_count()).filter(is_held));

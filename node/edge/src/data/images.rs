@@ -21,7 +21,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::{sync::Semaphore, time::Instant};
 
 use super::{
-    DataPlane,
+    EdgePlane,
     image::{DataAttributes, DataTag, FetchMethod, Image, VerifiedBy},
 };
 use crate::{caller::Caller, error::EdgeError, headers::VERIFIED, state_file};
@@ -168,7 +168,7 @@ fn file_names(folder: &Path) -> impl Iterator<Item = String> + use<> {
 /// Returns the edge's `Image` for the JSON image record `record`, adding it to the image table if necessary. `download`
 /// holds the headers of a download that the upstream has just started for this client.
 pub(crate) async fn get_or_add_image(
-    plane: &Arc<DataPlane>,
+    plane: &Arc<EdgePlane>,
     caller: &Arc<Caller>,
     id: ImageId,
     record: &[u8],
@@ -231,7 +231,7 @@ fn manifest_name(etag: &str) -> Option<ManifestName> {
 /// Fetches an image's manifest, sharing one request among concurrent callers. Returns `None` if the upstream does not
 /// provide one.
 async fn manifest(
-    plane: &Arc<DataPlane>,
+    plane: &Arc<EdgePlane>,
     caller: &Arc<Caller>,
     image: &Image,
     name: ManifestName,
@@ -260,7 +260,7 @@ async fn manifest(
     }
 }
 
-impl DataPlane {
+impl EdgePlane {
     /// Discards everything that was fetched for an unverified image, aborts its transfers, and starts a backoff before
     /// it is fetched again.
     pub(super) fn discard(&self, image: &Image) -> EdgeError {

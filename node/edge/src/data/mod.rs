@@ -26,7 +26,7 @@ pub(crate) use self::{
     batches::MISSING_CHUNK,
     image::{DataAttributes, FetchMethod, Image, VerifiedBy},
     images::{DownloadHeaders, ImageTable, get_or_add_image},
-    plane::DataPlane,
+    plane::EdgePlane,
     read_ahead::ChunkStream,
     reader::{Reader, WRONG_CHUNK},
     tee::Tee,

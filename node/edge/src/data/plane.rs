@@ -13,7 +13,7 @@ use super::{ImageTable, boots::BootRecorder, site::Site};
 use crate::{caller::Caller, documents::Documents, grants::AuthorizationCache, upstream::Upstream};
 
 /// The part of an edge's state that all its modules share.
-pub(crate) struct DataPlane {
+pub(crate) struct EdgePlane {
     /// A reference into the configuration keeps the old values after a reload, so loops must read it in each round.
     pub(crate) config: LiveConfig,
     pub(crate) metrics: Arc<Metrics>,
@@ -28,7 +28,7 @@ pub(crate) struct DataPlane {
     pub(crate) encoder: Encoder,
 }
 
-impl DataPlane {
+impl EdgePlane {
     /// Identifies the client that sent `headers` from `address`.
     pub(crate) fn caller(&self, headers: &HeaderMap, address: IpAddr) -> Arc<Caller> {
         Caller::from_headers(&self.authorizations.salt, headers, address)

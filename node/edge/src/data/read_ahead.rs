@@ -47,10 +47,10 @@ impl ChunkStream {
             .await
     }
 
-    /// Returns the next chunk. If the link fails, retries for up to `patience`.
+    /// Returns the next chunk. If the link fails, retries for up to `retry_timeout`.
     pub(crate) async fn next_within(
         &mut self,
-        patience: Duration,
+        retry_timeout: Duration,
     ) -> Result<Option<Chunk>, EdgeError> {
         let (index, was_cached) = match self.upcoming.pop_front() {
             Some(next) => next,
@@ -70,8 +70,7 @@ impl ChunkStream {
         };
         let reader = self.reader.clone();
         // Poll the needed chunk first, so that it gets a permit to fetch from the upstream before the prefetches do.
-        let (bytes, ()) =
-            tokio::join!(biased; reader.chunk(index, patience), async { self.start_read_ahead() });
+        let (bytes, ()) = tokio::join!(biased; reader.chunk(index, retry_timeout), async { self.start_read_ahead() });
         Ok(Some(Chunk {
             index,
             bytes: bytes?,

@@ -21,7 +21,7 @@ use http::{Method, Request, Response};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{DataPlane, FetchMethod, Image, batches::Batcher, origin};
+use super::{EdgePlane, FetchMethod, Image, batches::Batcher, origin};
 use crate::{
     caller::Caller,
     error::EdgeError,
@@ -46,7 +46,7 @@ pub(crate) const WRONG_CHUNK: EdgeError =
 /// Reads one image on behalf of one authorized client. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Reader {
-    pub(crate) plane: Arc<DataPlane>,
+    pub(crate) plane: Arc<EdgePlane>,
     pub(crate) caller: Arc<Caller>,
     pub(crate) image: Arc<Image>,
     pub(crate) priority: Priority,
@@ -58,7 +58,7 @@ pub(crate) struct Reader {
 
 impl Reader {
     pub(crate) fn new(
-        plane: &Arc<DataPlane>,
+        plane: &Arc<EdgePlane>,
         caller: &Arc<Caller>,
         image: Arc<Image>,
         priority: Priority,
@@ -153,15 +153,19 @@ impl Reader {
         }
     }
 
-    /// Returns the chunk at `index`. If the link fails, retries for up to `patience`.
-    pub(crate) async fn chunk(&self, index: u32, patience: Duration) -> Result<Bytes, EdgeError> {
+    /// Returns the chunk at `index`. If the link fails, retries for up to `retry_timeout`.
+    pub(crate) async fn chunk(
+        &self,
+        index: u32,
+        retry_timeout: Duration,
+    ) -> Result<Bytes, EdgeError> {
         let (mut deadline, mut tries, mut delays) = (None, 0, BACKOFF.build());
         loop {
             let failure = match self.try_chunk(index).await {
                 Ok(bytes) => return Ok(bytes),
                 Err(failure) => failure,
             };
-            let deadline = *deadline.get_or_insert_with(|| Instant::now() + patience);
+            let deadline = *deadline.get_or_insert_with(|| Instant::now() + retry_timeout);
             tries += 1;
             let should_retry = match &failure {
                 EdgeError::Mismatch(_)
@@ -369,7 +373,7 @@ impl Reader {
     }
 }
 
-impl DataPlane {
+impl EdgePlane {
     /// Returns true if the whole image can be expected to stay in the cache for a while, which means that it needs at
     /// most half the cache.
     pub(super) fn has_room_for(&self, image: &Image) -> bool {

@@ -18,7 +18,7 @@ use super::{
     membership::{self, Peer},
     site::{REVOCATIONS_PATH, Site},
 };
-use crate::{caller, data::DataPlane};
+use crate::{caller, data::EdgePlane};
 
 /// The state of the periodic exchange of revocations.
 #[derive(Default)]
@@ -32,7 +32,7 @@ pub(super) struct RevocationSync {
 
 impl RevocationSync {
     /// Collects the revocations of the operator and of the other edges, saves them and updates the metrics.
-    pub(super) async fn step(&mut self, plane: &DataPlane, site: &Site) {
+    pub(super) async fn step(&mut self, plane: &EdgePlane, site: &Site) {
         let limit = plane.config.edge.health_timeout;
         let (peers, own) = (site.peers.load_full(), site.tls.revocations().to_list());
         let mut exchanges = Vec::new();
@@ -100,7 +100,7 @@ fn announce(site: &Site, peers: &[Peer], limit: Duration) {
 }
 
 /// Merges the revocations in the body of another edge's request, and returns all that this edge knows.
-pub(crate) async fn answer(plane: &DataPlane, site: &Site, body: Body) -> String {
+pub(crate) async fn answer(plane: &EdgePlane, site: &Site, body: Body) -> String {
     let limit = plane.config.edge.health_timeout;
     if let Ok(Ok(list)) = timeout(limit, to_bytes(body, MAX_LIST_BYTES)).await
         && !list.is_empty()

@@ -19,7 +19,7 @@ use rustls::ClientConfig;
 use tokio::{net::lookup_host, time::timeout};
 
 use super::{
-    DataPlane, FetchMethod, Image, Reader,
+    EdgePlane, FetchMethod, Image, Reader,
     membership::{self, MemberList, Peer},
     revocation_sync::RevocationSync,
 };
@@ -188,7 +188,7 @@ async fn get(
 }
 
 /// Periodically resolves the site's addresses and checks the health of peers, for as long as the edge runs.
-pub(crate) async fn watch(plane: Arc<DataPlane>) {
+pub(crate) async fn watch(plane: Arc<EdgePlane>) {
     let Some(site) = &plane.site else {
         return;
     };

@@ -10,7 +10,7 @@ use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::timeout};
 
-use super::{DataPlane, Image, Reader, origin, splitter::ChunkSplitter};
+use super::{EdgePlane, Image, Reader, origin, splitter::ChunkSplitter};
 use crate::{error::EdgeError, upstream::Priority};
 
 type ChunkWaiters = HashMap<u32, Vec<oneshot::Sender<Result<Bytes, EdgeError>>>>;
@@ -21,7 +21,7 @@ pub(super) struct Sweep(Mutex<Option<ChunkWaiters>>);
 
 /// Rejects an image that is too large to stay in the cache, because each evicted chunk would cost another full
 /// download.
-pub(super) fn check_size(plane: &DataPlane, image: &Image) -> Result<(), EdgeError> {
+pub(super) fn check_size(plane: &EdgePlane, image: &Image) -> Result<(), EdgeError> {
     let too_large = EdgeError::Uncacheable(
         "the upstream does not support ranges, and the image is larger than half the cache",
     );

@@ -10,7 +10,7 @@ use glimpse_protocol::hashes::{Algorithm, ImageHashers};
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{DataPlane, Image, Reader, VerifiedBy, splitter::ChunkSplitter};
+use super::{EdgePlane, Image, Reader, VerifiedBy, splitter::ChunkSplitter};
 use crate::{caller::Caller, upstream::Priority};
 
 /// Maximum number of upload buffers that wait to be hashed and cached.
@@ -29,7 +29,7 @@ struct CapturedUpload {
 
 impl Tee {
     /// Starts the task. Returns `None` if `limits.concurrent_uploads` uploads are already being cached.
-    pub(crate) fn new(plane: &Arc<DataPlane>) -> Option<Self> {
+    pub(crate) fn new(plane: &Arc<EdgePlane>) -> Option<Self> {
         let permit = Arc::clone(&plane.images.tees).try_acquire_owned().ok()?;
         let (plane, (input, pieces)) = (Arc::clone(plane), mpsc::channel(QUEUE_CAPACITY));
         let task = tokio::spawn(async move {
@@ -51,7 +51,7 @@ impl Tee {
     /// its record. Data staged for an import has no hash yet, but its chunks stay cached and are later found by digest.
     pub(crate) async fn adopt(
         self,
-        plane: &Arc<DataPlane>,
+        plane: &Arc<EdgePlane>,
         caller: &Arc<Caller>,
         image: impl Future<Output = Option<Arc<Image>>>,
     ) {
@@ -84,7 +84,7 @@ impl Tee {
 }
 
 async fn capture_upload(
-    plane: &DataPlane,
+    plane: &EdgePlane,
     mut pieces: mpsc::Receiver<Bytes>,
 ) -> Option<CapturedUpload> {
     // Guess that the upstream hashes with this edge's algorithm. The image record reveals that only after the upload.

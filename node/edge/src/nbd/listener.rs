@@ -104,17 +104,17 @@ impl<D: Disk> Server<D> {
     }
 
     async fn connection(self: Arc<Self>, stream: TcpStream, peer: SocketAddr) -> io::Result<()> {
-        let patience = self.slow_client_timeout;
-        serve::set_options(&stream, peer, patience)?;
+        let client_timeout = self.slow_client_timeout;
+        serve::set_options(&stream, peer, client_timeout)?;
         if peer != LOCAL {
             // A virtual machine may not read its disk for months, so there is no idle timeout. TCP keepalive instead
             // closes the connection if the client's host has disappeared.
             let probes =
-                socket2::TcpKeepalive::new().with_time(patience.max(Duration::from_secs(1)));
+                socket2::TcpKeepalive::new().with_time(client_timeout.max(Duration::from_secs(1)));
             socket2::SockRef::from(&stream).set_tcp_keepalive(&probes)?;
         }
         let (counters, mappings) = (&self.counters.connections, self.mappings.clone());
-        let mut stream = CountedStream::plain((stream, peer), counters, mappings, patience);
+        let mut stream = CountedStream::plain((stream, peer), counters, mappings, client_timeout);
         let handshake = Handshake::<D>::new(&self.source, self.image, peer.ip().to_canonical());
         let chosen = timeout(self.limits.handshake_timeout, handshake.run(&mut stream)).await;
         let Some(export) = chosen.map_err(|_| ErrorKind::TimedOut)?? else {

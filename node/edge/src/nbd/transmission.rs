@@ -45,19 +45,19 @@ pub(super) async fn serve(
     let mut requests = RequestParser::new();
     let mut answers = FuturesUnordered::new();
     let mut outbox = ReplyQueue::default();
-    let (mut held, mut leaving) = (0, false);
+    let (mut buffered, mut is_closing) = (0, false);
     poll_fn(|context| {
         loop {
-            while !leaving
-                && held < in_flight
+            while !is_closing
+                && buffered < in_flight
                 && let Poll::Ready(request) = requests.poll_next(context, stream)?
             {
                 match request {
                     None => return Poll::Ready(Ok(())),
                     // Earlier requests are still answered before the connection closes.
-                    Some(request) if request.command == Command::Disconnect => leaving = true,
+                    Some(request) if request.command == Command::Disconnect => is_closing = true,
                     Some(request) => {
-                        held += request.weight();
+                        buffered += request.weight();
                         answers.push(answer(request));
                     }
                 }
@@ -65,10 +65,10 @@ pub(super) async fn serve(
             while let Poll::Ready(Some((reply, weight))) = answers.poll_next_unpin(context) {
                 outbox.push(reply, weight);
             }
-            match (outbox.0.is_empty(), leaving && answers.is_empty()) {
+            match (outbox.0.is_empty(), is_closing && answers.is_empty()) {
                 (true, true) => return Poll::Ready(Ok(())),
                 (true, false) => return Poll::Pending,
-                (false, _) => held -= ready!(outbox.poll_write(context, stream))?,
+                (false, _) => buffered -= ready!(outbox.poll_write(context, stream))?,
             }
         }
     })

@@ -17,7 +17,7 @@ use super::{
     lazy::{LazyImages, LazyState},
     plan::{Attachment, FileAction},
     report::State,
-    survey::{Disks, SurveyedFile},
+    scan::{Disks, ScannedFile},
 };
 
 /// The files whose entries are about to be removed, each with the start of its wait and its modification time then.
@@ -30,7 +30,7 @@ pub(super) type Withdrawals = HashMap<PathBuf, (Instant, SystemTime)>;
 pub(super) fn apply(
     nova: &Nova,
     lazy: &LazyImages,
-    found: &SurveyedFile<'_>,
+    found: &ScannedFile<'_>,
     action: FileAction,
     withdrawals: &mut Withdrawals,
 ) -> io::Result<bool> {
@@ -74,7 +74,7 @@ pub(super) fn apply(
     Ok(false)
 }
 
-fn remove_entry(nova: &Nova, found: &SurveyedFile<'_>) -> io::Result<bool> {
+fn remove_entry(nova: &Nova, found: &ScannedFile<'_>) -> io::Result<bool> {
     let (file, locked) = (&found.file, nova.base.lock(found.file.name.id)?);
     let is_unused = file.attachment(locked.entry()?) == found.facts.attachment
         && fs::metadata(&file.path)?.modified()? == file.modified
@@ -88,7 +88,7 @@ fn remove_entry(nova: &Nova, found: &SurveyedFile<'_>) -> io::Result<bool> {
 /// Returns the state of a file's image after `action` has succeeded, with its reason. `no_links` is the reason why the
 /// edge can make no links, if there is one.
 pub(super) fn describe(
-    found: &SurveyedFile<'_>,
+    found: &ScannedFile<'_>,
     action: FileAction,
     no_links: Option<&str>,
 ) -> (State, Option<String>) {

@@ -1,12 +1,15 @@
 //! Fills the image cache of the Nova on this host, for `[edge.nova]`. See `docs/nova.md`.
 //!
-//! The edge never changes an entry that it did not make, and never removes one that an instance's disk needs or gives
-//! it another format.
+//! The edge changes only the cache entries that it created. While an instance's disk uses an entry, the edge keeps the
+//! entry and its format.
+//!
+//! An *entry* is an image's file or link in Nova's cache. To *offer* an image is to prepare a file for it and create its
+//! entry. To *withdraw* it is to remove both once nothing uses them.
 //!
 //! | Module | Contents |
 //! | --- | --- |
 //! | `update_loop`, `retries` | The task that runs listings, updates, offers and seeds; the delays after failures. |
-//! | `update`, `survey`, `plan`, `apply` | One update: its facts, its pure decisions and their execution. |
+//! | `update`, `scan`, `plan`, `apply` | One update: its facts, its pure decisions and their execution. |
 //! | `report` | Status, metrics and the checks of `glimpse doctor`. |
 //! | `settings` | The modes that are safe with Nova's settings. |
 //! | `renewal` | Fresh authorizations, with which cached images boot during an outage. |
@@ -28,9 +31,9 @@ mod qcow2;
 mod renewal;
 mod report;
 mod retries;
+mod scan;
 mod seed;
 mod settings;
-mod survey;
 mod update;
 mod update_loop;
 
@@ -50,14 +53,14 @@ use crate::{
     account::{Account, AccountError},
     authorization::Authorizer,
     caller::Caller,
-    data::{DataPlane, Reader},
+    data::{EdgePlane, Reader},
     error::EdgeError,
     upstream::Priority,
 };
 
 /// What seeded and lazy images share: the login, the settings and Nova's directories.
 struct Nova {
-    plane: Arc<DataPlane>,
+    plane: Arc<EdgePlane>,
     authorizer: Arc<Authorizer>,
     account: Account,
     config: NovaConfig,
@@ -69,7 +72,7 @@ struct Nova {
 
 impl Nova {
     /// Returns `None` if `[edge.nova]` is off.
-    fn new(plane: &Arc<DataPlane>, authorizer: &Arc<Authorizer>) -> Option<Arc<Self>> {
+    fn new(plane: &Arc<EdgePlane>, authorizer: &Arc<Authorizer>) -> Option<Arc<Self>> {
         let config = &plane.config.edge.nova;
         let (instances, login) = (config.instances_path.as_deref()?, config.clone());
         Some(Arc::new(Self {

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, io, sync::Arc};
 use glimpse_registry::image::ImageId;
 use tokio::sync::watch;
 
-use super::{Nova, base::Entry, blocking, catalog::Listing, survey::Disks};
+use super::{Nova, base::Entry, blocking, catalog::Listing, scan::Disks};
 use crate::{account::AccountError, caller::Caller};
 
 /// Authorizes the edge's login for the cached images after each successful listing.

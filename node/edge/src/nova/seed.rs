@@ -42,7 +42,7 @@ const WINDOW_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) enum SeedError {
     /// Seeding needs this many bytes of disk space, which is more than it was given.
     #[error("it needs {0} bytes of disk space")]
-    NoRoom(u64),
+    NoSpace(u64),
     /// The image failed the format check, the hash check or the conversion. Another attempt would download it in vain.
     #[error("{0}")]
     Refused(String),
@@ -54,12 +54,12 @@ pub(super) enum SeedError {
     Disk(#[from] io::Error),
 }
 
-/// Seeds one image, using at most `room` bytes of disk space at any time.
-pub(super) async fn run(nova: Arc<Nova>, offer: Offer, room: u64) -> Result<(), SeedError> {
+/// Seeds one image, using at most `free_space` bytes of disk space at any time.
+pub(super) async fn run(nova: Arc<Nova>, offer: Offer, free_space: u64) -> Result<(), SeedError> {
     let reader = nova.reader(offer.name, Priority::Prefetch).await?;
     let needed = reader.image.needed_bytes();
-    if needed > room {
-        return Err(SeedError::NoRoom(needed));
+    if needed > free_space {
+        return Err(SeedError::NoSpace(needed));
     }
     let seeds = nova.base.seeds();
     let mut path = inventory::partial_path(&nova);
@@ -79,8 +79,8 @@ pub(super) async fn run(nova: Arc<Nova>, offer: Offer, room: u64) -> Result<(), 
             .await
             .map_err(conversion_failed)?
             .saturating_add(needed);
-        if needed > room {
-            return Err(SeedError::NoRoom(needed));
+        if needed > free_space {
+            return Err(SeedError::NoSpace(needed));
         }
         file = create(&nova, &path).await?;
         qemu_img
@@ -170,7 +170,7 @@ async fn download(
 
 /// Appends a chunk, leaving holes for its blocks of zeros.
 fn write_chunk(nova: &Nova, file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
-    // Instances' disks grow too, so the room at the start is no guarantee.
+    // Instances' disks grow too, so the free space at the start is no guarantee.
     if DiskSpace::of(&nova.base.instances)?.free < nova.config.min_free_space {
         return Err(io::Error::other(
             "less than edge.nova.min_free_space is free",

@@ -1,4 +1,4 @@
-//! One update of Nova's image cache: surveys the edge's files, decides on each file and each selected image, carries
+//! One update of Nova's image cache: scans the edge's files, decides on each file and each selected image, carries
 //! out the quick decisions, and returns the work that needs the upstream. It blocks on disk I/O.
 
 use std::{
@@ -24,8 +24,8 @@ use super::{
     plan::{self, Attachment},
     report::{Finding, GRANT_ACCESS, Report, State},
     retries::Retries,
+    scan::{Disks, ScannedFile, survey},
     seed::SeedError,
-    survey::{Disks, SurveyedFile, survey},
 };
 
 /// What an update remembers for the next one.
@@ -39,7 +39,7 @@ pub(super) struct Updater {
     withdrawals: Withdrawals,
     last_used: HashMap<ImageName, Instant>,
     /// The disk space that the next seed waits for.
-    wanted_room: u64,
+    wanted_space: u64,
 }
 
 /// The result of an update.
@@ -60,8 +60,8 @@ struct HostFacts {
     /// Why the edge can make no links, if it cannot.
     no_links: Option<&'static str>,
     /// The disk space in bytes that the edge may add.
-    room: u64,
-    room_after_eviction: u64,
+    free_space: u64,
+    free_after_eviction: u64,
 }
 
 impl Updater {
@@ -74,7 +74,7 @@ impl Updater {
             failed_seeds: Retries::new(nova.config.poll_interval),
             withdrawals: Withdrawals::new(),
             last_used: HashMap::new(),
-            wanted_room: 0,
+            wanted_space: 0,
         }
     }
 
@@ -110,7 +110,7 @@ impl Updater {
         nova.base.remove_dangling_links()?;
         let (files, used) = inventory::list(&nova, self.seeding.is_some())?;
         outcome.report.disk_bytes = used;
-        let room = inventory::signed_room(&nova, used)?;
+        let free_space = inventory::signed_room(&nova, used)?;
         let disks = Disks::scan(&nova);
         if let Err(cause) = &disks.0 {
             let problem = Finding::new("the instances' disks", cause, GRANT_ACCESS);
@@ -118,24 +118,24 @@ impl Updater {
         }
         let mut files = survey(&nova, &self.lazy, files, catalog, &disks, no_links)?;
         self.forget_others(&files, catalog);
-        let evictable = self.evict(&mut files, room);
+        let evictable = self.evict(&mut files, free_space);
         nova.evictable.store(evictable, Ordering::Relaxed);
         let host = HostFacts {
             disks,
             no_links,
-            room: at_least_zero(room),
-            room_after_eviction: at_least_zero(room + i128::from(evictable)),
+            free_space: at_least_zero(free_space),
+            free_after_eviction: at_least_zero(free_space + i128::from(evictable)),
         };
-        let mut settled = HashSet::new();
+        let mut handled = HashSet::new();
         for found in &mut files {
             self.recheck_offer(found, &host, &mut outcome);
             if self.update_file(found, &host, &mut outcome) {
-                settled.insert(found.file.name.id);
+                handled.insert(found.file.name.id);
             }
         }
-        self.wanted_room = 0;
+        self.wanted_space = 0;
         for (id, selected) in catalog.into_iter().flatten() {
-            if !settled.contains(id) {
+            if !handled.contains(id) {
                 let (state, reason) = match &selected.offer {
                     Ok(offer) => self.update_image(offer, &host, &mut outcome)?,
                     Err(reason) => (State::Skipped, Some((*reason).to_owned())),
@@ -154,7 +154,7 @@ impl Updater {
     }
 
     /// Drops what is remembered about files and images that are gone.
-    fn forget_others(&mut self, files: &[SurveyedFile<'_>], catalog: Option<&Catalog>) {
+    fn forget_others(&mut self, files: &[ScannedFile<'_>], catalog: Option<&Catalog>) {
         let names: HashSet<_> = files.iter().map(|found| found.file.name).collect();
         self.last_used.retain(|name, _| names.contains(name));
         self.withdrawals.retain(|path, _| path.exists());
@@ -166,7 +166,7 @@ impl Updater {
 
     /// Marks unused lazy images for eviction, least recently used first, until enough disk space is free. Returns the
     /// disk space of all that are unused.
-    fn evict(&mut self, files: &mut [SurveyedFile<'_>], room: i128) -> u64 {
+    fn evict(&mut self, files: &mut [ScannedFile<'_>], free_space: i128) -> u64 {
         let mut unused = Vec::new();
         for found in files {
             let (name, usage) = (found.file.name, found.file.usage);
@@ -179,7 +179,7 @@ impl Updater {
         let last_used = |name: ImageName| (self.last_used.get(&name).copied(), name);
         unused.sort_by_key(|(found, _)| last_used(found.file.name));
         let evictable = unused.iter().map(|(_, usage)| usage).sum();
-        let missing = at_least_zero(i128::from(self.wanted_room) - room);
+        let missing = at_least_zero(i128::from(self.wanted_space) - free_space);
         for found in plan::choose_evictions(unused, missing) {
             found.reject("its disk space is needed");
         }
@@ -188,7 +188,7 @@ impl Updater {
 
     /// Offers a lazy image again if its state was lost, or if it is unused and may no longer fit or be verified.
     /// Rejects it if that offer has failed for good.
-    fn recheck_offer(&self, found: &mut SurveyedFile<'_>, host: &HostFacts, outcome: &mut Outcome) {
+    fn recheck_offer(&self, found: &mut ScannedFile<'_>, host: &HostFacts, outcome: &mut Outcome) {
         let is_wanted = found.file.seeded_as.is_none() && found.facts.is_wanted == Some(true);
         let Some(offer) = found.offer.filter(|_| is_wanted) else {
             return;
@@ -204,14 +204,14 @@ impl Updater {
         let needs_check = status.is_some_and(|status| {
             status.state == LazyState::Offered
                 && (must_be_verified
-                    || status.size.saturating_add(extra) > host.room_after_eviction)
+                    || status.size.saturating_add(extra) > host.free_after_eviction)
         });
         if status.is_none() || needs_check {
             outcome.offers.push(offer.clone());
         }
         if needs_check
             && let Some(
-                reason @ (OfferError::Refused(_) | OfferError::Unsuitable(_) | OfferError::NoRoom),
+                reason @ (OfferError::Refused(_) | OfferError::Unsuitable(_) | OfferError::NoSpace),
             ) = self.failed_offers.cause(offer.name)
         {
             found.reject(reason);
@@ -221,7 +221,7 @@ impl Updater {
     /// Decides on one file and acts. Returns true if its image must not get another file now.
     fn update_file(
         &mut self,
-        found: &SurveyedFile<'_>,
+        found: &ScannedFile<'_>,
         host: &HostFacts,
         outcome: &mut Outcome,
     ) -> bool {
@@ -240,16 +240,16 @@ impl Updater {
                 Some(format!("cannot update its file or entry: {cause}")),
             ),
         };
-        let is_settled = found.facts.is_wanted != Some(false)
+        let is_handled = found.facts.is_wanted != Some(false)
             || matches!(found.facts.attachment, Attachment::Link | Attachment::File)
             || (found.file.seeded_as.is_none() && found.offer.is_some());
-        if is_settled || !outcome.report.images.contains_key(&id) {
+        if is_handled || !outcome.report.images.contains_key(&id) {
             outcome.report.set_state(id, state, reason);
         }
         if let Some(image) = outcome.report.images.get_mut(&id) {
             image.disk_bytes += found.file.usage;
         }
-        is_settled
+        is_handled
     }
 
     /// Decides on an image that has no file, and returns its state with the reason.
@@ -261,7 +261,7 @@ impl Updater {
     ) -> io::Result<(State, Option<String>)> {
         let is_seeding = self.seeding.as_ref() == Some(offer);
         let needed = match self.failed_seeds.cause(offer.name) {
-            Some(SeedError::NoRoom(needed)) if !is_seeding => *needed,
+            Some(SeedError::NoSpace(needed)) if !is_seeding => *needed,
             Some(_) | None => 0,
         };
         let skipped = |reason: &str| (State::Skipped, Some(reason.to_owned()));
@@ -271,13 +271,13 @@ impl Updater {
             skipped("an instance's disk may need it in another format")
         } else if let Some(reason) = host.no_links.filter(|_| offer.is_lazy) {
             skipped(reason)
-        } else if needed > host.room_after_eviction {
-            skipped(plan::NO_ROOM)
+        } else if needed > host.free_after_eviction {
+            skipped(plan::NO_SPACE)
         } else if offer.is_lazy {
             outcome.offers.push(offer.clone());
             let failure = self.failed_offers.cause(offer.name);
             let state = match failure {
-                Some(OfferError::NoRoom | OfferError::Unsuitable(_)) => State::Skipped,
+                Some(OfferError::NoSpace | OfferError::Unsuitable(_)) => State::Skipped,
                 Some(OfferError::Refused(_)) => State::Failed,
                 Some(OfferError::Unavailable(_)) | None => State::Waiting,
             };
@@ -285,7 +285,7 @@ impl Updater {
         } else if is_seeding {
             (State::Seeding, None)
         } else {
-            self.schedule_seed(offer, needed, host.room, outcome)
+            self.schedule_seed(offer, needed, host.free_space, outcome)
         };
         Ok(state)
     }
@@ -295,14 +295,14 @@ impl Updater {
         &mut self,
         offer: &Offer,
         needed: u64,
-        room: u64,
+        free_space: u64,
         outcome: &mut Outcome,
     ) -> (State, Option<String>) {
         let failure = self
             .failed_seeds
             .cause(offer.name)
             .filter(|cause| match cause {
-                SeedError::NoRoom(_) => false,
+                SeedError::NoSpace(_) => false,
                 SeedError::Refused(_) => true,
                 SeedError::Account(_) | SeedError::Fetch(_) | SeedError::Disk(_) => {
                     !self.failed_seeds.is_due(offer.name)
@@ -311,13 +311,13 @@ impl Updater {
         if let Some(cause) = failure {
             return (State::Failed, Some(cause.to_string()));
         }
-        let reason = if self.seeding.is_some() || outcome.seed.is_some() || self.wanted_room > 0 {
+        let reason = if self.seeding.is_some() || outcome.seed.is_some() || self.wanted_space > 0 {
             "another image is seeded first"
-        } else if needed > room {
-            self.wanted_room = needed;
+        } else if needed > free_space {
+            self.wanted_space = needed;
             "unused lazy images are evicted first"
         } else {
-            outcome.seed = Some((offer.clone(), room));
+            outcome.seed = Some((offer.clone(), free_space));
             return (State::Seeding, None);
         };
         (State::Waiting, Some(reason.to_owned()))

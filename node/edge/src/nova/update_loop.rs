@@ -30,7 +30,7 @@ use super::{
     seed::{self, SeedError},
     update::{Outcome, Updater},
 };
-use crate::{authorization::Authorizer, data::DataPlane};
+use crate::{authorization::Authorizer, data::EdgePlane};
 
 /// How long the mount may take to show that it is running.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,7 +56,7 @@ pub(crate) struct NovaCache {
 
 impl NovaCache {
     /// Returns `None` if `[edge.nova]` is off.
-    pub(crate) fn new(plane: &Arc<DataPlane>, authorizer: &Arc<Authorizer>) -> Option<Arc<Self>> {
+    pub(crate) fn new(plane: &Arc<EdgePlane>, authorizer: &Arc<Authorizer>) -> Option<Arc<Self>> {
         let (nova, report) = (Nova::new(plane, authorizer)?, Report::default());
         report.set_metrics(&plane.metrics);
         Some(Arc::new(Self {
@@ -140,7 +140,7 @@ impl NovaCache {
         let mut serving = JoinSet::<()>::new();
         let mut seeding = JoinSet::<Result<(), SeedError>>::new();
         let mut offering = JoinSet::<Vec<(ImageName, Result<(), OfferError>)>>::new();
-        // There is one round of offers for each poll, or the checks for room would be repeated without a pause.
+        // There is one round of offers for each poll, or the space checks would be repeated without a pause.
         let (mut may_offer, mut mount_check) = (true, None);
         loop {
             let unusable = match is_on_network {
@@ -178,9 +178,9 @@ impl NovaCache {
             }
             self.publish(outcome.report);
             nova.plane.metrics.nova_updates.inc();
-            if let Some((offer, room)) = outcome.seed {
+            if let Some((offer, free_space)) = outcome.seed {
                 updater.lock().seeding = Some(offer.clone());
-                seeding.spawn(seed::run(Arc::clone(nova), offer, room));
+                seeding.spawn(seed::run(Arc::clone(nova), offer, free_space));
             }
             if offering.is_empty() && !outcome.offers.is_empty() && std::mem::take(&mut may_offer) {
                 offering.spawn(offer_all(Arc::clone(lazy), outcome.offers));

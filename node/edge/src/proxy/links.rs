@@ -6,16 +6,16 @@ use glimpse_client::header_text;
 use http::{HeaderMap, HeaderValue, header};
 use serde_json::Value;
 
-use crate::{data::DataPlane, error::EdgeError, upstream::Endpoint};
+use crate::{data::EdgePlane, error::EdgeError, upstream::Endpoint};
 
 /// Rewrites the links in the response to one request.
 pub(crate) struct Links<'a> {
-    plane: &'a DataPlane,
+    plane: &'a EdgePlane,
     request: &'a HeaderMap,
 }
 
 impl<'a> Links<'a> {
-    pub(crate) fn new(plane: &'a DataPlane, request: &'a HeaderMap) -> Self {
+    pub(crate) fn new(plane: &'a EdgePlane, request: &'a HeaderMap) -> Self {
         Self { plane, request }
     }
 

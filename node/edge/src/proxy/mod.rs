@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 
 use self::{links::Links, outgoing::OutgoingBody};
 use crate::{
-    data::{DataPlane, Tee},
+    data::{EdgePlane, Tee},
     documents::Documents,
     error::EdgeError,
     upstream::{PoolKind, UploadProgress, UpstreamBody},
@@ -26,7 +26,7 @@ const MAX_QUEUED_INTERIMS: usize = 4;
 
 /// Proxies a request whose hop-by-hop headers have already been removed. The body is also copied to `tee`, if given.
 pub(crate) async fn proxy_request(
-    plane: &DataPlane,
+    plane: &EdgePlane,
     head: &Parts,
     body: Body,
     tee: Option<&Tee>,
@@ -79,7 +79,7 @@ pub(crate) async fn proxy_request(
 
 /// Converts the upstream's response into this edge's response, rewriting its headers and links.
 async fn relay(
-    plane: &DataPlane,
+    plane: &EdgePlane,
     request: &Parts,
     response: http::Response<UpstreamBody>,
     is_document: bool,

@@ -2,7 +2,7 @@
 
 use crate::{
     error::EdgeError,
-    nova::{plan::NO_ROOM, qcow2::Qcow2Error},
+    nova::{plan::NO_SPACE, qcow2::Qcow2Error},
 };
 
 /// The reason why the edge cannot supply a lazy image, or one of its chunks.
@@ -15,8 +15,8 @@ pub(super) enum LazyError {
     #[error("{0}")]
     Denied(EdgeError),
     /// The complete image would exceed the budget or the free disk space.
-    #[error("{}", NO_ROOM)]
-    NoRoom,
+    #[error("{}", NO_SPACE)]
+    NoSpace,
     /// The file system refused to reserve the image's disk space.
     #[error("{0}")]
     DiskFull(String),

@@ -152,7 +152,7 @@ impl LazyImage {
     /// Returns why the edge cannot complete the image, if it cannot.
     pub(super) fn refusal(&self) -> Option<OfferError> {
         match self.phase() {
-            Phase::Refused(LazyError::NoRoom) => Some(OfferError::NoRoom),
+            Phase::Refused(LazyError::NoSpace) => Some(OfferError::NoSpace),
             Phase::Refused(cause) => Some(OfferError::Refused(cause.to_string())),
             Phase::Filling(filler) => filler.denial().map(OfferError::Refused),
             Phase::Idle | Phase::Starting | Phase::Complete => None,

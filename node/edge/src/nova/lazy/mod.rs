@@ -43,7 +43,7 @@ pub(crate) use self::{
     image::{LazyState, LazyStatus},
 };
 use super::{
-    Nova, blocking, catalog::Offer, inventory::has_space_for, plan::NO_ROOM, qcow2::Qcow2Error,
+    Nova, blocking, catalog::Offer, inventory::has_space_for, plan::NO_SPACE, qcow2::Qcow2Error,
 };
 use crate::{account::AccountError, error::EdgeError};
 
@@ -57,8 +57,8 @@ pub(super) enum OfferError {
     #[error("{0}")]
     Refused(String),
     /// Like `Refused`, but because the image exceeds the budget or the free disk space.
-    #[error("{}", NO_ROOM)]
-    NoRoom,
+    #[error("{}", NO_SPACE)]
+    NoSpace,
     /// The image's data cannot be served on demand, so the image is left to Nova.
     #[error("{0}")]
     Unsuitable(String),
@@ -183,7 +183,7 @@ impl LazyImages {
             if !known.as_ref().is_some_and(|image| image.is_reserved())
                 && !has_space_for(&lazy.shared.nova, needed)?
             {
-                return Ok(Err(OfferError::NoRoom));
+                return Ok(Err(OfferError::NoSpace));
             }
             if let Some(image) = known {
                 return Ok(image.offer_again());

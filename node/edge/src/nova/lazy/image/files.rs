@@ -191,7 +191,7 @@ impl LazyImage {
             .needed_bytes()
             .saturating_sub(filler.backing.disk_usage()?);
         if !has_space_for(&self.shared.nova, needed)? {
-            return Ok(Err(LazyError::NoRoom));
+            return Ok(Err(LazyError::NoSpace));
         }
         match filler.reserve() {
             Err(cause)

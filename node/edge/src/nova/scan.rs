@@ -43,7 +43,7 @@ impl Disks {
 }
 
 /// One of the edge's files with all that is known about it.
-pub(super) struct SurveyedFile<'a> {
+pub(super) struct ScannedFile<'a> {
     pub(super) file: OwnFile,
     pub(super) facts: FileFacts,
     /// The offer that the file satisfies, if there is one.
@@ -54,7 +54,7 @@ pub(super) struct SurveyedFile<'a> {
     pub(super) reason: String,
 }
 
-impl SurveyedFile<'_> {
+impl ScannedFile<'_> {
     /// Marks the file as not wanted.
     pub(super) fn reject(&mut self, reason: impl ToString) {
         (self.facts.is_wanted, self.reason) = (Some(false), reason.to_string());
@@ -75,12 +75,12 @@ pub(super) fn survey<'a>(
     catalog: Option<&'a Catalog>,
     disks: &Disks,
     no_links: Option<&str>,
-) -> io::Result<Vec<SurveyedFile<'a>>> {
+) -> io::Result<Vec<ScannedFile<'a>>> {
     let status = |file: &OwnFile| lazy.status(file.name).filter(|_| file.seeded_as.is_none());
     let statuses = Vec::from_iter(files.iter().map(status));
     // Read the names after the statuses, so that an image that is just being offered does not look withdrawn.
     let offered: HashSet<_> = lazy.names().into_iter().collect();
-    let mut surveyed = Vec::new();
+    let mut scanned = Vec::new();
     for (file, status) in files.into_iter().zip(statuses) {
         let is_seed = file.seeded_as.is_some();
         let state = status.as_ref().map(|status| status.state);
@@ -93,7 +93,7 @@ pub(super) fn survey<'a>(
                 .clone()
                 .or(is_removed.then(|| "its file is being removed".to_owned()))
         });
-        let mut found = SurveyedFile {
+        let mut found = ScannedFile {
             facts: FileFacts {
                 is_wanted: catalog.map(|_| offer.is_ok()),
                 attachment: file.attachment(nova.base.entry(file.name.id)?),
@@ -120,9 +120,9 @@ pub(super) fn survey<'a>(
         {
             found.reject("its file has another owner now, and is made again");
         }
-        surveyed.push(found);
+        scanned.push(found);
     }
-    Ok(surveyed)
+    Ok(scanned)
 }
 
 /// Returns the offer that a file satisfies, or why there is none. A complete file satisfies both modes.
