@@ -3,8 +3,8 @@
 //! The edge changes only the cache entries that it created. While an instance's disk uses an entry, the edge keeps the
 //! entry and its format.
 //!
-//! An *entry* is an image's file or link in Nova's cache. To *offer* an image is to prepare a file for it and create its
-//! entry. To *withdraw* it is to remove both once nothing uses them.
+//! An *entry* is an image's file or link in Nova's cache. To *offer* an image is to prepare a file for it and create
+//! its entry. To *withdraw* it is to remove both once nothing uses them.
 //!
 //! | Module | Contents |
 //! | --- | --- |
