@@ -29,7 +29,7 @@ use http_body::{Frame, SizeHint};
 use crate::{
     authorization::Authorization,
     caller::Caller,
-    data::{ChunkStream, DataPlane, DownloadVerifier, Reader, VerifiedBy},
+    data::{ChunkStream, DownloadVerifier, EdgePlane, Reader, VerifiedBy},
     error::EdgeError,
     headers::{CACHE_STATUS, VERIFIED},
     offline,
@@ -45,7 +45,7 @@ const MAX_INTERACTIVE_READ_BYTES: u64 = 64 << 20;
 
 /// Handles `GET` and `HEAD /v2/images/{id}/file`.
 pub(crate) async fn file(
-    plane: &Arc<DataPlane>,
+    plane: &Arc<EdgePlane>,
     caller: &Arc<Caller>,
     granted: Authorization,
     head: &Parts,
@@ -193,8 +193,8 @@ async fn streaming_body(
     let state = (chunks, reader.clone(), part, verifier, Duration::ZERO);
     let pieces = stream::try_unfold(
         state,
-        move |(mut chunks, reader, part, mut verifier, patience)| async move {
-            let Some(chunk) = chunks.next_within(patience).await? else {
+        move |(mut chunks, reader, part, mut verifier, retry_timeout)| async move {
+            let Some(chunk) = chunks.next_within(retry_timeout).await? else {
                 return Ok(None);
             };
             if let Some(verifier) = &verifier {
@@ -205,8 +205,11 @@ async fn streaming_body(
             }
             let piece = slice_chunk(&chunk.bytes, chunk.index, &part);
             reader.count_served(piece.len(), chunk.was_cached);
-            let patience = reader.plane.config.edge.link.patience;
-            Ok(Some((piece, (chunks, reader, part, verifier, patience))))
+            let retry_timeout = reader.plane.config.edge.link.patience;
+            Ok(Some((
+                piece,
+                (chunks, reader, part, verifier, retry_timeout),
+            )))
         },
     );
     let continuation = async {
@@ -270,19 +273,14 @@ pub(crate) fn manifest(granted: &Authorization) -> Result<Response, EdgeError> {
     Ok(([(header::CONTENT_TYPE, OCTETS), (header::ETAG, etag)], body).into_response())
 }
 
-/// Handles `GET .../glimpse/v1/chunks`.
-pub(crate) async fn chunks(
-    plane: &Arc<DataPlane>,
-    caller: &Arc<Caller>,
-    granted: Authorization,
-    head: &Parts,
-) -> Result<Response, EdgeError> {
+/// Handles `GET .../glimpse/v1/chunks`. The request decides the reader's priority.
+pub(crate) async fn chunks(mut reader: Reader, head: &Parts) -> Result<Response, EdgeError> {
     // An edge sends no block deltas, so it declines a base image instead of making its upstream index it.
     if head.uri.query().is_some_and(delta_base::is_inquiry) {
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
-    let indexes = batch::indexes(head.uri.query(), granted.image.chunk_count());
-    let indexes = indexes.filter(|_| granted.image.verified_by().is_some());
+    let indexes = batch::indexes(head.uri.query(), reader.image.chunk_count());
+    let indexes = indexes.filter(|_| reader.image.verified_by().is_some());
     let indexes = indexes.ok_or(EdgeError::Uncacheable(
         "the requested chunk indexes are invalid",
     ))?;
@@ -292,12 +290,7 @@ pub(crate) async fn chunks(
         _ if head.headers.contains_key("priority") => Priority::Interactive,
         _ => Priority::Bulk,
     };
-    let reader = Reader::new(
-        plane,
-        caller,
-        granted.image,
-        priority.lowered(&head.headers),
-    );
+    reader.priority = priority.lowered(&head.headers);
     reader.image.touch();
     let chunks = ChunkStream::new(reader.clone(), indexes);
     let state = (reader.slot()?, chunks, reader);

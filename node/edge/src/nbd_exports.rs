@@ -36,7 +36,9 @@ pub(crate) async fn bind(
     let server = Server::<CachedDisk> {
         source: Arc::new(Exports {
             edge: Arc::clone(edge),
-            account: Account::new(&edge.plane, "an NBD listener", move || login.cloud()),
+            account: Account::new(&edge.plane, "an NBD listener", move || {
+                login.cloud().map_err(anyhow::Error::msg)
+            }),
         }),
         image: config.image.parse().ok(),
         limits: edge.config.edge.nbd_limits.clone(),
@@ -110,14 +112,17 @@ impl CachedDisk {
         let reader = &self.reader(caller).await?;
         reader.image.touch();
         reader.record_boot_read(range.clone());
-        let patience = reader.plane.config.edge.link.patience;
+        let retry_timeout = reader.plane.config.edge.link.patience;
         let piece = |(index, within): (u32, Range<usize>)| async move {
             let (chunk, was_cached) = match reader.chunk_if_ready(index) {
                 Some(chunk) => (chunk, true),
                 None => {
                     // This can still count as a cache hit: the chunk may be on disk and only need verifying.
                     let was_cached = reader.is_cached(index);
-                    (Box::pin(reader.chunk(index, patience)).await?, was_cached)
+                    (
+                        Box::pin(reader.chunk(index, retry_timeout)).await?,
+                        was_cached,
+                    )
                 }
             };
             reader.count_served(within.len(), was_cached);
@@ -150,10 +155,8 @@ impl Disk for CachedDisk {
 
     async fn check(&self) -> Result<(), DiskError> {
         let authorize = |caller| self.reader(caller);
-        self.exports
-            .account
-            .with_session(&self.session, authorize)
-            .await?;
+        let account = &self.exports.account;
+        account.with_session(&self.session, authorize).await?;
         Ok(())
     }
 
@@ -163,28 +166,16 @@ impl Disk for CachedDisk {
 
     async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, DiskError> {
         let read = |caller| self.read_range(caller, range.clone());
-        Ok(self
-            .exports
-            .account
-            .with_session(&self.session, read)
-            .await?)
+        let account = &self.exports.account;
+        Ok(account.with_session(&self.session, read).await?)
     }
 }
 
 impl From<AccountError> for DiskError {
     fn from(failure: AccountError) -> Self {
-        match failure {
-            AccountError::Login => Self::Failed(failure.to_string()),
-            AccountError::Edge(failure) => failure.into(),
-        }
-    }
-}
-
-impl From<EdgeError> for DiskError {
-    fn from(failure: EdgeError) -> Self {
-        match failure.is_denial() {
-            true => Self::Denied(failure.to_string()),
-            false => Self::Failed(failure.to_string()),
+        match &failure {
+            AccountError::Edge(cause) if cause.is_denial() => Self::Denied(cause.to_string()),
+            AccountError::Edge(_) | AccountError::Login => Self::Failed(failure.to_string()),
         }
     }
 }

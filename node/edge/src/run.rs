@@ -33,7 +33,7 @@ use crate::{
     authorization::{self, Authorizer, OfflineAuthorizer},
     clock,
     data::{
-        DataPlane, ImageTable, boots,
+        EdgePlane, ImageTable, boots,
         site::{self, Site},
     },
     documents::Documents,
@@ -73,9 +73,7 @@ impl RunningEdge {
             )));
         }
         let metrics = Arc::new(Metrics::new());
-        metrics
-            .node_start
-            .set((clock::now().0 / 1_000_000).cast_signed());
+        metrics.node_start.set(clock::unix_seconds().cast_signed());
         let mut api = bind_api(&config, &metrics)?;
         let site = &config.edge.site;
         let keys = (!site.listen.is_empty())
@@ -226,9 +224,9 @@ fn build(
         Some((cert, key)) => Some(Arc::new(Certificate::open(cert, key)?)),
         None => None,
     };
-    let plane = Arc::new(DataPlane {
+    let plane = Arc::new(EdgePlane {
         upstream: Upstream::new(&config.edge, &pseudonym, &metrics)
-            .map_err(StartError::Settings)?,
+            .map_err(|cause| StartError::Settings(cause.to_string()))?,
         cache: Cache::open(glimpse_config::cache_config(&config, data_dir))?,
         authorizations: AuthorizationCache::new(
             &config,

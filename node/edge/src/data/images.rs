@@ -21,7 +21,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::{sync::Semaphore, time::Instant};
 
 use super::{
-    DataPlane,
+    EdgePlane,
     image::{DataAttributes, DataTag, FetchMethod, Image, VerifiedBy},
 };
 use crate::{caller::Caller, error::EdgeError, headers::VERIFIED, state_file};
@@ -81,7 +81,7 @@ impl ImageTable {
 
     /// Saves the images that have changed, and deletes the files of images that are no longer in the table. Blocks on
     /// disk I/O.
-    pub(crate) fn save(&self) -> Result<(), String> {
+    pub(crate) fn save(&self) -> std::io::Result<()> {
         let _saving = self.saving.lock();
         let is_known = |name: &str| {
             name.parse()
@@ -113,7 +113,7 @@ impl ImageTable {
 
     /// Returns how the image with this id was last fetched from the upstream.
     pub(crate) fn fetch_method(&self, id: ImageId) -> Option<FetchMethod> {
-        self.all.read().get(&id).map(|image| image.fetch_method())
+        self.get_by_id(id).map(|image| image.fetch_method())
     }
 
     /// Returns all images, most recently used first.
@@ -168,7 +168,7 @@ fn file_names(folder: &Path) -> impl Iterator<Item = String> + use<> {
 /// Returns the edge's `Image` for the JSON image record `record`, adding it to the image table if necessary. `download`
 /// holds the headers of a download that the upstream has just started for this client.
 pub(crate) async fn get_or_add_image(
-    plane: &Arc<DataPlane>,
+    plane: &Arc<EdgePlane>,
     caller: &Arc<Caller>,
     id: ImageId,
     record: &[u8],
@@ -231,7 +231,7 @@ fn manifest_name(etag: &str) -> Option<ManifestName> {
 /// Fetches an image's manifest, sharing one request among concurrent callers. Returns `None` if the upstream does not
 /// provide one.
 async fn manifest(
-    plane: &Arc<DataPlane>,
+    plane: &Arc<EdgePlane>,
     caller: &Arc<Caller>,
     image: &Image,
     name: ManifestName,
@@ -260,7 +260,7 @@ async fn manifest(
     }
 }
 
-impl DataPlane {
+impl EdgePlane {
     /// Discards everything that was fetched for an unverified image, aborts its transfers, and starts a backoff before
     /// it is fetched again.
     pub(super) fn discard(&self, image: &Image) -> EdgeError {

@@ -21,7 +21,7 @@ use http::{Method, Request, Response};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{DataPlane, FetchMethod, Image, batches::Batcher, origin};
+use super::{EdgePlane, FetchMethod, Image, batches::Batcher, origin};
 use crate::{
     caller::Caller,
     error::EdgeError,
@@ -46,7 +46,7 @@ pub(crate) const WRONG_CHUNK: EdgeError =
 /// Reads one image on behalf of one authorized client. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Reader {
-    pub(crate) plane: Arc<DataPlane>,
+    pub(crate) plane: Arc<EdgePlane>,
     pub(crate) caller: Arc<Caller>,
     pub(crate) image: Arc<Image>,
     pub(crate) priority: Priority,
@@ -58,7 +58,7 @@ pub(crate) struct Reader {
 
 impl Reader {
     pub(crate) fn new(
-        plane: &Arc<DataPlane>,
+        plane: &Arc<EdgePlane>,
         caller: &Arc<Caller>,
         image: Arc<Image>,
         priority: Priority,
@@ -79,6 +79,12 @@ impl Reader {
             priority,
             ..self.clone()
         }
+    }
+
+    /// Waits for a permit to fetch one chunk over the link, on behalf of the client's project.
+    pub(crate) async fn acquire_link(&self, priority: Priority) -> LinkPermit {
+        let project = self.caller.project.get();
+        self.plane.upstream.link.acquire(priority, project).await
     }
 
     /// Builds a `GET` request with the client's credentials and this reader's priority.
@@ -131,7 +137,7 @@ impl Reader {
 
     /// Returns true if the chunk at `index` is cached or all zeros.
     pub(crate) fn is_cached(&self, index: u32) -> bool {
-        self.count_cached(index..index + 1) == 1
+        self.plane.is_cached(&self.image, index)
     }
 
     /// Returns the chunk at `index` if it is available without waiting.
@@ -147,15 +153,19 @@ impl Reader {
         }
     }
 
-    /// Returns the chunk at `index`. If the link fails, retries for up to `patience`.
-    pub(crate) async fn chunk(&self, index: u32, patience: Duration) -> Result<Bytes, EdgeError> {
+    /// Returns the chunk at `index`. If the link fails, retries for up to `retry_timeout`.
+    pub(crate) async fn chunk(
+        &self,
+        index: u32,
+        retry_timeout: Duration,
+    ) -> Result<Bytes, EdgeError> {
         let (mut deadline, mut tries, mut delays) = (None, 0, BACKOFF.build());
         loop {
             let failure = match self.try_chunk(index).await {
                 Ok(bytes) => return Ok(bytes),
                 Err(failure) => failure,
             };
-            let deadline = *deadline.get_or_insert_with(|| Instant::now() + patience);
+            let deadline = *deadline.get_or_insert_with(|| Instant::now() + retry_timeout);
             tries += 1;
             let should_retry = match &failure {
                 EdgeError::Mismatch(_)
@@ -218,13 +228,7 @@ impl Reader {
         let permit = match needs_link() && is_owner() && !self.plane.upstream.is_offline() {
             true => {
                 self.prepare_delta(index).await;
-                Some(
-                    self.plane
-                        .upstream
-                        .link
-                        .acquire(self.priority, self.caller.project.get())
-                        .await,
-                )
+                Some(self.acquire_link(self.priority).await)
             }
             false => None,
         };
@@ -369,7 +373,7 @@ impl Reader {
     }
 }
 
-impl DataPlane {
+impl EdgePlane {
     /// Returns true if the whole image can be expected to stay in the cache for a while, which means that it needs at
     /// most half the cache.
     pub(super) fn has_room_for(&self, image: &Image) -> bool {
@@ -386,6 +390,11 @@ impl DataPlane {
             }
         }
         zeros + self.cache.count_held(&names)
+    }
+
+    /// Returns true if the chunk at `index` is cached or all zeros.
+    pub(crate) fn is_cached(&self, image: &Image, index: u32) -> bool {
+        self.count_cached(image, index..index + 1) == 1
     }
 
     /// Reads and verifies a chunk if it is cached. Never fetches it.

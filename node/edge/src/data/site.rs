@@ -19,7 +19,7 @@ use rustls::ClientConfig;
 use tokio::{net::lookup_host, time::timeout};
 
 use super::{
-    DataPlane, FetchMethod, Image, Reader,
+    EdgePlane, FetchMethod, Image, Reader,
     membership::{self, MemberList, Peer},
     revocation_sync::RevocationSync,
 };
@@ -188,7 +188,7 @@ async fn get(
 }
 
 /// Periodically resolves the site's addresses and checks the health of peers, for as long as the edge runs.
-pub(crate) async fn watch(plane: Arc<DataPlane>) {
+pub(crate) async fn watch(plane: Arc<EdgePlane>) {
     let Some(site) = &plane.site else {
         return;
     };
@@ -214,9 +214,8 @@ pub(crate) async fn watch(plane: Arc<DataPlane>) {
             if let Ok(at) = known.binary_search_by(|peer| peer.endpoint.url.cmp(url)) {
                 return Some(known[at].clone());
             }
-            let endpoint =
-                Endpoint::peer(url, ClientConfig::clone(&site.tls.client), config).ok()?;
-            Some(Peer::new(endpoint))
+            let tls = ClientConfig::clone(&site.tls.client);
+            Endpoint::new(url, tls, config, None).ok().map(Peer::new)
         });
         site.peers.store(Arc::new(peers.collect()));
         membership::check_peers(site, config.health_timeout).await;

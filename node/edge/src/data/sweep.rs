@@ -10,7 +10,7 @@ use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::timeout};
 
-use super::{DataPlane, Image, Reader, origin, splitter::ChunkSplitter};
+use super::{EdgePlane, Image, Reader, origin, splitter::ChunkSplitter};
 use crate::{error::EdgeError, upstream::Priority};
 
 type ChunkWaiters = HashMap<u32, Vec<oneshot::Sender<Result<Bytes, EdgeError>>>>;
@@ -21,7 +21,7 @@ pub(super) struct Sweep(Mutex<Option<ChunkWaiters>>);
 
 /// Rejects an image that is too large to stay in the cache, because each evicted chunk would cost another full
 /// download.
-pub(super) fn check_size(plane: &DataPlane, image: &Image) -> Result<(), EdgeError> {
+pub(super) fn check_size(plane: &EdgePlane, image: &Image) -> Result<(), EdgeError> {
     let too_large = EdgeError::Uncacheable(
         "the upstream does not support ranges, and the image is larger than half the cache",
     );
@@ -76,11 +76,7 @@ async fn sweep_once(reader: &Reader) -> Result<(), EdgeError> {
     for index in 0..image.chunk_count() {
         // Let more urgent fetches go first, by waiting for a link permit and releasing it at once. Limit the wait so
         // that the upstream does not close the idle connection.
-        let permit = reader
-            .plane
-            .upstream
-            .link
-            .acquire(Priority::Bulk, reader.caller.project.get());
+        let permit = reader.acquire_link(Priority::Bulk);
         drop(timeout(reader.plane.config.edge.health_timeout, permit).await);
         let chunk = splitter.next(image.chunk_len(index)).await?;
         if chunk.len() < image.chunk_len(index) as usize {

@@ -15,9 +15,9 @@ use super::{
     Nova,
     base::if_exists,
     lazy::{LazyImages, LazyState},
-    plan::{Attachment, FileAction, FileFacts},
+    plan::{Attachment, FileAction},
     report::State,
-    survey::{Disks, SurveyedFile},
+    scan::{Disks, ScannedFile},
 };
 
 /// The files whose entries are about to be removed, each with the start of its wait and its modification time then.
@@ -30,7 +30,7 @@ pub(super) type Withdrawals = HashMap<PathBuf, (Instant, SystemTime)>;
 pub(super) fn apply(
     nova: &Nova,
     lazy: &LazyImages,
-    found: &SurveyedFile<'_>,
+    found: &ScannedFile<'_>,
     action: FileAction,
     withdrawals: &mut Withdrawals,
 ) -> io::Result<bool> {
@@ -74,7 +74,7 @@ pub(super) fn apply(
     Ok(false)
 }
 
-fn remove_entry(nova: &Nova, found: &SurveyedFile<'_>) -> io::Result<bool> {
+fn remove_entry(nova: &Nova, found: &ScannedFile<'_>) -> io::Result<bool> {
     let (file, locked) = (&found.file, nova.base.lock(found.file.name.id)?);
     let is_unused = file.attachment(locked.entry()?) == found.facts.attachment
         && fs::metadata(&file.path)?.modified()? == file.modified
@@ -88,25 +88,20 @@ fn remove_entry(nova: &Nova, found: &SurveyedFile<'_>) -> io::Result<bool> {
 /// Returns the state of a file's image after `action` has succeeded, with its reason. `no_links` is the reason why the
 /// edge can make no links, if there is one.
 pub(super) fn describe(
-    found: &SurveyedFile<'_>,
+    found: &ScannedFile<'_>,
     action: FileAction,
     no_links: Option<&str>,
 ) -> (State, Option<String>) {
-    let FileFacts {
-        is_wanted,
-        attachment,
-        has_disks,
-        is_open,
-        ..
-    } = found.facts;
+    let facts = found.facts;
+    let attachment = facts.attachment;
     let no_links = no_links.map(str::to_owned);
     let hold = match found.status.as_ref().and_then(|status| status.held_for) {
         None => String::new(),
         Some(time) if time.is_zero() => "; the upstream does not hold it".to_owned(),
         Some(time) => format!("; the upstream holds it for {} min", time.as_secs() / 60),
     };
-    if is_wanted == Some(false) {
-        let user = match (has_disks, is_open) {
+    if facts.is_wanted == Some(false) {
+        let user = match (facts.has_disks, facts.is_open) {
             (true, _) => "; an instance's disk still uses it",
             (false, true) => "; a guest still has it open",
             (false, false) => "",
@@ -122,14 +117,10 @@ pub(super) fn describe(
     if matches!(action, FileAction::RemoveLink | FileAction::Delete)
         || (attachment, action) == (Attachment::Absent, FileAction::Keep)
     {
-        return (
-            if no_links.is_some() {
-                State::Skipped
-            } else {
-                State::Waiting
-            },
-            no_links,
-        );
+        return match no_links {
+            Some(_) => (State::Skipped, no_links),
+            None => (State::Waiting, None),
+        };
     }
     let is_link = attachment == Attachment::Link || action == FileAction::InstallLink;
     match (&found.status, is_link) {

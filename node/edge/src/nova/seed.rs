@@ -42,7 +42,7 @@ const WINDOW_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) enum SeedError {
     /// Seeding needs this many bytes of disk space, which is more than it was given.
     #[error("it needs {0} bytes of disk space")]
-    NoRoom(u64),
+    NoSpace(u64),
     /// The image failed the format check, the hash check or the conversion. Another attempt would download it in vain.
     #[error("{0}")]
     Refused(String),
@@ -54,12 +54,12 @@ pub(super) enum SeedError {
     Disk(#[from] io::Error),
 }
 
-/// Seeds one image, using at most `room` bytes of disk space at any time.
-pub(super) async fn run(nova: Arc<Nova>, offer: Offer, room: u64) -> Result<(), SeedError> {
+/// Seeds one image, using at most `free_space` bytes of disk space at any time.
+pub(super) async fn run(nova: Arc<Nova>, offer: Offer, free_space: u64) -> Result<(), SeedError> {
     let reader = nova.reader(offer.name, Priority::Prefetch).await?;
     let needed = reader.image.needed_bytes();
-    if needed > room {
-        return Err(SeedError::NoRoom(needed));
+    if needed > free_space {
+        return Err(SeedError::NoSpace(needed));
     }
     let seeds = nova.base.seeds();
     let mut path = inventory::partial_path(&nova);
@@ -79,8 +79,8 @@ pub(super) async fn run(nova: Arc<Nova>, offer: Offer, room: u64) -> Result<(), 
             .await
             .map_err(conversion_failed)?
             .saturating_add(needed);
-        if needed > room {
-            return Err(SeedError::NoRoom(needed));
+        if needed > free_space {
+            return Err(SeedError::NoSpace(needed));
         }
         file = create(&nova, &path).await?;
         qemu_img
@@ -96,6 +96,10 @@ pub(super) async fn run(nova: Arc<Nova>, offer: Offer, room: u64) -> Result<(), 
         File::open(seeds)?.sync_all()
     };
     Ok(blocking(finish).await?)
+}
+
+fn refused(cause: impl ToString) -> SeedError {
+    SeedError::Refused(cause.to_string())
 }
 
 fn conversion_failed(cause: String) -> SeedError {
@@ -146,12 +150,10 @@ async fn download(
                 chunks = ChunkStream::new(reader.clone(), next..image.chunk_count());
                 continue;
             }
-            Err(cause @ EdgeError::Mismatch(_)) => {
-                return Err(SeedError::Refused(cause.to_string()));
-            }
+            Err(cause @ EdgeError::Mismatch(_)) => return Err(refused(cause)),
             Err(failure) => return Err(failure.into()),
         };
-        check.update(&bytes).map_err(SeedError::Refused)?;
+        check.update(&bytes).map_err(refused)?;
         hashers.update(&bytes).await.or(Err(EdgeError::Busy))?;
         let (nova, file, offset) = (Arc::clone(nova), Arc::clone(file), chunk_offset(next));
         blocking(move || write_chunk(&nova, &file, offset, &bytes)).await?;
@@ -161,16 +163,14 @@ async fn download(
     if !hex::encode(digests.signed).eq_ignore_ascii_case(expected) {
         // The edge's own verification evicts the chunks, so that no other client gets them.
         drop(reader.verify().await);
-        return Err(SeedError::Refused(
-            EdgeError::Mismatch(Duration::ZERO).to_string(),
-        ));
+        return Err(refused(EdgeError::Mismatch(Duration::ZERO)));
     }
-    check.finish().map_err(SeedError::Refused)
+    check.finish().map_err(refused)
 }
 
 /// Appends a chunk, leaving holes for its blocks of zeros.
 fn write_chunk(nova: &Nova, file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
-    // Instances' disks grow too, so the room at the start is no guarantee.
+    // Instances' disks grow too, so the free space at the start is no guarantee.
     if DiskSpace::of(&nova.base.instances)?.free < nova.config.min_free_space {
         return Err(io::Error::other(
             "less than edge.nova.min_free_space is free",
