@@ -102,7 +102,12 @@ impl Worker for Cleaner {
     }
 
     fn report(&self) -> Report {
-        self.schedule.report(self.totals.clone())
+        Report {
+            found: self.totals.found,
+            healed: self.totals.healed,
+            findings: self.totals.findings.clone(),
+            ..self.schedule.report(self.services.registry.clock())
+        }
     }
 }
 

@@ -10,6 +10,7 @@ use glimpse_data::{peers::reports, services::Services};
 use glimpse_registry::{
     View,
     cluster::Node,
+    image::Timestamp,
     task::{Source, Task, TaskId, TaskKind},
 };
 use glimpse_store::Listed;
@@ -18,7 +19,9 @@ use tokio::{
     time::{Duration, Instant, timeout},
 };
 
-use crate::{Progress, Report, StepError, Worker, jobs::ImportJob};
+use crate::{
+    Progress, Report, StepError, Worker, framework::pass_schedule::PassSchedule, jobs::ImportJob,
+};
 
 /// How often to poll for tasks. A task created on this node wakes the importer immediately. Not configurable; the
 /// reaper polls as often and as cheaply.
@@ -31,26 +34,29 @@ const MAX_EXPIRED_PER_STEP: usize = 256;
 pub struct Importer {
     services: Arc<Services>,
     jobs: JoinSet<()>,
-    next_sweep: Instant,
+    /// The schedule of the sweeps of staging.
+    schedule: PassSchedule,
     /// Staged files that the last sweep of staging found to be unused. The next sweep removes those that still are.
     suspects: Vec<Listed>,
     /// When another node last reported holding the token of an unclaimed `glance-download` task. Until the first
     /// report, it is the time when this node first saw the task.
     token_last_seen: HashMap<TaskId, Instant>,
-    /// The importer's status. `passes` counts the sweeps of staging, and `backlog` the open tasks of all nodes.
-    report: Report,
+    removed_files: u64,
+    /// When each open task of any node was created.
+    backlog: Vec<Timestamp>,
 }
 
 impl Importer {
     /// Creates an importer with no running jobs.
     pub fn from_services(services: Arc<Services>) -> Self {
         Self {
+            schedule: PassSchedule::immediate(services.config.workers.reaper.sweep_interval),
             services,
             jobs: JoinSet::new(),
-            next_sweep: Instant::now(),
             suspects: Vec::new(),
             token_last_seen: HashMap::new(),
-            report: Report::default(),
+            removed_files: 0,
+            backlog: Vec::new(),
         }
     }
 
@@ -61,8 +67,7 @@ impl Importer {
             }
         }
         let open = self.open_tasks()?;
-        self.report.backlog = open.len() as u64;
-        self.report.backlog_since = open.iter().map(|task| task.created_at).min();
+        self.backlog = open.iter().map(|task| task.created_at).collect();
         if open.is_empty() {
             return Ok(());
         }
@@ -157,7 +162,7 @@ impl Importer {
     }
 
     async fn sweep(&mut self) -> Result<(), StepError> {
-        if self.next_sweep > Instant::now() {
+        if !self.schedule.is_interval_over() {
             return Ok(());
         }
         // Do one linearizable read, so that local reads during the sweep are at least as recent.
@@ -178,19 +183,13 @@ impl Importer {
                 "removed staged files that are no longer needed"
             );
         }
-        let now = registry.clock();
-        let mut interval = self.services.config.workers.reaper.sweep_interval;
+        self.schedule.record_pass(registry.clock());
+        let interval = self.services.config.workers.reaper.sweep_interval;
         if !self.suspects.is_empty() {
             // Sweep again soon to remove the unused files: uploads need the space, and no other node is involved.
-            interval = interval.min(POLL_INTERVAL);
+            self.schedule.run_after(interval.min(POLL_INTERVAL));
         }
-        self.next_sweep = Instant::now() + interval;
-        let report = &mut self.report;
-        report.passes += 1;
-        report.last_pass = Some(now);
-        report.next_pass = Some(now.plus(interval));
-        report.found += (unfinished + removed) as u64;
-        report.healed = report.found;
+        self.removed_files += (unfinished + removed) as u64;
         Ok(())
     }
 }
@@ -233,13 +232,17 @@ impl Worker for Importer {
     }
 
     fn hurry(&mut self) {
-        self.next_sweep = Instant::now();
+        self.schedule.run_now();
     }
 
     fn report(&self) -> Report {
         Report {
             details: serde_json::json!({"jobs": self.jobs.len()}),
-            ..self.report.clone()
+            found: self.removed_files,
+            healed: self.removed_files,
+            backlog: self.backlog.len() as u64,
+            backlog_since: self.backlog.iter().min().copied(),
+            ..self.schedule.report(self.services.registry.clock())
         }
     }
 }

@@ -397,15 +397,15 @@ impl Worker for Prefetcher {
         };
         let failures = self.services.data.cached.failures().into_iter();
         let findings = failures.map(abandoned_finding).chain(self.would_fetch());
-        self.schedule.report(Report {
+        Report {
             cursor: self.job.as_ref().map(cursor),
             found: self.queued,
             healed: self.fetched,
             backlog: self.waiting.len() as u64,
             backlog_since: self.waiting.values().min().copied(),
             findings: findings.collect(),
-            ..Report::default()
-        })
+            ..self.schedule.report(self.services.registry.clock())
+        }
     }
 }
 

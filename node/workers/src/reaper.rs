@@ -50,14 +50,12 @@ use glimpse_data::{
     stores::late_deletes,
     upload::dead_upload::{CleanupError, DeadUpload, clean_up_upload},
 };
-use tokio::{
-    sync::watch,
-    time::{Instant, timeout},
-};
+use tokio::{sync::watch, time::timeout};
 
 use self::decide::{Removal, UploadFacts, UploadState};
 use crate::{
     Progress, RateLimit, Report, StepError, Worker, copies::storage_context::StorageContext,
+    framework::pass_schedule::PassSchedule,
 };
 
 pub use self::sweep::diagnose_stores;
@@ -74,11 +72,11 @@ pub struct Reaper {
     wake: watch::Receiver<()>,
     /// The last manifest that the previous sweep for unused manifests examined. The next sweep starts after it.
     manifests_after: Option<glimpse_cache::ManifestName>,
-    next_manifests: Instant,
+    manifest_sweeps: PassSchedule,
     /// When to next search for soft-deleted images whose retention period has ended.
-    next_deleted: Instant,
+    purges: PassSchedule,
     /// When to next search staging for objects whose quarantine has ended.
-    next_staging: Instant,
+    staging_sweeps: PassSchedule,
 }
 
 impl Reaper {
@@ -95,15 +93,22 @@ impl Reaper {
     }
 
     fn with_collector(services: Arc<Services>, collector: Collector) -> Self {
+        let config = collector.config.clone();
+        // The search for soft-deleted images is a linear scan, so it is not run on every step. It runs even if
+        // `keep_deleted` is zero, to find images that were deleted while it was set.
+        let purge_interval = match config.keep_deleted {
+            Duration::ZERO => MAX_DELETION_LAG,
+            retention => (retention / 16).min(MAX_DELETION_LAG),
+        };
         Self {
-            config: collector.config.clone(),
+            manifest_sweeps: PassSchedule::immediate(config.sweep_interval),
+            purges: PassSchedule::immediate(purge_interval),
+            staging_sweeps: PassSchedule::immediate(config.sweep_interval),
+            config,
             collector,
             wake: services.data.reaper_wake.subscribe(),
             services,
             manifests_after: None,
-            next_manifests: Instant::now(),
-            next_deleted: Instant::now(),
-            next_staging: Instant::now(),
         }
     }
 
@@ -114,7 +119,7 @@ impl Reaper {
         // they stay.
         let are_others =
             self.config.keep_deleted.is_zero() && self.services.config.registry.is_database();
-        if are_others || self.store().is_some() || self.next_deleted > Instant::now() {
+        if are_others || self.store().is_some() || !self.purges.is_interval_over() {
             return Ok(());
         }
         let registry = &self.services.registry;
@@ -147,13 +152,7 @@ impl Reaper {
                 break;
             }
         }
-        // The search for soft-deleted images is a linear scan, so it is not run on every step. It runs even if
-        // `keep_deleted` is zero, to find images that were deleted while it was set.
-        let pause = match self.config.keep_deleted.is_zero() {
-            true => MAX_DELETION_LAG,
-            false => (self.config.keep_deleted / 16).min(MAX_DELETION_LAG),
-        };
-        self.next_deleted = Instant::now() + pause;
+        self.purges.start_pass();
         Ok(())
     }
 
@@ -260,10 +259,10 @@ impl Reaper {
 
     /// Deletes the objects in staging whose quarantine has ended.
     async fn sweep_staging(&mut self) -> Result<(), StepError> {
-        if self.next_staging > Instant::now() {
+        if !self.staging_sweeps.is_interval_over() {
             return Ok(());
         }
-        self.next_staging = Instant::now() + self.config.sweep_interval;
+        self.staging_sweeps.start_pass();
         let staging = &self.services.staging.named;
         let mut objects = quarantined::in_staging(staging).await?;
         self.collector.delete_expired(staging, &mut objects).await
@@ -355,8 +354,9 @@ impl Worker for Reaper {
     /// Makes all of the reaper's scans and retries due now. Grace periods are not shortened.
     fn hurry(&mut self) {
         self.collector.run_now();
-        let now = Instant::now();
-        (self.next_manifests, self.next_deleted, self.next_staging) = (now, now, now);
+        self.manifest_sweeps.run_now();
+        self.purges.run_now();
+        self.staging_sweeps.run_now();
     }
 
     fn store(&self) -> Option<&str> {

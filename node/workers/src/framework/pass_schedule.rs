@@ -1,93 +1,252 @@
-//! Schedules a worker's passes by a cron expression or an operator's request. A pass is one round through everything
-//! that the worker looks after.
+//! Schedules a worker's passes by an interval, a cron expression or an operator's request. A pass is one round through
+//! everything that the worker looks after.
+//!
+//! Intervals run on the monotonic clock. Cron expressions and times from a checkpoint need the wall clock, which may
+//! jump. [`PassSchedule::due_after`] has the rule for that.
 
 use std::time::Duration;
 
 use glimpse_config::Schedule;
 use glimpse_registry::image::Timestamp;
+use tokio::time::Instant;
 
 use crate::Report;
 
-/// Maximum time between checks of the wall clock, which may jump.
-const POLL_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum time between checks of the wall clock.
+pub(crate) const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Tracks when a worker's next pass is due. A pass missed during a pause runs afterwards, but one missed while no
-/// process was running does not.
+/// How far in the future the last pass may be dated before the node concludes that a clock was wrong.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
+
+/// Tracks when a worker's next pass is due, and counts its passes. By default, passes run only on request.
+#[derive(Default)]
 pub(crate) struct PassSchedule {
-    schedule: Schedule,
-    next: Option<Timestamp>,
+    cron: Schedule,
+    interval: Option<Duration>,
+    /// When the current interval ends.
+    deadline: Option<Instant>,
+    /// The time after which the next match of `cron` is due.
+    cron_since: Option<Timestamp>,
     run_requested: bool,
     last: Option<Timestamp>,
     passes: u64,
 }
 
 impl PassSchedule {
-    pub(crate) fn new(schedule: &Schedule, now: Timestamp) -> Self {
+    /// Schedules a pass at each time after `now` that `cron` matches.
+    pub(crate) fn new(cron: &Schedule, now: Timestamp) -> Self {
         Self {
-            schedule: schedule.clone(),
-            next: schedule.next_after(now),
-            run_requested: false,
-            last: None,
-            passes: 0,
+            cron: cron.clone(),
+            cron_since: Some(now),
+            ..Self::default()
         }
     }
 
+    /// Schedules a pass now, and then one per `interval`.
+    pub(crate) fn immediate(interval: Duration) -> Self {
+        Self {
+            interval: Some(interval),
+            deadline: Some(Instant::now()),
+            ..Self::default()
+        }
+    }
+
+    /// Schedules a pass after each `interval`, or none if it is zero.
+    pub(crate) fn delayed(interval: Duration) -> Self {
+        let mut schedule = Self {
+            interval: (!interval.is_zero()).then_some(interval),
+            ..Self::default()
+        };
+        schedule.restart_interval();
+        schedule
+    }
+
+    /// Makes a pass due until the next one starts.
     pub(crate) fn run_now(&mut self) {
         self.run_requested = true;
     }
 
-    /// Returns true if a pass is due. It stays due until [`Self::record_pass`] is called.
-    pub(crate) fn is_due(&mut self, now: Timestamp) -> bool {
-        // If the wall clock was set back, the next pass may be scheduled too far ahead, so bring it forward.
-        self.next = self.next.min(self.schedule.next_after(now));
-        self.run_requested || self.next.is_some_and(|next| next <= now)
+    /// Replaces the rest of the current interval with `delay`.
+    pub(crate) fn run_after(&mut self, delay: Duration) {
+        self.deadline = Instant::now().checked_add(delay);
     }
 
-    pub(crate) fn record_pass(&mut self, now: Timestamp) {
-        (self.next, self.last) = (self.schedule.next_after(now), Some(now));
+    pub(crate) fn restart_interval(&mut self) {
+        self.deadline = self.interval.and_then(|it| Instant::now().checked_add(it));
+    }
+
+    /// Records the start of a pass, which fulfills the requests so far and restarts the interval.
+    pub(crate) fn start_pass(&mut self) {
         self.run_requested = false;
+        self.restart_interval();
+    }
+
+    /// Counts a completed pass. A request that came since its start stays due.
+    pub(crate) fn finish_pass(&mut self, now: Timestamp) {
+        self.cron_since = self.cron_since.and(Some(now));
+        self.last = Some(now);
         self.passes += 1;
+    }
+
+    /// Records a whole pass at its end, so that a pass that fails stays due.
+    pub(crate) fn record_pass(&mut self, now: Timestamp) {
+        self.start_pass();
+        self.finish_pass(now);
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.deadline
+    }
+
+    /// Returns true if the interval has ended or a pass was requested.
+    pub(crate) fn is_interval_over(&self) -> bool {
+        self.run_requested || self.deadline.is_some_and(|at| at <= Instant::now())
+    }
+
+    pub(crate) fn is_due(&self, now: Timestamp) -> bool {
+        self.is_interval_over() || self.is_due_after(self.cron_since, now)
+    }
+
+    /// Returns true if a pass is due for a worker that stores the time of its `last` one. Without such a time, only a
+    /// request makes a pass due.
+    pub(crate) fn is_due_after(&self, last: Option<Timestamp>, now: Timestamp) -> bool {
+        self.run_requested || self.due_after(last, now).is_some_and(|due| due <= now)
+    }
+
+    /// Returns when the pass after the one at `last` is due, by whichever clock gets there first. A pass that is dated
+    /// in the future must not suspend the schedule until then, so the next one is due at once.
+    pub(crate) fn due_after(&self, last: Option<Timestamp>, now: Timestamp) -> Option<Timestamp> {
+        let last = last?;
+        let due = match self.interval {
+            Some(interval) => last.plus(interval),
+            None => self.cron.next_after(last)?,
+        };
+        if last.since(now) > MAX_CLOCK_SKEW {
+            return Some(now);
+        }
+        Some(self.interval_end(now).map_or(due, |end| end.min(due)))
+    }
+
+    fn interval_end(&self, now: Timestamp) -> Option<Timestamp> {
+        Some(now.plus(self.deadline?.saturating_duration_since(Instant::now())))
+    }
+
+    pub(crate) fn next_pass(&self, now: Timestamp) -> Option<Timestamp> {
+        let by_cron = self.due_after(self.cron_since, now);
+        by_cron.or(self.interval_end(now))
     }
 
     /// Returns how long the worker can sleep before checking again.
     pub(crate) fn sleep_time(&self, now: Timestamp) -> Duration {
-        let until = |next: Timestamp| next.since(now);
-        self.next.map_or(POLL_INTERVAL, until).min(POLL_INTERVAL)
+        let left = self.next_pass(now).map(|next| next.since(now));
+        left.unwrap_or(Duration::MAX).min(CLOCK_POLL_INTERVAL)
     }
 
-    /// Returns `base` with the number of passes and the times of the last and the next pass filled in.
-    pub(crate) fn report(&self, base: Report) -> Report {
+    /// Returns a report with the number of passes and the times of the last and the next pass.
+    pub(crate) fn report(&self, now: Timestamp) -> Report {
         Report {
             passes: self.passes,
             last_pass: self.last,
-            next_pass: self.next,
-            ..base
+            next_pass: self.next_pass(now),
+            ..Report::default()
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::advance;
+
     use super::*;
 
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    fn minute(count: u64) -> Timestamp {
+        Timestamp(count * 60_000_000)
+    }
+
+    fn hourly_cron() -> PassSchedule {
+        PassSchedule::new(
+            &Schedule::try_from("@hourly".to_owned()).unwrap(),
+            minute(0),
+        )
+    }
+
     #[test]
-    fn a_pass_is_due_from_its_moment_until_it_is_done_wherever_the_clock_jumps() {
-        let minute = |count: u64| Timestamp(count * 60_000_000);
-        let hourly = Schedule::try_from("@hourly".to_owned()).unwrap();
-        let mut timetable = PassSchedule::new(&hourly, minute(0));
+    fn clock_jump_causes_one_cron_pass() {
+        let mut schedule = hourly_cron();
         for (now, is_due) in [
             (59, false),
             (60, true),
             (61, false),
             (9000, true),
-            (70, false),
+            (9001, false),
+            (70, true),
+            (71, false),
             (120, true),
+            (119, false),
+            (120, false),
         ] {
-            assert_eq!(timetable.is_due(minute(now)), is_due, "minute {now}");
+            assert_eq!(schedule.is_due(minute(now)), is_due, "minute {now}");
             if is_due {
-                assert!(timetable.is_due(minute(now)));
-                timetable.record_pass(minute(now));
+                schedule.record_pass(minute(now));
             }
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stored_time_survives_jumps_in_both_directions() {
+        for schedule in [hourly_cron(), PassSchedule::delayed(HOUR)] {
+            for (last, now, due) in [(60, 61, 120), (60, 9000, 120), (9000, 61, 61)] {
+                assert_eq!(
+                    schedule.due_after(Some(minute(last)), minute(now)),
+                    Some(minute(due))
+                );
+            }
+            assert!(!schedule.is_due_after(Some(minute(60)), minute(59)));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn backward_jump_does_not_extend_interval() {
+        let schedule = PassSchedule::delayed(HOUR);
+        assert!(!schedule.is_due_after(Some(minute(60)), minute(70)));
+        advance(HOUR).await;
+        assert!(schedule.is_due_after(Some(minute(60)), minute(70)));
+        assert!(!schedule.is_due_after(None, minute(70)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn interval_without_checkpoint_ignores_jumps() {
+        let mut schedule = PassSchedule::immediate(HOUR);
+        assert!(schedule.is_due(minute(600)));
+        schedule.record_pass(minute(600));
+        for now in [0, 9000] {
+            assert!(!schedule.is_due(minute(now)));
+            assert_eq!(schedule.next_pass(minute(now)), Some(minute(now + 60)));
+        }
+        advance(HOUR).await;
+        assert!(schedule.is_due(minute(0)));
+    }
+
+    #[test]
+    fn disabled_schedule_runs_only_on_request() {
+        let mut schedule = PassSchedule::delayed(Duration::ZERO);
+        for now in [0, 9000] {
+            assert!(!schedule.is_due_after(Some(minute(600)), minute(now)));
+        }
+        schedule.run_now();
+        assert!(schedule.is_due_after(None, minute(0)));
+    }
+
+    #[test]
+    fn request_during_pass_stays_due() {
+        let mut schedule = PassSchedule::delayed(HOUR);
+        schedule.start_pass();
+        schedule.run_now();
+        schedule.finish_pass(minute(1));
+        assert!(schedule.is_due(minute(1)));
+        schedule.start_pass();
+        assert!(!schedule.is_due(minute(1)));
     }
 }

@@ -16,10 +16,11 @@ use glimpse_registry::{
     outcome::Rejection,
     upkeep::UpkeepCommand,
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::{
-    Finding, Progress, RateLimit, Report, RetryTable, StepError, Work, Worker, framework::notes,
+    Finding, Progress, RateLimit, Report, RetryTable, StepError, Work, Worker,
+    framework::{notes, pass_schedule::PassSchedule},
 };
 
 /// What to do about an encryption key whose deletion is pending because its image was to be deleted.
@@ -73,12 +74,13 @@ pub struct Purger {
     /// The reason why each image's encryption key has not been deleted yet.
     causes: BTreeMap<ImageId, String>,
     retries: RetryTable<ImageId>,
-    next_pass: Instant,
+    schedule: PassSchedule,
     /// The last ID that the current pass over the IDs of deleted images has examined.
     after: Option<ImageId>,
     /// The number of IDs of deleted images that a dry run would have freed for reuse.
     would_free: u64,
-    totals: Report,
+    found: u64,
+    healed: u64,
 }
 
 impl Purger {
@@ -89,10 +91,11 @@ impl Purger {
             pending_deletions: BTreeMap::new(),
             causes: BTreeMap::new(),
             retries: RetryTable::new(&services.config.workers),
-            next_pass: Instant::now(),
+            schedule: PassSchedule::immediate(services.config.workers.purger.interval),
             after: None,
             would_free: 0,
-            totals: Report::default(),
+            found: 0,
+            healed: 0,
             services,
         }
     }
@@ -129,7 +132,7 @@ impl Purger {
         let new = deletions
             .keys()
             .filter(|it| !self.pending_deletions.contains_key(it));
-        self.totals.found += new.count() as u64;
+        self.found += new.count() as u64;
         self.retries.retain(|image| deletions.contains_key(image));
         self.causes.retain(|image, _| deletions.contains_key(image));
         self.pending_deletions = deletions;
@@ -159,7 +162,7 @@ impl Purger {
             KeyAction::Cancel => Ok(()),
             KeyAction::Delete => {
                 let deleted = deletion.delete_key(&services, image).await;
-                self.totals.healed += u64::from(deleted.is_ok());
+                self.healed += u64::from(deleted.is_ok());
                 deleted.map_err(|error| error.to_string())
             }
             KeyAction::GiveUp => {
@@ -185,7 +188,7 @@ impl Purger {
     /// needed, because the registry itself checks whether each ID may be freed.
     async fn free_ids(&mut self) -> Result<bool, Error> {
         let (registry, keep) = (self.services.registry.clone(), self.config.keep_ids);
-        if keep.is_zero() || Instant::now() < self.next_pass {
+        if keep.is_zero() || !self.schedule.is_interval_over() {
             return Ok(false);
         }
         let before = registry.clock().minus(keep);
@@ -198,21 +201,19 @@ impl Purger {
         if self.after.is_none() {
             self.would_free = 0;
         }
-        self.totals.found += count;
+        self.found += count;
         if self.is_dry_run() {
             self.would_free += count;
         } else if count > 0 {
             match registry.upkeep(UpkeepCommand::Purge { ids, before }).await {
-                Ok(()) => self.totals.healed += count,
+                Ok(()) => self.healed += count,
                 Err(Error::Rejected(Rejection::NodeTooOld)) => {}
                 Err(error) => return Err(error),
             }
         }
         self.after = seen.last().map(|(id, _)| *id);
         if self.after.is_none() {
-            self.next_pass = Instant::now() + self.config.interval;
-            self.totals.passes += 1;
-            self.totals.last_pass = Some(registry.clock());
+            self.schedule.record_pass(registry.clock());
         }
         Ok(self.after.is_some())
     }
@@ -237,7 +238,7 @@ impl Worker for Purger {
     }
 
     fn hurry(&mut self) {
-        self.next_pass = Instant::now();
+        self.schedule.run_now();
         self.retries.hurry();
     }
 
@@ -246,8 +247,7 @@ impl Worker for Purger {
     }
 
     fn report(&self) -> Report {
-        let left = self.next_pass.saturating_duration_since(Instant::now());
-        let next_pass = self.services.registry.clock().plus(left);
+        let passes = self.schedule.report(self.services.registry.clock());
         let ids = (self.would_free > 0).then(|| {
             let wrong = format!("{} are older than keep_ids", self.would_free);
             Finding::new("IDs of deleted images", wrong, "the purger would free them")
@@ -263,13 +263,15 @@ impl Worker for Purger {
         });
         let findings = ids.into_iter().chain(keys).take(Report::MOST_FINDINGS);
         Report {
-            next_pass: (!self.config.keep_ids.is_zero()).then_some(next_pass),
+            next_pass: passes.next_pass.filter(|_| !self.config.keep_ids.is_zero()),
+            found: self.found,
+            healed: self.healed,
             quarantined: self.retries.quarantined().count() as u64,
             cursor: self.after.map(|id| id.to_string()),
             backlog: self.pending_deletions.len() as u64,
             backlog_since: self.pending_deletions.values().map(|it| it.since).min(),
             findings: findings.collect(),
-            ..self.totals.clone()
+            ..passes
         }
     }
 }

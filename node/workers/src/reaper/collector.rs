@@ -22,7 +22,7 @@ use super::{Reaper, deletes::ReferenceScans, store_scan::StoreScan};
 use crate::{
     Progress, Report, RetryTable, StepError, Work, Worker as _,
     copies::storage_context::StorageContext,
-    framework::{notes, singleton_lease::SingletonLease},
+    framework::{notes, pass_schedule::PassSchedule, singleton_lease::SingletonLease},
 };
 
 /// The state with which one reaper removes queued deletions and orphans from its stores.
@@ -50,7 +50,7 @@ pub(crate) struct Collector {
     pub(super) scans: BTreeMap<String, StoreScan>,
     pub(super) references: ReferenceScans,
     /// When each store is next scanned. A store without an entry is due now.
-    pub(super) next_sweep: BTreeMap<String, Instant>,
+    pub(super) sweeps: BTreeMap<String, PassSchedule>,
     /// Running totals of scans, orphans and removals.
     pub(super) totals: Report,
 }
@@ -96,7 +96,7 @@ impl Collector {
             warned: None,
             scans: BTreeMap::new(),
             references: BTreeMap::new(),
-            next_sweep: BTreeMap::new(),
+            sweeps: BTreeMap::new(),
             totals: Report::default(),
         }
     }
@@ -128,7 +128,7 @@ impl Collector {
     /// Makes all scans and retries due now. Grace periods are not shortened.
     pub(super) fn run_now(&mut self) {
         self.failed.hurry();
-        self.next_sweep.clear();
+        self.sweeps.clear();
     }
 
     pub(super) fn report(&self) -> Report {
@@ -138,9 +138,9 @@ impl Collector {
         self.failed.tell(&mut report, |(_, image)| {
             format!("deleted data of image {image}")
         });
-        let next = self.next_sweep.values().min();
-        let left = next.map(|next| next.saturating_duration_since(Instant::now()));
-        report.next_pass = left.map(|left| self.storage.registry.clock().plus(left));
+        let now = self.storage.registry.clock();
+        let schedules = self.sweeps.values();
+        report.next_pass = schedules.filter_map(|it| it.next_pass(now)).min();
         let mut searched = BTreeMap::new();
         for (store, scan) in &self.scans {
             report.findings.extend(scan.findings(store, &self.config));

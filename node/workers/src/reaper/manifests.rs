@@ -10,7 +10,6 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use glimpse_cache::{ManifestName, Manifests};
 use glimpse_data::holds;
-use tokio::time::Instant;
 
 use super::Reaper;
 use crate::StepError;
@@ -21,10 +20,10 @@ const PAGE: usize = 64;
 impl Reaper {
     /// Examines the next `max_suspects` stored manifests and removes those that no image refers to, if a sweep is due.
     pub(super) async fn sweep_manifests(&mut self) -> Result<(), StepError> {
-        if self.next_manifests > Instant::now() {
+        if !self.manifest_sweeps.is_interval_over() {
             return Ok(());
         }
-        self.next_manifests = Instant::now() + self.config.sweep_interval;
+        self.manifest_sweeps.start_pass();
         let (after, limit) = (self.manifests_after, self.config.max_suspects);
         let list = self.with_manifest_store(move |store| store.list(after, limit));
         let page = list.await?;

@@ -10,7 +10,6 @@ use glimpse_data::{
 };
 use glimpse_registry::image::ImageId;
 use glimpse_store::Listed;
-use tokio::time::Instant;
 
 use super::{
     Collector,
@@ -18,7 +17,10 @@ use super::{
     quarantined,
     store_scan::{StoreItem, StoreScan, SuspectedOrphan},
 };
-use crate::{Finding, StepError, copies::storage_context::StorageContext};
+use crate::{
+    Finding, StepError, copies::storage_context::StorageContext,
+    framework::pass_schedule::PassSchedule,
+};
 
 /// Selects which stores a sweep for orphans covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,14 +41,15 @@ impl Collector {
             if !in_scope || !self.handles_store(name) || !named.store.capabilities().writable {
                 continue;
             }
-            let due = self.next_sweep.get(name);
-            if due.is_none_or(|due| *due <= Instant::now()) {
+            let schedule = self.sweeps.get(name);
+            if schedule.is_none_or(PassSchedule::is_interval_over) {
                 let result = self.scan_store(named).await;
                 let pause = match result {
                     Ok(()) => self.config.sweep_interval,
                     Err(_) => self.config.sweep_interval.min(self.config.max_backoff),
                 };
-                self.next_sweep.insert(name.clone(), Instant::now() + pause);
+                let schedule = self.sweeps.entry(name.clone()).or_default();
+                schedule.run_after(pause);
                 outcome = outcome.and(result);
             }
             if let Some(mut scan) = self.scans.remove(name) {

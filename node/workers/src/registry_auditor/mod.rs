@@ -184,7 +184,7 @@ impl Worker for RegistryAuditor {
     }
 
     fn hurry(&mut self) {
-        self.suspects.run_now();
+        self.suspects.schedule.run_now();
     }
 
     fn pace(&self) -> RateLimit {

@@ -14,7 +14,7 @@ use glimpse_registry::{
 };
 use tokio::time::Instant;
 
-use crate::{Finding, Report};
+use crate::{Finding, Report, framework::pass_schedule::PassSchedule};
 
 /// How far an inconsistency in the registry has got in being confirmed and repaired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,47 +51,49 @@ pub struct InconsistencyTracker {
     config: RegistryAuditorConfig,
     lease_duration: Duration,
     all: Vec<SuspectedInconsistency>,
-    due: Option<Instant>,
-    run_requested: bool,
+    pub(super) schedule: PassSchedule,
     /// When the last audit started.
     started_at: Instant,
-    totals: Report,
+    found: u64,
+    healed: u64,
 }
 
 impl InconsistencyTracker {
     /// Creates a tracker with no known inconsistencies. The first audit is scheduled soon, because a node that restarts
     /// more often than the audit interval would otherwise never run one.
     pub fn new(config: &WorkersConfig) -> Self {
-        let (own, now) = (config.registry_auditor.clone(), Instant::now());
+        let own = config.registry_auditor.clone();
+        let mut schedule = PassSchedule::delayed(own.interval);
+        if own.second_look < own.interval {
+            schedule.run_after(own.second_look);
+        }
         Self {
-            due: (!own.interval.is_zero()).then(|| now + own.second_look.min(own.interval)),
+            schedule,
             config: own,
             lease_duration: config.duty_lease,
             all: Vec::new(),
-            run_requested: false,
-            started_at: now,
-            totals: Report::default(),
+            started_at: Instant::now(),
+            found: 0,
+            healed: 0,
         }
     }
 
     /// Returns when the next audit is scheduled, if one is.
     pub fn due(&self) -> Option<Instant> {
-        self.due
+        self.schedule.deadline()
     }
 
     /// Returns true if an audit should start now.
     pub fn is_due(&self) -> bool {
-        self.run_requested || self.due.is_some_and(|due| due <= Instant::now())
-    }
-
-    pub(super) fn run_now(&mut self) {
-        self.run_requested = true;
+        self.schedule.is_interval_over()
     }
 
     /// Records the start of an audit and returns the view to audit.
     pub(super) async fn begin(&mut self, registry: &Registry) -> Result<View, Error> {
         self.started_at = Instant::now();
-        (self.due, self.run_requested) = (Some(self.started_at), false);
+        self.schedule.start_pass();
+        // An audit that fails stays due.
+        self.schedule.run_after(Duration::ZERO);
         registry.read().await
     }
 
@@ -122,7 +124,7 @@ impl InconsistencyTracker {
             let mut stage = next_stage(before, is_old, may_repair);
             let (subject, wrong) = (&flaw.subject, &flaw.wrong);
             if before == SuspectStage::Suspected && is_old {
-                self.totals.found += 1;
+                self.found += 1;
                 match flaw.remedy.is_routine() {
                     true => {
                         tracing::info!(subject, wrong, "found an obsolete record in the registry")
@@ -143,20 +145,18 @@ impl InconsistencyTracker {
         }
         earlier.retain(|it| it.stage == SuspectStage::Repaired);
         for gone in &earlier {
-            self.totals.healed += 1;
+            self.healed += 1;
             tracing::info!(
                 subject = gone.flaw.subject,
                 "repaired an inconsistency in the registry"
             );
         }
-        self.totals.passes += 1;
-        self.totals.last_pass = Some(now.1);
+        self.schedule.finish_pass(now.1);
+        self.schedule.restart_interval();
         let mut stages = self.all.iter().map(|it| it.stage);
-        let pause = match stages.all(|stage| stage == SuspectStage::Confirmed) {
-            true => Some(self.config.interval).filter(|interval| !interval.is_zero()),
-            false => Some(self.config.second_look),
-        };
-        self.due = pause.map(|pause| Instant::now() + pause);
+        if stages.any(|stage| stage != SuspectStage::Confirmed) {
+            self.schedule.run_after(self.config.second_look);
+        }
     }
 
     /// Returns how long an inconsistency must persist to be confirmed. For a lease that looks abandoned this is at
@@ -172,13 +172,13 @@ impl InconsistencyTracker {
     pub fn report(&self, now: Timestamp) -> Report {
         let all = self.all.iter();
         let open = all.filter(|it| it.stage != SuspectStage::Repaired);
-        let next = |due: Instant| now.plus(due.saturating_duration_since(Instant::now()));
         Report {
-            next_pass: self.due.map(next),
+            found: self.found,
+            healed: self.healed,
             backlog: open.clone().count() as u64,
             backlog_since: open.clone().map(|it| it.since.1).min(),
             findings: open.map(|it| finding(&it.flaw)).collect(),
-            ..self.totals.clone()
+            ..self.schedule.report(now)
         }
     }
 }

@@ -377,16 +377,12 @@ impl Replicator {
         let kept_change = view.note(KEPT_COPIES_CHANGED)?;
         if kept_change != self.kept_change {
             self.kept_change = kept_change;
-            self.picker.run_now();
+            self.picker.schedule.run_now();
         }
-        if self
-            .deficits
-            .set_unreachable(self.storage.machine.unreachable_nodes())
-        {
-            self.picker.run_now();
-        }
-        if self.deficits.set_failing_stores(&self.storage.stores) {
-            self.picker.run_now();
+        let unreachable = self.storage.machine.unreachable_nodes();
+        let have_nodes_changed = self.deficits.set_unreachable(unreachable);
+        if self.deficits.set_failing_stores(&self.storage.stores) || have_nodes_changed {
+            self.picker.schedule.run_now();
         }
         if roster != self.roster {
             self.roster = roster;
@@ -427,7 +423,7 @@ impl Worker for Replicator {
     }
 
     fn hurry(&mut self) {
-        self.picker.run_now();
+        self.picker.schedule.run_now();
         self.retries.hurry();
         self.dry_run_findings.iter_mut().for_each(BTreeMap::clear);
     }

@@ -9,9 +9,12 @@ use glimpse_registry::{
 };
 use glimpse_replication::planted::is_planted;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 
-use crate::{Report, copies::storage_context::StorageContext, framework::checkpoint::Checkpoint};
+use crate::{
+    Report,
+    copies::storage_context::StorageContext,
+    framework::{checkpoint::Checkpoint, pass_schedule::PassSchedule},
+};
 
 /// The number of image records read per step, once for recently changed images and once for the pass over all images.
 const PAGE: usize = 32;
@@ -32,12 +35,9 @@ pub(super) struct ImagePicker {
     /// Images updated up to this time have already been returned, or will be by a pass over all images.
     seen_until: Timestamp,
     /// When the next pass over all images starts, unless one is still in progress then.
-    next_pass: Instant,
+    pub(super) schedule: PassSchedule,
     /// The number of passes over all images that have been started.
     passes_started: u64,
-    /// The number of passes over all images that have been completed.
-    passes: u64,
-    last_pass: Option<Timestamp>,
 }
 
 impl ImagePicker {
@@ -49,19 +49,12 @@ impl ImagePicker {
         let checkpoint = Checkpoint::per_node(registry, worker, interval);
         Self {
             seen_until: registry.time(),
+            schedule: PassSchedule::immediate(storage.config.replicator.interval),
             storage,
             state: checkpoint.saved(),
             checkpoint,
-            next_pass: Instant::now(),
             passes_started: 0,
-            passes: 0,
-            last_pass: None,
         }
-    }
-
-    /// Starts a new pass over all images as soon as the current one, if any, has ended.
-    pub(super) fn run_now(&mut self) {
-        self.next_pass = Instant::now();
     }
 
     /// Returns the next images to examine. The list is empty if there are none for now.
@@ -70,17 +63,16 @@ impl ImagePicker {
         if let Some(last) = images.last() {
             self.seen_until = last.updated_at;
         }
-        if self.state.cursor.is_none() && self.next_pass <= Instant::now() {
+        if self.state.cursor.is_none() && self.schedule.is_interval_over() {
             (self.state.cursor, self.passes_started) = (Some(0), self.passes_started + 1);
-            self.next_pass = Instant::now() + self.storage.config.replicator.interval;
+            self.schedule.start_pass();
         }
         if let Some(cursor) = self.state.cursor {
             let page = view.images_from(cursor, PAGE)?;
             let last = page.last().filter(|_| page.len() == PAGE);
             self.state.cursor = last.map(|last| last.row.saturating_add(1));
             if self.state.cursor.is_none() {
-                self.passes += 1;
-                self.last_pass = Some(self.storage.registry.clock());
+                self.schedule.finish_pass(self.storage.registry.clock());
             }
             if !is_planted("only what has changed is placed") {
                 images.extend(page);
@@ -103,13 +95,9 @@ impl ImagePicker {
     }
 
     pub(super) fn report(&self) -> Report {
-        let left = self.next_pass.saturating_duration_since(Instant::now());
         Report {
-            passes: self.passes,
-            last_pass: self.last_pass,
-            next_pass: Some(self.storage.registry.clock().plus(left)),
             cursor: self.state.cursor.map(|row| row.to_string()),
-            ..Report::default()
+            ..self.schedule.report(self.storage.registry.clock())
         }
     }
 }

@@ -28,7 +28,7 @@ use glimpse_config::{SiteConfig, load_site_cloud};
 use glimpse_data::services::Services;
 use glimpse_registry::image::ImageId;
 use serde_json::json;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use self::{
     decide::SyncAction,
@@ -37,7 +37,7 @@ use self::{
 };
 use crate::{
     Finding, Progress, RateLimit, Report, RetryTable, StepError, Work, Worker,
-    framework::{notes, singleton_lease::SingletonLease},
+    framework::{notes, pass_schedule::PassSchedule, singleton_lease::SingletonLease},
 };
 
 /// The worker that replicates images to one site.
@@ -52,8 +52,8 @@ pub struct SiteReplicator {
     out_of_sync: BTreeSet<ImageId>,
     /// Images that have not changed locally, and whose copy at the site is still due for its periodic check.
     unchecked: BTreeSet<ImageId>,
-    next_survey: Instant,
-    next_recheck: Instant,
+    surveys: PassSchedule,
+    rechecks: PassSchedule,
     is_in_pass: bool,
     retries: RetryTable<ImageId>,
     report: Report,
@@ -86,7 +86,7 @@ pub async fn diagnose_sites(services: &Arc<Services>) -> Result<Vec<Finding>, St
 impl SiteReplicator {
     /// Creates one worker for each configured site.
     pub fn all(services: &Arc<Services>) -> Vec<Self> {
-        let (config, now) = (&services.config, Instant::now());
+        let config = &services.config;
         let new = |site: &SiteConfig| Self {
             services: Arc::clone(services),
             site: site.clone(),
@@ -95,8 +95,8 @@ impl SiteReplicator {
             queue: VecDeque::new(),
             out_of_sync: BTreeSet::new(),
             unchecked: BTreeSet::new(),
-            next_survey: now,
-            next_recheck: now,
+            surveys: PassSchedule::immediate(config.workers.site_replicator.interval),
+            rechecks: PassSchedule::immediate(config.workers.site_replicator.recheck_interval),
             is_in_pass: false,
             retries: RetryTable::new(&config.workers),
             report: Report::default(),
@@ -108,8 +108,6 @@ impl SiteReplicator {
     /// processed, so that urgent work moves to the front.
     async fn rebuild_queue(&mut self, is_dry_run: bool) -> Result<(), StepError> {
         let all = survey(&self.services, &self.site).await?;
-        let config = &self.services.config.workers.site_replicator;
-        let now = Instant::now();
         let (mut owed, mut agreed) = (BTreeSet::new(), BTreeSet::new());
         for pending in &all {
             match pending.action == SyncAction::Recheck {
@@ -119,12 +117,11 @@ impl SiteReplicator {
         }
         self.report.found += owed.difference(&self.out_of_sync).count() as u64;
         self.out_of_sync = owed;
-        self.unchecked = match now >= self.next_recheck {
-            true => {
-                self.next_recheck = now + config.recheck_interval;
-                agreed
-            }
-            false => &self.unchecked & &agreed,
+        self.unchecked = if self.rechecks.is_interval_over() {
+            self.rechecks.start_pass();
+            agreed
+        } else {
+            &self.unchecked & &agreed
         };
         let is_open = |id: &ImageId| self.out_of_sync.contains(id) || self.unchecked.contains(id);
         self.retries.retain(is_open);
@@ -135,8 +132,8 @@ impl SiteReplicator {
         let findings = all.iter().filter(|_| is_dry_run);
         let findings = findings.filter_map(|owed| owed.finding(&self.site.name));
         self.report.findings = findings.take(Report::MOST_FINDINGS).collect();
-        (self.next_survey, self.is_in_pass) = (now + config.interval, true);
-        self.report.next_pass = Some(self.services.registry.clock().plus(config.interval));
+        self.surveys.start_pass();
+        self.is_in_pass = true;
         if let Some(copier) = &self.copier {
             copier.mark_chunks_stale();
         }
@@ -231,13 +228,12 @@ impl Worker for SiteReplicator {
         if !self.lease.acquire(&self.services.registry).await? {
             (self.queue, self.out_of_sync, self.copier, self.is_in_pass) = Default::default();
             self.retries.retain(|_| false);
-            self.report.next_pass = None;
-            self.next_survey = Instant::now();
+            self.surveys.run_now();
             self.update_backlog_age();
             return Ok(Progress::Idle);
         }
         let settings = notes::settings(&self.services.registry, Self::NAME);
-        if Instant::now() >= self.next_survey || settings.dry_run && !self.queue.is_empty() {
+        if self.surveys.is_interval_over() || settings.dry_run && !self.queue.is_empty() {
             self.rebuild_queue(settings.dry_run).await?;
         }
         if !self.queue.is_empty() {
@@ -245,14 +241,13 @@ impl Worker for SiteReplicator {
             return self.work(rate).await.map(Progress::Did);
         }
         if std::mem::take(&mut self.is_in_pass) {
-            self.report.passes += 1;
-            self.report.last_pass = Some(self.services.registry.clock());
+            self.surveys.finish_pass(self.services.registry.clock());
         }
         Ok(Progress::Idle)
     }
 
     async fn wait(&mut self) {
-        let due = self.next_survey.saturating_duration_since(Instant::now());
+        let due = self.surveys.sleep_time(self.services.registry.clock());
         let renewal = self.services.config.workers.duty_lease / 8;
         match self.lease.is_held() {
             true => sleep(due.min(renewal)).await,
@@ -261,7 +256,8 @@ impl Worker for SiteReplicator {
     }
 
     fn hurry(&mut self) {
-        (self.next_survey, self.next_recheck) = (Instant::now(), Instant::now());
+        self.surveys.run_now();
+        self.rechecks.run_now();
         self.retries.hurry();
     }
 
@@ -278,7 +274,11 @@ impl Worker for SiteReplicator {
     }
 
     fn report(&self) -> Report {
+        let passes = self.surveys.report(self.services.registry.clock());
         let mut report = Report {
+            passes: passes.passes,
+            last_pass: passes.last_pass,
+            next_pass: passes.next_pass.filter(|_| self.lease.is_held()),
             cursor: self.queue.front().map(ImageId::to_string),
             backlog: self.out_of_sync.len() as u64,
             details: json!({"acts": self.lease.is_held(), "unchecked": self.unchecked.len()}),

@@ -20,7 +20,9 @@ use tokio::time::{sleep, timeout};
 use self::series::{Series, SnapshotError};
 use crate::{
     Finding, Progress, Report, StepError, Work, Worker, WorkerControl,
-    framework::{checkpoint::Checkpoint, singleton_lease::SingletonLease},
+    framework::{
+        checkpoint::Checkpoint, pass_schedule::CLOCK_POLL_INTERVAL, singleton_lease::SingletonLease,
+    },
 };
 
 /// The name of the worker and of its lease.
@@ -28,8 +30,6 @@ pub const NAME: &str = "snapshotter";
 
 /// How often a node checks whether another has released the lease. The check reads one local row.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum time between checks of the wall clock, which may jump.
-const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The worker that saves scheduled snapshots. Its report's `last_pass` is the time of the newest intact snapshot.
 pub(crate) struct Snapshotter {
@@ -133,21 +133,20 @@ impl Worker for Snapshotter {
     }
 
     fn hurry(&mut self) {
-        self.series.is_requested = true;
+        self.series.schedule.run_now();
     }
 
     fn report(&self) -> Report {
-        let due = self.series.due_at(self.services.registry.clock());
+        let now = self.services.registry.clock();
         let newest = self.series.verified.as_ref();
         Report {
-            passes: self.series.written,
             last_pass: self.series.newest,
-            next_pass: Some(due.unwrap_or(self.started_at)),
+            next_pass: Some(self.series.due_at(now).unwrap_or(self.started_at)),
             details: json!({
                 "destination": self.services.config.snapshot_destination(),
                 "newest": newest.map(|stored| stored.name.to_string()),
             }),
-            ..Report::default()
+            ..self.series.schedule.report(now)
         }
     }
 }

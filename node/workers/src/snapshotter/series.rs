@@ -16,6 +16,7 @@ use glimpse_store::StoreError;
 use tokio::task::{JoinError, spawn_blocking};
 
 use super::decide;
+use crate::framework::pass_schedule::PassSchedule;
 
 /// The reason why the snapshots could not be examined, written or deleted.
 #[derive(Debug, thiserror::Error)]
@@ -52,33 +53,30 @@ pub(super) struct Series {
     pub(super) verified: Option<StoredSnapshot>,
     /// The snapshots in the destination that this process has found damaged.
     damaged: BTreeSet<StoredSnapshot>,
-    /// Whether an operator has asked for a snapshot that is not written yet.
-    pub(super) is_requested: bool,
-    /// The number of snapshots that this process has written.
-    pub(super) written: u64,
+    /// Each snapshot that this process writes counts as a pass.
+    pub(super) schedule: PassSchedule,
 }
 
 impl Series {
     pub(super) fn new(services: Arc<Services>, newest: Option<Timestamp>) -> Self {
+        let cron = &services.config.workers.snapshotter.schedule;
         Self {
+            schedule: PassSchedule::new(cron, services.registry.clock()),
             services,
             newest,
             verified: None,
             damaged: BTreeSet::new(),
-            is_requested: false,
-            written: 0,
         }
     }
 
     /// Returns when the next snapshot is due, or `None` if there is no snapshot yet.
     pub(super) fn due_at(&self, now: Timestamp) -> Option<Timestamp> {
-        let schedule = &self.services.config.workers.snapshotter.schedule;
-        Some(decide::due_at(schedule, self.newest?, now))
+        self.schedule.due_after(self.newest, now)
     }
 
     pub(super) fn is_due(&self) -> bool {
         let now = self.services.registry.clock();
-        self.is_requested || self.due_at(now).is_none_or(|due| due <= now)
+        self.newest.is_none() || self.schedule.is_due_after(self.newest, now)
     }
 
     /// Finds the newest intact snapshot. Changes nothing in the destination.
@@ -97,8 +95,7 @@ impl Series {
             size = Some(stored.size);
             listing.snapshots.push(stored.clone());
             self.set_verified(Some(stored));
-            self.is_requested = false;
-            self.written += 1;
+            self.schedule.record_pass(self.services.registry.clock());
         }
         let is_verified = |stored: &StoredSnapshot| Some(stored) == self.verified.as_ref();
         let verified = listing.snapshots.iter().position(is_verified).unwrap_or(0);

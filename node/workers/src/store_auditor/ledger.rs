@@ -1,7 +1,5 @@
 //! The progress and findings of one node's store audit, saved as a key-value record in the registry.
 
-use std::time::Duration;
-
 use glimpse_config::StoreAuditorConfig;
 use glimpse_host::timestamp;
 use glimpse_registry::image::{Image, ImageId, Location, Timestamp, Version};
@@ -94,12 +92,6 @@ impl DefectRecord {
         let is_sure = self.certainty == Certainty::Confirmed && self.defect != Defect::Unreadable;
         is_sure.then(|| self.defect.as_str())
     }
-}
-
-/// Returns true if `then` and `now` differ by at least `time` in either direction, so that a timestamp saved while the
-/// clock was far ahead cannot postpone the next audit.
-pub(super) fn are_apart(then: Timestamp, now: Timestamp, time: Duration) -> bool {
-    Duration::from_micros(now.0.abs_diff(then.0)) >= time
 }
 
 impl AuditLedger {

@@ -12,7 +12,7 @@ mod decide;
 mod ledger;
 mod replacement;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use glimpse_config::StoreAuditorConfig;
 use glimpse_data::{
@@ -29,7 +29,7 @@ use tokio::time::Instant;
 
 use self::{
     decide::Certainty,
-    ledger::{AuditLedger, AuditPass, are_apart},
+    ledger::{AuditLedger, AuditPass},
 };
 use crate::{
     Finding, Progress, RateLimit, Report, StepError, Work, Worker,
@@ -37,7 +37,7 @@ use crate::{
         copy_verifier::{CopyVerifier, Defect, VerifyOutcome},
         storage_context::StorageContext,
     },
-    framework::{checkpoint::Checkpoint, notes},
+    framework::{checkpoint::Checkpoint, notes, pass_schedule::PassSchedule},
 };
 
 /// Maximum number of images that one step skips when none has a copy for this node to audit.
@@ -59,11 +59,9 @@ pub struct Auditor<const READS: bool> {
     /// Whether the current checks belong to the pass over all images, as opposed to a recheck of a defect or a check of
     /// a copy that was reported as suspect.
     is_regular_pass: bool,
-    run_requested: bool,
+    schedule: PassSchedule,
     /// Whether the last step did nothing, because the node was still joining its cluster.
     is_joining: bool,
-    /// When the last pass over all images started, or this process if there was none, by the monotonic clock.
-    pass_began: Instant,
     /// Stores whose health probes are failing, and since when.
     down_stores: BTreeMap<String, Instant>,
 }
@@ -75,26 +73,22 @@ impl<const READS: bool> Auditor<READS> {
         let checkpoint =
             Checkpoint::per_node(&storage.registry, Self::NAME, config.checkpoint_interval);
         let auditor = Self {
+            schedule: PassSchedule::delayed(if READS {
+                config.interval
+            } else {
+                config.scan_interval
+            }),
             config,
             storage,
             ledger: checkpoint.saved(),
             checkpoint,
             verifiers: Vec::new(),
             is_regular_pass: false,
-            run_requested: false,
             is_joining: false,
-            pass_began: Instant::now(),
             down_stores: BTreeMap::new(),
         };
         auditor.observe();
         auditor
-    }
-
-    fn interval(&self) -> Duration {
-        match READS {
-            true => self.config.interval,
-            false => self.config.scan_interval,
-        }
     }
 
     /// Returns true if this node replaced another of the same name and the size-only auditor has not finished a pass
@@ -107,7 +101,6 @@ impl<const READS: bool> Auditor<READS> {
     /// creation of the oldest image. `None` means that no pass is scheduled.
     fn interval_start(&self, view: &View) -> Result<Option<Timestamp>, Error> {
         Ok(match &self.ledger.last_pass {
-            _ if self.interval().is_zero() => None,
             Some(last) => Some(last.began),
             None => view.images_from(0, 1)?.first().map(|one| one.created_at),
         })
@@ -182,14 +175,9 @@ impl<const READS: bool> Auditor<READS> {
     fn select_copies(&mut self) -> Result<(), Error> {
         let view = self.storage.registry.read_local();
         let now = self.storage.registry.clock();
-        let interval = self.interval();
-        let is_due = self.interval_start(&view)?.is_some_and(|then| {
-            are_apart(then, now, interval) || self.pass_began.elapsed() >= interval
-        });
-        if self.ledger.pass.is_none()
-            && (is_due || self.run_requested || self.needs_replacement_scan(&view)?)
-        {
-            (self.run_requested, self.pass_began) = (false, Instant::now());
+        let is_due = self.schedule.is_due_after(self.interval_start(&view)?, now);
+        if self.ledger.pass.is_none() && (is_due || self.needs_replacement_scan(&view)?) {
+            self.schedule.start_pass();
             self.ledger.pass = Some(AuditPass {
                 began: now,
                 ..AuditPass::default()
@@ -335,7 +323,8 @@ impl<const READS: bool> Auditor<READS> {
         };
         let latest = latest.filter(|now| now.copies().any(|one| one.is_same_copy(&check.copy)));
         let counts = *seen == VerifyOutcome::Healthy || latest.is_some();
-        let is_replacement_scan = self.needs_replacement_scan(&registry.read_local())?;
+        let is_replacement_scan =
+            latest.is_some() && self.needs_replacement_scan(&registry.read_local())?;
         let is_marked = match &latest {
             Some(image) if is_replacement_scan && self.can_mark(image)? => {
                 replacement::mark_lost_copy(&self.storage, check, image).await?
@@ -472,7 +461,7 @@ impl<const READS: bool> Worker for Auditor<READS> {
 
     /// Starts a new pass over all images as soon as the current one, if any, has ended.
     fn hurry(&mut self) {
-        self.run_requested = true;
+        self.schedule.run_now();
     }
 
     fn pace(&self) -> RateLimit {
@@ -489,7 +478,9 @@ impl<const READS: bool> Worker for Auditor<READS> {
     fn report(&self) -> Report {
         let start = self.interval_start(&self.storage.registry.read_local());
         let start = start.ok().flatten().filter(|_| self.ledger.pass.is_none());
-        let next_pass = start.map(|start| start.plus(self.interval()));
+        let next_pass = self
+            .schedule
+            .due_after(start, self.storage.registry.clock());
         self.ledger.report(next_pass)
     }
 }

@@ -25,7 +25,10 @@ use tokio::time::sleep;
 use self::decide::{RecordUpdate, UpdateFacts};
 use crate::{
     Finding, Progress, RateLimit, Report, RetryTable, StepError, Work, Worker,
-    framework::{checkpoint::Checkpoint, cpu_throttle, notes, singleton_lease::SingletonLease},
+    framework::{
+        checkpoint::Checkpoint, cpu_throttle, notes, pass_schedule::PassSchedule,
+        singleton_lease::SingletonLease,
+    },
 };
 
 /// Maximum number of records that one step examines.
@@ -59,7 +62,7 @@ pub struct Updater {
     backfill: Option<HashBackfill>,
     waiting: BTreeMap<ImageId, PendingUpdate>,
     retries: RetryTable<ImageId>,
-    run_requested: bool,
+    schedule: PassSchedule,
     found: u64,
     repaired: u64,
 }
@@ -71,6 +74,7 @@ impl Updater {
         let checkpoint =
             Checkpoint::cluster_wide(&services.registry, Self::NAME, config.checkpoint_interval);
         Self {
+            schedule: PassSchedule::delayed(config.interval),
             config,
             lease: SingletonLease::from_config(&services.config, Self::NAME),
             state: checkpoint.saved(),
@@ -78,7 +82,6 @@ impl Updater {
             backfill: None,
             waiting: BTreeMap::new(),
             retries: RetryTable::new(&services.config.workers),
-            run_requested: false,
             found: 0,
             repaired: 0,
             services,
@@ -100,21 +103,14 @@ impl Updater {
         })
     }
 
-    /// Returns when the next pass over all images is due: one interval after the last pass, or else after the oldest
-    /// image was created.
-    fn next_pass(&self) -> Result<Option<Timestamp>, Error> {
-        // Ignore a last pass far in the future. It was saved while the clock was wrong, and would delay the next.
-        let (registry, interval) = (&self.services.registry, self.config.interval);
-        let is_sane = |last: &Timestamp| *last <= registry.clock().plus(interval);
-        let from = match self.state.last_pass.filter(is_sane) {
-            _ if interval.is_zero() => None,
-            Some(last) => Some(last),
-            None => {
-                let oldest = registry.read_local().images_from(0, 1)?;
-                oldest.first().map(|image| image.created_at)
-            }
-        };
-        Ok(from.map(|from| from.plus(interval)))
+    /// Returns the time from which the wait for the next pass is counted: the end of the last pass, or else the creation
+    /// of the oldest image.
+    fn interval_start(&self) -> Result<Option<Timestamp>, Error> {
+        if self.state.last_pass.is_some() {
+            return Ok(self.state.last_pass);
+        }
+        let oldest = self.services.registry.read_local().images_from(0, 1)?;
+        Ok(oldest.first().map(|image| image.created_at))
     }
 
     /// Returns the next image that needs an update: from the current pass over all images or, between passes, one that
@@ -135,6 +131,7 @@ impl Updater {
         };
         let images = view.images_from(row, PAGE)?;
         if images.is_empty() {
+            self.schedule.restart_interval();
             self.state = UpdaterState {
                 pass: None,
                 last_pass: Some(self.services.registry.clock()),
@@ -267,11 +264,12 @@ impl Worker for Updater {
         if let Some(stored) = self.checkpoint.reload() {
             // Another node or process has advanced the checkpoint, so discard the local state.
             (self.state, self.backfill) = (stored, None);
+            self.schedule.restart_interval();
             self.waiting.clear();
             self.retries.retain(|_| false);
         }
-        let begins = self.state.pass.is_none()
-            && (self.run_requested || self.next_pass()?.is_some_and(|next| next <= now));
+        let begins =
+            self.state.pass.is_none() && self.schedule.is_due_after(self.interval_start()?, now);
         let continues = self.state.pass.is_some() || self.backfill.is_some();
         if !begins && !continues && self.retries.due().next().is_none() {
             let is_gone = |id: ImageId| matches!(registry.image_local(id), Ok(None));
@@ -287,7 +285,8 @@ impl Worker for Updater {
             return Ok(Progress::Idle);
         }
         if begins {
-            (self.state.pass, self.run_requested) = (Some((now, 0)), false);
+            self.schedule.start_pass();
+            self.state.pass = Some((now, 0));
         }
         let work = self.advance().await?;
         if self.state.pass.is_none() || self.checkpoint.is_due() {
@@ -301,7 +300,7 @@ impl Worker for Updater {
     }
 
     fn hurry(&mut self) {
-        self.run_requested = true;
+        self.schedule.run_now();
         self.retries.hurry();
         for waiting in self.waiting.values_mut() {
             waiting.failed_version = None;
@@ -320,10 +319,14 @@ impl Worker for Updater {
         let (waiting, pass) = (self.waiting.values(), self.state.pass);
         let since = waiting.clone().map(|it| it.since);
         let findings = waiting.map(|it| it.finding.clone());
+        let start = self.interval_start().ok().flatten();
+        let next_pass = self
+            .schedule
+            .due_after(start, self.services.registry.clock());
         Report {
             passes: self.state.passes,
             last_pass: self.state.last_pass,
-            next_pass: self.next_pass().ok().flatten().filter(|_| pass.is_none()),
+            next_pass: next_pass.filter(|_| pass.is_none()),
             cursor: pass.map(|(_, row)| format!("row {row}")),
             found: self.found,
             healed: self.repaired,
