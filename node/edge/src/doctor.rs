@@ -1,12 +1,11 @@
 //! The checks that `glimpse doctor` runs on an edge. Apart from Nova's directories and configuration, they read only
 //! state that the edge already has in memory. Their results have the same form as those of a node.
 
-use glimpse_http::admin::doctor::{ADVICE, CheckReport};
-use serde_json::{Value, json};
+use glimpse_http::admin::doctor::{ADVICE, CheckReport, Finding};
 
 use crate::{Edge, reload, upstream::Endpoint};
 
-type CheckFn = fn(&Edge) -> Vec<Value>;
+type CheckFn = fn(&Edge) -> Vec<Finding>;
 
 /// All checks, by name.
 const CHECKS: &[(&str, CheckFn)] = &[
@@ -23,40 +22,27 @@ pub(crate) fn check_names() -> Vec<&'static str> {
 }
 
 /// Runs a check and returns its result, or `None` if there is no check with this name.
-pub(crate) fn run_check(edge: &Edge, name: &str) -> Option<CheckReport<Value>> {
+pub(crate) fn run_check(edge: &Edge, name: &str) -> Option<CheckReport<Finding>> {
     let (_, check) = CHECKS.iter().find(|(known, _)| *known == name)?;
     Some(CheckReport::new(name, check(edge), usize::MAX))
 }
 
-fn finding(subject: &str, problem: &str, remedy: &str) -> Value {
-    json!({"subject": subject, "wrong": problem, "remedy": remedy})
-}
-
-fn check_configuration(edge: &Edge) -> Vec<Value> {
-    let (warnings, remedy) = (
-        reload::warnings(edge),
-        "change the setting, unless it is intentional",
-    );
-    let mut found = Vec::from_iter(
-        warnings
-            .iter()
-            .map(|warning| finding(&warning.key, &warning.message, remedy)),
-    );
+fn check_configuration(edge: &Edge) -> Vec<Finding> {
+    let remedy = "change the setting, unless it is intentional";
+    let warnings = reload::warnings(edge).into_iter();
+    let mut found = Vec::from_iter(warnings.map(|it| Finding::new(it.key, it.message, remedy)));
     if edge.metrics.config_stale.get() > 0 {
         let problem = "rejected its last reload, and still uses the previous configuration";
-        found.push(finding(
-            "this edge",
-            problem,
-            "run `glimpse reload` to see why",
-        ));
+        let remedy = "run `glimpse reload` to see why";
+        found.push(Finding::new("this edge", problem, remedy));
     } else if edge.metrics.config_pending_restart.get() > 0 {
         let problem = "has changed keys that need a restart; `glimpse reload` lists them";
-        found.push(finding("this edge", problem, "restart the edge"));
+        found.push(Finding::new("this edge", problem, "restart the edge"));
     }
     found
 }
 
-fn check_upstream(edge: &Edge) -> Vec<Value> {
+fn check_upstream(edge: &Edge) -> Vec<Finding> {
     let remedy = "check the upstream and the link to it; the edge retries automatically";
     let down = edge
         .upstream
@@ -66,16 +52,13 @@ fn check_upstream(edge: &Edge) -> Vec<Value> {
     let mut found = Vec::from_iter(down.map(|endpoint| down_finding(endpoint, remedy)));
     if edge.upstream.is_offline() {
         let problem = "is offline, and serves only cached images within edge.offline_grace";
-        found.push(finding(
-            "this edge",
-            problem,
-            "restore the connection to the upstream",
-        ));
+        let remedy = "restore the connection to the upstream";
+        found.push(Finding::new("this edge", problem, remedy));
     }
     found
 }
 
-fn check_site(edge: &Edge) -> Vec<Value> {
+fn check_site(edge: &Edge) -> Vec<Finding> {
     let remedy = "start that edge and check its certificate, or remove it from edge.site.peers";
     let peers = edge.site.iter().flat_map(|site| site.others());
     let down = peers.filter(|(_, is_up)| !is_up);
@@ -83,32 +66,27 @@ fn check_site(edge: &Edge) -> Vec<Value> {
         .collect()
 }
 
-fn check_nova(edge: &Edge) -> Vec<Value> {
+fn check_nova(edge: &Edge) -> Vec<Finding> {
     let found = edge.nova.iter().flat_map(|nova| nova.findings());
-    found
-        .map(|found| finding(&found.subject, &found.problem, found.remedy))
-        .collect()
+    found.collect()
 }
 
-fn down_finding(endpoint: &Endpoint, remedy: &str) -> Value {
+fn down_finding(endpoint: &Endpoint, remedy: &str) -> Finding {
     let problem = match endpoint.down_reason() {
         Some(cause) => format!("is down: {cause}"),
         None => "has not responded yet".to_owned(),
     };
-    finding(&endpoint.url, &problem, remedy)
+    Finding::new(&endpoint.url, problem, remedy)
 }
 
 /// Reports a missing disk cache and an audit that is too slow. Corrupt chunks are not reported, because the edge has
 /// already dropped them.
-fn check_cache(edge: &Edge) -> Vec<Value> {
+fn check_cache(edge: &Edge) -> Vec<Finding> {
     let mut found = Vec::new();
     if let Some(cause) = edge.cache.no_pool() {
         let problem = format!("the edge started without its disk cache: {cause}");
-        found.push(finding(
-            "node.data_dir",
-            &problem,
-            "repair that disk, and restart the edge",
-        ));
+        let remedy = "repair that disk, and restart the edge";
+        found.push(Finding::new("node.data_dir", problem, remedy));
     }
     if edge
         .audit
@@ -116,11 +94,8 @@ fn check_cache(edge: &Edge) -> Vec<Value> {
         .is_some_and(|audit| audit.lock().progress().is_too_slow)
     {
         let problem = "the cache cannot be verified within cache.audit_interval";
-        found.push(finding(
-            "cache.audit_rate",
-            problem,
-            "raise the rate, and restart the edge",
-        ));
+        let remedy = "raise the rate, and restart the edge";
+        found.push(Finding::new("cache.audit_rate", problem, remedy));
     }
     found
 }

@@ -33,9 +33,11 @@ mod spawn;
 pub mod store_auditor;
 pub mod updater;
 
+pub use glimpse_http::admin::doctor::Finding;
+
 pub use self::{
     framework::{
-        findings::{Finding, Report},
+        findings::Report,
         notes::Settings,
         rate_limit::{RateLimit, Work},
         retries::RetryTable,

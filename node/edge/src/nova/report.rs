@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, io};
 
 use glimpse_host::metrics::{Metrics, StateLabel};
+use glimpse_http::admin::doctor::Finding;
 use glimpse_registry::image::ImageId;
 use rustix::fs::{Access, access};
 use serde_json::{Value, json};
@@ -52,40 +53,18 @@ pub(super) struct ImageReport {
     pub(super) disk_bytes: u64,
 }
 
-/// Something that keeps the edge from offering images, and what an operator can do about it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Finding {
-    pub(crate) subject: String,
-    pub(crate) problem: String,
-    pub(crate) remedy: &'static str,
-}
-
-impl Finding {
-    pub(super) fn new(
-        subject: impl ToString,
-        problem: impl ToString,
-        remedy: &'static str,
-    ) -> Self {
-        Self {
-            subject: subject.to_string(),
-            problem: problem.to_string(),
-            remedy,
-        }
-    }
-
-    /// Returns the finding for an instances directory that the edge cannot use.
-    pub(super) fn unusable_directory(cause: &io::Error) -> Self {
-        let is_wrong_path = matches!(
-            cause.kind(),
-            io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
-        );
-        let remedy = if is_wrong_path {
-            CORRECT_PATH
-        } else {
-            GRANT_ACCESS
-        };
-        Self::new(INSTANCES_PATH, cause, remedy)
-    }
+/// Returns the finding for an instances directory that the edge cannot use.
+pub(super) fn unusable_directory(cause: &io::Error) -> Finding {
+    let is_wrong_path = matches!(
+        cause.kind(),
+        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+    );
+    let remedy = if is_wrong_path {
+        CORRECT_PATH
+    } else {
+        GRANT_ACCESS
+    };
+    Finding::new(INSTANCES_PATH, cause.to_string(), remedy)
 }
 
 const INSTANCES_PATH: &str = "edge.nova.instances_path";
@@ -128,7 +107,7 @@ impl Report {
         let problems = self
             .problems
             .iter()
-            .map(|found| format!("{}: {}", found.subject, found.problem));
+            .map(|found| format!("{}: {}", found.subject, found.wrong));
         json!({
             "mounted": self.is_mounted,
             "disk_bytes": self.disk_bytes,
@@ -163,7 +142,8 @@ impl Report {
             .iter()
             .filter(|(_, image)| image.state == State::Failed);
         let failed = failed.map(|(id, image)| {
-            Finding::new(id, image.reason.as_deref().unwrap_or_default(), remedy)
+            let reason = image.reason.as_deref().unwrap_or_default();
+            Finding::new(id.to_string(), reason, remedy)
         });
         let standby = self.lacks_standby.then(|| {
             Finding::new(
@@ -200,7 +180,7 @@ fn check_directories(nova: &Nova) -> Vec<Finding> {
     ] {
         if let Err(cause) = access(path, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK) {
             found.push(Finding::new(
-                path.display(),
+                path.to_string_lossy(),
                 format!("is not writable: {cause}"),
                 GRANT_ACCESS,
             ));

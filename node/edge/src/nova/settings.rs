@@ -3,8 +3,9 @@
 use std::path::Path;
 
 use glimpse_config::{NovaConfig, NovaMode, nova_settings::NovaSettings};
+use glimpse_http::admin::doctor::Finding;
 
-use super::{Nova, report::Finding};
+use super::Nova;
 
 const SAME_VALUE: &str =
     "restart the edge if Nova's value has changed; otherwise give [edge.nova] the same value";
@@ -59,7 +60,7 @@ pub(super) fn check(nova: &Nova) -> Vec<Finding> {
     let mut makes_links = nova.config.has_mode(NovaMode::Lazy);
     if let Some(path) = &nova.config.nova_config {
         let mut add = |problem: String, remedy: &'static str| {
-            found.push(Finding::new(path.display(), problem, remedy))
+            found.push(Finding::new(path.to_string_lossy(), problem, remedy))
         };
         match NovaSettings::read(path) {
             Ok(settings) => {

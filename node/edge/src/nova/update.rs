@@ -8,6 +8,7 @@ use std::{
     time::Instant,
 };
 
+use glimpse_http::admin::doctor::Finding;
 use glimpse_mount::layout::ImageName;
 
 use super::{
@@ -18,7 +19,7 @@ use super::{
     inventory::{self, at_least_zero},
     lazy::{LazyImages, LazyState, OfferError},
     plan::{self, Attachment, ImageAction, ImageFacts},
-    report::{Finding, GRANT_ACCESS, Report, State},
+    report::{GRANT_ACCESS, Report, State},
     retries::Retries,
     seed::SeedError,
     survey::{Disks, SurveyedFile, survey},
@@ -109,7 +110,7 @@ impl Updater {
         let room = inventory::signed_room(&nova, used)?;
         let disks = Disks::scan(&nova);
         if let Err(cause) = &disks.0 {
-            let problem = Finding::new("the instances' disks", cause, GRANT_ACCESS);
+            let problem = Finding::new("the instances' disks", cause.to_string(), GRANT_ACCESS);
             outcome.report.problems.push(problem);
         }
         let can_link = no_links.is_none();

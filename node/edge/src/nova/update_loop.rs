@@ -9,6 +9,7 @@ use std::{
 };
 
 use glimpse_config::NovaMode;
+use glimpse_http::admin::doctor::Finding;
 use glimpse_mount::layout::ImageName;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -25,7 +26,7 @@ use super::{
     inventory,
     lazy::{LazyImages, OfferError},
     renewal,
-    report::{self, Finding, Report},
+    report::{self, Report},
     seed::{self, SeedError},
     update::{Outcome, Updater},
 };
@@ -250,7 +251,7 @@ impl NovaCache {
                 remedy = found.remedy,
                 "edge.nova: {}: {}",
                 found.subject,
-                found.problem
+                found.wrong
             );
         }
         *current = report;
@@ -263,7 +264,7 @@ fn failed(cause: &io::Error) -> Outcome {
     outcome
         .report
         .problems
-        .push(Finding::unusable_directory(cause));
+        .push(report::unusable_directory(cause));
     outcome
 }
 

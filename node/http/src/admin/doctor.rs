@@ -1,9 +1,49 @@
 //! The result format of `POST /doctor/{check}`, which nodes and edges share.
 
-use serde::Serialize;
+use std::fmt::Display;
+
+use serde::{Deserialize, Serialize};
 
 /// The name of the check that only gives configuration advice. Its findings do not mark a node or an edge as unhealthy.
 pub const ADVICE: &str = "configuration";
+
+/// A problem found by a check or a worker, shown as one line by `glimpse doctor` or a dry run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Finding {
+    /// The affected object, for example "image 1f0c… in store local".
+    pub subject: String,
+    /// A description of the problem.
+    pub wrong: String,
+    /// What the worker would do about the problem, or what the operator has to do.
+    pub remedy: String,
+}
+
+impl Finding {
+    /// Formats the subject of a finding about an image's copies in a store.
+    #[doc(hidden)]
+    pub fn copy_subject(image: impl Display, store: &str) -> String {
+        format!("image {image} in store {store}")
+    }
+
+    /// Creates a finding about an image.
+    #[doc(hidden)]
+    pub fn for_image(image: impl Display, wrong: impl Into<String>, remedy: &str) -> Self {
+        Self::new(format!("image {image}"), wrong, remedy)
+    }
+
+    /// Creates a finding from its subject, problem and remedy.
+    pub fn new(
+        subject: impl Into<String>,
+        wrong: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Self {
+        Self {
+            subject: subject.into(),
+            wrong: wrong.into(),
+            remedy: remedy.into(),
+        }
+    }
+}
 
 /// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -3,45 +3,10 @@
 use std::time::Duration;
 
 use glimpse_host::timestamp;
-use glimpse_registry::image::{ImageId, Timestamp};
-use serde::{Deserialize, Serialize, Serializer};
+use glimpse_http::admin::doctor::Finding;
+use glimpse_registry::image::Timestamp;
+use serde::{Serialize, Serializer};
 use serde_json::Value;
-
-/// A problem found by a worker, shown as one line by `glimpse doctor` or a dry run.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Finding {
-    /// The affected object, for example "image 1f0c… in store local".
-    pub subject: String,
-    /// A description of the problem.
-    pub wrong: String,
-    /// What the worker would do about the problem, or what the operator has to do.
-    pub remedy: String,
-}
-
-impl Finding {
-    /// Formats the subject of a finding about an image's copies in a store.
-    pub(crate) fn copy_subject(image: impl std::fmt::Display, store: &str) -> String {
-        format!("image {image} in store {store}")
-    }
-
-    /// Creates a finding about an image.
-    pub(crate) fn for_image(image: ImageId, wrong: impl Into<String>, remedy: &str) -> Self {
-        Self::new(format!("image {image}"), wrong, remedy)
-    }
-
-    /// Creates a finding from its subject, problem and remedy.
-    pub fn new(
-        subject: impl Into<String>,
-        wrong: impl Into<String>,
-        remedy: impl Into<String>,
-    ) -> Self {
-        Self {
-            subject: subject.into(),
-            wrong: wrong.into(),
-            remedy: remedy.into(),
-        }
-    }
-}
 
 /// A worker's progress. Fields that do not apply to the worker keep their defaults. Times come from `Registry::clock`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
