@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context as _, Result, bail};
 use futures_util::future::join_all;
 use glimpse_config::{Config, peer_tls::TlsConfigs};
 use glimpse_host::build;
@@ -20,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::{
-    Cluster, Refusal,
+    Cluster,
     connection::{self, PeerIdentity},
     credentials::Credentials,
     founders,
@@ -190,10 +191,10 @@ pub(crate) async fn handle_admin_request(
     identity: &PeerIdentity,
     question: AdminRequest,
     relayed: bool,
-) -> Result<Reply, Refusal> {
+) -> Result<Reply> {
     let known = founders::nodes_with_founders(&cluster.members, registry)?;
     if !known.nodes.is_empty() && !known.live().any(|node| identity.may_act_as(&node.name)) {
-        return Err("the certificate does not belong to a cluster member".into());
+        bail!("the certificate does not belong to a cluster member");
     }
     let status = registry.status();
     // Status reports, leadership transfers and promotions go to the leader. Any member can handle other requests.
@@ -216,13 +217,13 @@ pub(crate) async fn handle_admin_request(
             add_health(status, cluster, registry, handler, &known);
         }
         if reply.is_ok() || question != AdminRequest::Status {
-            return Ok(reply?);
+            return reply;
         }
     }
-    let named = |name: &str| -> Result<&Node, String> {
+    let named = |name: &str| -> Result<&Node> {
         let mut live = known.live();
         live.find(|node| node.name == name)
-            .ok_or_else(|| format!("there is no node {name:?}"))
+            .with_context(|| format!("there is no node {name:?}"))
     };
     match question {
         AdminRequest::Status => {
@@ -236,27 +237,31 @@ pub(crate) async fn handle_admin_request(
             let mut live = known.live();
             Ok(Reply::Knows(live.any(|node| node.raft_id == raft_id)))
         }
-        AdminRequest::SoleData(name) => Ok(Reply::SoleData(handler.sole_data(&name).await?)),
+        AdminRequest::SoleData(name) => {
+            let images = handler.sole_data(&name).await;
+            images.map(Reply::SoleData).map_err(anyhow::Error::msg)
+        }
         AdminRequest::Drain(name, draining) => {
             let raft_id = named(&name)?.raft_id;
             handler.set_draining(raft_id, draining).await?;
             Ok(Reply::Done)
         }
         AdminRequest::Left(name) => {
-            Ok(Reply::Left(handler.copies_left(&named(&name)?.name).await?))
+            let backlog = handler.copies_left(&named(&name)?.name).await;
+            backlog.map(Reply::Left).map_err(anyhow::Error::msg)
         }
         AdminRequest::Remove(ref name) | AdminRequest::Abandon(ref name) => {
             let node = named(name)?;
             if known.live().count() == 1 {
-                return Err("the last node of a cluster cannot be removed".into());
+                bail!("the last node of a cluster cannot be removed");
             }
             if matches!(question, AdminRequest::Remove(_))
-                && let Some(images) = handler.sole_data(name).await?
+                && let Some(images) = handler.sole_data(name).await.map_err(anyhow::Error::msg)?
             {
-                return Err(format!(
+                bail!(
                     "only {name} has the data of {images}: drain it first (`glimpse cluster drain`), or pass \
                      --lose-data"
-                ).into());
+                );
             }
             founders::register_absent_founder(registry, node).await?;
             registry.remove_node(node.raft_id).await?;
@@ -265,13 +270,13 @@ pub(crate) async fn handle_admin_request(
         AdminRequest::Promote(name) => {
             let raft_id = named(&name)?.raft_id;
             let member = status.members.iter().find(|one| one.raft_id == raft_id);
-            let member = member.ok_or("the node has not joined yet")?;
+            let member = member.context("the node has not joined yet")?;
             if member.votes {
-                return Err("the node is already a voter".into());
+                bail!("the node is already a voter");
             }
             let limit = cluster.config.timeout;
             if member.silent.is_none_or(|silent| silent > limit) {
-                return Err("the leader has not heard from the node recently".into());
+                bail!("the leader has not heard from the node recently");
             }
             let change = MemberChange {
                 voters: vec![raft_id],
@@ -284,8 +289,10 @@ pub(crate) async fn handle_admin_request(
             let to = name.as_deref().map(named).transpose()?;
             let to = to.map(|node| node.raft_id);
             if to != Some(status.leader) && !registry.hand_over(to, cluster.config.timeout).await {
-                return Err("no other node took over as leader: the target may be behind with the log, or may not be a \
-                    voter".into());
+                bail!(
+                    "no other node took over as leader: the target may be behind with the log, or may not be a \
+                    voter"
+                );
             }
             Ok(Reply::Done)
         }
@@ -330,11 +337,7 @@ pub(crate) async fn query_membership(
 }
 
 /// Sends another node a request that it can answer immediately, with a short timeout.
-async fn request_peer(
-    cluster: &Cluster,
-    node: &Node,
-    question: AdminRequest,
-) -> Result<Reply, String> {
+async fn request_peer(cluster: &Cluster, node: &Node, question: AdminRequest) -> Result<Reply> {
     let wants = ConnectionPurpose::Ask {
         question,
         relayed: true,
@@ -444,41 +447,40 @@ pub async fn request_local_status(
     config: &Config,
     question: AdminRequest,
 ) -> Result<Option<ClusterStatus>, String> {
-    let reply = request_local(config, question).await?;
-    if let Reply::Status(status) = reply {
-        return Ok(Some(status));
-    }
-    match matches!(reply, Reply::Done) {
-        true => Ok(None),
-        false => Err(UNEXPECTED_REPLY.to_owned()),
+    match request_local(config, question).await {
+        Ok(Reply::Status(status)) => Ok(Some(status)),
+        Ok(Reply::Done) => Ok(None),
+        Ok(_) => Err(UNEXPECTED_REPLY.to_owned()),
+        Err(error) => Err(error.to_string()),
     }
 }
 
 /// Asks the local node (at `cluster.listen`) how much data `node` must still move to other nodes to be drained.
 pub async fn request_drain_backlog(config: &Config, node: &str) -> Result<DrainBacklog, String> {
-    let Reply::Left(left) = request_local(config, AdminRequest::Left(node.to_owned())).await?
-    else {
-        return Err(UNEXPECTED_REPLY.to_owned());
-    };
-    Ok(left)
+    match request_local(config, AdminRequest::Left(node.to_owned())).await {
+        Ok(Reply::Left(backlog)) => Ok(backlog),
+        Ok(_) => Err(UNEXPECTED_REPLY.to_owned()),
+        Err(error) => Err(error.to_string()),
+    }
 }
 
 /// Asks the local node (at `cluster.listen`) which images only `node` has.
 #[doc(hidden)]
-pub async fn request_sole_data(config: &Config, node: &str) -> Result<Option<SoleData>, String> {
+pub async fn request_sole_data(config: &Config, node: &str) -> Result<Option<SoleData>> {
     let question = AdminRequest::SoleData(node.to_owned());
     let Reply::SoleData(images) = request_local(config, question).await? else {
-        return Err(UNEXPECTED_REPLY.to_owned());
+        bail!(UNEXPECTED_REPLY);
     };
     Ok(images)
 }
 
-async fn request_local(config: &Config, question: AdminRequest) -> Result<Reply, String> {
+async fn request_local(config: &Config, question: AdminRequest) -> Result<Reply> {
     let listen = &config.cluster.listen;
     if listen.is_empty() {
-        let message = "this command needs cluster.listen, which is not set: pass the configuration file of a cluster \
-            member with --config";
-        return Err(message.to_owned());
+        bail!(
+            "this command needs cluster.listen, which is not set: pass the configuration file of a cluster \
+            member with --config"
+        );
     }
     let wants = ConnectionPurpose::Ask {
         question,
@@ -497,8 +499,8 @@ pub(crate) async fn request_node(
     name: &str,
     address: &str,
     wants: ConnectionPurpose,
-) -> Result<Reply, String> {
-    let tls = Credentials::open(config).map_err(|error| error.to_string())?;
+) -> Result<Reply> {
+    let tls = Credentials::open(config)?;
     let tls = tls.map(|tls| tls.configs());
     // The contacted node may have to wait for the Raft leader, so allow for registry timeouts too.
     let mut limit = config.cluster.timeout + config.registry.timeout * 2;
@@ -519,39 +521,40 @@ async fn exchange(
     tls: Option<TlsConfigs>,
     limit: Duration,
     wants: ConnectionPurpose,
-) -> Result<Reply, String> {
-    let under_tls = tls.is_some();
+) -> Result<Reply> {
+    let uses_tls = tls.is_some();
+    let tls = tls.map(|tls| tls.client);
     let exchange = connection::connect(name, address, tls, limit, || wants);
     match timeout(limit, exchange).await {
-        Ok(Ok((_, Reply::Refused(cause)))) => Err(cause),
+        Ok(Ok((_, Reply::Refused(cause)))) => bail!(cause),
         Ok(Ok((_, reply))) => Ok(reply),
-        Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Err(format!(
-            "{name} ({address}): {error}. Check that the node is running at this address."
-        )),
-        Ok(Err(error)) => {
-            let cause = format_connect_error(&error, under_tls);
-            Err(format!("{name} ({address}): {cause}"))
+        Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
+            bail!("{name} ({address}): {error}. Check that the node is running at this address.")
         }
-        Err(_) => Err(format!("{name} ({address}) did not respond in time")),
+        Ok(Err(error)) => {
+            let cause = format_connect_error(&error, uses_tls);
+            bail!("{name} ({address}): {cause}")
+        }
+        Err(_) => bail!("{name} ({address}) did not respond in time"),
     }
 }
 
 /// Formats a connection error. Adds a hint on what to check if the address may belong to something other than a node of
 /// this cluster.
-fn format_connect_error(error: &io::Error, under_tls: bool) -> String {
+fn format_connect_error(error: &io::Error, uses_tls: bool) -> String {
     let tls = error.get_ref().and_then(|cause| cause.downcast_ref());
     let is_plain = matches!(tls, Some(rustls::Error::InvalidMessage(_)));
     let is_garbled = matches!(
         error.kind(),
         io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof
     );
-    let speaks = match (under_tls, is_plain, is_garbled) {
+    let problem = match (uses_tls, is_plain, is_garbled) {
         (true, true, _) => "the peer does not use TLS",
         (false, _, true) => "the peer does not speak the cluster protocol without TLS",
         _ => return error.to_string(),
     };
     format!(
-        "{speaks}: check that the address is its cluster.listen, and that its cluster.tls matches this node's. \
+        "{problem}: check that the address is its cluster.listen, and that its cluster.tls matches this node's. \
          After `glimpse cluster init`, restart the node and join the others with --token"
     )
 }

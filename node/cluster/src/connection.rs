@@ -47,17 +47,6 @@ impl PeerIdentity {
 pub(crate) async fn connect(
     name: &str,
     address: &str,
-    tls: Option<TlsConfigs>,
-    timeout: Duration,
-    wants: impl FnOnce() -> ConnectionPurpose,
-) -> io::Result<(Box<dyn Io>, Reply)> {
-    connect_with(name, address, tls.map(|tls| tls.client), timeout, wants).await
-}
-
-/// Connects as [`connect`] does, for a caller that has only the client side of TLS.
-pub(crate) async fn connect_with(
-    name: &str,
-    address: &str,
     tls: Option<Arc<ClientConfig>>,
     timeout: Duration,
     wants: impl FnOnce() -> ConnectionPurpose,

@@ -6,6 +6,7 @@
 
 use std::{fmt, io, path::Path, sync::Arc};
 
+use anyhow::{Error, Result};
 use glimpse_config::{
     Config,
     peer_tls::{
@@ -20,7 +21,7 @@ use rustls::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{MembersError, Refusal};
+use crate::MembersError;
 
 /// The certificate and the private key of a cluster's CA, in PEM format.
 #[derive(Clone, Serialize, Deserialize)]
@@ -34,9 +35,9 @@ impl fmt::Debug for ClusterCa {
 
 impl ClusterCa {
     /// Creates a new CA.
-    pub(crate) fn generate() -> Result<Self, String> {
-        let key = authority::generate_key()?;
-        let certificate = authority::create_root("Glimpse cluster CA", &key)?;
+    pub(crate) fn generate() -> Result<Self> {
+        let key = authority::generate_key().map_err(Error::msg)?;
+        let certificate = authority::create_root("Glimpse cluster CA", &key).map_err(Error::msg)?;
         Ok(Self(format!("{certificate}{key}")))
     }
 
@@ -55,8 +56,8 @@ impl ClusterCa {
     }
 
     /// Durably saves the CA in the data directory `root`, which is created if needed.
-    pub(crate) fn save(&self, root: &Path) -> Result<(), String> {
-        DataDir::save_cluster_ca(root, &self.0).map_err(|cause| cause.to_string())
+    pub(crate) fn save(&self, root: &Path) -> Result<()> {
+        Ok(DataDir::save_cluster_ca(root, &self.0)?)
     }
 
     /// Parses the CA, which is from the data directory `root`.
@@ -104,7 +105,7 @@ impl Credentials {
         issued.map(Some).map_err(|cause| unusable(root, &cause))
     }
 
-    fn issue(config: &Config, ca: ClusterCa, authority: Authority) -> Result<Self, Refusal> {
+    fn issue(config: &Config, ca: ClusterCa, authority: Authority) -> Result<Self> {
         let mut roots = RootCertStore::empty();
         roots.add(authority.certificate().clone())?;
         let (roots, provider) = (Arc::new(roots), Arc::new(ring::default_provider()));
@@ -115,11 +116,8 @@ impl Credentials {
                 .build()?;
         let servers = WebPkiServerVerifier::builder_with_provider(roots, provider).build()?;
         let lifetime = config.cluster.certificate_lifetime;
-        let certificate = Arc::new(RenewingCertificate::new(
-            authority,
-            &config.node.name,
-            lifetime,
-        )?);
+        let certificate = RenewingCertificate::new(authority, &config.node.name, lifetime);
+        let certificate = Arc::new(certificate.map_err(Error::msg)?);
         let configs = tls_configs(Arc::clone(&certificate), clients, servers)?;
         Ok(Self::Issued {
             ca,

@@ -1,6 +1,7 @@
 //! Creates the CA of a cluster, and the tokens with which other nodes join it. Both need only the data directory, so
 //! they work whether or not the node is running.
 
+use anyhow::{Context as _, Result, bail};
 use glimpse_config::Config;
 use glimpse_host::data_dir::{self, DataDir};
 use rustls::pki_types::{ServerName, UnixTime};
@@ -16,7 +17,7 @@ pub struct JoinTokens {
 }
 
 /// Checks that the configuration allows a cluster that issues its own certificates.
-pub(crate) fn check_config(config: &Config) -> Result<(), String> {
+pub(crate) fn check_config(config: &Config) -> Result<()> {
     let cluster = &config.cluster;
     let problem = if cluster.listen.is_empty() {
         "cluster.listen is empty: set it so that the other nodes can reach this node"
@@ -32,30 +33,29 @@ pub(crate) fn check_config(config: &Config) -> Result<(), String> {
     } else {
         return Ok(());
     };
-    Err(problem.to_owned())
+    bail!(problem)
 }
 
 /// Creates the cluster's CA in the data directory of a new or a single node. With `replaces`, the node may already have
 /// a CA or other members.
 pub fn create_ca(config: &Config, replaces: bool) -> Result<(), String> {
+    write_new_ca(config, replaces).map_err(|error| error.to_string())
+}
+
+fn write_new_ca(config: &Config, replaces: bool) -> Result<()> {
     check_config(config)?;
     let root = &config.node.data_dir;
-    DataDir::look(root).map_err(|error| error.to_string())?;
+    DataDir::look(root)?;
     if !replaces {
-        if ClusterCa::read(root)
-            .map_err(|error| error.to_string())?
-            .is_some()
-        {
-            let message =
-                "this node already has a cluster CA: run `glimpse cluster token` to add nodes";
-            return Err(message.to_owned());
+        if ClusterCa::read(root)?.is_some() {
+            bail!("this node already has a cluster CA: run `glimpse cluster token` to add nodes");
         }
-        let known = data_dir::read_members::<PersistedMembers>(root);
-        let known = known.map_err(|error| error.to_string())?;
+        let known = data_dir::read_members::<PersistedMembers>(root)?;
         if known.is_some_and(|known| known.members.len() > 1) {
-            let message = "this node already belongs to a cluster, whose other nodes would reject a new CA: see \
-                \"Replace the CA\" in docs/cluster.md";
-            return Err(message.to_owned());
+            bail!(
+                "this node already belongs to a cluster, whose other nodes would reject a new CA: see \
+                \"Replace the CA\" in docs/cluster.md"
+            );
         }
     }
     ClusterCa::generate()?.save(root)
@@ -63,16 +63,20 @@ pub fn create_ca(config: &Config, replaces: bool) -> Result<(), String> {
 
 /// Creates `count` tokens for joining through this node.
 pub fn create_tokens(config: &Config, count: usize) -> Result<JoinTokens, String> {
+    issue_tokens(config, count).map_err(|error| error.to_string())
+}
+
+fn issue_tokens(config: &Config, count: usize) -> Result<JoinTokens> {
     check_config(config)?;
     let root = &config.node.data_dir;
-    let ca = ClusterCa::read(root).map_err(|error| error.to_string())?;
-    let ca = ca.ok_or_else(|| {
+    let ca = ClusterCa::read(root)?;
+    let ca = ca.with_context(|| {
         format!(
             "{} has no cluster CA: run this command on a member, or begin a cluster with `glimpse cluster init`",
             root.display()
         )
     })?;
-    let authority = ca.authority(root).map_err(|error| error.to_string())?;
+    let authority = ca.authority(root)?;
     let member = format!("{}@{}", config.node.name, config.cluster.advertised());
     let lifetime = config.cluster.token_lifetime.as_secs();
     let expires = UnixTime::now().as_secs().saturating_add(lifetime);

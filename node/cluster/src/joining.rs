@@ -5,6 +5,7 @@
 
 use std::io;
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use glimpse_config::{Config, sections::cluster::parse};
 use glimpse_host::{
     build,
@@ -21,7 +22,7 @@ use rustls::CertificateError;
 use tokio::time::timeout;
 
 use crate::{
-    Cluster, Refusal,
+    Cluster,
     admin::{self, AdminRequest, request_node},
     connection::{self, PeerIdentity},
     credentials::{ClusterCa, Credentials},
@@ -67,18 +68,18 @@ pub(crate) async fn handle_join(
     mut node: Member,
     (version, features): (String, u32),
     replaces: bool,
-) -> Result<Reply, Refusal> {
+) -> Result<Reply> {
     let has_token = ca.is_some();
     if has_token {
         // The token may have been used through another member a moment ago.
         registry.confirm().await?;
     } else if !identity.may_act_as(&node.name) {
-        return Err("the node's certificate does not match its node.name".into());
+        bail!("the node's certificate does not match its node.name");
     }
     let known = founders::nodes_with_founders(&cluster.members, registry)?;
     let is_taken = |one: &Node| one.raft_id == node.raft_id;
     if has_token && known.nodes.iter().any(is_taken) {
-        return Err(TOKEN_USED.into());
+        bail!(TOKEN_USED);
     }
     let mut members = cluster.members.all();
     if has_token {
@@ -102,27 +103,25 @@ pub(crate) async fn handle_join(
         return Ok(joined);
     }
     if node.raft_id == 0 || known.nodes.iter().any(is_taken) {
-        return Err("the node's ID is already used by another node".into());
+        bail!("the node's ID is already used by another node");
     }
     if replaces && known.live().all(|other| other.name != node.name) {
-        return Err(format!("there is no node {:?} to replace", node.name).into());
+        bail!("there is no node {:?} to replace", node.name);
     }
     for other in known.live() {
         let name = &other.name;
         if *name != node.name {
             if other.address == node.address {
-                return Err(format!("{} is the address of node {name:?}", node.address).into());
+                bail!("{} is the address of node {name:?}", node.address);
             }
             continue;
         }
         if !replaces {
-            return Err(Rejection::NodeNameTaken.to_string().into());
+            bail!("{}", Rejection::NodeNameTaken);
         }
         let reply = admin::query_membership(cluster, other, node.raft_id).await;
         if reply.is_some() {
-            return Err(
-                format!("node {name:?} is still running: stop it first, or remove it").into(),
-            );
+            bail!("node {name:?} is still running: stop it first, or remove it");
         }
         founders::register_absent_founder(registry, other).await?;
     }
@@ -138,7 +137,7 @@ pub(crate) async fn handle_join(
     match registry.put_node(known, replaces).await {
         // Another node has joined with the same token, and so with the same id, since the check above.
         Err(Error::Rejected(Rejection::NodeHasOtherDisk | Rejection::NodeRemoved)) if has_token => {
-            return Err(TOKEN_USED.into());
+            bail!(TOKEN_USED);
         }
         registered => registered?,
     }
@@ -154,7 +153,8 @@ pub(crate) async fn handle_join(
 /// Joins this node to the cluster of the member `through` (`name@host:port`) and creates its data directory. Returns a
 /// message for the operator.
 pub async fn join(config: &Config, through: &str, replaces: bool) -> Result<String, String> {
-    join_through(config, through, None, replaces).await
+    let joined = join_through(config, through, None, replaces).await;
+    joined.map_err(|error| error.to_string())
 }
 
 /// Joins this node to the cluster that made `token`, and creates its data directory with the cluster's CA. Returns a
@@ -168,13 +168,14 @@ pub async fn join_with_token(
         "this is not a complete join token: copy it from the output of `glimpse cluster init` or \
          `glimpse cluster token`",
     )?;
-    init::check_config(config)?;
+    init::check_config(config).map_err(|error| error.to_string())?;
     if DataDir::is_database_at(&config.node.data_dir) {
         return Err("a node that has used a database keeps its ID, so it cannot join with a token: copy the file \
             CLUSTER_CA from a member's data directory into its own, and run `glimpse cluster join NAME@HOST:PORT`"
             .to_owned());
     }
-    join_through(config, &token.member, Some(&token), replaces).await
+    let joined = join_through(config, &token.member, Some(&token), replaces).await;
+    joined.map_err(|error| error.to_string())
 }
 
 /// Sends a join request to the member that `token` names. The request, with the token's secret, is sent only after the
@@ -184,13 +185,13 @@ async fn redeem(
     token: &JoinToken,
     (name, address): (&str, &str),
     wants: ConnectionPurpose,
-) -> Result<Reply, String> {
-    let tls = token.client_config().map_err(|error| error.to_string())?;
+) -> Result<Reply> {
+    let tls = token.client_config()?;
     // The member waits for the Raft leader twice, so allow for registry timeouts too.
     let limit = config.cluster.timeout + config.registry.timeout * 3;
-    let request = connection::connect_with(name, address, Some(tls), limit, || wants);
+    let request = connection::connect(name, address, Some(tls), limit, || wants);
     let error = match timeout(limit, request).await {
-        Ok(Ok((_, Reply::Refused(cause)))) => return Err(cause),
+        Ok(Ok((_, Reply::Refused(cause)))) => bail!(cause),
         Ok(Ok((_, reply))) => return Ok(reply),
         Ok(Err(error)) => error,
         Err(elapsed) => io::Error::from(elapsed),
@@ -209,7 +210,7 @@ async fn redeem(
              `glimpse cluster token`, and join with --replace."
         }
     };
-    Err(format!("{name} ({address}): {error}. {advice}"))
+    bail!("{name} ({address}): {error}. {advice}")
 }
 
 async fn join_through(
@@ -217,42 +218,40 @@ async fn join_through(
     through: &str,
     token: Option<&JoinToken>,
     replaces: bool,
-) -> Result<String, String> {
-    let (name, address) = parse(through).ok_or("must be name@host:port of a member")?;
+) -> Result<String> {
+    let (name, address) = parse(through).context("must be name@host:port of a member")?;
     if config.registry.is_database() {
-        return Err("nodes that share a database do not need to join: start this node. If the registry was imported \
-            from that database, first set registry.type to \"replicated\" and remove registry.url".to_owned());
-    }
-    if config.cluster.listen.is_empty() {
-        return Err(
-            "cluster.listen is empty: set it so that the other nodes can reach this node"
-                .to_owned(),
+        bail!(
+            "nodes that share a database do not need to join: start this node. If the registry was imported \
+            from that database, first set registry.type to \"replicated\" and remove registry.url"
         );
     }
+    if config.cluster.listen.is_empty() {
+        bail!("cluster.listen is empty: set it so that the other nodes can reach this node");
+    }
     if !config.cluster.bootstrap.is_empty() {
-        let why = "cluster.bootstrap is only for the first nodes of a new cluster: leave it empty to join an existing \
-            cluster";
-        return Err(why.to_owned());
+        bail!(
+            "cluster.bootstrap is only for the first nodes of a new cluster: leave it empty to join an existing \
+            cluster"
+        );
     }
     let root = &config.node.data_dir;
-    let existing = DataDir::look(root).map_err(|error| error.to_string())?;
+    let existing = DataDir::look(root)?;
     // A node that used a database backend keeps its data directory, including its cache, when the registry moves to
     // Raft.
     if existing.is_some() && !DataDir::is_database_at(root) {
-        return Err(format!(
+        bail!(
             "cannot join: {} is already initialized. If this node has already joined, start it. Otherwise move the \
              directory away, and put back any store directory that is inside it",
             root.display()
-        ));
+        );
     }
     let now = SystemClock::default().wall();
-    let existing = existing.map(|_| DataDir::open(root, now)).transpose();
-    let existing = existing.map_err(|error| error.to_string())?;
+    let existing = existing.map(|_| DataDir::open(root, now)).transpose()?;
     let (mut raft_id, mut own_disk) = (token.map_or_else(new_raft_id, |token| token.raft_id), None);
     if let Some(existing) = &existing {
         raft_id = existing.identity().raft_id;
-        let persisted = existing.members::<PersistedMembers>();
-        let persisted = persisted.map_err(|error| error.to_string())?;
+        let persisted = existing.members::<PersistedMembers>()?;
         let mut members = persisted.into_iter().flat_map(|list| list.members);
         own_disk = members
             .find(|one| one.raft_id == raft_id)
@@ -279,13 +278,13 @@ async fn join_through(
         ca,
     } = reply
     else {
-        return Err(UNEXPECTED_REPLY.to_owned());
+        bail!(UNEXPECTED_REPLY);
     };
     if token.is_some() {
         // The member has chosen this node's disk marker.
         let registered = members.iter().rfind(|member| member.raft_id == raft_id);
         own.disk
-            .clone_from(&registered.ok_or(UNEXPECTED_REPLY)?.disk);
+            .clone_from(&registered.context(UNEXPECTED_REPLY)?.disk);
     }
     members.retain(|member| member.raft_id != own.raft_id && member.name != own.name);
     let founder = InitialIdentity {
@@ -306,8 +305,8 @@ async fn join_through(
         members,
     };
     let new_token = token.map_or("", |_| " and a new token from `glimpse cluster token`");
-    let incomplete = |error: String| {
-        format!(
+    let incomplete = |error: anyhow::Error| {
+        anyhow!(
             "this node was added to the cluster, but its data directory could not be created: {error}; join again \
             with --replace{new_token}"
         )
@@ -321,14 +320,14 @@ async fn join_through(
             existing.leave_database(&persisted)
         }
         Some(_) => {
-            return Err(format!(
+            bail!(
                 "this node was added to the cluster, but the cluster was not imported from the database that {} \
                  belongs to: remove the node from the cluster, or join again with --replace and a new node.data_dir",
                 root.display()
-            ));
+            );
         }
     };
-    made.map_err(|error| incomplete(error.to_string()))?;
+    made.map_err(|error| incomplete(error.into()))?;
     if replaces {
         let question = AdminRequest::SoleData(config.node.name.clone());
         let wants = ConnectionPurpose::Ask {

@@ -75,9 +75,6 @@ pub use peer_client::{Peer, RequestPurpose};
 /// been quiet this long has stopped trying. Also the interval at which a repeated rejection is logged again.
 const FOREIGN_PROBE_TTL: Duration = Duration::from_secs(30);
 
-/// The reason why a request failed, as a message for the operator.
-type Refusal = Box<dyn std::error::Error + Send + Sync>;
-
 /// This node's view of its cluster, and its connections to the other members.
 pub struct Cluster {
     members: Arc<Members>,

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Result, anyhow};
 use glimpse_http::serve::FileReads;
 use glimpse_registry::Registry;
 use glimpse_replication::transport::Message;
@@ -20,7 +21,7 @@ use tokio::{
 };
 
 use crate::{
-    Cluster, Refusal, admin,
+    Cluster, admin,
     connection::{self, Io, PeerIdentity},
     handler::{self, HandlerSlot},
     joining, membership_controller,
@@ -139,7 +140,7 @@ async fn receive(
     let (mut stream, identity, hello) = timeout(limit, greeted).await??;
     let ca = match joining::authenticate(cluster, &identity, &hello.wants) {
         Ok(ca) => ca,
-        Err(cause) => return timeout(limit, reply(stream, Err(cause.into()))).await?,
+        Err(cause) => return timeout(limit, reply(stream, Err(anyhow!(cause)))).await?,
     };
     drop(pending);
     // Only older versions are rejected. A newer peer knows how to talk to this node.
@@ -149,7 +150,7 @@ async fn receive(
              {VERSION}",
             hello.version
         );
-        return reply(stream, Err(cause.into())).await;
+        return reply(stream, Err(anyhow!(cause))).await;
     }
     let handler = served.get();
     let is_database = handler.is_some_and(|handler| handler.uses_database());
@@ -159,13 +160,13 @@ async fn receive(
         (ConnectionPurpose::Join { .. } | ConnectionPurpose::Ask { .. }, None) => {
             let cause =
                 "the contacted node is waiting for a quorum of the nodes in cluster.bootstrap";
-            return reply(stream, Err(cause.into())).await;
+            return reply(stream, Err(anyhow!(cause))).await;
         }
         // Refuse to join: with a database backend there is no Raft log, and the new node would wait forever for one.
         (ConnectionPurpose::Join { .. }, Some(_)) if is_database => {
             let cause = "the contacted node keeps its registry in a database: give this node the same [registry] and \
                 start it without joining. After an import, join the node that ran the import";
-            return reply(stream, Err(cause.into())).await;
+            return reply(stream, Err(anyhow!(cause))).await;
         }
         (
             ConnectionPurpose::Join {
@@ -203,7 +204,8 @@ async fn receive(
     let is_new = cluster.members.may_be_new_member(&greeting, status.applied)
         && cluster.is_known_to_peers(from).await;
     let checked = cluster.members.check(&greeting, &identity, &status, is_new);
-    if let Err(cause) = checked.await {
+    if let Err(error) = checked.await {
+        let cause = error.to_string();
         // A node that waits to found a cluster belongs to none. It may be a member that has lost its own disk.
         if !greeting.is_founding && greeting.cluster_id != cluster.members.cluster_id() {
             cluster.record_foreign_probe(registry);
@@ -216,7 +218,7 @@ async fn receive(
                 "rejected a connection from a node"
             );
         }
-        return reply(stream, Err(cause.into())).await;
+        return reply(stream, Err(anyhow!(cause))).await;
     }
     let welcome = Reply::Welcome(cluster.greeting(from));
     wire::write_json_line(&mut stream, &welcome).await?;
@@ -257,7 +259,7 @@ async fn receive(
 }
 
 /// Sends the last reply of a connection.
-async fn reply(mut stream: impl Io, result: Result<Reply, Refusal>) -> io::Result<()> {
+async fn reply(mut stream: impl Io, result: Result<Reply>) -> io::Result<()> {
     let reply = result.unwrap_or_else(|cause| Reply::Refused(cause.to_string()));
     wire::write_json_line(&mut stream, &reply).await
 }

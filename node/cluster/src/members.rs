@@ -12,6 +12,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
+use anyhow::{Result, bail};
 use glimpse_config::{ClusterConfig, NodeConfig, sections::cluster::parse};
 use glimpse_host::{
     data_dir::{DataDir, DataDirError, InitialIdentity},
@@ -251,7 +252,7 @@ impl Members {
             features: Mutex::default(),
             changes: watch::Sender::default(),
         };
-        members.change(|persisted| {
+        members.change::<MembersError>(|persisted| {
             let own = find_by_id(persisted, identity.raft_id).ok_or(MembersError::OtherList)?;
             own.name.clone_from(&node.name);
             config.advertised().clone_into(&mut own.address);
@@ -385,20 +386,20 @@ impl Members {
         identity: &PeerIdentity,
         status: &Status,
         is_new: bool,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         if !self.is_addressed_by(greeting) {
-            return Err("the two nodes belong to different clusters".to_owned());
+            bail!("the two nodes belong to different clusters");
         }
         if !identity.may_act_as(&greeting.from.name) {
-            return Err("the node's certificate does not match its node.name".to_owned());
+            bail!("the node's certificate does not match its node.name");
         }
         let needed = *self.features.lock();
         if greeting.features < needed {
-            return Err(format!(
+            bail!(
                 "the node's version is too old: it supports registry features up to {}, but the cluster needs \
                  {needed}; upgrade it",
                 greeting.features
-            ));
+            );
         }
         let (members, identity) = (Arc::clone(self), identity.clone());
         let from = greeting.from.clone();
@@ -407,8 +408,7 @@ impl Members {
         let peer = peers.find(|one| one.raft_id == from.raft_id);
         let acknowledged = peer.filter(|_| status.leads).map_or(0, |peer| peer.matched);
         let check = move || members.verify_member(&from, &identity, is_new, acknowledged);
-        let known = tokio::task::spawn_blocking(check);
-        known.await.map_err(|error| error.to_string())?
+        tokio::task::spawn_blocking(check).await?
     }
 
     /// Verifies that `from` is a member whose data directory was neither replaced nor rolled back, and that its log
@@ -419,22 +419,19 @@ impl Members {
         identity: &PeerIdentity,
         is_new: bool,
         acknowledged: u64,
-    ) -> Result<(), String> {
-        let mut refused = Ok(());
+    ) -> Result<()> {
         let has_log = |one: &Member| one.start.as_ref().is_some_and(|start| start.run > 0);
         let is_in_group = self.get(self.own_id).as_ref().is_some_and(has_log);
-        let changed = self.change(|members| {
+        self.change(|members| {
             let Some(member) = find_by_id(members, from.raft_id) else {
-                match is_new {
-                    true => members.push(from.clone()),
-                    false => refused = Err("the node is not a member of the cluster; if it was removed, stop \
-                        it".to_owned()),
+                if !is_new {
+                    bail!("the node is not a member of the cluster; if it was removed, stop it");
                 }
+                members.push(from.clone());
                 return Ok(());
             };
             if !identity.may_act_as(&member.name) {
-                refused = Err(format!("the node's certificate is not valid for {:?}", member.name));
-                return Ok(());
+                bail!("the node's certificate is not valid for {:?}", member.name);
             }
             let other_disk = member.disk.is_some() && member.disk != from.disk;
             let older = match (&member.start, &from.start) {
@@ -447,12 +444,11 @@ impl Members {
             };
             if other_disk || older {
                 let how = if other_disk { "replaced" } else { "rolled back" };
-                refused = Err(format!(
+                bail!(
                     "the data directory of {:?} was {how}: the node may have lost acknowledged writes and must not \
                      vote; replace it (`glimpse cluster join --replace`)",
                     member.name
-                ));
-                return Ok(());
+                );
             }
             member.address.clone_from(&from.address);
             member.disk.clone_from(&from.disk);
@@ -462,16 +458,14 @@ impl Members {
                 member.start.clone_from(&from.start);
             }
             Ok(())
-        });
-        changed.map_err(|error| error.to_string())?;
-        refused
+        })
     }
 
     /// Applies a change to the member list, and persists the list if it differs.
-    fn change(
+    fn change<E: From<DataDirError>>(
         &self,
-        change: impl FnOnce(&mut Vec<Member>) -> Result<(), MembersError>,
-    ) -> Result<(), MembersError> {
+        change: impl FnOnce(&mut Vec<Member>) -> Result<(), E>,
+    ) -> Result<(), E> {
         let mut persisted = self.persisted.lock();
         let mut changed = persisted.clone();
         change(&mut changed.members)?;

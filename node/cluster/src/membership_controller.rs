@@ -3,6 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use anyhow::Result;
 use glimpse_host::build;
 use glimpse_registry::{
     Error, Registry,
@@ -11,7 +12,7 @@ use glimpse_registry::{
 use tokio::time::MissedTickBehavior;
 
 use crate::{
-    Cluster, Refusal,
+    Cluster,
     leader_log::LeaderLog,
     plan::{self, MembershipStep},
 };
@@ -32,7 +33,8 @@ pub(crate) async fn run(cluster: Arc<Cluster>, registry: Registry) {
         cluster.peers.sync_members(&cluster);
         interval.tick().await;
         leader_log.update(&cluster);
-        let failed = step(&cluster, &registry).await.err();
+        let result = step(&cluster, &registry).await;
+        let failed = result.err().map(|error| error.to_string());
         // Log only when the error changes.
         if let Some(cause) = failed.as_ref().filter(|_| failed != last_error) {
             tracing::warn!(cause, "cannot update the cluster membership now");
@@ -54,7 +56,7 @@ pub(crate) async fn stay_fresh(registry: Registry) {
 }
 
 /// Updates the local member list from the registry, and returns the registry's list.
-pub(crate) async fn sync_members(cluster: &Cluster, registry: &Registry) -> Result<Known, Refusal> {
+pub(crate) async fn sync_members(cluster: &Cluster, registry: &Registry) -> Result<Known> {
     let known = registry.read_local().cluster()?;
     let (members, update) = (Arc::clone(&cluster.members), known.clone());
     let group = registry.status().members;
@@ -63,11 +65,11 @@ pub(crate) async fn sync_members(cluster: &Cluster, registry: &Registry) -> Resu
 }
 
 /// Updates the local member list once, registers this node if needed and, on the leader, adjusts the Raft group.
-pub(crate) async fn step(cluster: &Arc<Cluster>, registry: &Registry) -> Result<(), String> {
-    let known = sync_members(cluster, registry).await;
-    let known = known.map_err(|error| error.to_string())?;
+pub(crate) async fn step(cluster: &Arc<Cluster>, registry: &Registry) -> Result<()> {
+    let known = sync_members(cluster, registry).await?;
     let myself = own_record(cluster);
-    reconcile(registry, &known, myself, cluster.config.timeout).await
+    let reconciled = reconcile(registry, &known, myself, cluster.config.timeout).await;
+    reconciled.map_err(anyhow::Error::msg)
 }
 
 /// Registers this node if its record is missing or outdated. On the leader, also takes one step towards making the Raft

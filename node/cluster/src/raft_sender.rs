@@ -139,7 +139,8 @@ pub(crate) async fn open(
     cluster: &Arc<Cluster>,
     wants: fn(Greeting) -> ConnectionPurpose,
 ) -> io::Result<Box<dyn Io>> {
-    let (tls, limit) = (cluster.tls_configs(), cluster.config.timeout);
+    let tls = cluster.tls_configs().map(|tls| tls.client);
+    let limit = cluster.config.timeout;
     let wants = || wants(cluster.greeting(peer.raft_id));
     let (stream, reply) = connection::connect(&peer.name, &peer.address, tls, limit, wants).await?;
     if let Reply::Refused(cause) = reply {
@@ -159,7 +160,7 @@ pub(crate) async fn open(
         Ok(()) => Err(io::Error::other(
             "a different member is listening at that address",
         )),
-        Err(cause) => Err(io::Error::other(cause)),
+        Err(cause) => Err(io::Error::other(cause.to_string())),
     }
 }
 

@@ -6,6 +6,7 @@ mod session;
 
 use std::{io, time::Duration};
 
+use anyhow::{Result, bail};
 use glimpse_config::NotificationsConfig;
 use glimpse_registry::events::Event;
 
@@ -86,11 +87,7 @@ impl AmqpPublisher {
         }
     }
 
-    pub(crate) async fn send(
-        &mut self,
-        events: &[Event],
-        delivery: &mut Delivery,
-    ) -> Result<(), String> {
+    pub(crate) async fn send(&mut self, events: &[Event], delivery: &mut Delivery) -> Result<()> {
         // The session is put back only after a success, so that it never has unconfirmed messages from an earlier call.
         let mut session = match self.session.take().filter(Session::is_open) {
             Some(session) => session,
@@ -112,7 +109,7 @@ impl AmqpPublisher {
             } else {
                 error
             };
-            return Err(format!("broker {}: {error}", session.broker));
+            bail!("broker {}: {error}", session.broker);
         }
         self.session = Some(session);
         Ok(())
@@ -123,13 +120,11 @@ impl AmqpPublisher {
     }
 
     /// Tries each broker once, and returns a session with the first that accepts the login.
-    async fn connect(&mut self) -> Result<Session, String> {
-        let brokers = self.config.amqp.brokers()?;
+    async fn connect(&mut self) -> Result<Session> {
+        let brokers = self.config.amqp.brokers().map_err(anyhow::Error::msg)?;
         // The files are read for each connection, so that renewed certificates need no restart.
         let amqp = self.config.amqp.clone();
-        let tls = tokio::task::spawn_blocking(move || amqp.tls_config()).await;
-        let tls = tls.map_err(|error| error.to_string())?;
-        let tls = tls.map_err(|error| error.to_string())?;
+        let tls = tokio::task::spawn_blocking(move || amqp.tls_config()).await??;
         let mut failures = Vec::new();
         for _ in 0..brokers.len() {
             let broker = &brokers[self.next_broker];
@@ -143,6 +138,6 @@ impl AmqpPublisher {
                 Err(error) => failures.push(format!("broker {broker}: {error}")),
             }
         }
-        Err(failures.join("; "))
+        bail!(failures.join("; "))
     }
 }

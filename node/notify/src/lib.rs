@@ -48,10 +48,11 @@ impl Destination {
     /// Sends `events` in order, or only the first of them if the receiver is slow. `delivery` is kept up to date, so it
     /// is also correct after an error or if the future is dropped. The error contains no secret.
     pub async fn send(&mut self, events: &[Event], delivery: &mut Delivery) -> Result<(), String> {
-        match &mut self.0 {
+        let sent = match &mut self.0 {
             Transport::Amqp(publisher) => publisher.send(events, delivery).await,
             Transport::Webhook(webhook) => webhook.send(events, delivery).await,
-        }
+        };
+        sent.map_err(|error| error.to_string())
     }
 
     /// Closes the connection to a broker, if there is one.

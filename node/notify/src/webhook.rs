@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
+use anyhow::{Result, bail};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use glimpse_config::{Config, WebhookConfig};
 use glimpse_http::outbound::{FetchError, Outbound, TlsVerification};
@@ -47,12 +48,9 @@ impl Webhook {
         &self.config.name
     }
 
-    pub(crate) async fn send(
-        &self,
-        events: &[Event],
-        delivery: &mut Delivery,
-    ) -> Result<(), String> {
-        let key = hmac::Key::new(hmac::HMAC_SHA256, &self.config.signing_key()?);
+    pub(crate) async fn send(&self, events: &[Event], delivery: &mut Delivery) -> Result<()> {
+        let secret = self.config.signing_key().map_err(anyhow::Error::msg)?;
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &secret);
         let begun = Instant::now();
         for event in events {
             if self.config.wants(&event.event_type) {
@@ -66,12 +64,7 @@ impl Webhook {
         Ok(())
     }
 
-    async fn post(
-        &self,
-        event: &Event,
-        key: &hmac::Key,
-        delivery: &mut Delivery,
-    ) -> Result<(), String> {
+    async fn post(&self, event: &Event, key: &hmac::Key, delivery: &mut Delivery) -> Result<()> {
         let id = event.id.to_string();
         let body = format_message(event, &self.publisher_id, event.id);
         // The header has the time of this attempt, not of the event, because receivers reject old requests as replays.
@@ -86,8 +79,7 @@ impl Webhook {
             ("webhook-timestamp", now.to_string()),
             ("webhook-id", id),
         ] {
-            let value = HeaderValue::try_from(value).map_err(|error| error.to_string())?;
-            headers.insert(name, value);
+            headers.insert(name, HeaderValue::try_from(value)?);
         }
         let is_large = body.len() > MIN_OVERSIZED_BYTES;
         let url = self.config.url.reveal();
@@ -97,9 +89,9 @@ impl Webhook {
                 delivery.drop_oversized(self.name(), event)
             }
             Err(FetchError::Status(status)) => {
-                return Err(format!("the receiver responded with status {status}"));
+                bail!("the receiver responded with status {status}");
             }
-            Err(error) => return Err(error.cause()),
+            Err(error) => bail!(error.cause()),
         }
         Ok(())
     }

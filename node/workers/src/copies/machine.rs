@@ -6,7 +6,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest};
-use glimpse_data::{copies::policy::CopyPolicy, peers, services::Services};
+use glimpse_data::{
+    copies::policy::CopyPolicy, manifests::ManifestError, peers, services::Services,
+};
 use glimpse_registry::image::Image;
 use glimpse_store::{
     Store, StoreError,
@@ -63,9 +65,9 @@ impl Machine for Arc<Services> {
         Box::pin(async { hashing.await.map_err(StoreError::unavailable) })
     }
 
-    async fn manifest(&self, image: &Arc<Image>) -> Result<Manifest, String> {
+    async fn manifest(&self, image: &Arc<Image>) -> Result<Manifest, ManifestError> {
         let known = self.data.manifests.of(image, self).await;
-        Ok(known.map_err(|error| error.to_string())?.manifest.clone())
+        Ok(known?.manifest.clone())
     }
 
     async fn local_manifest(&self, image: &Image) -> Option<Manifest> {

@@ -22,6 +22,7 @@ use glimpse_data::{
         requirements::PlacementRequirement,
         roster::{Member, Roster},
     },
+    manifests::ManifestError,
     stores::{
         named::{NamedStore, Stores},
         read_limiter::ReadPermit,
@@ -70,7 +71,7 @@ pub(crate) trait Machine: Send + Sync {
     /// Computes a chunk's digest. The work starts when this is called, not when it is awaited.
     fn chunk_digest(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>>;
     /// Returns the image's manifest from any available source. If the image's record has no manifest yet, this adds it.
-    async fn manifest(&self, image: &Arc<Image>) -> Result<Manifest, String>;
+    async fn manifest(&self, image: &Arc<Image>) -> Result<Manifest, ManifestError>;
     /// Returns the image's manifest if this node already has it.
     async fn local_manifest(&self, image: &Image) -> Option<Manifest>;
     /// Fetches a chunk from the cache of this node or of one of `nodes`. The data is not verified.

@@ -5,8 +5,12 @@ use std::{
     sync::Arc,
 };
 
-use glimpse_config::ConversionConfig;
-use glimpse_data::upload::staging::{Staging, StagingSpace, WORK_DIR_PREFIX};
+use glimpse_data::{
+    services::Services,
+    upload::staging::{StagingSpace, WORK_DIR_PREFIX},
+};
+
+use super::{JobFailure, failed, put::STAGING_FULL};
 
 /// The output of a conversion. Dropping it deletes the file.
 pub(super) struct Converted {
@@ -28,46 +32,45 @@ impl Drop for StagingReservation {
 
 /// Converts the staged `file` from the format `source` to the configured output format.
 pub(super) async fn run(
-    config: &ConversionConfig,
-    vmdk_allowed: &[String],
-    staging: &Staging,
-    cap: u64,
+    services: &Services,
     file: &Path,
     source: &str,
-) -> Result<Converted, String> {
+) -> Result<Converted, JobFailure> {
+    let config = &services.config.import.conversion;
+    let vmdk_allowed = &services.config.image_format.vmdk_allowed_types;
+    let cap = services.config.limits.image_size_cap;
+    let staging = &services.staging;
     // The staged file's name begins with the image's ID, which tells whose share of staging the output uses.
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     let folder = tempfile::Builder::new()
         .prefix(&format!("{WORK_DIR_PREFIX}{name}-"))
         .tempdir_in(&staging.root)
         .map_err(|error| {
-            format!(
-                "cannot create a directory for the conversion: {}",
-                error.kind()
-            )
+            let cause = error.kind();
+            failed(format!(
+                "cannot create a directory for the conversion: {cause}"
+            ))
         })?;
     // Reserve zero bytes under the directory's name, so that the sweep of staging sees that it is in use.
     let key = folder.path().display().to_string();
     staging.space.take(&key, 0);
     let held = StagingReservation(Arc::clone(&staging.space), key.clone());
     let qemu_img = config.qemu_img(folder.path());
-    let image = qemu_img.inspect(file, source, vmdk_allowed).await?;
+    let image = qemu_img.inspect(file, source, vmdk_allowed).await;
+    let image = image.map_err(failed)?;
     if image.virtual_size > cap {
-        return Err(format!(
+        return Err(failed(format!(
             "the image exceeds the largest allowed size of {cap} bytes"
-        ));
+        )));
     }
     if !staging.space.take(&key, image.max_output()) {
-        return Err(
-            "The staging area is full, or the project has used its share of it.".to_owned(),
-        );
+        return Err(failed(STAGING_FULL));
     }
     let out = folder.path().join("out");
-    qemu_img
-        .convert(&image, &config.output_format, &out)
-        .await?;
+    let converted = qemu_img.convert(&image, &config.output_format, &out).await;
+    converted.map_err(failed)?;
     let metadata = tokio::fs::metadata(&out).await;
-    let metadata = metadata.map_err(|_| "The conversion produced no output.")?;
+    let metadata = metadata.map_err(|_| failed("The conversion produced no output."))?;
     Ok(Converted {
         file: out,
         size: metadata.len(),

@@ -31,6 +31,7 @@ use self::{
     codec::{Decoder, Memory},
     content::MAGIC_BYTES,
 };
+use super::{JobFailure, failed};
 
 const PIECE_BYTES: u64 = 1 << 20;
 const MAX_QUEUED_PIECES: usize = 2;
@@ -41,9 +42,9 @@ const MAX_LAYERS: usize = 3;
 
 /// Receives data piece by piece from the thread that reads or decompresses it. An error is the last item, and is a
 /// message for the user.
-pub(super) type Pieces = mpsc::Receiver<Result<Bytes, String>>;
+pub(super) type Pieces = mpsc::Receiver<Result<Bytes, JobFailure>>;
 /// The body of an HTTP response. An error is a message for the user.
-pub(super) type Body<'a> = BoxStream<'a, Result<Bytes, String>>;
+pub(super) type Body<'a> = BoxStream<'a, Result<Bytes, JobFailure>>;
 
 /// Reads a file on a blocking thread without decompressing it.
 pub(super) fn read(path: PathBuf) -> Pieces {
@@ -104,7 +105,7 @@ fn decode_one(
         loop {
             let piece = match body.next().await? {
                 Ok(piece) => piece,
-                Err(error) => return Some(Err::<Bytes, String>(error)),
+                Err(error) => return Some(Err::<Bytes, JobFailure>(error)),
             };
             sender.send(piece).await.ok()?;
         }
@@ -138,7 +139,7 @@ fn spawn(
 
 /// The state of the thread that produces [`Pieces`].
 struct DecompressThread {
-    sender: mpsc::Sender<Result<Bytes, String>>,
+    sender: mpsc::Sender<Result<Bytes, JobFailure>>,
     /// The size of the compressed file, or the number of bytes received so far.
     input_bytes: Arc<AtomicU64>,
     max_ratio: u64,
@@ -260,9 +261,9 @@ fn user_error(text: impl Into<String>) -> io::Error {
 }
 
 /// Converts an error to a message for the user. The message contains no local paths.
-fn user_message(error: &io::Error) -> String {
+fn user_message(error: &io::Error) -> JobFailure {
     let inner = error.get_ref();
-    if inner.is_some_and(|inner| inner.is::<UserError>()) {
+    let message = if inner.is_some_and(|inner| inner.is::<UserError>()) {
         error.to_string()
     } else if error.raw_os_error().is_some() {
         format!("The staged data cannot be read: {}.", error.kind())
@@ -273,7 +274,8 @@ fn user_message(error: &io::Error) -> String {
         format!("The compressed data cannot be expanded: {error}.")
     } else {
         format!("The compressed data is damaged: {error}.")
-    }
+    };
+    failed(message)
 }
 
 #[cfg(test)]

@@ -144,9 +144,7 @@ impl ImportJob {
         let image = self.image()?;
         let (mut body, size) = self.body(fetch)?;
         if is_disk(&image) {
-            let classify = self.lost.run_until_cancelled(Content::from_body(body));
-            let classified = classify.await.ok_or(JobFailure::Interrupted)?;
-            let (content, whole) = classified.map_err(JobFailure::Failed)?;
+            let (content, whole) = self.unless_cancelled(Content::from_body(body)).await??;
             refuse_archive(content)?;
             body = whole;
         }
@@ -264,8 +262,7 @@ impl ImportJob {
         let pieces = stream::try_unfold(fetch, move |fetch| async move {
             let next = Fetch::next(&mut *fetch).await;
             let next = next.inspect_err(|error| self.log_fetch_error(error));
-            let next = next.map_err(|error| error.to_string())?;
-            Ok::<_, String>(next.map(|bytes| {
+            Ok::<_, JobFailure>(next.map_err(failed)?.map(|bytes| {
                 self.count_bytes(bytes.len());
                 (bytes, fetch)
             }))
@@ -283,7 +280,7 @@ fn codecs_to_remove(image: &Image, content_encoding: &str) -> Result<Vec<Codec>,
     if container == Some("compressed") {
         return Ok(Vec::new());
     }
-    let mut codecs = Codec::from_content_encoding(content_encoding).map_err(JobFailure::Failed)?;
+    let mut codecs = Codec::from_content_encoding(content_encoding)?;
     let keeps_gzip = matches!(container, Some("ari" | "docker" | "ova"))
         || image.attributes.disk_format.as_deref() == Some("ari");
     if keeps_gzip && codecs == [Codec::Gzip] {

@@ -63,7 +63,7 @@ const RETRY_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
 
 /// The reason why a job did not complete.
 #[derive(Debug, thiserror::Error)]
-enum JobFailure {
+pub(crate) enum JobFailure {
     /// The job failed and must be rolled back. The message is shown to the user.
     #[error("{0}")]
     Failed(String),
@@ -218,10 +218,8 @@ impl ImportJob {
 
     /// Runs `work`, unless the job is cancelled first.
     async fn unless_cancelled<T>(&self, work: impl Future<Output = T>) -> Result<T, JobFailure> {
-        tokio::select! {
-            done = work => Ok(done),
-            () = self.lost.cancelled() => Err(JobFailure::Interrupted),
-        }
+        let done = self.lost.run_until_cancelled(work).await;
+        done.ok_or(JobFailure::Interrupted)
     }
 
     /// Periodically renews the task's lease and reports progress. Cancels the job if the registry rejects an update or

@@ -100,9 +100,9 @@ impl ImportJob {
     /// Classifies the staged data. A file that cannot be read is a fault of this node, so the operator is warned too.
     async fn content(&self, staged: &Staged) -> Result<Content, JobFailure> {
         let content = Content::from_file(self.path(staged)).await;
-        content.map_err(|cause| {
+        content.inspect_err(|error| {
+            let cause = error.to_string();
             tracing::warn!(task.id = %self.id, image.id = %self.image, cause, "an import failed because its staged data is unreadable");
-            JobFailure::Failed(cause)
         })
     }
 
@@ -159,15 +159,8 @@ impl ImportJob {
             return Ok(PluginOutput::default());
         };
         let file = self.path(staged);
-        let converted = convert::run(
-            config,
-            &self.services.config.image_format.vmdk_allowed_types,
-            &self.services.staging,
-            self.services.config.limits.image_size_cap,
-            &file,
-            &source,
-        );
-        let converted = self.unless_cancelled(converted).await?.map_err(failed)?;
+        let converted = convert::run(&self.services, &file, &source);
+        let converted = self.unless_cancelled(converted).await??;
         let change = ImageChange {
             disk_format: Some(target.to_owned()),
             container_format: Some("bare".to_owned()),
@@ -229,7 +222,7 @@ impl ImportJob {
         let mut inspector = Inspector::for_new_data(rules);
         let mut pieces = decompress::read(self.path(staged));
         while let Some(piece) = pieces.recv().await {
-            inspector.update(&piece.map_err(failed)?).map_err(failed)?;
+            inspector.update(&piece?).map_err(failed)?;
         }
         Ok(inspector.finish().map_err(failed)?.format)
     }

@@ -22,6 +22,9 @@ use http_body_util::StreamBody;
 
 use super::{ImportJob, JobFailure, failed};
 
+pub(super) const STAGING_FULL: &str =
+    "The staging area is full, or the project has used its share of it.";
+
 /// The destination, limits and checks for writing one object to a store or to staging.
 pub(super) struct WriteSpec<'a> {
     pub(super) to: &'a NamedStore,
@@ -109,7 +112,7 @@ impl ImportJob {
 /// Converts a failed write to staging into a message for the user.
 pub(super) fn staging_failure(error: TransferError) -> JobFailure {
     if let TransferError::Store(StoreError::Full) = error {
-        return failed("The staging area is full, or the project has used its share of it.");
+        return failed(STAGING_FULL);
     }
     transfer_failure(error)
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use glimpse_data::{
     copies::{proof::Unproven, roster::Roster},
+    manifests::ManifestError,
     stores::named::NamedStore,
 };
 use glimpse_registry::{
@@ -44,8 +45,10 @@ pub(super) enum ReplicationError {
     Store(#[from] StoreError),
     #[error("the spool: {0}")]
     Spool(StoreError),
-    #[error("{0}")]
-    Manifest(String),
+    #[error(transparent)]
+    Manifest(#[from] ManifestError),
+    #[error("the image's manifest is not recorded")]
+    ManifestNotRecorded,
     #[error("no copy or cache has the chunk at byte {0}, among those that are reachable")]
     NoSource(u64),
     #[error("no healthy copy is reachable")]
@@ -139,13 +142,10 @@ impl JobExecution {
     }
 
     async fn build_manifest(&self) -> JobResult {
-        let learned = self.storage.machine.manifest(&self.image).await;
-        learned.map_err(ReplicationError::Manifest)?;
+        self.storage.machine.manifest(&self.image).await?;
         self.meter.spend(self.image.size.unwrap_or(0)).await;
         match self.storage.registry.image_local(self.image.id)? {
-            Some(now) if now.manifest.is_none() => Err(ReplicationError::Manifest(
-                "the image's manifest is not recorded".to_owned(),
-            )),
+            Some(now) if now.manifest.is_none() => Err(ReplicationError::ManifestNotRecorded),
             Some(_) | None => Ok(ReplicationOutcome::Recheck),
         }
     }

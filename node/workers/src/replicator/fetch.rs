@@ -52,10 +52,10 @@ impl JobExecution {
     }
 
     async fn without_spool(&self) -> Result<ChunkSources<'_>, ReplicationError> {
-        let manifest = self.storage.machine.manifest(&self.image).await;
+        let manifest = self.storage.machine.manifest(&self.image).await?;
         Ok(ChunkSources {
             execution: self,
-            manifest: manifest.map_err(ReplicationError::Manifest)?,
+            manifest,
             copies: self.sources(),
             last: AtomicUsize::new(0),
         })

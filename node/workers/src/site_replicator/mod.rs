@@ -16,13 +16,10 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use glimpse_client::{
-    replicate::{
-        copier::{Copier, TransferLimits},
-        endpoint::Endpoint,
-        plan::CopyOptions,
-    },
-    transfer::TransferError,
+use glimpse_client::replicate::{
+    copier::{Copier, TransferLimits},
+    endpoint::Endpoint,
+    plan::CopyOptions,
 };
 use glimpse_config::{SiteConfig, load_site_cloud};
 use glimpse_data::services::Services;
@@ -59,12 +56,12 @@ pub struct SiteReplicator {
     report: Report,
 }
 
-async fn connect(site: &SiteConfig) -> Result<Endpoint, String> {
-    let (cloud, url) = (load_site_cloud(site)?, Some(site.endpoint.as_str()));
-    let connected = Endpoint::connect(&cloud, url.filter(|url| !url.is_empty())).await;
-    let endpoint = connected.map_err(|cause| cause.to_string())?;
+async fn connect(site: &SiteConfig) -> anyhow::Result<Endpoint> {
+    let cloud = load_site_cloud(site).map_err(anyhow::Error::msg)?;
+    let url = Some(site.endpoint.as_str()).filter(|url| !url.is_empty());
+    let endpoint = Endpoint::connect(&cloud, url).await?;
     let checked = endpoint.check_reachable().await;
-    checked.map_err(TransferError::cause)?;
+    checked.map_err(|error| anyhow::Error::msg(error.cause()))?;
     Ok(endpoint)
 }
 
@@ -75,7 +72,7 @@ pub async fn diagnose_sites(services: &Arc<Services>) -> Result<Vec<Finding>, St
         if let Err(cause) = connect(site).await {
             let remedy = "make the site reachable again, or fix its credentials; replication to it waits until then";
             let subject = format!("site {}", site.name);
-            found.insert(0, Finding::new(subject, cause, remedy));
+            found.insert(0, Finding::new(subject, cause.to_string(), remedy));
         }
         let owed = survey(services, site).await?;
         found.extend(owed.iter().filter_map(|owed| owed.finding(&site.name)));
@@ -158,7 +155,7 @@ impl SiteReplicator {
         }
         let target = connect(site).await.map_err(|cause| StepError::Site {
             name: site.name.clone(),
-            cause,
+            cause: cause.to_string(),
         })?;
         let options = CopyOptions {
             owner: Some(site.owner.clone()).filter(|owner| !owner.is_empty()),

@@ -73,8 +73,7 @@ impl Snapshotter {
         let services = Arc::clone(&self.services);
         let (config, registry) = (&*services.config, &services.registry);
         if !self.has_listed {
-            let refreshed = within_timeout(config, self.series.refresh()).await;
-            refreshed.map_err(StepError::Snapshot)?;
+            within_timeout(config, self.series.refresh()).await?;
             self.has_listed = true;
         }
         let mut size = None;
@@ -84,7 +83,7 @@ impl Snapshotter {
             self.lease.release(registry).await;
             match updated {
                 Some(Ok(written)) => (size, self.failure) = (written, None),
-                Some(Err(cause)) => self.failure = Some(cause),
+                Some(Err(cause)) => self.failure = Some(cause.to_string()),
                 None => self.failure = Some("this node could not renew its lease".to_owned()),
             }
         }
@@ -99,13 +98,14 @@ impl Snapshotter {
 async fn within_timeout<T>(
     config: &Config,
     work: impl Future<Output = Result<T, SnapshotError>>,
-) -> Result<T, String> {
+) -> Result<T, StepError> {
     let cause = match timeout(config.workers.snapshotter.timeout, work).await {
         Ok(Ok(done)) => return Ok(done),
         Ok(Err(error)) => error.to_string(),
         Err(_) => "not finished within workers.snapshotter.timeout".to_owned(),
     };
-    Err(format!("{}: {cause}", config.snapshot_destination()))
+    let destination = config.snapshot_destination();
+    Err(StepError::Snapshot(format!("{destination}: {cause}")))
 }
 
 impl Worker for Snapshotter {

@@ -10,6 +10,7 @@ use lzma_rust2::XzReader;
 use zstd::zstd_safe::zstd_sys::ZSTD_ErrorCode::ZSTD_error_frameParameter_windowTooLarge;
 
 use super::{read_at_most, user_error};
+use crate::jobs::{JobFailure, failed};
 
 /// Maximum number of content codings in a response. Each one needs its own thread.
 const MAX_CONTENT_CODINGS: usize = 2;
@@ -55,7 +56,7 @@ pub(crate) enum Codec {
 impl Codec {
     /// Parses a lower-case `Content-Encoding` into the codecs to apply, in order. Words that name no compression are
     /// ignored: object stores repeat whatever the uploader wrote, such as `utf-8` or `aws-chunked`.
-    pub(crate) fn from_content_encoding(header: &str) -> Result<Vec<Self>, String> {
+    pub(crate) fn from_content_encoding(header: &str) -> Result<Vec<Self>, JobFailure> {
         let mut codecs = Vec::new();
         for coding in header.rsplit(',').map(str::trim) {
             codecs.push(match coding.strip_prefix("x-").unwrap_or(coding) {
@@ -65,17 +66,17 @@ impl Codec {
                 "xz" => Self::Xz,
                 "bzip2" => Self::Bzip2,
                 "br" | "compress" | "dcb" | "dcz" => {
-                    return Err(format!(
+                    return Err(failed(format!(
                         "The source's Content-Encoding {coding} is not supported."
-                    ));
+                    )));
                 }
                 _ => continue,
             });
         }
         if codecs.len() > MAX_CONTENT_CODINGS {
-            return Err(format!(
+            return Err(failed(format!(
                 "The source's Content-Encoding has more than {MAX_CONTENT_CODINGS} codings."
-            ));
+            )));
         }
         Ok(codecs)
     }

@@ -11,6 +11,7 @@ use super::{
     codec::{Codec, Decoder, Memory},
     read_at_most, user_message,
 };
+use crate::jobs::{JobFailure, failed};
 
 /// How many bytes from the start of the data are needed to see every magic number that is checked.
 pub(super) const MAGIC_BYTES: u64 = 1024;
@@ -68,14 +69,14 @@ pub(crate) enum Content {
 
 impl Content {
     /// Classifies a file. A compressed kernel or ramdisk is a [`Self::BootFile`].
-    pub(crate) async fn from_file(path: PathBuf) -> Result<Self, String> {
+    pub(crate) async fn from_file(path: PathBuf) -> Result<Self, JobFailure> {
         let head = blocking(move || read_at_most(&mut File::open(path)?, COMPRESSED_HEAD_BYTES));
         let head = head.await?.map_err(|error| user_message(&error))?;
         blocking(move || Self::from_head(&head)).await
     }
 
     /// Classifies an HTTP body by its first bytes. Also returns the whole body, including the bytes that were read.
-    pub(crate) async fn from_body(body: Body<'_>) -> Result<(Self, Body<'_>), String> {
+    pub(crate) async fn from_body(body: Body<'_>) -> Result<(Self, Body<'_>), JobFailure> {
         let mut body = body.fuse();
         let mut head = Vec::new();
         loop {
@@ -93,7 +94,7 @@ impl Content {
             head.extend_from_slice(&piece?);
         }
         let head = Bytes::from(head);
-        let first = stream::iter((!head.is_empty()).then(|| Ok::<_, String>(head.clone())));
+        let first = stream::iter((!head.is_empty()).then(|| Ok::<_, JobFailure>(head.clone())));
         let content = blocking(move || Self::from_head(&head)).await?;
         Ok((content, first.chain(body).boxed()))
     }
@@ -214,7 +215,7 @@ fn has_tar_checksum(head: &[u8]) -> bool {
 
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, String> {
+) -> Result<T, JobFailure> {
     let outcome = tokio::task::spawn_blocking(work).await;
-    outcome.map_err(|_| "The format of the data cannot be determined.".to_owned())
+    outcome.map_err(|_| failed("The format of the data cannot be determined."))
 }

@@ -56,14 +56,17 @@ async fn expanded(data: &[u8]) -> Result<Vec<u8>, String> {
     let mut pieces = expand(file.path().to_owned(), data.len() as u64, 1100);
     let mut all = Vec::new();
     while let Some(piece) = pieces.recv().await {
-        all.extend_from_slice(&piece?);
+        all.extend_from_slice(&piece.map_err(|error| error.to_string())?);
     }
     Ok(all)
 }
 
 async fn decoded(data: &[u8], codecs: &[Codec]) -> Result<Vec<u8>, String> {
-    let body = stream::iter([Ok::<_, String>(Bytes::copy_from_slice(data))]).boxed();
-    let pieces: Vec<Bytes> = decode(body, codecs, 1100).try_collect().await?;
+    let body = stream::iter([Ok::<_, JobFailure>(Bytes::copy_from_slice(data))]).boxed();
+    let pieces: Vec<Bytes> = decode(body, codecs, 1100)
+        .try_collect()
+        .await
+        .map_err(|error| error.to_string())?;
     Ok(pieces.concat())
 }
 
@@ -210,7 +213,7 @@ async fn lzma_and_legacy_lz4_are_recognized_and_may_hold_a_ramdisk() {
         (vec![0; 2048], Content::Plain),
         (vec![0xff; 2048], Content::Plain),
     ] {
-        let body = stream::iter([Ok::<_, String>(Bytes::from(data))]).boxed();
+        let body = stream::iter([Ok::<_, JobFailure>(Bytes::from(data))]).boxed();
         assert_eq!(Content::from_body(body).await.unwrap().0, expected);
     }
 }

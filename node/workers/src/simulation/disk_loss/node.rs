@@ -15,6 +15,7 @@ use glimpse_data::{
         protocol::{CopyRequest, StoredCopy},
         receiver::IncomingCopy,
     },
+    manifests::ManifestError,
     stores::{
         clustered::ClusteredFileStore,
         named::{NamedStore, Stores},
@@ -205,8 +206,9 @@ impl Machine for CopyNode {
         Box::pin(ready(Ok(chunk_digest(&chunk))))
     }
 
-    async fn manifest(&self, _: &Arc<Image>) -> Result<Manifest, String> {
-        Err("the disk keeps only the names of manifests".to_owned())
+    async fn manifest(&self, _: &Arc<Image>) -> Result<Manifest, ManifestError> {
+        // The disk keeps only the names of manifests.
+        Err(ManifestError::Missing)
     }
 
     async fn local_manifest(&self, _: &Image) -> Option<Manifest> {

@@ -13,6 +13,7 @@ use glimpse_cache::{ChunkName, ChunkRef, Manifest};
 use glimpse_cluster::Peer;
 use glimpse_data::{
     copies::policy::CopyPolicy,
+    manifests::ManifestError,
     peers::peer_server::serve_store,
     stores::{
         clustered::{self, ClusteredFileStore, Peers},
@@ -282,7 +283,7 @@ impl Machine for SimNode {
         Box::pin(ready(Ok(chunk_digest(&chunk))))
     }
 
-    async fn manifest(&self, image: &Arc<Image>) -> Result<Manifest, String> {
+    async fn manifest(&self, image: &Arc<Image>) -> Result<Manifest, ManifestError> {
         Ok(self.sim_storage.lock().ground_truth[&image.id]
             .manifest
             .clone())
