@@ -4,7 +4,7 @@
 use std::{convert::Infallible, future::ready, io, time::Duration};
 
 use axum::body::{Body, BodyDataStream};
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use futures_util::{Stream, StreamExt as _, stream};
 use tokio::time::timeout;
 
@@ -71,13 +71,8 @@ impl MessageReader {
         if !self.fill().await? {
             return Ok(None);
         }
-        let mut length = [0; 4];
-        let mut at = 0;
-        for piece in self.take(length.len()).await? {
-            length[at..at + piece.len()].copy_from_slice(&piece);
-            at += piece.len();
-        }
-        Ok(Some(u32::from_le_bytes(length) as usize))
+        let prefix = self.take(size_of::<u32>()).await?.concat();
+        Ok(Some(prefix.as_slice().get_u32_le() as usize))
     }
 
     /// Reads exactly `length` bytes.

@@ -142,8 +142,7 @@ async fn probe(cluster: &Arc<Cluster>, raft_id: u64) {
             Some("no response within cluster.timeout".to_owned()),
         ),
     };
-    let applied = headers.get(APPLIED_HEADER);
-    let applied = applied.and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
+    let applied = glimpse_http::fields::integer(&headers, &APPLIED_HEADER);
     let mut probes = cluster.probes.0.lock();
     let before = probes.get(&raft_id);
     if before.is_some_and(|before| before.sent_at > sent_at) {

@@ -57,17 +57,14 @@ impl PeerQueues {
                 let (queue, waiting) = mpsc::channel(cluster.config.queue);
                 let (snapshots, large) = mpsc::channel(1);
                 let (cluster, ended) = (Arc::clone(cluster), cluster.shutdown.clone());
-                tokio::spawn(async move {
-                    let sending = async {
-                        tokio::join!(
-                            deliver(raft_id, Arc::clone(&cluster), first),
-                            deliver(raft_id, Arc::clone(&cluster), waiting),
-                            snapshots::deliver(raft_id, Arc::clone(&cluster), large),
-                            probes::watch(raft_id, Arc::clone(&cluster)),
-                        )
-                    };
-                    ended.run_until_cancelled(sending).await;
-                });
+                tokio::spawn(ended.run_until_cancelled_owned(async move {
+                    tokio::join!(
+                        deliver(raft_id, Arc::clone(&cluster), first),
+                        deliver(raft_id, Arc::clone(&cluster), waiting),
+                        snapshots::deliver(raft_id, Arc::clone(&cluster), large),
+                        probes::watch(raft_id, Arc::clone(&cluster)),
+                    )
+                }));
                 Queues {
                     urgent,
                     messages: queue,

@@ -117,7 +117,7 @@ async fn send(node: u64, cluster: &Arc<Cluster>, id: &str, message: &Message) ->
     let head = cluster.call(node, RequestPurpose::Snapshot, probe);
     let head = timeout(cluster.config.timeout, head).await??;
     let offset = fields::integer(head.headers(), &OFFSET).unwrap_or(0);
-    let (pieces, waiting) = mpsc::channel(MAX_QUEUED_BLOCKS);
+    let (pieces, mut waiting) = mpsc::channel(MAX_QUEUED_BLOCKS);
     let (message, rate) = (message.clone(), cluster.config.snapshot_rate);
     spawn_blocking(move || {
         if let Err(error) = read(&message, offset, rate, &pieces) {
@@ -127,10 +127,8 @@ async fn send(node: u64, cluster: &Arc<Cluster>, id: &str, message: &Message) ->
     });
     let moved = Arc::new(Notify::new());
     let progress = Arc::clone(&moved);
-    let rest = stream::unfold((waiting, progress), |(mut waiting, progress)| async move {
-        progress.notify_one();
-        Some((waiting.recv().await?, (waiting, progress)))
-    });
+    let rest = stream::poll_fn(move |context| waiting.poll_recv(context));
+    let rest = rest.inspect(move |_| progress.notify_one());
     let uri = format!("{path}?{offset}");
     let rest = request(Method::PUT, &uri, Body::from_stream(rest))?;
     let hangs = async { while timeout(STALL_TIMEOUT, moved.notified()).await.is_ok() {} };

@@ -12,52 +12,28 @@ use crate::{
     sharer::Sharer, updater::Updater,
 };
 
-impl CacheAuditor {
-    /// Creates the cache auditor worker, using the services of `app`.
-    #[deprecated = "use `from_services`"]
-    pub fn new(app: Arc<impl AsRef<Arc<Services>>>) -> Option<Self> {
-        Self::from_services(Arc::clone((*app).as_ref()))
-    }
+macro_rules! deprecated_constructors {
+    ($($worker:ident -> $result:ty,)*) => {$(
+        impl $worker {
+            /// Creates the worker, using the services of `app`.
+            #[deprecated = "use `from_services`"]
+            pub fn new(app: Arc<impl AsRef<Arc<Services>>>) -> $result {
+                Self::from_services(Arc::clone((*app).as_ref()))
+            }
+        }
+    )*};
 }
 
-impl Cleaner {
-    /// Creates the cleaner worker, using the services of `app`.
-    #[deprecated = "use `from_services`"]
-    pub fn new(app: Arc<impl AsRef<Arc<Services>>>) -> Self {
-        Self::from_services(Arc::clone((*app).as_ref()))
-    }
-}
-
-impl Importer {
-    /// Creates the importer worker, using the services of `app`.
-    #[deprecated = "use `from_services`"]
-    pub fn new(app: Arc<impl AsRef<Arc<Services>>>) -> Self {
-        Self::from_services(Arc::clone((*app).as_ref()))
-    }
-}
-
-impl PolicyReader {
-    /// Creates the policy reader worker, using the services of `app`.
-    #[deprecated = "use `from_services`"]
-    pub fn new(app: Arc<impl AsRef<Arc<Services>>>) -> Self {
-        Self::from_services(Arc::clone((*app).as_ref()))
-    }
-}
-
-impl Prefetcher {
-    /// Creates the prefetcher worker, using the services of `app`.
-    #[deprecated = "use `from_services`"]
-    pub fn new(app: Arc<impl AsRef<Arc<Services>>>) -> Self {
-        Self::from_services(Arc::clone((*app).as_ref()))
-    }
-}
-
-impl Purger {
-    /// Creates the purger worker, using the services of `app`.
-    #[deprecated = "use `from_services`"]
-    pub fn new(app: Arc<impl AsRef<Arc<Services>>>) -> Self {
-        Self::from_services(Arc::clone((*app).as_ref()))
-    }
+deprecated_constructors! {
+    CacheAuditor -> Option<Self>,
+    Cleaner -> Self,
+    Importer -> Self,
+    PolicyReader -> Self,
+    Prefetcher -> Self,
+    Purger -> Self,
+    RegistryAuditor -> Self,
+    Sharer -> Option<Self>,
+    Updater -> Self,
 }
 
 impl Reaper {
@@ -65,29 +41,5 @@ impl Reaper {
     #[deprecated = "use `from_services`"]
     pub fn new(app: Arc<impl AsRef<Arc<Services>>>, config: ReaperConfig) -> Self {
         Self::from_services(Arc::clone((*app).as_ref()), config)
-    }
-}
-
-impl RegistryAuditor {
-    /// Creates the registry auditor worker, using the services of `app`.
-    #[deprecated = "use `from_services`"]
-    pub fn new(app: Arc<impl AsRef<Arc<Services>>>) -> Self {
-        Self::from_services(Arc::clone((*app).as_ref()))
-    }
-}
-
-impl Sharer {
-    /// Creates the sharer worker, using the services of `app`.
-    #[deprecated = "use `from_services`"]
-    pub fn new(app: Arc<impl AsRef<Arc<Services>>>) -> Option<Self> {
-        Self::from_services(Arc::clone((*app).as_ref()))
-    }
-}
-
-impl Updater {
-    /// Creates the updater worker, using the services of `app`.
-    #[deprecated = "use `from_services`"]
-    pub fn new(app: Arc<impl AsRef<Arc<Services>>>) -> Self {
-        Self::from_services(Arc::clone((*app).as_ref()))
     }
 }

@@ -110,19 +110,15 @@ impl Notifier {
             .await;
         self.position = self.position.max(delivery.position);
         let metrics = &self.services.metrics;
-        metrics
-            .notifications_sent
-            .get_or_create(&self.label)
-            .inc_by(delivery.sent);
-        metrics
-            .notifications_oversized
-            .get_or_create(&self.label)
-            .inc_by(delivery.oversized);
+        let has_failed = matches!(result, Some(Err(_)));
+        for (family, count) in [
+            (&metrics.notifications_sent, delivery.sent),
+            (&metrics.notifications_oversized, delivery.oversized),
+            (&metrics.notifications_failures, u64::from(has_failed)),
+        ] {
+            family.get_or_create(&self.label).inc_by(count);
+        }
         if let Some(Err(cause)) = result {
-            metrics
-                .notifications_failures
-                .get_or_create(&self.label)
-                .inc();
             let name = self.destination.name().to_owned();
             return Err(StepError::Notification { name, cause });
         }

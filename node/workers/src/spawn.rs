@@ -56,6 +56,10 @@ impl Spawner<'_> {
         self.handle.tasks.spawn(task);
     }
 
+    fn spawn_each<W: Worker>(&mut self, workers: impl IntoIterator<Item = W>) {
+        workers.into_iter().for_each(|worker| self.spawn(worker));
+    }
+
     fn spawn<W: Worker>(&mut self, worker: W) {
         let control = Arc::new(WorkerControl::for_worker(&worker));
         self.handle.controls.push(Arc::clone(&control));
@@ -107,41 +111,27 @@ pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> Work
             controls: Vec::new(),
         },
     };
-    for reaper in reaper::Reaper::all(services) {
-        spawner.spawn(reaper);
-    }
+    spawner.spawn_each(reaper::Reaper::all(services));
     spawner.spawn(policy::PolicyReader::from_services(shared()));
     spawner.spawn(prefetcher::Prefetcher::from_services(shared()));
     let plane = Arc::clone(&services.plane);
     spawner.spawn_task(glimpse_data::cached::save_periodically(plane));
     spawner.spawn_task(services.registry.clone().write_reports());
     spawner.spawn(cleaner::Cleaner::from_services(shared()));
-    if let Some(auditor) = cache_auditor::CacheAuditor::from_services(shared()) {
-        spawner.spawn(auditor);
-    }
+    spawner.spawn_each(cache_auditor::CacheAuditor::from_services(shared()));
     let storage = storage_context::StorageContext::from_services(services);
     spawner.spawn(store_auditor::StoreAuditor::new(Arc::clone(&storage)));
     spawner.spawn(store_auditor::StoreScanner::new(Arc::clone(&storage)));
     spawner.spawn(replicator::Replicator::new(Arc::clone(&storage)));
-    if let Some(heartbeat) = heartbeat::HeartbeatWorker::new(storage) {
-        spawner.spawn(heartbeat);
-    }
+    spawner.spawn_each(heartbeat::HeartbeatWorker::new(storage));
     spawner.spawn(importer::Importer::from_services(shared()));
     spawner.spawn(registry_auditor::RegistryAuditor::from_services(shared()));
     spawner.spawn(updater::Updater::from_services(shared()));
     spawner.spawn(purger::Purger::from_services(shared()));
-    if let Some(snapshotter) = snapshotter::Snapshotter::from_services(shared()) {
-        spawner.spawn(snapshotter);
-    }
-    if let Some(sharer) = sharer::Sharer::from_services(shared()) {
-        spawner.spawn(sharer);
-    }
-    for replicator in site_replicator::SiteReplicator::all(services) {
-        spawner.spawn(replicator);
-    }
-    for worker in notifier::Notifier::all(services) {
-        spawner.spawn(worker);
-    }
+    spawner.spawn_each(snapshotter::Snapshotter::from_services(shared()));
+    spawner.spawn_each(sharer::Sharer::from_services(shared()));
+    spawner.spawn_each(site_replicator::SiteReplicator::all(services));
+    spawner.spawn_each(notifier::Notifier::all(services));
     if !services.config.notifications.is_on() {
         spawner.spawn_task(notifier::stop_recording(shared()));
     }

@@ -4,7 +4,7 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
-use futures_util::TryStreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream::Fuse};
 use glimpse_cache::{CHUNK_SIZE, Manifest};
 use glimpse_protocol::hashes::{Algorithm, Hashers};
 use glimpse_registry::image::{Image, Location};
@@ -121,16 +121,12 @@ impl CopyVerifier {
         storage: &StorageContext,
         seen: &VerifyOutcome,
     ) -> bool {
-        let named = storage.stores.get(&self.copy.store);
-        let Some(named) = named.filter(|named| {
-            named
-                .elsewhere
-                .as_ref()
-                .is_some_and(|all| all.has_unreachable_peer())
-        }) else {
+        let Some(named) = storage.stores.get(&self.copy.store) else {
             return false;
         };
-        matches!(seen, VerifyOutcome::Defect(Defect::Unreadable, _))
+        let clustered = named.elsewhere.as_ref();
+        clustered.is_some_and(|all| all.has_unreachable_peer())
+            && matches!(seen, VerifyOutcome::Defect(Defect::Unreadable, _))
             && self.copy.holder() != storage.node.as_deref()
             && matches!(
                 named.own().stat(&self.copy.url).await,
@@ -289,13 +285,13 @@ fn wrong_chunks(found: &Manifest, expected: &Manifest) -> Option<String> {
 
 /// Regroups a stream of arbitrarily sized pieces into chunks.
 pub(crate) struct ChunkReader {
-    pieces: Option<Pieces>,
+    pieces: Fuse<Pieces>,
     rest: Bytes,
 }
 
 impl ChunkReader {
     pub(crate) fn new(pieces: Pieces) -> Self {
-        let (pieces, rest) = (Some(pieces), Bytes::new());
+        let (pieces, rest) = (pieces.fuse(), Bytes::new());
         Self { pieces, rest }
     }
 
@@ -308,11 +304,8 @@ impl ChunkReader {
                 let piece = self.rest.split_to(room.min(self.rest.len()));
                 length += piece.len() as u32;
                 chunk.push(piece);
-            } else if let Some(pieces) = &mut self.pieces {
-                match pieces.try_next().await? {
-                    Some(piece) => self.rest = piece,
-                    None => self.pieces = None,
-                }
+            } else if let Some(piece) = self.pieces.try_next().await? {
+                self.rest = piece;
             } else {
                 break;
             }

@@ -95,17 +95,6 @@ impl QuotaReservation for QuotaCheck<'_> {
 }
 
 impl ImportJob {
-    /// Runs a `web-download` into staging and records the staged data. An interrupted transfer is resumed, but after
-    /// the process is killed the download starts over.
-    pub(super) async fn download(
-        &self,
-        task: &Task,
-        uri: &str,
-    ) -> Result<(Task, Staged), JobFailure> {
-        let fetch = self.open(uri).await?;
-        self.receive(task, fetch, ExpectedData::default()).await
-    }
-
     /// Runs a `web-download` directly into `store` and records that the store has the data. The data is hashed,
     /// inspected and checked against the signature as it streams.
     pub(super) async fn download_into(
@@ -163,7 +152,7 @@ impl ImportJob {
         put.await.map_err(transfer_failure)
     }
 
-    async fn open(&self, uri: &str) -> Result<Fetch, JobFailure> {
+    pub(super) async fn open(&self, uri: &str) -> Result<Fetch, JobFailure> {
         let cap = self.services.config.limits.image_size_cap;
         self.await_response(self.services.outbound.download(uri, cap))
             .await
@@ -194,7 +183,8 @@ impl ImportJob {
         tracing::info!(task.id = %self.id, image.id = %self.image, cause = error.cause(), "a fetch failed");
     }
 
-    /// Writes the fetched data to staging and records it in the task.
+    /// Writes the fetched data to staging and records it in the task. An interrupted transfer is resumed, but after the
+    /// process is killed the download starts over.
     pub(super) async fn receive(
         &self,
         task: &Task,

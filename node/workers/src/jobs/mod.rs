@@ -48,7 +48,6 @@ use glimpse_registry::{
     outcome::Rejection,
     task::{Step, Task, TaskId},
 };
-use prometheus_client::metrics::counter::Counter;
 use tokio_util::sync::CancellationToken;
 
 /// The minimum time between two progress reports.
@@ -141,8 +140,6 @@ pub(crate) struct ImportJob {
     job_bytes: Arc<AtomicU64>,
     /// The value that `job_bytes` will reach in the current step, or 0 if that is unknown.
     expected_bytes: Arc<AtomicU64>,
-    /// The metric of the bytes that all jobs have transferred.
-    total_bytes: Counter,
 }
 
 impl ImportJob {
@@ -172,7 +169,6 @@ impl ImportJob {
             lost,
             job_bytes,
             expected_bytes,
-            total_bytes: services.metrics.task_bytes.clone(),
         })
     }
 
@@ -242,7 +238,7 @@ impl ImportJob {
 
     fn count_bytes(&self, bytes: usize) {
         self.job_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        self.total_bytes.inc_by(bytes as u64);
+        self.services.metrics.task_bytes.inc_by(bytes as u64);
     }
 
     fn progress(&self) -> String {

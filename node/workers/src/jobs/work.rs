@@ -15,7 +15,7 @@ use glimpse_registry::{
     task::{Source, Step, Task},
 };
 
-use super::{ImportJob, JobFailure, failed, fill::DataOrigin};
+use super::{ImportJob, JobFailure, failed, fetch::ExpectedData, fill::DataOrigin};
 
 impl ImportJob {
     /// Resumes the task from its last recorded step and runs it to completion.
@@ -94,7 +94,10 @@ impl ImportJob {
                 return Ok((task, DataOrigin::Image(self.ensure_manifest(image).await?)));
             }
             (_, Some(staged)) if staged.node == node => (task, staged),
-            (Source::Web { uri }, None) => self.download(&task, uri).await?,
+            (Source::Web { uri }, None) => {
+                let fetch = self.open(uri).await?;
+                self.receive(&task, fetch, ExpectedData::default()).await?
+            }
             (
                 Source::Region {
                     region,

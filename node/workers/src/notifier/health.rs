@@ -18,17 +18,10 @@ fn read_destinations(services: &Services) -> Vec<(String, Option<DestinationStat
     if names.is_empty() {
         return Vec::new();
     }
-    let queue = services
-        .registry
-        .read_local()
-        .event_queue()
-        .unwrap_or_default();
+    let queue = services.registry.read_local().event_queue();
+    let stored = queue.unwrap_or_default().destinations;
     let with_status = |name: String| {
-        let status = queue
-            .destinations
-            .iter()
-            .find(|it| it.name == name)
-            .cloned();
+        let status = stored.iter().find(|it| it.name == name).cloned();
         (name, status)
     };
     names.into_iter().map(with_status).collect()
@@ -130,26 +123,21 @@ fn rejected_webhooks(config: &NotificationsConfig) -> Vec<Finding> {
 
 /// Reports the destinations whose oldest event has waited for longer than `notifications.timeout`.
 fn late_destinations(services: &Services) -> Vec<Finding> {
-    let (now, limit) = (
-        services.registry.clock(),
-        services.config.notifications.timeout,
-    );
-    let late = |(name, status): (String, Option<DestinationStatus>)| {
-        let DestinationStatus {
-            backlog,
-            oldest,
-            dropped,
-            ..
-        } = status?;
-        let age = now.since(oldest?);
-        let wrong = format!(
-            "is behind: {backlog} events wait, the oldest for {} s, and {dropped} were dropped so far",
-            age.as_secs()
-        );
-        (age > limit).then(|| finding(&name, wrong, RETRIED))
-    };
-    read_destinations(services)
-        .into_iter()
-        .filter_map(late)
-        .collect()
+    let mut found = Vec::new();
+    for (name, status) in read_destinations(services) {
+        if let Some(status) = status
+            && let Some(oldest) = status.oldest
+            && let age = services.registry.clock().since(oldest)
+            && age > services.config.notifications.timeout
+        {
+            let wrong = format!(
+                "is behind: {} events wait, the oldest for {} s, and {} were dropped so far",
+                status.backlog,
+                age.as_secs(),
+                status.dropped
+            );
+            found.push(finding(&name, wrong, RETRIED));
+        }
+    }
+    found
 }

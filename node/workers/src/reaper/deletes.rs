@@ -312,7 +312,7 @@ impl Collector {
     }
 
     /// Returns this collector's removable entries among the first `workers.reaper.batch` of the deletion queue.
-    fn queue_head(&self) -> Result<Vec<PendingDelete>, Error> {
+    pub(super) fn queue_head(&self) -> Result<Vec<PendingDelete>, Error> {
         let view = self.storage.registry.read_local();
         let mut head = view.pending_deletes(0, self.config.batch)?;
         head.retain(|pending| self.handles_store(&pending.location.store));
@@ -346,13 +346,8 @@ impl Collector {
         Ok(())
     }
 
-    /// Returns the findings for the oldest entries of the deletion queue. This works even if the reaper has not run.
-    pub(super) fn queue_findings(&self) -> Result<Vec<Finding>, Error> {
-        Ok(self.findings(&self.queue_head()?))
-    }
-
     /// Returns findings for the overdue deletions in `head`, or for all of them during a pause or a dry run.
-    fn findings(&self, head: &[PendingDelete]) -> Vec<Finding> {
+    pub(super) fn findings(&self, head: &[PendingDelete]) -> Vec<Finding> {
         let (mut findings, is_suspended) = (Vec::new(), !head.is_empty() && self.is_suspended());
         for pending in head {
             let (wrong, remedy) = match self.is_overdue(pending) {

@@ -61,16 +61,7 @@ pub(super) async fn prove_or_restore(
         return Err(postpone(&image, &unproven));
     }
     // A damaged object stays queued too, because some of its chunks may be the last intact ones.
-    if check_copy(
-        storage,
-        &image,
-        queued.clone(),
-        named.of(queued),
-        is_verified,
-    )
-    .await
-    .is_err()
-    {
+    if check(queued.clone(), named.of(queued)).await.is_err() {
         return Err(postpone(&image, &unproven));
     }
     let locations = image.locations_with(None, Some(queued.clone()));

@@ -226,7 +226,7 @@ pub async fn diagnose_stores(services: &Arc<Services>) -> Result<Vec<Finding>, S
         }
     }
     for collector in Collector::all(&storage) {
-        findings.extend(collector.queue_findings()?);
+        findings.extend(collector.findings(&collector.queue_head()?));
     }
     let named = &storage.staging;
     for object in quarantined::in_staging(named).await.unwrap_or_default() {

@@ -123,11 +123,6 @@ impl JobExecution {
         urls.retain(|url| *url != copy.url);
         urls.insert(0, copy.url.clone());
         for url in urls {
-            match own.stat(&url).await {
-                Ok(_) => {}
-                Err(StoreError::NotFound | StoreError::BadLocation) => continue,
-                Err(error) => return Err(error.into()),
-            }
             let found = self.pin_to_holder(self.store.location(url));
             if self.is_healthy(&found, Arc::clone(own)).await? != Some(true) {
                 continue;
