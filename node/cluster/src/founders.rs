@@ -62,7 +62,7 @@ pub(crate) async fn register_absent_founder(registry: &Registry, node: &Node) ->
     match registry.put_node(node.clone(), false).await {
         // The node has registered itself in the meantime, so the placeholder record is no longer needed.
         Err(Error::Rejected(Rejection::NodeHasOtherDisk)) => Ok(()),
-        noted => noted,
+        result => result,
     }
 }
 
@@ -102,14 +102,14 @@ mod tests {
         let config =
             testing::single_node_config(dir.path().join("registry"), Duration::from_secs(300), 1);
         let registry = &Registry::open(config, Arc::new(SystemClock::default())).unwrap();
-        let away = placeholder_node(Member::new(7, "away", "a:1"));
-        let came = Node {
+        let absent = placeholder_node(Member::new(7, "away", "a:1"));
+        let present = Node {
             disk: "its own".to_owned(),
             features: FEATURES,
             ..placeholder_node(Member::new(8, "came", "b:1"))
         };
-        registry.put_node(came, false).await.unwrap();
-        register_absent_founder(registry, &away).await.unwrap();
-        registry.remove_node(away.raft_id).await.unwrap();
+        registry.put_node(present, false).await.unwrap();
+        register_absent_founder(registry, &absent).await.unwrap();
+        registry.remove_node(absent.raft_id).await.unwrap();
     }
 }

@@ -116,11 +116,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_works_for_long_is_waited_for_and_who_is_silent_is_not() {
-        let told = stream::iter([&b"first"[..], b"second"]).then(|text| async move {
+        let sent = stream::iter([&b"first"[..], b"second"]).then(|text| async move {
             sleep(60 * SECOND).await;
             Bytes::from(text)
         });
-        let mut messages = MessageReader::new(body(told), SECOND);
+        let mut messages = MessageReader::new(body(sent), SECOND);
         for text in [&b"first"[..], b"second"] {
             assert_eq!(messages.next(6).await.unwrap().unwrap().concat(), text);
         }

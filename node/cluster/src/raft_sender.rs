@@ -55,13 +55,13 @@ impl PeerQueues {
             queues.entry(raft_id).or_insert_with(|| {
                 let (urgent, first) = mpsc::channel(cluster.config.queue);
                 let (queue, waiting) = mpsc::channel(cluster.config.queue);
-                let (snapshots, large) = mpsc::channel(1);
+                let (snapshots, snapshot_receiver) = mpsc::channel(1);
                 let (cluster, ended) = (Arc::clone(cluster), cluster.shutdown.clone());
                 tokio::spawn(ended.run_until_cancelled_owned(async move {
                     tokio::join!(
                         deliver(raft_id, Arc::clone(&cluster), first),
                         deliver(raft_id, Arc::clone(&cluster), waiting),
-                        snapshots::deliver(raft_id, Arc::clone(&cluster), large),
+                        snapshots::deliver(raft_id, Arc::clone(&cluster), snapshot_receiver),
                         probes::watch(raft_id, Arc::clone(&cluster)),
                     )
                 }));
@@ -164,13 +164,13 @@ pub(crate) async fn open(
 /// Sends messages from the queue, batching those that are already waiting. Returns as soon as the peer closes the
 /// connection, because anything written after that would be lost.
 async fn send_all(stream: Box<dyn Io>, queue: &mut mpsc::Receiver<Message>) -> io::Result<()> {
-    let (mut closes, out) = tokio::io::split(stream);
+    let (mut reader, out) = tokio::io::split(stream);
     let mut out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, out);
     loop {
         let message = tokio::select! {
             message = queue.recv() => message,
             // The peer sends nothing after the handshake, so any read result ends the connection.
-            ended = closes.read_u8() => {
+            ended = reader.read_u8() => {
                 return Err(ended.err().unwrap_or(io::ErrorKind::InvalidData.into()));
             }
         };

@@ -131,10 +131,10 @@ async fn send(node: u64, cluster: &Arc<Cluster>, id: &str, message: &Message) ->
     let rest = rest.inspect(move |_| progress.notify_one());
     let uri = format!("{path}?{offset}");
     let rest = request(Method::PUT, &uri, Body::from_stream(rest))?;
-    let hangs = async { while timeout(STALL_TIMEOUT, moved.notified()).await.is_ok() {} };
+    let stalled = async { while timeout(STALL_TIMEOUT, moved.notified()).await.is_ok() {} };
     let response = tokio::select! {
         response = cluster.call(node, RequestPurpose::Snapshot, rest) => response?,
-        () = hangs => return Err(io::ErrorKind::TimedOut.into()),
+        () = stalled => return Err(io::ErrorKind::TimedOut.into()),
     };
     match response.status() {
         StatusCode::OK => Ok(()),

@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn only_what_nobody_has_read_fetched_or_asked_for_is_pruned() {
-        for (accessed, modified, is_wanted, most, expected) in [
+        for (accessed, modified, is_wanted, max_idle, expected) in [
             (40, 40, false, 60, true),
             (41, 40, false, 60, false),
             (0, 41, false, 60, false),
@@ -146,16 +146,16 @@ mod tests {
             (0, 0, false, 0, false),
             (900, 0, false, 60, false),
         ] {
-            let account = AccessStats {
+            let access = AccessStats {
                 accessed,
                 modified,
                 ..AccessStats::default()
             };
-            let most = Duration::from_micros(most);
+            let max_idle = Duration::from_micros(max_idle);
             assert_eq!(
-                is_unread(&account, is_wanted, 100, most),
+                is_unread(&access, is_wanted, 100, max_idle),
                 expected,
-                "{account:?}"
+                "{access:?}"
             );
         }
     }

@@ -117,9 +117,9 @@ impl Reaper {
     async fn purge_soft_deleted(&mut self) -> Result<(), StepError> {
         // On a database without `keep_deleted`, soft-deleted images belong to Glance, whose scrubber decides how long
         // they stay.
-        let are_others =
+        let belong_to_glance =
             self.config.keep_deleted.is_zero() && self.services.config.registry.is_database();
-        if are_others || self.store().is_some() || !self.purges.is_interval_over() {
+        if belong_to_glance || self.store().is_some() || !self.purges.is_interval_over() {
             return Ok(());
         }
         let registry = &self.services.registry;

@@ -213,9 +213,10 @@ impl Worker for Sharer {
             wanted.due <= Some(began) && reachable(services, object).is_some()
         });
         due.sort_by_key(|(_, wanted)| wanted.due);
-        for some in due.chunks_mut(MAX_CONCURRENT_REQUESTS) {
+        for batch in due.chunks_mut(MAX_CONCURRENT_REQUESTS) {
             let updates = join_all(
-                some.iter_mut()
+                batch
+                    .iter_mut()
                     .map(|(object, wanted)| update_readers(services, object, wanted)),
             );
             let result = self
@@ -252,7 +253,7 @@ mod tests {
     #[test]
     fn what_has_failed_or_found_no_container_is_soon_told_again() {
         let (config, mut failures) = (WorkersConfig::default(), 0);
-        let mut after = |told| next_delay(&config, &told, &mut failures);
+        let mut after = |outcome| next_delay(&config, &outcome, &mut failures);
         assert_eq!(after(Err(StoreError::NotFound)), config.first_backoff);
         assert_eq!(after(Err(StoreError::Full)), config.first_backoff * 2);
         assert_eq!(after(Ok(())), config.reaper.sweep_interval);

@@ -119,14 +119,14 @@ impl CopyVerifier {
     pub(crate) async fn failed_at_peer(
         &self,
         storage: &StorageContext,
-        seen: &VerifyOutcome,
+        outcome: &VerifyOutcome,
     ) -> bool {
         let Some(named) = storage.stores.get(&self.copy.store) else {
             return false;
         };
         let clustered = named.elsewhere.as_ref();
         clustered.is_some_and(|all| all.has_unreachable_peer())
-            && matches!(seen, VerifyOutcome::Defect(Defect::Unreadable, _))
+            && matches!(outcome, VerifyOutcome::Defect(Defect::Unreadable, _))
             && self.copy.holder() != storage.node.as_deref()
             && matches!(
                 named.own().stat(&self.copy.url).await,
@@ -149,8 +149,8 @@ impl CopyVerifier {
             Some(reading) => reading,
             None => {
                 let stat = self.store.stat(&self.copy.url).await?;
-                if let Some(seen) = self.wrong_size(&stat) {
-                    return Ok(Some(seen));
+                if let Some(outcome) = self.wrong_size(&stat) {
+                    return Ok(Some(outcome));
                 }
                 let Some(digest) = RunningDigest::for_image(&self.image)? else {
                     return Ok(Some(VerifyOutcome::Healthy));
@@ -216,10 +216,10 @@ impl RunningDigest {
         storage: &StorageContext,
         pieces: Pieces,
     ) -> Result<u64, StoreError> {
-        let (mut chunks, mut digests, mut taken) = (ChunkReader::new(pieces), VecDeque::new(), 0);
+        let (mut chunks, mut digests, mut total) = (ChunkReader::new(pieces), VecDeque::new(), 0);
         loop {
             let (chunk, length) = chunks.next_chunk().await?;
-            taken += u64::from(length);
+            total += u64::from(length);
             match self {
                 Self::Hash(hashers, _) => {
                     for piece in &chunk {
@@ -240,7 +240,7 @@ impl RunningDigest {
                 }
             }
             if length == 0 {
-                return Ok(taken);
+                return Ok(total);
             }
         }
     }
@@ -300,8 +300,8 @@ impl ChunkReader {
         let (mut chunk, mut length) = (Vec::new(), 0);
         while length < CHUNK_SIZE {
             if !self.rest.is_empty() {
-                let room = (CHUNK_SIZE - length) as usize;
-                let piece = self.rest.split_to(room.min(self.rest.len()));
+                let remaining = (CHUNK_SIZE - length) as usize;
+                let piece = self.rest.split_to(remaining.min(self.rest.len()));
                 length += piece.len() as u32;
                 chunk.push(piece);
             } else if let Some(piece) = self.pieces.try_next().await? {

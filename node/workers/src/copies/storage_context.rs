@@ -101,9 +101,9 @@ impl StorageContext {
         let mut roster = Roster::read(view, self.node.as_deref(), &missed)?;
         // If this node has been replaced but is still running, its name now belongs to the new node. Clear `me`, so
         // that this node does not act as the new one.
-        let is_anothers =
+        let is_replacement =
             |one: &Member| roster.is_me(Some(&one.name)) && one.raft_id != self.registry.node();
-        if roster.members.iter().any(is_anothers) {
+        if roster.members.iter().any(is_replacement) {
             roster.me = None;
         }
         Ok(roster)

@@ -80,7 +80,7 @@ impl CpuThrottle {
 
     /// Runs a step under the throttle. Returns its result and the total time for which it was paused.
     pub(crate) async fn run_throttled<T>(&self, step: impl Future<Output = T>) -> (T, Duration) {
-        let (mut step, mut held) = (pin!(step), Duration::ZERO);
+        let (mut step, mut paused_for) = (pin!(step), Duration::ZERO);
         let used = || STEP.with(|step| step.used.take());
         let stepping = async {
             loop {
@@ -88,7 +88,7 @@ impl CpuThrottle {
                 let until = self.enqueue_pause(now, used());
                 if until >= now + MIN_PAUSE {
                     sleep_until(until).await;
-                    held += now.elapsed();
+                    paused_for += now.elapsed();
                     STEP.with(|step| step.has_waited.set(true));
                 }
                 let quantum = poll_fn(|context| {
@@ -112,19 +112,19 @@ impl CpuThrottle {
             has_waited: Cell::new(false),
         };
         let done = STEP.scope(step, no_pause::count_guards(stepping)).await;
-        (done, held)
+        (done, paused_for)
     }
 
     /// Computes the pause owed for `used` CPU time and appends it to the pauses of all workers. Returns the time at
     /// which the calling step may resume.
     fn enqueue_pause(&self, now: Instant, used: Duration) -> Instant {
         // Square the load to keep pauses short with few clients, when there is nearly always a free CPU.
-        let owed = used.mul_f64(f64::from(self.pause_factor) * (self.client_load)().powi(2));
-        if owed.is_zero() {
+        let pause = used.mul_f64(f64::from(self.pause_factor) * (self.client_load)().powi(2));
+        if pause.is_zero() {
             return now;
         }
         let mut end = self.queue_end.lock();
-        *end = now + (end.saturating_duration_since(now) + owed).min(self.max_pause);
+        *end = now + (end.saturating_duration_since(now) + pause).min(self.max_pause);
         *end
     }
 }
@@ -163,18 +163,18 @@ mod tests {
 
     /// A fake worker step that uses 1 ms of CPU time ten times. Returns the milliseconds since `begun` at each use.
     async fn step(begun: Instant) -> Vec<u128> {
-        let mut moments = Vec::new();
+        let mut times = Vec::new();
         for _ in 0..10 {
-            moments.push(begun.elapsed().as_millis());
+            times.push(begun.elapsed().as_millis());
             charge(Duration::from_millis(1));
             tokio::task::yield_now().await;
         }
-        moments
+        times
     }
 
     #[tokio::test(start_paused = true)]
     async fn workers_share_their_part_of_the_processors_and_never_stop() {
-        for (workers, crowding, millis) in [
+        for (workers, load, millis) in [
             (4, 0.0, 0..1),
             (1, 0.5, 450..480),
             (4, 0.5, 1800..1900),
@@ -185,28 +185,31 @@ mod tests {
                 break_under_load: 200,
                 ..WorkersConfig::default()
             };
-            let breaks = CpuThrottle::new(&config, move || crowding);
+            let throttle = CpuThrottle::new(&config, move || load);
             let begun = Instant::now();
-            let all = join_all((0..workers).map(|_| breaks.run_throttled(step(begun)))).await;
-            let mut moments = Vec::from_iter(all.iter().flat_map(|(moments, _)| moments));
-            moments.sort();
-            assert!(millis.contains(moments[moments.len() - 1]), "{moments:?}");
-            let is_one_at_a_time = moments.windows(2).all(|two| two[0] < two[1]);
-            assert_eq!(is_one_at_a_time, crowding == 0.5, "{moments:?}");
-            let held = all.iter().map(|(_, held)| *held).max();
-            assert_eq!(held, Some(begun.elapsed()));
+            let all = join_all((0..workers).map(|_| throttle.run_throttled(step(begun)))).await;
+            let mut times = Vec::from_iter(all.iter().flat_map(|(times, _)| times));
+            times.sort();
+            assert!(millis.contains(times[times.len() - 1]), "{times:?}");
+            let is_one_at_a_time = times.windows(2).all(|two| two[0] < two[1]);
+            assert_eq!(is_one_at_a_time, load == 0.5, "{times:?}");
+            let paused_for = all.iter().map(|(_, paused_for)| *paused_for).max();
+            assert_eq!(paused_for, Some(begun.elapsed()));
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_step_that_has_a_place_at_a_store_reads_little_and_is_not_held() {
-        for (crowding, bytes) in [(0.0, 8 << 20), (0.5, 1 << 20)] {
-            let breaks = CpuThrottle::new(&WorkersConfig::default(), move || crowding);
+        for (load, bytes) in [(0.0, 8 << 20), (0.5, 1 << 20)] {
+            let throttle = CpuThrottle::new(&WorkersConfig::default(), move || load);
             let reading = async {
-                let _place = ReadLimiter::new(1).take(&Reader::default()).await;
+                let _permit = ReadLimiter::new(1).take(&Reader::default()).await;
                 (slice_bytes(8 << 20), step(Instant::now()).await)
             };
-            assert_eq!(breaks.run_throttled(reading).await.0, (bytes, vec![0; 10]));
+            assert_eq!(
+                throttle.run_throttled(reading).await.0,
+                (bytes, vec![0; 10])
+            );
         }
     }
 }

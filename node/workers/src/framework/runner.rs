@@ -40,49 +40,49 @@ pub(crate) async fn run<W: Worker>(
     config: &WorkersConfig,
     control: &WorkerControl,
     conditions: impl Fn() -> Conditions,
-    breaks: &CpuThrottle,
+    throttle: &CpuThrottle,
     shutdown: &CancellationToken,
 ) {
-    let mut hurried = control.run_requested.subscribe();
+    let mut run_requests = control.run_requested.subscribe();
     // After an operator's `run` command, the time window is ignored until the worker has nothing left to do.
-    let mut is_on_order = false;
-    let (mut pace, mut paid_at) = (control.pace.clone(), Instant::now());
+    let mut ignores_window = false;
+    let (mut pace, mut next_step) = (control.pace.clone(), Instant::now());
     while !shutdown.is_cancelled() {
-        let found = conditions();
-        let wanted = control.pace.with(&found.settings);
+        let current = conditions();
+        let wanted = control.pace.with(&current.settings);
         if wanted != pace {
             // The limits have changed, so discard any delay accrued under the old ones.
-            (pace, paid_at) = (wanted, Instant::now());
+            (pace, next_step) = (wanted, Instant::now());
         }
-        is_on_order |= *control.run_requested.borrow();
-        let hindrance = match W::CAN_PAUSE {
-            _ if found.is_closed => Some(Activity::Paused),
-            true if found.is_paused => Some(Activity::Paused),
-            true if !is_on_order && !pace.window.is_open(found.now) => {
+        ignores_window |= *control.run_requested.borrow();
+        let blocked_as = match W::CAN_PAUSE {
+            _ if current.is_closed => Some(Activity::Paused),
+            true if current.is_paused => Some(Activity::Paused),
+            true if !ignores_window && !pace.window.is_open(current.now) => {
                 Some(Activity::OutsideWindow)
             }
             _ => None,
         };
-        let look_again = Instant::now() + POLL_INTERVAL;
-        if let Some(activity) = hindrance {
+        let next_poll = Instant::now() + POLL_INTERVAL;
+        if let Some(activity) = blocked_as {
             control.status.lock().activity = activity;
-            shutdown.run_until_cancelled(sleep_until(look_again)).await;
+            shutdown.run_until_cancelled(sleep_until(next_poll)).await;
             continue;
         }
-        if paid_at > Instant::now() {
-            let until = paid_at.min(look_again);
+        if next_step > Instant::now() {
+            let until = next_step.min(next_poll);
             shutdown.run_until_cancelled(sleep_until(until)).await;
             continue;
         }
         if control.run_requested.send_replace(false) {
-            is_on_order = true;
+            ignores_window = true;
             worker.hurry();
         }
         control.status.lock().activity = Activity::Working;
         let begun = Instant::now();
-        let (result, held) = tokio::select! {
+        let (result, paused_for) = tokio::select! {
             biased;
-            stepped = breaks.run_throttled(worker.step()) => stepped,
+            stepped = throttle.run_throttled(worker.step()) => stepped,
             () = shutdown.cancelled(), if W::CAN_BE_BROKEN_OFF => break,
         };
         let work = match result {
@@ -90,13 +90,13 @@ pub(crate) async fn run<W: Worker>(
             Ok(Progress::Busy | Progress::Idle) | Err(_) => Work::default(),
         };
         control.meter.lock().add(work);
-        paid_at = rate_limit::next_step_at(paid_at, begun, pace.time_for(work));
-        is_on_order &= matches!(result, Ok(Progress::Busy | Progress::Did(_)));
+        next_step = rate_limit::next_step_at(next_step, begun, pace.time_for(work));
+        ignores_window &= matches!(result, Ok(Progress::Busy | Progress::Did(_)));
         // A worker that an operator cannot pause is not slowed down for clients either, so treat the load as zero.
-        let load = if W::CAN_PAUSE { found.load } else { 0.0 };
-        let rest = config.throttle_delay(begun.elapsed().saturating_sub(held), load);
+        let load = if W::CAN_PAUSE { current.load } else { 0.0 };
+        let load_delay = config.throttle_delay(begun.elapsed().saturating_sub(paused_for), load);
         control.status.lock().report = capped_report(&worker);
-        let pause = record_step(&mut control.status.lock(), &result, rest, config);
+        let pause = record_step(&mut control.status.lock(), &result, load_delay, config);
         if let Err(error) = &result {
             tracing::warn!(worker = W::NAME, %error, "a worker step failed and will be retried");
         }
@@ -115,20 +115,20 @@ pub(crate) async fn run<W: Worker>(
                         worker.woken().await;
                     };
                     // Add jitter, so that nodes that failed together do not retry together.
-                    drop(timeout(jittered(pause, &found.now), woken).await);
+                    drop(timeout(jittered(pause, &current.now), woken).await);
                 }
             }
         };
         // An operator's `run` command ends the wait, but not before the throttle delay, because clients take priority.
-        let rested = sleep(rest);
-        let ordered = async {
-            drop(hurried.wait_for(|is| *is).await);
-            rested.await;
+        let load_delay_over = sleep(load_delay);
+        let run_request = async {
+            drop(run_requests.wait_for(|is| *is).await);
+            load_delay_over.await;
         };
         tokio::select! {
             biased;
             () = shutdown.cancelled() => {}
-            () = ordered => {}
+            () = run_request => {}
             () = wait => {}
         }
     }
@@ -140,7 +140,7 @@ pub(crate) async fn run<W: Worker>(
 fn record_step(
     status: &mut Status,
     result: &Result<Progress, StepError>,
-    rest: Duration,
+    load_delay: Duration,
     config: &WorkersConfig,
 ) -> Option<Duration> {
     match result {
@@ -148,7 +148,7 @@ fn record_step(
             status.steps += 1;
             status.failures_in_a_row = 0;
             status.activity = Activity::Waiting;
-            (*progress != Progress::Idle).then_some(rest)
+            (*progress != Progress::Idle).then_some(load_delay)
         }
         Err(error) => {
             status.failures += 1;
@@ -243,13 +243,13 @@ mod tests {
     /// Runs the worker for 20 seconds of simulated time and returns its status.
     async fn after_a_while(
         worker: Steady,
-        is_hurried: bool,
+        is_requested: bool,
         conditions: impl Fn() -> Conditions,
     ) -> Status {
         let (control, config) = (WorkerControl::for_worker(&worker), WorkersConfig::default());
-        control.run_requested.send_replace(is_hurried);
-        let (breaks, never) = (CpuThrottle::disabled(), CancellationToken::new());
-        let running = run(worker, &config, &control, conditions, &breaks, &never);
+        control.run_requested.send_replace(is_requested);
+        let (throttle, never) = (CpuThrottle::disabled(), CancellationToken::new());
+        let running = run(worker, &config, &control, conditions, &throttle, &never);
         assert!(timeout(Duration::from_secs(20), running).await.is_err());
         control.status()
     }
@@ -296,9 +296,9 @@ mod tests {
                 sleep(Duration::from_millis(1)).await;
             }
         };
-        let breaks = CpuThrottle::disabled();
+        let throttle = CpuThrottle::disabled();
         tokio::select! {
-            () = run(worker, &config, &control, loaded, &breaks, &never) => {}
+            () = run(worker, &config, &control, loaded, &throttle, &never) => {}
             () = orders => {}
         }
         assert!(
@@ -322,13 +322,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn outside_its_window_a_worker_does_only_what_an_operator_has_it_run() {
-        for (is_hurried, items) in [(false, 0), (true, 5)] {
+        for (is_requested, items) in [(false, 0), (true, 5)] {
             let conditions = || {
                 let mut conditions = Conditions::default();
                 conditions.settings.window = Some("* 1 * * *".to_owned().try_into().unwrap());
                 conditions
             };
-            let status = after_a_while(Steady(5), is_hurried, conditions).await;
+            let status = after_a_while(Steady(5), is_requested, conditions).await;
             assert_eq!(
                 (status.activity, status.done.items),
                 (Activity::OutsideWindow, items)
@@ -386,8 +386,8 @@ mod tests {
         control.status.lock().failures_in_a_row = 31;
         let running = tokio::spawn({
             let (control, shutdown) = (Arc::clone(&control), shutdown.clone());
-            let (conditions, breaks) = (Conditions::default, CpuThrottle::disabled());
-            async move { run(worker, &config, &control, conditions, &breaks, &shutdown).await }
+            let (conditions, throttle) = (Conditions::default, CpuThrottle::disabled());
+            async move { run(worker, &config, &control, conditions, &throttle, &shutdown).await }
         });
         for round in 1..=3u32 {
             tokio::time::timeout(Duration::from_secs(20), async {

@@ -126,11 +126,11 @@ impl SingletonLease {
             return Ok(true);
         }
         let known = registry.read_local().cluster()?;
-        let another = |duty: &cluster::Duty| {
+        let is_held_by_other = |duty: &cluster::Duty| {
             duty.name == self.name && duty.incarnation != registry.incarnation()
         };
         let mut stood_still = None;
-        if let Some(other) = known.duties.into_iter().find(another) {
+        if let Some(other) = known.duties.into_iter().find(is_held_by_other) {
             let since = match &self.observed_lease {
                 Some((seen, since)) if *seen == other => *since,
                 Some(_) | None => begun,
@@ -170,9 +170,9 @@ mod tests {
 
     #[tokio::test]
     async fn work_renews_its_lease_and_ends_with_it() {
-        let (rig, lease) = (Fixture::open(), Duration::from_secs(3600));
+        let (fixture, lease) = (Fixture::open(), Duration::from_secs(3600));
         let (registry, mut duty) = (
-            &rig.services.registry,
+            &fixture.services.registry,
             SingletonLease::new("any", Some(lease)),
         );
         let held = || registry.read_local().cluster().unwrap().duties.remove(0);

@@ -14,13 +14,16 @@ impl Reaper {
     /// Evicts the chunks of deleted images, except those that other images use.
     pub(super) async fn free_cache(&self) -> Result<(), StepError> {
         let services = &self.services;
-        let looking = Arc::clone(services);
+        let task_services = Arc::clone(services);
         // This reads hundreds of records, so keep it off the threads that serve requests.
         let missing = cpu_throttle::spawn_charged(move || {
             // List the cached images before reading the registry. Otherwise an image created in between would look
             // deleted.
-            let accounts = looking.data.cached.accounts().into_iter();
-            cached::unreadable_images(&looking.registry.read_local(), accounts.map(|(id, _)| id))
+            let accounts = task_services.data.cached.accounts().into_iter();
+            cached::unreadable_images(
+                &task_services.registry.read_local(),
+                accounts.map(|(id, _)| id),
+            )
         });
         let missing = missing
             .await

@@ -138,7 +138,7 @@ mod tests {
             ((false, false, false, false), Alive),
             ((false, false, false, true), Dead(Removal::Object)),
         ];
-        for ((of_this_node, of_this_process, live, lease_over), fate) in table {
+        for ((of_this_node, of_this_process, live, lease_over), expected_action) in table {
             let mut facts = UploadFacts {
                 from_this_node: of_this_node,
                 from_this_process: of_this_process,
@@ -148,9 +148,9 @@ mod tests {
                 lease_expired: lease_over,
                 image_has_data: false,
             };
-            assert_eq!(classify_upload(&facts), fate, "{facts:?}");
+            assert_eq!(classify_upload(&facts), expected_action, "{facts:?}");
             facts.image_has_data = true;
-            let kept = match fate {
+            let kept = match expected_action {
                 Alive => Alive,
                 Dead(_) => Dead(Removal::Row),
             };
@@ -187,13 +187,13 @@ mod tests {
             dead
         );
         let live = true;
-        let at_work = UploadFacts {
+        let running = UploadFacts {
             is_running: live,
             lease_expired: lease_over,
             has_ended: true,
             ..facts
         };
-        assert_eq!(classify_upload(&at_work), UploadState::Alive);
+        assert_eq!(classify_upload(&running), UploadState::Alive);
     }
 
     #[test]
@@ -235,10 +235,10 @@ mod tests {
             (Some(grace), OrphanAction::Remove),
             (long, OrphanAction::Remove),
         ];
-        for (seen, fate) in table {
+        for (seen, expected_action) in table {
             assert_eq!(
                 decide_orphan(&ObjectClass::Leftover, seen, grace),
-                fate,
+                expected_action,
                 "{seen:?}"
             );
         }

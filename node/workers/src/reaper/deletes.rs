@@ -110,7 +110,7 @@ impl Collector {
         let registry = &storage.registry;
         self.warn_of_overdue();
         let mut after = std::mem::take(&mut self.resume);
-        let mut unremembered = 0;
+        let mut untracked_failures = 0;
         // The (store, node) pairs that were found unreachable. Their entries are skipped for the rest of this pass.
         let mut down = BTreeSet::new();
         while self.lease.is_held() {
@@ -201,8 +201,8 @@ impl Collector {
                             continue;
                         }
                         self.resume = pending.sequence;
-                        unremembered += 1;
-                        if unremembered >= self.config.batch {
+                        untracked_failures += 1;
+                        if untracked_failures >= self.config.batch {
                             return self.acknowledge_removals().await;
                         }
                     }

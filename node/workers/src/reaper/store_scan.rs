@@ -247,8 +247,9 @@ impl StoreScan {
                     since: since.unwrap_or_else(Instant::now),
                     is_removable: action == OrphanAction::Remove,
                 };
-                let has_room = self.suspects.len() < config.max_suspects;
-                self.suspects.extend(has_room.then_some((item, suspect)));
+                let has_capacity = self.suspects.len() < config.max_suspects;
+                self.suspects
+                    .extend(has_capacity.then_some((item, suspect)));
             }
         }
     }
@@ -353,17 +354,17 @@ mod tests {
     #[test]
     fn unfinished_uploads_count_for_the_brake_but_each_key_once() {
         let config = ReaperConfig::default();
-        for (keys, is_too_much) in [(config.max_orphans, false), (config.max_orphans + 1, true)] {
-            let mut census = StoreScan::default();
+        for (keys, exceeds_limit) in [(config.max_orphans, false), (config.max_orphans + 1, true)] {
+            let mut result = StoreScan::default();
             for number in 0..3 * keys {
                 let (key, id) = ((number % keys).to_string(), number.to_string());
-                let thing = match number < 2 * keys {
+                let listed = match number < 2 * keys {
                     true => StoreItem::Attempt(Attempt { key, id }),
                     false => StoreItem::Object { key, url: id },
                 };
-                census.count(thing, ObjectClass::Leftover, None, &config);
+                result.count(listed, ObjectClass::Leftover, None, &config);
             }
-            assert_eq!(census.exceeds_orphan_limit(&config), is_too_much);
+            assert_eq!(result.exceeds_orphan_limit(&config), exceeds_limit);
         }
     }
 }

@@ -172,10 +172,10 @@ impl Collector {
         if class == ObjectClass::Stray {
             // This is an unrecorded copy of an existing image. Hand it to the replicator, which verifies the recorded
             // copies before removing it.
-            let mut strays = self.storage.worker_state.unrecorded_copies.lock();
-            let has_room = strays.len() < self.config.max_failures;
-            strays.extend(has_room.then(|| ((id, name.clone()), url.clone())));
-            return Ok(has_room);
+            let mut unrecorded = self.storage.worker_state.unrecorded_copies.lock();
+            let has_capacity = unrecorded.len() < self.config.max_failures;
+            unrecorded.extend(has_capacity.then(|| ((id, name.clone()), url.clone())));
+            return Ok(has_capacity);
         }
         let references = References::scan(&view, named).await?;
         if let Some(other) = references.other_image(&view, named, url, id)? {
@@ -192,8 +192,8 @@ impl Collector {
             let urls = store
                 .urls(key)
                 .map_err(|error| StepError::store(name, error));
-            let is_in_the_way = store.projects().is_none() || urls?.contains(url);
-            return Ok(is_in_the_way && self.remove_leftover(name, id).await?);
+            let blocks_upload = store.projects().is_none() || urls?.contains(url);
+            return Ok(blocks_upload && self.remove_leftover(name, id).await?);
         }
         drop(view);
         // Delete by the URL that the scan listed. The URL for a key may depend on the owner of the image, which is

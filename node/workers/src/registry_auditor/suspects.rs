@@ -219,7 +219,7 @@ pub(super) fn finding(flaw: &Flaw) -> Finding {
         Remedy::OtherTables => {
             "the tables are damaged: replace this node if the other nodes are healthy, otherwise restore a backup"
         }
-        Remedy::ByHand(words) => words,
+        Remedy::ByHand(advice) => advice,
     };
     Finding::new(&flaw.subject, &flaw.wrong, remedy)
 }

@@ -94,25 +94,25 @@ fn decide_shared_store(facts: &ReplicationFacts) -> Option<ReplicationJob> {
 /// Returns the replication job, if any, for a store in which each node has its own directories.
 fn decide_per_node_store(facts: &ReplicationFacts) -> Option<ReplicationJob> {
     let ReplicationFacts { roster, copies, .. } = facts;
-    let matters =
+    let needs_holder =
         !facts.requirements.is_empty() || roster.members.iter().any(|one| one.is_draining);
     // A copy whose record names no node was made while its node was standalone. The number of copies is unknown until
     // that node records itself as the holder, so do that first.
     if let Some(copy) = copies.iter().find(|copy| copy.holder().is_none()) {
         let claim =
-            (matters && copy.defect().is_none()).then(|| ReplicationJob::Claim(copy.clone()));
+            (needs_holder && copy.defect().is_none()).then(|| ReplicationJob::Claim(copy.clone()));
         return claim.or_else(|| decide_shared_store(facts));
     }
     let held_by = |node: &str| copies.iter().find(|copy| copy.holder() == Some(node));
-    let sound_at = |node: &&str| held_by(node).filter(|copy| copy.defect().is_none());
+    let healthy_copy_on = |node: &&str| held_by(node).filter(|copy| copy.defect().is_none());
     let (me, HolderChoice { holders, missing }) = (roster.me.as_deref()?, desired_holders(facts));
     let mine = held_by(me);
     if holders.contains(&me) {
-        if sound_at(&me).is_none() {
+        if healthy_copy_on(&me).is_none() {
             return Some(ReplicationJob::MakeCopy(mine.cloned()));
         }
         let has_left = |copy: &&Location| roster.has_holder_left(copy);
-        let is_first = holders.iter().find(|node| sound_at(node).is_some()) == Some(&me);
+        let is_first = holders.iter().find(|node| healthy_copy_on(node).is_some()) == Some(&me);
         let gone = copies.iter().find(has_left).filter(|_| is_first);
         return gone.cloned().map(ReplicationJob::Forget);
     }
@@ -130,12 +130,12 @@ fn decide_per_node_store(facts: &ReplicationFacts) -> Option<ReplicationJob> {
         own.defect().is_none()
     });
     let is_needed = copies.iter().any(|copy| copy.defect().is_some())
-        && !holders.iter().any(|node| sound_at(node).is_some());
+        && !holders.iter().any(|node| healthy_copy_on(node).is_some());
     if is_needed && (!is_recorded_correctly || facts.is_spooled && mine.is_none()) {
         return Some(ReplicationJob::MakeCopy(mine.cloned()));
     }
     let own = mine.or(facts.unrecorded_copy.as_ref())?.clone().exact();
-    let kept = holders.iter().filter_map(sound_at).cloned();
+    let kept = holders.iter().filter_map(healthy_copy_on).cloned();
     let kept = Vec::from_iter(kept.map(Location::exact));
     let is_enough = kept.len() >= (holders.len() + missing).max(1)
         || is_planted("a copy is given up before the others are made") && !kept.is_empty();
@@ -143,8 +143,9 @@ fn decide_per_node_store(facts: &ReplicationFacts) -> Option<ReplicationJob> {
     // directory, so that its copy is the same file.
     let is_settled =
         |node: &str| roster.has_reported(node, facts.store) || roster.member(node).is_none();
-    let is_sure = is_settled(me) && copies.iter().filter_map(Location::holder).all(is_settled);
-    (is_enough && is_sure).then_some(ReplicationJob::Drop { own, kept })
+    let are_disks_known =
+        is_settled(me) && copies.iter().filter_map(Location::holder).all(is_settled);
+    (is_enough && are_disks_known).then_some(ReplicationJob::Drop { own, kept })
 }
 
 /// Returns the nodes that should hold the image. Without a placement rule, it stays on its current holders, except

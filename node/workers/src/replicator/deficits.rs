@@ -62,16 +62,16 @@ impl ReplicaDeficits {
             false => is_short_without(&self.unreachable),
         };
         let is_unavailable = unavailable::cause(stores, roster, &self.unreachable, image).is_some();
-        for (those, is) in [
+        for (affected, applies) in [
             (&mut self.unavailable, is_unavailable),
             (&mut self.lost, is_lost),
             (&mut self.under_replicated, is_short),
             (&mut self.short_of_reachable, is_short_now),
             (&mut self.single, single_copies::has_one_copy(roster, image)),
         ] {
-            match is {
-                true => those.insert(image.id, pass),
-                false => those.remove(&image.id),
+            match applies {
+                true => affected.insert(image.id, pass),
+                false => affected.remove(&image.id),
             };
         }
     }

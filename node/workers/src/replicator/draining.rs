@@ -62,7 +62,7 @@ async fn count(storage: &StorageContext, node: &str) -> Result<DrainBacklog, Err
             let requirements = by_store.remove(store.as_str()).unwrap_or_default();
             let candidates = roster.candidates(id, &store);
             let choice = choose_holders(&requirements, &candidates);
-            let (takers, wanted) = (choice.holders.len(), choice.holders.len() + choice.missing);
+            let (available, wanted) = (choice.holders.len(), choice.holders.len() + choice.missing);
             let obstacle = if is_suspended {
                 "the replicator is paused or in a dry run".to_owned()
             } else if !roster.is_up(node) {
@@ -80,9 +80,9 @@ async fn count(storage: &StorageContext, node: &str) -> Result<DrainBacklog, Err
                 format!(
                     "image {id} was only on a removed node, but {node} may have its data: wait until it is verified, or delete the image"
                 )
-            } else if takers < wanted {
+            } else if available < wanted {
                 format!(
-                    "image {id} needs {wanted} nodes in store {store}, and {takers} are left: add a node, or change `cluster.copies` or the image's placement rules"
+                    "image {id} needs {wanted} nodes in store {store}, and {available} are left: add a node, or change `cluster.copies` or the image's placement rules"
                 )
             } else {
                 continue;

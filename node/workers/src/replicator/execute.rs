@@ -147,10 +147,10 @@ impl JobExecution {
 
     async fn make_copy(mut self, defective: Option<&Location>) -> JobResult {
         if let Some(copy) = defective {
-            let aimed = self.pin_to_holder(copy.clone());
-            match self.is_healthy(&aimed, self.store.of(&aimed)).await? {
+            let pinned = self.pin_to_holder(copy.clone());
+            match self.is_healthy(&pinned, self.store.of(&pinned)).await? {
                 Some(true) => return self.record(defective, Some(copy.clone()), None).await,
-                Some(false) => return self.discard_defective(aimed).await,
+                Some(false) => return self.discard_defective(pinned).await,
                 None => {}
             }
         }
@@ -163,14 +163,14 @@ impl JobExecution {
             defective.is_some() || self.roster.is_per_node_store(name) && self.image.is_in(name);
         for url in own.urls(&key)? {
             let found = self.pin_to_holder(self.store.location(url));
-            let Some(is_sound) = self.is_healthy(&found, Arc::clone(own)).await? else {
+            let Some(is_intact) = self.is_healthy(&found, Arc::clone(own)).await? else {
                 continue;
             };
             let is_foreign = own.stat(&found.url).await?.foreign;
-            if is_foreign && !(is_sound && expects_object) || self.is_store_alias().await? {
+            if is_foreign && !(is_intact && expects_object) || self.is_store_alias().await? {
                 return Err(ReplicationError::KeyOccupied);
             }
-            return match is_sound {
+            return match is_intact {
                 true => self.adopt(defective, &found.url).await,
                 false => {
                     self.unrecorded_object = Some(found.clone().with_defect(Some("corrupt")));
@@ -235,17 +235,18 @@ impl JobExecution {
         self.record(replaced, Some(copy), None).await
     }
 
-    /// Updates the image's locations in the registry: removes `struck`, adds `sound` as a healthy copy, and queues
+    /// Updates the image's locations in the registry: removes `removed`, adds `healthy` as a healthy copy, and queues
     /// `discarded` for deletion by the reaper.
     async fn record(
         &self,
-        struck: Option<&Location>,
-        sound: Option<Location>,
+        removed: Option<&Location>,
+        healthy: Option<Location>,
         discarded: Option<Location>,
     ) -> JobResult {
-        let (registry, began) = (&self.storage.registry, &self.image);
-        let locations = began.locations_with(struck, sound.map(|copy| copy.with_defect(None)));
-        let mut image = Arc::clone(began);
+        let (registry, original) = (&self.storage.registry, &self.image);
+        let locations =
+            original.locations_with(removed, healthy.map(|copy| copy.with_defect(None)));
+        let mut image = Arc::clone(original);
         for _ in 0..RECORD_ATTEMPTS {
             let update = registry.set_copies(&image, locations.clone(), discarded.clone());
             match update.await {
@@ -257,12 +258,12 @@ impl JobExecution {
             }
             // Retry if only attributes such as the name or tags have changed, so that the data need not be read again.
             let view = registry.read().await?;
-            let is_as_before = |now: &Arc<Image>| {
-                (&now.locations, now.manifest) == (&began.locations, began.manifest)
+            let is_unchanged = |now: &Arc<Image>| {
+                (&now.locations, now.manifest) == (&original.locations, original.manifest)
                     // Do not retry if an import into other stores is under way: it may have removed this job's object.
                     && (now.import.is_none() || now.is_in(&self.store.name))
             };
-            match view.image(began.id)?.filter(is_as_before) {
+            match view.image(original.id)?.filter(is_unchanged) {
                 Some(now) if view.leaving(now.id)?.is_empty() => image = now,
                 Some(_) | None => break,
             }

@@ -238,21 +238,21 @@ impl Replicator {
             self.clear_item(&item);
             return Ok(());
         };
-        if let Some(announced) = &mut self.dry_run_findings {
-            if announced.len() < Report::MOST_FINDINGS {
+        if let Some(planned) = &mut self.dry_run_findings {
+            if planned.len() < Report::MOST_FINDINGS {
                 let subject = Finding::copy_subject(item.0, &item.1);
-                announced.insert(item.clone(), survey::dry_run_finding(subject, &job));
+                planned.insert(item.clone(), survey::dry_run_finding(subject, &job));
             }
             self.clear_item(&item);
             return Ok(());
         }
         // Wait while a deletion is queued where this job would write, or the reaper would delete the new copy.
         let is_per_node = self.roster.is_per_node_store(&item.1);
-        let is_in_the_way = view.leaving(image.id)?.iter().any(|copy| {
+        let is_deletion_queued = view.leaving(image.id)?.iter().any(|copy| {
             copy.store == item.1
                 && (!is_per_node || !copy.is_exact() || self.roster.is_me(copy.holder()))
         });
-        if is_in_the_way && !is_planted("a copy is made where one is still to be removed") {
+        if is_deletion_queued && !is_planted("a copy is made where one is still to be removed") {
             self.defer(item, since);
             return Ok(());
         }
@@ -312,10 +312,10 @@ impl Replicator {
         let Some(name) = &running.lease_name else {
             return Some(step.await);
         };
-        let (registry, duty) = (&self.storage.registry, self.leases.entry(name.clone()));
-        let duty = duty.or_insert_with(|| self.storage.singleton_lease(name));
-        match duty.acquire(registry).await {
-            Ok(true) => duty.run_with_renewal(registry, step).await,
+        let (registry, lease) = (&self.storage.registry, self.leases.entry(name.clone()));
+        let lease = lease.or_insert_with(|| self.storage.singleton_lease(name));
+        match lease.acquire(registry).await {
+            Ok(true) => lease.run_with_renewal(registry, step).await,
             Ok(false) | Err(_) => None,
         }
     }
@@ -442,13 +442,13 @@ impl Worker for Replicator {
         let all = queued
             .chain(self.waiting.values())
             .chain(self.running.iter().map(|running| &running.since));
-        let announced = self.dry_run_findings.iter().flat_map(BTreeMap::values);
+        let planned = self.dry_run_findings.iter().flat_map(BTreeMap::values);
         let mut report = Report {
             found: self.found,
             healed: self.repaired,
             backlog: all.clone().count() as u64,
             backlog_since: all.min().copied(),
-            findings: announced.cloned().collect(),
+            findings: planned.cloned().collect(),
             details: json!({"last_failure": self.last_failure, "spooled": self.storage.worker_state.spooled.lock().len()}),
             ..self.picker.report()
         };

@@ -23,10 +23,10 @@ impl StepMeter {
     /// Ends the current step, reporting that it has read or transferred `bytes`.
     pub(super) async fn spend(&self, bytes: u64) {
         {
-            let mut account = self.0.lock();
-            let free = bytes.min(account.credit);
-            account.credit -= free;
-            *account.spent.get_or_insert(0) += bytes - free;
+            let mut state = self.0.lock();
+            let free = bytes.min(state.credit);
+            state.credit -= free;
+            *state.spent.get_or_insert(0) += bytes - free;
         }
         tokio::task::yield_now().await;
     }
@@ -73,12 +73,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_step_ends_where_bytes_are_spent_and_credit_is_not_counted() {
-        let mut job = SteppedTask::new(async |tally| {
-            tally.spend(5).await;
+        let mut job = SteppedTask::new(async |step_meter| {
+            step_meter.spend(5).await;
             tokio::task::yield_now().await;
-            tally.credit(4);
-            tally.spend(3).await;
-            tally.spend(3).await;
+            step_meter.credit(4);
+            step_meter.spend(3).await;
+            step_meter.spend(3).await;
             "done"
         });
         for expected in [(5, None), (0, None), (2, None), (0, Some("done"))] {

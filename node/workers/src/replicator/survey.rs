@@ -52,14 +52,14 @@ pub(super) fn gather_facts<'a>(
         }
         let unrecorded = &storage.worker_state.unrecorded_copies;
         let item = (image.id, store.to_owned());
-        let stray = unrecorded.lock().get(&item).cloned();
+        let unrecorded_url = unrecorded.lock().get(&item).cloned();
         Some(ReplicationFacts {
             roster,
             image: image.id,
             store,
             copies: image.copies().filter(|copy| copy.store == store).collect(),
             requirements: wanted.get(store).cloned().unwrap_or_default(),
-            unrecorded_copy: stray.map(|url| named.location(url)),
+            unrecorded_copy: unrecorded_url.map(|url| named.location(url)),
             is_spooled: storage.is_spooled(image.id),
         })
     };
@@ -103,23 +103,24 @@ pub(super) fn shortfall(
     let is_up = |node: &str| roster.is_up(node) && !is_unreachable(node);
     let is_reachable = |copy: &&Location| !is_per_node || copy.holder().is_none_or(is_up);
     let present = copies.iter().filter(is_reachable);
-    let sound = present.filter(|copy| copy.defect().is_none());
+    let healthy = present.filter(|copy| copy.defect().is_none());
     let count = |want: &PlacementRequirement| {
         let counts =
             |copy: &&Location| !is_per_node || copy.holder().is_none_or(|at| want.admits(at));
-        sound.clone().filter(counts).count()
+        healthy.clone().filter(counts).count()
     };
     let want = requirements::or_default_requirement(&facts.requirements)
         .iter()
         .find(|want| count(want) < want.copies)?;
-    let (sound, wanted) = (count(want), want.copies);
+    let (healthy, wanted) = (count(want), want.copies);
     let holders = copies.iter().filter_map(Location::holder);
-    let away = Vec::from_iter(holders.filter(|node| is_unreachable(node))).join(", ");
+    let unreachable_holders =
+        Vec::from_iter(holders.filter(|node| is_unreachable(node))).join(", ");
     let remedy = match is_per_node {
-        true if !away.is_empty() => {
+        true if !unreachable_holders.is_empty() => {
             "bring the node back; after workers.node_down_timeout, the replicator replaces its copies where it can"
         }
-        false if sound > 0 => {
+        false if healthy > 0 => {
             "more than one copy requires a cluster in which each node has its own directory"
         }
         true if decide::desired_holders(facts).missing > 0 => "add nodes, or bring them back",
@@ -129,9 +130,9 @@ pub(super) fn shortfall(
         [] => String::new(),
         nodes => format!(" on {}", nodes.join(", ")),
     };
-    let mut problem = format!("healthy copies: {sound} of {wanted}{place}");
-    if !away.is_empty() {
-        problem += &format!(" (unreachable: {away})");
+    let mut problem = format!("healthy copies: {healthy} of {wanted}{place}");
+    if !unreachable_holders.is_empty() {
+        problem += &format!(" (unreachable: {unreachable_holders})");
     }
     Some((problem, remedy))
 }

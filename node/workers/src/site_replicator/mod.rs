@@ -74,8 +74,8 @@ pub async fn diagnose_sites(services: &Arc<Services>) -> Result<Vec<Finding>, St
             let subject = format!("site {}", site.name);
             found.insert(0, Finding::new(subject, cause.to_string(), remedy));
         }
-        let owed = survey(services, site).await?;
-        found.extend(owed.iter().filter_map(|owed| owed.finding(&site.name)));
+        let outdated = survey(services, site).await?;
+        found.extend(outdated.iter().filter_map(|it| it.finding(&site.name)));
     }
     Ok(found)
 }
@@ -105,29 +105,29 @@ impl SiteReplicator {
     /// processed, so that urgent work moves to the front.
     async fn rebuild_queue(&mut self, is_dry_run: bool) -> Result<(), StepError> {
         let all = survey(&self.services, &self.site).await?;
-        let (mut owed, mut agreed) = (BTreeSet::new(), BTreeSet::new());
+        let (mut outdated, mut in_sync) = (BTreeSet::new(), BTreeSet::new());
         for pending in &all {
             match pending.action == SyncAction::Recheck {
-                true => agreed.insert(pending.id),
-                false => owed.insert(pending.id),
+                true => in_sync.insert(pending.id),
+                false => outdated.insert(pending.id),
             };
         }
-        self.report.found += owed.difference(&self.out_of_sync).count() as u64;
-        self.out_of_sync = owed;
+        self.report.found += outdated.difference(&self.out_of_sync).count() as u64;
+        self.out_of_sync = outdated;
         self.unchecked = if self.rechecks.is_interval_over() {
             self.rechecks.start_pass();
-            agreed
+            in_sync
         } else {
-            &self.unchecked & &agreed
+            &self.unchecked & &in_sync
         };
         let is_open = |id: &ImageId| self.out_of_sync.contains(id) || self.unchecked.contains(id);
         self.retries.retain(is_open);
-        let open = all.iter().map(|owed| owed.id).filter(is_open);
+        let open = all.iter().map(|it| it.id).filter(is_open);
         self.queue = open
             .filter(|id| !is_dry_run && self.retries.is_due(id))
             .collect();
         let findings = all.iter().filter(|_| is_dry_run);
-        let findings = findings.filter_map(|owed| owed.finding(&self.site.name));
+        let findings = findings.filter_map(|it| it.finding(&self.site.name));
         self.report.findings = findings.take(Report::MOST_FINDINGS).collect();
         self.surveys.start_pass();
         self.is_in_pass = true;
@@ -179,15 +179,15 @@ impl SiteReplicator {
         let at_once = self.services.config.workers.site_replicator.at_once;
         let ids = Vec::from_iter(self.queue.drain(..at_once.min(self.queue.len())));
         let (before, mut items) = (copier.meter.transferred(), 0);
-        let act = ImageSync {
+        let syncer = ImageSync {
             services: &self.services,
             site: &self.site,
             copier: &copier,
             ledger_lock: tokio::sync::Mutex::new(()),
         };
-        let acting = join_all(Vec::from_iter(ids.iter().map(|id| act.sync_image(*id))));
+        let syncing = join_all(Vec::from_iter(ids.iter().map(|id| syncer.sync_image(*id))));
         let registry = &self.services.registry;
-        let results = self.lease.run_with_renewal(registry, acting).await;
+        let results = self.lease.run_with_renewal(registry, syncing).await;
         for (id, result) in ids.iter().zip(results.unwrap_or_default()) {
             items += 1;
             match result {

@@ -38,9 +38,9 @@ pub(super) async fn survey(
         let now = services.registry.clock();
         for page in view.pages(PAGE) {
             for image in page? {
-                let (here, _) = local_state(&services, &site, &view, &image, now)?;
+                let (local, _) = local_state(&services, &site, &view, &image, now)?;
                 let id = image.id;
-                let due = due_action(here, entries.remove(&id).as_ref());
+                let due = due_action(local, entries.remove(&id).as_ref());
                 all.extend(due.map(|action| PendingAction { action, id }));
             }
         }
@@ -48,7 +48,7 @@ pub(super) async fn survey(
             let due = due_action(LocalState::Gone, Some(&entry));
             all.extend(due.map(|action| PendingAction { action, id }));
         }
-        all.sort_by_key(|owed| owed.action);
+        all.sort_by_key(|pending| pending.action);
         Ok(all)
     });
     // The blocking task can fail if the runtime is shutting down. Report no pending work then.

@@ -62,10 +62,10 @@ pub(super) struct DefectRecord {
     pub(super) is_new: bool,
     /// When this process first saw the defect, or loaded it from the checkpoint, by the monotonic clock.
     #[serde(skip, default = "Instant::now")]
-    first_look: Instant,
+    first_checked: Instant,
     /// When this process last checked the copy, or loaded its defect from the checkpoint, by the monotonic clock.
     #[serde(skip, default = "Instant::now")]
-    pub(super) last_look: Instant,
+    pub(super) last_checked: Instant,
 }
 
 impl DefectRecord {
@@ -89,8 +89,9 @@ impl DefectRecord {
     /// Returns the defect to mark in the image's record, if it is confirmed. An unreadable copy is never marked,
     /// because it may be healthy behind a broken network.
     pub(super) fn mark(&self) -> Option<&'static str> {
-        let is_sure = self.certainty == Certainty::Confirmed && self.defect != Defect::Unreadable;
-        is_sure.then(|| self.defect.as_str())
+        let is_confirmed =
+            self.certainty == Certainty::Confirmed && self.defect != Defect::Unreadable;
+        is_confirmed.then(|| self.defect.as_str())
     }
 }
 
@@ -103,14 +104,14 @@ impl AuditLedger {
     pub(super) fn record(
         &mut self,
         verifier: &CopyVerifier,
-        seen: &VerifyOutcome,
+        outcome: &VerifyOutcome,
         now: Timestamp,
         config: &StoreAuditorConfig,
     ) {
         let (image, store) = (verifier.image.id, verifier.copy.store.as_str());
         let is_same_copy = |one: &mut DefectRecord| one.refers_to(image, &verifier.copy);
         let before = self.findings.extract_if(.., is_same_copy).last();
-        let VerifyOutcome::Defect(defect, cause) = seen else {
+        let VerifyOutcome::Defect(defect, cause) = outcome else {
             if before.is_some() {
                 tracing::info!(image.id = %image, store, "a stored copy is healthy again");
             }
@@ -119,7 +120,7 @@ impl AuditLedger {
         let known = before.as_ref().map(|one| (one.defect, one.certainty));
         let is_apart = before
             .as_ref()
-            .is_some_and(|one| one.first_look.elapsed() >= config.second_look);
+            .is_some_and(|one| one.first_checked.elapsed() >= config.second_look);
         let (defect, certainty) = decide::assess_defect(known, *defect, is_apart);
         match certainty {
             _ if known == Some((defect, certainty)) => {}
@@ -140,8 +141,8 @@ impl AuditLedger {
             certainty,
             holder: verifier.copy.holder().map(str::to_owned),
             since: same.as_ref().map_or(now, |one| one.since),
-            first_look: same.map_or_else(Instant::now, |one| one.first_look),
-            last_look: Instant::now(),
+            first_checked: same.map_or_else(Instant::now, |one| one.first_checked),
+            last_checked: Instant::now(),
             looked: now,
             is_new,
             version: verifier.image.version,

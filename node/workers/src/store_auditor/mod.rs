@@ -188,20 +188,20 @@ impl<const READS: bool> Auditor<READS> {
         if suspect.is_none() && !has_reports || !self.is_regular_pass {
             self.advance_pass(&view, now)?;
         }
-        let out_of_turn = match suspect {
+        let priority_check = match suspect {
             _ if !self.verifiers.is_empty() => None,
             None if has_reports => self.next_reported_copy(&view)?,
             suspect => suspect,
         };
-        self.is_regular_pass = out_of_turn.is_none();
-        self.verifiers.extend(out_of_turn);
+        self.is_regular_pass = priority_check.is_none();
+        self.verifiers.extend(priority_check);
         Ok(())
     }
 
     /// Returns a verifier for the first copy whose known defect is due for a recheck.
     fn next_recheck(&self, view: &View) -> Result<Option<CopyVerifier>, Error> {
         for finding in &self.ledger.findings {
-            if finding.last_look.elapsed() >= self.config.second_look
+            if finding.last_checked.elapsed() >= self.config.second_look
                 && self.auditable(&finding.store).is_some()
                 && let Some(image) = view.image(finding.image)?
                 && let Some(copy) = finding.copy_in(&image)
@@ -221,7 +221,7 @@ impl<const READS: bool> Auditor<READS> {
         let next = || self.storage.worker_state.suspect_copies.lock().pop_first();
         while let Some(suspect) = next() {
             let holder = suspect.holder.as_deref().or(roster.me.as_deref());
-            let is_it = |copy: &Location| {
+            let is_reported = |copy: &Location| {
                 copy.store == suspect.store
                     && (!roster.is_per_node_store(&copy.store) || copy.holder() == holder)
                     && copy.defect().is_none()
@@ -230,7 +230,7 @@ impl<const READS: bool> Auditor<READS> {
             if self.storage.writable(&suspect.store).is_some()
                 && !self.is_full()
                 && let Some(image) = view.image(suspect.image)?
-                && let Some(copy) = image.copies().find(is_it)
+                && let Some(copy) = image.copies().find(is_reported)
             {
                 return Ok(self.verifier_for(&roster, &image, copy));
             }
@@ -297,16 +297,16 @@ impl<const READS: bool> Auditor<READS> {
     /// Continues the verification of one copy, and returns the number of bytes read.
     async fn advance(&mut self, mut verifier: CopyVerifier) -> Result<u64, Error> {
         let before = verifier.offset;
-        let seen = match READS {
+        let outcome = match READS {
             true => verifier.advance(&self.storage, self.config.slice).await,
             false => Some(verifier.check_size().await),
         };
         let bytes = verifier.offset - before;
         self.storage.metrics.audit_bytes.inc_by(bytes);
-        match seen {
+        match outcome {
             // If the result cannot be recorded, drop the image's other checks. A later step selects it again.
-            Some(seen) => self
-                .conclude(&verifier, &seen)
+            Some(outcome) => self
+                .conclude(&verifier, &outcome)
                 .await
                 .inspect_err(|_| self.verifiers.clear())?,
             None => self.verifiers.push(verifier),
@@ -314,15 +314,19 @@ impl<const READS: bool> Auditor<READS> {
         Ok(bytes)
     }
 
-    async fn conclude(&mut self, check: &CopyVerifier, seen: &VerifyOutcome) -> Result<(), Error> {
+    async fn conclude(
+        &mut self,
+        check: &CopyVerifier,
+        outcome: &VerifyOutcome,
+    ) -> Result<(), Error> {
         let (registry, id) = (&self.storage.registry, check.image.id);
         // Read the latest record after the check, because a copy that was deleted meanwhile is not a defect.
-        let latest = match seen {
+        let latest = match outcome {
             VerifyOutcome::Healthy => None,
             VerifyOutcome::Defect(..) => registry.read().await?.image(id)?,
         };
         let latest = latest.filter(|now| now.copies().any(|one| one.is_same_copy(&check.copy)));
-        let counts = *seen == VerifyOutcome::Healthy || latest.is_some();
+        let counts = *outcome == VerifyOutcome::Healthy || latest.is_some();
         let is_replacement_scan =
             latest.is_some() && self.needs_replacement_scan(&registry.read_local())?;
         let is_marked = match &latest {
@@ -334,15 +338,15 @@ impl<const READS: bool> Auditor<READS> {
         // If the copy already has a finding, the auditor records the result even when a peer did not answer. That keeps
         // the finding and schedules the next recheck.
         let is_unchecked = self.ledger.finding(id, &check.copy).is_none()
-            && check.failed_at_peer(&self.storage, seen).await;
+            && check.failed_at_peer(&self.storage, outcome).await;
         if counts && !is_marked && !is_unchecked {
             self.ledger
-                .record(check, seen, registry.clock(), &self.config);
-            self.mark(check, seen).await?;
+                .record(check, outcome, registry.clock(), &self.config);
+            self.mark(check, outcome).await?;
         }
         if let Some(pass) = self.ledger.pass.as_mut().filter(|_| self.is_regular_pass) {
             pass.bytes += check.offset;
-            match seen {
+            match outcome {
                 VerifyOutcome::Healthy => pass.sound += 1,
                 VerifyOutcome::Defect(..) if is_unchecked => pass.unchecked += 1,
                 VerifyOutcome::Defect(..) => pass.defective += u64::from(counts),
@@ -356,11 +360,11 @@ impl<const READS: bool> Auditor<READS> {
     }
 
     /// Marks the copy as defective or healthy in the image's record, unless the record changed during the check.
-    async fn mark(&self, verifier: &CopyVerifier, seen: &VerifyOutcome) -> Result<(), Error> {
+    async fn mark(&self, verifier: &CopyVerifier, outcome: &VerifyOutcome) -> Result<(), Error> {
         let (registry, CopyVerifier { image, copy, .. }) = (&self.storage.registry, verifier);
         let finding = self.ledger.finding(image.id, copy);
         let found = finding.and_then(|one| one.mark());
-        let mark = match seen {
+        let mark = match outcome {
             // Clear the defect of a copy that was read in full and is healthy, unless the copy is queued for deletion
             // by the reaper: then it must not count as healthy.
             VerifyOutcome::Healthy
@@ -504,9 +508,9 @@ pub async fn diagnose_copies(services: &Arc<Services>) -> Result<Vec<Finding>, S
         for image in &images {
             for copy in scanner.copies_to_audit(&roster, image) {
                 if let Some(verifier) = scanner.verifier_for(&roster, image, copy)
-                    && let seen = verifier.check_size().await
-                    && !verifier.failed_at_peer(&scanner.storage, &seen).await
-                    && let VerifyOutcome::Defect(defect, cause) = seen
+                    && let outcome = verifier.check_size().await
+                    && !verifier.failed_at_peer(&scanner.storage, &outcome).await
+                    && let VerifyOutcome::Defect(defect, cause) = outcome
                 {
                     let holder = verifier.copy.holder();
                     let node = holder.map_or(String::new(), |name| format!(" (on node {name})"));

@@ -123,7 +123,7 @@ impl Updater {
             };
             let image = view.image(id)?;
             let picked =
-                image.and_then(|image| self.needed_update(&image).map(|to_do| (image, to_do)));
+                image.and_then(|image| self.needed_update(&image).map(|needed| (image, needed)));
             if picked.is_none() {
                 self.forget(id);
             }
@@ -177,7 +177,7 @@ impl Updater {
             self.advance_cursor(&image);
             return Ok(Work::default());
         }
-        let act = async {
+        let job = async {
             if update == RecordUpdate::RepairLocations {
                 let healed = location_repair::repair_and_save(&services, Arc::clone(&image)).await;
                 let is_saved = healed.version != image.version;
@@ -195,7 +195,7 @@ impl Updater {
                 false => Ok(Some(reading)),
             }
         };
-        match self.lease.run_with_renewal(&services.registry, act).await {
+        match self.lease.run_with_renewal(&services.registry, job).await {
             None => {}
             Some(Ok(Some(reading))) => self.backfill = Some(reading),
             Some(Ok(None)) => {

@@ -70,7 +70,7 @@ pub(crate) fn start(
     };
     let stores =
         [LOCAL, MOUNTED, SERVER].map(|store| (store.to_owned(), node.clustered_store(store)));
-    let holdings = Arc::new(StorageContext {
+    let context = Arc::new(StorageContext {
         registry: registry.clone(),
         stores: Stores {
             by_name: stores.into(),
@@ -95,8 +95,8 @@ pub(crate) fn start(
     estate
         .lock()
         .worker_states
-        .push(Arc::downgrade(&holdings.worker_state));
-    let own = || Arc::clone(&holdings);
+        .push(Arc::downgrade(&context.worker_state));
+    let own = || Arc::clone(&context);
     tasks.spawn(crate::spawn::simulate(
         HeartbeatWorker::new(own()).unwrap(),
         own(),
@@ -106,14 +106,14 @@ pub(crate) fn start(
     tasks.spawn(crate::spawn::simulate(Replicator::new(own()), own()));
     tasks.spawn(audit_registry(own()));
     tasks.spawn(sweep_staging(own()));
-    for collector in Collector::all(&holdings) {
+    for collector in Collector::all(&context) {
         let reaper = SimReaper(collector, own(), Arc::clone(shared));
         tasks.spawn(crate::spawn::simulate(reaper, own()));
     }
     let clients = Clients {
         shared: Arc::clone(shared),
         sim_storage: estate.clone(),
-        storage: holdings,
+        storage: context,
     };
     tasks.spawn(clients.clone().import());
     tasks.spawn(clients.clone().operate());
@@ -121,14 +121,14 @@ pub(crate) fn start(
 }
 
 /// Runs the registry auditor's checks without its threads.
-async fn audit_registry(holdings: Arc<StorageContext>) {
-    let mut suspects = InconsistencyTracker::new(&holdings.config);
+async fn audit_registry(context: Arc<StorageContext>) {
+    let mut suspects = InconsistencyTracker::new(&context.config);
     loop {
-        sleep(holdings.config.first_backoff).await;
+        sleep(context.config.first_backoff).await;
         if suspects.is_due() {
             drop(
                 suspects
-                    .run_audit(&holdings.registry, &[LOCAL, MOUNTED, SERVER])
+                    .run_audit(&context.registry, &[LOCAL, MOUNTED, SERVER])
                     .await,
             );
         }
@@ -136,11 +136,11 @@ async fn audit_registry(holdings: Arc<StorageContext>) {
 }
 
 /// Runs the importer's sweep of staged files.
-async fn sweep_staging(holdings: Arc<StorageContext>) {
-    let (registry, store) = (&holdings.registry, holdings.staging.store.as_ref());
+async fn sweep_staging(context: Arc<StorageContext>) {
+    let (registry, store) = (&context.registry, context.staging.store.as_ref());
     let mut suspects = Vec::new();
     loop {
-        sleep(holdings.config.reaper.sweep_interval).await;
+        sleep(context.config.reaper.sweep_interval).await;
         if registry.read().await.is_ok() {
             drop(staging::remove_unneeded(store, || registry.read_local(), &mut suspects).await);
         }
@@ -154,12 +154,12 @@ impl Worker for SimReaper {
     const NAME: &'static str = Reaper::NAME;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        let Self(collector, holdings, shared) = self;
+        let Self(collector, context, shared) = self;
         collector.end_step();
         let own = collector.sweep(SweepScope::PerNode).await;
-        if collector.lease.acquire(&holdings.registry).await? {
-            for dead in dead_uploads(&holdings.registry, shared) {
-                let named = holdings.stores.get(&dead.store).unwrap();
+        if collector.lease.acquire(&context.registry).await? {
+            for dead in dead_uploads(&context.registry, shared) {
+                let named = context.stores.get(&dead.store).unwrap();
                 let remove = async {
                     objects::remove_key_everywhere(named, &dead.image.to_string())
                         .await
@@ -168,7 +168,7 @@ impl Worker for SimReaper {
                 if collector.handles_store(&dead.store) {
                     drop(
                         dead_upload::condemn_and_abort(
-                            &holdings.registry,
+                            &context.registry,
                             &dead,
                             collector.lease.deadline(),
                             remove,
