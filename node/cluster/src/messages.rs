@@ -4,7 +4,7 @@
 use std::{convert::Infallible, future::ready, io, time::Duration};
 
 use axum::body::{Body, BodyDataStream};
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use futures_util::{Stream, StreamExt as _, stream};
 use tokio::time::timeout;
 
@@ -71,13 +71,8 @@ impl MessageReader {
         if !self.fill().await? {
             return Ok(None);
         }
-        let mut length = [0; 4];
-        let mut at = 0;
-        for piece in self.take(length.len()).await? {
-            length[at..at + piece.len()].copy_from_slice(&piece);
-            at += piece.len();
-        }
-        Ok(Some(u32::from_le_bytes(length) as usize))
+        let prefix = self.take(size_of::<u32>()).await?.concat();
+        Ok(Some(prefix.as_slice().get_u32_le() as usize))
     }
 
     /// Reads exactly `length` bytes.
@@ -121,11 +116,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_works_for_long_is_waited_for_and_who_is_silent_is_not() {
-        let told = stream::iter([&b"first"[..], b"second"]).then(|text| async move {
+        let sent = stream::iter([&b"first"[..], b"second"]).then(|text| async move {
             sleep(60 * SECOND).await;
             Bytes::from(text)
         });
-        let mut messages = MessageReader::new(body(told), SECOND);
+        let mut messages = MessageReader::new(body(sent), SECOND);
         for text in [&b"first"[..], b"second"] {
             assert_eq!(messages.next(6).await.unwrap().unwrap().concat(), text);
         }

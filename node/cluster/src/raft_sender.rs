@@ -55,19 +55,16 @@ impl PeerQueues {
             queues.entry(raft_id).or_insert_with(|| {
                 let (urgent, first) = mpsc::channel(cluster.config.queue);
                 let (queue, waiting) = mpsc::channel(cluster.config.queue);
-                let (snapshots, large) = mpsc::channel(1);
+                let (snapshots, snapshot_receiver) = mpsc::channel(1);
                 let (cluster, ended) = (Arc::clone(cluster), cluster.shutdown.clone());
-                tokio::spawn(async move {
-                    let sending = async {
-                        tokio::join!(
-                            deliver(raft_id, Arc::clone(&cluster), first),
-                            deliver(raft_id, Arc::clone(&cluster), waiting),
-                            snapshots::deliver(raft_id, Arc::clone(&cluster), large),
-                            probes::watch(raft_id, Arc::clone(&cluster)),
-                        )
-                    };
-                    ended.run_until_cancelled(sending).await;
-                });
+                tokio::spawn(ended.run_until_cancelled_owned(async move {
+                    tokio::join!(
+                        deliver(raft_id, Arc::clone(&cluster), first),
+                        deliver(raft_id, Arc::clone(&cluster), waiting),
+                        snapshots::deliver(raft_id, Arc::clone(&cluster), snapshot_receiver),
+                        probes::watch(raft_id, Arc::clone(&cluster)),
+                    )
+                }));
                 Queues {
                     urgent,
                     messages: queue,
@@ -139,7 +136,8 @@ pub(crate) async fn open(
     cluster: &Arc<Cluster>,
     wants: fn(Greeting) -> ConnectionPurpose,
 ) -> io::Result<Box<dyn Io>> {
-    let (tls, limit) = (cluster.tls_configs(), cluster.config.timeout);
+    let tls = cluster.tls_configs().map(|tls| tls.client);
+    let limit = cluster.config.timeout;
     let wants = || wants(cluster.greeting(peer.raft_id));
     let (stream, reply) = connection::connect(&peer.name, &peer.address, tls, limit, wants).await?;
     if let Reply::Refused(cause) = reply {
@@ -159,20 +157,20 @@ pub(crate) async fn open(
         Ok(()) => Err(io::Error::other(
             "a different member is listening at that address",
         )),
-        Err(cause) => Err(io::Error::other(cause)),
+        Err(cause) => Err(io::Error::other(cause.to_string())),
     }
 }
 
 /// Sends messages from the queue, batching those that are already waiting. Returns as soon as the peer closes the
 /// connection, because anything written after that would be lost.
 async fn send_all(stream: Box<dyn Io>, queue: &mut mpsc::Receiver<Message>) -> io::Result<()> {
-    let (mut closes, out) = tokio::io::split(stream);
+    let (mut reader, out) = tokio::io::split(stream);
     let mut out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, out);
     loop {
         let message = tokio::select! {
             message = queue.recv() => message,
             // The peer sends nothing after the handshake, so any read result ends the connection.
-            ended = closes.read_u8() => {
+            ended = reader.read_u8() => {
                 return Err(ended.err().unwrap_or(io::ErrorKind::InvalidData.into()));
             }
         };

@@ -113,7 +113,7 @@ impl Updater {
         let free_space = inventory::signed_room(&nova, used)?;
         let disks = Disks::scan(&nova);
         if let Err(cause) = &disks.0 {
-            let problem = Finding::new("the instances' disks", cause, GRANT_ACCESS);
+            let problem = Finding::new("the instances' disks", cause.to_string(), GRANT_ACCESS);
             outcome.report.problems.push(problem);
         }
         let mut files = survey(&nova, &self.lazy, files, catalog, &disks, no_links)?;

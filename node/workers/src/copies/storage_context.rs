@@ -22,6 +22,7 @@ use glimpse_data::{
         requirements::PlacementRequirement,
         roster::{Member, Roster},
     },
+    manifests::ManifestError,
     stores::{
         named::{NamedStore, Stores},
         read_limiter::ReadPermit,
@@ -70,7 +71,7 @@ pub(crate) trait Machine: Send + Sync {
     /// Computes a chunk's digest. The work starts when this is called, not when it is awaited.
     fn chunk_digest(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>>;
     /// Returns the image's manifest from any available source. If the image's record has no manifest yet, this adds it.
-    async fn manifest(&self, image: &Arc<Image>) -> Result<Manifest, String>;
+    async fn manifest(&self, image: &Arc<Image>) -> Result<Manifest, ManifestError>;
     /// Returns the image's manifest if this node already has it.
     async fn local_manifest(&self, image: &Image) -> Option<Manifest>;
     /// Fetches a chunk from the cache of this node or of one of `nodes`. The data is not verified.
@@ -100,9 +101,9 @@ impl StorageContext {
         let mut roster = Roster::read(view, self.node.as_deref(), &missed)?;
         // If this node has been replaced but is still running, its name now belongs to the new node. Clear `me`, so
         // that this node does not act as the new one.
-        let is_anothers =
+        let is_replacement =
             |one: &Member| roster.is_me(Some(&one.name)) && one.raft_id != self.registry.node();
-        if roster.members.iter().any(is_anothers) {
+        if roster.members.iter().any(is_replacement) {
             roster.me = None;
         }
         Ok(roster)

@@ -95,17 +95,6 @@ impl QuotaReservation for QuotaCheck<'_> {
 }
 
 impl ImportJob {
-    /// Runs a `web-download` into staging and records the staged data. An interrupted transfer is resumed, but after
-    /// the process is killed the download starts over.
-    pub(super) async fn download(
-        &self,
-        task: &Task,
-        uri: &str,
-    ) -> Result<(Task, Staged), JobFailure> {
-        let fetch = self.open(uri).await?;
-        self.receive(task, fetch, ExpectedData::default()).await
-    }
-
     /// Runs a `web-download` directly into `store` and records that the store has the data. The data is hashed,
     /// inspected and checked against the signature as it streams.
     pub(super) async fn download_into(
@@ -144,9 +133,7 @@ impl ImportJob {
         let image = self.image()?;
         let (mut body, size) = self.body(fetch)?;
         if is_disk(&image) {
-            let classify = self.lost.run_until_cancelled(Content::from_body(body));
-            let classified = classify.await.ok_or(JobFailure::Interrupted)?;
-            let (content, whole) = classified.map_err(JobFailure::Failed)?;
+            let (content, whole) = self.unless_cancelled(Content::from_body(body)).await??;
             refuse_archive(content)?;
             body = whole;
         }
@@ -165,7 +152,7 @@ impl ImportJob {
         put.await.map_err(transfer_failure)
     }
 
-    async fn open(&self, uri: &str) -> Result<Fetch, JobFailure> {
+    pub(super) async fn open(&self, uri: &str) -> Result<Fetch, JobFailure> {
         let cap = self.services.config.limits.image_size_cap;
         self.await_response(self.services.outbound.download(uri, cap))
             .await
@@ -196,7 +183,8 @@ impl ImportJob {
         tracing::info!(task.id = %self.id, image.id = %self.image, cause = error.cause(), "a fetch failed");
     }
 
-    /// Writes the fetched data to staging and records it in the task.
+    /// Writes the fetched data to staging and records it in the task. An interrupted transfer is resumed, but after the
+    /// process is killed the download starts over.
     pub(super) async fn receive(
         &self,
         task: &Task,
@@ -264,8 +252,7 @@ impl ImportJob {
         let pieces = stream::try_unfold(fetch, move |fetch| async move {
             let next = Fetch::next(&mut *fetch).await;
             let next = next.inspect_err(|error| self.log_fetch_error(error));
-            let next = next.map_err(|error| error.to_string())?;
-            Ok::<_, String>(next.map(|bytes| {
+            Ok::<_, JobFailure>(next.map_err(failed)?.map(|bytes| {
                 self.count_bytes(bytes.len());
                 (bytes, fetch)
             }))
@@ -283,7 +270,7 @@ fn codecs_to_remove(image: &Image, content_encoding: &str) -> Result<Vec<Codec>,
     if container == Some("compressed") {
         return Ok(Vec::new());
     }
-    let mut codecs = Codec::from_content_encoding(content_encoding).map_err(JobFailure::Failed)?;
+    let mut codecs = Codec::from_content_encoding(content_encoding)?;
     let keeps_gzip = matches!(container, Some("ari" | "docker" | "ova"))
         || image.attributes.disk_format.as_deref() == Some("ari");
     if keeps_gzip && codecs == [Codec::Gzip] {

@@ -48,7 +48,6 @@ use glimpse_registry::{
     outcome::Rejection,
     task::{Step, Task, TaskId},
 };
-use prometheus_client::metrics::counter::Counter;
 use tokio_util::sync::CancellationToken;
 
 /// The minimum time between two progress reports.
@@ -63,7 +62,7 @@ const RETRY_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
 
 /// The reason why a job did not complete.
 #[derive(Debug, thiserror::Error)]
-enum JobFailure {
+pub(crate) enum JobFailure {
     /// The job failed and must be rolled back. The message is shown to the user.
     #[error("{0}")]
     Failed(String),
@@ -141,8 +140,6 @@ pub(crate) struct ImportJob {
     job_bytes: Arc<AtomicU64>,
     /// The value that `job_bytes` will reach in the current step, or 0 if that is unknown.
     expected_bytes: Arc<AtomicU64>,
-    /// The metric of the bytes that all jobs have transferred.
-    total_bytes: Counter,
 }
 
 impl ImportJob {
@@ -172,7 +169,6 @@ impl ImportJob {
             lost,
             job_bytes,
             expected_bytes,
-            total_bytes: services.metrics.task_bytes.clone(),
         })
     }
 
@@ -218,10 +214,8 @@ impl ImportJob {
 
     /// Runs `work`, unless the job is cancelled first.
     async fn unless_cancelled<T>(&self, work: impl Future<Output = T>) -> Result<T, JobFailure> {
-        tokio::select! {
-            done = work => Ok(done),
-            () = self.lost.cancelled() => Err(JobFailure::Interrupted),
-        }
+        let done = self.lost.run_until_cancelled(work).await;
+        done.ok_or(JobFailure::Interrupted)
     }
 
     /// Periodically renews the task's lease and reports progress. Cancels the job if the registry rejects an update or
@@ -244,7 +238,7 @@ impl ImportJob {
 
     fn count_bytes(&self, bytes: usize) {
         self.job_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        self.total_bytes.inc_by(bytes as u64);
+        self.services.metrics.task_bytes.inc_by(bytes as u64);
     }
 
     fn progress(&self) -> String {

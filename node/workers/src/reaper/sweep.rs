@@ -10,7 +10,6 @@ use glimpse_data::{
 };
 use glimpse_registry::image::ImageId;
 use glimpse_store::Listed;
-use tokio::time::Instant;
 
 use super::{
     Collector,
@@ -18,7 +17,10 @@ use super::{
     quarantined,
     store_scan::{StoreItem, StoreScan, SuspectedOrphan},
 };
-use crate::{Finding, StepError, copies::storage_context::StorageContext};
+use crate::{
+    Finding, StepError, copies::storage_context::StorageContext,
+    framework::pass_schedule::PassSchedule,
+};
 
 /// Selects which stores a sweep for orphans covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,14 +41,15 @@ impl Collector {
             if !in_scope || !self.handles_store(name) || !named.store.capabilities().writable {
                 continue;
             }
-            let due = self.next_sweep.get(name);
-            if due.is_none_or(|due| *due <= Instant::now()) {
+            let schedule = self.sweeps.get(name);
+            if schedule.is_none_or(PassSchedule::is_interval_over) {
                 let result = self.scan_store(named).await;
                 let pause = match result {
                     Ok(()) => self.config.sweep_interval,
                     Err(_) => self.config.sweep_interval.min(self.config.max_backoff),
                 };
-                self.next_sweep.insert(name.clone(), Instant::now() + pause);
+                let schedule = self.sweeps.entry(name.clone()).or_default();
+                schedule.run_after(pause);
                 outcome = outcome.and(result);
             }
             if let Some(mut scan) = self.scans.remove(name) {
@@ -169,10 +172,10 @@ impl Collector {
         if class == ObjectClass::Stray {
             // This is an unrecorded copy of an existing image. Hand it to the replicator, which verifies the recorded
             // copies before removing it.
-            let mut strays = self.storage.worker_state.unrecorded_copies.lock();
-            let has_room = strays.len() < self.config.max_failures;
-            strays.extend(has_room.then(|| ((id, name.clone()), url.clone())));
-            return Ok(has_room);
+            let mut unrecorded = self.storage.worker_state.unrecorded_copies.lock();
+            let has_capacity = unrecorded.len() < self.config.max_failures;
+            unrecorded.extend(has_capacity.then(|| ((id, name.clone()), url.clone())));
+            return Ok(has_capacity);
         }
         let references = References::scan(&view, named).await?;
         if let Some(other) = references.other_image(&view, named, url, id)? {
@@ -189,8 +192,8 @@ impl Collector {
             let urls = store
                 .urls(key)
                 .map_err(|error| StepError::store(name, error));
-            let is_in_the_way = store.projects().is_none() || urls?.contains(url);
-            return Ok(is_in_the_way && self.remove_leftover(name, id).await?);
+            let blocks_upload = store.projects().is_none() || urls?.contains(url);
+            return Ok(blocks_upload && self.remove_leftover(name, id).await?);
         }
         drop(view);
         // Delete by the URL that the scan listed. The URL for a key may depend on the owner of the image, which is
@@ -223,7 +226,7 @@ pub async fn diagnose_stores(services: &Arc<Services>) -> Result<Vec<Finding>, S
         }
     }
     for collector in Collector::all(&storage) {
-        findings.extend(collector.queue_findings()?);
+        findings.extend(collector.findings(&collector.queue_head()?));
     }
     let named = &storage.staging;
     for object in quarantined::in_staging(named).await.unwrap_or_default() {

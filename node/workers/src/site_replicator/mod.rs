@@ -16,19 +16,16 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use glimpse_client::{
-    replicate::{
-        copier::{Copier, TransferLimits},
-        endpoint::Endpoint,
-        plan::CopyOptions,
-    },
-    transfer::TransferError,
+use glimpse_client::replicate::{
+    copier::{Copier, TransferLimits},
+    endpoint::Endpoint,
+    plan::CopyOptions,
 };
 use glimpse_config::{SiteConfig, load_site_cloud};
 use glimpse_data::services::Services;
 use glimpse_registry::image::ImageId;
 use serde_json::json;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use self::{
     decide::SyncAction,
@@ -37,7 +34,7 @@ use self::{
 };
 use crate::{
     Finding, Progress, RateLimit, Report, RetryTable, StepError, Work, Worker,
-    framework::{notes, singleton_lease::SingletonLease},
+    framework::{notes, pass_schedule::PassSchedule, singleton_lease::SingletonLease},
 };
 
 /// The worker that replicates images to one site.
@@ -52,19 +49,19 @@ pub struct SiteReplicator {
     out_of_sync: BTreeSet<ImageId>,
     /// Images that have not changed locally, and whose copy at the site is still due for its periodic check.
     unchecked: BTreeSet<ImageId>,
-    next_survey: Instant,
-    next_recheck: Instant,
+    surveys: PassSchedule,
+    rechecks: PassSchedule,
     is_in_pass: bool,
     retries: RetryTable<ImageId>,
     report: Report,
 }
 
-async fn connect(site: &SiteConfig) -> Result<Endpoint, String> {
-    let (cloud, url) = (load_site_cloud(site)?, Some(site.endpoint.as_str()));
-    let connected = Endpoint::connect(&cloud, url.filter(|url| !url.is_empty())).await;
-    let endpoint = connected.map_err(|cause| cause.to_string())?;
+async fn connect(site: &SiteConfig) -> anyhow::Result<Endpoint> {
+    let cloud = load_site_cloud(site).map_err(anyhow::Error::msg)?;
+    let url = Some(site.endpoint.as_str()).filter(|url| !url.is_empty());
+    let endpoint = Endpoint::connect(&cloud, url).await?;
     let checked = endpoint.check_reachable().await;
-    checked.map_err(TransferError::cause)?;
+    checked.map_err(|error| anyhow::Error::msg(error.cause()))?;
     Ok(endpoint)
 }
 
@@ -75,10 +72,10 @@ pub async fn diagnose_sites(services: &Arc<Services>) -> Result<Vec<Finding>, St
         if let Err(cause) = connect(site).await {
             let remedy = "make the site reachable again, or fix its credentials; replication to it waits until then";
             let subject = format!("site {}", site.name);
-            found.insert(0, Finding::new(subject, cause, remedy));
+            found.insert(0, Finding::new(subject, cause.to_string(), remedy));
         }
-        let owed = survey(services, site).await?;
-        found.extend(owed.iter().filter_map(|owed| owed.finding(&site.name)));
+        let outdated = survey(services, site).await?;
+        found.extend(outdated.iter().filter_map(|it| it.finding(&site.name)));
     }
     Ok(found)
 }
@@ -86,7 +83,7 @@ pub async fn diagnose_sites(services: &Arc<Services>) -> Result<Vec<Finding>, St
 impl SiteReplicator {
     /// Creates one worker for each configured site.
     pub fn all(services: &Arc<Services>) -> Vec<Self> {
-        let (config, now) = (&services.config, Instant::now());
+        let config = &services.config;
         let new = |site: &SiteConfig| Self {
             services: Arc::clone(services),
             site: site.clone(),
@@ -95,8 +92,8 @@ impl SiteReplicator {
             queue: VecDeque::new(),
             out_of_sync: BTreeSet::new(),
             unchecked: BTreeSet::new(),
-            next_survey: now,
-            next_recheck: now,
+            surveys: PassSchedule::immediate(config.workers.site_replicator.interval),
+            rechecks: PassSchedule::immediate(config.workers.site_replicator.recheck_interval),
             is_in_pass: false,
             retries: RetryTable::new(&config.workers),
             report: Report::default(),
@@ -108,35 +105,32 @@ impl SiteReplicator {
     /// processed, so that urgent work moves to the front.
     async fn rebuild_queue(&mut self, is_dry_run: bool) -> Result<(), StepError> {
         let all = survey(&self.services, &self.site).await?;
-        let config = &self.services.config.workers.site_replicator;
-        let now = Instant::now();
-        let (mut owed, mut agreed) = (BTreeSet::new(), BTreeSet::new());
+        let (mut outdated, mut in_sync) = (BTreeSet::new(), BTreeSet::new());
         for pending in &all {
             match pending.action == SyncAction::Recheck {
-                true => agreed.insert(pending.id),
-                false => owed.insert(pending.id),
+                true => in_sync.insert(pending.id),
+                false => outdated.insert(pending.id),
             };
         }
-        self.report.found += owed.difference(&self.out_of_sync).count() as u64;
-        self.out_of_sync = owed;
-        self.unchecked = match now >= self.next_recheck {
-            true => {
-                self.next_recheck = now + config.recheck_interval;
-                agreed
-            }
-            false => &self.unchecked & &agreed,
+        self.report.found += outdated.difference(&self.out_of_sync).count() as u64;
+        self.out_of_sync = outdated;
+        self.unchecked = if self.rechecks.is_interval_over() {
+            self.rechecks.start_pass();
+            in_sync
+        } else {
+            &self.unchecked & &in_sync
         };
         let is_open = |id: &ImageId| self.out_of_sync.contains(id) || self.unchecked.contains(id);
         self.retries.retain(is_open);
-        let open = all.iter().map(|owed| owed.id).filter(is_open);
+        let open = all.iter().map(|it| it.id).filter(is_open);
         self.queue = open
             .filter(|id| !is_dry_run && self.retries.is_due(id))
             .collect();
         let findings = all.iter().filter(|_| is_dry_run);
-        let findings = findings.filter_map(|owed| owed.finding(&self.site.name));
+        let findings = findings.filter_map(|it| it.finding(&self.site.name));
         self.report.findings = findings.take(Report::MOST_FINDINGS).collect();
-        (self.next_survey, self.is_in_pass) = (now + config.interval, true);
-        self.report.next_pass = Some(self.services.registry.clock().plus(config.interval));
+        self.surveys.start_pass();
+        self.is_in_pass = true;
         if let Some(copier) = &self.copier {
             copier.mark_chunks_stale();
         }
@@ -161,7 +155,7 @@ impl SiteReplicator {
         }
         let target = connect(site).await.map_err(|cause| StepError::Site {
             name: site.name.clone(),
-            cause,
+            cause: cause.to_string(),
         })?;
         let options = CopyOptions {
             owner: Some(site.owner.clone()).filter(|owner| !owner.is_empty()),
@@ -185,15 +179,15 @@ impl SiteReplicator {
         let at_once = self.services.config.workers.site_replicator.at_once;
         let ids = Vec::from_iter(self.queue.drain(..at_once.min(self.queue.len())));
         let (before, mut items) = (copier.meter.transferred(), 0);
-        let act = ImageSync {
+        let syncer = ImageSync {
             services: &self.services,
             site: &self.site,
             copier: &copier,
             ledger_lock: tokio::sync::Mutex::new(()),
         };
-        let acting = join_all(Vec::from_iter(ids.iter().map(|id| act.sync_image(*id))));
+        let syncing = join_all(Vec::from_iter(ids.iter().map(|id| syncer.sync_image(*id))));
         let registry = &self.services.registry;
-        let results = self.lease.run_with_renewal(registry, acting).await;
+        let results = self.lease.run_with_renewal(registry, syncing).await;
         for (id, result) in ids.iter().zip(results.unwrap_or_default()) {
             items += 1;
             match result {
@@ -231,13 +225,12 @@ impl Worker for SiteReplicator {
         if !self.lease.acquire(&self.services.registry).await? {
             (self.queue, self.out_of_sync, self.copier, self.is_in_pass) = Default::default();
             self.retries.retain(|_| false);
-            self.report.next_pass = None;
-            self.next_survey = Instant::now();
+            self.surveys.run_now();
             self.update_backlog_age();
             return Ok(Progress::Idle);
         }
         let settings = notes::settings(&self.services.registry, Self::NAME);
-        if Instant::now() >= self.next_survey || settings.dry_run && !self.queue.is_empty() {
+        if self.surveys.is_interval_over() || settings.dry_run && !self.queue.is_empty() {
             self.rebuild_queue(settings.dry_run).await?;
         }
         if !self.queue.is_empty() {
@@ -245,14 +238,13 @@ impl Worker for SiteReplicator {
             return self.work(rate).await.map(Progress::Did);
         }
         if std::mem::take(&mut self.is_in_pass) {
-            self.report.passes += 1;
-            self.report.last_pass = Some(self.services.registry.clock());
+            self.surveys.finish_pass(self.services.registry.clock());
         }
         Ok(Progress::Idle)
     }
 
     async fn wait(&mut self) {
-        let due = self.next_survey.saturating_duration_since(Instant::now());
+        let due = self.surveys.sleep_time(self.services.registry.clock());
         let renewal = self.services.config.workers.duty_lease / 8;
         match self.lease.is_held() {
             true => sleep(due.min(renewal)).await,
@@ -261,7 +253,8 @@ impl Worker for SiteReplicator {
     }
 
     fn hurry(&mut self) {
-        (self.next_survey, self.next_recheck) = (Instant::now(), Instant::now());
+        self.surveys.run_now();
+        self.rechecks.run_now();
         self.retries.hurry();
     }
 
@@ -278,7 +271,11 @@ impl Worker for SiteReplicator {
     }
 
     fn report(&self) -> Report {
+        let passes = self.surveys.report(self.services.registry.clock());
         let mut report = Report {
+            passes: passes.passes,
+            last_pass: passes.last_pass,
+            next_pass: passes.next_pass.filter(|_| self.lease.is_held()),
             cursor: self.queue.front().map(ImageId::to_string),
             backlog: self.out_of_sync.len() as u64,
             details: json!({"acts": self.lease.is_held(), "unchecked": self.unchecked.len()}),

@@ -20,7 +20,9 @@ use tokio::time::{sleep, timeout};
 use self::series::{Series, SnapshotError};
 use crate::{
     Finding, Progress, Report, StepError, Work, Worker, WorkerControl,
-    framework::{checkpoint::Checkpoint, singleton_lease::SingletonLease},
+    framework::{
+        checkpoint::Checkpoint, pass_schedule::CLOCK_POLL_INTERVAL, singleton_lease::SingletonLease,
+    },
 };
 
 /// The name of the worker and of its lease.
@@ -28,8 +30,6 @@ pub const NAME: &str = "snapshotter";
 
 /// How often a node checks whether another has released the lease. The check reads one local row.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum time between checks of the wall clock, which may jump.
-const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The worker that saves scheduled snapshots. Its report's `last_pass` is the time of the newest intact snapshot.
 pub(crate) struct Snapshotter {
@@ -73,8 +73,7 @@ impl Snapshotter {
         let services = Arc::clone(&self.services);
         let (config, registry) = (&*services.config, &services.registry);
         if !self.has_listed {
-            let refreshed = within_timeout(config, self.series.refresh()).await;
-            refreshed.map_err(StepError::Snapshot)?;
+            within_timeout(config, self.series.refresh()).await?;
             self.has_listed = true;
         }
         let mut size = None;
@@ -84,7 +83,7 @@ impl Snapshotter {
             self.lease.release(registry).await;
             match updated {
                 Some(Ok(written)) => (size, self.failure) = (written, None),
-                Some(Err(cause)) => self.failure = Some(cause),
+                Some(Err(cause)) => self.failure = Some(cause.to_string()),
                 None => self.failure = Some("this node could not renew its lease".to_owned()),
             }
         }
@@ -99,13 +98,14 @@ impl Snapshotter {
 async fn within_timeout<T>(
     config: &Config,
     work: impl Future<Output = Result<T, SnapshotError>>,
-) -> Result<T, String> {
+) -> Result<T, StepError> {
     let cause = match timeout(config.workers.snapshotter.timeout, work).await {
         Ok(Ok(done)) => return Ok(done),
         Ok(Err(error)) => error.to_string(),
         Err(_) => "not finished within workers.snapshotter.timeout".to_owned(),
     };
-    Err(format!("{}: {cause}", config.snapshot_destination()))
+    let destination = config.snapshot_destination();
+    Err(StepError::Snapshot(format!("{destination}: {cause}")))
 }
 
 impl Worker for Snapshotter {
@@ -133,21 +133,20 @@ impl Worker for Snapshotter {
     }
 
     fn hurry(&mut self) {
-        self.series.is_requested = true;
+        self.series.schedule.run_now();
     }
 
     fn report(&self) -> Report {
-        let due = self.series.due_at(self.services.registry.clock());
+        let now = self.services.registry.clock();
         let newest = self.series.verified.as_ref();
         Report {
-            passes: self.series.written,
             last_pass: self.series.newest,
-            next_pass: Some(due.unwrap_or(self.started_at)),
+            next_pass: Some(self.series.due_at(now).unwrap_or(self.started_at)),
             details: json!({
                 "destination": self.services.config.snapshot_destination(),
                 "newest": newest.map(|stored| stored.name.to_string()),
             }),
-            ..Report::default()
+            ..self.series.schedule.report(now)
         }
     }
 }

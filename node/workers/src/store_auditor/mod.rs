@@ -12,7 +12,7 @@ mod decide;
 mod ledger;
 mod replacement;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use glimpse_config::StoreAuditorConfig;
 use glimpse_data::{
@@ -29,7 +29,7 @@ use tokio::time::Instant;
 
 use self::{
     decide::Certainty,
-    ledger::{AuditLedger, AuditPass, are_apart},
+    ledger::{AuditLedger, AuditPass},
 };
 use crate::{
     Finding, Progress, RateLimit, Report, StepError, Work, Worker,
@@ -37,7 +37,7 @@ use crate::{
         copy_verifier::{CopyVerifier, Defect, VerifyOutcome},
         storage_context::StorageContext,
     },
-    framework::{checkpoint::Checkpoint, notes},
+    framework::{checkpoint::Checkpoint, notes, pass_schedule::PassSchedule},
 };
 
 /// Maximum number of images that one step skips when none has a copy for this node to audit.
@@ -59,11 +59,9 @@ pub struct Auditor<const READS: bool> {
     /// Whether the current checks belong to the pass over all images, as opposed to a recheck of a defect or a check of
     /// a copy that was reported as suspect.
     is_regular_pass: bool,
-    run_requested: bool,
+    schedule: PassSchedule,
     /// Whether the last step did nothing, because the node was still joining its cluster.
     is_joining: bool,
-    /// When the last pass over all images started, or this process if there was none, by the monotonic clock.
-    pass_began: Instant,
     /// Stores whose health probes are failing, and since when.
     down_stores: BTreeMap<String, Instant>,
 }
@@ -75,26 +73,22 @@ impl<const READS: bool> Auditor<READS> {
         let checkpoint =
             Checkpoint::per_node(&storage.registry, Self::NAME, config.checkpoint_interval);
         let auditor = Self {
+            schedule: PassSchedule::delayed(if READS {
+                config.interval
+            } else {
+                config.scan_interval
+            }),
             config,
             storage,
             ledger: checkpoint.saved(),
             checkpoint,
             verifiers: Vec::new(),
             is_regular_pass: false,
-            run_requested: false,
             is_joining: false,
-            pass_began: Instant::now(),
             down_stores: BTreeMap::new(),
         };
         auditor.observe();
         auditor
-    }
-
-    fn interval(&self) -> Duration {
-        match READS {
-            true => self.config.interval,
-            false => self.config.scan_interval,
-        }
     }
 
     /// Returns true if this node replaced another of the same name and the size-only auditor has not finished a pass
@@ -107,7 +101,6 @@ impl<const READS: bool> Auditor<READS> {
     /// creation of the oldest image. `None` means that no pass is scheduled.
     fn interval_start(&self, view: &View) -> Result<Option<Timestamp>, Error> {
         Ok(match &self.ledger.last_pass {
-            _ if self.interval().is_zero() => None,
             Some(last) => Some(last.began),
             None => view.images_from(0, 1)?.first().map(|one| one.created_at),
         })
@@ -182,14 +175,9 @@ impl<const READS: bool> Auditor<READS> {
     fn select_copies(&mut self) -> Result<(), Error> {
         let view = self.storage.registry.read_local();
         let now = self.storage.registry.clock();
-        let interval = self.interval();
-        let is_due = self.interval_start(&view)?.is_some_and(|then| {
-            are_apart(then, now, interval) || self.pass_began.elapsed() >= interval
-        });
-        if self.ledger.pass.is_none()
-            && (is_due || self.run_requested || self.needs_replacement_scan(&view)?)
-        {
-            (self.run_requested, self.pass_began) = (false, Instant::now());
+        let is_due = self.schedule.is_due_after(self.interval_start(&view)?, now);
+        if self.ledger.pass.is_none() && (is_due || self.needs_replacement_scan(&view)?) {
+            self.schedule.start_pass();
             self.ledger.pass = Some(AuditPass {
                 began: now,
                 ..AuditPass::default()
@@ -200,20 +188,20 @@ impl<const READS: bool> Auditor<READS> {
         if suspect.is_none() && !has_reports || !self.is_regular_pass {
             self.advance_pass(&view, now)?;
         }
-        let out_of_turn = match suspect {
+        let priority_check = match suspect {
             _ if !self.verifiers.is_empty() => None,
             None if has_reports => self.next_reported_copy(&view)?,
             suspect => suspect,
         };
-        self.is_regular_pass = out_of_turn.is_none();
-        self.verifiers.extend(out_of_turn);
+        self.is_regular_pass = priority_check.is_none();
+        self.verifiers.extend(priority_check);
         Ok(())
     }
 
     /// Returns a verifier for the first copy whose known defect is due for a recheck.
     fn next_recheck(&self, view: &View) -> Result<Option<CopyVerifier>, Error> {
         for finding in &self.ledger.findings {
-            if finding.last_look.elapsed() >= self.config.second_look
+            if finding.last_checked.elapsed() >= self.config.second_look
                 && self.auditable(&finding.store).is_some()
                 && let Some(image) = view.image(finding.image)?
                 && let Some(copy) = finding.copy_in(&image)
@@ -233,7 +221,7 @@ impl<const READS: bool> Auditor<READS> {
         let next = || self.storage.worker_state.suspect_copies.lock().pop_first();
         while let Some(suspect) = next() {
             let holder = suspect.holder.as_deref().or(roster.me.as_deref());
-            let is_it = |copy: &Location| {
+            let is_reported = |copy: &Location| {
                 copy.store == suspect.store
                     && (!roster.is_per_node_store(&copy.store) || copy.holder() == holder)
                     && copy.defect().is_none()
@@ -242,7 +230,7 @@ impl<const READS: bool> Auditor<READS> {
             if self.storage.writable(&suspect.store).is_some()
                 && !self.is_full()
                 && let Some(image) = view.image(suspect.image)?
-                && let Some(copy) = image.copies().find(is_it)
+                && let Some(copy) = image.copies().find(is_reported)
             {
                 return Ok(self.verifier_for(&roster, &image, copy));
             }
@@ -309,16 +297,16 @@ impl<const READS: bool> Auditor<READS> {
     /// Continues the verification of one copy, and returns the number of bytes read.
     async fn advance(&mut self, mut verifier: CopyVerifier) -> Result<u64, Error> {
         let before = verifier.offset;
-        let seen = match READS {
+        let outcome = match READS {
             true => verifier.advance(&self.storage, self.config.slice).await,
             false => Some(verifier.check_size().await),
         };
         let bytes = verifier.offset - before;
         self.storage.metrics.audit_bytes.inc_by(bytes);
-        match seen {
+        match outcome {
             // If the result cannot be recorded, drop the image's other checks. A later step selects it again.
-            Some(seen) => self
-                .conclude(&verifier, &seen)
+            Some(outcome) => self
+                .conclude(&verifier, &outcome)
                 .await
                 .inspect_err(|_| self.verifiers.clear())?,
             None => self.verifiers.push(verifier),
@@ -326,16 +314,21 @@ impl<const READS: bool> Auditor<READS> {
         Ok(bytes)
     }
 
-    async fn conclude(&mut self, check: &CopyVerifier, seen: &VerifyOutcome) -> Result<(), Error> {
+    async fn conclude(
+        &mut self,
+        check: &CopyVerifier,
+        outcome: &VerifyOutcome,
+    ) -> Result<(), Error> {
         let (registry, id) = (&self.storage.registry, check.image.id);
         // Read the latest record after the check, because a copy that was deleted meanwhile is not a defect.
-        let latest = match seen {
+        let latest = match outcome {
             VerifyOutcome::Healthy => None,
             VerifyOutcome::Defect(..) => registry.read().await?.image(id)?,
         };
         let latest = latest.filter(|now| now.copies().any(|one| one.is_same_copy(&check.copy)));
-        let counts = *seen == VerifyOutcome::Healthy || latest.is_some();
-        let is_replacement_scan = self.needs_replacement_scan(&registry.read_local())?;
+        let counts = *outcome == VerifyOutcome::Healthy || latest.is_some();
+        let is_replacement_scan =
+            latest.is_some() && self.needs_replacement_scan(&registry.read_local())?;
         let is_marked = match &latest {
             Some(image) if is_replacement_scan && self.can_mark(image)? => {
                 replacement::mark_lost_copy(&self.storage, check, image).await?
@@ -345,15 +338,15 @@ impl<const READS: bool> Auditor<READS> {
         // If the copy already has a finding, the auditor records the result even when a peer did not answer. That keeps
         // the finding and schedules the next recheck.
         let is_unchecked = self.ledger.finding(id, &check.copy).is_none()
-            && check.failed_at_peer(&self.storage, seen).await;
+            && check.failed_at_peer(&self.storage, outcome).await;
         if counts && !is_marked && !is_unchecked {
             self.ledger
-                .record(check, seen, registry.clock(), &self.config);
-            self.mark(check, seen).await?;
+                .record(check, outcome, registry.clock(), &self.config);
+            self.mark(check, outcome).await?;
         }
         if let Some(pass) = self.ledger.pass.as_mut().filter(|_| self.is_regular_pass) {
             pass.bytes += check.offset;
-            match seen {
+            match outcome {
                 VerifyOutcome::Healthy => pass.sound += 1,
                 VerifyOutcome::Defect(..) if is_unchecked => pass.unchecked += 1,
                 VerifyOutcome::Defect(..) => pass.defective += u64::from(counts),
@@ -367,11 +360,11 @@ impl<const READS: bool> Auditor<READS> {
     }
 
     /// Marks the copy as defective or healthy in the image's record, unless the record changed during the check.
-    async fn mark(&self, verifier: &CopyVerifier, seen: &VerifyOutcome) -> Result<(), Error> {
+    async fn mark(&self, verifier: &CopyVerifier, outcome: &VerifyOutcome) -> Result<(), Error> {
         let (registry, CopyVerifier { image, copy, .. }) = (&self.storage.registry, verifier);
         let finding = self.ledger.finding(image.id, copy);
         let found = finding.and_then(|one| one.mark());
-        let mark = match seen {
+        let mark = match outcome {
             // Clear the defect of a copy that was read in full and is healthy, unless the copy is queued for deletion
             // by the reaper: then it must not count as healthy.
             VerifyOutcome::Healthy
@@ -472,7 +465,7 @@ impl<const READS: bool> Worker for Auditor<READS> {
 
     /// Starts a new pass over all images as soon as the current one, if any, has ended.
     fn hurry(&mut self) {
-        self.run_requested = true;
+        self.schedule.run_now();
     }
 
     fn pace(&self) -> RateLimit {
@@ -489,7 +482,9 @@ impl<const READS: bool> Worker for Auditor<READS> {
     fn report(&self) -> Report {
         let start = self.interval_start(&self.storage.registry.read_local());
         let start = start.ok().flatten().filter(|_| self.ledger.pass.is_none());
-        let next_pass = start.map(|start| start.plus(self.interval()));
+        let next_pass = self
+            .schedule
+            .due_after(start, self.storage.registry.clock());
         self.ledger.report(next_pass)
     }
 }
@@ -513,9 +508,9 @@ pub async fn diagnose_copies(services: &Arc<Services>) -> Result<Vec<Finding>, S
         for image in &images {
             for copy in scanner.copies_to_audit(&roster, image) {
                 if let Some(verifier) = scanner.verifier_for(&roster, image, copy)
-                    && let seen = verifier.check_size().await
-                    && !verifier.failed_at_peer(&scanner.storage, &seen).await
-                    && let VerifyOutcome::Defect(defect, cause) = seen
+                    && let outcome = verifier.check_size().await
+                    && !verifier.failed_at_peer(&scanner.storage, &outcome).await
+                    && let VerifyOutcome::Defect(defect, cause) = outcome
                 {
                     let holder = verifier.copy.holder();
                     let node = holder.map_or(String::new(), |name| format!(" (on node {name})"));
