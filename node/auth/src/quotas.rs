@@ -9,8 +9,8 @@ use std::{
 };
 
 use glimpse_config::Config;
-use glimpse_host::single_flight::SingleFlight;
 use glimpse_registry::command::Bounds;
+use glimpse_util::single_flight::SingleFlight;
 
 use crate::{
     keystone::{Error, Keystone, Limits},

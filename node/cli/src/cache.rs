@@ -4,8 +4,8 @@ use std::{cell::Cell, process::ExitCode};
 
 use clap::{Args, Subcommand};
 use glimpse_client::Client;
-use glimpse_host::terminal::escape_inline;
 use glimpse_registry::image::ImageId;
+use glimpse_text::terminal::escape_inline;
 use reqwest::Method;
 use serde_json::Value;
 

@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, sync::mpsc, time::Duration};
 
 use clap::Args;
-use glimpse_host::{terminal::escape_inline, values::parse_duration};
+use glimpse_host::values::parse_duration;
+use glimpse_text::terminal::escape_inline;
 use serde_json::{Value, json};
 
 use crate::{

@@ -12,7 +12,7 @@ use std::{
 
 use clap::{Args, Subcommand};
 use glimpse_client::escape;
-use glimpse_host::terminal::escape_inline;
+use glimpse_text::terminal::escape_inline;
 use serde::Serialize;
 
 use crate::{

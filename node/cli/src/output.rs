@@ -9,7 +9,7 @@ use std::{
 
 use glimpse_client::ClientSetupError;
 use glimpse_config::{ConfigError, cloud::Cloud};
-use glimpse_host::terminal::{escape_inline, escape_output};
+use glimpse_text::terminal::{escape_inline, escape_output};
 use serde::Serialize;
 use serde_json::Value;
 

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use glimpse_client::{Client, escape};
-use glimpse_host::terminal::escape_inline;
+use glimpse_text::terminal::escape_inline;
 use reqwest::Method;
 use serde_json::Value;
 

@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 
 use glimpse_config::cloud::Cloud;
-use glimpse_host::terminal::escape_inline;
+use glimpse_text::terminal::escape_inline;
 use http::{HeaderValue, StatusCode};
 use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};

@@ -3,7 +3,8 @@
 
 use std::{
     collections::HashMap,
-    fs, io,
+    convert::Infallible,
+    io,
     path::{Path, PathBuf},
 };
 
@@ -66,7 +67,10 @@ impl NovaSettings {
             let mut directory = main_file.into_os_string();
             directory.push(".d");
             let directory = Path::new(&directory);
-            files.extend(list_files(directory).map_err(|cause| failed(directory, cause))?);
+            if directory.is_dir() {
+                let found = ini::list_conf_files(directory, usize::MAX);
+                files.extend(found.map_err(|cause| failed(directory, cause))?);
+            }
         }
         if files.is_empty() {
             return Err(failed(file, io::Error::other("the file does not exist")));
@@ -83,22 +87,6 @@ impl Default for NovaSettings {
     fn default() -> Self {
         Options::new().settings()
     }
-}
-
-/// Returns the files that match `*.conf` in a directory, in order. The directory need not exist.
-fn list_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut files = Vec::new();
-    if directory.is_dir() {
-        for entry in fs::read_dir(directory)? {
-            let name = entry?.file_name();
-            let bytes = name.as_encoded_bytes();
-            if bytes.ends_with(b".conf") && !bytes.starts_with(b".") {
-                files.push(directory.join(name));
-            }
-        }
-    }
-    files.sort();
-    Ok(files)
 }
 
 /// The last value of each option, by `group.name`.
@@ -145,22 +133,9 @@ impl Options {
 
     /// Expands `$name`, `${name}` and `${group.name}` in a value of `group`, and counts them in `references`.
     fn expand(&self, group: &str, value: &str, references: &mut usize) -> String {
-        let value = value.replace("\\$", "$$");
-        let mut rest = value.as_str();
-        let mut text = String::new();
-        while let Some((before, after)) = rest.split_once('$') {
-            text.push_str(before);
-            if let Some((key, tail)) = ini::split_reference(after)
-                && let Some(resolved) = self.resolve(group, key, references)
-            {
-                text.push_str(&resolved);
-                rest = tail;
-            } else {
-                text.push('$');
-                rest = after.strip_prefix('$').unwrap_or(after);
-            }
-        }
-        text + rest
+        let resolve = |key: &str| Ok::<_, Infallible>(self.resolve(group, key, references));
+        let Ok(text) = ini::expand_references(value, resolve);
+        text
     }
 
     fn resolve(&self, group: &str, key: &str, references: &mut usize) -> Option<String> {

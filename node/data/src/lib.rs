@@ -28,7 +28,7 @@ pub mod download;
 pub mod holds;
 pub mod imports;
 pub mod key_deletion;
-pub mod keyed_locks;
+pub use glimpse_util::keyed_locks;
 pub mod log_throttle;
 pub mod manifests;
 pub mod no_pause;

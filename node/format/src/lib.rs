@@ -12,6 +12,8 @@
 //! Data that enters an image must also be as long as its own tables say (`length`). Stored data is not held to that, so
 //! that it stays readable.
 //!
+//! [`qemu_img`] converts images between formats.
+//!
 //! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
 //! in any release.
 
@@ -23,6 +25,7 @@ mod length;
 mod luks;
 mod qcow2;
 mod qed;
+pub mod qemu_img;
 mod vdi;
 mod vhd;
 mod vhdx;

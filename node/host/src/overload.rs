@@ -9,9 +9,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use glimpse_util::log_throttle::LogThrottle;
 use tokio_util::sync::CancellationToken;
-
-use crate::log_throttle::LogThrottle;
 
 /// The interval between probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);

@@ -20,9 +20,19 @@ use std::{
     time::Duration,
 };
 
+use glimpse_text::terminal::escape_inline;
 use parking_lot::{Condvar, Mutex};
 use tracing::{Level, Metadata, level_filters::LevelFilter};
-use tracing_subscriber::{filter::Targets, fmt::MakeWriter, layer::SubscriberExt as _, reload};
+use tracing_subscriber::{
+    field::RecordFields,
+    filter::Targets,
+    fmt::{
+        FormatFields, MakeWriter,
+        format::{DefaultFields, Writer},
+    },
+    layer::SubscriberExt as _,
+    reload,
+};
 
 use crate::telemetry::config::{LogConfig, LogFormat};
 
@@ -86,7 +96,7 @@ pub fn start(config: &LogConfig) -> Result<FlushGuard, String> {
     let registry = tracing_subscriber::registry().with(filter);
     let set = if human {
         let layer = layer.with_ansi(is_terminal);
-        let layer = layer.fmt_fields(crate::terminal::EscapedFields);
+        let layer = layer.fmt_fields(EscapedFields);
         tracing::subscriber::set_global_default(registry.with(layer))
     } else {
         let layer = layer.json().flatten_event(true).with_current_span(false);
@@ -99,6 +109,21 @@ pub fn start(config: &LogConfig) -> Result<FlushGuard, String> {
         let _: Result<(), _> = FILTER.set(handle);
     }
     Ok(guard)
+}
+
+/// Formats the fields of the human-readable log with [`escape_inline`].
+struct EscapedFields;
+
+impl<'w> FormatFields<'w> for EscapedFields {
+    fn format_fields<R: RecordFields>(
+        &self,
+        mut writer: Writer<'w>,
+        fields: R,
+    ) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&escape_inline(&text))
+    }
 }
 
 /// Opens the destination of the log.

@@ -1,5 +1,10 @@
 //! Parses the INI dialect of oslo.config (`oslo_config/iniparser.py`).
 
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
+
 /// The name of the default option group. It is the only group name that is case-sensitive.
 pub const DEFAULT: &str = "DEFAULT";
 
@@ -110,9 +115,51 @@ pub fn unquote(text: &str) -> Option<&str> {
     Some(text)
 }
 
-/// Splits the text after a `$` into the reference and the rest. Dots belong to the reference, with or without braces.
+/// Lists up to `limit` of the `*.conf` files in a directory, in the order in which oslo.config reads them.
 #[doc(hidden)]
-pub fn split_reference(text: &str) -> Option<(&str, &str)> {
+pub fn list_conf_files(directory: &Path, limit: usize) -> io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in directory.read_dir()? {
+        let name = entry?.file_name();
+        let bytes = name.as_encoded_bytes();
+        if bytes.ends_with(b".conf") && !bytes.starts_with(b".") {
+            files.push(directory.join(name));
+        }
+        if files.len() >= limit {
+            break;
+        }
+    }
+    files.sort();
+    Ok(files)
+}
+
+/// Expands `$name`, `${name}` and `${group.name}`. `$$` and `\$` stand for a dollar sign. A reference for which
+/// `resolve` returns `None` stays in the text.
+#[doc(hidden)]
+pub fn expand_references<E>(
+    value: &str,
+    mut resolve: impl FnMut(&str) -> Result<Option<String>, E>,
+) -> Result<String, E> {
+    let value = value.replace("\\$", "$$");
+    let mut rest = value.as_str();
+    let mut text = String::new();
+    while let Some((before, after)) = rest.split_once('$') {
+        text.push_str(before);
+        if let Some((key, tail)) = split_reference(after)
+            && let Some(resolved) = resolve(key)?
+        {
+            text.push_str(&resolved);
+            rest = tail;
+        } else {
+            text.push('$');
+            rest = after.strip_prefix('$').unwrap_or(after);
+        }
+    }
+    Ok(text + rest)
+}
+
+/// Splits the text after a `$` into the reference and the rest. Dots belong to the reference, with or without braces.
+fn split_reference(text: &str) -> Option<(&str, &str)> {
     let braced = text.strip_prefix('{');
     let text = braced.unwrap_or(text);
     if !text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') {

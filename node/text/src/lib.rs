@@ -1,12 +1,17 @@
 //! Reads the text files that people write: configuration, passwords, PEM, JSON and YAML.
 //!
 //! Editors add a byte-order mark or CRLF line ends, and PowerShell writes UTF-16. Such files are decoded to the same
-//! text as plain UTF-8 with LF line ends. [`ini`] parses the configuration files of OpenStack services.
+//! text as plain UTF-8 with LF line ends. [`ini`] and [`yaml`] parse the configuration files of OpenStack services, and
+//! [`terminal`] escapes text for output.
 //!
 //! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
 //! in any release.
 
+#[doc(hidden)]
+pub mod configparser;
 pub mod ini;
+pub mod terminal;
+pub mod yaml;
 
 use std::{
     fs::File,

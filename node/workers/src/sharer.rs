@@ -19,12 +19,10 @@ use glimpse_store::{
     StoreError,
     projects::{Projects, Readers},
 };
+use glimpse_util::retries::backoff;
 use tokio::time::{Instant, sleep};
 
-use crate::{
-    Progress, Report, StepError, Worker,
-    framework::{retries::backoff, singleton_lease::SingletonLease},
-};
+use crate::{Progress, Report, StepError, Worker, framework::singleton_lease::SingletonLease};
 
 /// Maximum number of concurrent requests to the stores.
 const MAX_CONCURRENT_REQUESTS: usize = 8;

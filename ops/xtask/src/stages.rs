@@ -318,7 +318,6 @@ pub(crate) const STAGES: &[Stage] = &[
             "node/config/src/cloud",
             "tests/differential/",
             "tests/tests/replicate.rs",
-            "node/host/src/yaml.rs",
             "node/text/",
             "tests/libraries/",
             "tests/tests/libraries.rs",

@@ -15,8 +15,9 @@ use std::{
 };
 
 use glimpse_config::KeystoneConfig;
-use glimpse_host::{single_flight::FlightError, timestamp};
+use glimpse_host::timestamp;
 use glimpse_keystone::token::TokenFields;
+use glimpse_util::single_flight::FlightError;
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 use own_token::OwnToken;
 use tokio::time::timeout;

@@ -13,7 +13,6 @@ mod error;
 pub mod explain;
 mod file;
 pub mod image;
-mod ini;
 mod language;
 pub mod metadef;
 mod open_rules;

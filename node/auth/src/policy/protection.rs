@@ -3,14 +3,19 @@
 //! Each section of the protection file is headed by a regular expression. The first section that matches anywhere in a
 //! property's name decides. If no section matches, all access to the property is denied.
 
+use std::collections::{HashMap, HashSet};
+
 use glimpse_config::RuleFormat;
+use glimpse_text::{
+    configparser::{self, Entry, Section},
+    ini::DEFAULT,
+};
 use regex::{Regex, RegexBuilder};
 
 use super::{
     PolicyError, Target,
     draft::RulesBuilder,
     file::RuleText,
-    ini,
     remote::RemoteChecker,
     rules::Rules,
     sources::{self, Sources},
@@ -84,16 +89,15 @@ impl Protections {
             message,
         };
         let mut sections = vec![ProtectionSection {
-            pattern: compile(RESERVED_PREFIX).map_err(|message| invalid(0, message))?,
+            pattern: compile(RESERVED_PREFIX, place(0))?,
             permissions: std::array::from_fn(|_| Permission::Everybody),
         }];
-        let parsed = ini::read(&text).map_err(|error| invalid(error.line, error.message))?;
-        for section in parsed {
+        for section in read_sections(&text, invalid)? {
             let name = &section.name;
             if name.starts_with(RESERVED_PREFIX) {
                 continue;
             }
-            for (key, _, line) in &section.keys {
+            for Entry { key, line, .. } in &section.entries {
                 if !ACTIONS.contains(&key.as_str()) {
                     let message = format!("`{key}` is not one of {}", ACTIONS.join(", "));
                     return Err(invalid(*line, message));
@@ -101,10 +105,11 @@ impl Protections {
             }
             let mut permissions: [Permission; 4] = std::array::from_fn(|_| Permission::Nobody);
             for (permission, action) in permissions.iter_mut().zip(ACTIONS) {
-                let Some((value, line)) = section.get(action) else {
+                let entry = section.entries.iter().find(|entry| entry.key == action);
+                let Some(Entry { value, line, .. }) = entry.cloned() else {
                     return Err(invalid(section.line, format!("[{name}] has no `{action}`")));
                 };
-                let names = split_names(value, *format)
+                let names = split_names(&value, *format)
                     .map_err(|message| invalid(line, format!("[{name}] {action}: {message}")))?;
                 *permission = match names.as_slice() {
                     _ if names.is_empty() || names.contains(&"!") => Permission::Nobody,
@@ -120,12 +125,53 @@ impl Protections {
                 };
             }
             sections.push(ProtectionSection {
-                pattern: compile(name).map_err(|message| invalid(section.line, message))?,
+                pattern: compile(name, place(section.line))?,
                 permissions,
             });
         }
         Ok(Some(Self(sections)))
     }
+}
+
+/// Parses the file, rejects repeated names, and appends the entries of `[DEFAULT]` to every other section. `invalid`
+/// builds an error from a line number and a message.
+fn read_sections(
+    text: &str,
+    invalid: impl Fn(usize, String) -> PolicyError,
+) -> Result<Vec<Section>, PolicyError> {
+    let mut sections = configparser::parse(text).map_err(|error| {
+        // This file holds no secrets, so the message can quote the line.
+        let content = text.lines().nth(error.line - 1).unwrap_or_default().trim();
+        let message = match content.split_once(['=', ':']) {
+            Some((key, _)) => format!("`{}` is outside any section", key.trim().to_lowercase()),
+            None => format!("`{content:.64}` is neither `[section]` nor `key = value`"),
+        };
+        invalid(error.line, message)
+    })?;
+    let mut header_lines = HashMap::new();
+    for section in &sections {
+        let name = &section.name;
+        if name.is_empty() {
+            return Err(invalid(section.line, "a section has no name".to_owned()));
+        }
+        if let Some(first) = header_lines.insert(name, section.line) {
+            let message = format!("section [{name}] is defined twice, first on line {first}");
+            return Err(invalid(section.line, message));
+        }
+        let mut keys = HashSet::new();
+        for Entry { key, line, .. } in &section.entries {
+            if !keys.insert(key) {
+                return Err(invalid(*line, format!("[{name}] has `{key}` twice")));
+            }
+        }
+    }
+    if let Some(index) = sections.iter().position(|section| section.name == DEFAULT) {
+        let defaults = sections.remove(index).entries;
+        for section in &mut sections {
+            section.entries.extend_from_slice(&defaults);
+        }
+    }
+    Ok(sections)
 }
 
 /// Splits a value of the protection file into role or rule names, which may include `@` (everybody) or `!` (nobody).
@@ -141,7 +187,7 @@ fn split_names(value: &str, format: RuleFormat) -> Result<Vec<&str>, &'static st
     Ok(names)
 }
 
-fn compile(pattern: &str) -> Result<Regex, String> {
+fn compile(pattern: &str, place: String) -> Result<Regex, PolicyError> {
     RegexBuilder::new(pattern)
         .size_limit(MAX_PATTERN_BYTES)
         .build()
@@ -150,7 +196,8 @@ fn compile(pattern: &str) -> Result<Regex, String> {
             let cause = cause.to_string();
             let cause = cause.lines().last().unwrap_or_default();
             let cause = cause.trim_start_matches("error: ");
-            format!("[{pattern}] is not a valid regular expression: {cause}")
+            let message = format!("[{pattern}] is not a valid regular expression: {cause}");
+            PolicyError::Protection { place, message }
         })
 }
 

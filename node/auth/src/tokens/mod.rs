@@ -15,7 +15,8 @@ use std::{
 
 use cache::{CacheKey, TtlCache};
 use glimpse_config::KeystoneConfig;
-use glimpse_host::{metrics::Metrics, single_flight::SingleFlight};
+use glimpse_host::metrics::Metrics;
+use glimpse_util::single_flight::SingleFlight;
 use http::{HeaderMap, HeaderValue};
 
 use crate::{

@@ -9,10 +9,8 @@ use std::{collections::HashSet, process::ExitCode, time::Duration};
 use clap::Args;
 use futures_util::future::join_all;
 use glimpse_client::{Client, escape, format_request_error, read_response};
-use glimpse_host::{
-    terminal::escape_inline,
-    values::{parse_duration, parse_size},
-};
+use glimpse_host::values::{parse_duration, parse_size};
+use glimpse_text::terminal::escape_inline;
 use indicatif::{BinaryBytes, MultiProgress, ProgressBar};
 use jiff::{SignedDuration, Timestamp, civil::Time, tz::TimeZone};
 use reqwest::{Method, StatusCode};

@@ -1,11 +1,8 @@
-//! Parses the INI dialect of Python's `configparser`, which is used by the paste file and the Swift references file.
+//! Looks up values in the paste file and the Swift references file as Python's `configparser` does.
 
 use std::{collections::BTreeMap, path::Path};
 
-use super::{
-    files::MAX_FILE_BYTES,
-    ini::{DEFAULT, IniError},
-};
+use super::{files::MAX_FILE_BYTES, ini::DEFAULT};
 
 /// Substitution of `%(name)s` stops once a value reaches this size.
 const MAX_VALUE_BYTES: usize = 64 << 10;
@@ -16,51 +13,17 @@ pub(super) struct Sections(BTreeMap<String, BTreeMap<String, String>>);
 
 impl Sections {
     /// Reads and parses a file. `%(here)s` expands to the file's directory.
-    pub(super) fn read(path: &Path) -> Result<Self, String> {
-        let text = glimpse_text::read_at_most(path, MAX_FILE_BYTES);
-        let text = text.map_err(|cause| cause.to_string())?;
-        let mut sections = Self::parse(&text).map_err(|cause| cause.to_string())?;
+    pub(super) fn read(path: &Path) -> anyhow::Result<Self> {
+        let text = glimpse_text::read_at_most(path, MAX_FILE_BYTES)?;
+        let mut sections = Self::default();
+        for section in glimpse_text::configparser::parse(&text)? {
+            let entries = section.entries.into_iter();
+            let values = sections.0.entry(section.name).or_default();
+            values.extend(entries.map(|entry| (entry.key, entry.value)));
+        }
         let here = path.parent().unwrap_or(path).to_string_lossy().into_owned();
         let defaults = sections.0.entry(DEFAULT.to_owned()).or_default();
         defaults.entry("here".to_owned()).or_insert(here);
-        Ok(sections)
-    }
-
-    fn parse(text: &str) -> Result<Self, IniError> {
-        let mut sections = Self::default();
-        let mut section = None;
-        // The last key and its indentation. A line that is indented further continues the key's value.
-        let mut last: Option<(String, usize)> = None;
-        for (index, whole) in text.lines().enumerate() {
-            let error = |reason| IniError::new(index + 1, reason);
-            let line = whole.trim();
-            if line.is_empty() || line.starts_with(['#', ';']) {
-                continue;
-            }
-            let indent = whole.len() - whole.trim_start().len();
-            let continued = last.as_ref().filter(|(_, depth)| indent > *depth);
-            let header = line
-                .strip_prefix('[')
-                .and_then(|rest| rest.rsplit_once(']'));
-            if let (None, Some((name, _))) = (continued, header) {
-                sections.0.entry(name.to_owned()).or_default();
-                (section, last) = (Some(name), None);
-                continue;
-            }
-            let keys = section.and_then(|name| sections.0.get_mut(name));
-            let keys = keys.ok_or(error("expected [section]"))?;
-            if let Some((key, _)) = continued {
-                let value = keys.entry(key.clone()).or_default();
-                value.push('\n');
-                value.push_str(line);
-            } else {
-                let pair = line.split_once(['=', ':']);
-                let (key, value) = pair.ok_or(error("expected key = value"))?;
-                let key = key.trim().to_lowercase();
-                keys.insert(key.clone(), value.trim().to_owned());
-                last = Some((key, indent));
-            }
-        }
         Ok(sections)
     }
 

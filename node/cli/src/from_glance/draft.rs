@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use glimpse_config::{Config, Problem};
-use glimpse_host::terminal::{escape_inline, escape_output};
+use glimpse_text::terminal::{escape_inline, escape_output};
 use serde::Serialize;
 use toml::{Table, Value};
 

@@ -4,12 +4,12 @@ use std::{
     cell::RefCell,
     collections::BTreeSet,
     ffi::OsStr,
-    fmt::Display,
-    io,
     path::{Path, PathBuf},
 };
 
-use super::{draft::Draft, options::Options, paste};
+use anyhow::{Context as _, bail};
+
+use super::{draft::Draft, ini, options::Options, paste};
 
 const MAIN: &str = "glance-api.conf";
 const IMPORT: &str = "glance-image-import.conf";
@@ -72,17 +72,17 @@ impl FileLocator {
 pub(super) fn read(
     arguments: &[PathBuf],
     draft: &mut Draft,
-) -> Result<(Options, FileLocator), String> {
+) -> anyhow::Result<(Options, FileLocator)> {
     let paths = reading_order(arguments, draft)?;
     if paths.len() > MAX_FILES {
-        return Err(format!("there are more than {MAX_FILES} files to read"));
+        bail!("there are more than {MAX_FILES} files to read");
     }
     report_unread(&paths, draft);
     let mut texts = Vec::new();
     let mut referred: Vec<PathBuf> = Vec::new();
     for path in paths {
         let text = glimpse_text::read_at_most(&path, MAX_FILE_BYTES);
-        let text = text.map_err(|cause| describe(&path, cause))?;
+        let text = text.with_context(|| path.display().to_string())?;
         referred.extend(referred_files(&text));
         texts.push((path, text));
     }
@@ -96,7 +96,7 @@ pub(super) fn read(
             files.others.push(path);
         } else {
             let result = options.read(&text);
-            result.map_err(|cause| describe(&path, cause))?;
+            result.with_context(|| path.display().to_string())?;
             files.folders.extend(path.parent().map(Path::to_owned));
         }
     }
@@ -116,17 +116,17 @@ pub(super) fn read(
 }
 
 /// Returns the absolute paths of all files in reading order. A later file overrides an earlier one.
-fn reading_order(arguments: &[PathBuf], draft: &mut Draft) -> Result<Vec<PathBuf>, String> {
+fn reading_order(arguments: &[PathBuf], draft: &mut Draft) -> anyhow::Result<Vec<PathBuf>> {
     let mut arguments = arguments.to_vec();
     arguments.sort_by_key(|path| !READ_FIRST.contains(&file_name(path)));
     let mut paths: Vec<PathBuf> = Vec::new();
     for argument in &arguments {
-        let path = std::path::absolute(argument).map_err(|cause| describe(argument, cause))?;
+        let path = std::path::absolute(argument).with_context(|| argument.display().to_string())?;
         if !path.is_dir() {
             paths.push(path);
             continue;
         }
-        let found = list(&path).map_err(|cause| describe(&path, cause))?;
+        let found = list(&path)?;
         if found.is_empty() {
             let why = "the directory has no *.conf file";
             draft.note(path.display().to_string(), why);
@@ -139,7 +139,7 @@ fn reading_order(arguments: &[PathBuf], draft: &mut Draft) -> Result<Vec<PathBuf
     let mut drop_ins: Vec<PathBuf> = Vec::new();
     for folder in DROP_INS.map(|name| main.with_file_name(name)) {
         if folder.is_dir() {
-            drop_ins.extend(list(&folder).map_err(|cause| describe(&folder, cause))?);
+            drop_ins.extend(list(&folder)?);
         }
     }
     let has_import = paths.iter().any(|path| file_name(path) == IMPORT);
@@ -189,21 +189,8 @@ fn report_unread(paths: &[PathBuf], draft: &mut Draft) {
 }
 
 /// Lists the `*.conf` files in a directory, sorted by name. Stops early once the file limit is exceeded.
-fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut paths = Vec::new();
-    for entry in std::fs::read_dir(folder)? {
-        let entry = entry?;
-        let name = entry.file_name();
-        let name = name.as_encoded_bytes();
-        if name.ends_with(b".conf") && !name.starts_with(b".") {
-            paths.push(entry.path());
-        }
-        if paths.len() > MAX_FILES {
-            break;
-        }
-    }
-    paths.sort();
-    Ok(paths)
+fn list(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    ini::list_conf_files(folder, MAX_FILES + 1).with_context(|| folder.display().to_string())
 }
 
 /// Returns the files in other formats that a configuration file refers to, or nothing if `text` cannot be parsed.
@@ -227,8 +214,4 @@ fn referred_files(text: &str) -> Vec<PathBuf> {
 /// Returns the last component of a path, or an empty string if it is missing or not UTF-8.
 pub(super) fn file_name(path: &Path) -> &str {
     path.file_name().and_then(OsStr::to_str).unwrap_or_default()
-}
-
-fn describe(path: &Path, cause: impl Display) -> String {
-    format!("{}: {cause}", path.display())
 }

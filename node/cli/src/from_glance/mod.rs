@@ -26,8 +26,7 @@ use std::path::PathBuf;
 
 use draft::{Draft, Report, option_label};
 use files::FileLocator;
-use glimpse_host::terminal::escape_output;
-use glimpse_text::ini;
+use glimpse_text::{ini, terminal::escape_output};
 use options::Options;
 use serde::Serialize;
 use table::Conversion;
@@ -89,7 +88,7 @@ struct JsonOutput<'a> {
 pub fn run(arguments: &Arguments) -> CommandResult {
     let mut draft = Draft::default();
     let read = files::read(&arguments.files, &mut draft);
-    let (mut options, files) = read.map_err(CommandError::Usage)?;
+    let (mut options, files) = read.map_err(|error| CommandError::Usage(format!("{error:#}")))?;
     environment::apply(&mut options, std::env::vars_os(), &mut draft);
     convert(&mut options, &files, arguments, &mut draft);
     let text = draft.text().map_err(|cause| cause.to_string())?;

@@ -5,6 +5,8 @@
 
 use std::{collections::BTreeSet, path::Path};
 
+use anyhow::Context as _;
+
 use super::{
     account::AUTHTOKEN_GROUP,
     configparser::Sections,
@@ -103,7 +105,7 @@ pub(super) fn read(options: &mut Options, files: &FileLocator, draft: &mut Draft
         });
         match found {
             Ok((file, sections)) => return apply(&file, &sections, options, draft),
-            Err(why) => give_up(path.display().to_string(), &why, draft),
+            Err(why) => give_up(path.display().to_string(), &why.to_string(), draft),
         }
     } else if !FLAVORS.contains(&flavor.as_str()) {
         let why = "no paste file was found for this flavor";
@@ -123,7 +125,7 @@ fn reachable_sections(
     file: &Sections,
     flavor: &str,
     draft: &mut Draft,
-) -> Result<Vec<String>, String> {
+) -> anyhow::Result<Vec<String>> {
     const APP: &[&str] = &["app", "composite", "pipeline"];
     const FILTER: &[&str] = &["filter"];
     let (root, flavor) = match flavor {
@@ -136,7 +138,7 @@ fn reachable_sections(
     while let Some((kinds, name)) = pending.pop() {
         let mut candidates = kinds.iter().map(|kind| format!("{kind}:{name}"));
         let section = candidates.find(|section| file.has(section));
-        let section = section.ok_or_else(|| format!("the file has no section for {name:?}"))?;
+        let section = section.with_context(|| format!("the file has no section for {name:?}"))?;
         if !seen.insert(section.clone()) {
             continue;
         }
@@ -152,7 +154,7 @@ fn reachable_sections(
             let names = file.get(&section, key).unwrap_or_default();
             let mut names = names.split_whitespace().map(str::to_owned);
             let app = names.next_back();
-            let app = app.ok_or_else(|| format!("[{section}] lacks {key:?}"))?;
+            let app = app.with_context(|| format!("[{section}] lacks {key:?}"))?;
             pending.push((APP, app));
             pending.extend(names.map(|name| (FILTER, name)));
         } else if factory == "glance.api:rootappfactory" || factory.contains("urlmap") {

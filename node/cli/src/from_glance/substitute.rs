@@ -5,7 +5,7 @@
 
 use super::{
     account::AUTHTOKEN_GROUP,
-    ini::{DEFAULT, split_reference},
+    ini::{DEFAULT, expand_references},
     options::Options,
     store_table, stores,
     table::{self, Conversion, OptionRow},
@@ -64,21 +64,7 @@ struct Expansion<'a> {
 
 impl Expansion<'_> {
     fn expand(&mut self, group: &str, value: &str) -> Result<String, Error> {
-        let value = value.replace("\\$", "$$");
-        let mut rest = value.as_str();
-        let mut text = String::new();
-        while let Some((before, after)) = rest.split_once('$') {
-            text.push_str(before);
-            if let Some((key, tail)) = split_reference(after) {
-                text.push_str(&self.resolve(group, key)?);
-                rest = tail;
-            } else {
-                text.push('$');
-                rest = after.strip_prefix('$').unwrap_or(after);
-            }
-        }
-        text.push_str(rest);
-        Ok(text)
+        expand_references(value, |key| self.resolve(group, key).map(Some))
     }
 
     fn resolve(&mut self, group: &str, key: &str) -> Result<String, Error> {

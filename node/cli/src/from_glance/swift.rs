@@ -3,6 +3,8 @@
 
 use std::{collections::BTreeSet, path::PathBuf};
 
+use anyhow::{Context as _, bail};
+
 use super::{
     configparser::Sections,
     converters::with_scheme,
@@ -41,7 +43,7 @@ impl Accounts {
         };
         let references = match self.read(files, &file, &reference) {
             Ok(references) => references,
-            Err(why) => return draft.lost(option_label(group, FILE), why),
+            Err(why) => return draft.lost(option_label(group, FILE), why.to_string()),
         };
         let singles = ["auth_address", "user", "key"]
             .into_iter()
@@ -65,17 +67,17 @@ impl Accounts {
         files: &FileLocator,
         file: &str,
         reference: &str,
-    ) -> Result<Sections, String> {
+    ) -> anyhow::Result<Sections> {
         let path = files
             .find(file)
-            .ok_or("the file was not found; pass a copy of it as an argument")?;
+            .context("the file was not found; pass a copy of it as an argument")?;
         let references = Sections::read(&path)?;
         let names = references.names();
         self.found
             .extend(names.map(|name| (path.clone(), name.to_owned())));
         let wanted = (path, reference.to_owned());
         if !self.found.contains(&wanted) {
-            return Err(format!("the file has no section for {REFERENCE}"));
+            bail!("the file has no section for {REFERENCE}");
         }
         self.used.insert(wanted);
         Ok(references)

@@ -12,7 +12,7 @@ use glimpse_client::{
     Client, header_text,
     transfer::{Attempts, Hashes, STALL_TIMEOUT, TransferError, read_piece},
 };
-use glimpse_host::terminal::escape_inline;
+use glimpse_text::terminal::escape_inline;
 use http::{StatusCode, header};
 use indicatif::ProgressBar;
 use reqwest::Method;

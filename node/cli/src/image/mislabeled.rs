@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use glimpse_client::{Client, transfer::TransferError};
 use glimpse_format::virtual_disk_format;
-use glimpse_host::terminal::escape_inline;
+use glimpse_text::terminal::escape_inline;
 use http::header;
 use reqwest::{Method, RequestBuilder};
 use serde_json::Value;

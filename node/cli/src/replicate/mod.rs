@@ -22,7 +22,8 @@ use glimpse_client::{
     transfer::TransferError,
 };
 use glimpse_config::cloud::{self, Cloud};
-use glimpse_host::{terminal::escape_inline, values::parse_size};
+use glimpse_host::values::parse_size;
+use glimpse_text::terminal::escape_inline;
 
 use self::filter::ReplicateFilter;
 use crate::{

@@ -258,8 +258,8 @@ impl Dump {
         let path = self.path(id, "json");
         let file = path.clone();
         let read =
-            tokio::task::spawn_blocking(move || glimpse_text::read_at_most(file, MAX_RECORD_BYTES));
-        let text = match read.await.map_err(|cause| file_error(&path, cause))? {
+            glimpse_util::blocking(move || glimpse_text::read_at_most(file, MAX_RECORD_BYTES));
+        let text = match read.await {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read.map_err(path_error(&path))?,
         };

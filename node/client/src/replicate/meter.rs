@@ -5,8 +5,8 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
-use tokio::time::{Instant, sleep_until};
+use glimpse_util::rate_limit::RateLimiter;
+use tokio::time::sleep_until;
 
 /// How far transfers may fall behind the rate limit and still catch up in a burst. Timers fire late, so without this
 /// allowance a transfer that sleeps before each small piece would stay below the allowed rate.
@@ -16,8 +16,7 @@ const BURST: Duration = Duration::from_millis(100);
 pub struct Meter {
     /// Rate limit in bytes per second, or 0 for no limit.
     pub rate: u64,
-    /// When a transfer at exactly the rate limit would finish all the bytes requested so far.
-    next_allowed: Mutex<Instant>,
+    limiter: RateLimiter,
     transferred: AtomicU64,
 }
 
@@ -26,7 +25,7 @@ impl Meter {
     pub fn new(rate: u64) -> Self {
         Self {
             rate,
-            next_allowed: Mutex::new(Instant::now()),
+            limiter: RateLimiter::new(BURST),
             transferred: AtomicU64::new(0),
         }
     }
@@ -38,13 +37,7 @@ impl Meter {
 
     /// Waits until the rate limit allows `bytes` more, then counts them.
     pub(super) async fn throttle(&self, bytes: usize) {
-        if self.rate > 0 {
-            let due = {
-                let (mut paid, now) = (self.next_allowed.lock(), Instant::now());
-                let costs = Duration::from_secs_f64(bytes as f64 / self.rate as f64);
-                *paid = (*paid).max(now.checked_sub(BURST).unwrap_or(now)) + costs;
-                *paid
-            };
+        if let Some(due) = self.limiter.reserve(bytes, self.rate) {
             sleep_until(due).await;
         }
         self.transferred.fetch_add(bytes as u64, Ordering::Relaxed);
@@ -53,6 +46,8 @@ impl Meter {
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::Instant;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]

@@ -5,7 +5,7 @@
 //!
 //! | Module | Contents |
 //! | --- | --- |
-//! | `update_loop`, `retries` | The task that runs listings, updates, offers and seeds; the delays after failures. |
+//! | `update_loop` | The task that runs listings, updates, offers and seeds. |
 //! | `update`, `survey`, `plan`, `apply` | One update: its facts, its pure decisions and their execution. |
 //! | `report` | Status, metrics and the checks of `glimpse doctor`. |
 //! | `settings` | The modes that are safe with Nova's settings. |
@@ -27,7 +27,6 @@ mod plan;
 mod qcow2;
 mod renewal;
 mod report;
-mod retries;
 mod seed;
 mod settings;
 mod survey;
@@ -35,13 +34,13 @@ mod update;
 mod update_loop;
 
 use std::{
-    io,
     net::Ipv4Addr,
     sync::{Arc, atomic::AtomicU64},
 };
 
 use glimpse_config::NovaConfig;
 use glimpse_mount::layout::{ImageName, Layout};
+use glimpse_util::blocking;
 use parking_lot::Mutex;
 
 use self::base::BaseDirectory;
@@ -110,13 +109,4 @@ impl Nova {
         };
         self.with_login(open).await
     }
-}
-
-/// Runs disk I/O on a blocking thread.
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(io::Error::other)?
 }

@@ -5,10 +5,11 @@ use std::{
     collections::{HashMap, HashSet},
     io,
     sync::{Arc, atomic::Ordering},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use glimpse_mount::layout::ImageName;
+use glimpse_util::retries::Retries;
 
 use super::{
     Nova,
@@ -19,10 +20,12 @@ use super::{
     lazy::{LazyImages, LazyState, OfferError},
     plan::{self, Attachment, ImageAction, ImageFacts},
     report::{Finding, GRANT_ACCESS, Report, State},
-    retries::Retries,
     seed::SeedError,
     survey::{Disks, SurveyedFile, survey},
 };
+
+/// The longest wait before the upstream is asked again for an image that has failed.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
 
 /// What an update remembers for the next one.
 pub(super) struct Updater {
@@ -30,8 +33,8 @@ pub(super) struct Updater {
     lazy: Arc<LazyImages>,
     /// The image that is being seeded.
     pub(super) seeding: Option<Offer>,
-    failed_offers: Retries<OfferError>,
-    failed_seeds: Retries<SeedError>,
+    failed_offers: Retries<ImageName, OfferError>,
+    failed_seeds: Retries<ImageName, SeedError>,
     withdrawals: Withdrawals,
     last_used: HashMap<ImageName, Instant>,
     /// The disk space that the next seed waits for.
@@ -66,8 +69,8 @@ impl Updater {
             nova: Arc::clone(nova),
             lazy: Arc::clone(lazy),
             seeding: None,
-            failed_offers: Retries::new(nova.config.poll_interval),
-            failed_seeds: Retries::new(nova.config.poll_interval),
+            failed_offers: Retries::new(nova.config.poll_interval, MAX_RETRY_DELAY),
+            failed_seeds: Retries::new(nova.config.poll_interval, MAX_RETRY_DELAY),
             withdrawals: Withdrawals::new(),
             last_used: HashMap::new(),
             wanted_room: 0,
@@ -145,8 +148,8 @@ impl Updater {
         }
         // A round of offers ends when the upstream fails, so images that keep failing go last.
         let (offers, failed) = (&mut outcome.offers, &self.failed_offers);
-        offers.retain(|offer| failed.is_due(offer.name));
-        offers.sort_by_key(|offer| failed.count(offer.name));
+        offers.retain(|offer| failed.is_due(&offer.name));
+        offers.sort_by_key(|offer| failed.count(&offer.name));
         Ok(outcome)
     }
 
@@ -156,8 +159,9 @@ impl Updater {
         self.last_used.retain(|name, _| names.contains(name));
         self.withdrawals.retain(|path, _| path.exists());
         if let Some(catalog) = catalog {
-            self.failed_offers.retain(catalog);
-            self.failed_seeds.retain(catalog);
+            let is_selected = |name: &ImageName| catalog.contains_key(&name.id);
+            self.failed_offers.retain(is_selected);
+            self.failed_seeds.retain(is_selected);
         }
     }
 
@@ -206,7 +210,7 @@ impl Updater {
         if may_not_fit
             && let Some(
                 reason @ (OfferError::Refused(_) | OfferError::Unsuitable(_) | OfferError::NoRoom),
-            ) = self.failed_offers.cause(offer.name)
+            ) = self.failed_offers.cause(&offer.name)
         {
             found.reject(reason);
         }
@@ -259,7 +263,7 @@ impl Updater {
         outcome: &mut Outcome,
     ) -> io::Result<(State, Option<String>)> {
         let is_seeding = self.seeding.as_ref() == Some(offer);
-        let needed = match self.failed_seeds.cause(offer.name) {
+        let needed = match self.failed_seeds.cause(&offer.name) {
             Some(SeedError::NoRoom(needed)) if !is_seeding => *needed,
             Some(_) | None => 0,
         };
@@ -276,7 +280,7 @@ impl Updater {
             ImageAction::Skip(reason) => (State::Skipped, Some(reason.to_owned())),
             ImageAction::CreateLazy => {
                 outcome.offers.push(offer.clone());
-                let failure = self.failed_offers.cause(offer.name);
+                let failure = self.failed_offers.cause(&offer.name);
                 let state = match failure {
                     Some(OfferError::NoRoom | OfferError::Unsuitable(_)) => State::Skipped,
                     Some(OfferError::Refused(_)) => State::Failed,
@@ -299,12 +303,12 @@ impl Updater {
     ) -> (State, Option<String>) {
         let failure = self
             .failed_seeds
-            .cause(offer.name)
+            .cause(&offer.name)
             .filter(|cause| match cause {
                 SeedError::NoRoom(_) => false,
                 SeedError::Refused(_) => true,
                 SeedError::Account(_) | SeedError::Fetch(_) | SeedError::Disk(_) => {
-                    !self.failed_seeds.is_due(offer.name)
+                    !self.failed_seeds.is_due(&offer.name)
                 }
             });
         if let Some(cause) = failure {

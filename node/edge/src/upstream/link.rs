@@ -13,8 +13,8 @@ use glimpse_host::{
     priority_semaphore::{Permit, PermitPolicy, PrioritySemaphore, Waiter},
 };
 use glimpse_protocol::batch::MAX_CHUNKS_PER_REQUEST;
+use glimpse_util::rate_limit::RateLimiter;
 use http::{HeaderMap, HeaderValue};
-use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use serde::Serialize;
 use tokio::time::Instant;
@@ -71,8 +71,7 @@ pub(crate) struct Link {
     config: ArcSwap<LinkConfig>,
     bytes: Counter,
     permits: Arc<PrioritySemaphore<LinkPolicy>>,
-    /// The earliest time at which more bytes may be read from the upstream without exceeding the rate limit.
-    next_allowed: Mutex<Instant>,
+    limiter: RateLimiter,
 }
 
 /// The link's concurrency limit, and the fetches that wait for a permit.
@@ -168,7 +167,7 @@ impl Link {
                 waiting: Default::default(),
                 backlogged_grants: 0,
             }),
-            next_allowed: Mutex::new(Instant::now()),
+            limiter: RateLimiter::new(BURST),
         })
     }
 
@@ -177,7 +176,7 @@ impl Link {
         let old = self.config.swap(Arc::new(config.clone()));
         if old.rate != config.rate {
             // Discard any delay that accrued at the old rate.
-            *self.next_allowed.lock() = Instant::now();
+            self.limiter.reset();
         }
     }
 
@@ -214,12 +213,7 @@ impl Link {
     /// Counts received bytes. If a rate limit applies, returns the time until which no more should be read.
     pub(super) fn throttle(&self, bytes: usize) -> Option<Instant> {
         self.bytes.inc_by(bytes as u64);
-        let rate = Some(self.rate()).filter(|rate| *rate > 0)?;
-        let now = Instant::now();
-        let mut next_allowed = self.next_allowed.lock();
-        *next_allowed = (*next_allowed).max(now.checked_sub(BURST).unwrap_or(now));
-        *next_allowed += Duration::from_secs_f64(bytes as f64 / rate as f64);
-        Some(*next_allowed)
+        self.limiter.reserve(bytes, self.rate())
     }
 
     /// Returns the rate limit that currently applies in bytes per second, or 0 if there is none.
@@ -248,6 +242,7 @@ impl Link {
 #[cfg(test)]
 mod tests {
     use futures_util::{FutureExt as _, future::BoxFuture};
+    use parking_lot::Mutex;
 
     use super::*;
 

@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use glimpse_util::log_throttle::LogThrottle;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
@@ -14,7 +15,7 @@ use super::{Config, disk::Disk};
 use crate::{StoreError, errors::SpaceReserved};
 
 /// Minimum interval between repetitions of a log message.
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
+pub(super) const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The function behind [`reclaim_space`].
 type Reclaimer = Arc<dyn Fn(&Path, u64) -> u64 + Send + Sync>;
@@ -40,7 +41,7 @@ pub(super) struct FreeSpace {
     keep_free: u64,
     store: String,
     path: PathBuf,
-    full_log: LogThrottle,
+    full_log: Mutex<LogThrottle>,
 }
 
 impl FreeSpace {
@@ -51,7 +52,7 @@ impl FreeSpace {
             keep_free: config.keep_free,
             store: owner.map(|owner| owner.store.clone()).unwrap_or_default(),
             path: config.path.clone(),
-            full_log: LogThrottle::default(),
+            full_log: Mutex::new(LogThrottle::new(LOG_INTERVAL)),
         }
     }
 
@@ -97,7 +98,7 @@ impl FreeSpace {
                 StoreError::from_io(error),
                 StoreError::Full | StoreError::KeptFree
             )
-            && self.full_log.allow()
+            && self.full_log.lock().record(Instant::now()).is_some()
         {
             tracing::warn!(
                 store = self.store,
@@ -108,21 +109,5 @@ impl FreeSpace {
             );
         }
         written
-    }
-}
-
-/// Rate-limits a log message that many calls would otherwise emit.
-#[derive(Default)]
-pub(super) struct LogThrottle(Mutex<Option<Instant>>);
-
-impl LogThrottle {
-    /// Returns true if the message has not been logged recently, and records it as logged now.
-    pub(super) fn allow(&self) -> bool {
-        let mut logged_at = self.0.lock();
-        let due = logged_at.is_none_or(|logged_at| logged_at.elapsed() >= LOG_INTERVAL);
-        if due {
-            *logged_at = Some(Instant::now());
-        }
-        due
     }
 }

@@ -19,7 +19,7 @@ use std::{
     ops::Range,
     path::{PathBuf, absolute},
     sync::Arc,
-    time::SystemTime,
+    time::{Instant, SystemTime},
 };
 
 use async_trait::async_trait;
@@ -27,10 +27,12 @@ use futures_util::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
+use glimpse_util::log_throttle::LogThrottle;
+use parking_lot::Mutex;
 
 use self::{
     disk::{Disk, Entries, File, Lock, RealDisk, make_folder},
-    free_space::{FreeSpace, LogThrottle},
+    free_space::{FreeSpace, LOG_INTERVAL},
     location::Locations,
     write::FileWrite,
 };
@@ -63,7 +65,7 @@ pub struct FileStore {
     locations: Arc<Locations>,
     config: Config,
     free_space: Arc<FreeSpace>,
-    closed_log: Arc<LogThrottle>,
+    closed_log: Arc<Mutex<LogThrottle>>,
     /// The directory's absolute path, first as configured and then with all symbolic links resolved.
     roots: [PathBuf; 2],
 }
@@ -102,7 +104,7 @@ impl FileStore {
         Self {
             roots,
             free_space: Arc::new(FreeSpace::new(&config, Arc::clone(&disk))),
-            closed_log: Arc::default(),
+            closed_log: Arc::new(Mutex::new(LogThrottle::new(LOG_INTERVAL))),
             disk,
             limiter: BlockingLimiter::new(config.threads, config.timeout),
             locations: Arc::new(locations),
@@ -140,7 +142,7 @@ impl FileStore {
         let [_, real] = self.roots.clone();
         let checked = self.limiter.run(move || Ok(owner.check(&real))).await?;
         checked.map(Some).map_err(|problem| {
-            if self.closed_log.allow() {
+            if self.closed_log.lock().record(Instant::now()).is_some() {
                 tracing::error!(%problem, "a store is closed");
             }
             StoreError::unavailable("its directory is missing or does not belong to it")

@@ -74,7 +74,7 @@ pub(crate) fn problems(all: impl IntoIterator<Item = (bool, Problem)>) -> Vec<Pr
 /// Reads a file of credentials without blocking the runtime.
 pub(crate) async fn read_text(path: &str) -> std::io::Result<String> {
     let path = path.to_owned();
-    tokio::task::spawn_blocking(move || glimpse_text::read(path)).await?
+    glimpse_util::blocking(move || glimpse_text::read(path)).await
 }
 
 /// Runs `undo`, which removes the data of a dropped upload, in the background. If it fails, the store later reports the

@@ -73,7 +73,7 @@ impl RateLimit {
 /// Returns the earliest time for a worker's next step, after a step that started at `begun` and must take at least
 /// `time`. `before` is what this function returned for the previous step.
 pub(crate) fn next_step_at(before: Instant, begun: Instant, time: Duration) -> Instant {
-    before.max(begun.checked_sub(MAX_CATCH_UP).unwrap_or(begun)) + time
+    glimpse_util::rate_limit::next_allowed(before, begun, time, MAX_CATCH_UP)
 }
 
 /// Measures a worker's total work and its recent rate.

@@ -4,17 +4,13 @@ use std::time::Duration;
 
 use glimpse_config::WorkersConfig;
 use glimpse_registry::image::Timestamp;
+use glimpse_util::retries::backoff;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     Activity, Progress, Settings, Status, StepError, Work, Worker, WorkerControl,
-    framework::{
-        cpu_throttle::CpuThrottle,
-        rate_limit,
-        retries::{backoff, jittered},
-        status::capped_report,
-    },
+    framework::{cpu_throttle::CpuThrottle, rate_limit, retries::jittered, status::capped_report},
 };
 
 /// How often a paused or throttled worker checks whether it may continue. Not configurable, because the check only

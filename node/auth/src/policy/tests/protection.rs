@@ -163,3 +163,13 @@ fn a_wrong_file_is_refused_with_its_line() {
     let error = gone.unwrap_err();
     assert_eq!(error.key(), "auth.property_protection_file");
 }
+
+#[test]
+fn evenly_indented_keys_are_accepted() {
+    let text = "[.*]\n  create = admin,\n    member\n  read = @\n  update = admin\n  delete = !\n";
+    let (_dir, policy) = protected_policy(text, RuleFormat::Roles);
+    let policy = policy.unwrap();
+    let may = |action| policy.may(action, "x", &caller("p", &["member"]));
+    assert!(may(Action::Create) && may(Action::Read));
+    assert!(!may(Action::Update) && !may(Action::Delete));
+}

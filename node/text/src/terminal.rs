@@ -1,16 +1,6 @@
 //! Escapes text before it reaches a terminal. Names, keys and messages from users and servers must not move the cursor,
 //! change colours, forge lines or reverse the direction of the text.
 
-use std::fmt;
-
-use tracing_subscriber::{
-    field::RecordFields,
-    fmt::{
-        FormatFields,
-        format::{DefaultFields, Writer},
-    },
-};
-
 /// Returns true for control characters, line separators and direction overrides.
 fn is_unsafe(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
@@ -38,17 +28,6 @@ pub fn escape_output(text: &str) -> String {
         '\n' | '\t' => c.to_string(),
         _ => format!("\\u{:04x}", u32::from(c)),
     })
-}
-
-/// Formats the fields of the human-readable log with [`escape_inline`].
-pub(crate) struct EscapedFields;
-
-impl<'w> FormatFields<'w> for EscapedFields {
-    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> fmt::Result {
-        let mut text = String::new();
-        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
-        writer.write_str(&escape_inline(&text))
-    }
 }
 
 #[cfg(test)]

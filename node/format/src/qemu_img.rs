@@ -216,7 +216,8 @@ async fn qemu_img(
     match ended {
         Ok(status) if status.success() => Ok(output),
         Ok(status) => {
-            tracing::warn!(%status, command = args.first(), "qemu-img failed");
+            // Operators may name this released target in `log.level`.
+            tracing::warn!(target: "glimpse_host::qemu_img", %status, command = args.first(), "qemu-img failed");
             Err("The image cannot be converted.".to_owned())
         }
         Err(error) => Err(format!("cannot wait for qemu-img: {}", error.kind())),
