@@ -150,7 +150,8 @@ impl AdminListener {
                 "this is an edge, which has no registry and no workers; see `glimpse edge --help`";
             return Err(message.to_owned());
         }
-        self.call_node_or_edge(request, timeout)
+        let response = self.call_node_or_edge(request, timeout);
+        response.map_err(|error| error.to_string())
     }
 
     /// Sends one request (method and path) to the listener, and returns the status code and the JSON body. Repeats
@@ -159,10 +160,9 @@ impl AdminListener {
         &self,
         request: &str,
         timeout: Duration,
-    ) -> Result<(u16, Value), String> {
-        let address = self
-            .address
-            .ok_or("admin.listen is empty, but this command needs the node's admin listener")?;
+    ) -> Result<(u16, Value), CommandError> {
+        let disabled = "admin.listen is empty, but this command needs the node's admin listener";
+        let address = self.address.ok_or(disabled)?;
         let attempt = |header: String| -> io::Result<_> {
             let stream = TcpStream::connect_timeout(&address, ADMIN_TIMEOUT)?;
             let (local, peer) = (stream.local_addr()?, stream.peer_addr()?);
@@ -183,7 +183,7 @@ impl AdminListener {
             peer,
         })?;
         match attempt(format!("Authorization: Bearer {}\r\n", token.expose())).map_err(failed)? {
-            (401, ..) => Err(format!("{self} rejected the admin token")),
+            (401, ..) => Err(format!("{self} rejected the admin token").into()),
             (status, body, ..) => Ok((status, body)),
         }
     }
@@ -282,6 +282,7 @@ mod tests {
         let error = edge.call(request, ADMIN_TIMEOUT).unwrap_err();
         assert!(error.starts_with("this is an edge"), "{error}");
         let error = edge.call_node_or_edge(request, ADMIN_TIMEOUT).unwrap_err();
+        let error = error.to_string();
         assert!(error.starts_with("admin.listen is empty"), "{error}");
     }
 }

@@ -13,7 +13,7 @@ use crate::{
     client::ServerOptions,
     image::{find, id},
     json::{count, items, text},
-    output::{CommandResult, Output, columns_with_header, print_message, run_each},
+    output::{CommandError, CommandResult, Output, columns_with_header, print_message, run_each},
     progress,
 };
 
@@ -143,7 +143,7 @@ struct CacheClient<'c> {
 impl CacheClient<'_> {
     /// Sends a request to a path under `/v2/cache`, and reports any nodes that were not reached. `path` must end in a
     /// query string, which may be just `?`.
-    async fn request(&self, method: Method, path: &str) -> Result<Value, String> {
+    async fn request(&self, method: Method, path: &str) -> Result<Value, CommandError> {
         let path = format!("/v2/cache{path}&everywhere={}", !self.local_only);
         let changes = method != Method::GET;
         let answer = self.client.call(method, &path, |request| request).await?;
@@ -154,11 +154,11 @@ impl CacheClient<'_> {
             ));
             self.incomplete.set(self.incomplete.get() || changes);
         }
-        answer.json()
+        Ok(answer.json()?)
     }
 
     /// Queues an image for caching and, unless `no_wait` is set, waits for the fetch to finish.
-    async fn fetch(&self, path: &str, image: &str, no_wait: bool) -> Result<(), String> {
+    async fn fetch(&self, path: &str, image: &str, no_wait: bool) -> Result<(), CommandError> {
         let image = self.change(Method::PUT, path, image).await?;
         match no_wait {
             true => Ok(()),
@@ -166,12 +166,17 @@ impl CacheClient<'_> {
         }
     }
 
-    async fn delete(&self, path: &str, image: &str) -> Result<(), String> {
+    async fn delete(&self, path: &str, image: &str) -> Result<(), CommandError> {
         self.change(Method::DELETE, path, image).await.map(drop)
     }
 
     /// Sends a cache request for an image given by name or ID, and returns the image's ID.
-    async fn change(&self, method: Method, path: &str, image: &str) -> Result<String, String> {
+    async fn change(
+        &self,
+        method: Method,
+        path: &str,
+        image: &str,
+    ) -> Result<String, CommandError> {
         // Use an ID as given, without fetching the image's record: the image may be deleted but still have cached data.
         let id = match image.parse::<ImageId>() {
             Ok(id) => id.to_string(),
@@ -198,7 +203,7 @@ impl CacheClient<'_> {
     }
 
     /// Shows the progress of a fetch until it finishes.
-    async fn follow(&self, image: &str) -> Result<(), String> {
+    async fn follow(&self, image: &str) -> Result<(), CommandError> {
         let is_this_image = |row: &&Value| row["image_id"] == image;
         let followed = progress::poll_until_done(async |bar| {
             let path = format!("/v2/cache?detail=true&everywhere={}", !self.local_only);
@@ -218,7 +223,7 @@ impl CacheClient<'_> {
             }
             Ok(None)
         });
-        followed.await?
+        Ok(followed.await??)
     }
 }
 

@@ -5,7 +5,7 @@ use std::{io, path::PathBuf, process::ExitCode};
 
 use clap::Args;
 use glimpse_client::{Client, Login, StallPolicy};
-use glimpse_config::cloud::{self, Cloud};
+use glimpse_config::cloud;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::{
@@ -82,21 +82,15 @@ impl ServerOptions {
 
     /// Logs in and returns a client for `endpoint`, or for the endpoint that the options select if it is `None`.
     pub async fn client_at(&self, endpoint: Option<&str>) -> Result<Client, CommandError> {
-        let settings = self.settings(endpoint.or(self.endpoint.as_deref()));
-        let (cloud, login, endpoint) = settings.map_err(CommandError::Usage)?;
-        Ok(Client::new(&cloud, login, endpoint, StallPolicy::Disconnect).await?)
-    }
-
-    /// Returns the cloud, the login method and the API endpoint. The endpoint is `None` if it must be looked up in the
-    /// service catalog.
-    fn settings(&self, endpoint: Option<&str>) -> Result<(Cloud, Login, Option<String>), String> {
+        let endpoint = endpoint.or(self.endpoint.as_deref());
         let is_local = self.config.config.is_some();
         let mut cloud = cloud::find(
             self.os_cloud.as_deref(),
             self.os_region_name.as_deref(),
             endpoint.is_some() || is_local,
             &cloud::environment(),
-        )?;
+        )
+        .map_err(CommandError::Usage)?;
         print_cloud_warnings(&cloud);
         if let Some(interface) = &self.os_interface {
             cloud.set("interface", interface);
@@ -105,26 +99,27 @@ impl ServerOptions {
             cloud.set("cacert", &path.to_string_lossy());
         }
         cloud.skips_verification |= self.insecure;
-        let login = Login::from_cloud(&cloud)?;
+        let login = Login::from_cloud(&cloud).map_err(CommandError::Usage)?;
+        // `None` means that the endpoint must be looked up in the service catalog.
         let endpoint = match (endpoint, login.endpoint(&cloud), &login) {
             (Some(endpoint), ..) => Some(endpoint.to_owned()),
             (None, ..) if is_local => Some(self.local_api_url()?),
             (None, None, Login::Ready(_)) => match &cloud.name {
                 Some(name) => {
-                    return Err(format!(
+                    return Err(CommandError::Usage(format!(
                         "cloud {name} has no Image API address: set auth_url for a login, or endpoint"
-                    ));
+                    )));
                 }
                 None => Some(self.local_api_url()?),
             },
             (None, known, _) => known.map(str::to_owned),
         };
-        Ok((cloud, login, endpoint))
+        Ok(Client::new(&cloud, login, endpoint, StallPolicy::Disconnect).await?)
     }
 
     /// Returns the API URL of the local node, according to its configuration.
-    fn local_api_url(&self) -> Result<String, String> {
-        let config = self.config.load().map_err(|error| error.to_string())?;
+    fn local_api_url(&self) -> Result<String, CommandError> {
+        let config = self.config.load()?;
         let scheme = match config.api.tls.files() {
             Some(_) => "https",
             None => "http",

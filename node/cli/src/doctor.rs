@@ -79,7 +79,7 @@ fn run_check(admin: &AdminListener, check: &str, timeout: Duration) -> Value {
     let error = match admin.call_node_or_edge(&format!("POST /doctor/{check}"), timeout) {
         Ok((200, result)) => return result,
         Ok((_, refusal)) => cell(&refusal["error"]),
-        Err(cause) => cause,
+        Err(cause) => cause.to_string(),
     };
     json!({"well": false, "error": error})
 }

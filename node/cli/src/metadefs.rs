@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use crate::{
     client::ServerOptions,
-    output::{CommandResult, Output, with_cause},
+    output::{CommandError, CommandResult, Output, with_cause},
 };
 
 const NAMESPACES: &str = "/v2/metadefs/namespaces";
@@ -82,12 +82,12 @@ struct NamespaceResult {
 }
 
 impl NamespaceResult {
-    fn new(file: &Path, namespace: String, outcome: Result<&'static str, String>) -> Self {
+    fn new(file: &Path, namespace: String, outcome: Result<&'static str, CommandError>) -> Self {
         Self {
             file: file.display().to_string(),
             namespace,
             result: outcome.as_ref().copied().unwrap_or("failed"),
-            cause: outcome.err().unwrap_or_default(),
+            cause: outcome.map_or_else(|error| error.to_string(), |_| String::new()),
         }
     }
 }

@@ -7,7 +7,7 @@ use std::{
     process::ExitCode,
 };
 
-use glimpse_client::ClientSetupError;
+use glimpse_client::{ClientSetupError, transfer::TransferError};
 use glimpse_config::{ConfigError, cloud::Cloud};
 use glimpse_text::terminal::{escape_inline, escape_output};
 use serde::Serialize;
@@ -75,6 +75,20 @@ impl From<String> for CommandError {
     }
 }
 
+#[doc(hidden)]
+impl From<&str> for CommandError {
+    fn from(cause: &str) -> Self {
+        Self::Failed(cause.to_owned())
+    }
+}
+
+#[doc(hidden)]
+impl From<TransferError> for CommandError {
+    fn from(error: TransferError) -> Self {
+        Self::Failed(error.cause())
+    }
+}
+
 impl From<ClientSetupError> for CommandError {
     fn from(error: ClientSetupError) -> Self {
         match error {
@@ -86,11 +100,11 @@ impl From<ClientSetupError> for CommandError {
 
 /// Runs `work` on each item and prints each result, as the `done` label or as "failed". A failure does not stop the
 /// other items, but makes the exit code 1.
-pub(crate) async fn run_each(
+pub(crate) async fn run_each<E: Display>(
     items: &[String],
     done: &'static str,
     output: Output,
-    work: impl AsyncFn(&str) -> Result<(), String>,
+    work: impl AsyncFn(&str) -> Result<(), E>,
 ) -> CommandResult {
     #[derive(Serialize)]
     struct Line<'a> {
@@ -103,7 +117,7 @@ pub(crate) async fn run_each(
     for asked in items {
         let (result, cause) = match work(asked).await {
             Ok(()) => (done, String::new()),
-            Err(cause) => ("failed", cause),
+            Err(cause) => ("failed", cause.to_string()),
         };
         lines.push(Line {
             asked,

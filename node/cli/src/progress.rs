@@ -9,7 +9,7 @@ use std::{
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::output::{print_message, with_cause};
+use crate::output::{CommandError, print_message, with_cause};
 
 /// How long a command waits before it says for what.
 const FIRST_NOTICE: Duration = Duration::from_secs(2);
@@ -87,8 +87,8 @@ pub fn spinner(subject: &'static str) -> ProgressBar {
 /// Polls a server-side operation until the callback returns a result. Failed polls are retried for a while, because the
 /// operation continues even if the server does not respond.
 pub(crate) async fn poll_until_done<T>(
-    poll: impl AsyncFn(&ProgressBar) -> Result<Option<T>, String>,
-) -> Result<T, String> {
+    poll: impl AsyncFn(&ProgressBar) -> Result<Option<T>, CommandError>,
+) -> Result<T, CommandError> {
     let bar = spinner("the server to finish");
     let mut answered = Instant::now();
     loop {

@@ -48,7 +48,7 @@ fn request_reload(admin: &AdminListener) -> (u8, Value) {
             let error = format!("{admin} returned status {status}");
             (1, json!({"error": error}))
         }
-        Err(error) => (1, json!({"error": error})),
+        Err(error) => (1, json!({"error": error.to_string()})),
     }
 }
 

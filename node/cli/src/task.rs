@@ -10,7 +10,7 @@ use crate::{
     client::ServerOptions,
     image,
     json::{items, text},
-    output::{CommandResult, Output, columns_with_header, run_each, show},
+    output::{CommandError, CommandResult, Output, columns_with_header, run_each, show},
     progress,
 };
 
@@ -113,7 +113,7 @@ async fn list(
 }
 
 /// Returns an image's tasks, newest first. The list is empty if the service does not expose tasks.
-pub(crate) async fn image_tasks(client: &Client, image: &str) -> Result<Vec<Value>, String> {
+pub(crate) async fn image_tasks(client: &Client, image: &str) -> Result<Vec<Value>, CommandError> {
     let answer = client.find(&format!("/v2/images/{image}/tasks")).await?;
     let answer = answer.unwrap_or_default();
     let mut tasks: Vec<Value> = items(&answer["tasks"]).cloned().collect();
@@ -122,7 +122,11 @@ pub(crate) async fn image_tasks(client: &Client, image: &str) -> Result<Vec<Valu
 }
 
 /// Polls an image's task until it ends, and returns its final state.
-pub(crate) async fn follow(client: &Client, image: &str, task: Value) -> Result<Value, String> {
+pub(crate) async fn follow(
+    client: &Client,
+    image: &str,
+    task: Value,
+) -> Result<Value, CommandError> {
     let has_ended = |task: &Value| matches!(task["status"].as_str(), Some("success" | "failure"));
     if has_ended(&task) {
         return Ok(task);
@@ -137,5 +141,5 @@ pub(crate) async fn follow(client: &Client, image: &str, task: Value) -> Result<
         bar.set_message(escape_inline(text(&now["message"])));
         Ok(has_ended(&now).then_some(Ok(now)))
     });
-    followed.await?.map_err(str::to_owned)
+    Ok(followed.await?.map_err(str::to_owned)?)
 }

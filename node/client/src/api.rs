@@ -61,12 +61,10 @@ impl Client {
                 (keystone.supplied_token, None, endpoint)
             }
             (Login::Keystone(keystone), endpoint) => {
-                let (token, catalog) = keystone.token().await.map_err(ClientSetupError::Login)?;
+                let (token, catalog) = keystone.token().await?;
                 let endpoint = match endpoint {
                     Some(endpoint) => endpoint,
-                    None => keystone
-                        .endpoint(&catalog)
-                        .map_err(ClientSetupError::Login)?,
+                    None => keystone.endpoint(&catalog)?,
                 };
                 (Some(token), Some(keystone), endpoint)
             }
@@ -75,8 +73,7 @@ impl Client {
         // Links in the API's responses already include the version.
         let base = endpoint.strip_suffix("/v2").unwrap_or(endpoint);
         Ok(Self {
-            transport: HttpTransport::new(cloud, base, stalls)
-                .map_err(ClientSetupError::Settings)?,
+            transport: HttpTransport::new(cloud, base, stalls)?,
             base: base.to_owned(),
             token: Mutex::new(token),
             keystone,
@@ -112,7 +109,8 @@ impl Client {
             Some(keystone)
                 if response.status() == StatusCode::UNAUTHORIZED && keystone.can_renew() =>
             {
-                *self.token.lock() = Some(keystone.token().await?.0);
+                let (token, _) = keystone.token().await.map_err(|error| error.to_string())?;
+                *self.token.lock() = Some(token);
                 request().send().await.map_err(format_request_error)
             }
             _ => Ok(response),
@@ -210,10 +208,17 @@ impl BufferedResponse {
 
     /// Parses the body of a successful response as JSON, with an error that tells the caller whether a retry may help.
     pub(crate) fn json_or_transfer_error(&self) -> Result<Value, TransferError> {
-        match self.status.is_success() {
-            true => self.json().map_err(TransferError::Refused),
-            false => Err(TransferError::from_status(self.status, &self.body)),
+        self.require_success()?;
+        self.json().map_err(TransferError::Refused)
+    }
+
+    /// Fails unless the status is a success.
+    #[doc(hidden)]
+    pub fn require_success(&self) -> Result<(), TransferError> {
+        if self.status.is_success() {
+            return Ok(());
         }
+        Err(TransferError::from_status(self.status, &self.body))
     }
 }
 

@@ -8,6 +8,8 @@ mod api;
 mod login;
 mod ranged;
 pub mod replicate;
+#[doc(hidden)]
+pub mod resumable;
 pub mod transfer;
 mod transport;
 

@@ -10,8 +10,10 @@ use reqwest::Method;
 use serde_json::Value;
 
 use crate::{
-    api::format_error_response,
-    transport::{HttpTransport, StallPolicy},
+    api::{ClientSetupError, format_error_response},
+    transport::{
+        HttpTransport, RESPONSE_TIMEOUT, StallPolicy, format_request_error, read_response,
+    },
 };
 
 /// How the client authenticates.
@@ -51,7 +53,8 @@ impl Login {
         let interfaces = cloud.text(&["image_interface", "interface"]);
         let interfaces = interfaces.unwrap_or("public").split(',');
         Ok(Self::Keystone(Box::new(Keystone {
-            transport: HttpTransport::new(cloud, &url, StallPolicy::Disconnect)?,
+            transport: HttpTransport::new(cloud, &url, StallPolicy::Disconnect)
+                .map_err(|error| error.to_string())?,
             url,
             request,
             supplied_token: given,
@@ -82,7 +85,10 @@ impl Login {
     pub async fn token(self) -> Result<Option<HeaderValue>, String> {
         match self {
             Self::Ready(token) => Ok(token),
-            Self::Keystone(keystone) if keystone.can_renew() => Ok(Some(keystone.token().await?.0)),
+            Self::Keystone(keystone) if keystone.can_renew() => {
+                let (token, _) = keystone.token().await.map_err(|error| error.to_string())?;
+                Ok(Some(token))
+            }
             Self::Keystone(keystone) => Ok(keystone.supplied_token),
         }
     }
@@ -91,7 +97,7 @@ impl Login {
 impl Keystone {
     /// Logs in and returns the new token and the service catalog. If the settings supply a token that needs no login,
     /// returns that token and fetches only the catalog.
-    pub(crate) async fn token(&self) -> Result<(HeaderValue, Value), String> {
+    pub(crate) async fn token(&self) -> Result<(HeaderValue, Value), ClientSetupError> {
         let (method, path) = match &self.request {
             Some(_) => (Method::POST, "/auth/tokens"),
             None => (Method::GET, "/auth/catalog"),
@@ -104,11 +110,15 @@ impl Keystone {
         } else if let Some(token) = &self.supplied_token {
             request = request.header("x-auth-token", token.clone());
         }
-        let response = self.transport.send(request).await?;
+        let failed = ClientSetupError::Login;
+        let response = request.timeout(RESPONSE_TIMEOUT).send().await;
+        let response = response.map_err(format_request_error).map_err(failed)?;
+        let response = read_response(response).await.map_err(failed)?;
         let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
         if !response.status.is_success() {
             let reason = format_error_response(response.status, &response.body);
-            return Err(format!("the login at {} failed: {reason}", self.url));
+            let cause = format!("the login at {} failed: {reason}", self.url);
+            return Err(failed(cause));
         }
         let issued = response.headers.get("x-subject-token").cloned();
         let token = match (response.status, issued, &self.supplied_token) {
@@ -117,7 +127,10 @@ impl Keystone {
                 issued
             }
             (StatusCode::OK, _, Some(given)) => given.clone(),
-            _ => return Err(format!("{} does not respond like Keystone", self.url)),
+            _ => {
+                let cause = format!("{} does not respond like Keystone", self.url);
+                return Err(failed(cause));
+            }
         };
         let catalog = match &self.request {
             Some(_) => TokenFields::new(&body).catalog,
@@ -132,7 +145,7 @@ impl Keystone {
     }
 
     /// Finds the Image API endpoint in the service catalog.
-    pub(crate) fn endpoint(&self, catalog: &Value) -> Result<String, String> {
+    pub(crate) fn endpoint(&self, catalog: &Value) -> Result<String, ClientSetupError> {
         let region = self.region.as_deref();
         let filter = EndpointFilter {
             service_type: &self.service,
@@ -146,9 +159,9 @@ impl Keystone {
         }
         let interfaces = self.interfaces.join(" or ");
         let region = region.map_or(String::new(), |region| format!(" in region {region}"));
-        Err(format!(
+        Err(ClientSetupError::Login(format!(
             "the catalog of {} has no {interfaces} endpoint of type {}{region} for this user and project",
             self.url, self.service
-        ))
+        )))
     }
 }

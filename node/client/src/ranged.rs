@@ -56,9 +56,7 @@ impl RangedImage {
             request.header(header::RANGE, format!("bytes={span}"))
         });
         let response = call.await.map_err(TransferError::Cut)?;
-        if !response.status.is_success() {
-            return Err(TransferError::from_status(response.status, &response.body));
-        }
+        response.require_success()?;
         let expected = format!("bytes {span}/{}", self.size);
         let is_expected = response.status == StatusCode::PARTIAL_CONTENT
             && header_text(&response.headers, "content-range") == Some(expected.as_str())

@@ -1,17 +1,23 @@
 //! Shared code for transfers of image data. Data is hashed as it is transferred, and an interrupted transfer is retried
 //! with backoff until it has made no progress for a given time.
 
-use std::{iter::Peekable, time::Duration};
+use std::{iter::Peekable, path::Path, time::Duration};
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use bytes::{Bytes, BytesMut};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use glimpse_protocol::hashes::{Algorithm, ImageHashers};
-use http::StatusCode;
+use http::{Method, StatusCode, header};
+use reqwest::{RequestBuilder, Response};
 use serde_json::Value;
-use tokio::{fs::File, io::AsyncReadExt as _, time::Instant};
+use tokio::{
+    fs::File,
+    io::AsyncReadExt as _,
+    time::{Instant, error::Elapsed, timeout},
+};
 
 use crate::{
-    api::format_error_response,
+    api::{Client, format_error_response},
     transport::{format_request_error, read_response},
 };
 
@@ -50,10 +56,10 @@ impl TransferError {
     }
 
     /// Creates the error for an unsuccessful response, reading the message from its body.
-    pub async fn from_response(response: reqwest::Response) -> Self {
+    pub async fn from_response(response: Response) -> Self {
         let status = response.status();
-        let answer = read_response(response).await;
-        let body = answer.map_or(Vec::new(), |answer| answer.body);
+        let buffered = read_response(response).await;
+        let body = buffered.map_or(Vec::new(), |response| response.body);
         Self::from_status(status, &body)
     }
 
@@ -119,6 +125,51 @@ impl Attempts {
     }
 }
 
+/// Requests image data, and returns the response with its body unread. `range` is the value of a `Range` header.
+#[doc(hidden)]
+pub async fn open_download(
+    client: &Client,
+    path: &str,
+    range: Option<&str>,
+) -> Result<Response, TransferError> {
+    let with = |request: RequestBuilder| match range {
+        Some(range) => request.header(header::RANGE, range),
+        None => request,
+    };
+    let opened = timeout(STALL_TIMEOUT, client.open(Method::GET, path, with)).await;
+    opened.map_err(stall_error)?.map_err(TransferError::Cut)
+}
+
+/// Streams a response body without its first `skip` bytes. The stream fails if the body stalls.
+#[doc(hidden)]
+pub fn stream_body(
+    response: Response,
+    skip: u64,
+) -> stream::BoxStream<'static, Result<Bytes, TransferError>> {
+    stream::try_unfold((response, skip), next_piece)
+        .try_filter(|piece| std::future::ready(!piece.is_empty()))
+        .boxed()
+}
+
+/// Reads the next piece of a response body, discarding the `skip` bytes that precede the requested range.
+async fn next_piece(
+    (mut response, skip): (Response, u64),
+) -> Result<Option<(Bytes, (Response, u64))>, TransferError> {
+    let piece = timeout(STALL_TIMEOUT, response.chunk()).await;
+    let piece = piece.map_err(stall_error)?;
+    Ok(piece.map_err(TransferError::interrupted)?.map(|piece| {
+        let skipped = skip.min(piece.len() as u64);
+        (piece.slice(skipped as usize..), (response, skip - skipped))
+    }))
+}
+
+fn stall_error(_: Elapsed) -> TransferError {
+    TransferError::Cut(format!(
+        "no data received for {} s",
+        STALL_TIMEOUT.as_secs()
+    ))
+}
+
 /// Reads the next block of the file. An empty block means end of file.
 pub async fn read_piece(from: &mut File) -> std::io::Result<Bytes> {
     let mut buffer = BytesMut::with_capacity(PIECE_BYTES);
@@ -145,6 +196,25 @@ impl Hashes {
             pair,
             offset: 0,
         })
+    }
+
+    /// Starts hashing with the rest of `file`. `path` names the file in errors.
+    #[doc(hidden)]
+    pub async fn from_file(
+        image: &Value,
+        file: &mut File,
+        path: &Path,
+    ) -> Result<Self, TransferError> {
+        let mut hashes = Self::start(image).map_err(TransferError::Refused)?;
+        let failed = |cause| TransferError::Refused(format!("{}: {cause}", path.display()));
+        loop {
+            let piece = read_piece(file).await.map_err(failed)?;
+            if piece.is_empty() {
+                return Ok(hashes);
+            }
+            let hashed = hashes.update(&piece).await;
+            hashed.map_err(TransferError::Refused)?;
+        }
     }
 
     /// Hashes the next piece of data.

@@ -8,6 +8,8 @@ use glimpse_http::outbound;
 use http::{HeaderMap, StatusCode};
 use reqwest::{Method, RequestBuilder};
 
+use crate::ClientSetupError;
+
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a whole response that is not image data.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,8 +42,12 @@ pub(crate) struct HttpTransport(reqwest::Client);
 
 impl HttpTransport {
     /// Creates an HTTP client for requests to the server at `url`.
-    pub(crate) fn new(cloud: &Cloud, url: &str, stalls: StallPolicy) -> Result<Self, String> {
-        let tls = credentials::tls_config(cloud, url)?;
+    pub(crate) fn new(
+        cloud: &Cloud,
+        url: &str,
+        stalls: StallPolicy,
+    ) -> Result<Self, ClientSetupError> {
+        let tls = credentials::tls_config(cloud, url).map_err(ClientSetupError::Settings)?;
         let builder = reqwest::Client::builder()
             .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
             // Following a redirect could send the token to another server.
@@ -50,20 +56,14 @@ impl HttpTransport {
             .tls_backend_preconfigured(tls)
             // Detects a peer that disappeared without closing the connection.
             .tcp_user_timeout((stalls == StallPolicy::Disconnect).then_some(RESPONSE_TIMEOUT));
-        let client = builder.build().map_err(outbound::format_request_error)?;
-        Ok(Self(client))
+        let client = builder.build().map_err(outbound::format_request_error);
+        client.map(Self).map_err(ClientSetupError::Settings)
     }
 
     pub(crate) fn request(&self, method: Method, url: &str) -> RequestBuilder {
         self.0
             .request(method, url)
             .header("accept", "application/json")
-    }
-
-    /// Sends a request that expects a small response, and reads the response.
-    pub(crate) async fn send(&self, request: RequestBuilder) -> Result<BufferedResponse, String> {
-        let response = request.timeout(RESPONSE_TIMEOUT).send().await;
-        read_response(response.map_err(format_request_error)?).await
     }
 }
 

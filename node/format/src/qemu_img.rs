@@ -6,6 +6,7 @@
 
 use std::{path::Path, process::Stdio, time::Duration};
 
+use anyhow::{Context as _, anyhow, bail};
 use serde_json::Value;
 use tokio::{io::AsyncReadExt, process::Command};
 
@@ -79,11 +80,13 @@ impl QemuImg<'_> {
         };
         let (input, format) = (format!("file:{}", file.display()), qemu_name(format));
         let args = ["info", "--output=json", "-f", format, &input];
-        let json = qemu_img(self.program, self.folder, &limits, &args).await?;
+        let json = qemu_img(self.program, self.folder, &limits, &args).await;
+        let json = json.map_err(|error| error.to_string())?;
         let info: Value =
             serde_json::from_slice(&json).map_err(|_| "The image cannot be inspected.")?;
         Ok(InspectedImage {
-            virtual_size: validate_info(&info, format, vmdk_allowed)?,
+            virtual_size: validate_info(&info, format, vmdk_allowed)
+                .map_err(|error| error.to_string())?,
             input,
             format: format.to_owned(),
         })
@@ -101,7 +104,8 @@ impl QemuImg<'_> {
             "qcow2",
             &image.input,
         ];
-        let json = qemu_img(self.program, self.folder, &self.limits(0), &args).await?;
+        let json = qemu_img(self.program, self.folder, &self.limits(0), &args).await;
+        let json = json.map_err(|error| error.to_string())?;
         let sizes: Value = serde_json::from_slice(&json).unwrap_or_default();
         let required = sizes["required"].as_u64();
         required.ok_or_else(|| "The image cannot be inspected.".to_owned())
@@ -130,6 +134,7 @@ impl QemuImg<'_> {
         qemu_img(self.program, self.folder, &limits, &args)
             .await
             .map(drop)
+            .map_err(|error| error.to_string())
     }
 
     fn limits(&self, max_file_bytes: u64) -> ResourceLimits {
@@ -152,28 +157,28 @@ fn qemu_name(format: &str) -> &str {
 
 /// Validates the output of `qemu-img info` and returns the virtual size in bytes. Fails if the image refers to another
 /// file, is not in the declared format, or has a VMDK type that is not allowed.
-fn validate_info(info: &Value, source: &str, vmdk_allowed: &[String]) -> Result<u64, String> {
+fn validate_info(info: &Value, source: &str, vmdk_allowed: &[String]) -> anyhow::Result<u64> {
     if info.get("format").and_then(Value::as_str) != Some(source) {
-        return Err("The image is not in the declared format.".to_owned());
+        bail!("The image is not in the declared format.");
     }
     for key in ["backing-filename", "full-backing-filename"] {
         if info.get(key).is_some() {
-            return Err("Images with a backing file are not converted.".to_owned());
+            bail!("Images with a backing file are not converted.");
         }
     }
     let specific = info.pointer("/format-specific/data");
     let detail = |key| specific.and_then(|data| data.get(key));
     if detail("data-file").is_some_and(|file| !file.is_null()) {
-        return Err("Images with an external data file are not converted.".to_owned());
+        bail!("Images with an external data file are not converted.");
     }
     if source == "vmdk" {
         let kind = detail("create-type").and_then(Value::as_str).unwrap_or("");
         if !vmdk_allowed.iter().any(|allowed| allowed == kind) {
-            return Err("VMDK images of this type are not converted.".to_owned());
+            bail!("VMDK images of this type are not converted.");
         }
     }
     let size = info.get("virtual-size").and_then(Value::as_u64);
-    size.ok_or_else(|| "The image cannot be inspected.".to_owned())
+    size.context("The image cannot be inspected.")
 }
 
 /// Runs `qemu-img` under the given resource limits and returns its standard output.
@@ -182,7 +187,7 @@ async fn qemu_img(
     folder: &Path,
     limits: &ResourceLimits,
     args: &[&str],
-) -> Result<Vec<u8>, String> {
+) -> anyhow::Result<Vec<u8>> {
     let mut command = Command::new("/bin/sh");
     command
         .args(["-c", ULIMIT_SCRIPT, "sh"])
@@ -201,7 +206,7 @@ async fn qemu_img(
         .kill_on_drop(true);
     let mut child = command
         .spawn()
-        .map_err(|error| format!("qemu-img cannot be started: {}", error.kind()))?;
+        .map_err(|error| anyhow!("qemu-img cannot be started: {}", error.kind()))?;
     let stdout = child.stdout.take();
     let work = async {
         let mut output = Vec::new();
@@ -211,16 +216,16 @@ async fn qemu_img(
         (child.wait().await, output)
     };
     let Ok((ended, output)) = tokio::time::timeout(limits.wall, work).await else {
-        return Err("The conversion took too long.".to_owned());
+        bail!("The conversion took too long.");
     };
     match ended {
         Ok(status) if status.success() => Ok(output),
         Ok(status) => {
             // Operators may name this released target in `log.level`.
             tracing::warn!(target: "glimpse_host::qemu_img", %status, command = args.first(), "qemu-img failed");
-            Err("The image cannot be converted.".to_owned())
+            bail!("The image cannot be converted.")
         }
-        Err(error) => Err(format!("cannot wait for qemu-img: {}", error.kind())),
+        Err(error) => bail!("cannot wait for qemu-img: {}", error.kind()),
     }
 }
 
@@ -235,7 +240,7 @@ mod tests {
         let allowed = ["streamOptimized".to_owned()];
         let judge = |info: &Value, source| validate_info(info, source, &allowed);
         let good = json!({"format": "qcow2", "virtual-size": 7});
-        assert_eq!(judge(&good, "qcow2"), Ok(7));
+        assert_eq!(judge(&good, "qcow2").unwrap(), 7);
         assert!(judge(&good, "raw").is_err());
         for bad in [
             json!({"format": "qcow2", "virtual-size": 7, "backing-filename": "/etc/passwd"}),
@@ -250,7 +255,7 @@ mod tests {
             json!({"format": "vmdk", "virtual-size": 7,
                    "format-specific": {"data": {"create-type": kind}}})
         };
-        assert_eq!(judge(&vmdk("streamOptimized"), "vmdk"), Ok(7));
+        assert_eq!(judge(&vmdk("streamOptimized"), "vmdk").unwrap(), 7);
         assert!(judge(&vmdk("monolithicFlat"), "vmdk").is_err());
     }
 }

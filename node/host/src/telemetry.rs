@@ -89,7 +89,8 @@ pub fn start(config: &LogConfig) -> Result<FlushGuard, String> {
     };
     let filter = filter(config).map_err(|cause| format!("log.level: {cause}"))?;
     let accesses = filter.would_enable(ACCESS, &Level::INFO);
-    let (writer, guard) = LogWriter::start(config.buffer, open_sink(config)?);
+    let sink = open_sink(config).map_err(|error| error.to_string())?;
+    let (writer, guard) = LogWriter::start(config.buffer, sink);
     let shared = Arc::clone(&writer.0);
     let layer = tracing_subscriber::fmt::layer().with_writer(writer);
     let (filter, handle) = reload::Layer::new(filter);
@@ -127,7 +128,7 @@ impl<'w> FormatFields<'w> for EscapedFields {
 }
 
 /// Opens the destination of the log.
-fn open_sink(config: &LogConfig) -> Result<Box<dyn Write + Send>, String> {
+fn open_sink(config: &LogConfig) -> anyhow::Result<Box<dyn Write + Send>> {
     Ok(match &config.file {
         Some(path) => Box::new(file::FileSink::open(path)?),
         None if config.journal => Box::new(journal::JournalSink::open(&config.journal_socket)?),
@@ -165,8 +166,8 @@ impl FailureReporter {
 }
 
 /// Builds the event filter from `log.level` and `log.access`.
-fn filter(config: &LogConfig) -> Result<Targets, String> {
-    let filter = parse_level(&config.level)?;
+fn filter(config: &LogConfig) -> anyhow::Result<Targets> {
+    let filter = parse_level(&config.level).map_err(anyhow::Error::msg)?;
     Ok(match config.access {
         true => filter,
         false => filter.with_target(ACCESS, LevelFilter::OFF),

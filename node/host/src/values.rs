@@ -3,6 +3,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
+use anyhow::anyhow;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 pub use glimpse_store::Secret;
@@ -62,15 +63,15 @@ const DURATION_UNITS: [(&str, u64); 5] = [
 /// Parses a duration: one or more integers, each with a unit (ms, s, m, h or d), such as "1h30m". Rejects zero, which
 /// is not a valid timeout.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    match parse_duration_or_zero(text)? {
+    match parse_duration_or_zero(text).map_err(|error| error.to_string())? {
         Duration::ZERO => Err("must be longer than 0".to_owned()),
         duration => Ok(duration),
     }
 }
 
 /// Parses a duration such as "1h30m", and also accepts zero ("0s").
-fn parse_duration_or_zero(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("{text:?} is not a valid duration: use a value such as \"30s\"");
+fn parse_duration_or_zero(text: &str) -> anyhow::Result<Duration> {
+    let wrong = || anyhow!("{text:?} is not a valid duration: use a value such as \"30s\"");
     let mut rest = text.trim();
     if rest.is_empty() {
         return Err(wrong());
@@ -87,7 +88,7 @@ fn parse_duration_or_zero(text: &str) -> Result<Duration, String> {
         total = number
             .checked_mul(scale)
             .and_then(|part| total.checked_add(part))
-            .ok_or_else(|| format!("{text:?} is too long"))?;
+            .ok_or_else(|| anyhow!("{text:?} is too long"))?;
         rest = tail.trim_start();
     }
     Ok(Duration::from_millis(total))

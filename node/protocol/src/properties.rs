@@ -7,6 +7,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
+use anyhow::{Context as _, anyhow, bail};
 use regex::Regex;
 use serde_json::{Map, Value, json};
 
@@ -121,15 +122,34 @@ impl Properties {
 
     /// Validates `text` as a value of the named property. The error describes the violated constraint.
     pub fn check(&self, name: &str, text: &str) -> Result<(), String> {
-        self.rules.get(name).map_or(Ok(()), |rule| rule.check(text))
+        let Some(rule) = self.rules.get(name) else {
+            return Ok(());
+        };
+        if let Some(choices) = &rule.choices
+            && !choices.iter().any(|choice| choice == text)
+        {
+            let choices: Vec<&str> = choices.iter().filter_map(Value::as_str).collect();
+            return Err(format!("is not one of {}", choices.join(", ")));
+        }
+        let characters = || text.chars().count();
+        if let Some(min) = rule.min_length.filter(|min| characters() < *min) {
+            return Err(format!("is shorter than {min} characters"));
+        }
+        if let Some(max) = rule.max_length.filter(|max| characters() > *max) {
+            return Err(format!("is longer than {max} characters"));
+        }
+        match &rule.pattern {
+            Some(pattern) if !pattern.is_match(text) => Err(format!("does not match {pattern}")),
+            Some(_) | None => Ok(()),
+        }
     }
 }
 
 impl Rule {
-    fn parse(definition: &Value) -> Result<Self, String> {
-        let members = definition.as_object().ok_or("not a JSON object")?;
+    fn parse(definition: &Value) -> anyhow::Result<Self> {
+        let members = definition.as_object().context("not a JSON object")?;
         let mut rule = Self::default();
-        let mut text = !members.contains_key("type");
+        let mut allows_string = !members.contains_key("type");
         for (keyword, value) in members {
             match keyword.as_str() {
                 "title" | "description" | "default" | "is_base" => {}
@@ -139,9 +159,9 @@ impl Rule {
                         .map_or(std::slice::from_ref(value), Vec::as_slice);
                     for name in types {
                         match name.as_str() {
-                            Some("string") => text = true,
+                            Some("string") => allows_string = true,
                             Some("null") => rule.nullable = true,
-                            _ => return Err(format!("`type`: {name} is not string or null")),
+                            _ => bail!("`type`: {name} is not string or null"),
                         }
                     }
                 }
@@ -149,23 +169,24 @@ impl Rule {
                     let choices = value.as_array().filter(|list| {
                         !list.is_empty() && list.iter().all(|one| one.is_string() || one.is_null())
                     });
-                    rule.choices = Some(choices.ok_or("`enum` is not a list of strings")?.clone());
+                    rule.choices =
+                        Some(choices.context("`enum` is not a list of strings")?.clone());
                 }
                 "minLength" => rule.min_length = Some(length(keyword, value)?),
                 "maxLength" => rule.max_length = Some(length(keyword, value)?),
                 "pattern" => {
-                    let text = value.as_str().ok_or("`pattern` is not a string")?;
+                    let text = value.as_str().context("`pattern` is not a string")?;
                     let pattern = regex::RegexBuilder::new(text)
                         .size_limit(MAX_PATTERN_BYTES)
                         .build()
-                        .map_err(|cause| format!("`pattern`: {cause}"))?;
+                        .map_err(|cause| anyhow!("`pattern`: {cause}"))?;
                     rule.pattern = Some(pattern);
                 }
-                other => return Err(format!("the keyword {other:?} is not supported")),
+                other => bail!("the keyword {other:?} is not supported"),
             }
         }
-        if !text {
-            return Err("`type` must allow string".to_owned());
+        if !allows_string {
+            bail!("`type` must allow string");
         }
         Ok(rule)
     }
@@ -174,33 +195,13 @@ impl Rule {
         let chosen = self.choices.as_ref();
         self.nullable && chosen.is_none_or(|choices| choices.contains(&Value::Null))
     }
-
-    fn check(&self, text: &str) -> Result<(), String> {
-        if let Some(choices) = &self.choices
-            && !choices.iter().any(|choice| choice == text)
-        {
-            let choices: Vec<&str> = choices.iter().filter_map(Value::as_str).collect();
-            return Err(format!("is not one of {}", choices.join(", ")));
-        }
-        let characters = || text.chars().count();
-        if let Some(min) = self.min_length.filter(|min| characters() < *min) {
-            return Err(format!("is shorter than {min} characters"));
-        }
-        if let Some(max) = self.max_length.filter(|max| characters() > *max) {
-            return Err(format!("is longer than {max} characters"));
-        }
-        match &self.pattern {
-            Some(pattern) if !pattern.is_match(text) => Err(format!("does not match {pattern}")),
-            Some(_) | None => Ok(()),
-        }
-    }
 }
 
-fn length(keyword: &str, value: &Value) -> Result<usize, String> {
+fn length(keyword: &str, value: &Value) -> anyhow::Result<usize> {
     let number = value
         .as_u64()
         .and_then(|number| usize::try_from(number).ok());
-    number.ok_or_else(|| format!("`{keyword}` is not a valid length"))
+    number.with_context(|| format!("`{keyword}` is not a valid length"))
 }
 
 /// Returns the default definitions, which are those of Glance's `schema-image.json`.

@@ -56,23 +56,24 @@ pub fn decode(bytes: &[u8]) -> io::Result<String> {
         [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, rest @ ..] | rest => decode_utf8(rest),
     };
-    let text = text.map_err(|message| io::Error::new(ErrorKind::InvalidData, message))?;
-    Ok(text.replace("\r\n", "\n"))
+    Ok(text?.replace("\r\n", "\n"))
 }
 
-fn decode_utf8(bytes: &[u8]) -> Result<String, String> {
+fn decode_utf8(bytes: &[u8]) -> io::Result<String> {
     str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
         let valid = bytes.iter().take(error.valid_up_to());
         let line = 1 + valid.filter(|byte| **byte == b'\n').count();
-        format!("line {line} is not valid UTF-8: save the file as UTF-8")
+        let message = format!("line {line} is not valid UTF-8: save the file as UTF-8");
+        io::Error::new(ErrorKind::InvalidData, message)
     })
 }
 
-fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
+fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
     let (pairs, rest) = bytes.as_chunks();
     let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
     let text = text.ok().filter(|_| rest.is_empty());
-    text.ok_or_else(|| "the file is not valid UTF-16: save it as UTF-8".to_owned())
+    let message = "the file is not valid UTF-16: save it as UTF-8";
+    text.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, message))
 }
 
 #[cfg(test)]

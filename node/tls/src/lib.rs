@@ -41,10 +41,10 @@ impl<'a> Trust<'a> {
         }
     }
 
-    fn certificates(self) -> Result<Vec<CertificateDer<'static>>, String> {
+    fn certificates(self) -> Result<Vec<CertificateDer<'static>>, Error> {
         let (found, place) = match self {
             Self::Nothing | Self::Anything => return Ok(Vec::new()),
-            Self::File(path) if !path.is_dir() => return read_certificates(path),
+            Self::File(path) if !path.is_dir() => return read_certificates(path, Error::Trust),
             Self::File(path) => (
                 rustls_native_certs::load_certs_from_paths(None, Some(path)),
                 path.display().to_string(),
@@ -55,7 +55,7 @@ impl<'a> Trust<'a> {
             ),
         };
         if found.certs.is_empty() {
-            return Err(format!("{place} has no CA certificates"));
+            return Err(Error::Trust(format!("{place} has no CA certificates")));
         }
         Ok(found.certs)
     }
@@ -83,7 +83,7 @@ pub fn client_config(
 ) -> Result<ClientConfig, Error> {
     let provider = Arc::new(ring::default_provider());
     let verifier = Verifier::new(
-        trust.certificates().map_err(Error::Trust)?,
+        trust.certificates()?,
         matches!(trust, Trust::Anything),
         provider.signature_verification_algorithms,
     );
@@ -95,8 +95,8 @@ pub fn client_config(
     let Some((certificate, key)) = identity else {
         return Ok(builder.with_no_client_auth());
     };
-    let chain = read_certificates(certificate).map_err(Error::Certificate)?;
-    let key = read_key(key).map_err(Error::Key)?;
+    let chain = read_certificates(certificate, Error::Certificate)?;
+    let key = read_key(key)?;
     let config = builder.with_client_auth_cert(chain, key);
     config.map_err(|cause| Error::Certificate(in_file(certificate, cause)))
 }
@@ -113,22 +113,22 @@ pub fn client_config_or_plain(
     }
 }
 
-fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let text = glimpse_text::read_pem(path).map_err(|cause| in_file(path, cause))?;
+/// Reads a PEM file of certificates. `error` is the variant for the setting that names the file.
+fn read_certificates(
+    path: &Path,
+    error: fn(String) -> Error,
+) -> Result<Vec<CertificateDer<'static>>, Error> {
+    let text = glimpse_text::read_pem(path).map_err(|cause| error(in_file(path, cause)))?;
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     let found = found.ok().filter(|found| !found.is_empty());
-    found.ok_or_else(|| in_file(path, "the file contains no certificate in PEM format"))
+    let cause = "the file contains no certificate in PEM format";
+    found.ok_or_else(|| error(in_file(path, cause)))
 }
 
-fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
-    let text = glimpse_text::read_pem(path).map_err(|cause| in_file(path, cause))?;
-    let key = PrivateKeyDer::from_pem_slice(text.as_bytes());
-    key.map_err(|_| {
-        in_file(
-            path,
-            "the file contains no unencrypted private key in PEM format",
-        )
-    })
+fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
+    let text = glimpse_text::read_pem(path).map_err(|cause| Error::Key(in_file(path, cause)))?;
+    let cause = "the file contains no unencrypted private key in PEM format";
+    PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| Error::Key(in_file(path, cause)))
 }
 
 fn in_file(path: &Path, cause: impl Display) -> String {

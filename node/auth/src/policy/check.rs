@@ -59,18 +59,18 @@ pub(super) enum CallerAttribute {
 }
 
 impl CallerAttribute {
-    /// The caller attributes that rules may use.
-    pub(super) const NAMES: [&'static str; 10] = [
-        "user_id",
-        "user",
-        "user_domain_id",
-        "project_domain_id",
-        "project_id",
-        "tenant",
-        "roles",
-        "service_roles",
-        "is_admin",
-        "is_admin_project",
+    /// The caller attributes that rules may use. An attribute's first name is the one that is printed.
+    pub(super) const NAMES: [(&'static str, Self); 10] = [
+        ("user_id", Self::UserId),
+        ("user", Self::UserId),
+        ("user_domain_id", Self::UserDomainId),
+        ("project_domain_id", Self::ProjectDomainId),
+        ("project_id", Self::ProjectId),
+        ("tenant", Self::ProjectId),
+        ("roles", Self::Roles),
+        ("service_roles", Self::ServiceRoles),
+        ("is_admin", Self::IsAdmin),
+        ("is_admin_project", Self::IsAdminProject),
     ];
 
     const SCOPES: [&'static str; 2] = ["system_scope", "domain_id"];
@@ -83,23 +83,13 @@ impl CallerAttribute {
     ];
 
     pub(super) fn parse(name: &str) -> Option<Self> {
-        if let Some(name) = Self::SCOPES.into_iter().find(|known| *known == name) {
-            return Some(Self::Scope(name));
-        }
-        if let Some(name) = Self::SERVICE_IDS.into_iter().find(|known| *known == name) {
-            return Some(Self::Service(name));
-        }
-        match name {
-            "user_id" | "user" => Some(Self::UserId),
-            "user_domain_id" => Some(Self::UserDomainId),
-            "project_domain_id" => Some(Self::ProjectDomainId),
-            "project_id" | "tenant" => Some(Self::ProjectId),
-            "roles" => Some(Self::Roles),
-            "service_roles" => Some(Self::ServiceRoles),
-            "is_admin" => Some(Self::IsAdmin),
-            "is_admin_project" => Some(Self::IsAdminProject),
-            _ => None,
-        }
+        Self::all_named().find_map(|(known, attribute)| (known == name).then_some(attribute))
+    }
+
+    fn all_named() -> impl Iterator<Item = (&'static str, Self)> {
+        let scopes = Self::SCOPES.map(|name| (name, Self::Scope(name)));
+        let service_ids = Self::SERVICE_IDS.map(|name| (name, Self::Service(name)));
+        Self::NAMES.into_iter().chain(scopes).chain(service_ids)
     }
 
     /// Returns true if this attribute of the caller equals the expanded template.
@@ -122,18 +112,9 @@ impl CallerAttribute {
         }
     }
 
-    const fn as_str(self) -> &'static str {
-        match self {
-            Self::UserId => "user_id",
-            Self::UserDomainId => "user_domain_id",
-            Self::ProjectDomainId => "project_domain_id",
-            Self::Scope(name) | Self::Service(name) => name,
-            Self::ProjectId => "project_id",
-            Self::Roles => "roles",
-            Self::ServiceRoles => "service_roles",
-            Self::IsAdmin => "is_admin",
-            Self::IsAdminProject => "is_admin_project",
-        }
+    fn as_str(self) -> &'static str {
+        let found = Self::all_named().find(|(_, attribute)| *attribute == self);
+        found.map_or("", |(name, _)| name)
     }
 }
 

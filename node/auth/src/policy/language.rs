@@ -40,7 +40,10 @@ pub enum SyntaxError {
     #[error("`{0}` is not a valid URL with a fixed host")]
     Remote(String),
     /// The left side of `kind:match` is neither a literal nor a known attribute of the caller.
-    #[error("the caller has no attribute `{0}`; use one of {known}", known = CallerAttribute::NAMES.join(", "))]
+    #[error(
+        "the caller has no attribute `{0}`; use one of {known}",
+        known = CallerAttribute::NAMES.map(|(name, _)| name).join(", ")
+    )]
     UnknownCaller(String),
     /// A placeholder has no name (`%()s`).
     #[error("`{0}`: a name is missing in `%()s`")]

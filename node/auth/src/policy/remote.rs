@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use glimpse_config::{RemoteConfig, RemoteContent};
 use glimpse_tls::Trust;
 use moka::{policy::EvictionPolicy, sync::Cache};
@@ -50,7 +51,7 @@ impl RemoteChecker {
     pub fn new(config: &RemoteConfig, failures: Counter) -> Result<Self, String> {
         glimpse_host::tls::use_ring();
         Ok(Self {
-            client: build_client(config)?,
+            client: build_client(config).map_err(|error| error.to_string())?,
             permits: Semaphore::new(config.concurrency.min(Semaphore::MAX_PERMITS)),
             config: config.clone(),
             timed_out: Cache::builder()
@@ -76,46 +77,40 @@ impl RemoteChecker {
         result.ok()
     }
 
-    fn attempt(&self, url: &str, eval: &EvalContext<'_>) -> Result<bool, String> {
-        let url = Url::parse(url).map_err(|cause| cause.to_string())?;
+    fn attempt(&self, url: &str, eval: &EvalContext<'_>) -> anyhow::Result<bool> {
+        let url = Url::parse(url)?;
         let host = format!(
             "{}:{}",
             url.host_str().unwrap_or_default(),
             url.port_or_known_default().unwrap_or_default()
         );
         if self.timed_out.contains_key(&host) {
-            return Err(format!("{host} was skipped because it timed out recently"));
+            bail!("{host} was skipped because it timed out recently");
         }
-        let handle = Handle::try_current().map_err(|cause| cause.to_string())?;
+        let handle = Handle::try_current()?;
         if handle.runtime_flavor() == RuntimeFlavor::CurrentThread {
-            return Err("remote checks need a multi-threaded runtime".to_owned());
+            bail!("remote checks need a multi-threaded runtime");
         }
         let exchange = timeout(self.config.timeout, self.exchange(url, eval));
-        match tokio::task::block_in_place(|| handle.block_on(exchange)) {
-            Ok(Ok(text)) => Ok(text.trim_matches('"') == "True"),
-            Ok(Err(cause)) => Err(cause),
-            Err(_) => {
-                self.timed_out.insert(host.clone(), ());
-                Err(format!(
-                    "{host}: the request timed out (auth.remote.timeout)"
-                ))
-            }
-        }
+        let Ok(text) = tokio::task::block_in_place(|| handle.block_on(exchange)) else {
+            self.timed_out.insert(host.clone(), ());
+            bail!("{host}: the request timed out (auth.remote.timeout)");
+        };
+        Ok(text?.trim_matches('"') == "True")
     }
 
-    async fn exchange(&self, url: Url, eval: &EvalContext<'_>) -> Result<String, String> {
-        let text = |cause: reqwest::Error| cause.without_url().to_string();
+    async fn exchange(&self, url: Url, eval: &EvalContext<'_>) -> anyhow::Result<String> {
+        let hide_url = reqwest::Error::without_url;
         // The wait for a permit counts towards the timeout.
-        let permit = self.permits.acquire().await;
-        let _permit = permit.map_err(|cause| cause.to_string())?;
+        let _permit = self.permits.acquire().await?;
         let (kind, body) = self.request_body(eval);
         let request = self.client.post(url).header(CONTENT_TYPE, kind).body(body);
-        let mut response = request.send().await.map_err(text)?;
+        let mut response = request.send().await.map_err(hide_url)?;
         if !response.status().is_success() {
-            return Err(format!("the server returned {}", response.status()));
+            bail!("the server returned {}", response.status());
         }
         let mut received = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(text)? {
+        while let Some(chunk) = response.chunk().await.map_err(hide_url)? {
             received.extend_from_slice(&chunk);
             if received.len() > MAX_RESPONSE_BYTES {
                 // A response this long cannot be `True`.
@@ -177,7 +172,7 @@ fn target(eval: &EvalContext<'_>) -> Value {
     Value::Object(all)
 }
 
-fn build_client(config: &RemoteConfig) -> Result<Client, String> {
+fn build_client(config: &RemoteConfig) -> anyhow::Result<Client> {
     let insecure = !config.ssl_verify_server_crt;
     let trust = Trust::new(config.ssl_ca_crt_file.as_deref(), insecure);
     let certificate = config.ssl_client_crt_file.as_deref();
@@ -188,7 +183,7 @@ fn build_client(config: &RemoteConfig) -> Result<Client, String> {
             glimpse_tls::Error::Certificate(_) => "ssl_client_crt_file",
             glimpse_tls::Error::Key(_) => "ssl_client_key_file",
         };
-        format!("auth.remote.{key}: {cause}")
+        anyhow!("auth.remote.{key}: {cause}")
     })?;
     Client::builder()
         .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
@@ -197,5 +192,5 @@ fn build_client(config: &RemoteConfig) -> Result<Client, String> {
         .no_proxy()
         .tls_backend_preconfigured(tls)
         .build()
-        .map_err(|cause| format!("auth.remote: {cause}"))
+        .map_err(|cause| anyhow!("auth.remote: {cause}"))
 }

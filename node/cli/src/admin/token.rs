@@ -13,6 +13,8 @@ use std::{
 use glimpse_host::data_dir::admin_token::{AdminToken, FILE_NAME, describe_read_error};
 use serde_json::Value;
 
+use crate::output::CommandError;
+
 /// The places where a command looks for the token, apart from the file that the listener names.
 #[derive(Debug, Default)]
 pub(super) struct TokenSource {
@@ -36,11 +38,11 @@ pub(super) struct Refusal<'a> {
 
 impl TokenSource {
     /// Returns the token with which to repeat the refused request, or a message that says why there is none.
-    pub(super) fn find(&self, refusal: &Refusal<'_>) -> Result<AdminToken, String> {
+    pub(super) fn find(&self, refusal: &Refusal<'_>) -> Result<AdminToken, CommandError> {
         // The user chose both the file and the listener, which may be behind a tunnel and unable to prove its address.
         if let Some(path) = &self.file {
             let token = File::open(path).and_then(AdminToken::read);
-            return token.map_err(|cause| describe_read_error(path, &cause));
+            return token.map_err(|cause| describe_read_error(path, &cause).into());
         }
         let configured = self.data_dir.as_ref().map(|dir| dir.join(FILE_NAME));
         let named = refusal.body["token_file"].as_str().map(Path::new);
@@ -69,7 +71,8 @@ impl TokenSource {
                 }
             }
         }
-        Err(failure.unwrap_or_else(|| "the server requires a token; use --token-file".to_owned()))
+        let missing = || "the server requires a token; use --token-file".to_owned();
+        Err(failure.unwrap_or_else(missing).into())
     }
 }
 

@@ -8,7 +8,7 @@ use super::prefetch::{Prefetch, PrefetchScope};
 use crate::{
     admin::{ADMIN_TIMEOUT, AdminListener, AdminOptions},
     json::{count, items, text},
-    output::{CommandResult, columns_with_header},
+    output::{CommandError, CommandResult, columns_with_header},
     progress::WaitNotice,
 };
 
@@ -58,12 +58,12 @@ pub fn run(command: &BootSetCommand) -> CommandResult {
     Ok(common.output().print(&sets, 0, table))
 }
 
-fn query_edge(admin: &AdminListener, request: &str) -> Result<Value, String> {
+fn query_edge(admin: &AdminListener, request: &str) -> Result<Value, CommandError> {
     let _notice = WaitNotice::start(format!("the edge at {admin}"));
     match admin.call_node_or_edge(request, 6 * ADMIN_TIMEOUT)? {
         (200..300, answer) => Ok(answer),
-        (404, _) => Err(format!("the server at {admin} is not an edge")),
-        (other, _) => Err(format!("{admin} returned HTTP {other}")),
+        (404, _) => Err(format!("the server at {admin} is not an edge").into()),
+        (other, _) => Err(format!("{admin} returned HTTP {other}").into()),
     }
 }
 

@@ -6,6 +6,7 @@
 
 use std::{collections::HashSet, process::ExitCode, time::Duration};
 
+use anyhow::Context as _;
 use clap::Args;
 use futures_util::future::join_all;
 use glimpse_client::{Client, escape, format_request_error, read_response};
@@ -184,7 +185,7 @@ impl Prefetch {
                     done.insert(id.clone());
                     (HELD, bytes, String::new())
                 }
-                Err(cause) => (FAILED, bar.position(), cause),
+                Err(cause) => (FAILED, bar.position(), cause.to_string()),
             };
             bar.finish_and_clear();
             bars.remove(&bar);
@@ -214,20 +215,20 @@ impl Prefetch {
 }
 
 /// Starts a prefetch, reads its progress lines until it ends, and returns the total number of bytes.
-async fn fetch(client: &Client, path: &str, bar: &ProgressBar) -> Result<u64, String> {
+async fn fetch(client: &Client, path: &str, bar: &ProgressBar) -> Result<u64, CommandError> {
     let mut response = client.open(Method::POST, path, |request| request).await?;
     if response.status() != StatusCode::OK {
         let answer = read_response(response).await?;
         let cause = answer.json().err();
         let cause = cause.unwrap_or_else(|| answer.status.to_string());
-        return Err(match answer.status {
+        return Err(CommandError::Failed(match answer.status {
             // The image was just found, so a 404 suggests that the server lacks this route.
             StatusCode::NOT_FOUND => {
                 format!("the server may not be an edge; select one with --edge ({cause})")
             }
             StatusCode::NO_CONTENT => "the image has no data".to_owned(),
             _ => cause,
-        });
+        }));
     }
     let mut unread = Vec::new();
     while unread.len() <= MAX_LINE_BYTES
@@ -242,14 +243,14 @@ async fn fetch(client: &Client, path: &str, bar: &ProgressBar) -> Result<u64, St
                 bar.set_position(done);
             }
             if let Some(cause) = line["error"].as_str() {
-                return Err(cause.to_owned());
+                return Err(cause.into());
             }
             if line["end"] == "ok" {
                 return Ok(count(&line["total"]));
             }
         }
     }
-    Err("the edge's response ended without a result".to_owned())
+    Err("the edge's response ended without a result".into())
 }
 
 /// Prints the results, and returns exit code 1 if any prefetch failed.
@@ -278,7 +279,7 @@ fn report(outcomes: &[PrefetchOutcome], output: Output) -> ExitCode {
     print(&table, code)
 }
 
-fn parse_start_time(text: &str, now: Timestamp) -> Result<Timestamp, String> {
+fn parse_start_time(text: &str, now: Timestamp) -> anyhow::Result<Timestamp> {
     let next = || {
         let time = Time::strptime("%H:%M", text).ok()?;
         let today = TimeZone::UTC.to_datetime(now).date().to_datetime(time);
@@ -287,7 +288,7 @@ fn parse_start_time(text: &str, now: Timestamp) -> Result<Timestamp, String> {
         today.checked_add(later).ok()
     };
     let found = text.parse().ok().or_else(next);
-    found.ok_or_else(|| "expected a time such as 03:00 (UTC) or 2031-05-17T03:00+02:00".to_owned())
+    found.context("expected a time such as 03:00 (UTC) or 2031-05-17T03:00+02:00")
 }
 
 async fn wait_until(at: Timestamp) {

@@ -7,7 +7,10 @@ use glimpse_client::Client;
 use reqwest::Method;
 use serde_json::Value;
 
-use crate::image::{find, id, list::parse_pair};
+use crate::{
+    image::{find, id, list::parse_pair},
+    output::CommandError,
+};
 
 const ACTIVE: &str = "/v2/images?status=active";
 
@@ -55,7 +58,7 @@ impl ImageSelection {
                 Ok(images) => found.extend(images),
                 Err(cause) => missed.push(FailedLookup {
                     name_or_id: String::new(),
-                    cause,
+                    cause: cause.to_string(),
                 }),
             }
         }
@@ -64,13 +67,13 @@ impl ImageSelection {
         (found, missed)
     }
 
-    async fn matching(&self, client: &Client) -> Result<Vec<Value>, String> {
+    async fn matching(&self, client: &Client) -> Result<Vec<Value>, CommandError> {
         // Fail if the edge is offline. It would list only the images it has cached, so none would seem to need
         // fetching.
         let probe = format!("{ACTIVE}&limit=1");
         let probe = client.call(Method::GET, &probe, |request| request).await?;
         if probe.headers.contains_key("glimpse-offline") {
-            return Err("the edge cannot reach its upstream".to_owned());
+            return Err("the edge cannot reach its upstream".into());
         }
         let query = form_urlencoded::Serializer::new(String::new())
             .append_pair("limit", "1000")
@@ -78,6 +81,6 @@ impl ImageSelection {
             .extend_pairs(&self.properties)
             .finish();
         let path = format!("{ACTIVE}&{query}");
-        client.list(&path, "images", usize::MAX).await
+        Ok(client.list(&path, "images", usize::MAX).await?)
     }
 }

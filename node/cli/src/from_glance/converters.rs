@@ -4,76 +4,76 @@
 use glimpse_host::values::format_size;
 use toml::Value;
 
-use super::types;
+use super::types::{self, ValueError};
 
 /// A function that converts a Glance value into a Glimpse value.
-pub(super) type ValueConverter = fn(&str) -> Result<Value, String>;
+pub(super) type ValueConverter = fn(&str) -> Result<Value, ValueError>;
 
 /// Keeps a string unchanged.
-pub(super) fn text(value: &str) -> Result<Value, String> {
+pub(super) fn text(value: &str) -> Result<Value, ValueError> {
     Ok(value.into())
 }
 
-pub(super) fn integer(value: &str) -> Result<Value, String> {
+pub(super) fn integer(value: &str) -> Result<Value, ValueError> {
     number(value).map(Value::from)
 }
 
-fn number(value: &str) -> Result<i64, String> {
-    types::integer(value).ok_or_else(|| "its value must be an integer".to_owned())
+fn number(value: &str) -> Result<i64, ValueError> {
+    types::integer(value).ok_or(ValueError::Expected("an integer"))
 }
 
-pub(super) fn boolean(value: &str) -> Result<Value, String> {
+pub(super) fn boolean(value: &str) -> Result<Value, ValueError> {
     let truth = types::boolean(value).map(Value::from);
-    truth.ok_or_else(|| "its value must be true or false".to_owned())
+    truth.ok_or(ValueError::Expected("true or false"))
 }
 
-pub(super) fn negated_boolean(value: &str) -> Result<Value, String> {
+pub(super) fn negated_boolean(value: &str) -> Result<Value, ValueError> {
     Ok((boolean(value)?.as_bool() != Some(true)).into())
 }
 
 /// Converts a comma-separated list of strings.
-pub(super) fn list(value: &str) -> Result<Value, String> {
+pub(super) fn list(value: &str) -> Result<Value, ValueError> {
     Ok(types::list(value).into())
 }
 
 /// Converts a list of strings that Glance requires to be in square brackets.
-pub(super) fn bracketed(value: &str) -> Result<Value, String> {
+pub(super) fn bracketed(value: &str) -> Result<Value, ValueError> {
     Ok(types::bracketed_list(value)?.into())
 }
 
 /// Converts a bracketed list of port numbers.
-pub(super) fn ports(value: &str) -> Result<Value, String> {
+pub(super) fn ports(value: &str) -> Result<Value, ValueError> {
     let ports = types::bracketed_list(value)?;
-    let ports: Result<Vec<Value>, String> = ports.iter().map(|port| integer(port)).collect();
+    let ports: Result<Vec<Value>, ValueError> = ports.iter().map(|port| integer(port)).collect();
     ports.map(Value::Array)
 }
 
 /// Converts a dictionary into a list of `name=value` strings.
-pub(super) fn assignments(value: &str) -> Result<Value, String> {
+pub(super) fn assignments(value: &str) -> Result<Value, ValueError> {
     let pairs = types::dictionary(value)?.into_iter();
     let pairs = pairs.map(|(key, value)| Value::from(format!("{key}={value}")));
     Ok(Value::Array(pairs.collect()))
 }
 
 /// Converts a count quota. Any negative number means unlimited and becomes -1.
-pub(super) fn quota(value: &str) -> Result<Value, String> {
+pub(super) fn quota(value: &str) -> Result<Value, ValueError> {
     Ok(number(value)?.max(-1).into())
 }
 
 /// Converts a number of bytes into a size with a unit.
-pub(super) fn bytes(value: &str) -> Result<Value, String> {
+pub(super) fn bytes(value: &str) -> Result<Value, ValueError> {
     let bytes = number(value)?.try_into();
-    let bytes = bytes.map_err(|_| "its value must not be negative".to_owned())?;
+    let bytes = bytes.map_err(|_| ValueError::Invalid("its value must not be negative"))?;
     Ok(format_size(bytes).into())
 }
 
 /// Converts a size in MiB, which Glance calls MB.
-pub(super) fn mebibytes(value: &str) -> Result<Value, String> {
+pub(super) fn mebibytes(value: &str) -> Result<Value, ValueError> {
     Ok(format!("{}MiB", number(value)?).into())
 }
 
 /// Converts a size with an optional unit. Glance's units are powers of 1024.
-pub(super) fn storage_quota(value: &str) -> Result<Value, String> {
+pub(super) fn storage_quota(value: &str) -> Result<Value, ValueError> {
     let value = value.trim();
     let digits = value.trim_end_matches(|c: char| !c.is_ascii_digit());
     let unit = match value[digits.len()..].trim().to_ascii_uppercase().as_str() {
@@ -82,18 +82,18 @@ pub(super) fn storage_quota(value: &str) -> Result<Value, String> {
         "MB" => "MiB",
         "GB" => "GiB",
         "TB" => "TiB",
-        _ => return Err("its unit must be B, KB, MB, GB or TB".to_owned()),
+        _ => return Err(ValueError::Invalid("its unit must be B, KB, MB, GB or TB")),
     };
     Ok(format!("{}{unit}", number(digits)?).into())
 }
 
 /// Converts a number of seconds into a duration. Negative numbers become zero.
-pub(super) fn seconds(value: &str) -> Result<Value, String> {
+pub(super) fn seconds(value: &str) -> Result<Value, ValueError> {
     Ok(format!("{}s", number(value)?.max(0)).into())
 }
 
 /// Converts a timeout in seconds, where zero or less means no timeout.
-pub(super) fn seconds_or_never(value: &str) -> Result<Value, String> {
+pub(super) fn seconds_or_never(value: &str) -> Result<Value, ValueError> {
     match number(value)? {
         ..=0 => Ok("".into()),
         seconds => Ok(format!("{seconds}s").into()),
@@ -101,15 +101,15 @@ pub(super) fn seconds_or_never(value: &str) -> Result<Value, String> {
 }
 
 /// Converts a number of hours into a duration.
-pub(super) fn hours(value: &str) -> Result<Value, String> {
+pub(super) fn hours(value: &str) -> Result<Value, ValueError> {
     Ok(format!("{}h", number(value)?).into())
 }
 
 /// Converts an octal file mode, where 0 means that the umask applies.
-pub(super) fn mode(value: &str) -> Result<Value, String> {
+pub(super) fn mode(value: &str) -> Result<Value, ValueError> {
     let digits = value.trim().trim_start_matches("0o");
-    let mode = u32::from_str_radix(digits, 8)
-        .map_err(|_| "its value must be an octal file mode".to_owned())?;
+    let mode =
+        u32::from_str_radix(digits, 8).map_err(|_| ValueError::Expected("an octal file mode"))?;
     match mode {
         0 => Ok("".into()),
         mode => Ok(format!("{mode:04o}").into()),
@@ -117,7 +117,7 @@ pub(super) fn mode(value: &str) -> Result<Value, String> {
 }
 
 /// Converts a service catalog interface, accepting legacy names such as `publicURL`.
-pub(super) fn interface(value: &str) -> Result<Value, String> {
+pub(super) fn interface(value: &str) -> Result<Value, ValueError> {
     Ok(value.trim().trim_end_matches("URL").into())
 }
 
@@ -130,9 +130,9 @@ pub(super) fn with_scheme(scheme: &str, address: &str) -> String {
 }
 
 /// Extracts the path from a `file://` URI.
-pub(super) fn file_uri(value: &str) -> Result<Value, String> {
+pub(super) fn file_uri(value: &str) -> Result<Value, ValueError> {
     let path = value.trim().strip_prefix("file://");
-    let path = path.ok_or_else(|| "its value must be a file:// URI".to_owned())?;
+    let path = path.ok_or(ValueError::Expected("a file:// URI"))?;
     Ok(path.into())
 }
 
@@ -172,7 +172,7 @@ mod tests {
             mode,
             file_uri,
         ] {
-            let told = write("hunter2").unwrap_err();
+            let told = write("hunter2").unwrap_err().to_string();
             assert!(!told.contains("hunter2"), "{told}");
         }
     }

@@ -8,6 +8,8 @@ use glimpse_text::terminal::{escape_inline, escape_output};
 use serde::Serialize;
 use toml::{Table, Value};
 
+use super::types::ValueError;
+
 /// The category of an entry in the conversion report, most severe first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Severity {
@@ -94,7 +96,12 @@ impl Draft {
     }
 
     /// Sets a key to a converted value, or reports the option as lost if the conversion failed.
-    pub(super) fn set_converted(&mut self, key: &str, value: Result<Value, String>, option: &str) {
+    pub(super) fn set_converted(
+        &mut self,
+        key: &str,
+        value: Result<Value, ValueError>,
+        option: &str,
+    ) {
         match value {
             Ok(value) => self.set(key, value, option),
             Err(why) => self.lost(option, why),
@@ -102,21 +109,21 @@ impl Draft {
     }
 
     /// Reports a Glance option that is not converted, and whose absence makes the node behave differently from Glance.
-    pub(super) fn lost(&mut self, option: impl Into<String>, why: impl Into<String>) {
+    pub(super) fn lost(&mut self, option: impl Into<String>, why: impl ToString) {
         self.report
-            .insert((Severity::Lost, option.into(), why.into()));
+            .insert((Severity::Lost, option.into(), why.to_string()));
     }
 
     /// Reports a Glance option that is not converted, and whose absence clients will not notice.
-    pub(super) fn dropped(&mut self, option: impl Into<String>, why: impl Into<String>) {
+    pub(super) fn dropped(&mut self, option: impl Into<String>, why: impl ToString) {
         self.report
-            .insert((Severity::Dropped, option.into(), why.into()));
+            .insert((Severity::Dropped, option.into(), why.to_string()));
     }
 
     /// Adds an informational note about an option to the report.
-    pub(super) fn note(&mut self, option: impl Into<String>, why: impl Into<String>) {
+    pub(super) fn note(&mut self, option: impl Into<String>, why: impl ToString) {
         self.report
-            .insert((Severity::Note, option.into(), why.into()));
+            .insert((Severity::Note, option.into(), why.to_string()));
     }
 
     /// Removes unknown or unsupported settings until the configuration passes validation, and reports each removal.

@@ -14,7 +14,7 @@ use super::{
     options::Options,
     store_table, swift,
     table::{self, OptionRow},
-    types,
+    types::{self, ValueError},
 };
 
 /// Glance's default directory for a `file` store.
@@ -67,7 +67,7 @@ impl GlanceStore {
 }
 
 /// Returns the stores of `enabled_backends`, or else those of `[glance_store] stores` and `default_store`.
-pub(super) fn list(options: &Options) -> Result<Vec<GlanceStore>, &'static str> {
+pub(super) fn list(options: &Options) -> Result<Vec<GlanceStore>, ValueError> {
     let backends = options.get(DEFAULT, "enabled_backends");
     let mut pairs = types::dictionary(&backends.unwrap_or_default())?;
     let has_backends = !pairs.is_empty();
@@ -86,7 +86,7 @@ pub(super) fn list(options: &Options) -> Result<Vec<GlanceStore>, &'static str> 
         }
     }
     if pairs.len() > MAX_STORES {
-        return Err("there are more than 256 stores");
+        return Err(ValueError::Invalid("there are more than 256 stores"));
     }
     let stores = pairs.into_iter().map(|(name, kind)| GlanceStore {
         group: ini::normalize_group(if has_backends { &name } else { STORE_GROUP }),

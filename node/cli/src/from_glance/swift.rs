@@ -43,7 +43,7 @@ impl Accounts {
         };
         let references = match self.read(files, &file, &reference) {
             Ok(references) => references,
-            Err(why) => return draft.lost(option_label(group, FILE), why.to_string()),
+            Err(why) => return draft.lost(option_label(group, FILE), why),
         };
         let singles = ["auth_address", "user", "key"]
             .into_iter()

@@ -77,11 +77,11 @@ impl OptionRow {
                 Ok(value) => return Some((key, value)),
                 // The list lacks its brackets. Convert it anyway, because dropping it would lift the restriction it
                 // sets.
-                Err(why) if why == types::NO_BRACKETS && !value.trim().is_empty() => {
+                Err(why @ types::ValueError::NoBrackets) if !value.trim().is_empty() => {
                     let list = write(&format!("[{}]", value.trim().trim_matches(['[', ']'])));
                     let why = match list.is_ok() {
                         true => format!("{why}; it is converted as if it had them"),
-                        false => why,
+                        false => why.to_string(),
                     };
                     draft.lost(source, why);
                     return list.ok().map(|list| (key, list));

@@ -4,8 +4,16 @@ use std::collections::BTreeSet;
 
 pub(super) use glimpse_text::ini::{boolean, strip, unquote};
 
-/// The error of [`bracketed_list`] for a list without its brackets.
-pub(super) const NO_BRACKETS: &str = "its value must be a list in square brackets";
+/// Why an option's value cannot be converted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum ValueError {
+    #[error("its value must be a list in square brackets")]
+    NoBrackets,
+    #[error("its value must be {0}")]
+    Expected(&'static str),
+    #[error("{0}")]
+    Invalid(&'static str),
+}
 
 /// Parses an `IntOpt`. Python allows single underscores between digits.
 pub(super) fn integer(value: &str) -> Option<i64> {
@@ -24,10 +32,10 @@ pub(super) fn list(value: &str) -> Vec<String> {
 }
 
 /// Parses a `ListOpt` with `bounds` whose items may be quoted. Empty items are left out.
-pub(super) fn bracketed_list(value: &str) -> Result<Vec<String>, &'static str> {
+pub(super) fn bracketed_list(value: &str) -> Result<Vec<String>, ValueError> {
     let inside = strip(value).trim_end_matches(',').strip_prefix('[');
     let inside = inside.and_then(|rest| rest.strip_suffix(']'));
-    let inside = inside.ok_or(NO_BRACKETS)?;
+    let inside = inside.ok_or(ValueError::NoBrackets)?;
     let mut items = Vec::new();
     let mut pending = String::new();
     for part in inside.split(',') {
@@ -43,22 +51,27 @@ pub(super) fn bracketed_list(value: &str) -> Result<Vec<String>, &'static str> {
     items.retain(|item| !item.is_empty());
     match pending.is_empty() {
         true => Ok(items),
-        false => Err("its value has a quote that is not closed"),
+        false => Err(ValueError::Invalid(
+            "its value has a quote that is not closed",
+        )),
     }
 }
 
 /// Parses a `DictOpt`. Text without a colon becomes part of the next key.
-pub(super) fn dictionary(value: &str) -> Result<Vec<(String, String)>, &'static str> {
+pub(super) fn dictionary(value: &str) -> Result<Vec<(String, String)>, ValueError> {
     let mut pairs = Vec::new();
     let mut keys = BTreeSet::new();
     let mut rest = Some(strip(value)).filter(|text| !text.is_empty());
     while let Some(text) = rest {
         let pair = text.split_once(':');
-        let (key, after) = pair.ok_or("its value must be key:value pairs separated by commas")?;
+        let (key, after) =
+            pair.ok_or(ValueError::Expected("key:value pairs separated by commas"))?;
         let (item, next) = after.split_once(',').unzip();
         let key = strip(key);
         if key.is_empty() || !keys.insert(key) {
-            return Err("its value has an empty or repeated key");
+            return Err(ValueError::Invalid(
+                "its value has an empty or repeated key",
+            ));
         }
         pairs.push((key.to_owned(), strip(item.unwrap_or(after)).to_owned()));
         rest = next;

@@ -3,11 +3,12 @@
 use std::{os::fd::AsFd, time::Duration};
 
 use clap::Args;
-use glimpse_client::transfer::{Attempts, Hashes};
+use glimpse_client::transfer::{Attempts, Hashes, TransferError};
+use indicatif::ProgressBar;
 use serde_json::Value;
 use tokio::fs::File;
 
-use crate::output::print_message;
+use crate::output::{CommandError, print_message};
 
 /// The `--retry-for` argument.
 #[derive(Debug, Args)]
@@ -23,6 +24,18 @@ impl RetryArgs {
     }
 }
 
+/// Waits before the next attempt of a transfer, and says so on its progress bar.
+pub(super) async fn wait_for_retry(
+    attempts: &mut Attempts,
+    error: TransferError,
+    bar: &ProgressBar,
+) -> Result<(), TransferError> {
+    bar.set_message("(interrupted, retrying)");
+    attempts.wait_for_retry(error).await?;
+    bar.set_message("");
+    Ok(())
+}
+
 /// Duplicates standard input or output as an async file.
 pub(super) fn stdio_file(stream: impl AsFd) -> std::io::Result<File> {
     let owned = stream.as_fd().try_clone_to_owned()?;
@@ -30,7 +43,7 @@ pub(super) fn stdio_file(stream: impl AsFd) -> std::io::Result<File> {
 }
 
 /// Checks the transferred data against the hashes in the image record. Only warns if the record has no hash.
-pub(super) async fn verify(hashes: Hashes, image: &Value) -> Result<(), String> {
+pub(super) async fn verify(hashes: Hashes, image: &Value) -> Result<(), CommandError> {
     if !hashes.verify(image).await? {
         print_message("the image record has no hash, so the data was not verified");
     }

@@ -8,19 +8,19 @@ use std::{
 };
 
 use clap::Args;
+use futures_util::TryStreamExt as _;
 use glimpse_client::{
     Client, header_text,
-    transfer::{Attempts, Hashes, STALL_TIMEOUT, TransferError, read_piece},
+    transfer::{Attempts, Hashes, TransferError, open_download, stream_body},
 };
 use glimpse_text::terminal::escape_inline;
-use http::{StatusCode, header};
+use http::StatusCode;
 use indicatif::ProgressBar;
-use reqwest::Method;
 use serde_json::{Value, json};
-use tokio::{io::AsyncWriteExt as _, time::timeout};
+use tokio::io::AsyncWriteExt as _;
 
 use super::{
-    data::{RetryArgs, stdio_file, verify},
+    data::{RetryArgs, stdio_file, verify, wait_for_retry},
     find::{find, id},
 };
 use crate::{
@@ -57,19 +57,12 @@ impl Download {
         let part = partial_path(&self.file, id(&image));
         let in_part = |cause: std::io::Error| format!("{}: {cause}", part.display());
         let mut file = tokio::fs::File::from_std(open(&part)?);
-        let mut hashes = Hashes::start(&image)?;
-        loop {
-            let piece = read_piece(&mut file).await.map_err(in_part)?;
-            if piece.is_empty() {
-                break;
-            }
-            hashes.update(&piece).await?;
-        }
+        let mut hashes = Hashes::from_file(&image, &mut file, &part).await?;
         let fetched = self.fetch(client, &image, &mut file, &mut hashes).await;
         if let Err(cause) = fetched {
             if hashes.offset == 0 {
                 drop(std::fs::remove_file(&part));
-                return Err(cause.into());
+                return Err(cause);
             }
             let part = part.display();
             let hint =
@@ -78,7 +71,7 @@ impl Download {
         }
         if let Err(cause) = verify(hashes, &image).await {
             drop(std::fs::remove_file(&part));
-            return Err(cause.into());
+            return Err(cause);
         }
         file.sync_all().await.map_err(in_part)?;
         self.check_target()?;
@@ -111,7 +104,7 @@ impl Download {
         image: &Value,
         out: &mut tokio::fs::File,
         hashes: &mut Hashes,
-    ) -> Result<(), String> {
+    ) -> Result<(), CommandError> {
         let size = image["size"].as_u64();
         let path = format!("/v2/images/{}/file", id(image));
         let bar = progress::bytes_bar(size);
@@ -121,19 +114,13 @@ impl Download {
                 Ok(()) if size.is_none_or(|size| hashes.offset == size) => break,
                 Ok(()) => {
                     let received = hashes.offset;
-                    return Err(format!(
-                        "received {received} bytes, which is not the image's size"
-                    ));
+                    let cause = format!("received {received} bytes, which is not the image's size");
+                    return Err(cause.into());
                 }
-                Err(error) => {
-                    bar.set_message("(interrupted, retrying)");
-                    let waited = attempts.wait_for_retry(error).await;
-                    waited.map_err(TransferError::cause)?;
-                    bar.set_message("");
-                }
+                Err(error) => wait_for_retry(&mut attempts, error, &bar).await?,
             }
         }
-        out.flush().await.map_err(|cause| cause.to_string())
+        Ok(out.flush().await.map_err(|cause| cause.to_string())?)
     }
 }
 
@@ -145,7 +132,7 @@ fn partial_path(file: &Path, id: &str) -> PathBuf {
 }
 
 /// Opens the partial file and locks it against other commands.
-fn open(part: &Path) -> Result<File, String> {
+fn open(part: &Path) -> Result<File, CommandError> {
     let mut options = File::options();
     let file = options.read(true).write(true).create(true).truncate(false);
     let file = file.open(part);
@@ -154,7 +141,8 @@ fn open(part: &Path) -> Result<File, String> {
         Err(TryLockError::WouldBlock) => Err(format!(
             "{}: another command is writing to this file",
             part.display()
-        )),
+        )
+        .into()),
         // Continue without the lock if the file system does not support locks.
         Ok(()) | Err(TryLockError::Error(_)) => Ok(file),
     }
@@ -169,23 +157,13 @@ async fn fetch_once(
     attempts: &mut Attempts,
     bar: &ProgressBar,
 ) -> Result<(), TransferError> {
-    let stalled = |_| {
-        TransferError::Cut(format!(
-            "no data received for {} s",
-            STALL_TIMEOUT.as_secs()
-        ))
-    };
     let from = hashes.offset;
     bar.set_position(from);
-    let opened = client.open(Method::GET, path, |request| match from {
-        0 => request,
-        _ => request.header(header::RANGE, format!("bytes={from}-")),
-    });
-    let opened = timeout(STALL_TIMEOUT, opened).await.map_err(stalled)?;
-    let mut response = opened.map_err(TransferError::Cut)?;
+    let range = (from > 0).then(|| format!("bytes={from}-"));
+    let response = open_download(client, path, range.as_deref()).await?;
     // The number of bytes to skip if the server ignored the `Range` header.
-    let mut to_skip = match response.status() {
-        StatusCode::OK => usize::try_from(from).unwrap_or(usize::MAX),
+    let skip = match response.status() {
+        StatusCode::OK => from,
         StatusCode::PARTIAL_CONTENT => {
             let range = header_text(response.headers(), "content-range").unwrap_or_default();
             if !range.starts_with(&format!("bytes {from}-")) {
@@ -199,17 +177,8 @@ async fn fetch_once(
         }
         _ => return Err(TransferError::from_response(response).await),
     };
-    loop {
-        let next = timeout(STALL_TIMEOUT, response.chunk()).await;
-        let Some(mut piece) = next.map_err(stalled)?.map_err(TransferError::interrupted)? else {
-            return Ok(());
-        };
-        let skipped = to_skip.min(piece.len());
-        to_skip -= skipped;
-        drop(piece.split_to(skipped));
-        if piece.is_empty() {
-            continue;
-        }
+    let mut pieces = stream_body(response, skip);
+    while let Some(piece) = pieces.try_next().await? {
         let written = out.write_all(&piece).await;
         written.map_err(|cause| TransferError::Refused(cause.to_string()))?;
         let hashed = hashes.update(&piece).await;
@@ -217,4 +186,5 @@ async fn fetch_once(
         bar.set_position(hashes.offset);
         attempts.record_progress();
     }
+    Ok(())
 }

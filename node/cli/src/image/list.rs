@@ -50,10 +50,10 @@ pub(super) struct ListFilter {
 }
 
 /// Parses a `NAME=VALUE` argument.
-pub(crate) fn parse_pair(text: &str) -> Result<(String, String), String> {
+pub(crate) fn parse_pair(text: &str) -> anyhow::Result<(String, String)> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
-        _ => Err("expected NAME=VALUE".to_owned()),
+        _ => anyhow::bail!("expected NAME=VALUE"),
     }
 }
 

@@ -6,6 +6,7 @@ use reqwest::Method;
 use serde_json::{Map, Value};
 
 use super::list::parse_pair;
+use crate::output::CommandError;
 
 /// The attributes of a new image.
 #[derive(Debug, Args)]
@@ -46,7 +47,7 @@ impl NewImageArgs {
         client: &Client,
         name: Option<&str>,
         format: Option<&str>,
-    ) -> Result<Value, String> {
+    ) -> Result<Value, CommandError> {
         let mut body = Map::new();
         let mut put = |name: &str, value: Value| drop(body.insert(name.to_owned(), value));
         for (name, value) in &self.properties {
@@ -74,6 +75,7 @@ impl NewImageArgs {
             put("protected", true.into());
         }
         let body = Value::Object(body);
-        client.change(Method::POST, "/v2/images", Some(&body)).await
+        let created = client.change(Method::POST, "/v2/images", Some(&body)).await;
+        Ok(created?)
     }
 }

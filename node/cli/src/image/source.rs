@@ -8,47 +8,54 @@ use glimpse_format::virtual_disk_format;
 use http::header;
 use indicatif::ProgressBar;
 use reqwest::{Body, RequestBuilder, Response};
+use serde_json::Value;
 use tokio::{fs::File, io::AsyncSeekExt as _, sync::mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::data::stdio_file;
-use crate::output::print_message;
+use crate::{
+    output::{CommandError, print_message},
+    progress,
+};
 
 /// How long to wait for a server that neither accepts data nor responds. It is long because the server may have to
 /// write the whole image to another store before it responds.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The input of an upload.
+/// The input of an upload, with its running hashes and its progress bar.
 pub(super) struct UploadSource {
     file: File,
     /// The size, if the input is a regular file. Other inputs are read once, from their current position to the end.
     pub(super) size: Option<u64>,
     /// Whether the first read should warn if the data is not a raw disk.
-    pub(super) expects_raw: bool,
+    expects_raw: bool,
+    pub(super) hashes: Hashes,
+    pub(super) bar: ProgressBar,
+}
+
+/// Opens a file or standard input. Also returns the size of a regular file; the metadata of a device does not give one.
+pub(super) async fn open_input(path: &Path) -> Result<(File, Option<u64>), CommandError> {
+    if is_stdin(path) {
+        let file = stdio_file(std::io::stdin()).map_err(|cause| format!("stdin: {cause}"))?;
+        return Ok((file, None));
+    }
+    let failed = |cause| format!("{}: {cause}", path.display());
+    let file = File::open(path).await.map_err(failed)?;
+    let metadata = file.metadata().await.map_err(failed)?;
+    if metadata.is_dir() {
+        return Err(format!("{}: it is a directory", path.display()).into());
+    }
+    Ok((file, metadata.is_file().then_some(metadata.len())))
 }
 
 impl UploadSource {
-    pub(super) async fn open(path: &Path) -> Result<Self, String> {
-        if is_stdin(path) {
-            let file = stdio_file(std::io::stdin()).map_err(|cause| format!("stdin: {cause}"))?;
-            return Ok(Self {
-                file,
-                size: None,
-                expects_raw: false,
-            });
-        }
-        let failed = |cause| format!("{}: {cause}", path.display());
-        let file = File::open(path).await.map_err(failed)?;
-        let metadata = file.metadata().await.map_err(failed)?;
-        if metadata.is_dir() {
-            return Err(format!("{}: it is a directory", path.display()));
-        }
-        // Only a regular file has a known size; the metadata of a device does not give one.
-        let size = metadata.is_file().then_some(metadata.len());
+    pub(super) fn new(file: File, size: Option<u64>, image: &Value) -> Result<Self, CommandError> {
         Ok(Self {
             file,
             size,
-            expects_raw: false,
+            expects_raw: image["disk_format"] == "raw",
+            hashes: Hashes::start(image)?,
+            bar: progress::bytes_bar(size),
         })
     }
 
@@ -58,8 +65,6 @@ impl UploadSource {
         &mut self,
         mut request: RequestBuilder,
         range: Range<u64>,
-        hashes: &mut Hashes,
-        bar: &ProgressBar,
     ) -> Result<Response, TransferError> {
         if self.size.is_some() {
             request = request.header(header::CONTENT_LENGTH, range.end - range.start);
@@ -70,15 +75,16 @@ impl UploadSource {
             Some((piece, receiver))
         });
         let mut answer = std::pin::pin!(request.body(Body::wrap_stream(body)).send());
+        let bar = self.bar.clone();
         let stop = CancellationToken::new();
-        let mut pump = std::pin::pin!(self.pump(range, pieces, hashes, bar, &stop));
+        let mut pump = std::pin::pin!(self.pump(range, pieces, &stop));
         let mut pumping = true;
         let answer = loop {
             let before = bar.position();
             tokio::select! {
                 answer = &mut answer => break answer.map_err(TransferError::interrupted),
                 pumped = &mut pump, if pumping => {
-                    pumped.map_err(TransferError::Refused)?;
+                    pumped?;
                     pumping = false;
                 }
                 () = tokio::time::sleep(STALL_TIMEOUT) => {
@@ -103,10 +109,8 @@ impl UploadSource {
         &mut self,
         range: Range<u64>,
         pieces: mpsc::Sender<std::io::Result<Bytes>>,
-        hashes: &mut Hashes,
-        bar: &ProgressBar,
         stop: &CancellationToken,
-    ) -> Result<(), String> {
+    ) -> Result<(), TransferError> {
         let mut at = range.start;
         self.seek(at).await?;
         while at < range.end {
@@ -114,49 +118,45 @@ impl UploadSource {
             if piece.is_empty() {
                 return Ok(());
             }
-            let known = usize::try_from(hashes.offset - at).unwrap_or(usize::MAX);
+            let known = usize::try_from(self.hashes.offset - at).unwrap_or(usize::MAX);
             if known < piece.len() {
-                hashes.update(&piece.slice(known..)).await?;
+                let hashed = self.hashes.update(&piece.slice(known..)).await;
+                hashed.map_err(TransferError::Refused)?;
             }
             at += piece.len() as u64;
             let sent = stop.run_until_cancelled(pieces.send(Ok(piece))).await;
             if !matches!(sent, Some(Ok(()))) {
                 return Ok(());
             }
-            bar.set_position(at);
+            self.bar.set_position(at);
         }
         Ok(())
     }
 
     /// Advances the hashes to offset `to` by reading the input.
-    pub(super) async fn hash_to(
-        &mut self,
-        to: u64,
-        hashes: &mut Hashes,
-        bar: &ProgressBar,
-    ) -> Result<(), String> {
-        self.seek(hashes.offset).await?;
-        while hashes.offset < to {
-            hashes.update(&self.read(to - hashes.offset).await?).await?;
-            bar.set_position(hashes.offset);
+    pub(super) async fn hash_to(&mut self, to: u64) -> Result<(), TransferError> {
+        self.seek(self.hashes.offset).await?;
+        while self.hashes.offset < to {
+            let piece = self.read(to - self.hashes.offset).await?;
+            let hashed = self.hashes.update(&piece).await;
+            hashed.map_err(TransferError::Refused)?;
+            self.bar.set_position(self.hashes.offset);
         }
         Ok(())
     }
 
-    async fn seek(&mut self, to: u64) -> Result<(), String> {
+    async fn seek(&mut self, to: u64) -> Result<(), TransferError> {
         if self.size.is_some() {
-            let sought = self.file.seek(SeekFrom::Start(to)).await;
-            sought.map_err(|cause| format!("the data cannot be read: {cause}"))?;
+            let position = self.file.seek(SeekFrom::Start(to)).await;
+            position.map_err(read_error)?;
         }
         Ok(())
     }
 
     /// Reads the next buffer, which is empty at the end of the input. Fails if a regular file ends before its expected
     /// size.
-    async fn read(&mut self, max_bytes: u64) -> Result<Bytes, String> {
-        let mut piece = read_piece(&mut self.file)
-            .await
-            .map_err(|cause| format!("the data cannot be read: {cause}"))?;
+    async fn read(&mut self, max_bytes: u64) -> Result<Bytes, TransferError> {
+        let mut piece = read_piece(&mut self.file).await.map_err(read_error)?;
         if std::mem::take(&mut self.expects_raw)
             && let Some(format) = virtual_disk_format(&piece)
         {
@@ -165,13 +165,26 @@ impl UploadSource {
             ));
         }
         piece.truncate(usize::try_from(max_bytes).unwrap_or(usize::MAX));
-        match (self.size, piece.is_empty()) {
-            (Some(_), true) => Err("the file was truncated during the upload".to_owned()),
-            _ => Ok(piece),
+        if self.size.is_some() && piece.is_empty() {
+            let cause = "the file was truncated during the upload";
+            return Err(TransferError::Refused(cause.to_owned()));
         }
+        Ok(piece)
     }
 }
 
 pub(super) fn is_stdin(path: &Path) -> bool {
     path.as_os_str() == "-"
+}
+
+fn read_error(cause: std::io::Error) -> TransferError {
+    TransferError::Refused(format!("the data cannot be read: {cause}"))
+}
+
+/// Adds the header that selects the store of an upload.
+pub(super) fn with_store(request: RequestBuilder, store: Option<&str>) -> RequestBuilder {
+    match store {
+        Some(store) => request.header("x-image-meta-store", store),
+        None => request,
+    }
 }

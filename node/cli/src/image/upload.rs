@@ -6,12 +6,8 @@ use std::{
 };
 
 use clap::Args;
-use glimpse_client::{
-    Client,
-    transfer::{Hashes, TransferError},
-};
+use glimpse_client::{Client, resumable::ResumableUpload, transfer::TransferError};
 use http::header;
-use indicatif::ProgressBar;
 use reqwest::Method;
 use serde_json::Value;
 
@@ -19,8 +15,8 @@ use super::{
     data::{RetryArgs, verify},
     find::{find, id},
     record::NewImageArgs,
-    resume::Resumable,
-    source::{UploadSource, is_stdin},
+    resume::ResumableSender,
+    source::{UploadSource, is_stdin, open_input, with_store},
     upload_state::UploadStateFile,
 };
 use crate::{json::text, output::CommandError, progress};
@@ -45,7 +41,7 @@ impl Upload {
     /// Uploads and verifies the data, and returns the updated image record.
     pub(super) async fn run(&self, client: &Client) -> Result<Value, CommandError> {
         // Open the input first, so that an unreadable file leaves no image behind.
-        let mut source = UploadSource::open(&self.file).await?;
+        let (file, size) = open_input(&self.file).await?;
         let mut marker = match &self.image {
             None => self.key(client).and_then(|key| UploadStateFile::open(&key)),
             Some(_) => None,
@@ -57,25 +53,22 @@ impl Upload {
                 None => self.create(client).await?,
             },
         };
-        source.expects_raw = image["disk_format"] == "raw";
-        let mut hashes = Hashes::start(&image)?;
-        let bar = progress::bytes_bar(source.size);
-        let sent = self.send(client, &image, &mut source, &mut hashes, &mut marker, &bar);
-        let sent = sent.await;
-        bar.finish_and_clear();
+        let mut source = UploadSource::new(file, size, &image)?;
+        let sent = self.send(client, &image, &mut source, &mut marker).await;
+        source.bar.finish_and_clear();
         let path = format!("/v2/images/{}", id(&image));
         let verified = match sent {
             Ok(()) => {
                 let image = client.get(&path).await;
                 let hint = "the data was uploaded but not verified";
                 let image = image.map_err(|cause| format!("{cause} ({hint})"))?;
-                verify(hashes, &image).await.map(|()| image)
+                verify(source.hashes, &image).await.map(|()| image)
             }
             Err(TransferError::Cut(cause)) if marker.is_some() => {
                 let hint = "run the command again to resume";
                 return Err(CommandError::Failed(format!("{cause} ({hint})")));
             }
-            Err(error) => Err(error.cause()),
+            Err(error) => Err(CommandError::from(error)),
         };
         if verified.is_err() && self.image.is_none() {
             // The image was created only for this upload, so delete it.
@@ -84,7 +77,7 @@ impl Upload {
         if let Some(marker) = marker {
             marker.remove();
         }
-        Ok(verified?)
+        verified
     }
 
     async fn create(&self, client: &Client) -> Result<Value, CommandError> {
@@ -100,8 +93,9 @@ impl Upload {
         let name = self.file.file_stem().map(|name| name.to_string_lossy());
         let name = name.filter(|_| !is_stdin(&self.file));
         let _notice = progress::WaitNotice::start("the server to create the image");
-        let made = self.record.create(client, name.as_deref(), Some(&format));
-        Ok(made.await?)
+        self.record
+            .create(client, name.as_deref(), Some(&format))
+            .await
     }
 
     /// Sends the data, as a resumable upload if the server supports that and the size is known.
@@ -110,9 +104,7 @@ impl Upload {
         client: &Client,
         image: &Value,
         source: &mut UploadSource,
-        hashes: &mut Hashes,
         marker: &mut Option<UploadStateFile>,
-        bar: &ProgressBar,
     ) -> Result<(), TransferError> {
         let path = format!("/v2/images/{}", id(image));
         let store = self.store.as_deref();
@@ -120,21 +112,28 @@ impl Upload {
             if marker.is_some() && image["status"] == "active" {
                 // An earlier run sent all the data but was killed before verifying it. Send nothing, and only hash the
                 // file so that the caller can verify the image.
-                let hashed = source.hash_to(size, hashes, bar).await;
-                return hashed.map_err(TransferError::Refused);
+                return source.hash_to(size).await;
             }
-            let offered = Resumable::negotiate(client, &path, image, size).await;
-            if let Some(upload) = offered.map_err(TransferError::Cut)? {
+            let upload = ResumableUpload::new(client, &path);
+            if let Some(max_request_bytes) = upload.fetch_append_limit().await? {
                 if let Some(marker) = marker {
                     marker.record_image(id(image));
                 }
-                return upload.send(store, source, hashes, bar, &self.retry).await;
+                let sender = ResumableSender {
+                    upload,
+                    store,
+                    is_open: image["status"] == "saving",
+                    size,
+                    max_request_bytes,
+                    attempts: self.retry.start_attempts(),
+                };
+                return sender.send(source).await;
             }
         }
         if let Some(marker) = marker.take() {
             marker.remove();
         }
-        put(client, &format!("{path}/file"), store, source, hashes, bar).await
+        put(client, &format!("{path}/file"), store, source).await
     }
 
     /// Builds the key by which a rerun of the command recognizes this upload. It is made from the file's path, size and
@@ -154,7 +153,7 @@ impl Upload {
 async fn image_of_earlier_run(
     client: &Client,
     marker: Option<&mut UploadStateFile>,
-) -> Result<Option<Value>, String> {
+) -> Result<Option<Value>, CommandError> {
     let Some(id) = marker.and_then(UploadStateFile::image) else {
         return Ok(None);
     };
@@ -164,14 +163,11 @@ async fn image_of_earlier_run(
 }
 
 /// Stages a file for import.
-pub(super) async fn stage(client: &Client, image: &Value, file: &Path) -> Result<(), String> {
-    let mut source = UploadSource::open(file).await?;
+pub(super) async fn stage(client: &Client, image: &Value, file: &Path) -> Result<(), CommandError> {
+    let (file, size) = open_input(file).await?;
+    let mut source = UploadSource::new(file, size, image)?;
     let path = format!("/v2/images/{}/stage", id(image));
-    source.expects_raw = image["disk_format"] == "raw";
-    let mut hashes = Hashes::start(image)?;
-    let bar = progress::bytes_bar(source.size);
-    let put = put(client, &path, None, &mut source, &mut hashes, &bar);
-    put.await.map_err(TransferError::cause)
+    Ok(put(client, &path, None, &mut source).await?)
 }
 
 /// Sends all the data in a single `PUT` request.
@@ -180,17 +176,11 @@ async fn put(
     path: &str,
     store: Option<&str>,
     source: &mut UploadSource,
-    hashes: &mut Hashes,
-    bar: &ProgressBar,
 ) -> Result<(), TransferError> {
-    let mut request = client
-        .request(Method::PUT, path)
+    let request = with_store(client.request(Method::PUT, path), store)
         .header(header::CONTENT_TYPE, "application/octet-stream");
-    if let Some(store) = store {
-        request = request.header("x-image-meta-store", store);
-    }
     let all = 0..source.size.unwrap_or(u64::MAX);
-    let answer = source.send_range(request, all, hashes, bar).await?;
+    let answer = source.send_range(request, all).await?;
     match answer.status().is_success() {
         true => Ok(()),
         false => Err(TransferError::from_response(answer).await),

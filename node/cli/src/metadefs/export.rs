@@ -6,11 +6,15 @@ use glimpse_client::Client;
 use serde_json::{Map, Value};
 
 use super::{NamespaceResult, READ_ONLY, path};
+use crate::output::CommandError;
 
 /// Writes each namespace that is visible to the caller to its own file.
-pub(super) async fn run(client: &Client, directory: &Path) -> Result<Vec<NamespaceResult>, String> {
+pub(super) async fn run(
+    client: &Client,
+    directory: &Path,
+) -> Result<Vec<NamespaceResult>, CommandError> {
     if !directory.is_dir() {
-        return Err(format!("{}: no such directory", directory.display()));
+        return Err(format!("{}: no such directory", directory.display()).into());
     }
     let mut lines = Vec::new();
     let mut taken = BTreeSet::new();
@@ -18,7 +22,7 @@ pub(super) async fn run(client: &Client, directory: &Path) -> Result<Vec<Namespa
         let file = directory.join(file_name(&name, &mut taken));
         let written = match client.find(&path(&name, &[])).await? {
             Some(Value::Object(namespace)) => write(&file, namespace),
-            Some(_) => Err("the response is not a JSON object".to_owned()),
+            Some(_) => Err("the response is not a JSON object".into()),
             // The namespace was deleted after it was listed.
             None => continue,
         };
@@ -29,7 +33,7 @@ pub(super) async fn run(client: &Client, directory: &Path) -> Result<Vec<Namespa
 }
 
 /// Lists the names of all namespaces.
-async fn names(client: &Client) -> Result<Vec<String>, String> {
+async fn names(client: &Client) -> Result<Vec<String>, CommandError> {
     let first = "/v2/metadefs/namespaces?sort_key=namespace&sort_dir=asc";
     let all = client.list(first, "namespaces", usize::MAX).await?;
     let names = all.iter().filter_map(|one| one["namespace"].as_str());
@@ -55,7 +59,7 @@ fn file_name(namespace: &str, taken: &mut BTreeSet<String>) -> String {
 }
 
 /// Writes a namespace to a file atomically, without its server-generated fields.
-fn write(file: &Path, mut namespace: Map<String, Value>) -> Result<(), String> {
+fn write(file: &Path, mut namespace: Map<String, Value>) -> Result<(), CommandError> {
     namespace.retain(|name, _| !READ_ONLY.contains(&name.as_str()));
     for part in ["objects", "resource_type_associations"] {
         let items = namespace.get_mut(part).and_then(Value::as_array_mut);
@@ -71,7 +75,7 @@ fn write(file: &Path, mut namespace: Map<String, Value>) -> Result<(), String> {
     let new = file.with_extension("json.new");
     fs::write(&new, format!("{text}\n"))
         .and_then(|()| fs::rename(&new, file))
-        .map_err(|cause| cause.to_string())
+        .map_err(|cause| cause.to_string().into())
 }
 
 #[cfg(test)]

@@ -10,7 +10,10 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::{ConflictArgs, NAMESPACES, NamespaceResult, READ_ONLY, path};
-use crate::json::{items, text};
+use crate::{
+    json::{items, text},
+    output::CommandError,
+};
 
 /// The maximum size of a file, in bytes.
 const MAX_FILE_BYTES: u64 = 16 << 20;
@@ -20,7 +23,7 @@ pub(super) async fn run(
     client: &Client,
     paths: &[PathBuf],
     existing: &ConflictArgs,
-) -> Result<Vec<NamespaceResult>, String> {
+) -> Result<Vec<NamespaceResult>, CommandError> {
     let mut lines = Vec::new();
     for file in files(paths)? {
         let (namespace, result) = match read(&file) {
@@ -36,7 +39,7 @@ pub(super) async fn run(
 }
 
 /// Expands each directory among the paths into its `.json` files, sorted by name.
-fn files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
+fn files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, CommandError> {
     let mut found = Vec::new();
     for path in paths {
         let failed = |cause| format!("{}: {cause}", path.display());
@@ -52,10 +55,7 @@ fn files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
             }
         }
         if within.is_empty() {
-            return Err(format!(
-                "{}: the directory has no *.json file",
-                path.display()
-            ));
+            return Err(format!("{}: the directory has no *.json file", path.display()).into());
         }
         within.sort();
         found.extend(within);
@@ -64,15 +64,15 @@ fn files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
 }
 
 /// Reads a namespace, which is always a JSON object.
-fn read(file: &Path) -> Result<Value, String> {
+fn read(file: &Path) -> Result<Value, CommandError> {
     let json =
         glimpse_text::read_at_most(file, MAX_FILE_BYTES).map_err(|cause| cause.to_string())?;
     let value: Value = serde_json::from_str(&json).map_err(|cause| cause.to_string())?;
     let Value::Object(mut members) = value else {
-        return Err("not a JSON object".to_owned());
+        return Err("not a JSON object".into());
     };
     if members.get("namespace").map_or("", text).is_empty() {
-        return Err("the file has no namespace name".to_owned());
+        return Err("the file has no namespace name".into());
     }
     // Drop the nulls and read-only fields that another service's response or export may contain.
     members.retain(|name, value| !value.is_null() && !READ_ONLY.contains(&name.as_str()));
@@ -90,13 +90,13 @@ async fn load(
     name: &str,
     body: Value,
     existing: &ConflictArgs,
-) -> Result<&'static str, String> {
+) -> Result<&'static str, CommandError> {
     let Some(known) = client.find(&path(name, &[])).await? else {
         post(client, NAMESPACES, &body).await?;
         return Ok("created");
     };
     if !known.is_object() {
-        return Err("the response is not a JSON object".to_owned());
+        return Err("the response is not a JSON object".into());
     }
     if existing.overwrite {
         overwrite(client, name, &known, body).await?;
@@ -116,7 +116,7 @@ async fn overwrite(
     name: &str,
     known: &Value,
     mut body: Value,
-) -> Result<(), String> {
+) -> Result<(), CommandError> {
     let temporary = format!("glimpse-load-{:016x}", rand::random::<u64>());
     let attributes = replacement_attributes(&body, known);
     body["namespace"] = temporary.as_str().into();
@@ -124,10 +124,11 @@ async fn overwrite(
     unprotect(client, name, known).await?;
     let renamed = match client.change(Method::DELETE, &path(name, &[]), None).await {
         Ok(_) => put(client, &path(&temporary, &[]), &attributes).await,
-        Err(cause) => Err(cause),
+        Err(cause) => Err(cause.into()),
     };
-    renamed
-        .map_err(|cause| format!("{cause} (the new definitions are in the namespace {temporary})"))
+    renamed.map_err(|cause| {
+        format!("{cause} (the new definitions are in the namespace {temporary})").into()
+    })
 }
 
 /// Adds missing items to an existing namespace. With `prefer_new`, also replaces existing items.
@@ -137,7 +138,7 @@ async fn merge(
     known: &Value,
     new: &Value,
     prefer_new: bool,
-) -> Result<(), String> {
+) -> Result<(), CommandError> {
     let differs = |old: &Value, new: &Value| {
         let keys = ["prefix", "properties_target"];
         keys.into_iter().any(|key| old.get(key) != new.get(key))
@@ -196,18 +197,18 @@ async fn merge(
     Ok(())
 }
 
-async fn post(client: &Client, path: &str, body: &Value) -> Result<(), String> {
+async fn post(client: &Client, path: &str, body: &Value) -> Result<(), CommandError> {
     client.change(Method::POST, path, Some(body)).await?;
     Ok(())
 }
 
-async fn put(client: &Client, path: &str, body: &Value) -> Result<(), String> {
+async fn put(client: &Client, path: &str, body: &Value) -> Result<(), CommandError> {
     client.change(Method::PUT, path, Some(body)).await?;
     Ok(())
 }
 
 /// Clears a namespace's `protected` flag, so that it or its items can be deleted.
-async fn unprotect(client: &Client, name: &str, known: &Value) -> Result<(), String> {
+async fn unprotect(client: &Client, name: &str, known: &Value) -> Result<(), CommandError> {
     if known["protected"] != true {
         return Ok(());
     }

@@ -237,7 +237,7 @@ impl CommonArgs {
         &self,
         subject: &str,
         request: impl AsyncFn() -> Result<T, TransferError>,
-    ) -> Result<T, String> {
+    ) -> Result<T, CommandError> {
         let mut tries = RetryState::new(self.run_options(&RateArgs::default()), subject.to_owned());
         loop {
             let again = match request().await {

@@ -4,16 +4,13 @@
 use std::{collections::BTreeMap, path::Path, pin::pin, process::ExitCode, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
-use glimpse_client::{
-    replicate::{
-        copier::Copier,
-        dump::{Dump, VerifyMode},
-        endpoint::Endpoint,
-        meter::Meter,
-        record::Record,
-        report::{ImageReport, Outcome},
-    },
-    transfer::TransferError,
+use glimpse_client::replicate::{
+    copier::Copier,
+    dump::{Dump, VerifyMode},
+    endpoint::Endpoint,
+    meter::Meter,
+    record::Record,
+    report::{ImageReport, Outcome},
 };
 use glimpse_registry::image::ImageId;
 use indicatif::BinaryBytes;
@@ -69,7 +66,7 @@ pub(super) async fn dump(
     let (source, dump) = (scope.connect(source).await?, Dump(directory.to_owned()));
     let images = selected_images(&source, scope).await?;
     let claim = (!pace.dry_run).then(|| dump.lock());
-    let _claim = claim.transpose().map_err(TransferError::cause)?;
+    let _claim = claim.transpose()?;
     let meter = Meter::new(pace.rate.unwrap_or_default());
     let options = scope.run_options(pace);
     let sync = async |image: Record| {
@@ -88,7 +85,7 @@ pub(super) async fn load(
     scope: &CommonArgs,
 ) -> CommandResult {
     let dump = Dump(directory.to_owned());
-    let (mut images, mut lines) = dump.list().await.map_err(TransferError::cause)?;
+    let (mut images, mut lines) = dump.list().await?;
     images.retain(|image| scope.filter.matches(image));
     lines.retain(|line| scope.filter.may_match(&line.id));
     let target = scope.connect(target).await?;
@@ -133,7 +130,10 @@ async fn sync_sites(
     Ok((lines, copier.meter.transferred(), others))
 }
 
-async fn selected_images(source: &Endpoint, scope: &CommonArgs) -> Result<Vec<Record>, String> {
+async fn selected_images(
+    source: &Endpoint,
+    scope: &CommonArgs,
+) -> Result<Vec<Record>, CommandError> {
     let images = list_site(source, "source", scope).await?.into_values();
     Ok(images.filter(|image| scope.filter.matches(image)).collect())
 }
@@ -142,7 +142,7 @@ async fn list_site(
     site: &Endpoint,
     role: &str,
     scope: &CommonArgs,
-) -> Result<BTreeMap<ImageId, Record>, String> {
+) -> Result<BTreeMap<ImageId, Record>, CommandError> {
     let list = async || site.list(usize::MAX).await;
     scope
         .with_retries(&format!("listing the {role}"), list)
@@ -178,7 +178,7 @@ async fn process_images(
                 .await
             {
                 Ok(members) => image.members = members,
-                Err(cause) => return ImageReport::new(&image, Outcome::Failed, cause),
+                Err(cause) => return ImageReport::new(&image, Outcome::Failed, cause.to_string()),
             }
         }
         sync(image).await

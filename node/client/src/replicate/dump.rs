@@ -165,7 +165,7 @@ impl Dump {
         if !has_its_size || mode == VerifyMode::Size {
             return Ok(has_its_size);
         }
-        let hashes = hash(&mut file, &path, image).await?;
+        let hashes = Hashes::from_file(&image.image, &mut file, &path).await?;
         Ok(hashes.verify(&image.image).await.is_ok())
     }
 
@@ -209,7 +209,7 @@ impl Dump {
             // Without a known size there is no way to tell whether the file is complete, so start over.
             file.set_len(0).await.map_err(path_error(&part))?;
         }
-        let mut hashes = hash(&mut file, &part, image).await?;
+        let mut hashes = Hashes::from_file(&image.image, &mut file, &part).await?;
         let known = hashes.offset;
         if image.size().is_none_or(|size| known < size) {
             let mut pieces = source.read(image, known, None).await?;
@@ -273,19 +273,6 @@ impl Dump {
 
     fn path(&self, id: ImageId, extension: &str) -> PathBuf {
         self.0.join(format!("{id}.{extension}"))
-    }
-}
-
-/// Hashes a file from its current position to its end.
-async fn hash(file: &mut File, path: &Path, image: &Record) -> Result<Hashes, TransferError> {
-    let mut hashes = Hashes::start(&image.image).map_err(TransferError::Refused)?;
-    loop {
-        let piece = read_piece(file).await.map_err(path_error(path))?;
-        if piece.is_empty() {
-            return Ok(hashes);
-        }
-        let hashed = hashes.update(&piece).await;
-        hashed.map_err(TransferError::Refused)?;
     }
 }
 

@@ -4,15 +4,13 @@ use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use glimpse_cache::{Manifest, ManifestName, chunk_len};
 use glimpse_config::cloud::Cloud;
-use glimpse_protocol::{batch, delta_base};
+use glimpse_protocol::{batch, delta, delta_base};
 use glimpse_registry::image::ImageId;
 use http::{Method, StatusCode, header};
-use reqwest::{RequestBuilder, Response};
+use reqwest::RequestBuilder;
 use serde_json::{Map, Value, json};
-use tokio::time::{error::Elapsed, timeout};
 
 use super::{
     DataStream, Source,
@@ -21,7 +19,8 @@ use super::{
 use crate::{
     BufferedResponse, Client, ClientSetupError, Login, NO_IMAGE_API, StallPolicy, escape,
     header_text, page_items,
-    transfer::{STALL_TIMEOUT, TransferError},
+    resumable::ResumableUpload,
+    transfer::{TransferError, open_download, stream_body},
 };
 
 const PATCH: &str = "application/openstack-images-v2.1-json-patch";
@@ -199,6 +198,52 @@ impl Endpoint {
         Ok(name.and_then(|name| Manifest::decode(ManifestName(name), &response.body).ok()))
     }
 
+    pub(super) fn resumable(&self, id: ImageId) -> ResumableUpload<'_> {
+        ResumableUpload::new(&self.0, &path(id, ""))
+    }
+
+    /// Starts a resumable upload of `size` bytes. Returns false if the target refuses, for example for lack of space,
+    /// or cannot take deltas (bodies that refer to chunks it already has). The caller should then upload in a single
+    /// request, which either succeeds or reports the reason.
+    pub(super) async fn begin_resumable(
+        &self,
+        id: ImageId,
+        size: u64,
+    ) -> Result<bool, TransferError> {
+        // Declare the image's size, so that a server without resumable uploads rejects the empty body instead of
+        // storing it as the image data.
+        let with = |request: RequestBuilder| request.header("x-openstack-image-size", size);
+        let response = self.resumable(id).begin(with).await?;
+        if response.status != StatusCode::CREATED {
+            return Ok(false);
+        }
+        let takes_deltas = header_text(&response.headers, "accept-patch")
+            .is_some_and(|types| types.contains(delta::MEDIA_TYPE));
+        if !takes_deltas {
+            self.cancel_resumable(id).await?;
+        }
+        Ok(takes_deltas)
+    }
+
+    /// Returns how many bytes the target has received of an unfinished upload of `size` bytes, or `None` if there is no
+    /// such upload. Asking makes the target abort any request that is still writing to the upload.
+    pub(super) async fn resumable_offset(
+        &self,
+        id: ImageId,
+        size: u64,
+    ) -> Result<Option<u64>, TransferError> {
+        match self.resumable(id).fetch_status(size).await {
+            Ok(Some(status)) if status.is_open => Ok(Some(status.offset)),
+            Ok(_) | Err(TransferError::Refused(_)) => Ok(None),
+            Err(transient) => Err(transient),
+        }
+    }
+
+    /// Cancels the open upload, which returns the image to `queued`. Returns false if there was none.
+    pub async fn cancel_resumable(&self, id: ImageId) -> Result<bool, TransferError> {
+        self.resumable(id).cancel().await
+    }
+
     /// Sends a modifying request. Any status other than success is an error.
     async fn change(
         &self,
@@ -225,16 +270,6 @@ impl Endpoint {
         let response = self.0.call(method, path, with).await;
         response.map_err(TransferError::Cut)
     }
-
-    async fn download(&self, id: ImageId, range: Option<&str>) -> Result<Response, TransferError> {
-        let with = |request: RequestBuilder| match range {
-            Some(range) => request.header(header::RANGE, range),
-            None => request,
-        };
-        let path = path(id, "/file");
-        let opened = timeout(STALL_TIMEOUT, self.0.open(Method::GET, &path, with)).await;
-        opened.map_err(stall_error)?.map_err(TransferError::Cut)
-    }
 }
 
 #[async_trait]
@@ -247,10 +282,11 @@ impl Source for Endpoint {
     ) -> Result<DataStream, TransferError> {
         let last = end.map_or(String::new(), |end| end.saturating_sub(1).to_string());
         let range = (start > 0 || end.is_some()).then(|| format!("bytes={start}-{last}"));
-        let mut response = self.download(image.id, range.as_deref()).await?;
+        let path = path(image.id, "/file");
+        let mut response = open_download(&self.0, &path, range.as_deref()).await?;
         if range.is_some() && response.status() == StatusCode::BAD_REQUEST {
             // Most Glance stores do not support range requests, so download the whole image and skip to `start`.
-            response = self.download(image.id, None).await?;
+            response = open_download(&self.0, &path, None).await?;
         }
         let begins = response.headers().get(header::CONTENT_RANGE);
         let prefix = format!("bytes {start}-");
@@ -265,10 +301,7 @@ impl Source for Endpoint {
             }
             _ => return Err(TransferError::from_response(response).await),
         };
-        let pieces = stream::try_unfold((response, skip), next_piece);
-        Ok(pieces
-            .try_filter(|piece| std::future::ready(!piece.is_empty()))
-            .boxed())
+        Ok(stream_body(response, skip))
     }
 
     async fn manifest(&self, image: &Record) -> Result<Option<Manifest>, TransferError> {
@@ -291,23 +324,4 @@ impl Source for Endpoint {
         (response.status == StatusCode::OK && len == Ok(response.body.len()))
             .then(|| response.body.into())
     }
-}
-
-/// Reads the next piece of a response body, discarding the `skip` bytes that precede the requested range.
-async fn next_piece(
-    (mut response, skip): (Response, u64),
-) -> Result<Option<(Bytes, (Response, u64))>, TransferError> {
-    let piece = timeout(STALL_TIMEOUT, response.chunk()).await;
-    let piece = piece.map_err(stall_error)?;
-    Ok(piece.map_err(TransferError::interrupted)?.map(|piece| {
-        let skipped = skip.min(piece.len() as u64);
-        (piece.slice(skipped as usize..), (response, skip - skipped))
-    }))
-}
-
-fn stall_error(_: Elapsed) -> TransferError {
-    TransferError::Cut(format!(
-        "no data received for {} s",
-        STALL_TIMEOUT.as_secs()
-    ))
 }

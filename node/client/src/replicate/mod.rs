@@ -13,7 +13,6 @@ pub mod plan;
 mod range_reader;
 pub mod record;
 pub mod report;
-mod resumable;
 pub mod retry;
 mod send;
 

@@ -27,10 +27,12 @@ use super::{
     meter::Meter,
     range_reader::RangeReader,
     record::Record,
-    resumable::{CURRENT_UPLOAD_PATH, is_open},
     retry::RunOptions,
 };
-use crate::transfer::{Hashes, STALL_TIMEOUT, TransferError};
+use crate::{
+    resumable::is_open,
+    transfer::{Hashes, STALL_TIMEOUT, TransferError},
+};
 
 /// Maximum number of bytes of image data that pass through the rate limiter at a time.
 const MAX_PIECE_BYTES: usize = 256 << 10;
@@ -43,8 +45,6 @@ const MAX_CONCURRENT_FRAMES: usize = 8;
 /// added to the stall timeout, because a target stops reading while it copies chunks that it already has, and may not
 /// respond while it writes a whole image to its store.
 const MIN_TARGET_RATE: u64 = 4 << 20;
-
-const DATA: &str = "application/octet-stream";
 
 /// The upload of one image's data.
 pub(super) struct Transfer<'a> {
@@ -77,7 +77,7 @@ impl Transfer<'_> {
     /// Uploads all of the data. The last piece is held back until the data has been verified against the source's
     /// hashes.
     pub(super) async fn send_whole(&self) -> Result<(), TransferError> {
-        let mut request = self.request(Method::PUT, "/file", DATA);
+        let mut request = self.put_request("/file");
         if let Some(size) = self.image.size() {
             request = request.header(header::CONTENT_LENGTH, size);
         }
@@ -88,7 +88,7 @@ impl Transfer<'_> {
     /// Uploads the data as a delta, which includes only the chunks that the target lacks and refers to the others. The
     /// target verifies each chunk against its digest.
     pub(super) async fn send_delta(&self, entries: &[DeltaEntry]) -> Result<(), TransferError> {
-        let request = self.request(Method::PUT, "/glimpse/v1/delta", DATA);
+        let request = self.put_request("/glimpse/v1/delta");
         let (out, body) = mpsc::channel(QUEUE_CAPACITY);
         let writing = self.write_delta(&out, entries, 0);
         check_upload_response(self.exchange(request, body, writing).await?).await
@@ -103,10 +103,9 @@ impl Transfer<'_> {
         from: u64,
         hashes: &ExpectedHashes,
     ) -> Result<(), TransferError> {
-        let request = self
-            .request(Method::PATCH, CURRENT_UPLOAD_PATH, delta::MEDIA_TYPE)
-            .header("upload-offset", from)
-            .header("upload-complete", "?1")
+        let upload = self.target.resumable(self.image.id);
+        let request = upload
+            .append_request(from, true, delta::MEDIA_TYPE)
             .header(ExpectedHashes::HEADER, hashes.to_string());
         let (out, body) = mpsc::channel(QUEUE_CAPACITY);
         let writing = self.write_delta(&out, entries, from);
@@ -129,7 +128,7 @@ impl Transfer<'_> {
             return Err(error);
         };
         // If cancelling fails, the target eventually ends the upload itself.
-        drop(self.target.cancel_resumable(self.image.id).await);
+        drop(upload.cancel().await);
         Err(match from {
             0 => TransferError::Refused(cause),
             // The bytes from an earlier attempt may have caused the refusal, so retry from the start.
@@ -271,22 +270,22 @@ impl Transfer<'_> {
         STALL_TIMEOUT + Duration::from_secs(self.image.size().unwrap_or_default() / MIN_TARGET_RATE)
     }
 
-    fn request(&self, method: Method, below: &str, media_type: &str) -> RequestBuilder {
-        let request = self.target.0.request(method, &path(self.image.id, below));
-        let request = request.header(header::CONTENT_TYPE, media_type);
-        match self.image.size() {
-            Some(size) => request.header("x-openstack-image-size", size),
-            None => request,
-        }
+    fn put_request(&self, suffix: &str) -> RequestBuilder {
+        let path = path(self.image.id, suffix);
+        let request = self.target.0.request(Method::PUT, &path);
+        request.header(header::CONTENT_TYPE, "application/octet-stream")
     }
 
     /// Sends the request while `writing` produces its body.
     async fn exchange(
         &self,
-        request: RequestBuilder,
+        mut request: RequestBuilder,
         body: mpsc::Receiver<Option<Bytes>>,
         writing: impl Future<Output = Result<(), TransferError>>,
     ) -> Result<Response, TransferError> {
+        if let Some(size) = self.image.size() {
+            request = request.header("x-openstack-image-size", size);
+        }
         let body = stream::try_unfold(body, |mut body| async move {
             // If the channel closes before the `None` that ends the body, fail the request, so that the target does not
             // take a partial body for a complete one.

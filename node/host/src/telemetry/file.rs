@@ -8,6 +8,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
+use anyhow::anyhow;
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
 
@@ -22,13 +23,13 @@ struct LogFile {
     current: Mutex<Arc<File>>,
 }
 
-fn open_for_append(path: &Path) -> Result<Arc<File>, String> {
+fn open_for_append(path: &Path) -> anyhow::Result<Arc<File>> {
     let mut options = File::options();
     options.append(true).create(true).mode(0o640);
     // Without this flag, opening a named pipe would wait for a reader.
     options.custom_flags(OFlags::NONBLOCK.bits().cast_signed());
     let file = options.open(path).map(Arc::new);
-    file.map_err(|cause| format!("log.file: cannot open {}: {cause}", path.display()))
+    file.map_err(|cause| anyhow!("log.file: cannot open {}: {cause}", path.display()))
 }
 
 /// Opens `log.file` again, if it is set. If that fails, the log continues in the previous file. Blocks on disk I/O.
@@ -53,7 +54,7 @@ pub(super) struct FileSink {
 }
 
 impl FileSink {
-    pub(super) fn open(path: &Path) -> Result<Self, String> {
+    pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
         let log = Arc::new(LogFile {
             path: path.to_owned(),
             current: Mutex::new(open_for_append(path)?),

@@ -10,6 +10,7 @@ use std::{
     sync::atomic::Ordering,
 };
 
+use anyhow::anyhow;
 use glimpse_text::terminal::escape_inline;
 use serde_json::{Map, Value};
 
@@ -28,12 +29,12 @@ pub(super) struct JournalSink {
 
 impl JournalSink {
     /// Fails if no journal listens at `path`.
-    pub(super) fn open(path: &Path) -> Result<Self, String> {
+    pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
         let socket = UnixDatagram::unbound()
             .and_then(|probe| probe.connect(path))
             .and_then(|()| UnixDatagram::unbound())
             .map_err(|cause| {
-                format!("log.journal: cannot connect to {}: {cause}", path.display())
+                anyhow!("log.journal: cannot connect to {}: {cause}", path.display())
             })?;
         Ok(Self {
             socket,

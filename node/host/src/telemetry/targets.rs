@@ -64,7 +64,7 @@ const MOVED: &[(&str, &str)] = &[
     ("glimpse_host::clock", "glimpse_node::clock"),
     ("glimpse_host::data_dir", "glimpse_node::data_dir"),
     ("glimpse_host::overload", "glimpse_node::overload"),
-    ("glimpse_format::qemu_img", "glimpse_node::jobs::convert"),
+    ("glimpse_host::qemu_img", "glimpse_node::jobs::convert"),
     ("glimpse_host::telemetry", "glimpse_node::telemetry"),
     ("glimpse_host::tls", "glimpse_node::tls"),
     ("glimpse_http", "glimpse_node::http"),

@@ -17,114 +17,59 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use sha2::digest::DynDigest;
 use tokio::sync::{mpsc, oneshot};
 
-/// A value of `api.hashing_algorithm`, named as in Python's `hashlib`, which Glance uses. The variable-length hashes
-/// (`shake_128`, `shake_256`) are left out; in Glance they fail on the first upload.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Algorithm {
-    /// The MD5 hash algorithm, named `md5`.
-    Md5,
-    /// The SHA-1 hash algorithm, named `sha1`.
-    Sha1,
-    /// The SHA-224 hash algorithm, named `sha224`.
-    Sha224,
-    /// The SHA-256 hash algorithm, named `sha256`.
-    Sha256,
-    /// The SHA-384 hash algorithm, named `sha384`.
-    Sha384,
-    /// The SHA-512 hash algorithm, named `sha512`.
-    Sha512,
-    /// The SHA-512/224 hash algorithm, named `sha512_224`.
-    Sha512_224,
-    /// The SHA-512/256 hash algorithm, named `sha512_256`.
-    Sha512_256,
-    /// The SHA3-224 hash algorithm, named `sha3_224`.
-    Sha3_224,
-    /// The SHA3-256 hash algorithm, named `sha3_256`.
-    Sha3_256,
-    /// The SHA3-384 hash algorithm, named `sha3_384`.
-    Sha3_384,
-    /// The SHA3-512 hash algorithm, named `sha3_512`.
-    Sha3_512,
-    /// The BLAKE2b hash algorithm, named `blake2b`.
-    Blake2b,
-    /// The BLAKE2s hash algorithm, named `blake2s`.
-    Blake2s,
+/// Generates [`Algorithm`] from rows of `Variant = "name", hexadecimal digits, hasher;`.
+macro_rules! algorithms {
+    ($($variant:ident = $name:literal, $digits:literal, $hasher:ty;)*) => {
+        /// A value of `api.hashing_algorithm`, named as in Python's `hashlib`, which Glance uses. The variable-length
+        /// hashes (`shake_128`, `shake_256`) are left out; in Glance they fail on the first upload.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum Algorithm {
+            $(#[doc = concat!("The hash algorithm `", $name, "`.")] $variant,)*
+        }
+
+        impl Algorithm {
+            /// All supported algorithms.
+            pub const ALL: [Self; 14] = [$(Self::$variant,)*];
+
+            /// Returns the name used in the configuration and in `os_hash_algo`.
+            pub const fn as_str(self) -> &'static str {
+                match self { $(Self::$variant => $name,)* }
+            }
+
+            /// Returns the length of a digest in hexadecimal digits.
+            pub const fn hex_digits(self) -> usize {
+                match self { $(Self::$variant => $digits,)* }
+            }
+
+            /// Creates a hasher for this algorithm.
+            pub fn start(self) -> Box<dyn DynDigest> {
+                match self { $(Self::$variant => Box::new(<$hasher>::default()),)* }
+            }
+        }
+    };
+}
+
+algorithms! {
+    Md5 = "md5", 32, md5::Md5;
+    Sha1 = "sha1", 40, sha1::Sha1;
+    Sha224 = "sha224", 56, sha2::Sha224;
+    Sha256 = "sha256", 64, sha2::Sha256;
+    Sha384 = "sha384", 96, sha2::Sha384;
+    Sha512 = "sha512", 128, sha2::Sha512;
+    Sha512_224 = "sha512_224", 56, sha2::Sha512_224;
+    Sha512_256 = "sha512_256", 64, sha2::Sha512_256;
+    Sha3_224 = "sha3_224", 56, sha3::Sha3_224;
+    Sha3_256 = "sha3_256", 64, sha3::Sha3_256;
+    Sha3_384 = "sha3_384", 96, sha3::Sha3_384;
+    Sha3_512 = "sha3_512", 128, sha3::Sha3_512;
+    Blake2b = "blake2b", 128, blake2::Blake2b512;
+    Blake2s = "blake2s", 64, blake2::Blake2s256;
 }
 
 impl Algorithm {
-    /// All supported algorithms.
-    pub const ALL: [Self; 14] = [
-        Self::Md5,
-        Self::Sha1,
-        Self::Sha224,
-        Self::Sha256,
-        Self::Sha384,
-        Self::Sha512,
-        Self::Sha512_224,
-        Self::Sha512_256,
-        Self::Sha3_224,
-        Self::Sha3_256,
-        Self::Sha3_384,
-        Self::Sha3_512,
-        Self::Blake2b,
-        Self::Blake2s,
-    ];
-
-    /// Returns the name used in the configuration and in `os_hash_algo`.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Md5 => "md5",
-            Self::Sha1 => "sha1",
-            Self::Sha224 => "sha224",
-            Self::Sha256 => "sha256",
-            Self::Sha384 => "sha384",
-            Self::Sha512 => "sha512",
-            Self::Sha512_224 => "sha512_224",
-            Self::Sha512_256 => "sha512_256",
-            Self::Sha3_224 => "sha3_224",
-            Self::Sha3_256 => "sha3_256",
-            Self::Sha3_384 => "sha3_384",
-            Self::Sha3_512 => "sha3_512",
-            Self::Blake2b => "blake2b",
-            Self::Blake2s => "blake2s",
-        }
-    }
-
-    /// Returns the length of a digest in hexadecimal digits.
-    pub const fn hex_digits(self) -> usize {
-        match self {
-            Self::Md5 => 32,
-            Self::Sha1 => 40,
-            Self::Sha224 | Self::Sha512_224 | Self::Sha3_224 => 56,
-            Self::Sha256 | Self::Sha512_256 | Self::Sha3_256 | Self::Blake2s => 64,
-            Self::Sha384 | Self::Sha3_384 => 96,
-            Self::Sha512 | Self::Sha3_512 | Self::Blake2b => 128,
-        }
-    }
-
     /// Returns the algorithm with this name, if any.
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|a| a.as_str() == name)
-    }
-
-    /// Creates a hasher for this algorithm.
-    pub fn start(self) -> Box<dyn DynDigest> {
-        match self {
-            Self::Md5 => Box::new(md5::Md5::default()),
-            Self::Sha1 => Box::new(sha1::Sha1::default()),
-            Self::Sha224 => Box::new(sha2::Sha224::default()),
-            Self::Sha256 => Box::new(sha2::Sha256::default()),
-            Self::Sha384 => Box::new(sha2::Sha384::default()),
-            Self::Sha512 => Box::new(sha2::Sha512::default()),
-            Self::Sha512_224 => Box::new(sha2::Sha512_224::default()),
-            Self::Sha512_256 => Box::new(sha2::Sha512_256::default()),
-            Self::Sha3_224 => Box::new(sha3::Sha3_224::default()),
-            Self::Sha3_256 => Box::new(sha3::Sha3_256::default()),
-            Self::Sha3_384 => Box::new(sha3::Sha3_384::default()),
-            Self::Sha3_512 => Box::new(sha3::Sha3_512::default()),
-            Self::Blake2b => Box::new(blake2::Blake2b512::default()),
-            Self::Blake2s => Box::new(blake2::Blake2s256::default()),
-        }
     }
 }
 

@@ -73,19 +73,14 @@ impl<K: Ord + Hash> RetryTable<K> {
 
     /// Returns the failed items that may be retried now.
     pub fn due(&self) -> impl Iterator<Item = &K> {
-        self.retries
-            .failures
-            .keys()
-            .filter(|item| self.is_due(item))
+        let items = self.retries.failures.keys();
+        items.filter(|item| self.is_due(item))
     }
 
     /// Returns the time of the earliest retry.
     pub fn next_due(&self) -> Option<Instant> {
-        self.retries
-            .failures
-            .values()
-            .map(|failing| failing.due)
-            .min()
+        let failures = self.retries.failures.values();
+        failures.map(|failing| failing.due).min()
     }
 
     /// Returns the items that have failed too many times in a row.
