@@ -145,16 +145,16 @@ impl CacheClient<'_> {
     /// query string, which may be just `?`.
     async fn request(&self, method: Method, path: &str) -> Result<Value, CommandError> {
         let path = format!("/v2/cache{path}&everywhere={}", !self.local_only);
-        let changes = method != Method::GET;
-        let answer = self.client.call(method, &path, |request| request).await?;
-        let missed = answer.headers.get("x-glimpse-missed-nodes");
+        let is_change = method != Method::GET;
+        let response = self.client.call(method, &path, |request| request).await?;
+        let missed = response.headers.get("x-glimpse-missed-nodes");
         if let Some(missed) = missed.and_then(|names| names.to_str().ok()) {
             print_message(&format!(
                 "these nodes did not carry out the request: {missed}"
             ));
-            self.incomplete.set(self.incomplete.get() || changes);
+            self.incomplete.set(self.incomplete.get() || is_change);
         }
-        Ok(answer.json()?)
+        Ok(response.json()?)
     }
 
     /// Queues an image for caching and, unless `no_wait` is set, waits for the fetch to finish.
@@ -192,9 +192,9 @@ impl CacheClient<'_> {
             false => id(&find(self.client, what).await?).to_owned(),
         };
         let path = format!("/explain/{what}?");
-        let answer = self.request(Method::GET, &path).await?;
-        let nodes = items(&answer["explained"]);
-        Ok(output.print(&answer, 0, || nodes.map(format_explanation).collect()))
+        let response = self.request(Method::GET, &path).await?;
+        let nodes = items(&response["explained"]);
+        Ok(output.print(&response, 0, || nodes.map(format_explanation).collect()))
     }
 
     async fn list(&self, output: Output) -> CommandResult {
@@ -218,8 +218,8 @@ impl CacheClient<'_> {
                 return Ok(Some(is_cached.then_some(()).ok_or_else(dropped)));
             }
             if let Some(row) = items(&state["partial_images"]).find(is_this_image) {
-                let (held, all) = (&row["chunks_cached"], &row["chunks"]);
-                bar.set_message(format!("{held} of {all} chunks"));
+                let (cached_chunks, all) = (&row["chunks_cached"], &row["chunks"]);
+                bar.set_message(format!("{cached_chunks} of {all} chunks"));
             }
             Ok(None)
         });
@@ -231,8 +231,11 @@ impl CacheClient<'_> {
 fn format_explanation(report: &Value) -> String {
     let field = |key: &str| escape_inline(text(&report[key]));
     let mut lines = format!("{}: image {}", field("node"), text(&report["image_id"]));
-    if let Some(held) = report["held"].as_u64() {
-        lines += &format!(", {}", describe_hits(held, report["missed"].as_u64()));
+    if let Some(cached_chunks) = report["held"].as_u64() {
+        lines += &format!(
+            ", {}",
+            describe_hits(cached_chunks, report["missed"].as_u64())
+        );
     } else if let Some(missed) = report["missed"].as_u64() {
         // Older nodes report only the number of misses.
         lines += &format!(", chunk misses: {missed}");
@@ -290,11 +293,11 @@ fn format_list(state: &Value) -> String {
 }
 
 /// Describes how many chunks of a download were cache hits. `missed` is `None` if the download bypassed the cache.
-fn describe_hits(held: u64, missed: Option<u64>) -> String {
-    match (held, missed) {
+fn describe_hits(cached_chunks: u64, missed: Option<u64>) -> String {
+    match (cached_chunks, missed) {
         (_, None) => "bypassed the cache".to_owned(),
         (1, Some(0)) => "its only chunk was a cache hit".to_owned(),
-        (held, Some(0)) => format!("all {held} chunks were cache hits"),
-        (held, Some(missed)) => format!("chunk hits: {held}, misses: {missed}"),
+        (cached_chunks, Some(0)) => format!("all {cached_chunks} chunks were cache hits"),
+        (cached_chunks, Some(missed)) => format!("chunk hits: {cached_chunks}, misses: {missed}"),
     }
 }

@@ -54,12 +54,12 @@ pub fn run(command: &HoldCommand) -> CommandResult {
     let notice = WaitNotice::start(format!(
         "the node at {admin}; in a cluster, it needs a quorum"
     ));
-    let (status, answer) = admin.call(&request, ADMIN_TIMEOUT + admin.registry_timeout)?;
+    let (status, response) = admin.call(&request, ADMIN_TIMEOUT + admin.registry_timeout)?;
     drop(notice);
-    let error = || text(&answer["error"]).to_owned();
+    let error = || text(&response["error"]).to_owned();
     match status {
         200 => {}
-        404 if answer["error"].is_null() => {
+        404 if response["error"].is_null() => {
             let message = "the node runs a version that cannot list or end holds";
             return Err(CommandError::Failed(message.to_owned()));
         }
@@ -69,19 +69,19 @@ pub fn run(command: &HoldCommand) -> CommandResult {
     let table = || match command.action {
         Action::List => columns_with_header(
             "IMAGE STATUS SIZE EXPIRES PROJECTS",
-            items(&answer).map(row),
+            items(&response).map(row),
         ),
         Action::End { .. } => String::new(),
     };
-    Ok(command.common.output().print(&answer, 0, table))
+    Ok(command.common.output().print(&response, 0, table))
 }
 
-fn row(held: &Value) -> Vec<String> {
+fn row(hold: &Value) -> Vec<String> {
     vec![
-        text(&held["image"]).to_owned(),
-        text(&held["status"]).to_owned(),
-        HumanBytes(held["size"].as_u64().unwrap_or(0)).to_string(),
-        text(&held["expires_at"]).to_owned(),
-        Vec::from_iter(items(&held["projects"]).map(text)).join(", "),
+        text(&hold["image"]).to_owned(),
+        text(&hold["status"]).to_owned(),
+        HumanBytes(hold["size"].as_u64().unwrap_or(0)).to_string(),
+        text(&hold["expires_at"]).to_owned(),
+        Vec::from_iter(items(&hold["projects"]).map(text)).join(", "),
     ]
 }

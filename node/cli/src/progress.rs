@@ -90,12 +90,12 @@ pub(crate) async fn poll_until_done<T>(
     poll: impl AsyncFn(&ProgressBar) -> Result<Option<T>, CommandError>,
 ) -> Result<T, CommandError> {
     let bar = spinner("the server to finish");
-    let mut answered = Instant::now();
+    let mut last_response_at = Instant::now();
     loop {
         match poll(&bar).await {
             Ok(Some(end)) => return Ok(end),
-            Ok(None) => answered = Instant::now(),
-            Err(cause) if answered.elapsed() > POLL_FAILURE_TIMEOUT => return Err(cause),
+            Ok(None) => last_response_at = Instant::now(),
+            Err(cause) if last_response_at.elapsed() > POLL_FAILURE_TIMEOUT => return Err(cause),
             Err(_) => {}
         }
         tokio::time::sleep(POLL_INTERVAL).await;

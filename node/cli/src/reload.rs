@@ -15,17 +15,17 @@ use crate::{
 
 /// Runs `glimpse reload`.
 pub fn run(options: &AdminOptions) -> ExitCode {
-    let (code, answer) = match options.listener() {
+    let (code, response) = match options.listener() {
         Ok(admin) => request_reload(&admin),
         Err(error) => (error.code(), json!({"error": error.to_string()})),
     };
     match (
         options.output(),
-        answer.get("error").and_then(Value::as_str),
+        response.get("error").and_then(Value::as_str),
     ) {
-        (Output::Json, _) => print_json(&answer, code),
+        (Output::Json, _) => print_json(&response, code),
         (Output::Table, Some(cause)) => fail(code, &cause),
-        (Output::Table, None) => print(&table(&answer), code),
+        (Output::Table, None) => print(&table(&response), code),
     }
 }
 
@@ -39,11 +39,11 @@ fn request_reload(admin: &AdminListener) -> (u8, Value) {
     }
     let _notice = WaitNotice::start(format!("{admin} to reload its configuration"));
     match admin.call_node_or_edge("POST /reload", ADMIN_TIMEOUT) {
-        Ok((200, answer)) => (0, answer),
+        Ok((200, response)) => (0, response),
         // The node rejected its configuration. It reads the file itself, which may differ from the one loaded here or
         // have changed since.
-        Ok((400, answer)) => (EXIT_USAGE, answer),
-        Ok((_, answer)) if answer["error"].is_string() => (1, answer),
+        Ok((400, response)) => (EXIT_USAGE, response),
+        Ok((_, response)) if response["error"].is_string() => (1, response),
         Ok((status, _)) => {
             let error = format!("{admin} returned status {status}");
             (1, json!({"error": error}))
@@ -52,8 +52,8 @@ fn request_reload(admin: &AdminListener) -> (u8, Value) {
     }
 }
 
-fn table(answer: &Value) -> String {
-    let keys = |list: &str| items(&answer[list]).filter_map(Value::as_str);
+fn table(response: &Value) -> String {
+    let keys = |list: &str| items(&response[list]).filter_map(Value::as_str);
     let applied = keys("applied").map(|key| format!("applied  {key}\n"));
     let restart =
         keys("restart").map(|key| format!("restart  {key}: has changed and needs a restart\n"));

@@ -114,9 +114,9 @@ async fn list(
 
 /// Returns an image's tasks, newest first. The list is empty if the service does not expose tasks.
 pub(crate) async fn image_tasks(client: &Client, image: &str) -> Result<Vec<Value>, CommandError> {
-    let answer = client.find(&format!("/v2/images/{image}/tasks")).await?;
-    let answer = answer.unwrap_or_default();
-    let mut tasks: Vec<Value> = items(&answer["tasks"]).cloned().collect();
+    let response = client.find(&format!("/v2/images/{image}/tasks")).await?;
+    let response = response.unwrap_or_default();
+    let mut tasks: Vec<Value> = items(&response["tasks"]).cloned().collect();
     tasks.sort_by(|a, b| b["created_at"].as_str().cmp(&a["created_at"].as_str()));
     Ok(tasks)
 }
@@ -133,13 +133,16 @@ pub(crate) async fn follow(
     }
     let followed = progress::poll_until_done(async |bar| {
         let tasks = image_tasks(client, image).await?;
-        let Some(now) = tasks.into_iter().find(|now| now["id"] == task["id"]) else {
+        let Some(current) = tasks
+            .into_iter()
+            .find(|current| current["id"] == task["id"])
+        else {
             return Ok(Some(Err(
                 "the task no longer exists, so its result is unknown",
             )));
         };
-        bar.set_message(escape_inline(text(&now["message"])));
-        Ok(has_ended(&now).then_some(Ok(now)))
+        bar.set_message(escape_inline(text(&current["message"])));
+        Ok(has_ended(&current).then_some(Ok(current)))
     });
     Ok(followed.await?.map_err(str::to_owned)?)
 }

@@ -96,8 +96,8 @@ pub fn run(command: &WorkerCommand) -> CommandResult {
     drop(notice);
     let workers = match response {
         (200, Value::Array(workers)) => workers,
-        (400 | 404, answer) => return Err(CommandError::Usage(cell(&answer["error"]))),
-        (_, answer) => return Err(CommandError::Failed(cell(&answer["error"]))),
+        (400 | 404, body) => return Err(CommandError::Usage(cell(&body["error"]))),
+        (_, body) => return Err(CommandError::Failed(cell(&body["error"]))),
     };
     let text = || match matches!(command.action, Action::Show(_) | Action::Set { .. }) {
         true => Vec::from_iter(workers.iter().cloned().map(format_details)).join("\n"),

@@ -232,15 +232,17 @@ impl Hashes {
         let (md5, hash) = digests.map_err(|cause| cause.to_string())?;
         let text = |key: &str| image[key].as_str().filter(|text| !text.is_empty());
         let same_kind = text("os_hash_algo") == Some(self.algorithm.as_str());
-        let (name, own, its) = match (text("os_hash_value"), text("checksum")) {
-            (Some(its), _) if same_kind => (self.algorithm.as_str(), hex::encode(hash), its),
-            (_, Some(its)) => ("md5", hex::encode(md5), its),
+        let (name, actual, expected) = match (text("os_hash_value"), text("checksum")) {
+            (Some(expected), _) if same_kind => {
+                (self.algorithm.as_str(), hex::encode(hash), expected)
+            }
+            (_, Some(expected)) => ("md5", hex::encode(md5), expected),
             (_, None) => return Ok(false),
         };
-        match own.eq_ignore_ascii_case(its) {
+        match actual.eq_ignore_ascii_case(expected) {
             true => Ok(true),
             false => Err(format!(
-                "hash mismatch: the {name} of the data is {own}, but the image record has {its}"
+                "hash mismatch: the {name} of the data is {actual}, but the image record has {expected}"
             )),
         }
     }

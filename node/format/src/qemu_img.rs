@@ -215,10 +215,10 @@ async fn qemu_img(
         }
         (child.wait().await, output)
     };
-    let Ok((ended, output)) = tokio::time::timeout(limits.wall, work).await else {
+    let Ok((exit_status, output)) = tokio::time::timeout(limits.wall, work).await else {
         bail!("The conversion took too long.");
     };
-    match ended {
+    match exit_status {
         Ok(status) if status.success() => Ok(output),
         Ok(status) => {
             // Operators may name this released target in `log.level`.
@@ -238,10 +238,10 @@ mod tests {
     #[test]
     fn what_names_another_file_is_not_converted() {
         let allowed = ["streamOptimized".to_owned()];
-        let judge = |info: &Value, source| validate_info(info, source, &allowed);
+        let validate = |info: &Value, source| validate_info(info, source, &allowed);
         let good = json!({"format": "qcow2", "virtual-size": 7});
-        assert_eq!(judge(&good, "qcow2").unwrap(), 7);
-        assert!(judge(&good, "raw").is_err());
+        assert_eq!(validate(&good, "qcow2").unwrap(), 7);
+        assert!(validate(&good, "raw").is_err());
         for bad in [
             json!({"format": "qcow2", "virtual-size": 7, "backing-filename": "/etc/passwd"}),
             json!({"format": "qcow2", "virtual-size": 7, "full-backing-filename": "x"}),
@@ -249,13 +249,13 @@ mod tests {
                    "format-specific": {"data": {"data-file": "/etc/passwd"}}}),
             json!({"format": "qcow2"}),
         ] {
-            assert!(judge(&bad, "qcow2").is_err(), "{bad}");
+            assert!(validate(&bad, "qcow2").is_err(), "{bad}");
         }
         let vmdk = |kind: &str| {
             json!({"format": "vmdk", "virtual-size": 7,
                    "format-specific": {"data": {"create-type": kind}}})
         };
-        assert_eq!(judge(&vmdk("streamOptimized"), "vmdk").unwrap(), 7);
-        assert!(judge(&vmdk("monolithicFlat"), "vmdk").is_err());
+        assert_eq!(validate(&vmdk("streamOptimized"), "vmdk").unwrap(), 7);
+        assert!(validate(&vmdk("monolithicFlat"), "vmdk").is_err());
     }
 }

@@ -129,10 +129,10 @@ impl CacheAudit {
     /// through all cache slots takes, and warns when that starts to exceed `cache.audit_interval`.
     pub fn record(&mut self, audited: Audited, metrics: &Metrics) {
         self.walk.next += audited.slots;
-        let takes = self.walk.duration(Instant::now());
-        let seconds = i64::try_from(takes.as_secs()).unwrap_or(i64::MAX);
+        let walk_time = self.walk.duration(Instant::now());
+        let seconds = i64::try_from(walk_time.as_secs()).unwrap_or(i64::MAX);
         metrics.cache_audit_walk.set(seconds);
-        let is_too_slow = takes > self.walk.interval;
+        let is_too_slow = walk_time > self.walk.interval;
         if is_too_slow && !self.is_too_slow {
             tracing::warn!(
                 "the cache cannot be verified within cache.audit_interval; raise cache.audit_rate"
@@ -234,12 +234,12 @@ mod tests {
         let begun = Instant::now();
         let mut walk = WalkSchedule::new(interval, begun);
         let (mut visited, mut now) = (Vec::new(), begun);
-        let (mut longest, mut most) = (Duration::ZERO, 0);
+        let (mut longest, mut largest_batch) = (Duration::ZERO, 0);
         for step in 0..3000 {
             now = begun + MIN_BATCH_INTERVAL * step;
             visited.resize(slot_count(step) as usize, now);
             let due = walk.due_slots(now, slot_count(step), || busy);
-            most = most.max(due);
+            largest_batch = largest_batch.max(due);
             for slot in walk.next..walk.next + due {
                 let before = std::mem::replace(&mut visited[slot as usize], now);
                 longest = longest.max(now - before);
@@ -247,7 +247,10 @@ mod tests {
             walk.next += due;
         }
         let overdue = visited.iter().map(|before| now - *before);
-        (longest.max(overdue.max().unwrap_or_default()), most)
+        (
+            longest.max(overdue.max().unwrap_or_default()),
+            largest_batch,
+        )
     }
 
     #[test]
@@ -273,10 +276,10 @@ mod tests {
 
     #[test]
     fn visits_are_spread_evenly_over_the_walk() {
-        let (_, most) = longest_wait(Duration::from_secs(60), |_| 4500, false);
+        let (_, largest_batch) = longest_wait(Duration::from_secs(60), |_| 4500, false);
         assert!(
-            (10..=12).contains(&most),
-            "{most} in one go, and 10 on the average"
+            (10..=12).contains(&largest_batch),
+            "{largest_batch} in one go, and 10 on the average"
         );
     }
 

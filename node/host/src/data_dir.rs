@@ -112,24 +112,24 @@ impl DataDir {
         Self::open_as(root, now, None)
     }
 
-    /// Opens and locks the directory. A new directory gets the cluster and node IDs in `founder`, or new random IDs.
+    /// Opens and locks the directory. A new directory gets the cluster and node IDs in `initial`, or new random IDs.
     pub fn open_as(
         root: &Path,
         now: Duration,
-        founder: Option<InitialIdentity>,
+        initial: Option<InitialIdentity>,
     ) -> Result<Self, DataDirError> {
         if read_identity(root)?.is_none() && root.join(MEMBERS).exists() {
             return Err(DataDirError::JoinCut {
                 dir: root.to_owned(),
             });
         }
-        Self::create_or_open(root, now, founder)
+        Self::create_or_open(root, now, initial)
     }
 
     fn create_or_open(
         root: &Path,
         now: Duration,
-        founder: Option<InitialIdentity>,
+        initial: Option<InitialIdentity>,
     ) -> Result<Self, DataDirError> {
         // Run all checks before writing, so that a directory of an unknown format stays untouched.
         match check_owner(root) {
@@ -147,9 +147,9 @@ impl DataDir {
         let identity = match read_identity(root)? {
             Some(identity) => identity,
             None => {
-                let made = create(root, now, founder)?;
+                let created = create(root, now, initial)?;
                 tracing::warn!(data_dir = %root.display(), "created a new data directory");
-                made
+                created
             }
         };
         let has_registry = has_registry(root)?;
@@ -257,9 +257,9 @@ impl DataDir {
 
     /// Durably saves the state of a registry import. Call this before `root` is initialized as a data directory, or a
     /// node that starts meanwhile could create an empty registry there.
-    pub fn keep_import(root: &Path, kept: &impl Serialize) -> Result<(), DataDirError> {
+    pub fn keep_import(root: &Path, state: &impl Serialize) -> Result<(), DataDirError> {
         make_folder(root)?;
-        write(root, IMPORT, kept)
+        write(root, IMPORT, state)
     }
 
     /// Abandons `glimpse registry import`. The imported tables serve as the node's local copy of the database again.
@@ -297,13 +297,13 @@ impl DataDir {
     pub fn make_member(
         root: &Path,
         now: Duration,
-        founder: InitialIdentity,
+        initial: InitialIdentity,
         members: &impl Serialize,
     ) -> Result<(), DataDirError> {
         check_no_foreign_files(root)?;
         make_folder(root)?;
         Self::keep_members(root, members)?;
-        Self::create_or_open(root, now, Some(founder)).map(drop)
+        Self::create_or_open(root, now, Some(initial)).map(drop)
     }
 
     /// Durably saves the cluster's CA in `root`, which need not exist or be initialized yet.
@@ -418,17 +418,17 @@ fn check_no_foreign_files(root: &Path) -> Result<(), DataDirError> {
 fn create(
     root: &Path,
     now: Duration,
-    founder: Option<InitialIdentity>,
+    initial: Option<InitialIdentity>,
 ) -> Result<Identity, DataDirError> {
     for folder in FOLDERS {
         make_folder(&root.join(folder))?;
     }
-    let founder = founder.unwrap_or_else(InitialIdentity::of_new_cluster);
+    let initial = initial.unwrap_or_else(InitialIdentity::of_new_cluster);
     let identity = Identity {
         version: FORMAT_VERSION,
-        cluster_id: founder.cluster_id,
-        is_founding: founder.is_founding,
-        raft_id: founder.raft_id,
+        cluster_id: initial.cluster_id,
+        is_founding: initial.is_founding,
+        raft_id: initial.raft_id,
         created_at: now.as_secs(),
         requires_admin_token: true,
         formats: formats(),

@@ -88,7 +88,7 @@ pub fn start(config: &LogConfig) -> Result<FlushGuard, String> {
         LogFormat::Auto => is_terminal,
     };
     let filter = filter(config).map_err(|cause| format!("log.level: {cause}"))?;
-    let accesses = filter.would_enable(ACCESS, &Level::INFO);
+    let logs_access = filter.would_enable(ACCESS, &Level::INFO);
     let sink = open_sink(config).map_err(|error| error.to_string())?;
     let (writer, guard) = LogWriter::start(config.buffer, sink);
     let shared = Arc::clone(&writer.0);
@@ -106,7 +106,7 @@ pub fn start(config: &LogConfig) -> Result<FlushGuard, String> {
     if set.is_err() {
         tracing::debug!("logging is already set up");
     } else {
-        access::set(shared, human, accesses);
+        access::set(shared, human, logs_access);
         let _: Result<(), _> = FILTER.set(handle);
     }
     Ok(guard)

@@ -246,8 +246,11 @@ mod tests {
         let first = certificate.config();
         assert!(certificate.reload().is_none());
         std::fs::write(&key, "no key").unwrap();
-        let told = certificate.reload().unwrap().unwrap_err().to_string();
-        assert!(told.ends_with("no private key in PEM format"), "{told}");
+        let message = certificate.reload().unwrap().unwrap_err().to_string();
+        assert!(
+            message.ends_with("no private key in PEM format"),
+            "{message}"
+        );
         assert!(certificate.reload().is_none());
         assert!(Arc::ptr_eq(&first, &certificate.config()));
         write(folder.path());

@@ -19,17 +19,17 @@ const SIZE_UNITS: [(&str, u32); 5] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("K
 /// Parses a size: an integer with an optional unit, which defaults to bytes. KB, MB, GB and TB are powers of 1024 too,
 /// as in Glance.
 pub fn parse_size(text: &str) -> Result<u64, String> {
-    let wrong = || format!("{text:?} is not a valid size: use a value such as \"20GiB\"");
+    let invalid = || format!("{text:?} is not a valid size: use a value such as \"20GiB\"");
     let text = text.trim();
     let (number, unit) = split_while(text, char::is_ascii_digit);
-    let number: u64 = number.parse().map_err(|_| wrong())?;
+    let number: u64 = number.parse().map_err(|_| invalid())?;
     let shift = match unit.trim().to_ascii_lowercase().as_str() {
         "" | "b" => 0,
         "k" | "kb" | "kib" => 10,
         "m" | "mb" | "mib" => 20,
         "g" | "gb" | "gib" => 30,
         "t" | "tb" | "tib" => 40,
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
     number
         .checked_mul(1 << shift)
@@ -71,20 +71,20 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 
 /// Parses a duration such as "1h30m", and also accepts zero ("0s").
 fn parse_duration_or_zero(text: &str) -> anyhow::Result<Duration> {
-    let wrong = || anyhow!("{text:?} is not a valid duration: use a value such as \"30s\"");
+    let invalid = || anyhow!("{text:?} is not a valid duration: use a value such as \"30s\"");
     let mut rest = text.trim();
     if rest.is_empty() {
-        return Err(wrong());
+        return Err(invalid());
     }
     let mut total = 0_u64;
     while !rest.is_empty() {
         let (number, tail) = split_while(rest, char::is_ascii_digit);
-        let number: u64 = number.parse().map_err(|_| wrong())?;
+        let number: u64 = number.parse().map_err(|_| invalid())?;
         let (unit, tail) = split_while(tail, char::is_ascii_alphabetic);
         let (_, scale) = DURATION_UNITS
             .into_iter()
             .find(|(name, _)| *name == unit)
-            .ok_or_else(wrong)?;
+            .ok_or_else(invalid)?;
         total = number
             .checked_mul(scale)
             .and_then(|part| total.checked_add(part))

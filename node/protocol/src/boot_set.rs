@@ -37,10 +37,10 @@ impl BootSet {
     /// Returns the chunks that at least half of the boots read, ordered by how early they were read.
     pub fn chunks(&self) -> Vec<u32> {
         let mut reads = HashMap::new();
-        for (place, index) in self.boots.iter().flat_map(|boot| boot.iter().enumerate()) {
-            let (count, earliest) = reads.entry(*index).or_insert((0, place));
+        for (position, index) in self.boots.iter().flat_map(|boot| boot.iter().enumerate()) {
+            let (count, earliest) = reads.entry(*index).or_insert((0, position));
             *count += 1;
-            *earliest = place.min(*earliest);
+            *earliest = position.min(*earliest);
         }
         reads.retain(|_, (count, _)| *count * 2 >= self.boots.len());
         let mut chunks: Vec<_> = reads.into_iter().collect();

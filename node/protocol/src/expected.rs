@@ -33,7 +33,9 @@ impl ExpectedHashes {
 
     /// Returns whether the computed MD5 and `algorithm` digests match. Expected hashes of other algorithms are ignored.
     pub fn matches(&self, digests: &Digests, algorithm: Algorithm) -> bool {
-        let agrees = |name: &str, own: &String| self.0.get(name).is_none_or(|told| told == own);
+        let agrees = |name: &str, actual: &String| {
+            self.0.get(name).is_none_or(|expected| expected == actual)
+        };
         agrees("md5", &digests.md5) && agrees(algorithm.as_str(), &digests.hash)
     }
 }

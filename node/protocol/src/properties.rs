@@ -318,7 +318,7 @@ mod tests {
 
     #[test]
     fn a_file_that_cannot_be_enforced_is_refused() {
-        for (document, said) in [
+        for (document, expected_text) in [
             (json!([]), "not a JSON object"),
             (json!({"properties": []}), "`properties`"),
             (json!({"properties": {}, "required": "a"}), "`required`"),
@@ -338,7 +338,7 @@ mod tests {
             (json!({"a": {"minimum": 1}}), "\"minimum\""),
         ] {
             let refusal = Properties::parse(document.clone()).unwrap_err();
-            assert!(refusal.contains(said), "{document}: {refusal}");
+            assert!(refusal.contains(expected_text), "{document}: {refusal}");
         }
     }
 

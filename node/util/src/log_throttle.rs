@@ -11,10 +11,10 @@ pub struct LogThrottle {
 }
 
 impl LogThrottle {
-    /// Creates a throttle that allows at most one message in each interval `every`.
-    pub fn new(every: Duration) -> Self {
+    /// Creates a throttle that allows at most one message in each `interval`.
+    pub fn new(interval: Duration) -> Self {
         Self {
-            interval: every,
+            interval,
             last_logged: None,
             suppressed: 0,
         }
@@ -23,8 +23,8 @@ impl LogThrottle {
     /// Counts one event. If it is time to log, returns the number of events since the last message.
     pub fn record(&mut self, now: Instant) -> Option<u64> {
         self.suppressed += 1;
-        let lately = |said| now.saturating_duration_since(said) < self.interval;
-        if self.last_logged.is_some_and(lately) {
+        let is_recent = |logged_at| now.saturating_duration_since(logged_at) < self.interval;
+        if self.last_logged.is_some_and(is_recent) {
             return None;
         }
         self.last_logged = Some(now);

@@ -14,22 +14,22 @@ pub struct MinRateMeter {
 
 impl MinRateMeter {
     /// Records that `bytes` arrived after a wait of `waited`. Each time the waits add up to `window`, checks the
-    /// average rate, and fails with the measured totals if it is below `least` bytes per second.
+    /// average rate, and fails with the measured totals if it is below `min_rate` bytes per second.
     pub fn add(
         &mut self,
         waited: Duration,
         bytes: usize,
         window: Duration,
-        least: u64,
+        min_rate: u64,
     ) -> Result<(), Self> {
         self.bytes = self.bytes.saturating_add(bytes as u64);
         self.time = self.time.saturating_add(waited);
         if self.time < window {
             return Ok(());
         }
-        let came = std::mem::take(self);
-        match u128::from(came.bytes) * 1000 < u128::from(least) * came.time.as_millis() {
-            true => Err(came),
+        let measured = std::mem::take(self);
+        match u128::from(measured.bytes) * 1000 < u128::from(min_rate) * measured.time.as_millis() {
+            true => Err(measured),
             false => Ok(()),
         }
     }
@@ -43,16 +43,16 @@ mod tests {
     fn who_brings_too_little_in_a_window_is_too_slow_whatever_came_before() {
         let window = Duration::from_secs(10);
         let wait = Duration::from_secs(6);
-        let mut pace = MinRateMeter::default();
-        assert_eq!(pace.add(wait, 1_000_000, window, 100), Ok(()));
-        assert_eq!(pace.add(wait, 0, window, 100), Ok(()));
-        assert_eq!(pace.add(wait, 1199, window, 100), Ok(()));
-        let came = MinRateMeter {
+        let mut meter = MinRateMeter::default();
+        assert_eq!(meter.add(wait, 1_000_000, window, 100), Ok(()));
+        assert_eq!(meter.add(wait, 0, window, 100), Ok(()));
+        assert_eq!(meter.add(wait, 1199, window, 100), Ok(()));
+        let measured = MinRateMeter {
             bytes: 1199,
             time: wait * 2,
         };
-        assert_eq!(pace.add(wait, 0, window, 100), Err(came));
+        assert_eq!(meter.add(wait, 0, window, 100), Err(measured));
         // A minimum of 0 accepts any rate.
-        assert_eq!(pace.add(wait * 2, 0, window, 0), Ok(()));
+        assert_eq!(meter.add(wait * 2, 0, window, 0), Ok(()));
     }
 }

@@ -46,8 +46,8 @@ pub fn run(command: &BootSetCommand) -> CommandResult {
     if matches!(command, BootSetCommand::Learn(_)) {
         query_edge(&admin, "POST /boot-sets/learn")?;
     }
-    let answer = query_edge(&admin, "GET /boot-sets")?;
-    let mut sets: Vec<&Value> = items(&answer["boot_sets"]).collect();
+    let response = query_edge(&admin, "GET /boot-sets")?;
+    let mut sets: Vec<&Value> = items(&response["boot_sets"]).collect();
     if let Some(image) = image {
         sets.retain(|set| set["image"] == image.to_string());
         if sets.is_empty() {
@@ -61,7 +61,7 @@ pub fn run(command: &BootSetCommand) -> CommandResult {
 fn query_edge(admin: &AdminListener, request: &str) -> Result<Value, CommandError> {
     let _notice = WaitNotice::start(format!("the edge at {admin}"));
     match admin.call_node_or_edge(request, 6 * ADMIN_TIMEOUT)? {
-        (200..300, answer) => Ok(answer),
+        (200..300, response) => Ok(response),
         (404, _) => Err(format!("the server at {admin} is not an edge").into()),
         (other, _) => Err(format!("{admin} returned HTTP {other}").into()),
     }

@@ -118,10 +118,10 @@ impl Prefetch {
                 wait_until(at).await;
             }
             let bars = MultiProgress::new();
-            let each = edges
+            let runs = edges
                 .iter()
                 .map(|edge| self.run_at_edge(*edge, part, &bars));
-            let outcomes: Result<Vec<_>, _> = join_all(each).await.into_iter().collect();
+            let outcomes: Result<Vec<_>, _> = join_all(runs).await.into_iter().collect();
             let outcomes: Vec<_> = outcomes?.into_iter().flatten().collect();
             Ok(report(&outcomes, self.server.output()))
         });
@@ -166,12 +166,12 @@ impl Prefetch {
         done: &mut HashSet<String>,
         bars: &MultiProgress,
     ) -> Vec<PrefetchOutcome> {
-        let (images, missed) = self.choice.images(client).await;
+        let (images, failed_lookups) = self.choice.images(client).await;
         let edge = client.base();
-        let missed = missed
+        let failed_lookups = failed_lookups
             .into_iter()
             .map(|it| PrefetchOutcome::failed(edge, it.name_or_id, it.cause));
-        let mut outcomes: Vec<_> = missed.collect();
+        let mut outcomes: Vec<_> = failed_lookups.collect();
         for image in &images {
             let (id, name) = (id(image).to_owned(), text(&image["name"]).to_owned());
             if done.contains(&id) {
@@ -218,10 +218,10 @@ impl Prefetch {
 async fn fetch(client: &Client, path: &str, bar: &ProgressBar) -> Result<u64, CommandError> {
     let mut response = client.open(Method::POST, path, |request| request).await?;
     if response.status() != StatusCode::OK {
-        let answer = read_response(response).await?;
-        let cause = answer.json().err();
-        let cause = cause.unwrap_or_else(|| answer.status.to_string());
-        return Err(CommandError::Failed(match answer.status {
+        let buffered = read_response(response).await?;
+        let cause = buffered.json().err();
+        let cause = cause.unwrap_or_else(|| buffered.status.to_string());
+        return Err(CommandError::Failed(match buffered.status {
             // The image was just found, so a 404 suggests that the server lacks this route.
             StatusCode::NOT_FOUND => {
                 format!("the server may not be an edge; select one with --edge ({cause})")

@@ -43,11 +43,11 @@ impl ImageSelection {
     /// Returns the current records of the selected images, without duplicates, and the lookups that failed. A failed
     /// lookup does not affect the others.
     pub(crate) async fn images(&self, client: &Client) -> (Vec<Value>, Vec<FailedLookup>) {
-        let (mut found, mut missed) = (Vec::new(), Vec::new());
+        let (mut found, mut failed_lookups) = (Vec::new(), Vec::new());
         for name_or_id in &self.images {
             match find(client, name_or_id).await {
                 Ok(image) => found.push(image),
-                Err(cause) => missed.push(FailedLookup {
+                Err(cause) => failed_lookups.push(FailedLookup {
                     name_or_id: name_or_id.clone(),
                     cause,
                 }),
@@ -56,7 +56,7 @@ impl ImageSelection {
         if self.all || self.visibility.is_some() || !self.properties.is_empty() {
             match self.matching(client).await {
                 Ok(images) => found.extend(images),
-                Err(cause) => missed.push(FailedLookup {
+                Err(cause) => failed_lookups.push(FailedLookup {
                     name_or_id: String::new(),
                     cause: cause.to_string(),
                 }),
@@ -64,7 +64,7 @@ impl ImageSelection {
         }
         let mut seen = HashSet::new();
         found.retain(|image| seen.insert(id(image).to_owned()));
-        (found, missed)
+        (found, failed_lookups)
     }
 
     async fn matching(&self, client: &Client) -> Result<Vec<Value>, CommandError> {

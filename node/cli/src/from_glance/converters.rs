@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn values_are_written_in_our_units() {
-        for (write, value, written) in [
+        for (convert, value, written) in [
             (storage_quota as ValueConverter, "10 GB", "10GiB"),
             (storage_quota, "7", "7B"),
             (bytes, "1099511627776", "1TiB"),
@@ -155,7 +155,7 @@ mod tests {
             (mode, "0", ""),
             (file_uri, "file:///tmp/staging/", "/tmp/staging/"),
         ] {
-            assert_eq!(write(value), Ok(written.into()), "{value}");
+            assert_eq!(convert(value), Ok(written.into()), "{value}");
         }
         assert_eq!(quota("-7"), Ok((-1).into()));
         assert_eq!(ports("[80, 443]"), Ok(vec![80, 443].into()));
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn what_is_wrong_is_told_without_the_value() {
-        for write in [
+        for convert in [
             integer as ValueConverter,
             boolean,
             ports,
@@ -172,8 +172,8 @@ mod tests {
             mode,
             file_uri,
         ] {
-            let told = write("hunter2").unwrap_err().to_string();
-            assert!(!told.contains("hunter2"), "{told}");
+            let message = convert("hunter2").unwrap_err().to_string();
+            assert!(!message.contains("hunter2"), "{message}");
         }
     }
 }

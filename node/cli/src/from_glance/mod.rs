@@ -138,10 +138,10 @@ fn add_single_options(options: &Options, stores: &[stores::GlanceStore], draft: 
         let is_read_elsewhere = stores.iter().any(|store| store.uses_option(group, name))
             || account::is_login_option(name) && logins.iter().any(|login| login == group);
         let row = table::find(group, name).filter(|_| table::has_group(group));
-        let is_carried = row.is_some_and(|row| {
+        let is_converted = row.is_some_and(|row| {
             matches!(row.conversion, Conversion::Key(..) | Conversion::Combined)
         });
-        if (is_read_elsewhere || is_carried)
+        if (is_read_elsewhere || is_converted)
             && let Some(cause) = options.reference_error(group, name)
         {
             let why = format!("{cause}; the value is used literally");

@@ -113,8 +113,8 @@ fn definition(options: &Options, group: &str, name: &str) -> Option<&'static Opt
 }
 
 fn is_collection(row: &OptionRow) -> bool {
-    if let Conversion::Key(_, write) = row.conversion {
-        let gives_array = |empty: &str| write(empty).is_ok_and(|value| value.is_array());
+    if let Conversion::Key(_, convert) = row.conversion {
+        let gives_array = |empty: &str| convert(empty).is_ok_and(|value| value.is_array());
         return gives_array("") || gives_array("[]");
     }
     table::REPEATABLE.contains(&row.name) || OTHER_COLLECTIONS.contains(&row.name)

@@ -72,13 +72,13 @@ impl OptionRow {
             Combined => {}
             Removed => draft.dropped(source, REMOVED),
             Key(..) | Dropped(_) | Lost(_) if is_default => {}
-            Key(key, write) => match write(value) {
-                Ok(value) if write(self.default).is_ok_and(|default| default == value) => {}
+            Key(key, convert) => match convert(value) {
+                Ok(value) if convert(self.default).is_ok_and(|default| default == value) => {}
                 Ok(value) => return Some((key, value)),
                 // The list lacks its brackets. Convert it anyway, because dropping it would lift the restriction it
                 // sets.
                 Err(why @ types::ValueError::NoBrackets) if !value.trim().is_empty() => {
-                    let list = write(&format!("[{}]", value.trim().trim_matches(['[', ']'])));
+                    let list = convert(&format!("[{}]", value.trim().trim_matches(['[', ']'])));
                     let why = match list.is_ok() {
                         true => format!("{why}; it is converted as if it had them"),
                         false => why.to_string(),

@@ -116,7 +116,7 @@ fn value<'a>(table: &'a toml::Table, key: &str) -> Option<&'a toml::Value> {
 
 #[test]
 fn a_file_without_words_means_all_addresses_and_no_tokens() {
-    let (table, said, _) = run_conversion("");
+    let (table, messages, _) = run_conversion("");
     assert_eq!(
         value(&table, "api.listen").unwrap().as_str(),
         Some("0.0.0.0:9292")
@@ -127,7 +127,8 @@ fn a_file_without_words_means_all_addresses_and_no_tokens() {
         Some(true)
     );
     assert!(
-        said.iter()
+        messages
+            .iter()
             .any(|line| line.contains("[paste_deploy] flavor"))
     );
     let store = &table["stores"][0];
@@ -137,12 +138,12 @@ fn a_file_without_words_means_all_addresses_and_no_tokens() {
 
 #[test]
 fn what_says_the_default_is_neither_carried_nor_told() {
-    let (table, said, lost) = run_conversion(
+    let (table, messages, lost) = run_conversion(
         "[glance_store]\nstores = file\n[DEFAULT]\nimage_tag_quota = 128\nscrub_time = 0\n\
          delayed_delete = False\n[import_filtering_opts]\nallowed_ports = [80, 443]\n",
     );
     assert!(value(&table, "limits").is_none() && value(&table, "import").is_none());
-    assert_eq!(said.len(), 1, "{said:?}");
+    assert_eq!(messages.len(), 1, "{messages:?}");
     assert!(!lost);
 }
 
@@ -166,19 +167,24 @@ fn deleted_data_is_kept_until_the_scrubber_would_come() {
 
 #[test]
 fn what_changes_something_is_told_before_what_does_not() {
-    let (_, said, lost) = run_conversion(
+    let (_, messages, lost) = run_conversion(
         "[glance_store]\nstores = file\n[DEFAULT]\nca_file = /secret/path\nlog_config_append = /secret/path\n\
          workers = 4\nno_such_option = 1\nimage_tag_quota = hunter2\n",
     );
     assert!(lost);
-    let starts = |word: &str| said.iter().filter(|line| line.starts_with(word)).count();
+    let starts = |word: &str| {
+        messages
+            .iter()
+            .filter(|line| line.starts_with(word))
+            .count()
+    };
     assert_eq!(
         (starts("lost"), starts("dropped"), starts("note")),
         (2, 3, 1),
-        "{said:#?}"
+        "{messages:#?}"
     );
-    assert!(said[0].starts_with("lost"), "{said:#?}");
-    assert!(!said.join("\n").contains("hunter2") && !said.join("\n").contains("secret"));
+    assert!(messages[0].starts_with("lost"), "{messages:#?}");
+    assert!(!messages.join("\n").contains("hunter2") && !messages.join("\n").contains("secret"));
 }
 
 #[test]
@@ -217,7 +223,7 @@ fn what_this_version_does_not_know_is_taken_out_by_name() {
     assert_eq!(stores.len(), 1);
     assert_eq!(stores[0]["name"].as_str(), Some("second"));
     assert!(stores[0].get("no_such_key").is_none());
-    let said = draft.report_lines().join("\n");
+    let messages = draft.report_lines().join("\n");
     for option in [
         "[DEFAULT] no_such_option",
         "[DEFAULT] debug",
@@ -225,22 +231,22 @@ fn what_this_version_does_not_know_is_taken_out_by_name() {
         "[second] no_such_option",
     ] {
         assert!(
-            said.contains(&format!("lost     {option}: ")),
-            "{option}: {said}"
+            messages.contains(&format!("lost     {option}: ")),
+            "{option}: {messages}"
         );
     }
 }
 
 #[test]
 fn import_and_policy_are_carried_with_their_options() {
-    let (table, said, lost) = run_conversion(
+    let (table, messages, lost) = run_conversion(
         "[glance_store]\nstores = file\n[DEFAULT]\nbind_host = 127.0.0.1\n\
          enabled_import_methods = ['web-download', 'copy-image']\n\
          [image_import_opts]\nimage_import_plugins = ['no_op', 'image_conversion']\n\
          [inject_metadata_properties]\ninject = a:b, c:d\n[image_conversion]\noutput_format = qcow2\n\
          [task]\ntask_time_to_live = 2\n[oslo_policy]\nremote_timeout = 7\n",
     );
-    assert!(said.is_empty() && !lost, "{said:?}");
+    assert!(messages.is_empty() && !lost, "{messages:?}");
     for (key, expected) in [
         ("import.methods", "[\"web-download\", \"copy-image\"]"),
         ("import.plugins", "[\"no_op\", \"image_conversion\"]"),
@@ -260,8 +266,8 @@ fn the_key_manager_is_carried_if_it_is_barbican() {
          backend = castellan.key_manager.barbican_key_manager.BarbicanKeyManager\n\
          [barbican]\nbarbican_endpoint = https://keys.example.org:9311\nverify_ssl = false\n\
          barbican_endpoint_type = internal\n";
-    let (table, said, lost) = run_conversion(&format!("{begin}{barbican}"));
-    assert!(said.is_empty() && !lost, "{said:?}");
+    let (table, messages, lost) = run_conversion(&format!("{begin}{barbican}"));
+    assert!(messages.is_empty() && !lost, "{messages:?}");
     for (key, expected) in [
         ("key_manager.endpoint", "\"https://keys.example.org:9311\""),
         ("key_manager.insecure", "true"),
@@ -269,10 +275,10 @@ fn the_key_manager_is_carried_if_it_is_barbican() {
     ] {
         assert_eq!(value(&table, key).unwrap().to_string(), expected, "{key}");
     }
-    let (_, said, lost) = run_conversion(&format!("{begin}[key_manager]\nbackend = vault\n"));
+    let (_, messages, lost) = run_conversion(&format!("{begin}[key_manager]\nbackend = vault\n"));
     assert!(
-        lost && said[0].contains("[key_manager] backend"),
-        "{said:?}"
+        lost && messages[0].contains("[key_manager] backend"),
+        "{messages:?}"
     );
 }
 
@@ -308,17 +314,19 @@ fn several_directories_and_proxies_are_carried() {
 fn the_service_user_is_carried_however_it_is_told() {
     let begin = "[glance_store]\nstores = file\n[DEFAULT]\nbind_host = 127.0.0.1\n\
                  [paste_deploy]\nflavor = keystone\n[keystone_authtoken]\n";
-    let told = |options: &str| {
-        let (table, said, lost) = run_conversion(&format!("{begin}{options}"));
-        assert!(said.is_empty() && !lost, "{said:?}");
+    let convert_account = |options: &str| {
+        let (table, messages, lost) = run_conversion(&format!("{begin}{options}"));
+        assert!(messages.is_empty() && !lost, "{messages:?}");
         let keystone = value(&table, "auth.keystone").unwrap().clone();
         move |key: &str| keystone.get(key).map(|value| value.to_string())
     };
-    let by_ids = told("user_id = u1\nproject_id = p1\npassword = x\nenforce_token_bind = strict\n");
+    let by_ids = convert_account(
+        "user_id = u1\nproject_id = p1\npassword = x\nenforce_token_bind = strict\n",
+    );
     assert_eq!(by_ids("user_id").as_deref(), Some("\"u1\""));
     assert_eq!(by_ids("project_id").as_deref(), Some("\"p1\""));
     assert_eq!(by_ids("enforce_token_bind").as_deref(), Some("\"strict\""));
-    let in_domains = told(
+    let in_domains = convert_account(
         "username = glance\npassword = x\nproject_name = service\nuser_domain_id = d1\n\
          default_domain_id = d2\ndefault_domain_name = Others\n",
     );
@@ -328,7 +336,7 @@ fn the_service_user_is_carried_however_it_is_told() {
         in_domains("user_domain_name").as_deref(),
         Some("\"Others\"")
     );
-    let by_credential = told(
+    let by_credential = convert_account(
         "auth_type = v3applicationcredential\napplication_credential_name = c\nusername = glance\n\
          user_domain_name = D\napplication_credential_secret = x\n",
     );
@@ -338,10 +346,13 @@ fn the_service_user_is_carried_however_it_is_told() {
     );
     assert_eq!(by_credential("user_domain_name").as_deref(), Some("\"D\""));
     // With this setting, no token would ever be accepted.
-    let (_, said, lost) = run_conversion(&format!(
+    let (_, messages, lost) = run_conversion(&format!(
         "{begin}password = x\nenforce_token_bind = required\n"
     ));
-    assert!(lost && said[0].contains("enforce_token_bind"), "{said:?}");
+    assert!(
+        lost && messages[0].contains("enforce_token_bind"),
+        "{messages:?}"
+    );
 }
 
 #[test]
@@ -369,11 +380,14 @@ fn the_environment_is_laid_over_the_files() {
 fn a_pipeline_of_ones_own_opens_no_door() {
     let tokens = "[keystone_authtoken]\nauth_url = http://k\nusername = u\npassword = p\n";
     for own in ["flavor = custom", "config_file = /etc/glance/mine.ini"] {
-        let (table, said, lost) = run_conversion(&format!("[paste_deploy]\n{own}\n{tokens}"));
+        let (table, messages, lost) = run_conversion(&format!("[paste_deploy]\n{own}\n{tokens}"));
         let mode = value(&table, "auth.mode").unwrap();
         assert_eq!(mode.as_str(), Some("keystone"), "{own}");
         assert_eq!(value(&table, "auth.allow_insecure"), None, "{own}");
-        assert!(lost && said[0].contains("[paste_deploy]"), "{said:?}");
+        assert!(
+            lost && messages[0].contains("[paste_deploy]"),
+            "{messages:?}"
+        );
     }
 }
 
@@ -389,12 +403,12 @@ fn what_a_file_makes_empty_is_not_taken_for_unsaid() {
 
 #[test]
 fn what_the_reference_does_without_a_word_is_said_here() {
-    let (table, said, lost) = run_conversion(
+    let (table, messages, lost) = run_conversion(
         "[DEFAULT]\nbind_host = 127.0.0.1\napi_limit_max = 10\nenabled_backends = Fast:file\n\
          [glance_store]\ndefault_backend = Fast\n[fast]\nfilesystem_store_datadir = /srv/img\n\
          [cors]\nallowed_origin = https://a\n",
     );
-    assert!(!lost, "{said:?}");
+    assert!(!lost, "{messages:?}");
     for (key, expected) in [
         ("limits.limit_param_default", "10"),
         ("api.cors.allow_credentials", "true"),
@@ -416,19 +430,22 @@ fn stores_in_the_default_group_of_an_old_file_are_carried() {
         "default_store = rbd\nknown_stores = glance.store.rbd.Store\nrbd_store_pool = old",
         "[glance_store]\ndefault_store = rbd\nstores = glance_store._drivers.rbd.Store, rbd\nrbd_store_pool = old",
     ] {
-        let (table, said, lost) = run_conversion(text);
-        assert!(!lost, "{said:?}");
+        let (table, messages, lost) = run_conversion(text);
+        assert!(!lost, "{messages:?}");
         let store = table["stores"].as_array().unwrap().last().unwrap();
         assert_eq!(store["rbd"]["pool"].as_str(), Some("old"), "{text}");
         assert_eq!(store["default"].as_bool(), Some(true), "{text}");
     }
-    let (_, said, lost) = run_conversion("default_store = sheepdog");
-    assert!(lost && said.concat().contains("\"sheepdog\""), "{said:?}");
+    let (_, messages, lost) = run_conversion("default_store = sheepdog");
+    assert!(
+        lost && messages.concat().contains("\"sheepdog\""),
+        "{messages:?}"
+    );
 }
 
 #[test]
 fn store_options_that_glance_ignores_are_reported() {
-    let (table, said, _) = run_conversion(
+    let (table, messages, _) = run_conversion(
         "enabled_backends = default:file\nfilesystem_store_datadir = /srv/old\n\
          [glance_store]\ndefault_backend = default\nrbd_store_pool = p\n[default]\nfilesystem_store_datadir = /srv/new",
     );
@@ -438,8 +455,8 @@ fn store_options_that_glance_ignores_are_reported() {
         "[glance_store] rbd_store_pool",
     ] {
         assert!(
-            said.concat().contains(&format!("dropped  {option}")),
-            "{said:?}"
+            messages.concat().contains(&format!("dropped  {option}")),
+            "{messages:?}"
         );
     }
 }
@@ -448,8 +465,8 @@ fn store_options_that_glance_ignores_are_reported() {
 fn the_account_of_unified_limits_is_carried_without_keystone_auth() {
     let account = "[oslo_limit]\nauth_url = http://127.0.0.1:1\nauth_type = password\nuser_name = limits\n\
                    password = p\nuser_domain_id = d\nsystem_scope = all\nendpoint_id = e\nendpoint_region_name = r\n";
-    let (table, said, lost) = run_conversion(&format!("use_keystone_limits = true\n{account}"));
-    assert!(!lost, "{said:?}");
+    let (table, messages, lost) = run_conversion(&format!("use_keystone_limits = true\n{account}"));
+    assert!(!lost, "{messages:?}");
     let expected = toml::toml! {
         auth_url = "http://127.0.0.1:1"
         username = "limits"
@@ -460,9 +477,9 @@ fn the_account_of_unified_limits_is_carried_without_keystone_auth() {
     };
     assert_eq!(table["limits"]["keystone"].as_table(), Some(&expected));
     assert_eq!(table["limits"]["unified"].as_bool(), Some(true));
-    let (table, said, _) = run_conversion(account);
+    let (table, messages, _) = run_conversion(account);
     assert!(value(&table, "limits").is_none());
-    assert!(said.concat().contains("dropped  [oslo_limit] password"));
+    assert!(messages.concat().contains("dropped  [oslo_limit] password"));
 }
 
 #[test]
@@ -481,28 +498,31 @@ fn unsupported_options_and_invalid_values_are_reported_as_lost() {
             "[glance_store] filesystem_store_datadir",
         ),
     ] {
-        let said = run_conversion(text).1.join("\n");
-        assert!(said.contains(&format!("lost     {option}: ")), "{said}");
-        assert!(!said.contains("hunter2"), "{said}");
+        let messages = run_conversion(text).1.join("\n");
+        assert!(
+            messages.contains(&format!("lost     {option}: ")),
+            "{messages}"
+        );
+        assert!(!messages.contains("hunter2"), "{messages}");
     }
 }
 
 #[test]
 fn stale_store_options_in_the_default_group_are_reported_and_not_used() {
-    let (table, said, _) = run_conversion(
+    let (table, messages, _) = run_conversion(
         "default_store = rbd\nfilesystem_store_datadir = /srv/stale\n[glance_store]\nstores = file",
     );
     assert_eq!(table["stores"].as_array().unwrap().len(), 1);
     assert_eq!(table["stores"][0]["path"].as_str(), Some(stores::DATADIR));
     for name in ["default_store", "filesystem_store_datadir"] {
         let line = format!("lost     [DEFAULT] {name}: ");
-        assert!(said.concat().contains(&line), "{said:?}");
+        assert!(messages.concat().contains(&line), "{messages:?}");
     }
 }
 
 #[test]
 fn lists_without_brackets_are_reported_and_carried() {
-    let (table, said, _) = run_conversion(
+    let (table, messages, _) = run_conversion(
         "enabled_import_methods = web-download\n[import_filtering_opts]\nallowed_hosts = 127.0.0.1\nallowed_ports = 81, 82",
     );
     for (key, list) in [
@@ -510,7 +530,7 @@ fn lists_without_brackets_are_reported_and_carried() {
         ("import.uri_filter.allowed_hosts", vec!["127.0.0.1"].into()),
         ("import.uri_filter.allowed_ports", vec![81, 82].into()),
     ] {
-        assert_eq!(value(&table, key), Some(&list), "{said:?}");
+        assert_eq!(value(&table, key), Some(&list), "{messages:?}");
     }
-    assert_eq!(said.concat().matches("as if it had them").count(), 3);
+    assert_eq!(messages.concat().matches("as if it had them").count(), 3);
 }

@@ -55,7 +55,7 @@ impl Download {
         self.check_target()?;
         let image = find(client, &self.image).await?;
         let part = partial_path(&self.file, id(&image));
-        let in_part = |cause: std::io::Error| format!("{}: {cause}", part.display());
+        let partial_file_error = |cause: std::io::Error| format!("{}: {cause}", part.display());
         let mut file = tokio::fs::File::from_std(open(&part)?);
         let mut hashes = Hashes::from_file(&image, &mut file, &part).await?;
         let fetched = self.fetch(client, &image, &mut file, &mut hashes).await;
@@ -73,9 +73,9 @@ impl Download {
             drop(std::fs::remove_file(&part));
             return Err(cause);
         }
-        file.sync_all().await.map_err(in_part)?;
+        file.sync_all().await.map_err(partial_file_error)?;
         self.check_target()?;
-        std::fs::rename(&part, &self.file).map_err(in_part)?;
+        std::fs::rename(&part, &self.file).map_err(partial_file_error)?;
         let path = self.file.display().to_string();
         let report = json!({"image": id(&image), "file": path, "size": image["size"]});
         let line = || format!("written  {}\n", escape_inline(&path));

@@ -74,15 +74,15 @@ impl UploadSource {
             let piece: std::io::Result<Bytes> = receiver.recv().await?;
             Some((piece, receiver))
         });
-        let mut answer = std::pin::pin!(request.body(Body::wrap_stream(body)).send());
+        let mut response = std::pin::pin!(request.body(Body::wrap_stream(body)).send());
         let bar = self.bar.clone();
         let stop = CancellationToken::new();
         let mut pump = std::pin::pin!(self.pump(range, pieces, &stop));
         let mut pumping = true;
-        let answer = loop {
+        let response = loop {
             let before = bar.position();
             tokio::select! {
-                answer = &mut answer => break answer.map_err(TransferError::interrupted),
+                response = &mut response => break response.map_err(TransferError::interrupted),
                 pumped = &mut pump, if pumping => {
                     pumped?;
                     pumping = false;
@@ -100,7 +100,7 @@ impl UploadSource {
             stop.cancel();
             drop(pump.await);
         }
-        answer
+        response
     }
 
     /// Feeds a byte range of the input into the request body, until the range ends or the body's receiver closes.
@@ -118,9 +118,9 @@ impl UploadSource {
             if piece.is_empty() {
                 return Ok(());
             }
-            let known = usize::try_from(self.hashes.offset - at).unwrap_or(usize::MAX);
-            if known < piece.len() {
-                let hashed = self.hashes.update(&piece.slice(known..)).await;
+            let hashed_bytes = usize::try_from(self.hashes.offset - at).unwrap_or(usize::MAX);
+            if hashed_bytes < piece.len() {
+                let hashed = self.hashes.update(&piece.slice(hashed_bytes..)).await;
                 hashed.map_err(TransferError::Refused)?;
             }
             at += piece.len() as u64;

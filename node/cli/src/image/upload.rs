@@ -42,19 +42,21 @@ impl Upload {
     pub(super) async fn run(&self, client: &Client) -> Result<Value, CommandError> {
         // Open the input first, so that an unreadable file leaves no image behind.
         let (file, size) = open_input(&self.file).await?;
-        let mut marker = match &self.image {
+        let mut state_file = match &self.image {
             None => self.key(client).and_then(|key| UploadStateFile::open(&key)),
             Some(_) => None,
         };
         let image = match &self.image {
             Some(image) => find(client, image).await?,
-            None => match image_of_earlier_run(client, marker.as_mut()).await? {
+            None => match image_of_earlier_run(client, state_file.as_mut()).await? {
                 Some(image) => image,
                 None => self.create(client).await?,
             },
         };
         let mut source = UploadSource::new(file, size, &image)?;
-        let sent = self.send(client, &image, &mut source, &mut marker).await;
+        let sent = self
+            .send(client, &image, &mut source, &mut state_file)
+            .await;
         source.bar.finish_and_clear();
         let path = format!("/v2/images/{}", id(&image));
         let verified = match sent {
@@ -64,7 +66,7 @@ impl Upload {
                 let image = image.map_err(|cause| format!("{cause} ({hint})"))?;
                 verify(source.hashes, &image).await.map(|()| image)
             }
-            Err(TransferError::Cut(cause)) if marker.is_some() => {
+            Err(TransferError::Cut(cause)) if state_file.is_some() => {
                 let hint = "run the command again to resume";
                 return Err(CommandError::Failed(format!("{cause} ({hint})")));
             }
@@ -74,8 +76,8 @@ impl Upload {
             // The image was created only for this upload, so delete it.
             drop(client.change(Method::DELETE, &path, None).await);
         }
-        if let Some(marker) = marker {
-            marker.remove();
+        if let Some(state_file) = state_file {
+            state_file.remove();
         }
         verified
     }
@@ -104,20 +106,20 @@ impl Upload {
         client: &Client,
         image: &Value,
         source: &mut UploadSource,
-        marker: &mut Option<UploadStateFile>,
+        state_file: &mut Option<UploadStateFile>,
     ) -> Result<(), TransferError> {
         let path = format!("/v2/images/{}", id(image));
         let store = self.store.as_deref();
         if let Some(size) = source.size {
-            if marker.is_some() && image["status"] == "active" {
+            if state_file.is_some() && image["status"] == "active" {
                 // An earlier run sent all the data but was killed before verifying it. Send nothing, and only hash the
                 // file so that the caller can verify the image.
                 return source.hash_to(size).await;
             }
             let upload = ResumableUpload::new(client, &path);
             if let Some(max_request_bytes) = upload.fetch_append_limit().await? {
-                if let Some(marker) = marker {
-                    marker.record_image(id(image));
+                if let Some(state_file) = state_file {
+                    state_file.record_image(id(image));
                 }
                 let sender = ResumableSender {
                     upload,
@@ -130,8 +132,8 @@ impl Upload {
                 return sender.send(source).await;
             }
         }
-        if let Some(marker) = marker.take() {
-            marker.remove();
+        if let Some(state_file) = state_file.take() {
+            state_file.remove();
         }
         put(client, &format!("{path}/file"), store, source).await
     }
@@ -152,9 +154,9 @@ impl Upload {
 /// Returns the image that an earlier run of the command started uploading to, if it is still usable.
 async fn image_of_earlier_run(
     client: &Client,
-    marker: Option<&mut UploadStateFile>,
+    state_file: Option<&mut UploadStateFile>,
 ) -> Result<Option<Value>, CommandError> {
-    let Some(id) = marker.and_then(UploadStateFile::image) else {
+    let Some(id) = state_file.and_then(UploadStateFile::image) else {
         return Ok(None);
     };
     let image = client.find(&format!("/v2/images/{id}")).await?;
@@ -180,10 +182,10 @@ async fn put(
     let request = with_store(client.request(Method::PUT, path), store)
         .header(header::CONTENT_TYPE, "application/octet-stream");
     let all = 0..source.size.unwrap_or(u64::MAX);
-    let answer = source.send_range(request, all).await?;
-    match answer.status().is_success() {
+    let response = source.send_range(request, all).await?;
+    match response.status().is_success() {
         true => Ok(()),
-        false => Err(TransferError::from_response(answer).await),
+        false => Err(TransferError::from_response(response).await),
     }
 }
 

@@ -47,18 +47,18 @@ fn files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, CommandError> {
             found.push(path.clone());
             continue;
         }
-        let mut within = Vec::new();
+        let mut json_files = Vec::new();
         for entry in std::fs::read_dir(path).map_err(failed)? {
             let file = entry.map_err(failed)?.path();
             if file.extension() == Some(OsStr::new("json")) && file.is_file() {
-                within.push(file);
+                json_files.push(file);
             }
         }
-        if within.is_empty() {
+        if json_files.is_empty() {
             return Err(format!("{}: the directory has no *.json file", path.display()).into());
         }
-        within.sort();
-        found.extend(within);
+        json_files.sort();
+        found.extend(json_files);
     }
     Ok(found)
 }
@@ -91,19 +91,19 @@ async fn load(
     body: Value,
     existing: &ConflictArgs,
 ) -> Result<&'static str, CommandError> {
-    let Some(known) = client.find(&path(name, &[])).await? else {
+    let Some(current) = client.find(&path(name, &[])).await? else {
         post(client, NAMESPACES, &body).await?;
         return Ok("created");
     };
-    if !known.is_object() {
+    if !current.is_object() {
         return Err("the response is not a JSON object".into());
     }
     if existing.overwrite {
-        overwrite(client, name, &known, body).await?;
+        overwrite(client, name, &current, body).await?;
         return Ok("replaced");
     }
     if existing.merge {
-        merge(client, name, &known, &body, existing.prefer_new).await?;
+        merge(client, name, &current, &body, existing.prefer_new).await?;
         return Ok("merged");
     }
     Ok("skipped")
@@ -114,14 +114,14 @@ async fn load(
 async fn overwrite(
     client: &Client,
     name: &str,
-    known: &Value,
+    current: &Value,
     mut body: Value,
 ) -> Result<(), CommandError> {
     let temporary = format!("glimpse-load-{:016x}", rand::random::<u64>());
-    let attributes = replacement_attributes(&body, known);
+    let attributes = replacement_attributes(&body, current);
     body["namespace"] = temporary.as_str().into();
     post(client, NAMESPACES, &body).await?;
-    unprotect(client, name, known).await?;
+    unprotect(client, name, current).await?;
     let renamed = match client.change(Method::DELETE, &path(name, &[]), None).await {
         Ok(_) => put(client, &path(&temporary, &[]), &attributes).await,
         Err(cause) => Err(cause.into()),
@@ -135,7 +135,7 @@ async fn overwrite(
 async fn merge(
     client: &Client,
     name: &str,
-    known: &Value,
+    current: &Value,
     new: &Value,
     prefer_new: bool,
 ) -> Result<(), CommandError> {
@@ -146,11 +146,11 @@ async fn merge(
     let mut unprotected = false;
     for new in objects(&new["resource_type_associations"]) {
         let item = text(&new["name"]);
-        match find_named(&known["resource_type_associations"], item) {
+        match find_named(&current["resource_type_associations"], item) {
             Some(old) if prefer_new && differs(old, new) => {
                 // An association cannot be updated, so delete and recreate it. Deleting needs an unprotected namespace.
                 if !unprotected {
-                    unprotect(client, name, known).await?;
+                    unprotect(client, name, current).await?;
                     unprotected = true;
                 }
                 let path = path(name, &["resource_types", item]);
@@ -163,7 +163,7 @@ async fn merge(
     }
     for new in objects(&new["objects"]) {
         let item = text(&new["name"]);
-        match find_named(&known["objects"], item) {
+        match find_named(&current["objects"], item) {
             Some(_) if prefer_new => put(client, &path(name, &["objects", item]), new).await?,
             Some(_) => {}
             None => post(client, &path(name, &["objects"]), new).await?,
@@ -173,7 +173,7 @@ async fn merge(
         let item = item.as_str();
         let mut new = Value::Object(definition.as_object().cloned().unwrap_or_default());
         new["name"] = item.into();
-        match known["properties"].get(item) {
+        match current["properties"].get(item) {
             Some(_) if prefer_new => put(client, &path(name, &["properties", item]), &new).await?,
             Some(_) => {}
             None => post(client, &path(name, &["properties"]), &new).await?,
@@ -181,17 +181,17 @@ async fn merge(
     }
     let missing: Value = objects(&new["tags"])
         .map(|tag| text(&tag["name"]))
-        .filter(|tag| find_named(&known["tags"], tag).is_none())
+        .filter(|tag| find_named(&current["tags"], tag).is_none())
         .map(|tag| json!({"name": tag}))
         .collect();
     let tags = path(name, &["tags"]);
-    let answer = client.call(Method::POST, &tags, |request| {
+    let response = client.call(Method::POST, &tags, |request| {
         let body = json!({"tags": missing});
         request.header("x-openstack-append", "true").json(&body)
     });
-    answer.await?.json()?;
+    response.await?.json()?;
     if prefer_new {
-        let attributes = replacement_attributes(new, known);
+        let attributes = replacement_attributes(new, current);
         put(client, &path(name, &[]), &attributes).await?;
     }
     Ok(())
@@ -208,11 +208,11 @@ async fn put(client: &Client, path: &str, body: &Value) -> Result<(), CommandErr
 }
 
 /// Clears a namespace's `protected` flag, so that it or its items can be deleted.
-async fn unprotect(client: &Client, name: &str, known: &Value) -> Result<(), CommandError> {
-    if known["protected"] != true {
+async fn unprotect(client: &Client, name: &str, current: &Value) -> Result<(), CommandError> {
+    if current["protected"] != true {
         return Ok(());
     }
-    let mut attributes = own_attributes(known);
+    let mut attributes = own_attributes(current);
     attributes["protected"] = false.into();
     put(client, &path(name, &[]), &attributes).await
 }
@@ -231,11 +231,11 @@ fn own_attributes(namespace: &Value) -> Value {
     Value::Object(names.into_iter().filter_map(attribute).collect())
 }
 
-/// Returns the attributes with which namespace `new` replaces the existing `known`. The owner is kept if `new` has
+/// Returns the attributes with which namespace `new` replaces the existing `current`. The owner is kept if `new` has
 /// none.
-fn replacement_attributes(new: &Value, known: &Value) -> Value {
+fn replacement_attributes(new: &Value, current: &Value) -> Value {
     let mut attributes = own_attributes(new);
-    attributes["owner"] = new.get("owner").unwrap_or(&known["owner"]).clone();
+    attributes["owner"] = new.get("owner").unwrap_or(&current["owner"]).clone();
     attributes
 }
 

@@ -47,7 +47,10 @@ pub(super) struct ReplicateFilter {
 impl ReplicateFilter {
     pub(super) fn matches(&self, image: &Record) -> bool {
         let is_among = |name, wanted: &[String]| {
-            wanted.is_empty() || wanted.iter().any(|one| image.text(name) == Some(one))
+            wanted.is_empty()
+                || wanted
+                    .iter()
+                    .any(|candidate| image.text(name) == Some(candidate))
         };
         let size = image.size().unwrap_or_default();
         let created = image.text("created_at").and_then(timestamp::parse);

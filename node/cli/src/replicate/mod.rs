@@ -238,13 +238,14 @@ impl CommonArgs {
         subject: &str,
         request: impl AsyncFn() -> Result<T, TransferError>,
     ) -> Result<T, CommandError> {
-        let mut tries = RetryState::new(self.run_options(&RateArgs::default()), subject.to_owned());
+        let mut retries =
+            RetryState::new(self.run_options(&RateArgs::default()), subject.to_owned());
         loop {
-            let again = match request().await {
-                Ok(answer) => return Ok(answer),
-                Err(error) => tries.wait_for_retry(error).await,
+            let waited = match request().await {
+                Ok(response) => return Ok(response),
+                Err(error) => retries.wait_for_retry(error).await,
             };
-            again.map_err(|error| format!("{subject}: {}", error.cause()))?;
+            waited.map_err(|error| format!("{subject}: {}", error.cause()))?;
         }
     }
 

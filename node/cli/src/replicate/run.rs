@@ -26,34 +26,41 @@ use crate::{
 /// How often the progress bar is updated.
 const TICK: Duration = Duration::from_millis(200);
 
-pub(super) async fn size(source: &str, scope: &CommonArgs) -> CommandResult {
-    let images = selected_images(&scope.connect(source).await?, scope).await?;
+pub(super) async fn size(source: &str, common: &CommonArgs) -> CommandResult {
+    let images = selected_images(&common.connect(source).await?, common).await?;
     let sizes = images
         .iter()
         .filter(|image| image.has_data())
         .filter_map(Record::size);
     let summary = json!({"images": images.len(), "bytes": sizes.fold(0, u64::saturating_add)});
-    Ok(show(&summary, scope.output.output))
+    Ok(show(&summary, common.output.output))
 }
 
-pub(super) async fn compare(sites: &Sites, form: &CopyArgs, scope: &CommonArgs) -> CommandResult {
+pub(super) async fn compare(
+    sites: &Sites,
+    copy_args: &CopyArgs,
+    common: &CommonArgs,
+) -> CommandResult {
     let mut uploads = UploadArgs::default();
     uploads.pace.dry_run = true;
-    let (mut lines, _, others) = sync_sites(sites, form, &uploads, 0, scope).await?;
-    let extra = others.values().filter(|image| scope.filter.matches(image));
+    let (mut lines, _, others) = sync_sites(sites, copy_args, &uploads, 0, common).await?;
+    let extra = others.values().filter(|image| common.filter.matches(image));
     lines.extend(extra.map(|image| ImageReport::new(image, Outcome::Extra, "")));
-    Ok(report(lines, 0, scope, |outcome| outcome != Outcome::Equal))
+    Ok(report(lines, 0, common, |outcome| {
+        outcome != Outcome::Equal
+    }))
 }
 
 pub(super) async fn livecopy(
     sites: &Sites,
-    form: &CopyArgs,
+    copy_args: &CopyArgs,
     uploads: &UploadArgs,
     chunks: usize,
-    scope: &CommonArgs,
+    common: &CommonArgs,
 ) -> CommandResult {
-    let (lines, moved, _) = sync_sites(sites, form, uploads, chunks, scope).await?;
-    Ok(report(lines, moved, scope, is_failure))
+    let (lines, transferred_bytes, _) =
+        sync_sites(sites, copy_args, uploads, chunks, common).await?;
+    Ok(report(lines, transferred_bytes, common, is_failure))
 }
 
 pub(super) async fn dump(
@@ -61,90 +68,101 @@ pub(super) async fn dump(
     directory: &Path,
     mode: VerifyMode,
     pace: &RateArgs,
-    scope: &CommonArgs,
+    common: &CommonArgs,
 ) -> CommandResult {
-    let (source, dump) = (scope.connect(source).await?, Dump(directory.to_owned()));
-    let images = selected_images(&source, scope).await?;
+    let (source, dump) = (common.connect(source).await?, Dump(directory.to_owned()));
+    let images = selected_images(&source, common).await?;
     let claim = (!pace.dry_run).then(|| dump.lock());
     let _claim = claim.transpose()?;
     let meter = Meter::new(pace.rate.unwrap_or_default());
-    let options = scope.run_options(pace);
+    let options = common.run_options(pace);
     let sync = async |image: Record| {
         dump.sync_image(&source, &image, &meter, options, mode)
             .await
     };
-    let lines = process_images(images, Some(&source), &meter, scope, sync).await;
-    Ok(report(lines, meter.transferred(), scope, is_failure))
+    let lines = process_images(images, Some(&source), &meter, common, sync).await;
+    Ok(report(lines, meter.transferred(), common, is_failure))
 }
 
 pub(super) async fn load(
     directory: &Path,
     target: &str,
-    form: &CopyArgs,
+    copy_args: &CopyArgs,
     uploads: &UploadArgs,
-    scope: &CommonArgs,
+    common: &CommonArgs,
 ) -> CommandResult {
     let dump = Dump(directory.to_owned());
     let (mut images, mut lines) = dump.list().await?;
-    images.retain(|image| scope.filter.matches(image));
-    lines.retain(|line| scope.filter.may_match(&line.id));
-    let target = scope.connect(target).await?;
-    let at_target = list_site(&target, "target", scope).await?;
-    let copier = Copier::new(target, form.copy_options(), &uploads.transfer_limits(0));
+    images.retain(|image| common.filter.matches(image));
+    lines.retain(|line| common.filter.may_match(&line.id));
+    let target = common.connect(target).await?;
+    let at_target = list_site(&target, "target", common).await?;
+    let copier = Copier::new(
+        target,
+        copy_args.copy_options(),
+        &uploads.transfer_limits(0),
+    );
     let sync = async |mut image: Record| {
-        image.members = image.members.filter(|_| scope.members);
+        image.members = image.members.filter(|_| common.members);
         let existing = at_target.get(&image.id).cloned();
-        let options = scope.run_options(&uploads.pace);
+        let options = common.run_options(&uploads.pace);
         copier.sync_image(&dump, &image, existing, options).await
     };
-    lines.extend(process_images(images, None, &copier.meter, scope, sync).await);
-    Ok(report(lines, copier.meter.transferred(), scope, is_failure))
+    lines.extend(process_images(images, None, &copier.meter, common, sync).await);
+    Ok(report(
+        lines,
+        copier.meter.transferred(),
+        common,
+        is_failure,
+    ))
 }
 
 /// Copies or compares images between two sites. Returns the result for each image, the number of bytes transferred, and
 /// the images that exist only on the target.
 async fn sync_sites(
     sites: &Sites,
-    form: &CopyArgs,
+    copy_args: &CopyArgs,
     uploads: &UploadArgs,
     chunks: usize,
-    scope: &CommonArgs,
+    common: &CommonArgs,
 ) -> Result<(Vec<ImageReport>, u64, BTreeMap<ImageId, Record>), CommandError> {
-    let source = scope.connect(&sites.source).await?;
-    let target = scope.connect(&sites.target).await?;
-    let at_source = list_site(&source, "source", scope).await?;
-    let at_target = list_site(&target, "target", scope).await?;
+    let source = common.connect(&sites.source).await?;
+    let target = common.connect(&sites.target).await?;
+    let at_source = list_site(&source, "source", common).await?;
+    let at_target = list_site(&target, "target", common).await?;
     let (at_target, others): (BTreeMap<_, _>, _) = at_target
         .into_iter()
         .partition(|(id, _)| at_source.contains_key(id));
     let mut images = Vec::from_iter(at_source.into_values());
-    images.retain(|image| scope.filter.matches(image));
+    images.retain(|image| common.filter.matches(image));
     let limits = uploads.transfer_limits(chunks);
-    let copier = Copier::new(target, form.copy_options(), &limits);
+    let copier = Copier::new(target, copy_args.copy_options(), &limits);
     let sync = async |image: Record| {
         let existing = at_target.get(&image.id).cloned();
-        let options = scope.run_options(&uploads.pace);
+        let options = common.run_options(&uploads.pace);
         copier.sync_image(&source, &image, existing, options).await
     };
-    let lines = process_images(images, Some(&source), &copier.meter, scope, sync).await;
+    let lines = process_images(images, Some(&source), &copier.meter, common, sync).await;
     Ok((lines, copier.meter.transferred(), others))
 }
 
 async fn selected_images(
     source: &Endpoint,
-    scope: &CommonArgs,
+    common: &CommonArgs,
 ) -> Result<Vec<Record>, CommandError> {
-    let images = list_site(source, "source", scope).await?.into_values();
-    Ok(images.filter(|image| scope.filter.matches(image)).collect())
+    let images = list_site(source, "source", common).await?.into_values();
+    Ok(images
+        .filter(|image| common.filter.matches(image))
+        .collect())
 }
 
 async fn list_site(
     site: &Endpoint,
     role: &str,
-    scope: &CommonArgs,
+    common: &CommonArgs,
 ) -> Result<BTreeMap<ImageId, Record>, CommandError> {
     let list = async || site.list(usize::MAX).await;
-    scope
+    common
         .with_retries(&format!("listing the {role}"), list)
         .await
 }
@@ -155,7 +173,7 @@ async fn process_images(
     mut images: Vec<Record>,
     source: Option<&Endpoint>,
     meter: &Meter,
-    scope: &CommonArgs,
+    common: &CommonArgs,
     sync: impl AsyncFn(Record) -> ImageReport,
 ) -> Vec<ImageReport> {
     let unknown = |id: &ImageId| ImageReport {
@@ -164,16 +182,16 @@ async fn process_images(
         result: Outcome::Failed,
         detail: "the source has no such image, or the filters exclude it".to_owned(),
     };
-    let mut lines = Vec::from_iter(scope.filter.missing_ids(&images).map(unknown));
+    let mut lines = Vec::from_iter(common.filter.missing_ids(&images).map(unknown));
     images.sort_by(|a, b| a.text("created_at").cmp(&b.text("created_at")));
-    let one = async |mut image: Record| {
+    let process_image = async |mut image: Record| {
         if !image.is_settled() {
             let detail = format!("it is {} at the source", image.status());
             return ImageReport::new(&image, Outcome::Skipped, detail);
         }
-        if let Some(source) = source.filter(|_| scope.members) {
+        if let Some(source) = source.filter(|_| common.members) {
             let subject = format!("the members of image {}", image.id);
-            match scope
+            match common
                 .with_retries(&subject, async || source.members(&image).await)
                 .await
             {
@@ -184,8 +202,8 @@ async fn process_images(
         sync(image).await
     };
     let (bar, all) = (progress::bytes_bar(None), lines.len() + images.len());
-    let running = stream::iter(images).map(&one);
-    let mut running = pin!(running.buffer_unordered(scope.concurrency.get()));
+    let running = stream::iter(images).map(&process_image);
+    let mut running = pin!(running.buffer_unordered(common.concurrency.get()));
     while lines.len() < all {
         lines.extend(timeout(TICK, running.next()).await.ok().flatten());
         bar.set_position(meter.transferred());
@@ -202,8 +220,8 @@ fn is_failure(outcome: Outcome) -> bool {
 /// Prints the number of images per outcome, and lists each image that was not already the same on both sides.
 fn report(
     mut lines: Vec<ImageReport>,
-    moved: u64,
-    scope: &CommonArgs,
+    transferred_bytes: u64,
+    common: &CommonArgs,
     fails: fn(Outcome) -> bool,
 ) -> ExitCode {
     let code = u8::from(lines.iter().any(|line| fails(line.result)));
@@ -213,8 +231,8 @@ fn report(
     }
     lines.retain(|line| line.result != Outcome::Equal);
     lines.sort_by(|a, b| (a.result, &a.id).cmp(&(b.result, &b.id)));
-    if scope.output.output == Output::Json {
-        let report = json!({"counts": counts, "bytes_moved": moved, "images": lines});
+    if common.output.output == Output::Json {
+        let report = json!({"counts": counts, "bytes_moved": transferred_bytes, "images": lines});
         return print_json(&report, code);
     }
     if counts.is_empty() {
@@ -229,6 +247,6 @@ fn report(
     let counts = counts
         .into_iter()
         .map(|(outcome, count)| format!("{count} {}, ", word(outcome)));
-    let (counts, moved) = (String::from_iter(counts), BinaryBytes(moved));
-    print(&format!("{rows}{counts}{moved} moved\n"), code)
+    let (counts, transferred_bytes) = (String::from_iter(counts), BinaryBytes(transferred_bytes));
+    print(&format!("{rows}{counts}{transferred_bytes} moved\n"), code)
 }

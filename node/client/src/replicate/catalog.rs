@@ -138,12 +138,13 @@ impl ChunkCatalog {
         let mut new: Vec<Record> = listed.into_values().collect();
         new.retain(|image| image.has_data() && !self.state.lock().images.contains_key(&image.id));
         new.sort_by(|a, b| b.text("created_at").cmp(&a.text("created_at")));
-        for some in new.chunks(MAX_CONCURRENT_MANIFESTS) {
+        for batch in new.chunks(MAX_CONCURRENT_MANIFESTS) {
             if self.state.lock().holders.len() >= self.max_chunks {
                 break;
             }
-            let requests = Vec::from_iter(some.iter().map(|image| target.fetch_manifest(image.id)));
-            for (image, manifest) in some.iter().zip(join_all(requests).await) {
+            let requests =
+                Vec::from_iter(batch.iter().map(|image| target.fetch_manifest(image.id)));
+            for (image, manifest) in batch.iter().zip(join_all(requests).await) {
                 // Ignore failures: a missing manifest only means that more data is sent.
                 if let Ok(Some(manifest)) = manifest {
                     self.add_image(image, &manifest);
@@ -163,9 +164,9 @@ impl CatalogState {
         let missing: HashSet<_> = names
             .filter(|name| !self.holders.contains_key(name))
             .collect();
-        let is_coming =
+        let is_in_flight =
             |name: &&ChunkName| self.in_flight.values().any(|names| names.contains(*name));
-        if missing.iter().filter(is_coming).count() * WAIT_DIVISOR > missing.len() {
+        if missing.iter().filter(is_in_flight).count() * WAIT_DIVISOR > missing.len() {
             return None;
         }
         self.in_flight.insert(image, missing);

@@ -80,7 +80,7 @@ impl Copier {
         existing: Option<Record>,
         options: RunOptions,
     ) -> ImageReport {
-        let mut seen = Some(existing);
+        let mut last_seen = Some(existing);
         let mut done = Vec::new();
         let mut retries = RetryState::new(options, format!("image {}", wanted.id));
         let transfer = Transfer {
@@ -93,7 +93,7 @@ impl Copier {
         };
         loop {
             let was_rejected = transfer.base() == BaseUse::Rejected;
-            let attempt = self.attempt(&transfer, seen.take(), &mut done, &mut retries);
+            let attempt = self.attempt(&transfer, last_seen.take(), &mut done, &mut retries);
             let error = match attempt.await {
                 Ok(None) => break,
                 Ok(Some(conflict)) => {
@@ -124,23 +124,23 @@ impl Copier {
     async fn attempt(
         &self,
         transfer: &Transfer<'_>,
-        mut seen: Option<Option<Record>>,
+        mut last_seen: Option<Option<Record>>,
         done: &mut Vec<Step>,
         retries: &mut RetryState,
     ) -> Result<Option<CopyConflict>, TransferError> {
         let (wanted, options) = (transfer.image, transfer.options);
         loop {
-            let mut existing = match seen.take() {
+            let mut existing = match last_seen.take() {
                 Some(existing) => existing,
                 None => self.target.show(wanted.id).await?,
             };
             if let Some(existing) = existing.as_mut().filter(|_| wanted.members.is_some()) {
                 existing.members = self.target.members(existing).await?;
             }
-            let begun = self
+            let upload_offset = self
                 .resume_offset(wanted, existing.as_ref(), options)
                 .await?;
-            if let Some(at) = begun {
+            if let Some(at) = upload_offset {
                 retries.record_offset(at);
                 existing = existing.as_ref().map(Record::as_queued);
             }
@@ -162,7 +162,8 @@ impl Copier {
                 let cause = format!("the target does not keep this change: {step}");
                 return Err(TransferError::Refused(cause));
             }
-            self.run_step(&step, transfer, existing, begun).await?;
+            self.run_step(&step, transfer, existing, upload_offset)
+                .await?;
             done.push(step);
         }
     }
@@ -188,13 +189,13 @@ impl Copier {
         step: &Step,
         transfer: &Transfer<'_>,
         existing: Option<Record>,
-        begun: Option<u64>,
+        upload_offset: Option<u64>,
     ) -> Result<(), TransferError> {
         let (target, wanted, id) = (&self.target, transfer.image, transfer.image.id);
         match step {
             Step::Create(attributes) => target.create(id, attributes).await,
             Step::Patch(operations) => target.patch(id, operations).await,
-            Step::Data => self.send(transfer, begun).await,
+            Step::Data => self.send(transfer, upload_offset).await,
             Step::Deactivate => target.run_action(id, "deactivate").await,
             Step::Reactivate => target.run_action(id, "reactivate").await,
             Step::Members => {
@@ -205,7 +206,11 @@ impl Copier {
         }
     }
 
-    async fn send(&self, transfer: &Transfer<'_>, begun: Option<u64>) -> Result<(), TransferError> {
+    async fn send(
+        &self,
+        transfer: &Transfer<'_>,
+        upload_offset: Option<u64>,
+    ) -> Result<(), TransferError> {
         let (target, image) = (&self.target, transfer.image);
         let extensions = *self
             .extensions
@@ -217,7 +222,7 @@ impl Copier {
         let manifest = transfer.source.manifest(image).await?;
         let Some(manifest) = manifest.filter(|manifest| Some(manifest.length()) == image.size())
         else {
-            return self.send_to_glimpse(transfer, None, begun).await;
+            return self.send_to_glimpse(transfer, None, upload_offset).await;
         };
         let delta = self.catalog.delta(target, image.id, &manifest).await?;
         if self.uses_block_deltas
@@ -228,7 +233,7 @@ impl Copier {
             *transfer.base.lock() = base.map_or(BaseUse::Unused, BaseUse::Against);
         }
         let entries = Some(delta.entries.as_slice());
-        let sent = self.send_to_glimpse(transfer, entries, begun).await;
+        let sent = self.send_to_glimpse(transfer, entries, upload_offset).await;
         match &sent {
             Ok(()) => self.catalog.add_image(image, &manifest),
             Err(TransferError::Cut(cause)) => delta.forget_failed_holders(cause),
@@ -261,18 +266,18 @@ impl Copier {
         &self,
         transfer: &Transfer<'_>,
         entries: Option<&[DeltaEntry]>,
-        mut begun: Option<u64>,
+        mut upload_offset: Option<u64>,
     ) -> Result<(), TransferError> {
         let image = transfer.image;
         if let Some((size, hashes)) = image.size().zip(image.hashes()) {
             let missing = entries.map_or(size, |entries| {
                 size.min(count_missing(entries) as u64 * u64::from(CHUNK_SIZE))
             });
-            if begun.is_none() && missing >= self.resumable_size {
+            if upload_offset.is_none() && missing >= self.resumable_size {
                 let is_accepted = self.target.begin_resumable(image.id, size).await?;
-                begun = is_accepted.then_some(0);
+                upload_offset = is_accepted.then_some(0);
             }
-            if let Some(from) = begun {
+            if let Some(from) = upload_offset {
                 let entries = entries.unwrap_or_default();
                 return transfer.send_remainder(entries, from, &hashes).await;
             }

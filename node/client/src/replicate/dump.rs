@@ -62,11 +62,11 @@ impl Dump {
     /// Creates the directory, accessible to its owner only, and locks out other writers until the returned file is
     /// dropped.
     pub fn lock(&self) -> Result<std::fs::File, TransferError> {
-        let made = DirBuilder::new()
+        let created = DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(&self.0);
-        let folder = made
+        let folder = created
             .and_then(|()| std::fs::File::open(&self.0))
             .map_err(path_error(&self.0))?;
         match folder.try_lock() {
@@ -127,7 +127,7 @@ impl Dump {
             let conflict = CopyConflict::DataDiffers.to_string();
             return ImageReport::new(wanted, Outcome::Conflict, conflict);
         }
-        let kept = async {
+        let synced = async {
             let is_damaged = had_data.is_some() && !self.has_data_of(wanted, mode).await?;
             let lacks_data = is_damaged || wanted.has_data() && had_data.is_none();
             if !lacks_data && existing.as_ref() == Some(wanted) {
@@ -148,7 +148,7 @@ impl Dump {
             let detail = is_damaged.then_some("its data in the dump was missing or corrupt");
             Ok::<_, TransferError>((outcome, detail.unwrap_or_default()))
         };
-        match kept.await {
+        match synced.await {
             Ok((outcome, detail)) => ImageReport::new(wanted, outcome, detail),
             Err(error) => ImageReport::new(wanted, Outcome::Failed, error.cause()),
         }
@@ -161,9 +161,9 @@ impl Dump {
             opened => opened.map_err(path_error(&path))?,
         };
         let size = file.metadata().await.map_err(path_error(&path))?.len();
-        let has_its_size = image.size().is_none_or(|expected| expected == size);
-        if !has_its_size || mode == VerifyMode::Size {
-            return Ok(has_its_size);
+        let size_matches = image.size().is_none_or(|expected| expected == size);
+        if !size_matches || mode == VerifyMode::Size {
+            return Ok(size_matches);
         }
         let hashes = Hashes::from_file(&image.image, &mut file, &path).await?;
         Ok(hashes.verify(&image.image).await.is_ok())
@@ -210,9 +210,9 @@ impl Dump {
             file.set_len(0).await.map_err(path_error(&part))?;
         }
         let mut hashes = Hashes::from_file(&image.image, &mut file, &part).await?;
-        let known = hashes.offset;
-        if image.size().is_none_or(|size| known < size) {
-            let mut pieces = source.read(image, known, None).await?;
+        let resume_offset = hashes.offset;
+        if image.size().is_none_or(|size| resume_offset < size) {
+            let mut pieces = source.read(image, resume_offset, None).await?;
             while let Some(piece) = pieces.try_next().await? {
                 meter.throttle(piece.len()).await;
                 file.write_all(&piece).await.map_err(path_error(&part))?;
@@ -234,7 +234,7 @@ impl Dump {
             fs::remove_file(&part).await.map_err(path_error(&part))?;
             // If the download was resumed, the bytes from the earlier attempt may have caused the mismatch. They are
             // now deleted, so report a retryable error.
-            return Err(if known > 0 {
+            return Err(if resume_offset > 0 {
                 TransferError::Cut(cause)
             } else {
                 TransferError::Refused(cause)

@@ -36,9 +36,9 @@ pub(super) struct Extensions {
     pub(super) has_block_deltas: bool,
 }
 
-/// Returns the URL path of an image, with `below` appended.
-pub(super) fn path(id: ImageId, below: &str) -> String {
-    format!("/v2/images/{id}{below}")
+/// Returns the URL path of an image, with `suffix` appended.
+pub(super) fn path(id: ImageId, suffix: &str) -> String {
+    format!("/v2/images/{id}{suffix}")
 }
 
 impl Endpoint {
@@ -58,8 +58,8 @@ impl Endpoint {
             let first = format!(
                 "/v2/images?limit=1000&visibility=all&member_status=all&os_hidden={hidden}"
             );
-            let room = limit.saturating_sub(all.len());
-            for image in self.0.pages(&first, "images", room).await? {
+            let remaining = limit.saturating_sub(all.len());
+            for image in self.0.pages(&first, "images", remaining).await? {
                 let image = Record::new(image).map_err(TransferError::Refused)?;
                 all.insert(image.id, image);
             }
@@ -97,8 +97,8 @@ impl Endpoint {
         let path = path(image.id, "/members");
         let response = self.call(Method::GET, &path, None).await?;
         let list = response.json_or_transfer_error()?;
-        let member = |one: &Value| {
-            let (id, status) = one["member_id"].as_str().zip(one["status"].as_str())?;
+        let member = |entry: &Value| {
+            let (id, status) = entry["member_id"].as_str().zip(entry["status"].as_str())?;
             Some((id.to_owned(), status.to_owned()))
         };
         let members = list["members"].as_array();
@@ -288,10 +288,10 @@ impl Source for Endpoint {
             // Most Glance stores do not support range requests, so download the whole image and skip to `start`.
             response = open_download(&self.0, &path, None).await?;
         }
-        let begins = response.headers().get(header::CONTENT_RANGE);
+        let content_range = response.headers().get(header::CONTENT_RANGE);
         let prefix = format!("bytes {start}-");
         let is_from_start =
-            begins.is_some_and(|range| range.as_bytes().starts_with(prefix.as_bytes()));
+            content_range.is_some_and(|range| range.as_bytes().starts_with(prefix.as_bytes()));
         let skip = match response.status() {
             StatusCode::OK => start,
             StatusCode::PARTIAL_CONTENT if is_from_start => 0,

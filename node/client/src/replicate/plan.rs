@@ -67,35 +67,35 @@ pub(crate) fn plan_steps(
         }
     }
     let lacks_data = wanted.has_data() && !existing.is_some_and(Record::has_data);
-    let is_withheld = wanted.status() == "deactivated";
-    let was_withheld = existing.is_some_and(|existing| existing.status() == "deactivated");
+    let is_deactivated = wanted.status() == "deactivated";
+    let was_deactivated = existing.is_some_and(|existing| existing.status() == "deactivated");
     let mut steps = Vec::new();
-    let mut meanwhile = attributes.clone();
-    if lacks_data && is_withheld {
+    let mut interim = attributes.clone();
+    if lacks_data && is_deactivated {
         // The copy of a deactivated image is active between the upload and its deactivation, which can be a long time
         // if replication is interrupted. Keep it private meanwhile, so that other projects cannot download it.
-        meanwhile.insert("visibility".to_owned(), "private".into());
+        interim.insert("visibility".to_owned(), "private".into());
     }
     if lacks_data && options.unchecked_signatures {
-        meanwhile.remove("img_signature");
+        interim.remove("img_signature");
     }
     let present = match present {
         None => {
-            steps.push(Step::Create(meanwhile.clone()));
-            meanwhile
+            steps.push(Step::Create(interim.clone()));
+            interim
         }
         Some(present) if lacks_data => {
-            steps.extend(patch(&present, &meanwhile));
-            meanwhile
+            steps.extend(patch(&present, &interim));
+            interim
         }
         Some(present) => present,
     };
     let mut is_shared = wanted.is_shared();
     if lacks_data && options.without_data {
-        is_shared &= !is_withheld;
+        is_shared &= !is_deactivated;
     } else {
         steps.extend(lacks_data.then_some(Step::Data));
-        steps.extend((is_withheld && !was_withheld).then_some(Step::Deactivate));
+        steps.extend((is_deactivated && !was_deactivated).then_some(Step::Deactivate));
         steps.extend(patch(&present, &attributes));
     }
     if let Some(members) = wanted.members.as_ref().filter(|_| is_shared) {
@@ -103,7 +103,7 @@ pub(crate) fn plan_steps(
         let are_equal = present.map_or(members.is_empty(), |present| present == members);
         steps.extend((!are_equal).then_some(Step::Members));
     }
-    steps.extend((was_withheld && !is_withheld).then_some(Step::Reactivate));
+    steps.extend((was_deactivated && !is_deactivated).then_some(Step::Reactivate));
     Ok(steps)
 }
 
@@ -116,7 +116,7 @@ pub(super) fn can_resume_upload(wanted: &Record, existing: &Record, options: &Co
 }
 
 fn patch(present: &Map<String, Value>, wanted: &Map<String, Value>) -> Option<Step> {
-    let gone = present.keys().filter(|name| !wanted.contains_key(*name));
+    let removed = present.keys().filter(|name| !wanted.contains_key(*name));
     let changed = wanted
         .keys()
         .filter(|name| present.get(*name) != wanted.get(*name));
@@ -129,7 +129,7 @@ fn patch(present: &Map<String, Value>, wanted: &Map<String, Value>) -> Option<St
             (false, None) => json!({"op": "remove", "path": path}),
         }
     };
-    let operations: Vec<Value> = gone.chain(changed).map(operation).collect();
+    let operations: Vec<Value> = removed.chain(changed).map(operation).collect();
     (!operations.is_empty()).then_some(Step::Patch(operations))
 }
 
@@ -138,7 +138,7 @@ impl fmt::Display for Step {
         match self {
             Self::Create(_) => f.write_str("create"),
             Self::Patch(operations) => {
-                let paths = operations.iter().filter_map(|one| one["path"].as_str());
+                let paths = operations.iter().filter_map(|item| item["path"].as_str());
                 write!(f, "set {}", Vec::from_iter(paths).join(" "))
             }
             Self::Data => f.write_str("data"),

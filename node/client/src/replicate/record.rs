@@ -87,7 +87,7 @@ impl Record {
     /// The key deletion policy is omitted, so that deleting a copy never deletes the encryption key. The original still
     /// needs the key, and the account that deletes copies may be allowed to delete any key that a tenant names.
     pub fn attributes(&self) -> Map<String, Value> {
-        let is_left_behind = |name: &str| {
+        let is_excluded = |name: &str| {
             name == DELETION_POLICY
                 || matches!(
                     attribute::kind(name),
@@ -95,7 +95,7 @@ impl Record {
                 )
         };
         let all = self.image.as_object().into_iter().flatten();
-        let set = all.filter(|(name, value)| !value.is_null() && !is_left_behind(name.as_str()));
+        let set = all.filter(|(name, value)| !value.is_null() && !is_excluded(name.as_str()));
         let mut set: Map<_, _> = set
             .map(|(name, value)| (name.clone(), value.clone()))
             .collect();
@@ -108,13 +108,13 @@ impl Record {
     /// Returns true if both images have data, and their sizes and hashes match wherever both provide them.
     pub fn has_data_of(&self, other: &Self) -> bool {
         let agree = |name| match (self.text(name), other.text(name)) {
-            (Some(own), Some(its)) => own.eq_ignore_ascii_case(its),
+            (Some(left), Some(right)) => left.eq_ignore_ascii_case(right),
             _ => true,
         };
         let sizes = self.size().zip(other.size());
         self.has_data()
             && other.has_data()
-            && sizes.is_none_or(|(own, its)| own == its)
+            && sizes.is_none_or(|(left, right)| left == right)
             && agree("checksum")
             && (!agree("os_hash_algo") || agree("os_hash_value"))
     }

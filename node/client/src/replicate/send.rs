@@ -170,12 +170,13 @@ impl Transfer<'_> {
         let offset = |index: u32| (u64::from(index) * chunk).min(size);
         let mut index = u32::try_from(from.div_ceil(chunk)).unwrap_or(u32::MAX);
         let entries = entries.get(index as usize..).unwrap_or_default();
-        let bare_end = (!entries.is_empty()).then(|| offset(index));
-        let bare = bare_end.unwrap_or(size).saturating_sub(from);
-        if bare > 0 {
-            self.put(out, Some(DeltaEntry::Raw(bare).encode())).await?;
-            let mut pieces = self.range_reader(from, bare_end);
-            self.copy(&mut pieces, out, bare).await?;
+        let raw_end = (!entries.is_empty()).then(|| offset(index));
+        let raw_bytes = raw_end.unwrap_or(size).saturating_sub(from);
+        if raw_bytes > 0 {
+            self.put(out, Some(DeltaEntry::Raw(raw_bytes).encode()))
+                .await?;
+            let mut pieces = self.range_reader(from, raw_end);
+            self.copy(&mut pieces, out, raw_bytes).await?;
         }
         for run in Vec::from_iter(entries.chunk_by(|a, b| is_sent(a) == is_sent(b))) {
             let end = index + run.len() as u32;

@@ -95,11 +95,11 @@ fn an_unknown_format_version_is_refused_by_name_and_nothing_is_touched() {
             true => "does not know that format",
             false => "supports ",
         };
-        let told = format!("format version 99 of {what} (this build {supported}");
+        let expected_text = format!("format version 99 of {what} (this build {supported}");
         let before = snapshot_files(temp.path());
         let error = DataDir::open(temp.path(), NOW).unwrap_err();
         assert!(matches!(error, DataDirError::Format { .. }), "{error}");
-        assert!(error.to_string().contains(&told), "{error}");
+        assert!(error.to_string().contains(&expected_text), "{error}");
         assert_eq!(snapshot_files(temp.path()), before);
     }
 }
@@ -121,11 +121,11 @@ fn a_directory_of_another_user_is_refused_and_nothing_is_touched() {
     let error = DataDir::look(temp.path()).unwrap_err();
     assert!(matches!(error, DataDirError::Owner { .. }), "{error}");
     let error = DataDir::open(temp.path(), NOW).unwrap_err();
-    let told = format!(
+    let expected_text = format!(
         "belongs to uid {}, but this process runs as uid {ours}",
         ours + 4711
     );
-    assert!(error.to_string().contains(&told), "{error}");
+    assert!(error.to_string().contains(&expected_text), "{error}");
     assert_eq!(snapshot_files(temp.path()), before);
 }
 

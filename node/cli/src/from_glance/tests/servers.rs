@@ -10,15 +10,15 @@ const ACCOUNT: &str = "swift_store_auth_address = keystone/v3\nswift_store_user 
 /// Converts the options of a single store. Returns the store without `name`, `type` and `default`, and the report lines
 /// without their reasons.
 fn convert_single_store(kind: &str, options: &str) -> (Table, Vec<String>) {
-    let (table, said, _) = run_conversion(&format!(
+    let (table, messages, _) = run_conversion(&format!(
         "bind_host = 127.0.0.1\n[glance_store]\nstores = {kind}\ndefault_store = {kind}\n{options}"
     ));
-    assert!(!said.concat().contains("hunter2"), "{said:?}");
+    assert!(!messages.concat().contains("hunter2"), "{messages:?}");
     let store = table.get("stores").and_then(|all| all[0].as_table());
     let mut store = store.cloned().unwrap_or_default();
     store.retain(|key, _| !matches!(key, "name" | "type" | "default"));
     let head = |line: &String| line.split(':').next().unwrap().to_owned();
-    (store, said.iter().map(head).collect())
+    (store, messages.iter().map(head).collect())
 }
 
 /// Converts a single Swift store that uses a references file with the given content.
@@ -47,7 +47,7 @@ fn every_option_of_rbd_is_carried() {
 
 #[test]
 fn the_options_of_s3_are_carried_or_dropped_by_name() {
-    let (store, said) = convert_single_store(
+    let (store, messages) = convert_single_store(
         "s3",
         "s3_store_host = rgw:7480\ns3_store_access_key = a\ns3_store_secret_key = hunter2\n\
          s3_store_bucket = b\ns3_store_create_bucket_on_put = true\ns3_store_bucket_url_format = path\n\
@@ -67,7 +67,10 @@ fn the_options_of_s3_are_carried_or_dropped_by_name() {
         addressing = "path"
     };
     assert_eq!(store, expected);
-    assert_eq!(said, ["dropped  [glance_store] s3_store_large_object_size"]);
+    assert_eq!(
+        messages,
+        ["dropped  [glance_store] s3_store_large_object_size"]
+    );
 }
 
 #[test]
@@ -116,16 +119,16 @@ fn the_options_of_swift_are_carried_but_for_the_size_of_segments() {
         use_trusts = false
         region = "r"
     };
-    let said = "dropped  [glance_store] swift_store_large_object_chunk_size";
+    let messages = "dropped  [glance_store] swift_store_large_object_chunk_size";
     assert_eq!(
         convert_single_store("swift", &options),
-        (expected, vec![said.into()])
+        (expected, vec![messages.into()])
     );
 }
 
 #[test]
 fn a_file_of_references_is_read_in_its_own_dialect_and_goes_before_the_options() {
-    let (store, said) = convert_with_references(
+    let (store, messages) = convert_with_references(
         "[DEFAULT]\nauth_address = http://k/v2.0\n[old]\nuser = o:o\n[Main]\nuser = p:u\n\
          key = \"$user$$%%\"\nuser_domain_id = d\nuser_domain_name = D\nproject_domain_name = P",
         "default_swift_reference = Main\nswift_store_key = hunter2\nswift_store_auth_version = 2.0",
@@ -142,7 +145,7 @@ fn a_file_of_references_is_read_in_its_own_dialect_and_goes_before_the_options()
     };
     assert_eq!(store, expected);
     assert_eq!(
-        said,
+        messages,
         [
             "lost     [old] of swift_store_config_file",
             "dropped  [glance_store] swift_store_key"
@@ -166,7 +169,7 @@ fn an_application_credential_goes_before_a_user() {
 #[test]
 fn a_store_whose_place_is_not_known_is_left_out_and_gets_no_other() {
     let file = " swift_store_config_file";
-    for ((store, said), option) in [
+    for ((store, messages), option) in [
         (convert_single_store("rbd", "rbd_store_pool = a/b"), ""),
         (convert_single_store("s3", "s3_store_host = h"), ""),
         (
@@ -182,17 +185,17 @@ fn a_store_whose_place_is_not_known_is_left_out_and_gets_no_other() {
     ] {
         assert_eq!(store, Table::new());
         let line = format!("lost     [glance_store]{option}");
-        assert!(said.contains(&line), "{line}: {said:?}");
+        assert!(messages.contains(&line), "{line}: {messages:?}");
     }
 }
 
 #[test]
 fn backends_take_from_their_defaults_what_they_do_not_say() {
-    let (table, said, _) = run_conversion(
+    let (table, messages, _) = run_conversion(
         "bind_host = 127.0.0.1\nenabled_backends = a:rbd, b:rbd\n[glance_store]\ndefault_backend = b\n\
          [backend_defaults]\nrbd_store_user = u\nrbd_store_pool = all\n[b]\nrbd_store_pool = own",
     );
-    assert_eq!(said, [""; 0]);
+    assert_eq!(messages, [""; 0]);
     for (index, pool) in ["all", "own"].into_iter().enumerate() {
         let rbd = &table["stores"][index]["rbd"];
         assert_eq!(
