@@ -4,8 +4,8 @@ use std::{cell::Cell, process::ExitCode};
 
 use clap::{Args, Subcommand};
 use glimpse_client::Client;
-use glimpse_host::terminal::escape_inline;
 use glimpse_registry::image::ImageId;
+use glimpse_text::terminal::escape_inline;
 use reqwest::Method;
 use serde_json::Value;
 
@@ -13,7 +13,7 @@ use crate::{
     client::ServerOptions,
     image::{find, id},
     json::{count, items, text},
-    output::{CommandResult, Output, columns_with_header, print_message, run_each},
+    output::{CommandError, CommandResult, Output, columns_with_header, print_message, run_each},
     progress,
 };
 
@@ -143,22 +143,22 @@ struct CacheClient<'c> {
 impl CacheClient<'_> {
     /// Sends a request to a path under `/v2/cache`, and reports any nodes that were not reached. `path` must end in a
     /// query string, which may be just `?`.
-    async fn request(&self, method: Method, path: &str) -> Result<Value, String> {
+    async fn request(&self, method: Method, path: &str) -> Result<Value, CommandError> {
         let path = format!("/v2/cache{path}&everywhere={}", !self.local_only);
-        let changes = method != Method::GET;
-        let answer = self.client.call(method, &path, |request| request).await?;
-        let missed = answer.headers.get("x-glimpse-missed-nodes");
+        let is_change = method != Method::GET;
+        let response = self.client.call(method, &path, |request| request).await?;
+        let missed = response.headers.get("x-glimpse-missed-nodes");
         if let Some(missed) = missed.and_then(|names| names.to_str().ok()) {
             print_message(&format!(
                 "these nodes did not carry out the request: {missed}"
             ));
-            self.incomplete.set(self.incomplete.get() || changes);
+            self.incomplete.set(self.incomplete.get() || is_change);
         }
-        answer.json()
+        Ok(response.json()?)
     }
 
     /// Queues an image for caching and, unless `no_wait` is set, waits for the fetch to finish.
-    async fn fetch(&self, path: &str, image: &str, no_wait: bool) -> Result<(), String> {
+    async fn fetch(&self, path: &str, image: &str, no_wait: bool) -> Result<(), CommandError> {
         let image = self.change(Method::PUT, path, image).await?;
         match no_wait {
             true => Ok(()),
@@ -166,12 +166,17 @@ impl CacheClient<'_> {
         }
     }
 
-    async fn delete(&self, path: &str, image: &str) -> Result<(), String> {
+    async fn delete(&self, path: &str, image: &str) -> Result<(), CommandError> {
         self.change(Method::DELETE, path, image).await.map(drop)
     }
 
     /// Sends a cache request for an image given by name or ID, and returns the image's ID.
-    async fn change(&self, method: Method, path: &str, image: &str) -> Result<String, String> {
+    async fn change(
+        &self,
+        method: Method,
+        path: &str,
+        image: &str,
+    ) -> Result<String, CommandError> {
         // Use an ID as given, without fetching the image's record: the image may be deleted but still have cached data.
         let id = match image.parse::<ImageId>() {
             Ok(id) => id.to_string(),
@@ -187,9 +192,9 @@ impl CacheClient<'_> {
             false => id(&find(self.client, what).await?).to_owned(),
         };
         let path = format!("/explain/{what}?");
-        let answer = self.request(Method::GET, &path).await?;
-        let nodes = items(&answer["explained"]);
-        Ok(output.print(&answer, 0, || nodes.map(format_explanation).collect()))
+        let response = self.request(Method::GET, &path).await?;
+        let nodes = items(&response["explained"]);
+        Ok(output.print(&response, 0, || nodes.map(format_explanation).collect()))
     }
 
     async fn list(&self, output: Output) -> CommandResult {
@@ -198,7 +203,7 @@ impl CacheClient<'_> {
     }
 
     /// Shows the progress of a fetch until it finishes.
-    async fn follow(&self, image: &str) -> Result<(), String> {
+    async fn follow(&self, image: &str) -> Result<(), CommandError> {
         let is_this_image = |row: &&Value| row["image_id"] == image;
         let followed = progress::poll_until_done(async |bar| {
             let path = format!("/v2/cache?detail=true&everywhere={}", !self.local_only);
@@ -213,12 +218,12 @@ impl CacheClient<'_> {
                 return Ok(Some(is_cached.then_some(()).ok_or_else(dropped)));
             }
             if let Some(row) = items(&state["partial_images"]).find(is_this_image) {
-                let (held, all) = (&row["chunks_cached"], &row["chunks"]);
-                bar.set_message(format!("{held} of {all} chunks"));
+                let (cached_chunks, all) = (&row["chunks_cached"], &row["chunks"]);
+                bar.set_message(format!("{cached_chunks} of {all} chunks"));
             }
             Ok(None)
         });
-        followed.await?
+        Ok(followed.await??)
     }
 }
 
@@ -226,8 +231,11 @@ impl CacheClient<'_> {
 fn format_explanation(report: &Value) -> String {
     let field = |key: &str| escape_inline(text(&report[key]));
     let mut lines = format!("{}: image {}", field("node"), text(&report["image_id"]));
-    if let Some(held) = report["held"].as_u64() {
-        lines += &format!(", {}", describe_hits(held, report["missed"].as_u64()));
+    if let Some(cached_chunks) = report["held"].as_u64() {
+        lines += &format!(
+            ", {}",
+            describe_hits(cached_chunks, report["missed"].as_u64())
+        );
     } else if let Some(missed) = report["missed"].as_u64() {
         // Older nodes report only the number of misses.
         lines += &format!(", chunk misses: {missed}");
@@ -285,11 +293,11 @@ fn format_list(state: &Value) -> String {
 }
 
 /// Describes how many chunks of a download were cache hits. `missed` is `None` if the download bypassed the cache.
-fn describe_hits(held: u64, missed: Option<u64>) -> String {
-    match (held, missed) {
+fn describe_hits(cached_chunks: u64, missed: Option<u64>) -> String {
+    match (cached_chunks, missed) {
         (_, None) => "bypassed the cache".to_owned(),
         (1, Some(0)) => "its only chunk was a cache hit".to_owned(),
-        (held, Some(0)) => format!("all {held} chunks were cache hits"),
-        (held, Some(missed)) => format!("chunk hits: {held}, misses: {missed}"),
+        (cached_chunks, Some(0)) => format!("all {cached_chunks} chunks were cache hits"),
+        (cached_chunks, Some(missed)) => format!("chunk hits: {cached_chunks}, misses: {missed}"),
     }
 }

@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, sync::mpsc, time::Duration};
 
 use clap::Args;
-use glimpse_host::{terminal::escape_inline, values::parse_duration};
+use glimpse_host::values::parse_duration;
+use glimpse_text::terminal::escape_inline;
 use serde_json::{Value, json};
 
 use crate::{
@@ -78,7 +79,7 @@ fn run_check(admin: &AdminListener, check: &str, timeout: Duration) -> Value {
     let error = match admin.call_node_or_edge(&format!("POST /doctor/{check}"), timeout) {
         Ok((200, result)) => return result,
         Ok((_, refusal)) => cell(&refusal["error"]),
-        Err(cause) => cause,
+        Err(cause) => cause.to_string(),
     };
     json!({"well": false, "error": error})
 }

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use glimpse_client::{Client, escape};
-use glimpse_host::terminal::escape_inline;
+use glimpse_text::terminal::escape_inline;
 use reqwest::Method;
 use serde_json::Value;
 
@@ -10,7 +10,7 @@ use crate::{
     client::ServerOptions,
     image,
     json::{items, text},
-    output::{CommandResult, Output, columns_with_header, run_each, show},
+    output::{CommandError, CommandResult, Output, columns_with_header, run_each, show},
     progress,
 };
 
@@ -113,29 +113,36 @@ async fn list(
 }
 
 /// Returns an image's tasks, newest first. The list is empty if the service does not expose tasks.
-pub(crate) async fn image_tasks(client: &Client, image: &str) -> Result<Vec<Value>, String> {
-    let answer = client.find(&format!("/v2/images/{image}/tasks")).await?;
-    let answer = answer.unwrap_or_default();
-    let mut tasks: Vec<Value> = items(&answer["tasks"]).cloned().collect();
+pub(crate) async fn image_tasks(client: &Client, image: &str) -> Result<Vec<Value>, CommandError> {
+    let response = client.find(&format!("/v2/images/{image}/tasks")).await?;
+    let response = response.unwrap_or_default();
+    let mut tasks: Vec<Value> = items(&response["tasks"]).cloned().collect();
     tasks.sort_by(|a, b| b["created_at"].as_str().cmp(&a["created_at"].as_str()));
     Ok(tasks)
 }
 
 /// Polls an image's task until it ends, and returns its final state.
-pub(crate) async fn follow(client: &Client, image: &str, task: Value) -> Result<Value, String> {
+pub(crate) async fn follow(
+    client: &Client,
+    image: &str,
+    task: Value,
+) -> Result<Value, CommandError> {
     let has_ended = |task: &Value| matches!(task["status"].as_str(), Some("success" | "failure"));
     if has_ended(&task) {
         return Ok(task);
     }
     let followed = progress::poll_until_done(async |bar| {
         let tasks = image_tasks(client, image).await?;
-        let Some(now) = tasks.into_iter().find(|now| now["id"] == task["id"]) else {
+        let Some(current) = tasks
+            .into_iter()
+            .find(|current| current["id"] == task["id"])
+        else {
             return Ok(Some(Err(
                 "the task no longer exists, so its result is unknown",
             )));
         };
-        bar.set_message(escape_inline(text(&now["message"])));
-        Ok(has_ended(&now).then_some(Ok(now)))
+        bar.set_message(escape_inline(text(&current["message"])));
+        Ok(has_ended(&current).then_some(Ok(current)))
     });
-    followed.await?.map_err(str::to_owned)
+    Ok(followed.await?.map_err(str::to_owned)?)
 }

@@ -20,9 +20,19 @@ use std::{
     time::Duration,
 };
 
+use glimpse_text::terminal::escape_inline;
 use parking_lot::{Condvar, Mutex};
 use tracing::{Level, Metadata, level_filters::LevelFilter};
-use tracing_subscriber::{filter::Targets, fmt::MakeWriter, layer::SubscriberExt as _, reload};
+use tracing_subscriber::{
+    field::RecordFields,
+    filter::Targets,
+    fmt::{
+        FormatFields, MakeWriter,
+        format::{DefaultFields, Writer},
+    },
+    layer::SubscriberExt as _,
+    reload,
+};
 
 use crate::telemetry::config::{LogConfig, LogFormat};
 
@@ -78,15 +88,16 @@ pub fn start(config: &LogConfig) -> Result<FlushGuard, String> {
         LogFormat::Auto => is_terminal,
     };
     let filter = filter(config).map_err(|cause| format!("log.level: {cause}"))?;
-    let accesses = filter.would_enable(ACCESS, &Level::INFO);
-    let (writer, guard) = LogWriter::start(config.buffer, open_sink(config)?);
+    let logs_access = filter.would_enable(ACCESS, &Level::INFO);
+    let sink = open_sink(config).map_err(|error| error.to_string())?;
+    let (writer, guard) = LogWriter::start(config.buffer, sink);
     let shared = Arc::clone(&writer.0);
     let layer = tracing_subscriber::fmt::layer().with_writer(writer);
     let (filter, handle) = reload::Layer::new(filter);
     let registry = tracing_subscriber::registry().with(filter);
     let set = if human {
         let layer = layer.with_ansi(is_terminal);
-        let layer = layer.fmt_fields(crate::terminal::EscapedFields);
+        let layer = layer.fmt_fields(EscapedFields);
         tracing::subscriber::set_global_default(registry.with(layer))
     } else {
         let layer = layer.json().flatten_event(true).with_current_span(false);
@@ -95,14 +106,29 @@ pub fn start(config: &LogConfig) -> Result<FlushGuard, String> {
     if set.is_err() {
         tracing::debug!("logging is already set up");
     } else {
-        access::set(shared, human, accesses);
+        access::set(shared, human, logs_access);
         let _: Result<(), _> = FILTER.set(handle);
     }
     Ok(guard)
 }
 
+/// Formats the fields of the human-readable log with [`escape_inline`].
+struct EscapedFields;
+
+impl<'w> FormatFields<'w> for EscapedFields {
+    fn format_fields<R: RecordFields>(
+        &self,
+        mut writer: Writer<'w>,
+        fields: R,
+    ) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&escape_inline(&text))
+    }
+}
+
 /// Opens the destination of the log.
-fn open_sink(config: &LogConfig) -> Result<Box<dyn Write + Send>, String> {
+fn open_sink(config: &LogConfig) -> anyhow::Result<Box<dyn Write + Send>> {
     Ok(match &config.file {
         Some(path) => Box::new(file::FileSink::open(path)?),
         None if config.journal => Box::new(journal::JournalSink::open(&config.journal_socket)?),
@@ -140,8 +166,8 @@ impl FailureReporter {
 }
 
 /// Builds the event filter from `log.level` and `log.access`.
-fn filter(config: &LogConfig) -> Result<Targets, String> {
-    let filter = parse_level(&config.level)?;
+fn filter(config: &LogConfig) -> anyhow::Result<Targets> {
+    let filter = parse_level(&config.level).map_err(anyhow::Error::msg)?;
     Ok(match config.access {
         true => filter,
         false => filter.with_target(ACCESS, LevelFilter::OFF),

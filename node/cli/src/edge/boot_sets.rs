@@ -8,7 +8,7 @@ use super::prefetch::{Prefetch, PrefetchScope};
 use crate::{
     admin::{ADMIN_TIMEOUT, AdminListener, AdminOptions},
     json::{count, items, text},
-    output::{CommandResult, columns_with_header},
+    output::{CommandError, CommandResult, columns_with_header},
     progress::WaitNotice,
 };
 
@@ -46,8 +46,8 @@ pub fn run(command: &BootSetCommand) -> CommandResult {
     if matches!(command, BootSetCommand::Learn(_)) {
         query_edge(&admin, "POST /boot-sets/learn")?;
     }
-    let answer = query_edge(&admin, "GET /boot-sets")?;
-    let mut sets: Vec<&Value> = items(&answer["boot_sets"]).collect();
+    let response = query_edge(&admin, "GET /boot-sets")?;
+    let mut sets: Vec<&Value> = items(&response["boot_sets"]).collect();
     if let Some(image) = image {
         sets.retain(|set| set["image"] == image.to_string());
         if sets.is_empty() {
@@ -58,12 +58,12 @@ pub fn run(command: &BootSetCommand) -> CommandResult {
     Ok(common.output().print(&sets, 0, table))
 }
 
-fn query_edge(admin: &AdminListener, request: &str) -> Result<Value, String> {
+fn query_edge(admin: &AdminListener, request: &str) -> Result<Value, CommandError> {
     let _notice = WaitNotice::start(format!("the edge at {admin}"));
     match admin.call_node_or_edge(request, 6 * ADMIN_TIMEOUT)? {
-        (200..300, answer) => Ok(answer),
-        (404, _) => Err(format!("the server at {admin} is not an edge")),
-        (other, _) => Err(format!("{admin} returned HTTP {other}")),
+        (200..300, response) => Ok(response),
+        (404, _) => Err(format!("the server at {admin} is not an edge").into()),
+        (other, _) => Err(format!("{admin} returned HTTP {other}").into()),
     }
 }
 

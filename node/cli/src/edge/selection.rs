@@ -7,7 +7,10 @@ use glimpse_client::Client;
 use reqwest::Method;
 use serde_json::Value;
 
-use crate::image::{find, id, list::parse_pair};
+use crate::{
+    image::{find, id, list::parse_pair},
+    output::CommandError,
+};
 
 const ACTIVE: &str = "/v2/images?status=active";
 
@@ -40,11 +43,11 @@ impl ImageSelection {
     /// Returns the current records of the selected images, without duplicates, and the lookups that failed. A failed
     /// lookup does not affect the others.
     pub(crate) async fn images(&self, client: &Client) -> (Vec<Value>, Vec<FailedLookup>) {
-        let (mut found, mut missed) = (Vec::new(), Vec::new());
+        let (mut found, mut failed_lookups) = (Vec::new(), Vec::new());
         for name_or_id in &self.images {
             match find(client, name_or_id).await {
                 Ok(image) => found.push(image),
-                Err(cause) => missed.push(FailedLookup {
+                Err(cause) => failed_lookups.push(FailedLookup {
                     name_or_id: name_or_id.clone(),
                     cause,
                 }),
@@ -53,24 +56,24 @@ impl ImageSelection {
         if self.all || self.visibility.is_some() || !self.properties.is_empty() {
             match self.matching(client).await {
                 Ok(images) => found.extend(images),
-                Err(cause) => missed.push(FailedLookup {
+                Err(cause) => failed_lookups.push(FailedLookup {
                     name_or_id: String::new(),
-                    cause,
+                    cause: cause.to_string(),
                 }),
             }
         }
         let mut seen = HashSet::new();
         found.retain(|image| seen.insert(id(image).to_owned()));
-        (found, missed)
+        (found, failed_lookups)
     }
 
-    async fn matching(&self, client: &Client) -> Result<Vec<Value>, String> {
+    async fn matching(&self, client: &Client) -> Result<Vec<Value>, CommandError> {
         // Fail if the edge is offline. It would list only the images it has cached, so none would seem to need
         // fetching.
         let probe = format!("{ACTIVE}&limit=1");
         let probe = client.call(Method::GET, &probe, |request| request).await?;
         if probe.headers.contains_key("glimpse-offline") {
-            return Err("the edge cannot reach its upstream".to_owned());
+            return Err("the edge cannot reach its upstream".into());
         }
         let query = form_urlencoded::Serializer::new(String::new())
             .append_pair("limit", "1000")
@@ -78,6 +81,6 @@ impl ImageSelection {
             .extend_pairs(&self.properties)
             .finish();
         let path = format!("{ACTIVE}&{query}");
-        client.list(&path, "images", usize::MAX).await
+        Ok(client.list(&path, "images", usize::MAX).await?)
     }
 }

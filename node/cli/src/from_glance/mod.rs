@@ -26,8 +26,7 @@ use std::path::PathBuf;
 
 use draft::{Draft, Report, option_label};
 use files::FileLocator;
-use glimpse_host::terminal::escape_output;
-use glimpse_text::ini;
+use glimpse_text::{ini, terminal::escape_output};
 use options::Options;
 use serde::Serialize;
 use table::Conversion;
@@ -89,7 +88,7 @@ struct JsonOutput<'a> {
 pub fn run(arguments: &Arguments) -> CommandResult {
     let mut draft = Draft::default();
     let read = files::read(&arguments.files, &mut draft);
-    let (mut options, files) = read.map_err(CommandError::Usage)?;
+    let (mut options, files) = read.map_err(|error| CommandError::Usage(format!("{error:#}")))?;
     environment::apply(&mut options, std::env::vars_os(), &mut draft);
     convert(&mut options, &files, arguments, &mut draft);
     let text = draft.text().map_err(|cause| cause.to_string())?;
@@ -139,10 +138,10 @@ fn add_single_options(options: &Options, stores: &[stores::GlanceStore], draft: 
         let is_read_elsewhere = stores.iter().any(|store| store.uses_option(group, name))
             || account::is_login_option(name) && logins.iter().any(|login| login == group);
         let row = table::find(group, name).filter(|_| table::has_group(group));
-        let is_carried = row.is_some_and(|row| {
+        let is_converted = row.is_some_and(|row| {
             matches!(row.conversion, Conversion::Key(..) | Conversion::Combined)
         });
-        if (is_read_elsewhere || is_carried)
+        if (is_read_elsewhere || is_converted)
             && let Some(cause) = options.reference_error(group, name)
         {
             let why = format!("{cause}; the value is used literally");

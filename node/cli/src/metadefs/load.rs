@@ -10,7 +10,10 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::{ConflictArgs, NAMESPACES, NamespaceResult, READ_ONLY, path};
-use crate::json::{items, text};
+use crate::{
+    json::{items, text},
+    output::CommandError,
+};
 
 /// The maximum size of a file, in bytes.
 const MAX_FILE_BYTES: u64 = 16 << 20;
@@ -20,7 +23,7 @@ pub(super) async fn run(
     client: &Client,
     paths: &[PathBuf],
     existing: &ConflictArgs,
-) -> Result<Vec<NamespaceResult>, String> {
+) -> Result<Vec<NamespaceResult>, CommandError> {
     let mut lines = Vec::new();
     for file in files(paths)? {
         let (namespace, result) = match read(&file) {
@@ -36,7 +39,7 @@ pub(super) async fn run(
 }
 
 /// Expands each directory among the paths into its `.json` files, sorted by name.
-fn files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
+fn files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, CommandError> {
     let mut found = Vec::new();
     for path in paths {
         let failed = |cause| format!("{}: {cause}", path.display());
@@ -44,35 +47,32 @@ fn files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
             found.push(path.clone());
             continue;
         }
-        let mut within = Vec::new();
+        let mut json_files = Vec::new();
         for entry in std::fs::read_dir(path).map_err(failed)? {
             let file = entry.map_err(failed)?.path();
             if file.extension() == Some(OsStr::new("json")) && file.is_file() {
-                within.push(file);
+                json_files.push(file);
             }
         }
-        if within.is_empty() {
-            return Err(format!(
-                "{}: the directory has no *.json file",
-                path.display()
-            ));
+        if json_files.is_empty() {
+            return Err(format!("{}: the directory has no *.json file", path.display()).into());
         }
-        within.sort();
-        found.extend(within);
+        json_files.sort();
+        found.extend(json_files);
     }
     Ok(found)
 }
 
 /// Reads a namespace, which is always a JSON object.
-fn read(file: &Path) -> Result<Value, String> {
+fn read(file: &Path) -> Result<Value, CommandError> {
     let json =
         glimpse_text::read_at_most(file, MAX_FILE_BYTES).map_err(|cause| cause.to_string())?;
     let value: Value = serde_json::from_str(&json).map_err(|cause| cause.to_string())?;
     let Value::Object(mut members) = value else {
-        return Err("not a JSON object".to_owned());
+        return Err("not a JSON object".into());
     };
     if members.get("namespace").map_or("", text).is_empty() {
-        return Err("the file has no namespace name".to_owned());
+        return Err("the file has no namespace name".into());
     }
     // Drop the nulls and read-only fields that another service's response or export may contain.
     members.retain(|name, value| !value.is_null() && !READ_ONLY.contains(&name.as_str()));
@@ -90,20 +90,20 @@ async fn load(
     name: &str,
     body: Value,
     existing: &ConflictArgs,
-) -> Result<&'static str, String> {
-    let Some(known) = client.find(&path(name, &[])).await? else {
+) -> Result<&'static str, CommandError> {
+    let Some(current) = client.find(&path(name, &[])).await? else {
         post(client, NAMESPACES, &body).await?;
         return Ok("created");
     };
-    if !known.is_object() {
-        return Err("the response is not a JSON object".to_owned());
+    if !current.is_object() {
+        return Err("the response is not a JSON object".into());
     }
     if existing.overwrite {
-        overwrite(client, name, &known, body).await?;
+        overwrite(client, name, &current, body).await?;
         return Ok("replaced");
     }
     if existing.merge {
-        merge(client, name, &known, &body, existing.prefer_new).await?;
+        merge(client, name, &current, &body, existing.prefer_new).await?;
         return Ok("merged");
     }
     Ok("skipped")
@@ -114,30 +114,31 @@ async fn load(
 async fn overwrite(
     client: &Client,
     name: &str,
-    known: &Value,
+    current: &Value,
     mut body: Value,
-) -> Result<(), String> {
+) -> Result<(), CommandError> {
     let temporary = format!("glimpse-load-{:016x}", rand::random::<u64>());
-    let attributes = replacement_attributes(&body, known);
+    let attributes = replacement_attributes(&body, current);
     body["namespace"] = temporary.as_str().into();
     post(client, NAMESPACES, &body).await?;
-    unprotect(client, name, known).await?;
+    unprotect(client, name, current).await?;
     let renamed = match client.change(Method::DELETE, &path(name, &[]), None).await {
         Ok(_) => put(client, &path(&temporary, &[]), &attributes).await,
-        Err(cause) => Err(cause),
+        Err(cause) => Err(cause.into()),
     };
-    renamed
-        .map_err(|cause| format!("{cause} (the new definitions are in the namespace {temporary})"))
+    renamed.map_err(|cause| {
+        format!("{cause} (the new definitions are in the namespace {temporary})").into()
+    })
 }
 
 /// Adds missing items to an existing namespace. With `prefer_new`, also replaces existing items.
 async fn merge(
     client: &Client,
     name: &str,
-    known: &Value,
+    current: &Value,
     new: &Value,
     prefer_new: bool,
-) -> Result<(), String> {
+) -> Result<(), CommandError> {
     let differs = |old: &Value, new: &Value| {
         let keys = ["prefix", "properties_target"];
         keys.into_iter().any(|key| old.get(key) != new.get(key))
@@ -145,11 +146,11 @@ async fn merge(
     let mut unprotected = false;
     for new in objects(&new["resource_type_associations"]) {
         let item = text(&new["name"]);
-        match find_named(&known["resource_type_associations"], item) {
+        match find_named(&current["resource_type_associations"], item) {
             Some(old) if prefer_new && differs(old, new) => {
                 // An association cannot be updated, so delete and recreate it. Deleting needs an unprotected namespace.
                 if !unprotected {
-                    unprotect(client, name, known).await?;
+                    unprotect(client, name, current).await?;
                     unprotected = true;
                 }
                 let path = path(name, &["resource_types", item]);
@@ -162,7 +163,7 @@ async fn merge(
     }
     for new in objects(&new["objects"]) {
         let item = text(&new["name"]);
-        match find_named(&known["objects"], item) {
+        match find_named(&current["objects"], item) {
             Some(_) if prefer_new => put(client, &path(name, &["objects", item]), new).await?,
             Some(_) => {}
             None => post(client, &path(name, &["objects"]), new).await?,
@@ -172,7 +173,7 @@ async fn merge(
         let item = item.as_str();
         let mut new = Value::Object(definition.as_object().cloned().unwrap_or_default());
         new["name"] = item.into();
-        match known["properties"].get(item) {
+        match current["properties"].get(item) {
             Some(_) if prefer_new => put(client, &path(name, &["properties", item]), &new).await?,
             Some(_) => {}
             None => post(client, &path(name, &["properties"]), &new).await?,
@@ -180,38 +181,38 @@ async fn merge(
     }
     let missing: Value = objects(&new["tags"])
         .map(|tag| text(&tag["name"]))
-        .filter(|tag| find_named(&known["tags"], tag).is_none())
+        .filter(|tag| find_named(&current["tags"], tag).is_none())
         .map(|tag| json!({"name": tag}))
         .collect();
     let tags = path(name, &["tags"]);
-    let answer = client.call(Method::POST, &tags, |request| {
+    let response = client.call(Method::POST, &tags, |request| {
         let body = json!({"tags": missing});
         request.header("x-openstack-append", "true").json(&body)
     });
-    answer.await?.json()?;
+    response.await?.json()?;
     if prefer_new {
-        let attributes = replacement_attributes(new, known);
+        let attributes = replacement_attributes(new, current);
         put(client, &path(name, &[]), &attributes).await?;
     }
     Ok(())
 }
 
-async fn post(client: &Client, path: &str, body: &Value) -> Result<(), String> {
+async fn post(client: &Client, path: &str, body: &Value) -> Result<(), CommandError> {
     client.change(Method::POST, path, Some(body)).await?;
     Ok(())
 }
 
-async fn put(client: &Client, path: &str, body: &Value) -> Result<(), String> {
+async fn put(client: &Client, path: &str, body: &Value) -> Result<(), CommandError> {
     client.change(Method::PUT, path, Some(body)).await?;
     Ok(())
 }
 
 /// Clears a namespace's `protected` flag, so that it or its items can be deleted.
-async fn unprotect(client: &Client, name: &str, known: &Value) -> Result<(), String> {
-    if known["protected"] != true {
+async fn unprotect(client: &Client, name: &str, current: &Value) -> Result<(), CommandError> {
+    if current["protected"] != true {
         return Ok(());
     }
-    let mut attributes = own_attributes(known);
+    let mut attributes = own_attributes(current);
     attributes["protected"] = false.into();
     put(client, &path(name, &[]), &attributes).await
 }
@@ -230,11 +231,11 @@ fn own_attributes(namespace: &Value) -> Value {
     Value::Object(names.into_iter().filter_map(attribute).collect())
 }
 
-/// Returns the attributes with which namespace `new` replaces the existing `known`. The owner is kept if `new` has
+/// Returns the attributes with which namespace `new` replaces the existing `current`. The owner is kept if `new` has
 /// none.
-fn replacement_attributes(new: &Value, known: &Value) -> Value {
+fn replacement_attributes(new: &Value, current: &Value) -> Value {
     let mut attributes = own_attributes(new);
-    attributes["owner"] = new.get("owner").unwrap_or(&known["owner"]).clone();
+    attributes["owner"] = new.get("owner").unwrap_or(&current["owner"]).clone();
     attributes
 }
 

@@ -22,7 +22,8 @@ use glimpse_client::{
     transfer::TransferError,
 };
 use glimpse_config::cloud::{self, Cloud};
-use glimpse_host::{terminal::escape_inline, values::parse_size};
+use glimpse_host::values::parse_size;
+use glimpse_text::terminal::escape_inline;
 
 use self::filter::ReplicateFilter;
 use crate::{
@@ -236,14 +237,15 @@ impl CommonArgs {
         &self,
         subject: &str,
         request: impl AsyncFn() -> Result<T, TransferError>,
-    ) -> Result<T, String> {
-        let mut tries = RetryState::new(self.run_options(&RateArgs::default()), subject.to_owned());
+    ) -> Result<T, CommandError> {
+        let mut retries =
+            RetryState::new(self.run_options(&RateArgs::default()), subject.to_owned());
         loop {
-            let again = match request().await {
-                Ok(answer) => return Ok(answer),
-                Err(error) => tries.wait_for_retry(error).await,
+            let waited = match request().await {
+                Ok(response) => return Ok(response),
+                Err(error) => retries.wait_for_retry(error).await,
             };
-            again.map_err(|error| format!("{subject}: {}", error.cause()))?;
+            waited.map_err(|error| format!("{subject}: {}", error.cause()))?;
         }
     }
 

@@ -62,11 +62,11 @@ impl Dump {
     /// Creates the directory, accessible to its owner only, and locks out other writers until the returned file is
     /// dropped.
     pub fn lock(&self) -> Result<std::fs::File, TransferError> {
-        let made = DirBuilder::new()
+        let created = DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(&self.0);
-        let folder = made
+        let folder = created
             .and_then(|()| std::fs::File::open(&self.0))
             .map_err(path_error(&self.0))?;
         match folder.try_lock() {
@@ -127,7 +127,7 @@ impl Dump {
             let conflict = CopyConflict::DataDiffers.to_string();
             return ImageReport::new(wanted, Outcome::Conflict, conflict);
         }
-        let kept = async {
+        let synced = async {
             let is_damaged = had_data.is_some() && !self.has_data_of(wanted, mode).await?;
             let lacks_data = is_damaged || wanted.has_data() && had_data.is_none();
             if !lacks_data && existing.as_ref() == Some(wanted) {
@@ -148,7 +148,7 @@ impl Dump {
             let detail = is_damaged.then_some("its data in the dump was missing or corrupt");
             Ok::<_, TransferError>((outcome, detail.unwrap_or_default()))
         };
-        match kept.await {
+        match synced.await {
             Ok((outcome, detail)) => ImageReport::new(wanted, outcome, detail),
             Err(error) => ImageReport::new(wanted, Outcome::Failed, error.cause()),
         }
@@ -161,11 +161,11 @@ impl Dump {
             opened => opened.map_err(path_error(&path))?,
         };
         let size = file.metadata().await.map_err(path_error(&path))?.len();
-        let has_its_size = image.size().is_none_or(|expected| expected == size);
-        if !has_its_size || mode == VerifyMode::Size {
-            return Ok(has_its_size);
+        let size_matches = image.size().is_none_or(|expected| expected == size);
+        if !size_matches || mode == VerifyMode::Size {
+            return Ok(size_matches);
         }
-        let hashes = hash(&mut file, &path, image).await?;
+        let hashes = Hashes::from_file(&image.image, &mut file, &path).await?;
         Ok(hashes.verify(&image.image).await.is_ok())
     }
 
@@ -209,10 +209,10 @@ impl Dump {
             // Without a known size there is no way to tell whether the file is complete, so start over.
             file.set_len(0).await.map_err(path_error(&part))?;
         }
-        let mut hashes = hash(&mut file, &part, image).await?;
-        let known = hashes.offset;
-        if image.size().is_none_or(|size| known < size) {
-            let mut pieces = source.read(image, known, None).await?;
+        let mut hashes = Hashes::from_file(&image.image, &mut file, &part).await?;
+        let resume_offset = hashes.offset;
+        if image.size().is_none_or(|size| resume_offset < size) {
+            let mut pieces = source.read(image, resume_offset, None).await?;
             while let Some(piece) = pieces.try_next().await? {
                 meter.throttle(piece.len()).await;
                 file.write_all(&piece).await.map_err(path_error(&part))?;
@@ -234,7 +234,7 @@ impl Dump {
             fs::remove_file(&part).await.map_err(path_error(&part))?;
             // If the download was resumed, the bytes from the earlier attempt may have caused the mismatch. They are
             // now deleted, so report a retryable error.
-            return Err(if known > 0 {
+            return Err(if resume_offset > 0 {
                 TransferError::Cut(cause)
             } else {
                 TransferError::Refused(cause)
@@ -258,8 +258,8 @@ impl Dump {
         let path = self.path(id, "json");
         let file = path.clone();
         let read =
-            tokio::task::spawn_blocking(move || glimpse_text::read_at_most(file, MAX_RECORD_BYTES));
-        let text = match read.await.map_err(|cause| file_error(&path, cause))? {
+            glimpse_util::blocking(move || glimpse_text::read_at_most(file, MAX_RECORD_BYTES));
+        let text = match read.await {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read.map_err(path_error(&path))?,
         };
@@ -273,19 +273,6 @@ impl Dump {
 
     fn path(&self, id: ImageId, extension: &str) -> PathBuf {
         self.0.join(format!("{id}.{extension}"))
-    }
-}
-
-/// Hashes a file from its current position to its end.
-async fn hash(file: &mut File, path: &Path, image: &Record) -> Result<Hashes, TransferError> {
-    let mut hashes = Hashes::start(&image.image).map_err(TransferError::Refused)?;
-    loop {
-        let piece = read_piece(file).await.map_err(path_error(path))?;
-        if piece.is_empty() {
-            return Ok(hashes);
-        }
-        let hashed = hashes.update(&piece).await;
-        hashed.map_err(TransferError::Refused)?;
     }
 }
 

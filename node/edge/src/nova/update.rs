@@ -8,11 +8,13 @@ use std::{
         ErrorKind::{AlreadyExists, WouldBlock},
     },
     sync::{Arc, atomic::Ordering},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use glimpse_config::Unverified;
+use glimpse_http::admin::doctor::Finding;
 use glimpse_mount::layout::ImageName;
+use glimpse_util::retries::Retries;
 
 use super::{
     Nova,
@@ -22,11 +24,13 @@ use super::{
     inventory::{self, at_least_zero},
     lazy::{LazyImages, LazyState, OfferError},
     plan::{self, Attachment},
-    report::{Finding, GRANT_ACCESS, Report, State},
-    retries::Retries,
+    report::{GRANT_ACCESS, Report, State},
     scan::{Disks, ScannedFile, survey},
     seed::SeedError,
 };
+
+/// The longest wait before the upstream is asked again for an image that has failed.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
 
 /// What an update remembers for the next one.
 pub(super) struct Updater {
@@ -34,8 +38,8 @@ pub(super) struct Updater {
     lazy: Arc<LazyImages>,
     /// The image that is being seeded.
     pub(super) seeding: Option<Offer>,
-    failed_offers: Retries<OfferError>,
-    failed_seeds: Retries<SeedError>,
+    failed_offers: Retries<ImageName, OfferError>,
+    failed_seeds: Retries<ImageName, SeedError>,
     withdrawals: Withdrawals,
     last_used: HashMap<ImageName, Instant>,
     /// The disk space that the next seed waits for.
@@ -70,8 +74,8 @@ impl Updater {
             nova: Arc::clone(nova),
             lazy: Arc::clone(lazy),
             seeding: None,
-            failed_offers: Retries::new(nova.config.poll_interval),
-            failed_seeds: Retries::new(nova.config.poll_interval),
+            failed_offers: Retries::new(nova.config.poll_interval, MAX_RETRY_DELAY),
+            failed_seeds: Retries::new(nova.config.poll_interval, MAX_RETRY_DELAY),
             withdrawals: Withdrawals::new(),
             last_used: HashMap::new(),
             wanted_space: 0,
@@ -148,8 +152,8 @@ impl Updater {
         }
         // A round of offers ends when the upstream fails, so images that keep failing go last.
         let (offers, failed) = (&mut outcome.offers, &self.failed_offers);
-        offers.retain(|offer| failed.is_due(offer.name));
-        offers.sort_by_key(|offer| failed.count(offer.name));
+        offers.retain(|offer| failed.is_due(&offer.name));
+        offers.sort_by_key(|offer| failed.count(&offer.name));
         Ok(outcome)
     }
 
@@ -159,8 +163,9 @@ impl Updater {
         self.last_used.retain(|name, _| names.contains(name));
         self.withdrawals.retain(|path, _| path.exists());
         if let Some(catalog) = catalog {
-            self.failed_offers.retain(catalog);
-            self.failed_seeds.retain(catalog);
+            let is_selected = |name: &ImageName| catalog.contains_key(&name.id);
+            self.failed_offers.retain(is_selected);
+            self.failed_seeds.retain(is_selected);
         }
     }
 
@@ -212,7 +217,7 @@ impl Updater {
         if needs_check
             && let Some(
                 reason @ (OfferError::Refused(_) | OfferError::Unsuitable(_) | OfferError::NoSpace),
-            ) = self.failed_offers.cause(offer.name)
+            ) = self.failed_offers.cause(&offer.name)
         {
             found.reject(reason);
         }
@@ -260,7 +265,7 @@ impl Updater {
         outcome: &mut Outcome,
     ) -> io::Result<(State, Option<String>)> {
         let is_seeding = self.seeding.as_ref() == Some(offer);
-        let needed = match self.failed_seeds.cause(offer.name) {
+        let needed = match self.failed_seeds.cause(&offer.name) {
             Some(SeedError::NoSpace(needed)) if !is_seeding => *needed,
             Some(_) | None => 0,
         };
@@ -275,7 +280,7 @@ impl Updater {
             skipped(plan::NO_SPACE)
         } else if offer.is_lazy {
             outcome.offers.push(offer.clone());
-            let failure = self.failed_offers.cause(offer.name);
+            let failure = self.failed_offers.cause(&offer.name);
             let state = match failure {
                 Some(OfferError::NoSpace | OfferError::Unsuitable(_)) => State::Skipped,
                 Some(OfferError::Refused(_)) => State::Failed,
@@ -300,12 +305,12 @@ impl Updater {
     ) -> (State, Option<String>) {
         let failure = self
             .failed_seeds
-            .cause(offer.name)
+            .cause(&offer.name)
             .filter(|cause| match cause {
                 SeedError::NoSpace(_) => false,
                 SeedError::Refused(_) => true,
                 SeedError::Account(_) | SeedError::Fetch(_) | SeedError::Disk(_) => {
-                    !self.failed_seeds.is_due(offer.name)
+                    !self.failed_seeds.is_due(&offer.name)
                 }
             });
         if let Some(cause) = failure {
