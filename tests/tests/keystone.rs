@@ -1,4 +1,4 @@
-//! Tests `auth.mode = "keystone"` against a real Keystone. `api/keystone.rs` covers a misbehaving Keystone.
+//! Tests `auth.mode = "keystone"` against a real Keystone. `api/auth/keystone.rs` covers a misbehaving Keystone.
 //!
 //! The `keystone` stage installs the dependencies.
 

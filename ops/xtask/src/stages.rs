@@ -22,7 +22,7 @@ const UPGRADE_PATHS: &[&str] = &[
     "registry/src/",
     "replication/",
     "ops/xtask/src/upgrade.rs",
-    "tests/tests/api/upgrade",
+    "tests/tests/api/cluster/upgrade",
     "tests/tests/nova/upgrade.rs",
 ];
 
@@ -110,8 +110,8 @@ pub(crate) const STAGES: &[Stage] = &[
             "node/host/src/tls",
             "ops/xtask/src/git.rs",
             "ops/xtask/src/runner.rs",
-            "tests/tests/api/plugins",
-            "tests/tests/api/tls.rs",
+            "tests/tests/api/transfer/plugins",
+            "tests/tests/api/http/tls.rs",
         ],
         run: rust_tests::with_tools,
     },

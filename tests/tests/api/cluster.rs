@@ -1,5 +1,23 @@
 //! Tests for a three-node cluster. A write that one node acknowledges must be visible on every node.
 
+mod backup;
+mod build_identity;
+mod data_loss;
+pub(crate) mod durable_uploads;
+mod erased_disks;
+mod health;
+mod join_tokens;
+mod last_copy;
+mod maintenance;
+pub(crate) mod membership;
+pub(crate) mod node_local_stores;
+mod replicas;
+mod restored_names;
+mod rolling_restart;
+mod single_fetch;
+mod thundering_herd;
+mod upgrade;
+
 use std::path::Path;
 
 use futures_util::future::join_all;

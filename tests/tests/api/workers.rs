@@ -1,14 +1,17 @@
 //! Tests for `glimpse worker` and for the defects that the store auditor finds.
 
+mod cache_schedules;
+pub(crate) mod repair;
+mod scheduled_snapshots;
+mod site_deltas;
+mod site_replicator;
+
 use std::{fs, path::PathBuf};
 
 use glimpse_tests::{Node, Setup, eventually, random_bytes};
 use serde_json::{Value, json};
 
-use crate::{
-    cluster::{start_each, with_long_election_timeout},
-    node_local_stores::with_one_copy,
-};
+use crate::cluster::{node_local_stores::with_one_copy, start_each, with_long_election_timeout};
 
 const MIB: usize = 1 << 20;
 const AUDITOR: &str = "store-auditor";

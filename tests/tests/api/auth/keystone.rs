@@ -18,7 +18,7 @@ use tokio::{
 };
 
 /// A mock Keystone that sends the same bytes for every validation and issues tokens for the node's service account.
-pub(super) struct MockKeystone {
+pub(crate) struct MockKeystone {
     address: String,
     answer: Arc<Mutex<Vec<u8>>>,
     validations: Arc<AtomicUsize>,
@@ -26,7 +26,7 @@ pub(super) struct MockKeystone {
 }
 
 impl MockKeystone {
-    pub(super) async fn start() -> Self {
+    pub(crate) async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let liar = Self {
             address: listener.local_addr().unwrap().to_string(),
@@ -63,7 +63,7 @@ impl MockKeystone {
         liar
     }
 
-    pub(super) fn setup(&self) -> Setup {
+    pub(crate) fn setup(&self) -> Setup {
         Setup::new()
             .set("auth.mode", "keystone")
             .set("auth.keystone.auth_url", format!("http://{}", self.address))
@@ -72,7 +72,7 @@ impl MockKeystone {
             .set("auth.keystone.http_request_max_retries", 1)
     }
 
-    pub(super) fn respond_with(&self, status: &str, body: &str) {
+    pub(crate) fn respond_with(&self, status: &str, body: &str) {
         self.respond_with_bytes(format!(
             "HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
             body.len()
@@ -89,7 +89,7 @@ impl MockKeystone {
 }
 
 /// Reads a request's headers, and also its body if it is a login.
-pub(super) async fn read_request_head(stream: &mut TcpStream) -> String {
+pub(crate) async fn read_request_head(stream: &mut TcpStream) -> String {
     let mut text = Vec::new();
     let mut buffer = [0; 4096];
     loop {
@@ -104,7 +104,7 @@ pub(super) async fn read_request_head(stream: &mut TcpStream) -> String {
 }
 
 /// Returns a long-lived token body for an admin of project `p`, with `fields` overriding the defaults.
-pub(super) fn token(fields: Value) -> Value {
+pub(crate) fn token(fields: Value) -> Value {
     let mut token = json!({
         "expires_at": "2999-01-01T00:00:00.000000Z",
         "user": {"id": "u", "name": "u", "domain": {"id": "default"}},
@@ -118,7 +118,7 @@ pub(super) fn token(fields: Value) -> Value {
 }
 
 /// Returns a client with a new token, which the node cannot have cached.
-pub(super) fn client_with_new_token(node: &Node) -> Client {
+pub(crate) fn client_with_new_token(node: &Node) -> Client {
     let token = format!("token-{}", uuid::Uuid::new_v4());
     node.client().with_header("x-auth-token", &token)
 }

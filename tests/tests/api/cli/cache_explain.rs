@@ -3,10 +3,7 @@
 use glimpse_tests::{Setup, random_bytes};
 use serde_json::json;
 
-use crate::{
-    cluster::{start_each, with_long_election_timeout},
-    durable_uploads::holders,
-};
+use crate::cluster::{durable_uploads::holders, start_each, with_long_election_timeout};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_nodes_own_copy_in_a_store_that_is_cached_like_a_remote_one_is_not_in_the_cache() {

@@ -6,9 +6,9 @@ use std::fs;
 use glimpse_tests::{Node, Output, Setup, eventually, free_port, glimpse};
 use serde_json::{Value, json};
 
-use crate::{
-    cluster::setup,
+use crate::cluster::{
     membership::{member, named_setup},
+    setup,
 };
 
 /// Parses all of standard output, so that a second document or any other text fails the test.

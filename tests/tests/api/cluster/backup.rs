@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::{
     cluster::{leader, start},
-    moved_directories::{wait_for_orphan_scan, with_fast_orphan_scan},
+    storage::moved_directories::{wait_for_orphan_scan, with_fast_orphan_scan},
 };
 
 async fn snapshot(node: &Node, words: &[&str]) -> String {

@@ -7,10 +7,9 @@ use glimpse_tests::{Node, Setup, eventually, free_port, glimpse, random_bytes};
 use serde_json::{Value, json};
 
 use crate::{
-    cluster::{self, start_each, with_long_election_timeout},
-    moved_directories::{wait_for_orphan_scan, with_fast_orphan_scan},
-    repair::corrupt_file,
-    replicas::run_replicator,
+    cluster::{self, replicas::run_replicator, start_each, with_long_election_timeout},
+    storage::moved_directories::{wait_for_orphan_scan, with_fast_orphan_scan},
+    workers::repair::corrupt_file,
 };
 
 /// Returns the configuration for a node that uses the embedded registry, even in test stages that use a database.

@@ -12,10 +12,13 @@ use glimpse_tests::{
 use serde_json::{Value, json};
 
 use crate::{
-    cluster::{self, start_each, with_long_election_timeout},
-    membership::{join, named_setup},
-    repair::with_fast_workers,
-    replicas::wait_for_copies,
+    cluster::{
+        self,
+        membership::{join, named_setup},
+        replicas::wait_for_copies,
+        start_each, with_long_election_timeout,
+    },
+    workers::repair::with_fast_workers,
 };
 
 const MIB: usize = 1 << 20;

@@ -11,10 +11,10 @@ use futures_util::future::join_all;
 use glimpse_tests::{Node, Random, Setup, eventually};
 use serde_json::{Value, json};
 
-use crate::{
-    cluster::start_each,
+use crate::cluster::{
     durable_uploads::holders,
     membership::{join, member, named_setup},
+    start_each,
 };
 
 const NODES: usize = 3;

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use tempfile::tempdir;
 use tokio::io::AsyncWriteExt as _;
 
-use crate::{cluster::setup, membership::named_setup};
+use crate::cluster::{membership::named_setup, setup};
 
 const EXPIRY: &str = "cluster_certificate_expiry_seconds";
 

@@ -5,10 +5,7 @@ use std::fs;
 use glimpse_tests::{Node, Setup, eventually, random_bytes};
 use serde_json::json;
 
-use crate::{
-    cluster::{start_each, with_long_election_timeout},
-    durable_uploads::holders,
-};
+use crate::cluster::{durable_uploads::holders, start_each, with_long_election_timeout};
 
 /// Returns the ID of an image that has a copy in each store.
 async fn create_in_all_stores(node: &Node) -> String {
@@ -135,8 +132,11 @@ async fn a_configuration_that_drops_the_store_of_an_image_is_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn images_that_cannot_be_downloaded_are_counted() {
-    let setup =
-        || crate::repair::with_fast_workers(crate::node_local_stores::with_one_copy(Setup::new()));
+    let setup = || {
+        crate::workers::repair::with_fast_workers(crate::cluster::node_local_stores::with_one_copy(
+            Setup::new(),
+        ))
+    };
     let mut nodes = start_each(3, setup).await;
     nodes[0]
         .client()
@@ -183,7 +183,10 @@ async fn images_in_a_store_that_is_gone_can_be_deleted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_image_that_was_given_up_blocks_only_the_drain_of_a_node_with_its_file() {
-    let mut nodes = start_each(3, || crate::node_local_stores::with_one_copy(Setup::new())).await;
+    let mut nodes = start_each(3, || {
+        crate::cluster::node_local_stores::with_one_copy(Setup::new())
+    })
+    .await;
     let id = nodes[2].client().create_active(json!({}), "data").await;
     let removed = nodes[0]
         .command(&["cluster", "remove", "node-2", "--lose-data"])

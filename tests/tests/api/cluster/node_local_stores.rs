@@ -5,9 +5,9 @@ use futures_util::future::join_all;
 use glimpse_tests::{Node, Setup, eventually, free_port, random_bytes};
 use serde_json::{Value, json};
 
-use crate::{
-    cluster::{start_each, with_long_election_timeout},
+use crate::cluster::{
     membership::{join, member, named_setup},
+    start_each, with_long_election_timeout,
 };
 
 const MIB: usize = 1 << 20;

@@ -7,10 +7,13 @@ use glimpse_tests::{Node, Setup, eventually, free_port, random_bytes};
 use serde_json::json;
 
 use crate::{
-    cluster::{self, start_each, with_long_election_timeout},
-    membership::{join, member, named_setup},
-    node_local_stores::with_one_copy,
-    repair::{corrupt_file, wait_for_content, with_fast_workers, with_placement},
+    cluster::{
+        self,
+        membership::{join, member, named_setup},
+        node_local_stores::with_one_copy,
+        start_each, with_long_election_timeout,
+    },
+    workers::repair::{corrupt_file, wait_for_content, with_fast_workers, with_placement},
 };
 
 const MIB: usize = 1 << 20;

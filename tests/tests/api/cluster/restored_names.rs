@@ -6,11 +6,13 @@ use glimpse_tests::{Setup, eventually, random_bytes};
 use serde_json::json;
 
 use crate::{
-    cluster::{start_each, with_long_election_timeout},
-    membership::{join, named_setup},
-    moved_directories::with_fast_orphan_scan,
-    repair::with_fast_workers,
-    replicas::wait_for_copies,
+    cluster::{
+        membership::{join, named_setup},
+        replicas::wait_for_copies,
+        start_each, with_long_election_timeout,
+    },
+    storage::moved_directories::with_fast_orphan_scan,
+    workers::repair::with_fast_workers,
 };
 
 #[tokio::test(flavor = "multi_thread")]

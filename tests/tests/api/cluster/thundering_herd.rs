@@ -9,8 +9,8 @@ use glimpse_tests::{Client, Node, Origin, Setup, eventually, random_bytes};
 use tokio::{sync::Mutex, task::JoinHandle};
 
 use crate::{
-    http_store::{create_with_location, start_with_long_timeout, web},
-    single_fetch,
+    cluster::single_fetch,
+    storage::http_store::{create_with_location, start_with_long_timeout, web},
 };
 
 const MIB: usize = 1 << 20;

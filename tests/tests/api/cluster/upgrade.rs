@@ -8,11 +8,13 @@ use glimpse_tests::{Node, Setup, earlier_binary, eventually, free_port, random_b
 use serde_json::{Value, json};
 
 use crate::{
-    cluster::{setup, start_members, with_long_election_timeout},
-    durable_uploads::holders,
-    membership::{join, named_setup},
-    replicas::{run_replicator, wait_for_copies},
-    traces::Collector,
+    cluster::{
+        durable_uploads::holders,
+        membership::{join, named_setup},
+        replicas::{run_replicator, wait_for_copies},
+        setup, start_members, with_long_election_timeout,
+    },
+    operations::traces::Collector,
 };
 
 /// Pairs of an image ID and a text that is both the image's data and its `text` property.
@@ -136,7 +138,8 @@ async fn from_8c8fe7e_images_keep_one_copy_and_a_warning_names_the_setting() {
         node.stop().await;
         node.set_binary(None);
         node.restart().await;
-        crate::console::wait_for_earlier_versions(node, &images[0].0, 3 - images.len()).await;
+        crate::operations::console::wait_for_earlier_versions(node, &images[0].0, 3 - images.len())
+            .await;
     }
     eventually("all nodes have registered their version", async || {
         let output = nodes[0].command(&["cluster", "status", "-o", "json"]).await;

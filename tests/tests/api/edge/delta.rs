@@ -12,7 +12,7 @@ use super::{
     token_expiry::{LARGE, start_download},
     url,
 };
-use crate::integrity::flip;
+use crate::storage::integrity::flip;
 
 const CHUNKS_ROUTE: &str = "/v2/images/{id}/glimpse/v1/chunks";
 

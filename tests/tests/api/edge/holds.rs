@@ -5,10 +5,9 @@ use glimpse_tests::{Client, Node, Persona, Setup, TestResponse, eventually, rand
 use serde_json::json;
 
 use crate::{
-    cluster::start_each,
+    cluster::{node_local_stores::with_one_copy, start_each},
     edge::{edge_setup, url},
-    node_local_stores::with_one_copy,
-    repair::with_fast_workers,
+    workers::repair::with_fast_workers,
 };
 
 const MIB: usize = 1 << 20;
@@ -238,9 +237,9 @@ async fn a_hold_serves_a_deleted_image_from_an_http_store() {
     let origin = glimpse_tests::Origin::start().await;
     let data = random_bytes(3 * MIB, 1);
     origin.put("image", &data);
-    let mut node = crate::http_store::start_with_long_timeout(Setup::new()).await;
+    let mut node = crate::storage::http_store::start_with_long_timeout(Setup::new()).await;
     let client = node.client();
-    let id = crate::http_store::create_with_location(&client, &origin.url("image")).await;
+    let id = crate::storage::http_store::create_with_location(&client, &origin.url("image")).await;
     client.download(&id).await.expect(200);
     eventually("the image has a manifest", async || {
         (request_hold(&client, &id).await.status == 200).then_some(())

@@ -6,7 +6,7 @@ use glimpse_tests::{Client, Node, Signal, TestCertificate, eventually, glimpse};
 use serde_json::{Value, json};
 
 use super::{MIB, UpstreamNode, chunks_fetched, owner, status};
-use crate::integrity::flip;
+use crate::storage::integrity::flip;
 
 /// Runs a command with the edge's configuration and `-o json`, checks its exit code and returns its report.
 async fn report(edge: &Node, command: &str, code: i32) -> Value {

@@ -8,7 +8,7 @@ use super::{
     token_expiry::{LARGE, small_edge, start_download},
     wait_for_download_status,
 };
-use crate::keystone::{MockKeystone, client_with_new_token, token};
+use crate::auth::keystone::{MockKeystone, client_with_new_token, token};
 
 const EVENTS: &str = "/v2/glimpse/v1/events";
 

@@ -5,7 +5,7 @@ use glimpse_tests::{Client, Node, Persona, Setup, eventually, random_bytes};
 use serde_json::json;
 
 use super::{MIB, UpstreamNode, chunks_fetched, edge_setup, owner, url};
-use crate::keystone::{MockKeystone, client_with_new_token, token};
+use crate::auth::keystone::{MockKeystone, client_with_new_token, token};
 
 /// An image size that exceeds what the socket buffers and the read-ahead of `small_edge` can hold.
 pub(super) const LARGE: usize = 40 * MIB;

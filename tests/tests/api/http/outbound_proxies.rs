@@ -8,7 +8,7 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-use crate::outbound_tls::Source;
+use crate::http::outbound_tls::Source;
 
 /// Starts a proxy that routes every host name to `address`, and returns its URL. It forwards plain requests unchanged
 /// and supports `CONNECT` tunnels.

@@ -74,18 +74,18 @@ async fn download_slots_are_shared_also_by_reads_with_a_hold() {
     let id = others(&node)[1]
         .create_active(public, random_bytes(32 * MIB, 1))
         .await;
-    let token = crate::holds::hold(&greedy(&node), &id).await;
+    let token = crate::edge::holds::hold(&greedy(&node), &id).await;
     let mut stalled = begin_request(&node, &format!("GET /v2/images/{id}/file"), "").await;
     assert!(stalled.head().await.unwrap().starts_with("HTTP/1.1 200"));
     greedy(&node).download(&id).await.expect(503);
-    crate::holds::held_chunk(&node, &id, &token, 0)
+    crate::edge::holds::held_chunk(&node, &id, &token, 0)
         .await
         .expect(503);
     for other in others(&node) {
         other.download(&id).await.expect(200);
-        let token = crate::holds::hold(&other, &id).await;
+        let token = crate::edge::holds::hold(&other, &id).await;
         eventually("a read with the hold", async || {
-            let read = crate::holds::held_chunk(&node, &id, &token, 0).await;
+            let read = crate::edge::holds::held_chunk(&node, &id, &token, 0).await;
             (read.status == 200).then_some(())
         })
         .await;

@@ -780,7 +780,8 @@ async fn a_null_is_shown_as_null_and_never_matches() {
 #[tokio::test]
 async fn a_list_ends_where_the_policy_hides_a_whole_page() {
     let node =
-        crate::policy::node_with("get_image: role:admin or project_id:%(project_id)s\n").await;
+        crate::auth::policy::node_with("get_image: role:admin or project_id:%(project_id)s\n")
+            .await;
     let member = node.client_of(&Persona::member("alpha"));
     let shown = member.create_queued(json!({})).await;
     let admin = node.client_of(&Persona::admin());

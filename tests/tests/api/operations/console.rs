@@ -127,7 +127,7 @@ async fn tenant_data_needs_the_token_even_where_commands_do_not() {
 async fn an_old_data_directory_gets_a_token_for_the_console() {
     let mut node = Node::start().await;
     node.stop().await;
-    crate::admin_token::make_data_dir_old(&node);
+    crate::auth::admin_token::make_data_dir_old(&node);
     node.restart().await;
     let client = anonymous(&node);
     client.call("POST", "/reload").send().await.expect(200);
@@ -139,7 +139,7 @@ async fn an_old_data_directory_gets_a_token_for_the_console() {
 async fn an_old_data_directory_that_cannot_get_a_token_starts_with_tenant_data_locked() {
     let mut node = Node::start().await;
     node.stop().await;
-    crate::admin_token::make_data_dir_old(&node);
+    crate::auth::admin_token::make_data_dir_old(&node);
     fs::create_dir(node.data().join("ADMIN_TOKEN")).unwrap();
     node.restart().await;
     node.wait_for_log("there is no admin token").await;

@@ -10,10 +10,7 @@ use tokio::net::TcpListener;
 
 pub(crate) use self::servers::Collector;
 use self::servers::Server;
-use crate::{
-    cluster::{start_each, with_long_election_timeout},
-    durable_uploads::holders,
-};
+use crate::cluster::{durable_uploads::holders, start_each, with_long_election_timeout};
 
 const MIB: usize = 1 << 20;
 

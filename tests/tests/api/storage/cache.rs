@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::{
     cluster::{start_each, with_long_election_timeout},
-    integrity::{files, flip},
+    storage::integrity::{files, flip},
 };
 
 const MIB: usize = 1 << 20;

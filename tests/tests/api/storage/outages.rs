@@ -5,7 +5,7 @@ use bytes::Bytes;
 use glimpse_tests::{Client, Origin, Setup, eventually, random_bytes};
 use serde_json::json;
 
-use crate::http_store::{create_with_location, start_with_long_timeout};
+use crate::storage::http_store::{create_with_location, start_with_long_timeout};
 
 const MIB: usize = 1 << 20;
 

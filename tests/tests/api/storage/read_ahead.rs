@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use glimpse_tests::{Client, Node, Origin, Setup, eventually, random_bytes};
 
-use crate::http_store::{create_with_location, start_with_long_timeout};
+use crate::storage::http_store::{create_with_location, start_with_long_timeout};
 
 const MIB: usize = 1 << 20;
 const CHUNKS: usize = 24;

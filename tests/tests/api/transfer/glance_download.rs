@@ -1,7 +1,7 @@
 //! Tests for the `glance-download` import method, which fetches an image from another region with the caller's own
 //! token.
 //!
-//! These tests use the mock Keystone from `keystone.rs`. `tests/keystone.rs` uses a real one.
+//! These tests use the mock Keystone from `auth/keystone.rs`. `tests/keystone.rs` uses a real one.
 
 use std::{collections::HashSet, path::Path, sync::Mutex, time::Duration};
 
@@ -12,9 +12,9 @@ use tokio::{
     time::timeout,
 };
 
-use super::{
+use crate::{
+    auth::keystone::{MockKeystone, client_with_new_token, token},
     cluster::{start_each, with_long_election_timeout},
-    keystone::{MockKeystone, client_with_new_token, token},
 };
 
 /// Returns the configuration for the importing node, which may fetch from loopback.

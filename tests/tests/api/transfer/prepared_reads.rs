@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 pub(crate) use self::reader::prepared;
 use self::reader::{MIB, Reader, Response, any_image, identity, warm_image};
-use crate::traces::Collector;
+use crate::operations::traces::Collector;
 
 const REQUEST_ID: &str = "X-OpenStack-Request-ID: req-same\r\n";
 

@@ -134,7 +134,7 @@ async fn serve_connection(
 }
 
 fn vectors() -> Value {
-    serde_json::from_str(include_str!("../../signatures/vectors.json")).unwrap()
+    serde_json::from_str(include_str!("../../../signatures/vectors.json")).unwrap()
 }
 
 fn caller(node: &Node) -> Client {
@@ -401,7 +401,7 @@ async fn an_import_verifies_what_goes_to_stores_and_keeps_nothing_else() {
     // The certificate was fetched only once, when the import was requested.
     assert_eq!(manager.requests().len(), 1);
     // Plugins run before the signature is verified.
-    let packed = crate::plugins::gzip(data().as_bytes());
+    let packed = crate::transfer::plugins::gzip(data().as_bytes());
     let (task, _) = stage_and_import(&client, signed(), &packed, json!({"all_stores": true})).await;
     assert_eq!(task["status"], "success", "{task}");
 

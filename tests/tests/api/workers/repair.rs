@@ -11,7 +11,7 @@ use bytes::Bytes;
 use glimpse_tests::{Node, Origin, Persona, Setup, eventually, random_bytes};
 use serde_json::{Value, json};
 
-use crate::http_store::{create_with_location, start_with_long_timeout};
+use crate::storage::http_store::{create_with_location, start_with_long_timeout};
 
 const MIB: usize = 1 << 20;
 

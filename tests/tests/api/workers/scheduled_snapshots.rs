@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::{
     cluster::{start_each, with_long_election_timeout},
-    moved_directories::{wait_for_orphan_scan, with_fast_orphan_scan},
+    storage::moved_directories::{wait_for_orphan_scan, with_fast_orphan_scan},
 };
 
 const WORKER: &str = "snapshotter";

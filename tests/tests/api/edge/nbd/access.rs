@@ -18,7 +18,7 @@ use tokio::{
 use toml::toml;
 
 use super::{MIB, client::*, connect, data, edge_setup, upstream, url};
-use crate::keystone::{read_request_head, token};
+use crate::auth::keystone::{read_request_head, token};
 
 /// Waits until reading the first bytes fails with `EPERM`.
 async fn wait_until_denied(nbd: NbdClient) -> NbdClient {

@@ -6,7 +6,7 @@ use glimpse_tests::{Client, Node, Setup, eventually};
 use serde_json::json;
 
 use super::{Instances, UpstreamNode, public, start_upstream};
-use crate::keystone::{MockKeystone, client_with_new_token, token};
+use crate::auth::keystone::{MockKeystone, client_with_new_token, token};
 
 const MEMBER: &[&str] = &["member", "reader"];
 const ADMIN: &[&str] = &["admin", "member", "reader"];

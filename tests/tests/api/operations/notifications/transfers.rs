@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 
 use super::{ACCEPT, REFUSE, receiver::Receiver, setup, wait_for_backlog};
 use crate::{
-    http_store::{create_with_location, web},
-    prepared_reads::prepared,
+    storage::http_store::{create_with_location, web},
+    transfer::prepared_reads::prepared,
 };
 
 /// Waits for `count` events. Returns them as `PRIORITY type`, and their payloads.

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use glimpse_tests::{Client, Random, random_bytes};
 
 use super::{INGEST_PATHS, IngestPath, start};
-use crate::plugins::gzip;
+use crate::transfer::plugins::gzip;
 
 const CUTS: usize = 200;
 /// Cuts leave at least this much, because less may not be recognizable as any format.

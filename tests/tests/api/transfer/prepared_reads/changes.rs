@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use super::reader::{Reader, any_image, identity, warm_image};
 use crate::{
+    auth::keystone::{MockKeystone, token},
     cluster,
-    keystone::{MockKeystone, token},
 };
 
 /// Changes an image through `writer` in every way that affects a member who reads it from `node`.

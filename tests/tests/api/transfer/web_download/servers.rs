@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use super::{allowing_loopback, download, wait_until_nothing_stored};
-use crate::plugins::gzip;
+use crate::transfer::plugins::gzip;
 
 /// A server that sends the next scripted response on each connection and records the requests.
 struct ScriptedServer {

@@ -1,0 +1,11 @@
+//! Tests for authentication, authorization and the published security advisories.
+
+pub(crate) mod admin_token;
+mod advisories;
+pub(crate) mod keystone;
+pub(crate) mod policy;
+mod policy_rules;
+mod policy_servers;
+mod property_protections;
+mod security_table;
+mod visibility;

@@ -1,0 +1,12 @@
+//! Tests for the `glimpse` commands.
+
+mod cache_explain;
+mod commands;
+mod common_options;
+mod doctor;
+mod edge;
+mod from_glance;
+mod image;
+mod replicate;
+mod store;
+mod text_files;

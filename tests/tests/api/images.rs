@@ -1,0 +1,14 @@
+//! Tests for image records and their members, tags, locations and tasks.
+
+mod actions;
+mod create;
+mod delete;
+mod etag;
+mod list;
+mod locations;
+mod members;
+mod patch;
+mod schemas;
+mod show;
+mod tags;
+mod tasks;

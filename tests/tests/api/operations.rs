@@ -1,0 +1,11 @@
+//! Tests for running a node: startup, reloading, logs, traces, notifications and the web console.
+
+mod allocator;
+pub(crate) mod console;
+mod lifecycle;
+mod log_outputs;
+mod notifications;
+mod reload;
+mod renamed_keys;
+mod systemd;
+pub(crate) mod traces;

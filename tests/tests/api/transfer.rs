@@ -1,0 +1,16 @@
+//! Tests for uploads, imports and downloads of image data.
+
+mod chunks;
+mod download;
+mod formats;
+mod glance_download;
+mod import;
+mod ingest_paths;
+mod plugins;
+pub(crate) mod prepared_reads;
+mod quotas;
+mod resumable;
+mod signatures;
+mod stage;
+mod upload;
+mod web_download;
