@@ -2,6 +2,8 @@
 
 use std::ffi::OsStr;
 
+use anyhow::Result;
+
 use crate::{
     command,
     rust_tests::black_box,
@@ -12,7 +14,7 @@ use crate::{
 
 /// Tests the Python clients (from their own virtual environment), a browser and QEMU's tools. A missing browser or QEMU
 /// is reported as a gap.
-pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     let programs = tools::clients(workspace)?;
     let mut gaps = Vec::new();
@@ -23,16 +25,16 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, Str
         .env("GLIMPSE_CLIENTS", programs)
         .env("GLIMPSE_CLIENT_SCRIPTS", workspace.path("tests/clients"));
     let mut at_least = 7;
-    if let Err(why) = tools::browser() {
+    if let Err(error) = tools::browser() {
         walks.args(["--skip", "browser::"]);
         at_least -= 1;
-        gaps.push(("browser", why));
+        gaps.push(("browser", format!("{error:#}")));
     }
     command::run_tests(&mut walks, at_least, &[])?;
 
     match tools::qemu(workspace) {
         Ok(path) => qemu(workspace, &path)?,
-        Err(why) => gaps.push(("qemu", why)),
+        Err(error) => gaps.push(("qemu", format!("{error:#}"))),
     }
     match gaps.is_empty() {
         true => Ok(Outcome::Passed),
@@ -41,7 +43,7 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, Str
 }
 
 /// Runs the tests that need QEMU's tools. `path` is a value for `PATH` that includes those tools.
-fn qemu(workspace: &Workspace, path: &OsStr) -> Result<(), String> {
+fn qemu(workspace: &Workspace, path: &OsStr) -> Result<()> {
     let mut reads = black_box(workspace);
     reads
         .args(["--test", "clients", "qemu_", "--", "--include-ignored"])

@@ -1,17 +1,19 @@
 //! Stage `cloud`: runs the scenarios of `tests/cloud` in a real OpenStack cloud whose image service is Glimpse.
 
-use std::{path::Path, process::Command};
+use std::process::Command;
+
+use anyhow::Result;
 
 use crate::{
     command,
     stage::{Budget, Outcome},
+    tools,
     workspace::Workspace,
 };
 
 /// Runs each scenario with one of Nova's concurrency backends; with `--full`, also the other combinations.
-pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
-    let can_mount = rustix::process::geteuid().is_root() && Path::new("/dev/fuse").exists();
-    if !can_mount || std::env::consts::ARCH != "x86_64" {
+pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
+    if !tools::can_mount_fuse() || std::env::consts::ARCH != "x86_64" {
         return Ok(Outcome::gap("cloud", "it needs root, FUSE and x86-64"));
     }
     workspace.build()?;

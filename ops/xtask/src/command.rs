@@ -6,25 +6,27 @@ use std::{
     process::{Command, Stdio},
 };
 
+use anyhow::{Context as _, Result, anyhow, bail};
+
 use crate::leaks;
 
 /// Runs the command to completion with its output on the terminal. A non-zero exit status is an error.
-pub(crate) fn run(command: &mut Command) -> Result<(), String> {
+pub(crate) fn run(command: &mut Command) -> Result<()> {
     println!("+ {}", line(command));
     let status = leaks::mark(command)
         .stdin(Stdio::null())
         .status()
-        .map_err(|error| format!("cannot start {}: {error}", name(command)))?;
+        .with_context(|| format!("cannot start {}", name(command)))?;
     if status.success() {
         Ok(())
     } else {
-        Err(format!("{} ended with {status}", line(command)))
+        Err(anyhow!("{} ended with {status}", line(command)))
     }
 }
 
 /// Runs a short command and captures its standard error. On failure that text is part of the error, so it appears in
 /// the final table.
-pub(crate) fn run_capturing_stderr(command: &mut Command) -> Result<(), String> {
+pub(crate) fn run_capturing_stderr(command: &mut Command) -> Result<()> {
     println!("+ {}", line(command));
     output(command.stdout(Stdio::inherit())).map(drop)
 }
@@ -35,17 +37,13 @@ const MAX_FAILURE_EXCERPT: (usize, usize) = (60, 300);
 
 /// Runs a `cargo test` command. Also fails if fewer than `at_least` tests passed, or if one of `parts` occurs in no
 /// test's name. Otherwise a name filter that matches nothing would pass unnoticed.
-pub(crate) fn run_tests(
-    command: &mut Command,
-    at_least: usize,
-    parts: &[&str],
-) -> Result<(), String> {
+pub(crate) fn run_tests(command: &mut Command, at_least: usize, parts: &[&str]) -> Result<()> {
     println!("+ {}", line(command));
     let mut child = leaks::mark(command)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()
-        .map_err(|error| format!("cannot start {}: {error}", name(command)))?;
+        .with_context(|| format!("cannot start {}", name(command)))?;
     let mut passed = 0;
     let mut unseen = parts.to_vec();
     let mut failures: Option<Vec<String>> = None;
@@ -68,20 +66,16 @@ pub(crate) fn run_tests(
             }
         }
     }
-    let status = child
-        .wait()
-        .map_err(|error| format!("{}: {error}", name(command)))?;
+    let status = child.wait().with_context(|| name(command))?;
     if !status.success() {
         let words = failures.unwrap_or_default().join("\n");
-        return Err(format!("{} ended with {status}\n{words}", line(command)));
+        bail!("{} ended with {status}\n{words}", line(command));
     }
     if passed < at_least {
-        return Err(format!(
-            "{passed} tests ran where at least {at_least} should"
-        ));
+        bail!("{passed} tests ran where at least {at_least} should");
     }
     if !unseen.is_empty() {
-        return Err(format!("no test is named after {}", unseen.join(", ")));
+        bail!("no test is named after {}", unseen.join(", "));
     }
     Ok(())
 }
@@ -111,16 +105,16 @@ fn passed_count(text: &str) -> usize {
 
 /// Runs the command to completion and returns its standard output. A non-zero exit status is an error that includes the
 /// standard error output.
-pub(crate) fn output(command: &mut Command) -> Result<String, String> {
+pub(crate) fn output(command: &mut Command) -> Result<String> {
     let output = leaks::mark(command)
         .stdin(Stdio::null())
         .output()
-        .map_err(|error| format!("cannot start {}: {error}", name(command)))?;
+        .with_context(|| format!("cannot start {}", name(command)))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     let words = String::from_utf8_lossy(&output.stderr);
-    Err(format!(
+    Err(anyhow!(
         "{} ended with {}: {}",
         line(command),
         output.status,

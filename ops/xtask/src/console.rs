@@ -2,6 +2,8 @@
 
 use std::{path::PathBuf, process::Command};
 
+use anyhow::{Context as _, Result};
+
 use crate::{
     command,
     stage::{Budget, Outcome},
@@ -13,9 +15,9 @@ use crate::{
 const LINTERS: [&str; 3] = ["typescript@5.9.3", "eslint@9.39.5", "@eslint/js@9.39.5"];
 
 /// Runs `tests/console` against three nodes and an edge. A missing browser is reported as a gap.
-pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
-    if let Err(why) = tools::browser() {
-        return Ok(Outcome::gap("browser", &why));
+pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
+    if let Err(error) = tools::browser() {
+        return Ok(Outcome::gap("browser", &format!("{error:#}")));
     }
     workspace.build()?;
     let mut checks = Command::new(tools::clients(workspace)?.join("python"));
@@ -28,7 +30,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
 }
 
 /// Checks the JSDoc types with `tsc`, and the code with ESLint.
-pub(crate) fn lint(workspace: &Workspace) -> Result<(), String> {
+pub(crate) fn lint(workspace: &Workspace) -> Result<()> {
     let modules = install_linters(workspace)?;
     for (program, arguments) in [("tsc", "--project ."), ("eslint", "--max-warnings=0 .")] {
         command::run(
@@ -42,7 +44,7 @@ pub(crate) fn lint(workspace: &Workspace) -> Result<(), String> {
 }
 
 /// Installs the linters under the target directory if necessary, and returns their `node_modules` directory.
-fn install_linters(workspace: &Workspace) -> Result<PathBuf, String> {
+fn install_linters(workspace: &Workspace) -> Result<PathBuf> {
     let _alone = workspace.lock("npm-linters")?;
     tools::ensure_program("npm", "npm")?;
     let folder = workspace.folder("npm-linters")?;
@@ -55,8 +57,7 @@ fn install_linters(workspace: &Workspace) -> Result<PathBuf, String> {
                 .arg(&folder)
                 .args(LINTERS),
         )?;
-        std::fs::write(&installed, wanted)
-            .map_err(|error| format!("{}: {error}", installed.display()))?;
+        std::fs::write(&installed, wanted).with_context(|| installed.display().to_string())?;
     }
     Ok(folder.join("node_modules"))
 }

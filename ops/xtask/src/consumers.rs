@@ -7,6 +7,8 @@ use std::{
     process::Command,
 };
 
+use anyhow::{Context as _, Result};
+
 use crate::{
     command,
     stage::{Budget, Outcome},
@@ -49,7 +51,7 @@ const CONDA: &[&str] = &[
 ];
 
 /// Runs every program with the registry in MySQL; with `--full`, also with the replicated registry.
-pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     if !command::succeeds(Command::new("micromamba").arg("--version")) {
         return Ok(Outcome::gap("consumers", "micromamba is not on the PATH"));
     }
@@ -88,7 +90,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
 }
 
 /// Returns a Python interpreter that has Nova. It reuses this stage's environment, or else installs only Nova.
-pub(crate) fn nova_python(workspace: &Workspace) -> Result<PathBuf, String> {
+pub(crate) fn nova_python(workspace: &Workspace) -> Result<PathBuf> {
     let (name, packages) = match workspace.target.join(SERVICES_VENV).exists() {
         true => (SERVICES_VENV, SERVICES),
         false => ("venv-nova", &[NOVA, GLANCE_CLIENT][..]),
@@ -102,7 +104,7 @@ pub(crate) fn install_conda_packages(
     workspace: &Workspace,
     name: &str,
     packages: &[&str],
-) -> Result<PathBuf, String> {
+) -> Result<PathBuf> {
     let _lock = workspace.lock(name)?;
     let prefix = workspace.target.join(name);
     let (installed, wanted) = (prefix.join("installed"), packages.join("\n"));
@@ -121,7 +123,6 @@ pub(crate) fn install_conda_packages(
         .arg(&prefix)
         .args(packages);
     command::run(&mut create)?;
-    std::fs::write(&installed, wanted)
-        .map_err(|error| format!("{}: {error}", installed.display()))?;
+    std::fs::write(&installed, wanted).with_context(|| installed.display().to_string())?;
     Ok(prefix)
 }

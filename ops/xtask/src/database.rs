@@ -1,6 +1,8 @@
 //! Stages `database-mariadb` and `database-galera`: nodes on SQLite, MariaDB and Galera, also alongside Glance.
 
-use std::process::Command;
+use std::{path::PathBuf, process::Command};
+
+use anyhow::Result;
 
 use crate::{
     command,
@@ -45,14 +47,21 @@ const REPLICATED_ONLY_TESTS: &[&str] = &[
 const CASE_SENSITIVE_TESTS: &[&str] = &["tags_are_made_shown_renamed_and_removed_one_by_one"];
 
 /// Starts the given number of MariaDB servers. They run until the returned value is dropped.
-pub(crate) fn mariadb(workspace: &Workspace, servers: &str) -> Result<Servers, String> {
+pub(crate) fn mariadb(workspace: &Workspace, servers: &str) -> Result<Servers> {
     let settings = [("MARIADB_PORT", "10500"), ("MARIADB_NODES", servers)];
     Servers::start(workspace, &["tests/servers/mariadb.sh"], &settings)
 }
 
 fn root_gap() -> Option<Outcome> {
     let reason = "its servers and its full disk need root";
-    (!rustix::process::geteuid().is_root()).then(|| Outcome::gap("database", reason))
+    (!tools::is_root()).then(|| Outcome::gap("database", reason))
+}
+
+/// Builds the node, installs sqlite3 and Glance, and returns Glance's virtual environment.
+fn prepare_programs(workspace: &Workspace) -> Result<PathBuf> {
+    workspace.build()?;
+    tools::ensure_program("sqlite3", "sqlite3")?;
+    tools::glance_venv(workspace)
 }
 
 /// Returns a `cargo test` command that runs one test binary against `servers`.
@@ -71,7 +80,7 @@ fn api(
     servers: &Servers,
     backend: &str,
     areas: &[&str],
-) -> Result<(), String> {
+) -> Result<()> {
     let on_backend = || {
         let mut api = tests(workspace, servers, "api", "8");
         api.env("GLIMPSE_TEST_REGISTRY", backend);
@@ -90,18 +99,16 @@ fn api(
     }
 }
 
-fn conformance(workspace: &Workspace, servers: &Servers) -> Result<(), String> {
+fn conformance(workspace: &Workspace, servers: &Servers) -> Result<()> {
     let mut tests = tests(workspace, servers, "conformance", "3");
     command::run_tests(tests.arg("--ignored"), 3, &["mysql"])
 }
 
-pub(crate) fn mariadb_and_sqlite(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn mariadb_and_sqlite(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     if let Some(gap) = root_gap() {
         return Ok(gap);
     }
-    workspace.build()?;
-    tools::ensure_program("sqlite3", "sqlite3")?;
-    let reference = tools::glance_venv(workspace)?;
+    let reference = prepare_programs(workspace)?;
     let single = mariadb(workspace, "1")?;
     conformance(workspace, &single)?;
     let mut nodes = tests(workspace, &single, "database", "3");
@@ -129,13 +136,11 @@ pub(crate) fn mariadb_and_sqlite(workspace: &Workspace, budget: Budget) -> Resul
     Ok(Outcome::Passed)
 }
 
-pub(crate) fn galera(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn galera(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     if let Some(gap) = root_gap() {
         return Ok(gap);
     }
-    workspace.build()?;
-    tools::ensure_program("sqlite3", "sqlite3")?;
-    let reference = tools::glance_venv(workspace)?;
+    let reference = prepare_programs(workspace)?;
     let galera = mariadb(workspace, "3")?;
     conformance(workspace, &galera)?;
     let mut shared = tests(workspace, &galera, "database", "2");

@@ -6,6 +6,8 @@
 
 use std::process::Command;
 
+use anyhow::Result;
+
 use crate::{
     command, rust_tests,
     stage::{Budget, Outcome},
@@ -18,7 +20,7 @@ use crate::{
 const MORE_SEEDS: std::ops::RangeInclusive<u32> = 2..=10;
 
 /// Installs Glance under the target directory and runs the comparison.
-pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     let venv = tools::glance_venv(workspace)?;
     let work = workspace.folder("differential")?;
@@ -70,7 +72,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
 }
 
 /// Stage `authorization`: checks that a node never allows what Glance refuses (`tests/authorization`).
-pub(crate) fn authorization(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn authorization(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     let mut script = Command::new("python3");
     script

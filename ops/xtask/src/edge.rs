@@ -2,6 +2,8 @@
 
 use std::process::Command;
 
+use anyhow::Result;
+
 use crate::{
     command,
     servers::tests_with_keystone,
@@ -11,7 +13,7 @@ use crate::{
 };
 
 /// Tests an edge in front of Glance, a node and nginx. With `--full`, also runs Tempest with and without the edge.
-pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     tools::ensure_program("nginx", "nginx-light")?;
     let reference = tools::glance_venv(workspace)?;
     let mut tests = tests_with_keystone(workspace)?;
@@ -33,7 +35,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
 
     let path = match tools::qemu(workspace) {
         Ok(path) => path,
-        Err(why) => return Ok(Outcome::Gaps(vec![("qemu", why)])),
+        Err(error) => return Ok(Outcome::Gaps(vec![("qemu", format!("{error:#}"))])),
     };
     let mut script = Command::new(tools::tempest(workspace)?);
     script

@@ -2,6 +2,8 @@
 
 use std::{path::Path, process::Command};
 
+use anyhow::Result;
+
 use crate::command;
 
 /// Without a better base, the commits made within this time before `HEAD` count as the change.
@@ -32,7 +34,7 @@ pub(crate) fn has_commit(root: &Path, commit: &str) -> bool {
     command::succeeds(command(root).args(["cat-file", "-e", &format!("{commit}^{{commit}}")]))
 }
 
-/// Whether the clone lacks older commits. Cargo cannot install from such a clone.
+/// Whether the clone lacks older commits.
 pub(crate) fn is_shallow(root: &Path) -> bool {
     line(root, &["rev-parse", "--is-shallow-repository"]).is_some_and(|it| it == "true")
 }
@@ -56,7 +58,7 @@ pub(crate) fn changed_since(root: &Path, commit: &str) -> Option<Vec<String>> {
 }
 
 /// The files that are tracked, or new and not ignored.
-pub(crate) fn files(root: &Path) -> Result<Vec<String>, String> {
+pub(crate) fn files(root: &Path) -> Result<Vec<String>> {
     let list = [
         "ls-files",
         "-z",
@@ -67,7 +69,7 @@ pub(crate) fn files(root: &Path) -> Result<Vec<String>, String> {
     paths(root, &list)
 }
 
-fn paths(root: &Path, arguments: &[&str]) -> Result<Vec<String>, String> {
+fn paths(root: &Path, arguments: &[&str]) -> Result<Vec<String>> {
     let output = command::output(command(root).args(arguments))?;
     Ok(output.split_terminator('\0').map(str::to_owned).collect())
 }

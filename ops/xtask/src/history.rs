@@ -8,6 +8,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
 use crate::stage::Budget;
@@ -71,7 +72,7 @@ impl History {
         commit: Option<String>,
         took: Option<Duration>,
         clean_pass: Option<CleanPass>,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let before = self.get(stage);
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let took = took.filter(|_| before.passed_at.is_some());
@@ -85,7 +86,7 @@ impl History {
         self.save(stage, record)
     }
 
-    pub(crate) fn record_failure(&self, stage: &str) -> Result<(), String> {
+    pub(crate) fn record_failure(&self, stage: &str) -> Result<()> {
         let record = Record {
             failed: true,
             clean_pass: None,
@@ -94,14 +95,14 @@ impl History {
         self.save(stage, record)
     }
 
-    fn save(&self, stage: &str, record: Record) -> Result<(), String> {
+    fn save(&self, stage: &str, record: Record) -> Result<()> {
         let mut records = self.load();
         records.insert(stage.to_owned(), record);
         let temporary = self.path.with_extension("new");
         let text = serde_json::to_vec_pretty(&records).map_err(std::io::Error::from);
         text.and_then(|text| fs::write(&temporary, text))
             .and_then(|()| fs::rename(&temporary, &self.path))
-            .map_err(|error| format!("{}: {error}", self.path.display()))
+            .with_context(|| self.path.display().to_string())
     }
 }
 

@@ -1,5 +1,7 @@
 //! Stage `install`: the README's install command, run outside the checkout on the last commit.
 
+use anyhow::Result;
+
 use crate::{
     command, git, rust_tests,
     stage::{Budget, Outcome},
@@ -9,7 +11,7 @@ use crate::{
 /// API tests that the installed binary must pass.
 const TESTS: &[&str] = &["allocator::", "upload::", "download::"];
 
-pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     let root = &workspace.root;
     let Some(commit) = git::head(root).filter(|_| !git::is_shallow(root)) else {
         return Ok(Outcome::gap("history", "this is not a complete git clone"));

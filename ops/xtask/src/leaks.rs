@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Result, anyhow};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// The environment variable that marks processes started by a stage. It has no `GLIMPSE_` prefix, because tests remove
@@ -25,7 +26,7 @@ pub(crate) fn mark(command: &mut Command) -> &mut Command {
 }
 
 /// Kills the marked processes whose executable's name begins with `program`, and returns an error that names them.
-pub(crate) fn check(program: &str) -> Result<(), String> {
+pub(crate) fn check(program: &str) -> Result<()> {
     let deadline = Instant::now() + EXIT_TIMEOUT;
     let mut leaked = find(program);
     while !leaked.is_empty() && Instant::now() < deadline {
@@ -42,7 +43,7 @@ pub(crate) fn check(program: &str) -> Result<(), String> {
         message += &format!("\n{pid} {command}");
         kill_process(pid, Signal::KILL).ok();
     }
-    Err(message)
+    Err(anyhow!(message))
 }
 
 fn find(program: &str) -> Vec<Pid> {
@@ -88,7 +89,7 @@ mod tests {
         let name = shell.file_name().unwrap().to_str().unwrap();
         let mut leaked = start(mark(&mut Command::new("/bin/sh")));
         let mut other = start(Command::new("/bin/sh").env(MARKER, "1"));
-        let error = check(name).unwrap_err();
+        let error = check(name).unwrap_err().to_string();
         assert!(
             error.contains(&format!("\n{} /bin/sh", leaked.id())),
             "{error}"

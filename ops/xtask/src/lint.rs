@@ -1,5 +1,7 @@
 //! Stages `lint-code`, `lint-docs` and `lint-deny`: checks that do not run the product.
 
+use anyhow::Result;
+
 use crate::{
     command, console, scripts,
     stage::{ADVISORIES, Budget, Outcome},
@@ -8,7 +10,7 @@ use crate::{
 };
 
 /// Runs rustfmt, the linters for scripts, and clippy with warnings denied.
-pub(crate) fn code(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn code(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     command::run(workspace.cargo().args(["fmt", "--all", "--check"]))?;
     scripts::lint(workspace)?;
     console::lint(workspace)?;
@@ -37,7 +39,7 @@ pub(crate) fn code(workspace: &Workspace, _budget: Budget) -> Result<Outcome, St
 }
 
 /// Runs rustdoc with warnings denied.
-pub(crate) fn docs(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn docs(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     command::run(
         workspace
             .cargo()
@@ -54,7 +56,7 @@ pub(crate) fn docs(workspace: &Workspace, _budget: Budget) -> Result<Outcome, St
 
 /// Runs `cargo deny`. The advisory check needs a database that is fetched with git and is not reachable from every
 /// machine. The check is reported as a gap only if that fetch fails, and this gap is always allowed.
-pub(crate) fn deny(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn deny(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     let deny = tools::cargo_deny(workspace)?;
     let check = |what: &[&str]| {
         let mut command = std::process::Command::new(&deny);

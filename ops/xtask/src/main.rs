@@ -38,6 +38,7 @@ mod workspace;
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 
+use anyhow::{Context as _, Result, bail};
 use clap::{Args, Parser, Subcommand};
 
 use runner::Runner;
@@ -177,7 +178,7 @@ fn main() -> ExitCode {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            eprintln!("error: {error}");
+            eprintln!("error: {error:#}");
             ExitCode::FAILURE
         }
     }
@@ -195,7 +196,7 @@ fn print_stages() {
 }
 
 /// Runs the selected stages. Returns true if none failed.
-fn test(options: &Test) -> Result<bool, String> {
+fn test(options: &Test) -> Result<bool> {
     let (stages, workspace) = (selected_stages(options)?, Workspace::find()?);
     let budget = if options.full {
         Budget::Full
@@ -213,12 +214,10 @@ fn test(options: &Test) -> Result<bool, String> {
     Ok(runner.finish())
 }
 
-fn selected_stages(options: &Test) -> Result<Vec<&'static Stage>, String> {
+fn selected_stages(options: &Test) -> Result<Vec<&'static Stage>> {
     let is_unknown = |name: &&String| !STAGES.iter().any(|stage| stage.is_named(name));
     if let Some(unknown) = options.stage.iter().find(is_unknown) {
-        return Err(format!(
-            "there is no stage {unknown}; `cargo xtask test --list` prints the stages"
-        ));
+        bail!("there is no stage {unknown}; `cargo xtask test --list` prints the stages");
     }
     let is_selected = |stage: &&Stage| match options.stage.as_slice() {
         [] if options.servers => stage.kind == Kind::Servers,
@@ -229,11 +228,11 @@ fn selected_stages(options: &Test) -> Result<Vec<&'static Stage>, String> {
 }
 
 /// Runs one table of benchmarks. It builds the bench crate with profile `dist`, and the node too unless one is given.
-fn bench(options: &Bench) -> Result<bool, String> {
+fn bench(options: &Bench) -> Result<bool> {
     // Check the paths before the long build, and make them independent of cargo's working directory.
     let resolve = |path: &PathBuf| {
         path.canonicalize()
-            .map_err(|error| format!("{}: {error}", path.display()))
+            .with_context(|| path.display().to_string())
     };
     let baseline = options.baseline.as_ref().map(resolve).transpose()?;
     let binary = options.binary.as_ref().map(resolve).transpose()?;
@@ -260,9 +259,7 @@ fn bench(options: &Bench) -> Result<bool, String> {
         command.arg("--quick");
     }
     command.args(options.row.iter().flat_map(|row| ["--row", row]));
-    let status = command
-        .status()
-        .map_err(|error| format!("cannot start cargo: {error}"))?;
+    let status = command.status().context("cannot start cargo")?;
     Ok(status.success())
 }
 
@@ -270,7 +267,7 @@ fn bench(options: &Bench) -> Result<bool, String> {
 mod tests {
     use super::*;
 
-    fn selected(line: &str) -> Result<Vec<&'static str>, String> {
+    fn selected(line: &str) -> Result<Vec<&'static str>> {
         let Task::Test(options) = Arguments::parse_from(line.split(' ')).task else {
             panic!("{line}");
         };

@@ -2,6 +2,8 @@
 
 use std::process::Command;
 
+use anyhow::Result;
+
 use crate::{
     command,
     stage::{Budget, Outcome},
@@ -20,8 +22,8 @@ const PROGRAMS: [(&str, &str); 6] = [
 ];
 
 /// Runs the shell blocks of the README and of the operator's pages, on machines made of namespaces.
-pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
-    if !rustix::process::geteuid().is_root() {
+pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+    if !tools::is_root() {
         return Ok(Outcome::gap("manual", "its namespaces need root"));
     }
     for (program, package) in PROGRAMS {
@@ -38,12 +40,12 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, Str
 }
 
 /// Checks the relative links and anchors of all Markdown files.
-pub(crate) fn links(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn links(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     command::run_capturing_stderr(&mut script(workspace, "links.py")?)?;
     Ok(Outcome::Passed)
 }
 
-fn script(workspace: &Workspace, name: &str) -> Result<Command, String> {
+fn script(workspace: &Workspace, name: &str) -> Result<Command> {
     tools::ensure_program("python3", "python3")?;
     let mut python = Command::new("python3");
     python.arg(workspace.path("tests/manual").join(name));

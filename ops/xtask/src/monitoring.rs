@@ -2,6 +2,8 @@
 
 use std::process::Command;
 
+use anyhow::Result;
+
 use crate::{
     command,
     stage::{Budget, Outcome},
@@ -22,8 +24,8 @@ const PROGRAMS: [(&str, &str); 8] = [
 ];
 
 /// Tests the alert rules, the dashboards, the PROXY protocol and the destinations of the log.
-pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
-    if !rustix::process::geteuid().is_root() {
+pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+    if !tools::is_root() {
         return Ok(Outcome::gap("monitoring", "its namespaces need root"));
     }
     for (program, package) in PROGRAMS {

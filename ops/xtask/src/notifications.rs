@@ -4,6 +4,8 @@
 
 use std::process::Command;
 
+use anyhow::Result;
+
 use crate::{
     command, consumers,
     stage::{Budget, Outcome},
@@ -18,7 +20,7 @@ const SCALE: (&str, &str) = ("1", "5");
 const RABBITMQ_4: &[&str] = &["rabbitmq-server=4.2.5"];
 
 /// Installs RabbitMQ and Glance if necessary, and runs every scenario.
-pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     // The package's own commands are in /usr/sbin, which only root has on the `PATH`.
     if !std::path::Path::new("/usr/lib/rabbitmq/bin/rabbitmq-server").exists() {

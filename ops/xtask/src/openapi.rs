@@ -1,6 +1,8 @@
 //! Stage `openapi`: checks the OpenAPI description with a validator, and tests a running node with a fuzzer that
 //! generates requests from that description.
 
+use anyhow::Result;
+
 use crate::{
     command,
     rust_tests::black_box,
@@ -13,7 +15,7 @@ use crate::{
 const SECONDS: (u32, u32) = (120, 900);
 
 /// Installs the validator and the fuzzer under the target directory and runs them.
-pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     let mut tests = black_box(workspace);
     let seconds = match budget {

@@ -6,6 +6,7 @@ use std::{
     process::Command,
 };
 
+use anyhow::{Result, bail};
 use clap::Args;
 
 use crate::{
@@ -56,13 +57,13 @@ pub(crate) struct Package {
 }
 
 /// Builds the packages in `packages` under the target directory.
-pub(crate) fn build(options: &Package) -> Result<(), String> {
+pub(crate) fn build(options: &Package) -> Result<()> {
     let workspace = Workspace::find()?;
     let is_wanted =
         |format: &str| options.format.is_empty() || options.format.iter().any(|it| it == format);
     // The script checks this too, but only after the long build.
-    if is_wanted("image") && !rustix::process::geteuid().is_root() {
-        return Err("building the image needs root; select other formats with --format".to_owned());
+    if is_wanted("image") && !tools::is_root() {
+        bail!("building the image needs root; select other formats with --format");
     }
     for (format, program, package) in BUILD_PROGRAMS {
         if format.is_empty() || is_wanted(format) {
@@ -89,9 +90,8 @@ pub(crate) fn build(options: &Package) -> Result<(), String> {
 }
 
 /// Packs the debug binary in every format, and tests the packages and the Helm chart.
-pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
-    let can_boot = rustix::process::geteuid().is_root() && Path::new("/dev/fuse").exists();
-    if !can_boot || !command::succeeds(Command::new("micromamba").arg("--version")) {
+pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+    if !tools::can_mount_fuse() || !command::succeeds(Command::new("micromamba").arg("--version")) {
         let reason = "it needs root, FUSE, and micromamba on the PATH";
         return Ok(Outcome::gap("package", reason));
     }

@@ -10,6 +10,7 @@ use std::{
     process::Command,
 };
 
+use anyhow::{Context as _, Result, anyhow};
 use clap::Args;
 
 use crate::{command, tools, workspace::Workspace};
@@ -22,24 +23,24 @@ pub(crate) struct Pgo {
 }
 
 /// Builds `pgo/PROFILE/glimpse` under the target directory, and prints its path.
-pub(crate) fn build(options: &Pgo) -> Result<(), String> {
+pub(crate) fn build(options: &Pgo) -> Result<()> {
     let workspace = Workspace::find()?;
     let _lock = workspace.lock("pgo")?;
     let version = rustc(&workspace, "-vV")?;
     let host = version.lines().find_map(|line| line.strip_prefix("host: "));
-    let host = host.ok_or("`rustc -vV` names no host")?;
-    let llvm = llvm_major_version(&version).ok_or("`rustc -vV` names no LLVM version")?;
+    let host = host.context("`rustc -vV` names no host")?;
+    let llvm = llvm_major_version(&version).context("`rustc -vV` names no LLVM version")?;
     let profdata = find_profdata(&workspace, host, llvm)?;
     workspace.build_harness()?;
 
     // Start from an empty directory, so that a failed run leaves no earlier binary and no earlier counts are merged.
     let name = format!("pgo/{}", options.profile);
     let folder = workspace.folder(&name)?;
-    fs::remove_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+    fs::remove_dir_all(&folder).with_context(|| folder.display().to_string())?;
     let raw = workspace.folder(&format!("{name}/raw"))?;
     let build_node = |flag: &str, output: &Path| {
         let built = build_with_flag(&workspace, &options.profile, host, flag)?;
-        fs::rename(&built, output).map_err(|error| format!("{}: {error}", built.display()))
+        fs::rename(&built, output).with_context(|| built.display().to_string())
     };
 
     let instrumented = folder.join("glimpse-instrumented");
@@ -68,7 +69,7 @@ fn build_with_flag(
     profile: &str,
     host: &str,
     flag: &str,
-) -> Result<PathBuf, String> {
+) -> Result<PathBuf> {
     let mut flags = Vec::new();
     if let Ok(encoded) = std::env::var("CARGO_ENCODED_RUSTFLAGS") {
         flags.extend(encoded.split_terminator('\x1f').map(str::to_owned));
@@ -88,14 +89,14 @@ fn build_with_flag(
 }
 
 /// Runs the compiler that cargo uses with one argument, and returns its output.
-fn rustc(workspace: &Workspace, argument: &str) -> Result<String, String> {
+fn rustc(workspace: &Workspace, argument: &str) -> Result<String> {
     let mut rustc = Command::new(std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into()));
     command::output(rustc.current_dir(&workspace.root).arg(argument))
 }
 
 /// Returns an `llvm-profdata` of the major version `llvm`, installing Debian's if there is none. The format of profiles
 /// changes between major versions.
-fn find_profdata(workspace: &Workspace, host: &str, llvm: u32) -> Result<PathBuf, String> {
+fn find_profdata(workspace: &Workspace, host: &str, llvm: u32) -> Result<PathBuf> {
     let sysroot = rustc(workspace, "--print=sysroot")?;
     let versioned = format!("llvm-profdata-{llvm}");
     let candidates = [
@@ -112,11 +113,11 @@ fn find_profdata(workspace: &Workspace, host: &str, llvm: u32) -> Result<PathBuf
         return Ok(tool);
     }
     tools::ensure_program(&versioned, &format!("llvm-{llvm}"))
-        .and_then(|()| find().ok_or_else(|| format!("{versioned} does not report that version")))
+        .and_then(|()| find().with_context(|| format!("{versioned} does not report that version")))
         .map_err(|error| {
-            format!(
+            anyhow!(
                 "rustc needs the llvm-profdata of LLVM {llvm}, which `rustup component add llvm-tools` and Debian's \
-                 package llvm-{llvm} provide: {error}"
+                 package llvm-{llvm} provide: {error:#}"
             )
         })
 }
@@ -129,15 +130,15 @@ fn llvm_major_version(text: &str) -> Option<u32> {
 }
 
 /// Returns the profiles that the instrumented binary has written into `folder`. Fails if there is none.
-fn raw_profiles(folder: &Path) -> Result<Vec<PathBuf>, String> {
-    let entries = fs::read_dir(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+fn raw_profiles(folder: &Path) -> Result<Vec<PathBuf>> {
+    let entries = fs::read_dir(folder).with_context(|| folder.display().to_string())?;
     let profiles: Vec<PathBuf> = entries
         .flatten()
         .filter(|entry| entry.metadata().is_ok_and(|file| file.len() > 0))
         .map(|entry| entry.path())
         .collect();
     match profiles.is_empty() {
-        true => Err(format!(
+        true => Err(anyhow!(
             "the instrumented binary wrote no profile into {}",
             folder.display()
         )),

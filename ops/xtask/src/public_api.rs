@@ -4,6 +4,7 @@
 
 use std::{fs, process::Command};
 
+use anyhow::{Context as _, Result};
 use clap::Args;
 
 use crate::{command, tools, workspace::Workspace};
@@ -16,7 +17,7 @@ pub(crate) struct PublicApi {
 }
 
 /// Rewrites the lists, or records a release.
-pub(crate) fn write(options: &PublicApi) -> Result<(), String> {
+pub(crate) fn write(options: &PublicApi) -> Result<()> {
     let workspace = Workspace::find()?;
     let Some(release) = &options.release else {
         return command::run(&mut generator(&workspace, "update")?);
@@ -24,18 +25,18 @@ pub(crate) fn write(options: &PublicApi) -> Result<(), String> {
     let mut record = generator(&workspace, "record")?;
     let messages = command::output(cargo(&workspace, "check").arg("--message-format=json"))?;
     let artifacts = workspace.target.join("doc/artifacts.jsonl");
-    fs::write(&artifacts, messages).map_err(|error| format!("{}: {error}", artifacts.display()))?;
+    fs::write(&artifacts, messages).with_context(|| artifacts.display().to_string())?;
     record.args(["--release", release, "--artifacts"]);
     command::run(record.arg(artifacts))
 }
 
 /// Fails if a public item was added, removed or changed without its list.
-pub(crate) fn check(workspace: &Workspace) -> Result<(), String> {
+pub(crate) fn check(workspace: &Workspace) -> Result<()> {
     command::run_capturing_stderr(&mut generator(workspace, "check")?)
 }
 
 /// Writes rustdoc's JSON, and returns the command that runs `action` of the Python package on it.
-fn generator(workspace: &Workspace, action: &str) -> Result<Command, String> {
+fn generator(workspace: &Workspace, action: &str) -> Result<Command> {
     tools::ensure_program("python3", "python3")?;
     let mut doc = cargo(workspace, "doc");
     doc.args(["--no-deps", "--quiet"])

@@ -3,13 +3,15 @@
 
 use std::process::Command;
 
+use anyhow::Result;
+
 use crate::{
     command, public_api,
     stage::{Budget, Outcome},
     workspace::Workspace,
 };
 
-pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     // The library interfaces are checked by compiling the crate `glimpse-released`.
     let mut libraries = workspace.cargo();
     command::run(libraries.args(["test", "--workspace", "--lib", "--no-run"]))?;

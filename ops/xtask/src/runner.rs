@@ -5,6 +5,8 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::{Result, anyhow};
+
 use crate::{
     git,
     history::{CleanPass, History},
@@ -80,13 +82,13 @@ impl<'a> Runner<'a> {
         let start = Instant::now();
         let outcome = match &lock {
             Ok(_) => (stage.run)(self.workspace, self.budget),
-            Err(error) => Err(error.clone()),
+            Err(error) => Err(anyhow!("{error:#}")),
         };
         let leaks = leaks::check("glimpse");
         let outcome = match (outcome, leaks) {
             (outcome, Ok(())) => outcome,
             (Ok(_), Err(leaks)) => Err(leaks),
-            (Err(error), Err(leaks)) => Err(format!("{error}\n{leaks}")),
+            (Err(error), Err(leaks)) => Err(anyhow!("{error:#}\n{leaks}")),
         };
         // A stage that skipped a part is not recorded as passed, unless that gap is always allowed.
         let is_complete = match &outcome {
@@ -117,7 +119,7 @@ impl<'a> Runner<'a> {
             Ok(())
         };
         if let Err(error) = saved {
-            eprintln!("warning: the result was not recorded: {error}");
+            eprintln!("warning: the result was not recorded: {error:#}");
         }
         self.rows.push(Row {
             name: stage.name,
@@ -160,14 +162,11 @@ fn format_time(time: Duration) -> String {
 }
 
 /// Returns the verdict on a stage and its text for the table.
-fn evaluate_outcome(
-    outcome: Result<Outcome, String>,
-    allowed_gaps: &[String],
-) -> (Verdict, String) {
+fn evaluate_outcome(outcome: Result<Outcome>, allowed_gaps: &[String]) -> (Verdict, String) {
     let gaps = match outcome {
         Ok(Outcome::Passed) => return (Verdict::Passed, "passed".to_owned()),
         Ok(Outcome::Gaps(gaps)) => gaps,
-        Err(error) => return (Verdict::Failed, format!("FAILED: {error}")),
+        Err(error) => return (Verdict::Failed, format!("FAILED: {error:#}")),
     };
     let is_allowed =
         |name: &str| ALWAYS_ALLOWED.contains(&name) || allowed_gaps.iter().any(|gap| gap == name);
@@ -203,7 +202,7 @@ mod tests {
             let runs = workspace.target.join("runs");
             fs::write(&runs, fs::read_to_string(&runs).unwrap_or_default() + ".").unwrap();
             if workspace.target.join("fail").exists() {
-                return Err("failed".to_owned());
+                anyhow::bail!("failed");
             }
             Ok(Outcome::Passed)
         },
@@ -251,12 +250,12 @@ mod tests {
         assert!(runs() && runs());
     }
 
-    fn verdict(outcome: Result<Outcome, String>, allowed: &[&str]) -> Verdict {
+    fn verdict(outcome: Result<Outcome>, allowed: &[&str]) -> Verdict {
         let allowed: Vec<String> = allowed.iter().map(|gap| (*gap).to_owned()).collect();
         evaluate_outcome(outcome, &allowed).0
     }
 
-    fn gaps(names: &[&'static str]) -> Result<Outcome, String> {
+    fn gaps(names: &[&'static str]) -> Result<Outcome> {
         let reason = |name: &&'static str| (*name, "not installed".to_owned());
         Ok(Outcome::Gaps(names.iter().map(reason).collect()))
     }
@@ -264,7 +263,7 @@ mod tests {
     #[test]
     fn what_did_not_run_fails_unless_its_gap_is_allowed() {
         assert_eq!(verdict(Ok(Outcome::Passed), &[]), Passed);
-        assert_eq!(verdict(Err("no".to_owned()), &["lint"]), Failed);
+        assert_eq!(verdict(Err(anyhow!("no")), &["lint"]), Failed);
         assert_eq!(verdict(gaps(&["qemu"]), &[]), Failed);
         assert_eq!(verdict(gaps(&["qemu"]), &["root"]), Failed);
         assert_eq!(verdict(gaps(&["qemu"]), &["root", "qemu"]), Incomplete);

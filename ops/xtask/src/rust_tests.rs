@@ -2,6 +2,8 @@
 
 use std::process::Command;
 
+use anyhow::Result;
+
 use crate::{
     command,
     stage::{Budget, Outcome},
@@ -73,14 +75,14 @@ const CLUSTERS: &[&str] = &[
 ];
 
 /// Runs the crates' own tests, including documentation examples.
-pub(crate) fn unit(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn unit(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     command::run_tests(&mut crates(workspace), 500, &[])?;
     command::run(workspace.cargo().args(["test", "--workspace", "--doc"]))?;
     Ok(Outcome::Passed)
 }
 
 /// Runs every black-box test that does not have its own stage.
-pub(crate) fn api(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn api(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     let rounds = if budget == Budget::Full { "200" } else { "12" };
     // Many of these tests wait for a timeout, so use more threads than there are cores.
@@ -101,7 +103,7 @@ pub(crate) fn api(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
 }
 
 /// Runs the unit and API tests that need external programs.
-pub(crate) fn with_tools(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn with_tools(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     run_with_tools(black_box(workspace).args(["--test", "api", "--"]))?;
     let with_git = ["git::tests::", "runner::tests::resuming"];
@@ -113,7 +115,7 @@ pub(crate) fn with_tools(workspace: &Workspace, _budget: Budget) -> Result<Outco
 
 /// Installs the programs that the API tests in `with_tools` modules run, and runs those tests with `api`, a `cargo test`
 /// command that already has its `--`.
-pub(crate) fn run_with_tools(api: &mut Command) -> Result<(), String> {
+pub(crate) fn run_with_tools(api: &mut Command) -> Result<()> {
     for (name, package) in [
         ("curl", "curl"),
         ("zip", "zip"),
@@ -131,7 +133,7 @@ pub(crate) fn run_with_tools(api: &mut Command) -> Result<(), String> {
 }
 
 /// Runs the tests that kill a real node with `kill -9`, and the crates' simulated power failure tests.
-pub(crate) fn crash(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn crash(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     let (rounds, points, faults) =
         budget.select((("100", "500", "1000"), ("2000", "50000", "10000")));
@@ -150,7 +152,7 @@ pub(crate) fn crash(workspace: &Workspace, budget: Budget) -> Result<Outcome, St
 }
 
 /// Runs the tests that corrupt each kind of file of real nodes by flipping a bit, truncating it or deleting it.
-pub(crate) fn damage(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn damage(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     let mut rounds = black_box(workspace);
     rounds
@@ -161,7 +163,7 @@ pub(crate) fn damage(workspace: &Workspace, budget: Budget) -> Result<Outcome, S
 }
 
 /// Tests the load harness: what it reports about the node and about itself.
-pub(crate) fn harness(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn harness(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     let mut harness = black_box(workspace);
     // Each test puts load on its own node. In parallel they would distort each other's measurements.
@@ -171,7 +173,7 @@ pub(crate) fn harness(workspace: &Workspace, _budget: Budget) -> Result<Outcome,
 }
 
 /// Runs the crates' property tests with more cases, and sends malicious random requests to a node.
-pub(crate) fn fuzz(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn fuzz(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     let (cases, seconds) = if budget == Budget::Full {
         ("100000", "600")

@@ -4,6 +4,8 @@
 
 use std::{fs::File, io::Read as _, path::Path, process::Command};
 
+use anyhow::Result;
+
 use crate::{command, git, tools, workspace::Workspace};
 
 const UNLINTED: &str = include_str!("../unlinted.txt");
@@ -14,7 +16,7 @@ enum Language {
     Shell,
 }
 
-pub(crate) fn lint(workspace: &Workspace) -> Result<(), String> {
+pub(crate) fn lint(workspace: &Workspace) -> Result<()> {
     let mut files = git::files(&workspace.root)?;
     files.retain(|file| UNLINTED.lines().all(|exempt| exempt != file));
     let written_in = |wanted: Language| -> Vec<&str> {

@@ -6,6 +6,8 @@ use std::{
     process::Command,
 };
 
+use anyhow::Result;
+
 use crate::{
     command, consumers,
     rust_tests::black_box,
@@ -15,8 +17,8 @@ use crate::{
 };
 
 /// Tests a node whose store and data directory are on a small, separate file system that fills up.
-pub(crate) fn full_disk(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
-    if !rustix::process::geteuid().is_root() {
+pub(crate) fn full_disk(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
+    if !tools::is_root() {
         return Ok(Outcome::gap(
             "full-disk",
             "mounting a small file system needs root",
@@ -40,8 +42,8 @@ pub(crate) fn full_disk(workspace: &Workspace, budget: Budget) -> Result<Outcome
 const CHAOS_SECONDS: (u32, u32) = (120, 600);
 
 /// Tests a cluster of five nodes while they are killed, suspended, partitioned and out of disk space.
-pub(crate) fn chaos(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
-    if !rustix::process::geteuid().is_root() {
+pub(crate) fn chaos(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
+    if !tools::is_root() {
         return Ok(Outcome::gap("chaos", "cutting connections needs root"));
     }
     tools::ensure_program("nft", "nftables")?;
@@ -56,8 +58,8 @@ pub(crate) fn chaos(workspace: &Workspace, budget: Budget) -> Result<Outcome, St
 
 /// Runs ten edges in network namespaces with a small image. Only the benchmark rows whose pass criteria are byte counts
 /// are run.
-pub(crate) fn site(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
-    if !rustix::process::geteuid().is_root() {
+pub(crate) fn site(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
+    if !tools::is_root() {
         return Ok(Outcome::gap("site", "network namespaces need root"));
     }
     workspace.build()?;
@@ -73,8 +75,8 @@ pub(crate) fn site(workspace: &Workspace, budget: Budget) -> Result<Outcome, Str
 }
 
 /// Boots a real virtual machine through an edge, and tests real NBD clients.
-pub(crate) fn boot(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
-    if !rustix::process::geteuid().is_root() || std::env::consts::ARCH != "x86_64" {
+pub(crate) fn boot(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+    if !tools::is_root() || std::env::consts::ARCH != "x86_64" {
         return Ok(Outcome::gap(
             "boot",
             "its packages need root, and are those of x86-64",
@@ -91,9 +93,8 @@ pub(crate) fn boot(workspace: &Workspace, _budget: Budget) -> Result<Outcome, St
 }
 
 /// Tests the FUSE mounts, and boots Debian from disks that Nova makes from the image cache that an edge has filled.
-pub(crate) fn nova(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
-    let can_mount = rustix::process::geteuid().is_root() && Path::new("/dev/fuse").exists();
-    if !can_mount || std::env::consts::ARCH != "x86_64" {
+pub(crate) fn nova(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
+    if !tools::can_mount_fuse() || std::env::consts::ARCH != "x86_64" {
         return Ok(Outcome::gap("nova", "it needs root, FUSE and x86-64"));
     }
     tools::ensure_program("qemu-img", "qemu-utils")?;
@@ -132,14 +133,14 @@ pub(crate) fn nova(workspace: &Workspace, budget: Budget) -> Result<Outcome, Str
 }
 
 /// Unpacks QEMU, a kernel and a boot loader if necessary, and returns their directory.
-fn prepare_qemu(workspace: &Workspace) -> Result<PathBuf, String> {
+fn prepare_qemu(workspace: &Workspace) -> Result<PathBuf> {
     let folder = workspace.folder("tools/boot")?;
     command::run(Command::new(workspace.path("tests/boot/prepare.sh")).arg(&folder))?;
     Ok(folder)
 }
 
 /// Runs the tests that use a real Keystone.
-pub(crate) fn keystone(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn keystone(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     let mut tests = tests_with_keystone(workspace)?;
     // Run one test at a time: they share a Keystone on SQLite, which allows only one writer.
     tests
@@ -153,7 +154,7 @@ pub(crate) fn keystone(workspace: &Workspace, _budget: Budget) -> Result<Outcome
 const SOAK_SECONDS: (u32, u32) = (75, 300);
 
 /// Runs a mixed load while tokens and the policy change and Keystone goes down and comes back.
-pub(crate) fn soak(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn soak(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     let seconds = budget.select(SOAK_SECONDS);
     let mut test = tests_with_keystone(workspace)?;
     test.args(["--test", "soak", "--", "--include-ignored", "--nocapture"])
@@ -164,7 +165,7 @@ pub(crate) fn soak(workspace: &Workspace, budget: Budget) -> Result<Outcome, Str
 
 /// Returns a `cargo test` command for black-box tests that start their own Keystone. Each Keystone runs on a free port
 /// from a copy of a directory prepared here, and stops when its tests end.
-pub(crate) fn tests_with_keystone(workspace: &Workspace) -> Result<Command, String> {
+pub(crate) fn tests_with_keystone(workspace: &Workspace) -> Result<Command> {
     workspace.build()?;
     let python = tools::keystone(workspace)?;
     let folder = prepare_keystone(workspace, &python)?;
@@ -175,7 +176,7 @@ pub(crate) fn tests_with_keystone(workspace: &Workspace) -> Result<Command, Stri
     Ok(tests)
 }
 
-fn prepare_keystone(workspace: &Workspace, python: &Path) -> Result<PathBuf, String> {
+fn prepare_keystone(workspace: &Workspace, python: &Path) -> Result<PathBuf> {
     let folder = workspace.empty_folder("keystone-folder")?;
     let mut prepare = Command::new(python);
     prepare

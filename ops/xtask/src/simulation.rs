@@ -1,5 +1,7 @@
 //! Runs the cluster simulation (`node/workers/src/simulation`) with many seeds, and the thread interleaving tests of the cache.
 
+use anyhow::Result;
+
 use crate::{
     command, rust_tests,
     stage::{Budget, Outcome},
@@ -26,7 +28,7 @@ const SCHEDULES: (&str, &str) = ("1000", "50000");
 
 /// Runs the interleaving tests and the cluster simulations. Then checks that the simulation finds every deliberately
 /// injected bug, and that the same seed reproduces the same run.
-pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     let mut schedules = workspace.cargo();
     schedules
         .args(["test", "--package", "glimpse-cache", "--lib"])
@@ -66,7 +68,7 @@ pub(crate) fn clusters(
     seeds: u64,
     healing: bool,
     disk_loss: bool,
-) -> Result<(), String> {
+) -> Result<()> {
     let test = match (healing, disk_loss) {
         (true, _) => REPAIR_TEST,
         (false, true) => DISK_LOSS_TEST,
@@ -81,7 +83,7 @@ fn from_seeds(
     first: u64,
     seeds: u64,
     divergences: Option<u64>,
-) -> Result<(), String> {
+) -> Result<()> {
     let mut tests = rust_tests::crates(workspace);
     tests
         .args(["--", name, "--nocapture"])

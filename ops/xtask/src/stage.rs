@@ -1,5 +1,6 @@
 //! The types that describe a test stage and its outcome. The stages themselves are listed in `stages.rs`.
 
+use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
 use crate::workspace::Workspace;
@@ -69,7 +70,7 @@ pub(crate) struct Stage {
     pub(crate) setup_seconds: u64,
     /// Path prefixes. CI gives the stage priority when a file with one of them has changed.
     pub(crate) paths: &'static [&'static str],
-    pub(crate) run: fn(&Workspace, Budget) -> Result<Outcome, String>,
+    pub(crate) run: fn(&Workspace, Budget) -> Result<Outcome>,
 }
 
 impl Stage {

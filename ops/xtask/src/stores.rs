@@ -5,6 +5,8 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
+use anyhow::{Context as _, Result, bail};
+
 use crate::{
     command,
     servers::tests_with_keystone,
@@ -18,7 +20,7 @@ use crate::{
 const PORTS: [(&str, &str); 2] = [("CEPH_PORT", "10300"), ("SWIFT_PORT", "10400")];
 
 /// Tests the store drivers on their own, then inside a node.
-pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     let servers = start(workspace)?;
     let mut drivers = tests(workspace, &servers, "servers")?;
@@ -34,9 +36,9 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
             node.env("PATH", path);
             Outcome::Passed
         }
-        Err(why) => {
+        Err(error) => {
             node.args(["--skip", "qemu_"]);
-            Outcome::Gaps(vec![("qemu", why)])
+            Outcome::Gaps(vec![("qemu", format!("{error:#}"))])
         }
     };
     command::run_tests(&mut node, 20, &[])?;
@@ -44,7 +46,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
 }
 
 /// Tests that the node and Glance can each serve and delete the images that the other has stored.
-pub(crate) fn exchange(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn exchange(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     let servers = start(workspace)?;
     let mut test = tests(workspace, &servers, "stores")?;
@@ -55,7 +57,7 @@ pub(crate) fn exchange(workspace: &Workspace, _budget: Budget) -> Result<Outcome
 }
 
 /// Returns a `cargo test` command for one test binary, with access to Keystone, Ceph and Swift.
-fn tests(workspace: &Workspace, servers: &Servers, program: &str) -> Result<Command, String> {
+fn tests(workspace: &Workspace, servers: &Servers, program: &str) -> Result<Command> {
     let mut tests = tests_with_keystone(workspace)?;
     // Use four threads, because these tests mostly wait for the servers.
     tests
@@ -66,7 +68,7 @@ fn tests(workspace: &Workspace, servers: &Servers, program: &str) -> Result<Comm
 }
 
 /// Starts an empty Ceph and an empty Swift. They run until the returned value is dropped.
-pub(crate) fn start(workspace: &Workspace) -> Result<Servers, String> {
+pub(crate) fn start(workspace: &Workspace) -> Result<Servers> {
     let scripts = ["tests/servers/ceph.sh", "tests/servers/swift.sh"];
     Servers::start(workspace, &scripts, &PORTS)
 }
@@ -87,7 +89,7 @@ impl Servers {
         workspace: &Workspace,
         scripts: &[&'static str],
         settings: &[(&str, &str)],
-    ) -> Result<Self, String> {
+    ) -> Result<Self> {
         let mut servers = Self::default();
         for &name in scripts {
             println!("+ {name} serve");
@@ -98,14 +100,14 @@ impl Servers {
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())
                 .spawn();
-            let script = script.map_err(|error| format!("cannot start {name}: {error}"))?;
+            let script = script.with_context(|| format!("cannot start {name}"))?;
             servers.scripts.push((name, script));
         }
         for (name, script) in &mut servers.scripts {
             let mut told = String::new();
             let read = (script.stdout.take()).map(|mut output| output.read_to_string(&mut told));
             if !matches!(read, Some(Ok(1..))) {
-                return Err(format!("{name} could not start its server"));
+                bail!("{name} could not start its server");
             }
             servers
                 .variables

@@ -3,6 +3,8 @@
 
 use std::process::Command;
 
+use anyhow::Result;
+
 use crate::{
     command, database,
     stage::{Budget, Outcome},
@@ -10,25 +12,25 @@ use crate::{
     workspace::Workspace,
 };
 
-pub(crate) fn strict(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn strict(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     run_suite(workspace, budget, "tempest")
 }
 
-pub(crate) fn lax(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn lax(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     run_suite(workspace, budget, "tempest-lax")
 }
 
-pub(crate) fn formats(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn formats(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     run_suite(workspace, budget, "tempest-formats")
 }
 
 /// Runs a suite of `tests/tempest/run.py` on its usual metadata backend. `--full` runs it on every backend and on a single
 /// node, and spreads the strict suite over nodes and Glance on one MariaDB.
-fn run_suite(workspace: &Workspace, budget: Budget, suite: &str) -> Result<Outcome, String> {
+fn run_suite(workspace: &Workspace, budget: Budget, suite: &str) -> Result<Outcome> {
     workspace.build()?;
     let path = match tools::qemu(workspace) {
         Ok(path) => path,
-        Err(why) => return Ok(Outcome::Gaps(vec![("qemu", why)])),
+        Err(error) => return Ok(Outcome::Gaps(vec![("qemu", format!("{error:#}"))])),
     };
     let tempest = tools::tempest(workspace)?;
     let keystone = tools::keystone(workspace)?;

@@ -7,6 +7,8 @@ use std::{
     process::Command,
 };
 
+use anyhow::{Context as _, Result, anyhow, bail};
+
 use crate::{command, workspace::Workspace};
 
 /// Version of cargo-deny that deny.toml is written for.
@@ -20,9 +22,17 @@ const CLIENTS: &[&str] = &[
     "selenium==4.51.0",
 ];
 
+pub(crate) fn is_root() -> bool {
+    rustix::process::geteuid().is_root()
+}
+
+pub(crate) fn can_mount_fuse() -> bool {
+    is_root() && Path::new("/dev/fuse").exists()
+}
+
 /// Builds cargo-deny once and returns its path. It uses a separate target directory because it shares no dependency
 /// builds with this workspace, and the debug profile because build time matters much more than run time.
-pub(crate) fn cargo_deny(workspace: &Workspace) -> Result<PathBuf, String> {
+pub(crate) fn cargo_deny(workspace: &Workspace) -> Result<PathBuf> {
     let folder = workspace.folder("tools")?;
     let tool = folder.join("bin").join("cargo-deny");
     // Another checkout may have installed a different version.
@@ -65,7 +75,7 @@ const GLANCE: &[&str] = &[
 const LINTERS: &[&str] = &["ruff==0.17.8", "mypy==2.5.0"];
 
 /// Installs `ruff` and `mypy` if necessary, and returns the directory that contains them.
-pub(crate) fn linters(workspace: &Workspace) -> Result<PathBuf, String> {
+pub(crate) fn linters(workspace: &Workspace) -> Result<PathBuf> {
     Ok(venv(workspace, "venv-linters", LINTERS)?.join("bin"))
 }
 
@@ -73,17 +83,17 @@ pub(crate) fn linters(workspace: &Workspace) -> Result<PathBuf, String> {
 const OPENAPI: &[&str] = &["openapi-spec-validator==0.9.0", "schemathesis==4.32.5"];
 
 /// Installs the OpenAPI validator and fuzzer if necessary, and returns the directory that contains them.
-pub(crate) fn openapi(workspace: &Workspace) -> Result<PathBuf, String> {
+pub(crate) fn openapi(workspace: &Workspace) -> Result<PathBuf> {
     Ok(venv(workspace, "venv-openapi", OPENAPI)?.join("bin"))
 }
 
 /// Returns the `bin` directory of a Python virtual environment with the real clients.
-pub(crate) fn clients(workspace: &Workspace) -> Result<PathBuf, String> {
+pub(crate) fn clients(workspace: &Workspace) -> Result<PathBuf> {
     Ok(venv(workspace, "venv", CLIENTS)?.join("bin"))
 }
 
 /// Returns the path of a Python virtual environment with Glance.
-pub(crate) fn glance_venv(workspace: &Workspace) -> Result<PathBuf, String> {
+pub(crate) fn glance_venv(workspace: &Workspace) -> Result<PathBuf> {
     venv(workspace, "venv-reference", GLANCE)
 }
 
@@ -91,7 +101,7 @@ pub(crate) fn glance_venv(workspace: &Workspace) -> Result<PathBuf, String> {
 const KEYSTONE: &[&str] = &["keystone==30.0.0", "barbican==23.0.0", "waitress"];
 
 /// Returns the interpreter of a Python virtual environment with Keystone and Barbican.
-pub(crate) fn keystone(workspace: &Workspace) -> Result<PathBuf, String> {
+pub(crate) fn keystone(workspace: &Workspace) -> Result<PathBuf> {
     Ok(venv(workspace, "venv-keystone", KEYSTONE)?
         .join("bin")
         .join("python"))
@@ -101,14 +111,14 @@ pub(crate) fn keystone(workspace: &Workspace) -> Result<PathBuf, String> {
 const TEMPEST: &[&str] = &["tempest==47.0.0", "python-subunit", "setuptools"];
 
 /// Returns the interpreter of a Python virtual environment with Tempest.
-pub(crate) fn tempest(workspace: &Workspace) -> Result<PathBuf, String> {
+pub(crate) fn tempest(workspace: &Workspace) -> Result<PathBuf> {
     Ok(venv(workspace, "venv-tempest", TEMPEST)?
         .join("bin")
         .join("python"))
 }
 
 /// Creates a `python3` virtual environment with `packages` under the target directory, unless it already exists.
-fn venv(workspace: &Workspace, name: &str, packages: &[&str]) -> Result<PathBuf, String> {
+fn venv(workspace: &Workspace, name: &str, packages: &[&str]) -> Result<PathBuf> {
     venv_from(workspace, Path::new("python3"), name, packages)
 }
 
@@ -119,7 +129,7 @@ pub(crate) fn venv_from(
     python: &Path,
     name: &str,
     packages: &[&str],
-) -> Result<PathBuf, String> {
+) -> Result<PathBuf> {
     let _alone = workspace.lock(name)?;
     let folder = workspace.target.join(name);
     let installed = folder.join("installed");
@@ -136,13 +146,12 @@ pub(crate) fn venv_from(
             .args(["install", "--quiet", "--disable-pip-version-check"])
             .args(packages),
     )?;
-    std::fs::write(&installed, wanted)
-        .map_err(|error| format!("{}: {error}", installed.display()))?;
+    std::fs::write(&installed, wanted).with_context(|| installed.display().to_string())?;
     Ok(folder)
 }
 
 /// Installs the Debian `package` unless a program of this name is on the `PATH`.
-pub(crate) fn ensure_program(name: &str, package: &str) -> Result<(), String> {
+pub(crate) fn ensure_program(name: &str, package: &str) -> Result<()> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     match std::env::split_paths(&path).any(|folder| folder.join(name).is_file()) {
         true => Ok(()),
@@ -151,7 +160,7 @@ pub(crate) fn ensure_program(name: &str, package: &str) -> Result<(), String> {
 }
 
 /// Installs libfaketime if necessary and returns its path. The library fakes the wall clock of a program.
-pub(crate) fn faketime() -> Result<PathBuf, String> {
+pub(crate) fn faketime() -> Result<PathBuf> {
     let folder = format!("/usr/lib/{}-linux-gnu/faketime", std::env::consts::ARCH);
     let library = Path::new(&folder).join("libfaketimeMT.so.1");
     if !library.exists() {
@@ -161,7 +170,7 @@ pub(crate) fn faketime() -> Result<PathBuf, String> {
 }
 
 /// Installs Chromium and ChromeDriver if they are missing.
-pub(crate) fn browser() -> Result<(), String> {
+pub(crate) fn browser() -> Result<()> {
     let start = || {
         ["chromium", "chromedriver"]
             .iter()
@@ -173,7 +182,7 @@ pub(crate) fn browser() -> Result<(), String> {
     apt(&["chromium", "chromium-driver"])?;
     match start() {
         true => Ok(()),
-        false => Err("the installed Chromium does not start".to_owned()),
+        false => Err(anyhow!("the installed Chromium does not start")),
     }
 }
 
@@ -182,11 +191,11 @@ pub(crate) fn browser() -> Result<(), String> {
 /// Debian ships the HTTP driver in a separate package, whose version must match the tools. If the tools are installed
 /// without the driver, they are left untouched, and a matching pair of packages is unpacked under the target directory.
 /// QEMU finds its drivers there relative to its executables.
-pub(crate) fn qemu(workspace: &Workspace) -> Result<OsString, String> {
+pub(crate) fn qemu(workspace: &Workspace) -> Result<OsString> {
     let installed = std::env::var_os("PATH").unwrap_or_default();
     if !command::succeeds(Command::new("qemu-img").arg("--version")) {
         // Without root this fails, and the packages are unpacked below instead.
-        apt(&["qemu-utils", "qemu-block-extra"]).unwrap_or_else(|error| println!("{error}"));
+        apt(&["qemu-utils", "qemu-block-extra"]).unwrap_or_else(|error| println!("{error:#}"));
     }
     if reads_http(&installed) {
         return Ok(installed);
@@ -206,7 +215,9 @@ pub(crate) fn qemu(workspace: &Workspace) -> Result<OsString, String> {
     if reads_http(&path) {
         Ok(path)
     } else {
-        Err("neither the installed nor the unpacked qemu-img reads over HTTP".to_owned())
+        Err(anyhow!(
+            "neither the installed nor the unpacked qemu-img reads over HTTP"
+        ))
     }
 }
 
@@ -222,8 +233,8 @@ fn reads_http(path: &OsStr) -> bool {
 }
 
 /// Downloads matching versions of Debian's qemu-utils and qemu-block-extra, and unpacks them into `folder`.
-fn unpack_qemu(folder: &Path) -> Result<(), String> {
-    if rustix::process::geteuid().is_root() {
+fn unpack_qemu(folder: &Path) -> Result<()> {
+    if is_root() {
         command::run(&mut apt_get(&["update"]))?;
     }
     let policy = command::output(Command::new("apt-cache").args(["policy", "qemu-block-extra"]))?;
@@ -231,11 +242,10 @@ fn unpack_qemu(folder: &Path) -> Result<(), String> {
         .lines()
         .find_map(|line| line.trim().strip_prefix("Candidate: "))
         .filter(|version| *version != "(none)")
-        .ok_or("apt knows of no qemu-block-extra")?;
+        .context("apt knows of no qemu-block-extra")?;
     let pair = ["qemu-utils", "qemu-block-extra"].map(|name| format!("{name}={version}"));
     command::run(apt_get(&["download"]).args(&pair).current_dir(folder))?;
-    let entries =
-        std::fs::read_dir(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+    let entries = std::fs::read_dir(folder).with_context(|| folder.display().to_string())?;
     for package in entries.flatten().map(|entry| entry.path()) {
         if package
             .extension()
@@ -248,17 +258,13 @@ fn unpack_qemu(folder: &Path) -> Result<(), String> {
 }
 
 /// Installs Debian packages, which needs root.
-fn apt(packages: &[&str]) -> Result<(), String> {
+fn apt(packages: &[&str]) -> Result<()> {
     let wanted = packages.join(" ");
-    if !rustix::process::geteuid().is_root() {
-        return Err(format!(
-            "install {wanted} first: this user may not (root may)"
-        ));
+    if !is_root() {
+        bail!("install {wanted} first: this user may not (root may)");
     }
     if !Path::new("/usr/bin/apt-get").exists() {
-        return Err(format!(
-            "install what Debian calls {wanted} first: there is no apt-get here"
-        ));
+        bail!("install what Debian calls {wanted} first: there is no apt-get here");
     }
     command::run(&mut apt_get(&["update"]))?;
     let install = ["install", "--no-install-recommends", "--no-remove"];

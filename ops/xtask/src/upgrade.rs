@@ -6,9 +6,12 @@ use std::{
     process::Command,
 };
 
+use anyhow::{Context as _, Result, bail};
+
 use crate::{
     command, git, rust_tests,
     stage::{Budget, Outcome},
+    tools,
     workspace::Workspace,
 };
 
@@ -24,7 +27,7 @@ const LOWER_FEATURE_LEVEL: &str = "705e9ad131ab3bc6f0249ff4ce41f2416948117a";
 /// Selects the API tests that run against every release.
 const EVERY_RELEASE: &str = "upgrade::from_a_release";
 
-pub(crate) fn from_8c8fe7e(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn from_8c8fe7e(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     with_binary(workspace, RELEASE_8C8FE7E, |before| {
         let filters = [EVERY_RELEASE, "upgrade::from_8c8fe7e"];
         run_tests(workspace, before, "api", &filters)?;
@@ -32,23 +35,20 @@ pub(crate) fn from_8c8fe7e(workspace: &Workspace, _budget: Budget) -> Result<Out
     })
 }
 
-pub(crate) fn from_a56125f0(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn from_a56125f0(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     with_binary(workspace, RELEASE_A56125F0, |before| {
         let filters = [EVERY_RELEASE, "upgrade::from_a56125f0"];
         run_tests(workspace, before, "api", &filters)?;
-        if !rustix::process::geteuid().is_root() || !Path::new("/dev/fuse").exists() {
+        if !tools::can_mount_fuse() {
             return Ok(Outcome::gap("nova", "the mount needs root and FUSE"));
         }
-        crate::tools::ensure_program("qemu-img", "qemu-utils")?;
+        tools::ensure_program("qemu-img", "qemu-utils")?;
         run_tests(workspace, before, "nova", &["upgrade::"])?;
         Ok(Outcome::Passed)
     })
 }
 
-pub(crate) fn from_lower_feature_level(
-    workspace: &Workspace,
-    _budget: Budget,
-) -> Result<Outcome, String> {
+pub(crate) fn from_lower_feature_level(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     with_binary(workspace, LOWER_FEATURE_LEVEL, |before| {
         let filters = ["upgrade::from_a_lower_feature_level"];
         run_tests(workspace, before, "api", &filters)?;
@@ -60,8 +60,8 @@ pub(crate) fn from_lower_feature_level(
 pub(crate) fn with_binary(
     workspace: &Workspace,
     commit: &str,
-    test: impl FnOnce(&Path) -> Result<Outcome, String>,
-) -> Result<Outcome, String> {
+    test: impl FnOnce(&Path) -> Result<Outcome>,
+) -> Result<Outcome> {
     if !git::has_commit(&workspace.root, commit) {
         let reason = format!("this checkout does not have commit {commit}");
         return Ok(Outcome::gap("history", &reason));
@@ -70,18 +70,13 @@ pub(crate) fn with_binary(
     workspace.build()?;
     let version = |program: &Path| command::output(Command::new(program).arg("-V"));
     if version(&before)? == version(&workspace.binary())? {
-        return Err(format!("this build has the same version as {commit}"));
+        bail!("this build has the same version as {commit}");
     }
     test(&before)
 }
 
 /// Runs the tests of one test binary that `filters` select. Each filter must select a test.
-fn run_tests(
-    workspace: &Workspace,
-    before: &Path,
-    program: &str,
-    filters: &[&str],
-) -> Result<(), String> {
+fn run_tests(workspace: &Workspace, before: &Path, program: &str, filters: &[&str]) -> Result<()> {
     let mut tests = rust_tests::black_box(workspace);
     tests
         .args(["--test", program, "--", "--ignored", "--show-output"])
@@ -91,7 +86,7 @@ fn run_tests(
 }
 
 /// Builds an earlier commit once, without optimization. Earlier commits share a target directory for their dependencies.
-fn build(workspace: &Workspace, commit: &str) -> Result<PathBuf, String> {
+fn build(workspace: &Workspace, commit: &str) -> Result<PathBuf> {
     let _alone = workspace.lock("before")?;
     let folder = workspace.folder("before")?;
     let source = folder.join("source");
@@ -111,16 +106,16 @@ fn build(workspace: &Workspace, commit: &str) -> Result<PathBuf, String> {
     let (built, copy) = (folder.join("build/debug/glimpse"), folder.join("new"));
     fs::copy(&built, &copy)
         .and_then(|_| fs::rename(&copy, &binary))
-        .map_err(|error| format!("{}: {error}", built.display()))?;
+        .with_context(|| built.display().to_string())?;
     fs::remove_dir_all(&source).ok();
     Ok(binary)
 }
 
 /// Checks `commit` out into `source`, without its build profiles.
-fn check_out(root: &Path, commit: &str, source: &Path) -> Result<(), String> {
+fn check_out(root: &Path, commit: &str, source: &Path) -> Result<()> {
     // An interrupted run may have left a checkout behind.
     if source.exists() {
-        fs::remove_dir_all(source).map_err(|error| format!("{}: {error}", source.display()))?;
+        fs::remove_dir_all(source).with_context(|| source.display().to_string())?;
     }
     let mut clone = git::command(root);
     clone.args(["clone", "--quiet", "--shared", "--no-checkout", "."]);
@@ -136,5 +131,5 @@ fn check_out(root: &Path, commit: &str, source: &Path) -> Result<(), String> {
             format!("{without_profiles}[profile.dev]\ndebug = false\n"),
         )
     });
-    changed.map_err(|error| format!("{}: {error}", manifest.display()))
+    changed.with_context(|| manifest.display().to_string())
 }

@@ -6,6 +6,8 @@ use std::{
     process::Command,
 };
 
+use anyhow::{Context as _, Result};
+
 use crate::command;
 
 /// The checked-out workspace.
@@ -37,18 +39,17 @@ const DEVELOPMENT: [&str; 4] = [
 
 impl Workspace {
     /// Locates the workspace with `cargo metadata`.
-    pub(crate) fn find() -> Result<Self, String> {
+    pub(crate) fn find() -> Result<Self> {
         let mut cargo = cargo();
         cargo.args(["metadata", "--format-version", "1", "--no-deps"]);
         let text = command::output(&mut cargo)?;
-        let metadata: serde_json::Value =
-            serde_json::from_str(&text).map_err(|error| format!("cargo metadata: {error}"))?;
+        let metadata: serde_json::Value = serde_json::from_str(&text).context("cargo metadata")?;
         let path = |key: &str| {
             metadata
                 .get(key)
                 .and_then(serde_json::Value::as_str)
                 .map(PathBuf::from)
-                .ok_or_else(|| format!("cargo metadata names no {key}"))
+                .with_context(|| format!("cargo metadata names no {key}"))
         };
         Ok(Self {
             root: path("workspace_root")?,
@@ -72,7 +73,7 @@ impl Workspace {
     }
 
     /// Builds [`Workspace::binary`]; cheap when nothing changed.
-    pub(crate) fn build(&self) -> Result<(), String> {
+    pub(crate) fn build(&self) -> Result<()> {
         self.build_debug("glimpse")
     }
 
@@ -82,11 +83,11 @@ impl Workspace {
     }
 
     /// Builds [`Workspace::harness`].
-    pub(crate) fn build_harness(&self) -> Result<(), String> {
+    pub(crate) fn build_harness(&self) -> Result<()> {
         self.build_debug("glimpse-bench")
     }
 
-    fn build_debug(&self, binary: &str) -> Result<(), String> {
+    fn build_debug(&self, binary: &str) -> Result<()> {
         let mut cargo = self.cargo();
         command::run(cargo.args(["build", "--bin", binary]).args(TEST_FEATURES))
     }
@@ -97,30 +98,28 @@ impl Workspace {
     }
 
     /// Builds [`Workspace::dist_binary`].
-    pub(crate) fn build_dist(&self) -> Result<(), String> {
+    pub(crate) fn build_dist(&self) -> Result<()> {
         let mut cargo = self.cargo();
         cargo.args(["build", "--profile=dist", "--package", "glimpse-node"]);
         command::run(&mut cargo)
     }
 
     /// Returns a directory under the target directory, creating it if necessary.
-    pub(crate) fn folder(&self, name: &str) -> Result<PathBuf, String> {
+    pub(crate) fn folder(&self, name: &str) -> Result<PathBuf> {
         let folder = self.target.join(name);
-        std::fs::create_dir_all(&folder)
-            .map_err(|error| format!("{}: {error}", folder.display()))?;
+        std::fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
         Ok(folder)
     }
 
     /// Returns an empty directory under the target directory, so that a stage finds nothing that another run has left.
-    pub(crate) fn empty_folder(&self, name: &str) -> Result<PathBuf, String> {
+    pub(crate) fn empty_folder(&self, name: &str) -> Result<PathBuf> {
         let folder = self.folder(name)?;
-        std::fs::remove_dir_all(&folder)
-            .map_err(|error| format!("{}: {error}", folder.display()))?;
+        std::fs::remove_dir_all(&folder).with_context(|| folder.display().to_string())?;
         self.folder(name)
     }
 
     /// Waits for the exclusive file lock called `name`. The lock is held until the returned file is closed.
-    pub(crate) fn lock(&self, name: &str) -> Result<File, String> {
+    pub(crate) fn lock(&self, name: &str) -> Result<File> {
         let path = self.folder("locks")?.join(name);
         let locked = File::create(&path).and_then(|file| {
             if file.try_lock().is_err() {
@@ -132,7 +131,7 @@ impl Workspace {
             }
             Ok(file)
         });
-        locked.map_err(|error| format!("{}: {error}", path.display()))
+        locked.with_context(|| path.display().to_string())
     }
 
     /// Resolves a path relative to the workspace root.
