@@ -174,3 +174,25 @@ fn cargo() -> Command {
     }
     cargo
 }
+
+#[cfg(test)]
+mod tests {
+    /// Returns the keys of a table in the workspace's manifest.
+    fn manifest_keys(header: &str) -> Vec<&'static str> {
+        include_str!("../../../Cargo.toml")
+            .lines()
+            .skip_while(|line| *line != header)
+            .skip(1)
+            .take_while(|line| !line.starts_with('['))
+            .filter(|line| !line.starts_with('#'))
+            .filter_map(|line| line.split_once(" = ").map(|(key, _)| key))
+            .collect()
+    }
+
+    #[test]
+    fn dist_profile_resets_every_release_override() {
+        let lowered = manifest_keys("[profile.release.package]");
+        assert!(!lowered.is_empty());
+        assert_eq!(lowered, manifest_keys("[profile.dist.package]"));
+    }
+}
