@@ -87,6 +87,13 @@ impl Node {
         glimpse(self.folder(), &[words, &config].concat(), &[]).await
     }
 
+    /// Runs a [`Node::command`] that must succeed, and returns its standard output.
+    pub async fn command_ok(&self, args: &[&str]) -> String {
+        let output = self.command(args).await;
+        assert_eq!(output.code, Some(0), "{args:?}: {output:?}");
+        output.stdout
+    }
+
     /// Changes a key of the first store for the next start.
     pub fn configure_store(&mut self, key: &str, value: impl Into<Value>) {
         self.setup.put_store(key, value.into());

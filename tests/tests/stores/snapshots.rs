@@ -8,18 +8,6 @@ use crate::{
     helpers::{add, assert_serves, post, setup, small, uploading_to},
 };
 
-async fn succeed(node: &Node, words: &[&str]) -> String {
-    let done = node.command(words).await;
-    assert_eq!(
-        done.code,
-        Some(0),
-        "{words:?}: {}{}",
-        done.stdout,
-        done.stderr
-    );
-    done.stdout
-}
-
 async fn wait_for_snapshots(node: &Node, count: u64) {
     node.worker("snapshotter", |status| status["report"]["passes"] == count)
         .await;
@@ -40,9 +28,9 @@ async fn a_snapshot_in_a_remote_store_is_no_location_or_orphan_and_restores_a_lo
         let id = uploading_to(&client, backend.kind)
             .create_active(json!({}), data.clone())
             .await;
-        succeed(&node, &["worker", "run", "snapshotter"]).await;
+        node.command_ok(&["worker", "run", "snapshotter"]).await;
         wait_for_snapshots(&node, 2).await;
-        succeed(&node, &["doctor", "orphans", "snapshots"]).await;
+        node.command_ok(&["doctor", "orphans", "snapshots"]).await;
         let status = node.worker("snapshotter", |_| true).await;
         let name = status["report"]["details"]["newest"].as_str().unwrap();
         let (other, url) = (
@@ -54,11 +42,15 @@ async fn a_snapshot_in_a_remote_store_is_no_location_or_orphan_and_restores_a_lo
 
         node.kill();
         std::fs::remove_dir_all(node.data()).unwrap();
-        let listed = succeed(&node, &["cluster", "snapshot", "list", "-o", "json"]).await;
+        let listed = node
+            .command_ok(&["cluster", "snapshot", "list", "-o", "json"])
+            .await;
         let listed: Vec<Value> = serde_json::from_str(&listed).unwrap();
         assert!(listed.len() == 1 && listed[0]["name"] == name, "{listed:?}");
-        succeed(&node, &["cluster", "snapshot", "fetch", name, "fetched"]).await;
-        succeed(&node, &["cluster", "snapshot", "restore", "fetched"]).await;
+        node.command_ok(&["cluster", "snapshot", "fetch", name, "fetched"])
+            .await;
+        node.command_ok(&["cluster", "snapshot", "restore", "fetched"])
+            .await;
         node.restart().await;
         assert_serves(&node.client(), &id, &data).await;
     }

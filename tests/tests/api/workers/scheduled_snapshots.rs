@@ -42,18 +42,6 @@ fn file_names(directory: &Path) -> Vec<String> {
     names
 }
 
-async fn succeed(node: &Node, words: &[&str]) -> String {
-    let done = node.command(words).await;
-    assert_eq!(
-        done.code,
-        Some(0),
-        "{words:?}: {}{}",
-        done.stdout,
-        done.stderr
-    );
-    done.stdout
-}
-
 /// Waits until the node has verified the snapshot with this sequence number, and returns its name.
 async fn wait_for_snapshot(node: &Node, sequence: u64) -> String {
     let name = |status: &Value| {
@@ -69,7 +57,7 @@ async fn wait_for_snapshot(node: &Node, sequence: u64) -> String {
 }
 
 async fn take_snapshot(node: &Node, sequence: u64) -> String {
-    succeed(node, &["worker", "run", WORKER]).await;
+    node.command_ok(&["worker", "run", WORKER]).await;
     wait_for_snapshot(node, sequence).await
 }
 
@@ -91,7 +79,7 @@ async fn snapshots_are_off_by_default() {
     let node = Node::start().await;
     node.admin().get("/workers/snapshotter").await.expect(404);
     assert_eq!(node.metric("snapshot_age_seconds").await, 0.0);
-    succeed(&node, &["doctor", "snapshots"]).await;
+    node.command_ok(&["doctor", "snapshots"]).await;
     let listed = node.command(&["cluster", "snapshot", "list"]).await;
     assert_eq!(listed.code, Some(2), "{}", listed.stderr);
 }
@@ -163,7 +151,7 @@ async fn the_schedule_keeps_writing_and_retention_deletes_only_this_clusters_sna
         status["report"]["passes"].as_u64() >= Some(3)
     })
     .await;
-    succeed(&node, &["worker", "pause", WORKER]).await;
+    node.command_ok(&["worker", "pause", WORKER]).await;
     node.worker(WORKER, |status| status["activity"] == "paused")
         .await;
     let names = file_names(directory);
@@ -212,7 +200,7 @@ async fn a_failing_snapshot_fails_doctor_deletes_nothing_and_keeps_its_age_acros
     let mut node = setup.start().await;
     let first = wait_for_snapshot(&node, 1).await;
     let taken_at = node.worker(WORKER, |_| true).await["report"]["last_pass"].clone();
-    succeed(&node, &["doctor", "snapshots"]).await;
+    node.command_ok(&["doctor", "snapshots"]).await;
 
     node.kill();
     fs::rename(&directory, &away).unwrap();
@@ -233,7 +221,7 @@ async fn a_failing_snapshot_fails_doctor_deletes_nothing_and_keeps_its_age_acros
 
     fs::rename(&away, &directory).unwrap();
     assert_eq!(wait_for_snapshot(&node, 1).await, first);
-    succeed(&node, &["doctor", "snapshots"]).await;
+    node.command_ok(&["doctor", "snapshots"]).await;
 }
 
 #[tokio::test]
@@ -247,7 +235,7 @@ async fn a_full_disk_leaves_no_file_and_costs_no_older_snapshot() {
     node.stop().await;
     node.configure("node.keep_free", "1024TiB");
     node.restart().await;
-    succeed(&node, &["worker", "run", WORKER]).await;
+    node.command_ok(&["worker", "run", WORKER]).await;
     node.worker(WORKER, |status| {
         status["last_error"].to_string().contains("full")
     })
@@ -260,7 +248,7 @@ async fn an_overdue_snapshot_fails_doctor_and_its_age_grows_while_the_worker_is_
     let backups = tempfile::tempdir().unwrap();
     let mut node = into_directory(backups.path()).start().await;
     wait_for_snapshot(&node, 1).await;
-    succeed(&node, &["worker", "pause", WORKER]).await;
+    node.command_ok(&["worker", "pause", WORKER]).await;
     node.stop().await;
     node.configure("workers.snapshotter.schedule", EACH_SECOND);
     node.configure("workers.snapshotter.timeout", "1ms");
@@ -306,13 +294,16 @@ async fn each_node_with_its_own_directory_gets_a_snapshot() {
 
 /// Lists the snapshots and fetches the newest, as an operator without a node would.
 async fn fetch_newest(node: &Node) -> PathBuf {
-    let listed = succeed(node, &["cluster", "snapshot", "list", "-o", "json"]).await;
+    let listed = node
+        .command_ok(&["cluster", "snapshot", "list", "-o", "json"])
+        .await;
     let listed: Vec<Value> = serde_json::from_str(&listed).unwrap();
     let (name, file) = (
         listed.last().unwrap()["name"].as_str().unwrap(),
         node.folder().join("fetched"),
     );
-    succeed(node, &["cluster", "snapshot", "fetch", name, text(&file)]).await;
+    node.command_ok(&["cluster", "snapshot", "fetch", name, text(&file)])
+        .await;
     file
 }
 
@@ -331,7 +322,7 @@ async fn a_snapshot_in_a_store_is_out_of_reach_of_the_reaper_and_of_clients_and_
     let id = client.create_active(json!({}), "data").await;
     let second = take_snapshot(&node, 2).await;
     wait_for_orphan_scan(&client, &node.images()).await;
-    succeed(&node, &["doctor", "orphans"]).await;
+    node.command_ok(&["doctor", "orphans"]).await;
     let url = format!("file://{}", directory.join(&second).display());
     let location = json!({"url": url, "metadata": {"store": "local"}});
     let add = json!([{"op": "add", "path": "/locations/-", "value": location}]);
@@ -352,7 +343,8 @@ async fn a_snapshot_in_a_store_is_out_of_reach_of_the_reaper_and_of_clients_and_
         );
     }
     let file = fetch_newest(&node).await;
-    succeed(&node, &["cluster", "snapshot", "restore", text(&file)]).await;
+    node.command_ok(&["cluster", "snapshot", "restore", text(&file)])
+        .await;
     node.restart().await;
     assert_eq!(node.client().download(&id).await.expect(200).text(), "data");
     // The new cluster begins its own series and leaves the old one alone.

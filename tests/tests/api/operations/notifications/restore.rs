@@ -2,17 +2,12 @@
 
 use std::fs;
 
-use glimpse_tests::{Database, Node, Setup, eventually};
+use glimpse_tests::{Database, Setup, eventually};
 
 use super::{ACCEPT, REFUSE, create, receiver::Receiver, setup};
 
 fn replicated(receiver: &Receiver) -> Setup {
     setup(receiver).set("registry.type", "replicated")
-}
-
-async fn succeed(node: &Node, words: &[&str]) {
-    let output = node.command(words).await;
-    assert_eq!(output.code, Some(0), "{words:?}: {output:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -22,7 +17,8 @@ async fn a_restored_backlog_keeps_its_ids_and_new_events_get_new_ones() {
     create(&node, "saved").await;
     let file = node.folder().join("backup");
     let file = file.to_str().unwrap();
-    succeed(&node, &["cluster", "snapshot", "save", file]).await;
+    node.command_ok(&["cluster", "snapshot", "save", file])
+        .await;
     create(&node, "lost").await;
     receiver.set_reply(ACCEPT);
     receiver.wait_for_events(2).await;
@@ -30,7 +26,8 @@ async fn a_restored_backlog_keeps_its_ids_and_new_events_get_new_ones() {
     node.stop().await;
     let delivered = receiver.requests().len();
     fs::rename(node.data(), node.folder().join("old")).unwrap();
-    succeed(&node, &["cluster", "snapshot", "restore", file]).await;
+    node.command_ok(&["cluster", "snapshot", "restore", file])
+        .await;
     node.restart().await;
     // This event has the same sequence number as that of the lost image.
     create(&node, "new").await;
@@ -57,10 +54,12 @@ async fn a_backlog_moves_out_of_a_database_and_back() {
     let (store, url) = (old.images(), database.url());
     let sharing = replicated(&receiver).store("path", store.to_str().unwrap());
     let mut new = sharing.prepare();
-    succeed(&new, &["registry", "import", "--from", &url, "--cut-over"]).await;
+    new.command_ok(&["registry", "import", "--from", &url, "--cut-over"])
+        .await;
     new.restart().await;
     create(&new, "b").await;
-    succeed(&new, &["registry", "export", "--to", &url, "--cut-over"]).await;
+    new.command_ok(&["registry", "export", "--to", &url, "--cut-over"])
+        .await;
     new.kill();
     eventually("the database to serve again", async || {
         (old.client().list("").await.status == 200).then_some(())
