@@ -31,16 +31,17 @@ const GALERA_AREAS: &[&str] = &["etag::", "members::", "tags::"];
 /// API tests that depend on the log, tables or data directory of the replicated backend. They are skipped on SQL
 /// backends.
 const REPLICATED_ONLY_TESTS: &[&str] = &[
-    "backup::a_new_cluster_",
-    "a_byte_flipped_in_the_tables",
-    "what_keeps_a_node_from_starting",
-    "a_lost_registry_is_refused",
+    "backup::a_new_cluster_begins_with_what_a_backup_has_and_takes_the_stores",
+    "backup::a_new_cluster_removes_nothing_that_was_written_after_its_backup",
+    "a_byte_flipped_in_the_tables_is_never_served_as_a_record",
+    "what_keeps_a_node_from_starting_is_also_a_line_of_its_log",
+    "a_lost_registry_is_refused_and_costs_no_data",
     // These tests join new nodes to a node that started standalone.
-    "a_node_that_began_alone_grows",
-    "what_a_node_had_alone_is_copied",
-    "what_a_node_has_from_the_time_when_it_was_alone",
+    "a_node_that_began_alone_grows_to_three_and_they_go_on_without_it",
+    "what_a_node_had_alone_is_copied_to_who_joins_and_is_not_drained_below_the_rule",
+    "what_a_node_has_from_the_time_when_it_was_alone_counts_as_its_own",
     // In a SQL database a location keeps its store's name, because Glance identifies the store by that name.
-    "a_store_under_another_name_is_told",
+    "a_store_under_another_name_is_told_and_loses_nothing",
 ];
 
 /// API tests that use names differing only in case. They are skipped on MySQL, whose keys treat such names as equal.
@@ -147,8 +148,8 @@ pub(crate) fn galera(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     let names: &[&str] = budget.select((
         &[
             "nodes::",
-            "migration::all_comes_along",
-            "soft_deleted::the_database_of_before",
+            "migration::round_trip_migration_preserves_all_records",
+            "soft_deleted::export_to_original_database_duplicates_no_rows",
         ][..],
         &[
             "nodes::",

@@ -14,7 +14,9 @@ use crate::{
 /// Name filters for the property tests, which feed random input to a parser or a format.
 const PROPERTIES: &[&str] = &[
     "conditional",
-    "_breaks_the_reader",
+    "no_text_breaks_the_reader_of_the_file",
+    "no_text_breaks_the_readers_of_values",
+    "no_variable_breaks_the_reader_of_the_environment",
     "damage",
     "digest::tests",
     "tests::random::",
@@ -28,50 +30,44 @@ const PROPERTIES: &[&str] = &[
     "policy::tests::language",
     "range",
     "timestamp",
-    "where_the_data_is_cut",
+    "it_does_not_care_where_the_data_is_cut",
+    "a_chunk_is_rebuilt_from_held_chunks_and_a_damaged_delta_yields_no_other",
+    "damaged_tables_give_the_same_result_in_any_pieces",
+    "the_parts_of_the_chunks_make_up_the_range",
 ];
 
 /// Name filters for the tests on simulated storage that loses unsynced data or corrupts synced data.
 const POWER_CUTS: &[&str] = &[
-    "no_fault_of_the_disks",
+    "no_fault_of_the_disks_lets_a_wrong_byte_out",
     "tests::power_cut::",
-    "power_cut",
-    "crash",
-    "a_cut_at_any",
-    "cuts_again",
+    "tests::crash::",
+    "a_peer_keeps_its_copy_through_a_power_cut",
+    "after_a_power_cut_an_object_is_absent_or_whole",
+    "leftovers_of_a_crash_are_removed_at_start",
+    "a_power_cut_costs_misses_and_nothing_else",
+    "one_node_keeps_what_it_acknowledged_through_power_cuts",
+    "a_cut_at_any_operation_loses_nothing_acknowledged",
+    "cuts_again_and_again_lose_nothing_acknowledged",
 ];
 
 /// Name filters for the API tests that start clusters. A node that gets too little CPU time misses heartbeats, so these
 /// tests run separately from the others, and only a few at a time.
 const CLUSTERS: &[&str] = &[
-    "backup::",
-    "build_identity::",
     "cluster::",
-    "cluster_health::",
-    "join_tokens::",
-    "site_certificates::",
-    "data_loss::clusters_",
-    "durable_uploads::",
-    "erased_disks::",
-    "node_local_stores::",
-    "membership::",
-    "single_fetch::",
-    "replicas::",
-    "rolling::",
-    "thundering_herd::",
-    "maintenance::",
+    "edge::site_certificates::",
     "edge::site::",
-    "cache::a_deleted_image_leaves_the_caches_of_all_nodes",
-    "cache::what_is_asked_of_all_nodes",
-    "edge::link::a_boot_overtakes_a_prefetch_of_its_own_chunk",
-    "for_edges::any_node_of_a_cluster",
-    "notifications::a_cluster_records_events",
-    "notifications::no_event_is_lost_when_the_publisher_or_the_leader",
-    "regions::a_cluster_",
-    "replicate::an_upload_that_was_cut",
-    "sites::one_node_of_a_cluster",
-    "workers::a_paused_reaper",
-    "workers::each_node_audits",
+    "cache::a_deleted_image_leaves_the_caches_of_all_nodes_also_of_one_that_was_away",
+    "cache::what_is_asked_of_all_nodes_is_done_and_told_by_all_of_them",
+    "edge::link::a_boot_overtakes_a_prefetch_of_its_own_chunk_also_where_another_edge_owns_it",
+    "node_endpoints::any_node_of_a_cluster_serves_tickets_and_boots_until_it_is_alone",
+    "notifications::a_cluster_records_events_until_its_last_node_has_notifications_off",
+    "notifications::no_event_is_lost_when_the_publisher_or_the_leader_is_killed",
+    "glance_download::a_cluster_leaves_the_import_to_the_node_that_has_the_token",
+    "glance_download::a_cluster_fails_the_import_when_the_node_with_the_token_is_killed",
+    "replicate::an_upload_that_was_cut_goes_on_at_its_byte_in_the_next_run_through_any_node_and_sends_only_what_is_missing",
+    "site_replicator::one_node_of_a_cluster_acts_and_another_deletes_what_that_one_has_put",
+    "workers::a_paused_reaper_removes_nothing_on_any_node_nor_after_a_kill",
+    "workers::each_node_audits_what_lies_on_its_own_disk",
 ];
 
 /// Runs the crates' own tests, including documentation examples.
@@ -106,7 +102,7 @@ pub(crate) fn api(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
 pub(crate) fn with_tools(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     run_with_tools(black_box(workspace).args(["--test", "api", "--"]))?;
-    let with_git = ["git::tests::", "runner::tests::resuming"];
+    let with_git = ["git::tests::", "runner::tests::"];
     let mut tests = crates(workspace);
     tests.args(["--", "--ignored"]).args(with_git);
     command::run_tests(&mut tests, 2, &with_git)?;

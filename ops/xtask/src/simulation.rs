@@ -19,8 +19,8 @@ const REPAIR_BUDGET: ((u64, u64), (u64, u64)) = ((12, 500), (200, 10_000));
 /// disk of each node of an upload at each step.
 const DISK_LOSS_SEEDS: (u64, u64) = (105, 2_100);
 
-const CLUSTER_TEST: &str = "clusters_keep_their_promises";
-const REPAIR_TEST: &str = "every_divergence_is_healed";
+const CLUSTER_TEST: &str = "clusters_keep_their_promises_whatever_fails";
+const REPAIR_TEST: &str = "every_divergence_is_healed_in_time_and_nothing_healthy_is_deleted";
 const DISK_LOSS_TEST: &str = "no_acknowledged_image_is_lost_with_a_disk";
 
 /// Number of thread interleavings that each `shuttle` test explores: by default, and with `--full`.
@@ -46,9 +46,13 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
         None,
     )?;
     let names = [
-        "every_planted_bug",
-        "the_same_seed_gives",
-        "acknowledging_after_one_copy",
+        "every_planted_bug_is_found",
+        "every_planted_bug_of_the_copies_is_found",
+        "every_planted_bug_of_the_workers_is_found",
+        "the_same_seed_gives_the_same_disk_loss",
+        "the_same_seed_gives_the_same_healing",
+        "the_same_seed_gives_the_same_run",
+        "acknowledging_after_one_copy_loses_an_image",
     ];
     let mut others = rust_tests::crates(workspace);
     others.arg("--").args(names);

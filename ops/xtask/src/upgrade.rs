@@ -25,7 +25,7 @@ pub(crate) const LAST_RELEASE: &str = RELEASE_A56125F0;
 const LOWER_FEATURE_LEVEL: &str = "705e9ad131ab3bc6f0249ff4ce41f2416948117a";
 
 /// Selects the API tests that run against every release.
-const EVERY_RELEASE: &str = "upgrade::from_a_release";
+const EVERY_RELEASE: &str = "upgrade::from_release";
 
 pub(crate) fn from_8c8fe7e(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     with_binary(workspace, RELEASE_8C8FE7E, |before| {
@@ -50,7 +50,7 @@ pub(crate) fn from_a56125f0(workspace: &Workspace, _budget: Budget) -> Result<Ou
 
 pub(crate) fn from_lower_feature_level(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     with_binary(workspace, LOWER_FEATURE_LEVEL, |before| {
-        let filters = ["upgrade::from_a_lower_feature_level"];
+        let filters = ["upgrade::from_lower_feature_level"];
         run_tests(workspace, before, "api", &filters)?;
         Ok(Outcome::Passed)
     })

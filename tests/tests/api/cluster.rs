@@ -1,4 +1,4 @@
-//! Tests for a three-node cluster. A write that one node acknowledges must be visible on every node.
+//! Tests for clusters. This module has the shared setup, and checks that every node shows an acknowledged write.
 
 mod backup;
 mod build_identity;

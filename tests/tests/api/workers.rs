@@ -1,4 +1,4 @@
-//! Tests for `glimpse worker` and for the defects that the store auditor finds.
+//! Tests for the background workers. This module covers `glimpse worker` and the defects that the store auditor finds.
 
 mod cache_schedules;
 pub(crate) mod repair;

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::{assert_consistent, on_both};
 
-on_both!(the_reference_takes_a_schema_that_was_made_here_for_its_own);
+on_both!(glance_accepts_schema_created_by_glimpse);
 
 const KEY: &str = "a key of 24 bytes, as is";
 
@@ -426,7 +426,7 @@ fn schema_dump(database: &Database) -> String {
     })
 }
 
-async fn the_reference_takes_a_schema_that_was_made_here_for_its_own(database: Database) {
+async fn glance_accepts_schema_created_by_glimpse(database: Database) {
     let ours = if database.kind() == "mysql" {
         Database::mysql()
     } else {

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use crate::{migrate_and_start, on_both};
 
-async fn a_hold_keeps_a_deleted_image_until_it_is_ended(database: Database) {
+async fn hold_keeps_deleted_image_until_ended(database: Database) {
     let (mut node, _database) = migrate_and_start(database).await;
     let client = node.client();
     let held = client.create_active(json!({}), "held").await;
@@ -31,4 +31,4 @@ async fn a_hold_keeps_a_deleted_image_until_it_is_ended(database: Database) {
     node.wait_for_file_count(0).await;
 }
 
-on_both!(a_hold_keeps_a_deleted_image_until_it_is_ended);
+on_both!(hold_keeps_deleted_image_until_ended);

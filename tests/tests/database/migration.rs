@@ -11,15 +11,15 @@ use crate::{
 };
 
 on_both!(
-    all_comes_along_there_and_back_and_only_one_home_answers,
-    a_database_that_was_closed_can_be_opened_again_as_it_was,
-    of_two_imports_at_once_one_gets_the_registry,
-    a_backup_of_either_home_begins_either,
-    compare_names_what_differs_and_no_value,
-    compare_passes_over_no_row_wherever_its_pages_end,
-    compare_finds_every_image_without_a_row_wherever_its_pages_end,
-    rows_that_break_the_rules_stop_the_cut_over_until_they_are_accepted,
-    an_export_touches_no_database_that_has_another_registry,
+    round_trip_migration_preserves_all_records,
+    closed_database_can_be_reopened,
+    one_concurrent_import_wins,
+    backups_restore_across_backends,
+    compare_reports_differences_without_values,
+    compare_skips_no_row_at_page_boundaries,
+    compare_finds_missing_rows_at_page_boundaries,
+    invalid_rows_block_cutover_until_accepted,
+    export_rejects_database_of_another_registry,
 );
 
 const NAMESPACES: &str = "/v2/metadefs/namespaces";
@@ -120,7 +120,7 @@ fn assert_fenced(database: &Database) {
     assert!(said.contains("registry has moved"), "{said}");
 }
 
-async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Database) {
+async fn round_trip_migration_preserves_all_records(database: Database) {
     let (mut old, database) = migrate_and_start(database).await;
     let [kept, gone] = populate_registry(&old.client(), "A").await;
     database.sql(&format!(
@@ -234,7 +234,7 @@ async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Data
     assert_consistent(&new).await;
 }
 
-async fn a_database_that_was_closed_can_be_opened_again_as_it_was(database: Database) {
+async fn closed_database_can_be_reopened(database: Database) {
     let (old, database) = migrate_and_start(database).await;
     let kept = old.client().create_queued(json!({})).await;
     old.client().upload(&kept, "data").await.expect(204);
@@ -281,7 +281,7 @@ async fn a_database_that_was_closed_can_be_opened_again_as_it_was(database: Data
     readiness(&old, 200).await;
 }
 
-async fn of_two_imports_at_once_one_gets_the_registry(database: Database) {
+async fn one_concurrent_import_wins(database: Database) {
     let database = database.migrated();
     let (nodes, url) = (
         [Setup::new().prepare(), Setup::new().prepare()],
@@ -299,7 +299,7 @@ async fn of_two_imports_at_once_one_gets_the_registry(database: Database) {
     assert_eq!(codes, [Some(0), Some(1)], "{one:?} {other:?}");
 }
 
-async fn a_backup_of_either_home_begins_either(database: Database) {
+async fn backups_restore_across_backends(database: Database) {
     let mut first = Node::start().await;
     let [kept, _] = populate_registry(&first.client(), "A").await;
     let (before, file) = (
@@ -349,7 +349,7 @@ async fn a_backup_of_either_home_begins_either(database: Database) {
     assert_consistent(&third).await;
 }
 
-async fn compare_names_what_differs_and_no_value(database: Database) {
+async fn compare_reports_differences_without_values(database: Database) {
     let (node, database) = migrate_and_start(database).await;
     let [kept, gone] = populate_registry(&node.client(), "A").await;
     registry(&node, &["backup", "before"]).await;
@@ -385,7 +385,7 @@ async fn compare_names_what_differs_and_no_value(database: Database) {
     }
 }
 
-async fn compare_passes_over_no_row_wherever_its_pages_end(database: Database) {
+async fn compare_skips_no_row_at_page_boundaries(database: Database) {
     let database = database.migrated();
     let node = Setup::new()
         .with_database(&database)
@@ -419,7 +419,7 @@ async fn compare_passes_over_no_row_wherever_its_pages_end(database: Database) {
     assert!(expected.iter().all(|it| said.contains(it)), "{said}");
 }
 
-async fn rows_that_break_the_rules_stop_the_cut_over_until_they_are_accepted(database: Database) {
+async fn invalid_rows_block_cutover_until_accepted(database: Database) {
     let (mut node, url) = (Setup::new().prepare(), database.url());
     assert_command_fails(&node, &["import", "--from", &url], "the database").await;
     let database = database.migrated();
@@ -457,7 +457,7 @@ async fn rows_that_break_the_rules_stop_the_cut_over_until_they_are_accepted(dat
     assert_consistent(&node).await;
 }
 
-async fn an_export_touches_no_database_that_has_another_registry(database: Database) {
+async fn export_rejects_database_of_another_registry(database: Database) {
     let (node, (mut other, database)) = (Node::start().await, migrate_and_start(database).await);
     let (theirs, export) = (
         other.client().create_queued(json!({})).await,
@@ -516,7 +516,7 @@ async fn what_the_database_does_not_take_is_named_and_the_registry_goes_on() {
     assert_eq!(database.sql("SELECT COUNT(*) FROM images"), "3");
 }
 
-async fn compare_finds_every_image_without_a_row_wherever_its_pages_end(database: Database) {
+async fn compare_finds_missing_rows_at_page_boundaries(database: Database) {
     let database = database.migrated();
     let node = Setup::new()
         .with_database(&database)

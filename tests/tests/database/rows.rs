@@ -6,22 +6,22 @@ use serde_json::json;
 use crate::{assert_consistent, findings, id, migrate_and_start, new_image, on_both};
 
 on_both!(
-    rows_are_marked_as_deleted_and_come_back_as_in_glance,
-    a_delayed_delete_is_left_for_the_scrubber_and_a_restore_brings_all_back,
-    the_lock_of_an_import_is_deleted_for_good_and_its_task_has_rows,
-    a_change_by_somebody_else_is_seen_at_once_and_moves_the_etag,
-    images_of_others_are_found_by_their_time_of_creation_whenever_they_came,
-    rows_that_break_the_rules_are_named_and_left_as_they_are_and_the_rest_is_served,
-    placeholders_are_not_shown_and_stay,
-    a_change_that_went_past_the_triggers_is_found_and_not_overwritten,
-    what_others_have_begun_is_left_to_them,
-    a_delete_that_glance_has_delayed_keeps_its_data_and_can_be_taken_back,
-    the_name_that_glance_has_for_a_store_stays,
+    soft_deletion_matches_glance,
+    delayed_delete_is_restorable,
+    import_rows_match_glance_format,
+    external_change_updates_etag_immediately,
+    external_images_sort_by_creation_time,
+    invalid_rows_are_reported_without_changes,
+    placeholder_rows_stay_hidden,
+    change_bypassing_triggers_is_not_overwritten,
+    operations_of_other_services_are_left_running,
+    glance_delayed_delete_is_restorable,
+    glance_store_name_is_preserved,
 );
 
 const LONG_AGO: &str = "2020-01-01 00:00:00";
 
-async fn rows_are_marked_as_deleted_and_come_back_as_in_glance(database: Database) {
+async fn soft_deletion_matches_glance(database: Database) {
     let (node, database) = migrate_and_start(database).await;
     let client = node.client();
     let id = client
@@ -77,9 +77,7 @@ async fn rows_are_marked_as_deleted_and_come_back_as_in_glance(database: Databas
     assert_consistent(&node).await;
 }
 
-async fn a_delayed_delete_is_left_for_the_scrubber_and_a_restore_brings_all_back(
-    database: Database,
-) {
+async fn delayed_delete_is_restorable(database: Database) {
     let database = database.migrated();
     let setup = Setup::new().set("workers.reaper.keep_deleted", "1h");
     let node = setup.with_database(&database).start().await;
@@ -104,7 +102,7 @@ async fn a_delayed_delete_is_left_for_the_scrubber_and_a_restore_brings_all_back
     assert_consistent(&node).await;
 }
 
-async fn the_lock_of_an_import_is_deleted_for_good_and_its_task_has_rows(database: Database) {
+async fn import_rows_match_glance_format(database: Database) {
     let (node, database) = migrate_and_start(database).await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -129,7 +127,7 @@ async fn the_lock_of_an_import_is_deleted_for_good_and_its_task_has_rows(databas
     assert_consistent(&node).await;
 }
 
-async fn a_change_by_somebody_else_is_seen_at_once_and_moves_the_etag(database: Database) {
+async fn external_change_updates_etag_immediately(database: Database) {
     let (node, database) = migrate_and_start(database).await;
     let client = node.client();
     let id = client.create_queued(json!({"os": "a"})).await;
@@ -174,9 +172,7 @@ async fn a_change_by_somebody_else_is_seen_at_once_and_moves_the_etag(database: 
     client.create(json!({"id": id})).await.expect(201);
 }
 
-async fn images_of_others_are_found_by_their_time_of_creation_whenever_they_came(
-    database: Database,
-) {
+async fn external_images_sort_by_creation_time(database: Database) {
     let (node, database) = migrate_and_start(database).await;
     let client = node.client();
     let years = [2010, 2014, 2099, 2012, 2016, 2011, 2098, 2018];
@@ -203,9 +199,7 @@ async fn images_of_others_are_found_by_their_time_of_creation_whenever_they_came
     }
 }
 
-async fn rows_that_break_the_rules_are_named_and_left_as_they_are_and_the_rest_is_served(
-    database: Database,
-) {
+async fn invalid_rows_are_reported_without_changes(database: Database) {
     let (node, database) = migrate_and_start(database).await;
     let client = node.client();
     let (odd, broken, nul, upper) = (id(1), id(2), id(3), id(4));
@@ -269,7 +263,7 @@ async fn rows_that_break_the_rules_are_named_and_left_as_they_are_and_the_rest_i
     assert!(!findings(&node).await.contains("melting"));
 }
 
-async fn placeholders_are_not_shown_and_stay(database: Database) {
+async fn placeholder_rows_stay_hidden(database: Database) {
     let database = database.migrated();
     let setup = Setup::new().set("api.show_multiple_locations", true);
     let node = setup.with_database(&database).start().await;
@@ -301,7 +295,7 @@ async fn placeholders_are_not_shown_and_stay(database: Database) {
     );
 }
 
-async fn a_change_that_went_past_the_triggers_is_found_and_not_overwritten(database: Database) {
+async fn change_bypassing_triggers_is_not_overwritten(database: Database) {
     let database = database.migrated();
     let setup = Setup::new().set("registry.poll_interval", "1h");
     let mut node = setup.with_database(&database).start().await;
@@ -331,7 +325,7 @@ async fn a_change_that_went_past_the_triggers_is_found_and_not_overwritten(datab
     assert_consistent(&node).await;
 }
 
-async fn what_others_have_begun_is_left_to_them(database: Database) {
+async fn operations_of_other_services_are_left_running(database: Database) {
     let database = database.migrated();
     let setup = Setup::new()
         .set("workers.reaper.orphan_grace", "1ms")
@@ -417,7 +411,7 @@ async fn what_the_collation_or_a_column_does_not_take_is_refused_and_nothing_els
     assert_consistent(&node).await;
 }
 
-async fn a_delete_that_glance_has_delayed_keeps_its_data_and_can_be_taken_back(database: Database) {
+async fn glance_delayed_delete_is_restorable(database: Database) {
     let (mut node, database) = migrate_and_start(database).await;
     let client = node.client();
     let (id, other) = (
@@ -447,7 +441,7 @@ async fn a_delete_that_glance_has_delayed_keeps_its_data_and_can_be_taken_back(d
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
 }
 
-async fn the_name_that_glance_has_for_a_store_stays(database: Database) {
+async fn glance_store_name_is_preserved(database: Database) {
     let (node, database) = migrate_and_start(database).await;
     let client = node.client();
     let id = client.create_active(json!({}), "data").await;

@@ -6,12 +6,12 @@ use serde_json::json;
 use crate::{assert_consistent, id, migrate_and_start, migration::registry, new_image, on_both};
 
 on_both!(
-    the_doctor_finds_a_trigger_that_is_gone,
-    a_database_that_is_not_as_it_must_be_is_refused_by_what_is_wrong,
-    all_that_was_there_before_the_migration_is_served_newest_first,
-    a_node_that_has_lost_its_mirror_or_missed_too_much_reads_all_anew,
-    the_schemas_of_earlier_releases_are_served_and_imported,
-    a_snapshot_of_a_node_on_a_database_begins_a_replicated_registry,
+    doctor_finds_missing_trigger,
+    unsuitable_database_is_rejected_with_reason,
+    preexisting_images_are_listed_newest_first,
+    lost_or_stale_mirror_is_rebuilt,
+    earlier_glance_schemas_are_supported,
+    database_snapshot_restores_as_replicated_registry,
 );
 
 async fn start_failure(database: &Database) -> String {
@@ -24,7 +24,7 @@ async fn start_failure(database: &Database) -> String {
     refused.output
 }
 
-async fn a_database_that_is_not_as_it_must_be_is_refused_by_what_is_wrong(database: Database) {
+async fn unsuitable_database_is_rejected_with_reason(database: Database) {
     assert!(
         start_failure(&database)
             .await
@@ -84,7 +84,7 @@ async fn a_database_that_is_not_as_it_must_be_is_refused_by_what_is_wrong(databa
     }
 }
 
-async fn all_that_was_there_before_the_migration_is_served_newest_first(database: Database) {
+async fn preexisting_images_are_listed_newest_first(database: Database) {
     let database = database.migrated();
     let mut node = Setup::new()
         .set("registry.page", 7)
@@ -128,7 +128,7 @@ async fn all_that_was_there_before_the_migration_is_served_newest_first(database
     );
 }
 
-async fn a_node_that_has_lost_its_mirror_or_missed_too_much_reads_all_anew(database: Database) {
+async fn lost_or_stale_mirror_is_rebuilt(database: Database) {
     let database = database.migrated();
     let setup = || {
         Setup::new()
@@ -166,7 +166,7 @@ async fn a_node_that_has_lost_its_mirror_or_missed_too_much_reads_all_anew(datab
     assert_eq!(client.download(&kept).await.expect(200).text(), "data");
 }
 
-async fn a_snapshot_of_a_node_on_a_database_begins_a_replicated_registry(database: Database) {
+async fn database_snapshot_restores_as_replicated_registry(database: Database) {
     let (mut node, _database) = migrate_and_start(database).await;
     let client = node.client();
     let id = client.create_active(json!({"os": "a"}), "data").await;
@@ -222,7 +222,7 @@ async fn the_data_directory_of_another_registry_is_refused() {
     }
 }
 
-async fn the_doctor_finds_a_trigger_that_is_gone(database: Database) {
+async fn doctor_finds_missing_trigger(database: Database) {
     let (node, database) = migrate_and_start(database).await;
     assert_eq!(node.command(&["doctor"]).await.code, Some(0));
 
@@ -235,7 +235,7 @@ async fn the_doctor_finds_a_trigger_that_is_gone(database: Database) {
     );
 }
 
-async fn the_schemas_of_earlier_releases_are_served_and_imported(database: Database) {
+async fn earlier_glance_schemas_are_supported(database: Database) {
     let database = database.migrated();
     let mut node = Setup::new().with_database(&database).prepare();
     registry(&node, &["unmigrate", "--yes"]).await;

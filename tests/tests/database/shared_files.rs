@@ -5,7 +5,7 @@ use serde_json::json;
 
 use crate::{migrate_and_start, on_both};
 
-async fn a_shared_file_is_deleted_with_its_last_image(database: Database) {
+async fn shared_file_is_deleted_with_last_image(database: Database) {
     let (mut node, database) = migrate_and_start(database).await;
     let client = node.client();
     let first = client.create_active(json!({}), "data").await;
@@ -30,4 +30,4 @@ async fn a_shared_file_is_deleted_with_its_last_image(database: Database) {
     node.wait_for_file_count(0).await;
 }
 
-on_both!(a_shared_file_is_deleted_with_its_last_image);
+on_both!(shared_file_is_deleted_with_last_image);

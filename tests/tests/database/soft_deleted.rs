@@ -11,9 +11,9 @@ use crate::{
 };
 
 on_both!(
-    deleted_rows_reach_an_empty_database_column_by_column,
-    the_database_of_before_gets_no_deleted_row_twice,
-    what_is_purged_before_the_cut_over_stays_behind_and_a_later_purge_is_a_difference,
+    deleted_rows_export_with_every_column,
+    export_to_original_database_duplicates_no_rows,
+    rows_purged_before_cutover_are_not_migrated,
 );
 
 const TIMES: &str = "created_at, updated_at, deleted_at, deleted";
@@ -87,7 +87,7 @@ async fn export(node: &Node, to: &Database) {
     assert_equal(node, "this", &to.url()).await;
 }
 
-async fn deleted_rows_reach_an_empty_database_column_by_column(database: Database) {
+async fn deleted_rows_export_with_every_column(database: Database) {
     let (database, mut node) = (with_soft_deleted_rows(database), replicated());
     let (before, old) = (
         soft_deleted_rows(&database),
@@ -116,7 +116,7 @@ async fn deleted_rows_reach_an_empty_database_column_by_column(database: Databas
     assert_consistent(&other).await;
 }
 
-async fn the_database_of_before_gets_no_deleted_row_twice(database: Database) {
+async fn export_to_original_database_duplicates_no_rows(database: Database) {
     let (database, mut node, living) = (with_soft_deleted_rows(database), replicated(), id(2));
     import(&mut node, &database).await;
     let revival = json!([{"op": "add", "path": "/os", "value": "again"}]);
@@ -134,9 +134,7 @@ async fn the_database_of_before_gets_no_deleted_row_twice(database: Database) {
     }
 }
 
-async fn what_is_purged_before_the_cut_over_stays_behind_and_a_later_purge_is_a_difference(
-    database: Database,
-) {
+async fn rows_purged_before_cutover_are_not_migrated(database: Database) {
     let (database, mut node) = (with_soft_deleted_rows(database), replicated());
     registry(&node, &["import", "--from", &database.url()]).await;
     database.sql("DELETE FROM image_members; DELETE FROM task_info; DELETE FROM tasks");

@@ -66,13 +66,13 @@ async fn lead_in_turn(nodes: &[Node], known: &mut KnownImages) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
-async fn from_a_release_nodes_upgrade_and_roll_back_one_by_one() {
+async fn from_release_rolling_upgrade_can_roll_back() {
     upgrade_and_roll_back(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
-async fn from_a_release_no_request_fails_with_a_shared_store() {
+async fn from_release_shared_store_upgrade_stays_available() {
     let shared = tempfile::tempdir().unwrap();
     load::upgrade_under_load(false, || setup(shared.path())).await;
 }
@@ -80,13 +80,13 @@ async fn from_a_release_no_request_fails_with_a_shared_store() {
 /// Release 8c8fe7e keeps one copy, which is unavailable while its node restarts.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
-async fn from_a56125f0_no_request_fails_with_local_disks() {
+async fn from_a56125f0_local_disk_upgrade_stays_available() {
     load::upgrade_under_load(true, || with_long_election_timeout(Setup::new())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
-async fn from_a_release_cluster_status_shows_each_build() {
+async fn from_release_cluster_status_shows_each_build() {
     let before = earlier_binary();
     let mut nodes = start_members(3, || {
         with_long_election_timeout(Setup::new()).binary(&before)
@@ -112,13 +112,13 @@ async fn from_a_release_cluster_status_shows_each_build() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
-async fn from_a_lower_feature_level_newer_commands_wait_for_the_last_node() {
+async fn from_lower_feature_level_new_commands_wait() {
     upgrade_and_roll_back(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
-async fn from_8c8fe7e_images_keep_one_copy_and_a_warning_names_the_setting() {
+async fn from_8c8fe7e_single_copy_default_is_kept() {
     let before = earlier_binary();
     let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
     let start = |number| {
@@ -266,7 +266,7 @@ async fn upgrade_and_roll_back(is_release: bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
-async fn from_a_release_peers_serve_requests_that_carry_a_trace_context() {
+async fn from_release_peers_accept_trace_context() {
     let before = earlier_binary();
     let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
     let start = |number| {

@@ -13,7 +13,7 @@ use super::{
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
-async fn from_a_release_an_edge_shares_chunks_with_current_edges_and_all_see_a_deletion() {
+async fn from_release_edge_works_in_mixed_site() {
     let before = earlier_binary();
     let (centre, ca) = (UpstreamNode::start().await, TestAuthority::generate());
     // With six current edges, none of them has all the others as neighbours.
