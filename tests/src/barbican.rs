@@ -46,8 +46,8 @@ impl Barbican {
             client: Client::new(&url),
         };
         eventually("Barbican answers", async || {
-            let call = barbican.client.call("GET", "/");
-            call.try_send().await.ok().map(drop)
+            let request = barbican.client.call("GET", "/");
+            request.try_send().await.ok().map(drop)
         })
         .await;
         barbican
@@ -61,8 +61,8 @@ impl Barbican {
             "payload_content_type": "text/plain",
         });
         let client = self.client.with_header("x-auth-token", token);
-        let made = client.post("/v1/secrets", body).await.expect(201);
-        let secret = made.field("secret_ref");
+        let created = client.post("/v1/secrets", body).await.expect(201);
+        let secret = created.field("secret_ref");
         let id = secret.rsplit('/').next().unwrap_or_default();
         id.to_owned()
     }

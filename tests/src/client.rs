@@ -221,8 +221,8 @@ impl Client {
     /// Returns the tasks of an image, oldest first.
     pub async fn tasks_of(&self, id: &str) -> Vec<Value> {
         let path = format!("/v2/images/{id}/tasks");
-        let answer = self.get(&path).await.expect(200).json();
-        answer["tasks"].as_array().cloned().unwrap_or_default()
+        let response = self.get(&path).await.expect(200).json();
+        response["tasks"].as_array().cloned().unwrap_or_default()
     }
 
     /// Waits until the image's newest task has succeeded or failed, and returns that task.

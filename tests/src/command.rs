@@ -18,18 +18,18 @@ pub struct Output {
 }
 
 /// Runs `glimpse` in `folder` with the given arguments and environment variables, and waits for it to exit.
-pub async fn glimpse(folder: &Path, words: &[&str], environment: &[(&str, &str)]) -> Output {
-    glimpse_into(Stdio::piped(), folder, words, environment).await
+pub async fn glimpse(folder: &Path, args: &[&str], environment: &[(&str, &str)]) -> Output {
+    glimpse_into(Stdio::piped(), folder, args, environment).await
 }
 
 /// Like [`glimpse`], but redirects standard output to `stdout`.
 pub async fn glimpse_into(
     stdout: impl Into<Stdio>,
     folder: &Path,
-    words: &[&str],
+    args: &[&str],
     environment: &[(&str, &str)],
 ) -> Output {
-    let output = command(folder, words, environment)
+    let output = command(folder, args, environment)
         .stdout(stdout)
         .spawn()
         .expect("the program starts")
@@ -43,20 +43,20 @@ pub async fn glimpse_into(
 }
 
 /// Builds a `glimpse` command without starting it. Once spawned, the process is killed when its handle is dropped.
-pub fn command(folder: &Path, words: &[&str], environment: &[(&str, &str)]) -> Command {
-    command_of(&binary(), folder, words, environment)
+pub fn command(folder: &Path, args: &[&str], environment: &[(&str, &str)]) -> Command {
+    command_of(&binary(), folder, args, environment)
 }
 
 /// Like [`command`], with another `glimpse` binary than the one under test.
 pub fn command_of(
     binary: &Path,
     folder: &Path,
-    words: &[&str],
+    args: &[&str],
     environment: &[(&str, &str)],
 ) -> Command {
     let mut command = Command::from(clean_environment(std::process::Command::new(binary)));
     command
-        .args(words)
+        .args(args)
         .envs(environment.iter().copied())
         .current_dir(folder)
         .stdin(Stdio::null())

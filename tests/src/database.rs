@@ -127,8 +127,8 @@ impl Database {
     /// Runs SQL statements as an external client with full privileges. Returns one line per row, with `|` between
     /// values.
     pub fn sql(&self, statements: &str) -> String {
-        let said = run(&mut self.shell(), statements);
-        said.trim_end().replace('\t', "|")
+        let output = run(&mut self.shell(), statements);
+        output.trim_end().replace('\t', "|")
     }
 
     /// Runs SQL statements that are expected to fail and returns the error message.
@@ -208,8 +208,8 @@ fn client(program: &str, port: u16) -> Command {
 /// Runs a command with the given input and returns its standard output. Panics if the command fails.
 fn run(command: &mut Command, input: &str) -> String {
     let output = output(command, input);
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command:?}: {said}");
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command:?}: {message}");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
@@ -251,9 +251,9 @@ impl MariaDb {
             .stdout(Stdio::piped())
             .spawn()
             .expect("bash");
-        let told = std::io::read_to_string(script.stdout.take().expect("a pipe"));
+        let reported = std::io::read_to_string(script.stdout.take().expect("a pipe"));
         assert!(
-            told.is_ok_and(|told| !told.is_empty()),
+            reported.is_ok_and(|reported| !reported.is_empty()),
             "MariaDB has not started"
         );
         Self {
@@ -276,10 +276,10 @@ impl MariaDb {
 
     /// Kills the server with `SIGKILL` and waits until its port is closed.
     pub async fn kill(&self) {
-        let told = std::fs::read_to_string(self.folder.path().join("mariadb/run/node0.pid"));
-        let pid = told
+        let reported = std::fs::read_to_string(self.folder.path().join("mariadb/run/node0.pid"));
+        let pid = reported
             .ok()
-            .and_then(|told| Pid::from_raw(told.split(' ').next()?.parse().ok()?));
+            .and_then(|reported| Pid::from_raw(reported.split(' ').next()?.parse().ok()?));
         kill_process(pid.expect("its pid"), Signal::KILL).expect("kill");
         let is_gone = || std::net::TcpStream::connect(("127.0.0.1", self.port)).is_err();
         crate::eventually("the end of MariaDB", async || is_gone().then_some(())).await;

@@ -87,11 +87,12 @@ impl History {
     /// effect.
     pub fn check(self, names: Option<&BTreeSet<Name>>) {
         for (image, calls) in self.images {
-            let told = || -> String { calls.iter().map(|call| format!("\n{call:?}")).collect() };
+            let reported =
+                || -> String { calls.iter().map(|call| format!("\n{call:?}")).collect() };
             assert!(
                 is_linearizable(&calls, names),
                 "the history of image {image} is not linearizable:{}",
-                told()
+                reported()
             );
         }
     }
@@ -296,22 +297,22 @@ mod tests {
 
     #[test]
     fn a_read_that_misses_an_answered_write_is_found() {
-        let made = Operation::Create {
+        let created = Operation::Create {
             name: 1,
             done: Some(true),
         };
-        let made = timed_operation(made, 1, 2);
+        let created = timed_operation(created, 1, 2);
         let read = |name, from| timed_operation(Operation::Read(Some(name)), from, from + 1);
         let judge = |calls: &[TimedOperation]| is_linearizable(calls, None);
         let written = timed_operation(update(1, 2, Some(true)), 3, 4);
-        assert!(judge(&[made.clone(), written.clone(), read(2, 5)]));
-        assert!(!judge(&[made.clone(), written, read(1, 5)]));
+        assert!(judge(&[created.clone(), written.clone(), read(2, 5)]));
+        assert!(!judge(&[created.clone(), written, read(1, 5)]));
         // A write without a response may have taken effect before the read, after it, or not at all.
         let open = timed_operation(update(1, 2, None), 3, usize::MAX);
         for name in [1, 2] {
-            assert!(judge(&[made.clone(), open.clone(), read(name, 5)]));
+            assert!(judge(&[created.clone(), open.clone(), read(name, 5)]));
         }
-        assert!(!judge(&[made, open, read(2, 5), read(1, 7)]));
+        assert!(!judge(&[created, open, read(2, 5), read(1, 7)]));
     }
 
     /// Returns the states that can follow an operation, or none if its outcome is impossible in `state`. A state is a

@@ -183,12 +183,12 @@ impl Keystone {
     /// Returns a token for the administrator, scoped to the `admin` project.
     pub async fn admin_token(&self) -> String {
         let age = Duration::from_secs(self.token_seconds.into()) / 3;
-        if let Some((made, token)) = &*self.admin.lock().expect("a lock")
-            && made.elapsed() < age
+        if let Some((created, token)) = &*self.admin.lock().expect("a lock")
+            && created.elapsed() < age
         {
             return token.clone();
         }
-        let made = Instant::now();
+        let created = Instant::now();
         let user = json!({"name": "admin", "domain": {"id": "default"}, "password": "adminpw"});
         let project = json!({"name": "admin", "domain": {"id": "default"}});
         let request = json!({
@@ -196,7 +196,7 @@ impl Keystone {
             "scope": {"project": project},
         });
         let token = self.issue_token(request).await;
-        *self.admin.lock().expect("a lock") = Some((made, token.clone()));
+        *self.admin.lock().expect("a lock") = Some((created, token.clone()));
         token
     }
 
@@ -246,10 +246,10 @@ impl Keystone {
         let mut body = more;
         body["name"] = json!(name);
         let one = kind.trim_end_matches('s');
-        let made = json!({one: body});
+        let created = json!({one: body});
         let path = format!("/{kind}");
-        let (_, answer) = self.call(admin, Method::POST, &path, &[], made).await;
-        answer[one]["id"].as_str().expect("an id").to_owned()
+        let (_, response) = self.call(admin, Method::POST, &path, &[], created).await;
+        response[one]["id"].as_str().expect("an id").to_owned()
     }
 
     /// Creates a user and a project, grants the user the roles in that project, and returns both IDs.

@@ -81,10 +81,10 @@ impl Node {
     }
 
     /// Runs `glimpse` with the given arguments and this node's configuration.
-    pub async fn command(&self, words: &[&str]) -> Output {
+    pub async fn command(&self, args: &[&str]) -> Output {
         self.write_config_file();
         let config = ["--config", "glimpse.toml"];
-        glimpse(self.folder(), &[words, &config].concat(), &[]).await
+        glimpse(self.folder(), &[args, &config].concat(), &[]).await
     }
 
     /// Runs a [`Node::command`] that must succeed, and returns its standard output.
@@ -116,7 +116,7 @@ impl Node {
                 panic!("the node ended at start with {status}:\n{}", self.log());
             }
             let ready = admin.call("GET", "/ready").try_send().await;
-            if ready.is_ok_and(|answer| answer.status == status) {
+            if ready.is_ok_and(|response| response.status == status) {
                 return;
             }
             assert!(

@@ -106,9 +106,9 @@ impl MixedImages {
     /// Runs `livecopy` and kills it mid-transfer `times` times, each time at a different byte. Then lets one run finish
     /// and checks that a further run has nothing to do. `target` is `host:port`.
     pub async fn copy_interrupted(&self, source: &str, target: String, times: u64) {
-        let line = FaultProxy::start(target, Fault::Cut, 0, 0).await;
-        let url = line.url();
-        let words = [
+        let proxy = FaultProxy::start(target, Fault::Cut, 0, 0).await;
+        let url = proxy.url();
+        let args = [
             "livecopy",
             source,
             &url,
@@ -119,23 +119,23 @@ impl MixedImages {
         let at_least = self.bytes() - (self.0.len().div_ceil(10) * MIB) as u64;
         let step = at_least / (times + 1);
         for _ in 0..times {
-            let until = line.bytes_forwarded() + step;
-            line.fail_after(Fault::Cut, step);
-            let all = [&["replicate"], &words[..]].concat();
+            let until = proxy.bytes_forwarded() + step;
+            proxy.fail_after(Fault::Cut, step);
+            let all = [&["replicate"], &args[..]].concat();
             let mut running = command(Path::new("."), &all, &[])
                 .spawn()
                 .expect("it starts");
             eventually("data to cross", async || {
-                (line.bytes_forwarded() >= until).then_some(())
+                (proxy.bytes_forwarded() >= until).then_some(())
             })
             .await;
             running.kill().await.expect("it is killed");
             assert_eq!(running.wait().await.expect("it has ended").code(), None);
-            line.end_outage();
+            proxy.end_outage();
         }
-        assert!(replicate(&words, 0).await["counts"]["copied"].as_u64() > Some(0));
+        assert!(replicate(&args, 0).await["counts"]["copied"].as_u64() > Some(0));
         let nothing = json!({"counts": {"equal": self.0.len()}, "bytes_moved": 0, "images": []});
-        assert_eq!(replicate(&words, 0).await, nothing);
+        assert_eq!(replicate(&args, 0).await, nothing);
     }
 }
 
@@ -177,9 +177,9 @@ pub async fn comparable_image(site: &Client, id: &str) -> Value {
 }
 
 /// Runs `glimpse replicate`, asserts its exit code and returns its JSON report.
-pub async fn replicate(words: &[&str], code: i32) -> Value {
-    let words = [&["replicate"], words, &["-o", "json"]].concat();
-    let output = glimpse(Path::new("."), &words, &[]).await;
+pub async fn replicate(args: &[&str], code: i32) -> Value {
+    let args = [&["replicate"], args, &["-o", "json"]].concat();
+    let output = glimpse(Path::new("."), &args, &[]).await;
     assert_eq!(
         output.code,
         Some(code),

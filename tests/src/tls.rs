@@ -24,11 +24,11 @@ pub struct TestCertificate {
 impl TestCertificate {
     /// Generates a new certificate and key.
     pub fn generate() -> Self {
-        let made = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]);
-        let made = made.expect("a certificate");
+        let created = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]);
+        let created = created.expect("a certificate");
         Self {
-            cert: made.cert.pem(),
-            key: made.signing_key.serialize_pem(),
+            cert: created.cert.pem(),
+            key: created.signing_key.serialize_pem(),
         }
     }
 

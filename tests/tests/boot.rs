@@ -27,23 +27,23 @@ fn prepared(name: &str) -> String {
     format!("{folder}/{name}")
 }
 
-/// Runs a program that must succeed and returns its output. `words` is split at whitespace, while the arguments in
+/// Runs a program that must succeed and returns its output. `args` is split at whitespace, while the arguments in
 /// `more` are passed unchanged.
-async fn run(words: &str, more: &[&str]) -> String {
+async fn run(args: &str, more: &[&str]) -> String {
     let mut program = Command::new(prepared("run"));
-    program.args(words.split_whitespace()).args(more);
+    program.args(args.split_whitespace()).args(more);
     let output = program.stdin(Stdio::null()).kill_on_drop(true).output();
     let output = tokio::time::timeout(PROGRAM_TIMEOUT, output).await;
     let output = output
-        .unwrap_or_else(|_| panic!("{words} does not end"))
+        .unwrap_or_else(|_| panic!("{args} does not end"))
         .unwrap();
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
+    let message = String::from_utf8_lossy(&output.stdout).into_owned();
     let complaints = String::from_utf8_lossy(&output.stderr);
     assert!(
         output.status.success(),
-        "{words} {more:?}: {said}{complaints}"
+        "{args} {more:?}: {message}{complaints}"
     );
-    said
+    message
 }
 
 async fn upload(origin: &Node, path: &str, format: &str) -> String {
@@ -84,7 +84,7 @@ fn by_http(edge: &Node, id: &str) -> String {
 
 /// Boots a virtual machine from the disk, with a temporary overlay for writes.
 async fn boot(how: &str, disk: &str, format: &str) {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let machine = "qemu-system-x86_64 -accel tcg -m 192 -nodefaults -display none -serial stdio -no-reboot \
                    -device nvme,drive=disk,serial=1,bootindex=0";
     let drive = format!("if=none,id=disk,snapshot=on,format={format},file={disk}");
@@ -96,7 +96,7 @@ async fn boot(how: &str, disk: &str, format: &str) {
     let digest = std::fs::read_to_string(prepared("payload.md5")).unwrap();
     let marker = format!("booted, and read {}", digest.trim());
     assert!(console.contains(&marker), "{how}: {console}");
-    println!("{how} from {}: {:.1?}", &disk[..4], began.elapsed());
+    println!("{how} from {}: {:.1?}", &disk[..4], started_at.elapsed());
 }
 
 async fn status(edge: &Node) -> Value {
@@ -123,9 +123,9 @@ async fn cached_boot_set(edge: &Node) -> Vec<Value> {
 async fn check_boot_scenarios(disk: fn(&Node, &str) -> String) {
     let origin = Node::start().await;
     let id = upload(&origin, &prepared("disk.raw"), "raw").await;
-    let line = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
+    let proxy = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
 
-    let first = start_edge(line.url()).await;
+    let first = start_edge(proxy.url()).await;
     boot("cold", &disk(&first, &id), "raw").await;
     first.admin().post("/boot-sets/learn", json!({})).await;
     let set = cached_boot_set(&first).await;
@@ -150,14 +150,14 @@ async fn check_boot_scenarios(disk: fn(&Node, &str) -> String) {
             .map(drop)
     })
     .await;
-    let second = start_edge(line.url()).await;
+    let second = start_edge(proxy.url()).await;
     run("qemu-io -r -f raw -c", &["read 0 512", &disk(&second, &id)]).await;
     assert_eq!(cached_boot_set(&second).await, set);
     let before = missed_bytes(&second).await;
     boot("by its set", &disk(&second, &id), "raw").await;
     assert_eq!(missed_bytes(&second).await, before);
 
-    line.fail_after(Fault::Cut, 0);
+    proxy.fail_after(Fault::Cut, 0);
     eventually("the edge is cut off", async || {
         status(&second).await["offline_seconds"].as_f64()
     })
@@ -250,8 +250,8 @@ async fn the_tools_of_qemu_and_libnbd_agree_with_the_listener_and_with_the_comma
     assert_tools_agree(&by_nbd(&edge, &id), edge.folder()).await;
 
     let endpoint = format!("--endpoint=http://{}", edge.address());
-    let words = ["edge", "export", &id, "--listen=127.0.0.1:0", &endpoint];
-    let mut export = command(edge.folder(), &words, &[]).spawn().unwrap();
+    let args = ["edge", "export", &id, "--listen=127.0.0.1:0", &endpoint];
+    let mut export = command(edge.folder(), &args, &[]).spawn().unwrap();
     let mut lines = BufReader::new(export.stdout.take().unwrap()).lines();
     assert_tools_agree(&lines.next_line().await.unwrap().unwrap(), edge.folder()).await;
     edge.stop().await;

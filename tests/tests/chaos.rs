@@ -64,7 +64,9 @@ async fn nothing_is_lost_and_no_answer_wrong_whatever_happens_to_five_nodes() {
     for node in &nodes {
         eventually("a node that is ready", async || {
             let ready = node.admin().call("GET", "/ready").try_send().await;
-            ready.is_ok_and(|answer| answer.status == 200).then_some(())
+            ready
+                .is_ok_and(|response| response.status == 200)
+                .then_some(())
         })
         .await;
     }

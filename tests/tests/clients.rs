@@ -65,8 +65,8 @@ async fn run_scenario(name: &str, setup: Setup) {
 }
 
 /// Runs a client script. Its arguments are the node's URL, a directory that holds the data in a file named `source`,
-/// and `words`.
-async fn script(node: &Node, name: &str, words: &[&str], source: &[u8]) {
+/// and `args`.
+async fn script(node: &Node, name: &str, args: &[&str], source: &[u8]) {
     let files = node.folder().join("files");
     std::fs::create_dir(&files).unwrap();
     std::fs::write(files.join("source"), source).unwrap();
@@ -78,7 +78,7 @@ async fn script(node: &Node, name: &str, words: &[&str], source: &[u8]) {
         .arg(script)
         .arg(base)
         .arg(&files)
-        .args(words)
+        .args(args)
         .env("PYTHONDONTWRITEBYTECODE", "1");
     let done = tokio::task::spawn_blocking(move || run(&mut command)).await;
     match done {

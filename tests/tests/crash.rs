@@ -74,7 +74,7 @@ struct Owner {
     random: Random,
     images: BTreeMap<String, AcknowledgedImage>,
     deleted: Vec<String>,
-    under_way: Option<InFlight>,
+    in_flight: Option<InFlight>,
     acknowledged: usize,
 }
 
@@ -87,7 +87,7 @@ impl Owner {
             random: Random::new(seed),
             images: BTreeMap::new(),
             deleted: Vec::new(),
-            under_way: None,
+            in_flight: None,
             acknowledged: 0,
         }
     }
@@ -135,7 +135,7 @@ impl Owner {
     async fn create(&mut self, client: &Client) -> Result<(), NodeDied> {
         let id = uuid::Builder::from_random_bytes(rand_bytes(&mut self.random)).into_uuid();
         let (id, name) = (id.to_string(), self.word());
-        self.under_way = Some(InFlight::Create {
+        self.in_flight = Some(InFlight::Create {
             id: id.clone(),
             name: name.clone(),
         });
@@ -145,7 +145,7 @@ impl Owner {
             ..AcknowledgedImage::default()
         };
         self.images.insert(id, known);
-        self.under_way = None;
+        self.in_flight = None;
         Ok(())
     }
 
@@ -208,13 +208,13 @@ impl Owner {
                 }
             }
         };
-        self.under_way = Some(InFlight::Change {
+        self.in_flight = Some(InFlight::Change {
             id: id.clone(),
             after: after.clone(),
         });
         call.try_send().await.map_err(|_| NodeDied)?.expect(status);
         self.images.insert(id, after);
-        self.under_way = None;
+        self.in_flight = None;
         Ok(())
     }
 
@@ -226,7 +226,7 @@ impl Owner {
         };
         let length = self.random.below(largest);
         let data = self.random.bytes(length);
-        self.under_way = Some(InFlight::Upload {
+        self.in_flight = Some(InFlight::Upload {
             id: id.clone(),
             data: data.clone(),
         });
@@ -238,42 +238,42 @@ impl Owner {
             .map_err(|_| NodeDied)?
             .expect(204);
         self.images.get_mut(&id).unwrap().data = Some(data);
-        self.under_way = None;
+        self.in_flight = None;
         Ok(())
     }
 
     async fn delete(&mut self, client: &Client, id: String) -> Result<(), NodeDied> {
-        self.under_way = Some(InFlight::Delete { id: id.clone() });
-        let call = client.call("DELETE", &format!("/v2/images/{id}"));
-        call.try_send().await.map_err(|_| NodeDied)?.expect(204);
+        self.in_flight = Some(InFlight::Delete { id: id.clone() });
+        let request = client.call("DELETE", &format!("/v2/images/{id}"));
+        request.try_send().await.map_err(|_| NodeDied)?.expect(204);
         self.images.remove(&id);
         self.deleted.push(id);
-        self.under_way = None;
+        self.in_flight = None;
         Ok(())
     }
 
     /// Downloads the whole image or a random range, and checks the bytes.
     async fn read(&mut self, client: &Client, id: String) -> Result<(), NodeDied> {
-        let mut call = client.call("GET", &format!("/v2/images/{id}/file"));
+        let mut request = client.call("GET", &format!("/v2/images/{id}/file"));
         let Some(data) = &self.images[&id].data else {
-            call.try_send().await.map_err(|_| NodeDied)?.expect(204);
+            request.try_send().await.map_err(|_| NodeDied)?.expect(204);
             return Ok(());
         };
         let (mut status, mut wanted) = (200, data.clone());
         if !data.is_empty() && self.random.one_in(2) {
             let from = self.random.below(data.len());
             let to = from + self.random.below(data.len() - from);
-            call = call.header("range", &format!("bytes={from}-{to}"));
+            request = request.header("range", &format!("bytes={from}-{to}"));
             (status, wanted) = (206, data.slice(from..=to));
         }
-        let answer = call.try_send().await.map_err(|_| NodeDied)?;
-        assert!(answer.expect(status).body == wanted, "{id}: other bytes");
+        let response = request.try_send().await.map_err(|_| NodeDied)?;
+        assert!(response.expect(status).body == wanted, "{id}: other bytes");
         Ok(())
     }
 
     /// After a restart, determines the outcome of the in-flight request and then checks every image.
     async fn check(&mut self, client: &Client) {
-        if let Some(call) = self.under_way.take() {
+        if let Some(call) = self.in_flight.take() {
             self.resolve_in_flight(client, call).await;
         }
         for (id, known) in &self.images {

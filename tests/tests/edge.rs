@@ -55,22 +55,22 @@ async fn status(edge: &Node) -> Value {
 
 /// Downloads the whole image and asserts that it equals `data`.
 async fn assert_downloads(client: &Client, id: &str, data: &Bytes) -> TestResponse {
-    let answer = client.download(id).await.expect(200);
-    assert!(answer.body == data, "other bytes than those of {id}");
-    answer
+    let response = client.download(id).await.expect(200);
+    assert!(response.body == data, "other bytes than those of {id}");
+    response
 }
 
-fn is_hit(answer: &TestResponse) -> bool {
-    let caches = answer.header("cache-status");
+fn is_hit(response: &TestResponse) -> bool {
+    let caches = response.header("cache-status");
     caches.is_some_and(|caches| caches.ends_with("edge; hit"))
 }
 
 /// Downloads the image until the edge has cached and verified all of it. Returns the verification method.
 async fn warm_cache(client: &Client, id: &str, data: &Bytes) -> String {
     eventually("the edge holds the image", async || {
-        let answer = assert_downloads(client, id, data).await;
-        let proof = answer.header("glimpse-verified")?;
-        (is_hit(&answer) && proof != "no").then(|| proof.to_owned())
+        let response = assert_downloads(client, id, data).await;
+        let proof = response.header("glimpse-verified")?;
+        (is_hit(&response) && proof != "no").then(|| proof.to_owned())
     })
     .await
 }

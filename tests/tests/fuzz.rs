@@ -91,7 +91,7 @@ async fn fuzz_of_ranges_and_preconditions() {
     ];
     let mut budget = Budget::new();
     while budget.is_left() {
-        let mut call = client.call("GET", &path);
+        let mut request = client.call("GET", &path);
         for name in [
             "range",
             "if-range",
@@ -100,21 +100,21 @@ async fn fuzz_of_ranges_and_preconditions() {
             "content-range",
         ] {
             if budget.random.one_in(2) {
-                call = call.header(name, &random_text(&mut budget.random, &pieces));
+                request = request.header(name, &random_text(&mut budget.random, &pieces));
             }
         }
-        let answer = call.send().await;
-        match answer.status {
-            200 => assert!(answer.body == data),
+        let response = request.send().await;
+        match response.status {
+            200 => assert!(response.body == data),
             206 => {
-                let shown = answer.header("content-range").unwrap();
+                let shown = response.header("content-range").unwrap();
                 let (from, to) = shown["bytes ".len()..].split_once('-').unwrap();
                 let from: usize = from.parse().unwrap();
                 let to: usize = to.split_once('/').unwrap().0.parse().unwrap();
-                assert!(answer.body == data.slice(from..=to), "{shown}");
+                assert!(response.body == data.slice(from..=to), "{shown}");
             }
             304 | 400 | 412 | 416 => {}
-            other => panic!("{other}: {}", answer.text()),
+            other => panic!("{other}: {}", response.text()),
         }
     }
     assert!(node.is_running());
@@ -210,24 +210,24 @@ async fn fuzz_of_list_queries() {
             });
         }
         let query = query.join("&");
-        let answer = client.list(&query).await;
+        let response = client.list(&query).await;
         assert!(
-            matches!(answer.status, 200 | 400),
+            matches!(response.status, 200 | 400),
             "{query}: {} {}",
-            answer.status,
-            answer.text()
+            response.status,
+            response.text()
         );
-        if answer.status == 200 {
-            let next = answer.json();
+        if response.status == 200 {
+            let next = response.json();
             let Some(next) = next.get("next").and_then(Value::as_str) else {
                 continue;
             };
-            let answer = client.get(next).await;
+            let response = client.get(next).await;
             assert_eq!(
-                answer.status,
+                response.status,
                 200,
                 "the next page of {query}: {}",
-                answer.text()
+                response.text()
             );
         }
     }
@@ -330,7 +330,7 @@ async fn fuzz_of_patches_and_creates() {
             text.truncate(floor(&text, at));
         }
         let media_type = if old { PATCH_V20 } else { PATCH_V21 };
-        let answer = client
+        let response = client
             .call("PATCH", &format!("/v2/images/{id}"))
             .header("content-type", media_type)
             .body(text.clone())
@@ -338,24 +338,24 @@ async fn fuzz_of_patches_and_creates() {
             .await;
         let expected = [200, 400, 403, 409, 413];
         assert!(
-            expected.contains(&answer.status),
+            expected.contains(&response.status),
             "{text}: {} {}",
-            answer.status,
-            answer.text()
+            response.status,
+            response.text()
         );
 
         let body = any_value(&mut budget.random, 4);
-        let answer = client.create(body.clone()).await;
+        let response = client.create(body.clone()).await;
         let expected = [201, 400, 403, 409, 413];
         assert!(
-            expected.contains(&answer.status),
+            expected.contains(&response.status),
             "{body}: {} {}",
-            answer.status,
-            answer.text()
+            response.status,
+            response.text()
         );
-        if answer.status == 201 {
-            let made = answer.field("id");
-            let gone = std::mem::replace(&mut id, made);
+        if response.status == 201 {
+            let created = response.field("id");
+            let gone = std::mem::replace(&mut id, created);
             client.replace(&gone, "protected", json!(false)).await;
             client.remove(&gone).await;
         }
@@ -396,15 +396,15 @@ async fn fuzz_of_disk_images() {
         let (format, original) = originals[budget.random.below(originals.len())].clone();
         let data = mutated(&mut budget.random, original);
         let id = client.create_queued(json!({"disk_format": format})).await;
-        let answer = client.upload(&id, data.clone()).await;
+        let response = client.upload(&id, data.clone()).await;
         assert!(
-            matches!(answer.status, 204 | 415),
+            matches!(response.status, 204 | 415),
             "{}: {}",
-            answer.status,
-            answer.text()
+            response.status,
+            response.text()
         );
         let stored = client.download(&id).await;
-        if answer.status == 204 {
+        if response.status == 204 {
             assert!(stored.expect(200).body == data);
         } else {
             stored.expect(204);
@@ -500,16 +500,16 @@ async fn fuzz_of_the_wire() {
             continue;
         }
         connection.shutdown_write().await;
-        let answers = connection.read_to_end().await;
-        let text = String::from_utf8_lossy(&answers);
+        let responses = connection.read_to_end().await;
+        let text = String::from_utf8_lossy(&responses);
         assert!(
-            answers.is_empty() || text.starts_with("HTTP/1."),
+            responses.is_empty() || text.starts_with("HTTP/1."),
             "{request:?}: {text:?}"
         );
         // Search the whole text, because no line break separates one response's body from the next status line.
         let failed = text.contains("HTTP/1.1 5") || text.contains("HTTP/1.0 5");
         assert!(!failed, "{request:?}: {text:?}");
-        heard += usize::from(!answers.is_empty());
+        heard += usize::from(!responses.is_empty());
     }
     assert_healthy(&client, &id).await;
     assert!(node.is_running());

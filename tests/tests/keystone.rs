@@ -68,8 +68,8 @@ async fn a_token_is_what_keystone_says_and_a_made_up_one_is_401() {
         .with_header("x-user-id", &user);
     forged.show(&id).await.expect(200);
     forged.create(json!({"name": "x"})).await.expect(403);
-    let boss = with_token(&node, &keystone.token("boss", "operators").await);
-    boss.show(&id).await.expect(200);
+    let admin_user = with_token(&node, &keystone.token("boss", "operators").await);
+    admin_user.show(&id).await.expect(200);
 
     for client in [
         node.client(),
@@ -79,9 +79,9 @@ async fn a_token_is_what_keystone_says_and_a_made_up_one_is_401() {
         with_token(&node, &token[1..]),
         node.client().with_header("x-service-token", &token),
     ] {
-        let answer = client.show(&id).await.expect(401);
+        let response = client.show(&id).await.expect(401);
         let wanted = "Keystone uri=\"https://identity.example.org\"";
-        assert_eq!(answer.header("www-authenticate"), Some(wanted));
+        assert_eq!(response.header("www-authenticate"), Some(wanted));
     }
 
     // A revoked token is accepted for no longer than the token cache's TTL.
@@ -104,8 +104,8 @@ async fn requests_with_one_new_token_share_one_validation_and_later_ones_ask_nob
     keystone.user("demo", "demo", &["member"]).await;
     let node = keystone.setup().start().await;
     let demo = with_token(&node, &keystone.token("demo", "demo").await);
-    for answer in join_all((0..50).map(|_| demo.list(""))).await {
-        answer.expect(200);
+    for response in join_all((0..50).map(|_| demo.list(""))).await {
+        response.expect(200);
     }
     assert_eq!(node.metric("auth_validations_total").await, 1.0);
     for _ in 0..50 {
@@ -116,8 +116,8 @@ async fn requests_with_one_new_token_share_one_validation_and_later_ones_ask_nob
     assert_eq!(node.metric("auth_cached_tokens").await, 1.0);
 
     let nobody = with_token(&node, "made-up");
-    for answer in join_all((0..20).map(|_| nobody.list(""))).await {
-        answer.expect(401);
+    for response in join_all((0..20).map(|_| nobody.list(""))).await {
+        response.expect(401);
     }
     assert_eq!(node.metric("auth_validations_total").await, 2.0);
     assert_eq!(node.metric("auth_cached_tokens").await, 1.0);
@@ -229,8 +229,8 @@ async fn an_application_credential_may_be_used_for_what_its_rules_say() {
     let keystone = shared().await;
     let (user, _) = keystone.user("demo", "demo", &["member"]).await;
     let (service, _) = keystone.user("glance", "service", &["service"]).await;
-    let credential = async |who: &str, user: &str, project: &str, rules: Value| {
-        let token = keystone.token(who, project).await;
+    let credential = async |caller: &str, user: &str, project: &str, rules: Value| {
+        let token = keystone.token(caller, project).await;
         let mut body = json!({"name": "c", "unrestricted": true});
         if !rules.is_null() {
             body["name"] = json!("r");
@@ -238,9 +238,9 @@ async fn an_application_credential_may_be_used_for_what_its_rules_say() {
         }
         let path = format!("/users/{user}/application_credentials");
         let body = json!({"application_credential": body});
-        let (_, made) = keystone.call(&token, Method::POST, &path, &[], body).await;
-        let made = &made["application_credential"];
-        let text = |key: &str| made[key].as_str().unwrap().to_owned();
+        let (_, created) = keystone.call(&token, Method::POST, &path, &[], body).await;
+        let created = &created["application_credential"];
+        let text = |key: &str| created[key].as_str().unwrap().to_owned();
         (text("id"), text("secret"))
     };
     // The node's own service account uses an application credential too.
@@ -292,9 +292,11 @@ async fn the_service_account_can_be_told_by_ids_and_its_credential_by_name() {
     let own = keystone.token("glance", "service").await;
     let path = format!("/users/{user}/application_credentials");
     let body = json!({"application_credential": {"name": "of the node"}});
-    let (_, made) = keystone.call(&own, Method::POST, &path, &[], body).await;
-    let secret = made["application_credential"]["secret"].as_str().unwrap();
-    let told: [&[(&str, &str)]; 4] = [
+    let (_, created) = keystone.call(&own, Method::POST, &path, &[], body).await;
+    let secret = created["application_credential"]["secret"]
+        .as_str()
+        .unwrap();
+    let reported: [&[(&str, &str)]; 4] = [
         &[
             ("user_id", &user),
             ("username", "nobody"),
@@ -313,7 +315,7 @@ async fn the_service_account_can_be_told_by_ids_and_its_credential_by_name() {
             ("project_name", "none"),
         ],
     ];
-    for keys in told {
+    for keys in reported {
         let keys = keys.iter();
         let setup = keys.fold(keystone.setup(), |setup, (key, value)| {
             setup.set(&format!("auth.keystone.{key}"), *value)
@@ -332,8 +334,8 @@ async fn tokens_of_the_system_or_a_domain_are_403_and_unscoped_ones_have_no_role
     keystone.grant("/domains/default", &user, &["admin"]).await;
     keystone.grant("/system", &user, &["admin"]).await;
     let node = keystone.setup().start().await;
-    let boss = with_token(&node, &keystone.token("boss", "operators").await);
-    let id = boss
+    let admin_user = with_token(&node, &keystone.token("boss", "operators").await);
+    let id = admin_user
         .create_active(json!({"visibility": "public"}), "data")
         .await;
     for scope in [
@@ -343,7 +345,7 @@ async fn tokens_of_the_system_or_a_domain_are_403_and_unscoped_ones_have_no_role
     ] {
         let token = keystone.token_for("boss", scope.clone()).await;
         let client = with_token(&node, &token);
-        for answer in [
+        for response in [
             client.list("").await,
             client.show(&id).await,
             client.download(&id).await,
@@ -351,15 +353,15 @@ async fn tokens_of_the_system_or_a_domain_are_403_and_unscoped_ones_have_no_role
             client.remove(&id).await,
         ] {
             // An unscoped token has no role, so the image may be hidden (404) instead of forbidden.
-            let unseen = scope.is_null() && answer.status == 404;
+            let unseen = scope.is_null() && response.status == 404;
             assert!(
-                unseen || answer.status == 403,
+                unseen || response.status == 403,
                 "{scope} {}",
-                answer.request_line
+                response.request_line
             );
         }
     }
-    boss.show(&id).await.expect(200);
+    admin_user.show(&id).await.expect(200);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -389,11 +391,11 @@ async fn while_keystone_is_slow_or_down_known_tokens_go_on_and_others_are_503() 
     .await;
 
     keystone.signal(Signal::STOP);
-    let begun = Instant::now();
-    let answers = join_all((0..20).map(|_| other.list(""))).await;
-    assert!(begun.elapsed() < Duration::from_secs(20));
-    for answer in answers {
-        answer.expect(503);
+    let started = Instant::now();
+    let responses = join_all((0..20).map(|_| other.list(""))).await;
+    assert!(started.elapsed() < Duration::from_secs(20));
+    for response in responses {
+        response.expect(503);
     }
     known.list("").await.expect(200);
     // An unverifiable token is not treated as anonymous. Anonymous access is only for requests without a token.
@@ -425,11 +427,11 @@ async fn the_anonymous_may_read_what_is_public_and_change_nothing() {
         .set("auth.allow_anonymous", true)
         .start()
         .await;
-    let boss = with_token(&node, &keystone.token("boss", "operators").await);
-    let public = boss
+    let admin_user = with_token(&node, &keystone.token("boss", "operators").await);
+    let public = admin_user
         .create_active(json!({"visibility": "public"}), "data")
         .await;
-    let private = boss.create_active(json!({}), "data").await;
+    let private = admin_user.create_active(json!({}), "data").await;
     for client in [node.client(), with_token(&node, "made-up")] {
         assert_eq!(client.list_all("").await, [public.as_str()]);
         client.show(&public).await.expect(200);
@@ -444,7 +446,10 @@ async fn the_anonymous_may_read_what_is_public_and_change_nothing() {
             .await
             .expect(403);
     }
-    assert_eq!(boss.download(&public).await.expect(200).text(), "data");
+    assert_eq!(
+        admin_user.download(&public).await.expect(200).text(),
+        "data"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -472,11 +477,16 @@ async fn unified_limits_hold_to_the_last_image_and_byte_whoever_comes_together()
     let other = with_token(&node, &keystone.token("other", "other").await);
 
     // `demo` has its own limits, while `other` has only the registered defaults.
-    let made = join_all(
+    let created = join_all(
         (0..12).map(|_| demo.create(json!({"disk_format": "raw", "container_format": "bare"}))),
     )
     .await;
-    let count = |status: u16| made.iter().filter(|answer| answer.status == status).count();
+    let count = |status: u16| {
+        created
+            .iter()
+            .filter(|response| response.status == status)
+            .count()
+    };
     assert_eq!((count(201), count(413)), (4, 8));
     other.create(json!({"name": "x"})).await.expect(413);
     let usage = |size: u64, images: u64, uploading: u64| {
@@ -491,10 +501,10 @@ async fn unified_limits_hold_to_the_last_image_and_byte_whoever_comes_together()
     let shown = demo.get("/v2/info/usage").await.expect(200).json();
     assert_eq!(shown, usage(0, 4, 0));
 
-    let ids: Vec<String> = made
+    let ids: Vec<String> = created
         .iter()
-        .filter(|answer| answer.status == 201)
-        .map(|answer| answer.field("id"))
+        .filter(|response| response.status == 201)
+        .map(|response| response.field("id"))
         .collect();
     // Only one upload may run at a time, so a second is rejected while the first is stalled.
     let (more, taken) = tokio::sync::mpsc::channel::<bytes::Bytes>(1);

@@ -41,7 +41,10 @@ async fn random_calls_answer_as_the_model_says() {
     for round in 0..rounds {
         let setup = Model::apply_limits(Setup::trusted(), STORAGE_QUOTA);
         let mut node = setup.start().await;
-        let clients: Vec<Client> = personas.iter().map(|who| node.client_of(who)).collect();
+        let clients: Vec<Client> = personas
+            .iter()
+            .map(|caller| node.client_of(caller))
+            .collect();
         let projects = PROJECTS.map(str::to_owned).to_vec();
         let mut rules = Model::new(projects, STORAGE_QUOTA);
         let mut trace: Vec<String> = Vec::new();
@@ -51,23 +54,23 @@ async fn random_calls_answer_as_the_model_says() {
                 rules.record_restart();
                 trace.push("restart".to_owned());
             }
-            let who = random.below(personas.len());
+            let caller = random.below(personas.len());
             let step = Step::random(&mut random, &rules);
-            trace.push(format!("{number} {} {step:?}", personas[who].user));
-            let wanted = rules.apply(&personas[who], &step);
-            let answer = step.call(&clients[who]).await;
-            rules.commit(&step, &answer);
+            trace.push(format!("{number} {} {step:?}", personas[caller].user));
+            let wanted = rules.apply(&personas[caller], &step);
+            let response = step.call(&clients[caller]).await;
+            rules.commit(&step, &response);
             if let Step::Patch { tag: Some(_), .. } = &step {
-                done += usize::from(answer.status == 200);
-                prevented += usize::from(answer.status == 412);
+                done += usize::from(response.status == 200);
+                prevented += usize::from(response.status == 412);
             }
-            if let Err(difference) = wanted.compare(&answer, &rules) {
+            if let Err(difference) = wanted.compare(&response, &rules) {
                 let from = trace.len().saturating_sub(40);
                 panic!(
                     "seed {}, round {round}, step {number}: {difference}\nanswer {} {}\n{}",
                     random.seed,
-                    answer.status,
-                    answer.text(),
+                    response.status,
+                    response.text(),
                     trace[from..].join("\n")
                 );
             }
@@ -87,8 +90,8 @@ async fn random_calls_answer_as_the_model_says() {
             },
         )
         .await;
-        for (client, who) in clients.iter().zip(&personas) {
-            rules.compare_all(client, who).await;
+        for (client, caller) in clients.iter().zip(&personas) {
+            rules.compare_all(client, caller).await;
         }
     }
     println!("If-Match: {done} done, {prevented} prevented");

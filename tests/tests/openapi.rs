@@ -46,10 +46,10 @@ async fn run(name: &str, arguments: &[&str], folder: PathBuf) {
     // Skip the fuzzer's long progress output and start at the errors.
     let headings = ["== ERRORS ==", "== FAILURES =="];
     let found = headings.iter().filter_map(|heading| out.find(heading));
-    let told = out.get(found.min().unwrap_or_default()..).unwrap_or(&out);
+    let reported = out.get(found.min().unwrap_or_default()..).unwrap_or(&out);
     assert!(
         output.status.success(),
-        "{name}: {}\n{told}{errors}",
+        "{name}: {}\n{reported}{errors}",
         output.status
     );
 }

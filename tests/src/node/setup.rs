@@ -303,12 +303,12 @@ pub(super) fn command(setup: &Setup, config: &Path, log: &Path) -> Command {
         .append(true)
         .open(log)
         .expect("a log");
-    let mut words = setup.program.clone();
+    let mut args = setup.program.clone();
     let program = setup.binary.clone().unwrap_or_else(binary);
-    words.push(program.to_string_lossy().into_owned());
-    let mut command = clean_environment(Command::new(&words[0]));
+    args.push(program.to_string_lossy().into_owned());
+    let mut command = clean_environment(Command::new(&args[0]));
     command
-        .args(&words[1..])
+        .args(&args[1..])
         .args(["serve", "--config"])
         .arg(config)
         .current_dir(setup.dir.path())

@@ -106,8 +106,8 @@ async fn what_one_node_acknowledges_all_show_also_when_the_leader_was_killed() {
     nodes[lost].kill();
     let left: Vec<&Node> = (0..3).filter(|n| *n != lost).map(|n| &nodes[n]).collect();
     let id = eventually("a write without the old leader", async || {
-        let made = left[0].client().create(json!({})).await;
-        (made.status == 201).then(|| made.field("id"))
+        let created = left[0].client().create(json!({})).await;
+        (created.status == 201).then(|| created.field("id"))
     })
     .await;
     left[1].client().show(&id).await.expect(200);
@@ -140,8 +140,8 @@ async fn what_a_caller_has_lost_no_node_gives_though_its_cache_has_it() {
         .await;
     let expect = async |clients: &[Client], status: u16| {
         for client in clients {
-            let answer = client.download(&id).await.expect(status);
-            assert_eq!(answer.body == data, status == 200);
+            let response = client.download(&id).await.expect(status);
+            assert_eq!(response.body == data, status == 200);
         }
     };
     owners[0].share(&id, "beta").await.expect(200);
@@ -172,9 +172,9 @@ async fn who_takes_an_old_answer_gets_one_where_no_majority_is_left() {
     let old = taking("max-stale=3600");
     // A slightly stale view on that node is acceptable to this client.
     eventually("an answer that tells its age", async || {
-        let answer = old.show(&id).await;
-        let is_active = answer.status == 200 && answer.field("status") == "active";
-        (is_active && answer.header("age").is_some()).then_some(())
+        let response = old.show(&id).await;
+        let is_active = response.status == 200 && response.field("status") == "active";
+        (is_active && response.header("age").is_some()).then_some(())
     })
     .await;
     let (fresh, newest) = (nodes[2].client(), taking("max-stale=0"));
@@ -200,8 +200,8 @@ async fn a_node_that_lost_its_disk_is_not_let_in_and_two_go_on() {
     nodes[lost].restart_until(503).await;
     let kept = &nodes[(lost + 1) % 3];
     eventually("a word about it", async || {
-        let told = "rejected a connection from a node";
-        kept.log().contains(told).then_some(())
+        let reported = "rejected a connection from a node";
+        kept.log().contains(reported).then_some(())
     })
     .await;
     kept.client().show(&id).await.expect(200);

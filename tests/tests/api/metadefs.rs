@@ -100,8 +100,8 @@ fn without_timestamps(mut value: Value) -> Value {
 }
 
 /// Returns the string under `key` for each item of the named list.
-fn names(answer: &TestResponse, list: &str, key: &str) -> Vec<String> {
-    let json = answer.json();
+fn names(response: &TestResponse, list: &str, key: &str) -> Vec<String> {
+    let json = response.json();
     let items = json[list].as_array().expect("a list").iter();
     let names = items.map(|item| item[key].as_str().expect("a name").to_owned());
     names.collect()

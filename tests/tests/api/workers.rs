@@ -30,8 +30,8 @@ fn file(node: &Node, id: &str) -> PathBuf {
 }
 
 async fn worker_command(node: &Node, order: &str, worker: &str) {
-    let told = node.command(&["worker", order, worker]).await;
-    assert_eq!(told.code, Some(0), "{}", told.stderr);
+    let output = node.command(&["worker", order, worker]).await;
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
 }
 
 async fn wait_until_paused(node: &Node, worker: &str) {
@@ -45,18 +45,18 @@ async fn what_is_lost_cut_or_rotten_is_found_though_the_cache_has_it_and_after_a
     worker_command(&node, "pause", "replicator").await;
     let (client, data) = (node.client(), random_bytes(2 * MIB + 1, 1));
     let image = async || client.create_active(json!({}), data.clone()).await;
-    let (lost, cut, rotten, _sound) = tokio::join!(image(), image(), image(), image());
+    let (lost, cut, corrupt, _sound) = tokio::join!(image(), image(), image(), image());
     client.create_active(json!({}), "").await;
     client.create_queued(json!({})).await;
-    client.download(&rotten).await.expect(200);
+    client.download(&corrupt).await.expect(200);
     assert_eq!(node.audit().await, json!({}));
 
     let mut changed = data.to_vec();
     changed[2 * MIB] ^= 1;
     fs::remove_file(file(&node, &lost)).unwrap();
     fs::write(file(&node, &cut), &data[..MIB]).unwrap();
-    fs::write(file(&node, &rotten), changed).unwrap();
-    let expected = json!({&lost: "missing", &cut: "wrong_size", &rotten: "corrupt"});
+    fs::write(file(&node, &corrupt), changed).unwrap();
+    let expected = json!({&lost: "missing", &cut: "wrong_size", &corrupt: "corrupt"});
     assert_eq!(node.audit().await, expected);
     assert_eq!(node.stored_files().len(), 4);
 
@@ -77,7 +77,7 @@ async fn what_is_lost_cut_or_rotten_is_found_though_the_cache_has_it_and_after_a
     );
 
     worker_command(&node, "resume", AUDITOR).await;
-    fs::write(file(&node, &rotten), &data).unwrap();
+    fs::write(file(&node, &corrupt), &data).unwrap();
     node.client().remove(&lost).await.expect(204);
     assert_eq!(node.audit().await, json!({&cut: "wrong_size"}));
 }
@@ -180,10 +180,10 @@ async fn a_paused_reaper_removes_nothing_on_any_node_nor_after_a_kill() {
         };
         let id = nodes[0].client().create_active(json!({}), "data").await;
         eventually("the nodes have said what they know", async || {
-            let told = nodes[count - 1]
+            let output = nodes[count - 1]
                 .command(&["worker", "pause", "reaper"])
                 .await;
-            (told.code == Some(0)).then_some(())
+            (output.code == Some(0)).then_some(())
         })
         .await;
         nodes[0].client().remove(&id).await.expect(204);
@@ -228,7 +228,7 @@ async fn workers_are_listed_and_a_wrong_order_is_told_why() {
     let reapers = listed.iter().filter(|one| one["name"] == "reaper");
     let stores = Value::from_iter(reapers.map(|one| one["store"].clone()));
     assert_eq!(stores, json!(["second", null]));
-    for (words, code, why) in [
+    for (args, code, reason) in [
         (
             ["worker", "show", "a b/c"],
             2,
@@ -237,9 +237,9 @@ async fn workers_are_listed_and_a_wrong_order_is_told_why() {
         (["worker", "pause", "nobody"], 2, "no such worker"),
         (["worker", "pause", "policy"], 1, "cannot be paused"),
     ] {
-        let told = node.command(&words).await;
-        assert_eq!(told.code, Some(code), "{words:?}");
-        assert!(told.stderr.contains(why), "{}", told.stderr);
+        let output = node.command(&args).await;
+        assert_eq!(output.code, Some(code), "{args:?}");
+        assert!(output.stderr.contains(reason), "{}", output.stderr);
     }
     let page = node.admin().with_header("origin", "https://example.org");
     page.call("POST", "/workers/reaper/pause")
@@ -255,11 +255,11 @@ async fn what_is_set_holds_at_once_and_after_a_kill_until_it_is_taken_back() {
     node.client()
         .create_active(json!({}), vec![1; 3 * MIB])
         .await;
-    let set = async |node: &Node, words: &[&str]| {
-        let told = node.command(&[&["worker", "set"], words].concat()).await;
-        (told.code, told.stderr)
+    let set = async |node: &Node, args: &[&str]| {
+        let output = node.command(&[&["worker", "set"], args].concat()).await;
+        (output.code, output.stderr)
     };
-    for (words, why) in [
+    for (args, reason) in [
         ([AUDITOR, "rate=fast"], "is not a valid size"),
         ([AUDITOR, "rate"], "is not key=value"),
         ([AUDITOR, "window=at night"], "not a valid cron expression"),
@@ -270,8 +270,11 @@ async fn what_is_set_holds_at_once_and_after_a_kill_until_it_is_taken_back() {
         ),
         (["policy", "window=* * * * *"], "has no settings"),
     ] {
-        let (code, cause) = set(&node, &words).await;
-        assert!(code == Some(2) && cause.contains(why), "{words:?}: {cause}");
+        let (code, cause) = set(&node, &args).await;
+        assert!(
+            code == Some(2) && cause.contains(reason),
+            "{args:?}: {cause}"
+        );
     }
 
     // This window opens for one minute every 28 years.

@@ -26,23 +26,23 @@ pub struct Caller {
     client: Client,
     random: Random,
     shared: Arc<Shared>,
-    began: Instant,
+    started_at: Instant,
     /// Uploads that were acknowledged.
     kept: Vec<(String, Bytes)>,
 }
 
 /// Sends a request. Returns `None` if the outcome is unknown: a timeout, a transport error or a 5xx status.
 async fn try_request(call: TestRequest) -> Option<TestResponse> {
-    let answer = timeout(REQUEST_TIMEOUT, call.try_send()).await.ok()?.ok()?;
-    (answer.status < 500).then_some(answer)
+    let response = timeout(REQUEST_TIMEOUT, call.try_send()).await.ok()?.ok()?;
+    (response.status < 500).then_some(response)
 }
 
 /// The `ETag` and name of an image, as a client read them.
 type ObservedVersion = (String, Name);
 
-fn observed_version(answer: &TestResponse) -> Option<ObservedVersion> {
-    let tag = answer.header("etag")?.to_owned();
-    Some((tag, answer.field("name").parse().ok()?))
+fn observed_version(response: &TestResponse) -> Option<ObservedVersion> {
+    let tag = response.header("etag")?.to_owned();
+    Some((tag, response.field("name").parse().ok()?))
 }
 
 impl Caller {
@@ -51,7 +51,7 @@ impl Caller {
             client,
             random,
             shared,
-            began: Instant::now(),
+            started_at: Instant::now(),
             kept: Vec::new(),
         }
     }
@@ -88,7 +88,7 @@ impl Caller {
 
     /// Performs and records one operation on one of the two images that all clients are using during this second.
     async fn recorded_operation(&mut self) {
-        let window = self.began.elapsed().as_secs();
+        let window = self.started_at.elapsed().as_secs();
         let number = u128::from(2 * window) + self.random.below(2) as u128;
         let id = uuid::Uuid::from_u128((1 << 100) + number).to_string();
         let path = format!("/v2/images/{id}");
@@ -96,18 +96,19 @@ impl Caller {
         let choice = self.random.below(20);
         let shared = Arc::clone(&self.shared);
         let note = |operation| shared.history.lock().record_request(number, operation);
-        let (call, told) = match choice {
+        let (call, reported) = match choice {
             0..4 => {
                 let body = json!({"id": id, "name": name.to_string()});
                 let call = note(Operation::Create { name, done: None });
-                let answer = try_request(self.client.call("POST", "/v2/images").json(&body)).await;
-                let done = answer.map(|answer| took_effect(&answer, 201, 409));
+                let response =
+                    try_request(self.client.call("POST", "/v2/images").json(&body)).await;
+                let done = response.map(|response| took_effect(&response, 201, 409));
                 (call, done.map(|done| Operation::Create { name, done }))
             }
             4..11 => {
                 // Read the image first, then update it on the condition that it has not changed.
                 let shown = try_request(self.client.call("GET", &path)).await;
-                let shown = shown.filter(|answer| answer.status == 200);
+                let shown = shown.filter(|response| response.status == 200);
                 let Some((tag, seen)) = shown.as_ref().and_then(observed_version) else {
                     return;
                 };
@@ -122,29 +123,29 @@ impl Caller {
                     .header("if-match", &tag)
                     .header("content-type", PATCH_V21)
                     .body(patch.to_string());
-                let answer = try_request(patch).await;
+                let response = try_request(patch).await;
                 (
                     call,
-                    answer.map(|answer| update(took_effect(&answer, 200, 412))),
+                    response.map(|response| update(took_effect(&response, 200, 412))),
                 )
             }
             11 => {
                 let call = note(Operation::Delete { done: None });
-                let answer = try_request(self.client.call("DELETE", &path)).await;
-                let done = answer.map(|answer| took_effect(&answer, 204, 404));
+                let response = try_request(self.client.call("DELETE", &path)).await;
+                let done = response.map(|response| took_effect(&response, 204, 404));
                 (call, done.map(|done| Operation::Delete { done }))
             }
             _ => {
                 let call = note(Operation::Read(None));
-                let answer = try_request(self.client.call("GET", &path)).await;
-                let found = answer.map(|answer| match answer.status {
+                let response = try_request(self.client.call("GET", &path)).await;
+                let found = response.map(|response| match response.status {
                     404 => None,
-                    _ => observed_version(&answer.expect(200)).map(|(_, name)| name),
+                    _ => observed_version(&response.expect(200)).map(|(_, name)| name),
                 });
                 (call, found.map(Operation::Read))
             }
         };
-        if let Some(operation) = told {
+        if let Some(operation) = reported {
             self.shared.history.lock().record_response(call, operation);
         }
     }
@@ -152,15 +153,15 @@ impl Caller {
 
 /// Returns whether a write took effect, or `None` if that is unknown. A 404 shows only that the image no longer exists
 /// (`docs/guarantees.md`, "Consistency in a cluster").
-fn took_effect(answer: &TestResponse, yes: u16, no: u16) -> Option<bool> {
-    match answer.status {
+fn took_effect(response: &TestResponse, yes: u16, no: u16) -> Option<bool> {
+    match response.status {
         status if status == yes => Some(true),
         status if status == no => Some(false),
         404 => None,
         status => panic!(
             "{} answered {status}: {}",
-            answer.request_line,
-            answer.text()
+            response.request_line,
+            response.text()
         ),
     }
 }

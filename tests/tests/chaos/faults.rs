@@ -14,9 +14,9 @@ pub fn group(number: usize) -> usize {
     61_000 + number
 }
 
-fn run(program: &str, words: &str) {
+fn run(program: &str, args: &str) {
     let mut command = Command::new(program);
-    command.args(words.split(' '));
+    command.args(args.split(' '));
     assert!(command.status().unwrap().success(), "{command:?}");
 }
 
@@ -77,8 +77,8 @@ impl Faults {
 
     /// Injects faults for the given time. Afterwards all nodes are running and can reach each other.
     pub async fn run(&mut self, nodes: &mut [Node], time: Duration) {
-        let began = Instant::now();
-        while began.elapsed() < time {
+        let started_at = Instant::now();
+        while started_at.elapsed() < time {
             let node = self.random.below(nodes.len());
             let other = self.random.below(nodes.len());
             let others = (0..nodes.len()).filter(|one| *one != node);

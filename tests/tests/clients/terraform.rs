@@ -37,23 +37,23 @@ fn provider(node: &Node, project: &str) -> Client {
 
 async fn replay(table: Vec<Row<'_>>) {
     for (client, method, path, sends, status, shows) in table {
-        let call = client.call(method, &path);
-        let call = match sends {
-            Nothing => call,
-            Json(body) => call.json(&body),
-            Patch(body) => call
+        let request = client.call(method, &path);
+        let request = match sends {
+            Nothing => request,
+            Json(body) => request.json(&body),
+            Patch(body) => request
                 .header("content-type", PATCH_V21)
                 .body(body.to_string()),
-            File(data) => call
+            File(data) => request
                 .header("content-type", "application/octet-stream")
                 .stream(stream::iter([data])),
         };
-        let answer = call.send().await.expect(status);
+        let response = request.send().await.expect(status);
         for (key, value) in shows.as_object().into_iter().flatten() {
-            assert_eq!(answer.json()[key], *value, "{method} {path}: {key}");
+            assert_eq!(response.json()[key], *value, "{method} {path}: {key}");
         }
         if shows["id"].is_string() {
-            assert_go_decodes(&answer.json());
+            assert_go_decodes(&response.json());
         }
     }
 }
@@ -119,11 +119,11 @@ async fn terraform_creates_reads_updates_shares_and_deletes_an_image() {
         "os_distro": "debian", "hw_disk_bus": "scsi",
     });
     #[rustfmt::skip]
-    let made: Vec<Row<'_>> = vec![
+    let created: Vec<Row<'_>> = vec![
         (&owner, "POST", "/v2/images".into(), Json(first.clone()), 201, json!({"id": id, "status": "queued"})),
         (&owner, "PUT", format!("{image}/file"), File(data.clone()), 204, Value::Null),
     ];
-    replay(made).await;
+    replay(created).await;
     let shown = wait_until_active(&owner, id).await.json();
     assert_eq!(shown["checksum"], md5_hex(&data));
     assert_eq!(shown["size"], data.len());

@@ -48,34 +48,34 @@ async fn imports_that_are_killed_go_on_or_are_undone() {
     let mut resumed = 0;
     for round in 0..rounds {
         let client = node.client();
-        let mut begun = Vec::new();
+        let mut started = Vec::new();
         let mut sources = Vec::new();
         for _ in 0..IMAGES {
             let length = random.below(MAX_IMAGE_BYTES);
             let bytes = random.bytes(length);
-            let way = *random.pick(&[
+            let method = *random.pick(&[
                 ImportKind::Direct,
                 ImportKind::Web,
                 ImportKind::Straight,
                 ImportKind::Copy,
             ]);
-            let id = prepare_image(&client, way, &bytes).await;
+            let id = prepare_image(&client, method, &bytes).await;
             let web = WebServer::serve(WebPage::new(bytes.clone())).await;
             data.insert(id.clone(), bytes);
-            begun.push((id, way, web.url()));
+            started.push((id, method, web.url()));
             sources.push(web);
         }
-        for (id, way, url) in &begun {
-            start(&client, id, *way, url).await;
+        for (id, method, url) in &started {
+            start(&client, id, *method, url).await;
         }
         let waited = Duration::from_micros(random.below(300_000) as u64);
         tokio::time::sleep(waited).await;
         if random.one_in(2) {
-            let (id, ..) = random.pick(&begun);
+            let (id, ..) = random.pick(&started);
             client.remove(id).await.expect(204);
         }
         if random.one_in(2) {
-            let (id, ..) = random.pick(&begun);
+            let (id, ..) = random.pick(&started);
             cancel(&client, id).await;
         }
         node.kill();
@@ -93,10 +93,10 @@ async fn imports_that_are_killed_go_on_or_are_undone() {
 }
 
 /// Creates an image that is ready for the given kind of import.
-async fn prepare_image(client: &Client, way: ImportKind, data: &Bytes) -> String {
+async fn prepare_image(client: &Client, method: ImportKind, data: &Bytes) -> String {
     let attributes = json!({"disk_format": "ami"});
     let id = client.create_queued(attributes).await;
-    match way {
+    match method {
         ImportKind::Direct => drop(client.stage(&id, data.clone()).await.expect(204)),
         ImportKind::Copy => drop(client.upload(&id, data.clone()).await.expect(204)),
         ImportKind::Web | ImportKind::Straight => {}
@@ -104,8 +104,8 @@ async fn prepare_image(client: &Client, way: ImportKind, data: &Bytes) -> String
     id
 }
 
-async fn start(client: &Client, id: &str, way: ImportKind, url: &str) {
-    let body = match way {
+async fn start(client: &Client, id: &str, method: ImportKind, url: &str) {
+    let body = match method {
         ImportKind::Direct => json!({"method": {"name": "glance-direct"}, "all_stores": true}),
         ImportKind::Web => json!({
             "method": {"name": "web-download", "uri": url},
@@ -133,8 +133,8 @@ async fn cancel(client: &Client, id: &str) {
     };
     let task = task["id"].as_str().expect("an id");
     let path = format!("/v2/tasks/{task}/actions/cancel");
-    let answer = client.call("POST", &path).send().await;
-    assert!(matches!(answer.status, 204 | 409), "{}", answer.status);
+    let response = client.call("POST", &path).send().await;
+    assert!(matches!(response.status, 204 | 409), "{}", response.status);
 }
 
 async fn open_tasks(client: &Client) -> usize {

@@ -20,7 +20,7 @@ struct Sender {
     data: Bytes,
     random: Random,
     /// The number of bytes that the node has acknowledged. It must never report fewer.
-    told: usize,
+    acknowledged_bytes: usize,
 }
 
 impl Sender {
@@ -37,23 +37,27 @@ impl Sender {
         loop {
             let head = client.call("HEAD", &self.path()).try_send().await.ok()?;
             if head.status == 404 {
-                assert_eq!(self.told, 0, "{}: what was told is gone", self.id);
+                assert_eq!(
+                    self.acknowledged_bytes, 0,
+                    "{}: what was told is gone",
+                    self.id
+                );
                 let first = client.file(&self.id).header("upload-complete", "?0");
                 let first = first.header("upload-length", &self.data.len().to_string());
                 // A 409 means that an earlier request to create the upload, whose response was lost, is still being
                 // resolved.
-                let answer = first.try_send().await.ok()?;
-                assert!(matches!(answer.status, 201 | 409), "{}", answer.text());
+                let response = first.try_send().await.ok()?;
+                assert!(matches!(response.status, 201 | 409), "{}", response.text());
                 continue;
             }
             let offset = head.expect(204).header("upload-offset")?.parse().ok()?;
             assert!(
-                offset >= self.told,
+                offset >= self.acknowledged_bytes,
                 "{}: {offset} after {}",
                 self.id,
-                self.told
+                self.acknowledged_bytes
             );
-            self.told = offset;
+            self.acknowledged_bytes = offset;
             let left = self.data.len() - offset;
             // Send parts of random length. Sometimes the final part is empty.
             let length = self.random.below(left + 1);
@@ -67,11 +71,11 @@ impl Sender {
                 .header("upload-offset", &offset.to_string())
                 .header("upload-complete", complete)
                 .body(self.data.slice(offset..offset + length));
-            let answer = part.try_send().await.ok()?.expect(204);
-            if answer.header("upload-complete") == Some("?1") {
+            let response = part.try_send().await.ok()?.expect(204);
+            if response.header("upload-complete") == Some("?1") {
                 return Some(());
             }
-            self.told = offset + length;
+            self.acknowledged_bytes = offset + length;
         }
     }
 }
@@ -99,7 +103,7 @@ async fn uploads_in_parts_are_gone_on_with_after_every_kill() {
                     .await,
                 data: random.bytes(length),
                 random: Random::new(random.seed.wrapping_add(length as u64)),
-                told: 0,
+                acknowledged_bytes: 0,
             });
         }
         // Kill the node in the first two rounds, and let the third run to completion.

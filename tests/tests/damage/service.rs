@@ -350,10 +350,10 @@ impl Service {
 
 /// Returns the image's data, or `None` if the download is refused, empty or aborted.
 async fn download(client: &Client, id: &str) -> Option<Bytes> {
-    let answer = client
+    let response = client
         .call("GET", &format!("/v2/images/{id}/file"))
         .try_send()
         .await
         .ok()?;
-    (answer.status == 200).then_some(answer.body)
+    (response.status == 200).then_some(response.body)
 }

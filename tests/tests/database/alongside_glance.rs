@@ -49,13 +49,13 @@ impl Glance {
     }
 
     /// Runs `glance-manage db ...` and returns its output.
-    pub(crate) async fn manage(&self, words: &[&str]) -> String {
+    pub(crate) async fn manage(&self, args: &[&str]) -> String {
         let mut manage = tokio::process::Command::new(venv().join("bin/glance-manage"));
         manage
             .arg("--config-file")
             .arg(self.folder.join("etc/glance-api.conf"));
-        let output = manage.arg("db").args(words).output().await.unwrap();
-        assert!(output.status.success(), "{words:?}: {output:?}");
+        let output = manage.arg("db").args(args).output().await.unwrap();
+        assert!(output.status.success(), "{args:?}: {output:?}");
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
@@ -144,13 +144,13 @@ async fn run_mixed_changes(both: &[Client; 2], seed: u64, until: Instant) -> (Ve
             .create_queued(json!({"a": "0"}))
             .await;
         for _ in 0..8 {
-            let answer = change(&both[random.random_range(0..2)], &id, &mut random).await;
+            let response = change(&both[random.random_range(0..2)], &id, &mut random).await;
             assert!(
-                matches!(answer.status, 200 | 204 | 403 | 404 | 409),
+                matches!(response.status, 200 | 204 | 403 | 404 | 409),
                 "{}",
-                answer.text()
+                response.text()
             );
-            changes += usize::from(answer.status < 300);
+            changes += usize::from(response.status < 300);
             assert_same_image(both, &id).await;
         }
         if random.random_bool(0.3) {
@@ -186,11 +186,11 @@ fn sorted(mut value: Value) -> Value {
 async fn assert_same(both: &[Client; 2], path: &str) -> Value {
     let mut seen = Vec::new();
     for client in both {
-        let answer = client.get(path).await;
-        seen.push(if answer.status == 200 {
-            sorted(answer.json())
+        let response = client.get(path).await;
+        seen.push(if response.status == 200 {
+            sorted(response.json())
         } else {
-            json!(answer.status)
+            json!(response.status)
         });
     }
     assert_eq!(seen[0], seen[1], "{path}");
@@ -434,7 +434,7 @@ async fn glance_accepts_schema_created_by_glimpse(database: Database) {
     }
     .migrated();
     let folder = tempfile::tempdir().unwrap();
-    for (database, action, said) in [
+    for (database, action, expected_text) in [
         (&database, "sync", "synced successfully"),
         (&ours, "check", "up to date"),
     ] {
@@ -453,7 +453,7 @@ async fn glance_accepts_schema_created_by_glimpse(database: Database) {
             .await
             .unwrap();
         assert!(
-            String::from_utf8_lossy(&output.stdout).contains(said),
+            String::from_utf8_lossy(&output.stdout).contains(expected_text),
             "{output:?}"
         );
     }

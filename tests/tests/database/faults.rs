@@ -21,10 +21,10 @@ fn with_short_timeout(database: &Database) -> Setup {
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn wherever_the_connection_is_cut_each_call_is_done_once_and_answered() {
     let database = Database::mysql().migrated();
-    let line = SqlFaultProxy::start(database.ports()[0]).await;
+    let proxy = SqlFaultProxy::start(database.ports()[0]).await;
     let setup = Setup::new()
         .with_database(&database)
-        .set("registry.url", database.url_at(line.port));
+        .set("registry.url", database.url_at(proxy.port));
     let node = setup.set("registry.timeout", "60s").start().await;
     let client = node.client();
 
@@ -36,19 +36,19 @@ async fn wherever_the_connection_is_cut_each_call_is_done_once_and_answered() {
                 .await
         };
         for messages in 0..60 {
-            line.cut_after(messages, arrives);
-            while !line.was_cut() {
+            proxy.cut_after(messages, arrives);
+            while !proxy.was_cut() {
                 client.remove(&create().await).await.expect(204);
             }
         }
         // Repeat, because the cut may hit a worker's commit instead.
         for _ in 0..3 {
-            line.cut_at_commit(arrives);
+            proxy.cut_at_commit(arrives);
             let id = create().await;
-            assert!(line.was_cut());
-            line.cut_at_commit(arrives);
+            assert!(proxy.was_cut());
+            proxy.cut_at_commit(arrives);
             client.remove(&id).await.expect(204);
-            assert!(line.was_cut());
+            assert!(proxy.was_cut());
         }
     }
     let counts = "SELECT COUNT(*), MIN(deleted) FROM";
@@ -135,10 +135,10 @@ async fn a_trigger_that_the_server_has_misread_is_read_again_for_everybody() {
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn a_show_and_a_page_take_one_statement_each_and_a_node_two_connections() {
     let database = Database::mysql().migrated();
-    let line = SqlFaultProxy::start(database.ports()[0]).await;
+    let proxy = SqlFaultProxy::start(database.ports()[0]).await;
     let node = Setup::new()
         .with_database(&database)
-        .set("registry.url", database.url_at(line.port))
+        .set("registry.url", database.url_at(proxy.port))
         .start()
         .await;
     let client = node.client();
@@ -155,9 +155,9 @@ async fn a_show_and_a_page_take_one_statement_each_and_a_node_two_connections() 
     for path in ["/v2/images?limit=25", &show] {
         let mut counts = Vec::new();
         for _ in 0..21 {
-            let before = line.messages();
+            let before = proxy.messages();
             client.get(path).await.expect(200);
-            counts.push(line.messages() - before);
+            counts.push(proxy.messages() - before);
         }
         // Take the median, because workers also send queries occasionally.
         counts.sort_unstable();
@@ -169,15 +169,15 @@ async fn a_show_and_a_page_take_one_statement_each_and_a_node_two_connections() 
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn without_its_server_a_node_says_so_and_serves_only_what_may_be_old() {
     let database = Database::mysql().migrated();
-    let line = SqlFaultProxy::start(database.ports()[0]).await;
+    let proxy = SqlFaultProxy::start(database.ports()[0]).await;
     let node = with_short_timeout(&database)
-        .set("registry.url", database.url_at(line.port))
+        .set("registry.url", database.url_at(proxy.port))
         .start()
         .await;
     let client = node.client();
     let id = client.create_active(json!({}), "data").await;
 
-    line.set_down(true);
+    proxy.set_down(true);
     let (write, read) = tokio::join!(client.create(json!({})), client.show(&id));
     write.expect(503);
     assert_eq!(
@@ -192,7 +192,7 @@ async fn without_its_server_a_node_says_so_and_serves_only_what_may_be_old() {
             .contains("the database is unreachable")
     );
 
-    line.set_down(false);
+    proxy.set_down(false);
     readiness(&node, 200).await;
     assert_eq!(client.list_all("").await, [id]);
 }
@@ -201,20 +201,20 @@ async fn without_its_server_a_node_says_so_and_serves_only_what_may_be_old() {
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn a_database_that_lacks_commits_is_not_used_until_it_has_them_even_if_it_has_others() {
     let database = Database::mysql().migrated();
-    let line = SqlFaultProxy::start(database.ports()[0]).await;
+    let proxy = SqlFaultProxy::start(database.ports()[0]).await;
     let node = with_short_timeout(&database)
-        .set("registry.url", database.url_at(line.port))
+        .set("registry.url", database.url_at(proxy.port))
         .start()
         .await;
     let (client, lagging) = (node.client(), database.dump());
     let id = client.create_active(json!({}), "data").await;
     // Simulate a failover: the same address leads to a server with different contents.
     let fail_over = async |to: &str| {
-        line.set_down(true);
+        proxy.set_down(true);
         readiness(&node, 503).await;
         let left = database.dump();
         database.sql(to);
-        line.set_down(false);
+        proxy.set_down(false);
         left
     };
 
@@ -259,8 +259,8 @@ async fn after_a_failover_to_a_replica_that_lags_a_node_waits_until_it_has_caugh
         ));
         assert_eq!(waited, "0", "{}", replica.sql("SHOW SLAVE STATUS"));
     };
-    let line = SqlFaultProxy::start(primary.ports()[0]).await;
-    let setup = with_short_timeout(&primary).set("registry.url", primary.url_at(line.port));
+    let proxy = SqlFaultProxy::start(primary.ports()[0]).await;
+    let setup = with_short_timeout(&primary).set("registry.url", primary.url_at(proxy.port));
     let node = setup.start().await;
     let client = node.client();
     let early = client.create_queued(json!({"os": "a"})).await;
@@ -269,10 +269,10 @@ async fn after_a_failover_to_a_replica_that_lags_a_node_waits_until_it_has_caugh
     let late = client.create_active(json!({}), "data").await;
     primary.sql(&new_image(&id(1), "queued", "2020-01-01 00:00:00"));
 
-    line.redirect_to(replica.ports()[0]);
-    line.set_down(true);
+    proxy.redirect_to(replica.ports()[0]);
+    proxy.set_down(true);
     readiness(&node, 503).await;
-    line.set_down(false);
+    proxy.set_down(false);
 
     node.wait_for_log("the database is missing committed changes")
         .await;
@@ -292,8 +292,8 @@ async fn after_a_failover_to_a_replica_that_lags_a_node_waits_until_it_has_caugh
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn reads_ask_the_replica_and_never_lack_what_their_node_has_written() {
     let (database, replica) = (Database::mysql().migrated(), Database::mysql());
-    let line = SqlFaultProxy::start(database.ports()[0]).await;
-    let setup = with_short_timeout(&database).set("registry.url", database.url_at(line.port));
+    let proxy = SqlFaultProxy::start(database.ports()[0]).await;
+    let setup = with_short_timeout(&database).set("registry.url", database.url_at(proxy.port));
     let mut node = setup.start().await;
     node.stop().await;
     // A replica that has stopped replicating.
@@ -302,7 +302,7 @@ async fn reads_ask_the_replica_and_never_lack_what_their_node_has_written() {
     node.restart().await;
     let id = node.client().create_queued(json!({})).await;
 
-    line.set_down(true);
+    proxy.set_down(true);
     node.client().show(&id).await.expect(200);
     node.client().create(json!({})).await.expect(503);
 }
@@ -368,10 +368,10 @@ async fn write_until_full(database: Database, disk: &SmallDisk, server: Option<&
 
     disk.fill();
     let refused = loop {
-        let answer = client.create(json!({"large": "v".repeat(60_000)})).await;
-        match answer.status {
-            201 => made.push(answer.field("id")),
-            _ => break answer.expect(503),
+        let response = client.create(json!({"large": "v".repeat(60_000)})).await;
+        match response.status {
+            201 => made.push(response.field("id")),
+            _ => break response.expect(503),
         }
     };
     if server.is_none() {
@@ -465,13 +465,13 @@ async fn a_new_node_reads_all_though_its_connection_is_cut_again_and_again() {
     for _ in 0..200 {
         first.client().create_queued(json!({})).await;
     }
-    let line = SqlFaultProxy::start(database.ports()[0]).await;
-    let setup = setup().set("registry.url", database.url_at(line.port));
+    let proxy = SqlFaultProxy::start(database.ports()[0]).await;
+    let setup = setup().set("registry.url", database.url_at(proxy.port));
 
-    line.cut_every(70);
+    proxy.cut_every(70);
     let second = setup.start().await;
 
-    assert!(line.was_cut() && !second.log().contains("rebuilding the local mirror"));
+    assert!(proxy.was_cut() && !second.log().contains("rebuilding the local mirror"));
     assert_eq!(
         second.client().list_all("").await,
         first.client().list_all("").await
@@ -483,17 +483,17 @@ async fn a_new_node_reads_all_though_its_connection_is_cut_again_and_again() {
 async fn a_primary_that_is_demoted_is_left_for_the_one_that_its_address_leads_to() {
     let (old, new) = (MariaDb::start(""), Database::mysql());
     let was = old.database_named_like(&new).migrated();
-    let line = SqlFaultProxy::start(was.ports()[0]).await;
+    let proxy = SqlFaultProxy::start(was.ports()[0]).await;
     let node = Setup::new()
         .with_database(&was)
-        .set("registry.url", was.url_at(line.port))
+        .set("registry.url", was.url_at(proxy.port))
         .start()
         .await;
     let id = node.client().create_queued(json!({})).await;
 
     was.sql("SET GLOBAL read_only = 1");
     new.sql(&was.dump());
-    line.redirect_to(new.ports()[0]);
+    proxy.redirect_to(new.ports()[0]);
     new.sql("UPDATE images SET name = 'since'");
 
     assert_eq!(

@@ -71,12 +71,12 @@ async fn a_write_that_fails_its_certification_is_done_again() {
              WHERE variable_name IN ('wsrep_local_cert_failures', 'wsrep_local_bf_aborts')",
         )
     };
-    let (before, made) = (lost(), Cell::new(0));
+    let (before, created) = (lost(), Cell::new(0));
 
     eventually("a write that loses", async || {
         let create = async |node: &Node| node.client().create_queued(json!({})).await;
-        made.set(
-            made.get()
+        created.set(
+            created.get()
                 + join_all(nodes.iter().cycle().take(8).map(create))
                     .await
                     .len(),
@@ -87,7 +87,7 @@ async fn a_write_that_fails_its_certification_is_done_again() {
 
     assert_eq!(
         database.sql("SELECT COUNT(*) FROM images"),
-        made.get().to_string()
+        created.get().to_string()
     );
 }
 
@@ -95,13 +95,13 @@ async fn a_write_that_fails_its_certification_is_done_again() {
 #[ignore = "needs Galera: cargo xtask test --servers --stage database"]
 async fn a_transaction_that_is_rolled_back_without_a_word_is_done_again_whole() {
     let database = Database::mysql().migrated();
-    let line = SqlFaultProxy::start(database.ports()[0]).await;
-    let node = setup_for_server(&database, line.port).start().await;
+    let proxy = SqlFaultProxy::start(database.ports()[0]).await;
+    let node = setup_for_server(&database, proxy.port).start().await;
     let (client, mut made) = (node.client(), 0);
 
     for commands in 0..40 {
-        line.roll_back_after(commands);
-        while !line.was_cut() {
+        proxy.roll_back_after(commands);
+        while !proxy.was_cut() {
             let id = client
                 .create_queued(json!({"os": "a", "tags": ["t"]}))
                 .await;
@@ -122,36 +122,36 @@ async fn a_transaction_that_is_rolled_back_without_a_word_is_done_again_whole() 
 async fn when_a_server_is_killed_each_write_is_done_once_at_another() {
     let database = Database::mysql().migrated();
     let [first, second, third] = database.ports().try_into().expect("three servers");
-    let line = SqlFaultProxy::start(third).await;
-    let (nodes, made) = (
+    let proxy = SqlFaultProxy::start(third).await;
+    let (nodes, created) = (
         [
             setup_for_server(&database, first).start().await,
-            setup_for_server(&database, line.port).start().await,
+            setup_for_server(&database, proxy.port).start().await,
         ],
         RefCell::new(Vec::new()),
     );
     let write = async |node: &Node| {
         for _ in 0..60 {
             let id = node.client().create_queued(json!({"os": "a"})).await;
-            made.borrow_mut().push(id);
+            created.borrow_mut().push(id);
         }
     };
     let kill = async {
         eventually("some writes", async || {
-            (made.borrow().len() >= 10).then_some(())
+            (created.borrow().len() >= 10).then_some(())
         })
         .await;
-        line.redirect_to(second);
+        proxy.redirect_to(second);
         Database::kill_server(third);
     };
 
     tokio::join!(write(&nodes[0]), write(&nodes[1]), write(&nodes[1]), kill);
 
-    let mut made = made.into_inner();
-    made.sort();
+    let mut created = created.into_inner();
+    created.sort();
     assert_eq!(
         database.sql("SELECT image_id FROM image_properties ORDER BY 1"),
-        made.join("\n")
+        created.join("\n")
     );
     assert_eq!(nodes[1].client().list_all("").await.len(), 180);
     assert_consistent(&nodes[0]).await;

@@ -23,27 +23,27 @@ struct AcknowledgedImage {
 /// so that a partial write is detectable.
 async fn write(
     client: Client,
-    goes_on: &Cell<bool>,
-    answers: &Cell<u64>,
+    continues: &Cell<bool>,
+    responses: &Cell<u64>,
 ) -> Vec<AcknowledgedImage> {
     let mut all = Vec::new();
-    while goes_on.get() {
+    while continues.get() {
         let body = json!({"min_ram": 0, "step": "0", "tags": ["0"]});
-        let made = client
+        let created = client
             .call("POST", "/v2/images")
             .json(&body)
             .try_send()
             .await;
-        let Some(made) = made.ok().filter(|answer| answer.status == 201) else {
+        let Some(created) = created.ok().filter(|response| response.status == 201) else {
             tokio::time::sleep(Duration::from_millis(10)).await;
             continue;
         };
-        let mut told = AcknowledgedImage {
-            id: made.field("id"),
+        let mut reported = AcknowledgedImage {
+            id: created.field("id"),
             step: 0,
             is_deleted: Some(false),
         };
-        let path = format!("/v2/images/{}", told.id);
+        let path = format!("/v2/images/{}", reported.id);
         for step in 1..3 {
             let values = [
                 ("/min_ram", json!(step)),
@@ -53,24 +53,24 @@ async fn write(
             let body = json!(
                 values.map(|(path, value)| json!({"op": "replace", "path": path, "value": value}))
             );
-            let call = client
+            let request = client
                 .call("PATCH", &path)
                 .header("content-type", glimpse_tests::PATCH_V21);
-            if call
+            if request
                 .body(body.to_string())
                 .try_send()
                 .await
                 .is_ok_and(|it| it.status == 200)
             {
-                told.step = step;
+                reported.step = step;
             }
         }
         if all.len() % 3 == 0 {
             let deleted = client.call("DELETE", &path).try_send().await;
-            told.is_deleted = deleted.is_ok_and(|it| it.status == 204).then_some(true);
+            reported.is_deleted = deleted.is_ok_and(|it| it.status == 204).then_some(true);
         }
-        answers.set(answers.get() + 1);
-        all.push(told);
+        responses.set(responses.get() + 1);
+        all.push(reported);
     }
     all
 }
@@ -84,18 +84,18 @@ async fn assert_survives_kills(database: &Database, server: Option<&MariaDb>) {
     println!("GLIMPSE_KILL_SEED={seed}");
     let setup = Setup::new().set("registry.checkpoint_interval", "100ms");
     let mut node = setup.with_database(database).start().await;
-    let (mut random, goes_on, answers) =
+    let (mut random, continues, responses) =
         (StdRng::seed_from_u64(seed), Cell::new(true), Cell::new(0));
     let writers = join_all(
         (0..4)
-            .map(|_| write(node.client(), &goes_on, &answers))
+            .map(|_| write(node.client(), &continues, &responses))
             .collect::<Vec<_>>(),
     );
     let killer = async {
         for round in 0..rounds {
-            let enough = answers.get() + random.random_range(4..30);
+            let enough = responses.get() + random.random_range(4..30);
             eventually("more writes", async || {
-                (answers.get() >= enough).then_some(())
+                (responses.get() >= enough).then_some(())
             })
             .await;
             let server = server.filter(|_| round % 2 == 0);
@@ -113,13 +113,13 @@ async fn assert_survives_kills(database: &Database, server: Option<&MariaDb>) {
                 node.restart().await;
             }
         }
-        goes_on.set(false);
+        continues.set(false);
     };
-    let (told, ()) = tokio::join!(writers, killer);
-    check_acknowledged(&node, told.into_iter().flatten().collect()).await;
+    let (reported, ()) = tokio::join!(writers, killer);
+    check_acknowledged(&node, reported.into_iter().flatten().collect()).await;
 }
 
-async fn check_acknowledged(node: &Node, told: Vec<AcknowledgedImage>) {
+async fn check_acknowledged(node: &Node, reported: Vec<AcknowledgedImage>) {
     let client = node.client();
     let there = BTreeSet::from_iter(client.list_all("limit=1000").await);
     for id in &there {
@@ -131,11 +131,11 @@ async fn check_acknowledged(node: &Node, told: Vec<AcknowledgedImage>) {
             "{image}"
         );
         assert!(
-            told.iter().all(|it| it.id != *id || it.step <= step),
+            reported.iter().all(|it| it.id != *id || it.step <= step),
             "{image}"
         );
     }
-    for one in &told {
+    for one in &reported {
         assert_ne!(one.is_deleted, Some(there.contains(&one.id)), "{one:?}");
     }
     assert_consistent(node).await;

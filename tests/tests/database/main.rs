@@ -52,8 +52,8 @@ async fn migrate_and_start(database: Database) -> (Node, Database) {
 /// Waits until `/ready` returns the given status, and returns the response body.
 async fn readiness(node: &Node, status: u16) -> String {
     eventually("another answer of /ready", async || {
-        let answer = node.admin().call("GET", "/ready").try_send().await.ok()?;
-        (answer.status == status).then(|| answer.text())
+        let response = node.admin().call("GET", "/ready").try_send().await.ok()?;
+        (response.status == status).then(|| response.text())
     })
     .await
 }
@@ -61,8 +61,8 @@ async fn readiness(node: &Node, status: u16) -> String {
 /// Runs `glimpse registry check` and returns its output.
 async fn findings(node: &Node) -> String {
     let output = node.command(&["registry", "check"]).await;
-    let is_well = output.stdout == "0 findings\n";
-    assert_eq!(output.code, Some(i32::from(!is_well)), "{output:?}");
+    let is_healthy = output.stdout == "0 findings\n";
+    assert_eq!(output.code, Some(i32::from(!is_healthy)), "{output:?}");
     assert!(output.stdout.ends_with(" findings\n"), "{output:?}");
     output.stdout
 }

@@ -25,20 +25,20 @@ on_both!(
 const NAMESPACES: &str = "/v2/metadefs/namespaces";
 
 /// Runs a `glimpse registry` command that must succeed, and returns its JSON output.
-pub(crate) async fn registry(node: &Node, words: &[&str]) -> Value {
+pub(crate) async fn registry(node: &Node, args: &[&str]) -> Value {
     let output = node
-        .command(&[&["registry", "-o", "json"], words].concat())
+        .command(&[&["registry", "-o", "json"], args].concat())
         .await;
-    assert_eq!(output.code, Some(0), "{words:?}: {output:?}");
+    assert_eq!(output.code, Some(0), "{args:?}: {output:?}");
     serde_json::from_str(&output.stdout).unwrap_or_default()
 }
 
-/// Runs a `glimpse registry` command that must fail with `said` in its error message.
-async fn assert_command_fails(node: &Node, words: &[&str], said: &str) -> Output {
-    let output = node.command(&[&["registry"], words].concat()).await;
+/// Runs a `glimpse registry` command that must fail with `expected_text` in its error message.
+async fn assert_command_fails(node: &Node, args: &[&str], expected_text: &str) -> Output {
+    let output = node.command(&[&["registry"], args].concat()).await;
     assert!(
-        output.code == Some(1) && output.stderr.contains(said),
-        "{words:?}: {output:?}"
+        output.code == Some(1) && output.stderr.contains(expected_text),
+        "{args:?}: {output:?}"
     );
     output
 }
@@ -55,11 +55,11 @@ fn sharing_store_of(node: &Node) -> Setup {
     Setup::new().store("path", node.images().to_str().unwrap())
 }
 
-async fn assert_closed(node: &Node, said: &str) {
+async fn assert_closed(node: &Node, expected_text: &str) {
     node.client().create(json!({})).await.expect(503);
     node.client().list("").await.expect(503);
     let ready = node.admin().get("/ready").await.expect(503).text();
-    assert!(ready.contains(said), "{ready}");
+    assert!(ready.contains(expected_text), "{ready}");
 }
 
 /// Creates one record of every kind. Returns the IDs of an image with data and of a deleted image.
@@ -102,12 +102,12 @@ async fn readable_state(client: &Client) -> Vec<Value> {
     );
     let mut all = Vec::new();
     for path in paths {
-        let answer = client.get(&path).await;
-        assert!(matches!(answer.status, 200 | 403), "{}", answer.text());
-        let tag = answer
+        let response = client.get(&path).await;
+        assert!(matches!(response.status, 200 | 403), "{}", response.text());
+        let tag = response
             .header("etag")
-            .filter(|_| answer.json()["id"].is_string());
-        all.push(json!([answer.json(), tag]));
+            .filter(|_| response.json()["id"].is_string());
+        all.push(json!([response.json(), tag]));
     }
     all
 }
@@ -116,8 +116,8 @@ const CACHED: &str = "SELECT image_id, hits, size, node_reference_url FROM cache
 
 /// Asserts that the database is fenced, so that Glance's next write would fail.
 fn assert_fenced(database: &Database) {
-    let said = database.sql_error(&new_image(&id(9), "queued", "2020-01-01 00:00:00"));
-    assert!(said.contains("registry has moved"), "{said}");
+    let output = database.sql_error(&new_image(&id(9), "queued", "2020-01-01 00:00:00"));
+    assert!(output.contains("registry has moved"), "{output}");
 }
 
 async fn round_trip_migration_preserves_all_records(database: Database) {
@@ -290,9 +290,9 @@ async fn one_concurrent_import_wins(database: Database) {
     for node in &nodes {
         registry(node, &["import", "--from", &url]).await;
     }
-    let words = ["registry", "import", "--from", &url, "--cut-over"];
+    let args = ["registry", "import", "--from", &url, "--cut-over"];
 
-    let (one, other) = tokio::join!(nodes[0].command(&words), nodes[1].command(&words));
+    let (one, other) = tokio::join!(nodes[0].command(&args), nodes[1].command(&args));
 
     let mut codes = [one.code, other.code];
     codes.sort();
@@ -370,15 +370,15 @@ async fn compare_reports_differences_without_values(database: Database) {
         let output = node
             .command(&["registry", "compare", "before", other])
             .await;
-        let said = &output.stdout;
+        let message = &output.stdout;
         assert!(
             expected
                 .iter()
-                .all(|line| said.lines().any(|it| it == line)),
+                .all(|line| message.lines().any(|it| it == line)),
             "{output:?}"
         );
         assert!(
-            said.ends_with(&format!("{count} differences\n")) && !said.contains("secret"),
+            message.ends_with(&format!("{count} differences\n")) && !message.contains("secret"),
             "{output:?}"
         );
         assert_eq!(output.code, Some(1));
@@ -412,11 +412,11 @@ async fn compare_skips_no_row_at_page_boundaries(database: Database) {
     database.sql(&new_image("\t", "queued", "2020-01-01 00:00:00"));
     expected.push(r#"images, id "\t""#.to_owned());
 
-    let said = node
+    let output = node
         .command(&["registry", "compare", "before", "this"])
         .await
         .stdout;
-    assert!(expected.iter().all(|it| said.contains(it)), "{said}");
+    assert!(expected.iter().all(|it| output.contains(it)), "{output}");
 }
 
 async fn invalid_rows_block_cutover_until_accepted(database: Database) {
@@ -537,10 +537,10 @@ async fn compare_finds_missing_rows_at_page_boundaries(database: Database) {
     }
 
     let compared = node.command(&["registry", "compare", "before", "this"]);
-    let said = compared.await.stdout;
+    let output = compared.await.stdout;
     for (place, id) in ids.iter().enumerate() {
-        let reports = said.matches(&format!("image/{id}: only in")).count();
-        assert_eq!(reports, usize::from(removed.contains(&place)), "{said}");
+        let reports = output.matches(&format!("image/{id}: only in")).count();
+        assert_eq!(reports, usize::from(removed.contains(&place)), "{output}");
     }
 }
 
@@ -566,8 +566,8 @@ async fn an_import_takes_its_secrets_from_files_tells_its_progress_and_goes_on_w
         "INSERT INTO images (id, status, created_at, deleted, min_disk, min_ram, visibility) \
          SELECT UUID(), 'queued', '2024-01-01', 0, 0, 0, 'public' FROM seq_1_to_300",
     );
-    let line = SqlFaultProxy::start(database.ports()[0]).await;
-    let url = database.url_at(line.port).replace(":imagepass", "");
+    let proxy = SqlFaultProxy::start(database.ports()[0]).await;
+    let url = database.url_at(proxy.port).replace(":imagepass", "");
     let import = [
         "import",
         "--from",
@@ -580,14 +580,15 @@ async fn an_import_takes_its_secrets_from_files_tells_its_progress_and_goes_on_w
     let mut new = sharing_store_of(&old).set("registry.page", 1).prepare();
     assert_command_fails(&new, &import[..3], "--password-file").await;
     assert_command_fails(&new, &import[..5], "a different key").await;
-    let mut messages = line.messages();
-    let mut more_messages = || line.messages() - std::mem::replace(&mut messages, line.messages());
+    let mut messages = proxy.messages();
+    let mut more_messages =
+        || proxy.messages() - std::mem::replace(&mut messages, proxy.messages());
 
-    let words = [&["registry", "--config", "glimpse.toml"], &import[..]].concat();
+    let args = [&["registry", "--config", "glimpse.toml"], &import[..]].concat();
     database.sql("CREATE TRIGGER slowly AFTER DELETE ON glimpse_inbox FOR EACH ROW DO SLEEP(0.03)");
-    let mut killed = command(new.folder(), &words, &[]).spawn().unwrap();
-    let mut said = BufReader::new(killed.stderr.take().unwrap()).lines();
-    while !said
+    let mut killed = command(new.folder(), &args, &[]).spawn().unwrap();
+    let mut output = BufReader::new(killed.stderr.take().unwrap()).lines();
+    while !output
         .next_line()
         .await
         .unwrap()
@@ -608,7 +609,7 @@ async fn an_import_takes_its_secrets_from_files_tells_its_progress_and_goes_on_w
     assert!(
         before
             .lines()
-            .all(|it| after.lines().any(|line| line == it))
+            .all(|it| after.lines().any(|proxy| proxy == it))
     );
     assert!(rest < whole / 4, "{rest} after {whole}");
     new.restart().await;

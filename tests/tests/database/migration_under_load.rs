@@ -23,11 +23,11 @@ type Acknowledged = RefCell<Vec<(String, u64)>>;
 async fn write(sides: &[&Client], acknowledged: &Acknowledged) {
     let ask = async |method: &str, path: &str, kind: &str, body: serde_json::Value| loop {
         for side in sides {
-            let call = side
+            let request = side
                 .call(method, path)
                 .header("content-type", kind)
                 .body(body.to_string());
-            match call.try_send().await {
+            match request.try_send().await {
                 Ok(answer) if answer.status < 300 => return answer,
                 Ok(answer) => drop(answer.expect(503)),
                 Err(_) => {}
@@ -36,14 +36,14 @@ async fn write(sides: &[&Client], acknowledged: &Acknowledged) {
         tokio::time::sleep(Duration::from_millis(10)).await;
     };
     loop {
-        let made = ask(
+        let created = ask(
             "POST",
             "/v2/images",
             "application/json",
             json!({"os": "a", "tags": ["t"]}),
         )
         .await;
-        let id = made.json()["id"].as_str().unwrap().to_owned();
+        let id = created.json()["id"].as_str().unwrap().to_owned();
         acknowledged.borrow_mut().push((id.clone(), 0));
         let change = json!([{"op": "replace", "path": "/min_ram", "value": 1}, {"op": "replace", "path": "/tags", "value": []}]);
         ask(
@@ -70,22 +70,22 @@ async fn while_writing<T>(writing: impl Future<Output = ()>, work: impl Future<O
 /// returns true. Returns the number of kills.
 async fn run_with_kills(
     node: &Node,
-    words: &[&str],
+    args: &[&str],
     random: &mut StdRng,
     is_done: impl Fn() -> bool,
 ) -> usize {
     node.write_config_file();
-    let words = [&["registry", "--config", "glimpse.toml"], words].concat();
+    let args = [&["registry", "--config", "glimpse.toml"], args].concat();
     let (mut patience, mut kills) = (Duration::from_millis(20), 0);
     while !is_done() {
-        let mut child = command(node.folder(), &words, &[]).spawn().unwrap();
+        let mut child = command(node.folder(), &args, &[]).spawn().unwrap();
         if tokio::time::timeout(patience, child.wait()).await.is_ok() {
             let output = child.wait_with_output().await.unwrap();
             // The node may still be handling a request from the command that was killed.
             if String::from_utf8_lossy(&output.stderr).contains("another export is in progress") {
                 continue;
             }
-            assert!(output.status.success(), "{words:?}: {output:?}");
+            assert!(output.status.success(), "{args:?}: {output:?}");
             break;
         }
         child.kill().await.unwrap();
@@ -95,7 +95,7 @@ async fn run_with_kills(
 }
 
 async fn assert_kept(client: &Client, acknowledged: &Acknowledged, every: usize) {
-    for (id, least) in acknowledged
+    for (id, minimum) in acknowledged
         .clone()
         .into_inner()
         .into_iter()
@@ -103,7 +103,7 @@ async fn assert_kept(client: &Client, acknowledged: &Acknowledged, every: usize)
         .step_by(every)
     {
         assert!(
-            client.show(&id).await.expect(200).json()["min_ram"].as_u64() >= Some(least),
+            client.show(&id).await.expect(200).json()["min_ram"].as_u64() >= Some(minimum),
             "{id}"
         );
     }
@@ -178,7 +178,7 @@ async fn no_acknowledged_write_is_lost_on_the_way_there_and_back() {
         assert!(kills > 0 && more > 0);
     })
     .await;
-    let answers = async || {
+    let responses = async || {
         ours[1]
             .call("GET", "/v2/images")
             .try_send()
@@ -186,7 +186,7 @@ async fn no_acknowledged_write_is_lost_on_the_way_there_and_back() {
             .ok()
             .filter(|it| it.status == 200)
     };
-    eventually("the new node", answers).await;
+    eventually("the new node", responses).await;
 
     assert_equal(&new, "this", &url).await;
     let deleted = deleted_rows(&database);

@@ -35,7 +35,7 @@ async fn unsuitable_database_is_rejected_with_reason(database: Database) {
     let revision = |name| format!("UPDATE alembic_version SET version_num = '{name}'");
     let (half, whole) = ("2024_1_expand01", "2024_1_contract01");
 
-    for (damage, mend, words) in [
+    for (damage, mend, expected_text) in [
         (
             &*revision("2031_1_contract01"),
             &*revision(whole),
@@ -59,13 +59,13 @@ async fn unsuitable_database_is_rejected_with_reason(database: Database) {
             node.command(&["registry", "migrate"]).await,
         );
         assert!(
-            start.contains(words) && migrate.stderr.contains(words),
+            start.contains(expected_text) && migrate.stderr.contains(expected_text),
             "{start} {migrate:?}"
         );
         database.sql(mend);
     }
     // Running the migration again repairs whatever an interrupted migration left behind.
-    for (damage, words) in [
+    for (damage, expected_text) in [
         (
             "DROP TRIGGER glimpse_image_tags_delete",
             "no trigger glimpse_image_tags_delete",
@@ -78,7 +78,7 @@ async fn unsuitable_database_is_rejected_with_reason(database: Database) {
     ] {
         database.sql(damage);
         let start = start_failure(&database).await;
-        assert!(start.contains(words), "{start}");
+        assert!(start.contains(expected_text), "{start}");
         assert_eq!(node.command(&["registry", "migrate"]).await.code, Some(0));
         assert_consistent(&node).await;
     }
@@ -209,7 +209,7 @@ async fn database_snapshot_restores_as_replicated_registry(database: Database) {
 async fn the_data_directory_of_another_registry_is_refused() {
     let (mut on_database, _first) = migrate_and_start(Database::sqlite()).await;
     let (mut replicated, second) = (Node::start().await, Database::sqlite().migrated());
-    for (node, words) in [
+    for (node, args) in [
         (&mut on_database, "another database"),
         (&mut replicated, "a replicated registry"),
     ] {
@@ -218,7 +218,7 @@ async fn the_data_directory_of_another_registry_is_refused() {
         node.configure("registry.url", second.url());
         node.spawn();
         assert_eq!(node.wait_for_exit().await.code(), Some(1));
-        node.wait_for_log(words).await;
+        node.wait_for_log(args).await;
     }
 }
 
@@ -228,10 +228,10 @@ async fn doctor_finds_missing_trigger(database: Database) {
 
     database.sql("DROP TRIGGER glimpse_images_update");
 
-    let said = node.command(&["doctor"]).await;
+    let output = node.command(&["doctor"]).await;
     assert!(
-        said.code == Some(1) && said.stdout.contains("glimpse_images_update"),
-        "{said:?}"
+        output.code == Some(1) && output.stdout.contains("glimpse_images_update"),
+        "{output:?}"
     );
 }
 
@@ -269,8 +269,8 @@ async fn a_missing_privilege_for_triggers_is_found_before_anything_is_changed() 
             "SET GLOBAL log_bin_trust_function_creators = {value}"
         ))
     };
-    let assert_refused = async |node: &Node, words: &[&str]| {
-        let output = node.command(&[&["registry"], words].concat()).await;
+    let assert_refused = async |node: &Node, args: &[&str]| {
+        let output = node.command(&[&["registry"], args].concat()).await;
         let has_advice = output.stderr.contains("until the cut-over has ended");
         assert!(output.code == Some(1) && has_advice, "{output:?}");
     };
@@ -306,8 +306,8 @@ async fn a_version_1_certificate_is_refused_with_a_way_out_that_works() {
                   { openssl req -x509v1 -in request.pem -key key.pem -out cert.pem || \
                     openssl x509 -req -in request.pem -signkey key.pem -out cert.pem; }";
     let mut shell = std::process::Command::new("sh");
-    let made = shell.args(["-c", script]).current_dir(&folder).output();
-    assert!(made.unwrap().status.success());
+    let created = shell.args(["-c", script]).current_dir(&folder).output();
+    assert!(created.unwrap().status.success());
     let path = folder.path().display();
     let server = MariaDb::start(&format!(
         "ssl-cert = {path}/cert.pem\nssl-key = {path}/key.pem"

@@ -74,16 +74,16 @@ fn replicated() -> Node {
 
 /// Imports the database with a cut-over, starts the node, and returns the number of soft-deleted rows imported.
 async fn import(node: &mut Node, from: &Database) -> usize {
-    let said = registry(node, &["import", "--from", &from.url(), "--cut-over"]).await;
+    let output = registry(node, &["import", "--from", &from.url(), "--cut-over"]).await;
     node.restart().await;
-    let count = &said["carried"]["deleted_rows"];
+    let count = &output["carried"]["deleted_rows"];
     assert_eq!(registry(node, &["stats"]).await["deleted_rows"], *count);
     count.as_u64().unwrap() as usize
 }
 
 async fn export(node: &Node, to: &Database) {
-    let said = registry(node, &["export", "--to", &to.url()]).await;
-    assert_eq!(said["left_out"], json!([]));
+    let output = registry(node, &["export", "--to", &to.url()]).await;
+    assert_eq!(output["left_out"], json!([]));
     assert_equal(node, "this", &to.url()).await;
 }
 
@@ -146,9 +146,9 @@ async fn rows_purged_before_cutover_are_not_migrated(database: Database) {
     database.sql(&format!(
         "UPDATE images SET name = 'other' WHERE id = '{gone}'; DELETE FROM image_locations WHERE image_id = '{living}'"
     ));
-    let words = ["registry", "compare", "this", &database.url()];
+    let args = ["registry", "compare", "this", &database.url()];
     assert_eq!(
-        node.command(&words).await.stdout,
+        node.command(&args).await.stdout,
         format!(
             "image/{gone}: a deleted row of images is missing or differs in B\n\
              image/{living}: a deleted row of image_locations is missing or differs in B\n2 differences\n"
@@ -180,13 +180,13 @@ async fn rows_under_another_spelling_of_an_id_do_not_become_that_images() {
         "2022-01-01 00:00:00",
     ));
 
-    let said = registry(
+    let output = registry(
         &replicated(),
         &["import", "--from", &database.url(), "--dry-run"],
     )
     .await;
 
-    assert_eq!(said["carried"]["deleted_rows"], ROWS);
+    assert_eq!(output["carried"]["deleted_rows"], ROWS);
 }
 
 #[tokio::test]
@@ -202,7 +202,7 @@ async fn deleted_rows_that_a_database_does_not_take_are_named_and_stop_nothing()
     ));
     import(&mut node, &from).await;
 
-    let said = registry(&node, &["export", "--to", &to.url(), "--cut-over"]).await;
+    let output = registry(&node, &["export", "--to", &to.url(), "--cut-over"]).await;
 
     let expected = [
         format!(
@@ -211,8 +211,8 @@ async fn deleted_rows_that_a_database_does_not_take_are_named_and_stop_nothing()
         format!("task/{task}: a deleted row of tasks is missing or differs in the database"),
         format!("task/{task}: a deleted row of task_info is missing or differs in the database"),
     ];
-    assert_eq!(said["left_out"], json!(expected));
-    assert_eq!(said["cut_over"], true);
+    assert_eq!(output["left_out"], json!(expected));
+    assert_eq!(output["cut_over"], true);
     assert_eq!(soft_deleted_rows(&to).len(), ROWS - 2);
 }
 
@@ -231,8 +231,8 @@ async fn deleted_locations_are_encrypted_where_the_database_has_a_key() {
     import(&mut node, &from).await;
     std::fs::write(node.folder().join("key"), "a key of 16 byte").unwrap();
 
-    let words = ["export", "--to", &url, "--encryption-key-file", "key"];
-    assert_eq!(registry(&node, &words).await["left_out"], json!([]));
+    let args = ["export", "--to", &url, "--encryption-key-file", "key"];
+    assert_eq!(registry(&node, &args).await["left_out"], json!([]));
 
     let stored = to.sql("SELECT value FROM image_locations");
     assert_eq!(stored.lines().count(), 3);
@@ -241,8 +241,8 @@ async fn deleted_locations_are_encrypted_where_the_database_has_a_key() {
         "{stored}"
     );
     // With the key, the encrypted locations compare equal to the plain ones.
-    let words = ["compare", "this", &url, "--encryption-key-file", "key"];
-    assert_eq!(registry(&node, &words).await, json!({"differences": []}));
+    let args = ["compare", "this", &url, "--encryption-key-file", "key"];
+    assert_eq!(registry(&node, &args).await, json!({"differences": []}));
 }
 
 #[tokio::test]

@@ -26,9 +26,9 @@ async fn losses(node: &Node, database: &Database, flags: &[&str]) -> Value {
         database.url()
     );
     std::fs::write(node.folder().join("glance-api.conf"), text).unwrap();
-    let mut words = vec!["config", "from-glance", "glance-api.conf", "-o", "json"];
-    words.extend_from_slice(flags);
-    let output = glimpse(node.folder(), &words, &[]).await;
+    let mut args = vec!["config", "from-glance", "glance-api.conf", "-o", "json"];
+    args.extend_from_slice(flags);
+    let output = glimpse(node.folder(), &args, &[]).await;
     let report: Value = output.stdout.parse().expect(&output.stderr);
     report["lost"].clone()
 }
@@ -60,13 +60,13 @@ async fn only_images_without_another_copy_count_as_lost(database: Database) {
         dry_run["flaws"].to_string(),
         lost.to_string(),
     ] {
-        for words in [
+        for expected_text in [
             "2 images have their only copy",
             "copy-image",
             &id(1),
             &id(2),
         ] {
-            assert!(report.contains(words), "{words}: {report}");
+            assert!(report.contains(expected_text), "{expected_text}: {report}");
         }
     }
     let lost = losses(&node, &database, &[]).await.to_string();

@@ -149,8 +149,8 @@ async fn cut_off_without_keystone_a_confirmed_token_reads_and_no_new_one_does() 
         tokio::time::sleep(AUTH_TTL).await;
         let newcomers = [cloud.login(OWNER).await, cloud.login(OUTSIDER).await];
         for (id, data) in &images {
-            let answer = assert_downloads(&owner, id, data).await;
-            assert!(answer.header("glimpse-offline").is_some());
+            let response = assert_downloads(&owner, id, data).await;
+            assert!(response.header("glimpse-offline").is_some());
             for newcomer in &newcomers {
                 assert_refused(newcomer, id, 503).await;
             }
@@ -178,8 +178,8 @@ async fn cut_off_with_keystone_a_new_token_reads_what_its_project_owns_and_what_
             (OUTSIDER, &public),
         ] {
             let client = cloud.login(user).await;
-            let answer = assert_downloads(&client, id, data).await;
-            assert!(answer.header("glimpse-offline").is_some());
+            let response = assert_downloads(&client, id, data).await;
+            assert!(response.header("glimpse-offline").is_some());
             assert_eq!(client.show(id).await.expect(200).field("id"), *id);
             assert_refused(&client, &unseen, 503).await;
         }

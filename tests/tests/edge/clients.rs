@@ -51,7 +51,7 @@ async fn publish(cloud: &Cloud) {
 
 async fn run(cloud: &Cloud, line: &str, id: &str) {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("edge/sdk.py");
-    let words = line.split(' ').map(|word| match word {
+    let args = line.split(' ').map(|word| match word {
         "ID" => id.as_ref(),
         "SDK" => script.as_os_str(),
         word => word.as_ref(),
@@ -59,7 +59,7 @@ async fn run(cloud: &Cloud, line: &str, id: &str) {
     let mut command = Command::new("/usr/bin/timeout");
     command
         .arg("300")
-        .args(words)
+        .args(args)
         .current_dir(cloud.edge.folder())
         .env_clear()
         .env("PATH", variable("GLIMPSE_CLIENTS"))
@@ -74,8 +74,8 @@ async fn run(cloud: &Cloud, line: &str, id: &str) {
             ("OS_PROJECT_DOMAIN_ID", "default"),
         ]);
     let output = command.output().await.expect("the client starts");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{line}: {said}");
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{line}: {message}");
 }
 
 impl Program {
@@ -156,8 +156,8 @@ async fn version_discovery_and_new_images_point_at_the_edge_whatever_the_upstrea
         let base = format!("http://{}", cloud.edge.address());
         let discovers = async || {
             for (path, status) in [("/", 300), ("/versions", 200)] {
-                let told = cloud.edge.client().get(path).await.expect(status).json();
-                let versions = told["versions"].as_array().unwrap();
+                let reported = cloud.edge.client().get(path).await.expect(status).json();
+                let versions = reported["versions"].as_array().unwrap();
                 assert!(!versions.is_empty());
                 for version in versions {
                     assert_eq!(version["links"][0]["href"], format!("{base}/v2/"));
@@ -165,9 +165,9 @@ async fn version_discovery_and_new_images_point_at_the_edge_whatever_the_upstrea
             }
         };
         discovers().await;
-        let made = cloud.login(OWNER).await.create(json!({})).await.expect(201);
-        let location = format!("{base}/v2/images/{}", made.field("id"));
-        assert_eq!(made.header("location"), Some(location.as_str()));
+        let created = cloud.login(OWNER).await.create(json!({})).await.expect(201);
+        let location = format!("{base}/v2/images/{}", created.field("id"));
+        assert_eq!(created.header("location"), Some(location.as_str()));
         cloud.cut_link().await;
         discovers().await;
     })

@@ -54,14 +54,14 @@ async fn cut_link(line: &FaultProxy, edge: &Node) {
 async fn a_clock_that_jumps_ahead_ends_no_right() {
     let (origin, data) = (Node::start().await, fresh_data());
     let id = origin.client().create_active(json!({}), data.clone()).await;
-    let line = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
-    let (edge, clock) = edge_with_clock(Setup::new(), &line.url()).await;
+    let proxy = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
+    let (edge, clock) = edge_with_clock(Setup::new(), &proxy.url()).await;
     assert_downloads(&edge.client(), &id, &data).await;
     set_clock_offset(&clock, "+20y");
-    cut_link(&line, &edge).await;
-    let answer = assert_downloads(&edge.client(), &id, &data).await;
+    cut_link(&proxy, &edge).await;
+    let response = assert_downloads(&edge.client(), &id, &data).await;
     for seconds in ["age", "glimpse-offline"] {
-        assert!(answer.header(seconds).unwrap().parse::<u32>().unwrap() < 3600);
+        assert!(response.header(seconds).unwrap().parse::<u32>().unwrap() < 3600);
     }
     let [first, last] = years(&edge);
     assert!(last - first > 15, "the clock has not jumped");
@@ -74,11 +74,11 @@ async fn a_clock_that_jumps_back_makes_no_right_last_longer() {
         Setup::new().set("api.chunks", false).start().await,
         fresh_data(),
     );
-    let line = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
+    let proxy = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
     let setup = Setup::new()
         .set("edge.right_ttl", "2s")
         .set("edge.offline_grace", "4s");
-    let (edge, clock) = edge_with_clock(setup, &line.url()).await;
+    let (edge, clock) = edge_with_clock(setup, &proxy.url()).await;
     let (client, mut ids) = (edge.client(), Vec::new());
     for _ in 0..2 {
         let id = origin.client().create_active(json!({}), data.clone()).await;
@@ -86,13 +86,14 @@ async fn a_clock_that_jumps_back_makes_no_right_last_longer() {
         ids.push(id);
     }
     let comes_to = async |id: &str, wanted: u16| {
-        let is_so = async || (client.range(id, "bytes=0-9").await.status == wanted).then_some(());
-        eventually("the right has ended", is_so).await;
+        let condition =
+            async || (client.range(id, "bytes=0-9").await.status == wanted).then_some(());
+        eventually("the right has ended", condition).await;
     };
     origin.client().remove(&ids[0]).await.expect(204);
     set_clock_offset(&clock, "-20y");
     comes_to(&ids[0], 404).await;
-    cut_link(&line, &edge).await;
+    cut_link(&proxy, &edge).await;
     comes_to(&ids[1], 503).await;
     let [first, last] = years(&edge);
     assert!(first - last > 15, "the clock has not jumped");

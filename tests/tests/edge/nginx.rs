@@ -116,10 +116,13 @@ impl Nginx {
     /// Reads the image through the edge, and asserts that nginx sent the data only once and over the given protocol.
     async fn assert_fetched_once(&self, edge: &Node, protocol: &str) {
         self.assert_read_through(edge).await;
-        let answers = self.logged_responses();
-        assert!(answers.iter().all(|one| one.0 == protocol), "{answers:?}");
-        let sent: usize = answers.iter().map(|(_, bytes)| bytes).sum();
-        assert!((SIZE..SIZE + SIZE / 10).contains(&sent), "{answers:?}");
+        let responses = self.logged_responses();
+        assert!(
+            responses.iter().all(|one| one.0 == protocol),
+            "{responses:?}"
+        );
+        let sent: usize = responses.iter().map(|(_, bytes)| bytes).sum();
+        assert!((SIZE..SIZE + SIZE / 10).contains(&sent), "{responses:?}");
     }
 }
 

@@ -23,8 +23,8 @@ fn folder(clouds: &Value) -> TempDir {
 }
 
 /// Runs a command and asserts that its output contains no password or token, whether or not it succeeds.
-async fn run(folder: &TempDir, words: &[&str], environment: &[(&str, &str)]) -> Output {
-    let output = glimpse(folder.path(), words, environment).await;
+async fn run(folder: &TempDir, args: &[&str], environment: &[(&str, &str)]) -> Output {
+    let output = glimpse(folder.path(), args, environment).await;
     let all = format!("{}{}", output.stdout, output.stderr);
     assert!(!all.contains(PASSWORD) && !all.contains("gAAAA"), "{all}");
     output
@@ -35,9 +35,9 @@ fn json_output(output: &Output) -> Value {
     serde_json::from_str(&output.stdout).unwrap()
 }
 
-fn assert_fails(output: &Output, words: &str) {
+fn assert_fails(output: &Output, expected_text: &str) {
     assert_eq!(output.code, Some(1), "{}", output.stdout);
-    assert!(output.stderr.contains(words), "{}", output.stderr);
+    assert!(output.stderr.contains(expected_text), "{}", output.stderr);
 }
 
 /// Registers the node as the public endpoint of a region, along with an unreachable internal endpoint.
@@ -60,8 +60,8 @@ async fn commands_log_in_by_every_way_and_find_the_node_in_the_catalog() {
     let token = keystone.token("operator", "office").await;
     let path = format!("/users/{user}/application_credentials");
     let body = json!({"application_credential": {"name": "cli"}});
-    let (_, made) = keystone.call(&token, Method::POST, &path, &[], body).await;
-    let made = &made["application_credential"];
+    let (_, created) = keystone.call(&token, Method::POST, &path, &[], body).await;
+    let created = &created["application_credential"];
     let url = keystone.url();
     let auth = json!({"auth_url": url, "username": "operator", "project_name": "office"});
     let folder = folder(&json!({
@@ -72,8 +72,8 @@ async fn commands_log_in_by_every_way_and_find_the_node_in_the_catalog() {
             "region_name": "Here",
             "auth": {
                 "auth_url": url.trim_end_matches("/v3"),
-                "application_credential_id": made["id"],
-                "application_credential_secret": made["secret"],
+                "application_credential_id": created["id"],
+                "application_credential_secret": created["secret"],
             },
         },
     }));
@@ -82,7 +82,7 @@ async fn commands_log_in_by_every_way_and_find_the_node_in_the_catalog() {
     fs::write(folder.path().join("secure.yaml"), secure).unwrap();
     fs::write(folder.path().join("disk.raw"), "data").unwrap();
 
-    let words = ["image", "upload", "disk.raw", "-o", "json"];
+    let args = ["image", "upload", "disk.raw", "-o", "json"];
     let variables = [
         ("OS_AUTH_URL", url.as_str()),
         ("OS_USERNAME", "operator"),
@@ -92,15 +92,15 @@ async fn commands_log_in_by_every_way_and_find_the_node_in_the_catalog() {
         ("OS_PROJECT_DOMAIN_ID", "default"),
         ("OS_REGION_NAME", "Here"),
     ];
-    let image = json_output(&run(&folder, &words, &variables).await);
+    let image = json_output(&run(&folder, &args, &variables).await);
     assert_eq!(
         (&image["owner"], &image["size"]),
         (&json!(project), &json!(4))
     );
 
-    let words = ["image", "show", "disk", "-o", "json"];
+    let args = ["image", "show", "disk", "-o", "json"];
     let shown = async |more: &[&str], variables: &[(&str, &str)]| {
-        run(&folder, &[&words, more].concat(), variables).await
+        run(&folder, &[&args, more].concat(), variables).await
     };
     for cloud in ["password", "credential"] {
         let found = json_output(&shown(&["--os-cloud", cloud], &[]).await);
@@ -132,7 +132,7 @@ async fn commands_log_in_by_every_way_and_find_the_node_in_the_catalog() {
     );
 
     // Other commands log in through the same client.
-    let words = [
+    let args = [
         "metadefs",
         "export",
         "--path",
@@ -140,7 +140,7 @@ async fn commands_log_in_by_every_way_and_find_the_node_in_the_catalog() {
         "--os-cloud",
         "password",
     ];
-    assert_eq!(run(&folder, &words, &[]).await.code, Some(0));
+    assert_eq!(run(&folder, &args, &[]).await.code, Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -157,8 +157,8 @@ async fn a_member_follows_an_import_past_its_token_and_cancels_it() {
     let folder = folder(&json!({"only": {"auth": auth}}));
     let web = WebServer::serve(WebPage::new(random_bytes(4 * MIB, 1))).await;
     let address = format!("127.0.0.1:{}", web.port);
-    let line = FaultProxy::start(address, Fault::Stall, MIB as u64, 1).await;
-    let uri = format!("{}/image", line.url());
+    let proxy = FaultProxy::start(address, Fault::Stall, MIB as u64, 1).await;
+    let uri = format!("{}/image", proxy.url());
     let create = [
         "image",
         "create",
@@ -215,23 +215,23 @@ async fn a_node_with_a_certificate_of_its_own_is_trusted_by_cacert_only() {
         "trusting": {"auth": auth, "region_name": "Secure", "cacert": text(&cert)},
         "careless": {"auth": auth, "region_name": "Secure", "verify": false},
     }));
-    let list = async |words: &[&str]| {
+    let list = async |args: &[&str]| {
         run(
             &folder,
-            &[&["image", "list", "--os-cloud"], words].concat(),
+            &[&["image", "list", "--os-cloud"], args].concat(),
             &[],
         )
         .await
     };
     assert_fails(&list(&["plain"]).await, "certificate");
-    for words in [
+    for args in [
         &["plain", "--cacert", &text(&cert)][..],
         &["plain", "--insecure"],
         &["trusting"],
         &["careless"],
     ] {
-        let output = list(words).await;
-        assert_eq!(output.code, Some(0), "{words:?}: {}", output.stderr);
+        let output = list(args).await;
+        assert_eq!(output.code, Some(0), "{args:?}: {}", output.stderr);
     }
 }
 
@@ -245,9 +245,9 @@ async fn an_edge_is_set_up_from_the_catalog_and_filled_by_a_login() {
     let auth = json!({"auth_url": keystone.url(), "username": "placer", "password": PASSWORD, "project_name": "branch"});
     let folder = folder(&json!({"centre": {"auth": auth, "region_name": "Centre"}}));
     let [listen, admin] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
-    let mut words = vec!["edge", "up", "--os-cloud", "centre", "--no-start"];
-    words.extend(["--listen", &listen, "--admin-listen", &admin]);
-    let output = run(&folder, &words, &[]).await;
+    let mut args = vec!["edge", "up", "--os-cloud", "centre", "--no-start"];
+    args.extend(["--listen", &listen, "--admin-listen", &admin]);
+    let output = run(&folder, &args, &[]).await;
     assert!(output.stderr.contains("is a Glimpse"), "{output:?}");
     let written = fs::read_to_string(folder.path().join("glimpse-edge.toml")).unwrap();
     let upstream = format!("http://{}", node.address());
@@ -260,8 +260,8 @@ async fn an_edge_is_set_up_from_the_catalog_and_filled_by_a_login() {
         .create_active(private, "data")
         .await;
     let url = format!("http://{}", edge.address());
-    let words = ["edge", "prefetch", "disk", "--edge", &url, "-o", "json"];
-    assert_eq!(run(&folder, &words, &[]).await.code, Some(1));
-    let report = json_output(&run(&folder, &words, &[("OS_CLOUD", "centre")]).await);
+    let args = ["edge", "prefetch", "disk", "--edge", &url, "-o", "json"];
+    assert_eq!(run(&folder, &args, &[]).await.code, Some(1));
+    let report = json_output(&run(&folder, &args, &[("OS_CLOUD", "centre")]).await);
     assert_eq!(report[0]["result"], "held");
 }

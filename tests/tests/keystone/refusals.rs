@@ -17,10 +17,10 @@ async fn only_a_refusal_of_the_nodes_account_is_an_outage() {
         "impersonation": false, "roles": [{"name": "member"}],
     }});
     let token = keystone.token("demo", "demo").await;
-    let (_, made) = keystone
+    let (_, created) = keystone
         .call(&token, Method::POST, "/OS-TRUST/trusts", &[], trust)
         .await;
-    let scope = json!({"OS-TRUST:trust": {"id": made["trust"]["id"]}});
+    let scope = json!({"OS-TRUST:trust": {"id": created["trust"]["id"]}});
     let delegated = keystone.token_for("other", scope).await;
     let admin = keystone.admin_token().await;
     let path = format!("/users/{trustor}");

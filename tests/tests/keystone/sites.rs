@@ -23,45 +23,45 @@ async fn command_and_worker_log_in_to_each_site_by_itself_and_again_when_their_t
     let path = format!("/users/{writer}/application_credentials");
     let body = json!({"application_credential": {"name": "sites"}});
     let token = keystone.token("bringer", "sites").await;
-    let (_, made) = keystone.call(&token, Method::POST, &path, &[], body).await;
-    let made = &made["application_credential"];
+    let (_, created) = keystone.call(&token, Method::POST, &path, &[], body).await;
+    let created = &created["application_credential"];
 
     let setup = || keystone.setup().set("auth.keystone.token_cache_time", "1s");
-    let (far, certificate) = (setup(), TestCertificate::generate());
-    let (cert, key) = certificate.write(far.folder());
-    let far = far
+    let (remote, certificate) = (setup(), TestCertificate::generate());
+    let (cert, key) = certificate.write(remote.folder());
+    let remote = remote
         .set("api.tls.cert", cert.to_str().unwrap())
         .set("api.tls.key", key.to_str().unwrap())
         .start()
         .await;
-    let line = FaultProxy::start(far.address(), Fault::Cut, 0, 0).await;
-    let secure = line.url().replace("http:", "https:");
+    let proxy = FaultProxy::start(remote.address(), Fault::Cut, 0, 0).await;
+    let secure = proxy.url().replace("http:", "https:");
     keystone.add_image_endpoint("public", "Far", &secure).await;
-    let clouds = far.folder().join("clouds.yaml");
+    let clouds = remote.folder().join("clouds.yaml");
     let text = json!({"clouds": {
         "near": {"region_name": "Near", "auth": {
             "auth_url": keystone.url(), "username": "fetcher", "project_name": "sites", "password": PASSWORD,
         }},
         "far": {"region_name": "Far", "cacert": cert, "auth_type": "v3applicationcredential", "auth": {
             "auth_url": keystone.url(),
-            "application_credential_id": made["id"],
-            "application_credential_secret": made["secret"],
+            "application_credential_id": created["id"],
+            "application_credential_secret": created["secret"],
         }},
     }});
     fs::write(&clouds, text.to_string()).unwrap();
-    let near = to_site(setup(), "", &format!(", credentials = {clouds:?}"));
-    let near = near.start().await;
-    let plain = format!("http://{}", near.address());
+    let local = to_site(setup(), "", &format!(", credentials = {clouds:?}"));
+    let local = local.start().await;
+    let plain = format!("http://{}", local.address());
     keystone.add_image_endpoint("public", "Near", &plain).await;
     let watcher = keystone.token("watcher", "sites").await;
-    let here = with_token(&near, &watcher);
-    let there = Client::secure(&format!("https://{}", far.address()), &certificate, None);
+    let here = with_token(&local, &watcher);
+    let there = Client::secure(&format!("https://{}", remote.address()), &certificate, None);
     let (anybody, there) = (there.clone(), there.with_header("x-auth-token", &watcher));
 
     let kept = here
         .create_active(json!({"os_distro": "debian"}), "data")
         .await;
-    wait_for_backlog(&near, 0).await;
+    wait_for_backlog(&local, 0).await;
     assert_eq!(
         comparable_image(&there, &kept).await,
         comparable_image(&here, &kept).await
@@ -71,9 +71,9 @@ async fn command_and_worker_log_in_to_each_site_by_itself_and_again_when_their_t
     // users.
     let data = random_bytes(2 * MIB, 1);
     let id = here.create_active(json!({}), data.clone()).await;
-    line.fail_after(Fault::Cut, MIB as u64);
-    let until = line.bytes_forwarded() + MIB as u64 / 2;
-    let words = [
+    proxy.fail_after(Fault::Cut, MIB as u64);
+    let until = proxy.bytes_forwarded() + MIB as u64 / 2;
+    let args = [
         "replicate",
         "livecopy",
         "near",
@@ -81,14 +81,14 @@ async fn command_and_worker_log_in_to_each_site_by_itself_and_again_when_their_t
         "--resumable-size",
         "1MiB",
     ];
-    let running = command(far.folder(), &words, &[]).spawn().unwrap();
+    let running = command(remote.folder(), &args, &[]).spawn().unwrap();
     eventually("data to cross", async || {
-        (line.bytes_forwarded() > until).then_some(())
+        (proxy.bytes_forwarded() > until).then_some(())
     })
     .await;
     let admin = keystone.admin_token().await;
     for (user, name, site) in [
-        (reader, "fetcher", near.client()),
+        (reader, "fetcher", local.client()),
         (writer, "bringer", anybody),
     ] {
         // The node caches this token later than the command's, so once this one is rejected, the command's is too.
@@ -112,15 +112,15 @@ async fn command_and_worker_log_in_to_each_site_by_itself_and_again_when_their_t
         })
         .await;
     }
-    line.end_outage();
+    proxy.end_outage();
     let output = running.wait_with_output().await.unwrap();
     assert!(output.status.success(), "{output:?}");
     assert!(there.download(&id).await.body == data);
 
     here.remove(&kept).await.expect(204);
-    wait_for_backlog(&near, 0).await;
+    wait_for_backlog(&local, 0).await;
     there.show(&kept).await.expect(404);
-    let secret = made.get("secret").and_then(Value::as_str).unwrap();
-    let said = format!("{}{}", near.log(), String::from_utf8_lossy(&output.stderr));
-    assert!(!said.contains(secret) && !said.contains(PASSWORD) && !said.contains("gAAAA"));
+    let secret = created.get("secret").and_then(Value::as_str).unwrap();
+    let message = format!("{}{}", local.log(), String::from_utf8_lossy(&output.stderr));
+    assert!(!message.contains(secret) && !message.contains(PASSWORD) && !message.contains("gAAAA"));
 }

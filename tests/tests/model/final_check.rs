@@ -8,7 +8,7 @@ use crate::step::Listing;
 
 impl Model {
     /// Asserts that listing and showing every image as this caller matches the model.
-    pub(crate) async fn compare_all(&self, client: &Client, who: &Persona) {
+    pub(crate) async fn compare_all(&self, client: &Client, caller: &Persona) {
         for (sort, limit, query) in [
             (None, 3, "limit=3"),
             (Some(("id", true)), 3, "sort=id:asc&limit=3"),
@@ -21,13 +21,13 @@ impl Model {
                 ..Listing::default()
             };
             let listed = client.list_all(query).await;
-            let wanted = self.all_pages(who, &listing);
-            assert_eq!(listed, wanted, "{} {query}", who.user);
+            let wanted = self.all_pages(caller, &listing);
+            assert_eq!(listed, wanted, "{} {query}", caller.user);
         }
         for id in self.ids() {
             let shown = client.show(&id).await;
-            let Some(image) = self.visible(who, &id) else {
-                assert_eq!(shown.status, 404, "{} {id}", who.user);
+            let Some(image) = self.visible(caller, &id) else {
+                assert_eq!(shown.status, 404, "{} {id}", caller.user);
                 continue;
             };
             let shown: Value = shown.expect(200).json();

@@ -11,11 +11,11 @@ use super::{
 use crate::step::Listing;
 
 impl Model {
-    pub(super) fn list(&self, who: &Persona, listing: &Listing) -> Expected {
-        let mut rows = self.rows(who, listing);
+    pub(super) fn list(&self, caller: &Persona, listing: &Listing) -> Expected {
+        let mut rows = self.rows(caller, listing);
         if let Some(marker) = &listing.marker {
             let marker = self.images.get(marker).or(self.deleted.get(marker));
-            let Some(marker) = marker.filter(|image| lookup_finds(who, image)) else {
+            let Some(marker) = marker.filter(|image| lookup_finds(caller, image)) else {
                 return expect_error(&[400]);
             };
             // The marker defines the position even if the filters exclude the marker image.
@@ -25,7 +25,7 @@ impl Model {
         let full = limit > 0 && rows.len() >= limit;
         rows.truncate(limit);
         // Images that the policy hides are removed from the page and not replaced.
-        rows.retain(|image| can_see(who, image));
+        rows.retain(|image| can_see(caller, image));
         let ids: Vec<String> = rows.into_iter().map(|image| image.id.clone()).collect();
         // A full page has a `next` link, even if the next page is empty. If the policy hides a whole page, the listing
         // ends there even though more images may follow.
@@ -39,14 +39,14 @@ impl Model {
     }
 
     /// Returns the IDs that a client gets by following all pages of a listing.
-    pub(crate) fn all_pages(&self, who: &Persona, listing: &Listing) -> Vec<String> {
-        let rows = self.rows(who, listing);
+    pub(crate) fn all_pages(&self, caller: &Persona, listing: &Listing) -> Vec<String> {
+        let rows = self.rows(caller, listing);
         let (mut ids, mut at) = (Vec::new(), 0);
         loop {
             let page = &rows[at..rows.len().min(at + listing.limit)];
-            let shown = page.iter().filter(|image| can_see(who, image));
+            let shown = page.iter().filter(|image| can_see(caller, image));
             ids.extend(shown.map(|image| image.id.clone()));
-            match page.iter().rposition(|image| can_see(who, image)) {
+            match page.iter().rposition(|image| can_see(caller, image)) {
                 Some(last) if page.len() == listing.limit => at += last + 1,
                 _ => return ids,
             }
@@ -54,18 +54,18 @@ impl Model {
     }
 
     /// Returns the images that the listing's query finds, in sort order, before the policy is applied.
-    fn rows(&self, who: &Persona, listing: &Listing) -> Vec<&Image> {
+    fn rows(&self, caller: &Persona, listing: &Listing) -> Vec<&Image> {
         let member_status = listing.filter_value("member_status").unwrap_or("accepted");
         let visibility = listing.filter_value("visibility").unwrap_or_default();
         let hidden = listing.filter_value("os_hidden") == Some("true");
         let listed = self.images.values().filter(|image| {
-            let own = owns(who, image);
+            let own = owns(caller, image);
             let shared = image.visibility == "shared"
-                && image.members.get(&who.project).is_some_and(|status| {
+                && image.members.get(&caller.project).is_some_and(|status| {
                     member_status == "all" || status.as_str() == member_status
                 });
             let open = matches!(image.visibility.as_str(), "public" | "community");
-            if !(is_admin(who) || own || shared || open) {
+            if !(is_admin(caller) || own || shared || open) {
                 return false;
             }
             let of_visibility = match visibility {
@@ -137,8 +137,11 @@ fn matches(image: &Image, key: &str, value: &str) -> bool {
         "owner" => image.owner.as_deref() == Some(value),
         "protected" => image.protected.to_string() == value,
         "size_min" => {
-            let least: usize = value.parse().expect("a number");
-            image.data.as_ref().is_some_and(|data| data.len() >= least)
+            let minimum: usize = value.parse().expect("a number");
+            image
+                .data
+                .as_ref()
+                .is_some_and(|data| data.len() >= minimum)
         }
         property => image
             .properties

@@ -9,18 +9,18 @@ use super::{Expected, ExpectedBody, Image, Model};
 
 impl Expected {
     /// Returns an error that describes the first difference between the response and the expectation.
-    pub(crate) fn compare(&self, answer: &TestResponse, rules: &Model) -> Result<(), String> {
-        if !self.statuses.contains(&answer.status) {
+    pub(crate) fn compare(&self, response: &TestResponse, rules: &Model) -> Result<(), String> {
+        if !self.statuses.contains(&response.status) {
             return Err(format!("the model wants {:?}", self.statuses));
         }
-        if !(200..300).contains(&answer.status) {
+        if !(200..300).contains(&response.status) {
             return Ok(());
         }
         match &self.body {
             ExpectedBody::Any => Ok(()),
             ExpectedBody::Image(id) => {
                 let id = if id.is_empty() {
-                    answer.field("id")
+                    response.field("id")
                 } else {
                     id.clone()
                 };
@@ -28,17 +28,17 @@ impl Expected {
                     .images
                     .get(&id)
                     .ok_or("no such image")?
-                    .compare(&answer.json())
+                    .compare(&response.json())
             }
-            ExpectedBody::Bytes(bytes) if answer.body == bytes[..] => Ok(()),
+            ExpectedBody::Bytes(bytes) if response.body == bytes[..] => Ok(()),
             ExpectedBody::Bytes(bytes) => {
                 Err(format!("other bytes than the {} uploaded", bytes.len()))
             }
             ExpectedBody::Ids { ids, next } => {
-                if &answer.ids("images") != ids {
+                if &response.ids("images") != ids {
                     return Err(format!("the model lists {ids:?}"));
                 }
-                let has_next = answer.json().get("next").is_some();
+                let has_next = response.json().get("next").is_some();
                 if *next == has_next {
                     Ok(())
                 } else {
@@ -46,7 +46,7 @@ impl Expected {
                 }
             }
             ExpectedBody::Members(rows) => {
-                let json = answer.json();
+                let json = response.json();
                 let shown = json["members"].as_array().ok_or("no members")?;
                 let text = |row: &Value, key: &str| row[key].as_str().unwrap_or("").to_owned();
                 let mut shown: Vec<(String, String)> = shown

@@ -76,7 +76,7 @@ pub(crate) struct Model {
     /// The strong `ETag`s seen for each image, oldest first.
     tags: BTreeMap<String, Vec<String>>,
     /// For each image, whether the last `ETag` seen is still current.
-    currency: BTreeMap<String, EtagFreshness>,
+    etag_freshness: BTreeMap<String, EtagFreshness>,
     /// The change that the current step makes if it succeeds.
     pending: Option<Pending>,
 }
@@ -99,33 +99,33 @@ enum Pending {
     Remove(String),
 }
 
-fn is_admin(who: &Persona) -> bool {
-    who.roles.iter().any(|role| role == "admin")
+fn is_admin(caller: &Persona) -> bool {
+    caller.roles.iter().any(|role| role == "admin")
 }
 
-fn is_member(who: &Persona) -> bool {
-    who.roles.iter().any(|role| role == "member")
+fn is_member(caller: &Persona) -> bool {
+    caller.roles.iter().any(|role| role == "member")
 }
 
-fn owns(who: &Persona, image: &Image) -> bool {
-    image.owner.as_ref() == Some(&who.project)
+fn owns(caller: &Persona, image: &Image) -> bool {
+    image.owner.as_ref() == Some(&caller.project)
 }
 
-fn may_modify(who: &Persona, image: &Image) -> bool {
-    is_admin(who) || (is_member(who) && owns(who, image))
+fn may_modify(caller: &Persona, image: &Image) -> bool {
+    is_admin(caller) || (is_member(caller) && owns(caller, image))
 }
 
 /// Returns whether the lookup finds the image for this caller. The policy check in [`can_see`] comes afterwards.
-fn lookup_finds(who: &Persona, image: &Image) -> bool {
-    image.owner.is_none() || can_see(who, image)
+fn lookup_finds(caller: &Persona, image: &Image) -> bool {
+    image.owner.is_none() || can_see(caller, image)
 }
 
-fn can_see(who: &Persona, image: &Image) -> bool {
-    is_admin(who)
-        || owns(who, image)
+fn can_see(caller: &Persona, image: &Image) -> bool {
+    is_admin(caller)
+        || owns(caller, image)
         || matches!(image.visibility.as_str(), "public" | "community")
         || (image.visibility == "shared"
-            && (image.owner.is_none() || image.members.contains_key(&who.project)))
+            && (image.owner.is_none() || image.members.contains_key(&caller.project)))
 }
 
 fn expect_error(statuses: &[u16]) -> Expected {
@@ -185,8 +185,8 @@ impl Model {
     }
 
     /// Returns the image if it is visible to the caller.
-    pub(crate) fn visible(&self, who: &Persona, id: &str) -> Option<&Image> {
-        self.images.get(id).filter(|image| can_see(who, image))
+    pub(crate) fn visible(&self, caller: &Persona, id: &str) -> Option<&Image> {
+        self.images.get(id).filter(|image| can_see(caller, image))
     }
 
     /// Returns the `ETag`s seen for an image, oldest first.
@@ -214,18 +214,19 @@ impl Model {
     }
 
     /// Commits the step's pending change if the response reports success.
-    pub(crate) fn commit(&mut self, step: &Step, answer: &TestResponse) {
+    pub(crate) fn commit(&mut self, step: &Step, response: &TestResponse) {
         let pending = self.pending.take();
-        if !(200..300).contains(&answer.status) {
+        if !(200..300).contains(&response.status) {
             return;
         }
         if let Some(pending) = pending {
-            self.commit_pending(pending, step, answer);
+            self.commit_pending(pending, step, response);
         }
         if let (Step::Show { id } | Step::Patch { id, .. }, Some(tag)) =
-            (step, answer.header("etag"))
+            (step, response.header("etag"))
         {
-            self.currency.insert(id.clone(), EtagFreshness::Current);
+            self.etag_freshness
+                .insert(id.clone(), EtagFreshness::Current);
             let seen = self.tags.entry(id.clone()).or_default();
             if seen.last().is_none_or(|last| last != tag) {
                 seen.push(tag.to_owned());
@@ -233,11 +234,11 @@ impl Model {
         }
     }
 
-    fn commit_pending(&mut self, pending: Pending, step: &Step, answer: &TestResponse) {
+    fn commit_pending(&mut self, pending: Pending, step: &Step, response: &TestResponse) {
         match pending {
             Pending::Put(mut image) => {
                 if matches!(step, Step::Create { .. }) {
-                    image.created_at = answer.field("created_at");
+                    image.created_at = response.field("created_at");
                     self.order.push(image.id.clone());
                     self.taken.insert(image.id.clone());
                 }
@@ -252,8 +253,8 @@ impl Model {
                 self.images.insert(image.id.clone(), *image);
             }
             Pending::PutNew(mut image) => {
-                image.id = answer.field("id");
-                image.created_at = answer.field("created_at");
+                image.id = response.field("id");
+                image.created_at = response.field("created_at");
                 self.order.push(image.id.clone());
                 self.taken.insert(image.id.clone());
                 self.images.insert(image.id.clone(), *image);
@@ -261,7 +262,7 @@ impl Model {
             Pending::Remove(id) => {
                 self.deleted.extend(self.images.remove_entry(&id));
                 self.tags.remove(&id);
-                self.currency.remove(&id);
+                self.etag_freshness.remove(&id);
             }
         }
     }
@@ -269,8 +270,8 @@ impl Model {
     /// Records how a change to `image` affects the last `ETag` seen.
     fn mark_etag_stale(&mut self, image: &Image) {
         let same = self.images.get(&image.id) == Some(image);
-        let currency = self.currency.entry(image.id.clone());
-        currency.and_modify(|known| {
+        let etag_freshness = self.etag_freshness.entry(image.id.clone());
+        etag_freshness.and_modify(|known| {
             *known = match known {
                 EtagFreshness::Current | EtagFreshness::Unknown if same => EtagFreshness::Unknown,
                 EtagFreshness::Current | EtagFreshness::Unknown | EtagFreshness::Past => {
@@ -281,16 +282,16 @@ impl Model {
     }
 
     /// Returns the expected response to a step for this caller, and prepares the step's change.
-    pub(crate) fn apply(&mut self, who: &Persona, step: &Step) -> Expected {
-        let mut wanted = self.unconditional(who, step);
+    pub(crate) fn apply(&mut self, caller: &Persona, step: &Step) -> Expected {
+        let mut wanted = self.unconditional(caller, step);
         let (Step::Patch { id, tag, .. } | Step::Delete { id, tag }) = step else {
             return wanted;
         };
-        let (Some(tag), Some(_)) = (tag, self.visible(who, id)) else {
+        let (Some(tag), Some(_)) = (tag, self.visible(caller, id)) else {
             return wanted;
         };
         let last = self.etags_seen(id).last() == Some(tag);
-        match self.currency.get(id) {
+        match self.etag_freshness.get(id) {
             Some(EtagFreshness::Current) if last => {}
             // A change based on a stale `ETag` must be rejected.
             Some(EtagFreshness::Current | EtagFreshness::Past) => {
@@ -309,11 +310,11 @@ impl Model {
         wanted
     }
 
-    fn unconditional(&mut self, who: &Persona, step: &Step) -> Expected {
+    fn unconditional(&mut self, caller: &Persona, step: &Step) -> Expected {
         self.pending = None;
         match step {
-            Step::Create { body } => self.create(who, body),
-            Step::List(listing) => self.list(who, listing),
+            Step::Create { body } => self.create(caller, body),
+            Step::List(listing) => self.list(caller, listing),
             Step::Show { id }
             | Step::Patch { id, .. }
             | Step::Delete { id, .. }
@@ -326,8 +327,8 @@ impl Model {
             | Step::Decide { id, .. }
             | Step::Members { id }
             | Step::Deactivate { id }
-            | Step::Reactivate { id } => match self.visible(who, id).cloned() {
-                Some(image) => self.on_image(who, step, image),
+            | Step::Reactivate { id } => match self.visible(caller, id).cloned() {
+                Some(image) => self.on_image(caller, step, image),
                 None => match step {
                     Step::Patch { id, operations, .. } => {
                         // A change to a read-only attribute is rejected before the lookup. A change of owner is
@@ -335,7 +336,7 @@ impl Model {
                         let is_found = self
                             .images
                             .get(id)
-                            .is_some_and(|image| lookup_finds(who, image));
+                            .is_some_and(|image| lookup_finds(caller, image));
                         let is_first = |one: &Operation| {
                             one.key == "status" || (one.key == "owner" && is_found)
                         };
@@ -350,7 +351,7 @@ impl Model {
         }
     }
 
-    fn create(&mut self, who: &Persona, body: &Value) -> Expected {
+    fn create(&mut self, caller: &Persona, body: &Value) -> Expected {
         let text = |key: &str| body.get(key).and_then(Value::as_str).map(str::to_owned);
         let flag = |key: &str| body.get(key).and_then(Value::as_bool).unwrap_or(false);
         let mut image = Image {
@@ -360,7 +361,7 @@ impl Model {
             visibility: text("visibility").unwrap_or_else(|| "shared".to_owned()),
             owner: match body.get("owner") {
                 Some(owner) => owner.as_str().map(str::to_owned),
-                None => Some(who.project.clone()),
+                None => Some(caller.project.clone()),
             },
             protected: flag("protected"),
             os_hidden: flag("os_hidden"),
@@ -379,8 +380,8 @@ impl Model {
                 .collect();
         }
         let mut errors = Vec::new();
-        let admin = is_admin(who);
-        if !admin && (!is_member(who) || !owns(who, &image)) {
+        let admin = is_admin(caller);
+        if !admin && (!is_member(caller) || !owns(caller, &image)) {
             errors.push(403);
         }
         if !admin && image.visibility == "public" {
@@ -404,17 +405,17 @@ impl Model {
         expect_success(201, ExpectedBody::Image(id))
     }
 
-    fn on_image(&mut self, who: &Persona, step: &Step, mut image: Image) -> Expected {
-        let modify = may_modify(who, &image);
+    fn on_image(&mut self, caller: &Persona, step: &Step, mut image: Image) -> Expected {
+        let modify = may_modify(caller, &image);
         let wanted = match step {
             Step::Show { id } => return expect_success(200, ExpectedBody::Image(id.clone())),
-            Step::Download { range, .. } => return download(who, &image, *range),
-            Step::Members { .. } => return members(who, &image),
+            Step::Download { range, .. } => return download(caller, &image, *range),
+            Step::Members { .. } => return members(caller, &image),
             Step::Decide {
                 project, status, ..
-            } => set_member_status(who, &mut image, project, status),
+            } => set_member_status(caller, &mut image, project, status),
             _ if !modify => return expect_error(&self.denied_statuses(step, &image)),
-            Step::Patch { operations, .. } => patch(who, &mut image, operations),
+            Step::Patch { operations, .. } => patch(caller, &mut image, operations),
             Step::Delete { .. } if image.protected => return expect_error(&[403]),
             Step::Delete { id, .. } => {
                 self.pending = Some(Pending::Remove(id.clone()));
@@ -498,14 +499,14 @@ impl Model {
     }
 }
 
-fn download(who: &Persona, image: &Image, range: Option<(usize, usize)>) -> Expected {
-    if !is_member(who) && !is_admin(who) {
+fn download(caller: &Persona, image: &Image, range: Option<(usize, usize)>) -> Expected {
+    if !is_member(caller) && !is_admin(caller) {
         return expect_error(&[403]);
     }
     let Some(data) = &image.data else {
         return expect_success(204, ExpectedBody::Any);
     };
-    if image.status == "deactivated" && !is_admin(who) {
+    if image.status == "deactivated" && !is_admin(caller) {
         return expect_error(&[403]);
     }
     match range {
@@ -518,15 +519,15 @@ fn download(who: &Persona, image: &Image, range: Option<(usize, usize)>) -> Expe
     }
 }
 
-fn members(who: &Persona, image: &Image) -> Expected {
+fn members(caller: &Persona, image: &Image) -> Expected {
     if image.visibility != "shared" {
         return expect_error(&[403]);
     }
-    let all = is_admin(who) || owns(who, image);
+    let all = is_admin(caller) || owns(caller, image);
     let rows = image
         .members
         .iter()
-        .filter(|(project, _)| all || **project == who.project);
+        .filter(|(project, _)| all || **project == caller.project);
     expect_success(
         200,
         ExpectedBody::Members(rows.map(|(a, b)| (a.clone(), b.clone())).collect()),
@@ -550,20 +551,20 @@ fn share(image: &mut Image, project: &str) -> Expected {
     expect_success(200, ExpectedBody::Any)
 }
 
-fn set_member_status(who: &Persona, image: &mut Image, project: &str, status: &str) -> Expected {
+fn set_member_status(caller: &Persona, image: &mut Image, project: &str, status: &str) -> Expected {
     if image.visibility != "shared" {
         return expect_error(&[403, 404]);
     }
-    let admin = is_admin(who);
+    let admin = is_admin(caller);
     // An owner may not set the status even if it has added itself as a member.
-    let own_row = who.project == project && !owns(who, image);
+    let own_row = caller.project == project && !owns(caller, image);
     let Some(row) = image.members.get_mut(project) else {
         return expect_error(&[403, 404]);
     };
-    let may_decide = admin || (is_member(who) && own_row);
+    let may_decide = admin || (is_member(caller) && own_row);
     if !may_decide {
         // The owner can see the membership but may not set its status. Other callers cannot even see it.
-        return if owns(who, image) {
+        return if owns(caller, image) {
             expect_error(&[403])
         } else {
             expect_error(&[403, 404])
@@ -573,7 +574,7 @@ fn set_member_status(who: &Persona, image: &mut Image, project: &str, status: &s
     expect_success(200, ExpectedBody::Any)
 }
 
-fn patch(who: &Persona, image: &mut Image, operations: &[Operation]) -> Expected {
+fn patch(caller: &Persona, image: &mut Image, operations: &[Operation]) -> Expected {
     let mut errors = Vec::new();
     let mut was_over = false;
     for one in operations {
@@ -588,7 +589,7 @@ fn patch(who: &Persona, image: &mut Image, operations: &[Operation]) -> Expected
             }
             "name" => image.name = value.clone(),
             "visibility" => {
-                if value == "public" && !is_admin(who) {
+                if value == "public" && !is_admin(caller) {
                     errors.push(403);
                 }
                 image.visibility = text();
@@ -597,7 +598,7 @@ fn patch(who: &Persona, image: &mut Image, operations: &[Operation]) -> Expected
             "os_hidden" => image.os_hidden = value.as_bool().unwrap_or_default(),
             "min_ram" => image.min_ram = value.as_u64().unwrap_or_default(),
             "owner" => {
-                if !is_admin(who) {
+                if !is_admin(caller) {
                     errors.push(403);
                 }
                 image.owner = value.as_str().map(str::to_owned);

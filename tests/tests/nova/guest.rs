@@ -90,11 +90,11 @@ impl Guest {
     fn blocked_read(&self, thread: &Path, directory: &Path) -> Option<Range<u64>> {
         // For a blocked thread, the file has the number of the system call and then its arguments in hex.
         let call = fs::read_to_string(thread.join("syscall")).ok()?;
-        let mut words = call.split(' ');
-        let number = words
+        let mut args = call.split(' ');
+        let number = args
             .next()
             .filter(|number| [PREAD, PREADV].contains(number))?;
-        let mut argument = || u64::from_str_radix(words.next()?.strip_prefix("0x")?, 16).ok();
+        let mut argument = || u64::from_str_radix(args.next()?.strip_prefix("0x")?, 16).ok();
         let (descriptor, buffer, count, offset) =
             (argument()?, argument()?, argument()?, argument()?);
         let file = fs::read_link(self.process.join(format!("fd/{descriptor}"))).ok()?;

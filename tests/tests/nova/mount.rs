@@ -397,14 +397,14 @@ async fn a_dead_mount_is_replaced_but_a_live_one_or_a_used_directory_is_refused(
 }
 
 /// Runs `glimpse` in a mount namespace whose `/dev` is empty.
-async fn run_without_devices(folder: &Path, words: &[&str]) -> std::process::Output {
-    let direct = command(folder, words, &[]);
+async fn run_without_devices(folder: &Path, args: &[&str]) -> std::process::Output {
+    let direct = command(folder, args, &[]);
     let mut unshare = tokio::process::Command::new("unshare");
     let script = r#"mount -t tmpfs tmpfs /dev && exec "$@""#;
     unshare
         .args(["--mount", "--propagation=private", "sh", "-c", script, "sh"])
         .arg(direct.as_std().get_program())
-        .args(words)
+        .args(args)
         .current_dir(folder)
         .stdin(Stdio::null())
         .kill_on_drop(true);
@@ -428,8 +428,8 @@ async fn without_fuse_the_mount_names_the_device_and_the_edge_says_so_and_still_
         .set("cache.size", "128MiB")
         .set("edge.nova.poll_interval", "50ms")
         .prepare();
-    let words = ["mount", "--nova", "--config", "glimpse.toml"];
-    let output = run_without_devices(edge.folder(), &words).await;
+    let args = ["mount", "--nova", "--config", "glimpse.toml"];
+    let output = run_without_devices(edge.folder(), &args).await;
     let message = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{message}");
     for expected in ["cannot open /dev/fuse", "load the kernel module"] {

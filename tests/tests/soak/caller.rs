@@ -93,12 +93,12 @@ impl SoakState {
 
     /// Returns whether the response is a 503 that a Keystone outage explains. `outages` is the counter's value when the
     /// request was sent. Any other 503 is a failure.
-    pub(crate) fn is_keystone_outage(&self, answer: &TestResponse, outages: u64) -> bool {
+    pub(crate) fn is_keystone_outage(&self, response: &TestResponse, outages: u64) -> bool {
         let away = outages % 2 == 1 || self.outages.load(Relaxed) != outages;
-        if answer.status != 503 || !away {
+        if response.status != 503 || !away {
             return false;
         }
-        assert!(answer.header("retry-after").is_some(), "{answer:?}");
+        assert!(response.header("retry-after").is_some(), "{response:?}");
         self.counts.away.fetch_add(1, Relaxed);
         true
     }
@@ -177,10 +177,10 @@ impl<'w> Caller<'w> {
         loop {
             let client = self.client().await;
             let outages = self.world.outages.load(Relaxed);
-            let answer = say(client).await;
+            let response = say(client).await;
             self.world.counts.calls.fetch_add(1, Relaxed);
-            if !self.world.is_keystone_outage(&answer, outages) {
-                return answer;
+            if !self.world.is_keystone_outage(&response, outages) {
+                return response;
             }
             sleep(Duration::from_millis(50)).await;
         }

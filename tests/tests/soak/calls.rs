@@ -55,7 +55,7 @@ impl<'w> Lane<'w> {
 
     pub(crate) async fn run(&mut self) {
         while self.callers[0].1.world.is_running() {
-            let who = self.random.below(self.callers.len());
+            let caller = self.random.below(self.callers.len());
             let step = Step::random(&mut self.random, &self.rules);
             if let Step::List(listing) = &step
                 && matches!(
@@ -65,7 +65,7 @@ impl<'w> Lane<'w> {
             {
                 continue;
             }
-            self.call(who, &step).await;
+            self.call(caller, &step).await;
             let ids = self.rules.ids();
             if ids.len() > MAX_IMAGES_PER_LANE {
                 self.remove(&ids[0]).await;
@@ -75,13 +75,13 @@ impl<'w> Lane<'w> {
 
     async fn call(&mut self, who: usize, step: &Step) {
         let (persona, caller) = &mut self.callers[who];
-        let answer = caller
+        let response = caller
             .send_with_retry(async |client| step.call(&client).await)
             .await;
         let wanted = self.rules.apply(persona, step);
-        self.rules.commit(step, &answer);
-        if let Err(difference) = wanted.compare(&answer, &self.rules) {
-            let (status, text) = (answer.status, answer.text());
+        self.rules.commit(step, &response);
+        if let Err(difference) = wanted.compare(&response, &self.rules) {
+            let (status, text) = (response.status, response.text());
             panic!(
                 "{} {step:?}: {difference}\nanswer {status} {text}",
                 persona.user
@@ -91,7 +91,7 @@ impl<'w> Lane<'w> {
 
     /// Makes every caller try to unprotect and delete an image. Its owner succeeds.
     async fn remove(&mut self, id: &str) {
-        for who in 0..self.callers.len() {
+        for caller in 0..self.callers.len() {
             let open = Operation {
                 op: "replace",
                 key: "protected".to_owned(),
@@ -104,8 +104,8 @@ impl<'w> Lane<'w> {
                 operations,
                 tag: None,
             };
-            self.call(who, &patch).await;
-            self.call(who, &Step::Delete { id, tag }).await;
+            self.call(caller, &patch).await;
+            self.call(caller, &Step::Delete { id, tag }).await;
         }
     }
 
@@ -152,11 +152,11 @@ impl<'w> BulkClient<'w> {
                 .bytes
                 .slice(from..from + 1 + self.random.below(6 << 20));
             let body = json!({"name": "a", "disk_format": "raw", "container_format": "bare"});
-            let made = self
+            let created = self
                 .caller
                 .send_with_retry(async |client| client.create(body.clone()).await)
                 .await;
-            let id = made.expect(201).field("id");
+            let id = created.expect(201).field("id");
             let sent = self
                 .caller
                 .send_with_retry(async |client| client.upload(&id, data.clone()).await)

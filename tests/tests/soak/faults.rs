@@ -81,9 +81,9 @@ impl<'w> Faults<'w> {
 
     async fn wait_for_probe_status(&self, client: &Client, status: u16) {
         eventually(&format!("{PROBE} is {status}"), async || {
-            let answer = client.get(PROBE).await;
-            assert!([200, 403].contains(&answer.status), "{answer:?}");
-            (answer.status == status).then_some(())
+            let response = client.get(PROBE).await;
+            assert!([200, 403].contains(&response.status), "{response:?}");
+            (response.status == status).then_some(())
         })
         .await;
     }
@@ -100,12 +100,12 @@ impl<'w> Faults<'w> {
 
         self.world.outages.fetch_add(1, Relaxed);
         keystone.kill();
-        let answer = remembered.get(PROBE).await;
+        let response = remembered.get(PROBE).await;
         let fresh = asked.elapsed() < Duration::from_secs(CACHED_SECONDS.into());
-        assert!(answer.status == 200 || !fresh, "{answer:?}");
+        assert!(response.status == 200 || !fresh, "{response:?}");
         for stranger in [&new, &with("nobody's")] {
-            let answer = stranger.get(PROBE).await.expect(503);
-            assert!(answer.header("retry-after").is_some(), "{answer:?}");
+            let response = stranger.get(PROBE).await.expect(503);
+            assert!(response.header("retry-after").is_some(), "{response:?}");
         }
         node.client().get(PROBE).await.expect(401);
         keystone.restart().await;
@@ -137,9 +137,9 @@ pub(crate) async fn try_dead_tokens(world: &SoakState, mut random: Random) {
         };
         let outages = world.outages.load(Relaxed);
         let client = world.node.client().with_header("x-auth-token", &token);
-        let answer = client.list("").await;
-        if !world.is_keystone_outage(&answer, outages) {
-            answer.expect(401);
+        let response = client.list("").await;
+        if !world.is_keystone_outage(&response, outages) {
+            response.expect(401);
             world.counts.dead_refused.fetch_add(1, Relaxed);
         }
         sleep(Duration::from_millis(20)).await;

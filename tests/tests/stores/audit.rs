@@ -38,12 +38,12 @@ async fn each_copy_on_a_server_is_audited_by_one_node_and_every_defect_is_found(
         let client = uploading_to(&nodes[1].client(), backend.kind);
         client.create_active(json!({}), large()).await;
         client.create_active(json!({}), "").await;
-        let ways = [
+        let methods = [
             ("missing", None),
             ("wrong_size", Some(MIB - 1)),
             ("corrupt", Some(MIB)),
         ];
-        join_all(ways.map(|(defect, size)| spoil(backend, defect, size))).await
+        join_all(methods.map(|(defect, size)| spoil(backend, defect, size))).await
     };
     let expected = join_all(backends.iter().map(fill)).await.concat();
 
@@ -64,10 +64,10 @@ async fn each_copy_on_a_server_is_audited_by_one_node_and_every_defect_is_found(
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_pass_waits_for_a_store_that_is_away_but_not_for_ever() {
-    for (patience, unchecked) in [("1h", 0), ("0s", 1)] {
+    for (timeout, unchecked) in [("1h", 0), ("0s", 1)] {
         let backend = TestBackend::s3().await.with_setting("probe_interval", "1s");
         let node = setup([&backend])
-            .set("workers.store_auditor.outage_patience", patience)
+            .set("workers.store_auditor.outage_patience", timeout)
             .set("workers.store_auditor.checkpoint_interval", "100ms")
             .start()
             .await;

@@ -18,30 +18,30 @@ pub fn variable(name: &str) -> String {
 }
 
 /// Runs a program that must succeed and returns its output.
-pub async fn run(program: &str, words: &[&str]) -> String {
+pub async fn run(program: &str, args: &[&str]) -> String {
     let mut command = Command::new(program);
     command
-        .args(words)
+        .args(args)
         .env("CEPH_CONF", variable("CEPH_ADMIN_CONF"));
     let output = command.output().await.expect(program);
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{program} {words:?}: {said}");
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{program} {args:?}: {message}");
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
 /// Runs a command line that must succeed and returns its output. The line is split at spaces.
 pub async fn tool(line: &str) -> String {
-    let words: Vec<_> = line.split(' ').collect();
-    run(words[0], &words[1..]).await
+    let args: Vec<_> = line.split(' ').collect();
+    run(args[0], &args[1..]).await
 }
 
 /// Sends an S3 request signed by curl.
-async fn s3_request(words: &str, path: &str) -> String {
+async fn s3_request(args: &str, path: &str) -> String {
     let [url, user, key] =
         ["ENDPOINT", "ACCESS_KEY", "SECRET_KEY"].map(|name| variable(&format!("RGW_S3_{name}")));
     let signed = "--aws-sigv4 aws:amz:us-east-1:s3 -H x-amz-content-sha256:UNSIGNED-PAYLOAD";
     tool(&format!(
-        "curl -fsS {signed} -u {user}:{key} {words} {url}/{path}"
+        "curl -fsS {signed} -u {user}:{key} {args} {url}/{path}"
     ))
     .await
 }
@@ -130,13 +130,13 @@ impl TestBackend {
             .get("")
             .await
             .expect(200);
-        let told = |name| login.header(name).unwrap();
-        let account =
-            Client::new(told("x-storage-url")).with_header("x-auth-token", told("x-auth-token"));
-        let line = proxy_to(&url).await;
-        let keys = json!({"auth_url": line.url() + "/auth/v1.0", "auth_version": 1, "user": user, "key": key});
+        let reported = |name| login.header(name).unwrap();
+        let account = Client::new(reported("x-storage-url"))
+            .with_header("x-auth-token", reported("x-auth-token"));
+        let proxy = proxy_to(&url).await;
+        let keys = json!({"auth_url": proxy.url() + "/auth/v1.0", "auth_version": 1, "user": user, "key": key});
         let mut backend = Self::container(account, keys).await;
-        backend.line = Some(line);
+        backend.line = Some(proxy);
         backend
     }
 

@@ -19,7 +19,7 @@ async fn restrict(backend: &mut TestBackend, file: &str) {
     match &backend.server {
         Server::Rbd => {
             let user = format!("client.{name}");
-            let words = [
+            let args = [
                 "auth",
                 "get-or-create",
                 &user,
@@ -28,7 +28,7 @@ async fn restrict(backend: &mut TestBackend, file: &str) {
                 "osd",
                 "profile rbd-read-only",
             ];
-            let key = run("ceph", &words).await;
+            let key = run("ceph", &args).await;
             let usual = std::fs::read_to_string(backend.key("ceph_conf")).unwrap();
             std::fs::write(file, format!("{usual}{key}\n")).unwrap();
             backend.set_key("ceph_conf", file);

@@ -35,8 +35,8 @@ async fn an_import_fills_all_stores_and_the_preferred_or_heaviest_one_is_read() 
         ("?prefer=swift", "swift"),
     ] {
         let client = restart_with_cold_cache(&mut node).await;
-        let answer = client.get(&format!("/v2/images/{id}/file{query}")).await;
-        assert!(answer.expect(200).body == data, "{store}");
+        let response = client.get(&format!("/v2/images/{id}/file{query}")).await;
+        assert!(response.expect(200).body == data, "{store}");
         assert_read_once(&node, store, data.len()).await;
     }
     node.client().remove(&id).await.expect(204);

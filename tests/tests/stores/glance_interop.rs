@@ -75,11 +75,11 @@ fn pieces(data: &Bytes) -> Vec<Bytes> {
 async fn upload(writer: &Client, id: &str, kind: &str, data: &Bytes) {
     // Use a chunked upload here. When Glance knows the size, it declares the last Swift segment as full-sized, however
     // short that segment is.
-    let answer = match kind == "swift" && data.len() > MIB {
+    let response = match kind == "swift" && data.len() > MIB {
         true => writer.upload_chunked(id, stream::iter(pieces(data))).await,
         false => writer.upload(id, data.clone()).await,
     };
-    answer.expect(204);
+    response.expect(204);
 }
 
 /// Uploads an image through `writer`, then registers it with `reader` by location, under the same ID.

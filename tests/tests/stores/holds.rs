@@ -16,7 +16,7 @@ async fn a_hold_keeps_a_deleted_image_in_each_store_until_it_is_ended() {
         let client = uploading_to(&node.client(), backend.kind);
         let data = random_bytes(MIB, 1);
         let held = client.create_active(json!({}), data.clone()).await;
-        let unheld = client.create_active(json!({}), "data").await;
+        let uncached = client.create_active(json!({}), "data").await;
         let path = format!("/v2/images/{held}/glimpse/v1/hold");
         let token = client
             .call("POST", &path)
@@ -25,8 +25,8 @@ async fn a_hold_keeps_a_deleted_image_in_each_store_until_it_is_ended() {
             .expect(200)
             .field("token");
         client.remove(&held).await.expect(204);
-        client.remove(&unheld).await.expect(204);
-        backend.wait_for_objects_of(&unheld, false).await;
+        client.remove(&uncached).await.expect(204);
+        backend.wait_for_objects_of(&uncached, false).await;
         let holder = restart_with_cold_cache(&mut node)
             .await
             .with_header("glimpse-hold", &token);

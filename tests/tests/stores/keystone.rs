@@ -90,8 +90,8 @@ async fn the_node_logs_in_by_password_or_application_credential() {
     let token = keystone.token("logins", "logins").await;
     let path = format!("/users/{}/application_credentials", tenant.user);
     let body = json!({"application_credential": {"name": "node", "secret": "a secret"}});
-    let (_, made) = keystone.call(&token, Method::POST, &path, &[], body).await;
-    let id = made["application_credential"]["id"].as_str().unwrap();
+    let (_, created) = keystone.call(&token, Method::POST, &path, &[], body).await;
+    let id = created["application_credential"]["id"].as_str().unwrap();
     backend.set_key("user", "");
     backend.set_key("application_credential_id", id);
     assert_stores_image(&backend).await;

@@ -68,13 +68,13 @@ async fn kill_within_uploads(backend: &TestBackend) {
         upload.send(&data[last..]).await;
     }
     // When the first upload completes, the others are at arbitrary points in their final steps.
-    let answers = uploads
+    let responses = uploads
         .iter_mut()
         .map(|(_, upload)| Box::pin(upload.head()));
-    let (answer, through, _) = select_all(answers).await;
+    let (response, through, _) = select_all(responses).await;
     node.kill();
-    let answer = answer.unwrap();
-    assert!(answer.starts_with("HTTP/1.1 204"), "{answer}");
+    let response = response.unwrap();
+    assert!(response.starts_with("HTTP/1.1 204"), "{response}");
 
     node.restart().await;
     for (number, (id, _)) in uploads.iter().enumerate() {

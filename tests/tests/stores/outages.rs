@@ -78,12 +78,9 @@ async fn a_pool_that_hangs_holds_up_neither_downloads_nor_the_end_of_the_node() 
     for key in ["size", "min_size"] {
         tool(&format!("ceph osd pool set {} {key} 2", rbd.name)).await;
     }
-    let ask = async |words: &str, field: &str| {
-        let told: Value = tool(&format!("ceph {words} -f json"))
-            .await
-            .parse()
-            .unwrap();
-        told[field].as_str().unwrap().to_owned()
+    let ask = async |args: &str, field: &str| {
+        let reported: Value = tool(&format!("ceph {args} -f json")).await.parse().unwrap();
+        reported[field].as_str().unwrap().to_owned()
     };
     let group = ask(&format!("osd map {} any", rbd.name), "pgid").await;
     eventually("the OSD has heard of that", async || {

@@ -16,7 +16,7 @@ use crate::{
 
 /// Runs a full audit on every node and returns whether it finds exactly `copies` copies, all intact.
 async fn audit_is_clean(nodes: &[Node], copies: u64) -> bool {
-    let mut sound = 0;
+    let mut intact = 0;
     for node in nodes {
         let passes = |status: &Value| status["report"]["passes"].as_u64();
         let before = passes(&node.worker("store-auditor", |_| true).await);
@@ -33,9 +33,9 @@ async fn audit_is_clean(nodes: &[Node], copies: u64) -> bool {
         if pass["defective"] != 0 || doctor.json()["well"] != true {
             return false;
         }
-        sound += pass["sound"].as_u64().unwrap();
+        intact += pass["sound"].as_u64().unwrap();
     }
-    sound == copies
+    intact == copies
 }
 
 /// Kills and restarts random nodes at random moments, `times` times.

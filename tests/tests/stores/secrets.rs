@@ -44,14 +44,14 @@ async fn no_secret_is_in_the_log_an_answer_a_task_or_a_metric() {
             backend.put(&posted, &small()).await;
             located.push(posted.clone());
         }
-        let answer = add(
+        let response = add(
             &client,
             &patched,
             backend.kind,
             &backend.url(&patched).await,
         )
         .await;
-        answers.push(answer.expect(if is_there { 200 } else { 400 }));
+        answers.push(response.expect(if is_there { 200 } else { 400 }));
         post(&client, &posted, &backend.url(&posted).await)
             .await
             .expect(202);
@@ -83,13 +83,13 @@ async fn no_secret_is_in_the_log_an_answer_a_task_or_a_metric() {
     for path in ["/metrics", "/ready", "/status"] {
         answers.push(node.admin().get(path).await.expect(200));
     }
-    let mut told = Vec::from_iter(
+    let mut reported = Vec::from_iter(
         answers
             .iter()
             .map(|one| format!("{:?}\n{}", one.headers, one.text())),
     );
     node.stop().await;
-    told.push(node.log());
+    reported.push(node.log());
 
     let cephx = tool(&format!("ceph auth get-key client.{}", rbd.key("user"))).await;
     // `AUTH_tk` is the prefix of Swift's tokens.
@@ -100,7 +100,7 @@ async fn no_secret_is_in_the_log_an_answer_a_task_or_a_metric() {
         swift.key("key"),
         "AUTH_tk",
     ] {
-        let mut lines = told.iter().flat_map(|text| text.lines());
+        let mut lines = reported.iter().flat_map(|text| text.lines());
         assert_eq!(lines.find(|line| line.contains(secret)), None);
     }
 }

@@ -86,20 +86,20 @@ impl User {
     /// Waits until the image's container has the given ACL for `right`, which is `read` or `write`.
     pub async fn wait_for_acl(&self, id: &str, right: &str, acl: &str) {
         eventually(&format!("{acl:?} may {right}"), async || {
-            let answer = self.account.get(&format!("/glance_{id}")).await.expect(200);
-            let told = answer.header(&format!("x-container-{right}"));
-            (told.unwrap_or_default() == acl).then_some(())
+            let response = self.account.get(&format!("/glance_{id}")).await.expect(200);
+            let reported = response.header(&format!("x-container-{right}"));
+            (reported.unwrap_or_default() == acl).then_some(())
         })
         .await;
     }
 
     async fn put(&self, path: &str, headers: &[(&str, &str)], body: &str) {
-        let mut call = self.account.call("PUT", path);
+        let mut request = self.account.call("PUT", path);
         for (name, value) in headers {
-            call = call.header(name, value);
+            request = request.header(name, value);
         }
-        let call = call.header("content-length", &body.len().to_string());
-        call.body(body.to_owned()).send().await.expect(201);
+        let request = request.header("content-length", &body.len().to_string());
+        request.body(body.to_owned()).send().await.expect(201);
     }
 
     async fn keystone_request(&self, method: Method, path: &str, body: Value) -> Value {
@@ -133,8 +133,8 @@ async fn images_lie_with_their_owner_and_are_reached_by_any_trust_that_is_left()
     // An application credential cannot create a trust, so it depends on trusts that other users have created.
     let path = format!("/users/{}/application_credentials", second.id);
     let body = json!({"application_credential": {"name": "robot", "secret": "s"}});
-    let made = second.keystone_request(Method::POST, &path, body).await;
-    let credential = made["application_credential"]["id"].as_str().unwrap();
+    let created = second.keystone_request(Method::POST, &path, body).await;
+    let credential = created["application_credential"]["id"].as_str().unwrap();
     let token = (shared().await.keystone)
         .token_of_credential(credential, "s")
         .await;
@@ -189,8 +189,8 @@ async fn ossn_0025_acls_follow_the_image_across_outages_and_the_public_one_can_b
     let service = User::new("sharer", &["member"]).await;
     let owner = User::new("sharing", &["admin"]).await;
     let address = service.url.split('/').nth(2).unwrap();
-    let line = FaultProxy::start(address.to_owned(), Fault::Cut, 0, 0).await;
-    let endpoint = format!("{}/v1/KEY_{}", line.url(), service.project);
+    let proxy = FaultProxy::start(address.to_owned(), Fault::Cut, 0, 0).await;
+    let endpoint = format!("{}/v1/KEY_{}", proxy.url(), service.project);
     let keys = json!({"endpoint": endpoint, "admin_tenants": ["a", "b"]});
     let mut node = service.setup(keys).await.start().await;
     let client = owner.client_for(&node);
@@ -205,14 +205,14 @@ async fn ossn_0025_acls_follow_the_image_across_outages_and_the_public_one_can_b
         .await;
     member.get(&object).await.expect(200);
 
-    line.fail_after(Fault::Cut, 0);
+    proxy.fail_after(Fault::Cut, 0);
     wait_for_store_state(&node, "swift", false).await;
     let membership = format!("/v2/images/{id}/members/{}", service.project);
     client.delete(&membership).await.expect(204);
     node.kill();
     node.restart().await;
     wait_for_store_state(&node, "swift", false).await;
-    line.end_outage();
+    proxy.end_outage();
     owner.wait_for_acl(&id, "read", "").await;
 
     let client = owner.client_for(&node);
@@ -372,13 +372,13 @@ async fn no_link_or_manifest_of_a_user_leads_the_rights_of_a_reseller_out_of_the
         .put(&format!("{object}?multipart-manifest=put"), &[], manifest)
         .await;
     for (id, expected) in [(linked, None), (dynamic, Some("filler")), (outward, None)] {
-        let answer = client
+        let response = client
             .call("GET", &format!("/v2/images/{id}/file"))
             .try_send()
             .await
             .ok();
-        let data = answer.filter(|answer| answer.status == 200);
-        assert_eq!(data.map(|answer| answer.text()).as_deref(), expected);
+        let data = response.filter(|response| response.status == 200);
+        assert_eq!(data.map(|response| response.text()).as_deref(), expected);
         client.remove(&id).await.expect(204);
         thief.wait_for_container_removal(&id).await;
     }

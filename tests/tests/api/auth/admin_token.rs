@@ -57,8 +57,8 @@ async fn has_warning(node: &Node) -> bool {
 /// Runs `glimpse worker pause importer` in an empty directory, without a configuration file.
 async fn pause(options: &[&str], environment: &[(&str, &str)]) -> Output {
     let folder = tempfile::tempdir().unwrap();
-    let words = [&["worker", "pause", "importer"][..], options].concat();
-    glimpse(folder.path(), &words, environment).await
+    let args = [&["worker", "pause", "importer"][..], options].concat();
+    glimpse(folder.path(), &args, environment).await
 }
 
 /// Makes `FORMAT` of a stopped node look as release 8c8fe7e writes it, and removes the token.

@@ -52,8 +52,8 @@ async fn ossa_2013_007_a_warm_download_carries_no_location() {
     let owner = node.client_of(&Persona::member("alpha"));
     let id = owner.create_active(json!({}), "bytes").await;
     for _ in 0..2 {
-        let answer = owner.download(&id).await.expect(200);
-        for (name, value) in &answer.headers {
+        let response = owner.download(&id).await.expect(200);
+        for (name, value) in &response.headers {
             let value = String::from_utf8_lossy(value.as_bytes()).into_owned();
             assert!(!name.as_str().contains("location"), "{name}: {value}");
             assert!(
@@ -129,22 +129,22 @@ async fn ossa_2014_012_a_location_is_never_a_command() {
                     json!([{"op": "add", "path": "/locations/0", "value": location}]),
                     json!([{"op": "replace", "path": "/locations", "value": [location]}]),
                 ] {
-                    let answer = client.patch(id, document).await;
-                    let refused = matches!(answer.status, 400 | 403);
-                    assert!(refused, "{url}: {} {}", answer.status, answer.text());
+                    let response = client.patch(id, document).await;
+                    let refused = matches!(response.status, 400 | 403);
+                    assert!(refused, "{url}: {} {}", response.status, response.text());
                 }
                 let path = format!("/v2/images/{id}/locations");
-                let answer = client.post(&path, json!({"url": url})).await;
-                let refused = (400..500).contains(&answer.status);
-                assert!(refused, "{url}: {} {}", answer.status, answer.text());
+                let response = client.post(&path, json!({"url": url})).await;
+                let refused = (400..500).contains(&response.status);
+                assert!(refused, "{url}: {} {}", response.status, response.text());
             }
             for body in [
                 json!({"name": "evil", "locations": [location]}),
                 json!({"name": "evil", "direct_url": url}),
             ] {
-                let answer = client.create(body).await;
-                let refused = matches!(answer.status, 400 | 403);
-                assert!(refused, "{url}: {} {}", answer.status, answer.text());
+                let response = client.create(body).await;
+                let refused = matches!(response.status, 400 | 403);
+                assert!(refused, "{url}: {} {}", response.status, response.text());
             }
         }
         assert!(!marker.exists(), "a location was executed");
@@ -198,20 +198,20 @@ async fn ossa_2014_041_host_files_cannot_be_made_locations() {
                     json!([{"op": "add", "path": "/locations/-", "value": location}]),
                     json!([{"op": "replace", "path": "/locations", "value": [location]}]),
                 ] {
-                    let answer = client.patch(id, document).await;
+                    let response = client.patch(id, document).await;
                     assert!(
-                        matches!(answer.status, 400 | 403),
+                        matches!(response.status, 400 | 403),
                         "{url}: {} {}",
-                        answer.status,
-                        answer.text()
+                        response.status,
+                        response.text()
                     );
                 }
                 let path = format!("/v2/images/{id}/locations");
-                let answer = client.post(&path, json!({"url": url})).await;
+                let response = client.post(&path, json!({"url": url})).await;
                 assert!(
-                    (400..500).contains(&answer.status),
+                    (400..500).contains(&response.status),
                     "{url}: {}",
-                    answer.status
+                    response.status
                 );
             }
         }
@@ -305,8 +305,8 @@ async fn ossa_2016_006_the_last_location_stays_and_active_data_never_changes() {
     ] {
         client.patch(&id, document).await.expect(403);
     }
-    let answer = client.delete(&format!("/v2/stores/local/{id}")).await;
-    assert!((400..500).contains(&answer.status), "{}", answer.status);
+    let response = client.delete(&format!("/v2/stores/local/{id}")).await;
+    assert!((400..500).contains(&response.status), "{}", response.status);
     client.upload(&id, "other").await.expect(409);
     assert_eq!(client.download(&id).await.expect(200).text(), "bytes");
 }
@@ -421,9 +421,9 @@ async fn ossa_2016_012_crafted_images_cost_bounded_time_and_memory() {
                 let (client, data) = (client.clone(), data.clone());
                 let id = client.create_queued(json!({"disk_format": declared})).await;
                 uploads.push(tokio::spawn(async move {
-                    let answer = client.upload(&id, data).await;
+                    let response = client.upload(&id, data).await;
                     client.remove(&id).await.expect(204);
-                    answer.status
+                    response.status
                 }));
             }
             for upload in uploads {
@@ -597,15 +597,15 @@ async fn ossa_2015_009_scripts_in_metadata_stay_data() {
     let id = client
         .create_queued(json!({"name": script, "color": script}))
         .await;
-    let answer = client.show(&id).await.expect(200);
+    let response = client.show(&id).await.expect(200);
     assert!(
-        answer
+        response
             .header("content-type")
             .unwrap()
             .starts_with("application/json")
     );
     let html = client.with_header("accept", "text/html");
-    for answer in [
+    for response in [
         html.list("visibility=%3Cscript%3Ealert(1)%3C%2Fscript%3E")
             .await,
         html.create(json!({"visibility": script})).await,
@@ -617,8 +617,8 @@ async fn ossa_2015_009_scripts_in_metadata_stay_data() {
         ))
         .await,
     ] {
-        assert!(answer.status >= 400);
-        assert!(!answer.text().contains("<script>"), "{}", answer.text());
+        assert!(response.status >= 400);
+        assert!(!response.text().contains("<script>"), "{}", response.text());
     }
 }
 

@@ -28,14 +28,14 @@ pub(crate) struct MockKeystone {
 impl MockKeystone {
     pub(crate) async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let liar = Self {
+        let mock = Self {
             address: listener.local_addr().unwrap().to_string(),
             answer: Arc::default(),
             validations: Arc::default(),
             logins: Arc::default(),
         };
-        let answer = Arc::clone(&liar.answer);
-        let (validations, logins) = (Arc::clone(&liar.validations), Arc::clone(&liar.logins));
+        let response = Arc::clone(&mock.answer);
+        let (validations, logins) = (Arc::clone(&mock.validations), Arc::clone(&mock.logins));
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let login = match read_request_head(&mut stream).await.split(' ').next() {
@@ -54,13 +54,13 @@ impl MockKeystone {
                     .into_bytes()
                 } else {
                     validations.fetch_add(1, Ordering::SeqCst);
-                    answer.lock().unwrap().clone()
+                    response.lock().unwrap().clone()
                 };
                 // The node may disconnect before it has read the whole response.
                 stream.write_all(&bytes).await.ok();
             }
         });
-        liar
+        mock
     }
 
     pub(crate) fn setup(&self) -> Setup {
@@ -125,9 +125,9 @@ pub(crate) fn client_with_new_token(node: &Node) -> Client {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_that_are_no_token_are_503_and_open_nothing() {
-    let liar = MockKeystone::start().await;
-    let node = liar.setup().start().await;
-    liar.respond_with("200 OK", &token(json!({})).to_string());
+    let mock = MockKeystone::start().await;
+    let node = mock.setup().start().await;
+    mock.respond_with("200 OK", &token(json!({})).to_string());
     client_with_new_token(&node).list("").await.expect(200);
     let long = format!("{{\"token\": \"{}\"}}", "x".repeat(2 << 20));
     for body in [
@@ -154,12 +154,16 @@ async fn answers_that_are_no_token_are_503_and_open_nothing() {
         &token(json!({"expires_at": "soon"})).to_string(),
         &token(json!({"application_credential": {"access_rules": "all"}})).to_string(),
     ] {
-        liar.respond_with("200 OK", body);
-        let answer = client_with_new_token(&node).list("").await;
+        mock.respond_with("200 OK", body);
+        let response = client_with_new_token(&node).list("").await;
         let start = &body[..body.len().min(80)];
-        assert_eq!(answer.status, 503, "{start}");
-        assert!(answer.header("retry-after").is_some());
-        assert!(!answer.text().contains(&liar.address), "{}", answer.text());
+        assert_eq!(response.status, 503, "{start}");
+        assert!(response.header("retry-after").is_some());
+        assert!(
+            !response.text().contains(&mock.address),
+            "{}",
+            response.text()
+        );
     }
     for status in [
         "204 No Content",
@@ -173,7 +177,7 @@ async fn answers_that_are_no_token_are_503_and_open_nothing() {
         "500 Internal Server Error",
         "503 Service Unavailable",
     ] {
-        liar.respond_with(status, &token(json!({})).to_string());
+        mock.respond_with(status, &token(json!({})).to_string());
         assert_eq!(
             client_with_new_token(&node).list("").await.status,
             503,
@@ -186,7 +190,7 @@ async fn answers_that_are_no_token_are_503_and_open_nothing() {
         "HTTP/1.1 200 OK\r\ncontent-length: 5000\r\n\r\n{\"token\":",
         "SSH-2.0-OpenSSH_9.2p1\r\n",
     ] {
-        liar.respond_with_bytes(bytes);
+        mock.respond_with_bytes(bytes);
         assert_eq!(
             client_with_new_token(&node).list("").await.status,
             503,
@@ -194,15 +198,15 @@ async fn answers_that_are_no_token_are_503_and_open_nothing() {
         );
     }
     // The node recovers as soon as Keystone does.
-    liar.respond_with("200 OK", &token(json!({})).to_string());
+    mock.respond_with("200 OK", &token(json!({})).to_string());
     client_with_new_token(&node).list("").await.expect(200);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_that_are_tokens_give_what_they_say_and_no_more() {
-    let liar = MockKeystone::start().await;
-    let node = liar.setup().start().await;
-    liar.respond_with("404 Not Found", "{}");
+    let mock = MockKeystone::start().await;
+    let node = mock.setup().start().await;
+    mock.respond_with("404 Not Found", "{}");
     client_with_new_token(&node).list("").await.expect(401);
     for (fields, status) in [
         // An expired token is rejected even if Keystone accepts it.
@@ -220,7 +224,7 @@ async fn answers_that_are_tokens_give_what_they_say_and_no_more() {
         (json!({"roles": []}), 403),
         (json!({"roles": [{"name": "READER"}]}), 200),
     ] {
-        liar.respond_with("200 OK", &token(fields.clone()).to_string());
+        mock.respond_with("200 OK", &token(fields.clone()).to_string());
         assert_eq!(
             client_with_new_token(&node).list("").await.status,
             status,
@@ -231,20 +235,20 @@ async fn answers_that_are_tokens_give_what_they_say_and_no_more() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_that_are_bound_to_more_than_their_holder_count_as_it_is_configured() {
-    let liar = MockKeystone::start().await;
+    let mock = MockKeystone::start().await;
     for (mode, by_kerberos, by_other) in [
         ("disabled", 200, 200),
         ("permissive", 401, 200),
         ("strict", 401, 401),
     ] {
-        let setup = liar.setup().set("auth.keystone.enforce_token_bind", mode);
+        let setup = mock.setup().set("auth.keystone.enforce_token_bind", mode);
         let node = setup.start().await;
         for (bind, status) in [
             (json!({"kerberos": "u@REALM"}), by_kerberos),
             (json!({"x509": "u"}), by_other),
             (json!({}), 200),
         ] {
-            liar.respond_with("200 OK", &token(json!({"bind": bind})).to_string());
+            mock.respond_with("200 OK", &token(json!({"bind": bind})).to_string());
             assert_eq!(
                 client_with_new_token(&node).list("").await.status,
                 status,
@@ -256,33 +260,33 @@ async fn tokens_that_are_bound_to_more_than_their_holder_count_as_it_is_configur
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_failed_is_asked_again_and_what_was_refused_after_a_while() {
-    let liar = MockKeystone::start().await;
-    let node = liar
+    let mock = MockKeystone::start().await;
+    let node = mock
         .setup()
         .set("auth.keystone.invalid_token_cache_time", "1s")
         .start()
         .await;
     let client = client_with_new_token(&node);
-    liar.respond_with("500 Internal Server Error", "");
+    mock.respond_with("500 Internal Server Error", "");
     client.list("").await.expect(503);
     client.list("").await.expect(503);
-    assert_eq!(liar.validations(), 2);
+    assert_eq!(mock.validations(), 2);
     // A 502 is retried within the same client request.
-    liar.respond_with("502 Bad Gateway", "");
+    mock.respond_with("502 Bad Gateway", "");
     client.list("").await.expect(503);
-    assert_eq!(liar.validations(), 4);
-    liar.respond_with("404 Not Found", "");
+    assert_eq!(mock.validations(), 4);
+    mock.respond_with("404 Not Found", "");
     client.list("").await.expect(401);
-    let asked = liar.validations();
+    let asked = mock.validations();
     client.list("").await.expect(401);
-    assert_eq!(liar.validations(), asked);
-    liar.respond_with("200 OK", &token(json!({})).to_string());
+    assert_eq!(mock.validations(), asked);
+    mock.respond_with("200 OK", &token(json!({})).to_string());
     eventually("the token counts", async || {
         (client.list("").await.status == 200).then_some(())
     })
     .await;
     // The node logged in with its service account only once.
-    assert_eq!(liar.logins.load(Ordering::SeqCst), 1);
+    assert_eq!(mock.logins.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -308,9 +312,9 @@ async fn more_unknown_tokens_than_may_wait_are_503_at_once() {
         (node.metric("auth_cache_misses_total").await >= 2.0).then_some(())
     })
     .await;
-    let begun = std::time::Instant::now();
+    let started = std::time::Instant::now();
     client_with_new_token(&node).list("").await.expect(503);
-    assert!(begun.elapsed() < std::time::Duration::from_secs(20));
+    assert!(started.elapsed() < std::time::Duration::from_secs(20));
     for task in waiting {
         task.abort();
     }
@@ -318,10 +322,10 @@ async fn more_unknown_tokens_than_may_wait_are_503_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn policy_rules_see_whether_a_token_is_of_the_admin_project() {
-    let (liar, folder) = (MockKeystone::start().await, tempfile::tempdir().unwrap());
+    let (mock, folder) = (MockKeystone::start().await, tempfile::tempdir().unwrap());
     let policy = folder.path().join("policy.yaml");
     std::fs::write(&policy, "get_images: is_admin_project:True").unwrap();
-    let setup = liar.setup();
+    let setup = mock.setup();
     let setup = setup.set("auth.policy_file", policy.to_str().unwrap());
     let node = setup.start().await;
     for (fields, status) in [
@@ -329,23 +333,23 @@ async fn policy_rules_see_whether_a_token_is_of_the_admin_project() {
         (json!({"is_admin_project": true}), 200),
         (json!({"is_admin_project": false}), 403),
     ] {
-        liar.respond_with("200 OK", &token(fields).to_string());
+        mock.respond_with("200 OK", &token(fields).to_string());
         client_with_new_token(&node).list("").await.expect(status);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unified_limits_with_their_own_account_work_without_keystone_mode() {
-    let liar = MockKeystone::start().await;
+    let mock = MockKeystone::start().await;
     let limit = |count: i64, region: &str| json!({"resource_name": "image_count_total", "default_limit": count, "region_id": region});
-    let answer = json!({
+    let response = json!({
         "services": [{"id": "s", "type": "image"}],
         "endpoint": {"service_id": "s", "region_id": "North"},
         "registered_limits": [limit(1, "North"), limit(9, "South")],
         "limits": [],
     });
-    liar.respond_with("200 OK", &answer.to_string());
-    let url = format!("http://{}", liar.address);
+    mock.respond_with("200 OK", &response.to_string());
+    let url = format!("http://{}", mock.address);
     for (key, value) in [
         ("limits.keystone.region_name", "North"),
         ("limits.keystone.endpoint_id", "e"),
@@ -369,21 +373,21 @@ async fn unified_limits_with_their_own_account_work_without_keystone_mode() {
 /// Returns one response body that serves both as the token of a member of project `p` and as the answer to every limits
 /// lookup.
 fn token_with_limits(limits: &[(&str, i64)]) -> String {
-    let mut answer = token(json!({"roles": [{"name": "member"}, {"name": "reader"}]}));
-    answer["catalog"] = json!([{"id": "s", "type": "image"}]);
+    let mut response = token(json!({"roles": [{"name": "member"}, {"name": "reader"}]}));
+    response["catalog"] = json!([{"id": "s", "type": "image"}]);
     let registered = limits
         .iter()
         .map(|(name, limit)| json!({"resource_name": name, "default_limit": limit}));
-    answer["registered_limits"] = registered.collect();
-    answer["limits"] = json!([]);
-    answer.to_string()
+    response["registered_limits"] = registered.collect();
+    response["limits"] = json!([]);
+    response.to_string()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn staged_bytes_have_a_limit_of_their_own_that_nobody_slips_through() {
     const MIB: usize = 1 << 20;
-    let liar = MockKeystone::start().await;
-    liar.respond_with(
+    let mock = MockKeystone::start().await;
+    mock.respond_with(
         "200 OK",
         &token_with_limits(&[
             ("image_size_total", 100),
@@ -392,7 +396,7 @@ async fn staged_bytes_have_a_limit_of_their_own_that_nobody_slips_through() {
             ("image_count_uploading", 100),
         ]),
     );
-    let node = liar
+    let node = mock
         .setup()
         .set("limits.unified", true)
         .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
@@ -417,10 +421,14 @@ async fn staged_bytes_have_a_limit_of_their_own_that_nobody_slips_through() {
         .chunks(MIB / 4)
         .map(bytes::Bytes::copy_from_slice)
         .collect();
-    let call = client
+    let request = client
         .call("PUT", &format!("/v2/images/{first}/stage"))
         .header("content-type", "application/octet-stream");
-    call.stream(stream::iter(pieces)).send().await.expect(413);
+    request
+        .stream(stream::iter(pieces))
+        .send()
+        .await
+        .expect(413);
     client.stage(&first, vec![1; MIB]).await.expect(204);
     assert_eq!(staged().await["usage"], 1);
     // Of four concurrent requests, only one fits in the remaining quota.
@@ -428,8 +436,8 @@ async fn staged_bytes_have_a_limit_of_their_own_that_nobody_slips_through() {
     for _ in 0..4 {
         ids.push(client.create_queued(json!({})).await);
     }
-    let answers = join_all(ids.iter().map(|id| client.stage(id, vec![1; MIB]))).await;
-    let mut statuses: Vec<u16> = answers.iter().map(|answer| answer.status).collect();
+    let responses = join_all(ids.iter().map(|id| client.stage(id, vec![1; MIB]))).await;
+    let mut statuses: Vec<u16> = responses.iter().map(|response| response.status).collect();
     statuses.sort_unstable();
     assert_eq!(statuses, [204, 413, 413, 413]);
     // `web-download` also counts against the staging quota.
@@ -459,14 +467,14 @@ async fn staged_bytes_have_a_limit_of_their_own_that_nobody_slips_through() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_that_come_together_ask_for_the_limits_of_their_project_once() {
-    let liar = MockKeystone::start().await;
-    liar.respond_with("200 OK", &token_with_limits(&[("image_count_total", 100)]));
-    let node = liar.setup().set("limits.unified", true).start().await;
+    let mock = MockKeystone::start().await;
+    mock.respond_with("200 OK", &token_with_limits(&[("image_count_total", 100)]));
+    let node = mock.setup().set("limits.unified", true).start().await;
     let client = client_with_new_token(&node);
     client.list("").await.expect(200);
-    assert_eq!(liar.validations(), 1);
-    let made = join_all((0..20).map(|_| client.create(json!({})))).await;
-    assert!(made.iter().all(|answer| answer.status == 201));
+    assert_eq!(mock.validations(), 1);
+    let created = join_all((0..20).map(|_| client.create(json!({})))).await;
+    assert!(created.iter().all(|answer| answer.status == 201));
     // Three more requests: the catalog, the registered limits and the project's own limits.
-    assert_eq!(liar.validations(), 4);
+    assert_eq!(mock.validations(), 4);
 }

@@ -154,20 +154,20 @@ async fn rules_may_look_at_any_attribute_and_property_of_an_image() {
 
 /// Runs `glimpse policy ...` with the given policy file. Returns the exit code, and standard output followed by
 /// standard error.
-async fn command(file: &str, words: &[&str]) -> (Option<i32>, String) {
+async fn command(file: &str, args: &[&str]) -> (Option<i32>, String) {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("policy.yaml"), file).unwrap();
     let config = "[auth]\npolicy_file = \"policy.yaml\"\n";
     std::fs::write(dir.path().join("glimpse.toml"), config).unwrap();
-    let words = [&["policy"], words].concat();
-    let output = glimpse(dir.path(), &words, &[]).await;
+    let args = [&["policy"], args].concat();
+    let output = glimpse(dir.path(), &args, &[]).await;
     (output.code, output.stdout + &output.stderr)
 }
 
 #[tokio::test]
 async fn policy_list_shows_every_rule_with_its_text_and_where_it_comes_from() {
-    let words = ["list", "-c", "glimpse.toml", "-o", "json"];
-    let (code, text) = command("get_images: role:mine\nown: role:x\n", &words).await;
+    let args = ["list", "-c", "glimpse.toml", "-o", "json"];
+    let (code, text) = command("get_images: role:mine\nown: role:x\n", &args).await;
     assert_eq!(code, Some(0), "{text}");
     let rules: Vec<Value> = serde_json::from_str(&text).unwrap();
     assert_eq!(rules.len(), 68);
@@ -185,7 +185,7 @@ async fn policy_list_shows_every_rule_with_its_text_and_where_it_comes_from() {
 
 #[tokio::test]
 async fn policy_check_says_what_is_wrong_with_a_file_and_how_bad_that_is() {
-    for (file, code, told) in [
+    for (file, code, reported) in [
         ("get_images: role:x\n", 0, "ok"),
         ("get_imagess: role:x\n", 1, "did you mean `get_images`?"),
         (
@@ -202,15 +202,15 @@ async fn policy_check_says_what_is_wrong_with_a_file_and_how_bad_that_is() {
         ("a: rule:b\nb: rule:a\n", 2, "refers to itself: a -> b -> a"),
         ("[", 2, "policy.yaml:"),
     ] {
-        for words in [
+        for args in [
             &["check", "-c", "glimpse.toml"][..],
             &["check", "policy.yaml"],
         ] {
-            let (found, text) = command(file, words).await;
+            let (found, text) = command(file, args).await;
             assert_eq!(found, Some(code), "{file}: {text}");
-            assert!(text.contains(told), "{file}: {text}");
-            let words = [words, &["-o", "json"]].concat();
-            let (found, text) = command(file, &words).await;
+            assert!(text.contains(reported), "{file}: {text}");
+            let args = [args, &["-o", "json"]].concat();
+            let (found, text) = command(file, &args).await;
             assert_eq!(found, Some(code), "{file}: {text}");
             let report: Value = serde_json::from_str(&text).unwrap();
             assert_eq!(report["ok"], code == 0, "{file}");
@@ -220,10 +220,10 @@ async fn policy_check_says_what_is_wrong_with_a_file_and_how_bad_that_is() {
 
 #[tokio::test]
 async fn policy_explain_shows_the_decision_and_what_decided() {
-    let explain = async |words: &str, file: &str| {
-        let words = format!("explain -c glimpse.toml {words}");
-        let words: Vec<&str> = words.split(' ').collect();
-        command(file, &words).await
+    let explain = async |args: &str, file: &str| {
+        let args = format!("explain -c glimpse.toml {args}");
+        let args: Vec<&str> = args.split(' ').collect();
+        command(file, &args).await
     };
     let (code, text) = explain("modify_image --roles member,reader --project p", "").await;
     assert_eq!(code, Some(0), "{text}");
@@ -233,7 +233,7 @@ async fn policy_explain_shows_the_decision_and_what_decided() {
     );
     assert!(text.contains("no      rule:context_is_admin"), "{text}");
     assert!(text.contains("yes       role:member"), "{text}");
-    for (words, code) in [
+    for (args, code) in [
         ("modify_image --roles member --project p --image-owner q", 1),
         ("modify_image --roles admin --project p --image-owner q", 0),
         ("modify_image --roles admin --project p --system", 1),
@@ -253,14 +253,14 @@ async fn policy_explain_shows_the_decision_and_what_decided() {
         ("fetch_image_location --roles service", 0),
         ("modify_imag --roles admin", 2),
     ] {
-        let (found, text) = explain(words, "").await;
-        assert_eq!(found, Some(code), "{words}: {text}");
+        let (found, text) = explain(args, "").await;
+        assert_eq!(found, Some(code), "{args}: {text}");
     }
     let (_, text) = explain("copy_image --roles mine -o json", "copy_image: role:mine\n").await;
-    let told: Value = serde_json::from_str(&text).unwrap();
-    assert_eq!(told["allowed"], true);
-    assert_eq!(told["from"], "policy.yaml:1");
-    assert_eq!(told["checks"]["below"][0]["check"], "role:mine");
+    let reported: Value = serde_json::from_str(&text).unwrap();
+    assert_eq!(reported["allowed"], true);
+    assert_eq!(reported["from"], "policy.yaml:1");
+    assert_eq!(reported["checks"]["below"][0]["check"], "role:mine");
 }
 
 #[tokio::test]

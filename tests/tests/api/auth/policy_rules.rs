@@ -528,11 +528,11 @@ async fn call(client: &Client, row: &Row, image: &str, namespace: &str) -> u16 {
     if !row.3.is_empty() {
         call = call.header("content-type", kind).body(fill(row.3));
     }
-    let answer = call.send().await;
-    let list = serde_json::from_slice::<Value>(&answer.body).unwrap_or_default();
+    let response = call.send().await;
+    let list = serde_json::from_slice::<Value>(&response.body).unwrap_or_default();
     match list["resource_type_associations"].as_array() {
         Some(list) if list.is_empty() => 404,
-        Some(_) | None => answer.status,
+        Some(_) | None => response.status,
     }
 }
 

@@ -77,8 +77,8 @@ async fn a_property_is_created_only_by_those_who_may_on_create_as_by_patch() {
         ("plain", 403, 403),
     ] {
         for (client, status) in [(&member, by_member), (&billing, by_billing)] {
-            let answer = client.create(json!({name: "v"})).await;
-            assert_eq!(answer.status, status, "POST {name}");
+            let response = client.create(json!({name: "v"})).await;
+            assert_eq!(response.status, status, "POST {name}");
             let id = client.create_queued(json!({})).await;
             let patched = client.patch(&id, operation("add", name, "v")).await;
             let wanted = if status == 201 { 200 } else { 403 };
@@ -168,8 +168,8 @@ async fn rules_of_the_policy_decide_in_the_other_format_and_changes_hold_at_once
     billing.patch(&id, removal).await.expect(403);
     std::fs::write(node.folder().join("policy.yaml"), "makers: role:member\n").unwrap();
     eventually("the member may", async || {
-        let answer = member.replace(&id, "x_a", json!("3")).await;
-        (answer.status == 200).then_some(())
+        let response = member.replace(&id, "x_a", json!("3")).await;
+        (response.status == 200).then_some(())
     })
     .await;
     // A reload is rejected if the protections file refers to a policy rule that has been removed.

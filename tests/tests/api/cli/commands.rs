@@ -5,18 +5,18 @@ use glimpse_tests::{Node, Output, Setup, eventually, glimpse, glimpse_into};
 use serde_json::Value;
 
 /// Runs a command in a directory that contains only `glimpse.toml`, and asserts that it creates no files there.
-async fn with_config(text: &str, words: &[&str], environment: &[(&str, &str)]) -> Output {
+async fn with_config(text: &str, args: &[&str], environment: &[(&str, &str)]) -> Output {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("glimpse.toml"), text).unwrap();
-    let output = glimpse(folder.path(), words, environment).await;
+    let output = glimpse(folder.path(), args, environment).await;
     let left = std::fs::read_dir(folder.path()).unwrap().count();
-    assert_eq!(left, 1, "{words:?} left something behind");
+    assert_eq!(left, 1, "{args:?} left something behind");
     output
 }
 
 async fn check(text: &str, environment: &[(&str, &str)]) -> (Option<i32>, Value) {
-    let words = ["check", "--config", "glimpse.toml", "-o", "json"];
-    let output = with_config(text, &words, environment).await;
+    let args = ["check", "--config", "glimpse.toml", "-o", "json"];
+    let output = with_config(text, &args, environment).await;
     let report = serde_json::from_str(&output.stdout)
         .unwrap_or_else(|error| panic!("{error}: {}{}", output.stdout, output.stderr));
     (output.code, report)
@@ -99,8 +99,8 @@ async fn check_warns_of_slips_and_of_what_this_machine_does_not_have() {
     }
     let output = with_config(&text, &["check", "-c", "glimpse.toml"], &[]).await;
     assert_eq!(output.code, Some(0));
-    for words in ["warning  node.data_dir: absent/data", "in use", "qcow3"] {
-        assert!(output.stdout.contains(words), "{}", output.stdout);
+    for expected_text in ["warning  node.data_dir: absent/data", "in use", "qcow3"] {
+        assert!(output.stdout.contains(expected_text), "{}", output.stdout);
     }
 }
 
@@ -114,8 +114,8 @@ async fn a_policy_rule_that_nothing_asks_for_is_warned_of_by_check_and_by_the_no
     assert_eq!(code, Some(0), "{report}");
     assert_eq!(warning_keys(&report), ["auth.mode", "auth.policy_file"]);
     let node = setup.set("auth.policy_file", path).start().await;
-    let words = ["status", "--config", "glimpse.toml", "-o", "json"];
-    let output = glimpse(node.folder(), &words, &[]).await;
+    let args = ["status", "--config", "glimpse.toml", "-o", "json"];
+    let output = glimpse(node.folder(), &args, &[]).await;
     let status: Value = serde_json::from_str(&output.stdout).unwrap();
     assert_eq!(keys(&status["warnings"]), ["auth.mode", "auth.policy_file"]);
     assert!(
@@ -154,8 +154,8 @@ async fn what_the_environment_overrides_is_named() {
         .await;
     // Log lines are written asynchronously.
     eventually("a line that names the variable", async || {
-        let told = node.log().contains("GLIMPSE_LIMITS__LIMIT_PARAM_DEFAULT");
-        told.then_some(())
+        let reported = node.log().contains("GLIMPSE_LIMITS__LIMIT_PARAM_DEFAULT");
+        reported.then_some(())
     })
     .await;
 }
@@ -163,7 +163,7 @@ async fn what_the_environment_overrides_is_named() {
 #[tokio::test]
 async fn a_standard_output_that_takes_nothing_is_no_panic() {
     let folder = tempfile::tempdir().unwrap();
-    for (words, code) in [
+    for (args, code) in [
         (&["check", "-o", "json"][..], 0),
         (&["check"], 0),
         (&["completions", "bash"], 0),
@@ -173,15 +173,15 @@ async fn a_standard_output_that_takes_nothing_is_no_panic() {
         let nobody = [("GLIMPSE_ADMIN__LISTEN", "127.0.0.1:1")];
         let (reader, closed) = std::io::pipe().unwrap();
         drop(reader);
-        let output = glimpse_into(closed, folder.path(), words, &nobody).await;
-        assert_eq!(output.code, Some(code), "{words:?}: {}", output.stderr);
-        assert_eq!(output.stderr, "", "{words:?}");
+        let output = glimpse_into(closed, folder.path(), args, &nobody).await;
+        assert_eq!(output.code, Some(code), "{args:?}: {}", output.stderr);
+        assert_eq!(output.stderr, "", "{args:?}");
         let full = std::fs::File::options().write(true).open("/dev/full");
-        let output = glimpse_into(full.unwrap(), folder.path(), words, &nobody).await;
-        assert_eq!(output.code, Some(1), "{words:?}: {}", output.stderr);
+        let output = glimpse_into(full.unwrap(), folder.path(), args, &nobody).await;
+        assert_eq!(output.code, Some(1), "{args:?}: {}", output.stderr);
         assert!(
             output.stderr.starts_with("glimpse: stdout: No space left"),
-            "{words:?}: {}",
+            "{args:?}: {}",
             output.stderr
         );
     }
@@ -201,8 +201,8 @@ async fn check_names_wrong_variables_and_files() {
     let (code, report) = check("[limits\n", &[]).await;
     assert_eq!(code, Some(2));
     assert_eq!(keys(&report["problems"]), ["--config"]);
-    let words = ["check", "--config", "absent.toml"];
-    let output = with_config("", &words, &[]).await;
+    let args = ["check", "--config", "absent.toml"];
+    let output = with_config("", &args, &[]).await;
     assert_eq!(output.code, Some(2));
     assert!(output.stdout.contains("absent.toml"), "{}", output.stdout);
 }
@@ -236,11 +236,11 @@ async fn check_shows_no_secret() {
     let text = format!("[auth.keystone]\npassword = \"{secret}\"\n");
     for (more, code) in [("", 0), ("no_such_key = 1", 2), ("[", 2)] {
         let text = format!("{text}{more}");
-        for words in [
+        for args in [
             &["check", "-c", "glimpse.toml", "-o", "json"][..],
             &["check", "-c", "glimpse.toml"],
         ] {
-            let output = with_config(&text, words, &[]).await;
+            let output = with_config(&text, args, &[]).await;
             assert_eq!(output.code, Some(code), "{more}: {}", output.stdout);
             let all = output.stdout + &output.stderr;
             assert!(!all.contains(secret), "{all}");
@@ -262,8 +262,8 @@ async fn status_tells_of_a_running_node_and_of_none() {
         .create_active(serde_json::json!({}), "data")
         .await;
     let folder = node.folder().to_owned();
-    let words = ["status", "--config", "glimpse.toml", "-o", "json"];
-    let output = glimpse(&folder, &words, &[]).await;
+    let args = ["status", "--config", "glimpse.toml", "-o", "json"];
+    let output = glimpse(&folder, &args, &[]).await;
     assert_eq!(output.code, Some(0), "{}", output.stderr);
     let status: Value = serde_json::from_str(&output.stdout).unwrap();
     assert_eq!(status["pid"], node.pid());
@@ -272,7 +272,7 @@ async fn status_tells_of_a_running_node_and_of_none() {
     assert_eq!(status["not_ready"], Value::Array(Vec::new()));
     assert_eq!(status["registry"]["images"], 1);
     assert_eq!(keys(&status["warnings"]), ["auth.mode"]);
-    let table = glimpse(&folder, &words[..3], &[]).await;
+    let table = glimpse(&folder, &args[..3], &[]).await;
     assert_eq!(table.code, Some(0));
     let rows: Vec<Vec<&str>> = table
         .stdout
@@ -281,12 +281,12 @@ async fn status_tells_of_a_running_node_and_of_none() {
         .collect();
     assert!(rows.contains(&vec!["registry.images", "1"]), "{rows:?}");
     node.stop().await;
-    let output = glimpse(&folder, &words[..3], &[]).await;
+    let output = glimpse(&folder, &args[..3], &[]).await;
     assert_eq!(output.code, Some(1));
     assert!(output.stderr.contains("admin.listen"), "{}", output.stderr);
     let wrong = [("GLIMPSE_ADMIN__LISTEN", "nowhere")];
     for (environment, code) in [(&[][..], 1), (&wrong, 2)] {
-        let output = glimpse(&folder, &words, environment).await;
+        let output = glimpse(&folder, &args, environment).await;
         assert_eq!(output.code, Some(code));
         let status: Value = serde_json::from_str(&output.stdout).unwrap();
         assert_eq!(status["ready"], false);
@@ -295,7 +295,7 @@ async fn status_tells_of_a_running_node_and_of_none() {
         assert_eq!(output.stderr, "");
     }
     let off = [("GLIMPSE_ADMIN__LISTEN", "")];
-    assert_eq!(glimpse(&folder, &words, &off).await.code, Some(1));
+    assert_eq!(glimpse(&folder, &args, &off).await.code, Some(1));
 }
 
 #[tokio::test]
@@ -327,8 +327,11 @@ async fn manual_pages_are_written_and_only_into_a_directory_that_exists() {
         "glimpse-status",
     ] {
         let text = std::fs::read_to_string(folder.path().join(format!("{page}.1"))).unwrap();
-        for words in [".TH", "EXIT STATUS", "ENVIRONMENT", "FILES"] {
-            assert!(text.contains(words), "{page} lacks {words}: {text}");
+        for expected_text in [".TH", "EXIT STATUS", "ENVIRONMENT", "FILES"] {
+            assert!(
+                text.contains(expected_text),
+                "{page} lacks {expected_text}: {text}"
+            );
         }
     }
     let output = glimpse(folder.path(), &["man", "absent"], &[]).await;
@@ -346,14 +349,14 @@ async fn help_and_version_are_told_and_wrong_usage_ends_with_2() {
     let version = with_config("", &["--version"], &[]).await;
     assert_eq!(version.code, Some(0));
     assert!(version.stdout.starts_with("glimpse "), "{}", version.stdout);
-    for words in [
+    for args in [
         &["sreve"][..],
         &["serve", "--cofnig", "x"],
         &["check", "-o", "xml"],
     ] {
-        let output = with_config("", words, &[]).await;
-        assert_eq!(output.code, Some(2), "{words:?}");
-        assert!(!output.stderr.is_empty(), "{words:?}");
+        let output = with_config("", args, &[]).await;
+        assert_eq!(output.code, Some(2), "{args:?}");
+        assert!(!output.stderr.is_empty(), "{args:?}");
     }
 }
 
@@ -367,15 +370,15 @@ async fn serve_refuses_what_check_refuses() {
         .start_expecting_failure()
         .await;
     assert_eq!((checked.code, refusal.code), (Some(2), Some(2)));
-    let (_, words) = checked
+    let (_, expected_text) = checked
         .stdout
         .trim()
         .split_once("limits.reserve_step")
         .unwrap();
-    let words = words.lines().next().unwrap();
+    let expected_text = expected_text.lines().next().unwrap();
     assert!(
-        refusal.output.contains(words),
-        "{words}: {}",
+        refusal.output.contains(expected_text),
+        "{expected_text}: {}",
         refusal.output
     );
 }

@@ -27,14 +27,14 @@ fn assert_fails(output: &Output, code: i32, message: &str) {
 /// Runs a command with `--endpoint` and without a configuration file.
 async fn at(endpoint: &str, line: &str) -> Output {
     let folder = tempfile::tempdir().unwrap();
-    let words = Vec::from_iter(line.split(' ').chain(["--endpoint", endpoint]));
-    glimpse(folder.path(), &words, &[]).await
+    let args = Vec::from_iter(line.split(' ').chain(["--endpoint", endpoint]));
+    glimpse(folder.path(), &args, &[]).await
 }
 
 /// Runs a command with the node's configuration and `-o json`.
 async fn with_json(node: &Node, line: &str) -> Output {
-    let words = Vec::from_iter(line.split(' ').chain(["-o", "json"]));
-    node.command(&words).await
+    let args = Vec::from_iter(line.split(' ').chain(["-o", "json"]));
+    node.command(&args).await
 }
 
 fn api_url(node: &Node) -> String {
@@ -122,8 +122,8 @@ async fn an_endpoint_of_the_wrong_listener_is_a_usage_error() {
         assert_fails(&at(&url, line).await, 2, "is an admin listener");
     }
     let folder = tempfile::tempdir().unwrap();
-    let words = ["edge", "prefetch", "--all", "--edge", &url];
-    let output = glimpse(folder.path(), &words, &[]).await;
+    let args = ["edge", "prefetch", "--all", "--edge", &url];
+    let output = glimpse(folder.path(), &args, &[]).await;
     assert_fails(&output, 2, "is an admin listener");
     for wrong in [
         url.replace("http://", ""),
@@ -212,9 +212,9 @@ async fn commands_that_write_files_print_one_json_document() {
     let line = format!(
         "edge up --no-start -o json --upstream {upstream} --listen 127.0.0.1:{api} --admin-listen 127.0.0.1:{admin}"
     );
-    let words = Vec::from_iter(line.split(' '));
+    let args = Vec::from_iter(line.split(' '));
     for is_new in [true, false] {
-        let report = document(&glimpse(folder.path(), &words, &[]).await);
+        let report = document(&glimpse(folder.path(), &args, &[]).await);
         assert_eq!(report["written"], is_new);
         assert_eq!(report["upstream"], upstream);
     }

@@ -4,17 +4,24 @@ use glimpse_tests::{Node, Setup, eventually};
 use serde_json::{Value, json};
 
 async fn doctor(node: &Node) -> (Option<i32>, Value) {
-    let told = node.command(&["doctor", "-o", "json"]).await;
-    (told.code, serde_json::from_str(&told.stdout).unwrap())
+    let output = node.command(&["doctor", "-o", "json"]).await;
+    (output.code, serde_json::from_str(&output.stdout).unwrap())
 }
 
 #[tokio::test]
 async fn a_sound_node_is_well_whatever_the_advice_and_one_that_is_gone_is_not() {
     let mut node = Node::start().await;
     node.client().create_active(json!({}), "data").await;
-    let (code, told) = doctor(&node).await;
-    assert_eq!((code, &told["well"]), (Some(0), &json!(true)), "{told}");
-    assert_ne!(told["checks"]["configuration"]["found"], 0, "{told}");
+    let (code, reported) = doctor(&node).await;
+    assert_eq!(
+        (code, &reported["well"]),
+        (Some(0), &json!(true)),
+        "{reported}"
+    );
+    assert_ne!(
+        reported["checks"]["configuration"]["found"], 0,
+        "{reported}"
+    );
 
     let wrong = node.command(&["doctor", "teeth"]).await;
     assert!(
@@ -42,17 +49,25 @@ async fn what_is_held_up_or_was_given_up_is_told_with_its_remedy() {
         (doctor(&node).await.1["checks"]["cache"]["found"] == 1).then_some(())
     })
     .await;
-    let told = node.command(&["doctor", "workers", "cache"]).await;
-    assert_eq!(told.code, Some(1));
-    for words in [
+    let output = node.command(&["doctor", "workers", "cache"]).await;
+    assert_eq!(output.code, Some(1));
+    for expected_text in [
         "workers: 2 problems",
         "glimpse worker resume importer",
         "glimpse worker set cleaner dry_run=",
         &format!("image {id}  was not fetched"),
     ] {
-        assert!(told.stdout.contains(words), "{words}: {}", told.stdout);
+        assert!(
+            output.stdout.contains(expected_text),
+            "{expected_text}: {}",
+            output.stdout
+        );
     }
-    assert!(!told.stdout.contains("configuration"), "{}", told.stdout);
+    assert!(
+        !output.stdout.contains("configuration"),
+        "{}",
+        output.stdout
+    );
 }
 
 #[tokio::test]
@@ -69,9 +84,9 @@ async fn a_copy_that_the_audit_has_found_rotten_is_wrong_until_it_is_found_sound
     for (data, code) in [("date", 1), ("data", 0)] {
         std::fs::write(file, data).unwrap();
         node.audit().await;
-        let told = node.command(&["doctor", "audit"]).await;
-        let seen = (told.code, told.stdout.contains(&id));
-        assert_eq!(seen, (Some(code), code == 1), "{}", told.stdout);
+        let output = node.command(&["doctor", "audit"]).await;
+        let seen = (output.code, output.stdout.contains(&id));
+        assert_eq!(seen, (Some(code), code == 1), "{}", output.stdout);
     }
 }
 
@@ -92,16 +107,16 @@ async fn a_store_that_is_away_and_a_worker_that_fails_are_wrong() {
     let queue = node.client().call("PUT", &format!("/v2/cache/{id}"));
     queue.send().await.expect(202);
     eventually("both are told", async || {
-        let told = node.command(&["doctor", "node", "workers"]).await;
-        let words = [
+        let output = node.command(&["doctor", "node", "workers"]).await;
+        let expected_text = [
             "node: 1 problem",
             "store \"bucket\"",
             "worker prefetcher",
             "times in a row",
         ];
-        words
+        expected_text
             .iter()
-            .all(|words| told.stdout.contains(words))
+            .all(|expected_text| output.stdout.contains(expected_text))
             .then_some(())
     })
     .await;

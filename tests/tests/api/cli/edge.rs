@@ -28,11 +28,11 @@ async fn start_edge(upstream: &Node) -> Node {
 }
 
 #[track_caller]
-fn assert_exit(output: Output, code: i32, told: &str) -> Output {
+fn assert_exit(output: Output, code: i32, reported: &str) -> Output {
     assert_eq!(output.code, Some(code), "{output:?}");
     assert!(
-        output.stdout.contains(told) || output.stderr.contains(told),
-        "{told}: {output:?}"
+        output.stdout.contains(reported) || output.stderr.contains(reported),
+        "{reported}: {output:?}"
     );
     output
 }
@@ -68,8 +68,8 @@ impl Host {
     }
 
     async fn write(&self, more: &[&str]) -> Output {
-        let words = self.words(&[more, &["--no-start"]].concat());
-        glimpse(self.folder.path(), &words, &[]).await
+        let args = self.words(&[more, &["--no-start"]].concat());
+        glimpse(self.folder.path(), &args, &[]).await
     }
 
     async fn start(&self, more: &[&str]) -> (Child, Client) {
@@ -84,8 +84,8 @@ impl Host {
     }
 
     async fn status(&self) -> Option<Value> {
-        let words = ["edge", "status", "-o", "json"];
-        let output = glimpse(self.folder.path(), &words, &[]).await;
+        let args = ["edge", "status", "-o", "json"];
+        let output = glimpse(self.folder.path(), &args, &[]).await;
         (output.code == Some(0)).then(|| json_of(output, 0)["edge"].take())
     }
 
@@ -99,7 +99,7 @@ async fn up_writes_nothing_unless_both_ends_will_do_and_never_replaces_another_c
     let plain = Setup::new().set("api.chunks", false);
     let (mut upstream, plain) = tokio::join!(Node::start(), plain.start());
     let (host, ours) = (Host::new(), url(&upstream));
-    for (more, code, told) in [
+    for (more, code, reported) in [
         (
             &["--upstream", "images.example.org"][..],
             2,
@@ -121,7 +121,7 @@ async fn up_writes_nothing_unless_both_ends_will_do_and_never_replaces_another_c
             "node.data_dir",
         ),
     ] {
-        assert_exit(host.write(more).await, code, told);
+        assert_exit(host.write(more).await, code, reported);
     }
     let taken = std::net::TcpListener::bind(&host.listen).unwrap();
     assert_exit(host.write(&["--upstream", &ours]).await, 1, "api.listen");
@@ -171,7 +171,7 @@ async fn edges_that_came_up_with_one_authority_are_a_site() {
         .await;
     let (ours, authority) = (url(&upstream), shared.path().join("ca"));
     let (hosts, peers) = ([Host::new(), Host::new()], [address(), address()]);
-    let words = |number: usize| {
+    let args = |number: usize| {
         let site = [
             "--site-listen",
             &peers[number],
@@ -191,7 +191,7 @@ async fn edges_that_came_up_with_one_authority_are_a_site() {
         ]
         .concat()
     };
-    let (first, second) = (words(0), words(1));
+    let (first, second) = (args(0), args(1));
     let edges = tokio::join!(hosts[0].start(&first), hosts[1].start(&second));
     let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
     assert_eq!(mode(&authority.join("ca.key")), 0o600);
@@ -233,7 +233,7 @@ async fn an_authority_made_elsewhere_is_taken_if_its_key_is_its_own() {
     let cert = params.self_signed(&key).unwrap().pem();
     let put = |name: &str, text: &str| std::fs::write(host.folder.path().join(name), text).unwrap();
     let (ours, listen) = (url(&upstream), address());
-    let words = [
+    let args = [
         "--upstream",
         &ours,
         "--site-listen",
@@ -243,12 +243,12 @@ async fn an_authority_made_elsewhere_is_taken_if_its_key_is_its_own() {
     ];
     put("ca.pem", &cert);
     put("ca.key", &other.serialize_pem());
-    assert_exit(host.write(&words).await, 1, "are not a valid CA");
+    assert_exit(host.write(&args).await, 1, "are not a valid CA");
     put("ca.key", &key.serialize_pem());
-    assert_exit(host.write(&words).await, 0, "issued");
+    assert_exit(host.write(&args).await, 0, "issued");
     assert_eq!(host.file("glimpse-edge.ca.pem"), Some(cert));
     put("ca.pem", &params.self_signed(&other).unwrap().pem());
-    assert_exit(host.write(&words).await, 1, "issued by a CA other than");
+    assert_exit(host.write(&args).await, 1, "issued by a CA other than");
 }
 
 #[tokio::test]
@@ -314,7 +314,7 @@ async fn prefetch_fills_each_edge_with_what_matches_and_reports_those_that_fail(
         url(&edges.1),
         url(&upstream),
     ];
-    let mut words = vec![
+    let mut args = vec![
         "edge",
         "prefetch",
         "named",
@@ -323,9 +323,9 @@ async fn prefetch_fills_each_edge_with_what_matches_and_reports_those_that_fail(
         "-o",
         "json",
     ];
-    words.extend(["--rate", "100MiB", "--at", "2020-01-01T00:00Z"]);
-    words.extend(urls.iter().flat_map(|url| ["--edge", url]));
-    let report = json_of(glimpse(upstream.folder(), &words, &[]).await, 1);
+    args.extend(["--rate", "100MiB", "--at", "2020-01-01T00:00Z"]);
+    args.extend(urls.iter().flat_map(|url| ["--edge", url]));
+    let report = json_of(glimpse(upstream.folder(), &args, &[]).await, 1);
     let rows = report.as_array().unwrap();
     let results: Vec<_> = rows
         .iter()
@@ -343,9 +343,9 @@ async fn prefetch_fills_each_edge_with_what_matches_and_reports_those_that_fail(
     assert!(rows[6]["cause"].as_str().unwrap().contains("--edge"));
     for edge in [&edges.0, &edges.1] {
         for (id, is_held) in ids.iter().zip([true, true, false]) {
-            let answer = edge.client().download(id).await.expect(200);
+            let response = edge.client().download(id).await.expect(200);
             assert_eq!(
-                answer
+                response
                     .header("cache-status")
                     .unwrap()
                     .ends_with("edge; hit"),
@@ -366,7 +366,7 @@ async fn a_new_image_that_matches_arrives_by_itself() {
     let upstream = Node::start().await;
     let (edge, client) = (start_edge(&upstream).await, upstream.client());
     let (report, ours) = (edge.folder().join("report"), url(&edge));
-    let words = [
+    let args = [
         "edge",
         "prefetch",
         "--property",
@@ -375,7 +375,7 @@ async fn a_new_image_that_matches_arrives_by_itself() {
         "--edge",
         &ours,
     ];
-    let mut following = command(edge.folder(), &words, &[]);
+    let mut following = command(edge.folder(), &args, &[]);
     let _following = following
         .stdout(std::fs::File::create(&report).unwrap())
         .spawn()
@@ -391,9 +391,9 @@ async fn a_new_image_that_matches_arrives_by_itself() {
                 .then_some(())
         })
         .await;
-        let answer = edge.client().download(&id).await.expect(200);
+        let response = edge.client().download(&id).await.expect(200);
         assert!(
-            answer
+            response
                 .header("cache-status")
                 .unwrap()
                 .ends_with("edge; hit")
@@ -470,7 +470,7 @@ async fn a_prefetch_waits_for_its_time_and_keeps_to_its_rate() {
         .create_active(json!({}), random_bytes(3 * MIB, 1))
         .await;
     let at = jiff::Timestamp::now() + jiff::SignedDuration::from_secs(3);
-    let words = [
+    let args = [
         "edge",
         "prefetch",
         &id,
@@ -479,10 +479,10 @@ async fn a_prefetch_waits_for_its_time_and_keeps_to_its_rate() {
         "--rate",
         "1MiB",
     ];
-    let told = assert_exit(edge.command(&words).await, 0, "cached");
+    let reported = assert_exit(edge.command(&args).await, 0, "cached");
     assert!(
         jiff::Timestamp::now() >= at + jiff::SignedDuration::from_secs(2)
-            && told.stderr.contains("waiting until"),
-        "{told:?}"
+            && reported.stderr.contains("waiting until"),
+        "{reported:?}"
     );
 }

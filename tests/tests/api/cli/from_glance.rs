@@ -8,12 +8,12 @@ use toml::Table;
 
 /// Writes the files into `folder`, converts them, and saves the result there as `glimpse.toml`.
 async fn convert(folder: &Path, files: &[(&str, &str)], environment: &[(&str, &str)]) -> Output {
-    let mut words = vec!["config", "from-glance"];
+    let mut args = vec!["config", "from-glance"];
     for (name, text) in files {
         std::fs::write(folder.join(name), text).unwrap();
-        words.push(name);
+        args.push(name);
     }
-    let output = glimpse(folder, &words, environment).await;
+    let output = glimpse(folder, &args, environment).await;
     std::fs::write(folder.join("glimpse.toml"), &output.stdout).unwrap();
     output
 }
@@ -111,8 +111,8 @@ async fn json_output_has_the_configuration_and_the_report() {
     let text = format!("{SMALL}[DEFAULT]\nca_file = /ca.pem\nworkers = 8\n");
     let environment = [("OS_DEFAULT__BIND_PORT", "8888")];
     let plain = convert(folder.path(), &[("glance-api.conf", &text)], &environment).await;
-    let words = ["config", "from-glance", "glance-api.conf", "-o", "json"];
-    let output = glimpse(folder.path(), &words, &environment).await;
+    let args = ["config", "from-glance", "glance-api.conf", "-o", "json"];
+    let output = glimpse(folder.path(), &args, &environment).await;
     assert_eq!((output.code, output.stderr.as_str()), (Some(3), ""));
     let document: serde_json::Value = serde_json::from_str(&output.stdout).unwrap();
     assert_eq!(document["configuration"], plain.stdout);
@@ -164,8 +164,8 @@ async fn stores_on_servers_make_a_node_that_offers_them() {
     assert_eq!(table["stores"][1]["default"].as_bool(), Some(true));
     assert_eq!(table["stores"][3]["swift"]["user"].as_str(), Some("p:two"));
     let node = Setup::from_toml(folder, &output.stdout).start().await;
-    let made = node.client().create(json!({})).await.expect(201);
-    assert_eq!(made.header("openstack-image-store-ids"), Some("a,b,c,d"));
+    let created = node.client().create(json!({})).await.expect(201);
+    assert_eq!(created.header("openstack-image-store-ids"), Some("a,b,c,d"));
 }
 
 /// Converts the configuration of a complete deployment, with several stores, Keystone, caching, import and a policy
@@ -218,8 +218,8 @@ async fn the_file_of_a_deployment_makes_a_node_that_starts() {
     assert_eq!(formats.last().unwrap().as_str(), Some("gpt"));
     let node = Setup::from_toml(folder, &output.stdout).start().await;
     let refused = node.client().get("/v2/images").await.expect(401);
-    let told = refused.header("www-authenticate").unwrap();
-    assert_eq!(told, "Keystone uri=\"http://127.0.0.1:5000\"");
+    let reported = refused.header("www-authenticate").unwrap();
+    assert_eq!(reported, "Keystone uri=\"http://127.0.0.1:5000\"");
     node.client().get("/healthcheck").await.expect(200);
 }
 
@@ -234,8 +234,8 @@ async fn convert_with(
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(path, text).unwrap();
     }
-    let words = [&["config", "from-glance"][..], arguments].concat();
-    let output = glimpse(folder, &words, &[]).await;
+    let args = [&["config", "from-glance"][..], arguments].concat();
+    let output = glimpse(folder, &args, &[]).await;
     (output.stdout.parse().unwrap(), output)
 }
 
@@ -268,8 +268,8 @@ async fn drop_in_files_override_the_main_file_in_the_order_of_their_names() {
         ("glance-api.conf site/site.conf glance-api.conf.d", 9),
         ("glance-api.conf glance-api.conf.d site/site.conf", 5),
     ] {
-        let words: Vec<&str> = arguments.split(' ').collect();
-        let (table, output) = convert_with(folder.path(), &files, &words).await;
+        let args: Vec<&str> = arguments.split(' ').collect();
+        let (table, output) = convert_with(folder.path(), &files, &args).await;
         assert_eq!(output.code, Some(0), "{}", output.stderr);
         let limits = &table["limits"];
         assert_eq!(
@@ -322,7 +322,7 @@ async fn the_database_and_its_key_are_carried_on_request() {
     assert!(!table.contains_key("registry"));
     assert_eq!(table["api"]["name_match"].as_str(), Some("mysql"));
 
-    let words = [
+    let args = [
         "glance-api.conf",
         "--with-database",
         "--encryption-key-file",
@@ -330,7 +330,7 @@ async fn the_database_and_its_key_are_carried_on_request() {
     ];
     let key = folder.path().join("key");
     for _ in 0..2 {
-        let (table, output) = convert_with(folder.path(), &files, &words).await;
+        let (table, output) = convert_with(folder.path(), &files, &args).await;
         assert_eq!(output.code, Some(0), "{}", output.stderr);
         assert!(!output.stderr.contains("hunter2"), "{}", output.stderr);
         let registry = &table["registry"];
@@ -342,7 +342,7 @@ async fn the_database_and_its_key_are_carried_on_request() {
     }
 
     std::fs::write(&key, "another").unwrap();
-    let (_, output) = convert_with(folder.path(), &files, &words).await;
+    let (_, output) = convert_with(folder.path(), &files, &args).await;
     assert_eq!(output.code, Some(3), "{}", output.stderr);
     assert_eq!(std::fs::read_to_string(&key).unwrap(), "another");
 }
@@ -460,8 +460,8 @@ async fn a_database_url_is_carried_with_any_password_and_without_an_option_file(
          ?read_default_file=/etc/my.cnf&charset=utf8&read_default_group=g\n"
     );
     let files = [("glance-api.conf", text.as_str())];
-    let words = ["--with-database", "glance-api.conf"];
-    let (table, output) = convert_with(folder.path(), &files, &words).await;
+    let args = ["--with-database", "glance-api.conf"];
+    let (table, output) = convert_with(folder.path(), &files, &args).await;
     let url = "mysql+pymysql://glance:12%2Fhunter2%3Fa%23@127.0.0.1:1/glance?charset=utf8";
     assert_eq!(table["registry"]["url"].as_str(), Some(url));
     for name in ["read_default_file", "read_default_group"] {

@@ -36,14 +36,14 @@ impl ImageCli {
         self.folder.path().join(name)
     }
 
-    async fn run(&self, words: &[&str]) -> Output {
+    async fn run(&self, args: &[&str]) -> Output {
         let url = format!("http://{}", self.node.address());
-        self.run_at(&url, words).await
+        self.run_at(&url, args).await
     }
 
     /// Runs a command against the API at `url`.
-    async fn run_at(&self, url: &str, words: &[&str]) -> Output {
-        glimpse(self.folder.path(), words, &self.environment(url)).await
+    async fn run_at(&self, url: &str, args: &[&str]) -> Output {
+        glimpse(self.folder.path(), args, &self.environment(url)).await
     }
 
     fn environment<'a>(&'a self, url: &'a str) -> [(&'a str, &'a str); 3] {
@@ -57,8 +57,8 @@ impl ImageCli {
     }
 
     /// Runs a command that must succeed and returns its JSON output.
-    async fn json_output(&self, words: &[&str]) -> Value {
-        json_output(&self.run(&[words, &["-o", "json"]].concat()).await)
+    async fn json_output(&self, args: &[&str]) -> Value {
+        json_output(&self.run(&[args, &["-o", "json"]].concat()).await)
     }
 }
 
@@ -74,10 +74,13 @@ fn json_output(output: &Output) -> Value {
         .unwrap_or_else(|error| panic!("{error}: {}", output.stdout))
 }
 
-fn assert_fails(output: &Output, code: i32, words: &str) {
+fn assert_fails(output: &Output, code: i32, expected_text: &str) {
     let all = format!("{}{}", output.stdout, output.stderr);
     assert_eq!(output.code, Some(code), "{all}");
-    assert!(all.contains(words), "{words} is not in {all}");
+    assert!(
+        all.contains(expected_text),
+        "{expected_text} is not in {all}"
+    );
 }
 
 fn names(list: &Value) -> Vec<&str> {
@@ -87,10 +90,10 @@ fn names(list: &Value) -> Vec<&str> {
 
 #[tokio::test]
 async fn a_file_becomes_an_image_and_a_file_again() {
-    let desk = ImageCli::new().await;
+    let cli = ImageCli::new().await;
     let data = random_bytes(5 * MIB + 7, 1);
-    fs::write(desk.path("debian-13.raw"), &data).unwrap();
-    let image = desk
+    fs::write(cli.path("debian-13.raw"), &data).unwrap();
+    let image = cli
         .json_output(&[
             "image",
             "upload",
@@ -117,56 +120,55 @@ async fn a_file_becomes_an_image_and_a_file_again() {
     assert_eq!(image["os_hash_value"], sha512_hex(&data));
     let id = image["id"].as_str().unwrap();
     assert_eq!(
-        desk.json_output(&["image", "show", "debian-13"]).await["id"],
+        cli.json_output(&["image", "show", "debian-13"]).await["id"],
         id
     );
 
-    let told = desk
+    let reported = cli
         .json_output(&["image", "download", "debian-13", "copy"])
         .await;
     assert_eq!(
-        told,
+        reported,
         json!({"image": id, "file": "copy", "size": data.len()})
     );
-    assert!(fs::read(desk.path("copy")).unwrap() == data);
-    fs::write(desk.path("copy"), "mine").unwrap();
+    assert!(fs::read(cli.path("copy")).unwrap() == data);
+    fs::write(cli.path("copy"), "mine").unwrap();
     assert_fails(
-        &desk.run(&["image", "download", id, "copy"]).await,
+        &cli.run(&["image", "download", id, "copy"]).await,
         1,
         "--force",
     );
-    assert_eq!(fs::read(desk.path("copy")).unwrap(), b"mine");
+    assert_eq!(fs::read(cli.path("copy")).unwrap(), b"mine");
     assert_fails(
-        &desk
-            .run(&["image", "download", id, "/dev/null", "--force"])
+        &cli.run(&["image", "download", id, "/dev/null", "--force"])
             .await,
         2,
         "not a regular file",
     );
-    desk.json_output(&["image", "download", id, "copy", "--force"])
+    cli.json_output(&["image", "download", id, "copy", "--force"])
         .await;
-    assert!(fs::read(desk.path("copy")).unwrap() == data);
-    let piped = fs::File::create(desk.path("piped")).unwrap();
-    let url = format!("http://{}", desk.node.address());
-    let words = ["image", "download", id, "-", "--endpoint", &url];
-    let mut piping = command(desk.folder.path(), &words, &[]);
+    assert!(fs::read(cli.path("copy")).unwrap() == data);
+    let piped = fs::File::create(cli.path("piped")).unwrap();
+    let url = format!("http://{}", cli.node.address());
+    let args = ["image", "download", id, "-", "--endpoint", &url];
+    let mut piping = command(cli.folder.path(), &args, &[]);
     assert!(piping.stdout(piped).status().await.unwrap().success());
-    assert!(fs::read(desk.path("piped")).unwrap() == data);
+    assert!(fs::read(cli.path("piped")).unwrap() == data);
     // No partial files are left behind.
-    assert_eq!(fs::read_dir(desk.folder.path()).unwrap().count(), 3);
+    assert_eq!(fs::read_dir(cli.folder.path()).unwrap().count(), 3);
 }
 
 #[tokio::test]
 async fn standard_input_fills_an_image_that_is_there() {
-    let desk = ImageCli::from_setup(Setup::new().add_file_store("b")).await;
-    let made = desk
+    let cli = ImageCli::from_setup(Setup::new().add_file_store("b")).await;
+    let created = cli
         .json_output(&["image", "create", "--name", "later", "--disk-format", "raw"])
         .await;
-    assert_eq!(made["status"], "queued");
+    assert_eq!(created["status"], "queued");
     let data = random_bytes(3 * MIB, 2);
-    fs::write(desk.path("data"), &data).unwrap();
-    let url = format!("http://{}", desk.node.address());
-    let words = [
+    fs::write(cli.path("data"), &data).unwrap();
+    let url = format!("http://{}", cli.node.address());
+    let args = [
         "image",
         "upload",
         "-",
@@ -180,14 +182,17 @@ async fn standard_input_fills_an_image_that_is_there() {
         &url,
     ];
     let run = async || {
-        let input = fs::File::open(desk.path("data")).unwrap();
-        let mut upload = command(desk.folder.path(), &words, &[]);
+        let input = fs::File::open(cli.path("data")).unwrap();
+        let mut upload = command(cli.folder.path(), &args, &[]);
         upload.stdin(input).output().await.unwrap()
     };
     let output = run().await;
     assert!(output.status.success(), "{output:?}");
     let image: Value = serde_json::from_slice(&output.stdout).unwrap();
-    assert_eq!((&image["id"], &image["stores"]), (&made["id"], &json!("b")));
+    assert_eq!(
+        (&image["id"], &image["stores"]),
+        (&created["id"], &json!("b"))
+    );
     assert_eq!(image["os_hash_value"], sha512_hex(&data));
     // A second upload is refused, and the failed attempt does not delete the image.
     let again = run().await;
@@ -197,32 +202,32 @@ async fn standard_input_fills_an_image_that_is_there() {
         "{again:?}"
     );
     assert_eq!(
-        desk.json_output(&["image", "show", "later"]).await["status"],
+        cli.json_output(&["image", "show", "later"]).await["status"],
         "active"
     );
 }
 
 #[tokio::test]
 async fn a_refused_upload_says_what_the_server_says_and_leaves_no_image() {
-    let desk = ImageCli::new().await;
-    fs::write(desk.path("bad.qcow2"), samples::qcow2_with_backing_file()).unwrap();
+    let cli = ImageCli::new().await;
+    fs::write(cli.path("bad.qcow2"), samples::qcow2_with_backing_file()).unwrap();
     assert_fails(
-        &desk.run(&["image", "upload", "bad.qcow2"]).await,
+        &cli.run(&["image", "upload", "bad.qcow2"]).await,
         1,
         "415 Unsupported Media Type: ",
     );
     assert_fails(
-        &desk.run(&["image", "upload", "absent.raw"]).await,
+        &cli.run(&["image", "upload", "absent.raw"]).await,
         1,
         "absent.raw: No such file",
     );
-    fs::write(desk.path("disk"), "data").unwrap();
+    fs::write(cli.path("disk"), "data").unwrap();
     assert_fails(
-        &desk.run(&["image", "upload", "disk"]).await,
+        &cli.run(&["image", "upload", "disk"]).await,
         2,
         "--disk-format",
     );
-    let words = [
+    let args = [
         "image",
         "upload",
         "disk",
@@ -231,28 +236,28 @@ async fn a_refused_upload_says_what_the_server_says_and_leaves_no_image() {
         "--store",
         "nowhere",
     ];
-    assert_fails(&desk.run(&words).await, 1, "nowhere");
+    assert_fails(&cli.run(&args).await, 1, "nowhere");
     // The file is larger than the socket buffers, so the rejection arrives while data is still being sent.
     let mut large = samples::qcow2_with_backing_file();
     large.resize(64 * MIB, 0);
-    fs::write(desk.path("large.qcow2"), large).unwrap();
+    fs::write(cli.path("large.qcow2"), large).unwrap();
     assert_fails(
-        &desk.run(&["image", "upload", "large.qcow2"]).await,
+        &cli.run(&["image", "upload", "large.qcow2"]).await,
         1,
         "415 Unsupported Media Type: ",
     );
-    assert_eq!(desk.json_output(&["image", "list"]).await, json!([]));
+    assert_eq!(cli.json_output(&["image", "list"]).await, json!([]));
 }
 
 #[tokio::test]
 async fn lists_are_whole_filtered_and_cut_where_that_is_asked_for() {
-    let desk = ImageCli::from_setup(
+    let cli = ImageCli::from_setup(
         Setup::new()
             .set("limits.api_limit_max", 2)
             .set("limits.limit_param_default", 2),
     )
     .await;
-    let client = desk.node.client();
+    let client = cli.node.client();
     for n in 0..5 {
         let tags = if n % 2 == 0 {
             json!(["even", "n"])
@@ -265,10 +270,7 @@ async fn lists_are_whole_filtered_and_cut_where_that_is_asked_for() {
     client
         .create_active(json!({"name": "eq:odd, name", "visibility": "public"}), "x")
         .await;
-    let list = async |words: &[&str]| {
-        desk.json_output(&[&["image", "list"], words].concat())
-            .await
-    };
+    let list = async |args: &[&str]| cli.json_output(&[&["image", "list"], args].concat()).await;
     let all = list(&[]).await;
     assert_eq!(names(&all), ["eq:odd, name", "i4", "i3", "i2", "i1", "i0"]);
     assert_eq!(
@@ -301,16 +303,16 @@ async fn lists_are_whole_filtered_and_cut_where_that_is_asked_for() {
         ["eq:odd, name", "i0"]
     );
     assert_fails(
-        &desk.run(&["image", "list", "--visibility", "x"]).await,
+        &cli.run(&["image", "list", "--visibility", "x"]).await,
         1,
         "400 Bad Request: ",
     );
     assert_fails(
-        &desk.run(&["image", "list", "--property", "x"]).await,
+        &cli.run(&["image", "list", "--property", "x"]).await,
         2,
         "NAME=VALUE",
     );
-    let table = desk.run(&["image", "list", "--limit", "1"]).await;
+    let table = cli.run(&["image", "list", "--limit", "1"]).await;
     let rows: Vec<&str> = table.stdout.lines().collect();
     assert!(rows[0].starts_with("ID ") && rows.len() == 2, "{rows:?}");
     assert!(rows[1].contains("eq:odd, name  active"), "{rows:?}");
@@ -318,8 +320,8 @@ async fn lists_are_whole_filtered_and_cut_where_that_is_asked_for() {
 
 #[tokio::test]
 async fn names_stand_for_ids_unless_several_images_have_them() {
-    let desk = ImageCli::new().await;
-    let client = desk.node.client();
+    let cli = ImageCli::new().await;
+    let client = cli.node.client();
     let one = client.create_queued(json!({"name": "twin"})).await;
     let two = client.create_queued(json!({"name": "twin"})).await;
     client
@@ -327,21 +329,21 @@ async fn names_stand_for_ids_unless_several_images_have_them() {
         .await;
     // An image name chosen by another user must not send escape sequences to the operator's terminal.
     client.create_queued(json!({"name": "\u{1b}[31mred"})).await;
-    let listed = desk.run(&["image", "list"]).await;
+    let listed = cli.run(&["image", "list"]).await;
     assert!(!listed.stdout.contains('\u{1b}'), "{listed:?}");
     assert_eq!(
-        desk.json_output(&["image", "show", "hidden"]).await["os_hidden"],
+        cli.json_output(&["image", "show", "hidden"]).await["os_hidden"],
         true
     );
-    let told = desk.run(&["image", "show", "twin"]).await;
-    assert_fails(&told, 1, &one);
-    assert_fails(&told, 1, &two);
+    let reported = cli.run(&["image", "show", "twin"]).await;
+    assert_fails(&reported, 1, &one);
+    assert_fails(&reported, 1, &two);
     assert_fails(
-        &desk.run(&["image", "show", "nobody"]).await,
+        &cli.run(&["image", "show", "nobody"]).await,
         1,
         "no image nobody",
     );
-    let output = desk
+    let output = cli
         .run(&["image", "delete", "twin", &one, "nobody", "-o", "json"])
         .await;
     assert_eq!(output.code, Some(1));
@@ -353,106 +355,106 @@ async fn names_stand_for_ids_unless_several_images_have_them() {
         .map(|line| &line["result"])
         .collect();
     assert_eq!(results, ["failed", "deleted", "failed"]);
-    let told = desk.json_output(&["image", "delete", "twin"]).await;
-    assert_eq!(told, json!([{"asked": "twin", "result": "deleted"}]));
+    let reported = cli.json_output(&["image", "delete", "twin"]).await;
+    assert_eq!(reported, json!([{"asked": "twin", "result": "deleted"}]));
     client.show(&two).await.expect(404);
 }
 
 #[tokio::test]
 async fn a_download_that_is_cut_goes_on_from_there() {
-    let desk = ImageCli::new().await;
+    let cli = ImageCli::new().await;
     let data = random_bytes(24 * MIB, 3);
-    let id = desk
+    let id = cli
         .node
         .client()
         .create_active(json!({}), data.clone())
         .await;
     let after = 5 * MIB as u64;
-    let line = FaultProxy::start(desk.node.address(), Fault::Cut, after, 3).await;
-    let words = ["image", "download", &id, "copy"];
-    let output = desk.run_at(&line.url(), &words).await;
+    let proxy = FaultProxy::start(cli.node.address(), Fault::Cut, after, 3).await;
+    let args = ["image", "download", &id, "copy"];
+    let output = cli.run_at(&proxy.url(), &args).await;
     assert_eq!(output.code, Some(0), "{}", output.stderr);
-    assert!(fs::read(desk.path("copy")).unwrap() == data);
-    assert_eq!(line.faults_remaining(), 0);
+    assert!(fs::read(cli.path("copy")).unwrap() == data);
+    assert_eq!(proxy.faults_remaining(), 0);
     // Restarting from the beginning after each cut would have transferred 39 MiB.
     assert!(
-        line.bytes_forwarded() < 30 * MIB as u64,
+        proxy.bytes_forwarded() < 30 * MIB as u64,
         "{}",
-        line.bytes_forwarded()
+        proxy.bytes_forwarded()
     );
 
     // Kill a stalled download. The next run resumes it.
-    let line = FaultProxy::start(desk.node.address(), Fault::Stall, 16 * MIB as u64, 1).await;
-    let url = line.url();
-    let words = ["image", "download", &id, "second", "--endpoint", &url];
-    let mut first = command(desk.folder.path(), &words, &[]).spawn().unwrap();
-    let part = desk.path(&format!("second.{id}.part"));
+    let proxy = FaultProxy::start(cli.node.address(), Fault::Stall, 16 * MIB as u64, 1).await;
+    let url = proxy.url();
+    let args = ["image", "download", &id, "second", "--endpoint", &url];
+    let mut first = command(cli.folder.path(), &args, &[]).spawn().unwrap();
+    let part = cli.path(&format!("second.{id}.part"));
     eventually("most of it is there", async || {
         let there = fs::metadata(&part).map_or(0, |part| part.len());
         (there > 12 * MIB as u64).then_some(())
     })
     .await;
     assert_fails(
-        &glimpse(desk.folder.path(), &words, &[]).await,
+        &glimpse(cli.folder.path(), &args, &[]).await,
         1,
         "another command",
     );
     first.kill().await.unwrap();
-    let before = line.bytes_forwarded();
-    let output = glimpse(desk.folder.path(), &words, &[]).await;
+    let before = proxy.bytes_forwarded();
+    let output = glimpse(cli.folder.path(), &args, &[]).await;
     assert_eq!(output.code, Some(0), "{}", output.stderr);
-    assert!(fs::read(desk.path("second")).unwrap() == data);
-    assert!(line.bytes_forwarded() - before < 13 * MIB as u64);
+    assert!(fs::read(cli.path("second")).unwrap() == data);
+    assert!(proxy.bytes_forwarded() - before < 13 * MIB as u64);
 }
 
 #[tokio::test]
 async fn an_upload_that_is_cut_goes_on_from_there() {
-    let mut desk = ImageCli::new().await;
+    let mut cli = ImageCli::new().await;
     let data = random_bytes(24 * MIB, 7);
-    fs::write(desk.path("disk.raw"), &data).unwrap();
-    let line = FaultProxy::start(desk.node.address(), Fault::Cut, 5 * MIB as u64, 3).await;
-    let words = ["image", "upload", "disk.raw", "-o", "json"];
-    let image = json_output(&desk.run_at(&line.url(), &words).await);
+    fs::write(cli.path("disk.raw"), &data).unwrap();
+    let proxy = FaultProxy::start(cli.node.address(), Fault::Cut, 5 * MIB as u64, 3).await;
+    let args = ["image", "upload", "disk.raw", "-o", "json"];
+    let image = json_output(&cli.run_at(&proxy.url(), &args).await);
     assert_eq!(image["os_hash_value"], sha512_hex(&data));
-    assert_eq!(line.faults_remaining(), 0);
+    assert_eq!(proxy.faults_remaining(), 0);
     // Restarting from the beginning after each cut would have transferred 39 MiB.
     assert!(
-        line.bytes_forwarded() < 30 * MIB as u64,
+        proxy.bytes_forwarded() < 30 * MIB as u64,
         "{}",
-        line.bytes_forwarded()
+        proxy.bytes_forwarded()
     );
-    desk.json_output(&["image", "delete", "disk"]).await;
+    cli.json_output(&["image", "delete", "disk"]).await;
 
     // Kill a stalled upload. The next run resumes it with the same image.
-    let line = FaultProxy::start(desk.node.address(), Fault::Stall, 16 * MIB as u64, 1).await;
-    let url = line.url();
-    let mut first = command(desk.folder.path(), &words, &desk.environment(&url));
+    let proxy = FaultProxy::start(cli.node.address(), Fault::Stall, 16 * MIB as u64, 1).await;
+    let url = proxy.url();
+    let mut first = command(cli.folder.path(), &args, &cli.environment(&url));
     let mut first = first.spawn().unwrap();
     eventually("nothing more comes through", async || {
-        (line.faults_remaining() == 0).then_some(())
+        (proxy.faults_remaining() == 0).then_some(())
     })
     .await;
     first.kill().await.unwrap();
-    let before = line.bytes_forwarded();
-    let image = json_output(&desk.run_at(&url, &words).await);
+    let before = proxy.bytes_forwarded();
+    let image = json_output(&cli.run_at(&url, &args).await);
     assert_eq!(image["os_hash_value"], sha512_hex(&data));
-    assert!(line.bytes_forwarded() - before < 16 * MIB as u64);
-    assert_eq!(desk.node.client().list_all("").await.len(), 1);
+    assert!(proxy.bytes_forwarded() - before < 16 * MIB as u64);
+    assert_eq!(cli.node.client().list_all("").await.len(), 1);
     // Once the upload has finished, the same command creates a new image.
-    let again = json_output(&desk.run_at(&url, &words).await);
+    let again = json_output(&cli.run_at(&url, &args).await);
     assert_ne!(again["id"], image["id"]);
 
     // If the node is killed during the upload, it accepts the rest after restarting.
-    let line = FaultProxy::start(desk.node.address(), Fault::Stall, 16 * MIB as u64, 1).await;
-    let url = line.url();
-    let mut third = command(desk.folder.path(), &words, &desk.environment(&url));
+    let proxy = FaultProxy::start(cli.node.address(), Fault::Stall, 16 * MIB as u64, 1).await;
+    let url = proxy.url();
+    let mut third = command(cli.folder.path(), &args, &cli.environment(&url));
     let third = third.spawn().unwrap();
     eventually("nothing more comes through", async || {
-        (line.faults_remaining() == 0).then_some(())
+        (proxy.faults_remaining() == 0).then_some(())
     })
     .await;
-    desk.node.kill();
-    desk.node.restart().await;
+    cli.node.kill();
+    cli.node.restart().await;
     let output = third.wait_with_output().await.unwrap();
     assert!(output.status.success(), "{output:?}");
     let image: Value = serde_json::from_slice(&output.stdout).unwrap();
@@ -461,54 +463,54 @@ async fn an_upload_that_is_cut_goes_on_from_there() {
 
 #[tokio::test]
 async fn a_server_that_offers_no_resumable_uploads_takes_a_plain_one() {
-    let desk = ImageCli::new().await;
+    let cli = ImageCli::new().await;
     let data = random_bytes(3 * MIB, 8);
-    fs::write(desk.path("disk.raw"), &data).unwrap();
-    let line = FaultProxy::start(desk.node.address(), Fault::NoOptions, 0, 0).await;
-    let words = ["image", "upload", "disk.raw", "-o", "json"];
-    let image = json_output(&desk.run_at(&line.url(), &words).await);
+    fs::write(cli.path("disk.raw"), &data).unwrap();
+    let proxy = FaultProxy::start(cli.node.address(), Fault::NoOptions, 0, 0).await;
+    let args = ["image", "upload", "disk.raw", "-o", "json"];
+    let image = json_output(&cli.run_at(&proxy.url(), &args).await);
     assert_eq!(image["os_hash_value"], sha512_hex(&data));
     let id = image["id"].as_str().unwrap();
     let parts = format!("/v2/images/{id}/uploads/current");
-    desk.node.client().get(&parts).await.expect(404);
+    cli.node.client().get(&parts).await.expect(404);
 }
 
 #[tokio::test]
 async fn data_that_changes_on_its_way_is_no_download_and_no_upload() {
-    let desk = ImageCli::new().await;
+    let cli = ImageCli::new().await;
     let data = random_bytes(4 * MIB, 4);
-    let id = desk
+    let id = cli
         .node
         .client()
         .create_active(json!({}), data.clone())
         .await;
-    let flipping = || FaultProxy::start(desk.node.address(), Fault::Flip, MIB as u64, 1);
+    let flipping = || FaultProxy::start(cli.node.address(), Fault::Flip, MIB as u64, 1);
     let line = flipping().await;
-    let output = desk
+    let output = cli
         .run_at(&line.url(), &["image", "download", &id, "copy"])
         .await;
     assert_fails(&output, 1, &sha512_hex(&data));
-    assert_eq!(fs::read_dir(desk.folder.path()).unwrap().count(), 0);
-    fs::write(desk.path("disk.raw"), &data).unwrap();
+    assert_eq!(fs::read_dir(cli.folder.path()).unwrap().count(), 0);
+    fs::write(cli.path("disk.raw"), &data).unwrap();
     let line = flipping().await;
-    let output = desk
+    let output = cli
         .run_at(&line.url(), &["image", "upload", "disk.raw"])
         .await;
     assert_fails(&output, 1, &sha512_hex(&data));
-    assert_eq!(desk.node.client().list_all("").await, [id]);
+    assert_eq!(cli.node.client().list_all("").await, [id]);
 }
 
 #[tokio::test]
 async fn imports_come_from_the_web_from_a_file_and_from_another_store() {
-    let desk = ImageCli::from_setup(Setup::new().http_store("web").add_file_store("b")).await;
+    let cli = ImageCli::from_setup(Setup::new().http_store("web").add_file_store("b")).await;
     let data = random_bytes(3 * MIB, 5);
     let web = WebServer::serve(WebPage::new(data.clone())).await;
     for name in ["web", "file"] {
-        desk.json_output(&["image", "create", "--name", name, "--disk-format", "raw"])
+        cli.json_output(&["image", "create", "--name", name, "--disk-format", "raw"])
             .await;
     }
     let uri = web.url();
-    let image = desk
+    let image = cli
         .json_output(&["image", "import", "web", "--uri", &uri, "--wait"])
         .await;
     assert_eq!(
@@ -516,21 +518,21 @@ async fn imports_come_from_the_web_from_a_file_and_from_another_store() {
         (&json!("active"), &json!("local"))
     );
     assert_eq!(image["os_hash_value"], sha512_hex(&data));
-    let image = desk
+    let image = cli
         .json_output(&["image", "import", "web", "--stores", "b", "--wait"])
         .await;
     assert_eq!(image["stores"], "local,b");
-    fs::write(desk.path("data"), &data).unwrap();
-    let words = [
+    fs::write(cli.path("data"), &data).unwrap();
+    let args = [
         "image", "import", "file", "--file", "data", "--stores", "b,local", "--wait",
     ];
-    let image = desk.json_output(&words).await;
+    let image = cli.json_output(&args).await;
     assert_eq!(image["status"], "active");
     assert_eq!(image["os_hash_value"], sha512_hex(&data));
-    let tasks = desk.json_output(&["task", "list", "--image", "web"]).await;
+    let tasks = cli.json_output(&["task", "list", "--image", "web"]).await;
     assert_eq!(tasks.as_array().unwrap().len(), 2);
 
-    desk.json_output(&["image", "create", "--name", "gone", "--disk-format", "raw"])
+    cli.json_output(&["image", "create", "--name", "gone", "--disk-format", "raw"])
         .await;
     let gone = WebPage {
         status: Some(404),
@@ -538,55 +540,51 @@ async fn imports_come_from_the_web_from_a_file_and_from_another_store() {
     };
     let gone = WebServer::serve(gone).await;
     let uri = gone.url();
-    let words = ["image", "import", "gone", "--uri", &uri, "--wait"];
-    assert_fails(&desk.run(&words).await, 1, "404");
-    let words = ["image", "import", "gone", "--uri", "ftp://127.0.0.1/x"];
-    assert_fails(&desk.run(&words).await, 1, "400 Bad Request: ");
+    let args = ["image", "import", "gone", "--uri", &uri, "--wait"];
+    assert_fails(&cli.run(&args).await, 1, "404");
+    let args = ["image", "import", "gone", "--uri", "ftp://127.0.0.1/x"];
+    assert_fails(&cli.run(&args).await, 1, "400 Bad Request: ");
 }
 
 #[tokio::test]
 async fn tasks_are_listed_shown_and_cancelled() {
-    let desk = ImageCli::from_setup(Setup::new().http_store("web")).await;
+    let cli = ImageCli::from_setup(Setup::new().http_store("web")).await;
     let web = WebServer::serve(WebPage::new(random_bytes(4 * MIB, 6))).await;
     let address = format!("127.0.0.1:{}", web.port);
-    let line = FaultProxy::start(address, Fault::Stall, MIB as u64, 1).await;
-    let made = desk
+    let proxy = FaultProxy::start(address, Fault::Stall, MIB as u64, 1).await;
+    let created = cli
         .json_output(&["image", "create", "--name", "slow", "--disk-format", "raw"])
         .await;
-    let uri = format!("{}/image", line.url());
-    let task = desk
+    let uri = format!("{}/image", proxy.url());
+    let task = cli
         .json_output(&["image", "import", "slow", "--uri", &uri])
         .await;
     let id = task["id"].as_str().unwrap();
     assert_eq!(
-        desk.json_output(&["task", "show", id]).await["image_id"],
-        made["id"]
+        cli.json_output(&["task", "show", id]).await["image_id"],
+        created["id"]
     );
-    let listed = desk.json_output(&["task", "list"]).await;
+    let listed = cli.json_output(&["task", "list"]).await;
     assert_eq!(
         (listed.as_array().unwrap().len(), &listed[0]["id"]),
         (1, &task["id"])
     );
     assert_eq!(
-        desk.json_output(&["task", "list", "--status", "success"])
+        cli.json_output(&["task", "list", "--status", "success"])
             .await,
         json!([])
     );
-    let told = desk.json_output(&["task", "cancel", id]).await;
-    assert_eq!(told, json!([{"asked": id, "result": "cancelled"}]));
-    let ended = desk
+    let reported = cli.json_output(&["task", "cancel", id]).await;
+    assert_eq!(reported, json!([{"asked": id, "result": "cancelled"}]));
+    let ended = cli
         .node
         .client()
-        .wait_for_task(made["id"].as_str().unwrap())
+        .wait_for_task(created["id"].as_str().unwrap())
         .await;
     assert_eq!(ended["status"], "failure");
+    assert_fails(&cli.run(&["task", "cancel", id]).await, 1, "409 Conflict: ");
     assert_fails(
-        &desk.run(&["task", "cancel", id]).await,
-        1,
-        "409 Conflict: ",
-    );
-    assert_fails(
-        &desk.run(&["task", "show", "nobody"]).await,
+        &cli.run(&["task", "show", "nobody"]).await,
         1,
         "404 Not Found",
     );
@@ -594,10 +592,10 @@ async fn tasks_are_listed_shown_and_cancelled() {
 
 #[tokio::test]
 async fn what_is_asked_is_found_as_openstack_clients_find_it() {
-    let desk = ImageCli::new().await;
-    let folder = desk.folder.path();
+    let cli = ImageCli::new().await;
+    let folder = cli.folder.path();
     let home = folder.to_string_lossy().into_owned();
-    let url = format!("http://{}/v2/", desk.node.address());
+    let url = format!("http://{}/v2/", cli.node.address());
     let clouds = json!({"clouds": {
         "here": {"auth_type": "none", "auth": {"endpoint": url}},
         "away": {"auth_type": "none", "image_endpoint_override": "http://127.0.0.1:1"},
@@ -607,11 +605,11 @@ async fn what_is_asked_is_found_as_openstack_clients_find_it() {
         "short": {"auth": {"auth_url": "http://127.0.0.1:1", "username": "me"}},
     }});
     fs::write(folder.join("clouds.yaml"), clouds.to_string()).unwrap();
-    let run = async |words: &[&str], environment: &[(&str, &str)]| {
+    let run = async |args: &[&str], environment: &[(&str, &str)]| {
         let environment = [environment, &[("HOME", home.as_str())]].concat();
         glimpse(
             folder,
-            &[&["image", "list", "-o", "json"], words].concat(),
+            &[&["image", "list", "-o", "json"], args].concat(),
             &environment,
         )
         .await
@@ -624,13 +622,13 @@ async fn what_is_asked_is_found_as_openstack_clients_find_it() {
         json_output(&run(&[], &[("OS_CLOUD", "here")]).await),
         json!([])
     );
-    let config = desk.node.folder().join("glimpse.toml");
+    let config = cli.node.folder().join("glimpse.toml");
     let config = config.to_string_lossy();
     assert_eq!(
         json_output(&run(&["--config", &config], &[]).await),
         json!([])
     );
-    for (words, code, told) in [
+    for (args, code, reported) in [
         (&[][..], 2, "away, here, odd, short"),
         (&["--os-cloud", "none"], 2, "no cloud none"),
         (&["--os-cloud", "odd"], 2, "v3kerberos"),
@@ -651,19 +649,19 @@ async fn what_is_asked_is_found_as_openstack_clients_find_it() {
             "absent",
         ),
     ] {
-        assert_fails(&run(words, &[]).await, code, told);
+        assert_fails(&run(args, &[]).await, code, reported);
     }
 }
 
 #[tokio::test]
 async fn a_deleted_image_is_restored_by_its_id_while_its_data_is_kept() {
-    let desk = ImageCli::from_setup(Setup::new().set("workers.reaper.keep_deleted", "1h")).await;
-    let client = desk.node.client();
+    let cli = ImageCli::from_setup(Setup::new().set("workers.reaper.keep_deleted", "1h")).await;
+    let client = cli.node.client();
     let id = client.create_active(json!({}), "data").await;
-    assert_fails(&desk.run(&["image", "restore", &id]).await, 1, "failed");
+    assert_fails(&cli.run(&["image", "restore", &id]).await, 1, "failed");
     client.remove(&id).await.expect(204);
-    let told = desk.json_output(&["image", "restore", &id]).await;
-    assert_eq!(told, json!([{"asked": id, "result": "restored"}]));
+    let reported = cli.json_output(&["image", "restore", &id]).await;
+    assert_eq!(reported, json!([{"asked": id, "result": "restored"}]));
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
 }
 
@@ -671,8 +669,8 @@ async fn a_deleted_image_is_restored_by_its_id_while_its_data_is_kept() {
 async fn deleted_images_that_can_be_restored_are_listed_with_when_they_go_for_good() {
     let setup = Setup::new().set("workers.reaper.keep_deleted", "24h");
     let setup = setup.set("limits.limit_param_default", 2);
-    let desk = ImageCli::from_setup(setup.set("limits.api_limit_max", 2)).await;
-    let (client, mut ids) = (desk.node.client(), Vec::new());
+    let cli = ImageCli::from_setup(setup.set("limits.api_limit_max", 2)).await;
+    let (client, mut ids) = (cli.node.client(), Vec::new());
     for _ in 0..4 {
         let id = client.create_active(json!({"name": "old"}), "data").await;
         client.remove(&id).await.expect(204);
@@ -682,18 +680,18 @@ async fn deleted_images_that_can_be_restored_are_listed_with_when_they_go_for_go
         .post_action(&ids.remove(1), "restore")
         .await
         .expect(204);
-    let told = desk.json_output(&["image", "deleted"]).await;
+    let reported = cli.json_output(&["image", "deleted"]).await;
     let column = |key: &str| {
-        let images = told.as_array().unwrap().iter();
+        let images = reported.as_array().unwrap().iter();
         Vec::from_iter(images.map(|image| image[key].as_str().unwrap().to_owned()))
     };
     assert_eq!(column("id"), ids);
     let (deleted, until) = (&column("deleted_at")[0], &column("kept_until")[0]);
     assert!(
         deleted[..10] < until[..10] && deleted[10..] == until[10..],
-        "{told}"
+        "{reported}"
     );
-    let table = desk.run(&["image", "deleted"]).await.stdout;
+    let table = cli.run(&["image", "deleted"]).await.stdout;
     let row = table.lines().nth(1).unwrap_or_default();
     assert!(
         row.starts_with(&ids[0]) && row.contains("old") && row.ends_with(until),

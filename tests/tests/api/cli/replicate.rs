@@ -97,15 +97,15 @@ async fn differences_are_told_and_a_dry_run_changes_nothing_and_the_next_run_end
     assert_eq!(report_entry(&report, &new), "missing: create, data");
     assert_eq!(report_entry(&report, &extra), "extra: ");
 
-    let told = glimpse(
+    let output = glimpse(
         a.folder(),
         &["replicate", "livecopy", &from, &to, "--members"],
         &[],
     )
     .await;
     assert!(
-        told.stdout.ends_with("1 copied, 1 updated, 3 B moved\n"),
-        "{told:?}"
+        output.stdout.ends_with("1 copied, 1 updated, 3 B moved\n"),
+        "{output:?}"
     );
     assert_eq!(
         comparable_image(&target, &id).await,
@@ -127,7 +127,7 @@ async fn filters_choose_images() {
     client
         .create_active(json!({"owner": "q", "k": "w"}), "4444")
         .await;
-    for (words, bytes) in [
+    for (args, bytes) in [
         (&["--image", &id][..], 1),
         (&["--project", "p", "--project", "q"], 5),
         (&["--property", "k=v"], 2),
@@ -136,8 +136,8 @@ async fn filters_choose_images() {
         (&["--min-age", "1d"], 0),
         (&["--max-age", "1d"], 7),
     ] {
-        let told = replicate(&[&["size", &site], words].concat(), 0).await;
-        assert_eq!(told["bytes"], bytes, "{words:?}");
+        let reported = replicate(&[&["size", &site], args].concat(), 0).await;
+        assert_eq!(reported["bytes"], bytes, "{args:?}");
     }
 }
 
@@ -162,7 +162,7 @@ async fn what_cannot_be_copied_is_named_and_left_alone_and_stops_nothing_else() 
         target.create_queued(json!({"id": id})).await;
     }
     target.remove(deleted).await.expect(204);
-    let standing = b.stalled_upload(saving, 100).await;
+    let stalled = b.stalled_upload(saving, 100).await;
     target.wait_for_status(saving, "saving").await;
 
     let report = replicate(&["livecopy", &from, &to, "--retry-for", "0"], 1).await;
@@ -185,7 +185,7 @@ async fn what_cannot_be_copied_is_named_and_left_alone_and_stops_nothing_else() 
     assert_eq!(target.show(other).await.field("name"), "theirs");
     target.download(squatted).await.expect(204);
 
-    drop(standing);
+    drop(stalled);
     replicate(&["livecopy", &from, &to, "--image", saving], 0).await;
     assert_eq!(target.download(saving).await.text(), "ours");
 }
@@ -210,13 +210,13 @@ async fn a_cut_is_tried_again_and_a_turned_bit_makes_no_image() {
 }
 
 /// Runs `glimpse replicate` over a connection that is cut after `after` bytes, so that the command fails.
-async fn replicate_interrupted(words: &[&str], target: &Node, after: usize) {
-    let line = FaultProxy::start(target.address(), Fault::Cut, after as u64, 1).await;
-    replicate(&[words, &[&line.url(), "--retry-for", "0"]].concat(), 1).await;
+async fn replicate_interrupted(args: &[&str], target: &Node, after: usize) {
+    let proxy = FaultProxy::start(target.address(), Fault::Cut, after as u64, 1).await;
+    replicate(&[args, &[&proxy.url(), "--retry-for", "0"]].concat(), 1).await;
 }
 
-/// Waits until the node has more than `least` bytes of a resumable upload, and returns the upload's offset.
-async fn wait_for_offset(node: &Node, id: &str, least: usize) -> usize {
+/// Waits until the node has more than `minimum` bytes of a resumable upload, and returns the upload's offset.
+async fn wait_for_offset(node: &Node, id: &str, minimum: usize) -> usize {
     let staged = || {
         Vec::from_iter(
             node.staged_files()
@@ -227,12 +227,12 @@ async fn wait_for_offset(node: &Node, id: &str, least: usize) -> usize {
     let has_them = || {
         fs::metadata(staged().first()?)
             .ok()
-            .filter(|file| file.len() > least as u64)
+            .filter(|file| file.len() > minimum as u64)
     };
     eventually("parts", async || has_them()).await;
     let upload = format!("/v2/images/{id}/uploads/current");
-    let answer = node.client().get(&upload).await.expect(204);
-    answer.header("upload-offset").unwrap().parse().unwrap()
+    let response = node.client().get(&upload).await.expect(204);
+    response.header("upload-offset").unwrap().parse().unwrap()
 }
 
 #[tokio::test]
@@ -249,14 +249,14 @@ async fn an_upload_that_was_cut_goes_on_at_its_byte_in_the_next_run_through_any_
     b.client().create_active(json!({}), common.clone()).await;
     let data = [&own[..], &vec![0; MIB], &common].concat();
     let id = a.client().create_active(json!({}), data.clone()).await;
-    let words = ["livecopy", "--resumable-size", "3MiB", &url(&a)];
-    replicate_interrupted(&words, &b, 3 * MIB / 2).await;
+    let args = ["livecopy", "--resumable-size", "3MiB", &url(&a)];
+    replicate_interrupted(&args, &b, 3 * MIB / 2).await;
     let kept = wait_for_offset(&b, &id, MIB).await;
     a.client()
         .replace(&id, "name", json!("new"))
         .await
         .expect(200);
-    let report = replicate(&[&words[..], &[&url(&other)]].concat(), 0).await;
+    let report = replicate(&[&args[..], &[&url(&other)]].concat(), 0).await;
     assert_eq!(report_entry(&report, &id), "copied: set /name, data");
     assert_eq!(report["bytes_moved"], own.len() - kept);
     assert!(b.client().download(&id).await.body == data);
@@ -275,21 +275,21 @@ async fn a_load_gets_through_a_line_that_never_carries_a_whole_image_and_trusts_
     let forged = forged.header("upload-length", &data.len().to_string());
     forged.body("other bytes").send().await.expect(201);
 
-    let line = FaultProxy::start(b.address(), Fault::Cut, 2 * MIB as u64, usize::MAX).await;
-    let words = [
+    let proxy = FaultProxy::start(b.address(), Fault::Cut, 2 * MIB as u64, usize::MAX).await;
+    let args = [
         "replicate",
         "load",
         dump,
-        &line.url(),
+        &proxy.url(),
         "--resumable-size",
         "1MiB",
     ];
-    let told = glimpse(a.folder(), &words, &[]).await;
-    assert_eq!(told.code, Some(0), "{told:?}");
-    let why = format!(
+    let output = glimpse(a.folder(), &args, &[]).await;
+    assert_eq!(output.code, Some(0), "{output:?}");
+    let reason = format!(
         "image {id}: 400 Bad Request: the data does not match the supplied hashes; retrying"
     );
-    assert!(told.stderr.contains(&why), "{told:?}");
+    assert!(output.stderr.contains(&reason), "{output:?}");
     assert!(b.client().download(&id).await.body == data);
 }
 
@@ -304,8 +304,8 @@ async fn a_target_that_bounds_its_parts_gets_more_of_them_or_the_whole() {
         let id = a.client().create_active(json!({}), data.clone()).await;
         images.0.push((id, Some(data)));
     }
-    let words = ["livecopy", &url(&a), &url(&b), "--resumable-size", "1B"];
-    replicate(&words, 0).await;
+    let args = ["livecopy", &url(&a), &url(&b), "--resumable-size", "1B"];
+    replicate(&args, 0).await;
     images.assert_replicated(&a.client(), &b.client()).await;
 }
 
@@ -315,7 +315,7 @@ async fn what_is_no_site_or_no_dump_is_refused_at_once() {
     let closed = Setup::trusted().start().await;
     fs::create_dir(node.folder().join("empty")).unwrap();
     let (site, address) = (url(&node), node.address());
-    for (words, code, why) in [
+    for (args, code, reason) in [
         (&["size", "http://127.0.0.1:1"][..], 1, "refused"),
         (
             &["size", &format!("{site}/other")],
@@ -332,12 +332,12 @@ async fn what_is_no_site_or_no_dump_is_refused_at_once() {
         (&["load", ".", &site], 1, "the directory is not a dump"),
     ] {
         // With such a long retry period, the command ends only if it treats the error as permanent.
-        let words = [&["replicate"], words, &["--retry-for", "86400"]].concat();
-        let told = timeout(Duration::from_secs(60), glimpse(node.folder(), &words, &[]));
-        let told = told.await.expect("an end");
+        let args = [&["replicate"], args, &["--retry-for", "86400"]].concat();
+        let reported = timeout(Duration::from_secs(60), glimpse(node.folder(), &args, &[]));
+        let reported = reported.await.expect("an end");
         assert!(
-            told.code == Some(code) && told.stderr.contains(why),
-            "{told:?}"
+            reported.code == Some(code) && reported.stderr.contains(reason),
+            "{reported:?}"
         );
     }
 }
@@ -368,9 +368,9 @@ async fn a_killed_dump_goes_on_where_it_ended_and_only_sound_images_are_loaded()
     });
     let mut images = MixedImages::create(&a.client(), 10).await;
     let large = images.0[0].0.clone();
-    let line = FaultProxy::start(a.address(), Fault::Stall, MIB as u64 / 2, 1).await;
-    let words = ["replicate", "dump", &line.url(), folder, "--image", &large];
-    let mut running = command(a.folder(), &words, &[]).spawn().unwrap();
+    let proxy = FaultProxy::start(a.address(), Fault::Stall, MIB as u64 / 2, 1).await;
+    let args = ["replicate", "dump", &proxy.url(), folder, "--image", &large];
+    let mut running = command(a.folder(), &args, &[]).spawn().unwrap();
     let written = || fs::metadata(file(&large, "part")).map_or(0, |part| part.len());
     eventually("a part", async || (written() > 0).then_some(())).await;
     running.kill().await.unwrap();
@@ -380,16 +380,16 @@ async fn a_killed_dump_goes_on_where_it_ended_and_only_sound_images_are_loaded()
         "failed: the dump of this image is incomplete; run the dump again"
     );
 
-    let (left, words) = (
+    let (left, args) = (
         images.bytes() - written(),
         ["dump", &from, folder, "--members"],
     );
-    assert_eq!(replicate(&words, 0).await["bytes_moved"], left);
-    assert_eq!(replicate(&words, 0).await["counts"], json!({"equal": 10}));
+    assert_eq!(replicate(&args, 0).await["bytes_moved"], left);
+    assert_eq!(replicate(&args, 0).await["counts"], json!({"equal": 10}));
 
-    let (rotten, data) = images.0.remove(2);
+    let (corrupt, data) = images.0.remove(2);
     let data = data.unwrap();
-    fs::write(file(&rotten, "data"), vec![7; data.len()]).unwrap();
+    fs::write(file(&corrupt, "data"), vec![7; data.len()]).unwrap();
     let report = replicate(
         &["load", folder, &to, "--members", "--unchecked-signatures"],
         1,
@@ -397,23 +397,23 @@ async fn a_killed_dump_goes_on_where_it_ended_and_only_sound_images_are_loaded()
     .await;
     assert_eq!(report["counts"], json!({"copied": 9, "failed": 1}));
     assert!(
-        report_entry(&report, &rotten).contains("the sha512 of the data is"),
+        report_entry(&report, &corrupt).contains("the sha512 of the data is"),
         "{report}"
     );
-    b.client().wait_for_status(&rotten, "queued").await;
+    b.client().wait_for_status(&corrupt, "queued").await;
     images.assert_replicated(&a.client(), &b.client()).await;
 
-    let hasty = replicate(&[&words[..], &["--size-only"]].concat(), 0).await;
+    let hasty = replicate(&[&args[..], &["--size-only"]].concat(), 0).await;
     assert_eq!(hasty["counts"], json!({"equal": 10}));
-    let report = replicate(&words, 0).await;
+    let report = replicate(&args, 0).await;
     assert_eq!(
-        report_entry(&report, &rotten),
+        report_entry(&report, &corrupt),
         "copied: its data in the dump was missing or corrupt"
     );
     assert_eq!(report["bytes_moved"], data.len());
-    assert!(fs::read(file(&rotten, "data")).unwrap() == data);
+    assert!(fs::read(file(&corrupt, "data")).unwrap() == data);
     for kind in ["data", "json"] {
-        let mode = fs::metadata(file(&rotten, kind))
+        let mode = fs::metadata(file(&corrupt, kind))
             .unwrap()
             .permissions()
             .mode();
@@ -426,8 +426,8 @@ async fn a_damaged_dump_is_kept_until_the_source_has_given_better() {
     let a = Node::start().await;
     let (dump, from) = (a.folder().join("dump"), url(&a));
     let id = a.client().create_active(json!({}), "data").await;
-    let words = ["dump", &from, dump.to_str().unwrap(), "--retry-for", "0"];
-    replicate(&words, 0).await;
+    let args = ["dump", &from, dump.to_str().unwrap(), "--retry-for", "0"];
+    replicate(&args, 0).await;
     let [data, damaged] = ["data", "damaged"].map(|kind| dump.join(format!("{id}.{kind}")));
     fs::write(&data, "dada").unwrap();
     fs::remove_file(a.images().join(&id)).unwrap();
@@ -436,11 +436,11 @@ async fn a_damaged_dump_is_kept_until_the_source_has_given_better() {
         .send()
         .await
         .expect(204);
-    replicate(&words, 1).await;
+    replicate(&args, 1).await;
     assert_eq!(fs::read(&damaged).unwrap(), b"dada");
 
     fs::write(a.images().join(&id), "data").unwrap();
-    replicate(&words, 0).await;
+    replicate(&args, 0).await;
     assert!(fs::read(&data).unwrap() == b"data" && !damaged.exists());
 }
 
@@ -480,7 +480,7 @@ async fn each_site_is_a_cloud_with_its_own_trust() {
     }});
     fs::write(a.folder().join("clouds.yaml"), clouds.to_string()).unwrap();
     for (target, code) in [("unknown", 2), ("unproved", 1), ("there", 0)] {
-        let words = [
+        let args = [
             "replicate",
             "livecopy",
             "here",
@@ -490,8 +490,8 @@ async fn each_site_is_a_cloud_with_its_own_trust() {
             "--owner",
             "p",
         ];
-        let told = glimpse(a.folder(), &words, &[]).await;
-        assert_eq!(told.code, Some(code), "{told:?}");
+        let output = glimpse(a.folder(), &args, &[]).await;
+        assert_eq!(output.code, Some(code), "{output:?}");
     }
     let copy = Client::secure(&to, &certificate, None).show(&id).await;
     assert_eq!([copy.field("status"), copy.field("owner")], ["active", "p"]);

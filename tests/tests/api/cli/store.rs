@@ -40,9 +40,9 @@ fn folder_with(local: &str) -> TempDir {
 }
 
 /// Runs `glimpse store` in `folder`. Asserts the exit code and that no secret appears in the output.
-async fn store(folder: &TempDir, words: &[&str], code: i32) -> Output {
-    let words = [&["store"], words, &["--config", "glimpse.toml"]].concat();
-    let output = glimpse(folder.path(), &words, &[]).await;
+async fn store(folder: &TempDir, args: &[&str], code: i32) -> Output {
+    let args = [&["store"], args, &["--config", "glimpse.toml"]].concat();
+    let output = glimpse(folder.path(), &args, &[]).await;
     let all = format!("{}{}", output.stdout, output.stderr);
     assert_eq!(output.code, Some(code), "{all}");
     assert!(!all.contains("hunter2"), "{all}");
@@ -149,8 +149,11 @@ async fn each_directory_is_checked_and_none_that_is_missing_or_another_nodes_is_
 #[tokio::test]
 async fn a_store_without_room_for_uploads_fails_at_writing() {
     let folder = folder_with("path = 'images'\n[node]\nkeep_free = '9999TiB'");
-    let told = store(&folder, &["check", "local"], 1).await.stdout;
-    assert!(told.contains("failed  write: the store is full"), "{told}");
+    let reported = store(&folder, &["check", "local"], 1).await.stdout;
+    assert!(
+        reported.contains("failed  write: the store is full"),
+        "{reported}"
+    );
     assert_eq!(entries(&folder.path().join("images")), 0);
 }
 
@@ -174,7 +177,7 @@ async fn stat_finds_the_store_of_a_location_and_its_size() {
 async fn stat_says_why_it_finds_nothing_and_repeats_no_credentials() {
     let folder = folder_with("path = 'images'");
     let missing = format!("file://{}/images/x", folder.path().display());
-    for (url, words) in [
+    for (url, expected_text) in [
         (missing.as_str(), "\"local\": the store has no such object"),
         ("s3://a:hunter2@127.0.0.1:1/b/x", "\"bucket\""),
         (
@@ -187,7 +190,7 @@ async fn stat_says_why_it_finds_nothing_and_repeats_no_credentials() {
         ),
         ("file:///etc/passwd", "belongs to no configured store"),
     ] {
-        let told = store(&folder, &["stat", url], 1).await.stderr;
-        assert!(told.contains(words), "{url}: {told}");
+        let reported = store(&folder, &["stat", url], 1).await.stderr;
+        assert!(reported.contains(expected_text), "{url}: {reported}");
     }
 }

@@ -34,8 +34,8 @@ async fn json_and_yaml_files_may_have_a_byte_order_mark_and_crlf() {
         &format!("clouds:\n  c:\n    auth_type: none\n    endpoint: http://{address}\n"),
     );
     let namespace = write("ours.json", "{\"namespace\": \"Ours\"}\n");
-    let words = ["metadefs", "load", "--os-cloud", "c", namespace.as_str()];
-    let output = glimpse(folder.path(), &words, &[]).await;
+    let args = ["metadefs", "load", "--os-cloud", "c", namespace.as_str()];
+    let output = glimpse(folder.path(), &args, &[]).await;
     assert_eq!(output.code, Some(0), "{}{}", output.stdout, output.stderr);
     client.get("/v2/metadefs/namespaces/Ours").await.expect(200);
 }
@@ -53,8 +53,8 @@ async fn names_keys_and_values_cannot_control_the_terminal() {
         &["show", id.as_str(), "-o", "json"],
         &["list"],
     ] {
-        let words = [&["image", "--endpoint", endpoint.as_str()][..], command].concat();
-        let output = glimpse(node.folder(), &words, &[]).await;
+        let args = [&["image", "--endpoint", endpoint.as_str()][..], command].concat();
+        let output = glimpse(node.folder(), &args, &[]).await;
         assert_eq!(output.code, Some(0), "{}", output.stderr);
         let shown = output.stdout;
         assert!(shown.contains("[31m"), "{shown:?}");

@@ -10,12 +10,12 @@ use crate::{
     storage::moved_directories::{wait_for_orphan_scan, with_fast_orphan_scan},
 };
 
-async fn snapshot(node: &Node, words: &[&str]) -> String {
-    let done = node
-        .command(&[&["cluster", "snapshot"], words].concat())
+async fn snapshot(node: &Node, args: &[&str]) -> String {
+    let output = node
+        .command(&[&["cluster", "snapshot"], args].concat())
         .await;
-    assert_eq!(done.code, Some(0), "{words:?}: {}", done.stderr);
-    done.stdout
+    assert_eq!(output.code, Some(0), "{args:?}: {}", output.stderr);
+    output.stdout
 }
 
 fn text(path: &Path) -> &str {
@@ -43,8 +43,8 @@ async fn a_new_cluster_begins_with_what_a_backup_has_and_takes_the_stores() {
     );
     let later = client.create_queued(json!({})).await;
     let inspect = async |file: &Path| {
-        let words = ["cluster", "snapshot", "inspect", text(file), "-o", "json"];
-        glimpse(node.folder(), &words, &[]).await
+        let args = ["cluster", "snapshot", "inspect", text(file), "-o", "json"];
+        glimpse(node.folder(), &args, &[]).await
     };
     let shown: Value = serde_json::from_str(&inspect(&file).await.stdout).unwrap();
     assert_eq!(shown["images"], 1, "{shown}");
@@ -170,8 +170,8 @@ async fn a_new_cluster_removes_nothing_that_was_written_after_its_backup() {
     fs::rename(node.folder().join("b").join(&moved), &object).unwrap();
 
     fs::rename(node.data(), node.folder().join("old")).unwrap();
-    let said = snapshot(&node, &["restore", text(&file)]).await;
-    assert!(said.contains(&moved), "{said}");
+    let output = snapshot(&node, &["restore", text(&file)]).await;
+    assert!(output.contains(&moved), "{output}");
     node.restart().await;
     wait_for_orphan_scan(&node.client(), &node.images()).await;
     assert!(object.exists() && node.images().join(&late).exists());

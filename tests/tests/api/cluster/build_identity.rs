@@ -16,8 +16,8 @@ fn identity(object: &Value) -> Value {
     json!([object["version"], object["commit"], object["feature_level"]])
 }
 
-async fn json_of(node: &Node, words: &[&str]) -> Value {
-    let output = node.command(&[words, &["-o", "json"]].concat()).await;
+async fn json_of(node: &Node, args: &[&str]) -> Value {
+    let output = node.command(&[args, &["-o", "json"]].concat()).await;
     serde_json::from_str(&output.stdout).unwrap_or_default()
 }
 

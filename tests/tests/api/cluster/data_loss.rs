@@ -71,12 +71,12 @@ async fn a_damaged_end_of_the_log_is_refused_and_after_the_way_out_the_upload_ca
     let checksum = node.client().show(&id).await.field("checksum");
     node.kill();
     let segment = damage_log_at(&node, &checksum);
-    let (code, said) = node.start_second().await;
+    let (code, output) = node.start_second().await;
     assert!(
         code == Some(1)
-            && said.contains(segment)
-            && said.contains("rename log/synced to log/torn-synced"),
-        "{said}"
+            && output.contains(segment)
+            && output.contains("rename log/synced to log/torn-synced"),
+        "{output}"
     );
 
     let marker = log_dir(&node).join("synced");
@@ -182,13 +182,13 @@ async fn uploaded_and_staged_data_that_an_older_registry_does_not_know_can_be_re
 
 #[tokio::test]
 async fn no_upload_or_import_destroys_an_object_that_an_older_registry_does_not_know() {
-    for way in ["upload", "resumable upload", "import", "failed import"] {
+    for ingest_path in ["upload", "resumable upload", "import", "failed import"] {
         let setup = Setup::new()
             .set("registry.type", "replicated")
             .http_store("web");
         let (node, id) = with_older_registry(setup, upload).await;
         let client = node.client();
-        let method = match way {
+        let method = match ingest_path {
             "upload" => {
                 client.upload(&id, "new").await.expect(409);
                 None
@@ -213,8 +213,12 @@ async fn no_upload_or_import_destroys_an_object_that_an_older_registry_does_not_
                 .expect(202);
             client.wait_for_task(&id).await;
         }
-        let file = eventually(way, async || node.quarantined_files().pop()).await;
-        assert_eq!(fs::read_to_string(file).unwrap(), "only copy", "{way}");
+        let file = eventually(ingest_path, async || node.quarantined_files().pop()).await;
+        assert_eq!(
+            fs::read_to_string(file).unwrap(),
+            "only copy",
+            "{ingest_path}"
+        );
     }
 }
 
@@ -348,10 +352,11 @@ async fn clusters_with_the_same_bootstrap_list_get_different_ids_and_cannot_shar
         status = a.wait_for_exit() => status,
         status = b.wait_for_exit() => status,
     };
-    let said = a.log() + &b.log();
+    let output = a.log() + &b.log();
     assert!(
-        exited.code() == Some(1) && said.contains(&format!("of cluster {}", id.as_str().unwrap())),
-        "{said}"
+        exited.code() == Some(1)
+            && output.contains(&format!("of cluster {}", id.as_str().unwrap())),
+        "{output}"
     );
     assert!(shared.path().join("images").join(image).exists());
 }

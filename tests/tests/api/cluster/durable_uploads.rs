@@ -146,7 +146,7 @@ async fn two_nodes_have_the_data_and_the_manifest_when_an_image_becomes_active()
         start_each(3, || setup().http_store("web")).await,
         Origin::start().await,
     );
-    let ways = [
+    let methods = [
         "plain",
         "chunked",
         "empty",
@@ -154,12 +154,12 @@ async fn two_nodes_have_the_data_and_the_manifest_when_an_image_becomes_active()
         "glance-direct",
         "web-download",
     ];
-    for (number, way) in ways.into_iter().enumerate() {
-        let (receiver, size) = (number % 3, if way == "empty" { 0 } else { 2 * MIB + 17 });
+    for (number, method) in methods.into_iter().enumerate() {
+        let (receiver, size) = (number % 3, if method == "empty" { 0 } else { 2 * MIB + 17 });
         let (client, data) = (nodes[receiver].client(), random_bytes(size, number as u64));
         let id = client.create_queued(json!({})).await;
         let before = BTreeSet::from_iter(nodes.iter().flat_map(manifests));
-        match way {
+        match method {
             "chunked" => {
                 let pieces = stream::iter([data.slice(..1000), data.slice(1000..)]);
                 client.upload_chunked(&id, pieces).await.expect(204);
@@ -167,14 +167,14 @@ async fn two_nodes_have_the_data_and_the_manifest_when_an_image_becomes_active()
             "resumable" => upload_in_parts(&client, &id, &data).await,
             "glance-direct" => {
                 client.stage(&id, data.clone()).await.expect(204);
-                import(&client, &id, json!({"name": way})).await;
+                import(&client, &id, json!({"name": method})).await;
             }
             "web-download" => {
                 origin.put("image", &data);
                 import(
                     &client,
                     &id,
-                    json!({"name": way, "uri": origin.url("image")}),
+                    json!({"name": method, "uri": origin.url("image")}),
                 )
                 .await;
             }
@@ -183,12 +183,12 @@ async fn two_nodes_have_the_data_and_the_manifest_when_an_image_becomes_active()
         let found = holders(&nodes, &id, &data);
         assert!(
             found.len() == 2 && found.contains(&receiver),
-            "{way}: {found:?}"
+            "{method}: {found:?}"
         );
         let [one, other] = [found[0], found[1]].map(|holder| &manifests(&nodes[holder]) - &before);
         assert!(
             one.len() == 1 && one == other,
-            "{way}: {one:?} and {other:?}"
+            "{method}: {one:?} and {other:?}"
         );
     }
     // The records list both copies too.

@@ -39,8 +39,8 @@ async fn wait_for_healthcheck(node: &Node, status: u16, reason: &str) {
     .await;
 }
 
-async fn json_of(node: &Node, words: &[&str]) -> Value {
-    let output = node.command(&[words, &["-o", "json"]].concat()).await;
+async fn json_of(node: &Node, args: &[&str]) -> Value {
+    let output = node.command(&[args, &["-o", "json"]].concat()).await;
     serde_json::from_str(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
 }
 

@@ -212,7 +212,7 @@ async fn a_single_node_keeps_its_images_and_admits_a_token_from_standard_input()
     first.restart().await;
 
     let mut second = named(shared.path(), "two").prepare();
-    let words = [
+    let args = [
         "cluster",
         "join",
         "--token",
@@ -220,7 +220,7 @@ async fn a_single_node_keeps_its_images_and_admits_a_token_from_standard_input()
         "--config",
         "glimpse.toml",
     ];
-    let mut join = command(second.folder(), &words, &[])
+    let mut join = command(second.folder(), &args, &[])
         .stdin(Stdio::piped())
         .spawn()
         .unwrap();

@@ -38,7 +38,7 @@ async fn an_image_that_nobody_reads_gets_its_hashes_and_no_registry_has_a_flaw()
             .worker("registry-auditor", |it| it["report"]["passes"] == 1)
             .await;
         assert_eq!(status["report"]["findings"], json!([]));
-        let told = node.command(&["doctor", "registry"]).await;
-        assert_eq!(told.code, Some(0), "{}{}", told.stdout, told.stderr);
+        let output = node.command(&["doctor", "registry"]).await;
+        assert_eq!(output.code, Some(0), "{}{}", output.stdout, output.stderr);
     }
 }

@@ -20,22 +20,22 @@ pub(crate) fn named_setup(setup: Setup, name: &str) -> (Setup, String) {
 /// Returns the `name@address` of the named member, as `cluster join` expects it. Waits until `node` knows a leader.
 pub(crate) async fn member(node: &Node, name: &str) -> String {
     eventually("where a member listens", async || {
-        let told = node.command(&["cluster", "status", "-o", "json"]).await;
-        let status: Value = serde_json::from_str(&told.stdout).ok()?;
+        let output = node.command(&["cluster", "status", "-o", "json"]).await;
+        let status: Value = serde_json::from_str(&output.stdout).ok()?;
         let mut listed = status["nodes"].as_array()?.iter();
         let address = listed.find(|one| one["name"] == name)?["address"].as_str()?;
-        (told.code == Some(0)).then(|| format!("{name}@{address}"))
+        (output.code == Some(0)).then(|| format!("{name}@{address}"))
     })
     .await
 }
 
 /// Returns each node's role from `glimpse cluster status`, keyed by node name.
 async fn roles(node: &Node) -> Value {
-    let told = node.command(&["cluster", "status", "-o", "json"]).await;
-    if told.code != Some(0) {
-        return json!({"error": told.stderr});
+    let output = node.command(&["cluster", "status", "-o", "json"]).await;
+    if output.code != Some(0) {
+        return json!({"error": output.stderr});
     }
-    let status: Value = serde_json::from_str(&told.stdout).unwrap();
+    let status: Value = serde_json::from_str(&output.stdout).unwrap();
     let nodes = status["nodes"].as_array().unwrap().iter();
     let roles = nodes.map(|node| {
         (
@@ -106,12 +106,12 @@ async fn a_node_that_began_alone_grows_to_three_and_they_go_on_without_it() {
     let third = join(third, &member, &[]).await;
     wait_for_voters(&third, &["one", "two", "three"]).await;
     first.kill();
-    let made = eventually("a write without the first node", async || {
-        let made = second.client().create(json!({})).await;
-        (made.status == 201).then(|| made.field("id"))
+    let created = eventually("a write without the first node", async || {
+        let created = second.client().create(json!({})).await;
+        (created.status == 201).then(|| created.field("id"))
     })
     .await;
-    third.client().show(&made).await.expect(200);
+    third.client().show(&created).await.expect(200);
     third.client().show(&id).await.expect(200);
     // Remove the first node permanently. It is rejected when it comes back.
     let removed = second.command(&["cluster", "remove", "one"]).await;
@@ -176,8 +176,8 @@ async fn a_first_node_that_never_came_is_seen_and_replaced() {
     // The two remaining nodes form a quorum only if the replacement has taken the vote of the node that never started.
     there[0].kill();
     eventually("a write without the first node", async || {
-        let made = another.client().create(json!({})).await;
-        (made.status == 201).then_some(())
+        let created = another.client().create(json!({})).await;
+        (created.status == 201).then_some(())
     })
     .await;
 }
@@ -191,10 +191,10 @@ async fn who_is_removed_works_on_while_the_others_cannot_do_without_it() {
     nodes[away].kill();
     let client = nodes[leads].client();
     eventually("that it is missed", async || {
-        let told = nodes[leads]
+        let output = nodes[leads]
             .command(&["cluster", "status", "-o", "json"])
             .await;
-        let status: Value = serde_json::from_str(&told.stdout).ok()?;
+        let status: Value = serde_json::from_str(&output.stdout).ok()?;
         let mut silent = status["nodes"].as_array()?.iter();
         silent
             .any(|node| node["silent_ms"].as_u64() > Some(1500))
@@ -205,8 +205,8 @@ async fn who_is_removed_works_on_while_the_others_cannot_do_without_it() {
     let removed = nodes[leads].command(&["cluster", "remove", &name]).await;
     assert_eq!(removed.code, Some(0), "{}", removed.stderr);
     // Keep writing for longer than it takes nodes to disconnect and a leader to step down.
-    let begun = std::time::Instant::now();
-    while begun.elapsed() < std::time::Duration::from_secs(5) {
+    let started = std::time::Instant::now();
+    while started.elapsed() < std::time::Duration::from_secs(5) {
         client.create_queued(json!({})).await;
     }
     assert_eq!(roles(&nodes[leads]).await[&name], "leaving");
@@ -254,10 +254,10 @@ async fn a_node_that_was_restarted_leads_without_a_pause() {
         (moved.code == Some(0)).then_some(())
     })
     .await;
-    let begun = std::time::Instant::now();
+    let started = std::time::Instant::now();
     nodes[third].client().create_queued(json!({})).await;
     // The write must not wait for `registry.timeout`, as it would if it had been sent to the node's previous process.
-    assert!(begun.elapsed() < std::time::Duration::from_secs(5));
+    assert!(started.elapsed() < std::time::Duration::from_secs(5));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -275,8 +275,8 @@ async fn a_node_moves_to_another_address() {
     nodes[moves].client().create_queued(json!({})).await;
     let stays = &nodes[(moves + 1) % 3];
     eventually("its address is known", async || {
-        let told = stays.command(&["cluster", "status"]).await;
-        told.stdout.contains(&address).then_some(())
+        let output = stays.command(&["cluster", "status"]).await;
+        output.stdout.contains(&address).then_some(())
     })
     .await;
 }
@@ -435,7 +435,7 @@ async fn nodes_know_each_other_by_certificates_for_their_names() {
     let (first, member) = certified("one", &authority, "one");
     let first = first.start().await;
     let id = first.client().create_active(json!({}), "data").await;
-    for (name, signed_by, for_name, told) in [
+    for (name, signed_by, for_name, reported) in [
         ("two", &authority, "other", "does not match its node.name"),
         ("two", &TestAuthority::generate(), "two", "one"),
     ] {
@@ -443,7 +443,7 @@ async fn nodes_know_each_other_by_certificates_for_their_names() {
         let stranger = stranger.prepare();
         let refused = stranger.command(&["cluster", "join", &member]).await;
         assert_eq!(refused.code, Some(1));
-        assert!(refused.stderr.contains(told), "{}", refused.stderr);
+        assert!(refused.stderr.contains(reported), "{}", refused.stderr);
         assert!(!stranger.data().exists());
     }
     // A node without a certificate is rejected too.

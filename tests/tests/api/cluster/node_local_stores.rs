@@ -126,12 +126,12 @@ async fn a_node_is_not_removed_while_only_it_has_the_data_of_images() {
     let id = nodes[2].client().create_active(json!({}), "data").await;
     // The removal is also refused when the command runs on the node to be removed.
     for asked in [&nodes[0], &nodes[2]] {
-        let told = format!("the data of image {id}");
+        let reported = format!("the data of image {id}");
         // Retry, because the node may not be able to reach its peers at first.
         eventually("a refusal that says why", async || {
             let refused = asked.command(&["cluster", "remove", "node-2"]).await;
             assert_eq!(refused.code, Some(1));
-            refused.stderr.contains(&told).then_some(())
+            refused.stderr.contains(&reported).then_some(())
         })
         .await;
     }
@@ -146,8 +146,8 @@ async fn a_node_is_not_removed_while_only_it_has_the_data_of_images() {
     let client = nodes[0].client();
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
     eventually("that it is gone", async || {
-        let told = nodes[0].command(&["cluster", "status"]).await;
-        (told.code == Some(0) && !told.stdout.contains("node-2")).then_some(())
+        let reported = nodes[0].command(&["cluster", "status"]).await;
+        (reported.code == Some(0) && !reported.stdout.contains("node-2")).then_some(())
     })
     .await;
     // Kill the removed node, because its peers could still reach it for a moment.
@@ -167,8 +167,8 @@ async fn who_replaces_a_node_is_told_what_only_that_one_had() {
     let join = ["cluster", "join", &member, "--replace"];
     let joined = another.prepare().command(&join).await;
     assert_eq!(joined.code, Some(0), "{}", joined.stderr);
-    let told = format!("the data of image {id}");
-    assert!(joined.stdout.contains(&told), "{}", joined.stdout);
+    let reported = format!("the data of image {id}");
+    assert!(joined.stdout.contains(&reported), "{}", joined.stdout);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -186,8 +186,8 @@ async fn what_a_node_has_from_the_time_when_it_was_alone_counts_as_its_own() {
     let second = join(second, &format!("one@{address}"), &[]).await;
     let refused = second.command(&["cluster", "remove", "one"]).await;
     assert_eq!(refused.code, Some(1));
-    let told = format!("only one has the data of image {id}");
-    assert!(refused.stderr.contains(&told), "{}", refused.stderr);
+    let reported = format!("only one has the data of image {id}");
+    assert!(refused.stderr.contains(&reported), "{}", refused.stderr);
     // Node `two` holds none of the data, so it can be removed.
     let removed = first.command(&["cluster", "remove", "two"]).await;
     assert_eq!(removed.code, Some(0), "{}", removed.stderr);
@@ -223,9 +223,9 @@ async fn an_upload_in_parts_goes_on_through_any_node() {
     let [first, second, third] = [0, 1, 2].map(|number: usize| nodes[number].client());
     let data = random_bytes(2 * MIB, 2);
     let id = first.create_queued(json!({})).await;
-    let begun = first.file(&id).header("upload-complete", "?0");
-    let begun = begun.body(data.slice(..MIB)).send().await.expect(201);
-    let location = begun.header("location").unwrap();
+    let started = first.file(&id).header("upload-complete", "?0");
+    let started = started.body(data.slice(..MIB)).send().await.expect(201);
+    let location = started.header("location").unwrap();
     let path = location[location.find("/v2/").unwrap()..].to_owned();
     let current = format!("/v2/images/{id}/uploads/current");
     for path in [&path, &current] {

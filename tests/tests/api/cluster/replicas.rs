@@ -57,14 +57,14 @@ pub(crate) async fn wait_for_copies(nodes: &[Node], images: &Images, copies: usi
     eventually(&format!("{copies} copies of each image"), async || {
         for node in nodes {
             let doctor = node.admin().call("POST", "/doctor/copies").send().await;
-            let is_well = doctor.status == 200 && !doctor.text().contains("image ");
+            let is_healthy = doctor.status == 200 && !doctor.text().contains("image ");
             let backlog = &node.worker("replicator", |_| true).await["report"]["backlog"];
-            (is_well && backlog == 0).then_some(())?;
+            (is_healthy && backlog == 0).then_some(())?;
         }
         let is_kept = |(id, data): &(String, Bytes)| {
-            let sound =
+            let intact =
                 |node: &&Node| fs::read(node.images().join(id)).is_ok_and(|found| found == *data);
-            nodes.iter().filter(sound).count() == copies
+            nodes.iter().filter(intact).count() == copies
         };
         let files: usize = nodes.iter().map(|node| images_stored_on(node).len()).sum();
         (images.iter().all(is_kept) && files == copies * images.len()).then_some(())
@@ -83,15 +83,15 @@ pub(crate) async fn run_replicator(node: &Node) {
     .await;
 }
 
-/// Requests a drain of `node-1` until the command reports `why` as the obstacle.
-async fn wait_for_drain_obstacle(asked: &Node, why: &str) {
-    eventually(why, async || {
+/// Requests a drain of `node-1` until the command reports `reason` as the obstacle.
+async fn wait_for_drain_obstacle(asked: &Node, reason: &str) {
+    eventually(reason, async || {
         let drain = ["cluster", "drain", "node-1", "--no-wait"];
         asked
             .command(&drain)
             .await
             .stdout
-            .contains(why)
+            .contains(reason)
             .then_some(())
     })
     .await;
@@ -209,12 +209,15 @@ async fn rules_that_name_nodes_put_a_copy_into_each_rack() {
     let images = upload(&nodes, 9).await;
     wait_for_copies(&nodes, &images, 2).await;
     assert_eq!(images_stored_on(&nodes[2]).len(), images.len());
-    let told = nodes[0].command(&["doctor", "copies"]).await.stdout;
-    assert!(told.contains(r#""nod-3" is not a member"#), "{told}");
+    let reported = nodes[0].command(&["doctor", "copies"]).await.stdout;
+    assert!(
+        reported.contains(r#""nod-3" is not a member"#),
+        "{reported}"
+    );
     eventually("the last of a rack is not drained", async || {
         let drain = ["cluster", "drain", "node-2", "--no-wait"];
-        let told = nodes[0].command(&drain).await;
-        told.stdout.contains("needs 2 nodes").then_some(())
+        let reported = nodes[0].command(&drain).await;
+        reported.stdout.contains("needs 2 nodes").then_some(())
     })
     .await;
     assert_eq!(images_stored_on(&nodes[2]).len(), images.len());
@@ -337,14 +340,15 @@ async fn what_a_node_had_alone_is_copied_to_who_joins_and_is_not_drained_below_t
     let nodes = [first, second];
     wait_for_copies(&nodes, &images, 2).await;
 
-    let told = nodes[1]
+    let output = nodes[1]
         .command(&["cluster", "drain", "one", "--no-wait"])
         .await;
     assert!(
-        told.stdout
+        output
+            .stdout
             .contains("needs 2 nodes in store local, and 1 are left"),
         "{}",
-        told.stdout
+        output.stdout
     );
     let doctor = nodes[0].command(&["doctor", "copies"]).await.stdout;
     assert!(doctor.contains("is being drained"), "{doctor}");
@@ -361,8 +365,9 @@ async fn a_directory_that_all_nodes_mount_is_one_copy_and_no_drain_takes_it_away
     let first = upload(&nodes, 1).await;
     for node in &nodes {
         eventually("the doctor knows that it is one directory", async || {
-            let told = node.command(&["doctor", "copies"]).await.stdout;
-            told.contains("each node has its own directory")
+            let reported = node.command(&["doctor", "copies"]).await.stdout;
+            reported
+                .contains("each node has its own directory")
                 .then_some(())
         })
         .await;

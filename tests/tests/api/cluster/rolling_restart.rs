@@ -59,7 +59,7 @@ async fn no_request_fails_while_nodes_are_restarted_one_by_one() {
             assert!(client.download(&image).await.expect(200).body == data);
         }
     };
-    let begun = Instant::now();
+    let started = Instant::now();
     let restarts = async {
         for round in 0..rounds {
             let node = &mut nodes[round % 3];
@@ -71,6 +71,6 @@ async fn no_request_fails_while_nodes_are_restarted_one_by_one() {
     };
     tokio::join!(join_all(callers), downloads, restarts);
     let calls = calls.load(Ordering::Relaxed);
-    let rate = calls as f64 / begun.elapsed().as_secs_f64();
+    let rate = calls as f64 / started.elapsed().as_secs_f64();
     println!("{calls} calls, {rate:.0} a second");
 }

@@ -40,14 +40,14 @@ async fn download(nodes: &[Node], id: &str, data: &Bytes, parts: Vec<Range<usize
     let all = clients.zip(parts).map(|(client, part)| {
         let (id, data) = (id.to_owned(), data.clone());
         tokio::spawn(async move {
-            let answer = match part.len() == data.len() {
+            let response = match part.len() == data.len() {
                 true => client.download(&id).await.expect(200),
                 false => {
                     let range = format!("bytes={}-{}", part.start, part.end - 1);
                     client.range(&id, &range).await.expect(206)
                 }
             };
-            answer.body == data[part]
+            response.body == data[part]
         })
     });
     for right in join_all(all.collect::<Vec<_>>()).await {

@@ -30,17 +30,17 @@ fn part(number: usize, length: usize) -> Range<usize> {
 /// Downloads `range`, with a `Range` header unless it covers the whole image. Returns `None` if the download fails or
 /// is incomplete. A wrong byte fails the test.
 async fn read(client: &Client, id: &str, data: &[u8], range: &Range<usize>) -> Option<()> {
-    let mut call = client.call("GET", &format!("/v2/images/{id}/file"));
+    let mut request = client.call("GET", &format!("/v2/images/{id}/file"));
     if *range != (0..data.len()) {
         let wanted = format!("bytes={}-{}", range.start, range.end - 1);
-        call = call.header("range", &wanted);
+        request = request.header("range", &wanted);
     }
-    let mut answer = call.open().await;
-    if !answer.status().is_success() {
+    let mut response = request.open().await;
+    if !response.status().is_success() {
         return None;
     }
     let mut at = range.start;
-    while let Ok(Some(bytes)) = answer.chunk().await {
+    while let Ok(Some(bytes)) = response.chunk().await {
         assert!(data[at..].starts_with(&bytes), "a wrong byte after {at}");
         at += bytes.len();
     }

@@ -12,23 +12,24 @@ use super::{
 
 #[tokio::test]
 async fn a_held_image_is_refused_as_the_upstream_refuses_it() {
-    for centre in [
+    for upstream in [
         UpstreamNode::start().await,
         UpstreamNode::without_chunk_api().await,
     ] {
-        let edge = centre.edge().start().await;
-        let (id, _) = centre.image(1000, 1).await;
+        let edge = upstream.edge().start().await;
+        let (id, _) = upstream.image(1000, 1).await;
         owner(&edge).download(&id).await.expect(200);
-        for (who, status) in [
+        for (caller, status) in [
             (Some(Persona::member("other")), 404),
             (Some(Persona::reader("owner")), 403),
             (None, 401),
         ] {
             let client = |node: &glimpse_tests::Node| {
-                who.as_ref()
-                    .map_or(node.client(), |who| node.client_of(who))
+                caller
+                    .as_ref()
+                    .map_or(node.client(), |caller| node.client_of(caller))
             };
-            let theirs = client(&centre.node).download(&id).await.expect(status);
+            let theirs = client(&upstream.node).download(&id).await.expect(status);
             for _ in 0..2 {
                 assert_eq!(
                     client(&edge).download(&id).await.expect(status).body,
@@ -41,19 +42,19 @@ async fn a_held_image_is_refused_as_the_upstream_refuses_it() {
                 ("GET", "glimpse/v1/chunks?at=0"),
                 ("POST", "glimpse/v1/prefetch"),
             ] {
-                let answer = client(&edge)
+                let response = client(&edge)
                     .call(method, &format!("/v2/images/{id}/{rest}"))
                     .send()
                     .await;
                 assert!(
-                    [status, 404].contains(&answer.status),
+                    [status, 404].contains(&response.status),
                     "{rest}: {}",
-                    answer.status
+                    response.status
                 );
             }
         }
         // A cached denial does not block a caller who has since been granted access.
-        owner(&centre.node).share(&id, "other").await.expect(200);
+        owner(&upstream.node).share(&id, "other").await.expect(200);
         edge.client_of(&Persona::member("other"))
             .download(&id)
             .await
@@ -64,12 +65,12 @@ async fn a_held_image_is_refused_as_the_upstream_refuses_it() {
 #[tokio::test]
 async fn one_question_serves_all_requests_of_a_token_and_no_token_is_written_down() {
     let data = random_bytes(1000, 2);
-    let liar = MockUpstream::start(move |head| match head.contains("x-auth-token: a-secret") {
+    let mock = MockUpstream::start(move |head| match head.contains("x-auth-token: a-secret") {
         true => correct_response(head, &record(&data), &data),
         false => build_response(401, "", b""),
     })
     .await;
-    let mut edge = edge_setup(&liar.url)
+    let mut edge = edge_setup(&mock.url)
         .set("log.level", "debug")
         .start()
         .await;
@@ -78,12 +79,12 @@ async fn one_question_serves_all_requests_of_a_token_and_no_token_is_written_dow
         uuid::Uuid::new_v4().to_string(),
     );
     for _ in 0..2 {
-        for answer in join_all((0..16).map(|_| client.download(&id))).await {
-            answer.expect(200);
+        for response in join_all((0..16).map(|_| client.download(&id))).await {
+            response.expect(200);
         }
     }
     assert_eq!(
-        liar.requests()
+        mock.requests()
             .iter()
             .filter(|head| head.contains("bytes=0-0"))
             .count(),
@@ -109,15 +110,15 @@ async fn one_question_serves_all_requests_of_a_token_and_no_token_is_written_dow
 
 /// Revokes access in every possible way, directly at the upstream, and checks that each revocation takes effect at the
 /// edge.
-async fn assert_revocations_propagate(centre: &UpstreamNode, edge: &glimpse_tests::Node) {
-    let (member, admin) = (edge.client_of(&Persona::member("member")), centre.admin());
+async fn assert_revocations_propagate(upstream: &UpstreamNode, edge: &glimpse_tests::Node) {
+    let (member, admin) = (edge.client_of(&Persona::member("member")), upstream.admin());
     for (how, status) in [
         ("deactivate", 403),
         ("delete", 404),
         ("unshare", 404),
         ("hide", 404),
     ] {
-        let (id, _) = centre.image(1000, 3).await;
+        let (id, _) = upstream.image(1000, 3).await;
         admin.share(&id, "member").await.expect(200);
         member.download(&id).await.expect(200);
         let done = match how {
@@ -137,27 +138,27 @@ async fn assert_revocations_propagate(centre: &UpstreamNode, edge: &glimpse_test
 
 #[tokio::test]
 async fn a_revocation_takes_effect_when_the_upstreams_word_is_too_old() {
-    let centre = UpstreamNode::without_chunk_api().await;
+    let upstream = UpstreamNode::without_chunk_api().await;
     assert_revocations_propagate(
-        &centre,
-        &centre.edge().set("edge.right_ttl", "200ms").start().await,
+        &upstream,
+        &upstream.edge().set("edge.right_ttl", "200ms").start().await,
     )
     .await;
 }
 
 #[tokio::test]
 async fn a_glimpse_upstream_tells_of_a_revocation_long_before_that() {
-    let centre = UpstreamNode::start().await;
-    let edge = centre.edge().start().await;
-    assert_revocations_propagate(&centre, &edge).await;
+    let upstream = UpstreamNode::start().await;
+    let edge = upstream.edge().start().await;
+    assert_revocations_propagate(&upstream, &edge).await;
     assert!(edge.metric("edge_invalidations_total").await >= 4.0);
 }
 
 #[tokio::test]
 async fn a_revocation_through_the_edge_takes_effect_at_once_in_any_spelling() {
-    let centre = UpstreamNode::without_chunk_api().await;
-    let edge = centre.edge().start().await;
-    let (id, _) = centre.image(1000, 4).await;
+    let upstream = UpstreamNode::without_chunk_api().await;
+    let edge = upstream.edge().start().await;
+    let (id, _) = upstream.image(1000, 4).await;
     owner(&edge).download(&id).await.expect(200);
     let path = format!(
         "/v2.1/images/{}/actions/deactivate",
@@ -175,7 +176,7 @@ async fn a_revocation_through_the_edge_takes_effect_at_once_in_any_spelling() {
 async fn an_id_that_is_used_again_never_gives_the_bytes_of_before() {
     let (old, new) = (random_bytes(1000, 5), random_bytes(1000, 6));
     let (first, second) = (old.clone(), new.clone());
-    let liar = MockUpstream::start(move |head| {
+    let mock = MockUpstream::start(move |head| {
         // The second owner's image even claims the first image's hash.
         let mut record = record(&first);
         let is_second = head.contains("x-auth-token: second");
@@ -183,7 +184,7 @@ async fn an_id_that_is_used_again_never_gives_the_bytes_of_before() {
         correct_response(head, &record, if is_second { &second } else { &first })
     })
     .await;
-    let edge = edge_setup(&liar.url).start().await;
+    let edge = edge_setup(&mock.url).start().await;
     let id = uuid::Uuid::new_v4().to_string();
     assert_eq!(edge.client().download(&id).await.body, old);
     edge.client()
@@ -199,10 +200,10 @@ async fn an_id_that_is_used_again_never_gives_the_bytes_of_before() {
 
 #[tokio::test]
 async fn to_name_anothers_image_in_a_write_does_not_end_the_rights_to_it() {
-    let centre = UpstreamNode::without_chunk_api().await;
-    let edge = centre.edge().start().await;
+    let upstream = UpstreamNode::without_chunk_api().await;
+    let edge = upstream.edge().start().await;
     let ((id, _), other) = (
-        centre.image(1000, 7).await,
+        upstream.image(1000, 7).await,
         edge.client_of(&Persona::member("other")),
     );
     owner(&edge).download(&id).await.expect(200);
@@ -217,8 +218,8 @@ async fn to_name_anothers_image_in_a_write_does_not_end_the_rights_to_it() {
 #[tokio::test]
 async fn what_an_edge_asks_for_all_has_nothing_of_a_caller_that_a_server_would_stumble_over() {
     let data = random_bytes(1000, 8);
-    let liar = MockUpstream::start(move |head| correct_response(head, &record(&data), &data)).await;
-    let edge = edge_setup(&liar.url).start().await;
+    let mock = MockUpstream::start(move |head| correct_response(head, &record(&data), &data)).await;
+    let edge = edge_setup(&mock.url).start().await;
     let (id, long) = (uuid::Uuid::new_v4().to_string(), "x".repeat(5000));
     for name in ["via", "x-openstack-request-id", "x-service-token"] {
         edge.client()
@@ -227,7 +228,7 @@ async fn what_an_edge_asks_for_all_has_nothing_of_a_caller_that_a_server_would_s
             .await
             .expect(200);
     }
-    let own: Vec<_> = liar
+    let own: Vec<_> = mock
         .requests()
         .into_iter()
         .filter(|head| head.contains("glimpse-edge"))

@@ -28,9 +28,9 @@ async fn boot_set_of(edge: &Node) -> Value {
 
 #[tokio::test]
 async fn what_one_edge_has_learned_another_fetches_at_the_first_touch() {
-    let centre = UpstreamNode::start().await;
-    let (first, second) = tokio::join!(centre.edge().start(), centre.edge().start());
-    let (id, _) = centre.image(12 * MIB, 1).await;
+    let upstream = UpstreamNode::start().await;
+    let (first, second) = tokio::join!(upstream.edge().start(), upstream.edge().start());
+    let (id, _) = upstream.image(12 * MIB, 1).await;
     for chunks in [[0, 7, 3, 9], [0, 7, 3, 11], [0, 7, 3, 5]] {
         boot(&first, &id, &chunks).await;
         learn_boot_set(&first).await;
@@ -51,9 +51,9 @@ async fn what_one_edge_has_learned_another_fetches_at_the_first_touch() {
 
 #[tokio::test]
 async fn a_window_ends_by_itself_and_neither_a_look_nor_a_download_is_a_boot() {
-    let centre = UpstreamNode::without_chunk_api().await;
-    let mut edge = centre.edge().start().await;
-    let (id, _) = centre.image(8 * MIB, 2).await;
+    let upstream = UpstreamNode::without_chunk_api().await;
+    let mut edge = upstream.edge().start().await;
+    let (id, _) = upstream.image(8 * MIB, 2).await;
     boot(&edge, &id, &[0]).await;
     owner(&edge).download(&id).await.expect(200);
     learn_boot_set(&edge).await;
@@ -73,35 +73,39 @@ async fn a_window_ends_by_itself_and_neither_a_look_nor_a_download_is_a_boot() {
 
 #[tokio::test]
 async fn a_set_stays_whatever_else_is_read_and_outlives_the_process() {
-    let centre = UpstreamNode::start().await;
-    let mut edge = centre
+    let upstream = UpstreamNode::start().await;
+    let mut edge = upstream
         .edge()
         .set("cache.size", "12MiB")
         .set("cache.memory", "0")
         .start()
         .await;
-    let (id, _) = centre.image(6 * MIB, 3).await;
+    let (id, _) = upstream.image(6 * MIB, 3).await;
     boot(&edge, &id, &[0, 4, 2]).await;
     learn_boot_set(&edge).await;
     edge.stop().await;
     edge.restart().await;
     learn_boot_set(&edge).await;
     for seed in 4..8 {
-        let (other, _) = centre.image(8 * MIB, seed).await;
+        let (other, _) = upstream.image(8 * MIB, seed).await;
         for _ in 0..3 {
             owner(&edge).download(&other).await.expect(200);
         }
     }
-    centre.cut_link(&edge).await;
+    upstream.cut_link(&edge).await;
     boot(&edge, &id, &[0, 4, 2]).await;
 }
 
 #[tokio::test]
 async fn no_more_sets_are_pinned_than_the_budget_has_room_for() {
-    let centre = UpstreamNode::start().await;
-    let edge = centre.edge().set("cache.pinned_size", "7MiB").start().await;
+    let upstream = UpstreamNode::start().await;
+    let edge = upstream
+        .edge()
+        .set("cache.pinned_size", "7MiB")
+        .start()
+        .await;
     for seed in 8..11 {
-        boot(&edge, &centre.image(4 * MIB, seed).await.0, &[0, 1, 3]).await;
+        boot(&edge, &upstream.image(4 * MIB, seed).await.0, &[0, 1, 3]).await;
     }
     learn_boot_set(&edge).await;
     eventually("two of three are pinned", || async {
@@ -118,8 +122,8 @@ async fn a_set_is_fetched_in_the_order_in_which_it_was_read() {
     use super::mock_upstream::{MockUpstream, correct_response, range, record};
     let data = glimpse_tests::random_bytes(10 * MIB, 11);
     let record = record(&data);
-    let liar = MockUpstream::start(move |head| correct_response(head, &record, &data)).await;
-    let mut edge = super::edge_setup(&liar.url)
+    let mock = MockUpstream::start(move |head| correct_response(head, &record, &data)).await;
+    let mut edge = super::edge_setup(&mock.url)
         .set("edge.link.max_parallel", 1)
         .start()
         .await;
@@ -129,13 +133,13 @@ async fn a_set_is_fetched_in_the_order_in_which_it_was_read() {
     edge.stop().await;
     std::fs::remove_dir_all(edge.data().join("cache")).unwrap();
     edge.restart().await;
-    let before = liar.requests().len();
+    let before = mock.requests().len();
     boot(&edge, &id, &[0]).await;
     eventually("the set is held", || async {
         (boot_set_of(&edge).await["held"] == 5).then_some(())
     })
     .await;
-    let seen = liar.requests();
+    let seen = mock.requests();
     let asked = seen[before..]
         .iter()
         .filter_map(|head| range(head))
@@ -148,13 +152,13 @@ async fn a_set_is_fetched_in_the_order_in_which_it_was_read() {
 
 #[tokio::test]
 async fn what_a_running_machine_reads_is_no_boot_and_hides_none() {
-    let centre = UpstreamNode::without_chunk_api().await;
-    let edge = centre
+    let upstream = UpstreamNode::without_chunk_api().await;
+    let edge = upstream
         .edge()
         .set("edge.boot_sets.window", "200ms")
         .start()
         .await;
-    let (id, _) = centre.image(9 * MIB, 12).await;
+    let (id, _) = upstream.image(9 * MIB, 12).await;
     let read = async |range: String| drop(owner(&edge).range(&id, &range).await.expect(206));
     for boots in 1..=2 {
         read(format!("bytes=0-{}", 2 * MIB)).await;
@@ -171,12 +175,12 @@ async fn what_a_running_machine_reads_is_no_boot_and_hides_none() {
 
 #[tokio::test]
 async fn a_copy_by_small_ranges_is_no_boot_whether_it_skips_holes_or_is_not_done() {
-    let centre = UpstreamNode::start().await;
-    let edge = centre.edge().start().await;
+    let upstream = UpstreamNode::start().await;
+    let edge = upstream.edge().start().await;
     // All chunks that are not holes have the same content.
     let (chunk, hole) = (glimpse_tests::random_bytes(MIB, 13), vec![0; MIB]);
     let data = Vec::from_iter((0..100).map(|at| if at < 80 { &chunk[..] } else { &hole[..] }));
-    let id = owner(&centre.node)
+    let id = owner(&upstream.node)
         .create_active(json!({}), data.concat())
         .await;
     let backwards = |end| Vec::from_iter([0].into_iter().chain((1..end).rev()));
@@ -193,18 +197,21 @@ async fn a_copy_by_small_ranges_is_no_boot_whether_it_skips_holes_or_is_not_done
 
 #[tokio::test]
 async fn a_prefetch_that_does_not_stay_and_a_set_beyond_the_budget_are_told() {
-    let centre = UpstreamNode::start().await;
-    let edge = centre
+    let upstream = UpstreamNode::start().await;
+    let edge = upstream
         .edge()
         .set("cache.size", "8MiB")
         .set("cache.memory", "0");
     let edge = edge.set("cache.pinned_size", "2MiB").start().await;
-    let (id, _) = centre.image(16 * MIB, 14).await;
+    let (id, _) = upstream.image(16 * MIB, 14).await;
     boot(&edge, &id, &[0, 3, 1]).await;
     learn_boot_set(&edge).await;
     for (query, key) in [("?only=bootset", "cache.pinned_size"), ("", "cache.size")] {
         let path = format!("/v2/images/{id}/glimpse/v1/prefetch{query}");
-        let told = owner(&edge).call("POST", &path).send().await.text();
-        assert!(told.contains(key) && !told.contains("\"end\""), "{told}");
+        let reported = owner(&edge).call("POST", &path).send().await.text();
+        assert!(
+            reported.contains(key) && !reported.contains("\"end\""),
+            "{reported}"
+        );
     }
 }

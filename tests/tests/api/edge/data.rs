@@ -12,26 +12,26 @@ use super::{
 
 #[tokio::test]
 async fn many_readers_of_a_cold_image_cost_the_link_each_chunk_once() {
-    for (centre, verified) in [
+    for (upstream, verified) in [
         (UpstreamNode::start().await, "chunks"),
         (UpstreamNode::without_chunk_api().await, "hash"),
     ] {
-        let edge = centre.edge().start().await;
-        let (client, (id, data)) = (owner(&edge), centre.image(9 * MIB + 7, 1).await);
+        let edge = upstream.edge().start().await;
+        let (client, (id, data)) = (owner(&edge), upstream.image(9 * MIB + 7, 1).await);
         let part = client.range(&id, "bytes=1048570-1048589").await.expect(206);
         assert_eq!(part.body, data[MIB - 6..MIB + 14]);
         assert_eq!(part.header("cache-status"), Some("edge; fwd=miss"));
         assert_eq!(chunks_fetched(&edge).await, 2);
         let more = client.range(&id, "bytes=1048576-2097152").await.expect(206);
         assert_eq!(more.header("cache-status"), Some("edge; fwd=partial"));
-        for answer in join_all((0..8).map(|_| client.download(&id))).await {
-            assert!(answer.expect(200).body == data);
+        for response in join_all((0..8).map(|_| client.download(&id))).await {
+            assert!(response.expect(200).body == data);
         }
         let warm = client.download(&id).await.expect(200);
         assert_eq!(warm.header("cache-status"), Some("edge; hit"));
         assert_eq!(warm.header("glimpse-verified"), Some(verified));
         assert_eq!(warm.header("content-md5").unwrap(), md5_hex(&data));
-        let theirs = owner(&centre.node).download(&id).await;
+        let theirs = owner(&upstream.node).download(&id).await;
         assert_eq!(warm.header("etag"), theirs.header("etag"));
         client
             .with_header("if-none-match", warm.header("etag").unwrap())
@@ -40,21 +40,21 @@ async fn many_readers_of_a_cold_image_cost_the_link_each_chunk_once() {
             .expect(304);
         client.range(&id, "bytes=99999999-").await.expect(416);
         assert_eq!(chunks_fetched(&edge).await, 9);
-        let told = status(&edge).await;
-        assert_eq!(told["served_bytes"], 9 * data.len() + MIB + 21);
-        assert!(told["hit_bytes"].as_u64().unwrap() >= data.len() as u64);
+        let reported = status(&edge).await;
+        assert_eq!(reported["served_bytes"], 9 * data.len() + MIB + 21);
+        assert!(reported["hit_bytes"].as_u64().unwrap() >= data.len() as u64);
     }
 }
 
 #[tokio::test]
 async fn zeros_known_chunks_and_what_compresses_spare_the_link() {
-    let centre = UpstreamNode::start().await;
-    let edge = centre.edge().start().await;
-    let (first, known) = centre.image(2 * MIB, 2).await;
+    let upstream = UpstreamNode::start().await;
+    let edge = upstream.edge().start().await;
+    let (first, known) = upstream.image(2 * MIB, 2).await;
     owner(&edge).download(&first).await.expect(200);
     let text = "a line of a log\n".repeat(MIB / 4);
     let data = [&known[..], &vec![0; 4 * MIB], text.as_bytes()].concat();
-    let second = owner(&centre.node)
+    let second = owner(&upstream.node)
         .create_active(json!({}), data.clone())
         .await;
     assert!(owner(&edge).download(&second).await.body == data);
@@ -63,27 +63,27 @@ async fn zeros_known_chunks_and_what_compresses_spare_the_link() {
 
 #[tokio::test]
 async fn an_upload_through_the_edge_lands_upstream_and_need_not_come_back() {
-    for centre in [
+    for upstream in [
         UpstreamNode::start().await,
         UpstreamNode::without_chunk_api().await,
     ] {
-        let edge = centre.edge().start().await;
+        let edge = upstream.edge().start().await;
         let client = owner(&edge);
         for (seed, is_sized) in [(3, true), (4, false)] {
             let (id, data) = (
                 client.create_queued(json!({})).await,
                 random_bytes(3 * MIB + 5, seed),
             );
-            let call = client.call("PUT", &format!("/v2/images/{id}/file"));
-            let call = call.header("content-type", "application/octet-stream");
+            let request = client.call("PUT", &format!("/v2/images/{id}/file"));
+            let request = request.header("content-type", "application/octet-stream");
             let pieces: Vec<_> = data.chunks(70_000).map(Bytes::copy_from_slice).collect();
-            let call = if is_sized {
-                call.body(data.clone())
+            let request = if is_sized {
+                request.body(data.clone())
             } else {
-                call.stream(stream::iter(pieces))
+                request.stream(stream::iter(pieces))
             };
-            call.send().await.expect(204);
-            assert!(owner(&centre.node).download(&id).await.body == data);
+            request.send().await.expect(204);
+            assert!(owner(&upstream.node).download(&id).await.body == data);
             let back = client.download(&id).await;
             assert!(back.body == data);
             assert_eq!(back.header("cache-status"), Some("edge; hit"));
@@ -96,9 +96,9 @@ async fn an_upload_through_the_edge_lands_upstream_and_need_not_come_back() {
 #[tokio::test]
 async fn a_download_goes_on_when_a_link_that_was_cut_or_silent_returns() {
     for fault in [Fault::Cut, Fault::Stall] {
-        let centre = UpstreamNode::start().await;
-        let (id, data) = centre.image(24 * MIB, 5).await;
-        let edge = centre
+        let upstream = UpstreamNode::start().await;
+        let (id, data) = upstream.image(24 * MIB, 5).await;
+        let edge = upstream
             .edge()
             .set("edge.health_timeout", "2s")
             .set("edge.link.patience", "2m")
@@ -107,44 +107,47 @@ async fn a_download_goes_on_when_a_link_that_was_cut_or_silent_returns() {
         let client = owner(&edge);
         // Cache the first chunk, so that the response starts no matter which chunks arrive first.
         client.range(&id, &chunk_start_range(0)).await.expect(206);
-        centre.link.fail_after(fault, 6 * MIB as u64);
-        let (answer, ()) = tokio::join!(client.download(&id), async {
+        upstream.link.fail_after(fault, 6 * MIB as u64);
+        let (response, ()) = tokio::join!(client.download(&id), async {
             wait_for_offline_state(&edge, true).await;
-            centre.link.end_outage();
+            upstream.link.end_outage();
         });
-        assert!(answer.expect(200).body == data);
+        assert!(response.expect(200).body == data);
         assert!(chunks_fetched(&edge).await < 30);
     }
 }
 
 #[tokio::test]
 async fn a_chunk_that_is_damaged_on_the_link_is_fetched_again() {
-    let mut centre = UpstreamNode::start().await;
-    centre.link =
-        glimpse_tests::FaultProxy::start(centre.node.address(), Fault::Flip, MIB as u64 / 2, 1)
+    let mut upstream = UpstreamNode::start().await;
+    upstream.link =
+        glimpse_tests::FaultProxy::start(upstream.node.address(), Fault::Flip, MIB as u64 / 2, 1)
             .await;
-    let edge = centre.edge().start().await;
-    let (id, data) = centre.image(MIB, 6).await;
+    let edge = upstream.edge().start().await;
+    let (id, data) = upstream.image(MIB, 6).await;
     assert!(owner(&edge).download(&id).await.body == data);
     assert_eq!(
-        (centre.link.faults_remaining(), chunks_fetched(&edge).await),
+        (
+            upstream.link.faults_remaining(),
+            chunks_fetched(&edge).await
+        ),
         (0, 2)
     );
 }
 
 #[tokio::test]
 async fn an_image_larger_than_the_cache_passes_through_it() {
-    for centre in [
+    for upstream in [
         UpstreamNode::start().await,
         UpstreamNode::without_chunk_api().await,
     ] {
-        let edge = centre
+        let edge = upstream
             .edge()
             .set("cache.size", "8MiB")
             .set("cache.memory", "0")
             .start()
             .await;
-        let (id, data) = centre.image(30 * MIB, 7).await;
+        let (id, data) = upstream.image(30 * MIB, 7).await;
         assert!(owner(&edge).download(&id).await.body == data);
         // A prefetched chunk may be evicted before it is used, and then be fetched again.
         assert!(chunks_fetched(&edge).await < 45);
@@ -155,10 +158,10 @@ async fn an_image_larger_than_the_cache_passes_through_it() {
 
 #[tokio::test]
 async fn an_edge_below_an_edge_gets_chunks_from_it_also_while_that_one_is_cut_off() {
-    let centre = UpstreamNode::start().await;
-    let region = centre.edge().start().await;
+    let upstream = UpstreamNode::start().await;
+    let region = upstream.edge().start().await;
     let host = edge_setup(&url(&region)).start().await;
-    let (id, data) = centre.image(3 * MIB, 8).await;
+    let (id, data) = upstream.image(3 * MIB, 8).await;
     let first = owner(&host)
         .range(&id, &chunk_start_range(1))
         .await
@@ -169,11 +172,11 @@ async fn an_edge_below_an_edge_gets_chunks_from_it_also_while_that_one_is_cut_of
         .download(&id)
         .await
         .expect(404);
-    centre.cut_link(&region).await;
+    upstream.cut_link(&region).await;
     assert!(owner(&host).download(&id).await.body == data);
     assert_eq!(chunks_fetched(&region).await, 3);
-    centre.restore_link(&region).await;
-    centre
+    upstream.restore_link(&region).await;
+    upstream
         .admin()
         .post_action(&id, "deactivate")
         .await
@@ -183,11 +186,11 @@ async fn an_edge_below_an_edge_gets_chunks_from_it_also_while_that_one_is_cut_of
 
 #[tokio::test]
 async fn the_links_rate_holds_a_prefetch_back_and_it_tells_how_far_it_is() {
-    let centre = UpstreamNode::start().await;
-    let edge = centre.edge().set("edge.link.rate", "4MiB").start().await;
-    let (id, data) = centre.image(6 * MIB, 9).await;
+    let upstream = UpstreamNode::start().await;
+    let edge = upstream.edge().set("edge.link.rate", "4MiB").start().await;
+    let (id, data) = upstream.image(6 * MIB, 9).await;
     let path = format!("/v2/images/{id}/glimpse/v1/prefetch");
-    let begun = std::time::Instant::now();
+    let started = std::time::Instant::now();
     let lines = owner(&edge)
         .call("POST", &path)
         .send()
@@ -195,7 +198,7 @@ async fn the_links_rate_holds_a_prefetch_back_and_it_tells_how_far_it_is() {
         .expect(200)
         .text();
     // Check only a lower bound, because a slow machine can take longer.
-    assert!(begun.elapsed().as_secs() >= 1);
+    assert!(started.elapsed().as_secs() >= 1);
     assert!(lines.lines().count() > 1, "{lines}");
     let last = lines
         .lines()
@@ -215,13 +218,13 @@ async fn the_links_rate_holds_a_prefetch_back_and_it_tells_how_far_it_is() {
 
 #[tokio::test]
 async fn a_prefetch_waits_for_its_window_and_clients_do_not() {
-    let centre = UpstreamNode::start().await;
-    let edge = centre
+    let upstream = UpstreamNode::start().await;
+    let edge = upstream
         .edge()
         .set("edge.link.prefetch_window", "0 0 29 2 *")
         .start()
         .await;
-    let (id, data) = centre.image(2 * MIB, 10).await;
+    let (id, data) = upstream.image(2 * MIB, 10).await;
     let mut lines = owner(&edge)
         .call("POST", &format!("/v2/images/{id}/glimpse/v1/prefetch"))
         .open()
@@ -240,23 +243,23 @@ async fn a_prefetch_waits_for_its_window_and_clients_do_not() {
 
 #[tokio::test]
 async fn a_download_outlasts_a_link_that_flaps() {
-    let centre = UpstreamNode::start().await;
-    let (id, data) = centre.image(24 * MIB, 11).await;
-    let edge = centre.edge().start().await;
+    let upstream = UpstreamNode::start().await;
+    let (id, data) = upstream.image(24 * MIB, 11).await;
+    let edge = upstream.edge().start().await;
     owner(&edge)
         .range(&id, &chunk_start_range(0))
         .await
         .expect(206);
-    centre.link.fail_after(Fault::Cut, 2 * MIB as u64);
+    upstream.link.fail_after(Fault::Cut, 2 * MIB as u64);
     let (client, flaps) = (owner(&edge), async {
         for flap in 0..4 {
             super::eventually("the next cut", || async {
                 (edge.log().matches("serving only from the cache").count() > flap).then_some(())
             })
             .await;
-            centre.link.fail_after(Fault::Cut, 3 * MIB as u64);
+            upstream.link.fail_after(Fault::Cut, 3 * MIB as u64);
         }
-        centre.link.end_outage();
+        upstream.link.end_outage();
         std::future::pending().await
     });
     tokio::select! {
@@ -281,8 +284,8 @@ async fn an_edge_does_not_start_in_the_data_directory_of_a_node() {
 
 #[tokio::test]
 async fn what_was_staged_through_the_edge_need_not_come_back_after_its_import() {
-    let centre = UpstreamNode::start().await;
-    let edge = centre.edge().start().await;
+    let upstream = UpstreamNode::start().await;
+    let edge = upstream.edge().start().await;
     let (client, data) = (owner(&edge), random_bytes(3 * MIB, 12));
     let id = client.create_queued(json!({})).await;
     client.stage(&id, data.clone()).await.expect(204);
@@ -298,8 +301,8 @@ async fn what_was_staged_through_the_edge_need_not_come_back_after_its_import() 
 #[tokio::test]
 async fn an_upload_is_kept_also_where_the_upstream_makes_another_hash() {
     let setup = glimpse_tests::Setup::trusted().set("api.chunks", false);
-    let centre = UpstreamNode::from_setup(setup.set("api.hashing_algorithm", "sha256")).await;
-    let (edge, data) = (centre.edge().start().await, random_bytes(3 * MIB, 13));
+    let upstream = UpstreamNode::from_setup(setup.set("api.hashing_algorithm", "sha256")).await;
+    let (edge, data) = (upstream.edge().start().await, random_bytes(3 * MIB, 13));
     let id = owner(&edge).create_active(json!({}), data.clone()).await;
     assert!(owner(&edge).download(&id).await.body == data);
     let again = owner(&edge).download(&id).await;

@@ -17,9 +17,14 @@ use crate::storage::integrity::flip;
 const CHUNKS_ROUTE: &str = "/v2/images/{id}/glimpse/v1/chunks";
 
 /// Uploads an image of 12 MiB, and caches it at the edge.
-async fn cached_base(centre: &UpstreamNode, edge: &Node, name: &str, seed: u64) -> (String, Bytes) {
+async fn cached_base(
+    upstream: &UpstreamNode,
+    edge: &Node,
+    name: &str,
+    seed: u64,
+) -> (String, Bytes) {
     let data = random_bytes(12 * MIB, seed);
-    let id = owner(&centre.node)
+    let id = owner(&upstream.node)
         .create_active(json!({"name": name}), data.clone())
         .await;
     assert!(owner(edge).download(&id).await.expect(200).body == data);
@@ -27,8 +32,8 @@ async fn cached_base(centre: &UpstreamNode, edge: &Node, name: &str, seed: u64) 
 }
 
 /// Uploads an image and downloads it through the edge. Returns the bytes on the link as a share of the image's size.
-async fn link_share(centre: &UpstreamNode, edge: &Node, attributes: Value, data: Bytes) -> f64 {
-    let id = owner(&centre.node)
+async fn link_share(upstream: &UpstreamNode, edge: &Node, attributes: Value, data: Bytes) -> f64 {
+    let id = owner(&upstream.node)
         .create_active(attributes, data.clone())
         .await;
     let before = edge.metric("edge_link_bytes_total").await;
@@ -38,17 +43,17 @@ async fn link_share(centre: &UpstreamNode, edge: &Node, attributes: Value, data:
 
 #[tokio::test]
 async fn a_rebuilt_image_takes_a_quarter_of_its_bytes_also_after_a_rename_and_a_restart() {
-    let centre = UpstreamNode::start().await;
-    let mut edge = centre.edge().start().await;
-    let (old, base) = cached_base(&centre, &edge, "debian", 1).await;
-    let renamed = owner(&centre.node)
+    let upstream = UpstreamNode::start().await;
+    let mut edge = upstream.edge().start().await;
+    let (old, base) = cached_base(&upstream, &edge, "debian", 1).await;
+    let renamed = owner(&upstream.node)
         .replace(&old, "name", json!("retired"))
         .await;
     renamed.expect(200);
     edge.stop().await;
     edge.restart().await;
     let share = link_share(
-        &centre,
+        &upstream,
         &edge,
         json!({"name": "debian"}),
         rebuilt_image(&base, 2),
@@ -61,12 +66,12 @@ async fn a_rebuilt_image_takes_a_quarter_of_its_bytes_also_after_a_rename_and_a_
 
 #[tokio::test]
 async fn the_property_names_a_base_with_another_name() {
-    let centre = UpstreamNode::start().await;
-    let edge = centre.edge().start().await;
-    let (old, base) = cached_base(&centre, &edge, "bookworm", 1).await;
-    cached_base(&centre, &edge, "trixie", 2).await;
+    let upstream = UpstreamNode::start().await;
+    let edge = upstream.edge().start().await;
+    let (old, base) = cached_base(&upstream, &edge, "bookworm", 1).await;
+    cached_base(&upstream, &edge, "trixie", 2).await;
     let attributes = json!({"name": "trixie", "glimpse_delta_base": old});
-    let share = link_share(&centre, &edge, attributes, rebuilt_image(&base, 3)).await;
+    let share = link_share(&upstream, &edge, attributes, rebuilt_image(&base, 3)).await;
     assert!(share < 0.25, "{share}");
 }
 
@@ -79,8 +84,8 @@ async fn a_rebuilt_image_that_is_a_compressed_stream_is_sent_in_whole_chunks() {
         encoder.write_all(plain).unwrap();
         Bytes::from(encoder.finish().unwrap())
     });
-    let centre = UpstreamNode::start().await;
-    let (client, edge) = (owner(&centre.node), centre.edge().start().await);
+    let upstream = UpstreamNode::start().await;
+    let (client, edge) = (owner(&upstream.node), upstream.edge().start().await);
     let mut ids = Vec::new();
     for image in [base, data] {
         let attributes = json!({"name": "debian"});
@@ -91,18 +96,18 @@ async fn a_rebuilt_image_that_is_a_compressed_stream_is_sent_in_whole_chunks() {
     assert_eq!(edge.metric("delta_reused_bytes_total").await, 0.0);
     assert_eq!(edge.metric("delta_fallbacks_total").await, 0.0);
     let offer = format!("/v2/images/{}/glimpse/v1/chunks?base={}", ids[1], ids[0]);
-    let answer = client.get(&offer).await.expect(204);
-    assert_eq!(answer.header("glimpse-delta"), None);
+    let response = client.get(&offer).await.expect(204);
+    assert_eq!(response.header("glimpse-delta"), None);
 }
 
 #[tokio::test]
 async fn only_the_cached_part_of_a_base_is_used() {
-    let centre = UpstreamNode::start().await;
-    let edge = centre.edge().start().await;
-    let (old, base) = centre.image(12 * MIB, 1).await;
+    let upstream = UpstreamNode::start().await;
+    let edge = upstream.edge().start().await;
+    let (old, base) = upstream.image(12 * MIB, 1).await;
     let second_half = format!("bytes={}-", 6 * MIB);
     owner(&edge).range(&old, &second_half).await.expect(206);
-    let share = link_share(&centre, &edge, json!({}), rebuilt_image(&base, 2)).await;
+    let share = link_share(&upstream, &edge, json!({}), rebuilt_image(&base, 2)).await;
     assert!((0.5..0.7).contains(&share), "{share}");
     assert_eq!(edge.metric("delta_fallbacks_total").await, 0.0);
 }
@@ -114,27 +119,27 @@ async fn whole_chunks_are_sent_if_either_side_disables_deltas_or_the_upstream_is
         ("1MiB", false, false),
         ("1MiB", true, true),
     ] {
-        let centre =
+        let upstream =
             UpstreamNode::from_setup(Setup::trusted().set("cache.delta_index_memory", memory))
                 .await;
-        let region = centre.edge().start().await;
-        let setup = edge_setup(&url(if is_chained { &region } else { &centre.node }));
+        let region = upstream.edge().start().await;
+        let setup = edge_setup(&url(if is_chained { &region } else { &upstream.node }));
         let edge = setup.set("edge.link.delta", is_on).start().await;
-        let (_, base) = cached_base(&centre, &edge, "image", 1).await;
-        let share = link_share(&centre, &edge, json!({}), rebuilt_image(&base, 2)).await;
+        let (_, base) = cached_base(&upstream, &edge, "image", 1).await;
+        let share = link_share(&upstream, &edge, json!({}), rebuilt_image(&base, 2)).await;
         assert!((1.0..1.01).contains(&share), "{memory} {is_on}: {share}");
     }
 }
 
 #[tokio::test]
 async fn a_base_that_is_forbidden_missing_or_unrelated_is_declined_alike() {
-    let centre = UpstreamNode::start().await;
+    let upstream = UpstreamNode::start().await;
     let (client, stranger) = (
-        owner(&centre.node),
-        centre.node.client_of(&Persona::member("stranger")),
+        owner(&upstream.node),
+        upstream.node.client_of(&Persona::member("stranger")),
     );
-    let (old, base) = centre.image(6 * MIB, 1).await;
-    let (unrelated, _) = centre.image(6 * MIB, 2).await;
+    let (old, base) = upstream.image(6 * MIB, 1).await;
+    let (unrelated, _) = upstream.image(6 * MIB, 2).await;
     let new = client
         .create_active(json!({}), rebuilt_image(&base, 3))
         .await;
@@ -147,8 +152,8 @@ async fn a_base_that_is_forbidden_missing_or_unrelated_is_declined_alike() {
         (&stranger, &old, false),
         (&stranger, &missing, false),
     ] {
-        let answer = caller.get(&path(&format!("base={base}"))).await.expect(204);
-        assert_eq!(answer.header("glimpse-delta"), is_used.then_some("?1"));
+        let response = caller.get(&path(&format!("base={base}"))).await.expect(204);
+        assert_eq!(response.header("glimpse-delta"), is_used.then_some("?1"));
         let frame = caller
             .get(&path(&format!("at=1&base={base}")))
             .await
@@ -174,10 +179,10 @@ async fn a_chunk_that_cannot_be_rebuilt_is_fetched_whole_and_the_image_is_not_bl
         .await;
     // Take the second upstream's only event stream, through which the edge would learn that the base differs.
     let client = owner(&second.node).with_header("glimpse-ticket", "?1");
-    let answer = client.range(&old, "bytes=0-0").await.expect(206);
-    let tickets = json!({"tickets": {&old: answer.header("glimpse-ticket").unwrap()}});
-    let call = second.node.client().call("POST", "/v2/glimpse/v1/events");
-    let stream = call.json(&tickets).open().await;
+    let response = client.range(&old, "bytes=0-0").await.expect(206);
+    let tickets = json!({"tickets": {&old: response.header("glimpse-ticket").unwrap()}});
+    let request = second.node.client().call("POST", "/v2/glimpse/v1/events");
+    let stream = request.json(&tickets).open().await;
     assert_eq!(stream.status(), 200);
     first.link.fail_after(glimpse_tests::Fault::Cut, 0);
     link_share(&second, &edge, json!({}), rebuilt_image(&base, 3)).await;
@@ -256,17 +261,17 @@ async fn a_download_continues_when_an_offered_chunk_of_its_base_leaves_the_cache
 
 #[tokio::test]
 async fn a_download_asks_for_chunks_in_batches_and_for_each_only_once() {
-    let centre = UpstreamNode::start().await;
+    let upstream = UpstreamNode::start().await;
     // Keep a busy machine from lowering the link's concurrency, on which the size of a batch depends.
-    let edge = centre
+    let edge = upstream
         .edge()
         .set("edge.link.target_delay", "10m")
         .start()
         .await;
-    let (id, data) = centre.image(60 * MIB, 1).await;
+    let (id, data) = upstream.image(60 * MIB, 1).await;
     assert!(owner(&edge).download(&id).await.expect(200).body == data);
     assert_eq!(chunks_fetched(&edge).await, 60);
-    let requests = centre
+    let requests = upstream
         .node
         .metric_with_labels("http_requests_total", &[CHUNKS_ROUTE])
         .await;

@@ -57,7 +57,7 @@ async fn a_hold_serves_an_image_that_is_made_private_deactivated_and_deleted() {
     let admin = node.client_of(&Persona::admin());
     let host = node.client_of(&Persona::member("host"));
     let (id, data) = create_public(&admin, 1).await;
-    let (unheld, _) = create_public(&admin, 2).await;
+    let (uncached, _) = create_public(&admin, 2).await;
     let token = hold(&host, &id).await;
 
     admin.post_action(&id, "deactivate").await.expect(204);
@@ -73,7 +73,7 @@ async fn a_hold_serves_an_image_that_is_made_private_deactivated_and_deleted() {
     // The reaper deletes data in queue order. Once the second image's data is gone, it has skipped the held image.
     admin.remove(&id).await.expect(204);
     admin.show(&id).await.expect(404);
-    admin.remove(&unheld).await.expect(204);
+    admin.remove(&uncached).await.expect(204);
     node.wait_for_file_count(1).await;
     node.stop().await;
     node.restart().await;
@@ -221,9 +221,9 @@ async fn every_node_and_edge_serves_a_hold_on_data_that_is_on_one_nodes_disk() {
     let nodes = start_each(3, || with_fast_workers(with_one_copy(Setup::new()))).await;
     let edge = edge_setup(&url(&nodes[1])).start().await;
     let (id, data) = create_public(&nodes[0].client(), 1).await;
-    let (unheld, _) = create_public(&nodes[0].client(), 2).await;
+    let (uncached, _) = create_public(&nodes[0].client(), 2).await;
     let token = hold(&edge.client(), &id).await;
-    for id in [&id, &unheld] {
+    for id in [&id, &uncached] {
         nodes[2].client().remove(id).await.expect(204);
     }
     nodes[0].wait_for_file_count(1).await;

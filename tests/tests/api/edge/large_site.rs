@@ -18,12 +18,12 @@ pub(super) fn addresses(count: usize) -> Vec<String> {
 }
 
 pub(super) fn member(
-    centre: &UpstreamNode,
+    upstream: &UpstreamNode,
     ca: &TestAuthority,
     listen: &str,
     peers: &[String],
 ) -> Setup {
-    let setup = centre
+    let setup = upstream
         .edge()
         .set("edge.health_interval", "200ms")
         .set("edge.site.listen", listen)
@@ -58,21 +58,21 @@ async fn wait_for_neighbours(edge: &Node, links: &[FaultProxy]) -> Vec<bool> {
 
 /// Starts seven edges with a link to each, and returns them with the setup of another edge that lists the links as its
 /// peers. Only that edge uses the links, so no other edge can tell it that one of them has failed.
-async fn site_behind_links(centre: &UpstreamNode) -> (Vec<Node>, Vec<FaultProxy>, Setup) {
+async fn site_behind_links(upstream: &UpstreamNode) -> (Vec<Node>, Vec<FaultProxy>, Setup) {
     let ca = TestAuthority::generate();
     let (listen, mut others, mut links) = (addresses(8), Vec::new(), Vec::new());
     for address in &listen[1..] {
-        others.push(member(centre, &ca, address, &listen[1..]).start().await);
+        others.push(member(upstream, &ca, address, &listen[1..]).start().await);
         links.push(FaultProxy::start(address.clone(), Fault::Cut, 0, 0).await);
     }
     let peers = Vec::from_iter(links.iter().map(|link| link.url().replace("http://", "")));
-    (others, links, member(centre, &ca, &listen[0], &peers))
+    (others, links, member(upstream, &ca, &listen[0], &peers))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_edge_that_has_lost_all_its_neighbours_finds_the_remaining_edges() {
-    let centre = UpstreamNode::start().await;
-    let (others, links, setup) = site_behind_links(&centre).await;
+    let upstream = UpstreamNode::start().await;
+    let (others, links, setup) = site_behind_links(&upstream).await;
     let edge = setup.start().await;
     let is_neighbour = wait_for_neighbours(&edge, &links).await;
 
@@ -92,7 +92,7 @@ async fn an_edge_that_has_lost_all_its_neighbours_finds_the_remaining_edges() {
     links.iter().for_each(FaultProxy::end_outage);
     wait_for_peers(&edge, remaining.len()).await;
 
-    let (id, data) = centre.image(8 * MIB, 3).await;
+    let (id, data) = upstream.image(8 * MIB, 3).await;
     for reader in [&remaining[0], &edge] {
         assert!(owner(reader).download(&id).await.expect(200).body == data);
     }
@@ -102,18 +102,21 @@ async fn an_edge_that_has_lost_all_its_neighbours_finds_the_remaining_edges() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_edge_checks_only_its_neighbours_and_still_gives_up_on_another_silent_peer() {
-    let centre = UpstreamNode::start().await;
-    let (_others, links, setup) = site_behind_links(&centre).await;
+    let upstream = UpstreamNode::start().await;
+    let (_others, links, setup) = site_behind_links(&upstream).await;
     let edge = setup.set("edge.health_timeout", "3s").start().await;
     let is_neighbour = wait_for_neighbours(&edge, &links).await;
-    let unchecked = is_neighbour.iter().position(|is_so| !*is_so).unwrap();
+    let unchecked = is_neighbour
+        .iter()
+        .position(|condition| !*condition)
+        .unwrap();
 
-    let (id, data) = centre.image(24 * MIB, 1).await;
+    let (id, data) = upstream.image(24 * MIB, 1).await;
     links[unchecked].pause_after(0);
     // Without a health check, a request to the silent peer would wait for two minutes.
     let client = owner(&edge);
-    let answer = tokio::time::timeout(Duration::from_secs(60), client.download(&id)).await;
-    assert!(answer.unwrap().expect(200).body == data);
+    let response = tokio::time::timeout(Duration::from_secs(60), client.download(&id)).await;
+    assert!(response.unwrap().expect(200).body == data);
 }
 
 pub(super) async fn wait_for_all(edges: &[Node]) {
@@ -124,9 +127,9 @@ pub(super) async fn wait_for_all(edges: &[Node]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_edge_of_a_large_site_learns_that_one_has_stopped_or_returned() {
-    let (centre, ca) = (UpstreamNode::start().await, TestAuthority::generate());
+    let (upstream, ca) = (UpstreamNode::start().await, TestAuthority::generate());
     let peers = addresses(12);
-    let start = |listen: &String| member(&centre, &ca, listen, &peers).start();
+    let start = |listen: &String| member(&upstream, &ca, listen, &peers).start();
     let mut edges = join_all(peers.iter().map(start)).await;
     wait_for_all(&edges).await;
     edges[0].kill();
@@ -134,12 +137,12 @@ async fn every_edge_of_a_large_site_learns_that_one_has_stopped_or_returned() {
     edges[0].restart().await;
     wait_for_all(&edges).await;
 
-    let (id, data) = centre.image(4 * MIB, 2).await;
+    let (id, data) = upstream.image(4 * MIB, 2).await;
     let downloads = edges
         .iter()
         .map(async |edge| owner(edge).download(&id).await);
-    for answer in join_all(downloads).await {
-        assert!(answer.expect(200).body == data);
+    for response in join_all(downloads).await {
+        assert!(response.expect(200).body == data);
     }
     assert_eq!(fetched_by(&edges).await, 4);
 }

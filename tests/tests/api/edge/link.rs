@@ -25,14 +25,14 @@ type RequestFilter = fn(&str) -> bool;
 
 /// A correct upstream that serves the same data for every image ID. Requests that match `waits` get no response.
 struct StallingUpstream {
-    liar: MockUpstream,
+    mock: MockUpstream,
     waits: Arc<Mutex<RequestFilter>>,
     waiting: Arc<Mutex<Vec<(String, TcpStream)>>>,
 }
 
 impl StallingUpstream {
     async fn start(data: &Bytes, waits: RequestFilter) -> Self {
-        let (liar, mut requests) = MockUpstream::manual().await;
+        let (mock, mut requests) = MockUpstream::manual().await;
         let (waits, waiting) = (Arc::new(Mutex::new(waits)), Arc::<Mutex<Vec<_>>>::default());
         let (picks, picked) = (Arc::clone(&waits), Arc::clone(&waiting));
         let (record, data) = (record(data), data.clone());
@@ -41,16 +41,16 @@ impl StallingUpstream {
                 if picks.lock()(&head) {
                     picked.lock().push((head, stream));
                 } else {
-                    let answer = match head.contains(&format!("{}/file", id(WITHOUT_RANGES))) {
+                    let response = match head.contains(&format!("{}/file", id(WITHOUT_RANGES))) {
                         true => build_response(200, "", &data),
                         false => correct_response(&head, &record, &data),
                     };
-                    tokio::spawn(async move { stream.write_all(&answer).await });
+                    tokio::spawn(async move { stream.write_all(&response).await });
                 }
             }
         });
         Self {
-            liar,
+            mock,
             waits,
             waiting,
         }
@@ -90,7 +90,7 @@ async fn a_boot_overtakes_a_prefetch_of_its_own_chunk_also_where_another_edge_ow
     let upstream = StallingUpstream::start(&data, |head| head.contains("priority: u=7")).await;
     let authority = TestAuthority::generate();
     let edges = site_of(
-        || edge_with_long_timeouts(&upstream.liar.url),
+        || edge_with_long_timeouts(&upstream.mock.url),
         &[&authority; 2],
     )
     .await;
@@ -126,8 +126,8 @@ async fn a_link_that_returns_meets_no_herd_of_transfers_or_questions() {
         range(head).is_some_and(|(first, _)| first > 0)
     })
     .await;
-    let line = FaultProxy::start(upstream.liar.url.replace("http://", ""), Fault::Cut, 0, 0).await;
-    let edge = edge_with_long_timeouts(&line.url())
+    let proxy = FaultProxy::start(upstream.mock.url.replace("http://", ""), Fault::Cut, 0, 0).await;
+    let edge = edge_with_long_timeouts(&proxy.url())
         .set("edge.link.max_parallel", 2)
         .start()
         .await;
@@ -145,7 +145,7 @@ async fn a_link_that_returns_meets_no_herd_of_transfers_or_questions() {
     let (downloads, ()) = tokio::join!(join_all(downloads), async {
         let all_wait = async || (link_queue_counts(&edge).await == [2, 18]).then_some(());
         eventually("all downloads wait", all_wait).await;
-        line.fail_after(Fault::Cut, 0);
+        proxy.fail_after(Fault::Cut, 0);
         wait_for_offline_state(&edge, true).await;
         eventually("nothing is on its way", || async {
             upstream.waiting.lock().clear();
@@ -153,7 +153,7 @@ async fn a_link_that_returns_meets_no_herd_of_transfers_or_questions() {
         })
         .await;
         *upstream.waits.lock() = |_| true;
-        line.end_outage();
+        proxy.end_outage();
         eventually("two chunks are asked for, and four rights", || async {
             let asked = upstream.ranges();
             let rights = asked.iter().filter(|range| **range == (0, 0)).count();
@@ -174,7 +174,7 @@ async fn another_project_and_an_admin_overtake_a_project_that_fills_the_link() {
         range(head).is_some_and(|(first, _)| first > 0)
     })
     .await;
-    let edge = edge_with_long_timeouts(&upstream.liar.url)
+    let edge = edge_with_long_timeouts(&upstream.mock.url)
         .set("edge.link.max_parallel", 1)
         .start()
         .await;
@@ -208,13 +208,13 @@ async fn another_project_and_an_admin_overtake_a_project_that_fills_the_link() {
 async fn a_download_without_ranges_stands_in_line_as_other_copies_do() {
     let data = random_bytes(2 * MIB, 3);
     let upstream = StallingUpstream::start(&data, |head| head.contains("priority: u=5")).await;
-    let edge = edge_with_long_timeouts(&upstream.liar.url).start().await;
+    let edge = edge_with_long_timeouts(&upstream.mock.url).start().await;
     let (client, ids) = (edge.client(), [id(0), id(WITHOUT_RANGES)]);
     let are = async |wanted: [usize; 2]| {
-        let is_so = async || {
+        let condition = async || {
             (link_queue_counts(&edge).await == wanted && upstream.ranges().len() == 2).then_some(())
         };
-        eventually("the link's line", is_so).await;
+        eventually("the link's line", condition).await;
     };
     let first = client.with_header("priority", "u=5");
     let (part, whole, ()) = tokio::join!(

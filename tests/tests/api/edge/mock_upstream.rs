@@ -56,12 +56,12 @@ impl MockUpstream {
         Self { url, seen, task }
     }
 
-    /// Starts a mock that responds with whatever `answer` returns for the request headers.
-    pub(super) async fn start(answer: impl Fn(&str) -> Vec<u8> + Send + Sync + 'static) -> Self {
+    /// Starts a mock that responds with whatever `response` returns for the request headers.
+    pub(super) async fn start(response: impl Fn(&str) -> Vec<u8> + Send + Sync + 'static) -> Self {
         Self::with_handler(move |head, mut stream| {
-            let answer = answer(&head);
+            let response = response(&head);
             tokio::spawn(async move {
-                stream.write_all(&answer).await?;
+                stream.write_all(&response).await?;
                 stream.shutdown().await?;
                 stream.read_to_end(&mut Vec::new()).await
             });

@@ -34,13 +34,13 @@ async fn report(client: &Client, id: &str, chunks: Value) -> TestResponse {
 }
 
 async fn with_ticket(client: &Client, id: &str) -> TestResponse {
-    let asking = client.with_header("glimpse-ticket", "?1");
-    asking.range(id, "bytes=0-0").await
+    let request = client.with_header("glimpse-ticket", "?1");
+    request.range(id, "bytes=0-0").await
 }
 
 async fn ticket(client: &Client, id: &str) -> String {
-    let answer = with_ticket(client, id).await.expect(206);
-    answer.header("glimpse-ticket").unwrap().to_owned()
+    let response = with_ticket(client, id).await.expect(206);
+    response.header("glimpse-ticket").unwrap().to_owned()
 }
 
 /// An event stream opened by an anonymous caller.
@@ -49,8 +49,8 @@ struct EventStream(reqwest::Response);
 impl EventStream {
     /// Opens a stream for the given invalidation tokens and asserts that none of them is stale.
     async fn open(node: &Node, tickets: Value) -> Self {
-        let call = node.client().call("POST", EVENTS);
-        let mut stream = call.json(&json!({"tickets": tickets})).open().await;
+        let request = node.client().call("POST", EVENTS);
+        let mut stream = request.json(&json!({"tickets": tickets})).open().await;
         assert_eq!(stream.status(), 200);
         assert_eq!(stream.chunk().await.unwrap().unwrap(), "\n");
         Self(stream)
@@ -80,8 +80,8 @@ async fn chunks_come_in_the_order_asked_and_compressed_where_that_pays() {
     let data = [&noise[..], &vec![0; MIB], text.as_bytes(), &tail].concat();
     let id = client.create_active(json!({}), data).await;
     for _cold_and_warm in 0..2 {
-        let answer = client.get(&path(&id, "chunks?at=1,4,0,1,2,3")).await;
-        let body = answer.expect(200).body;
+        let response = client.get(&path(&id, "chunks?at=1,4,0,1,2,3")).await;
+        let body = response.expect(200).body;
         let got = frames(&body);
         let (first, second) = noise.split_at(MIB);
         let plain = [(1, 0, second), (4, 0, &tail), (0, 0, first), (1, 0, second)];
@@ -130,8 +130,8 @@ async fn switched_off_there_is_none_of_it() {
     }
     let none = json!({"tickets": {}});
     client.post(EVENTS, none).await.expect(404);
-    let answer = with_ticket(&client, &id).await.expect(206);
-    assert_eq!(answer.header("glimpse-ticket"), None);
+    let response = with_ticket(&client, &id).await.expect(206);
+    assert_eq!(response.header("glimpse-ticket"), None);
     let description = client.get("/openapi.json").await.expect(200).text();
     assert!(!description.contains("{id}/glimpse/v1"));
 }
@@ -214,14 +214,14 @@ async fn without_its_ticket_nothing_is_learned_of_an_image_and_no_stream_is_held
     );
     for wrong in [&foreign, &others, &"0".repeat(64), &String::new()] {
         for id in [&id, &absent] {
-            let answer = client.post(EVENTS, json!({"tickets": {id: wrong}})).await;
-            assert_eq!(answer.expect(200).text(), format!("{id}\n"));
+            let response = client.post(EVENTS, json!({"tickets": {id: wrong}})).await;
+            assert_eq!(response.expect(200).text(), format!("{id}\n"));
         }
     }
     let many = (0..1025).map(|_| (Uuid::new_v4().to_string(), others.clone()));
     for bad in [Value::from_iter(many), json!({"x\n": ""}), json!([])] {
-        let answer = client.post(EVENTS, json!({"tickets": bad})).await;
-        answer.expect(400);
+        let response = client.post(EVENTS, json!({"tickets": bad})).await;
+        response.expect(400);
     }
 }
 

@@ -118,12 +118,16 @@ async fn revoke(admin: &Client, id: &str, how: &str) {
     done.expect(204);
 }
 
-async fn assert_table_holds(centre: UpstreamNode, right_ttl: &str) {
-    let edge = centre.edge().set("edge.right_ttl", right_ttl).start().await;
-    let (admin, mut cases) = (centre.admin(), Vec::new());
+async fn assert_table_holds(upstream: UpstreamNode, right_ttl: &str) {
+    let edge = upstream
+        .edge()
+        .set("edge.right_ttl", right_ttl)
+        .start()
+        .await;
+    let (admin, mut cases) = (upstream.admin(), Vec::new());
     for row in rows() {
         let ((id, _), client) = (
-            centre.image(1000, cases.len() as u64).await,
+            upstream.image(1000, cases.len() as u64).await,
             edge.client_of(&row.who),
         );
         admin.share(&id, "member").await.expect(200);
@@ -139,10 +143,14 @@ async fn assert_table_holds(centre: UpstreamNode, right_ttl: &str) {
     }
     let column = async |at: usize| {
         for (row, id, client) in &cases {
-            let answer = client.download(id).await;
-            assert_eq!(answer.status, row.statuses[at], "{}, column {at}", row.name);
+            let response = client.download(id).await;
             assert_eq!(
-                answer.header("glimpse-offline").is_some(),
+                response.status, row.statuses[at],
+                "{}, column {at}",
+                row.name
+            );
+            assert_eq!(
+                response.header("glimpse-offline").is_some(),
                 at < 2,
                 "{}",
                 row.name
@@ -157,7 +165,7 @@ async fn assert_table_holds(centre: UpstreamNode, right_ttl: &str) {
             }
         }
     };
-    centre.cut_link(&edge).await;
+    upstream.cut_link(&edge).await;
     for (row, id, _) in cases
         .iter()
         .filter(|(row, ..)| row.revoked.1 == RevocationTime::During)
@@ -165,16 +173,16 @@ async fn assert_table_holds(centre: UpstreamNode, right_ttl: &str) {
         revoke(&admin, id, row.revoked.0).await;
     }
     column(0).await;
-    centre.restore_link(&edge).await;
+    upstream.restore_link(&edge).await;
     // Seven authorizations remain: the caller whose access was confirmed, and the owners of images that are neither
     // deleted nor deactivated.
     eventually("the edge has asked again", || async {
         (edge.metric("edge_rights").await == 7.0).then_some(())
     })
     .await;
-    centre.cut_link(&edge).await;
+    upstream.cut_link(&edge).await;
     column(1).await;
-    centre.restore_link(&edge).await;
+    upstream.restore_link(&edge).await;
     column(2).await;
 }
 
@@ -206,36 +214,36 @@ fn the_table_is_that_of_the_document() {
 
 #[tokio::test]
 async fn a_right_ends_with_its_grace() {
-    let centre = UpstreamNode::start().await;
-    let edge = centre
+    let upstream = UpstreamNode::start().await;
+    let edge = upstream
         .edge()
         .set("edge.right_ttl", "1ms")
         .set("edge.offline_grace", "1s")
         .start()
         .await;
-    let (id, _) = centre.image(1000, 1).await;
+    let (id, _) = upstream.image(1000, 1).await;
     owner(&edge).download(&id).await.expect(200);
-    centre.cut_link(&edge).await;
+    upstream.cut_link(&edge).await;
     wait_for_download_status(&owner(&edge), &id, 503).await;
 }
 
 #[tokio::test]
 async fn while_cut_off_what_is_held_is_served_and_listed_and_all_else_is_refused_with_a_reason() {
-    let centre = UpstreamNode::start().await;
-    let setup = centre
+    let upstream = UpstreamNode::start().await;
+    let setup = upstream
         .edge()
         .set("edge.right_ttl", "1ms")
         .set("edge.health_timeout", "3s");
-    let ((id, data), (other, _)) = (centre.image(3 * MIB, 2).await, centre.image(9, 3).await);
+    let ((id, data), (other, _)) = (upstream.image(3 * MIB, 2).await, upstream.image(9, 3).await);
     let edge = setup.start().await;
     let client = owner(&edge);
-    centre
+    upstream
         .admin()
         .replace(&id, "name", json!("held one"))
         .await
         .expect(200);
     client.range(&id, &chunk_start_range(1)).await.expect(206);
-    let (whole, _) = centre.image(9, 7).await;
+    let (whole, _) = upstream.image(9, 7).await;
     client.download(&whole).await.expect(200);
     client
         .call("HEAD", &format!("/v2/images/{other}/file"))
@@ -244,7 +252,7 @@ async fn while_cut_off_what_is_held_is_served_and_listed_and_all_else_is_refused
         .expect(200);
     let schema = client.get("/v2/schemas/image").await.expect(200).body;
     // The link stalls silently, so the edge finds out only during the request.
-    centre.link.fail_after(Fault::Stall, 0);
+    upstream.link.fail_after(Fault::Stall, 0);
     let part = client.range(&id, &chunk_start_range(1)).await.expect(206);
     assert_eq!(part.body, data[MIB..][..100]);
     assert!(part.header("age").is_some() && part.header("glimpse-offline").is_some());
@@ -285,27 +293,27 @@ async fn while_cut_off_what_is_held_is_served_and_listed_and_all_else_is_refused
         );
     }
     edge.admin().get("/ready").await.expect(200);
-    centre.restore_link(&edge).await;
+    upstream.restore_link(&edge).await;
     assert_eq!(client.list_all("").await.len(), 3);
 }
 
 #[tokio::test]
 async fn an_edge_that_starts_while_cut_off_serves_as_before_but_for_what_was_revoked() {
-    let centre = UpstreamNode::start().await;
-    let mut edge = centre.edge().start().await;
-    let ((kept, data), (gone, _)) = (centre.image(2 * MIB, 4).await, centre.image(9, 5).await);
+    let upstream = UpstreamNode::start().await;
+    let mut edge = upstream.edge().start().await;
+    let ((kept, data), (gone, _)) = (upstream.image(2 * MIB, 4).await, upstream.image(9, 5).await);
     for id in [&kept, &gone] {
         owner(&edge).download(id).await.expect(200);
     }
     edge.stop().await;
     edge.restart().await;
-    centre.admin().remove(&gone).await.expect(204);
+    upstream.admin().remove(&gone).await.expect(204);
     eventually("the revocation is on the disk", || async {
         let saved = std::fs::read_to_string(edge.data().join("edge/RIGHTS")).unwrap();
         (!saved.contains(&gone)).then_some(())
     })
     .await;
-    centre.cut_link(&edge).await;
+    upstream.cut_link(&edge).await;
     edge.kill();
     edge.restart().await;
     wait_for_offline_state(&edge, true).await;

@@ -177,8 +177,8 @@ async fn commands_for_nodes_say_that_this_is_an_edge_and_what_to_use() {
         "worker pause reaper -c node.toml",
         "cluster snapshot save saved -c node.toml",
     ] {
-        let words = Vec::from_iter(line.split(' '));
-        let output = glimpse(edge.folder(), &words, &[]).await;
+        let args = Vec::from_iter(line.split(' '));
+        let output = glimpse(edge.folder(), &args, &[]).await;
         assert_ne!(output.code, Some(0), "{line}: {output:?}");
         for expected in ["this is an edge", "glimpse edge"] {
             assert!(output.stderr.contains(expected), "{line}: {output:?}");

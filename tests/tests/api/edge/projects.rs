@@ -56,14 +56,14 @@ async fn all_tokens_of_a_project_share_its_download_slots() {
 
 #[tokio::test]
 async fn a_project_with_many_tokens_evicts_only_its_own_authorizations() {
-    let centre = UpstreamNode::without_chunk_api().await;
-    let edge = centre
+    let upstream = UpstreamNode::without_chunk_api().await;
+    let edge = upstream
         .edge()
         .set("edge.max_authorizations", 8)
         .start()
         .await;
-    let (id, _) = centre.image(1000, 2).await;
-    centre.admin().share(&id, "busy").await.expect(200);
+    let (id, _) = upstream.image(1000, 2).await;
+    upstream.admin().share(&id, "busy").await.expect(200);
     owner(&edge).download(&id).await.expect(200);
     for _ in 0..30 {
         busy_client(&edge).download(&id).await.expect(200);
@@ -74,14 +74,14 @@ async fn a_project_with_many_tokens_evicts_only_its_own_authorizations() {
 
 #[tokio::test]
 async fn a_project_with_many_tokens_leaves_room_to_record_the_boots_of_others() {
-    let centre = UpstreamNode::start().await;
-    let edge = centre
+    let upstream = UpstreamNode::start().await;
+    let edge = upstream
         .edge()
         .set("edge.boot_sets.max_boots", 2)
         .start()
         .await;
-    let (id, _) = centre.image(4 * MIB, 3).await;
-    centre.admin().share(&id, "busy").await.expect(200);
+    let (id, _) = upstream.image(4 * MIB, 3).await;
+    upstream.admin().share(&id, "busy").await.expect(200);
     for _ in 0..3 {
         busy_client(&edge)
             .range(&id, &chunk_start_range(0))
@@ -107,11 +107,11 @@ async fn a_project_with_many_tokens_leaves_room_to_record_the_boots_of_others() 
 #[tokio::test]
 async fn one_project_leaves_event_streams_for_the_others() {
     let setup = Setup::trusted().set("api.events.max_streams", 8);
-    let centre = UpstreamNode::from_setup(setup).await;
-    let (id, _) = centre.image(1000, 5).await;
-    centre.admin().share(&id, "busy").await.expect(200);
+    let upstream = UpstreamNode::from_setup(setup).await;
+    let (id, _) = upstream.image(1000, 5).await;
+    upstream.admin().share(&id, "busy").await.expect(200);
     let mut downloads = Vec::new();
-    for client in [busy_client(&centre.node), owner(&centre.node)] {
+    for client in [busy_client(&upstream.node), owner(&upstream.node)] {
         let client = client.with_header("glimpse-ticket", "?1");
         downloads.push(client.download(&id).await.expect(200));
     }
@@ -129,7 +129,10 @@ async fn one_project_leaves_event_streams_for_the_others() {
     ]);
     let mut streams = Vec::new();
     for (key, status) in attempts {
-        let client = centre.node.client().with_header("glimpse-subscriber", key);
+        let client = upstream
+            .node
+            .client()
+            .with_header("glimpse-subscriber", key);
         streams.push(client.call("POST", EVENTS).json(&tickets).open().await);
         assert_eq!(streams.last().unwrap().status().as_u16(), status, "{key}");
     }
@@ -146,14 +149,14 @@ async fn anonymous_clients_leave_event_streams_for_edges() {
         .set("api.events.max_streams", 4)
         .set("api.events.timeout", "30s")
         .set("limits.json_timeout", "10m");
-    let centre = UpstreamNode::from_setup(setup).await;
-    let edge = centre.edge().start().await;
-    let (id, _) = centre.image(1000, 4).await;
+    let upstream = UpstreamNode::from_setup(setup).await;
+    let edge = upstream.edge().start().await;
+    let (id, _) = upstream.image(1000, 4).await;
     let public = json!({"visibility": "public"});
-    let public = centre.admin().create_active(public, "data").await;
-    let asking = |client: Client| client.with_header("glimpse-ticket", "?1");
-    let anonymous = centre.node.client();
-    let download = asking(anonymous.clone())
+    let public = upstream.admin().create_active(public, "data").await;
+    let request = |client: Client| client.with_header("glimpse-ticket", "?1");
+    let anonymous = upstream.node.client();
+    let download = request(anonymous.clone())
         .download(&public)
         .await
         .expect(200);
@@ -168,7 +171,7 @@ async fn anonymous_clients_leave_event_streams_for_edges() {
         .open()
         .await;
     assert_eq!(stream.status(), 200);
-    let mut silent = RawConnection::connect(&centre.node.address()).await;
+    let mut silent = RawConnection::connect(&upstream.node.address()).await;
     let fields = "host: node\r\ncontent-length: 9\r\nexpect: 100-continue";
     silent
         .send(format!("POST {EVENTS} HTTP/1.1\r\n{fields}\r\n\r\n"))
@@ -181,12 +184,12 @@ async fn anonymous_clients_leave_event_streams_for_edges() {
 
     // The edge caches authorizations for ten minutes, so an earlier refusal shows that it was notified.
     owner(&edge).download(&id).await.expect(200);
-    centre.admin().remove(&id).await.expect(204);
+    upstream.admin().remove(&id).await.expect(204);
     wait_for_download_status(&owner(&edge), &id, 404).await;
 
     // The edge passes its subscriber key on, but not to anonymous callers.
     for (client, gets_key) in [(owner(&edge), true), (edge.client(), false)] {
-        let download = asking(client).download(&public).await.expect(200);
+        let download = request(client).download(&public).await.expect(200);
         assert_eq!(download.header("glimpse-subscriber").is_some(), gets_key);
     }
 }

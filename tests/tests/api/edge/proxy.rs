@@ -19,20 +19,20 @@ async fn get(edge: &Node, target: &str, fields: &str) -> (u16, String, Vec<u8>) 
 
 #[tokio::test]
 async fn the_whole_api_passes_and_its_links_point_back_at_the_edge() {
-    let centre = UpstreamNode::from_setup(
+    let upstream = UpstreamNode::from_setup(
         Setup::trusted().set("api.public_endpoint", "https://centre.test/image"),
     )
     .await;
-    let edge = centre.edge().start().await;
+    let edge = upstream.edge().start().await;
     let client = owner(&edge).with_header("x-openstack-request-id", "req-mine");
-    let made = client.create(json!({"name": "one"})).await.expect(201);
-    let id = made.field("id");
+    let created = client.create(json!({"name": "one"})).await.expect(201);
+    let id = created.field("id");
     assert_eq!(
-        made.header("location").unwrap(),
+        created.header("location").unwrap(),
         format!("{}/v2/images/{id}", url(&edge))
     );
-    assert_eq!(made.header("x-openstack-request-id"), Some("req-mine"));
-    assert!(made.header("via").unwrap().starts_with("1.1 glimpse-"));
+    assert_eq!(created.header("x-openstack-request-id"), Some("req-mine"));
+    assert!(created.header("via").unwrap().starts_with("1.1 glimpse-"));
     client.replace(&id, "name", json!("two")).await.expect(200);
     assert_eq!(client.list_all("name=two").await, [id.as_str()]);
     client.download(&id).await.expect(204);
@@ -53,15 +53,15 @@ async fn the_whole_api_passes_and_its_links_point_back_at_the_edge() {
 
 #[tokio::test]
 async fn one_clients_host_is_never_anothers_link() {
-    let centre = UpstreamNode::start().await;
-    let edge = centre.edge().start().await;
+    let upstream = UpstreamNode::start().await;
+    let edge = upstream.edge().start().await;
     let evil = "GET /versions HTTP/1.1\r\nHost: evil.test\r\nX-Forwarded-Host: evil.test\r\nConnection: close\r\n\r\n";
     assert_eq!(exchange(&edge.address(), evil).await.0, 200);
     eventually("the versions are kept", || async {
         edge.data().join("edge/DOCUMENTS").exists().then_some(())
     })
     .await;
-    centre.cut_link(&edge).await;
+    upstream.cut_link(&edge).await;
     let body = String::from_utf8(get(&edge, "/versions", "").await.2).unwrap();
     assert!(
         body.contains("http://edge.test/v2/") && !body.contains("evil"),
@@ -72,8 +72,8 @@ async fn one_clients_host_is_never_anothers_link() {
 #[tokio::test]
 async fn fields_of_one_hop_and_claims_of_a_proxy_end_at_the_edge() {
     let fields = "connection: x-inner\r\nx-inner: 1\r\nkeep-alive: timeout=5\r\nproxy-authenticate: Basic\r\nx-outer: 1\r\n";
-    let liar = MockUpstream::start(move |_| build_response(200, fields, b"ok")).await;
-    let edge = edge_setup(&format!("{}/image", liar.url))
+    let mock = MockUpstream::start(move |_| build_response(200, fields, b"ok")).await;
+    let edge = edge_setup(&format!("{}/image", mock.url))
         .set("auth.mode", "none")
         .start()
         .await;
@@ -111,13 +111,13 @@ async fn fields_of_one_hop_and_claims_of_a_proxy_end_at_the_edge() {
             && !head.contains("proxy-"),
         "{head}"
     );
-    let seen = &liar.requests()[0];
+    let seen = &mock.requests()[0];
     assert!(
         seen.starts_with("GET /image/v2/a%2Fb%0d%0aX:1?q=%20 HTTP/1.1\r\n")
             && !seen.contains("gone"),
         "{seen}"
     );
-    let host = format!("host: {}\r\n", &liar.url[7..]);
+    let host = format!("host: {}\r\n", &mock.url[7..]);
     for kept in [
         "via: 1.0 before\r\nvia: 1.1 glimpse-",
         "x-auth-token: t",
@@ -131,8 +131,8 @@ async fn fields_of_one_hop_and_claims_of_a_proxy_end_at_the_edge() {
 
 #[tokio::test]
 async fn what_could_be_read_as_two_requests_or_another_path_never_reaches_the_upstream() {
-    let liar = MockUpstream::start(|_| build_response(200, "", b"")).await;
-    let edge = edge_setup(&format!("{}/image", liar.url)).start().await;
+    let mock = MockUpstream::start(|_| build_response(200, "", b"")).await;
+    let edge = edge_setup(&format!("{}/image", mock.url)).start().await;
     let post = |fields: &str| {
         format!(
             "POST /v2/images HTTP/1.1\r\nHost: a\r\n{fields}\r\n\r\n0\r\n\r\nGET /hidden HTTP/1.1\r\nHost: a\r\n\r\n"
@@ -168,13 +168,13 @@ async fn what_could_be_read_as_two_requests_or_another_path_never_reaches_the_up
             "{request}"
         );
     }
-    assert_eq!(liar.requests(), [""; 0]);
+    assert_eq!(mock.requests(), [""; 0]);
 }
 
 #[tokio::test]
 async fn a_body_goes_on_with_one_framing_whatever_the_client_named() {
-    let (liar, mut connections) = MockUpstream::manual().await;
-    let edge = edge_setup(&liar.url).start().await;
+    let (mock, mut connections) = MockUpstream::manual().await;
+    let edge = edge_setup(&mock.url).start().await;
     let (sized, chunked) = ("content-length: 3\r\n", "transfer-encoding: chunked\r\n");
     let chunks = "3\r\nabc\r\n0\r\n\r\n";
     for (method, fields, body, framing, passed) in [
@@ -215,9 +215,9 @@ async fn a_body_goes_on_with_one_framing_whatever_the_client_named() {
             head.contains(framing) && framings.iter().sum::<usize>() == 1,
             "{head}"
         );
-        let mut came = vec![0; passed.len()];
-        upstream.read_exact(&mut came).await.unwrap();
-        assert_eq!(came, passed.as_bytes());
+        let mut received = vec![0; passed.len()];
+        upstream.read_exact(&mut received).await.unwrap();
+        assert_eq!(received, passed.as_bytes());
         let both = "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 1\r\ntransfer-encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n";
         upstream.write_all(both.as_bytes()).await.unwrap();
         let head = client.head().await.unwrap();
@@ -230,8 +230,8 @@ async fn a_body_goes_on_with_one_framing_whatever_the_client_named() {
 
 #[tokio::test]
 async fn a_client_that_expects_100_gets_it_from_the_upstream_or_gets_the_refusal() {
-    let (liar, mut connections) = MockUpstream::manual().await;
-    let edge = edge_setup(&liar.url).start().await;
+    let (mock, mut connections) = MockUpstream::manual().await;
+    let edge = edge_setup(&mock.url).start().await;
     let mut client = RawConnection::connect(&edge.address()).await;
     client
         .send("PUT /v2/x HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\nExpect: 100-continue\r\n\r\n")
@@ -243,8 +243,8 @@ async fn a_client_that_expects_100_gets_it_from_the_upstream_or_gets_the_refusal
         .unwrap();
     assert!(client.head().await.unwrap().starts_with("HTTP/1.1 409"));
 
-    let centre = UpstreamNode::from_setup(Setup::new()).await;
-    let edge = centre.edge().start().await;
+    let upstream_node = UpstreamNode::from_setup(Setup::new()).await;
+    let edge = upstream_node.edge().start().await;
     let id = edge.client().create_queued(json!({})).await;
     let mut client = RawConnection::connect(&edge.address()).await;
     let fields =
@@ -269,9 +269,9 @@ async fn a_client_that_expects_100_gets_it_from_the_upstream_or_gets_the_refusal
 
 #[tokio::test]
 async fn who_leaves_in_the_middle_ends_it_for_the_other_side() {
-    let (liar, mut connections) = MockUpstream::manual().await;
-    let edge = edge_setup(&liar.url).start().await;
-    let begun = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nab\r\n";
+    let (mock, mut connections) = MockUpstream::manual().await;
+    let edge = edge_setup(&mock.url).start().await;
+    let started = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nab\r\n";
     // If a client disconnects during an upload, the upstream must not see a properly terminated body.
     let mut client = RawConnection::connect(&edge.address()).await;
     client
@@ -279,14 +279,14 @@ async fn who_leaves_in_the_middle_ends_it_for_the_other_side() {
         .await;
     let (_, mut upstream) = connections.recv().await.unwrap();
     drop(client);
-    let mut came = Vec::new();
-    drop(upstream.read_to_end(&mut came).await);
-    assert!(!came.ends_with(b"0\r\n\r\n"));
+    let mut received = Vec::new();
+    drop(upstream.read_to_end(&mut received).await);
+    assert!(!received.ends_with(b"0\r\n\r\n"));
     for client_leaves in [true, false] {
         let mut client = RawConnection::connect(&edge.address()).await;
         client.send("GET /v2/x HTTP/1.1\r\nHost: a\r\n\r\n").await;
         let (_, mut upstream) = connections.recv().await.unwrap();
-        upstream.write_all(begun).await.unwrap();
+        upstream.write_all(started).await.unwrap();
         client.head().await.unwrap();
         if client_leaves {
             drop(client);
@@ -302,7 +302,7 @@ async fn who_leaves_in_the_middle_ends_it_for_the_other_side() {
 
 #[tokio::test]
 async fn a_redirect_to_elsewhere_is_refused_unless_it_is_allowed() {
-    let liar = MockUpstream::start(|head| {
+    let mock = MockUpstream::start(|head| {
         let to = head
             .split_once("x-to: ")
             .map_or("https://evil.test/x", |(_, rest)| {
@@ -311,20 +311,20 @@ async fn a_redirect_to_elsewhere_is_refused_unless_it_is_allowed() {
         build_response(302, &format!("location: {to}\r\n"), b"")
     })
     .await;
-    let setup = edge_setup(&liar.url).set("edge.allowed_redirects", vec!["https://cdn.test"]);
+    let setup = edge_setup(&mock.url).set("edge.allowed_redirects", vec!["https://cdn.test"]);
     let edge = setup.start().await;
     let file = "/v2/images/11111111-1111-1111-1111-111111111111/file";
-    for (to, told) in [
+    for (to, reported) in [
         ("https://cdn.test/a", Some("https://cdn.test/a")),
-        (&format!("{}/v2/b", liar.url), Some("http://edge.test/v2/b")),
+        (&format!("{}/v2/b", mock.url), Some("http://edge.test/v2/b")),
         ("https://cdn.test.evil.test/a", None),
         ("https://cdn.test@evil.test/a", None),
         ("//evil.test/a", None),
     ] {
         let (code, head, _) = get(&edge, file, &format!("X-To: {to}\r\n")).await;
-        match told {
-            Some(told) => assert!(
-                code == 302 && head.contains(&format!("location: {told}\r\n")),
+        match reported {
+            Some(reported) => assert!(
+                code == 302 && head.contains(&format!("location: {reported}\r\n")),
                 "{head}"
             ),
             None => assert!(code == 502 && !head.contains("evil"), "{head}"),
@@ -334,16 +334,16 @@ async fn a_redirect_to_elsewhere_is_refused_unless_it_is_allowed() {
 
 #[tokio::test]
 async fn the_next_address_stands_in_and_the_first_is_used_again_when_it_is_back() {
-    let centre = UpstreamNode::start().await;
+    let upstream = UpstreamNode::start().await;
     let nobody = format!("http://127.0.0.1:{}", free_port());
-    let setup = centre
+    let setup = upstream
         .edge()
-        .set("edge.fallbacks", vec![nobody, url(&centre.node)]);
+        .set("edge.fallbacks", vec![nobody, url(&upstream.node)]);
     let edge = setup.start().await;
     for first_is_up in [false, true] {
         match first_is_up {
-            true => centre.link.end_outage(),
-            false => centre.link.fail_after(glimpse_tests::Fault::Cut, 0),
+            true => upstream.link.end_outage(),
+            false => upstream.link.fail_after(glimpse_tests::Fault::Cut, 0),
         }
         owner(&edge).list("").await.expect(200);
         eventually("each address's health", || async {
@@ -351,13 +351,13 @@ async fn the_next_address_stands_in_and_the_first_is_used_again_when_it_is_back(
             ([0, 1, 2].map(|at| all[at]["up"] == true) == [first_is_up, false, true]).then_some(())
         })
         .await;
-        let before = centre.link.bytes_forwarded();
+        let before = upstream.link.bytes_forwarded();
         owner(&edge)
             .create(json!({"large": "x".repeat(60_000)}))
             .await
             .expect(201);
         assert_eq!(
-            centre.link.bytes_forwarded() - before > 100_000,
+            upstream.link.bytes_forwarded() - before > 100_000,
             first_is_up
         );
     }

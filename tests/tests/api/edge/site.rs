@@ -6,8 +6,8 @@ use glimpse_tests::{Node, Persona, Setup, TestAuthority, eventually, free_port};
 use super::{MIB, UpstreamNode, chunks_fetched, owner, status, wait_for_offline_state};
 
 /// Starts one edge for each CA in `authorities`. All the edges list each other as peers.
-async fn site(centre: &UpstreamNode, authorities: &[&TestAuthority]) -> Vec<Node> {
-    site_of(|| centre.edge(), authorities).await
+async fn site(upstream: &UpstreamNode, authorities: &[&TestAuthority]) -> Vec<Node> {
+    site_of(|| upstream.edge(), authorities).await
 }
 
 pub(super) async fn site_of(edge: impl Fn() -> Setup, authorities: &[&TestAuthority]) -> Vec<Node> {
@@ -33,8 +33,8 @@ pub(super) async fn site_of(edge: impl Fn() -> Setup, authorities: &[&TestAuthor
 
 pub(super) async fn wait_for_peers(edge: &Node, others: usize) {
     eventually("the edge knows its site", || async {
-        let told = status(edge).await;
-        let up = told["site"]["peers"]
+        let reported = status(edge).await;
+        let up = reported["site"]["peers"]
             .as_array()
             .unwrap()
             .iter()
@@ -53,22 +53,22 @@ pub(super) async fn fetched_by(edges: &[Node]) -> usize {
 
 #[tokio::test]
 async fn the_link_carries_each_chunk_once_for_a_whole_site() {
-    for centre in [
+    for upstream in [
         UpstreamNode::start().await,
         UpstreamNode::without_chunk_api().await,
     ] {
         let authority = TestAuthority::generate();
-        let edges = site(&centre, &[&authority; 3]).await;
+        let edges = site(&upstream, &[&authority; 3]).await;
         join_all(edges.iter().map(|edge| wait_for_peers(edge, 2))).await;
-        let (id, data) = centre.image(24 * MIB, 1).await;
-        for answer in join_all(
+        let (id, data) = upstream.image(24 * MIB, 1).await;
+        for response in join_all(
             edges
                 .iter()
                 .map(async |edge| owner(edge).download(&id).await),
         )
         .await
         {
-            assert!(answer.expect(200).body == data);
+            assert!(response.expect(200).body == data);
         }
         assert_eq!(fetched_by(&edges).await, 24);
         for edge in &edges {
@@ -82,26 +82,26 @@ async fn the_link_carries_each_chunk_once_for_a_whole_site() {
 
 #[tokio::test]
 async fn a_site_that_loses_an_edge_or_its_link_serves_what_any_of_the_others_holds() {
-    let (centre, authority) = (UpstreamNode::start().await, TestAuthority::generate());
-    let mut edges = site(&centre, &[&authority; 3]).await;
+    let (upstream, authority) = (UpstreamNode::start().await, TestAuthority::generate());
+    let mut edges = site(&upstream, &[&authority; 3]).await;
     join_all(edges.iter().map(|edge| wait_for_peers(edge, 2))).await;
-    let (id, data) = centre.image(16 * MIB, 2).await;
+    let (id, data) = upstream.image(16 * MIB, 2).await;
     edges[2].kill();
     assert!(owner(&edges[0]).download(&id).await.body == data);
     assert_eq!(fetched_by(&edges[..2]).await, 16);
     owner(&edges[1]).range(&id, "bytes=0-9").await.expect(206);
-    centre.cut_link(&edges[0]).await;
+    upstream.cut_link(&edges[0]).await;
     wait_for_offline_state(&edges[1], true).await;
     assert!(owner(&edges[1]).download(&id).await.expect(200).body == data);
 }
 
 #[tokio::test]
 async fn to_be_named_as_a_peer_is_not_to_be_one() {
-    let centre = UpstreamNode::start().await;
+    let upstream = UpstreamNode::start().await;
     let (ours, theirs) = (TestAuthority::generate(), TestAuthority::generate());
-    let edges = site(&centre, &[&ours, &ours, &theirs]).await;
+    let edges = site(&upstream, &[&ours, &ours, &theirs]).await;
     join_all(edges[..2].iter().map(|edge| wait_for_peers(edge, 1))).await;
-    let (id, data) = centre.image(8 * MIB, 3).await;
+    let (id, data) = upstream.image(8 * MIB, 3).await;
     for edge in &edges {
         assert!(owner(edge).download(&id).await.body == data);
     }
@@ -126,12 +126,12 @@ async fn to_be_named_as_a_peer_is_not_to_be_one() {
 
 #[tokio::test]
 async fn what_was_uploaded_at_one_edge_reaches_the_others_without_the_link() {
-    for centre in [
+    for upstream in [
         UpstreamNode::start().await,
         UpstreamNode::without_chunk_api().await,
     ] {
         let authority = TestAuthority::generate();
-        let edges = site(&centre, &[&authority; 4]).await;
+        let edges = site(&upstream, &[&authority; 4]).await;
         join_all(edges.iter().map(|edge| wait_for_peers(edge, 3))).await;
         let data = glimpse_tests::random_bytes(12 * MIB, 4);
         let id = owner(&edges[0])

@@ -24,7 +24,7 @@ async fn start_site(upstream: &Node, ca: &Path, lifetimes: &[&str]) -> Vec<Node>
     let mut edges = Vec::new();
     for (listen, lifetime) in peers.iter().zip(lifetimes) {
         let (setup, api, admin) = (Setup::new(), address(), address());
-        let words = [
+        let args = [
             &[
                 "edge",
                 "up",
@@ -37,7 +37,7 @@ async fn start_site(upstream: &Node, ca: &Path, lifetimes: &[&str]) -> Vec<Node>
             &["--listen", &api, "--admin-listen", &admin],
             &["--site-listen", listen, "--site-ca", ca.to_str().unwrap()],
         ];
-        let output = glimpse(setup.folder(), &words.concat(), &[]).await;
+        let output = glimpse(setup.folder(), &args.concat(), &[]).await;
         assert_eq!(output.code, Some(0), "{output:?}");
         let files = ["cert", "key", "ca"]
             .map(|kind| (kind.to_owned(), format!("glimpse-edge.{kind}.pem").into()));
@@ -111,8 +111,8 @@ async fn a_kept_certificate_is_recorded_once_and_revoking_an_unlisted_id_warns()
         &["--site-listen", &site, "--site-ca", dir],
     ]
     .concat();
-    let run = async |words: &[&str]| {
-        let output = glimpse(setup.folder(), words, &[]).await;
+    let run = async |args: &[&str]| {
+        let output = glimpse(setup.folder(), args, &[]).await;
         assert_eq!(output.code, Some(0), "{output:?}");
         output.stderr
     };
@@ -159,14 +159,14 @@ async fn a_revocation_reaches_every_edge_ends_open_connections_and_survives_a_re
         (id, &ca, 0, id),
         (file.to_str().unwrap(), &ca, 0, id),
     ] {
-        let words = [
+        let args = [
             "edge",
             "revoke",
             certificate,
             "--site-ca",
             dir.path().to_str().unwrap(),
         ];
-        let output = edges[0].command(&words).await;
+        let output = edges[0].command(&args).await;
         assert_eq!(output.code, Some(code), "{output:?}");
         assert!(
             output.stdout.contains(message) || output.stderr.contains(message),
@@ -205,8 +205,8 @@ async fn a_revocation_reaches_all_peers_of_an_edge_that_no_other_edge_checks() {
         "0123456789abcdef0123456789abcdef",
         ca.path().to_str().unwrap(),
     );
-    let words = ["edge", "revoke", id, "--site-ca", dir];
-    let output = edges[0].command(&words).await;
+    let args = ["edge", "revoke", id, "--site-ca", dir];
+    let output = edges[0].command(&args).await;
     assert_eq!(output.code, Some(0), "{output:?}");
     for edge in &edges[1..] {
         wait_for_metric(edge, REVOKED, 1.0).await;

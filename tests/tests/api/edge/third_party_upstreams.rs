@@ -17,12 +17,12 @@ const ID: &str = "11111111-1111-1111-1111-111111111111";
 
 /// Downloads the whole image. Returns `None` if the edge refused the request or aborted the transfer.
 async fn try_download(client: &Client, id: &str) -> Option<Bytes> {
-    let answer = client
+    let response = client
         .call("GET", &format!("/v2/images/{id}/file"))
         .try_send()
         .await
         .ok()?;
-    (answer.status == 200).then_some(answer.body)
+    (response.status == 200).then_some(response.body)
 }
 
 /// Starts a mock upstream that serves `record` and `data`. Also returns a handle for replacing the data that it sends.
@@ -42,12 +42,12 @@ fn corrupt_at(data: &Bytes, at: usize) -> Bytes {
 }
 
 async fn verified(edge: &Node, chunk: usize) -> String {
-    let answer = edge
+    let response = edge
         .client()
         .range(ID, &chunk_start_range(chunk))
         .await
         .expect(206);
-    answer.header("glimpse-verified").unwrap().to_owned()
+    response.header("glimpse-verified").unwrap().to_owned()
 }
 
 #[tokio::test]
@@ -56,8 +56,8 @@ async fn parts_are_marked_until_all_have_come_and_a_checksum_counts_as_weaker() 
     for (proof, without) in [("hash", "checksum"), ("checksum", "os_hash_value")] {
         let mut record = record(&data);
         record[without] = Value::Null;
-        let (liar, _) = start_serving(record, &data).await;
-        let mut edge = edge_setup(&liar.url).start().await;
+        let (mock, _) = start_serving(record, &data).await;
+        let mut edge = edge_setup(&mock.url).start().await;
         assert_eq!(
             [verified(&edge, 2).await, verified(&edge, 0).await],
             ["no", "no"]
@@ -70,7 +70,7 @@ async fn parts_are_marked_until_all_have_come_and_a_checksum_counts_as_weaker() 
             (verified(&edge, 0).await == proof).then_some(())
         })
         .await;
-        let chunks = liar
+        let chunks = mock
             .requests()
             .into_iter()
             .filter_map(|head| range(&head))
@@ -82,13 +82,13 @@ async fn parts_are_marked_until_all_have_come_and_a_checksum_counts_as_weaker() 
 #[tokio::test]
 async fn wrong_data_breaks_the_transfer_is_thrown_away_and_is_not_asked_for_again_at_once() {
     let data = random_bytes(3 * MIB, 2);
-    let (liar, sent) = start_serving(record(&data), &corrupt_at(&data, MIB)).await;
-    let mut edge = edge_setup(&liar.url)
+    let (mock, sent) = start_serving(record(&data), &corrupt_at(&data, MIB)).await;
+    let mut edge = edge_setup(&mock.url)
         .set("edge.mismatch_pause", "1h")
         .start()
         .await;
     assert_eq!(try_download(&edge.client(), ID).await, None);
-    let asked = liar.requests().len();
+    let requests = mock.requests().len();
     let refused = edge
         .client()
         .range(ID, &chunk_start_range(1))
@@ -104,10 +104,10 @@ async fn wrong_data_breaks_the_transfer_is_thrown_away_and_is_not_asked_for_agai
     );
     assert_eq!(
         (
-            liar.requests().len(),
+            mock.requests().len(),
             edge.metric("edge_mismatches_total").await
         ),
-        (asked, 1.0)
+        (requests, 1.0)
     );
     eventually("the chunks are gone", || async {
         (edge.metric("cache_used_memory_slots").await == 0.0).then_some(())
@@ -125,8 +125,8 @@ async fn wrong_data_breaks_the_transfer_is_thrown_away_and_is_not_asked_for_agai
 #[tokio::test]
 async fn wrong_data_of_an_image_larger_than_the_cache_breaks_the_transfer_too() {
     let data = random_bytes(9 * MIB, 9);
-    let (liar, _) = start_serving(record(&data), &corrupt_at(&data, 5)).await;
-    let edge = edge_setup(&liar.url)
+    let (mock, _) = start_serving(record(&data), &corrupt_at(&data, 5)).await;
+    let edge = edge_setup(&mock.url)
         .set("cache.size", "8MiB")
         .start()
         .await;
@@ -137,8 +137,8 @@ async fn wrong_data_of_an_image_larger_than_the_cache_breaks_the_transfer_too() 
 #[tokio::test]
 async fn an_edge_that_holds_back_serves_no_byte_before_the_proof() {
     let data = random_bytes(3 * MIB, 3);
-    let (liar, sent) = start_serving(record(&data), &corrupt_at(&data, 3 * MIB - 1)).await;
-    let setup = edge_setup(&liar.url)
+    let (mock, sent) = start_serving(record(&data), &corrupt_at(&data, 3 * MIB - 1)).await;
+    let setup = edge_setup(&mock.url)
         .set("edge.unverified", "hold")
         .set("edge.mismatch_pause", "1ms");
     let edge = setup.start().await;
@@ -157,8 +157,8 @@ async fn an_edge_that_holds_back_serves_no_byte_before_the_proof() {
 #[tokio::test]
 async fn bytes_that_change_after_the_proof_are_never_served() {
     let data = random_bytes(2 * MIB, 4);
-    let (liar, sent) = start_serving(record(&data), &data).await;
-    let mut edge = edge_setup(&liar.url).start().await;
+    let (mock, sent) = start_serving(record(&data), &data).await;
+    let mut edge = edge_setup(&mock.url).start().await;
     assert!(try_download(&edge.client(), ID).await.unwrap() == data);
     *sent.lock() = corrupt_at(&data, MIB + 1);
     assert!(try_download(&edge.client(), ID).await.unwrap() == data);
@@ -180,20 +180,20 @@ async fn an_upstream_without_ranges_is_read_once_and_its_clients_get_ranges() {
     let data = random_bytes(5 * MIB + 3, 5);
     for refuses in [true, false] {
         let (record, sent) = (record(&data), data.clone());
-        let liar = MockUpstream::start(move |head| match range(head) {
+        let mock = MockUpstream::start(move |head| match range(head) {
             Some(_) if refuses => build_response(400, "", b"no random access"),
             Some(_) => build_response(200, "", &sent),
             None => correct_response(head, &record, &sent),
         })
         .await;
-        let edge = edge_setup(&liar.url).start().await;
+        let edge = edge_setup(&mock.url).start().await;
         let (client, ranges) = (edge.client(), [4, 1, 3, 1].map(chunk_start_range));
         let parts = join_all(ranges.iter().map(|range| client.range(ID, range))).await;
         for (part, chunk) in parts.into_iter().zip([4, 1, 3, 1]) {
             assert_eq!(part.expect(206).body, data[chunk * MIB..][..100]);
         }
         assert!(try_download(&client, ID).await.unwrap() == data);
-        let seen = liar.requests();
+        let seen = mock.requests();
         let passes = seen
             .iter()
             .filter(|head| head.contains("/file ") && !head.contains("glimpse-ticket"));
@@ -204,21 +204,21 @@ async fn an_upstream_without_ranges_is_read_once_and_its_clients_get_ranges() {
 #[tokio::test]
 async fn what_nothing_can_vouch_for_is_passed_through_and_never_held() {
     let data = random_bytes(1000, 6);
-    let (liar, _) = start_serving(serde_json::json!({"size": 1000}), &data).await;
-    let edge = edge_setup(&liar.url).start().await;
-    let answer = edge.client().download(ID).await.expect(200);
+    let (mock, _) = start_serving(serde_json::json!({"size": 1000}), &data).await;
+    let edge = edge_setup(&mock.url).start().await;
+    let response = edge.client().download(ID).await.expect(200);
     assert_eq!(
-        (answer.header("cache-status"), &answer.body),
+        (response.header("cache-status"), &response.body),
         (Some("edge; fwd=bypass"), &data)
     );
-    assert_eq!(answer.header("glimpse-verified"), Some("no"));
+    assert_eq!(response.header("glimpse-verified"), Some("no"));
     assert_eq!(super::status(&edge).await["images"], 0);
 }
 
 #[tokio::test]
 async fn an_edge_that_holds_back_passes_no_data_through_either() {
-    let (liar, _) = start_serving(serde_json::json!({"size": 1000}), &random_bytes(1000, 6)).await;
-    let edge = edge_setup(&liar.url)
+    let (mock, _) = start_serving(serde_json::json!({"size": 1000}), &random_bytes(1000, 6)).await;
+    let edge = edge_setup(&mock.url)
         .set("edge.unverified", "hold")
         .start()
         .await;
@@ -248,12 +248,12 @@ async fn an_edge_that_holds_back_passes_no_data_through_either() {
 async fn one_stray_answer_to_a_range_does_not_count_for_ever() {
     let data = random_bytes(9 * MIB, 10);
     let (record, sent, strays) = (record(&data), data.clone(), Mutex::new(true));
-    let liar = MockUpstream::start(move |head| match range(head) {
+    let mock = MockUpstream::start(move |head| match range(head) {
         Some((MIB, _)) if std::mem::take(&mut *strays.lock()) => build_response(400, "", b""),
         Some(_) | None => correct_response(head, &record, &sent),
     })
     .await;
-    let edge = edge_setup(&liar.url)
+    let edge = edge_setup(&mock.url)
         .set("cache.size", "8MiB")
         .set("edge.right_ttl", "1ms");
     let edge = edge.start().await;
@@ -274,25 +274,25 @@ async fn one_stray_answer_to_a_range_does_not_count_for_ever() {
 }
 
 /// Corrupts a response in a randomly chosen way.
-fn garble(mut answer: Vec<u8>, random: &mut Random) -> Vec<u8> {
-    let head = answer
+fn garble(mut response: Vec<u8>, random: &mut Random) -> Vec<u8> {
+    let head = response
         .windows(4)
         .position(|four| four == b"\r\n\r\n")
         .unwrap();
-    let in_field = |name: &[u8], answer: &[u8]| {
-        answer[..head]
+    let in_field = |name: &[u8], response: &[u8]| {
+        response[..head]
             .windows(name.len())
             .position(|part| part == name)
             .map(|at| at + name.len())
     };
     match random.below(9) {
-        0 => answer.truncate(random.below(answer.len())),
+        0 => response.truncate(random.below(response.len())),
         1 => {
-            let at = random.below(answer.len());
-            answer[at] ^= 1 << random.below(8);
+            let at = random.below(response.len());
+            response[at] ^= 1 << random.below(8);
         }
-        2 => answer[random.below(head)] = random.below(256) as u8,
-        3 => answer[9..12].copy_from_slice(
+        2 => response[random.below(head)] = random.below(256) as u8,
+        3 => response[9..12].copy_from_slice(
             random
                 .pick(&[
                     "101", "200", "204", "206", "302", "401", "403", "404", "500", "503",
@@ -305,8 +305,8 @@ fn garble(mut answer: Vec<u8>, random: &mut Random) -> Vec<u8> {
             } else {
                 b"bytes "
             };
-            if let Some(at) = in_field(name, &answer) {
-                answer.splice(
+            if let Some(at) = in_field(name, &response) {
+                response.splice(
                     at..=at,
                     random
                         .pick(&["0", "2", "9", "99999999999999999999"])
@@ -321,12 +321,12 @@ fn garble(mut answer: Vec<u8>, random: &mut Random) -> Vec<u8> {
                 "\r\nage: 18446744073709551615",
                 "\r\nglimpse-ticket: a",
             ];
-            answer.splice(head..head, random.pick(&field).bytes());
+            response.splice(head..head, random.pick(&field).bytes());
         }
-        7 => answer[head + 4..].reverse(),
-        _ => answer = random.bytes(200).to_vec(),
+        7 => response[head + 4..].reverse(),
+        _ => response = random.bytes(200).to_vec(),
     }
-    answer
+    response
 }
 
 #[tokio::test]
@@ -334,8 +334,8 @@ async fn whatever_an_upstream_answers_no_wrong_byte_is_called_right_and_nothing_
     let data = random_bytes(MIB + 1000, 7);
     let random = Arc::new(Mutex::new(Some(Random::from_env("GLIMPSE_EDGE_SEED"))));
     let (lies, record, sent) = (Arc::clone(&random), record(&data), data.clone());
-    let liar = MockUpstream::start(move |head| {
-        let answer = correct_response(head, &record, &sent);
+    let mock = MockUpstream::start(move |head| {
+        let response = correct_response(head, &record, &sent);
         // Corrupt only responses to the edge's own requests. Proxied responses are passed through unchecked.
         match lies
             .lock()
@@ -344,16 +344,16 @@ async fn whatever_an_upstream_answers_no_wrong_byte_is_called_right_and_nothing_
         {
             Some(random) => {
                 if random.one_in(3) {
-                    garble(answer, random)
+                    garble(response, random)
                 } else {
-                    answer
+                    response
                 }
             }
-            None => answer,
+            None => response,
         }
     })
     .await;
-    let setup = edge_setup(&liar.url)
+    let setup = edge_setup(&mock.url)
         .set("edge.mismatch_pause", "1ms")
         .set("edge.right_ttl", "200ms");
     let edge = setup.set("edge.link.patience", "0s").start().await;
@@ -395,7 +395,7 @@ async fn a_refusal_in_the_middle_breaks_the_transfer_and_a_failure_that_passes_d
         (503, 4),
     ] {
         let (record, sent, left) = (record(&data), data.clone(), Mutex::new(times));
-        let liar = MockUpstream::start(move |head| {
+        let mock = MockUpstream::start(move |head| {
             let mut left = left.lock();
             if *left > 0 && range(head).is_some_and(|(first, _)| first == 2 * MIB) {
                 *left -= 1;
@@ -404,7 +404,7 @@ async fn a_refusal_in_the_middle_breaks_the_transfer_and_a_failure_that_passes_d
             correct_response(head, &record, &sent)
         })
         .await;
-        let edge = edge_setup(&liar.url).start().await;
+        let edge = edge_setup(&mock.url).start().await;
         assert!(
             try_download(&edge.client(), ID).await == (status >= 500).then(|| data.clone()),
             "{status}"
@@ -414,8 +414,8 @@ async fn a_refusal_in_the_middle_breaks_the_transfer_and_a_failure_that_passes_d
 
 #[tokio::test]
 async fn an_upstream_that_is_there_and_does_not_answer_is_a_504_and_no_cut() {
-    let (liar, _unanswered) = MockUpstream::manual().await;
-    let edge = edge_setup(&liar.url)
+    let (mock, _unanswered) = MockUpstream::manual().await;
+    let edge = edge_setup(&mock.url)
         .set("edge.answer_timeout", "2s")
         .start()
         .await;
@@ -427,7 +427,7 @@ async fn an_upstream_that_is_there_and_does_not_answer_is_a_504_and_no_cut() {
 #[tokio::test]
 async fn whatever_becomes_of_manifests_frames_and_events_no_wrong_byte_is_served() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    let (node, (liar, mut connections)) = (Node::start().await, MockUpstream::manual().await);
+    let (node, (mock, mut connections)) = (Node::start().await, MockUpstream::manual().await);
     let (address, mut random) = (node.address(), Random::from_env("GLIMPSE_EDGE_SEED"));
     let mut images = Vec::new();
     for seed in 0..40 {
@@ -442,25 +442,25 @@ async fn whatever_becomes_of_manifests_frames_and_events_no_wrong_byte_is_served
     }
     let garbling = tokio::spawn(async move {
         while let Some((head, mut edge)) = connections.recv().await {
-            let mut said = build_response(200, "", &random.bytes(300));
+            let mut output = build_response(200, "", &random.bytes(300));
             if !head.starts_with("POST") {
                 let mut real = tokio::net::TcpStream::connect(&address).await.unwrap();
                 let head = head.replacen("\r\n", "\r\nconnection: close\r\n", 1);
                 real.write_all(head.as_bytes()).await.unwrap();
-                said.clear();
-                real.read_to_end(&mut said).await.unwrap();
+                output.clear();
+                real.read_to_end(&mut output).await.unwrap();
             }
             if head.contains("/glimpse/v1/") && random.one_in(2) {
-                said = garble(said, &mut random);
+                output = garble(output, &mut random);
             }
             tokio::spawn(async move {
-                edge.write_all(&said).await?;
+                edge.write_all(&output).await?;
                 edge.shutdown().await?;
                 edge.read_to_end(&mut Vec::new()).await
             });
         }
     });
-    let edge = edge_setup(&liar.url)
+    let edge = edge_setup(&mock.url)
         .set("edge.link.patience", "0s")
         .start()
         .await;
@@ -475,7 +475,7 @@ async fn whatever_becomes_of_manifests_frames_and_events_no_wrong_byte_is_served
     }
     assert!(!garbling.is_finished() && !edge.log().contains("panicked"));
     assert!(
-        liar.requests()
+        mock.requests()
             .iter()
             .filter(|head| head.contains("/chunks?"))
             .count()

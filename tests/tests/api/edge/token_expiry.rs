@@ -103,11 +103,11 @@ async fn with_a_plain_upstream_the_download_is_aborted_and_resumes_with_a_new_to
 
 #[tokio::test]
 async fn withdrawing_access_ends_a_running_download() {
-    let centre = UpstreamNode::start().await;
-    let edge = small_edge(&centre.node).start().await;
-    let (member, admin) = (edge.client_of(&Persona::member("member")), centre.admin());
+    let upstream = UpstreamNode::start().await;
+    let edge = small_edge(&upstream.node).start().await;
+    let (member, admin) = (edge.client_of(&Persona::member("member")), upstream.admin());
     for (seed, how) in (0..).zip(["deactivate", "delete", "unshare"]) {
-        let (id, _) = centre.image(LARGE, seed).await;
+        let (id, _) = upstream.image(LARGE, seed).await;
         admin.share(&id, "member").await.expect(200);
         let download = start_download(&member, &id).await;
         let membership = format!("/v2/images/{id}/members/member");

@@ -15,25 +15,25 @@ use super::{
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
 async fn from_release_edge_works_in_mixed_site() {
     let before = earlier_binary();
-    let (centre, ca) = (UpstreamNode::start().await, TestAuthority::generate());
+    let (upstream, ca) = (UpstreamNode::start().await, TestAuthority::generate());
     // With six current edges, none of them has all the others as neighbours.
     let peers = addresses(7);
-    let setup = |listen: &String| member(&centre, &ca, listen, &peers);
+    let setup = |listen: &String| member(&upstream, &ca, listen, &peers);
     let mut edges = vec![setup(&peers[0]).binary(&before).start().await];
     edges.extend(join_all(peers[1..].iter().map(|listen| setup(listen).start())).await);
     wait_for_all(&edges).await;
 
-    let (id, data) = centre.image(24 * MIB, 1).await;
+    let (id, data) = upstream.image(24 * MIB, 1).await;
     let downloads = edges
         .iter()
         .map(async |edge| owner(edge).download(&id).await);
-    for answer in join_all(downloads).await {
-        assert!(answer.expect(200).body == data);
+    for response in join_all(downloads).await {
+        assert!(response.expect(200).body == data);
     }
     assert_eq!(fetched_by(&edges).await, 24);
 
     // The edges cache authorizations for ten minutes, so an earlier refusal shows that they were notified.
-    centre.admin().remove(&id).await.expect(204);
+    upstream.admin().remove(&id).await.expect(204);
     for edge in &edges {
         wait_for_download_status(&owner(edge), &id, 404).await;
     }

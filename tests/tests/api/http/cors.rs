@@ -5,8 +5,8 @@ use serde_json::json;
 
 const PAGE: &str = "https://dashboard.example";
 
-fn header<'a>(answer: &'a TestResponse, name: &str) -> &'a str {
-    answer.header(name).unwrap_or_default()
+fn header<'a>(response: &'a TestResponse, name: &str) -> &'a str {
+    response.header(name).unwrap_or_default()
 }
 
 fn allowing_origins(origins: &[&str]) -> Setup {
@@ -156,9 +156,9 @@ async fn the_health_check_answers_only_those_it_is_meant_for() {
 
 /// Sends a cross-origin `POST` that a browser would send without a preflight, and returns the status.
 async fn post_from(client: &Client, origin: &str, path: &str) -> u16 {
-    let call = client.call("POST", path).header("origin", origin);
-    let call = call.header("content-type", "text/plain").body("{}");
-    call.send().await.status
+    let request = client.call("POST", path).header("origin", origin);
+    let request = request.header("content-type", "text/plain").body("{}");
+    request.send().await.status
 }
 
 #[tokio::test]

@@ -27,8 +27,8 @@ async fn without_import_methods_none_can_be_named_and_nothing_staged() {
         json!({"method": {"name": "glance-direct"}}),
         json!({"method": {"name": "copy-image"}, "all_stores": true}),
     ] {
-        let answer = owner.post(&path, body.clone()).await;
-        assert_eq!(answer.status, 400, "{body}: {}", answer.text());
+        let response = owner.post(&path, body.clone()).await;
+        assert_eq!(response.status, 400, "{body}: {}", response.text());
     }
     let staged = owner.call("PUT", &format!("/v2/images/{id}/stage"));
     let staged = staged.header("content-type", "application/octet-stream");
@@ -155,8 +155,8 @@ async fn locations_are_for_services_and_nothing_is_added() {
         json!({"url": "http://x/y", "validation_data": {"os_hash_algo": "crc", "os_hash_value": md5}}),
         json!({"url": "http://x/y", "validation_data": {"os_hash_algo": "md5", "os_hash_value": "zz"}}),
     ] {
-        let answer = service.post(&path(&queued), body.clone()).await;
-        assert_eq!(answer.status, 400, "{body}: {}", answer.text());
+        let response = service.post(&path(&queued), body.clone()).await;
+        assert_eq!(response.status, 400, "{body}: {}", response.text());
     }
     assert_eq!(
         service.show(&queued).await.expect(200).field("status"),
@@ -191,7 +191,7 @@ async fn usage_is_empty_and_has_no_list_of_methods() {
     let usage = node.client().get("/v2/info/usage").await.expect(200);
     assert_eq!(usage.json(), json!({"usage": {}}));
     for method in ["POST", "PUT", "DELETE", "HEAD"] {
-        let answer = node.client().call(method, "/v2/info/usage").send().await;
-        answer.expect(404);
+        let response = node.client().call(method, "/v2/info/usage").send().await;
+        response.expect(404);
     }
 }

@@ -149,8 +149,8 @@ async fn json_that_stands_still_is_answered_408_and_closed() {
         connection
             .send(format!("{head}\r\nhost: a\r\n\r\n{chunk}{{\"name\":"))
             .await;
-        let answer = connection.head().await.unwrap();
-        assert!(answer.starts_with("HTTP/1.1 408"), "{head}: {answer}");
+        let response = connection.head().await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 408"), "{head}: {response}");
         assert!(connection.wait_for_close().await);
     }
     assert_eq!(client.list_all("").await, [id]);
@@ -226,8 +226,8 @@ async fn a_node_that_gets_no_time_refuses_new_downloads_until_it_does() {
         }
     };
     let refused = eventually("a refusal", async || {
-        let answer = client.download(&id).await;
-        (answer.status == 503).then_some(answer)
+        let response = client.download(&id).await;
+        (response.status == 503).then_some(response)
     });
     let refused = tokio::select! {
         refused = refused => refused,
@@ -368,8 +368,8 @@ async fn json_bodies_that_do_not_end_take_no_more_memory_than_they_may() {
     // Pad a small object with whitespace.
     let padded = format!("{}{}", " ".repeat(600_000), json!({"name": "padded"}));
     let create = async || {
-        let call = client.call("POST", "/v2/images").body(padded.clone());
-        call.send().await.status
+        let request = client.call("POST", "/v2/images").body(padded.clone());
+        request.send().await.status
     };
     eventually("the body that stands", async || {
         (node.metric("http_held_bytes").await > 900_000.0).then_some(())

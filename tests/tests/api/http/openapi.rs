@@ -17,8 +17,8 @@ async fn the_description_needs_no_identity_and_is_of_what_is_offered() {
         assert_eq!(paths.contains_key("/v2/cached_images"), legacy);
         assert_eq!(paths["/v2/images"]["post"]["x-policy-rule"], "add_image");
         for method in ["POST", "PUT", "DELETE", "HEAD"] {
-            let answer = client.call(method, "/openapi.json").send().await;
-            assert_eq!(answer.expect(405).header("allow"), Some("GET"));
+            let response = client.call(method, "/openapi.json").send().await;
+            assert_eq!(response.expect(405).header("allow"), Some("GET"));
         }
     }
 }

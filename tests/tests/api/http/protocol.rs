@@ -42,8 +42,8 @@ async fn a_wrong_method_is_405_and_names_the_right_ones() {
             if allowed.contains(&method) || head_of_data {
                 continue;
             }
-            let answer = client.call(method, &path).send().await.expect(405);
-            let shown: BTreeSet<&str> = answer
+            let response = client.call(method, &path).send().await.expect(405);
+            let shown: BTreeSet<&str> = response
                 .header("allow")
                 .unwrap_or_else(|| panic!("{method} {path}: no Allow"))
                 .split(", ")
@@ -57,13 +57,13 @@ async fn a_wrong_method_is_405_and_names_the_right_ones() {
 #[tokio::test]
 async fn options_is_answered_empty_and_an_unroutable_method_is_501() {
     let node = Node::start().await;
-    let answer = node
+    let response = node
         .client()
         .call("OPTIONS", "/v2/images")
         .send()
         .await
         .expect(200);
-    assert!(answer.body.is_empty());
+    assert!(response.body.is_empty());
     let brew = async |path: &str| node.client().call("BREW", path).send().await;
     brew("/v2/nothing").await.expect(501);
     brew("/v2/images/").await.expect(501);
@@ -78,7 +78,7 @@ async fn no_method_on_any_path_is_a_failure_of_the_node() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_active(json!({}), "data").await;
-    let words = [
+    let args = [
         "images",
         &id,
         "file",
@@ -104,15 +104,20 @@ async fn no_method_on_any_path_is_a_failure_of_the_node() {
     for _ in 0..600 {
         let mut path = "/v2".to_owned();
         for _ in 0..random.below(5) {
-            path = format!("{path}/{}", random.pick(&words));
+            path = format!("{path}/{}", random.pick(&args));
         }
         let methods = ["GET", "PUT", "POST", "PATCH", "HEAD", "OPTIONS", "BREW"];
         let method = *random.pick(&methods);
-        let answer = client.call(method, &path).send().await;
-        let fine = answer.status < 500 || (answer.status == 501 && method == "BREW");
-        assert!(fine, "{method} {path}: {} {}", answer.status, answer.text());
+        let response = client.call(method, &path).send().await;
+        let fine = response.status < 500 || (response.status == 501 && method == "BREW");
         assert!(
-            answer.header("x-openstack-request-id").is_some(),
+            fine,
+            "{method} {path}: {} {}",
+            response.status,
+            response.text()
+        );
+        assert!(
+            response.header("x-openstack-request-id").is_some(),
             "{method} {path}"
         );
     }
@@ -167,11 +172,11 @@ async fn a_body_where_none_belongs_is_refused() {
         ("GET", "/v2/info/stores".to_owned()),
         ("GET", "/v2/info/stores/detail".to_owned()),
     ] {
-        let call = || client.call(method, &path);
-        call().body("surprise").send().await.expect(400);
+        let request = || client.call(method, &path);
+        request().body("surprise").send().await.expect(400);
         if matches!(method, "POST" | "PUT") {
             let chunked = futures_util::stream::iter([bytes::Bytes::from_static(b"surprise")]);
-            call().stream(chunked).send().await.expect(400);
+            request().stream(chunked).send().await.expect(400);
         }
     }
     let image = client.show(&id).await.expect(200).json();
@@ -189,8 +194,8 @@ async fn a_body_where_it_does_no_harm_is_ignored() {
     let id = client.create_queued(json!({})).await;
     for path in ["/v2/images", "/v2/info/usage"] {
         for _ in 0..2 {
-            let answer = client.call("GET", path).body("surprise").send().await;
-            answer.expect(200);
+            let response = client.call("GET", path).body("surprise").send().await;
+            response.expect(200);
         }
     }
     assert_eq!(client.list_all("").await, [id]);
@@ -298,13 +303,13 @@ async fn errors_come_in_the_form_that_accept_asks_for() {
 #[tokio::test]
 async fn what_an_error_repeats_is_escaped_in_html() {
     let node = Node::start().await;
-    let answer = node
+    let response = node
         .client()
         .with_header("accept", "text/html")
         .get("/v2/images?sort_key=%3Cscript%3Ealert(1)%3C%2Fscript%3E")
         .await
         .expect(400);
-    assert!(!answer.text().contains("<script>"), "{}", answer.text());
+    assert!(!response.text().contains("<script>"), "{}", response.text());
 }
 
 #[tokio::test]
@@ -325,9 +330,9 @@ async fn every_answer_carries_a_request_id_and_adopts_the_callers() {
     for (sent, shown) in [("abc", "req-abc"), ("req-abc", "req-abc")] {
         let client = node.client().with_header("x-openstack-request-id", sent);
         for path in ["/v2/images", "/v2/images/unknown"] {
-            let answer = client.get(path).await;
+            let response = client.get(path).await;
             assert_eq!(
-                answer.header("x-openstack-request-id"),
+                response.header("x-openstack-request-id"),
                 Some(shown),
                 "{path}"
             );
@@ -427,23 +432,23 @@ async fn a_host_that_is_none_is_refused_and_never_repeated() {
         let (status, head, body) = exchange(&node.address(), &request).await;
         (status, format!("{head}{}", String::from_utf8_lossy(&body)))
     };
-    let (status, answer) = ask("evil.example.org", "/v2/images").await;
+    let (status, response) = ask("evil.example.org", "/v2/images").await;
     assert_eq!(status, 401);
     let wanted = "www-authenticate: keystone uri=\"https://identity.example.org/v3\"\r\n";
-    assert!(answer.contains(wanted), "{answer}");
-    assert!(!answer.contains("evil"), "{answer}");
+    assert!(response.contains(wanted), "{response}");
+    assert!(!response.contains("evil"), "{response}");
     for host in ["a\", error=\"evil", "evil/x", "x@evil", "evil:x", "<evil>"] {
         for path in ["/", "/versions", "/v2/images"] {
-            let (status, answer) = ask(host, path).await;
+            let (status, response) = ask(host, path).await;
             assert_eq!(status, 400, "{host} {path}");
-            assert!(!answer.contains("evil"), "{answer}");
+            assert!(!response.contains("evil"), "{response}");
         }
     }
-    let (status, answer) = ask("images.example.org:9292", "/versions").await;
+    let (status, response) = ask("images.example.org:9292", "/versions").await;
     assert_eq!(status, 200);
     assert!(
-        answer.contains("http://images.example.org:9292/v2/"),
-        "{answer}"
+        response.contains("http://images.example.org:9292/v2/"),
+        "{response}"
     );
 }
 

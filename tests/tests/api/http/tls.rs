@@ -70,8 +70,8 @@ async fn who_does_not_speak_tls_or_does_not_trust_the_node_gets_nothing() {
     let plain = node.client().call("GET", "/versions").try_send().await;
     assert!(plain.is_err());
     eventually("a line about it", async || {
-        let told = node.log().contains("TLS: received corrupt message");
-        told.then_some(())
+        let reported = node.log().contains("TLS: received corrupt message");
+        reported.then_some(())
     })
     .await;
     let stranger = client(&node, &TestCertificate::generate());
@@ -199,8 +199,8 @@ async fn a_renewed_certificate_is_taken_and_running_connections_go_on() {
     new.write(node.folder());
     eventually("the new certificate", async || {
         let fresh = client(&node, &new);
-        let answer = fresh.call("GET", "/versions").try_send().await;
-        answer.is_ok().then_some(())
+        let response = fresh.call("GET", "/versions").try_send().await;
+        response.is_ok().then_some(())
     })
     .await;
     assert!(running.bytes().await.unwrap() == data);
@@ -219,8 +219,8 @@ async fn a_broken_new_certificate_leaves_the_old_one_and_is_told() {
     let node = with_tls(Setup::new(), &certificate).start().await;
     std::fs::write(node.folder().join("cert.pem"), "nonsense").unwrap();
     eventually("a line about it", async || {
-        let told = node.log().contains("cannot load the new certificate");
-        told.then_some(())
+        let reported = node.log().contains("cannot load the new certificate");
+        reported.then_some(())
     })
     .await;
     let client = client(&node, &certificate);
@@ -235,16 +235,16 @@ async fn a_reload_takes_the_new_certificate_at_once_and_tells_of_a_broken_one() 
     let node = setup.set("api.tls.reload_interval", "1h").start().await;
     let new = TestCertificate::generate();
     new.write(node.folder());
-    let words = ["reload", "--config", "glimpse.toml", "-o", "json"];
-    let told = glimpse(node.folder(), &words, &[]).await;
-    assert_eq!(told.code, Some(0), "{}", told.stderr);
+    let args = ["reload", "--config", "glimpse.toml", "-o", "json"];
+    let output = glimpse(node.folder(), &args, &[]).await;
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
     client(&node, &new).get("/versions").await.expect(200);
     std::fs::write(node.folder().join("key.pem"), &old.key).unwrap();
-    let told = glimpse(node.folder(), &words, &[]).await;
-    assert_ne!(told.code, Some(0), "{told:?}");
+    let output = glimpse(node.folder(), &args, &[]).await;
+    assert_ne!(output.code, Some(0), "{output:?}");
     assert!(
-        format!("{}{}", told.stdout, told.stderr).contains("api.tls"),
-        "{told:?}"
+        format!("{}{}", output.stdout, output.stderr).contains("api.tls"),
+        "{output:?}"
     );
     client(&node, &new).get("/versions").await.expect(200);
 }
@@ -278,7 +278,7 @@ async fn a_node_stops_at_once_though_a_handshake_stands_still() {
 #[tokio::test]
 async fn a_pair_that_cannot_be_used_is_refused_at_the_start_by_its_key() {
     let (one, two) = (TestCertificate::generate(), TestCertificate::generate());
-    for (certificate, words) in [
+    for (certificate, expected_text) in [
         (
             TestCertificate {
                 key: two.key.clone(),
@@ -298,7 +298,7 @@ async fn a_pair_that_cannot_be_used_is_refused_at_the_start_by_its_key() {
             .start_expecting_failure()
             .await;
         assert_eq!(refusal.code, Some(2), "{}", refusal.output);
-        assert!(refusal.output.contains(words), "{}", refusal.output);
+        assert!(refusal.output.contains(expected_text), "{}", refusal.output);
     }
     let setup = Setup::new();
     let (cert, _) = one.write(setup.folder());

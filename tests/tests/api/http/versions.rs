@@ -14,8 +14,8 @@ const CACHE: [&str; 3] = ["v2.18", "v2.16", "v2.14"];
 #[tokio::test]
 async fn the_root_answers_300_with_every_version_newest_first_and_one_current() {
     let node = Node::start().await;
-    let answer = node.client().get("/").await.expect(300);
-    let document = answer.json();
+    let response = node.client().get("/").await.expect(300);
+    let document = response.json();
     let versions = document["versions"].as_array().unwrap();
     let ids: Vec<&str> = versions
         .iter()
@@ -42,8 +42,8 @@ async fn slash_versions_is_the_same_document_with_200() {
     let node = Node::start().await;
     let root = node.client().get("/").await.expect(300);
     for path in ["/versions", "/versions/"] {
-        let answer = node.client().get(path).await.expect(200);
-        assert_eq!(answer.json(), root.json());
+        let response = node.client().get(path).await.expect(200);
+        assert_eq!(response.json(), root.json());
     }
 }
 
@@ -72,8 +72,8 @@ async fn the_public_endpoint_is_the_base_of_absolute_urls() {
 #[tokio::test]
 async fn v2_without_a_slash_redirects_and_with_one_is_not_found() {
     let node = Node::start().await;
-    let answer = node.client().get("/v2").await.expect(302);
-    let location = answer.header("location").unwrap();
+    let response = node.client().get("/v2").await.expect(302);
+    let location = response.header("location").unwrap();
     assert!(location.ends_with("/v2/"), "{location}");
     node.client().get("/v2/").await.expect(404);
 }
@@ -95,8 +95,8 @@ async fn every_advertised_minor_version_serves_and_others_get_the_choices() {
         "/v2.19/images",
         "/v20/images",
     ] {
-        let answer = node.client().get(path).await.expect(300);
-        assert!(answer.json()["versions"].is_array(), "{path}");
+        let response = node.client().get(path).await.expect(300);
+        assert!(response.json()["versions"].is_array(), "{path}");
     }
 }
 
@@ -130,8 +130,8 @@ async fn the_accept_header_can_name_the_version() {
     let client = node
         .client()
         .with_header("accept", "application/vnd.openstack.images-v2.5");
-    let answer = client.get("/images").await.expect(200);
-    assert!(answer.json()["images"].is_array());
+    let response = client.get("/images").await.expect(200);
+    assert!(response.json()["images"].is_array());
 }
 
 #[tokio::test]

@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 #[tokio::test]
 async fn an_empty_object_makes_an_image_with_every_default() {
     let node = Node::start().await;
-    let answer = node.client().create(json!({})).await.expect(201);
-    let image = answer.json();
-    let id = answer.field("id");
+    let response = node.client().create(json!({})).await.expect(201);
+    let image = response.json();
+    let id = response.field("id");
     for (key, value) in [
         ("name", Value::Null),
         ("status", json!("queued")),
@@ -36,7 +36,7 @@ async fn an_empty_object_makes_an_image_with_every_default() {
         assert!(image.get(hidden).is_none(), "{hidden} is shown");
     }
     for key in ["created_at", "updated_at"] {
-        let time = answer.field(key);
+        let time = response.field(key);
         assert!(
             time.len() == 20 && time.ends_with('Z') && !time.contains('.'),
             "{time}"
@@ -48,10 +48,14 @@ async fn an_empty_object_makes_an_image_with_every_default() {
 #[tokio::test]
 async fn the_answer_says_where_the_image_is_and_which_stores_there_are() {
     let node = Setup::new().add_file_store("second").start().await;
-    let answer = node.client().create(json!({})).await.expect(201);
-    let location = format!("http://{}/v2/images/{}", node.address(), answer.field("id"));
-    assert_eq!(answer.header("location"), Some(location.as_str()));
-    let mut stores: Vec<&str> = answer
+    let response = node.client().create(json!({})).await.expect(201);
+    let location = format!(
+        "http://{}/v2/images/{}",
+        node.address(),
+        response.field("id")
+    );
+    assert_eq!(response.header("location"), Some(location.as_str()));
+    let mut stores: Vec<&str> = response
         .header("openstack-image-store-ids")
         .unwrap()
         .split(',')
@@ -59,7 +63,7 @@ async fn the_answer_says_where_the_image_is_and_which_stores_there_are() {
     stores.sort_unstable();
     assert_eq!(stores, ["local", "second"]);
     assert_eq!(
-        answer.header("openstack-image-import-methods"),
+        response.header("openstack-image-import-methods"),
         Some("glance-direct,web-download,copy-image")
     );
 }
@@ -68,22 +72,22 @@ async fn the_answer_says_where_the_image_is_and_which_stores_there_are() {
 async fn the_location_is_below_the_host_that_was_asked_or_the_public_endpoint() {
     let node = Node::start().await;
     let client = node.client().with_header("host", "images.example.org:99");
-    let answer = client.create(json!({})).await.expect(201);
-    let path = format!("/v2/images/{}", answer.field("id"));
+    let response = client.create(json!({})).await.expect(201);
+    let path = format!("/v2/images/{}", response.field("id"));
     let location = format!("http://images.example.org:99{path}");
-    assert_eq!(answer.header("location"), Some(location.as_str()));
+    assert_eq!(response.header("location"), Some(location.as_str()));
     // Links in the body are relative and contain no host.
-    assert_eq!(answer.field("self"), path);
+    assert_eq!(response.field("self"), path);
     let node = Setup::new()
         .set("api.public_endpoint", "https://images.example.org/base/")
         .start()
         .await;
     let client = node.client().with_header("host", "elsewhere.example.org");
-    let answer = client.create(json!({})).await.expect(201);
-    let path = format!("/v2/images/{}", answer.field("id"));
+    let response = client.create(json!({})).await.expect(201);
+    let path = format!("/v2/images/{}", response.field("id"));
     let location = format!("https://images.example.org/base{path}");
-    assert_eq!(answer.header("location"), Some(location.as_str()));
-    assert_eq!(answer.field("file"), format!("{path}/file"));
+    assert_eq!(response.header("location"), Some(location.as_str()));
+    assert_eq!(response.field("file"), format!("{path}/file"));
 }
 
 /// Some properties in the operator's schema are nullable and some must be IDs. The rest are strings.
@@ -108,8 +112,8 @@ async fn properties_of_the_schema_follow_it() {
         json!({"os_distro": null}),
         json!({"architecture": 64}),
     ] {
-        let answer = client.create(body.clone()).await;
-        assert_eq!(answer.status, 400, "{body}: {}", answer.text());
+        let response = client.create(body.clone()).await;
+        assert_eq!(response.status, 400, "{body}: {}", response.text());
     }
 }
 
@@ -151,8 +155,8 @@ async fn what_the_client_sets_is_kept_and_shown() {
 async fn an_id_is_taken_in_any_case_and_shown_in_lower_case() {
     let node = Node::start().await;
     let upper = "9A1B2C3D-0000-4000-8000-00000000ABCD";
-    let answer = node.client().create(json!({"id": upper})).await.expect(201);
-    assert_eq!(answer.field("id"), upper.to_lowercase());
+    let response = node.client().create(json!({"id": upper})).await.expect(201);
+    assert_eq!(response.field("id"), upper.to_lowercase());
     node.client().show(upper).await.expect(200);
     node.client().show(&upper.to_lowercase()).await.expect(200);
     node.client()
@@ -208,8 +212,8 @@ async fn what_the_schema_forbids_is_400() {
         json!({"some_property": ["x"]}),
         json!({ long.as_str(): "key too long" }),
     ] {
-        let answer = node.client().create(body.clone()).await;
-        assert_eq!(answer.status, 400, "{body}: {}", answer.text());
+        let response = node.client().create(body.clone()).await;
+        assert_eq!(response.status, 400, "{body}: {}", response.text());
     }
     let fits = "x".repeat(255);
     node.client()
@@ -246,20 +250,20 @@ async fn what_belongs_to_the_service_is_403() {
         json!({"os_glancefoo": "x"}),
         json!({"stores": "local"}),
     ] {
-        let answer = node.client().create(body.clone()).await;
-        assert_eq!(answer.status, 403, "{body}: {}", answer.text());
+        let response = node.client().create(body.clone()).await;
+        assert_eq!(response.status, 403, "{body}: {}", response.text());
     }
 }
 
 #[tokio::test]
 async fn tags_given_twice_are_one_tag() {
     let node = Node::start().await;
-    let answer = node
+    let response = node
         .client()
         .create(json!({"tags": ["a", "a", "b"]}))
         .await
         .expect(201);
-    assert_eq!(answer.json()["tags"].as_array().unwrap().len(), 2);
+    assert_eq!(response.json()["tags"].as_array().unwrap().len(), 2);
 }
 
 #[tokio::test]

@@ -151,13 +151,13 @@ async fn a_delete_ends_the_upload_that_runs_and_frees_what_it_took() {
         // The upload permit and the whole quota are free again.
         let next = client.create_queued(json!({})).await;
         eventually("room for as much as the quota has", async || {
-            let answer = client.upload(&next, random_bytes(4 << 20, 2)).await;
+            let response = client.upload(&next, random_bytes(4 << 20, 2)).await;
             assert!(
-                matches!(answer.status, 204 | 413 | 503),
+                matches!(response.status, 204 | 413 | 503),
                 "{}",
-                answer.text()
+                response.text()
             );
-            (answer.status == 204).then_some(())
+            (response.status == 204).then_some(())
         })
         .await;
         // The client gets a response even though it sends nothing more.

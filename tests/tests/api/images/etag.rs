@@ -116,8 +116,8 @@ async fn patch_and_delete_refuse_a_stale_tag() {
         412
     );
     let delete = async |tag: &str| {
-        let call = client.call("DELETE", &format!("/v2/images/{id}"));
-        call.header("if-match", tag).send().await.status
+        let request = client.call("DELETE", &format!("/v2/images/{id}"));
+        request.header("if-match", tag).send().await.status
     };
     assert_eq!(delete(&old).await, 412);
     client.show(&id).await.expect(200);
@@ -172,15 +172,15 @@ async fn every_write_below_an_image_is_held_to_the_tag_of_its_record() {
     let client = node.client();
     origin.put("image", "data");
     let write = async |method: &str, path: &str, tag: &str, body: &Value| {
-        let call = client.call(method, path).header("if-match", tag);
-        let call = match body {
-            Value::Null => call,
-            Value::String(data) => call
+        let request = client.call(method, path).header("if-match", tag);
+        let request = match body {
+            Value::Null => request,
+            Value::String(data) => request
                 .header("content-type", "application/octet-stream")
                 .body(data.clone()),
-            body => call.json(body),
+            body => request.json(body),
         };
-        call.send().await.status
+        request.send().await.status
     };
     let direct = json!({"method": {"name": "glance-direct"}});
     let copy = json!({"method": {"name": "copy-image"}, "stores": ["b"]});
@@ -236,9 +236,15 @@ async fn of_writes_that_know_the_same_tag_one_wins() {
         let path = format!("/v2/images/{id}/tags/{number}");
         client.call("PUT", &path).header("if-match", &tag).send()
     });
-    let answers = join_all(writes).await;
-    let won = answers.iter().filter(|answer| answer.status == 204).count();
-    let lost = answers.iter().filter(|answer| answer.status == 412).count();
+    let responses = join_all(writes).await;
+    let won = responses
+        .iter()
+        .filter(|response| response.status == 204)
+        .count();
+    let lost = responses
+        .iter()
+        .filter(|response| response.status == 412)
+        .count();
     assert_eq!((won, lost), (1, 7));
     let image = client.show(&id).await.expect(200).json();
     assert_eq!(image["tags"].as_array().unwrap().len(), 1);

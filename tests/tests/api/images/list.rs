@@ -20,8 +20,8 @@ async fn create_numbered(client: &Client, count: usize) -> Vec<String> {
 
 /// Returns the names of the images in the listing, in order.
 async fn names(client: &Client, query: &str) -> Vec<String> {
-    let answer = client.list(query).await.expect(200);
-    let images = answer.json();
+    let response = client.list(query).await.expect(200);
+    let images = response.json();
     let images = images["images"].as_array().unwrap().clone();
     images
         .iter()
@@ -36,8 +36,8 @@ fn sorted(mut list: Vec<String>) -> Vec<String> {
 
 async fn assert_all_rejected(client: &Client, queries: &[&str]) {
     for query in queries {
-        let answer = client.list(query).await;
-        assert_eq!(answer.status, 400, "{query}: {}", answer.text());
+        let response = client.list(query).await;
+        assert_eq!(response.status, 400, "{query}: {}", response.text());
     }
 }
 
@@ -379,8 +379,8 @@ async fn impossible_sorting_is_400() {
         "sort_key=name&sort_key=size&sort_dir=asc&sort_dir=asc&sort_dir=asc",
         "sort_key=name&sort_dir=asc&sort_dir=desc",
     ] {
-        let answer = node.client().list(query).await;
-        assert_eq!(answer.status, 400, "{query}: {}", answer.text());
+        let response = node.client().list(query).await;
+        assert_eq!(response.status, 400, "{query}: {}", response.text());
     }
 }
 

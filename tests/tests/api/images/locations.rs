@@ -223,8 +223,8 @@ async fn there_are_as_many_locations_as_the_quota_says() {
     let many: Vec<Value> = (0..50)
         .map(|number| location_json(&origin.faulty("ok", &format!("c?{number}"))))
         .collect();
-    let answer = client.replace(&id, "locations", json!(many)).await;
-    answer.expect(413);
+    let response = client.replace(&id, "locations", json!(many)).await;
+    response.expect(413);
     assert_eq!(origin.request_targets().len(), before);
     let node = setup().set("limits.user_storage_quota", "6B").start().await;
     let client = node.client();
@@ -241,8 +241,8 @@ async fn there_are_as_many_locations_as_the_quota_says() {
         post_and_wait(&client, &id, &origin.url("c"), None).await,
         FAILED
     );
-    let why = client.wait_for_task(&id).await["message"].to_string();
-    assert!(why.contains("quota"), "{why}");
+    let reason = client.wait_for_task(&id).await["message"].to_string();
+    assert!(reason.contains("quota"), "{reason}");
 }
 
 #[tokio::test]
@@ -326,10 +326,10 @@ async fn a_posted_location_whose_data_is_other_data_gives_the_image_nothing() {
     // New data replaces the rejected location, however it arrives.
     assert_eq!(post_and_wait(&client, &id, &url, None).await, SUCCESS);
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
-    for way in 0..3 {
+    for method in 0..3 {
         let id = client.create_queued(json!({})).await;
         post_and_wait(&client, &id, &url, Some(("sha512", &hash))).await;
-        match way {
+        match method {
             0 => drop(client.upload(&id, "data").await.expect(204)),
             1 => drop(add(&client, &id, location_json(&url)).await.expect(200)),
             _ => {
@@ -629,8 +629,8 @@ async fn ossn_0078_what_cannot_be_fetched_looks_alike() {
         origin.url("empty"),
         "https://127.0.0.1:1/closed".to_owned(),
     ] {
-        let answer = add(&client, &id, location_json(&url)).await;
-        told.push((answer.status, answer.text()));
+        let response = add(&client, &id, location_json(&url)).await;
+        told.push((response.status, response.text()));
         assert_eq!(post_and_wait(&client, &id, &url, None).await, FAILED);
         tasks.push(client.wait_for_task(&id).await["message"].clone());
     }
@@ -639,8 +639,8 @@ async fn ossn_0078_what_cannot_be_fetched_looks_alike() {
         "http://169.254.169.254/filtered",
         "http://no-such-host.invalid/",
     ] {
-        let answer = add(&client, &id, location_json(url)).await;
-        told.push((answer.status, answer.text()));
+        let response = add(&client, &id, location_json(url)).await;
+        told.push((response.status, response.text()));
         post(&client, &id, url, None).await.expect(400);
     }
     assert!(

@@ -35,12 +35,12 @@ async fn start_clients_with(setup: Setup) -> MemberClients {
 
 #[tokio::test]
 async fn a_new_member_is_pending_and_answered_with_200() {
-    let cast = start_clients().await;
-    let id = cast
+    let clients = start_clients().await;
+    let id = clients
         .owner
         .create_queued(json!({"visibility": "shared"}))
         .await;
-    let member = cast.owner.share(&id, "beta").await.expect(200).json();
+    let member = clients.owner.share(&id, "beta").await.expect(200).json();
     assert_eq!(member["member_id"], "beta");
     assert_eq!(member["image_id"], id);
     assert_eq!(member["status"], "pending");
@@ -48,14 +48,14 @@ async fn a_new_member_is_pending_and_answered_with_200() {
     assert!(member["created_at"].as_str().unwrap().ends_with('Z'));
     assert_eq!(member["created_at"], member["updated_at"]);
     let path = format!("/v2/images/{id}/members/beta");
-    assert_eq!(cast.owner.get(&path).await.expect(200).json(), member);
-    assert_eq!(cast.member.get(&path).await.expect(200).json(), member);
+    assert_eq!(clients.owner.get(&path).await.expect(200).json(), member);
+    assert_eq!(clients.member.get(&path).await.expect(200).json(), member);
 }
 
 #[tokio::test]
 async fn a_malformed_member_is_400_and_a_second_one_409() {
-    let cast = start_clients().await;
-    let id = cast
+    let clients = start_clients().await;
+    let id = clients
         .owner
         .create_queued(json!({"visibility": "shared"}))
         .await;
@@ -69,42 +69,46 @@ async fn a_malformed_member_is_400_and_a_second_one_409() {
         json!({"member": ["beta"]}),
         json!({"member": "x".repeat(256)}),
     ] {
-        let answer = cast.owner.post(&path, body.clone()).await;
-        assert_eq!(answer.status, 400, "{body}: {}", answer.text());
+        let response = clients.owner.post(&path, body.clone()).await;
+        assert_eq!(response.status, 400, "{body}: {}", response.text());
     }
-    cast.owner.share(&id, "beta").await.expect(200);
-    cast.owner.share(&id, "beta").await.expect(409);
+    clients.owner.share(&id, "beta").await.expect(200);
+    clients.owner.share(&id, "beta").await.expect(409);
 }
 
 #[tokio::test]
 async fn the_member_decides_and_the_owner_may_not() {
-    let cast = start_clients().await;
-    let id = cast
+    let clients = start_clients().await;
+    let id = clients
         .owner
         .create_queued(json!({"visibility": "shared"}))
         .await;
-    cast.owner.share(&id, "beta").await.expect(200);
-    cast.owner
+    clients.owner.share(&id, "beta").await.expect(200);
+    clients
+        .owner
         .set_member_status(&id, "beta", "accepted")
         .await
         .expect(403);
     for status in ["accepted", "rejected", "pending"] {
-        let member = cast
+        let member = clients
             .member
             .set_member_status(&id, "beta", status)
             .await
             .expect(200);
         assert_eq!(member.field("status"), status);
     }
-    cast.admin
+    clients
+        .admin
         .set_member_status(&id, "beta", "accepted")
         .await
         .expect(200);
-    cast.other
+    clients
+        .other
         .set_member_status(&id, "beta", "accepted")
         .await
         .expect(404);
-    cast.member
+    clients
+        .member
         .set_member_status(&id, "gamma", "accepted")
         .await
         .expect(404);
@@ -115,20 +119,20 @@ async fn the_member_decides_and_the_owner_may_not() {
         json!({"status": 7}),
         json!([]),
     ] {
-        let answer = cast.member.put(&path, body.clone()).await;
-        assert_eq!(answer.status, 400, "{body}: {}", answer.text());
+        let response = clients.member.put(&path, body.clone()).await;
+        assert_eq!(response.status, 400, "{body}: {}", response.text());
     }
 }
 
 #[tokio::test]
 async fn a_member_sees_only_its_own_row() {
-    let cast = start_clients().await;
-    let id = cast
+    let clients = start_clients().await;
+    let id = clients
         .owner
         .create_queued(json!({"visibility": "shared"}))
         .await;
-    cast.owner.share(&id, "beta").await.expect(200);
-    cast.owner.share(&id, "gamma").await.expect(200);
+    clients.owner.share(&id, "beta").await.expect(200);
+    clients.owner.share(&id, "gamma").await.expect(200);
     let rows = async |client: &Client| {
         let list = client
             .get(&format!("/v2/images/{id}/members"))
@@ -145,14 +149,15 @@ async fn a_member_sees_only_its_own_row() {
         rows.sort();
         rows
     };
-    assert_eq!(rows(&cast.owner).await, ["beta", "gamma"]);
-    assert_eq!(rows(&cast.admin).await, ["beta", "gamma"]);
-    assert_eq!(rows(&cast.member).await, ["beta"]);
-    cast.member
+    assert_eq!(rows(&clients.owner).await, ["beta", "gamma"]);
+    assert_eq!(rows(&clients.admin).await, ["beta", "gamma"]);
+    assert_eq!(rows(&clients.member).await, ["beta"]);
+    clients
+        .member
         .get(&format!("/v2/images/{id}/members/gamma"))
         .await
         .expect(404);
-    let stranger = cast.node.client_of(&Persona::member("delta"));
+    let stranger = clients.node.client_of(&Persona::member("delta"));
     stranger
         .get(&format!("/v2/images/{id}/members"))
         .await
@@ -161,54 +166,61 @@ async fn a_member_sees_only_its_own_row() {
 
 #[tokio::test]
 async fn only_the_owner_adds_and_removes_members() {
-    let cast = start_clients().await;
-    let id = cast
+    let clients = start_clients().await;
+    let id = clients
         .owner
         .create_queued(json!({"visibility": "shared"}))
         .await;
-    cast.owner.share(&id, "beta").await.expect(200);
-    cast.member.share(&id, "gamma").await.expect(403);
-    cast.other.share(&id, "gamma").await.expect(404);
+    clients.owner.share(&id, "beta").await.expect(200);
+    clients.member.share(&id, "gamma").await.expect(403);
+    clients.other.share(&id, "gamma").await.expect(404);
     let path = format!("/v2/images/{id}/members/beta");
-    cast.member.delete(&path).await.expect(403);
-    cast.other.delete(&path).await.expect(404);
-    cast.owner.delete(&path).await.expect(204);
-    cast.owner.delete(&path).await.expect(404);
-    cast.member.show(&id).await.expect(404);
+    clients.member.delete(&path).await.expect(403);
+    clients.other.delete(&path).await.expect(404);
+    clients.owner.delete(&path).await.expect(204);
+    clients.owner.delete(&path).await.expect(404);
+    clients.member.show(&id).await.expect(404);
 }
 
 #[tokio::test]
 async fn only_shared_images_have_members_but_rows_outlive_a_change() {
-    let cast = start_clients().await;
-    let id = cast
+    let clients = start_clients().await;
+    let id = clients
         .owner
         .create_active(json!({"visibility": "shared"}), "data")
         .await;
-    cast.owner.share(&id, "beta").await.expect(200);
-    cast.member
+    clients.owner.share(&id, "beta").await.expect(200);
+    clients
+        .member
         .set_member_status(&id, "beta", "accepted")
         .await
         .expect(200);
     let members = format!("/v2/images/{id}/members");
     for visibility in ["private", "community"] {
-        cast.owner
+        clients
+            .owner
             .replace(&id, "visibility", json!(visibility))
             .await
             .expect(200);
-        cast.owner.get(&members).await.expect(403);
-        cast.owner.share(&id, "gamma").await.expect(403);
+        clients.owner.get(&members).await.expect(403);
+        clients.owner.share(&id, "gamma").await.expect(403);
     }
-    cast.owner
+    clients
+        .owner
         .replace(&id, "visibility", json!("private"))
         .await
         .expect(200);
-    cast.member.show(&id).await.expect(404);
-    cast.owner
+    clients.member.show(&id).await.expect(404);
+    clients
+        .owner
         .replace(&id, "visibility", json!("shared"))
         .await
         .expect(200);
-    cast.member.show(&id).await.expect(200);
-    assert_eq!(cast.member.list("").await.expect(200).ids("images"), [id]);
+    clients.member.show(&id).await.expect(200);
+    assert_eq!(
+        clients.member.list("").await.expect(200).ids("images"),
+        [id]
+    );
 }
 
 #[tokio::test]
@@ -231,18 +243,19 @@ async fn the_quota_counts_members() {
 
 #[tokio::test]
 async fn members_of_a_deleted_image_are_gone() {
-    let cast = start_clients().await;
-    let id = cast
+    let clients = start_clients().await;
+    let id = clients
         .owner
         .create_queued(json!({"visibility": "shared"}))
         .await;
-    cast.owner.share(&id, "beta").await.expect(200);
-    cast.owner.remove(&id).await.expect(204);
-    cast.member
+    clients.owner.share(&id, "beta").await.expect(200);
+    clients.owner.remove(&id).await.expect(204);
+    clients
+        .member
         .get(&format!("/v2/images/{id}/members/beta"))
         .await
         .expect(404);
-    let list = cast
+    let list = clients
         .member
         .list("member_status=all")
         .await
@@ -253,13 +266,17 @@ async fn members_of_a_deleted_image_are_gone() {
 
 #[tokio::test]
 async fn a_change_of_a_member_is_403_where_get_member_refuses() {
-    let cast = start_clients_with(with_policy("get_member: role:admin\n")).await;
-    let id = cast
+    let clients = start_clients_with(with_policy("get_member: role:admin\n")).await;
+    let id = clients
         .owner
         .create_queued(json!({"visibility": "shared"}))
         .await;
-    cast.owner.share(&id, "beta").await.expect(200);
-    for (client, status) in [(&cast.owner, 403), (&cast.member, 403), (&cast.other, 404)] {
+    clients.owner.share(&id, "beta").await.expect(200);
+    for (client, status) in [
+        (&clients.owner, 403),
+        (&clients.member, 403),
+        (&clients.other, 404),
+    ] {
         for member in ["beta", "unknown"] {
             let path = format!("/v2/images/{id}/members/{member}");
             client.get(&path).await.expect(404);
@@ -278,24 +295,26 @@ async fn no_policy_lets_a_member_see_or_change_another_member() {
         with_policy("get_member: '@'\nmodify_member: '@'\ndelete_member: '@'\n"),
         Setup::trusted().set("auth.enforce_new_defaults", false),
     ] {
-        let cast = start_clients_with(setup).await;
-        let id = cast
+        let clients = start_clients_with(setup).await;
+        let id = clients
             .owner
             .create_queued(json!({"visibility": "shared"}))
             .await;
-        cast.owner.share(&id, "beta").await.expect(200);
-        cast.owner.share(&id, "gamma").await.expect(200);
+        clients.owner.share(&id, "beta").await.expect(200);
+        clients.owner.share(&id, "gamma").await.expect(200);
         let members = format!("/v2/images/{id}/members");
-        let list = cast.member.get(&members).await.expect(200).json();
+        let list = clients.member.get(&members).await.expect(200).json();
         assert_eq!(list["members"].as_array().unwrap().len(), 1);
         let other = format!("{members}/gamma");
-        cast.member.get(&other).await.expect(404);
-        cast.member
+        clients.member.get(&other).await.expect(404);
+        clients
+            .member
             .set_member_status(&id, "gamma", "accepted")
             .await
             .expect(404);
-        cast.member.delete(&other).await.expect(404);
-        cast.member
+        clients.member.delete(&other).await.expect(404);
+        clients
+            .member
             .set_member_status(&id, "beta", "accepted")
             .await
             .expect(200);

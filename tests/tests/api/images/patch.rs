@@ -12,12 +12,12 @@ async fn other_media_types_are_415_and_told_the_right_ones() {
         "application/json-patch+json",
         "text/plain",
     ] {
-        let answer = node
+        let response = node
             .client()
             .patch_as(media_type, &id, json!([]))
             .await
             .expect(415);
-        let accepted = answer.header("accept-patch").unwrap();
+        let accepted = response.header("accept-patch").unwrap();
         assert!(
             accepted.contains(PATCH_V20) && accepted.contains(PATCH_V21),
             "{accepted}"
@@ -130,8 +130,8 @@ async fn malformed_documents_are_400_and_change_nothing() {
         json!([{"op": "add", "path": format!("/{}", "x".repeat(256)), "value": "x"}]),
         json!([{"op": "replace", "path": "/tags", "value": "x"}]),
     ] {
-        let answer = client.patch(&id, document.clone()).await;
-        assert_eq!(answer.status, 400, "{document}: {}", answer.text());
+        let response = client.patch(&id, document.clone()).await;
+        assert_eq!(response.status, 400, "{document}: {}", response.text());
     }
     for document in [
         json!([{"op": "replace", "path": "/name", "value": "x"}]),
@@ -139,8 +139,8 @@ async fn malformed_documents_are_400_and_change_nothing() {
         json!([{"test": "/name", "value": "x"}]),
         json!([{"replace": "/name"}]),
     ] {
-        let answer = client.patch_as(PATCH_V20, &id, document.clone()).await;
-        assert_eq!(answer.status, 400, "{document}: {}", answer.text());
+        let response = client.patch_as(PATCH_V20, &id, document.clone()).await;
+        assert_eq!(response.status, 400, "{document}: {}", response.text());
     }
     client
         .call("PATCH", &format!("/v2/images/{id}"))
@@ -247,12 +247,12 @@ async fn what_belongs_to_the_service_is_403_and_stays() {
     ] {
         for op in ["add", "replace"] {
             let document = json!([{"op": op, "path": format!("/{key}"), "value": value}]);
-            let answer = client.patch(&id, document).await;
-            assert_eq!(answer.status, 403, "{op} {key}: {}", answer.text());
+            let response = client.patch(&id, document).await;
+            assert_eq!(response.status, 403, "{op} {key}: {}", response.text());
         }
         let document = json!([{"op": "remove", "path": format!("/{key}")}]);
-        let answer = client.patch(&id, document).await;
-        assert_eq!(answer.status, 403, "remove {key}: {}", answer.text());
+        let response = client.patch(&id, document).await;
+        assert_eq!(response.status, 403, "remove {key}: {}", response.text());
     }
     assert_eq!(client.show(&id).await.expect(200).json(), before);
 }

@@ -310,7 +310,7 @@ async fn a_broken_file_of_properties_is_refused_at_start() {
         .set("image_format.schema_file", path.to_str().unwrap())
         .start_expecting_failure()
         .await;
-    for said in ["image_format.schema_file", "schema-image.json", "team"] {
-        assert!(refusal.output.contains(said), "{}", refusal.output);
+    for expected_text in ["image_format.schema_file", "schema-image.json", "team"] {
+        assert!(refusal.output.contains(expected_text), "{}", refusal.output);
     }
 }

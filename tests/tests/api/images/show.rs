@@ -140,15 +140,15 @@ async fn an_answer_is_json_and_says_so() {
         .client()
         .create_queued(json!({"name": "quo\"te \\ <b>\u{7}"}))
         .await;
-    let answer = node.client().show(&id).await.expect(200);
+    let response = node.client().show(&id).await.expect(200);
     assert!(
-        answer
+        response
             .header("content-type")
             .unwrap()
             .starts_with("application/json")
     );
-    assert_eq!(answer.field("name"), "quo\"te \\ <b>\u{7}");
-    assert_eq!(answer.json()["checksum"], Value::Null);
+    assert_eq!(response.field("name"), "quo\"te \\ <b>\u{7}");
+    assert_eq!(response.json()["checksum"], Value::Null);
 }
 
 #[tokio::test]
@@ -167,12 +167,12 @@ async fn json_is_compressed_where_configured_and_accepted() {
         assert_eq!(plain.header("content-encoding"), None);
         for accepted in ["gzip", "deflate, GZIP;q=0.5", "*"] {
             let client = client.with_header("accept-encoding", accepted);
-            let answer = client.get(&path).await.expect(200);
-            assert_eq!(answer.header("content-encoding"), Some("gzip"));
-            assert_eq!(answer.header("vary"), Some("Accept-Encoding"));
-            assert_eq!(answer.header("etag"), plain.header("etag"));
+            let response = client.get(&path).await.expect(200);
+            assert_eq!(response.header("content-encoding"), Some("gzip"));
+            assert_eq!(response.header("vary"), Some("Accept-Encoding"));
+            assert_eq!(response.header("etag"), plain.header("etag"));
             let mut text = String::new();
-            let mut decoder = flate2::read::GzDecoder::new(&answer.body[..]);
+            let mut decoder = flate2::read::GzDecoder::new(&response.body[..]);
             decoder.read_to_string(&mut text).unwrap();
             assert_eq!(text, plain.text());
         }
@@ -192,7 +192,7 @@ async fn json_is_compressed_where_configured_and_accepted() {
 async fn json_is_not_compressed_by_default() {
     let node = Node::start().await;
     let client = node.client().with_header("accept-encoding", "gzip");
-    let answer = client.list("").await.expect(200);
-    assert_eq!(answer.header("content-encoding"), None);
-    assert_eq!(answer.json()["images"], json!([]));
+    let response = client.list("").await.expect(200);
+    assert_eq!(response.header("content-encoding"), None);
+    assert_eq!(response.json()["images"], json!([]));
 }

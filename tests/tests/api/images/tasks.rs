@@ -135,8 +135,8 @@ async fn a_task_that_waits_or_runs_is_cancelled_and_undone() {
     owner.call("POST", &cancel).send().await.expect(204);
     for (_, cancel) in &tasks {
         // Cancelling a task that has already finished returns 409.
-        let answer = owner.call("POST", cancel).send().await;
-        assert!(matches!(answer.status, 204 | 409), "{}", answer.status);
+        let response = owner.call("POST", cancel).send().await;
+        assert!(matches!(response.status, 204 | 409), "{}", response.status);
     }
     let ended = owner.wait_for_task(&last).await;
     assert_eq!(ended["status"], "failure");
@@ -245,14 +245,14 @@ async fn a_task_of_type_import_makes_an_image_and_fetches_it_within_the_filter()
             "import_from": uri, "import_from_format": "raw", "image_properties": properties,
         }})
     };
-    let made = admin
+    let created = admin
         .post("/v2/tasks", body(&web.url(), json!({"name": "fetched"})))
         .await
         .expect(201);
-    let task = made.json();
+    let task = created.json();
     let path = format!("/v2/tasks/{}", task["id"].as_str().unwrap());
     assert_eq!(
-        made.header("location"),
+        created.header("location"),
         Some(format!("http://{}{path}", node.address()).as_str())
     );
     assert_eq!(
@@ -286,11 +286,11 @@ async fn a_task_of_type_import_makes_an_image_and_fetches_it_within_the_filter()
         json!({"type": "location_import", "input": {}}),
         json!({"type": 7, "input": {}}),
     ] {
-        let answer = admin.post("/v2/tasks", bad.clone()).await;
+        let response = admin.post("/v2/tasks", bad.clone()).await;
         assert!(
-            matches!(answer.status, 400 | 403),
+            matches!(response.status, 400 | 403),
             "{bad}: {}",
-            answer.text()
+            response.text()
         );
     }
     assert_eq!(web.connection_count(), asked);

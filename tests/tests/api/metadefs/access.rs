@@ -51,49 +51,50 @@ fn writes(namespace: &str) -> Vec<(&'static str, String, Value)> {
 }
 
 async fn write(client: &Client, method: &str, path: &str, body: &Value) -> u16 {
-    let call = client.call(method, path);
-    let call = if body.is_null() {
-        call
+    let request = client.call(method, path);
+    let request = if body.is_null() {
+        request
     } else {
-        call.json(body)
+        request.json(body)
     };
-    call.send().await.status
+    request.send().await.status
 }
 
 #[tokio::test]
 async fn projects_read_their_own_namespaces_and_public_ones() {
-    let cast = start_clients().await;
+    let clients = start_clients().await;
     for (name, visibility) in [("open", "public"), ("closed", "private")] {
         let mut body = full_namespace(name);
         body["owner"] = json!("alpha");
         body["visibility"] = json!(visibility);
-        create(&cast.admin, body).await.expect(201);
+        create(&clients.admin, body).await.expect(201);
     }
-    for (who, client, open, closed) in [
-        ("admin", &cast.admin, 200, 200),
-        ("member", &cast.member, 200, 200),
-        ("reader", &cast.reader, 200, 200),
-        ("other", &cast.other, 200, 404),
-        ("nobody", &cast.nobody, 404, 404),
+    for (caller, client, open, closed) in [
+        ("admin", &clients.admin, 200, 200),
+        ("member", &clients.member, 200, 200),
+        ("reader", &clients.reader, 200, 200),
+        ("other", &clients.other, 200, 404),
+        ("nobody", &clients.nobody, 404, 404),
     ] {
         for read in READS {
             for (name, status) in [("open", open), ("closed", closed)] {
-                let answer = client.get(&namespace_path(name, read)).await;
-                assert_eq!(answer.status, status, "{who} {name}{read}");
+                let response = client.get(&namespace_path(name, read)).await;
+                assert_eq!(response.status, status, "{caller} {name}{read}");
             }
         }
     }
     for (client, seen) in [
-        (&cast.admin, vec!["closed", "open"]),
-        (&cast.reader, vec!["closed", "open"]),
-        (&cast.other, vec!["open"]),
+        (&clients.admin, vec!["closed", "open"]),
+        (&clients.reader, vec!["closed", "open"]),
+        (&clients.other, vec!["open"]),
     ] {
         let list = client.get(NAMESPACES).await.expect(200);
         assert_eq!(names(&list, "namespaces", "namespace"), seen);
         client.get("/v2/metadefs/resource_types").await.expect(200);
     }
-    cast.nobody.get(NAMESPACES).await.expect(404);
-    cast.nobody
+    clients.nobody.get(NAMESPACES).await.expect(404);
+    clients
+        .nobody
         .get("/v2/metadefs/resource_types")
         .await
         .expect(404);
@@ -101,21 +102,26 @@ async fn projects_read_their_own_namespaces_and_public_ones() {
 
 #[tokio::test]
 async fn only_admins_write_and_what_is_not_seen_is_not_found() {
-    let cast = start_clients().await;
+    let clients = start_clients().await;
     for name in ["open", "closed"] {
         let mut body = full_namespace(name);
         body["owner"] = json!("alpha");
         body["visibility"] = json!(if name == "open" { "public" } else { "private" });
-        create(&cast.admin, body).await.expect(201);
+        create(&clients.admin, body).await.expect(201);
     }
-    for client in [&cast.member, &cast.reader, &cast.other, &cast.nobody] {
+    for client in [
+        &clients.member,
+        &clients.reader,
+        &clients.other,
+        &clients.nobody,
+    ] {
         let refused = create(client, json!({"namespace": "mine"})).await;
-        let nobody = std::ptr::eq(client, &raw const cast.nobody);
+        let nobody = std::ptr::eq(client, &raw const clients.nobody);
         assert_eq!(refused.status, if nobody { 404 } else { 403 });
         for (name, blind) in [("open", false), ("closed", true)] {
             for (method, path, body) in writes(name) {
-                let hidden = std::ptr::eq(client, &raw const cast.nobody)
-                    || (blind && std::ptr::eq(client, &raw const cast.other));
+                let hidden = std::ptr::eq(client, &raw const clients.nobody)
+                    || (blind && std::ptr::eq(client, &raw const clients.other));
                 let expected = if hidden { 404 } else { 403 };
                 let status = write(client, method, &path, &body).await;
                 assert_eq!(status, expected, "{method} {path}");
@@ -123,7 +129,7 @@ async fn only_admins_write_and_what_is_not_seen_is_not_found() {
         }
     }
     // None of the rejected writes took effect, and an admin can perform them all.
-    let shown = cast
+    let shown = clients
         .admin
         .get(&namespace_path("open", ""))
         .await
@@ -131,10 +137,11 @@ async fn only_admins_write_and_what_is_not_seen_is_not_found() {
         .json();
     assert_eq!(shown["tags"].as_array().unwrap().len(), 2);
     for (method, path, body) in writes("open") {
-        let status = write(&cast.admin, method, &path, &body).await;
+        let status = write(&clients.admin, method, &path, &body).await;
         assert!(status < 300, "{method} {path}: {status}");
     }
-    cast.admin
+    clients
+        .admin
         .get(&namespace_path("open", ""))
         .await
         .expect(404);
@@ -142,15 +149,16 @@ async fn only_admins_write_and_what_is_not_seen_is_not_found() {
 
 #[tokio::test]
 async fn every_route_is_404_in_a_namespace_that_does_not_exist() {
-    let cast = start_clients().await;
+    let clients = start_clients().await;
     for read in READS {
-        cast.admin
+        clients
+            .admin
             .get(&namespace_path("none", read))
             .await
             .expect(404);
     }
     for (method, path, body) in writes("none") {
-        let status = write(&cast.admin, method, &path, &body).await;
+        let status = write(&clients.admin, method, &path, &body).await;
         assert_eq!(status, 404, "{method} {path}");
     }
 }
@@ -170,53 +178,64 @@ async fn a_policy_file_decides_rule_by_rule() {
     ];
     std::fs::write(&file, rules.join("\n")).unwrap();
     let setup = Setup::trusted().set("auth.policy_file", file.to_str().unwrap());
-    let cast = start_clients_with(setup).await;
+    let clients = start_clients_with(setup).await;
     let body = json!({"namespace": "n", "visibility": "public", "tags": [{"name": "t"}]});
-    create(&cast.member, body).await.expect(201);
+    create(&clients.member, body).await.expect(201);
     // The definitions inside a namespace have their own policy rules.
     let body = json!({"namespace": "m", "objects": [{"name": "o"}]});
-    create(&cast.member, body).await.expect(403);
-    cast.member.get(&namespace_path("m", "")).await.expect(404);
+    create(&clients.member, body).await.expect(403);
+    clients
+        .member
+        .get(&namespace_path("m", ""))
+        .await
+        .expect(404);
     let tag = namespace_path("n", "/tags/u");
-    cast.other.call("POST", &tag).send().await.expect(403);
-    cast.member.call("POST", &tag).send().await.expect(201);
-    cast.other
+    clients.other.call("POST", &tag).send().await.expect(403);
+    clients.member.call("POST", &tag).send().await.expect(201);
+    clients
+        .other
         .put(&namespace_path("n", ""), json!({"namespace": "x"}))
         .await
         .expect(403);
-    cast.admin
+    clients
+        .admin
         .post(&namespace_path("n", "/objects"), json!({"name": "o"}))
         .await
         .expect(201);
     let types = namespace_path("n", "/resource_types");
-    cast.admin
+    clients
+        .admin
         .post(&types, json!({"name": "X"}))
         .await
         .expect(201);
     // Lists omit items that the caller may not read individually.
-    let list = cast
+    let list = clients
         .member
         .get(&namespace_path("n", "/objects"))
         .await
         .expect(200)
         .json();
     assert_eq!(list["objects"], json!([]));
-    let list = cast.member.get(&types).await.expect(200).json();
+    let list = clients.member.get(&types).await.expect(200).json();
     assert_eq!(list["resource_type_associations"], json!([]));
-    cast.member
+    clients
+        .member
         .get(&namespace_path("n", "/objects/o"))
         .await
         .expect(403);
     // Deleting all tags requires both `delete_metadef_namespace` and `delete_metadef_tags`.
-    cast.member
+    clients
+        .member
         .delete(&namespace_path("n", "/tags"))
         .await
         .expect(403);
-    cast.member
+    clients
+        .member
         .delete(&namespace_path("n", "/objects"))
         .await
         .expect(204);
-    cast.member
+    clients
+        .member
         .delete(&namespace_path("n", ""))
         .await
         .expect(204);

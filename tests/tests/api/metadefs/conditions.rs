@@ -20,14 +20,14 @@ async fn call(
     call.send().await
 }
 
-fn tag(answer: &TestResponse) -> String {
-    answer.header("etag").expect("an ETag").to_owned()
+fn tag(response: &TestResponse) -> String {
+    response.header("etag").expect("an ETag").to_owned()
 }
 
 #[tokio::test]
 async fn every_change_in_a_namespace_changes_its_tag() {
-    let cast = start_clients().await;
-    let admin = &cast.admin;
+    let clients = start_clients().await;
+    let admin = &clients.admin;
     let path = namespace_path("n", "");
     let mut last = tag(&create(admin, full_namespace("n")).await.expect(201));
     let shown = admin.get(&path).await.expect(200);
@@ -58,8 +58,8 @@ async fn every_change_in_a_namespace_changes_its_tag() {
 
 #[tokio::test]
 async fn a_change_to_what_has_changed_is_412() {
-    let cast = start_clients().await;
-    let admin = &cast.admin;
+    let clients = start_clients().await;
+    let admin = &clients.admin;
     create(admin, full_namespace("n")).await.expect(201);
     for (rest, body) in [
         ("", json!({"namespace": "n"})),

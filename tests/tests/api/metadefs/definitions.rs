@@ -9,11 +9,11 @@ use super::{
 };
 
 async fn with_namespace() -> MetadefClients {
-    let cast = start_clients().await;
-    create(&cast.admin, json!({"namespace": "n"}))
+    let clients = start_clients().await;
+    create(&clients.admin, json!({"namespace": "n"}))
         .await
         .expect(201);
-    cast
+    clients
 }
 
 async fn post(client: &Client, part: &str, body: Value) -> u16 {
@@ -22,29 +22,29 @@ async fn post(client: &Client, part: &str, body: Value) -> u16 {
 
 #[tokio::test]
 async fn objects_are_made_shown_replaced_and_removed() {
-    let cast = with_namespace().await;
-    let admin = &cast.admin;
+    let clients = with_namespace().await;
+    let admin = &clients.admin;
     let body = json!({
         "name": "o", "description": "d", "required": ["k"],
         "properties": {"k": {"type": "string", "title": "t"}},
     });
-    let made = admin
+    let created = admin
         .post(&namespace_path("n", "/objects"), body.clone())
         .await
         .expect(201)
         .json();
-    assert!(made["created_at"].is_string());
+    assert!(created["created_at"].is_string());
     let mut expected = body.clone();
     expected["self"] = json!("/v2/metadefs/namespaces/n/objects/o");
     expected["schema"] = json!("/v2/schemas/metadefs/object");
-    assert_eq!(without_timestamps(made.clone()), expected);
+    assert_eq!(without_timestamps(created.clone()), expected);
     assert_eq!(
         admin
             .get(&namespace_path("n", "/objects/o"))
             .await
             .expect(200)
             .json(),
-        made
+        created
     );
     assert_eq!(post(admin, "/objects", body).await, 409);
     assert_eq!(post(admin, "/objects", json!({"name": "p"})).await, 201);
@@ -104,18 +104,18 @@ async fn objects_are_made_shown_replaced_and_removed() {
 
 #[tokio::test]
 async fn properties_are_made_shown_replaced_and_removed() {
-    let cast = with_namespace().await;
-    let admin = &cast.admin;
+    let clients = with_namespace().await;
+    let admin = &clients.admin;
     let body = json!({
         "name": "p", "type": "array", "title": "t", "description": "d", "operators": ["<in>"],
         "default": ["a"], "items": {"type": "string", "enum": ["a", "b"]}, "minItems": 0,
         "maxItems": 2, "uniqueItems": true, "additionalItems": false, "required": ["x"],
     });
-    let made = admin
+    let created = admin
         .post(&namespace_path("n", "/properties"), body.clone())
         .await
         .expect(201);
-    assert_eq!(made.json(), body);
+    assert_eq!(created.json(), body);
     assert_eq!(
         admin
             .get(&namespace_path("n", "/properties/p"))
@@ -158,10 +158,13 @@ async fn properties_are_made_shown_replaced_and_removed() {
 
 #[tokio::test]
 async fn a_property_is_found_by_the_prefix_of_a_resource_type() {
-    let cast = start_clients().await;
-    create(&cast.admin, full_namespace("n")).await.expect(201);
+    let clients = start_clients().await;
+    create(&clients.admin, full_namespace("n"))
+        .await
+        .expect(201);
     let get = async |path: &str| {
-        cast.other
+        clients
+            .other
             .get(&namespace_path("n", &format!("/properties/{path}")))
             .await
     };
@@ -179,8 +182,8 @@ async fn a_property_is_found_by_the_prefix_of_a_resource_type() {
 
 #[tokio::test]
 async fn malformed_definitions_are_400_and_read_only_keys_403() {
-    let cast = with_namespace().await;
-    let admin = &cast.admin;
+    let clients = with_namespace().await;
+    let admin = &clients.admin;
     let long = "x".repeat(81);
     let wide = "\u{1F600}";
     for (part, body) in [
@@ -245,8 +248,8 @@ async fn malformed_definitions_are_400_and_read_only_keys_403() {
         ),
         ("/resource_types", json!({"name": "x", "self": "x"})),
     ] {
-        let answer = admin.post(&namespace_path("n", part), body.clone()).await;
-        assert_eq!(answer.status, 400, "{part} {body}: {}", answer.text());
+        let response = admin.post(&namespace_path("n", part), body.clone()).await;
+        assert_eq!(response.status, 400, "{part} {body}: {}", response.text());
     }
     let path = namespace_path("n", &format!("/tags/{long}"));
     admin.call("POST", &path).send().await.expect(400);
@@ -269,13 +272,13 @@ async fn malformed_definitions_are_400_and_read_only_keys_403() {
 
 #[tokio::test]
 async fn tags_are_made_shown_renamed_and_removed_one_by_one() {
-    let cast = with_namespace().await;
-    let admin = &cast.admin;
+    let clients = with_namespace().await;
+    let admin = &clients.admin;
     let path = namespace_path("n", "/tags/t");
-    let made = admin.call("POST", &path).send().await.expect(201).json();
-    assert_eq!(without_timestamps(made.clone()), json!({"name": "t"}));
-    assert_eq!(made["created_at"], made["updated_at"]);
-    assert_eq!(admin.get(&path).await.expect(200).json(), made);
+    let created = admin.call("POST", &path).send().await.expect(201).json();
+    assert_eq!(without_timestamps(created.clone()), json!({"name": "t"}));
+    assert_eq!(created["created_at"], created["updated_at"]);
+    assert_eq!(admin.get(&path).await.expect(200).json(), created);
     admin.call("POST", &path).send().await.expect(409);
     // Tag names are case-sensitive.
     admin
@@ -312,34 +315,44 @@ async fn tags_are_made_shown_renamed_and_removed_one_by_one() {
 
 #[tokio::test]
 async fn a_list_of_tags_replaces_all_or_is_appended() {
-    let cast = with_namespace().await;
+    let clients = with_namespace().await;
     let tags = |names: &[&str]| -> Value {
         let tags: Value = names.iter().map(|name| json!({"name": name})).collect();
         json!({"tags": tags})
     };
     let path = namespace_path("n", "/tags");
     let append = async |client: &Client, value: &str, body: Value| {
-        let call = client
+        let request = client
             .call("POST", &path)
             .header("x-openstack-append", value);
-        call.json(&body).send().await
+        request.json(&body).send().await
     };
     let shown = async || {
-        let list = cast.admin.get(&path).await.expect(200);
+        let list = clients.admin.get(&path).await.expect(200);
         names(&list, "tags", "name")
     };
-    let made = cast.admin.post(&path, tags(&["1", "2"])).await.expect(201);
-    assert_eq!(made.json(), tags(&["1", "2"]));
+    let created = clients
+        .admin
+        .post(&path, tags(&["1", "2"]))
+        .await
+        .expect(201);
+    assert_eq!(created.json(), tags(&["1", "2"]));
     assert_eq!(shown().await, ["2", "1"]);
-    append(&cast.admin, "True", tags(&["3"])).await.expect(201);
-    append(&cast.admin, "true", tags(&["4", "3"]))
+    append(&clients.admin, "True", tags(&["3"]))
+        .await
+        .expect(201);
+    append(&clients.admin, "true", tags(&["4", "3"]))
         .await
         .expect(409);
     assert_eq!(shown().await, ["3", "2", "1"]);
-    cast.admin.post(&path, tags(&["5", "5"])).await.expect(409);
-    cast.admin.post(&path, tags(&[])).await.expect(201);
+    clients
+        .admin
+        .post(&path, tags(&["5", "5"]))
+        .await
+        .expect(409);
+    clients.admin.post(&path, tags(&[])).await.expect(201);
     assert_eq!(shown().await, ["3", "2", "1"]);
-    append(&cast.admin, "False", tags(&["3", "6"]))
+    append(&clients.admin, "False", tags(&["3", "6"]))
         .await
         .expect(201);
     assert_eq!(shown().await, ["6", "3"]);
@@ -347,14 +360,16 @@ async fn a_list_of_tags_replaces_all_or_is_appended() {
 
 #[tokio::test]
 async fn all_definitions_of_a_kind_are_removed_at_once() {
-    let cast = start_clients().await;
-    create(&cast.admin, full_namespace("n")).await.expect(201);
+    let clients = start_clients().await;
+    create(&clients.admin, full_namespace("n"))
+        .await
+        .expect(201);
     for part in ["objects", "properties", "tags"] {
         for _ in 0..2 {
             let path = namespace_path("n", &format!("/{part}"));
-            cast.admin.delete(&path).await.expect(204);
+            clients.admin.delete(&path).await.expect(204);
         }
-        let shown = cast
+        let shown = clients
             .admin
             .get(&namespace_path("n", ""))
             .await
@@ -362,7 +377,7 @@ async fn all_definitions_of_a_kind_are_removed_at_once() {
             .json();
         assert_eq!(shown[part], Value::Null);
     }
-    let shown = cast
+    let shown = clients
         .admin
         .get(&namespace_path("n", ""))
         .await
@@ -375,11 +390,13 @@ async fn all_definitions_of_a_kind_are_removed_at_once() {
             .len(),
         2
     );
-    cast.admin
+    clients
+        .admin
         .delete(&namespace_path("n", "/resource_types"))
         .await
         .expect(405);
-    cast.admin
+    clients
+        .admin
         .delete(&namespace_path("none", "/tags"))
         .await
         .expect(404);
@@ -387,33 +404,34 @@ async fn all_definitions_of_a_kind_are_removed_at_once() {
 
 #[tokio::test]
 async fn a_namespace_is_associated_with_types_of_resources() {
-    let cast = with_namespace().await;
+    let clients = with_namespace().await;
     let path = namespace_path("n", "/resource_types");
     let body = json!({"name": "OS::X", "prefix": "q", "properties_target": "image"});
-    let made = cast
+    let created = clients
         .admin
         .post(&path, body.clone())
         .await
         .expect(201)
         .json();
-    assert!(made["created_at"].is_string());
-    assert_eq!(without_timestamps(made.clone()), body);
-    cast.admin.post(&path, body).await.expect(409);
-    cast.admin
+    assert!(created["created_at"].is_string());
+    assert_eq!(without_timestamps(created.clone()), body);
+    clients.admin.post(&path, body).await.expect(409);
+    clients
+        .admin
         .post(&path, json!({"name": "OS::W"}))
         .await
         .expect(201);
-    let list = cast.admin.get(&path).await.expect(200);
-    assert_eq!(list.json()["resource_type_associations"][0], made);
+    let list = clients.admin.get(&path).await.expect(200);
+    assert_eq!(list.json()["resource_type_associations"][0], created);
     assert_eq!(
         names(&list, "resource_type_associations", "name"),
         ["OS::X", "OS::W"]
     );
     let item = namespace_path("n", "/resource_types/OS::X");
-    cast.admin.get(&item).await.expect(405);
-    cast.admin.delete(&item).await.expect(204);
-    cast.admin.delete(&item).await.expect(404);
-    let types = cast
+    clients.admin.get(&item).await.expect(405);
+    clients.admin.delete(&item).await.expect(204);
+    clients.admin.delete(&item).await.expect(404);
+    let types = clients
         .admin
         .get("/v2/metadefs/resource_types")
         .await

@@ -28,16 +28,16 @@ impl MetadefCli {
         fs::write(self.folder.path().join(name), body.to_string()).unwrap();
     }
 
-    async fn run(&self, words: &[&str]) -> Output {
+    async fn run(&self, args: &[&str]) -> Output {
         let endpoint = format!("http://{}", self.node.address());
-        let words = [&["metadefs"][..], words, &["--endpoint", &endpoint]].concat();
-        glimpse(self.folder.path(), &words, &[]).await
+        let args = [&["metadefs"][..], args, &["--endpoint", &endpoint]].concat();
+        glimpse(self.folder.path(), &args, &[]).await
     }
 
     /// Runs `metadefs load` with the given arguments and returns the result for each namespace.
-    async fn load(&self, words: &[&str]) -> Vec<(String, String)> {
+    async fn load(&self, args: &[&str]) -> Vec<(String, String)> {
         let output = self
-            .run(&[&["load", "-o", "json"][..], words].concat())
+            .run(&[&["load", "-o", "json"][..], args].concat())
             .await;
         let lines: Value = serde_json::from_str(&output.stdout)
             .unwrap_or_else(|error| panic!("{error}: {}{}", output.stdout, output.stderr));
@@ -92,16 +92,16 @@ fn file() -> Value {
 
 #[tokio::test]
 async fn a_directory_of_files_becomes_namespaces_once() {
-    let desk = start_cli().await;
-    desk.write("a.json", &file());
-    desk.write("b.json", &json!({"namespace": "b", "owner": "beta"}));
-    desk.write("c.txt", &json!({"namespace": "c"}));
+    let cli = start_cli().await;
+    cli.write("a.json", &file());
+    cli.write("b.json", &json!({"namespace": "b", "owner": "beta"}));
+    cli.write("c.txt", &json!({"namespace": "c"}));
     let all = |result: &str| {
         let one = namespace_result("OS::Test::Quota", result);
         [one, namespace_result("b", result)].concat()
     };
-    assert_eq!(desk.load(&["."]).await, all("created"));
-    let shown = desk.show("OS::Test::Quota").await;
+    assert_eq!(cli.load(&["."]).await, all("created"));
+    let shown = cli.show("OS::Test::Quota").await;
     assert_eq!(shown["properties"], file()["properties"]);
     assert_eq!(shown["protected"], true);
     assert_eq!(
@@ -112,16 +112,16 @@ async fn a_directory_of_files_becomes_namespaces_once() {
         shown["objects"][0]["properties"],
         file()["objects"][0]["properties"]
     );
-    assert_eq!(desk.show("b").await["owner"], "beta");
-    assert_eq!(desk.load(&["."]).await, all("skipped"));
-    assert_eq!(desk.show("OS::Test::Quota").await, shown);
-    let list = desk.admin.get(NAMESPACES).await.expect(200);
+    assert_eq!(cli.show("b").await["owner"], "beta");
+    assert_eq!(cli.load(&["."]).await, all("skipped"));
+    assert_eq!(cli.show("OS::Test::Quota").await, shown);
+    let list = cli.admin.get(NAMESPACES).await.expect(200);
     assert_eq!(names(&list, "namespaces", "namespace").len(), 2);
 }
 
 #[tokio::test]
 async fn merging_adds_what_is_missing_and_prefers_the_new_where_it_is_told_to() {
-    let desk = start_cli().await;
+    let cli = start_cli().await;
     let name = "OS::Test::Quota";
     let known = json!({
         "namespace": name,
@@ -136,13 +136,13 @@ async fn merging_adds_what_is_missing_and_prefers_the_new_where_it_is_told_to() 
         "objects": [{"name": "Disk", "description": "Mine"}],
         "tags": [{"name": "two"}, {"name": "three"}],
     });
-    create(&desk.admin, known).await.expect(201);
-    desk.write("a.json", &file());
+    create(&cli.admin, known).await.expect(201);
+    cli.write("a.json", &file());
     assert_eq!(
-        desk.load(&["a.json", "--merge"]).await,
+        cli.load(&["a.json", "--merge"]).await,
         namespace_result(name, "merged")
     );
-    let shown = desk.show(name).await;
+    let shown = cli.show(name).await;
     assert_eq!(shown["display_name"], "Mine");
     assert_eq!(shown["properties"]["cores"]["title"], "Mine");
     assert_eq!(shown["objects"][0]["description"], "Mine");
@@ -153,9 +153,9 @@ async fn merging_adds_what_is_missing_and_prefers_the_new_where_it_is_told_to() 
     );
     assert_eq!(shown["tags"].as_array().unwrap().len(), 3);
 
-    let words = ["a.json", "--merge", "--prefer-new"];
-    assert_eq!(desk.load(&words).await, namespace_result(name, "merged"));
-    let shown = desk.show(name).await;
+    let args = ["a.json", "--merge", "--prefer-new"];
+    assert_eq!(cli.load(&args).await, namespace_result(name, "merged"));
+    let shown = cli.show(name).await;
     assert_eq!(shown["display_name"], "Quota");
     assert_eq!(shown["owner"], "beta");
     assert_eq!(shown["protected"], true);
@@ -169,45 +169,45 @@ async fn merging_adds_what_is_missing_and_prefers_the_new_where_it_is_told_to() 
 
 #[tokio::test]
 async fn overwriting_replaces_a_namespace_and_loses_nothing_where_it_fails() {
-    let desk = start_cli().await;
+    let cli = start_cli().await;
     let name = "OS::Test::Quota";
     let known =
         json!({"namespace": name, "protected": true, "owner": "beta", "tags": [{"name": "mine"}]});
-    create(&desk.admin, known).await.expect(201);
-    let before = desk.show(name).await;
+    create(&cli.admin, known).await.expect(201);
+    let before = cli.show(name).await;
     let mut bad = file();
     bad["objects"] = json!([{"name": "o", "bogus": 1}]);
-    desk.write("a.json", &bad);
-    let words = ["a.json", "--overwrite"];
-    assert_eq!(desk.load(&words).await, namespace_result(name, "failed"));
-    assert_eq!(desk.show(name).await, before);
-    desk.write("a.json", &file());
-    assert_eq!(desk.load(&words).await, namespace_result(name, "replaced"));
-    let shown = desk.show(name).await;
+    cli.write("a.json", &bad);
+    let args = ["a.json", "--overwrite"];
+    assert_eq!(cli.load(&args).await, namespace_result(name, "failed"));
+    assert_eq!(cli.show(name).await, before);
+    cli.write("a.json", &file());
+    assert_eq!(cli.load(&args).await, namespace_result(name, "replaced"));
+    let shown = cli.show(name).await;
     assert_eq!(shown["tags"], json!([{"name": "two"}, {"name": "one"}]));
     assert_eq!(shown["protected"], true);
     assert_eq!(shown["owner"], "beta");
-    let list = desk.admin.get(NAMESPACES).await.expect(200);
+    let list = cli.admin.get(NAMESPACES).await.expect(200);
     assert_eq!(names(&list, "namespaces", "namespace"), [name]);
 }
 
 #[tokio::test]
 async fn what_was_exported_is_loaded_again_as_it_was() {
-    let desk = start_cli().await;
-    create(&desk.admin, file()).await.expect(201);
+    let cli = start_cli().await;
+    create(&cli.admin, file()).await.expect(201);
     create(
-        &desk.admin,
+        &cli.admin,
         json!({"namespace": "sp ace é", "owner": "beta"}),
     )
     .await
     .expect(201);
     let before = [
-        desk.show("OS::Test::Quota").await,
-        desk.show("sp%20ace%20%C3%A9").await,
+        cli.show("OS::Test::Quota").await,
+        cli.show("sp%20ace%20%C3%A9").await,
     ];
-    let folder = desk.folder.path().join("out");
+    let folder = cli.folder.path().join("out");
     fs::create_dir(&folder).unwrap();
-    let output = desk.run(&["export", "--path", "out"]).await;
+    let output = cli.run(&["export", "--path", "out"]).await;
     assert_eq!(output.code, Some(0), "{}", output.stderr);
     assert!(
         output.stdout.contains("written   OS::Test::Quota"),
@@ -234,45 +234,40 @@ async fn what_was_exported_is_loaded_again_as_it_was() {
 
 /// Starts another node and copies `folder` into its working directory as `out`.
 async fn start_cli_with(folder: &Path) -> MetadefCli {
-    let desk = start_cli().await;
-    let copy = desk.folder.path().join("out");
+    let cli = start_cli().await;
+    let copy = cli.folder.path().join("out");
     fs::create_dir(&copy).unwrap();
     for entry in fs::read_dir(folder).unwrap() {
         let entry = entry.unwrap();
         fs::copy(entry.path(), copy.join(entry.file_name())).unwrap();
     }
-    desk
+    cli
 }
 
 #[tokio::test]
 async fn what_cannot_be_loaded_is_said_and_keeps_no_other_waiting() {
-    let desk = start_cli().await;
-    fs::write(desk.folder.path().join("a.json"), "{").unwrap();
-    desk.write("b.json", &json!({"display_name": "without a name"}));
-    desk.write("c.json", &json!({"namespace": "c", "bogus": 1}));
-    desk.write("d.json", &json!({"namespace": "d"}));
-    let results: Vec<_> = desk
-        .load(&["."])
-        .await
-        .into_iter()
-        .map(|(_, r)| r)
-        .collect();
+    let cli = start_cli().await;
+    fs::write(cli.folder.path().join("a.json"), "{").unwrap();
+    cli.write("b.json", &json!({"display_name": "without a name"}));
+    cli.write("c.json", &json!({"namespace": "c", "bogus": 1}));
+    cli.write("d.json", &json!({"namespace": "d"}));
+    let results: Vec<_> = cli.load(&["."]).await.into_iter().map(|(_, r)| r).collect();
     assert_eq!(results, ["failed", "failed", "failed", "created"]);
-    let output = desk.run(&["load", "c.json"]).await;
+    let output = cli.run(&["load", "c.json"]).await;
     assert!(
         output.stdout.contains("'bogus' was unexpected"),
         "{}",
         output.stdout
     );
-    for (words, code) in [
+    for (args, code) in [
         (&["load", "absent"][..], 1),
         (&["load"], 2),
         (&["load", "d.json", "--prefer-new"], 2),
         (&["load", "d.json", "--merge", "--overwrite"], 2),
         (&["export", "--path", "absent"], 1),
     ] {
-        let output = desk.run(words).await;
-        assert_eq!(output.code, Some(code), "{words:?}: {}", output.stderr);
+        let output = cli.run(args).await;
+        assert_eq!(output.code, Some(code), "{args:?}: {}", output.stderr);
     }
     let nobody = [
         "metadefs",
@@ -281,7 +276,7 @@ async fn what_cannot_be_loaded_is_said_and_keeps_no_other_waiting() {
         "--endpoint",
         "http://127.0.0.1:1",
     ];
-    let output = glimpse(desk.folder.path(), &nobody, &[]).await;
+    let output = glimpse(cli.folder.path(), &nobody, &[]).await;
     assert_eq!(output.code, Some(1));
     assert!(output.stdout.contains("failed"), "{}", output.stdout);
 }
@@ -291,8 +286,8 @@ async fn what_cannot_be_loaded_is_said_and_keeps_no_other_waiting() {
 #[ignore = "needs the files of the reference: GLIMPSE_METADEFS=.../etc/glance/metadefs"]
 async fn the_files_of_the_reference_are_loaded() {
     let path = std::env::var("GLIMPSE_METADEFS").expect("GLIMPSE_METADEFS");
-    let desk = start_cli().await;
-    let lines = desk.load(&[&path]).await;
+    let cli = start_cli().await;
+    let lines = cli.load(&[&path]).await;
     assert!(lines.len() > 20, "{lines:?}");
     for (namespace, result) in lines {
         assert_eq!(result, "created", "{namespace}");

@@ -6,8 +6,8 @@ use super::{NAMESPACES, create, names, namespace_path, start_clients};
 
 #[tokio::test]
 async fn namespaces_are_listed_newest_first_with_their_associations() {
-    let cast = start_clients().await;
-    let empty = cast.admin.get(NAMESPACES).await.expect(200).json();
+    let clients = start_clients().await;
+    let empty = clients.admin.get(NAMESPACES).await.expect(200).json();
     let expected = json!({
         "namespaces": [],
         "first": "/v2/metadefs/namespaces",
@@ -16,9 +16,9 @@ async fn namespaces_are_listed_newest_first_with_their_associations() {
     assert_eq!(empty, expected);
     for name in ["b", "c", "a"] {
         let body = json!({"namespace": name, "resource_type_associations": [{"name": name}], "tags": [{"name": "t"}]});
-        create(&cast.admin, body).await.expect(201);
+        create(&clients.admin, body).await.expect(201);
     }
-    let list = cast.admin.get(NAMESPACES).await.expect(200);
+    let list = clients.admin.get(NAMESPACES).await.expect(200);
     assert_eq!(names(&list, "namespaces", "namespace"), ["a", "c", "b"]);
     let first = &list.json()["namespaces"][0];
     assert_eq!(first["resource_type_associations"][0]["name"], "a");
@@ -28,9 +28,9 @@ async fn namespaces_are_listed_newest_first_with_their_associations() {
 
 #[tokio::test]
 async fn pages_follow_each_other_by_the_name_of_the_last() {
-    let cast = start_clients().await;
+    let clients = start_clients().await;
     for name in ["b", "d é", "a", "c"] {
-        create(&cast.admin, json!({"namespace": name}))
+        create(&clients.admin, json!({"namespace": name}))
             .await
             .expect(201);
     }
@@ -39,7 +39,7 @@ async fn pages_follow_each_other_by_the_name_of_the_last() {
     let first = path.clone();
     let mut pages = 0;
     loop {
-        let page = cast.admin.get(&path).await.expect(200);
+        let page = clients.admin.get(&path).await.expect(200);
         assert_eq!(page.json()["first"], first);
         seen.extend(names(&page, "namespaces", "namespace"));
         pages += 1;
@@ -50,7 +50,7 @@ async fn pages_follow_each_other_by_the_name_of_the_last() {
     }
     assert_eq!(seen, ["a", "b", "c", "d é"]);
     assert_eq!(pages, 2);
-    let last = cast
+    let last = clients
         .admin
         .get(&format!("{NAMESPACES}?limit=1&sort_key=namespace"))
         .await
@@ -60,9 +60,9 @@ async fn pages_follow_each_other_by_the_name_of_the_last() {
         next,
         format!("{NAMESPACES}?limit=1&sort_key=namespace&marker=d+%C3%A9")
     );
-    let next = cast.admin.get(&next).await.expect(200);
+    let next = clients.admin.get(&next).await.expect(200);
     assert_eq!(names(&next, "namespaces", "namespace"), ["c"]);
-    let none = cast
+    let none = clients
         .admin
         .get(&format!("{NAMESPACES}?limit=0"))
         .await
@@ -77,14 +77,14 @@ async fn a_page_is_no_longer_than_the_configured_limits() {
     let setup = glimpse_tests::Setup::trusted()
         .set("limits.api_limit_max", 2)
         .set("limits.limit_param_default", 1);
-    let cast = super::start_clients_with(setup).await;
+    let clients = super::start_clients_with(setup).await;
     for name in ["a", "b", "c"] {
-        create(&cast.admin, json!({"namespace": name}))
+        create(&clients.admin, json!({"namespace": name}))
             .await
             .expect(201);
     }
     for (query, count) in [("", 1), ("?limit=3", 2), ("?limit=2", 2)] {
-        let page = cast
+        let page = clients
             .admin
             .get(&format!("{NAMESPACES}{query}"))
             .await
@@ -100,7 +100,7 @@ async fn a_page_is_no_longer_than_the_configured_limits() {
 
 #[tokio::test]
 async fn namespaces_are_filtered_by_visibility_and_resource_types() {
-    let cast = start_clients().await;
+    let clients = start_clients().await;
     for (name, visibility, types) in [
         ("a", "public", vec!["X"]),
         ("b", "private", vec!["X", "Y"]),
@@ -109,7 +109,7 @@ async fn namespaces_are_filtered_by_visibility_and_resource_types() {
     ] {
         let types: serde_json::Value = types.iter().map(|name| json!({"name": name})).collect();
         let body = json!({"namespace": name, "visibility": visibility, "resource_type_associations": types});
-        create(&cast.admin, body).await.expect(201);
+        create(&clients.admin, body).await.expect(201);
     }
     let list = async |client: &glimpse_tests::Client, query: &str| {
         let path = format!("{NAMESPACES}?sort_key=namespace&sort_dir=asc&{query}");
@@ -127,21 +127,21 @@ async fn namespaces_are_filtered_by_visibility_and_resource_types() {
         ("resource_types=Y&visibility=public", "c", "c"),
         ("unknown=x", "abcd", "acd"),
     ] {
-        assert_eq!(list(&cast.admin, query).await, admin, "{query}");
-        assert_eq!(list(&cast.other, query).await, other, "{query}");
+        assert_eq!(list(&clients.admin, query).await, admin, "{query}");
+        assert_eq!(list(&clients.other, query).await, other, "{query}");
     }
 }
 
 #[tokio::test]
 async fn every_sort_key_orders_in_both_directions() {
-    let cast = start_clients().await;
+    let clients = start_clients().await;
     for (name, display, protected) in [("a", Some("z"), true), ("b", None, false)] {
         let mut body = json!({"namespace": name, "protected": protected, "description": name,
             "owner": name, "visibility": if protected { "public" } else { "private" }});
         if let Some(display) = display {
             body["display_name"] = json!(display);
         }
-        create(&cast.admin, body).await.expect(201);
+        create(&clients.admin, body).await.expect(201);
     }
     for (key, ascending) in [
         ("namespace", "ab"),
@@ -159,7 +159,7 @@ async fn every_sort_key_orders_in_both_directions() {
             ("desc", ascending.chars().rev().collect()),
         ] {
             let path = format!("{NAMESPACES}?sort_key={key}&sort_dir={direction}");
-            let page = cast.admin.get(&path).await.expect(200);
+            let page = clients.admin.get(&path).await.expect(200);
             let shown = names(&page, "namespaces", "namespace").concat();
             assert_eq!(shown, expected, "{key} {direction}");
         }
@@ -168,9 +168,9 @@ async fn every_sort_key_orders_in_both_directions() {
 
 #[tokio::test]
 async fn queries_that_make_no_sense_are_refused() {
-    let cast = start_clients().await;
+    let clients = start_clients().await;
     create(
-        &cast.admin,
+        &clients.admin,
         json!({"namespace": "n", "tags": [{"name": "t"}]}),
     )
     .await
@@ -184,8 +184,8 @@ async fn queries_that_make_no_sense_are_refused() {
         "sort_dir=up",
         "visibility=shared",
     ] {
-        let answer = cast.admin.get(&format!("{NAMESPACES}?{query}")).await;
-        assert_eq!(answer.status, 400, "{query}: {}", answer.text());
+        let response = clients.admin.get(&format!("{NAMESPACES}?{query}")).await;
+        assert_eq!(response.status, 400, "{query}: {}", response.text());
     }
     for query in [
         "limit=x",
@@ -194,27 +194,32 @@ async fn queries_that_make_no_sense_are_refused() {
         "sort_dir=up",
         "visibility=x",
     ] {
-        cast.admin
+        clients
+            .admin
             .get(&namespace_path("n", &format!("/tags?{query}")))
             .await
             .expect(400);
     }
     for query in ["limit=0", "limit=x", "sort_dir=up", "visibility=x"] {
-        cast.admin
+        clients
+            .admin
             .get(&namespace_path("n", &format!("/objects?{query}")))
             .await
             .expect(400);
     }
-    cast.admin
+    clients
+        .admin
         .get(&format!("{NAMESPACES}?marker=none"))
         .await
         .expect(404);
-    cast.admin
+    clients
+        .admin
         .get(&namespace_path("n", "/tags?marker=none"))
         .await
         .expect(404);
     // A marker that the caller may not see is treated like one that does not exist.
-    cast.other
+    clients
+        .other
         .get(&format!("{NAMESPACES}?marker=n"))
         .await
         .expect(404);
@@ -222,9 +227,9 @@ async fn queries_that_make_no_sense_are_refused() {
 
 #[tokio::test]
 async fn tags_are_listed_in_pages_and_orders() {
-    let cast = start_clients().await;
+    let clients = start_clients().await;
     let tags = json!([{"name": "b"}, {"name": "c"}, {"name": "a"}]);
-    create(&cast.admin, json!({"namespace": "n", "tags": tags}))
+    create(&clients.admin, json!({"namespace": "n", "tags": tags}))
         .await
         .expect(201);
     for (query, expected) in [
@@ -238,7 +243,7 @@ async fn tags_are_listed_in_pages_and_orders() {
         ("?sort_key=id", "acb"),
         ("?visibility=shared", "acb"),
     ] {
-        let page = cast
+        let page = clients
             .admin
             .get(&namespace_path("n", &format!("/tags{query}")))
             .await

@@ -10,19 +10,19 @@ use super::{
 
 #[tokio::test]
 async fn a_new_namespace_is_private_unprotected_and_its_makers() {
-    let cast = start_clients().await;
-    let made = create(&cast.admin, json!({"namespace": "a"}))
+    let clients = start_clients().await;
+    let created = create(&clients.admin, json!({"namespace": "a"}))
         .await
         .expect(201);
-    let location = made.header("location").unwrap();
+    let location = created.header("location").unwrap();
     assert!(location.starts_with("http://"), "{location}");
     assert!(
         location.ends_with("/v2/metadefs/namespaces/a"),
         "{location}"
     );
-    let made = made.json();
-    assert!(made["created_at"].as_str().unwrap().ends_with('Z'));
-    assert_eq!(made["created_at"], made["updated_at"]);
+    let created = created.json();
+    assert!(created["created_at"].as_str().unwrap().ends_with('Z'));
+    assert_eq!(created["created_at"], created["updated_at"]);
     let expected = json!({
         "namespace": "a",
         "visibility": "private",
@@ -31,24 +31,25 @@ async fn a_new_namespace_is_private_unprotected_and_its_makers() {
         "self": "/v2/metadefs/namespaces/a",
         "schema": "/v2/schemas/metadefs/namespace",
     });
-    assert_eq!(without_timestamps(made.clone()), expected);
+    assert_eq!(without_timestamps(created.clone()), expected);
     assert_eq!(
-        cast.admin
+        clients
+            .admin
             .get(&namespace_path("a", ""))
             .await
             .expect(200)
             .json(),
-        made
+        created
     );
-    create(&cast.admin, json!({"namespace": "a"}))
+    create(&clients.admin, json!({"namespace": "a"}))
         .await
         .expect(409);
 }
 
 #[tokio::test]
 async fn a_namespace_is_made_and_shown_with_everything_in_it() {
-    let cast = start_clients().await;
-    let made = create(&cast.admin, full_namespace("n"))
+    let clients = start_clients().await;
+    let created = create(&clients.admin, full_namespace("n"))
         .await
         .expect(201)
         .json();
@@ -59,9 +60,9 @@ async fn a_namespace_is_made_and_shown_with_everything_in_it() {
         "tags",
         "resource_type_associations",
     ] {
-        assert_eq!(made[part], full_namespace("n")[part], "{part}");
+        assert_eq!(created[part], full_namespace("n")[part], "{part}");
     }
-    let shown = cast
+    let shown = clients
         .other
         .get(&namespace_path("n", ""))
         .await
@@ -102,11 +103,13 @@ async fn a_namespace_is_made_and_shown_with_everything_in_it() {
 
 #[tokio::test]
 async fn a_resource_type_puts_its_prefix_before_the_names_of_properties() {
-    let cast = start_clients().await;
-    create(&cast.admin, full_namespace("n")).await.expect(201);
+    let clients = start_clients().await;
+    create(&clients.admin, full_namespace("n"))
+        .await
+        .expect(201);
     let get = async |query: &str| {
         let path = namespace_path("n", &format!("?resource_type={query}"));
-        cast.other.get(&path).await.expect(200).json()
+        clients.other.get(&path).await.expect(200).json()
     };
     let prefixed = get("OS::X").await;
     assert_eq!(prefixed["properties"]["x:p1"]["title"], "One");
@@ -118,11 +121,13 @@ async fn a_resource_type_puts_its_prefix_before_the_names_of_properties() {
         assert_eq!(plain["properties"]["p1"]["title"], "One", "{other}");
         assert_eq!(plain["objects"][0]["required"], json!(["k"]), "{other}");
     }
-    cast.other
+    clients
+        .other
         .get(&namespace_path("n", "?visibility=x"))
         .await
         .expect(400);
-    cast.other
+    clients
+        .other
         .get(&namespace_path("n", "?foo=bar"))
         .await
         .expect(200);
@@ -130,9 +135,11 @@ async fn a_resource_type_puts_its_prefix_before_the_names_of_properties() {
 
 #[tokio::test]
 async fn what_was_read_of_one_namespace_makes_another() {
-    let cast = start_clients().await;
-    create(&cast.admin, full_namespace("n")).await.expect(201);
-    let mut copy = cast
+    let clients = start_clients().await;
+    create(&clients.admin, full_namespace("n"))
+        .await
+        .expect(201);
+    let mut copy = clients
         .admin
         .get(&namespace_path("n", ""))
         .await
@@ -142,8 +149,8 @@ async fn what_was_read_of_one_namespace_makes_another() {
         copy.as_object_mut().unwrap().remove(name);
     }
     copy["namespace"] = json!("m");
-    create(&cast.admin, copy).await.expect(201);
-    let copy = cast
+    create(&clients.admin, copy).await.expect(201);
+    let copy = clients
         .admin
         .get(&namespace_path("m", ""))
         .await
@@ -155,14 +162,18 @@ async fn what_was_read_of_one_namespace_makes_another() {
 
 #[tokio::test]
 async fn a_namespace_of_which_a_part_is_refused_is_not_made() {
-    let cast = start_clients().await;
+    let clients = start_clients().await;
     let twice = json!([{"name": "x"}, {"name": "x"}]);
     for part in ["objects", "tags", "resource_type_associations"] {
         let body = json!({"namespace": "n", part: twice, "properties": {"p": {"type": "string", "title": "t"}}});
-        create(&cast.admin, body).await.expect(409);
-        cast.admin.get(&namespace_path("n", "")).await.expect(404);
+        create(&clients.admin, body).await.expect(409);
+        clients
+            .admin
+            .get(&namespace_path("n", ""))
+            .await
+            .expect(404);
     }
-    let types = cast
+    let types = clients
         .admin
         .get("/v2/metadefs/resource_types")
         .await
@@ -172,7 +183,7 @@ async fn a_namespace_of_which_a_part_is_refused_is_not_made() {
 
 #[tokio::test]
 async fn what_does_not_match_the_schema_is_400_and_what_is_read_only_403() {
-    let cast = start_clients().await;
+    let clients = start_clients().await;
     let property = json!({"type": "string", "title": "t"});
     let long = "x".repeat(81);
     for body in [
@@ -210,33 +221,48 @@ async fn what_does_not_match_the_schema_is_400_and_what_is_read_only_403() {
         json!({"namespace": "n", "properties": {"k": {"type": "string", "title": "t", "bogus": 1}}}),
         json!({"namespace": "n", "properties": {long.as_str(): property}}),
     ] {
-        let answer = create(&cast.admin, body.clone()).await;
-        assert_eq!(answer.status, 400, "{body}: {}", answer.text());
+        let response = create(&clients.admin, body.clone()).await;
+        assert_eq!(response.status, 400, "{body}: {}", response.text());
     }
     for name in ["self", "schema", "created_at", "updated_at"] {
         let body = json!({"namespace": "n", name: "x"});
-        create(&cast.admin, body.clone()).await.expect(403);
-        cast.admin
+        create(&clients.admin, body.clone()).await.expect(403);
+        clients
+            .admin
             .put(&namespace_path("n", ""), body)
             .await
             .expect(403);
     }
-    let plain = cast.admin.call("POST", NAMESPACES).body("{").send().await;
+    let plain = clients
+        .admin
+        .call("POST", NAMESPACES)
+        .body("{")
+        .send()
+        .await;
     plain.expect(400);
-    cast.admin.call("POST", NAMESPACES).send().await.expect(400);
-    cast.admin.get(&namespace_path("n", "")).await.expect(404);
+    clients
+        .admin
+        .call("POST", NAMESPACES)
+        .send()
+        .await
+        .expect(400);
+    clients
+        .admin
+        .get(&namespace_path("n", ""))
+        .await
+        .expect(404);
 }
 
 #[tokio::test]
 async fn names_of_any_script_are_found_by_their_path() {
-    let cast = start_clients().await;
-    let made = create(&cast.admin, json!({"namespace": "sp ace é"}))
+    let clients = start_clients().await;
+    let created = create(&clients.admin, json!({"namespace": "sp ace é"}))
         .await
         .expect(201);
-    let location = made.header("location").unwrap();
+    let location = created.header("location").unwrap();
     assert!(location.ends_with("/sp%20ace%20%C3%A9"), "{location}");
-    assert_eq!(made.field("self"), "/v2/metadefs/namespaces/sp ace é");
-    let shown = cast
+    assert_eq!(created.field("self"), "/v2/metadefs/namespaces/sp ace é");
+    let shown = clients
         .admin
         .get(&namespace_path("sp%20ace%20%C3%A9", ""))
         .await
@@ -246,12 +272,14 @@ async fn names_of_any_script_are_found_by_their_path() {
 
 #[tokio::test]
 async fn an_update_replaces_the_attributes_and_leaves_what_is_in_it() {
-    let cast = start_clients().await;
-    create(&cast.admin, full_namespace("n")).await.expect(201);
-    create(&cast.admin, json!({"namespace": "taken"}))
+    let clients = start_clients().await;
+    create(&clients.admin, full_namespace("n"))
         .await
         .expect(201);
-    let put = async |name: &str, body| cast.admin.put(&namespace_path(name, ""), body).await;
+    create(&clients.admin, json!({"namespace": "taken"}))
+        .await
+        .expect(201);
+    let put = async |name: &str, body| clients.admin.put(&namespace_path(name, ""), body).await;
     let body = json!({"namespace": "m", "display_name": "M", "tags": [{"name": "ignored"}]});
     let updated = put("n", body).await.expect(200).json();
     let expected = json!({
@@ -264,8 +292,12 @@ async fn an_update_replaces_the_attributes_and_leaves_what_is_in_it() {
         "schema": "/v2/schemas/metadefs/namespace",
     });
     assert_eq!(without_timestamps(updated), expected);
-    cast.admin.get(&namespace_path("n", "")).await.expect(404);
-    let tags = cast
+    clients
+        .admin
+        .get(&namespace_path("n", ""))
+        .await
+        .expect(404);
+    let tags = clients
         .admin
         .get(&namespace_path("m", "/tags"))
         .await
@@ -287,10 +319,10 @@ async fn an_update_replaces_the_attributes_and_leaves_what_is_in_it() {
 
 #[tokio::test]
 async fn a_protected_namespace_keeps_everything_until_it_is_not() {
-    let cast = start_clients().await;
+    let clients = start_clients().await;
     let mut body = full_namespace("n");
     body["protected"] = json!(true);
-    create(&cast.admin, body).await.expect(201);
+    create(&clients.admin, body).await.expect(201);
     for part in [
         "",
         "/objects",
@@ -301,7 +333,8 @@ async fn a_protected_namespace_keeps_everything_until_it_is_not() {
         "/tags/t1",
         "/resource_types/OS::X",
     ] {
-        cast.admin
+        clients
+            .admin
             .delete(&namespace_path("n", part))
             .await
             .expect(403);
@@ -312,38 +345,49 @@ async fn a_protected_namespace_keeps_everything_until_it_is_not() {
         "/tags/x",
         "/resource_types/x",
     ] {
-        cast.admin
+        clients
+            .admin
             .delete(&namespace_path("n", part))
             .await
             .expect(404);
     }
-    cast.admin
+    clients
+        .admin
         .post(&namespace_path("n", "/tags/t3"), json!({}))
         .await
         .expect(201);
-    cast.admin
+    clients
+        .admin
         .put(&namespace_path("n", ""), json!({"namespace": "n"}))
         .await
         .expect(200);
-    cast.admin
+    clients
+        .admin
         .delete(&namespace_path("n", ""))
         .await
         .expect(204);
-    cast.admin
+    clients
+        .admin
         .delete(&namespace_path("n", ""))
         .await
         .expect(404);
     for part in ["", "/objects", "/properties", "/tags", "/resource_types"] {
-        cast.admin.get(&namespace_path("n", part)).await.expect(404);
+        clients
+            .admin
+            .get(&namespace_path("n", part))
+            .await
+            .expect(404);
     }
     // Resource types outlive the namespace.
-    let types = cast
+    let types = clients
         .other
         .get("/v2/metadefs/resource_types")
         .await
         .expect(200);
     assert_eq!(names(&types, "resource_types", "name"), ["OS::X", "OS::Y"]);
-    create(&cast.admin, full_namespace("n")).await.expect(201);
+    create(&clients.admin, full_namespace("n"))
+        .await
+        .expect(201);
 }
 
 #[tokio::test]
@@ -353,70 +397,78 @@ async fn namespaces_and_what_is_in_them_are_bounded() {
         .set("limits.metadef_definitions", 3)
         .set("limits.metadef_resource_types", 1)
         .set("limits.metadef_namespace_size", "1KiB");
-    let cast = start_clients_with(setup).await;
+    let clients = start_clients_with(setup).await;
     let tags = |names: &[&str]| -> serde_json::Value {
         names.iter().map(|name| json!({"name": name})).collect()
     };
     let body = json!({"namespace": "n", "tags": tags(&["a", "b", "c", "d"])});
-    create(&cast.admin, body).await.expect(413);
+    create(&clients.admin, body).await.expect(413);
     let body = json!({"namespace": "n", "tags": tags(&["a", "b"])});
-    create(&cast.admin, body).await.expect(201);
-    cast.admin
+    create(&clients.admin, body).await.expect(201);
+    clients
+        .admin
         .post(&namespace_path("n", "/tags/c"), json!({}))
         .await
         .expect(201);
-    cast.admin
+    clients
+        .admin
         .post(&namespace_path("n", "/tags/d"), json!({}))
         .await
         .expect(413);
     let replaced = json!({"tags": tags(&["d"])});
-    cast.admin
+    clients
+        .admin
         .post(&namespace_path("n", "/tags"), replaced)
         .await
         .expect(201);
     let long = json!({"name": "o", "description": "x".repeat(1024)});
-    cast.admin
+    clients
+        .admin
         .post(&namespace_path("n", "/objects"), long)
         .await
         .expect(413);
     let associate = async |name: &str| {
         let path = namespace_path("n", "/resource_types");
-        cast.admin.post(&path, json!({"name": name})).await
+        clients.admin.post(&path, json!({"name": name})).await
     };
     associate("OS::X").await.expect(201);
     associate("OS::Y").await.expect(413);
-    create(&cast.admin, json!({"namespace": "m"}))
+    create(&clients.admin, json!({"namespace": "m"}))
         .await
         .expect(201);
-    create(&cast.admin, json!({"namespace": "o"}))
+    create(&clients.admin, json!({"namespace": "o"}))
         .await
         .expect(413);
-    cast.admin
+    clients
+        .admin
         .delete(&namespace_path("m", ""))
         .await
         .expect(204);
-    create(&cast.admin, json!({"namespace": "o"}))
+    create(&clients.admin, json!({"namespace": "o"}))
         .await
         .expect(201);
 }
 
 #[tokio::test]
 async fn definitions_outlive_a_crash() {
-    let mut cast = start_clients().await;
-    create(&cast.admin, full_namespace("n")).await.expect(201);
-    cast.admin
+    let mut clients = start_clients().await;
+    create(&clients.admin, full_namespace("n"))
+        .await
+        .expect(201);
+    clients
+        .admin
         .put(&namespace_path("n", "/tags/t1"), json!({"name": "t3"}))
         .await
         .expect(200);
-    let before = cast
+    let before = clients
         .admin
         .get(&namespace_path("n", ""))
         .await
         .expect(200)
         .json();
-    cast.node.kill();
-    cast.node.restart().await;
-    let after = cast
+    clients.node.kill();
+    clients.node.restart().await;
+    let after = clients
         .admin
         .get(&namespace_path("n", ""))
         .await

@@ -131,8 +131,8 @@ async fn a_data_directory_of_an_unknown_format_is_refused_untouched() {
         let (code, output) = node.start_second().await;
         assert!(code.is_some_and(|code| code != 0), "{name}: {code:?}");
         let what = if name == "version" { "layout" } else { name };
-        let told = format!("format version 99 of {what}");
-        assert!(output.contains(&told), "{output}");
+        let reported = format!("format version 99 of {what}");
+        assert!(output.contains(&reported), "{output}");
         assert_eq!(snapshot(&node.data()), before, "{name}");
     }
     std::fs::write(&path, &text).unwrap();
@@ -249,8 +249,8 @@ async fn the_admin_listener_tells_life_readiness_and_metrics() {
     let admin = node.admin();
     admin.get("/live").await.expect(200);
     admin.get("/ready").await.expect(200);
-    let answer = admin.get("/metrics").await.expect(200);
-    let text = answer.text();
+    let response = admin.get("/metrics").await.expect(200);
+    let text = response.text();
     assert!(text.ends_with("# EOF\n"), "{text}");
     admin.get("/nothing").await.expect(404);
     // The admin listener does not serve the API, and the API listener does not serve admin routes.
@@ -433,17 +433,17 @@ async fn each_request_is_one_line_of_json_that_says_what_was_asked_and_answered(
     ];
     for (number, (method, path, route, status, bytes, cache)) in cases.into_iter().enumerate() {
         let name = format!("req-find-me-{number}-in-the-log");
-        let call = client
+        let request = client
             .call(method, path)
             .header("x-openstack-request-id", &name);
-        let answer = call.send().await.expect(status);
-        assert_eq!(answer.header("x-openstack-request-id"), Some(&*name));
+        let response = request.send().await.expect(status);
+        assert_eq!(response.header("x-openstack-request-id"), Some(&*name));
         let line = request_log_line(&node, &name).await;
         assert_eq!(line["message"], "request", "{line}");
         assert_eq!(line["http.method"], method, "{line}");
         assert_eq!(line["http.route"], route, "{line}");
         assert_eq!(line["http.status"], status, "{line}");
-        let bytes = bytes.unwrap_or(answer.body.len());
+        let bytes = bytes.unwrap_or(response.body.len());
         assert_eq!(line["http.bytes"], bytes, "{line}");
         assert!(line["duration_us"].is_u64(), "{line}");
         assert_eq!(line["outcome"], "complete", "{line}");
@@ -479,7 +479,7 @@ async fn the_log_says_why_a_transfer_did_not_come_to_its_end() {
         assert!(download.head().await.unwrap().starts_with("HTTP/1.1 200"));
         download
     };
-    let told = async |name: &str, outcome: &str| {
+    let reported = async |name: &str, outcome: &str| {
         let line = request_log_line(&node, &format!("req-{name}")).await;
         assert_eq!(line["outcome"], outcome, "{line}");
         assert_eq!(line["image.id"], *id, "{line}");
@@ -488,16 +488,16 @@ async fn the_log_says_why_a_transfer_did_not_come_to_its_end() {
         assert!(line["http.bytes"].as_u64().unwrap() < 32 << 20, "{line}");
     };
     drop(begin("gone").await);
-    told("gone", "left").await;
+    reported("gone", "left").await;
     // This client stays connected but reads nothing.
     let stalled = begin("stalled").await;
-    told("stalled", "slow").await;
+    reported("stalled", "slow").await;
     drop(stalled);
     let mut dripping = begin("dripping").await;
     node.terminate();
     // This client keeps reading slowly, so only the drain timeout can end its download.
     let drip = tokio::spawn(async move { while dripping.read_slowly().await {} });
-    told("dripping", "drained").await;
+    reported("dripping", "drained").await;
     drip.await.unwrap();
     assert!(node.wait_for_exit().await.code().is_some());
 }
@@ -513,19 +513,19 @@ async fn the_cause_of_a_refusal_is_in_the_log_when_it_is_asked_for() {
         .create_queued(json!({"visibility": "community"}))
         .await;
     let other = node.client_of(&Persona::member("beta"));
-    for (client, name, status, words) in [
+    for (client, name, status, args) in [
         (node.client(), "req-nobody", 401, ["not confirmed", ""]),
         (other, "req-other", 403, ["beta", "delete_image"]),
     ] {
-        let call = client
+        let request = client
             .call("DELETE", &format!("/v2/images/{id}"))
             .header("x-openstack-request-id", name);
-        call.send().await.expect(status);
+        request.send().await.expect(status);
         eventually("the cause", async || {
             let log = node.log();
             let mut lines = log.lines().filter(|line| line.contains("DEBUG"));
             lines
-                .any(|line| line.contains(name) && words.iter().all(|word| line.contains(word)))
+                .any(|line| line.contains(name) && args.iter().all(|word| line.contains(word)))
                 .then_some(())
         })
         .await;
@@ -568,12 +568,12 @@ async fn what_keeps_a_node_from_starting_is_also_a_line_of_its_log() {
 async fn start_up_says_where_it_listens_where_data_lives_and_what_is_insecure() {
     let node = Node::start().await;
     // A separate thread writes the log and may lag behind.
-    let line = async |words: &[&str]| {
-        eventually(&words.join(", "), async || {
+    let line = async |args: &[&str]| {
+        eventually(&args.join(", "), async || {
             let log = node.log();
             let mut lines = log.lines();
             lines
-                .any(|line| words.iter().all(|word| line.contains(word)))
+                .any(|line| args.iter().all(|word| line.contains(word)))
                 .then_some(())
         })
         .await;
@@ -626,18 +626,18 @@ async fn bytes_of_the_pool_are_sent_by_the_kernel_from_where_they_lie_unless_tha
         };
         // Take the minimum of several downloads, because the node may be writing chunks to its disk cache during one
         // of them.
-        let mut least = u64::MAX;
+        let mut minimum = u64::MAX;
         for _ in 0..4 {
             let before = written();
             assert!(client.download(&id).await.expect(200).body == data);
-            least = least.min(written() - before);
+            minimum = minimum.min(written() - before);
         }
         // The count is not zero even then: if the socket accepts only part of a piece, a short remainder is copied.
-        let by_the_kernel = least <= data.len() as u64 / 2;
+        let by_the_kernel = minimum <= data.len() as u64 / 2;
         assert_eq!(
             by_the_kernel,
             sendfile && memory == "0B",
-            "{least} bytes written"
+            "{minimum} bytes written"
         );
     }
 }

@@ -7,8 +7,9 @@ use tokio::{net::UnixDatagram, time::timeout};
 
 async fn send_request(node: &Node, id: &str) {
     let client = node.client();
-    let call = client.call("GET", "/v2/images");
-    call.header("x-openstack-request-id", id)
+    let request = client.call("GET", "/v2/images");
+    request
+        .header("x-openstack-request-id", id)
         .send()
         .await
         .expect(200);
@@ -91,8 +92,8 @@ async fn check_warns_about_a_log_file_in_a_missing_directory() {
         for (path, warns) in [("missing/log", true), ("log", false)] {
             let text = format!("{role}[log]\nfile = '{path}'\n");
             fs::write(folder.path().join("glimpse.toml"), text).unwrap();
-            let words = ["check", "--config", "glimpse.toml"];
-            let printed = glimpse(folder.path(), &words, &[]).await.stdout;
+            let args = ["check", "--config", "glimpse.toml"];
+            let printed = glimpse(folder.path(), &args, &[]).await.stdout;
             assert_eq!(printed.contains("warning  log.file"), warns, "{printed}");
         }
     }

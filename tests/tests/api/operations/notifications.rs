@@ -282,8 +282,8 @@ async fn a_receiver_on_loopback_gets_nothing_unless_the_filter_allows_its_host()
     create(&node, "a").await;
     node.wait_for_log("notifications to billing: not allowed")
         .await;
-    for words in [&["doctor", "notifications"][..], &["check"]] {
-        let printed = node.command(words).await.stdout;
+    for args in [&["doctor", "notifications"][..], &["check"]] {
+        let printed = node.command(args).await.stdout;
         assert!(
             printed.contains("[notifications.uri_filter] rejects"),
             "{printed}"

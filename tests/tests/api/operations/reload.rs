@@ -5,15 +5,15 @@ use serde_json::{Value, json};
 
 async fn reload(node: &Node) -> Output {
     node.write_config_file();
-    let words = ["reload", "--config", "glimpse.toml", "-o", "json"];
-    glimpse(node.folder(), &words, &[]).await
+    let args = ["reload", "--config", "glimpse.toml", "-o", "json"];
+    glimpse(node.folder(), &args, &[]).await
 }
 
 /// Returns the configuration keys in the named list of a reload report.
-fn keys(answer: &Value, list: &str) -> Vec<String> {
-    let list = answer[list]
+fn keys(response: &Value, list: &str) -> Vec<String> {
+    let list = response[list]
         .as_array()
-        .unwrap_or_else(|| panic!("{answer}"));
+        .unwrap_or_else(|| panic!("{response}"));
     list.iter()
         .map(|key| key.as_str().unwrap().to_owned())
         .collect()
@@ -35,13 +35,13 @@ async fn what_can_change_does_and_what_cannot_is_named_by_the_command_and_the_lo
     node.configure("cache.size", "32MiB");
     let output = reload(&node).await;
     assert_eq!(output.code, Some(0), "{output:?}");
-    let answer: Value = serde_json::from_str(&output.stdout).unwrap();
+    let response: Value = serde_json::from_str(&output.stdout).unwrap();
     assert_eq!(
-        keys(&answer, "applied"),
+        keys(&response, "applied"),
         ["limits.image_tag_quota", "limits.limit_param_default"]
     );
     let restart = ["cache.size", "limits.connections"];
-    assert_eq!(keys(&answer, "restart"), restart);
+    assert_eq!(keys(&response, "restart"), restart);
     assert_eq!(node.metric("config_pending_restart").await, 2.0);
     assert_eq!(client.list("").await.expect(200).ids("images").len(), 2);
     client.create(json!({"tags": ["a", "b"]})).await.expect(413);
@@ -63,8 +63,8 @@ async fn what_can_change_does_and_what_cannot_is_named_by_the_command_and_the_lo
     assert!(output.stdout.contains("restart  cache.size"), "{output:?}");
     assert!(!output.stdout.contains("applied"), "{output:?}");
     let again = reload(&node).await;
-    let answer: Value = serde_json::from_str(&again.stdout).unwrap();
-    assert_eq!(keys(&answer, "applied"), [""; 0]);
+    let response: Value = serde_json::from_str(&again.stdout).unwrap();
+    assert_eq!(keys(&response, "applied"), [""; 0]);
 }
 
 #[tokio::test]
@@ -92,22 +92,22 @@ async fn a_broken_configuration_changes_nothing_and_says_why() {
         // Test both paths: the command reads the file itself, while the signal makes the node read it.
         let output = glimpse(node.folder(), &["reload", "-c", "glimpse.toml"], &[]).await;
         assert_eq!(output.code, Some(2), "{output:?}");
-        let answer = node
+        let response = node
             .admin()
             .call("POST", "/reload")
             .send()
             .await
             .expect(400);
         assert!(
-            answer.json()["error"].as_str().unwrap().contains("lim"),
+            response.json()["error"].as_str().unwrap().contains("lim"),
             "{}",
-            answer.text()
+            response.text()
         );
         node.signal(Signal::HUP);
         eventually("the log says so", async || {
             let log = node.log();
-            let told = log.matches("cannot reload the configuration").count();
-            (told >= 2).then_some(())
+            let reported = log.matches("cannot reload the configuration").count();
+            (reported >= 2).then_some(())
         })
         .await;
         member.list("").await.expect(200);
@@ -127,10 +127,10 @@ async fn a_broken_configuration_changes_nothing_and_says_why() {
 async fn a_hangup_reloads_policy_and_log_level_and_the_node_goes_on() {
     let mut node = Setup::trusted().set("log.level", "warn").start().await;
     let member = node.client_of(&Persona::member("alpha"));
-    let call = member
+    let request = member
         .call("GET", "/v2/images")
         .header("x-openstack-request-id", "req-quiet");
-    call.send().await.expect(200);
+    request.send().await.expect(200);
     let policy = node.folder().join("policy.yaml");
     std::fs::write(&policy, "get_images: role:auditor\n").unwrap();
     node.configure("auth.policy_file", policy.to_string_lossy().into_owned());
@@ -142,10 +142,10 @@ async fn a_hangup_reloads_policy_and_log_level_and_the_node_goes_on() {
     })
     .await;
     eventually("requests are logged", async || {
-        let call = member
+        let request = member
             .call("GET", "/v2/images")
             .header("x-openstack-request-id", "req-loud");
-        call.send().await.expect(403);
+        request.send().await.expect(403);
         node.log().contains("req-loud").then_some(())
     })
     .await;

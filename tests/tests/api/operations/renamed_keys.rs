@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 
 /// Runs a command with the node's configuration file as it is on disk, and returns its JSON output.
 async fn report(node: &Node, command: &str) -> Value {
-    let words = [command, "--config", "glimpse.toml", "-o", "json"];
-    let output = glimpse(node.folder(), &words, &[]).await;
+    let args = [command, "--config", "glimpse.toml", "-o", "json"];
+    let output = glimpse(node.folder(), &args, &[]).await;
     assert_eq!(output.code, Some(0), "{output:?}");
     serde_json::from_str(&output.stdout).unwrap()
 }

@@ -15,8 +15,8 @@ const UNKNOWN: &str = "11111111-2222-3333-4444-555555555555";
 
 /// Returns the body of `GET /v2/cache`, including the Glimpse-specific details.
 async fn state(client: &Client) -> Value {
-    let answer = client.get("/v2/cache?detail=true").await;
-    answer.expect(200).json()
+    let response = client.get("/v2/cache?detail=true").await;
+    response.expect(200).json()
 }
 
 /// Returns the image IDs in one list of the cache state.
@@ -41,8 +41,9 @@ async fn put(client: &Client, id: &str) -> glimpse_tests::TestResponse {
 }
 
 async fn clear(client: &Client, target: &str) -> glimpse_tests::TestResponse {
-    let call = client.call("DELETE", "/v2/cache");
-    call.header("x-image-cache-clear-target", target)
+    let request = client.call("DELETE", "/v2/cache");
+    request
+        .header("x-image-cache-clear-target", target)
         .send()
         .await
 }
@@ -407,13 +408,13 @@ async fn the_older_routes_are_there_when_they_are_asked_for() {
     let (id, data) = image(&client, 1, 50).await;
     let queued = format!("/v2/queued_images/{id}");
     let cached = format!("/v2/cached_images/{id}");
-    let call = async |method: &str, path: &str| {
-        let answer = client.call(method, path).send().await;
-        answer.expect(200).json()
+    let request = async |method: &str, path: &str| {
+        let response = client.call(method, path).send().await;
+        response.expect(200).json()
     };
-    assert_eq!(call("PUT", &queued).await, Value::Null);
+    assert_eq!(request("PUT", &queued).await, Value::Null);
     let shown = eventually("the image in the cache", async || {
-        let list = call("GET", "/v2/cached_images").await;
+        let list = request("GET", "/v2/cached_images").await;
         list["cached_images"].get(0).cloned()
     })
     .await;
@@ -422,27 +423,27 @@ async fn the_older_routes_are_there_when_they_are_asked_for() {
         (&json!(id), &json!(data.len()))
     );
     assert_eq!(
-        call("GET", "/v2/queued_images").await,
+        request("GET", "/v2/queued_images").await,
         json!({"queued_images": []})
     );
-    assert_eq!(call("DELETE", &queued).await, Value::Null);
-    assert_eq!(call("DELETE", &cached).await, Value::Null);
+    assert_eq!(request("DELETE", &queued).await, Value::Null);
+    assert_eq!(request("DELETE", &cached).await, Value::Null);
     assert_eq!(
-        call("GET", "/v2/cached_images").await,
+        request("GET", "/v2/cached_images").await,
         json!({"cached_images": []})
     );
     client.download(&id).await.expect(200);
     eventually("the image is counted", async || {
-        let list = call("GET", "/v2/cached_images").await;
+        let list = request("GET", "/v2/cached_images").await;
         (list["cached_images"].as_array()?.len() == 1).then_some(())
     })
     .await;
     assert_eq!(
-        call("DELETE", "/v2/cached_images").await,
+        request("DELETE", "/v2/cached_images").await,
         json!({"num_deleted": 1})
     );
     assert_eq!(
-        call("DELETE", "/v2/queued_images").await,
+        request("DELETE", "/v2/queued_images").await,
         json!({"num_deleted": 0})
     );
     client.get("/v2/cache").await.expect(404);
@@ -510,9 +511,9 @@ async fn row_4_a_corrupted_cached_image_is_never_served() {
     node.stop().await;
     assert!(flip(&node.data().join("cache"), &data[MIB + 5..MIB + 69]) > 0);
     node.restart().await;
-    let answer = client.download(&id).await.expect(200);
-    assert!(answer.body == data);
-    assert_eq!(answer.header("content-md5").unwrap(), md5_hex(&data));
+    let response = client.download(&id).await.expect(200);
+    assert!(response.body == data);
+    assert_eq!(response.header("content-md5").unwrap(), md5_hex(&data));
 }
 
 #[tokio::test]
@@ -805,8 +806,14 @@ async fn what_lies_on_a_disk_of_the_node_is_cached_once_it_was_verified_and_whil
     remove(&lost);
     assert_eq!(flip(&node.images(), &data[2 * MIB + 5..2 * MIB + 69]), 1);
     for (id, code) in [(&good, 0), (&lost, 1), (&damaged, 1), (&spoilt, 0)] {
-        let told = node.command(&["cache", "fetch", id]).await;
-        assert_eq!(told.code, Some(code), "{}{}", told.stdout, told.stderr);
+        let output = node.command(&["cache", "fetch", id]).await;
+        assert_eq!(
+            output.code,
+            Some(code),
+            "{}{}",
+            output.stdout,
+            output.stderr
+        );
     }
     clear(&client, "queue").await.expect(204);
     let cached = async || {
@@ -884,15 +891,15 @@ async fn answers_say_whether_the_cache_had_what_was_asked_for() {
         (None, "glimpse; fwd=partial"),
         (None, "glimpse; hit"),
     ] {
-        let answer = match range {
+        let response = match range {
             Some(range) => client.range(&id, range).await.expect(206),
             None => client.download(&id).await.expect(200),
         };
-        assert_eq!(answer.header("cache-status"), Some(had));
+        assert_eq!(response.header("cache-status"), Some(had));
     }
     let stranger = Client::new(&format!("http://{}", node.address()));
-    let answer = stranger.download(&id).await.expect(200);
-    assert_eq!(answer.header("cache-status"), None);
+    let response = stranger.download(&id).await.expect(200);
+    assert_eq!(response.header("cache-status"), None);
 }
 
 #[tokio::test]
@@ -902,29 +909,29 @@ async fn the_command_fetches_shows_and_drops() {
     let id = client
         .create_active(json!({"name": "boot"}), random_bytes(2 * MIB, 1))
         .await;
-    let told = async |words: &[&str]| {
-        let told = node.command(&[&["cache"], words].concat()).await;
-        assert_eq!(told.code, Some(0), "{}", told.stderr);
-        told.stdout
+    let reported = async |args: &[&str]| {
+        let reported = node.command(&[&["cache"], args].concat()).await;
+        assert_eq!(reported.code, Some(0), "{}", reported.stderr);
+        reported.stdout
     };
-    assert_eq!(told(&["fetch", "boot"]).await, "fetched    boot\n");
-    let listed = told(&["list"]).await;
+    assert_eq!(reported(&["fetch", "boot"]).await, "fetched    boot\n");
+    let listed = reported(&["list"]).await;
     let row = listed.lines().nth(1).unwrap();
     assert!(
         row.starts_with(&id) && row.contains("cached  2 of 2"),
         "{listed}"
     );
-    assert_eq!(told(&["drop", &id]).await, format!("dropped    {id}\n"));
-    assert_eq!(told(&["list"]).await.lines().count(), 1);
+    assert_eq!(reported(&["drop", &id]).await, format!("dropped    {id}\n"));
+    assert_eq!(reported(&["list"]).await.lines().count(), 1);
     assert_eq!(
-        told(&["fetch", "--no-wait", &id]).await,
+        reported(&["fetch", "--no-wait", &id]).await,
         format!("queued     {id}\n")
     );
-    told(&["fetch", &id]).await;
-    told(&["clean"]).await;
-    assert_eq!(told(&["list"]).await.lines().count(), 2);
-    told(&["clear"]).await;
-    assert_eq!(told(&["list"]).await.lines().count(), 1);
+    reported(&["fetch", &id]).await;
+    reported(&["clean"]).await;
+    assert_eq!(reported(&["list"]).await.lines().count(), 2);
+    reported(&["clear"]).await;
+    assert_eq!(reported(&["list"]).await.lines().count(), 1);
     let missing = node.command(&["cache", "fetch", "no such image"]).await;
     assert_eq!(missing.code, Some(1));
     assert!(
@@ -944,8 +951,13 @@ async fn a_pinned_image_is_fetched_and_stays_whatever_else_is_read() {
         .await;
     let client = node.client();
     let (id, data) = image(&client, 4, 1).await;
-    let told = node.command(&["cache", "pin", &id]).await;
-    assert_eq!(told.stdout, format!("pinned     {id}\n"), "{}", told.stderr);
+    let output = node.command(&["cache", "pin", &id]).await;
+    assert_eq!(
+        output.stdout,
+        format!("pinned     {id}\n"),
+        "{}",
+        output.stderr
+    );
     assert_eq!(
         wait_until_listed(&client, "cached_images", &id).await["pinned"],
         true
@@ -996,22 +1008,25 @@ async fn explain_says_where_chunks_are_and_why_a_download_had_to_wait() {
     data.extend(random_bytes(3 * MIB, 1));
     let id = client.create_active(json!({"name": "boot"}), data).await;
     let explain = async |what: &str| {
-        let told = node.command(&["cache", "explain", what]).await;
-        assert_eq!(told.code, Some(0), "{}", told.stderr);
-        told.stdout
+        let output = node.command(&["cache", "explain", what]).await;
+        assert_eq!(output.code, Some(0), "{}", output.stderr);
+        output.stdout
     };
     let before = explain("boot").await;
     assert!(before.contains("0-1     zero\n2-4     absent"), "{before}");
-    let answer = client.download(&id).await.expect(200);
-    let request = answer.header("x-openstack-request-id").unwrap().to_owned();
-    let why = eventually("the download has ended", async || {
-        let told = node.command(&["cache", "explain", &request]).await;
-        (told.code == Some(0)).then_some(told.stdout)
+    let response = client.download(&id).await.expect(200);
+    let request = response
+        .header("x-openstack-request-id")
+        .unwrap()
+        .to_owned();
+    let reason = eventually("the download has ended", async || {
+        let output = node.command(&["cache", "explain", &request]).await;
+        (output.code == Some(0)).then_some(output.stdout)
     })
     .await;
     assert!(
-        why.contains(&id) && why.contains("2-4     absent  store local"),
-        "{why}"
+        reason.contains(&id) && reason.contains("2-4     absent  store local"),
+        "{reason}"
     );
     let now = explain(&id).await;
     assert!(now.contains("2-4     memory"), "{now}");
@@ -1020,11 +1035,14 @@ async fn explain_says_where_chunks_are_and_why_a_download_had_to_wait() {
     let warm = client
         .call("GET", &path)
         .header("range", "bytes=1048576-3145728");
-    let answer = warm.send().await.expect(206);
-    let request = answer.header("x-openstack-request-id").unwrap().to_owned();
+    let response = warm.send().await.expect(206);
+    let request = response
+        .header("x-openstack-request-id")
+        .unwrap()
+        .to_owned();
     let how = eventually("the range has ended", async || {
-        let told = node.command(&["cache", "explain", &request]).await;
-        (told.code == Some(0)).then_some(told.stdout)
+        let output = node.command(&["cache", "explain", &request]).await;
+        (output.code == Some(0)).then_some(output.stdout)
     })
     .await;
     assert!(how.contains("all 3 chunks were cache hits"), "{how}");
@@ -1042,10 +1060,10 @@ async fn a_request_without_a_download_is_told_to_be_refused_or_not_known() {
         .create_active(json!({"name": "small"}), "bytes")
         .await;
     let ask = async |path: &str, name: &str| {
-        let call = client
+        let request = client
             .call("GET", path)
             .header("x-openstack-request-id", name);
-        call.send().await
+        request.send().await
     };
     let file = format!("/v2/images/{id}/file");
     let nowhere = "/v2/images/00000000-0000-4000-8000-000000000000/file";
@@ -1054,8 +1072,8 @@ async fn a_request_without_a_download_is_told_to_be_refused_or_not_known() {
     for name in ["req-cold", "req-first", "req-last"] {
         ask(&file, name).await.expect(200);
         eventually("the download has ended", async || {
-            let told = node.command(&["cache", "explain", name]).await;
-            (told.code == Some(0)).then_some(())
+            let output = node.command(&["cache", "explain", name]).await;
+            (output.code == Some(0)).then_some(())
         })
         .await;
     }
@@ -1066,15 +1084,15 @@ async fn a_request_without_a_download_is_told_to_be_refused_or_not_known() {
         cold.stdout
     );
     for name in ["req-refused", "req-first", "req-unknown"] {
-        let told = node.command(&["cache", "explain", name]).await;
-        assert_eq!(told.code, Some(1), "{}", told.stdout);
+        let output = node.command(&["cache", "explain", name]).await;
+        assert_eq!(output.code, Some(1), "{}", output.stdout);
         for part in [
             "No download trace exists",
             "rejected",
             "never received",
             "the last 1 ",
         ] {
-            assert!(told.stderr.contains(part), "{}", told.stderr);
+            assert!(output.stderr.contains(part), "{}", output.stderr);
         }
     }
 }
@@ -1105,18 +1123,18 @@ async fn what_is_asked_of_all_nodes_is_done_and_told_by_all_of_them() {
     own.sort_unstable();
     assert_eq!(urls, own);
     // Ask for the explanation on a different node from the one that served the download.
-    let answer = clients[1].download(&id).await.expect(200);
-    assert!(answer.body == data);
-    let request = answer.header("x-openstack-request-id").unwrap();
+    let response = clients[1].download(&id).await.expect(200);
+    assert!(response.body == data);
+    let request = response.header("x-openstack-request-id").unwrap();
     let path = format!("/v2/cache/explain/{request}?everywhere=true");
-    let told = eventually("the download has ended", async || {
-        let told = clients[0].get(&path).await;
-        (told.status == 200).then(|| told.json())
+    let reported = eventually("the download has ended", async || {
+        let reported = clients[0].get(&path).await;
+        (reported.status == 200).then(|| reported.json())
     })
     .await;
-    assert_eq!(told["explained"][0]["node"], "node-1");
-    assert_eq!(told["explained"][0]["held"], 3);
-    assert_eq!(told["explained"][0]["missed"], 0);
+    assert_eq!(reported["explained"][0]["node"], "node-1");
+    assert_eq!(reported["explained"][0]["held"], 3);
+    assert_eq!(reported["explained"][0]["missed"], 0);
     let explained = {
         let path = format!("/v2/cache/explain/{id}?everywhere=true");
         clients[0].get(&path).await
@@ -1142,17 +1160,18 @@ async fn what_is_asked_of_all_nodes_is_done_and_told_by_all_of_them() {
     // An unreachable node is named in the response and does not hold it up.
     nodes[2].kill();
     let missed = eventually("a node is missed", async || {
-        let answer = clients[0].get("/v2/cached_images?everywhere=true").await;
-        let answer = answer.expect(200);
-        answer.header("x-glimpse-missed-nodes").map(str::to_owned)
+        let response = clients[0].get("/v2/cached_images?everywhere=true").await;
+        let response = response.expect(200);
+        response.header("x-glimpse-missed-nodes").map(str::to_owned)
     });
     assert!(missed.await.starts_with("node-2: "));
-    let told = nodes[0].command(&["cache", "list"]).await;
+    let reported = nodes[0].command(&["cache", "list"]).await;
     assert!(
-        told.stderr
+        reported
+            .stderr
             .contains("did not carry out the request: node-2"),
         "{}",
-        told.stderr
+        reported.stderr
     );
     let alone = nodes[0].command(&["cache", "list", "--here"]).await;
     assert_eq!(alone.stderr, "");
@@ -1167,19 +1186,19 @@ async fn a_trusted_store_is_read_straight_and_a_cut_file_breaks_the_transfer() {
     .await;
     let client = node.client();
     let (id, data) = image(&client, 3, 1).await;
-    let answer = client.download(&id).await.expect(200);
-    assert_eq!(answer.header("cache-status"), Some("glimpse; fwd=bypass"));
-    assert!(answer.body == data);
+    let response = client.download(&id).await.expect(200);
+    assert_eq!(response.header("cache-status"), Some("glimpse; fwd=bypass"));
+    assert!(response.body == data);
     let part = client.range(&id, "bytes=1048570-2000000").await.expect(206);
     assert!(part.body == data.slice(1_048_570..2_000_001));
     let request = part.header("x-openstack-request-id").unwrap();
-    let told = eventually("the range has ended", async || {
-        let told = node.command(&["cache", "explain", request]).await;
-        (told.code == Some(0)).then_some(told.stdout)
+    let output = eventually("the range has ended", async || {
+        let output = node.command(&["cache", "explain", request]).await;
+        (output.code == Some(0)).then_some(output.stdout)
     })
     .await;
-    assert!(told.contains("bypassed the cache"), "{told}");
-    assert!(told.contains("0-1     trusted  store local"), "{told}");
+    assert!(output.contains("bypassed the cache"), "{output}");
+    assert!(output.contains("0-1     trusted  store local"), "{output}");
     assert_eq!(node.metric("cache_used_memory_slots").await, 0.0);
     let stored = &node.stored_files()[0];
     let file = std::fs::File::options().write(true).open(stored).unwrap();

@@ -50,8 +50,8 @@ async fn a_pool_that_is_larger_than_its_disk_is_told_at_the_start() {
     let node = Setup::new().set("cache.size", "1024TiB").start().await;
     eventually("a word about cache.size", async || {
         let log = node.log();
-        let told = |line: &str| line.contains(r#""WARN""#) && line.contains("cache.size");
-        log.lines().any(told).then_some(())
+        let reported = |line: &str| line.contains(r#""WARN""#) && line.contains("cache.size");
+        log.lines().any(reported).then_some(())
     })
     .await;
 }

@@ -89,8 +89,8 @@ async fn data_that_changed_at_its_origin_is_never_served() {
     origin.put("hashed", &old);
     let again = async || client.download(&id).await;
     let served = glimpse_tests::eventually("the old data", async || {
-        let answer = again().await;
-        (answer.status == 200).then_some(answer.body)
+        let response = again().await;
+        (response.status == 200).then_some(response.body)
     });
     assert_eq!(served.await, old);
     // An image without a hash, whose data changes after the first read.
@@ -100,15 +100,15 @@ async fn data_that_changed_at_its_origin_is_never_served() {
     assert_eq!(body, old[..10]);
     origin.put("plain", &new);
     // Whether or not the second chunk was already cached, the client gets the old bytes or an error.
-    if let Ok(answer) = client
+    if let Ok(response) = client
         .call("GET", &format!("/v2/images/{id}/file"))
         .try_send()
         .await
     {
         assert!(
-            answer.status == 503 || answer.body == old,
+            response.status == 503 || response.body == old,
             "{}",
-            answer.status
+            response.status
         );
     }
 }
@@ -129,23 +129,23 @@ async fn faults_of_an_origin_cost_an_answer_and_never_wrong_bytes() {
         "redirect",
     ] {
         let id = create_with_location(&client, &origin.faulty(fault, "image")).await;
-        let answer = client.download(&id).await;
-        assert_eq!(answer.status, 200, "{fault}: {}", answer.text());
-        assert!(answer.body == data, "{fault}");
+        let response = client.download(&id).await;
+        assert_eq!(response.status, 200, "{fault}: {}", response.text());
+        assert!(response.body == data, "{fault}");
         let part = client.range(&id, "bytes=2000000-2000009").await.expect(206);
         assert_eq!(part.body, data[2_000_000..2_000_010], "{fault}");
     }
     for fault in ["longer", "wrongrange", "stall"] {
         let id = create_with_location(&client, &origin.faulty(fault, "image")).await;
-        if let Ok(answer) = client
+        if let Ok(response) = client
             .call("GET", &format!("/v2/images/{id}/file"))
             .try_send()
             .await
         {
             assert!(
-                answer.status == 503 || answer.body == data,
+                response.status == 503 || response.body == data,
                 "{fault}: {}",
-                answer.status
+                response.status
             );
         }
     }
@@ -158,8 +158,8 @@ async fn faults_of_an_origin_cost_an_answer_and_never_wrong_bytes() {
         "redirect:303",
     ] {
         let id = client.create_queued(json!({})).await;
-        let answer = client.patch(&id, add(&origin.faulty(fault, "image"))).await;
-        assert_eq!(answer.status, 400, "{fault}: {}", answer.text());
+        let response = client.patch(&id, add(&origin.faulty(fault, "image"))).await;
+        assert_eq!(response.status, 400, "{fault}: {}", response.text());
         assert_eq!(client.show(&id).await.field("status"), "queued");
     }
 }
@@ -206,15 +206,15 @@ async fn an_origin_that_knows_no_ranges_is_not_read_from_the_start_for_each_part
     origin.put("image", &data);
     // Count bytes in a proxy, because the origin does not count aborted responses.
     let address = origin.faulty("", "").split('/').nth(2).unwrap().to_owned();
-    let line = FaultProxy::start(address, Fault::Cut, 0, 0).await;
-    let id = create_with_location(&client, &format!("{}/ignorerange/image", line.url())).await;
-    let answer = client.download(&id).await.expect(200);
-    assert!(answer.body == data);
-    let moved = line.bytes_forwarded();
+    let proxy = FaultProxy::start(address, Fault::Cut, 0, 0).await;
+    let id = create_with_location(&client, &format!("{}/ignorerange/image", proxy.url())).await;
+    let response = client.download(&id).await.expect(200);
+    assert!(response.body == data);
+    let moved = proxy.bytes_forwarded();
     assert!(moved < (data.len() + MIB) as u64, "{moved} bytes");
     // Allow one request for the size, one full read, and one read for each concurrent chunk fetch.
-    let asked = origin.request_targets().len();
-    assert!(asked <= 10, "{asked} requests for 24 chunks");
+    let requests = origin.request_targets().len();
+    assert!(requests <= 10, "{requests} requests for 24 chunks");
 }
 
 #[tokio::test]
@@ -261,8 +261,11 @@ async fn an_http_store_takes_no_uploads_and_is_shown_as_read_only() {
         .find(|store| store["id"] == "web");
     assert_eq!(web.unwrap()["type"], "http");
     assert_eq!(web.unwrap()["properties"], json!({}));
-    let made = client.create(json!({})).await.expect(201);
-    assert_eq!(made.header("openstack-image-store-ids"), Some("local,web"));
+    let created = client.create(json!({})).await.expect(201);
+    assert_eq!(
+        created.header("openstack-image-store-ids"),
+        Some("local,web")
+    );
 }
 
 #[tokio::test]
@@ -298,8 +301,8 @@ async fn data_that_nobody_has_read_yet_is_read_once_for_all_who_ask() {
     origin.put("image", &data);
     let id = create_with_location(&client, &origin.faulty("ok", "image")).await;
     let downloads = (0..8).map(|_| client.download(&id));
-    for answer in futures_util::future::join_all(downloads).await {
-        assert!(answer.expect(200).body == data);
+    for response in futures_util::future::join_all(downloads).await {
+        assert!(response.expect(200).body == data);
     }
     let part = client.range(&id, "bytes=7000000-7000009").await.expect(206);
     assert_eq!(part.body, data[7_000_000..7_000_010]);
@@ -317,11 +320,11 @@ async fn data_that_nobody_has_read_yet_is_passed_on_as_it_comes_and_never_whole_
     origin.put("image", &data);
     let id = create_with_location(&client, &origin.faulty("stall:3500000", "image")).await;
     let path = format!("/v2/images/{id}/file");
-    let mut answer = client.call("GET", &path).open().await;
-    assert_eq!(answer.status(), 200);
+    let mut response = client.call("GET", &path).open().await;
+    assert_eq!(response.status(), 200);
     let mut read = Vec::new();
     let broken = loop {
-        match answer.chunk().await {
+        match response.chunk().await {
             Ok(Some(bytes)) => read.extend_from_slice(&bytes),
             Ok(None) => break false,
             Err(_) => break true,
@@ -352,18 +355,18 @@ async fn a_slow_store_holds_up_nobody_who_reads_another() {
         .delete(&format!("/v2/cache/{slow}"))
         .await
         .expect(204);
-    let near = random_bytes(12 * MIB, 9);
-    let id = client.create_active(json!({}), near.clone()).await;
+    let local = random_bytes(12 * MIB, 9);
+    let id = client.create_active(json!({}), local.clone()).await;
     let waits = tokio::spawn({
         let client = client.clone();
         async move { client.download(&slow).await.expect(200).body }
     });
-    let asked = origin.request_targets().len();
+    let requests = origin.request_targets().len();
     eventually("the slow one has begun", async || {
-        (origin.request_targets().len() > asked).then_some(())
+        (origin.request_targets().len() > requests).then_some(())
     })
     .await;
-    assert!(client.download(&id).await.expect(200).body == near);
+    assert!(client.download(&id).await.expect(200).body == local);
     assert!(!waits.is_finished());
     assert!(waits.await.unwrap() == data);
 }
@@ -420,8 +423,8 @@ async fn a_location_that_was_removed_while_it_was_read_is_not_passed_on_any_more
     origin.put("new", &new);
     let id = create_with_location(&client, &origin.faulty("stall:2500000", "old")).await;
     let path = format!("/v2/images/{id}/file");
-    let mut answer = client.call("GET", &path).open().await;
-    let first = answer.chunk().await.unwrap().unwrap();
+    let mut response = client.call("GET", &path).open().await;
+    let first = response.chunk().await.unwrap().unwrap();
     assert!(old.starts_with(&first));
     let url = origin.faulty("ok", "new");
     client.patch(&id, add(&url)).await.expect(200);
@@ -445,8 +448,8 @@ async fn ranges_of_data_that_changes_meanwhile_are_never_put_together() {
         async move { client.range(&id, "bytes=0-9").await.expect(206).body }
     });
     eventually("one range came, and the others wait", async || {
-        let asked = origin.request_targets().len();
-        (origin.bytes_sent() >= MIB && asked >= 6).then_some(())
+        let requests = origin.request_targets().len();
+        (origin.bytes_sent() >= MIB && requests >= 6).then_some(())
     })
     .await;
     origin.put("image", &new);
@@ -481,8 +484,12 @@ async fn who_finds_a_chunk_damaged_is_told_so_after_three_reads() {
     client.download(&id).await.expect(200);
     client.delete("/v2/cache").await.expect(204);
     origin.put("image", random_bytes(MIB, 17));
-    let answer = client.download(&id).await.expect(503);
-    assert!(answer.text().contains("damaged data"), "{}", answer.text());
+    let response = client.download(&id).await.expect(503);
+    assert!(
+        response.text().contains("damaged data"),
+        "{}",
+        response.text()
+    );
     assert_eq!(node.metric("cache_corrupt_sources_total").await, 3.0);
 }
 
@@ -503,19 +510,19 @@ async fn what_is_secret_in_a_url_is_in_no_log_error_message_of_a_task_or_metric(
     origin.remove("image");
 
     let id = client.create_queued(json!({})).await;
-    let mut told = client.patch(&id, add(&url)).await.expect(400).text();
+    let mut reported = client.patch(&id, add(&url)).await.expect(400).text();
     let path = format!("/v2/images/{id}/locations");
     client.post(&path, json!({"url": url})).await.expect(202);
-    told += client.wait_for_task(&id).await["message"].as_str().unwrap();
+    reported += client.wait_for_task(&id).await["message"].as_str().unwrap();
     for id in [known, unknown] {
-        told += &client.download(&id).await.text();
+        reported += &client.download(&id).await.text();
         client.remove(&id).await.expect(204);
     }
-    told += &node.admin().get("/metrics").await.text();
+    reported += &node.admin().get("/metrics").await.text();
     node.wait_for_log("fetching failed").await;
     node.stop().await;
-    told += &node.log();
-    assert_eq!(told.lines().find(|line| line.contains("hunter2")), None);
+    reported += &node.log();
+    assert_eq!(reported.lines().find(|line| line.contains("hunter2")), None);
 }
 
 #[tokio::test]

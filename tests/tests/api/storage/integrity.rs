@@ -296,8 +296,8 @@ async fn a_store_file_cut_short_breaks_the_transfer() {
             .unwrap();
         std::fs::remove_dir_all(node.data().join("cache")).unwrap();
         node.restart().await;
-        let call = client.call("GET", &format!("/v2/images/{id}/file"));
-        if let Ok(answer) = call.try_send().await {
+        let request = client.call("GET", &format!("/v2/images/{id}/file"));
+        if let Ok(answer) = request.try_send().await {
             assert!(answer.status >= 500, "{left} bytes left: {}", answer.status);
         }
         assert!(node.is_running());
@@ -320,12 +320,12 @@ async fn a_lost_store_file_is_an_error_and_not_an_empty_image() {
     std::fs::remove_dir_all(node.data().join("cache")).unwrap();
     node.restart().await;
     for range in [None, Some("bytes=0-0"), Some("bytes=-1")] {
-        let mut call = client.call("GET", &format!("/v2/images/{id}/file"));
+        let mut request = client.call("GET", &format!("/v2/images/{id}/file"));
         if let Some(range) = range {
-            call = call.header("range", range);
+            request = request.header("range", range);
         }
         // An aborted transfer shows up as an `Err` from the HTTP client, and is acceptable.
-        if let Ok(answer) = call.try_send().await {
+        if let Ok(answer) = request.try_send().await {
             assert!(answer.status >= 500, "{range:?}: {}", answer.status);
         }
     }
@@ -436,7 +436,7 @@ async fn check_slot_reuse_in_flight(memory: &str) {
     let other = client.create_active(json!({}), others.clone()).await;
     assert!(client.download(&id).await.expect(200).body == data);
     let before = node.metric("http_sent_bytes_total").await;
-    let mut standing = Vec::new();
+    let mut stalled = Vec::new();
     for chunk in 0..4 {
         let from = chunk * MIB + 1000;
         let mut connection = RawConnection::connect(&node.address()).await;
@@ -445,16 +445,16 @@ async fn check_slot_reuse_in_flight(memory: &str) {
             from + RANGE - 1
         );
         assert!(connection.send(request).await);
-        standing.push((from, connection));
+        stalled.push((from, connection));
     }
     // Wait until all the data is in the kernel's socket buffers. The clients have not read any of it.
     eventually("the ranges in the sockets", async || {
         let sent = node.metric("http_sent_bytes_total").await - before;
-        (sent >= (standing.len() * RANGE) as f64).then_some(())
+        (sent >= (stalled.len() * RANGE) as f64).then_some(())
     })
     .await;
     assert!(client.download(&other).await.expect(200).body == others);
-    for (from, mut connection) in standing {
+    for (from, mut connection) in stalled {
         let head = connection.head().await.expect("an answer");
         assert!(head.starts_with("HTTP/1.1 206"), "{head}");
         assert!(connection.read_to_end().await == data[from..from + RANGE]);

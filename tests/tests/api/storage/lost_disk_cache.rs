@@ -44,15 +44,15 @@ async fn reports_lost_cache(node: &Node) -> bool {
     node.admin().get("/ready").await.expect(200);
     let status = node.admin().get("/status").await.expect(200).json();
     let warnings = status["warnings"].as_array().unwrap();
-    let told = warnings
+    let reported = warnings
         .iter()
         .any(|warning| warning["message"].as_str().unwrap().contains("pool"));
     assert_eq!(
         node.metric("cache_pool_lost").await,
-        f64::from(u8::from(told)),
+        f64::from(u8::from(reported)),
         "{status}"
     );
-    told
+    reported
 }
 
 #[tokio::test]

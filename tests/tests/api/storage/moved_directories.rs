@@ -142,15 +142,15 @@ async fn a_store_under_another_name_is_told_and_loses_nothing() {
         assert_eq!(listed["images"][number]["stores"], "renamed");
     }
     assert_eq!(node.stored_files().len(), kept.len());
-    let told = eventually("a line of the new name", async || {
+    let reported = eventually("a line of the new name", async || {
         let log = node.log();
-        let told = |line: &&str| {
+        let reported = |line: &&str| {
             line.contains("a store was renamed") && line.matches("renamed").count() > 1
         };
-        log.lines().find(told).map(str::to_owned)
+        log.lines().find(reported).map(str::to_owned)
     })
     .await;
-    assert!(told.contains("local"), "{told}");
+    assert!(reported.contains("local"), "{reported}");
     node.stop().await;
     node.configure_store("name", "local");
     node.restart().await;

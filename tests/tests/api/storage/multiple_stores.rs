@@ -60,9 +60,9 @@ async fn an_upload_goes_to_the_store_it_names_and_a_delete_finds_it_there() {
         .start()
         .await;
     let client = node.client();
-    let made = client.create(json!({})).await.expect(201);
+    let created = client.create(json!({})).await.expect(201);
     assert_eq!(
-        made.header("openstack-image-store-ids"),
+        created.header("openstack-image-store-ids"),
         Some("local,second,third")
     );
     let second = upload_to(&client, "second", "two").await;
@@ -221,9 +221,9 @@ async fn stores_are_listed_in_the_order_of_the_configuration() {
         let stores = client.get(path).await.expect(200).ids("stores");
         assert_eq!(stores, ["local", "zeta", "alpha"]);
     }
-    let made = client.create(json!({})).await.expect(201);
+    let created = client.create(json!({})).await.expect(201);
     assert_eq!(
-        made.header("openstack-image-store-ids"),
+        created.header("openstack-image-store-ids"),
         Some("local,zeta,alpha")
     );
 }

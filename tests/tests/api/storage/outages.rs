@@ -42,14 +42,17 @@ async fn a_hundred_requests_for_what_is_gone_short_or_damaged_cost_its_origin_fe
         }
         let before = origin.request_targets().len();
         assert_ranges_fail(&client, &id, cause).await;
-        let asked = origin.request_targets().len() - before;
+        let requests = origin.request_targets().len() - before;
         // Corrupt data is read three times per attempt.
         let most = if name == "other" { 60 } else { 30 };
-        assert!((1..=most).contains(&asked), "{name}: {asked} requests");
+        assert!(
+            (1..=most).contains(&requests),
+            "{name}: {requests} requests"
+        );
         origin.put(name, &data);
         eventually("the image is served again", async || {
-            let answer = client.range(&id, "bytes=1048576-1048585").await;
-            let right = answer.status == 206 && answer.body == data[MIB..MIB + 10];
+            let response = client.range(&id, "bytes=1048576-1048585").await;
+            let right = response.status == 206 && response.body == data[MIB..MIB + 10];
             right.then_some(())
         })
         .await;

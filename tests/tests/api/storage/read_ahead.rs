@@ -23,10 +23,10 @@ async fn create_cold_image(setup: Setup) -> (Node, Origin, Client, String, Bytes
 /// Reads a range, checks the bytes, and returns whether it was a cache hit.
 async fn read(client: &Client, id: &str, data: &Bytes, from: usize, bytes: usize) -> bool {
     let to = from + bytes - 1;
-    let answer = client.range(id, &format!("bytes={from}-{to}")).await;
-    let answer = answer.expect(206);
-    assert!(answer.body == data[from..=to]);
-    answer.header("cache-status") == Some("glimpse; hit")
+    let response = client.range(id, &format!("bytes={from}-{to}")).await;
+    let response = response.expect(206);
+    assert!(response.body == data[from..=to]);
+    response.header("cache-status") == Some("glimpse; hit")
 }
 
 #[tokio::test]

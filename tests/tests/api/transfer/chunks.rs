@@ -153,14 +153,14 @@ async fn the_name_of_a_chunk_gives_no_right_to_it_and_no_word_of_it() {
     manifest(&node.client(), &private).await.expect(401);
 
     let id = stranger.create_queued(json!({})).await;
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for image in [&private, &withheld, &absent, &own] {
-        let answer = delta(&stranger, &id, 6, reference_entry(&secret, image, 0)).await;
-        answers.push(answer.expect(409).text().replace(image, ""));
+        let response = delta(&stranger, &id, 6, reference_entry(&secret, image, 0)).await;
+        responses.push(response.expect(409).text().replace(image, ""));
         stranger.wait_for_status(&id, "queued").await;
     }
-    answers.dedup();
-    assert_eq!(answers.len(), 1, "{answers:?}");
+    responses.dedup();
+    assert_eq!(responses.len(), 1, "{responses:?}");
     delta(&owner, &id, 6, reference_entry(&secret, &private, 0))
         .await
         .expect(404);
@@ -277,7 +277,7 @@ async fn what_was_kept_of_a_bad_chunk_becomes_no_image_for_want_of_hashes() {
             .await
     };
     let wants_hashes =
-        |answer: TestResponse| answer.expect(400).text().contains("x-glimpse-hashes");
+        |response: TestResponse| response.expect(400).text().contains("x-glimpse-hashes");
     let delta = "vnd.glimpse.delta";
     begin_resumable_upload(&client, &id, b"").await;
     assert!(wants_hashes(
@@ -316,15 +316,15 @@ async fn zeros_that_cost_their_sender_nothing_count_against_the_size_cap_and_the
         client.create_queued(json!({})).await,
         client.create_queued(json!({})).await,
     );
-    let is_refused = async |said: usize, sent: usize, status: u16| {
-        delta(&client, &id, said * MIB, vec![0; sent])
+    let is_refused = async |output: usize, sent: usize, status: u16| {
+        delta(&client, &id, output * MIB, vec![0; sent])
             .await
             .expect(status);
         client.wait_for_status(&id, "queued").await;
         // This upload does not declare its length up front, so no quota is reserved.
         begin_resumable_upload(&client, &id, b"").await;
-        let hashes = format!("md5={}", md5_hex(&vec![0; said * MIB]));
-        send_final_delta(&client, &id, (0, said * MIB), &hashes, vec![0; sent])
+        let hashes = format!("md5={}", md5_hex(&vec![0; output * MIB]));
+        send_final_delta(&client, &id, (0, output * MIB), &hashes, vec![0; sent])
             .await
             .expect(status);
         let upload = format!("/v2/images/{id}/uploads/current");

@@ -18,16 +18,19 @@ async fn image(node: &Node, size: usize) -> (Client, String, Bytes) {
 async fn a_whole_image_comes_with_its_headers() {
     let node = Node::start().await;
     let (client, id, data) = image(&node, 100).await;
-    let answer = client.download(&id).await.expect(200);
-    assert_eq!(answer.body, data);
+    let response = client.download(&id).await.expect(200);
+    assert_eq!(response.body, data);
     assert_eq!(
-        answer.header("content-type"),
+        response.header("content-type"),
         Some("application/octet-stream")
     );
-    assert_eq!(answer.header("content-length"), Some("100"));
-    assert_eq!(answer.header("content-md5"), Some(md5_hex(&data).as_str()));
-    assert_eq!(answer.header("accept-ranges"), Some("bytes"));
-    let etag = answer.header("etag").unwrap();
+    assert_eq!(response.header("content-length"), Some("100"));
+    assert_eq!(
+        response.header("content-md5"),
+        Some(md5_hex(&data).as_str())
+    );
+    assert_eq!(response.header("accept-ranges"), Some("bytes"));
+    let etag = response.header("etag").unwrap();
     assert!(
         etag.starts_with('"') && etag.ends_with('"') && etag.len() > 10,
         "{etag}"
@@ -38,8 +41,8 @@ async fn a_whole_image_comes_with_its_headers() {
 async fn an_image_without_data_is_204() {
     let node = Node::start().await;
     let id = node.client().create_queued(json!({})).await;
-    let answer = node.client().download(&id).await.expect(204);
-    assert!(answer.body.is_empty());
+    let response = node.client().download(&id).await.expect(204);
+    assert!(response.body.is_empty());
     node.client().range(&id, "bytes=0-1").await.expect(204);
 }
 
@@ -59,20 +62,20 @@ async fn single_ranges_are_exact() {
         ("bytes=-100", 0, 99),
         ("bytes=-1000", 0, 99),
     ] {
-        let answer = client.range(&id, range).await.expect(206);
-        assert_eq!(answer.body, data.slice(from..=to), "{range}");
+        let response = client.range(&id, range).await.expect(206);
+        assert_eq!(response.body, data.slice(from..=to), "{range}");
         let shown = format!("bytes {from}-{to}/100");
         assert_eq!(
-            answer.header("content-range"),
+            response.header("content-range"),
             Some(shown.as_str()),
             "{range}"
         );
         assert_eq!(
-            answer.header("content-length"),
+            response.header("content-length"),
             Some((to - from + 1).to_string().as_str())
         );
         assert_eq!(
-            answer.header("content-md5"),
+            response.header("content-md5"),
             Some(md5_hex(&data).as_str()),
             "{range}"
         );
@@ -99,10 +102,10 @@ async fn unsatisfiable_and_malformed_ranges_are_416_with_the_size() {
         "bytes=--1",
         "bytes=99999999999999999999999-",
     ] {
-        let answer = client.range(&id, range).await;
-        assert_eq!(answer.status, 416, "{range}: {}", answer.text());
+        let response = client.range(&id, range).await;
+        assert_eq!(response.status, 416, "{range}: {}", response.text());
         assert_eq!(
-            answer.header("content-range"),
+            response.header("content-range"),
             Some("bytes */100"),
             "{range}"
         );
@@ -127,8 +130,8 @@ async fn a_store_may_be_preferred_if_it_exists() {
     let id = client.create_active(json!({}), "bytes").await;
     for names in ["local", "second,local", "second", "", "local%2Csecond"] {
         let path = format!("/v2/images/{id}/file?prefer={names}");
-        let answer = client.get(&path).await.expect(200);
-        assert_eq!(answer.text(), "bytes", "{names}");
+        let response = client.get(&path).await.expect(200);
+        assert_eq!(response.text(), "bytes", "{names}");
     }
     for names in ["third", "local,third"] {
         let path = format!("/v2/images/{id}/file?prefer={names}");
@@ -148,9 +151,9 @@ async fn the_legacy_request_form_of_content_range_is_a_range() {
             .send()
             .await
     };
-    let answer = ask("bytes 2-5/*").await.expect(206);
-    assert_eq!(answer.body, data.slice(2..=5));
-    assert_eq!(answer.header("content-range"), Some("bytes 2-5/100"));
+    let response = ask("bytes 2-5/*").await.expect(206);
+    assert_eq!(response.body, data.slice(2..=5));
+    assert_eq!(response.header("content-range"), Some("bytes 2-5/100"));
     ask("bytes 100-105/*").await.expect(416);
 }
 
@@ -199,17 +202,17 @@ async fn a_copy_that_is_still_right_is_not_sent_again() {
         format!("\"x\", {etag}"),
         format!("W/{etag}"),
     ] {
-        let call = client.call("GET", &path).header("if-none-match", &value);
-        let answer = call.send().await.expect(304);
-        assert!(answer.body.is_empty());
-        assert_eq!(answer.header("etag"), Some(etag.as_str()), "{value}");
+        let request = client.call("GET", &path).header("if-none-match", &value);
+        let response = request.send().await.expect(304);
+        assert!(response.body.is_empty());
+        assert_eq!(response.header("etag"), Some(etag.as_str()), "{value}");
     }
-    let answer = client
+    let response = client
         .call("GET", &path)
         .header("if-none-match", "\"x\"")
         .send()
         .await;
-    assert_eq!(answer.expect(200).body, data);
+    assert_eq!(response.expect(200).body, data);
     client
         .call("GET", &path)
         .header("if-match", &etag)
@@ -246,8 +249,8 @@ async fn if_range_decides_between_the_part_and_the_whole() {
         .to_owned();
     let path = format!("/v2/images/{id}/file");
     let ask = async |tag: &str| {
-        let call = client.call("GET", &path).header("range", "bytes=10-19");
-        call.header("if-range", tag).send().await
+        let request = client.call("GET", &path).header("range", "bytes=10-19");
+        request.header("if-range", tag).send().await
     };
     assert_eq!(ask(&etag).await.expect(206).body, data.slice(10..20));
     for other in [
@@ -294,11 +297,11 @@ async fn random_ranges_across_chunks_are_what_was_uploaded() {
         };
         let longest = if round % 2 == 0 { 100 } else { 3 * MIB };
         let to = (from + random.below(longest)).min(size - 1);
-        let answer = client
+        let response = client
             .range(&id, &format!("bytes={from}-{to}"))
             .await
             .expect(206);
-        assert!(answer.body == data.slice(from..=to), "bytes={from}-{to}");
+        assert!(response.body == data.slice(from..=to), "bytes={from}-{to}");
     }
 }
 
@@ -317,11 +320,11 @@ async fn many_readers_of_a_cold_image_all_get_it_right() {
                 assert!(client.download(&id).await.expect(200).body == data);
             } else {
                 let from = reader * 400_000;
-                let answer = client
+                let response = client
                     .range(&id, &format!("bytes={from}-"))
                     .await
                     .expect(206);
-                assert!(answer.body == data.slice(from..));
+                assert!(response.body == data.slice(from..));
             }
         }));
     }

@@ -18,15 +18,15 @@ use crate::{
 };
 
 /// Returns the configuration for the importing node, which may fetch from loopback.
-fn importing_node(liar: &MockKeystone) -> Setup {
-    liar.setup()
+fn importing_node(mock: &MockKeystone) -> Setup {
+    mock.setup()
         .set("import.methods", vec!["glance-download"])
         .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
         .set("import.uri_filter.allowed_ports", Vec::<toml::Value>::new())
 }
 
 /// Makes the mock Keystone accept every token and list an image service at `address` in its catalog.
-fn region(liar: &MockKeystone, address: &str) {
+fn region(mock: &MockKeystone, address: &str) {
     let endpoint = |interface: &str| {
         let url = format!("http://{address}");
         json!({"interface": interface, "region_id": "north", "region": "north", "url": url})
@@ -34,9 +34,9 @@ fn region(liar: &MockKeystone, address: &str) {
     let endpoints = [endpoint("internal"), endpoint("public")];
     let catalog = json!([{"id": "1", "type": "image", "name": "glance", "endpoints": endpoints}]);
     // One response serves both the token validation and the catalog lookup.
-    let mut answer = token(json!({}));
-    answer["catalog"] = catalog;
-    liar.respond_with("200 OK", &answer.to_string());
+    let mut response = token(json!({}));
+    response["catalog"] = catalog;
+    mock.respond_with("200 OK", &response.to_string());
 }
 
 fn import(region: &str, image: &str) -> Value {
@@ -71,15 +71,15 @@ async fn wait_for_failure(client: &Client, id: &str) -> String {
 
 #[tokio::test]
 async fn an_image_of_another_region_is_taken_over_with_what_it_says_of_itself() {
-    let liar = MockKeystone::start().await;
-    let remote = liar
+    let mock = MockKeystone::start().await;
+    let remote = mock
         .setup()
         .set("api.hashing_algorithm", "sha256")
         .set("image_format.require_image_format_match", false)
         .start()
         .await;
-    region(&liar, &remote.address());
-    let node = importing_node(&liar).start().await;
+    region(&mock, &remote.address());
+    let node = importing_node(&mock).start().await;
     let (there, client) = (client_with_new_token(&remote), client_with_new_token(&node));
     let data = random_bytes(3 << 20, 8);
     let described_there = json!({
@@ -123,25 +123,25 @@ async fn an_image_of_another_region_is_taken_over_with_what_it_says_of_itself() 
 
 #[tokio::test]
 async fn what_the_other_region_does_not_give_leaves_the_image_as_it_was() {
-    let liar = MockKeystone::start().await;
-    let remote = liar.setup().start().await;
-    region(&liar, &remote.address());
-    let node = importing_node(&liar).start().await;
+    let mock = MockKeystone::start().await;
+    let remote = mock.setup().start().await;
+    region(&mock, &remote.address());
+    let node = importing_node(&mock).start().await;
     let (there, client) = (client_with_new_token(&remote), client_with_new_token(&node));
     let queued = there.create_queued(json!({"os_distro": "rhel"})).await;
     let id = create_with_other_metadata(&client).await;
     let missing = "36d4b546-64a2-4bb9-bdd0-ba676aa48f2c";
     let mut odd = import("north", missing);
     odd["method"]["glance_service_interface"] = json!("no interface");
-    for (asked, why) in [
+    for (asked, reason) in [
         (import("south", missing), "no image service"),
         (odd, "no image service"),
         (import("north", missing), "status 404"),
         (import("north", &queued), "not active"),
     ] {
         client.import(&id, asked).await.expect(202);
-        let told = wait_for_failure(&client, &id).await;
-        assert!(told.contains(why), "{told}");
+        let reported = wait_for_failure(&client, &id).await;
+        assert!(reported.contains(reason), "{reported}");
     }
     for (key, value) in [
         ("glance_region", Value::Null),
@@ -150,12 +150,15 @@ async fn what_the_other_region_does_not_give_leaves_the_image_as_it_was() {
     ] {
         let mut asked = import("north", missing);
         asked["method"][key] = value;
-        let told = client.import(&id, asked).await.expect(400).text();
-        assert!(told.contains("UUID") || told.contains(key), "{told}");
+        let reported = client.import(&id, asked).await.expect(400).text();
+        assert!(
+            reported.contains("UUID") || reported.contains(key),
+            "{reported}"
+        );
     }
     // Reject data that does not match its metadata, and reject a redirect, which would leak the token.
     let elsewhere = WebServer::serve(WebPage::new("x")).await;
-    for (size, redirect, why) in [
+    for (size, redirect, reason) in [
         (0, None, "hash"),
         (1, None, "bytes"),
         (0, Some(elsewhere.url()), "redirects"),
@@ -172,24 +175,24 @@ async fn what_the_other_region_does_not_give_leaves_the_image_as_it_was() {
         let mut page = WebPage::new(record(length + size));
         page.redirect = redirect;
         let liars = WebServer::serve(page).await;
-        region(&liar, &format!("127.0.0.1:{}", liars.port));
+        region(&mock, &format!("127.0.0.1:{}", liars.port));
         client
             .import(&id, import("north", missing))
             .await
             .expect(202);
-        let told = wait_for_failure(&client, &id).await;
-        assert!(told.contains(why), "{told}");
+        let reported = wait_for_failure(&client, &id).await;
+        assert!(reported.contains(reason), "{reported}");
     }
     assert_eq!(elsewhere.connection_count(), 0);
 }
 
 #[tokio::test]
 async fn a_token_is_in_no_file_and_a_killed_node_ends_what_needs_it() {
-    let liar = MockKeystone::start().await;
+    let mock = MockKeystone::start().await;
     // This server accepts connections but never responds.
     let silent = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    region(&liar, &silent.local_addr().expect("an address").to_string());
-    let mut node = importing_node(&liar).start().await;
+    region(&mock, &silent.local_addr().expect("an address").to_string());
+    let mut node = importing_node(&mock).start().await;
     let secret = "gAAAAABsecretsecretsecret";
     let with_token = |node: &Node| node.client().with_header("x-auth-token", secret);
     let client = with_token(&node);
@@ -205,8 +208,8 @@ async fn a_token_is_in_no_file_and_a_killed_node_ends_what_needs_it() {
     assert!(!node.log().contains(secret));
     node.restart().await;
     let client = with_token(&node);
-    let told = wait_for_failure(&client, &id).await;
-    assert!(told.contains("tokens are not kept"), "{told}");
+    let reported = wait_for_failure(&client, &id).await;
+    assert!(reported.contains("tokens are not kept"), "{reported}");
 }
 
 /// Returns the configuration for an importing node that runs only one import at a time.

@@ -53,8 +53,8 @@ async fn staged_data_becomes_the_image_with_hashes_and_progress() {
     let client = node.client();
     let data = random_bytes(3 * MIB + 5, 1);
     let id = create_staged(&client, data.clone()).await;
-    let answer = client.import(&id, direct()).await.expect(202);
-    assert_eq!(answer.text(), "");
+    let response = client.import(&id, direct()).await.expect(202);
+    assert_eq!(response.text(), "");
     client.wait_for_status(&id, "active").await;
     let image = client.show(&id).await.expect(200).json();
     assert_eq!(image["size"], json!(data.len()));
@@ -174,8 +174,8 @@ async fn the_first_check_that_fails_is_the_answer() {
             403,
         ),
     ] {
-        let answer = owner.import(id, body.clone()).await;
-        assert_eq!(answer.status, status, "{body}: {}", answer.text());
+        let response = owner.import(id, body.clone()).await;
+        assert_eq!(response.status, status, "{body}: {}", response.text());
     }
     let named = owner.with_header("x-image-meta-store", "b");
     let both = merge_json(direct(), json!({"stores": ["b"]}));

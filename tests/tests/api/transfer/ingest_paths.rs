@@ -34,7 +34,7 @@ const INGEST_PATHS: [IngestPath; 5] = [
 impl IngestPath {
     /// Sends data with the given disk format. Returns the image's ID, its final status and any error message.
     async fn send(self, client: &Client, format: &str, data: Bytes) -> (String, String, String) {
-        let mut said = String::new();
+        let mut message = String::new();
         let attributes = json!({"disk_format": format, "container_format": "bare"});
         let web = WebServer::serve(WebPage::new(data.clone())).await;
         let id = match self {
@@ -52,7 +52,7 @@ impl IngestPath {
         };
         let import = match self {
             Self::Upload => {
-                said = client.upload(&id, data).await.text();
+                message = client.upload(&id, data).await.text();
                 None
             }
             Self::Parts => {
@@ -65,7 +65,7 @@ impl IngestPath {
                     .header("content-type", "application/partial-upload")
                     .header("upload-offset", &half.to_string())
                     .header("upload-complete", "?1");
-                said = match first.status {
+                message = match first.status {
                     201 => second.body(data.slice(half..)).send().await.text(),
                     _ => first.text(),
                 };
@@ -73,7 +73,7 @@ impl IngestPath {
             }
             Self::Staged => {
                 let staged = client.stage(&id, data).await;
-                said = staged.text();
+                message = staged.text();
                 (staged.status == 204).then(|| json!({"name": "glance-direct"}))
             }
             Self::Web => Some(json!({"name": "web-download", "uri": web.url()})),
@@ -81,15 +81,15 @@ impl IngestPath {
         };
         if let Some(method) = import {
             let asked = client.import(&id, json!({"method": method})).await;
-            said = match asked.status {
+            message = match asked.status {
                 202 => client.wait_for_task(&id).await["message"].to_string(),
                 _ => asked.text(),
             };
         } else if matches!(self, Self::Task) {
-            said = client.wait_for_task(&id).await["message"].to_string();
+            message = client.wait_for_task(&id).await["message"].to_string();
         }
         let status = client.show(&id).await.expect(200).field("status");
-        (id, status, said)
+        (id, status, message)
     }
 }
 
@@ -132,15 +132,18 @@ async fn unsafe_data_is_refused_on_every_way_as_itself_and_as_raw() {
         ("qed", "raw", samples::qed()),
     ] {
         for declared in [format, "raw"] {
-            for way in INGEST_PATHS {
-                let sent = way.send(&client, declared, data.clone().into()).await;
-                let (id, status, said) = sent;
-                let what = format!("{what} as {declared} by {way:?}");
-                assert!(said.contains("failed safety checks"), "{what}: {said}");
+            for method in INGEST_PATHS {
+                let sent = method.send(&client, declared, data.clone().into()).await;
+                let (id, status, message) = sent;
+                let what = format!("{what} as {declared} by {method:?}");
+                assert!(
+                    message.contains("failed safety checks"),
+                    "{what}: {message}"
+                );
                 assert_eq!(status, "queued", "{what}");
                 assert_nothing_left(&node, &id, &what).await;
                 // The image still accepts valid data afterwards.
-                if matches!(way, IngestPath::Upload) {
+                if matches!(method, IngestPath::Upload) {
                     client.replace(&id, "disk_format", json!("raw")).await;
                     client.upload(&id, "good").await.expect(204);
                 }
@@ -155,12 +158,12 @@ async fn unsafe_data_is_refused_on_every_way_as_itself_and_as_raw() {
 async fn ossa_2014_028_the_cap_holds_on_every_way() {
     let node = start(|setup| setup.set("limits.image_size_cap", "1MiB")).await;
     let client = node.client();
-    for way in INGEST_PATHS {
-        let (id, status, said) = way.send(&client, "raw", random_bytes(MIB + 1, 1)).await;
-        assert_eq!(status, "queued", "{way:?}: {said}");
-        assert_nothing_left(&node, &id, &format!("{way:?}")).await;
-        let (id, status, said) = way.send(&client, "raw", random_bytes(MIB, 1)).await;
-        assert_eq!(status, "active", "{way:?}: {said}");
+    for method in INGEST_PATHS {
+        let (id, status, message) = method.send(&client, "raw", random_bytes(MIB + 1, 1)).await;
+        assert_eq!(status, "queued", "{method:?}: {message}");
+        assert_nothing_left(&node, &id, &format!("{method:?}")).await;
+        let (id, status, message) = method.send(&client, "raw", random_bytes(MIB, 1)).await;
+        assert_eq!(status, "active", "{method:?}: {message}");
         client.remove(&id).await.expect(204);
         node.wait_for_file_count(0).await;
     }
@@ -170,15 +173,15 @@ async fn ossa_2014_028_the_cap_holds_on_every_way() {
 async fn the_owners_quota_holds_on_every_way_and_is_given_back() {
     let node = start(|setup| setup.set("limits.user_storage_quota", "1MiB")).await;
     let client = node.client();
-    for way in INGEST_PATHS {
+    for method in INGEST_PATHS {
         for _ in 0..2 {
-            let (id, status, said) = way.send(&client, "raw", random_bytes(MIB + 1, 1)).await;
-            assert_eq!(status, "queued", "{way:?}: {said}");
-            assert_nothing_left(&node, &id, &format!("{way:?}")).await;
+            let (id, status, message) = method.send(&client, "raw", random_bytes(MIB + 1, 1)).await;
+            assert_eq!(status, "queued", "{method:?}: {message}");
+            assert_nothing_left(&node, &id, &format!("{method:?}")).await;
             client.remove(&id).await.expect(204);
         }
-        let (id, status, said) = way.send(&client, "raw", random_bytes(MIB, 1)).await;
-        assert_eq!(status, "active", "{way:?}: {said}");
+        let (id, status, message) = method.send(&client, "raw", random_bytes(MIB, 1)).await;
+        assert_eq!(status, "active", "{method:?}: {message}");
         client.remove(&id).await.expect(204);
         node.wait_for_file_count(0).await;
     }
@@ -194,9 +197,9 @@ async fn ossa_2024_003_checksums_are_the_datas_on_every_way() {
         json!(glimpse_tests::md5_hex(&data)),
         json!(glimpse_tests::sha512_hex(&data)),
     );
-    for way in INGEST_PATHS {
-        let (id, status, said) = way.send(&client, "raw", data.clone()).await;
-        assert_eq!(status, "active", "{way:?}: {said}");
+    for method in INGEST_PATHS {
+        let (id, status, message) = method.send(&client, "raw", data.clone()).await;
+        assert_eq!(status, "active", "{method:?}: {message}");
         // Copying the image to a second store does not change its hashes.
         let copy = json!({"method": {"name": "copy-image"}, "stores": ["second"]});
         client.import(&id, copy).await.expect(202);
@@ -206,8 +209,12 @@ async fn ossa_2024_003_checksums_are_the_datas_on_every_way() {
         })
         .await;
         let image = client.show(&id).await.expect(200).json();
-        assert_eq!(hashes(image), expected, "{way:?}");
-        assert_eq!(client.download(&id).await.expect(200).body, data, "{way:?}");
+        assert_eq!(hashes(image), expected, "{method:?}");
+        assert_eq!(
+            client.download(&id).await.expect(200).body,
+            data,
+            "{method:?}"
+        );
     }
 }
 
@@ -216,13 +223,16 @@ async fn truncated_and_empty_files_are_refused_on_every_way() {
     let node = start(|setup| setup).await;
     let client = node.client();
     let iso = Bytes::from(samples::iso());
-    for way in INGEST_PATHS {
-        let (id, status, said) = way.send(&client, "iso", iso.slice(..60_000)).await;
-        assert_eq!(status, "queued", "{way:?}");
-        assert!(said.contains("5536 bytes are missing"), "{way:?}: {said}");
-        assert_nothing_left(&node, &id, &format!("{way:?}")).await;
-        let (_, status, said) = way.send(&client, "qcow2", Bytes::new()).await;
-        assert_eq!(status, "queued", "{way:?}: {said}");
+    for method in INGEST_PATHS {
+        let (id, status, message) = method.send(&client, "iso", iso.slice(..60_000)).await;
+        assert_eq!(status, "queued", "{method:?}");
+        assert!(
+            message.contains("5536 bytes are missing"),
+            "{method:?}: {message}"
+        );
+        assert_nothing_left(&node, &id, &format!("{method:?}")).await;
+        let (_, status, message) = method.send(&client, "qcow2", Bytes::new()).await;
+        assert_eq!(status, "queued", "{method:?}: {message}");
     }
 }
 
@@ -230,10 +240,10 @@ async fn truncated_and_empty_files_are_refused_on_every_way() {
 async fn a_qcow2_declared_as_raw_is_logged_on_every_way() {
     let node = start(|setup| setup.set("log.level", "warn")).await;
     let client = node.client();
-    for way in INGEST_PATHS {
+    for method in INGEST_PATHS {
         let data = Bytes::from(samples::qcow2(1 << 20));
-        let (id, status, said) = way.send(&client, "raw", data).await;
-        assert_eq!(status, "active", "{way:?}: {said}");
+        let (id, status, message) = method.send(&client, "raw", data).await;
+        assert_eq!(status, "active", "{method:?}: {message}");
         eventually("the warning", async || {
             let is_warning = |line: &str| line.contains(&id) && line.contains("qcow2");
             node.log().lines().any(is_warning).then_some(())

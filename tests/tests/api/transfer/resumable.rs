@@ -17,8 +17,8 @@ fn begin(client: &Client, id: &str, complete: &str) -> TestRequest {
 }
 
 /// Returns the path from the response's `Location` header.
-fn upload_path(answer: &TestResponse) -> String {
-    let location = answer.header("location").expect("a Location");
+fn upload_path(response: &TestResponse) -> String {
+    let location = response.header("location").expect("a Location");
     let path = location.find("/v2/").expect("a path of the API");
     location[path..].to_owned()
 }
@@ -37,11 +37,11 @@ fn part(client: &Client, path: &str, offset: usize, complete: &str) -> TestReque
 }
 
 async fn upload_state(client: &Client, path: &str) -> (usize, bool) {
-    let answer = client.call("HEAD", path).send().await.expect(204);
-    assert_eq!(answer.header("cache-control"), Some("no-store"));
-    assert!(answer.header("upload-limit").is_some());
-    let offset = answer.header("upload-offset").expect("an offset");
-    let complete = answer.header("upload-complete") == Some("?1");
+    let response = client.call("HEAD", path).send().await.expect(204);
+    assert_eq!(response.header("cache-control"), Some("no-store"));
+    assert!(response.header("upload-limit").is_some());
+    let offset = response.header("upload-offset").expect("an offset");
+    let complete = response.header("upload-complete") == Some("?1");
     (offset.parse().expect("a number"), complete)
 }
 
@@ -101,8 +101,8 @@ async fn all_in_one_request_or_none_of_it_is_an_upload_too() {
     let client = node.client();
     let data = random_bytes(2 * MIB + 1, 2);
     let whole = client.create_queued(json!({})).await;
-    let answer = begin(&client, &whole, "?1").body(data.clone()).send().await;
-    assert_eq!(answer.expect(204).header("upload-complete"), Some("?1"));
+    let response = begin(&client, &whole, "?1").body(data.clone()).send().await;
+    assert_eq!(response.expect(204).header("upload-complete"), Some("?1"));
     assert_active(&client, &whole, &data).await;
     let empty = client.create_queued(json!({})).await;
     let path = start_empty_upload(&client, &empty).await;
@@ -120,8 +120,8 @@ async fn all_in_one_request_or_none_of_it_is_an_upload_too() {
             "upload-complete" => call,
             _ => call.header("upload-complete", "?1"),
         };
-        let answer = call.body("data").send().await.expect(204);
-        assert_eq!(answer.header("upload-complete"), None);
+        let response = call.body("data").send().await.expect(204);
+        assert_eq!(response.header("upload-complete"), None);
     }
 }
 
@@ -136,9 +136,9 @@ async fn what_can_be_asked_is_found_before_an_upload_begins() {
         .await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
-    let answer = client.call("OPTIONS", &format!("/v2/images/{id}/file"));
+    let response = client.call("OPTIONS", &format!("/v2/images/{id}/file"));
     assert_eq!(
-        answer.send().await.expect(200).header("upload-limit"),
+        response.send().await.expect(200).header("upload-limit"),
         Some("max-size=8388608, min-append-size=1024, max-append-size=2097152, max-age=3600")
     );
     let small = begin(&client, &id, "?0").body("small").send().await;
@@ -256,8 +256,8 @@ async fn asking_for_the_offset_ends_a_request_that_stands() {
     let client = node.client();
     let id = client.create_queued(json!({})).await;
     let path = start_empty_upload(&client, &id).await;
-    let mut standing = RawConnection::connect(&node.address()).await;
-    standing
+    let mut stalled = RawConnection::connect(&node.address()).await;
+    stalled
         .send(format!(
             "PATCH {path} HTTP/1.1\r\nhost: a\r\nupload-complete: ?1\r\nupload-offset: 0\r\n\
              content-type: application/partial-upload\r\ncontent-length: 10\r\n\r\nabc"
@@ -271,7 +271,7 @@ async fn asking_for_the_offset_ends_a_request_that_stands() {
         (rest.send().await.status == 204).then_some(())
     })
     .await;
-    let head = standing.head().await.unwrap_or_default();
+    let head = stalled.head().await.unwrap_or_default();
     assert!(head.starts_with("HTTP/1.1 409"), "{head}");
     assert_active(&client, &id, &data).await;
 }
@@ -503,13 +503,13 @@ async fn deleting_the_image_ends_its_upload_and_hoards_nothing() {
         let id = client.create_queued(json!({})).await;
         let first = begin(&client, &id, "?0").body(random_bytes(2 * MIB, round));
         let path = upload_path(&first.send().await.expect(201));
-        let mut standing = RawConnection::connect(&node.address()).await;
+        let mut stalled = RawConnection::connect(&node.address()).await;
         if round % 2 == 1 {
             let head = Persona::member("alpha").headers().into_iter();
             let head: String = head
                 .map(|(name, value)| format!("{name}: {value}\r\n"))
                 .collect();
-            standing
+            stalled
                 .send(format!(
                     "PATCH {path} HTTP/1.1\r\nhost: a\r\n{head}upload-complete: ?1\r\n\
                      upload-offset: 2097152\r\ncontent-type: application/partial-upload\r\n\

@@ -65,9 +65,9 @@ impl MockKeyManager {
     }
 
     /// Registers the response for a new secret and returns the secret's ID.
-    fn add_secret(&self, said: MockResponse) -> String {
+    fn add_secret(&self, output: MockResponse) -> String {
         let id = Uuid::new_v4().to_string();
-        self.secrets.lock().unwrap().insert(id.clone(), said);
+        self.secrets.lock().unwrap().insert(id.clone(), output);
         id
     }
 
@@ -217,9 +217,9 @@ async fn the_target_of_a_replication_verifies_a_signature_with_the_token_of_its_
     let clouds = json!({"clouds": {"there": {"token": TOKEN, "endpoint": to}}});
     std::fs::write(source.folder().join("clouds.yaml"), clouds.to_string()).unwrap();
     for (to, code, status) in [(to.as_str(), 1, "queued"), ("there", 0, "active")] {
-        let words = ["replicate", "livecopy", &from, to, "--retry-for", "0"];
-        let told = glimpse_tests::glimpse(source.folder(), &words, &[]).await;
-        assert_eq!(told.code, Some(code), "{told:?}");
+        let args = ["replicate", "livecopy", &from, to, "--retry-for", "0"];
+        let output = glimpse_tests::glimpse(source.folder(), &args, &[]).await;
+        assert_eq!(output.code, Some(code), "{output:?}");
         target.client().wait_for_status(&id, status).await;
     }
 }
@@ -307,7 +307,7 @@ async fn a_certificate_that_cannot_be_used_is_400_and_says_why() {
     let other = properties(&vectors["other_curve"], "SHA-256", &other);
     let forbidden = manager.add_secret(Some((403, b"secret words".to_vec())));
     let text = manager.add_secret(Some((200, b"secret words".to_vec())));
-    for (properties, why) in [
+    for (properties, reason) in [
         (expired, "expired or is not valid yet"),
         (other, "ECC_SECP384R1"),
         (
@@ -321,7 +321,7 @@ async fn a_certificate_that_cannot_be_used_is_400_and_says_why() {
         ),
     ] {
         let refused = refusal(caller(&node), properties).await;
-        assert!(refused.contains(why), "{why}: {refused}");
+        assert!(refused.contains(reason), "{reason}: {refused}");
         assert!(!refused.contains("secret words") && !refused.contains("127.0.0.1"));
     }
     // The node forwards the caller's own token, so a caller without one is rejected.
@@ -340,14 +340,14 @@ async fn a_key_manager_that_fails_is_503_before_a_byte_is_read() {
     let manager = MockKeyManager::start().await;
     let node = manager.setup().start().await;
     let client = caller(&node);
-    for said in [
+    for output in [
         None,
         Some((500, Vec::new())),
         Some((302, Vec::new())),
         Some((200, vec![b'x'; 100 << 10])),
     ] {
-        let what = said.as_ref().map(|(status, _)| *status);
-        let id = manager.add_secret(said);
+        let what = output.as_ref().map(|(status, _)| *status);
+        let id = manager.add_secret(output);
         let image = client.create_queued(overridden_properties(&id, &[])).await;
         let mut connection = RawConnection::connect(&node.address()).await;
         connection
@@ -607,8 +607,8 @@ async fn one_project_does_not_take_the_room_that_the_keys_of_others_are_remember
                     .await,
             );
         }
-        for answer in join_all(images.iter().map(|image| client.remove(image))).await {
-            answer.expect(204);
+        for response in join_all(images.iter().map(|image| client.remove(image))).await {
+            response.expect(204);
         }
         assert_eq!(node.metric("purger_unremembered_keys_total").await, 6.0);
     }
@@ -743,7 +743,7 @@ async fn an_upload_in_parts_is_verified_as_a_whole() {
             .send()
             .await
             .expect(201);
-        let answer = client
+        let response = client
             .call("PATCH", &format!("/v2/images/{id}/uploads/current"))
             .header("content-type", "application/partial-upload")
             .header("upload-offset", "0")
@@ -751,7 +751,7 @@ async fn an_upload_in_parts_is_verified_as_a_whole() {
             .body(data)
             .send()
             .await;
-        answer.expect(status);
+        response.expect(status);
     }
     client.wait_for_status(&id, "active").await;
 }

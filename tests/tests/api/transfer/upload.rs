@@ -38,8 +38,8 @@ async fn every_size_around_a_chunk_comes_back_whole_with_its_hashes() {
         assert_eq!(image["virtual_size"], virtual_size, "{size}");
         assert_eq!(image["checksum"], md5_hex(&data), "{size}");
         assert_eq!(image["os_hash_value"], sha512_hex(&data), "{size}");
-        let answer = client.download(&id).await.expect(200);
-        assert!(answer.body == data, "{size}: other bytes came back");
+        let response = client.download(&id).await.expect(200);
+        assert!(response.body == data, "{size}: other bytes came back");
     }
 }
 
@@ -67,10 +67,10 @@ async fn chunked_encoding_in_odd_pieces_is_the_same_upload() {
         .upload_chunked(&empty, stream::iter([]))
         .await
         .expect(204);
-    let answer = client.download(&empty).await.expect(200);
-    assert!(answer.body.is_empty());
+    let response = client.download(&empty).await.expect(200);
+    assert!(response.body.is_empty());
     assert_eq!(
-        answer.header("content-md5"),
+        response.header("content-md5"),
         Some("d41d8cd98f00b204e9800998ecf8427e")
     );
 }
@@ -118,8 +118,8 @@ async fn the_content_type_must_be_octet_stream() {
         .await
         .expect(415);
     for media_type in ["text/plain", "application/json", ""] {
-        let call = client.call("PUT", &path).header("content-type", media_type);
-        call.body("data").send().await.expect(415);
+        let request = client.call("PUT", &path).header("content-type", media_type);
+        request.body("data").send().await.expect(415);
     }
     assert_untouched(&node, &client, &id).await;
 }

@@ -107,7 +107,7 @@ async fn a_fetch_that_fails_leaves_nothing_and_says_no_more_than_it_may() {
         let web = WebServer::serve(WebPage::new("gone")).await;
         web.url()
     };
-    let mut said = Vec::new();
+    let mut output = Vec::new();
     for page in [
         Some(big(true)),
         Some(big(false)),
@@ -146,10 +146,10 @@ async fn a_fetch_that_fails_leaves_nothing_and_says_no_more_than_it_may() {
         );
         assert_eq!(image["os_glance_last_import_error"], json!(message));
         assert_eq!(image["os_glance_failed_import"], "local");
-        said.push(message);
+        output.push(message);
         wait_until_nothing_stored(&node).await;
     }
-    assert_eq!(said[0], said[1]);
+    assert_eq!(output[0], output[1]);
 }
 
 #[tokio::test]

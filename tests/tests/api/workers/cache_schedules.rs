@@ -20,8 +20,8 @@ async fn wait_for_cached(node: &Node, wanted: &[(&str, bool)]) {
 }
 
 async fn pin(node: &Node, id: &str) {
-    let call = node.client().call("PUT", &format!("/v2/cache/pins/{id}"));
-    call.send().await.expect(202);
+    let request = node.client().call("PUT", &format!("/v2/cache/pins/{id}"));
+    request.send().await.expect(202);
 }
 
 #[tokio::test]
@@ -72,8 +72,8 @@ async fn the_cleaner_drops_what_nobody_reads_but_no_pin_and_nothing_in_a_dry_run
         .start()
         .await;
     let set = async |setting| {
-        let told = node.command(&["worker", "set", "cleaner", setting]).await;
-        assert_eq!(told.code, Some(0), "{}", told.stderr);
+        let output = node.command(&["worker", "set", "cleaner", setting]).await;
+        assert_eq!(output.code, Some(0), "{}", output.stderr);
     };
     set("dry_run=true").await;
     let pinned = node.client().create_active(json!({}), "pinned").await;
@@ -97,9 +97,9 @@ async fn in_a_dry_run_the_prefetcher_tells_what_it_would_fetch_and_fetches_it_af
         .set("cache.accounts_interval", "1h")
         .start()
         .await;
-    let order = async |words: &[&str]| {
-        let told = node.command(&[&["worker"], words].concat()).await;
-        assert_eq!(told.code, Some(0), "{}", told.stderr);
+    let order = async |args: &[&str]| {
+        let output = node.command(&[&["worker"], args].concat()).await;
+        assert_eq!(output.code, Some(0), "{}", output.stderr);
     };
     order(&["set", "prefetcher", "dry_run=true"]).await;
     let client = node.client();
@@ -135,8 +135,8 @@ async fn a_wrong_schedule_window_or_set_is_refused_by_its_key() {
         ),
     ] {
         let node = Setup::new().set(key, value).prepare();
-        let told = node.command(&["check"]).await;
-        let text = told.stdout + &told.stderr;
-        assert!(told.code == Some(2) && text.contains(key), "{text}");
+        let output = node.command(&["check"]).await;
+        let text = output.stdout + &output.stderr;
+        assert!(output.code == Some(2) && text.contains(key), "{text}");
     }
 }

@@ -78,24 +78,24 @@ pub(crate) fn corrupt_file(file: &PathBuf, at: usize) {
     fs::write(file, data).unwrap();
 }
 
-async fn run_command(node: &Node, words: &str) -> String {
-    let told = node.command(&Vec::from_iter(words.split(' '))).await;
-    assert_eq!(told.code, Some(0), "{words}: {}", told.stderr);
-    told.stdout
+async fn run_command(node: &Node, args: &str) -> String {
+    let output = node.command(&Vec::from_iter(args.split(' '))).await;
+    assert_eq!(output.code, Some(0), "{args}: {}", output.stderr);
+    output.stdout
 }
 
 #[tokio::test]
 async fn lost_cut_and_rotten_copies_are_made_anew_even_where_both_have_rotted() {
     let (node, data) = (two_stores().start().await, random_bytes(2 * MIB + 1, 1));
     let image = async || image_in_two_stores(&node, &data).await.1;
-    let (lost, cut, rotten, both) = tokio::join!(image(), image(), image(), image());
+    let (lost, cut, corrupt, both) = tokio::join!(image(), image(), image(), image());
     fs::remove_file(&lost[0]).unwrap();
     fs::write(&cut[1], &data[..MIB]).unwrap();
-    corrupt_file(&rotten[0], MIB);
+    corrupt_file(&corrupt[0], MIB);
     corrupt_file(&both[0], 0);
     corrupt_file(&both[1], 2 * MIB);
     run_command(&node, "worker run store-auditor").await;
-    for file in [lost, cut, rotten, both].as_flattened() {
+    for file in [lost, cut, corrupt, both].as_flattened() {
         wait_for_content(file, &data).await;
     }
     eventually("the doctor finds nothing", async || {
@@ -250,8 +250,8 @@ async fn what_a_dry_auditor_finds_is_not_marked_and_what_waits_for_a_window_is_n
     .await;
     run_command(&node, "worker set store-scanner dry_run=").await;
     eventually("the copy is marked", async || {
-        let told = node.command(&["doctor", "copies"]).await;
-        told.stdout.contains(&id).then_some(())
+        let output = node.command(&["doctor", "copies"]).await;
+        output.stdout.contains(&id).then_some(())
     })
     .await;
     assert!(!files[0].exists());
@@ -291,15 +291,15 @@ async fn an_image_without_a_sound_copy_tells_its_owner_and_keeps_what_is_left_un
         .await;
     let file = node.images().join(&id);
     corrupt_file(&file, 7);
-    let rotten = fs::read(&file).unwrap();
+    let corrupt = fs::read(&file).unwrap();
     run_command(&node, "worker run store-auditor").await;
     node.worker("replicator", |status| status["report"]["quarantined"] == 1)
         .await;
     let seen = owner.show(&id).await.expect(200).json();
-    let why = "No intact copy of the data is left: corrupt in store local";
+    let reason = "No intact copy of the data is left: corrupt in store local";
     assert_eq!(
         (&seen["status"], &seen["os_glance_data_error"]),
-        (&json!("active"), &json!(why))
+        (&json!("active"), &json!(reason))
     );
     assert!(
         !other
@@ -309,7 +309,7 @@ async fn an_image_without_a_sound_copy_tells_its_owner_and_keeps_what_is_left_un
             .text()
             .contains("os_glance")
     );
-    assert!(fs::read(&file).unwrap() == rotten);
+    assert!(fs::read(&file).unwrap() == corrupt);
     let doctor = node.command(&["doctor", "copies"]).await;
     assert!(
         doctor.code == Some(1) && doctor.stdout.contains(&id),
@@ -477,8 +477,8 @@ async fn the_doctor_names_all_that_is_left_behind_or_missing_and_changes_nothing
     let stranger = "7e57ab1e-0000-4000-8000-000000000001";
     fs::write(node.images().join(stranger), "another service's").unwrap();
     fs::write(node.data().join("staging").join(&lost), "forgotten").unwrap();
-    let told = node.command(&["doctor", "orphans", "objects"]).await;
-    for words in [
+    let output = node.command(&["doctor", "orphans", "objects"]).await;
+    for expected_text in [
         "orphans: 4 problems",
         &format!("object {stranger}"),
         "overdue for removal",
@@ -486,7 +486,11 @@ async fn the_doctor_names_all_that_is_left_behind_or_missing_and_changes_nothing
         &format!("staged file {lost}"),
         "objects: 1 problem",
     ] {
-        assert!(told.stdout.contains(words), "{words}: {}", told.stdout);
+        assert!(
+            output.stdout.contains(expected_text),
+            "{expected_text}: {}",
+            output.stdout
+        );
     }
     assert_eq!(
         (node.stored_files().len(), node.staged_files().len()),

@@ -363,7 +363,7 @@ async fn a_node_on_a_database_writes_snapshots_too() {
     node.client().create_active(json!({}), "data").await;
     take_snapshot(&node, 2).await;
     let file = fetch_newest(&node).await;
-    let words = ["cluster", "snapshot", "inspect", text(&file), "-o", "json"];
-    let shown = glimpse(node.folder(), &words, &[]).await;
+    let args = ["cluster", "snapshot", "inspect", text(&file), "-o", "json"];
+    let shown = glimpse(node.folder(), &args, &[]).await;
     assert_eq!(shown.stdout.parse::<Value>().unwrap()["images"], 1);
 }

@@ -15,9 +15,9 @@ fn url(node: &Node) -> String {
 #[tokio::test]
 async fn livecopy_sends_only_the_changed_blocks_of_a_rebuilt_image_also_in_a_resumable_upload() {
     for resumable_size in ["1MiB", "1GiB"] {
-        let (near, far) = (Node::start().await, Node::start().await);
-        let (source, target, here) = (url(&near), url(&far), near.client());
-        let words = [
+        let (local, remote) = (Node::start().await, Node::start().await);
+        let (source, target, here) = (url(&local), url(&remote), local.client());
+        let args = [
             "livecopy",
             &source,
             &target,
@@ -31,22 +31,22 @@ async fn livecopy_sends_only_the_changed_blocks_of_a_rebuilt_image_also_in_a_res
         here.replace(&old, "name", json!("debian (old)"))
             .await
             .expect(200);
-        replicate(&words, 0).await;
+        replicate(&args, 0).await;
         let data = rebuilt_image(&base, 2);
         let new = here
             .create_active(json!({"name": "debian"}), data.clone())
             .await;
-        let moved = replicate(&words, 0).await["bytes_moved"].as_u64().unwrap();
+        let moved = replicate(&args, 0).await["bytes_moved"].as_u64().unwrap();
         assert!(moved < data.len() as u64 / 4, "{moved}");
-        assert!(far.client().download(&new).await.expect(200).body == data);
+        assert!(remote.client().download(&new).await.expect(200).body == data);
     }
 }
 
 #[tokio::test]
 async fn the_worker_sends_block_deltas_unless_they_are_disabled() {
     for is_on in [true, false] {
-        let far = Node::start().await;
-        let setup = to_site(Setup::new(), &url(&far), "");
+        let remote = Node::start().await;
+        let setup = to_site(Setup::new(), &url(&remote), "");
         let node = setup
             .set("workers.site_replicator.delta", is_on)
             .start()
@@ -58,18 +58,18 @@ async fn the_worker_sends_block_deltas_unless_they_are_disabled() {
                 .create_active(json!({"os_distro": "debian"}), data.clone())
                 .await;
             wait_for_backlog(&node, 0).await;
-            assert!(far.client().download(&id).await.expect(200).body == data);
+            assert!(remote.client().download(&id).await.expect(200).body == data);
         }
-        let reused = far.metric("delta_reused_bytes_total").await;
+        let reused = remote.metric("delta_reused_bytes_total").await;
         assert_eq!(reused > (6 * MIB) as f64, is_on, "{reused}");
     }
 }
 
 #[tokio::test]
 async fn whole_chunks_follow_without_an_error_if_the_sites_base_has_other_data() {
-    let far = Node::start().await;
-    let node = to_site(Setup::new(), &url(&far), "").start().await;
-    let (here, there, base) = (node.client(), far.client(), random_bytes(8 * MIB, 1));
+    let remote = Node::start().await;
+    let node = to_site(Setup::new(), &url(&remote), "").start().await;
+    let (here, there, base) = (node.client(), remote.client(), random_bytes(8 * MIB, 1));
     let old = here.create_active(json!({}), base.clone()).await;
     there
         .create_active(json!({"id": old}), random_bytes(8 * MIB, 2))
@@ -80,6 +80,6 @@ async fn whole_chunks_follow_without_an_error_if_the_sites_base_has_other_data()
         .await;
     wait_for_backlog(&node, 0).await;
     assert!(there.download(&new).await.expect(200).body == data);
-    assert_eq!(far.metric("delta_fallbacks_total").await, 1.0);
+    assert_eq!(remote.metric("delta_fallbacks_total").await, 1.0);
     assert!(!node.log().contains("cannot replicate"), "{}", node.log());
 }

@@ -24,11 +24,11 @@ async fn wait_for_show_status(site: &Client, id: &str, status: u16) {
 #[tokio::test]
 async fn wanted_images_go_to_the_site_and_changes_follow_them_also_when_no_rule_wants_them_any_more()
  {
-    let far = Node::start().await;
-    let node = to_site(Setup::new(), &url(&far), ", unchecked_signatures = true")
+    let remote = Node::start().await;
+    let node = to_site(Setup::new(), &url(&remote), ", unchecked_signatures = true")
         .start()
         .await;
-    let (here, there) = (node.client(), far.client());
+    let (here, there) = (node.client(), remote.client());
     let mut images = MixedImages::create(&here, 10).await;
     let (queued, _) = images.0.remove(3);
     let unwanted = here.create_active(json!({}), "stays").await;
@@ -65,11 +65,11 @@ async fn wanted_images_go_to_the_site_and_changes_follow_them_also_when_no_rule_
 
 #[tokio::test]
 async fn a_delete_waits_out_an_outage_and_a_crash_and_takes_only_what_was_put_there() {
-    let far = Node::start().await;
-    let line = FaultProxy::start(far.address(), Fault::Cut, 0, 0).await;
-    let setup = to_site(Setup::new(), &line.url(), "").set("workers.quarantine_after", 1);
+    let remote = Node::start().await;
+    let proxy = FaultProxy::start(remote.address(), Fault::Cut, 0, 0).await;
+    let setup = to_site(Setup::new(), &proxy.url(), "").set("workers.quarantine_after", 1);
     let mut node = setup.start().await;
-    let (here, there) = (node.client(), far.client());
+    let (here, there) = (node.client(), remote.client());
     let put = here
         .create_active(json!({"os_distro": "debian", "protected": true}), "put")
         .await;
@@ -86,17 +86,17 @@ async fn a_delete_waits_out_an_outage_and_a_crash_and_takes_only_what_was_put_th
     );
     assert_eq!(there.show(&theirs).await.field("name"), "theirs");
 
-    line.fail_after(Fault::Cut, 0);
+    proxy.fail_after(Fault::Cut, 0);
     here.replace(&put, "protected", json!(false))
         .await
         .expect(200);
     for id in [&put, &theirs, &other] {
         here.remove(id).await.expect(204);
     }
-    let told = node.command(&["doctor"]).await.stdout;
+    let reported = node.command(&["doctor"]).await.stdout;
     assert!(
-        told.contains("site far") && told.contains(&format!("image {put} at site far")),
-        "{told}"
+        reported.contains("site far") && reported.contains(&format!("image {put} at site far")),
+        "{reported}"
     );
     node.kill();
     node.restart().await;
@@ -104,7 +104,7 @@ async fn a_delete_waits_out_an_outage_and_a_crash_and_takes_only_what_was_put_th
         .await;
     there.show(&put).await.expect(200);
 
-    line.end_outage();
+    proxy.end_outage();
     wait_for_backlog(&node, 0).await;
     for (id, status) in [(&put, 404), (&theirs, 200), (&other, 200)] {
         there.show(id).await.expect(status);
@@ -114,19 +114,19 @@ async fn a_delete_waits_out_an_outage_and_a_crash_and_takes_only_what_was_put_th
 #[tokio::test]
 async fn an_upload_that_is_cut_goes_on_and_holds_up_no_delete() {
     const MIB: usize = 1 << 20;
-    let far = Node::start().await;
-    let line = FaultProxy::start(far.address(), Fault::Cut, 2 * MIB as u64, usize::MAX).await;
-    let setup = to_site(Setup::new(), &line.url(), "");
+    let remote = Node::start().await;
+    let proxy = FaultProxy::start(remote.address(), Fault::Cut, 2 * MIB as u64, usize::MAX).await;
+    let setup = to_site(Setup::new(), &proxy.url(), "");
     let setup = setup.set("workers.site_replicator.resumable_size", "1MiB");
     let node = setup.start().await;
-    let (here, there, data) = (node.client(), far.client(), random_bytes(3 * MIB, 1));
+    let (here, there, data) = (node.client(), remote.client(), random_bytes(3 * MIB, 1));
     let id = here
         .create_active(replicated_properties(), data.clone())
         .await;
     wait_for_backlog(&node, 0).await;
     assert!(there.download(&id).await.body == data);
 
-    line.fail_after(Fault::Cut, MIB as u64);
+    proxy.fail_after(Fault::Cut, MIB as u64);
     let id = here
         .create_active(replicated_properties(), random_bytes(3 * MIB, 2))
         .await;
@@ -134,14 +134,14 @@ async fn an_upload_that_is_cut_goes_on_and_holds_up_no_delete() {
         .await;
     assert_eq!(there.show(&id).await.field("status"), "saving");
     here.remove(&id).await.expect(204);
-    line.end_outage();
+    proxy.end_outage();
     wait_for_show_status(&there, &id, 404).await;
 }
 
 #[tokio::test]
 async fn a_registry_that_is_empty_deletes_nothing_and_one_that_adopts_takes_over() {
-    let far = Node::start().await;
-    let first = to_site(Setup::new(), &url(&far), "").start().await;
+    let remote = Node::start().await;
+    let first = to_site(Setup::new(), &url(&remote), "").start().await;
     let id = first
         .client()
         .create_active(replicated_properties(), "data")
@@ -149,20 +149,20 @@ async fn a_registry_that_is_empty_deletes_nothing_and_one_that_adopts_takes_over
     wait_for_backlog(&first, 0).await;
     drop(first);
 
-    let node = to_site(Setup::new(), &url(&far), ", adopt = true")
+    let node = to_site(Setup::new(), &url(&remote), ", adopt = true")
         .start()
         .await;
     wait_for_backlog(&node, 0).await;
-    replicate(&["livecopy", &url(&far), &url(&node)], 0).await;
+    replicate(&["livecopy", &url(&remote), &url(&node)], 0).await;
     wait_for_backlog(&node, 0).await;
     node.client().remove(&id).await.expect(204);
-    wait_for_show_status(&far.client(), &id, 404).await;
+    wait_for_show_status(&remote.client(), &id, 404).await;
 }
 
 #[tokio::test]
 async fn a_dry_run_tells_what_would_go_and_sends_nothing() {
-    let far = Node::start().await;
-    let node = to_site(Setup::new(), &url(&far), "").start().await;
+    let remote = Node::start().await;
+    let node = to_site(Setup::new(), &url(&remote), "").start().await;
     let set = async |what| {
         assert_eq!(
             node.command(&["worker", "set", WORKER, what]).await.code,
@@ -178,18 +178,18 @@ async fn a_dry_run_tells_what_would_go_and_sends_nothing() {
         wait_for_backlog(&node, 1).await["findings"][0]["remedy"],
         "it will be copied"
     );
-    far.client().show(&id).await.expect(404);
+    remote.client().show(&id).await.expect(404);
     set("dry_run=").await;
-    wait_for_show_status(&far.client(), &id, 200).await;
+    wait_for_show_status(&remote.client(), &id, 200).await;
 }
 
 #[tokio::test]
 async fn one_node_of_a_cluster_acts_and_another_deletes_what_that_one_has_put() {
-    let (far, ports) = (Node::start().await, [free_port(), free_port(), free_port()]);
+    let (remote, ports) = (Node::start().await, [free_port(), free_port(), free_port()]);
     let member = |number| {
         let setup = to_site(
             crate::cluster::with_long_election_timeout(Setup::new()).member(&ports, number),
-            &url(&far),
+            &url(&remote),
             "",
         );
         setup.set("workers.duty_lease", "3s").start()
@@ -200,9 +200,9 @@ async fn one_node_of_a_cluster_acts_and_another_deletes_what_that_one_has_put() 
         .client()
         .create_active(replicated_properties(), data.clone())
         .await;
-    wait_for_show_status(&far.client(), &id, 200).await;
-    far.client().wait_for_status(&id, "active").await;
-    assert!(far.client().download(&id).await.body == data);
+    wait_for_show_status(&remote.client(), &id, 200).await;
+    remote.client().wait_for_status(&id, "active").await;
+    assert!(remote.client().download(&id).await.body == data);
 
     let acting = eventually("one node to act", async || {
         let mut acting = Vec::new();
@@ -219,12 +219,12 @@ async fn one_node_of_a_cluster_acts_and_another_deletes_what_that_one_has_put() 
         matches!(survivor.remove(&id).await.status, 204 | 404).then_some(())
     })
     .await;
-    wait_for_show_status(&far.client(), &id, 404).await;
+    wait_for_show_status(&remote.client(), &id, 404).await;
 }
 
 #[tokio::test]
 async fn a_site_that_is_described_wrongly_is_refused_by_its_key() {
-    for (url, more, told) in [
+    for (url, more, reported) in [
         ("far.example.org", "", "sites[0].endpoint"),
         (
             "http://far",
@@ -241,7 +241,7 @@ async fn a_site_that_is_described_wrongly_is_refused_by_its_key() {
         let refusal = to_site(Setup::new(), url, more)
             .start_expecting_failure()
             .await;
-        assert!(refusal.output.contains(told), "{}", refusal.output);
+        assert!(refusal.output.contains(reported), "{}", refusal.output);
     }
     let without = to_site(Setup::new(), "http://far", "").set("sites", Vec::<String>::new());
     assert!(

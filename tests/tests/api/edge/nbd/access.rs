@@ -42,13 +42,13 @@ async fn a_listener_of_one_image_offers_no_other_and_its_deletion_ends_the_reads
         .set("edge.right_ttl", "1s")
         .set("edge.nbd", vec![nbd]);
     let _edge = edge.start().await;
-    let mut asking = NbdClient::tcp(&address).await.handshake(3).await;
+    let mut request = NbdClient::tcp(&address).await.handshake(3).await;
     assert_eq!(
-        asking.option(LIST, &[]).await,
+        request.option(LIST, &[]).await,
         [(2, string(&id)), (ACK, vec![])]
     );
-    assert_eq!(asking.final_reply_type(GO, &export(&other)).await, UNKNOWN);
-    assert_eq!(asking.final_reply_type(INFO, &export(&id)).await, ACK);
+    assert_eq!(request.final_reply_type(GO, &export(&other)).await, UNKNOWN);
+    assert_eq!(request.final_reply_type(INFO, &export(&id)).await, ACK);
 
     let mut nbd = NbdClient::tcp(&address).await.open("").await;
     assert!(nbd.read(0, MIB).await.unwrap() == data()[..MIB]);
@@ -59,7 +59,7 @@ async fn a_listener_of_one_image_offers_no_other_and_its_deletion_ends_the_reads
         nbd.send_command(STATUS, 0, 0, MIB).await,
         [ReplyPart::End(EPERM)]
     );
-    assert_eq!(asking.final_reply_type(GO, &export(&id)).await, UNKNOWN);
+    assert_eq!(request.final_reply_type(GO, &export(&id)).await, UNKNOWN);
 }
 
 /// Starts a mock Keystone whose tokens are numbers. Tokens below the returned counter are invalid. Every token belongs
@@ -68,12 +68,12 @@ async fn keystone() -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let valid_from = Arc::new(AtomicUsize::new(0));
-    let least = Arc::clone(&valid_from);
+    let minimum = Arc::clone(&valid_from);
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            let (request, least) = (
+            let (request, minimum) = (
                 read_request_head(&mut stream).await,
-                least.load(Ordering::SeqCst),
+                minimum.load(Ordering::SeqCst),
             );
             let asked = request
                 .lines()
@@ -81,18 +81,18 @@ async fn keystone() -> (String, Arc<AtomicUsize>) {
             let (status, project) = match asked {
                 None => (201, "p"),
                 Some("stranger") => (200, "q"),
-                Some(number) if number.parse::<usize>().unwrap() >= least => (200, "p"),
+                Some(number) if number.parse::<usize>().unwrap() >= minimum => (200, "p"),
                 Some(_) => (404, "p"),
             };
             let roles = json!([{"id": "2", "name": "member"}, {"id": "3", "name": "reader"}]);
             let project = json!({"id": project, "name": project, "domain": {"id": "default"}});
             let body = token(json!({"roles": roles, "project": project})).to_string();
-            let answer = format!(
-                "HTTP/1.1 {status} So\r\nx-subject-token: {least}\r\nconnection: close\r\n\
+            let response = format!(
+                "HTTP/1.1 {status} So\r\nx-subject-token: {minimum}\r\nconnection: close\r\n\
                  content-length: {}\r\n\r\n{body}",
                 body.len()
             );
-            stream.write_all(answer.as_bytes()).await.ok();
+            stream.write_all(response.as_bytes()).await.ok();
         }
     });
     (url, valid_from)
@@ -129,9 +129,9 @@ async fn a_listener_reads_as_its_login_and_renews_the_token_under_a_connection()
     let stranger = edge.client().with_header("x-auth-token", "stranger");
     stranger.download(&foreign).await.expect(200);
 
-    let mut asking = connect(&edge).await.handshake(3).await;
+    let mut request = connect(&edge).await.handshake(3).await;
     assert_eq!(
-        asking.final_reply_type(GO, &export(&foreign)).await,
+        request.final_reply_type(GO, &export(&foreign)).await,
         UNKNOWN
     );
     let mut nbd = connect(&edge).await.open(&own).await;
@@ -156,17 +156,20 @@ async fn listeners_that_strangers_reach_or_that_cannot_log_in_are_refused() {
         toml! { listen = "0.0.0.0:10809" allow_insecure = true },
     ];
     let edge = Setup::new().set("edge.upstream", "http://127.0.0.1:1");
-    let told = edge
+    let output = edge
         .set("edge.nbd", listeners)
         .prepare()
         .command(&["check"])
         .await;
-    let said = told.stdout + &told.stderr;
-    assert_eq!(told.code, Some(2));
+    let message = output.stdout + &output.stderr;
+    assert_eq!(output.code, Some(2));
     for key in ["[0].listen", "[1].listen", "[2].image", "[3].credentials"] {
-        assert!(said.contains(&format!("edge.nbd{key}")), "{key}: {said}");
+        assert!(
+            message.contains(&format!("edge.nbd{key}")),
+            "{key}: {message}"
+        );
     }
-    assert!(!said.contains("edge.nbd[4]"), "{said}");
+    assert!(!message.contains("edge.nbd[4]"), "{message}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -179,7 +182,7 @@ async fn the_command_exports_an_image_by_its_name_until_it_is_told_to_stop() {
     let edge = Setup::new().set("edge.upstream", url(&origin));
     let edge = edge.set("edge.right_ttl", "1s").start().await;
     let (endpoint, path) = (url(&edge), edge.folder().join("export"));
-    let words = |image, how, place| {
+    let args = |image, how, place| {
         [
             "edge",
             "export",
@@ -190,12 +193,12 @@ async fn the_command_exports_an_image_by_its_name_until_it_is_told_to_stop() {
             endpoint.as_str(),
         ]
     };
-    let open = glimpse(edge.folder(), &words("disk", "--listen", "0.0.0.0:0"), &[]).await;
+    let open = glimpse(edge.folder(), &args("disk", "--listen", "0.0.0.0:0"), &[]).await;
     assert_eq!(open.code, Some(2), "{open:?}");
-    let none = glimpse(edge.folder(), &words("none", "--socket", "export"), &[]).await;
+    let none = glimpse(edge.folder(), &args("none", "--socket", "export"), &[]).await;
     assert!(none.code == Some(1) && !path.exists(), "{none:?}");
 
-    let mut export = command(edge.folder(), &words("disk", "--socket", "export"), &[])
+    let mut export = command(edge.folder(), &args("disk", "--socket", "export"), &[])
         .spawn()
         .unwrap();
     let mut lines = BufReader::new(export.stdout.take().unwrap()).lines();
@@ -219,8 +222,8 @@ async fn the_command_exports_an_image_by_its_name_until_it_is_told_to_stop() {
 async fn a_read_waits_for_the_right_while_the_link_fails_also_of_an_upstream_without_chunks() {
     let (origin, data) = (Setup::new().set("api.chunks", false).start().await, data());
     let id = origin.client().create_active(json!({}), data.clone()).await;
-    let line = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
-    let edge = edge_setup(&line.url(), &[])
+    let proxy = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
+    let edge = edge_setup(&proxy.url(), &[])
         .set("edge.health_interval", "100ms")
         .set("edge.right_ttl", "1s")
         .set("edge.offline_grace", "0s");
@@ -237,7 +240,7 @@ async fn a_read_waits_for_the_right_while_the_link_fails_also_of_an_upstream_wit
         [ReplyPart::Extents(vec![(1 << 20, 3)])]
     );
 
-    line.fail_after(Fault::Cut, 0);
+    proxy.fail_after(Fault::Cut, 0);
     eventually("the right has ended", async || {
         (edge.client().range(&id, "bytes=0-0").await.status == 503).then_some(())
     })
@@ -248,7 +251,7 @@ async fn a_read_waits_for_the_right_while_the_link_fails_also_of_an_upstream_wit
         nbd.send_command(99, 0, 0, 0).await,
         [ReplyPart::End(EINVAL)]
     );
-    line.end_outage();
+    proxy.end_outage();
     assert_eq!(
         nbd.reply().await,
         (5, vec![ReplyPart::Data(5, data[5..14].to_vec())])
@@ -267,7 +270,7 @@ async fn an_edge_that_holds_back_gives_no_block_before_all_are_proved() {
         let edge = edge.start().await;
         let mut nbd = connect(&edge).await.open(&id).await;
         assert_eq!(nbd.read(5, 9).await.unwrap(), data[5..14]);
-        let came = edge.metric("edge_link_bytes_total").await as usize;
-        assert_eq!(came / MIB, chunks, "{unverified}");
+        let received = edge.metric("edge_link_bytes_total").await as usize;
+        assert_eq!(received / MIB, chunks, "{unverified}");
     }
 }

@@ -63,11 +63,11 @@ async fn options_describe_an_export_and_old_clients_get_simple_replies() {
     );
     assert_eq!(nbd.final_reply_type(STRUCTURED, &[]).await, ACK);
     // The transmission flags: read-only, "don't fragment" supported, multiple connections, and the cache command.
-    let told = [&[0, 0], &size[..], &[0b101, 0b1000_0011]].concat();
+    let reported = [&[0, 0], &size[..], &[0b101, 0b1000_0011]].concat();
     let sizes = vec![0, 3, 0, 0, 0, 1, 0, 0, 0x10, 0, 0, 0x40, 0, 0];
     assert_eq!(
         nbd.option(INFO, &export(&id)).await,
-        [(3, told), (3, sizes), (ACK, vec![])]
+        [(3, reported), (3, sizes), (ACK, vec![])]
     );
     for (option, queries, found) in [
         (LIST_CONTEXTS, &[][..], 1),
@@ -91,8 +91,8 @@ async fn options_describe_an_export_and_old_clients_get_simple_replies() {
     for (flags, padding) in [(0, 124), (3, 0)] {
         let mut old = connect(&edge).await.handshake(flags).await;
         old.send_option(EXPORT_NAME, id.as_bytes()).await;
-        let told = [&size[..], &[0b101, 0b11], &vec![0; padding]].concat();
-        assert_eq!(old.take(told.len()).await, told);
+        let reported = [&size[..], &[0b101, 0b11], &vec![0; padding]].concat();
+        assert_eq!(old.take(reported.len()).await, reported);
         assert_eq!(
             old.send_command(READ, DONT_FRAGMENT, 0, 1).await,
             [ReplyPart::End(EINVAL)]
@@ -203,10 +203,12 @@ async fn clients_that_say_or_take_nothing_lose_their_slots() {
         .set("edge.nbd_limits.handshake_timeout", "3s")
         .set("limits.slow_client_timeout", "1s");
     let edge = edge.start().await;
-    let mut deaf = connect(&edge).await.open(&id).await;
+    let mut stalled_client = connect(&edge).await.open(&id).await;
     let mute = connect(&edge).await.handshake(3).await;
     assert_eq!(connect(&edge).await.wait_for_close().await, 0);
-    deaf.send(&request(READ, 0, 0, MIB).repeat(1000)).await;
+    stalled_client
+        .send(&request(READ, 0, 0, MIB).repeat(1000))
+        .await;
     assert_eq!(mute.wait_for_close().await, 0);
     eventually("both are gone", async || {
         (edge.metric("nbd_connections").await == 0.0).then_some(())
@@ -219,19 +221,19 @@ async fn clients_that_say_or_take_nothing_lose_their_slots() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_that_waits_for_the_link_keeps_no_other_waiting_and_fails_alone() {
     let ((origin, id), data) = (upstream().await, data());
-    let line = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
-    let edge = edge_setup(&line.url(), &[])
+    let proxy = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
+    let edge = edge_setup(&proxy.url(), &[])
         .set("edge.health_interval", "100ms")
         .set("edge.health_timeout", "1s")
         .set("edge.link.patience", "1s");
     let edge = edge.start().await;
     let mut nbd = connect(&edge).await.open(&id).await;
     nbd.read(4 * MIB, 9).await.unwrap();
-    line.fail_after(Fault::Stall, 0);
+    proxy.fail_after(Fault::Stall, 0);
     nbd.send(&request(READ, 0, 0, 9)).await;
     assert!(nbd.read(4 * MIB, 9).await.unwrap() == data[4 * MIB..][..9]);
     assert_eq!(nbd.reply().await, (0, vec![ReplyPart::End(EIO)]));
-    line.end_outage();
+    proxy.end_outage();
     for attempt in 0.. {
         match nbd.read(0, 9).await {
             Ok(bytes) => return assert!(bytes == data[..9]),

@@ -19,13 +19,13 @@ async fn request_download(path: &Path, id: &str) -> UnixStream {
 }
 
 async fn can_download(path: &Path, id: &str) -> bool {
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     request_download(path, id)
         .await
-        .read_to_end(&mut answer)
+        .read_to_end(&mut response)
         .await
         .unwrap();
-    answer.starts_with(b"HTTP/1.1 200") && answer.ends_with(&data())
+    response.starts_with(b"HTTP/1.1 200") && response.ends_with(&data())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -71,12 +71,12 @@ async fn a_client_of_the_socket_that_takes_nothing_is_cut() {
         .set("edge.socket", path.to_str().unwrap())
         .start()
         .await;
-    let mut deaf = request_download(&path, &id).await;
+    let mut stalled_client = request_download(&path, &id).await;
     eventually("it is cut", async || {
         (edge.metric("http_failed_connections_total").await > 0.0).then_some(())
     })
     .await;
-    let mut answer = Vec::new();
-    deaf.read_to_end(&mut answer).await.unwrap();
-    assert!(answer.starts_with(b"HTTP/1.1 200") && answer.len() < data().len());
+    let mut response = Vec::new();
+    stalled_client.read_to_end(&mut response).await.unwrap();
+    assert!(response.starts_with(b"HTTP/1.1 200") && response.len() < data().len());
 }

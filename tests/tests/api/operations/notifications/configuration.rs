@@ -9,10 +9,10 @@ use super::{
     with_webhooks,
 };
 
-async fn run_on_file(words: &[&str], text: &str) -> Output {
+async fn run_on_file(args: &[&str], text: &str) -> Output {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("input.conf"), text).unwrap();
-    glimpse(folder.path(), &[words, &["input.conf"]].concat(), &[]).await
+    glimpse(folder.path(), &[args, &["input.conf"]].concat(), &[]).await
 }
 
 #[tokio::test]

@@ -32,13 +32,13 @@ fn make(script: &str, disk: &[u8]) -> Bytes {
 
 async fn assert_accepted(
     client: &Client,
-    way: IngestPath,
+    method: IngestPath,
     format: &str,
     data: Bytes,
     script: &str,
 ) {
-    let (id, status, message) = way.send(client, format, data).await;
-    assert_eq!(status, "active", "{script} by {way:?}: {message}");
+    let (id, status, message) = method.send(client, format, data).await;
+    assert_eq!(status, "active", "{script} by {method:?}: {message}");
     client.remove(&id).await.expect(204);
 }
 
@@ -60,16 +60,17 @@ async fn assert_cuts_are_refused(format: &str, script: &str, padding: usize) {
     let plain = start(|setup| setup).await;
     let expanding = start(|setup| setup.set("import.plugins", vec!["image_decompression"])).await;
     let converting = start(|setup| setup.set("import.plugins", vec!["image_conversion"])).await;
-    let mut ways = Vec::from(INGEST_PATHS.map(|way| (plain.client(), way, false)));
-    ways.push((expanding.client(), IngestPath::Staged, true));
+    let mut methods = Vec::from(INGEST_PATHS.map(|method| (plain.client(), method, false)));
+    methods.push((expanding.client(), IngestPath::Staged, true));
     if format != "ploop" {
-        ways.push((converting.client(), IngestPath::Staged, false));
+        methods.push((converting.client(), IngestPath::Staged, false));
     }
     let file = &file;
     let lengths = &lengths;
     join_all(
-        ways.into_iter()
-            .map(|(client, way, is_compressed)| async move {
+        methods
+            .into_iter()
+            .map(|(client, method, is_compressed)| async move {
                 let pack = |data: Bytes| {
                     if is_compressed {
                         Bytes::from(gzip(&data))
@@ -77,11 +78,12 @@ async fn assert_cuts_are_refused(format: &str, script: &str, padding: usize) {
                         data
                     }
                 };
-                assert_accepted(&client, way, format, pack(file.clone()), script).await;
+                assert_accepted(&client, method, format, pack(file.clone()), script).await;
                 for &length in lengths {
-                    let (_, status, message) =
-                        way.send(&client, format, pack(file.slice(..length))).await;
-                    let what = format!("{script}, cut at {length}, by {way:?}: {message}");
+                    let (_, status, message) = method
+                        .send(&client, format, pack(file.slice(..length)))
+                        .await;
+                    let what = format!("{script}, cut at {length}, by {method:?}: {message}");
                     assert_eq!(status, "queued", "{what}");
                     // These two cuts remove what identifies the format.
                     let is_unrecognizable =

@@ -48,13 +48,13 @@ async fn gzip_and_zip_of_one_file_are_expanded_and_all_else_is_left() {
     std::fs::write(folder.join("more.img"), &data).unwrap();
     let zip = |files: &[&str], args: &[&str]| {
         let name = format!("{}{}.zip", files.len(), args.join(""));
-        let made = Command::new("zip")
+        let created = Command::new("zip")
             .args(["-q", &name])
             .args(args)
             .args(files)
             .current_dir(&folder)
             .status();
-        assert!(made.unwrap().success());
+        assert!(created.unwrap().success());
         std::fs::read(folder.join(name)).unwrap()
     };
     let streamed = pipe_through("zip", &["-q", "-", "-"], &data);
@@ -114,13 +114,13 @@ async fn images_are_converted_and_told_so() {
     let folder = node.folder().to_owned();
     std::fs::write(folder.join("disk.raw"), &raw).unwrap();
     let to = |format: &str, more: &[&str]| {
-        let made = Command::new("qemu-img")
+        let created = Command::new("qemu-img")
             .args(["convert", "-f", "raw", "-O", format])
             .args(more)
             .args(["disk.raw", "disk.out"])
             .current_dir(&folder)
             .status();
-        assert!(made.unwrap().success());
+        assert!(created.unwrap().success());
         std::fs::read(folder.join("disk.out")).unwrap()
     };
     for (format, data) in [
@@ -171,7 +171,7 @@ async fn hostile_images_are_not_converted() {
             [samples::qcow2(1 << 30), vec![0xff; MIB]].concat(),
         ),
     ] {
-        let began = std::time::Instant::now();
+        let started_at = std::time::Instant::now();
         let (task, image) = stage_and_import(&client, json!({"disk_format": format}), data).await;
         if name == "garbage behind a header" && task["status"] == "success" {
             continue;
@@ -181,7 +181,7 @@ async fn hostile_images_are_not_converted() {
             (&json!("failure"), &json!("queued")),
             "{name}: {task}"
         );
-        assert!(began.elapsed().as_secs() < 60, "{name}");
+        assert!(started_at.elapsed().as_secs() < 60, "{name}");
         assert_nothing_staged(&node).await;
     }
 }
@@ -214,13 +214,13 @@ async fn disks_are_expanded_as_distributions_publish_them() {
         "zip -qr - dist",
     ] {
         let mut shell = Command::new("sh");
-        let made = shell
+        let created = shell
             .args(["-ec", script])
             .current_dir(&folder)
             .output()
             .unwrap();
-        assert!(made.status.success(), "{script}");
-        let (task, image) = stage_and_import(&client, json!({}), made.stdout).await;
+        assert!(created.status.success(), "{script}");
+        let (task, image) = stage_and_import(&client, json!({}), created.stdout).await;
         assert_eq!(image["checksum"], json!(md5_hex(&data)), "{script}: {task}");
     }
 }

@@ -126,7 +126,7 @@ async fn data_that_stays_compressed_fails_with_its_reason() {
     let node = allowing_loopback().start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let packed = gzip(&random_bytes(100_000, 1));
-    for (answer, reason) in [
+    for (response, reason) in [
         (complete_response("", &packed), "import.plugins"),
         (
             complete_response("Content-Encoding: br\r\n", b"data"),
@@ -137,7 +137,7 @@ async fn data_that_stays_compressed_fails_with_its_reason() {
             "damaged",
         ),
     ] {
-        let server = ScriptedServer::start(vec![answer]).await;
+        let server = ScriptedServer::start(vec![response]).await;
         let (task, _) = import_from(&client, json!({}), &server.url()).await;
         assert_eq!(task["status"], "failure", "{reason}");
         assert!(task["message"].as_str().unwrap().contains(reason), "{task}");
@@ -213,10 +213,10 @@ async fn retry_after_is_waited_for_in_seconds_and_by_date() {
         response(503, by_date, b"", 0),
         complete_response("", b"disk"),
     ];
-    let (server, began) = (ScriptedServer::start(responses).await, Instant::now());
+    let (server, started_at) = (ScriptedServer::start(responses).await, Instant::now());
     let (task, data) = import_from(&client, json!({}), &server.url()).await;
     assert_eq!(data, b"disk", "{task}");
-    assert!(began.elapsed() >= Duration::from_secs(2));
+    assert!(started_at.elapsed() >= Duration::from_secs(2));
 }
 
 #[tokio::test]
@@ -229,10 +229,10 @@ async fn a_long_retry_after_is_cut_to_the_limit_for_imports() {
     let client = node.client_of(&Persona::member("alpha"));
     let busy = response(429, "Retry-After: 3600\r\n", b"", 0);
     let server = ScriptedServer::start(vec![busy, complete_response("", b"disk")]).await;
-    let began = Instant::now();
+    let started_at = Instant::now();
     let (task, data) = import_from(&client, json!({}), &server.url()).await;
     assert_eq!(data, b"disk", "{task}");
-    assert!(began.elapsed() >= Duration::from_secs(1));
+    assert!(started_at.elapsed() >= Duration::from_secs(1));
 }
 
 #[tokio::test]
