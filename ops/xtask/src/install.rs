@@ -9,7 +9,12 @@ use crate::{
 };
 
 /// API tests that the installed binary must pass.
-const TESTS: &[&str] = &["allocator::", "upload::", "download::"];
+const TESTS: &[&str] = &[
+    "allocator::",
+    "transfer::upload::",
+    "transfer::download::",
+    "transfer::web_download::",
+];
 
 pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     let root = &workspace.root;
