@@ -209,7 +209,7 @@ async fn database_snapshot_restores_as_replicated_registry(database: Database) {
 async fn the_data_directory_of_another_registry_is_refused() {
     let (mut on_database, _first) = migrate_and_start(Database::sqlite()).await;
     let (mut replicated, second) = (Node::start().await, Database::sqlite().migrated());
-    for (node, args) in [
+    for (node, message) in [
         (&mut on_database, "another database"),
         (&mut replicated, "a replicated registry"),
     ] {
@@ -218,7 +218,7 @@ async fn the_data_directory_of_another_registry_is_refused() {
         node.configure("registry.url", second.url());
         node.spawn();
         assert_eq!(node.wait_for_exit().await.code(), Some(1));
-        node.wait_for_log(args).await;
+        node.wait_for_log(message).await;
     }
 }
 

@@ -513,7 +513,7 @@ async fn the_cause_of_a_refusal_is_in_the_log_when_it_is_asked_for() {
         .create_queued(json!({"visibility": "community"}))
         .await;
     let other = node.client_of(&Persona::member("beta"));
-    for (client, name, status, args) in [
+    for (client, name, status, fragments) in [
         (node.client(), "req-nobody", 401, ["not confirmed", ""]),
         (other, "req-other", 403, ["beta", "delete_image"]),
     ] {
@@ -525,7 +525,7 @@ async fn the_cause_of_a_refusal_is_in_the_log_when_it_is_asked_for() {
             let log = node.log();
             let mut lines = log.lines().filter(|line| line.contains("DEBUG"));
             lines
-                .any(|line| line.contains(name) && args.iter().all(|word| line.contains(word)))
+                .any(|line| line.contains(name) && fragments.iter().all(|word| line.contains(word)))
                 .then_some(())
         })
         .await;
@@ -568,12 +568,12 @@ async fn what_keeps_a_node_from_starting_is_also_a_line_of_its_log() {
 async fn start_up_says_where_it_listens_where_data_lives_and_what_is_insecure() {
     let node = Node::start().await;
     // A separate thread writes the log and may lag behind.
-    let line = async |args: &[&str]| {
-        eventually(&args.join(", "), async || {
+    let line = async |fragments: &[&str]| {
+        eventually(&fragments.join(", "), async || {
             let log = node.log();
             let mut lines = log.lines();
             lines
-                .any(|line| args.iter().all(|word| line.contains(word)))
+                .any(|line| fragments.iter().all(|word| line.contains(word)))
                 .then_some(())
         })
         .await;

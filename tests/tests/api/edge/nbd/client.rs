@@ -106,8 +106,8 @@ impl NbdClient {
         let wanted = contexts(name, &["base:allocation"]);
         assert_eq!(nbd.final_reply_type(SET_CONTEXTS, &wanted).await, ACK);
         let replies = nbd.option(GO, &export(name)).await;
-        let (verdict, args) = replies.last().unwrap();
-        assert_eq!(*verdict, ACK, "{}", String::from_utf8_lossy(args));
+        let (verdict, message) = replies.last().unwrap();
+        assert_eq!(*verdict, ACK, "{}", String::from_utf8_lossy(message));
         nbd
     }
 
