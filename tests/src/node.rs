@@ -81,10 +81,17 @@ impl Node {
     }
 
     /// Runs `glimpse` with the given arguments and this node's configuration.
-    pub async fn command(&self, words: &[&str]) -> Output {
+    pub async fn command(&self, args: &[&str]) -> Output {
         self.write_config_file();
         let config = ["--config", "glimpse.toml"];
-        glimpse(self.folder(), &[words, &config].concat(), &[]).await
+        glimpse(self.folder(), &[args, &config].concat(), &[]).await
+    }
+
+    /// Runs a [`Node::command`] that must succeed, and returns its standard output.
+    pub async fn command_ok(&self, args: &[&str]) -> String {
+        let output = self.command(args).await;
+        assert_eq!(output.code, Some(0), "{args:?}: {output:?}");
+        output.stdout
     }
 
     /// Changes a key of the first store for the next start.
@@ -109,7 +116,7 @@ impl Node {
                 panic!("the node ended at start with {status}:\n{}", self.log());
             }
             let ready = admin.call("GET", "/ready").try_send().await;
-            if ready.is_ok_and(|answer| answer.status == status) {
+            if ready.is_ok_and(|response| response.status == status) {
                 return;
             }
             assert!(

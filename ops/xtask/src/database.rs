@@ -1,6 +1,8 @@
 //! Stages `database-mariadb` and `database-galera`: nodes on SQLite, MariaDB and Galera, also alongside Glance.
 
-use std::process::Command;
+use std::{path::PathBuf, process::Command};
+
+use anyhow::Result;
 
 use crate::{
     command,
@@ -29,30 +31,38 @@ const GALERA_AREAS: &[&str] = &["etag::", "members::", "tags::"];
 /// API tests that depend on the log, tables or data directory of the replicated backend. They are skipped on SQL
 /// backends.
 const REPLICATED_ONLY_TESTS: &[&str] = &[
-    "backup::a_new_cluster_",
-    "a_byte_flipped_in_the_tables",
-    "what_keeps_a_node_from_starting",
-    "a_lost_registry_is_refused",
+    "backup::a_new_cluster_begins_with_what_a_backup_has_and_takes_the_stores",
+    "backup::a_new_cluster_removes_nothing_that_was_written_after_its_backup",
+    "a_byte_flipped_in_the_tables_is_never_served_as_a_record",
+    "what_keeps_a_node_from_starting_is_also_a_line_of_its_log",
+    "a_lost_registry_is_refused_and_costs_no_data",
     // These tests join new nodes to a node that started standalone.
-    "a_node_that_began_alone_grows",
-    "what_a_node_had_alone_is_copied",
-    "what_a_node_has_from_the_time_when_it_was_alone",
+    "a_node_that_began_alone_grows_to_three_and_they_go_on_without_it",
+    "what_a_node_had_alone_is_copied_to_who_joins_and_is_not_drained_below_the_rule",
+    "what_a_node_has_from_the_time_when_it_was_alone_counts_as_its_own",
     // In a SQL database a location keeps its store's name, because Glance identifies the store by that name.
-    "a_store_under_another_name_is_told",
+    "a_store_under_another_name_is_told_and_loses_nothing",
 ];
 
 /// API tests that use names differing only in case. They are skipped on MySQL, whose keys treat such names as equal.
 const CASE_SENSITIVE_TESTS: &[&str] = &["tags_are_made_shown_renamed_and_removed_one_by_one"];
 
 /// Starts the given number of MariaDB servers. They run until the returned value is dropped.
-pub(crate) fn mariadb(workspace: &Workspace, servers: &str) -> Result<Servers, String> {
+pub(crate) fn mariadb(workspace: &Workspace, servers: &str) -> Result<Servers> {
     let settings = [("MARIADB_PORT", "10500"), ("MARIADB_NODES", servers)];
     Servers::start(workspace, &["tests/servers/mariadb.sh"], &settings)
 }
 
 fn root_gap() -> Option<Outcome> {
     let reason = "its servers and its full disk need root";
-    (!rustix::process::geteuid().is_root()).then(|| Outcome::gap("database", reason))
+    (!tools::is_root()).then(|| Outcome::gap("database", reason))
+}
+
+/// Builds the node, installs sqlite3 and Glance, and returns Glance's virtual environment.
+fn prepare_programs(workspace: &Workspace) -> Result<PathBuf> {
+    workspace.build()?;
+    tools::ensure_program("sqlite3", "sqlite3")?;
+    tools::glance_venv(workspace)
 }
 
 /// Returns a `cargo test` command that runs one test binary against `servers`.
@@ -71,7 +81,7 @@ fn api(
     servers: &Servers,
     backend: &str,
     areas: &[&str],
-) -> Result<(), String> {
+) -> Result<()> {
     let on_backend = || {
         let mut api = tests(workspace, servers, "api", "8");
         api.env("GLIMPSE_TEST_REGISTRY", backend);
@@ -90,18 +100,16 @@ fn api(
     }
 }
 
-fn conformance(workspace: &Workspace, servers: &Servers) -> Result<(), String> {
+fn conformance(workspace: &Workspace, servers: &Servers) -> Result<()> {
     let mut tests = tests(workspace, servers, "conformance", "3");
     command::run_tests(tests.arg("--ignored"), 3, &["mysql"])
 }
 
-pub(crate) fn mariadb_and_sqlite(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn mariadb_and_sqlite(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     if let Some(gap) = root_gap() {
         return Ok(gap);
     }
-    workspace.build()?;
-    tools::ensure_program("sqlite3", "sqlite3")?;
-    let reference = tools::glance_venv(workspace)?;
+    let reference = prepare_programs(workspace)?;
     let single = mariadb(workspace, "1")?;
     conformance(workspace, &single)?;
     let mut nodes = tests(workspace, &single, "database", "3");
@@ -129,21 +137,19 @@ pub(crate) fn mariadb_and_sqlite(workspace: &Workspace, budget: Budget) -> Resul
     Ok(Outcome::Passed)
 }
 
-pub(crate) fn galera(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn galera(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     if let Some(gap) = root_gap() {
         return Ok(gap);
     }
-    workspace.build()?;
-    tools::ensure_program("sqlite3", "sqlite3")?;
-    let reference = tools::glance_venv(workspace)?;
+    let reference = prepare_programs(workspace)?;
     let galera = mariadb(workspace, "3")?;
     conformance(workspace, &galera)?;
     let mut shared = tests(workspace, &galera, "database", "2");
     let names: &[&str] = budget.select((
         &[
             "nodes::",
-            "migration::all_comes_along",
-            "soft_deleted::the_database_of_before",
+            "migration::round_trip_migration_preserves_all_records",
+            "soft_deleted::export_to_original_database_duplicates_no_rows",
         ][..],
         &[
             "nodes::",

@@ -1,5 +1,7 @@
 //! Runs the cluster simulation (`node/workers/src/simulation`) with many seeds, and the thread interleaving tests of the cache.
 
+use anyhow::Result;
+
 use crate::{
     command, rust_tests,
     stage::{Budget, Outcome},
@@ -17,8 +19,8 @@ const REPAIR_BUDGET: ((u64, u64), (u64, u64)) = ((12, 500), (200, 10_000));
 /// disk of each node of an upload at each step.
 const DISK_LOSS_SEEDS: (u64, u64) = (105, 2_100);
 
-const CLUSTER_TEST: &str = "clusters_keep_their_promises";
-const REPAIR_TEST: &str = "every_divergence_is_healed";
+const CLUSTER_TEST: &str = "clusters_keep_their_promises_whatever_fails";
+const REPAIR_TEST: &str = "every_divergence_is_healed_in_time_and_nothing_healthy_is_deleted";
 const DISK_LOSS_TEST: &str = "no_acknowledged_image_is_lost_with_a_disk";
 
 /// Number of thread interleavings that each `shuttle` test explores: by default, and with `--full`.
@@ -26,7 +28,7 @@ const SCHEDULES: (&str, &str) = ("1000", "50000");
 
 /// Runs the interleaving tests and the cluster simulations. Then checks that the simulation finds every deliberately
 /// injected bug, and that the same seed reproduces the same run.
-pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     let mut schedules = workspace.cargo();
     schedules
         .args(["test", "--package", "glimpse-cache", "--lib"])
@@ -44,9 +46,13 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
         None,
     )?;
     let names = [
-        "every_planted_bug",
-        "the_same_seed_gives",
-        "acknowledging_after_one_copy",
+        "every_planted_bug_is_found",
+        "every_planted_bug_of_the_copies_is_found",
+        "every_planted_bug_of_the_workers_is_found",
+        "the_same_seed_gives_the_same_disk_loss",
+        "the_same_seed_gives_the_same_healing",
+        "the_same_seed_gives_the_same_run",
+        "acknowledging_after_one_copy_loses_an_image",
     ];
     let mut others = rust_tests::crates(workspace);
     others.arg("--").args(names);
@@ -66,7 +72,7 @@ pub(crate) fn clusters(
     seeds: u64,
     healing: bool,
     disk_loss: bool,
-) -> Result<(), String> {
+) -> Result<()> {
     let test = match (healing, disk_loss) {
         (true, _) => REPAIR_TEST,
         (false, true) => DISK_LOSS_TEST,
@@ -81,7 +87,7 @@ fn from_seeds(
     first: u64,
     seeds: u64,
     divergences: Option<u64>,
-) -> Result<(), String> {
+) -> Result<()> {
     let mut tests = rust_tests::crates(workspace);
     tests
         .args(["--", name, "--nocapture"])

@@ -11,34 +11,34 @@ use crate::{
 };
 
 on_both!(
-    all_comes_along_there_and_back_and_only_one_home_answers,
-    a_database_that_was_closed_can_be_opened_again_as_it_was,
-    of_two_imports_at_once_one_gets_the_registry,
-    a_backup_of_either_home_begins_either,
-    compare_names_what_differs_and_no_value,
-    compare_passes_over_no_row_wherever_its_pages_end,
-    compare_finds_every_image_without_a_row_wherever_its_pages_end,
-    rows_that_break_the_rules_stop_the_cut_over_until_they_are_accepted,
-    an_export_touches_no_database_that_has_another_registry,
+    round_trip_migration_preserves_all_records,
+    closed_database_can_be_reopened,
+    one_concurrent_import_wins,
+    backups_restore_across_backends,
+    compare_reports_differences_without_values,
+    compare_skips_no_row_at_page_boundaries,
+    compare_finds_missing_rows_at_page_boundaries,
+    invalid_rows_block_cutover_until_accepted,
+    export_rejects_database_of_another_registry,
 );
 
 const NAMESPACES: &str = "/v2/metadefs/namespaces";
 
 /// Runs a `glimpse registry` command that must succeed, and returns its JSON output.
-pub(crate) async fn registry(node: &Node, words: &[&str]) -> Value {
+pub(crate) async fn registry(node: &Node, args: &[&str]) -> Value {
     let output = node
-        .command(&[&["registry", "-o", "json"], words].concat())
+        .command(&[&["registry", "-o", "json"], args].concat())
         .await;
-    assert_eq!(output.code, Some(0), "{words:?}: {output:?}");
+    assert_eq!(output.code, Some(0), "{args:?}: {output:?}");
     serde_json::from_str(&output.stdout).unwrap_or_default()
 }
 
-/// Runs a `glimpse registry` command that must fail with `said` in its error message.
-async fn assert_command_fails(node: &Node, words: &[&str], said: &str) -> Output {
-    let output = node.command(&[&["registry"], words].concat()).await;
+/// Runs a `glimpse registry` command that must fail with `expected_text` in its error message.
+async fn assert_command_fails(node: &Node, args: &[&str], expected_text: &str) -> Output {
+    let output = node.command(&[&["registry"], args].concat()).await;
     assert!(
-        output.code == Some(1) && output.stderr.contains(said),
-        "{words:?}: {output:?}"
+        output.code == Some(1) && output.stderr.contains(expected_text),
+        "{args:?}: {output:?}"
     );
     output
 }
@@ -55,11 +55,11 @@ fn sharing_store_of(node: &Node) -> Setup {
     Setup::new().store("path", node.images().to_str().unwrap())
 }
 
-async fn assert_closed(node: &Node, said: &str) {
+async fn assert_closed(node: &Node, expected_text: &str) {
     node.client().create(json!({})).await.expect(503);
     node.client().list("").await.expect(503);
     let ready = node.admin().get("/ready").await.expect(503).text();
-    assert!(ready.contains(said), "{ready}");
+    assert!(ready.contains(expected_text), "{ready}");
 }
 
 /// Creates one record of every kind. Returns the IDs of an image with data and of a deleted image.
@@ -102,12 +102,12 @@ async fn readable_state(client: &Client) -> Vec<Value> {
     );
     let mut all = Vec::new();
     for path in paths {
-        let answer = client.get(&path).await;
-        assert!(matches!(answer.status, 200 | 403), "{}", answer.text());
-        let tag = answer
+        let response = client.get(&path).await;
+        assert!(matches!(response.status, 200 | 403), "{}", response.text());
+        let tag = response
             .header("etag")
-            .filter(|_| answer.json()["id"].is_string());
-        all.push(json!([answer.json(), tag]));
+            .filter(|_| response.json()["id"].is_string());
+        all.push(json!([response.json(), tag]));
     }
     all
 }
@@ -116,11 +116,11 @@ const CACHED: &str = "SELECT image_id, hits, size, node_reference_url FROM cache
 
 /// Asserts that the database is fenced, so that Glance's next write would fail.
 fn assert_fenced(database: &Database) {
-    let said = database.sql_error(&new_image(&id(9), "queued", "2020-01-01 00:00:00"));
-    assert!(said.contains("registry has moved"), "{said}");
+    let output = database.sql_error(&new_image(&id(9), "queued", "2020-01-01 00:00:00"));
+    assert!(output.contains("registry has moved"), "{output}");
 }
 
-async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Database) {
+async fn round_trip_migration_preserves_all_records(database: Database) {
     let (mut old, database) = migrate_and_start(database).await;
     let [kept, gone] = populate_registry(&old.client(), "A").await;
     database.sql(&format!(
@@ -234,7 +234,7 @@ async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Data
     assert_consistent(&new).await;
 }
 
-async fn a_database_that_was_closed_can_be_opened_again_as_it_was(database: Database) {
+async fn closed_database_can_be_reopened(database: Database) {
     let (old, database) = migrate_and_start(database).await;
     let kept = old.client().create_queued(json!({})).await;
     old.client().upload(&kept, "data").await.expect(204);
@@ -281,7 +281,7 @@ async fn a_database_that_was_closed_can_be_opened_again_as_it_was(database: Data
     readiness(&old, 200).await;
 }
 
-async fn of_two_imports_at_once_one_gets_the_registry(database: Database) {
+async fn one_concurrent_import_wins(database: Database) {
     let database = database.migrated();
     let (nodes, url) = (
         [Setup::new().prepare(), Setup::new().prepare()],
@@ -290,16 +290,16 @@ async fn of_two_imports_at_once_one_gets_the_registry(database: Database) {
     for node in &nodes {
         registry(node, &["import", "--from", &url]).await;
     }
-    let words = ["registry", "import", "--from", &url, "--cut-over"];
+    let args = ["registry", "import", "--from", &url, "--cut-over"];
 
-    let (one, other) = tokio::join!(nodes[0].command(&words), nodes[1].command(&words));
+    let (one, other) = tokio::join!(nodes[0].command(&args), nodes[1].command(&args));
 
     let mut codes = [one.code, other.code];
     codes.sort();
     assert_eq!(codes, [Some(0), Some(1)], "{one:?} {other:?}");
 }
 
-async fn a_backup_of_either_home_begins_either(database: Database) {
+async fn backups_restore_across_backends(database: Database) {
     let mut first = Node::start().await;
     let [kept, _] = populate_registry(&first.client(), "A").await;
     let (before, file) = (
@@ -349,7 +349,7 @@ async fn a_backup_of_either_home_begins_either(database: Database) {
     assert_consistent(&third).await;
 }
 
-async fn compare_names_what_differs_and_no_value(database: Database) {
+async fn compare_reports_differences_without_values(database: Database) {
     let (node, database) = migrate_and_start(database).await;
     let [kept, gone] = populate_registry(&node.client(), "A").await;
     registry(&node, &["backup", "before"]).await;
@@ -370,22 +370,22 @@ async fn compare_names_what_differs_and_no_value(database: Database) {
         let output = node
             .command(&["registry", "compare", "before", other])
             .await;
-        let said = &output.stdout;
+        let message = &output.stdout;
         assert!(
             expected
                 .iter()
-                .all(|line| said.lines().any(|it| it == line)),
+                .all(|line| message.lines().any(|it| it == line)),
             "{output:?}"
         );
         assert!(
-            said.ends_with(&format!("{count} differences\n")) && !said.contains("secret"),
+            message.ends_with(&format!("{count} differences\n")) && !message.contains("secret"),
             "{output:?}"
         );
         assert_eq!(output.code, Some(1));
     }
 }
 
-async fn compare_passes_over_no_row_wherever_its_pages_end(database: Database) {
+async fn compare_skips_no_row_at_page_boundaries(database: Database) {
     let database = database.migrated();
     let node = Setup::new()
         .with_database(&database)
@@ -412,14 +412,14 @@ async fn compare_passes_over_no_row_wherever_its_pages_end(database: Database) {
     database.sql(&new_image("\t", "queued", "2020-01-01 00:00:00"));
     expected.push(r#"images, id "\t""#.to_owned());
 
-    let said = node
+    let output = node
         .command(&["registry", "compare", "before", "this"])
         .await
         .stdout;
-    assert!(expected.iter().all(|it| said.contains(it)), "{said}");
+    assert!(expected.iter().all(|it| output.contains(it)), "{output}");
 }
 
-async fn rows_that_break_the_rules_stop_the_cut_over_until_they_are_accepted(database: Database) {
+async fn invalid_rows_block_cutover_until_accepted(database: Database) {
     let (mut node, url) = (Setup::new().prepare(), database.url());
     assert_command_fails(&node, &["import", "--from", &url], "the database").await;
     let database = database.migrated();
@@ -457,7 +457,7 @@ async fn rows_that_break_the_rules_stop_the_cut_over_until_they_are_accepted(dat
     assert_consistent(&node).await;
 }
 
-async fn an_export_touches_no_database_that_has_another_registry(database: Database) {
+async fn export_rejects_database_of_another_registry(database: Database) {
     let (node, (mut other, database)) = (Node::start().await, migrate_and_start(database).await);
     let (theirs, export) = (
         other.client().create_queued(json!({})).await,
@@ -516,7 +516,7 @@ async fn what_the_database_does_not_take_is_named_and_the_registry_goes_on() {
     assert_eq!(database.sql("SELECT COUNT(*) FROM images"), "3");
 }
 
-async fn compare_finds_every_image_without_a_row_wherever_its_pages_end(database: Database) {
+async fn compare_finds_missing_rows_at_page_boundaries(database: Database) {
     let database = database.migrated();
     let node = Setup::new()
         .with_database(&database)
@@ -537,10 +537,10 @@ async fn compare_finds_every_image_without_a_row_wherever_its_pages_end(database
     }
 
     let compared = node.command(&["registry", "compare", "before", "this"]);
-    let said = compared.await.stdout;
+    let output = compared.await.stdout;
     for (place, id) in ids.iter().enumerate() {
-        let reports = said.matches(&format!("image/{id}: only in")).count();
-        assert_eq!(reports, usize::from(removed.contains(&place)), "{said}");
+        let reports = output.matches(&format!("image/{id}: only in")).count();
+        assert_eq!(reports, usize::from(removed.contains(&place)), "{output}");
     }
 }
 
@@ -566,8 +566,8 @@ async fn an_import_takes_its_secrets_from_files_tells_its_progress_and_goes_on_w
         "INSERT INTO images (id, status, created_at, deleted, min_disk, min_ram, visibility) \
          SELECT UUID(), 'queued', '2024-01-01', 0, 0, 0, 'public' FROM seq_1_to_300",
     );
-    let line = SqlFaultProxy::start(database.ports()[0]).await;
-    let url = database.url_at(line.port).replace(":imagepass", "");
+    let proxy = SqlFaultProxy::start(database.ports()[0]).await;
+    let url = database.url_at(proxy.port).replace(":imagepass", "");
     let import = [
         "import",
         "--from",
@@ -580,14 +580,15 @@ async fn an_import_takes_its_secrets_from_files_tells_its_progress_and_goes_on_w
     let mut new = sharing_store_of(&old).set("registry.page", 1).prepare();
     assert_command_fails(&new, &import[..3], "--password-file").await;
     assert_command_fails(&new, &import[..5], "a different key").await;
-    let mut messages = line.messages();
-    let mut more_messages = || line.messages() - std::mem::replace(&mut messages, line.messages());
+    let mut messages = proxy.messages();
+    let mut more_messages =
+        || proxy.messages() - std::mem::replace(&mut messages, proxy.messages());
 
-    let words = [&["registry", "--config", "glimpse.toml"], &import[..]].concat();
+    let args = [&["registry", "--config", "glimpse.toml"], &import[..]].concat();
     database.sql("CREATE TRIGGER slowly AFTER DELETE ON glimpse_inbox FOR EACH ROW DO SLEEP(0.03)");
-    let mut killed = command(new.folder(), &words, &[]).spawn().unwrap();
-    let mut said = BufReader::new(killed.stderr.take().unwrap()).lines();
-    while !said
+    let mut killed = command(new.folder(), &args, &[]).spawn().unwrap();
+    let mut output = BufReader::new(killed.stderr.take().unwrap()).lines();
+    while !output
         .next_line()
         .await
         .unwrap()
@@ -608,7 +609,7 @@ async fn an_import_takes_its_secrets_from_files_tells_its_progress_and_goes_on_w
     assert!(
         before
             .lines()
-            .all(|it| after.lines().any(|line| line == it))
+            .all(|it| after.lines().any(|proxy| proxy == it))
     );
     assert!(rest < whole / 4, "{rest} after {whole}");
     new.restart().await;

@@ -6,7 +6,7 @@ use glimpse_tests::{Client, Node, Signal, TestCertificate, eventually, glimpse};
 use serde_json::{Value, json};
 
 use super::{MIB, UpstreamNode, chunks_fetched, owner, status};
-use crate::integrity::flip;
+use crate::storage::integrity::flip;
 
 /// Runs a command with the edge's configuration and `-o json`, checks its exit code and returns its report.
 async fn report(edge: &Node, command: &str, code: i32) -> Value {
@@ -177,8 +177,8 @@ async fn commands_for_nodes_say_that_this_is_an_edge_and_what_to_use() {
         "worker pause reaper -c node.toml",
         "cluster snapshot save saved -c node.toml",
     ] {
-        let words = Vec::from_iter(line.split(' '));
-        let output = glimpse(edge.folder(), &words, &[]).await;
+        let args = Vec::from_iter(line.split(' '));
+        let output = glimpse(edge.folder(), &args, &[]).await;
         assert_ne!(output.code, Some(0), "{line}: {output:?}");
         for expected in ["this is an edge", "glimpse edge"] {
             assert!(output.stderr.contains(expected), "{line}: {output:?}");

@@ -1,0 +1,123 @@
+//! Tests for `glimpse doctor`.
+
+use glimpse_tests::{Node, Setup, eventually};
+use serde_json::{Value, json};
+
+async fn doctor(node: &Node) -> (Option<i32>, Value) {
+    let output = node.command(&["doctor", "-o", "json"]).await;
+    (output.code, serde_json::from_str(&output.stdout).unwrap())
+}
+
+#[tokio::test]
+async fn a_sound_node_is_well_whatever_the_advice_and_one_that_is_gone_is_not() {
+    let mut node = Node::start().await;
+    node.client().create_active(json!({}), "data").await;
+    let (code, reported) = doctor(&node).await;
+    assert_eq!(
+        (code, &reported["well"]),
+        (Some(0), &json!(true)),
+        "{reported}"
+    );
+    assert_ne!(
+        reported["checks"]["configuration"]["found"], 0,
+        "{reported}"
+    );
+
+    let wrong = node.command(&["doctor", "teeth"]).await;
+    assert!(
+        wrong.code == Some(2) && wrong.stderr.contains("workers"),
+        "{}",
+        wrong.stderr
+    );
+    let page = node.admin().with_header("origin", "https://example.org");
+    page.call("POST", "/doctor/node").send().await.expect(403);
+    node.kill();
+    assert_eq!(node.command(&["doctor"]).await.code, Some(1));
+}
+
+#[tokio::test]
+async fn what_is_held_up_or_was_given_up_is_told_with_its_remedy() {
+    let node = Setup::new().set("cache.prefetch_attempts", 1).start().await;
+    let id = node.client().create_active(json!({}), "data").await;
+    std::fs::remove_file(&node.stored_files()[0]).unwrap();
+    let pin = node.client().call("PUT", &format!("/v2/cache/pins/{id}"));
+    pin.send().await.expect(202);
+    node.command(&["worker", "pause", "importer"]).await;
+    node.command(&["worker", "set", "cleaner", "dry_run=true"])
+        .await;
+    eventually("the fetch is given up", async || {
+        (doctor(&node).await.1["checks"]["cache"]["found"] == 1).then_some(())
+    })
+    .await;
+    let output = node.command(&["doctor", "workers", "cache"]).await;
+    assert_eq!(output.code, Some(1));
+    for expected_text in [
+        "workers: 2 problems",
+        "glimpse worker resume importer",
+        "glimpse worker set cleaner dry_run=",
+        &format!("image {id}  was not fetched"),
+    ] {
+        assert!(
+            output.stdout.contains(expected_text),
+            "{expected_text}: {}",
+            output.stdout
+        );
+    }
+    assert!(
+        !output.stdout.contains("configuration"),
+        "{}",
+        output.stdout
+    );
+}
+
+#[tokio::test]
+async fn a_copy_that_the_audit_has_found_rotten_is_wrong_until_it_is_found_sound() {
+    let node = Setup::new()
+        .set("workers.store_auditor.second_look", "50ms")
+        .set("workers.store_auditor.checkpoint_interval", "100ms")
+        .start()
+        .await;
+    let id = node.client().create_active(json!({}), "data").await;
+    // Pause the replicator, which could otherwise repair the copy from the cache.
+    node.command(&["worker", "pause", "replicator"]).await;
+    let file = &node.stored_files()[0];
+    for (data, code) in [("date", 1), ("data", 0)] {
+        std::fs::write(file, data).unwrap();
+        node.audit().await;
+        let output = node.command(&["doctor", "audit"]).await;
+        let seen = (output.code, output.stdout.contains(&id));
+        assert_eq!(seen, (Some(code), code == 1), "{}", output.stdout);
+    }
+}
+
+#[tokio::test]
+async fn a_store_that_is_away_and_a_worker_that_fails_are_wrong() {
+    let away = toml::toml! {
+        name = "bucket"
+        type = "s3"
+        retries = 0
+        s3 = { endpoint = "http://127.0.0.1:1", bucket = "b", access_key = "a", secret_key = "s" }
+    };
+    let setup = Setup::new()
+        .with_store(away)
+        .set("cache.prefetch_attempts", 1000);
+    let node = setup.start().await;
+    let id = node.client().create_active(json!({}), "data").await;
+    std::fs::remove_file(&node.stored_files()[0]).unwrap();
+    let queue = node.client().call("PUT", &format!("/v2/cache/{id}"));
+    queue.send().await.expect(202);
+    eventually("both are told", async || {
+        let output = node.command(&["doctor", "node", "workers"]).await;
+        let expected_text = [
+            "node: 1 problem",
+            "store \"bucket\"",
+            "worker prefetcher",
+            "times in a row",
+        ];
+        expected_text
+            .iter()
+            .all(|expected_text| output.stdout.contains(expected_text))
+            .then_some(())
+    })
+    .await;
+}

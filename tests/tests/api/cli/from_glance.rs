@@ -1,0 +1,471 @@
+//! Tests for `glimpse config from-glance`, from realistic Glance configuration files through to a running node.
+
+use std::{os::unix::fs::PermissionsExt as _, path::Path};
+
+use glimpse_tests::{Output, Setup, glimpse};
+use serde_json::json;
+use toml::Table;
+
+/// Writes the files into `folder`, converts them, and saves the result there as `glimpse.toml`.
+async fn convert(folder: &Path, files: &[(&str, &str)], environment: &[(&str, &str)]) -> Output {
+    let mut args = vec!["config", "from-glance"];
+    for (name, text) in files {
+        std::fs::write(folder.join(name), text).unwrap();
+        args.push(name);
+    }
+    let output = glimpse(folder, &args, environment).await;
+    std::fs::write(folder.join("glimpse.toml"), &output.stdout).unwrap();
+    output
+}
+
+/// Runs `glimpse check` on the converted configuration.
+async fn check(folder: &Path) -> Output {
+    glimpse(folder, &["check", "-c", "glimpse.toml"], &[]).await
+}
+
+const SMALL: &str = "[DEFAULT]\nbind_host = 127.0.0.1\nbind_port = 9999\nimage_tag_quota = 7\n\
+    [glance_store]\nstores = file\nfilesystem_store_datadir = /srv/images\n";
+
+#[tokio::test]
+async fn a_small_file_is_carried_whole_and_passes_the_check() {
+    let folder = tempfile::tempdir().unwrap();
+    let output = convert(folder.path(), &[("glance-api.conf", SMALL)], &[]).await;
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
+    assert_eq!(output.stderr, "");
+    let table: Table = output.stdout.parse().unwrap();
+    assert_eq!(table["api"]["listen"].as_str(), Some("127.0.0.1:9999"));
+    assert_eq!(table["limits"]["image_tag_quota"].as_integer(), Some(7));
+    assert_eq!(table["stores"][0]["path"].as_str(), Some("/srv/images"));
+    assert_eq!(table["auth"]["mode"].as_str(), Some("none"));
+    let checked = check(folder.path()).await;
+    assert_eq!(checked.code, Some(0), "{}", checked.stdout);
+}
+
+#[tokio::test]
+async fn glance_api_conf_has_the_last_word_and_the_environment_after_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let other = "[DEFAULT]\nbind_port = 1\nimage_member_quota = 5\n";
+    let files = [
+        ("glance-api.conf", SMALL),
+        ("glance-image-import.conf", other),
+    ];
+    let output = convert(folder.path(), &files, &[]).await;
+    let table: Table = output.stdout.parse().unwrap();
+    assert_eq!(table["api"]["listen"].as_str(), Some("127.0.0.1:9999"));
+    assert_eq!(table["limits"]["image_member_quota"].as_integer(), Some(5));
+    let environment = [("OS_DEFAULT__BIND_PORT", "8888")];
+    let output = convert(folder.path(), &files, &environment).await;
+    let table: Table = output.stdout.parse().unwrap();
+    assert_eq!(table["api"]["listen"].as_str(), Some("127.0.0.1:8888"));
+    assert!(
+        output.stderr.contains("OS_DEFAULT__BIND_PORT"),
+        "{}",
+        output.stderr
+    );
+}
+
+#[tokio::test]
+async fn definitions_of_properties_beside_the_file_are_carried() {
+    let folder = tempfile::tempdir().unwrap();
+    let definitions = r#"{"os_distro": {"type": "string", "description": "Distribution"}}"#;
+    std::fs::write(folder.path().join("schema-image.json"), definitions).unwrap();
+    let output = convert(folder.path(), &[("glance-api.conf", SMALL)], &[]).await;
+    let table: Table = output.stdout.parse().unwrap();
+    let path = table["image_format"]["schema_file"].as_str().unwrap();
+    assert!(path.ends_with("/schema-image.json"), "{path}");
+    assert_eq!(check(folder.path()).await.code, Some(0));
+}
+
+#[tokio::test]
+async fn what_changes_behaviour_ends_with_3_and_no_secret_is_told() {
+    let folder = tempfile::tempdir().unwrap();
+    let text = format!(
+        "{SMALL}[DEFAULT]\nca_file = /ca.pem\nmetadata_encryption_key = hunter2hunter2xx\n\
+         workers = 8\n[paste_deploy]\nflavor = keystone\n[keystone_authtoken]\n\
+         auth_url = http://127.0.0.1:5000\npassword = hunter2\nuser_domain_id = default\n\
+         [database]\nconnection = mysql+pymysql://glance:hunter2@db/glance\n"
+    );
+    let output = convert(folder.path(), &[("glance-api.conf", &text)], &[]).await;
+    assert_eq!(output.code, Some(3), "{}", output.stderr);
+    assert!(!output.stderr.contains("hunter2"), "{}", output.stderr);
+    for (what, option) in [
+        ("lost", "[DEFAULT] ca_file"),
+        ("lost", "[DEFAULT] metadata_encryption_key"),
+        ("lost", "[database] connection"),
+        ("dropped", "[DEFAULT] workers"),
+    ] {
+        let line = format!("glimpse: {what:<8} {option}: ");
+        assert!(output.stderr.contains(&line), "{line}: {}", output.stderr);
+    }
+    let table: Table = output.stdout.parse().unwrap();
+    assert_eq!(table["auth"]["mode"].as_str(), Some("keystone"));
+    let keystone = &table["auth"]["keystone"];
+    assert_eq!(keystone["password"].as_str(), Some("hunter2"));
+    let checked = check(folder.path()).await;
+    assert_eq!(checked.code, Some(0), "{}", checked.stdout);
+}
+
+#[tokio::test]
+async fn json_output_has_the_configuration_and_the_report() {
+    let folder = tempfile::tempdir().unwrap();
+    let text = format!("{SMALL}[DEFAULT]\nca_file = /ca.pem\nworkers = 8\n");
+    let environment = [("OS_DEFAULT__BIND_PORT", "8888")];
+    let plain = convert(folder.path(), &[("glance-api.conf", &text)], &environment).await;
+    let args = ["config", "from-glance", "glance-api.conf", "-o", "json"];
+    let output = glimpse(folder.path(), &args, &environment).await;
+    assert_eq!((output.code, output.stderr.as_str()), (Some(3), ""));
+    let document: serde_json::Value = serde_json::from_str(&output.stdout).unwrap();
+    assert_eq!(document["configuration"], plain.stdout);
+    for (label, source) in [
+        ("lost", "[DEFAULT] ca_file"),
+        ("dropped", "[DEFAULT] workers"),
+        ("note", "[DEFAULT] bind_port"),
+    ] {
+        let entries = document[label].as_array().unwrap();
+        assert_eq!(entries.len(), 1, "{document}");
+        assert_eq!(entries[0]["source"], source);
+        let message = entries[0]["message"].as_str().unwrap();
+        let line = format!("glimpse: {label:<8} {source}: {message}\n");
+        assert!(plain.stderr.contains(&line), "{}", plain.stderr);
+    }
+}
+
+#[tokio::test]
+async fn what_cannot_be_read_ends_with_2() {
+    let folder = tempfile::tempdir().unwrap();
+    let output = convert(folder.path(), &[("glance-api.conf", "hunter2\n")], &[]).await;
+    assert_eq!((output.code, output.stdout.as_str()), (Some(2), ""));
+    assert!(
+        output.stderr.contains("glance-api.conf: line 1"),
+        "{}",
+        output.stderr
+    );
+    assert!(!output.stderr.contains("hunter2"), "{}", output.stderr);
+    let output = glimpse(folder.path(), &["config", "from-glance", "absent"], &[]).await;
+    assert_eq!(output.code, Some(2));
+    let output = glimpse(folder.path(), &["config", "from-glance"], &[]).await;
+    assert_eq!(output.code, Some(2));
+}
+
+#[tokio::test]
+async fn stores_on_servers_make_a_node_that_offers_them() {
+    let folder = tempfile::tempdir().unwrap();
+    let api = "[DEFAULT]\nbind_host = 127.0.0.1\nenabled_backends = a:rbd, b:s3, c:swift, d:swift\n\
+        [glance_store]\ndefault_backend = b\n[a]\nrbd_store_ceph_conf = /nonexistent\n\
+        [b]\ns3_store_host = 127.0.0.1:1\ns3_store_bucket = b\ns3_store_access_key = a\n\
+        s3_store_secret_key = s\n[c]\nswift_store_config_file = /elsewhere/swift.conf\n\
+        [d]\nswift_store_config_file = swift.conf\ndefault_swift_reference = ref2\n";
+    let swift = "[DEFAULT]\nauth_address = http://127.0.0.1:1/v3\n\
+        [ref1]\nuser = p:one\nkey = 1\n[ref2]\nuser = p:two\nkey = 2\n";
+    let files = [("glance-api.conf", api), ("swift.conf", swift)];
+    let output = convert(folder.path(), &files, &[]).await;
+    assert_eq!((output.code, output.stderr.as_str()), (Some(0), ""));
+    let table: Table = output.stdout.parse().unwrap();
+    assert_eq!(table["stores"][1]["default"].as_bool(), Some(true));
+    assert_eq!(table["stores"][3]["swift"]["user"].as_str(), Some("p:two"));
+    let node = Setup::from_toml(folder, &output.stdout).start().await;
+    let created = node.client().create(json!({})).await.expect(201);
+    assert_eq!(created.header("openstack-image-store-ids"), Some("a,b,c,d"));
+}
+
+/// Converts the configuration of a complete deployment, with several stores, Keystone, caching, import and a policy
+/// file.
+#[tokio::test]
+async fn the_file_of_a_deployment_makes_a_node_that_starts() {
+    let folder = tempfile::tempdir().unwrap();
+    let root = folder.path().display().to_string();
+    for store in ["store1", "store2", "staging", "tasks"] {
+        std::fs::create_dir(folder.path().join(store)).unwrap();
+    }
+    std::fs::write(folder.path().join("policy.yaml"), "{}").unwrap();
+    let text = format!(
+        "[DEFAULT]\nlog_file = {root}/app.log\nbind_host = 127.0.0.1\n\
+         enabled_backends = store1:file,store2:file,web:http\n\
+         enabled_import_methods = [glance-direct,web-download,copy-image,glance-download]\n\
+         show_multiple_locations = true\nshow_image_direct_url = true\n\
+         worker_self_reference_url = http://127.0.0.1:9292\npublic_endpoint = http://127.0.0.1:9292\n\
+         image_cache_dir = {root}/cache\nimage_cache_max_size = 67108864\ndo_secure_hash = true\n\
+         image_tag_quota = 128\nimage_member_quota = 128\n\
+         [database]\nconnection = sqlite:///{root}/glance.db\n\
+         [glance_store]\ndefault_backend = store1\n\
+         [store1]\nfilesystem_store_datadir = {root}/store1\nweight = 100\n\
+         [store2]\nfilesystem_store_datadir = {root}/store2\nweight = 50\n[web]\n\
+         [os_glance_staging_store]\nfilesystem_store_datadir = {root}/staging\n\
+         [os_glance_tasks_store]\nfilesystem_store_datadir = {root}/tasks\n\
+         [import_filtering_opts]\nallowed_hosts = [127.0.0.1]\nallowed_ports = []\n\
+         [wsgi]\npython_interpreter = /usr/bin/python3\ntask_pool_threads = 16\n\
+         [paste_deploy]\nflavor = keystone+cachemanagement\n\
+         [image_format]\ndisk_formats = ami,ari,aki,vhd,vhdx,vmdk,raw,qcow2,vdi,iso,ploop,gpt\n\
+         require_image_format_match = true\n\
+         [image_import_opts]\nimage_import_plugins = ['no_op']\n[image_conversion]\noutput_format = raw\n\
+         [oslo_policy]\npolicy_file = {root}/policy.yaml\nenforce_scope = true\nenforce_new_defaults = true\n\
+         [keystone_authtoken]\nwww_authenticate_uri = http://127.0.0.1:5000\n\
+         auth_url = http://127.0.0.1:5000\nauth_type = password\nusername = glance\npassword = secret\n\
+         project_name = service\nuser_domain_id = default\nproject_domain_id = default\n\
+         service_type = image\n[oslo_concurrency]\nlock_path = {root}/lock\n"
+    );
+    let output = convert(folder.path(), &[("glance-api.conf", &text)], &[]).await;
+    // The exit code is 3 because the images in Glance's database are not carried over.
+    assert_eq!(output.code, Some(3), "{}", output.stderr);
+    let checked = check(folder.path()).await;
+    assert_eq!(checked.code, Some(0), "{}{}", checked.stdout, output.stderr);
+    let table: Table = output.stdout.parse().unwrap();
+    assert_eq!(table["auth"]["mode"].as_str(), Some("keystone"));
+    assert_eq!(table["cache"]["legacy_api"].as_bool(), Some(true));
+    assert_eq!(table["stores"][0]["weight"].as_integer(), Some(100));
+    assert_eq!(table["stores"][1]["name"].as_str(), Some("store2"));
+    let formats = table["image_format"]["disk_formats"].as_array().unwrap();
+    assert_eq!(formats.last().unwrap().as_str(), Some("gpt"));
+    let node = Setup::from_toml(folder, &output.stdout).start().await;
+    let refused = node.client().get("/v2/images").await.expect(401);
+    let reported = refused.header("www-authenticate").unwrap();
+    assert_eq!(reported, "Keystone uri=\"http://127.0.0.1:5000\"");
+    node.client().get("/healthcheck").await.expect(200);
+}
+
+/// Writes the files, which may be in subdirectories, and runs the command with these arguments.
+async fn convert_with(
+    folder: &Path,
+    files: &[(&str, &str)],
+    arguments: &[&str],
+) -> (Table, Output) {
+    for (name, text) in files {
+        let path = folder.join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, text).unwrap();
+    }
+    let args = [&["config", "from-glance"][..], arguments].concat();
+    let output = glimpse(folder, &args, &[]).await;
+    (output.stdout.parse().unwrap(), output)
+}
+
+#[tokio::test]
+async fn drop_in_files_override_the_main_file_in_the_order_of_their_names() {
+    let folder = tempfile::tempdir().unwrap();
+    let files = [
+        ("glance-api.conf", SMALL),
+        (
+            "glance-image-import.conf",
+            "[DEFAULT]\nimage_tag_quota = 1\nimage_member_quota = 1",
+        ),
+        (
+            "glance-api.conf.d/10.conf",
+            "\u{feff}[DEFAULT]\r\nimage_tag_quota = 10\r\n",
+        ),
+        ("glance-api.conf.d/9.conf", "[DEFAULT]\nimage_tag_quota = 9"),
+        (
+            "glance-api.conf.d/99.conf.bak",
+            "[DEFAULT]\nimage_tag_quota = 99",
+        ),
+        ("site/site.conf", "[DEFAULT]\nimage_tag_quota = 5"),
+    ];
+    for (arguments, quota) in [
+        ("glance-api.conf", 9),
+        ("glance-api.conf.d/9.conf glance-api.conf", 9),
+        ("glance-api.conf glance-api.conf.d", 9),
+        ("glance-api.conf site/site.conf", 5),
+        ("glance-api.conf site", 5),
+        ("glance-api.conf site/site.conf glance-api.conf.d", 9),
+        ("glance-api.conf glance-api.conf.d site/site.conf", 5),
+    ] {
+        let args: Vec<&str> = arguments.split(' ').collect();
+        let (table, output) = convert_with(folder.path(), &files, &args).await;
+        assert_eq!(output.code, Some(0), "{}", output.stderr);
+        let limits = &table["limits"];
+        assert_eq!(
+            limits["image_tag_quota"].as_integer(),
+            Some(quota),
+            "{arguments}"
+        );
+        assert_eq!(limits["image_member_quota"].as_integer(), Some(1));
+        assert!(
+            output
+                .stderr
+                .contains("glance-image-import.conf: is read too")
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_policy_json_is_reported_until_an_option_names_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let files = [("glance-api.conf", SMALL), ("policy.json", "{}")];
+    let (table, output) = convert_with(folder.path(), &files, &["glance-api.conf"]).await;
+    assert!(
+        output.stderr.contains("lost     policy.json: "),
+        "{}",
+        output.stderr
+    );
+    assert!(table["auth"].get("policy_file").is_none());
+    let text = format!("{SMALL}[oslo_policy]\npolicy_file = policy.json\n");
+    let files = [("glance-api.conf", text.as_str())];
+    let (table, output) =
+        convert_with(folder.path(), &files, &["glance-api.conf", "policy.json"]).await;
+    assert_eq!((output.code, output.stderr.as_str()), (Some(0), ""));
+    assert!(
+        table["auth"]["policy_file"]
+            .as_str()
+            .unwrap()
+            .ends_with("/policy.json")
+    );
+}
+
+#[tokio::test]
+async fn the_database_and_its_key_are_carried_on_request() {
+    let folder = tempfile::tempdir().unwrap();
+    let url = "mysql+pymysql://glance:hunter2@127.0.0.1:1/glance?charset=utf8";
+    let text = format!(
+        "{SMALL}[DEFAULT]\nmetadata_encryption_key = hunter2hunter2xx\n[database]\nconnection = {url}\n"
+    );
+    let files = [("glance-api.conf", text.as_str())];
+    let (table, _) = convert_with(folder.path(), &files, &["glance-api.conf"]).await;
+    assert!(!table.contains_key("registry"));
+    assert_eq!(table["api"]["name_match"].as_str(), Some("mysql"));
+
+    let args = [
+        "glance-api.conf",
+        "--with-database",
+        "--encryption-key-file",
+        "key",
+    ];
+    let key = folder.path().join("key");
+    for _ in 0..2 {
+        let (table, output) = convert_with(folder.path(), &files, &args).await;
+        assert_eq!(output.code, Some(0), "{}", output.stderr);
+        assert!(!output.stderr.contains("hunter2"), "{}", output.stderr);
+        let registry = &table["registry"];
+        assert_eq!(registry["type"].as_str(), Some("mysql"));
+        assert_eq!(registry["url"].as_str(), Some(url));
+        let path = registry["encryption_key_file"].as_str().unwrap();
+        assert_eq!(std::fs::read_to_string(path).unwrap(), "hunter2hunter2xx\n");
+        assert_eq!(key.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    }
+
+    std::fs::write(&key, "another").unwrap();
+    let (_, output) = convert_with(folder.path(), &files, &args).await;
+    assert_eq!(output.code, Some(3), "{}", output.stderr);
+    assert_eq!(std::fs::read_to_string(&key).unwrap(), "another");
+}
+
+const PASTE: &str = "[composite:glance-api]\npaste.composite_factory = glance.api:root_app_factory\n\
+    /: api\n/healthcheck: health\n\
+    [composite:api]\npaste.composite_factory = glance.api:pipeline_factory\ndefault = FILTERS v2\n\
+    [app:v2]\npaste.app_factory = glance.api.v2.router:API.factory\n\
+    [app:health]\npaste.app_factory = oslo_middleware:Healthcheck.app_factory\n\
+    backends = disable_by_file\ndisable_by_file_path = /run/drain\n\
+    [filter:anyone]\npaste.filter_factory = glance.api.middleware.context:UnauthenticatedContextMiddleware.factory\n\
+    [filter:tokens]\npaste.filter_factory = keystonemiddleware.auth_token:filter_factory\n\
+    auth_url = http://127.0.0.1:1\npassword = a$b%%\n\
+    [filter:zip]\npaste.filter_factory = glance.api.middleware.gzip:GzipMiddleware.factory\n\
+    [filter:cors]\npaste.filter_factory = oslo_middleware.cors:filter_factory\n\
+    allowed_origin = https://a.example,\n  https://b.example\nmax_age = 60\n\
+    [filter:own]\npaste.filter_factory = site.cors:factory\n";
+
+async fn convert_pipeline(filters: &str) -> (Table, Output) {
+    let folder = tempfile::tempdir().unwrap();
+    let text = format!("{SMALL}[cors]\nallowed_origin = https://c.example\n");
+    let paste = PASTE.replace("FILTERS", filters);
+    let files = [
+        ("glance-api.conf", text.as_str()),
+        ("glance-api-paste.ini", paste.as_str()),
+    ];
+    convert_with(folder.path(), &files, &["glance-api.conf"]).await
+}
+
+#[tokio::test]
+async fn settings_in_the_paste_file_are_carried() {
+    let (table, output) = convert_pipeline("cors zip tokens").await;
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
+    let api = &table["api"];
+    assert_eq!(api["gzip"].as_bool(), Some(true));
+    assert_eq!(api["healthcheck_disable_file"].as_str(), Some("/run/drain"));
+    let origins = toml::Value::from(vec!["https://a.example", "https://b.example"]);
+    assert_eq!(api["cors"]["allowed_origin"], origins);
+    assert_eq!(api["cors"]["max_age"].as_str(), Some("60s"));
+    assert_eq!(table["auth"]["mode"].as_str(), Some("keystone"));
+    assert_eq!(table["auth"]["keystone"]["password"].as_str(), Some("a$b%"));
+}
+
+#[tokio::test]
+async fn filters_outside_the_pipeline_have_no_effect() {
+    let (table, output) = convert_pipeline("anyone").await;
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
+    assert!(table["api"].get("gzip").is_none() && table["api"].get("cors").is_none());
+    assert_eq!(table["auth"]["mode"].as_str(), Some("none"));
+    assert!(output.stderr.contains("dropped  [cors] allowed_origin"));
+}
+
+#[tokio::test]
+async fn a_pipeline_that_is_not_understood_is_named_and_requires_tokens() {
+    for (filters, named) in [
+        ("own anyone", "[filter:own]"),
+        ("absent anyone", "\"absent\""),
+        ("zip", "[paste_deploy] flavor"),
+    ] {
+        let (table, output) = convert_pipeline(filters).await;
+        assert_eq!(output.code, Some(3));
+        assert!(output.stderr.contains(named), "{}", output.stderr);
+        assert_eq!(table["auth"]["mode"].as_str(), Some("keystone"));
+    }
+}
+
+#[tokio::test]
+async fn a_password_survives_the_escaping_of_output() {
+    let folder = tempfile::tempdir().unwrap();
+    let password = "a\\\"\u{202e}b";
+    let text = format!(
+        "{SMALL}[paste_deploy]\nflavor = keystone\n[keystone_authtoken]\nauth_url = http://127.0.0.1:1\npassword = {password}\n"
+    );
+    let files = [("glance-api.conf", text.as_str())];
+    let (table, output) = convert_with(folder.path(), &files, &["glance-api.conf"]).await;
+    assert!(!output.stdout.contains('\u{202e}'));
+    assert_eq!(
+        table["auth"]["keystone"]["password"].as_str(),
+        Some(password)
+    );
+}
+
+#[tokio::test]
+async fn files_beside_a_drop_in_directory_are_found_or_reported() {
+    let folder = tempfile::tempdir().unwrap();
+    let text = format!("{SMALL}[DEFAULT]\nshow_image_direct_url = true\n");
+    let files = [
+        ("glance.conf.d/00.conf", text.as_str()),
+        ("glance.conf", ""),
+        (
+            "policy.yaml",
+            "get_image_location: role:admin\npublicize_image: ''",
+        ),
+        ("schema-image.json", "{}"),
+    ];
+    for argument in ["glance.conf.d", "glance.conf.d/00.conf"] {
+        let (table, output) = convert_with(folder.path(), &files, &[argument]).await;
+        assert!(table["auth"].get("policy_file").is_some());
+        assert!(table["image_format"].get("schema_file").is_some());
+        for note in [
+            "/glance.conf: is not read",
+            "/policy.yaml:1: Glimpse applies get_image_location",
+            "/policy.yaml:2: these rules allow every user, whatever the role: `publicize_image`.",
+        ] {
+            assert!(output.stderr.contains(note), "{}", output.stderr);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_database_url_is_carried_with_any_password_and_without_an_option_file() {
+    let folder = tempfile::tempdir().unwrap();
+    let text = format!(
+        "{SMALL}[database]\nconnection = mysql+pymysql://glance:12/hunter2?a#@127.0.0.1:1/glance\
+         ?read_default_file=/etc/my.cnf&charset=utf8&read_default_group=g\n"
+    );
+    let files = [("glance-api.conf", text.as_str())];
+    let args = ["--with-database", "glance-api.conf"];
+    let (table, output) = convert_with(folder.path(), &files, &args).await;
+    let url = "mysql+pymysql://glance:12%2Fhunter2%3Fa%23@127.0.0.1:1/glance?charset=utf8";
+    assert_eq!(table["registry"]["url"].as_str(), Some(url));
+    for name in ["read_default_file", "read_default_group"] {
+        assert!(output.stderr.contains(name), "{}", output.stderr);
+    }
+    assert!(!output.stderr.contains("hunter2"), "{}", output.stderr);
+}

@@ -1,0 +1,498 @@
+//! Tests for `glimpse replicate` between two nodes. `tests/replicate.rs` covers replication to and from Glance.
+
+use std::{fs, os::unix::fs::PermissionsExt as _, time::Duration};
+
+use glimpse_tests::{
+    Client, Fault, FaultProxy, Node, Setup, TestCertificate, command, eventually, free_port,
+    glimpse, random_bytes,
+    sites::{MixedImages, comparable_image, replicate},
+};
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+const MIB: usize = 1 << 20;
+
+fn url(node: &Node) -> String {
+    format!("http://{}", node.address())
+}
+
+async fn start_two_nodes() -> (Node, Node) {
+    tokio::join!(Node::start(), Node::start())
+}
+
+/// Returns an image's entry in a report, formatted as `result: detail`.
+fn report_entry(report: &Value, id: &str) -> String {
+    let mut lines = report["images"].as_array().unwrap().iter();
+    let line = lines
+        .find(|line| line["id"] == id)
+        .unwrap_or_else(|| panic!("no {id} in {report}"));
+    format!(
+        "{}: {}",
+        line["result"].as_str().unwrap(),
+        line["detail"].as_str().unwrap()
+    )
+}
+
+#[tokio::test]
+async fn mixed_images_arrive_equal_though_the_command_is_killed_and_a_second_run_moves_nothing() {
+    let (a, b) = start_two_nodes().await;
+    let images = MixedImages::create(&a.client(), 20).await;
+    images.copy_interrupted(&url(&a), b.address(), 5).await;
+    images.assert_replicated(&a.client(), &b.client()).await;
+    let size = replicate(&["size", &url(&b)], 0).await;
+    assert_eq!(size, json!({"images": 20, "bytes": images.bytes()}));
+}
+
+#[tokio::test]
+async fn only_chunks_that_the_target_lacks_cross_either_line() {
+    let (a, b) = start_two_nodes().await;
+    let base = random_bytes(3 * MIB, 0);
+    let data = |seed| [&base[..], &vec![0; MIB], &random_bytes(1000, seed)].concat();
+    let from = FaultProxy::start(a.address(), Fault::Cut, 0, 0).await;
+    let to = FaultProxy::start(b.address(), Fault::Cut, 0, 0).await;
+    // Within one run, images that share chunks wait for each other. A later run finds the chunks already at the
+    // target.
+    for seeds in [1..5, 5..6] {
+        let mut images = MixedImages(Vec::new());
+        for data in seeds.map(data) {
+            let id = a.client().create_active(json!({}), data.clone()).await;
+            images.0.push((id, Some(data.into())));
+        }
+        replicate(&["livecopy", &from.url(), &to.url()], 0).await;
+        images.assert_replicated(&a.client(), &b.client()).await;
+    }
+    for line in [from, to] {
+        assert_eq!(line.bytes_forwarded() / MIB as u64, 3);
+    }
+}
+
+#[tokio::test]
+async fn differences_are_told_and_a_dry_run_changes_nothing_and_the_next_run_ends_them() {
+    let (a, b) = start_two_nodes().await;
+    let (source, target, from, to) = (a.client(), b.client(), url(&a), url(&b));
+    let id = source.create_active(json!({"old": "1"}), "data").await;
+    source.share(&id, "leaves").await.expect(200);
+    replicate(&["livecopy", &from, &to], 0).await;
+    assert_eq!(comparable_image(&target, &id).await["members"], json!({}));
+    replicate(&["livecopy", &from, &to, "--members"], 0).await;
+    replicate(&["compare", &from, &to, "--members"], 0).await;
+
+    source
+        .patch(&id, json!([{"op": "remove", "path": "/old"}]))
+        .await
+        .expect(200);
+    source
+        .delete(&format!("/v2/images/{id}/members/leaves"))
+        .await
+        .expect(204);
+    source.post_action(&id, "deactivate").await.expect(204);
+    let new = source.create_active(json!({}), "new").await;
+    let extra = target.create_active(json!({}), "extra").await;
+    replicate(&["livecopy", &from, &to, "--members", "--dry-run"], 0).await;
+    let report = replicate(&["compare", &from, &to, "--members"], 1).await;
+    assert_eq!(
+        report_entry(&report, &id),
+        "differs: deactivate, set /old, members"
+    );
+    assert_eq!(report_entry(&report, &new), "missing: create, data");
+    assert_eq!(report_entry(&report, &extra), "extra: ");
+
+    let output = glimpse(
+        a.folder(),
+        &["replicate", "livecopy", &from, &to, "--members"],
+        &[],
+    )
+    .await;
+    assert!(
+        output.stdout.ends_with("1 copied, 1 updated, 3 B moved\n"),
+        "{output:?}"
+    );
+    assert_eq!(
+        comparable_image(&target, &id).await,
+        comparable_image(&source, &id).await
+    );
+    target.download(&extra).await.expect(200);
+}
+
+#[tokio::test]
+async fn filters_choose_images() {
+    let node = Node::start().await;
+    let (client, site) = (node.client(), url(&node));
+    let id = client
+        .create_active(json!({"owner": "p", "os_hidden": true}), "1")
+        .await;
+    client
+        .create_active(json!({"visibility": "community", "k": "v"}), "22")
+        .await;
+    client
+        .create_active(json!({"owner": "q", "k": "w"}), "4444")
+        .await;
+    for (args, bytes) in [
+        (&["--image", &id][..], 1),
+        (&["--project", "p", "--project", "q"], 5),
+        (&["--property", "k=v"], 2),
+        (&["--visibility", "shared", "--min-size", "2B"], 4),
+        (&["--max-size", "2B"], 3),
+        (&["--min-age", "1d"], 0),
+        (&["--max-age", "1d"], 7),
+    ] {
+        let reported = replicate(&[&["size", &site], args].concat(), 0).await;
+        assert_eq!(reported["bytes"], bytes, "{args:?}");
+    }
+}
+
+#[tokio::test]
+async fn what_cannot_be_copied_is_named_and_left_alone_and_stops_nothing_else() {
+    let (a, b) = start_two_nodes().await;
+    let (source, target, from, to) = (a.client(), b.client(), url(&a), url(&b));
+    let mut ids = Vec::new();
+    for _ in 0..5 {
+        ids.push(source.create_active(json!({}), "ours").await);
+    }
+    let [other, squatted, deleted, saving, sound] = &ids[..] else {
+        unreachable!()
+    };
+    target
+        .create_active(json!({"id": other, "name": "theirs"}), "else")
+        .await;
+    target
+        .create_queued(json!({"id": squatted, "owner": "squatter"}))
+        .await;
+    for id in [deleted, saving] {
+        target.create_queued(json!({"id": id})).await;
+    }
+    target.remove(deleted).await.expect(204);
+    let stalled = b.stalled_upload(saving, 100).await;
+    target.wait_for_status(saving, "saving").await;
+
+    let report = replicate(&["livecopy", &from, &to, "--retry-for", "0"], 1).await;
+    for (id, begins) in [
+        (
+            other,
+            "conflict: the target has an image with this ID and different data",
+        ),
+        (
+            squatted,
+            "conflict: the target has an image with this ID that another project owns",
+        ),
+        (deleted, "failed: the ID is in use"),
+        (saving, "failed: the image is saving"),
+        (sound, "copied"),
+    ] {
+        assert!(report_entry(&report, id).starts_with(begins), "{report}");
+    }
+    assert_eq!(target.download(other).await.text(), "else");
+    assert_eq!(target.show(other).await.field("name"), "theirs");
+    target.download(squatted).await.expect(204);
+
+    drop(stalled);
+    replicate(&["livecopy", &from, &to, "--image", saving], 0).await;
+    assert_eq!(target.download(saving).await.text(), "ours");
+}
+
+#[tokio::test]
+async fn a_cut_is_tried_again_and_a_turned_bit_makes_no_image() {
+    let (a, b) = start_two_nodes().await;
+    let data = random_bytes(2 * MIB, 1);
+    let id = a.client().create_active(json!({}), data.clone()).await;
+    let flips = FaultProxy::start(a.address(), Fault::Flip, MIB as u64, 1).await;
+    let report = replicate(&["livecopy", &flips.url(), &url(&b), "--retry-for", "0"], 1).await;
+    assert!(
+        report_entry(&report, &id).contains("does not match its digest"),
+        "{report}"
+    );
+    b.client().wait_for_status(&id, "queued").await;
+
+    let cuts = FaultProxy::start(b.address(), Fault::Cut, MIB as u64, 2).await;
+    replicate(&["livecopy", &url(&a), &cuts.url()], 0).await;
+    assert_eq!(cuts.faults_remaining(), 0);
+    assert!(b.client().download(&id).await.body == data);
+}
+
+/// Runs `glimpse replicate` over a connection that is cut after `after` bytes, so that the command fails.
+async fn replicate_interrupted(args: &[&str], target: &Node, after: usize) {
+    let proxy = FaultProxy::start(target.address(), Fault::Cut, after as u64, 1).await;
+    replicate(&[args, &[&proxy.url(), "--retry-for", "0"]].concat(), 1).await;
+}
+
+/// Waits until the node has more than `minimum` bytes of a resumable upload, and returns the upload's offset.
+async fn wait_for_offset(node: &Node, id: &str, minimum: usize) -> usize {
+    let staged = || {
+        Vec::from_iter(
+            node.staged_files()
+                .into_iter()
+                .filter(|file| file.ends_with(id)),
+        )
+    };
+    let has_them = || {
+        fs::metadata(staged().first()?)
+            .ok()
+            .filter(|file| file.len() > minimum as u64)
+    };
+    eventually("parts", async || has_them()).await;
+    let upload = format!("/v2/images/{id}/uploads/current");
+    let response = node.client().get(&upload).await.expect(204);
+    response.header("upload-offset").unwrap().parse().unwrap()
+}
+
+#[tokio::test]
+async fn an_upload_that_was_cut_goes_on_at_its_byte_in_the_next_run_through_any_node_and_sends_only_what_is_missing()
+ {
+    let ports = [free_port(), free_port(), free_port()];
+    let member = |number| {
+        crate::cluster::with_long_election_timeout(Setup::new())
+            .member(&ports, number)
+            .start()
+    };
+    let (a, b, other, _third) = tokio::join!(Node::start(), member(0), member(1), member(2));
+    let (own, common) = (random_bytes(3 * MIB, 1), random_bytes(MIB + 5, 2));
+    b.client().create_active(json!({}), common.clone()).await;
+    let data = [&own[..], &vec![0; MIB], &common].concat();
+    let id = a.client().create_active(json!({}), data.clone()).await;
+    let args = ["livecopy", "--resumable-size", "3MiB", &url(&a)];
+    replicate_interrupted(&args, &b, 3 * MIB / 2).await;
+    let kept = wait_for_offset(&b, &id, MIB).await;
+    a.client()
+        .replace(&id, "name", json!("new"))
+        .await
+        .expect(200);
+    let report = replicate(&[&args[..], &[&url(&other)]].concat(), 0).await;
+    assert_eq!(report_entry(&report, &id), "copied: set /name, data");
+    assert_eq!(report["bytes_moved"], own.len() - kept);
+    assert!(b.client().download(&id).await.body == data);
+}
+
+#[tokio::test]
+async fn a_load_gets_through_a_line_that_never_carries_a_whole_image_and_trusts_no_parts_that_it_finds()
+ {
+    let (a, b) = start_two_nodes().await;
+    let (data, dump) = (random_bytes(3 * MIB, 1), a.folder().join("dump"));
+    let id = a.client().create_active(json!({}), data.clone()).await;
+    let dump = dump.to_str().unwrap();
+    replicate(&["dump", &url(&a), dump], 0).await;
+    b.client().create_queued(json!({"id": id})).await;
+    let forged = b.client().file(&id).header("upload-complete", "?0");
+    let forged = forged.header("upload-length", &data.len().to_string());
+    forged.body("other bytes").send().await.expect(201);
+
+    let proxy = FaultProxy::start(b.address(), Fault::Cut, 2 * MIB as u64, usize::MAX).await;
+    let args = [
+        "replicate",
+        "load",
+        dump,
+        &proxy.url(),
+        "--resumable-size",
+        "1MiB",
+    ];
+    let output = glimpse(a.folder(), &args, &[]).await;
+    assert_eq!(output.code, Some(0), "{output:?}");
+    let reason = format!(
+        "image {id}: 400 Bad Request: the data does not match the supplied hashes; retrying"
+    );
+    assert!(output.stderr.contains(&reason), "{output:?}");
+    assert!(b.client().download(&id).await.body == data);
+}
+
+#[tokio::test]
+async fn a_target_that_bounds_its_parts_gets_more_of_them_or_the_whole() {
+    let bounded = Setup::new()
+        .set("limits.resumable_max_append", "1MiB")
+        .set("import.staging_size", "2MiB");
+    let (a, b) = tokio::join!(Node::start(), bounded.start());
+    let mut images = MixedImages(Vec::new());
+    for data in [random_bytes(3 * MIB / 2, 1), random_bytes(3 * MIB, 2)] {
+        let id = a.client().create_active(json!({}), data.clone()).await;
+        images.0.push((id, Some(data)));
+    }
+    let args = ["livecopy", &url(&a), &url(&b), "--resumable-size", "1B"];
+    replicate(&args, 0).await;
+    images.assert_replicated(&a.client(), &b.client()).await;
+}
+
+#[tokio::test]
+async fn what_is_no_site_or_no_dump_is_refused_at_once() {
+    let node = Node::start().await;
+    let closed = Setup::trusted().start().await;
+    fs::create_dir(node.folder().join("empty")).unwrap();
+    let (site, address) = (url(&node), node.address());
+    for (args, code, reason) in [
+        (&["size", "http://127.0.0.1:1"][..], 1, "refused"),
+        (
+            &["size", &format!("{site}/other")],
+            1,
+            "does not respond like an Image API",
+        ),
+        (&["compare", &site, &url(&closed)], 1, "401"),
+        (&["size", &address], 2, "a URL begins with http://"),
+        (
+            &["load", "empty", &site],
+            1,
+            "empty: the directory is not a dump",
+        ),
+        (&["load", ".", &site], 1, "the directory is not a dump"),
+    ] {
+        // With such a long retry period, the command ends only if it treats the error as permanent.
+        let args = [&["replicate"], args, &["--retry-for", "86400"]].concat();
+        let reported = timeout(Duration::from_secs(60), glimpse(node.folder(), &args, &[]));
+        let reported = reported.await.expect("an end");
+        assert!(
+            reported.code == Some(code) && reported.stderr.contains(reason),
+            "{reported:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_source_that_is_cut_goes_on_at_the_byte_and_a_rotten_image_at_the_target_keeps_no_other_out()
+ {
+    let (a, b) = start_two_nodes().await;
+    let data = random_bytes(3 * MIB, 1);
+    b.client().create_active(json!({}), data.clone()).await;
+    fs::write(&b.stored_files()[0], vec![7; data.len()]).unwrap();
+    let id = a.client().create_active(json!({}), data.clone()).await;
+    let cuts = FaultProxy::start(a.address(), Fault::Cut, MIB as u64, 2).await;
+    let report = replicate(&["livecopy", &cuts.url(), &url(&b)], 0).await;
+    assert_eq!(
+        (cuts.faults_remaining(), &report["bytes_moved"]),
+        (0, &data.len().into())
+    );
+    assert!(b.client().download(&id).await.body == data);
+}
+
+#[tokio::test]
+async fn a_killed_dump_goes_on_where_it_ended_and_only_sound_images_are_loaded() {
+    let (a, b) = start_two_nodes().await;
+    let (dump, from, to) = (a.folder().join("dump"), url(&a), url(&b));
+    let (folder, file) = (dump.to_str().unwrap(), |id: &str, kind: &str| {
+        dump.join(format!("{id}.{kind}"))
+    });
+    let mut images = MixedImages::create(&a.client(), 10).await;
+    let large = images.0[0].0.clone();
+    let proxy = FaultProxy::start(a.address(), Fault::Stall, MIB as u64 / 2, 1).await;
+    let args = ["replicate", "dump", &proxy.url(), folder, "--image", &large];
+    let mut running = command(a.folder(), &args, &[]).spawn().unwrap();
+    let written = || fs::metadata(file(&large, "part")).map_or(0, |part| part.len());
+    eventually("a part", async || (written() > 0).then_some(())).await;
+    running.kill().await.unwrap();
+    let report = replicate(&["load", folder, &to], 1).await;
+    assert_eq!(
+        report_entry(&report, &large),
+        "failed: the dump of this image is incomplete; run the dump again"
+    );
+
+    let (left, args) = (
+        images.bytes() - written(),
+        ["dump", &from, folder, "--members"],
+    );
+    assert_eq!(replicate(&args, 0).await["bytes_moved"], left);
+    assert_eq!(replicate(&args, 0).await["counts"], json!({"equal": 10}));
+
+    let (corrupt, data) = images.0.remove(2);
+    let data = data.unwrap();
+    fs::write(file(&corrupt, "data"), vec![7; data.len()]).unwrap();
+    let report = replicate(
+        &["load", folder, &to, "--members", "--unchecked-signatures"],
+        1,
+    )
+    .await;
+    assert_eq!(report["counts"], json!({"copied": 9, "failed": 1}));
+    assert!(
+        report_entry(&report, &corrupt).contains("the sha512 of the data is"),
+        "{report}"
+    );
+    b.client().wait_for_status(&corrupt, "queued").await;
+    images.assert_replicated(&a.client(), &b.client()).await;
+
+    let hasty = replicate(&[&args[..], &["--size-only"]].concat(), 0).await;
+    assert_eq!(hasty["counts"], json!({"equal": 10}));
+    let report = replicate(&args, 0).await;
+    assert_eq!(
+        report_entry(&report, &corrupt),
+        "copied: its data in the dump was missing or corrupt"
+    );
+    assert_eq!(report["bytes_moved"], data.len());
+    assert!(fs::read(file(&corrupt, "data")).unwrap() == data);
+    for kind in ["data", "json"] {
+        let mode = fs::metadata(file(&corrupt, kind))
+            .unwrap()
+            .permissions()
+            .mode();
+        assert_eq!(mode & 0o077, 0);
+    }
+}
+
+#[tokio::test]
+async fn a_damaged_dump_is_kept_until_the_source_has_given_better() {
+    let a = Node::start().await;
+    let (dump, from) = (a.folder().join("dump"), url(&a));
+    let id = a.client().create_active(json!({}), "data").await;
+    let args = ["dump", &from, dump.to_str().unwrap(), "--retry-for", "0"];
+    replicate(&args, 0).await;
+    let [data, damaged] = ["data", "damaged"].map(|kind| dump.join(format!("{id}.{kind}")));
+    fs::write(&data, "dada").unwrap();
+    fs::remove_file(a.images().join(&id)).unwrap();
+    a.client()
+        .call("DELETE", "/v2/cache")
+        .send()
+        .await
+        .expect(204);
+    replicate(&args, 1).await;
+    assert_eq!(fs::read(&damaged).unwrap(), b"dada");
+
+    fs::write(a.images().join(&id), "data").unwrap();
+    replicate(&args, 0).await;
+    assert!(fs::read(&data).unwrap() == b"data" && !damaged.exists());
+}
+
+#[tokio::test]
+async fn a_copy_is_not_told_to_take_the_key_of_its_original_with_it() {
+    let (a, b) = start_two_nodes().await;
+    let (key, policy) = (
+        "cinder_encryption_key_id",
+        "cinder_encryption_key_deletion_policy",
+    );
+    let secret = "3f0e1f2a-7b1c-4d5e-8f90-123456789abc";
+    let id = a
+        .client()
+        .create_active(json!({key: secret, policy: "on_image_deletion"}), "data")
+        .await;
+    replicate(&["livecopy", &url(&a), &url(&b)], 0).await;
+    let copy = b.client().show(&id).await.expect(200).json();
+    assert!(copy[key] == secret && copy[policy].is_null(), "{copy}");
+    replicate(&["compare", &url(&a), &url(&b)], 0).await;
+}
+
+#[tokio::test]
+async fn each_site_is_a_cloud_with_its_own_trust() {
+    let (a, certificate) = (Node::start().await, TestCertificate::generate());
+    let (cert, key) = certificate.write(a.folder());
+    let setup = Setup::new().set("api.tls.cert", cert.to_str().unwrap());
+    let b = setup
+        .set("api.tls.key", key.to_str().unwrap())
+        .start()
+        .await;
+    let id = a.client().create_active(json!({}), "data").await;
+    let to = format!("https://{}", b.address());
+    let clouds = json!({"clouds": {
+        "here": {"auth_type": "none", "endpoint": url(&a)},
+        "there": {"auth_type": "none", "endpoint": to, "cacert": cert},
+        "unproved": {"auth_type": "none", "endpoint": to},
+    }});
+    fs::write(a.folder().join("clouds.yaml"), clouds.to_string()).unwrap();
+    for (target, code) in [("unknown", 2), ("unproved", 1), ("there", 0)] {
+        let args = [
+            "replicate",
+            "livecopy",
+            "here",
+            target,
+            "--retry-for",
+            "0",
+            "--owner",
+            "p",
+        ];
+        let output = glimpse(a.folder(), &args, &[]).await;
+        assert_eq!(output.code, Some(code), "{output:?}");
+    }
+    let copy = Client::secure(&to, &certificate, None).show(&id).await;
+    assert_eq!([copy.field("status"), copy.field("owner")], ["active", "p"]);
+}

@@ -1,0 +1,510 @@
+//! Tests for nodes that join a cluster, leave it or replace each other, and for nodes that must be rejected.
+
+use std::path::Path;
+
+use futures_util::future::join_all;
+use glimpse_tests::{Node, Setup, TestAuthority, eventually, free_port};
+use serde_json::{Value, json};
+
+use crate::cluster::{leader, setup, start, with_long_election_timeout};
+
+/// Gives the node a name and a cluster address. Returns the configuration and the node's `name@address`.
+pub(crate) fn named_setup(setup: Setup, name: &str) -> (Setup, String) {
+    let address = format!("127.0.0.1:{}", free_port());
+    let setup = setup
+        .set("node.name", name)
+        .set("cluster.listen", address.as_str());
+    (setup, format!("{name}@{address}"))
+}
+
+/// Returns the `name@address` of the named member, as `cluster join` expects it. Waits until `node` knows a leader.
+pub(crate) async fn member(node: &Node, name: &str) -> String {
+    eventually("where a member listens", async || {
+        let output = node.command(&["cluster", "status", "-o", "json"]).await;
+        let status: Value = serde_json::from_str(&output.stdout).ok()?;
+        let mut listed = status["nodes"].as_array()?.iter();
+        let address = listed.find(|one| one["name"] == name)?["address"].as_str()?;
+        (output.code == Some(0)).then(|| format!("{name}@{address}"))
+    })
+    .await
+}
+
+/// Returns each node's role from `glimpse cluster status`, keyed by node name.
+async fn roles(node: &Node) -> Value {
+    let output = node.command(&["cluster", "status", "-o", "json"]).await;
+    if output.code != Some(0) {
+        return json!({"error": output.stderr});
+    }
+    let status: Value = serde_json::from_str(&output.stdout).unwrap();
+    let nodes = status["nodes"].as_array().unwrap().iter();
+    let roles = nodes.map(|node| {
+        (
+            node["name"].as_str().unwrap().to_owned(),
+            node["role"].clone(),
+        )
+    });
+    Value::Object(roles.collect())
+}
+
+async fn wait_for_voters(node: &Node, names: &[&str]) {
+    eventually(&format!("{names:?} vote"), async || {
+        let roles = roles(node).await;
+        let roles = roles.as_object()?;
+        let votes = |name: &&str| {
+            let role = roles.get(*name).and_then(Value::as_str);
+            role.is_some_and(|role| ["leader", "voter"].contains(&role))
+        };
+        (roles.len() == names.len() && names.iter().all(votes)).then_some(())
+    })
+    .await;
+}
+
+/// Joins a new node to the cluster through `member`, and starts it.
+pub(crate) async fn join(setup: Setup, member: &str, more: &[&str]) -> Node {
+    let mut node = setup.prepare();
+    let joined = node
+        .command(&[&["cluster", "join", member], more].concat())
+        .await;
+    assert_eq!(joined.code, Some(0), "{}", joined.stderr);
+    node.restart().await;
+    node
+}
+
+/// Asserts that a new node cannot join under an existing member's name without `--replace`.
+async fn assert_name_rejected(another: &Node, member: &str) {
+    let refused = another.command(&["cluster", "join", member]).await;
+    assert_eq!(refused.code, Some(1));
+    assert!(
+        refused.stderr.contains("has this name"),
+        "{}",
+        refused.stderr
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_began_alone_grows_to_three_and_they_go_on_without_it() {
+    let shared = tempfile::tempdir().unwrap();
+    let mut first = setup(shared.path()).set("node.name", "one").start().await;
+    let id = first.client().create_active(json!({}), "data").await;
+    first.stop().await;
+    let address = format!("127.0.0.1:{}", free_port());
+    first.configure("cluster.listen", address.as_str());
+    first.restart().await;
+    let member = format!("one@{address}");
+    let (second, _) = named_setup(setup(shared.path()), "two");
+    let second = join(second, &member, &[]).await;
+    // The second node stays a learner, because an even number of voters would tolerate no extra failure.
+    eventually("the second node learns", async || {
+        (roles(&first).await["two"] == "learner").then_some(())
+    })
+    .await;
+    assert_eq!(
+        second.client().download(&id).await.expect(200).text(),
+        "data"
+    );
+    let (third, _) = named_setup(setup(shared.path()), "three");
+    let third = join(third, &member, &[]).await;
+    wait_for_voters(&third, &["one", "two", "three"]).await;
+    first.kill();
+    let created = eventually("a write without the first node", async || {
+        let created = second.client().create(json!({})).await;
+        (created.status == 201).then(|| created.field("id"))
+    })
+    .await;
+    third.client().show(&created).await.expect(200);
+    third.client().show(&id).await.expect(200);
+    // Remove the first node permanently. It is rejected when it comes back.
+    let removed = second.command(&["cluster", "remove", "one"]).await;
+    assert_eq!(removed.code, Some(0), "{}", removed.stderr);
+    wait_for_voters(&second, &["two", "three"]).await;
+    first.restart_until(503).await;
+    eventually("it hears that it was removed", async || {
+        first
+            .log()
+            .contains("the peer rejected this node")
+            .then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_node_is_replaced_under_its_name() {
+    let (shared, mut nodes) = start(3).await;
+    let names = ["node-0", "node-1", "node-2"];
+    wait_for_voters(&nodes[0], &names).await;
+    let id = nodes[0].client().create_active(json!({}), "data").await;
+    let lost = (leader(&nodes).await + 1) % 3;
+    let left = &nodes[(lost + 1) % 3];
+    let member = member(left, names[(lost + 1) % 3]).await;
+    let (another, _) = named_setup(setup(shared.path()), names[lost]);
+    let another = another.prepare();
+    assert_name_rejected(&another, &member).await;
+    let replace = ["cluster", "join", &member, "--replace"];
+    let refused = another.command(&replace).await;
+    assert!(
+        refused.stderr.contains("is still running"),
+        "{}",
+        refused.stderr
+    );
+    drop(another);
+    nodes[lost].kill();
+    let left = &nodes[(lost + 1) % 3];
+    let (another, _) = named_setup(setup(shared.path()), names[lost]);
+    let another = join(another, &member, &["--replace"]).await;
+    wait_for_voters(left, &names).await;
+    assert_eq!(
+        another.client().download(&id).await.expect(200).text(),
+        "data"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_first_node_that_never_came_is_seen_and_replaced() {
+    let shared = tempfile::tempdir().unwrap();
+    let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
+    let there = (0..2).map(|number| setup(shared.path()).member(&ports, number).start());
+    let mut there = join_all(there).await;
+    wait_for_voters(&there[0], &["node-0", "node-1", "node-2"]).await;
+    let member = member(&there[0], "node-0").await;
+    let (another, _) = named_setup(setup(shared.path()), "node-2");
+    let another = another.prepare();
+    assert_name_rejected(&another, &member).await;
+    drop(another);
+    let (another, _) = named_setup(setup(shared.path()), "node-2");
+    let another = join(another, &member, &["--replace"]).await;
+    wait_for_voters(&there[1], &["node-0", "node-1", "node-2"]).await;
+    // The two remaining nodes form a quorum only if the replacement has taken the vote of the node that never started.
+    there[0].kill();
+    eventually("a write without the first node", async || {
+        let created = another.client().create(json!({})).await;
+        (created.status == 201).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_is_removed_works_on_while_the_others_cannot_do_without_it() {
+    let (_shared, mut nodes) = start(3).await;
+    wait_for_voters(&nodes[0], &["node-0", "node-1", "node-2"]).await;
+    let leads = leader(&nodes).await;
+    let (leaves, away) = ((leads + 1) % 3, (leads + 2) % 3);
+    nodes[away].kill();
+    let client = nodes[leads].client();
+    eventually("that it is missed", async || {
+        let output = nodes[leads]
+            .command(&["cluster", "status", "-o", "json"])
+            .await;
+        let status: Value = serde_json::from_str(&output.stdout).ok()?;
+        let mut silent = status["nodes"].as_array()?.iter();
+        silent
+            .any(|node| node["silent_ms"].as_u64() > Some(1500))
+            .then_some(())
+    })
+    .await;
+    let name = format!("node-{leaves}");
+    let removed = nodes[leads].command(&["cluster", "remove", &name]).await;
+    assert_eq!(removed.code, Some(0), "{}", removed.stderr);
+    // Keep writing for longer than it takes nodes to disconnect and a leader to step down.
+    let started = std::time::Instant::now();
+    while started.elapsed() < std::time::Duration::from_secs(5) {
+        client.create_queued(json!({})).await;
+    }
+    assert_eq!(roles(&nodes[leads]).await[&name], "leaving");
+    nodes[away].restart().await;
+    let stay = [format!("node-{leads}"), format!("node-{away}")];
+    wait_for_voters(&nodes[leads], &[&stay[0], &stay[1]]).await;
+    client.create_queued(json!({})).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_began_alone_moves_to_another_machine() {
+    let shared = tempfile::tempdir().unwrap();
+    let (first, member) = named_setup(setup(shared.path()), "one");
+    let mut first = first.start().await;
+    let id = first.client().create_active(json!({}), "data").await;
+    eventually("a refusal, since it is the last one", async || {
+        let refused = first.command(&["cluster", "remove", "one"]).await;
+        assert_eq!(refused.code, Some(1));
+        refused.stderr.contains("the last node").then_some(())
+    })
+    .await;
+    let (second, _) = named_setup(setup(shared.path()), "two");
+    let second = join(second, &member, &[]).await;
+    let removed = second.command(&["cluster", "remove", "one"]).await;
+    assert_eq!(removed.code, Some(0), "{}", removed.stderr);
+    wait_for_voters(&second, &["two"]).await;
+    first.stop().await;
+    let client = second.client();
+    assert_eq!(client.download(&id).await.expect(200).text(), "data");
+    client.create_queued(json!({})).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_was_restarted_leads_without_a_pause() {
+    let (_shared, mut nodes) = start(3).await;
+    wait_for_voters(&nodes[0], &["node-0", "node-1", "node-2"]).await;
+    let before = leader(&nodes).await;
+    let (next, third) = ((before + 1) % 3, (before + 2) % 3);
+    nodes[next].stop().await;
+    nodes[next].restart().await;
+    let name = format!("node-{next}");
+    // Retry, because the target may have to catch up first.
+    eventually("that it leads", async || {
+        let moved = nodes[before].command(&["cluster", "transfer", &name]).await;
+        (moved.code == Some(0)).then_some(())
+    })
+    .await;
+    let started = std::time::Instant::now();
+    nodes[third].client().create_queued(json!({})).await;
+    // The write must not wait for `registry.timeout`, as it would if it had been sent to the node's previous process.
+    assert!(started.elapsed() < std::time::Duration::from_secs(5));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_moves_to_another_address() {
+    let (_shared, mut nodes) = start(3).await;
+    let names = ["node-0", "node-1", "node-2"];
+    wait_for_voters(&nodes[0], &names).await;
+    let moves = (leader(&nodes).await + 1) % 3;
+    nodes[moves].stop().await;
+    let address = format!("127.0.0.1:{}", free_port());
+    nodes[moves].configure("cluster.listen", address.as_str());
+    // `cluster.bootstrap` applies only to the first start.
+    nodes[moves].configure("cluster.bootstrap", Vec::<String>::new());
+    nodes[moves].restart().await;
+    nodes[moves].client().create_queued(json!({})).await;
+    let stays = &nodes[(moves + 1) % 3];
+    eventually("its address is known", async || {
+        let output = stays.command(&["cluster", "status"]).await;
+        output.stdout.contains(&address).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_stops_hands_over_and_no_write_fails() {
+    let (_shared, mut nodes) = start(3).await;
+    wait_for_voters(&nodes[0], &["node-0", "node-1", "node-2"]).await;
+    for _ in 0..3 {
+        let old = leader(&nodes).await;
+        let others: Vec<_> = (0..3)
+            .filter(|n| *n != old)
+            .map(|n| nodes[n].client())
+            .collect();
+        let writers = others.into_iter().map(|client| {
+            tokio::spawn(async move {
+                for _ in 0..150 {
+                    client.create(json!({})).await.expect(201);
+                }
+            })
+        });
+        let writers: Vec<_> = writers.collect();
+        nodes[old].stop().await;
+        for written in join_all(writers).await {
+            written.unwrap();
+        }
+        let log = nodes[old].log();
+        assert!(!log.contains("no other node took over"), "{log}");
+        nodes[old].restart().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_older_state_of_a_disk_is_not_let_in() {
+    let (_shared, mut nodes) = start(3).await;
+    wait_for_voters(&nodes[0], &["node-0", "node-1", "node-2"]).await;
+    let restored = (leader(&nodes).await + 1) % 3;
+    nodes[restored].stop().await;
+    let (data, backup) = (
+        nodes[restored].data(),
+        nodes[restored].folder().join("backup"),
+    );
+    copy(&data, &backup);
+    nodes[restored].restart().await;
+    nodes[restored].client().create_queued(json!({})).await;
+    nodes[restored].stop().await;
+    std::fs::remove_dir_all(&data).unwrap();
+    std::fs::rename(&backup, &data).unwrap();
+    nodes[restored].restart_until(503).await;
+    let kept = &nodes[(restored + 1) % 3];
+    eventually("a word about it", async || {
+        kept.log().contains("was rolled back").then_some(())
+    })
+    .await;
+    kept.client().create_queued(json!({})).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_was_removed_or_has_lost_its_disk_says_so_and_takes_no_clients() {
+    let shared = tempfile::tempdir().unwrap();
+    let (first, member) = named_setup(setup(shared.path()), "one");
+    let mut first = first.start().await;
+    first.client().create_queued(json!({})).await;
+    let (second, _) = named_setup(setup(shared.path()), "two");
+    let second = join(second, &member, &[]).await;
+    let (third, _) = named_setup(with_long_election_timeout(Setup::new()), "three");
+    let mut third = join(third, &member, &[]).await;
+    wait_for_voters(&first, &["one", "two", "three"]).await;
+    let not_ready = async |node: &Node, cause: &str| {
+        eventually(cause, async || {
+            let ready = node.admin().call("GET", "/ready").try_send().await.ok()?;
+            (ready.status == 503 && ready.text().contains(cause)).then_some(())
+        })
+        .await;
+    };
+    let removed = first.command(&["cluster", "remove", "two"]).await;
+    assert_eq!(removed.code, Some(0), "{}", removed.stderr);
+    not_ready(&second, "was removed").await;
+    third.stop().await;
+    for lost in [third.data(), third.images()] {
+        std::fs::remove_dir_all(lost).unwrap();
+    }
+    third.spawn();
+    assert!(!third.wait_for_exit().await.success());
+    assert!(third.log().contains("cluster join --replace") && !third.data().exists());
+    // If its peers are down at that moment, nothing tells the node that it belonged to a cluster.
+    first.stop().await;
+    drop(second);
+    third.restart().await;
+    first.spawn();
+    not_ready(&third, "are trying to reach it").await;
+    // It refuses requests, because any write it accepted would be lost when it rejoins.
+    third.client().get("/v2/images").await.expect(503);
+    let health = third.client().get("/healthcheck").await.expect(503);
+    assert_eq!(health.json()["reasons"], json!(["DATA DIRECTORY LOST"]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_only_node_in_a_bootstrap_list_founds_no_second_cluster() {
+    let shared = tempfile::tempdir().unwrap();
+    let mut first = setup(shared.path()).member(&[free_port()], 0).start().await;
+    let address = member(&first, "node-0").await;
+    let second = join(named_setup(setup(shared.path()), "two").0, &address, &[]).await;
+    let _third = join(named_setup(setup(shared.path()), "three").0, &address, &[]).await;
+    wait_for_voters(&second, &["node-0", "two", "three"]).await;
+    first.kill();
+    std::fs::remove_dir_all(first.data()).unwrap();
+    first.spawn();
+    assert!(!first.wait_for_exit().await.success());
+    assert!(
+        first.log().contains("cluster join --replace"),
+        "{}",
+        first.log()
+    );
+    assert!(!first.data().exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_joined_node_with_a_bootstrap_list_founds_no_cluster_while_its_peers_are_down() {
+    let shared = tempfile::tempdir().unwrap();
+    let (first, one) = named_setup(setup(shared.path()), "one");
+    let mut first = first.start().await;
+    let id = first.client().create_queued(json!({})).await;
+    let (second, two) = named_setup(setup(shared.path()), "two");
+    let mut second = join(second, &one, &[]).await;
+    for node in [&mut first, &mut second] {
+        node.kill();
+        node.configure("cluster.bootstrap", vec![one.clone(), two.clone()]);
+    }
+    std::fs::remove_dir_all(second.data()).unwrap();
+    second.restart_until(503).await;
+    let ready = second.admin().get("/ready").await.expect(503);
+    assert!(ready.text().contains("waiting for a quorum"), "{ready:?}");
+    // The list has no effect on a node that still has its disk.
+    first.restart().await;
+    first.client().show(&id).await.expect(200);
+    second.client().get("/v2/images").await.expect(503);
+}
+
+fn copy(from: &Path, to: &Path) {
+    let copied = std::process::Command::new("cp")
+        .args(["-a", "--sparse=always"])
+        .args([from, to])
+        .status();
+    assert!(copied.unwrap().success());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_know_each_other_by_certificates_for_their_names() {
+    let (shared, authority) = (tempfile::tempdir().unwrap(), TestAuthority::generate());
+    let certified = |name: &str, authority: &TestAuthority, for_name: &str| {
+        let (setup, member) = named_setup(setup(shared.path()), name);
+        let tls = authority.write(setup.folder(), for_name);
+        (setup.set("cluster.tls", tls), member)
+    };
+    let (first, member) = certified("one", &authority, "one");
+    let first = first.start().await;
+    let id = first.client().create_active(json!({}), "data").await;
+    for (name, signed_by, for_name, reported) in [
+        ("two", &authority, "other", "does not match its node.name"),
+        ("two", &TestAuthority::generate(), "two", "one"),
+    ] {
+        let (stranger, _) = certified(name, signed_by, for_name);
+        let stranger = stranger.prepare();
+        let refused = stranger.command(&["cluster", "join", &member]).await;
+        assert_eq!(refused.code, Some(1));
+        assert!(refused.stderr.contains(reported), "{}", refused.stderr);
+        assert!(!stranger.data().exists());
+    }
+    // A node without a certificate is rejected too.
+    let (plain, _) = named_setup(setup(shared.path()), "two");
+    let refused = plain.prepare().command(&["cluster", "join", &member]).await;
+    assert_eq!(refused.code, Some(1));
+    let second = join(certified("two", &authority, "two").0, &member, &[]).await;
+    let third = join(certified("three", &authority, "three").0, &member, &[]).await;
+    wait_for_voters(&second, &["one", "two", "three"]).await;
+    assert_eq!(
+        third.client().download(&id).await.expect(200).text(),
+        "data"
+    );
+    let moved = second.command(&["cluster", "transfer", "two"]).await;
+    assert_eq!(moved.code, Some(0), "{}", moved.stderr);
+    assert_eq!(roles(&first).await["two"], "leader");
+    // New certificate files take effect for new connections without a restart.
+    let next = TestAuthority::generate();
+    for (node, name) in [(&first, "one"), (&second, "two"), (&third, "three")] {
+        next.write(node.folder(), name);
+    }
+    let (late, _) = certified("late", &authority, "late");
+    let refused = late.prepare().command(&["cluster", "join", &member]).await;
+    assert_eq!(refused.code, Some(1));
+    let fourth = join(certified("four", &next, "four").0, &member, &[]).await;
+    fourth.client().show(&id).await.expect(200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_connects_from_many_addresses_and_says_nothing_keeps_no_node_out() {
+    let (setup, member) = named_setup(Setup::new(), "one");
+    let node = setup.set("cluster.requests", 1).start().await;
+    let (_, address) = member.split_once('@').unwrap();
+    let mut silent = Vec::new();
+    // The last connections come from 127.0.0.1, the address that the operator's command uses.
+    for last in (1..=9).rev() {
+        for _ in 0..8 {
+            let socket = tokio::net::TcpSocket::new_v4().unwrap();
+            socket
+                .bind(format!("127.0.0.{last}:0").parse().unwrap())
+                .unwrap();
+            silent.push(socket.connect(address.parse().unwrap()).await.unwrap());
+        }
+    }
+    assert_eq!(roles(&node).await, json!({"one": "leader"}));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_asks_another_port_than_that_between_nodes_is_told_so() {
+    let (setup, _) = named_setup(Setup::new(), "one");
+    let node = setup.start().await;
+    let (another, _) = named_setup(Setup::new(), "two");
+    let another = another.prepare();
+    let member = format!("one@{}", node.address());
+    let refused = another.command(&["cluster", "join", &member]).await;
+    assert_eq!(refused.code, Some(1));
+    assert!(
+        refused
+            .stderr
+            .contains("check that the address is its cluster.listen"),
+        "{}",
+        refused.stderr
+    );
+}

@@ -1,0 +1,257 @@
+//! Tests for clusters in which each node has its own local directory for a store. Data stored on one node can be
+//! served, copied, resumed and deleted through any node. These clusters keep one copy of each image.
+
+use futures_util::future::join_all;
+use glimpse_tests::{Node, Setup, eventually, free_port, random_bytes};
+use serde_json::{Value, json};
+
+use crate::cluster::{
+    membership::{join, member, named_setup},
+    start_each, with_long_election_timeout,
+};
+
+const MIB: usize = 1 << 20;
+
+pub(crate) fn with_one_copy(setup: Setup) -> Setup {
+    with_long_election_timeout(setup).set("cluster.copies", 1)
+}
+
+async fn start() -> Vec<Node> {
+    let setup = || {
+        with_one_copy(Setup::new().add_file_store("second"))
+            .set("api.show_multiple_locations", true)
+            .set("workers.reaper.interval", "100ms")
+            .set("workers.reaper.sweep_interval", "500ms")
+            .set("workers.reaper.orphan_grace", "1s")
+            .set("workers.duty_lease", "2s")
+    };
+    start_each(3, setup).await
+}
+
+/// Asks `node` to copy an image into its own directory of the second store, and waits for the copy.
+async fn copy_to_second(node: &Node, id: &str) {
+    let copy = json!({"method": {"name": "copy-image"}, "stores": ["second"]});
+    let (client, folder) = (node.client(), node.folder().to_str().unwrap());
+    client.import(id, copy.clone()).await.expect(202);
+    let is_requested = std::cell::Cell::new(true);
+    eventually("a copy on that node", async || {
+        if !is_requested.get() {
+            // The import is refused until the removed copy is gone.
+            is_requested.set(client.import(id, copy.clone()).await.status == 202);
+            return None;
+        }
+        let seen = client.show(id).await.expect(200);
+        if seen.field("stores") != "local,second" {
+            return None;
+        }
+        let image = seen.json();
+        let mut locations = image["locations"].as_array().unwrap().iter();
+        let second = locations.find(|it| it["metadata"]["store"] == "second");
+        if second.unwrap()["url"].as_str().unwrap().contains(folder) {
+            return Some(());
+        }
+        // Any node may claim the task, and another one was faster.
+        let path = format!("/v2/stores/second/{id}");
+        client.delete(&path).await.expect(204);
+        is_requested.set(false);
+        None
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn data_on_one_node_is_served_and_copied_by_others_and_goes_when_any_deletes_it() {
+    let mut nodes = start().await;
+    let data = random_bytes(3 * MIB + 17, 1);
+    let id = nodes[0].client().create_queued(json!({})).await;
+    nodes[0]
+        .client()
+        .upload(&id, data.clone())
+        .await
+        .expect(204);
+    assert_eq!(nodes[0].stored_files().len(), 1);
+    for node in &nodes[1..] {
+        assert!(node.client().download(&id).await.expect(200).body == data);
+        assert_eq!(node.stored_files().len(), 0);
+        // The manifest was fetched from the peer, not computed from the data.
+        assert!(!node.log().contains("computing it from the data"));
+    }
+    // The location does not reveal which node holds the data, and that record survives when a client writes back the
+    // locations it has read.
+    let seen = nodes[1].client().show(&id).await.expect(200).json();
+    let locations = seen["locations"].clone();
+    assert!(!locations.to_string().contains("node-0"), "{locations}");
+    nodes[1]
+        .client()
+        .replace(&id, "locations", locations)
+        .await
+        .expect(200);
+    copy_to_second(&nodes[2], &id).await;
+    nodes[1].client().remove(&id).await.expect(204);
+    eventually("no file is left", async || {
+        let files = |node: &Node| node.stored_files().len() + node.files_of("second").len();
+        (nodes.iter().map(files).sum::<usize>() == 0).then_some(())
+    })
+    .await;
+    // While the node that holds the data is down, only images that another node has cached can be downloaded.
+    let ids = join_all(
+        ["cached", "not read"]
+            .map(async |text| nodes[0].client().create_active(json!({}), text).await),
+    )
+    .await;
+    nodes[1].client().download(&ids[0]).await.expect(200);
+    nodes[0].kill();
+    let client = nodes[1].client();
+    eventually("another leader", async || {
+        (client.show(&ids[0]).await.status == 200).then_some(())
+    })
+    .await;
+    assert_eq!(client.download(&ids[0]).await.expect(200).text(), "cached");
+    let refused = client.download(&ids[1]).await.expect(503);
+    assert!(refused.header("retry-after").is_some());
+    assert!(
+        refused.text().contains("is currently unreachable"),
+        "{}",
+        refused.text()
+    );
+    nodes[0].restart().await;
+    // The image is available immediately: the node's outage causes no backoff for the image.
+    let back = nodes[1].client().download(&ids[1]).await.expect(200);
+    assert_eq!(back.text(), "not read");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_is_not_removed_while_only_it_has_the_data_of_images() {
+    let mut nodes = start().await;
+    let id = nodes[2].client().create_active(json!({}), "data").await;
+    // The removal is also refused when the command runs on the node to be removed.
+    for asked in [&nodes[0], &nodes[2]] {
+        let reported = format!("the data of image {id}");
+        // Retry, because the node may not be able to reach its peers at first.
+        eventually("a refusal that says why", async || {
+            let refused = asked.command(&["cluster", "remove", "node-2"]).await;
+            assert_eq!(refused.code, Some(1));
+            refused.stderr.contains(&reported).then_some(())
+        })
+        .await;
+    }
+    copy_to_second(&nodes[1], &id).await;
+    let lost = nodes[2]
+        .client()
+        .create_active(json!({}), "other data")
+        .await;
+    let forced = ["cluster", "remove", "node-2", "--lose-data"];
+    let removed = nodes[0].command(&forced).await;
+    assert_eq!(removed.code, Some(0), "{}", removed.stderr);
+    let client = nodes[0].client();
+    assert_eq!(client.download(&id).await.expect(200).text(), "data");
+    eventually("that it is gone", async || {
+        let reported = nodes[0].command(&["cluster", "status"]).await;
+        (reported.code == Some(0) && !reported.stdout.contains("node-2")).then_some(())
+    })
+    .await;
+    // Kill the removed node, because its peers could still reach it for a moment.
+    nodes[2].kill();
+    client.download(&lost).await.expect(503);
+    let doctor = nodes[0].command(&["doctor", "copies"]).await.stdout;
+    assert!(doctor.contains("node node-2 was removed"), "{doctor}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_replaces_a_node_is_told_what_only_that_one_had() {
+    let mut nodes = start().await;
+    let id = nodes[2].client().create_active(json!({}), "data").await;
+    nodes[2].kill();
+    let member = member(&nodes[0], "node-0").await;
+    let (another, _) = named_setup(Setup::new().add_file_store("second"), "node-2");
+    let join = ["cluster", "join", &member, "--replace"];
+    let joined = another.prepare().command(&join).await;
+    assert_eq!(joined.code, Some(0), "{}", joined.stderr);
+    let reported = format!("the data of image {id}");
+    assert!(joined.stdout.contains(&reported), "{}", joined.stdout);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_node_has_from_the_time_when_it_was_alone_counts_as_its_own() {
+    let mut first = with_one_copy(Setup::new())
+        .set("node.name", "one")
+        .start()
+        .await;
+    let id = first.client().create_active(json!({}), "data").await;
+    first.stop().await;
+    let address = format!("127.0.0.1:{}", free_port());
+    first.configure("cluster.listen", address.as_str());
+    first.restart().await;
+    let second = named_setup(with_one_copy(Setup::new()), "two").0;
+    let second = join(second, &format!("one@{address}"), &[]).await;
+    let refused = second.command(&["cluster", "remove", "one"]).await;
+    assert_eq!(refused.code, Some(1));
+    let reported = format!("only one has the data of image {id}");
+    assert!(refused.stderr.contains(&reported), "{}", refused.stderr);
+    // Node `two` holds none of the data, so it can be removed.
+    let removed = first.command(&["cluster", "remove", "two"]).await;
+    assert_eq!(removed.code, Some(0), "{}", removed.stderr);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_replaced_node_had_does_not_count_as_a_copy() {
+    let mut nodes = start().await;
+    let id = nodes[0].client().create_active(json!({}), "data").await;
+    copy_to_second(&nodes[2], &id).await;
+    // Otherwise the replacement would fetch the lost copy at once.
+    let paused = nodes[1].command(&["worker", "pause", "replicator"]).await;
+    assert_eq!(paused.code, Some(0), "{}", paused.stderr);
+    let member = member(&nodes[1], "node-1").await;
+    nodes[2].kill();
+    let (another, _) = named_setup(
+        with_one_copy(Setup::new().add_file_store("second")),
+        "node-2",
+    );
+    let _another = join(another, &member, &["--replace"]).await;
+    // Retry: at first the check may query the dead node and be unable to tell whether it has a copy.
+    eventually("a refusal that says why", async || {
+        let refused = nodes[1].command(&["cluster", "remove", "node-0"]).await;
+        assert_eq!(refused.code, Some(1));
+        refused.stderr.contains(&id).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upload_in_parts_goes_on_through_any_node() {
+    let nodes = start().await;
+    let [first, second, third] = [0, 1, 2].map(|number: usize| nodes[number].client());
+    let data = random_bytes(2 * MIB, 2);
+    let id = first.create_queued(json!({})).await;
+    let started = first.file(&id).header("upload-complete", "?0");
+    let started = started.body(data.slice(..MIB)).send().await.expect(201);
+    let location = started.header("location").unwrap();
+    let path = location[location.find("/v2/").unwrap()..].to_owned();
+    let current = format!("/v2/images/{id}/uploads/current");
+    for path in [&path, &current] {
+        let state = second.call("HEAD", path).send().await.expect(204);
+        assert_eq!(state.header("upload-offset"), Some("1048576"));
+    }
+    let last = |client: &glimpse_tests::Client, offset: usize| {
+        client
+            .call("PATCH", &path)
+            .header("content-type", "application/partial-upload")
+            .header("upload-offset", &offset.to_string())
+            .header("upload-complete", "?1")
+    };
+    last(&third, 7)
+        .body(data.slice(MIB..))
+        .send()
+        .await
+        .expect(409);
+    last(&third, MIB)
+        .body(data.slice(MIB..))
+        .send()
+        .await
+        .expect(204);
+    // If the response was lost, a retry through another node gets the same response.
+    last(&second, 2 * MIB).send().await.expect(204);
+    assert!(second.download(&id).await.expect(200).body == data);
+    let state = first.show(&id).await.expect(200).json();
+    assert_eq!(state["status"], Value::from("active"));
+}

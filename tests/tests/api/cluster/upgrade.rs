@@ -1,0 +1,296 @@
+//! Tests for rolling upgrades, in which nodes of an earlier version and of this build form one cluster.
+//!
+//! The `upgrade` stages select these tests by the start of their names: `from_a_release` runs against every release.
+
+mod load;
+
+use glimpse_tests::{Node, Setup, earlier_binary, eventually, free_port, random_bytes};
+use serde_json::{Value, json};
+
+use crate::{
+    cluster::{
+        durable_uploads::holders,
+        membership::{join, named_setup},
+        replicas::{run_replicator, wait_for_copies},
+        setup, start_members, with_long_election_timeout,
+    },
+    operations::traces::Collector,
+};
+
+/// Pairs of an image ID and a text that is both the image's data and its `text` property.
+type KnownImages = Vec<(String, String)>;
+
+/// Creates, updates and deletes images through each node, and checks that every node sees the changes.
+async fn run_workload(nodes: &[Node], known: &mut KnownImages) {
+    for node in nodes {
+        let (client, text) = (node.client(), format!("data {}", known.len()));
+        let id = client.create_active(json!({}), text.clone()).await;
+        let change = json!([{"op": "add", "path": "/text", "value": text}]);
+        client.patch(&id, change).await.expect(200);
+        let gone = client.create_queued(json!({})).await;
+        client.remove(&gone).await.expect(204);
+        for other in nodes {
+            check(other, &id, &text).await;
+            other.client().show(&gone).await.expect(404);
+        }
+        known.push((id, text));
+    }
+}
+
+async fn check(node: &Node, id: &str, text: &str) {
+    let client = node.client();
+    assert_eq!(client.show(id).await.expect(200).field("text"), text);
+    assert_eq!(client.download(id).await.expect(200).text(), text);
+}
+
+async fn transfer_leadership(node: &Node, name: &str) {
+    eventually("that it leads", async || {
+        let moved = node.command(&["cluster", "transfer", name]).await;
+        (moved.code == Some(0)).then_some(())
+    })
+    .await;
+}
+
+/// Makes each node the leader in turn and runs the workload under each.
+async fn lead_in_turn(nodes: &[Node], known: &mut KnownImages) {
+    for (number, node) in nodes.iter().enumerate() {
+        transfer_leadership(node, &format!("node-{number}")).await;
+        run_workload(nodes, known).await;
+    }
+    for node in nodes {
+        for (id, text) in known.iter() {
+            check(node, id, text).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
+async fn from_release_rolling_upgrade_can_roll_back() {
+    upgrade_and_roll_back(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
+async fn from_release_shared_store_upgrade_stays_available() {
+    let shared = tempfile::tempdir().unwrap();
+    load::upgrade_under_load(false, || setup(shared.path())).await;
+}
+
+/// Release 8c8fe7e keeps one copy, which is unavailable while its node restarts.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
+async fn from_a56125f0_local_disk_upgrade_stays_available() {
+    load::upgrade_under_load(true, || with_long_election_timeout(Setup::new())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
+async fn from_release_cluster_status_shows_each_build() {
+    let before = earlier_binary();
+    let mut nodes = start_members(3, || {
+        with_long_election_timeout(Setup::new()).binary(&before)
+    })
+    .await;
+    nodes[0].stop().await;
+    nodes[0].set_binary(None);
+    nodes[0].restart().await;
+    let own = nodes[0].admin().get("/status").await.expect(200).json();
+    for leader in ["node-0", "node-1"] {
+        transfer_leadership(&nodes[0], leader).await;
+        let listed = eventually("the new version is registered", async || {
+            let output = nodes[0].command(&["cluster", "status", "-o", "json"]).await;
+            let status: Value = serde_json::from_str(&output.stdout).ok()?;
+            (status["nodes"][0]["version"] == own["version"]).then(|| status["nodes"].clone())
+        })
+        .await;
+        assert_eq!(listed[0]["commit"], own["commit"]);
+        assert_ne!(listed[1]["version"], own["version"]);
+        assert_eq!(listed[1]["commit"], Value::Null);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
+async fn from_lower_feature_level_new_commands_wait() {
+    upgrade_and_roll_back(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
+async fn from_8c8fe7e_single_copy_default_is_kept() {
+    let before = earlier_binary();
+    let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
+    let start = |number| {
+        let setup = with_long_election_timeout(Setup::new()).binary(&before);
+        setup.member(&ports, number).start()
+    };
+    let mut nodes = futures_util::future::join_all((0..3).map(start)).await;
+    let data = random_bytes(1000, 1);
+    let upload = async |node: &Node| {
+        let id = node.client().create_active(json!({}), data.clone()).await;
+        (id, data.clone())
+    };
+    // The first image is uploaded before the upgrade, the next two during it, and the last after it.
+    let mut images = Vec::new();
+    for node in &mut nodes {
+        images.push(upload(node).await);
+        node.stop().await;
+        node.set_binary(None);
+        node.restart().await;
+        crate::operations::console::wait_for_earlier_versions(node, &images[0].0, 3 - images.len())
+            .await;
+    }
+    eventually("all nodes have registered their version", async || {
+        let output = nodes[0].command(&["cluster", "status", "-o", "json"]).await;
+        let status: Value = serde_json::from_str(&output.stdout).ok()?;
+        let is_upgraded = |node: &Value| node["version"] == env!("CARGO_PKG_VERSION");
+        status["nodes"]
+            .as_array()?
+            .iter()
+            .all(is_upgraded)
+            .then_some(())
+    })
+    .await;
+    images.push(upload(&nodes[0]).await);
+
+    let is_warning = |text: &str| {
+        text.contains("4 images have only one copy") && text.contains("cluster.copies = 2")
+    };
+    for node in &nodes {
+        eventually("the metric and the log count four images", async || {
+            run_replicator(node).await;
+            let count = node.metric("images_with_one_copy").await;
+            (count == 4.0 && node.log().lines().any(is_warning)).then_some(())
+        })
+        .await;
+        for command in ["status", "doctor"] {
+            let output = node.command(&[command]).await;
+            assert!(is_warning(&output.stdout), "{output:?}");
+        }
+    }
+    for (id, data) in &images {
+        assert_eq!(holders(&nodes, id, data).len(), 1);
+    }
+
+    for node in &mut nodes {
+        node.stop().await;
+        node.configure("cluster.copies", 2);
+        node.restart().await;
+    }
+    wait_for_copies(&nodes, &images, 2).await;
+    let (id, _) = upload(&nodes[0]).await;
+    assert_eq!(holders(&nodes, &id, &data).len(), 2);
+    for node in &nodes {
+        eventually("no image has one copy", async || {
+            (node.metric("images_with_one_copy").await == 0.0).then_some(())
+        })
+        .await;
+        for command in ["status", "doctor"] {
+            let output = node.command(&[command]).await;
+            assert!(!output.stdout.contains("only one copy"), "{output:?}");
+        }
+    }
+}
+
+/// Upgrades a cluster node by node, with one rollback. Every release supports the command that pauses a worker, but
+/// the version with the lower feature level does not.
+async fn upgrade_and_roll_back(is_release: bool) {
+    let before = earlier_binary();
+    let shared = tempfile::tempdir().unwrap();
+    // Keep the log short, so that a joining node has to receive a snapshot.
+    let setup = || {
+        let setup = setup(shared.path())
+            // Not every earlier version has this key.
+            .unset_store_key("cache")
+            .set("registry.checkpoint_interval", "1s")
+            .set("registry.keep_entries", 1);
+        // Disable load shedding, so that a busy machine does not make a node refuse downloads. Only the releases have
+        // this key.
+        match is_release {
+            true => setup.set("limits.max_lateness", "0s"),
+            false => setup,
+        }
+    };
+    let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
+    let start = |number| setup().binary(&before).member(&ports, number).start();
+    let mut nodes = futures_util::future::join_all((0..3).map(start)).await;
+    let mut known = KnownImages::new();
+    lead_in_turn(&nodes, &mut known).await;
+    let member = |number: usize| format!("node-{number}@127.0.0.1:{}", ports[number]);
+    for (number, program) in [(0, None), (0, Some(&*before)), (0, None), (1, None)] {
+        nodes[number].stop().await;
+        nodes[number].set_binary(program);
+        nodes[number].restart().await;
+        lead_in_turn(&nodes, &mut known).await;
+    }
+    // Node 2 still runs the old version and is the leader.
+    let new = join(named_setup(setup(), "new").0, &member(2), &[]).await;
+    transfer_leadership(&nodes[0], "node-0").await;
+    let old = join(
+        named_setup(setup().binary(&before), "old").0,
+        &member(0),
+        &[],
+    )
+    .await;
+    for node in [&new, &old] {
+        for (id, text) in &known {
+            check(node, id, text).await;
+        }
+    }
+    nodes.extend([new, old]);
+    run_workload(&nodes, &mut known).await;
+    let pause = ["worker", "pause", "reaper"];
+    let paused = nodes[0].command(&pause).await;
+    if is_release {
+        assert_eq!(paused.code, Some(0), "{}", paused.stderr);
+        let resumed = nodes[2].command(&["worker", "resume", "reaper"]).await;
+        assert_eq!(resumed.code, Some(0), "{}", resumed.stderr);
+    } else {
+        // The pause is refused, because the old nodes could not read that command in the log.
+        assert!(paused.stderr.contains("upgraded"), "{}", paused.stderr);
+    }
+    assert_eq!(nodes[0].audit().await, json!({}));
+    run_workload(&nodes, &mut known).await;
+    for node in [2, 4] {
+        nodes[node].stop().await;
+        nodes[node].set_binary(None);
+        nodes[node].restart().await;
+    }
+    run_workload(&nodes, &mut known).await;
+    eventually("a pause is taken", async || {
+        (nodes[0].command(&pause).await.code == Some(0)).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
+async fn from_release_peers_accept_trace_context() {
+    let before = earlier_binary();
+    let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
+    let start = |number| {
+        let setup = with_long_election_timeout(Setup::new()).binary(&before);
+        setup.member(&ports, number).start()
+    };
+    let mut nodes = futures_util::future::join_all((0..3).map(start)).await;
+    let id = nodes[0].client().create_active(json!({}), "data").await;
+    let (collector, upgraded) = (Collector::start().await, &mut nodes[2]);
+    upgraded.stop().await;
+    upgraded.set_binary(None);
+    upgraded.configure("tracing.endpoint", collector.0.url.as_str());
+    upgraded.configure("tracing.sample_ratio", 1.0);
+    upgraded.restart().await;
+    assert_eq!(
+        upgraded.client().download(&id).await.expect(200).text(),
+        "data"
+    );
+    eventually("a span with a peer's response", async || {
+        collector.spans().into_iter().find(|span| {
+            let status = span.attributes.get("http.response.status_code");
+            span.name.starts_with("peer GET")
+                && status.is_some_and(|status| status.starts_with('2'))
+        })
+    })
+    .await;
+}

@@ -1,0 +1,82 @@
+//! Tests for `edge.socket` and the handling of Unix socket files.
+
+use std::{os::unix::fs::PermissionsExt as _, path::Path};
+
+use glimpse_tests::{Setup, eventually};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::UnixStream,
+};
+
+use super::{connect, data, edge_setup, socket, upstream, url};
+
+async fn request_download(path: &Path, id: &str) -> UnixStream {
+    let mut stream = UnixStream::connect(path).await.unwrap();
+    let request =
+        format!("GET /v2/images/{id}/file HTTP/1.1\r\nhost: edge\r\nconnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    stream
+}
+
+async fn can_download(path: &Path, id: &str) -> bool {
+    let mut response = Vec::new();
+    request_download(path, id)
+        .await
+        .read_to_end(&mut response)
+        .await
+        .unwrap();
+    response.starts_with(b"HTTP/1.1 200") && response.ends_with(&data())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_api_is_served_at_a_socket_that_outlives_no_edge_and_takes_nobodys_place() {
+    let (origin, id) = upstream().await;
+    let setup = edge_setup(&url(&origin), &[]).set("edge.socket_mode", "0606");
+    let path = setup.folder().join("api");
+    let mut edge = setup
+        .set("edge.socket", path.to_str().unwrap())
+        .start()
+        .await;
+    assert!(can_download(&path, &id).await);
+    for path in [&path, &socket(&edge)] {
+        assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o606);
+    }
+
+    let file = edge.folder().join("glimpse.toml");
+    for taken in [&path, &file] {
+        let second = Setup::new().set("edge.upstream", url(&origin));
+        second
+            .set("edge.socket", taken.to_str().unwrap())
+            .start_expecting_failure()
+            .await;
+    }
+    assert!(can_download(&path, &id).await && file.is_file());
+
+    edge.kill();
+    assert!(path.exists() && socket(&edge).exists());
+    edge.restart().await;
+    assert!(can_download(&path, &id).await);
+    let guest = connect(&edge).await.open(&id).await;
+    assert!(edge.stop().await.success());
+    assert_eq!(guest.wait_for_close().await, 0);
+    assert!(!path.exists() && !socket(&edge).exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_of_the_socket_that_takes_nothing_is_cut() {
+    let (origin, id) = upstream().await;
+    let setup = edge_setup(&url(&origin), &[]).set("limits.slow_client_timeout", "1s");
+    let path = setup.folder().join("api");
+    let edge = setup
+        .set("edge.socket", path.to_str().unwrap())
+        .start()
+        .await;
+    let mut stalled_client = request_download(&path, &id).await;
+    eventually("it is cut", async || {
+        (edge.metric("http_failed_connections_total").await > 0.0).then_some(())
+    })
+    .await;
+    let mut response = Vec::new();
+    stalled_client.read_to_end(&mut response).await.unwrap();
+    assert!(response.starts_with(b"HTTP/1.1 200") && response.len() < data().len());
+}

@@ -1,0 +1,311 @@
+//! Tests for TLS on the API listener, including certificate renewal.
+
+use std::{net::TcpStream, sync::Arc, time::Duration};
+
+use glimpse_tests::{
+    Client, Node, RawConnection, Setup, TestCertificate, TlsVersion, eventually, glimpse,
+    random_bytes,
+};
+use rustls::{
+    CipherSuite, ClientConfig, ClientConnection, RootCertStore,
+    crypto::ring::default_provider,
+    pki_types::{CertificateDer, pem::PemObject},
+};
+use serde_json::json;
+
+const MIB: usize = 1 << 20;
+
+/// Writes the certificate into the node's directory and enables TLS with it.
+fn with_tls(setup: Setup, certificate: &TestCertificate) -> Setup {
+    let (cert, key) = certificate.write(setup.folder());
+    setup
+        .set("api.tls.cert", cert.to_str().unwrap())
+        .set("api.tls.key", key.to_str().unwrap())
+        .set("api.tls.reload_interval", "50ms")
+}
+
+/// A client that trusts this certificate and no other.
+fn client(node: &Node, certificate: &TestCertificate) -> Client {
+    Client::secure(&format!("https://{}", node.address()), certificate, None)
+}
+
+#[tokio::test]
+async fn tls_1_2_and_1_3_are_spoken_and_links_say_so() {
+    let certificate = TestCertificate::generate();
+    let node = with_tls(Setup::new(), &certificate).start().await;
+    let base = format!("https://{}", node.address());
+    for version in [TlsVersion::V12, TlsVersion::V13] {
+        let client = Client::secure(&base, &certificate, Some(version));
+        let versions = client.get("/versions").await.expect(200).json();
+        assert_eq!(
+            versions["versions"][0]["links"][0]["href"],
+            format!("{base}/v2/")
+        );
+    }
+    let created = client(&node, &certificate).create(json!({})).await;
+    let location = created.header("location").unwrap();
+    assert!(location.starts_with(&base), "{location}");
+}
+
+#[tokio::test]
+async fn text_around_a_pem_block_may_be_in_any_encoding() {
+    let certificate = TestCertificate::generate();
+    let setup = with_tls(Setup::new(), &certificate);
+    let (cert, key) = certificate.write(setup.folder());
+    for (path, pem) in [(cert, &certificate.cert), (key, &certificate.key)] {
+        let comment: &[u8] = b"Bag Attributes\n    friendlyName: M\xfcller\n";
+        std::fs::write(path, [comment, pem.as_bytes()].concat()).unwrap();
+    }
+    let node = setup.start().await;
+    client(&node, &certificate)
+        .get("/versions")
+        .await
+        .expect(200);
+}
+
+#[tokio::test]
+async fn who_does_not_speak_tls_or_does_not_trust_the_node_gets_nothing() {
+    let certificate = TestCertificate::generate();
+    let node = with_tls(Setup::new(), &certificate).start().await;
+    let plain = node.client().call("GET", "/versions").try_send().await;
+    assert!(plain.is_err());
+    eventually("a line about it", async || {
+        let reported = node.log().contains("TLS: received corrupt message");
+        reported.then_some(())
+    })
+    .await;
+    let stranger = client(&node, &TestCertificate::generate());
+    assert!(stranger.call("GET", "/versions").try_send().await.is_err());
+    client(&node, &certificate)
+        .get("/versions")
+        .await
+        .expect(200);
+}
+
+/// Covers cold reads from the store and warm reads from the disk cache, which on plain connections would use
+/// `sendfile`.
+#[tokio::test]
+async fn data_comes_back_as_it_was_sent_over_tls() {
+    let certificate = TestCertificate::generate();
+    let node = with_tls(Setup::on_disk(), &certificate).start().await;
+    let client = client(&node, &certificate);
+    let data = random_bytes(5 * MIB + 4321, 7);
+    let id = client.create_active(json!({}), data.clone()).await;
+    for _ in 0..3 {
+        assert!(client.download(&id).await.expect(200).body == data);
+    }
+    let range = client.range(&id, "bytes=1048000-3145999").await.expect(206);
+    assert!(range.body == data[1_048_000..3_146_000]);
+}
+
+/// Each download is larger than the socket's buffers, so the node's writes block while the client reads the others.
+#[tokio::test]
+async fn stalled_downloads_from_the_disk_cache_continue_without_losing_a_byte() {
+    let certificate = TestCertificate::generate();
+    let setup = with_tls(Setup::on_disk(), &certificate);
+    let node = setup.set("cache.memory", 0).start().await;
+    let client = client(&node, &certificate);
+    let data = random_bytes(16 * MIB + 4321, 9);
+    let id = client.create_active(json!({}), data.clone()).await;
+    assert!(client.download(&id).await.expect(200).body == data);
+    let mut stalled = Vec::new();
+    for _ in 0..3 {
+        let download = client.call("GET", &format!("/v2/images/{id}/file"));
+        stalled.push(download.open().await);
+    }
+    for download in stalled {
+        assert!(download.bytes().await.unwrap() == data);
+    }
+}
+
+/// Offers `suites` in this order, and returns the one that the node selects.
+fn negotiate(address: &str, certificate: &TestCertificate, suites: &[CipherSuite]) -> CipherSuite {
+    let mut provider = default_provider();
+    let position = |suite| suites.iter().position(|offered| *offered == suite);
+    provider
+        .cipher_suites
+        .retain(|suite| position(suite.suite()).is_some());
+    provider
+        .cipher_suites
+        .sort_by_key(|suite| position(suite.suite()));
+    let mut roots = RootCertStore::empty();
+    let root = CertificateDer::from_pem_slice(certificate.cert.as_bytes());
+    roots.add(root.unwrap()).unwrap();
+    let config = ClientConfig::builder_with_provider(Arc::new(provider))
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .unwrap()
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    let name = "127.0.0.1".try_into().unwrap();
+    let mut connection = ClientConnection::new(Arc::new(config), name).unwrap();
+    let mut socket = TcpStream::connect(address).unwrap();
+    socket
+        .set_read_timeout(Some(Duration::from_secs(60)))
+        .unwrap();
+    connection.complete_io(&mut socket).unwrap();
+    connection.negotiated_cipher_suite().unwrap().suite()
+}
+
+#[tokio::test]
+async fn aes_128_is_preferred_and_the_other_ciphers_are_still_accepted() {
+    let certificate = TestCertificate::generate();
+    let node = with_tls(Setup::new(), &certificate).start().await;
+    let suites = [
+        CipherSuite::TLS13_CHACHA20_POLY1305_SHA256,
+        CipherSuite::TLS13_AES_256_GCM_SHA384,
+        CipherSuite::TLS13_AES_128_GCM_SHA256,
+    ];
+    for last in 0..suites.len() {
+        let selected = negotiate(&node.address(), &certificate, &suites[..=last]);
+        assert_eq!(selected, suites[last]);
+    }
+}
+
+mod with_tools {
+    use super::*;
+
+    #[tokio::test]
+    #[ignore = "needs curl: cargo xtask test --stage tools"]
+    async fn curl_downloads_over_tls_from_the_store_and_from_the_cache() {
+        let certificate = TestCertificate::generate();
+        let node = with_tls(Setup::on_disk(), &certificate).start().await;
+        let data = random_bytes(5 * MIB + 4321, 7);
+        let id = (client(&node, &certificate).create_active(json!({}), data.clone())).await;
+        for _ in 0..4 {
+            let curl = tokio::process::Command::new("curl")
+                .args(["--silent", "--show-error", "--fail", "--noproxy", "*"])
+                .arg("--cacert")
+                .arg(node.folder().join("cert.pem"))
+                .arg(format!("https://{}/v2/images/{id}/file", node.address()))
+                .output();
+            let output = curl.await.expect("curl");
+            let errors = String::from_utf8_lossy(&output.stderr);
+            assert!(output.status.success(), "{errors}");
+            assert!(output.stdout == data);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_renewed_certificate_is_taken_and_running_connections_go_on() {
+    let old = TestCertificate::generate();
+    let node = with_tls(Setup::new(), &old).start().await;
+    let before = client(&node, &old);
+    let data = random_bytes(24 * MIB, 3);
+    let id = before.create_active(json!({}), data.clone()).await;
+    let running = before.call("GET", &format!("/v2/images/{id}/file"));
+    let running = running.open().await;
+    let new = TestCertificate::generate();
+    new.write(node.folder());
+    eventually("the new certificate", async || {
+        let fresh = client(&node, &new);
+        let response = fresh.call("GET", "/versions").try_send().await;
+        response.is_ok().then_some(())
+    })
+    .await;
+    assert!(running.bytes().await.unwrap() == data);
+    // An existing connection keeps working.
+    before.get("/versions").await.expect(200);
+    let stranger = client(&node, &old)
+        .call("GET", "/versions")
+        .try_send()
+        .await;
+    assert!(stranger.is_err());
+}
+
+#[tokio::test]
+async fn a_broken_new_certificate_leaves_the_old_one_and_is_told() {
+    let certificate = TestCertificate::generate();
+    let node = with_tls(Setup::new(), &certificate).start().await;
+    std::fs::write(node.folder().join("cert.pem"), "nonsense").unwrap();
+    eventually("a line about it", async || {
+        let reported = node.log().contains("cannot load the new certificate");
+        reported.then_some(())
+    })
+    .await;
+    let client = client(&node, &certificate);
+    client.get("/versions").await.expect(200);
+    assert!(!node.log().contains("PRIVATE KEY"));
+}
+
+#[tokio::test]
+async fn a_reload_takes_the_new_certificate_at_once_and_tells_of_a_broken_one() {
+    let old = TestCertificate::generate();
+    let setup = with_tls(Setup::new(), &old);
+    let node = setup.set("api.tls.reload_interval", "1h").start().await;
+    let new = TestCertificate::generate();
+    new.write(node.folder());
+    let args = ["reload", "--config", "glimpse.toml", "-o", "json"];
+    let output = glimpse(node.folder(), &args, &[]).await;
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
+    client(&node, &new).get("/versions").await.expect(200);
+    std::fs::write(node.folder().join("key.pem"), &old.key).unwrap();
+    let output = glimpse(node.folder(), &args, &[]).await;
+    assert_ne!(output.code, Some(0), "{output:?}");
+    assert!(
+        format!("{}{}", output.stdout, output.stderr).contains("api.tls"),
+        "{output:?}"
+    );
+    client(&node, &new).get("/versions").await.expect(200);
+}
+
+#[tokio::test]
+async fn a_handshake_that_stands_still_is_cut() {
+    let certificate = TestCertificate::generate();
+    let setup = with_tls(Setup::new(), &certificate);
+    let node = setup
+        .set("api.tls.handshake_timeout", "200ms")
+        .start()
+        .await;
+    let mut silent = RawConnection::connect(&node.address()).await;
+    let end = tokio::time::timeout(Duration::from_secs(30), silent.read_to_end());
+    assert_eq!(end.await.expect("the end of the connection").len(), 0);
+}
+
+#[tokio::test]
+async fn a_node_stops_at_once_though_a_handshake_stands_still() {
+    let certificate = TestCertificate::generate();
+    let mut node = with_tls(Setup::new(), &certificate).start().await;
+    let _silent = RawConnection::connect(&node.address()).await;
+    eventually("the connection", async || {
+        (node.metric("http_connections").await == 1.0).then_some(())
+    })
+    .await;
+    assert!(node.stop().await.success());
+    assert!(!node.log().contains("closed active connections"));
+}
+
+#[tokio::test]
+async fn a_pair_that_cannot_be_used_is_refused_at_the_start_by_its_key() {
+    let (one, two) = (TestCertificate::generate(), TestCertificate::generate());
+    for (certificate, expected_text) in [
+        (
+            TestCertificate {
+                key: two.key.clone(),
+                ..one.clone()
+            },
+            "api.tls: ",
+        ),
+        (
+            TestCertificate {
+                key: one.cert.clone(),
+                ..one.clone()
+            },
+            "no private key in PEM format",
+        ),
+    ] {
+        let refusal = with_tls(Setup::new(), &certificate)
+            .start_expecting_failure()
+            .await;
+        assert_eq!(refusal.code, Some(2), "{}", refusal.output);
+        assert!(refusal.output.contains(expected_text), "{}", refusal.output);
+    }
+    let setup = Setup::new();
+    let (cert, _) = one.write(setup.folder());
+    let refusal = setup
+        .set("api.tls.cert", cert.to_str().unwrap())
+        .start_expecting_failure()
+        .await;
+    assert_eq!(refusal.code, Some(2), "{}", refusal.output);
+    assert!(refusal.output.contains("api.tls.key"), "{}", refusal.output);
+}

@@ -1,0 +1,157 @@
+//! Tests the events of uploads and downloads, which include those that no change of the registry accompanies.
+
+use glimpse_tests::Origin;
+use serde_json::{Value, json};
+
+use super::{ACCEPT, REFUSE, receiver::Receiver, setup, wait_for_backlog};
+use crate::{
+    storage::http_store::{create_with_location, web},
+    transfer::prepared_reads::prepared,
+};
+
+/// Waits for `count` events. Returns them as `PRIORITY type`, and their payloads.
+async fn received(receiver: &Receiver, count: usize) -> (Vec<String>, Vec<Value>) {
+    receiver.wait_for_events(count).await;
+    let mut messages = Vec::from_iter(receiver.requests().iter().map(|it| it.message()));
+    messages.dedup();
+    let describe = |message: &Value| {
+        let text = |field: &str| message[field].as_str().unwrap().to_owned();
+        let kind = format!("{} {}", text("priority"), text("event_type"));
+        (kind, message["payload"].clone())
+    };
+    messages.iter().map(describe).unzip()
+}
+
+#[tokio::test]
+async fn a_download_and_a_range_are_announced_before_the_delete_and_head_is_not() {
+    let receiver = Receiver::start(ACCEPT).await;
+    let node = setup(&receiver).start().await;
+    let client = node.client();
+    let id = client.create_active(json!({}), vec![7_u8; 100]).await;
+    let path = format!("/v2/images/{id}/file");
+    client.call("HEAD", &path).send().await.expect(200);
+    client.download(&id).await.expect(200);
+    let range = client.call("GET", &path).header("range", "bytes=10-19");
+    range.send().await.expect(206);
+    client.remove(&id).await.expect(204);
+
+    let (kinds, payloads) = received(&receiver, 9).await;
+    let actions = "create update prepare upload activate update send send delete".split(' ');
+    let expected = Vec::from_iter(actions.map(|action| format!("INFO image.{action}")));
+    assert_eq!(kinds, expected);
+    assert_eq!(payloads[6]["image_id"], id);
+    assert_eq!(payloads[6]["owner_id"], payloads[0]["owner"]);
+    assert_eq!(payloads[6]["bytes_sent"], 100);
+    assert_eq!(payloads[7]["bytes_sent"], 10);
+    assert!(!json!(payloads).to_string().contains("file://"));
+}
+
+#[tokio::test]
+async fn a_failed_upload_is_announced_before_the_image_is_queued_again() {
+    let receiver = Receiver::start(ACCEPT).await;
+    let node = setup(&receiver).start().await;
+    let client = node.client();
+    let id = client.create_queued(json!({"disk_format": "qcow2"})).await;
+    client.upload(&id, vec![7_u8; 4096]).await.expect(415);
+
+    let (kinds, payloads) = received(&receiver, 5).await;
+    assert_eq!(
+        kinds[2..],
+        [
+            "INFO image.prepare",
+            "ERROR image.upload",
+            "INFO image.update"
+        ]
+    );
+    assert!(payloads[3].as_str().unwrap().contains(&id));
+    assert_eq!(payloads[4]["status"], "queued");
+}
+
+#[tokio::test]
+async fn an_abandoned_download_is_announced_as_an_error_with_the_bytes_sent() {
+    // Far more than the socket buffers hold.
+    const SIZE: usize = 48 << 20;
+    let receiver = Receiver::start(ACCEPT).await;
+    let node = setup(&receiver).start().await;
+    let client = node.client();
+    let id = client.create_active(json!({}), vec![7_u8; SIZE]).await;
+    let path = format!("/v2/images/{id}/file");
+    let mut response = client.call("GET", &path).open().await;
+    assert!(response.chunk().await.unwrap().is_some());
+    drop(response);
+
+    let (kinds, payloads) = received(&receiver, 7).await;
+    assert_eq!(kinds[6], "ERROR image.send");
+    let sent = payloads[6]["bytes_sent"].as_u64().unwrap();
+    assert!((1..SIZE as u64).contains(&sent), "{sent}");
+}
+
+#[tokio::test]
+async fn a_flood_of_ranges_during_an_outage_displaces_no_change() {
+    let receiver = Receiver::start(REFUSE).await;
+    let setup = setup(&receiver).set("notifications.max_backlog", 7);
+    let node = setup.start().await;
+    let client = node.client();
+    let id = client.create_active(json!({}), vec![7_u8; 100]).await;
+    let path = format!("/v2/images/{id}/file");
+    for last in 0..20 {
+        let range = format!("bytes=0-{last}");
+        let request = client.call("GET", &path).header("range", &range);
+        request.send().await.expect(206);
+    }
+    client.remove(&id).await.expect(204);
+    assert_eq!(node.metric("notifications_dropped_total").await, 13.0);
+
+    receiver.set_reply(ACCEPT);
+    let (kinds, payloads) = received(&receiver, 14).await;
+    let actions = kinds.join(" ").replace("INFO image.", "");
+    let sends = ["send"; 7].join(" ");
+    assert_eq!(
+        actions,
+        format!("create update prepare upload activate update {sends} delete")
+    );
+    assert_eq!(payloads[6]["bytes_sent"], 14);
+}
+
+#[tokio::test]
+async fn the_credentials_in_a_location_or_an_import_uri_are_in_no_event() {
+    let (receiver, origin) = (Receiver::start(ACCEPT).await, Origin::start().await);
+    let node = web(setup(&receiver)).start().await;
+    let client = node.client();
+    origin.put("image", "data");
+    let url = |name: &str| {
+        let url = origin.url(&format!("{name}?token=planted-token"));
+        url.replace("://", "://planted-user:planted-password@")
+    };
+    let located = create_with_location(&client, &url("image")).await;
+    client.download(&located).await.expect(200);
+    for (name, status) in [("image", "success"), ("missing", "failure")] {
+        let id = client.create_queued(json!({})).await;
+        let body = json!({"method": {"name": "web-download", "uri": url(name)}});
+        client.import(&id, body).await.expect(202);
+        assert_eq!(client.wait_for_task(&id).await["status"], status);
+    }
+    client.remove(&located).await.expect(204);
+    wait_for_backlog(&node, 0.0).await;
+
+    let bodies = Vec::from_iter(receiver.requests().into_iter().map(|it| it.body));
+    for kind in ["image.send", "task.success", "task.failure", "image.delete"] {
+        assert!(bodies.iter().any(|body| body.contains(kind)), "{kind}");
+    }
+    assert_eq!(bodies.iter().find(|body| body.contains("planted")), None);
+}
+
+#[tokio::test]
+async fn each_repeated_range_is_announced() {
+    const RANGES: usize = 10;
+    let receiver = Receiver::start(ACCEPT).await;
+    let node = setup(&receiver).start().await;
+    let client = node.client();
+    let id = client.create_active(json!({}), vec![7_u8; 4096]).await;
+    for _ in 0..RANGES {
+        client.range(&id, "bytes=0-9").await.expect(206);
+    }
+    let (kinds, _) = received(&receiver, 6 + RANGES).await;
+    let sends = kinds.iter().filter(|kind| kind.ends_with("image.send"));
+    assert_eq!((sends.count(), prepared(&node).await), (RANGES, 0.0));
+}

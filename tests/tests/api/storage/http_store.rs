@@ -1,0 +1,540 @@
+//! Tests for the read-only `http` store, whose data is hosted on other servers.
+
+use glimpse_tests::{
+    Client, Fault, FaultProxy, Node, Origin, Setup, eventually, random_bytes, samples, sha512_hex,
+};
+use serde_json::{Value, json};
+
+const MIB: usize = 1 << 20;
+
+pub(crate) fn web(setup: Setup) -> Setup {
+    setup
+        .http_store("web")
+        .set("api.show_multiple_locations", true)
+}
+
+async fn start(setup: Setup) -> Node {
+    web(setup)
+        .set("cache.manifest_rebuild_pause", "100ms")
+        .set("outbound.idle_timeout", "1s")
+        .start()
+        .await
+}
+
+/// Starts a node with a long idle timeout for origins. On a busy machine, a short timeout would make the node read data
+/// twice.
+pub(crate) async fn start_with_long_timeout(setup: Setup) -> Node {
+    web(setup).set("outbound.idle_timeout", "1m").start().await
+}
+
+fn add(url: &str) -> Value {
+    json!([{"op": "add", "path": "/locations/-", "value": {"url": url, "metadata": {}}}])
+}
+
+/// Creates an image whose only location is `url`.
+pub(crate) async fn create_with_location(client: &Client, url: &str) -> String {
+    let id = client.create_queued(json!({})).await;
+    client.patch(&id, add(url)).await.expect(200);
+    id
+}
+
+#[tokio::test]
+async fn an_image_at_an_http_location_is_downloaded_whole_and_by_ranges() {
+    let (node, origin) = (start(Setup::new()).await, Origin::start().await);
+    let client = node.client();
+    let data = random_bytes(3 * MIB + 17, 1);
+    origin.put("image", &data);
+    let id = client.create_queued(json!({})).await;
+    let url = origin.url("image");
+    let image = client.patch(&id, add(&url)).await.expect(200).json();
+    assert_eq!(image["status"], "active");
+    assert_eq!(image["size"], data.len());
+    assert_eq!(image["stores"], "web");
+    assert_eq!(
+        image["locations"],
+        json!([{"url": url, "metadata": {"store": "web"}}])
+    );
+    assert_eq!(image["checksum"], Value::Null);
+    // Request a range first. The node reads the whole image once before it responds.
+    let part = client.range(&id, "bytes=1048570-1048590").await.expect(206);
+    assert_eq!(part.body, data[1_048_570..=1_048_590]);
+    assert_eq!(client.download(&id).await.expect(200).body, data);
+    client.remove(&id).await.expect(204);
+    // The file at the origin does not belong to the node and is not deleted.
+    assert_eq!(
+        Client::new(url.strip_suffix("/image").unwrap())
+            .get("/image")
+            .await
+            .expect(200)
+            .body,
+        data
+    );
+}
+
+#[tokio::test]
+async fn data_that_changed_at_its_origin_is_never_served() {
+    let (node, origin) = (start(Setup::new()).await, Origin::start().await);
+    let client = node.client();
+    let (old, new) = (random_bytes(MIB + 5, 1), random_bytes(MIB + 5, 2));
+    // An image with a hash, whose data changes before the first read.
+    origin.put("hashed", &old);
+    let id = client.create_queued(json!({})).await;
+    let hash = json!({"os_hash_algo": "sha512", "os_hash_value": sha512_hex(&old)});
+    let value = json!({"url": origin.url("hashed"), "metadata": {}, "validation_data": hash});
+    let operation = json!([{"op": "add", "path": "/locations/-", "value": value}]);
+    let image = client.patch(&id, operation).await.expect(200).json();
+    assert_eq!(image["os_hash_value"], sha512_hex(&old));
+    origin.put("hashed", &new);
+    client.download(&id).await.expect(503);
+    origin.put("hashed", &old);
+    let again = async || client.download(&id).await;
+    let served = glimpse_tests::eventually("the old data", async || {
+        let response = again().await;
+        (response.status == 200).then_some(response.body)
+    });
+    assert_eq!(served.await, old);
+    // An image without a hash, whose data changes after the first read.
+    origin.put("plain", &old);
+    let id = create_with_location(&client, &origin.faulty("ok", "plain")).await;
+    let body = client.range(&id, "bytes=0-9").await.expect(206).body;
+    assert_eq!(body, old[..10]);
+    origin.put("plain", &new);
+    // Whether or not the second chunk was already cached, the client gets the old bytes or an error.
+    if let Ok(response) = client
+        .call("GET", &format!("/v2/images/{id}/file"))
+        .try_send()
+        .await
+    {
+        assert!(
+            response.status == 503 || response.body == old,
+            "{}",
+            response.status
+        );
+    }
+}
+
+#[tokio::test]
+async fn faults_of_an_origin_cost_an_answer_and_never_wrong_bytes() {
+    let (node, origin) = (start(Setup::new()).await, Origin::start().await);
+    let client = node.client();
+    let data = random_bytes(2 * MIB + 100, 3);
+    origin.put("image", &data);
+    for fault in [
+        "ok",
+        "close:1500000",
+        "reset:1500000",
+        "ignorerange",
+        "nohead",
+        "redirect:301",
+        "redirect",
+    ] {
+        let id = create_with_location(&client, &origin.faulty(fault, "image")).await;
+        let response = client.download(&id).await;
+        assert_eq!(response.status, 200, "{fault}: {}", response.text());
+        assert!(response.body == data, "{fault}");
+        let part = client.range(&id, "bytes=2000000-2000009").await.expect(206);
+        assert_eq!(part.body, data[2_000_000..2_000_010], "{fault}");
+    }
+    for fault in ["longer", "wrongrange", "stall"] {
+        let id = create_with_location(&client, &origin.faulty(fault, "image")).await;
+        if let Ok(response) = client
+            .call("GET", &format!("/v2/images/{id}/file"))
+            .try_send()
+            .await
+        {
+            assert!(
+                response.status == 503 || response.body == data,
+                "{fault}: {}",
+                response.status
+            );
+        }
+    }
+    // These origins report no length, or use a kind of redirect that the node does not follow.
+    for fault in [
+        "nolength",
+        "chunked",
+        "redirect:307",
+        "redirect:308",
+        "redirect:303",
+    ] {
+        let id = client.create_queued(json!({})).await;
+        let response = client.patch(&id, add(&origin.faulty(fault, "image"))).await;
+        assert_eq!(response.status, 400, "{fault}: {}", response.text());
+        assert_eq!(client.show(&id).await.field("status"), "queued");
+    }
+}
+
+#[tokio::test]
+async fn a_copy_of_what_was_never_read_is_judged_and_compared_with_its_hash() {
+    let (node, origin) = (
+        start(Setup::new().add_file_store("b")).await,
+        Origin::start().await,
+    );
+    let client = node.client();
+    let good = random_bytes(MIB + 5, 1);
+    origin.put("good", &good);
+    origin.put("hostile", samples::qcow2_with_backing_file());
+    let hash = json!({"os_hash_algo": "sha512", "os_hash_value": sha512_hex(b"other")});
+    for (name, validation, copied) in [
+        ("hostile", None, false),
+        ("good", Some(hash), false),
+        ("good", None, true),
+    ] {
+        let id = client.create_queued(json!({})).await;
+        let mut value = json!({"url": origin.url(name), "metadata": {}});
+        if let Some(hash) = validation {
+            value["validation_data"] = hash;
+        }
+        let add = json!([{"op": "add", "path": "/locations/-", "value": value}]);
+        client.patch(&id, add).await.expect(200);
+        let copy = json!({"method": {"name": "copy-image"}, "stores": ["b"]});
+        client.import(&id, copy).await.expect(202);
+        let task = client.wait_for_task(&id).await;
+        assert_eq!(task["status"] == "success", copied, "{name}: {task}");
+        assert_eq!(node.files_of("b").len(), usize::from(copied), "{name}");
+    }
+}
+
+#[tokio::test]
+async fn an_origin_that_knows_no_ranges_is_not_read_from_the_start_for_each_part() {
+    let (node, origin) = (
+        start_with_long_timeout(Setup::new()).await,
+        Origin::start().await,
+    );
+    let client = node.client();
+    let data = random_bytes(24 * MIB, 4);
+    origin.put("image", &data);
+    // Count bytes in a proxy, because the origin does not count aborted responses.
+    let address = origin.faulty("", "").split('/').nth(2).unwrap().to_owned();
+    let proxy = FaultProxy::start(address, Fault::Cut, 0, 0).await;
+    let id = create_with_location(&client, &format!("{}/ignorerange/image", proxy.url())).await;
+    let response = client.download(&id).await.expect(200);
+    assert!(response.body == data);
+    let moved = proxy.bytes_forwarded();
+    assert!(moved < (data.len() + MIB) as u64, "{moved} bytes");
+    // Allow one request for the size, one full read, and one read for each concurrent chunk fetch.
+    let requests = origin.request_targets().len();
+    assert!(requests <= 10, "{requests} requests for 24 chunks");
+}
+
+#[tokio::test]
+async fn one_that_gives_ranges_is_read_by_several_at_once_where_nothing_is_known_of_its_data() {
+    let (node, origin) = (
+        start_with_long_timeout(Setup::new()).await,
+        Origin::start().await,
+    );
+    let client = node.client();
+    let data = random_bytes(12 * MIB + 5, 5);
+    origin.put("image", &data);
+    let id = create_with_location(&client, &origin.faulty("delay:200", "image")).await;
+    assert!(client.download(&id).await.expect(200).body == data);
+    assert_eq!(origin.bytes_sent(), data.len());
+    let most = origin.max_concurrent_delayed();
+    assert!((2..=8).contains(&most), "{most} at once");
+}
+
+#[tokio::test]
+async fn an_http_store_takes_no_uploads_and_is_shown_as_read_only() {
+    let node = start(Setup::new()).await;
+    let client = node.client();
+    let id = client.create_queued(json!({})).await;
+    let call = client.file(&id).header("x-image-meta-store", "web");
+    call.body("data").send().await.expect(410);
+    assert_eq!(client.show(&id).await.field("status"), "queued");
+    let stores = client.get("/v2/info/stores").await.expect(200).json();
+    assert!(
+        stores["stores"]
+            .as_array()
+            .unwrap()
+            .contains(&json!({"id": "web", "read-only": "true"})),
+        "{stores}"
+    );
+    let detail = client
+        .get("/v2/info/stores/detail")
+        .await
+        .expect(200)
+        .json();
+    let web = detail["stores"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|store| store["id"] == "web");
+    assert_eq!(web.unwrap()["type"], "http");
+    assert_eq!(web.unwrap()["properties"], json!({}));
+    let created = client.create(json!({})).await.expect(201);
+    assert_eq!(
+        created.header("openstack-image-store-ids"),
+        Some("local,web")
+    );
+}
+
+#[tokio::test]
+async fn an_http_store_is_no_default_and_taking_any_certificate_is_announced() {
+    let refused = Setup::new()
+        .store("type", "http")
+        .start_expecting_failure()
+        .await;
+    assert_eq!(refused.code, Some(2));
+    assert!(
+        refused.output.contains("stores[0].default"),
+        "{}",
+        refused.output
+    );
+    let mut node = start(Setup::new()).await;
+    assert!(!node.log().contains("https_insecure"));
+    node.stop().await;
+    let setup = Setup::new()
+        .http_store("web")
+        .last_store("https_insecure", true);
+    let node = setup.start().await;
+    node.wait_for_log("https_insecure").await;
+}
+
+#[tokio::test]
+async fn data_that_nobody_has_read_yet_is_read_once_for_all_who_ask() {
+    let (node, origin) = (
+        start_with_long_timeout(Setup::new()).await,
+        Origin::start().await,
+    );
+    let client = node.client();
+    let data = random_bytes(20 * MIB + 5, 6);
+    origin.put("image", &data);
+    let id = create_with_location(&client, &origin.faulty("ok", "image")).await;
+    let downloads = (0..8).map(|_| client.download(&id));
+    for response in futures_util::future::join_all(downloads).await {
+        assert!(response.expect(200).body == data);
+    }
+    let part = client.range(&id, "bytes=7000000-7000009").await.expect(206);
+    assert_eq!(part.body, data[7_000_000..7_000_010]);
+    assert_eq!(origin.bytes_sent(), data.len());
+}
+
+#[tokio::test]
+async fn data_that_nobody_has_read_yet_is_passed_on_as_it_comes_and_never_whole_if_it_fails() {
+    let setup = web(Setup::new())
+        .set("outbound.idle_timeout", "5s")
+        .set("outbound.resumes", 0);
+    let (node, origin) = (setup.start().await, Origin::start().await);
+    let client = node.client();
+    let data = random_bytes(4 * MIB, 7);
+    origin.put("image", &data);
+    let id = create_with_location(&client, &origin.faulty("stall:3500000", "image")).await;
+    let path = format!("/v2/images/{id}/file");
+    let mut response = client.call("GET", &path).open().await;
+    assert_eq!(response.status(), 200);
+    let mut read = Vec::new();
+    let broken = loop {
+        match response.chunk().await {
+            Ok(Some(bytes)) => read.extend_from_slice(&bytes),
+            Ok(None) => break false,
+            Err(_) => break true,
+        }
+    };
+    assert!(broken && read.len() == 3 * MIB && data.starts_with(&read));
+    // A range request waits until the whole image has been read once, which never happens here.
+    client.range(&id, "bytes=0-9").await.expect(503);
+    // If the image has a hash, even a full download waits for verification.
+    let hash = json!({"os_hash_algo": "sha512", "os_hash_value": sha512_hex(&data)});
+    let value = json!({"url": origin.faulty("close:3000000", "image"), "metadata": {}, "validation_data": hash});
+    let id = client.create_queued(json!({})).await;
+    let operation = json!([{"op": "add", "path": "/locations/-", "value": value}]);
+    client.patch(&id, operation).await.expect(200);
+    client.download(&id).await.expect(503);
+}
+
+#[tokio::test]
+async fn a_slow_store_holds_up_nobody_who_reads_another() {
+    let setup = Setup::new().set("cache.max_fills", 1);
+    let (node, origin) = (start_with_long_timeout(setup).await, Origin::start().await);
+    let client = node.client();
+    let data = random_bytes(12 * MIB, 8);
+    origin.put("image", &data);
+    let slow = create_with_location(&client, &origin.faulty("delay:1000", "image")).await;
+    client.download(&slow).await.expect(200);
+    client
+        .delete(&format!("/v2/cache/{slow}"))
+        .await
+        .expect(204);
+    let local = random_bytes(12 * MIB, 9);
+    let id = client.create_active(json!({}), local.clone()).await;
+    let waits = tokio::spawn({
+        let client = client.clone();
+        async move { client.download(&slow).await.expect(200).body }
+    });
+    let requests = origin.request_targets().len();
+    eventually("the slow one has begun", async || {
+        (origin.request_targets().len() > requests).then_some(())
+    })
+    .await;
+    assert!(client.download(&id).await.expect(200).body == local);
+    assert!(!waits.is_finished());
+    assert!(waits.await.unwrap() == data);
+}
+
+#[tokio::test]
+async fn who_waits_for_a_part_is_served_before_a_download_of_the_whole_goes_on() {
+    let setup = Setup::new().set("cache.max_fills", 1);
+    let (node, origin) = (start_with_long_timeout(setup).await, Origin::start().await);
+    let client = node.client();
+    origin.put("open", "");
+    let mut images = Vec::new();
+    for (seed, name) in (0..).zip(["a", "b", "c", "d", "part"]) {
+        origin.put(name, random_bytes(9 * MIB, seed));
+        let id = create_with_location(&client, &origin.faulty("held", name)).await;
+        client.download(&id).await.expect(200);
+        images.push((name, id));
+    }
+    eventually("the pool is written", async || {
+        (node.metric("cache_behind_chunks").await == 0.0).then_some(())
+    })
+    .await;
+    client.delete("/v2/cache").await.expect(204);
+    origin.remove("open");
+    let (before, mut readers) = (origin.request_targets().len(), tokio::task::JoinSet::new());
+    for (name, id) in images {
+        let (client, misses) = (client.clone(), node.metric("cache_misses_total").await);
+        readers.spawn(async move {
+            match name {
+                "part" => client.range(&id, "bytes=100-199").await.expect(206),
+                _ => client.download(&id).await.expect(200),
+            }
+        });
+        eventually("he waits for the one place", async || {
+            (node.metric("cache_misses_total").await > misses).then_some(())
+        })
+        .await;
+    }
+    origin.put("open", "");
+    readers.join_all().await;
+    // One read already held the permit, and one permit in eight goes to lower-priority reads.
+    let first = &origin.request_targets()[before..][..3];
+    assert!(first.iter().any(|path| path.ends_with("part")), "{first:?}");
+}
+
+#[tokio::test]
+async fn a_location_that_was_removed_while_it_was_read_is_not_passed_on_any_more() {
+    let (node, origin) = (
+        start_with_long_timeout(Setup::new()).await,
+        Origin::start().await,
+    );
+    let client = node.client();
+    let (old, new) = (random_bytes(4 * MIB, 11), random_bytes(4 * MIB, 12));
+    origin.put("old", &old);
+    origin.put("new", &new);
+    let id = create_with_location(&client, &origin.faulty("stall:2500000", "old")).await;
+    let path = format!("/v2/images/{id}/file");
+    let mut response = client.call("GET", &path).open().await;
+    let first = response.chunk().await.unwrap().unwrap();
+    assert!(old.starts_with(&first));
+    let url = origin.faulty("ok", "new");
+    client.patch(&id, add(&url)).await.expect(200);
+    let remove = json!([{"op": "remove", "path": "/locations/0"}]);
+    client.patch(&id, remove).await.expect(200);
+    assert!(client.download(&id).await.expect(200).body == new);
+}
+
+#[tokio::test]
+async fn ranges_of_data_that_changes_meanwhile_are_never_put_together() {
+    let (node, origin) = (
+        start_with_long_timeout(Setup::new()).await,
+        Origin::start().await,
+    );
+    let client = node.client();
+    let (old, new) = (random_bytes(4 * MIB, 13), random_bytes(4 * MIB, 14));
+    origin.put("image", &old);
+    let id = create_with_location(&client, &origin.faulty("held:1", "image")).await;
+    let part = tokio::spawn({
+        let (client, id) = (client.clone(), id.clone());
+        async move { client.range(&id, "bytes=0-9").await.expect(206).body }
+    });
+    eventually("one range came, and the others wait", async || {
+        let requests = origin.request_targets().len();
+        (origin.bytes_sent() >= MIB && requests >= 6).then_some(())
+    })
+    .await;
+    origin.put("image", &new);
+    origin.put("open", "");
+    assert!(part.await.unwrap() == new[..10]);
+    assert!(client.download(&id).await.expect(200).body == new);
+    node.wait_for_log("reading the data again as one stream")
+        .await;
+}
+
+#[tokio::test]
+async fn data_that_nobody_has_read_yet_is_read_within_the_read_limit_of_its_store() {
+    let setup = Setup::new().set("cache.max_fills", 2);
+    let (node, origin) = (start_with_long_timeout(setup).await, Origin::start().await);
+    let client = node.client();
+    let data = random_bytes(8 * MIB, 15);
+    origin.put("image", &data);
+    let id = create_with_location(&client, &origin.faulty("delay:50", "image")).await;
+    assert!(client.download(&id).await.expect(200).body == data);
+    assert!(origin.max_concurrent_delayed() <= 2);
+}
+
+#[tokio::test]
+async fn who_finds_a_chunk_damaged_is_told_so_after_three_reads() {
+    let (node, origin) = (
+        start_with_long_timeout(Setup::new()).await,
+        Origin::start().await,
+    );
+    let client = node.client();
+    origin.put("image", random_bytes(MIB, 16));
+    let id = create_with_location(&client, &origin.faulty("ok", "image")).await;
+    client.download(&id).await.expect(200);
+    client.delete("/v2/cache").await.expect(204);
+    origin.put("image", random_bytes(MIB, 17));
+    let response = client.download(&id).await.expect(503);
+    assert!(
+        response.text().contains("damaged data"),
+        "{}",
+        response.text()
+    );
+    assert_eq!(node.metric("cache_corrupt_sources_total").await, 3.0);
+}
+
+#[tokio::test]
+async fn what_is_secret_in_a_url_is_in_no_log_error_message_of_a_task_or_metric() {
+    let mut node = start_with_long_timeout(Setup::new().set("log.level", "trace")).await;
+    let (client, origin) = (node.client(), Origin::start().await);
+    let url = origin
+        .url("image?key=hunter2")
+        .replace("://", "://user:hunter2@");
+    origin.put("image", "data");
+    let (known, unknown) = (
+        create_with_location(&client, &url).await,
+        create_with_location(&client, &url).await,
+    );
+    client.download(&known).await.expect(200);
+    client.delete("/v2/cache").await.expect(204);
+    origin.remove("image");
+
+    let id = client.create_queued(json!({})).await;
+    let mut reported = client.patch(&id, add(&url)).await.expect(400).text();
+    let path = format!("/v2/images/{id}/locations");
+    client.post(&path, json!({"url": url})).await.expect(202);
+    reported += client.wait_for_task(&id).await["message"].as_str().unwrap();
+    for id in [known, unknown] {
+        reported += &client.download(&id).await.text();
+        client.remove(&id).await.expect(204);
+    }
+    reported += &node.admin().get("/metrics").await.text();
+    node.wait_for_log("fetching failed").await;
+    node.stop().await;
+    reported += &node.log();
+    assert_eq!(reported.lines().find(|line| line.contains("hunter2")), None);
+}
+
+#[tokio::test]
+async fn a_location_is_shown_without_its_password_and_can_be_restated_so() {
+    let node = start_with_long_timeout(Setup::new()).await;
+    let (client, origin) = (node.client(), Origin::start().await);
+    origin.put("image", "data");
+    let plain = origin.url("image?for=a@b");
+    let id = create_with_location(&client, &plain.replace("://", "://user:hunter2@")).await;
+    let shown = client.show(&id).await.json()["locations"].take();
+    assert_eq!(shown[0]["url"], plain);
+    let same = json!([{"op": "replace", "path": "/locations", "value": shown}]);
+    let image = client.patch(&id, same).await.expect(200);
+    assert!(!image.text().contains("hunter2"));
+}

@@ -1,0 +1,241 @@
+//! Tests for data and store directories that are moved, renamed or lost while the node is stopped.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use glimpse_tests::{Client, MARKER, Node, Setup, eventually, random_bytes};
+use serde_json::json;
+
+/// Returns the configuration for a node that scans for orphans constantly and removes them almost immediately.
+pub(crate) fn with_fast_orphan_scan() -> Setup {
+    Setup::new()
+        .set("workers.reaper.sweep_interval", "50ms")
+        .set("workers.reaper.orphan_grace", "100ms")
+}
+
+fn text(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
+}
+
+/// Uploads images for the test to check after a restart, and stops the node.
+async fn images(node: &mut Node) -> Vec<(String, Bytes)> {
+    let mut all = Vec::new();
+    for seed in 0..3 {
+        let data = random_bytes(1_500_000, seed);
+        let id = node.client().create_active(json!({}), data.clone()).await;
+        all.push((id, data));
+    }
+    node.stop().await;
+    // Delete the cache, so that every read goes to the store.
+    std::fs::remove_dir_all(node.data().join("cache")).unwrap();
+    all
+}
+
+/// Waits until the reaper has scanned the store in `folder`, by planting a file for a deleted image and waiting for its
+/// removal.
+pub(crate) async fn wait_for_orphan_scan(client: &Client, folder: &Path) {
+    let id = client.create_queued(json!({})).await;
+    client.remove(&id).await.expect(204);
+    let orphan = folder.join(id);
+    for _ in 0..2 {
+        std::fs::write(&orphan, "orphan").unwrap();
+        eventually("the orphan to be removed", async || {
+            (!orphan.exists()).then_some(())
+        })
+        .await;
+    }
+}
+
+async fn assert_all_served(client: &Client, images: &[(String, Bytes)]) {
+    for (id, data) in images {
+        assert!(client.download(id).await.expect(200).body == *data, "{id}");
+        assert_eq!(client.show(id).await.expect(200).field("status"), "active");
+    }
+    assert_eq!(client.list_all("").await.len(), images.len());
+}
+
+#[tokio::test]
+async fn a_moved_data_directory_keeps_the_data_in_it() {
+    // Use the default store path, which is inside the data directory.
+    let mut node = with_fast_orphan_scan().store("path", "").start().await;
+    let kept = images(&mut node).await;
+    let moved = node.folder().join("moved");
+    std::fs::rename(node.data(), &moved).unwrap();
+    node.configure("node.data_dir", text(&moved));
+    node.restart().await;
+    wait_for_orphan_scan(&node.client(), &moved.join("images")).await;
+    assert_all_served(&node.client(), &kept).await;
+    // Deletion removes the files from their new location.
+    for (id, _) in &kept {
+        node.client().remove(id).await.expect(204);
+    }
+    eventually("an empty store", async || {
+        let mut left = std::fs::read_dir(moved.join("images")).unwrap();
+        left.all(|entry| entry.unwrap().file_name() == MARKER)
+            .then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_moved_data_directory_keeps_its_staged_data() {
+    let mut node = with_fast_orphan_scan().start().await;
+    let (imported, deleted) = (
+        node.client().create_queued(json!({})).await,
+        node.client().create_queued(json!({})).await,
+    );
+    for id in [&imported, &deleted] {
+        node.client().stage(id, "staged").await.expect(204);
+    }
+    node.stop().await;
+    let moved = node.folder().join("moved");
+    std::fs::rename(node.data(), &moved).unwrap();
+    node.configure("node.data_dir", text(&moved));
+    node.restart().await;
+    let (client, staging) = (node.client(), moved.join("staging"));
+    wait_for_orphan_scan(&client, &staging).await;
+    client.remove(&deleted).await.expect(204);
+    client
+        .import(&imported, json!({"method": {"name": "glance-direct"}}))
+        .await
+        .expect(202);
+    assert_eq!(client.wait_for_task(&imported).await["status"], "success");
+    assert_eq!(
+        client.download(&imported).await.expect(200).text(),
+        "staged"
+    );
+    let are_gone = async || {
+        [&imported, &deleted]
+            .iter()
+            .all(|id| !staging.join(id).exists())
+            .then_some(())
+    };
+    eventually("the staged files are gone", are_gone).await;
+}
+
+#[tokio::test]
+async fn a_moved_store_keeps_its_data() {
+    let mut node = with_fast_orphan_scan().start().await;
+    let kept = images(&mut node).await;
+    let moved = node.folder().join("moved");
+    std::fs::rename(node.images(), &moved).unwrap();
+    node.configure_store("path", text(&moved));
+    node.restart().await;
+    wait_for_orphan_scan(&node.client(), &moved).await;
+    assert_all_served(&node.client(), &kept).await;
+}
+
+#[tokio::test]
+async fn a_store_under_another_name_is_told_and_loses_nothing() {
+    let mut node = with_fast_orphan_scan().start().await;
+    let kept = images(&mut node).await;
+    node.configure_store("name", "renamed");
+    node.restart().await;
+    wait_for_orphan_scan(&node.client(), &node.images()).await;
+    // Treating the renamed store as a new copy target would overwrite the only copy.
+    let copy = json!({"method": {"name": "copy-image"}, "stores": ["renamed"]});
+    node.client().import(&kept[0].0, copy).await.expect(400);
+    assert_all_served(&node.client(), &kept).await;
+    // A listing shows the persisted records, which have the new store name.
+    let listed = node.client().list("").await.json();
+    for number in 0..kept.len() {
+        assert_eq!(listed["images"][number]["stores"], "renamed");
+    }
+    assert_eq!(node.stored_files().len(), kept.len());
+    let reported = eventually("a line of the new name", async || {
+        let log = node.log();
+        let reported = |line: &&str| {
+            line.contains("a store was renamed") && line.matches("renamed").count() > 1
+        };
+        log.lines().find(reported).map(str::to_owned)
+    })
+    .await;
+    assert!(reported.contains("local"), "{reported}");
+    node.stop().await;
+    node.configure_store("name", "local");
+    node.restart().await;
+    wait_for_orphan_scan(&node.client(), &node.images()).await;
+    assert_all_served(&node.client(), &kept).await;
+}
+
+#[tokio::test]
+async fn a_store_whose_disk_is_not_mounted_costs_nothing_but_the_wait_for_it() {
+    let mut node = with_fast_orphan_scan().start().await;
+    let kept = images(&mut node).await;
+    let aside = node.folder().join("aside");
+    std::fs::rename(node.images(), &aside).unwrap();
+    // Simulate an empty mount point.
+    std::fs::create_dir(node.images()).unwrap();
+    node.restart_until(503).await;
+    let (client, admin) = (node.client(), node.admin());
+    let reason = eventually("a leader", async || {
+        let reason = admin.get("/ready").await.expect(503).text();
+        assert_eq!(node.metric("node_ready").await, 0.0);
+        (!reason.contains("leader")).then_some(reason)
+    })
+    .await;
+    assert!(reason.contains(&text(&node.images())), "{reason}");
+    let queued = client.create_queued(json!({})).await;
+    client.upload(&queued, "data").await.expect(503);
+    // Data deleted while the disk is missing must not be considered removed yet.
+    let (deleted, rest) = kept.split_first().unwrap();
+    client.remove(&deleted.0).await.expect(204);
+    client.remove(&queued).await.expect(204);
+    assert!(node.stored_files().is_empty());
+    std::fs::remove_dir(node.images()).unwrap();
+    std::fs::rename(&aside, node.images()).unwrap();
+    admin.get("/ready").await.expect(200);
+    assert_eq!(node.metric("node_ready").await, 1.0);
+    eventually("the deleted data to be gone", async || {
+        (node.stored_files().len() == rest.len()).then_some(())
+    })
+    .await;
+    assert_all_served(&client, rest).await;
+}
+
+/// Copies a directory except for its `.log` files, and returns the number of files skipped.
+fn copy_without_log(from: &Path, to: &Path) -> usize {
+    let mut left_out = 0;
+    std::fs::create_dir_all(to).unwrap();
+    for entry in std::fs::read_dir(from).unwrap().flatten() {
+        let (name, path) = (entry.file_name(), entry.path());
+        if path.is_dir() {
+            left_out += copy_without_log(&path, &to.join(name));
+        } else if path.extension().is_some_and(|suffix| suffix == "log") {
+            left_out += 1;
+        } else {
+            std::fs::copy(path, to.join(name)).unwrap();
+        }
+    }
+    left_out
+}
+
+#[tokio::test]
+async fn a_lost_registry_is_refused_and_costs_no_data() {
+    let mut node = with_fast_orphan_scan().start().await;
+    let kept = images(&mut node).await;
+    let registry = node.data().join("registry");
+    let aside = node.folder().join("aside");
+    for damage in ["all", "content", "log"] {
+        std::fs::rename(&registry, &aside).unwrap();
+        match damage {
+            "all" => {}
+            "content" => std::fs::create_dir(&registry).unwrap(),
+            _ => assert!(copy_without_log(&aside, &registry) > 0, "there is no log"),
+        }
+        for _ in 0..2 {
+            let (code, output) = node.start_second().await;
+            assert!(code.is_some_and(|code| code != 0), "{damage}: {code:?}");
+            assert!(output.contains("registry"), "{damage}: {output}");
+        }
+        assert_eq!(node.stored_files().len(), kept.len(), "{damage}");
+        // Putting the registry back restores everything.
+        if registry.exists() {
+            std::fs::remove_dir_all(&registry).unwrap();
+        }
+        std::fs::rename(&aside, &registry).unwrap();
+        node.restart().await;
+        assert_all_served(&node.client(), &kept).await;
+        node.stop().await;
+    }
+}

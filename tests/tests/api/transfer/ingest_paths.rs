@@ -1,0 +1,270 @@
+//! Tests that the security checks on image data apply to every way in which data can enter an image.
+
+mod with_tools;
+
+use bytes::Bytes;
+use glimpse_tests::{Client, Node, Setup, WebPage, WebServer, eventually, random_bytes, samples};
+use serde_json::{Value, json};
+
+use crate::transfer::chunks;
+
+const MIB: usize = 1 << 20;
+
+/// A way in which data can enter an image.
+#[derive(Debug, Clone, Copy)]
+enum IngestPath {
+    /// `PUT /file`
+    Upload,
+    /// `PUT /file` as a resumable upload.
+    Parts,
+    /// `PUT /glimpse/v1/delta`
+    Delta,
+    /// `PUT /stage`, then `glance-direct`.
+    Staged,
+    /// `web-download`
+    Web,
+    /// `POST /v2/tasks`, which also creates the image.
+    Task,
+}
+
+const INGEST_PATHS: [IngestPath; 6] = [
+    IngestPath::Upload,
+    IngestPath::Parts,
+    IngestPath::Delta,
+    IngestPath::Staged,
+    IngestPath::Web,
+    IngestPath::Task,
+];
+
+impl IngestPath {
+    /// Sends data with the given disk format. Returns the image's ID, its final status and any error message.
+    async fn send(self, client: &Client, format: &str, data: Bytes) -> (String, String, String) {
+        let mut message = String::new();
+        let attributes = json!({"disk_format": format, "container_format": "bare"});
+        let web = WebServer::serve(WebPage::new(data.clone())).await;
+        let id = match self {
+            Self::Task => {
+                let input = json!({
+                    "import_from": web.url(),
+                    "import_from_format": format,
+                    "image_properties": attributes,
+                });
+                let body = json!({"type": "import", "input": input});
+                let task = client.post("/v2/tasks", body).await.expect(201);
+                task.field("image_id")
+            }
+            _ => client.create_queued(attributes).await,
+        };
+        let import = match self {
+            Self::Upload => {
+                message = client.upload(&id, data).await.text();
+                None
+            }
+            Self::Parts => {
+                let half = data.len() / 2;
+                let first = client.file(&id).header("upload-complete", "?0");
+                let first = first.body(data.slice(..half)).send().await;
+                let second = format!("/v2/images/{id}/uploads/current");
+                let second = client
+                    .call("PATCH", &second)
+                    .header("content-type", "application/partial-upload")
+                    .header("upload-offset", &half.to_string())
+                    .header("upload-complete", "?1");
+                message = match first.status {
+                    201 => second.body(data.slice(half..)).send().await.text(),
+                    _ => first.text(),
+                };
+                None
+            }
+            Self::Delta => {
+                let entries = data.chunks(MIB).map(|chunk| {
+                    if chunk.iter().all(|byte| *byte == 0) {
+                        vec![0]
+                    } else {
+                        chunks::data_entry(blake3::hash(chunk).as_bytes(), chunk)
+                    }
+                });
+                let entries = Vec::from_iter(entries).concat();
+                message = chunks::delta(client, &id, data.len(), entries).await.text();
+                None
+            }
+            Self::Staged => {
+                let staged = client.stage(&id, data).await;
+                message = staged.text();
+                (staged.status == 204).then(|| json!({"name": "glance-direct"}))
+            }
+            Self::Web => Some(json!({"name": "web-download", "uri": web.url()})),
+            Self::Task => None,
+        };
+        if let Some(method) = import {
+            let asked = client.import(&id, json!({"method": method})).await;
+            message = match asked.status {
+                202 => client.wait_for_task(&id).await["message"].to_string(),
+                _ => asked.text(),
+            };
+        } else if matches!(self, Self::Task) {
+            message = client.wait_for_task(&id).await["message"].to_string();
+        }
+        let status = client.show(&id).await.expect(200).field("status");
+        (id, status, message)
+    }
+}
+
+async fn start(more: impl FnOnce(Setup) -> Setup) -> Node {
+    let setup = Setup::new()
+        .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
+        .set("import.uri_filter.allowed_ports", Vec::<i64>::new());
+    more(setup).start().await
+}
+
+/// Asserts that no data of the image remains in the stores or in staging, and that it has no size, hash or downloadable
+/// data.
+async fn assert_nothing_left(node: &Node, id: &str, what: &str) {
+    let client = node.client();
+    let image = client.show(id).await.expect(200).json();
+    for unknown in ["size", "checksum", "os_hash_value", "virtual_size"] {
+        assert_eq!(image[unknown], Value::Null, "{what}: {unknown}");
+    }
+    client.download(id).await.expect(204);
+    node.wait_for_file_count(0).await;
+    eventually(&format!("{what}: an empty staging"), async || {
+        node.staged_files().is_empty().then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn unsafe_data_is_refused_on_every_way_as_itself_and_as_raw() {
+    let node = start(|setup| setup).await;
+    let client = node.client();
+    let flat = samples::vmdk_descriptor("monolithicFlat", "RW 1 FLAT \"/etc/passwd\" 0");
+    for (what, format, data) in [
+        ("ossa_2015_014", "qcow2", samples::qcow2_with_backing_file()),
+        (
+            "ossa_2024_001",
+            "qcow2",
+            samples::qcow2_with_data_file(true),
+        ),
+        ("ossa_2023_002", "vmdk", samples::vmdk(&flat)),
+        ("qed", "raw", samples::qed()),
+    ] {
+        for declared in [format, "raw"] {
+            for method in INGEST_PATHS {
+                let sent = method.send(&client, declared, data.clone().into()).await;
+                let (id, status, message) = sent;
+                let what = format!("{what} as {declared} by {method:?}");
+                assert!(
+                    message.contains("failed safety checks"),
+                    "{what}: {message}"
+                );
+                assert_eq!(status, "queued", "{what}");
+                assert_nothing_left(&node, &id, &what).await;
+                // The image still accepts valid data afterwards.
+                if matches!(method, IngestPath::Upload) {
+                    client.replace(&id, "disk_format", json!("raw")).await;
+                    client.upload(&id, "good").await.expect(204);
+                }
+                client.remove(&id).await.expect(204);
+                node.wait_for_file_count(0).await;
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn ossa_2014_028_the_cap_holds_on_every_way() {
+    let node = start(|setup| setup.set("limits.image_size_cap", "1MiB")).await;
+    let client = node.client();
+    for method in INGEST_PATHS {
+        let (id, status, message) = method.send(&client, "raw", random_bytes(MIB + 1, 1)).await;
+        assert_eq!(status, "queued", "{method:?}: {message}");
+        assert_nothing_left(&node, &id, &format!("{method:?}")).await;
+        let (id, status, message) = method.send(&client, "raw", random_bytes(MIB, 1)).await;
+        assert_eq!(status, "active", "{method:?}: {message}");
+        client.remove(&id).await.expect(204);
+        node.wait_for_file_count(0).await;
+    }
+}
+
+#[tokio::test]
+async fn the_owners_quota_holds_on_every_way_and_is_given_back() {
+    let node = start(|setup| setup.set("limits.user_storage_quota", "1MiB")).await;
+    let client = node.client();
+    for method in INGEST_PATHS {
+        for _ in 0..2 {
+            let (id, status, message) = method.send(&client, "raw", random_bytes(MIB + 1, 1)).await;
+            assert_eq!(status, "queued", "{method:?}: {message}");
+            assert_nothing_left(&node, &id, &format!("{method:?}")).await;
+            client.remove(&id).await.expect(204);
+        }
+        let (id, status, message) = method.send(&client, "raw", random_bytes(MIB, 1)).await;
+        assert_eq!(status, "active", "{method:?}: {message}");
+        client.remove(&id).await.expect(204);
+        node.wait_for_file_count(0).await;
+    }
+}
+
+#[tokio::test]
+async fn ossa_2024_003_checksums_are_the_datas_on_every_way() {
+    let node = start(|setup| setup.add_file_store("second")).await;
+    let client = node.client();
+    let data = random_bytes(2 * MIB + 7, 3);
+    let hashes = |image: Value| (image["checksum"].clone(), image["os_hash_value"].clone());
+    let expected = (
+        json!(glimpse_tests::md5_hex(&data)),
+        json!(glimpse_tests::sha512_hex(&data)),
+    );
+    for method in INGEST_PATHS {
+        let (id, status, message) = method.send(&client, "raw", data.clone()).await;
+        assert_eq!(status, "active", "{method:?}: {message}");
+        // Copying the image to a second store does not change its hashes.
+        let copy = json!({"method": {"name": "copy-image"}, "stores": ["second"]});
+        client.import(&id, copy).await.expect(202);
+        eventually("a second store", async || {
+            let image = client.show(&id).await.expect(200);
+            (image.field("stores").split(',').count() == 2).then_some(())
+        })
+        .await;
+        let image = client.show(&id).await.expect(200).json();
+        assert_eq!(hashes(image), expected, "{method:?}");
+        assert_eq!(
+            client.download(&id).await.expect(200).body,
+            data,
+            "{method:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn truncated_and_empty_files_are_refused_on_every_way() {
+    let node = start(|setup| setup).await;
+    let client = node.client();
+    let iso = Bytes::from(samples::iso());
+    for method in INGEST_PATHS {
+        let (id, status, message) = method.send(&client, "iso", iso.slice(..60_000)).await;
+        assert_eq!(status, "queued", "{method:?}");
+        assert!(
+            message.contains("5536 bytes are missing"),
+            "{method:?}: {message}"
+        );
+        assert_nothing_left(&node, &id, &format!("{method:?}")).await;
+        let (_, status, message) = method.send(&client, "qcow2", Bytes::new()).await;
+        assert_eq!(status, "queued", "{method:?}: {message}");
+    }
+}
+
+#[tokio::test]
+async fn a_qcow2_declared_as_raw_is_logged_on_every_way() {
+    let node = start(|setup| setup.set("log.level", "warn")).await;
+    let client = node.client();
+    for method in INGEST_PATHS {
+        let data = Bytes::from(samples::qcow2(1 << 20));
+        let (id, status, message) = method.send(&client, "raw", data).await;
+        assert_eq!(status, "active", "{method:?}: {message}");
+        eventually("the warning", async || {
+            let is_warning = |line: &str| line.contains(&id) && line.contains("qcow2");
+            node.log().lines().any(is_warning).then_some(())
+        })
+        .await;
+    }
+}

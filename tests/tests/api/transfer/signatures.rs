@@ -1,0 +1,757 @@
+//! Tests for signed images, and for encryption keys that are deleted with their image.
+//!
+//! The mock key manager here is a small TCP server that sends whatever a test chooses. `tests/keystone.rs` uses a real
+//! one.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex},
+};
+
+use futures_util::future::join_all;
+use glimpse_tests::{Client, Node, Persona, RawConnection, Setup, WebPage, WebServer};
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+    task::JoinHandle,
+};
+use uuid::Uuid;
+
+/// The token that the mock key manager accepts.
+const TOKEN: &str = "a-token-of-somebody";
+
+/// The status and body of a mock response, or `None` to never respond.
+type MockResponse = Option<(u16, Vec<u8>)>;
+
+/// A mock key manager that serves secrets by ID and records the requests it receives.
+struct MockKeyManager {
+    port: u16,
+    secrets: Arc<Mutex<HashMap<String, MockResponse>>>,
+    asked: Arc<Mutex<Vec<String>>>,
+    task: JoinHandle<()>,
+}
+
+impl MockKeyManager {
+    async fn start() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let secrets = Arc::<Mutex<HashMap<String, MockResponse>>>::default();
+        let asked = Arc::<Mutex<Vec<String>>>::default();
+        let (known, log) = (Arc::clone(&secrets), Arc::clone(&asked));
+        let task = tokio::spawn(async move {
+            while let Ok((connection, _)) = listener.accept().await {
+                let (known, log) = (Arc::clone(&known), Arc::clone(&log));
+                // Ignore errors, which only mean that the client disconnected.
+                tokio::spawn(async move { drop(serve_connection(connection, &known, &log).await) });
+            }
+        });
+        Self {
+            port,
+            secrets,
+            asked,
+            task,
+        }
+    }
+
+    fn setup(&self) -> Setup {
+        Setup::new()
+            .set(
+                "key_manager.endpoint",
+                format!("http://127.0.0.1:{}", self.port),
+            )
+            .set("key_manager.timeout", "2s")
+            .set("key_manager.http_request_max_retries", 0)
+    }
+
+    /// Registers the response for a new secret and returns the secret's ID.
+    fn add_secret(&self, output: MockResponse) -> String {
+        let id = Uuid::new_v4().to_string();
+        self.secrets.lock().unwrap().insert(id.clone(), output);
+        id
+    }
+
+    fn certificate(&self, vector: &Value) -> String {
+        let pem = vector["certificate"].as_str().unwrap();
+        self.add_secret(Some((200, pem.as_bytes().to_vec())))
+    }
+
+    /// Returns the method and path of every request received.
+    fn requests(&self) -> Vec<String> {
+        self.asked.lock().unwrap().clone()
+    }
+
+    /// Returns the IDs of the secrets for which a `DELETE` was received.
+    fn deleted(&self) -> Vec<String> {
+        let id = |call: &String| Some(call.strip_prefix("DELETE /v1/secrets/")?.to_owned());
+        self.requests().iter().filter_map(id).collect()
+    }
+}
+
+impl Drop for MockKeyManager {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+async fn serve_connection(
+    mut connection: TcpStream,
+    secrets: &Mutex<HashMap<String, MockResponse>>,
+    asked: &Mutex<Vec<String>>,
+) -> std::io::Result<()> {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        head.push(connection.read_u8().await?);
+    }
+    let head = String::from_utf8_lossy(&head).into_owned();
+    let call = head.lines().next().unwrap_or_default();
+    let call = call.trim_end_matches(" HTTP/1.1").to_owned();
+    let known = {
+        // A sub-resource gets the same response as its secret, unless it has its own entry.
+        let path = call.splitn(4, '/').nth(3).unwrap_or_default();
+        let (secrets, id) = (secrets.lock().unwrap(), path.split('/').next().unwrap());
+        secrets.get(path).or(secrets.get(id)).cloned()
+    };
+    asked.lock().unwrap().push(call);
+    let (status, body) = if head.contains(&format!("x-auth-token: {TOKEN}\r\n")) {
+        match known {
+            // A secret that can be deleted also has metadata.
+            Some(Some((204, _))) if head.starts_with("GET") => (200, b"{}".to_vec()),
+            Some(Some(said)) => said,
+            Some(None) => return std::future::pending().await,
+            None => (404, Vec::new()),
+        }
+    } else {
+        (401, Vec::new())
+    };
+    let head = format!(
+        "HTTP/1.1 {status} So\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",
+        body.len()
+    );
+    connection.write_all(head.as_bytes()).await?;
+    connection.write_all(&body).await?;
+    connection.shutdown().await
+}
+
+fn vectors() -> Value {
+    serde_json::from_str(include_str!("../../../signatures/vectors.json")).unwrap()
+}
+
+fn caller(node: &Node) -> Client {
+    node.client().with_header("x-auth-token", TOKEN)
+}
+
+/// Returns the properties that make `key` be deleted along with the image.
+fn encryption_properties(key: &str) -> Value {
+    json!({
+        "cinder_encryption_key_id": key,
+        "cinder_encryption_key_deletion_policy": "on_image_deletion",
+    })
+}
+
+/// Returns the image properties for a signature from the test vectors.
+fn properties(vector: &Value, method: &str, certificate: &str) -> Value {
+    json!({
+        "img_signature": vector["signatures"][method],
+        "img_signature_hash_method": method,
+        "img_signature_key_type": vector["key_type"],
+        "img_signature_certificate_uuid": certificate,
+    })
+}
+
+/// Returns the properties for an elliptic-curve signature, with some values overridden.
+fn overridden_properties(certificate: &str, changes: &[(&str, &str)]) -> Value {
+    let vectors = vectors();
+    let mut properties = properties(&vectors["good"][4], "SHA-256", certificate);
+    for (name, value) in changes {
+        properties[format!("img_signature{name}")] = json!(value);
+    }
+    properties
+}
+
+fn data() -> String {
+    vectors()["data"].as_str().unwrap().to_owned()
+}
+
+#[tokio::test]
+async fn a_signed_image_takes_the_data_that_was_signed_and_no_other() {
+    let manager = MockKeyManager::start().await;
+    let node = manager.setup().start().await;
+    let client = caller(&node);
+    let vectors = vectors();
+    let mut images = 0;
+    for vector in vectors["good"].as_array().unwrap() {
+        let certificate = manager.certificate(vector);
+        for method in vector["signatures"].as_object().unwrap().keys() {
+            let id = client
+                .create_queued(properties(vector, method, &certificate))
+                .await;
+            let refused = client.upload(&id, "other data").await.expect(400);
+            assert!(
+                refused.text().contains("Signature verification failed"),
+                "{}",
+                refused.text()
+            );
+            let image = client.show(&id).await.expect(200).json();
+            assert_eq!(
+                (&image["status"], &image["size"]),
+                (&json!("queued"), &Value::Null)
+            );
+            node.wait_for_file_count(images).await;
+            client.upload(&id, data()).await.expect(204);
+            client.wait_for_status(&id, "active").await;
+            images += 1;
+        }
+    }
+    assert_eq!(images, 18);
+    assert!(!node.log().contains(TOKEN));
+}
+
+#[tokio::test]
+async fn the_target_of_a_replication_verifies_a_signature_with_the_token_of_its_own_cloud() {
+    let manager = MockKeyManager::start().await;
+    let (source, target) = tokio::join!(manager.setup().start(), manager.setup().start());
+    let signed = overridden_properties(&manager.certificate(&vectors()["good"][4]), &[]);
+    let id = caller(&source).create_active(signed, data()).await;
+    let [from, to] = [&source, &target].map(|node| format!("http://{}", node.address()));
+    let clouds = json!({"clouds": {"there": {"token": TOKEN, "endpoint": to}}});
+    std::fs::write(source.folder().join("clouds.yaml"), clouds.to_string()).unwrap();
+    for (to, code, status) in [(to.as_str(), 1, "queued"), ("there", 0, "active")] {
+        let args = ["replicate", "livecopy", &from, to, "--retry-for", "0"];
+        let output = glimpse_tests::glimpse(source.folder(), &args, &[]).await;
+        assert_eq!(output.code, Some(code), "{output:?}");
+        target.client().wait_for_status(&id, status).await;
+    }
+}
+
+#[tokio::test]
+async fn data_that_was_not_signed_leaves_no_bytes_in_the_quota() {
+    let manager = MockKeyManager::start().await;
+    let size = i64::try_from(data().len()).unwrap();
+    let node = manager
+        .setup()
+        .set("limits.user_storage_quota", format!("{size}B"))
+        .start()
+        .await;
+    let client = caller(&node);
+    let certificate = manager.certificate(&vectors()["good"][4]);
+    let id = client
+        .create_queued(overridden_properties(&certificate, &[]))
+        .await;
+    for _ in 0..3 {
+        let wrong = "x".repeat(data().len());
+        client.upload(&id, wrong).await.expect(400);
+    }
+    client.upload(&id, data()).await.expect(204);
+}
+
+#[tokio::test]
+async fn without_one_of_the_four_properties_nobody_is_asked() {
+    let manager = MockKeyManager::start().await;
+    let node = manager.setup().start().await;
+    let client = caller(&node);
+    let all = overridden_properties(&Uuid::new_v4().to_string(), &[]);
+    for left_out in all.as_object().unwrap().keys() {
+        let mut properties = all.clone();
+        properties.as_object_mut().unwrap().remove(left_out);
+        client.create_active(properties, "any data").await;
+    }
+    assert_eq!(manager.requests(), [""; 0]);
+}
+
+#[tokio::test]
+async fn ossn_0061_md5_is_no_hash_of_a_signature() {
+    let manager = MockKeyManager::start().await;
+    let node = manager.setup().start().await;
+    let client = caller(&node);
+    let id = manager.certificate(&vectors()["good"][4]);
+    for (changes, named) in [
+        (("_hash_method", "MD5"), "img_signature_hash_method"),
+        (("_hash_method", "SHA-1"), "img_signature_hash_method"),
+        (("_hash_method", "sha-256"), "img_signature_hash_method"),
+        (("_key_type", "RSA"), "img_signature_key_type"),
+        (("_key_type", "ECC_SECT571R1"), "ECC_SECT571R1"),
+        (("", "no%base64"), "img_signature"),
+        (("", ""), "img_signature"),
+        (("_certificate_uuid", "x"), "img_signature_certificate_uuid"),
+        (
+            ("_certificate_uuid", "../x"),
+            "img_signature_certificate_uuid",
+        ),
+    ] {
+        let image = client
+            .create_queued(overridden_properties(&id, &[changes]))
+            .await;
+        let refused = client.upload(&image, data()).await.expect(400).text();
+        assert!(refused.contains(named), "{changes:?}: {refused}");
+        client.wait_for_status(&image, "queued").await;
+    }
+    assert_eq!(manager.requests(), [""; 0]);
+    node.wait_for_file_count(0).await;
+}
+
+#[tokio::test]
+async fn a_certificate_that_cannot_be_used_is_400_and_says_why() {
+    let manager = MockKeyManager::start().await;
+    let node = manager.setup().start().await;
+    let vectors = vectors();
+    let refusal = async |client: Client, properties: Value| {
+        let image = client.create_queued(properties).await;
+        let refused = client.upload(&image, data()).await.expect(400).text();
+        client.wait_for_status(&image, "queued").await;
+        refused
+    };
+    let expired = manager.certificate(&vectors["expired"]);
+    let expired = properties(&vectors["expired"], "SHA-256", &expired);
+    let other = manager.certificate(&vectors["other_curve"]);
+    let other = properties(&vectors["other_curve"], "SHA-256", &other);
+    let forbidden = manager.add_secret(Some((403, b"secret words".to_vec())));
+    let text = manager.add_secret(Some((200, b"secret words".to_vec())));
+    for (properties, reason) in [
+        (expired, "expired or is not valid yet"),
+        (other, "ECC_SECP384R1"),
+        (
+            overridden_properties(&Uuid::new_v4().to_string(), &[]),
+            "no such secret",
+        ),
+        (overridden_properties(&forbidden, &[]), "denied the caller"),
+        (
+            overridden_properties(&text, &[]),
+            "not an X.509 certificate",
+        ),
+    ] {
+        let refused = refusal(caller(&node), properties).await;
+        assert!(refused.contains(reason), "{reason}: {refused}");
+        assert!(!refused.contains("secret words") && !refused.contains("127.0.0.1"));
+    }
+    // The node forwards the caller's own token, so a caller without one is rejected.
+    let certificate = manager.certificate(&vectors["good"][4]);
+    let refused = refusal(node.client(), overridden_properties(&certificate, &[])).await;
+    assert!(refused.contains("denied the caller"), "{refused}");
+    assert!(!node.log().contains("secret words"));
+
+    let alone = Node::start().await;
+    let refused = refusal(caller(&alone), overridden_properties(&certificate, &[])).await;
+    assert!(refused.contains("no key manager"), "{refused}");
+}
+
+#[tokio::test]
+async fn a_key_manager_that_fails_is_503_before_a_byte_is_read() {
+    let manager = MockKeyManager::start().await;
+    let node = manager.setup().start().await;
+    let client = caller(&node);
+    for output in [
+        None,
+        Some((500, Vec::new())),
+        Some((302, Vec::new())),
+        Some((200, vec![b'x'; 100 << 10])),
+    ] {
+        let what = output.as_ref().map(|(status, _)| *status);
+        let id = manager.add_secret(output);
+        let image = client.create_queued(overridden_properties(&id, &[])).await;
+        let mut connection = RawConnection::connect(&node.address()).await;
+        connection
+            .send(format!(
+                "PUT /v2/images/{image}/file HTTP/1.1\r\nhost: a\r\nx-auth-token: {TOKEN}\r\n\
+                 content-type: application/octet-stream\r\ncontent-length: 100\r\n\r\n"
+            ))
+            .await;
+        let head = connection.head().await.unwrap().to_lowercase();
+        assert!(head.starts_with("http/1.1 503"), "{what:?}: {head}");
+        assert!(head.contains("\r\nretry-after: "), "{what:?}: {head}");
+        client.wait_for_status(&image, "queued").await;
+    }
+}
+
+/// Stages and imports `data`, then returns the finished task and the image.
+async fn stage_and_import(
+    client: &Client,
+    properties: Value,
+    data: &[u8],
+    more: Value,
+) -> (Value, Value) {
+    let id = client.create_queued(properties).await;
+    client.stage(&id, data.to_vec()).await.expect(204);
+    let mut body = json!({"method": {"name": "glance-direct"}});
+    for (key, value) in more.as_object().unwrap() {
+        body[key] = value.clone();
+    }
+    client.import(&id, body).await.expect(202);
+    let task = client.wait_for_task(&id).await;
+    (task, client.show(&id).await.expect(200).json())
+}
+
+#[tokio::test]
+async fn an_import_verifies_what_goes_to_stores_and_keeps_nothing_else() {
+    let manager = MockKeyManager::start().await;
+    let setup = manager.setup().add_file_store("b");
+    let node = setup
+        .set("import.plugins", vec!["image_decompression"])
+        .start()
+        .await;
+    let client = caller(&node);
+    let certificate = manager.certificate(&vectors()["good"][4]);
+    let signed = || overridden_properties(&certificate, &[]);
+
+    let (task, image) = stage_and_import(&client, signed(), data().as_bytes(), json!({})).await;
+    assert_eq!(
+        (&task["status"], &image["status"]),
+        (&json!("success"), &json!("active"))
+    );
+    // The certificate was fetched only once, when the import was requested.
+    assert_eq!(manager.requests().len(), 1);
+    // Plugins run before the signature is verified.
+    let packed = crate::transfer::plugins::gzip(data().as_bytes());
+    let (task, _) = stage_and_import(&client, signed(), &packed, json!({"all_stores": true})).await;
+    assert_eq!(task["status"], "success", "{task}");
+
+    let (here, there) = (node.stored_files().len(), node.files_of("b").len());
+    for more in [
+        json!({}),
+        json!({"all_stores": true, "all_stores_must_succeed": false}),
+    ] {
+        let (task, image) = stage_and_import(&client, signed(), b"other data", more.clone()).await;
+        assert_eq!(task["status"], "failure", "{more}");
+        let message = task["message"].as_str().unwrap();
+        assert!(
+            message.contains("Signature verification failed"),
+            "{message}"
+        );
+        assert_eq!(
+            (&image["status"], &image["size"]),
+            (&json!("queued"), &Value::Null)
+        );
+        assert_eq!(
+            (node.stored_files().len(), node.files_of("b").len()),
+            (here, there)
+        );
+        assert!(node.staged_files().is_empty());
+        // The image can still receive the correct data afterwards.
+        let id = image["id"].as_str().unwrap();
+        client.upload(id, data()).await.expect(204);
+        client.remove(id).await.expect(204);
+        node.wait_for_file_count(here).await;
+    }
+
+    // An import whose signature cannot be checked is rejected before it starts.
+    let id = client
+        .create_queued(overridden_properties(
+            &certificate,
+            &[("_hash_method", "MD5")],
+        ))
+        .await;
+    client.stage(&id, data()).await.expect(204);
+    let body = json!({"method": {"name": "glance-direct"}});
+    client.import(&id, body).await.expect(400);
+    client.wait_for_status(&id, "uploading").await;
+}
+
+#[tokio::test]
+async fn fetched_data_and_copies_are_verified_too() {
+    let manager = MockKeyManager::start().await;
+    let node = manager
+        .setup()
+        .add_file_store("b")
+        .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
+        .set("import.uri_filter.allowed_ports", Vec::<toml::Value>::new())
+        .start()
+        .await;
+    let client = caller(&node);
+    let certificate = manager.certificate(&vectors()["good"][4]);
+    for (data, status) in [(data(), "success"), ("other data".to_owned(), "failure")] {
+        let web = WebServer::serve(WebPage::new(data)).await;
+        let id = client
+            .create_queued(overridden_properties(&certificate, &[]))
+            .await;
+        let body = json!({"method": {"name": "web-download", "uri": web.url()}});
+        client.import(&id, body).await.expect(202);
+        assert_eq!(client.wait_for_task(&id).await["status"], status);
+    }
+
+    let id = client
+        .create_queued(overridden_properties(&certificate, &[]))
+        .await;
+    client.upload(&id, data()).await.expect(204);
+    let copy = json!({"method": {"name": "copy-image"}, "stores": ["b"]});
+    let other = &vectors()["good"][4]["signatures"]["SHA-512"];
+    client
+        .replace(&id, "img_signature", other.clone())
+        .await
+        .expect(200);
+    client.import(&id, copy.clone()).await.expect(202);
+    assert_eq!(client.wait_for_task(&id).await["status"], "failure");
+    client.wait_for_status(&id, "active").await;
+    let right = &vectors()["good"][4]["signatures"]["SHA-256"];
+    client
+        .replace(&id, "img_signature", right.clone())
+        .await
+        .expect(200);
+    client.import(&id, copy).await.expect(202);
+    assert_eq!(client.wait_for_task(&id).await["status"], "success");
+}
+
+#[tokio::test]
+async fn an_encryption_key_goes_with_its_image_where_cinder_says_so() {
+    let manager = MockKeyManager::start().await;
+    let node = manager.setup().start().await;
+    let client = caller(&node);
+    let key = manager.add_secret(Some((204, Vec::new())));
+    let url = format!("http://keys.example.org/v1/secrets/{key}");
+    let broken = manager.add_secret(None);
+    for (id, policy, deleted) in [
+        (key.as_str(), Some("on_image_deletion"), Some(&key)),
+        (url.as_str(), Some("on_image_deletion"), Some(&key)),
+        (&key, Some("do_not_delete"), None),
+        (&key, None, None),
+        ("x/..", Some("on_image_deletion"), None),
+        // The image is deleted even if deleting its key fails.
+        (&broken, Some("on_image_deletion"), None),
+    ] {
+        let mut properties = json!({"cinder_encryption_key_id": id});
+        if let Some(policy) = policy {
+            properties["cinder_encryption_key_deletion_policy"] = json!(policy);
+        }
+        let image = client.create_queued(properties).await;
+        let before = manager.deleted().len();
+        client.remove(&image).await.expect(204);
+        client.show(&image).await.expect(404);
+        let now = manager.deleted();
+        assert_eq!(now.get(before), deleted, "{id} {policy:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_key_with_consumers_is_kept() {
+    // The key's deletion is attempted during the request, or later by the purger.
+    for keep in ["0s", "1ms"] {
+        let manager = MockKeyManager::start().await;
+        let node = manager
+            .setup()
+            .set("workers.reaper.interval", "20ms")
+            .set("workers.reaper.keep_deleted", keep)
+            .start()
+            .await;
+        let metadata = json!({"consumers": [{"service": "volume"}]});
+        let key = manager.add_secret(Some((200, metadata.to_string().into_bytes())));
+        let client = caller(&node);
+        let image = client
+            .create_active(encryption_properties(&key), "data")
+            .await;
+        client.remove(&image).await.expect(204);
+        node.wait_for_log("because it has consumers").await;
+        node.worker("purger", |it| it["report"]["backlog"] == 0)
+            .await;
+        assert!(manager.deleted().is_empty());
+    }
+}
+
+#[tokio::test]
+async fn an_admin_deletes_no_key_that_is_not_known_to_be_of_the_images_project() {
+    // Cover both cases: the key is deleted during the request, or later by the purger.
+    for keep in ["0s", "1ms"] {
+        let manager = MockKeyManager::start().await;
+        let node = manager
+            .setup()
+            .set("auth.mode", "trusted-headers")
+            .set("workers.reaper.interval", "20ms")
+            .set("workers.reaper.keep_deleted", keep)
+            .start()
+            .await;
+        let [operators, foreign, own] =
+            [(); 3].map(|()| manager.add_secret(Some((204, Vec::new()))));
+        let hidden = (format!("{foreign}/acl"), Some((403, Vec::new())));
+        manager.secrets.lock().unwrap().extend([hidden]);
+        let tenant = node.client_of(&Persona::member("a"));
+        for (key, project) in [(&operators, "operators"), (&foreign, "a"), (&own, "a")] {
+            let image = tenant
+                .create_active(encryption_properties(key), "data")
+                .await;
+            let admin = node.client_of(&Persona::new(project, &["admin", "member", "reader"]));
+            admin
+                .with_header("x-auth-token", TOKEN)
+                .remove(&image)
+                .await
+                .expect(204);
+        }
+        node.wait_for_log(&operators).await;
+        if keep == "0s" {
+            assert_eq!(node.metric("purger_left_keys_total").await, 2.0);
+        } else {
+            let is_over = |it: &Value| {
+                it["report"]["healed"] == 1
+                    && it["report"].to_string().contains("denied the caller")
+            };
+            node.worker("purger", is_over).await;
+        }
+        assert_eq!(manager.deleted(), [own]);
+    }
+}
+
+#[tokio::test]
+async fn one_project_does_not_take_the_room_that_the_keys_of_others_are_remembered_in() {
+    let manager = MockKeyManager::start().await;
+    let node = manager
+        .setup()
+        .set("auth.mode", "trusted-headers")
+        .set("workers.reaper.keep_deleted", "1h")
+        .set("workers.purger.max_secrets", 4)
+        .start()
+        .await;
+    for (project, count) in [("greedy", 8), ("modest", 1)] {
+        let client = node.client_of(&Persona::member(project));
+        let mut images = Vec::new();
+        for _ in 0..count {
+            images.push(
+                client
+                    .create_active(encryption_properties(&manager.add_secret(None)), "data")
+                    .await,
+            );
+        }
+        for response in join_all(images.iter().map(|image| client.remove(image))).await {
+            response.expect(204);
+        }
+        assert_eq!(node.metric("purger_unremembered_keys_total").await, 6.0);
+    }
+}
+
+#[tokio::test]
+async fn a_key_stays_for_as_long_as_its_image_can_be_restored() {
+    let manager = MockKeyManager::start().await;
+    let setup = |keep: &str| {
+        let setup = manager.setup().set("workers.reaper.interval", "20ms");
+        setup.set("workers.reaper.keep_deleted", keep)
+    };
+    let deleted = async |node: &Node| {
+        let key = manager.add_secret(Some((204, Vec::new())));
+        let image = caller(node)
+            .create_active(encryption_properties(&key), "data")
+            .await;
+        caller(node).remove(&image).await.expect(204);
+        (image, key)
+    };
+    let (keeping, brief) = tokio::join!(setup("1h").start(), setup("300ms").start());
+    let (kept, _) = deleted(&keeping).await;
+    let (_, key) = deleted(&brief).await;
+    brief
+        .worker("purger", |it| it["report"]["healed"] == 1)
+        .await;
+    let status = keeping.worker("purger", |_| true).await;
+    assert_eq!(status["report"]["findings"], json!([]));
+    caller(&keeping)
+        .post_action(&kept, "restore")
+        .await
+        .expect(204);
+    keeping
+        .worker("purger", |it| {
+            it["report"].to_string().contains("not deleted yet")
+        })
+        .await;
+    assert_eq!(manager.deleted(), [key]);
+}
+
+#[tokio::test]
+async fn a_key_is_deleted_after_an_outage_and_told_of_where_a_kill_took_its_token() {
+    let manager = MockKeyManager::start().await;
+    let setup = manager.setup().set("workers.reaper.interval", "20ms");
+    let setup = setup
+        .set("workers.first_backoff", "20ms")
+        .set("workers.max_backoff", "1s")
+        .set("workers.quarantine", "1s");
+    let mut node = setup.start().await;
+    let mut keys = Vec::new();
+    for _ in 0..2 {
+        let key = manager.add_secret(Some((503, Vec::new())));
+        let image = caller(&node)
+            .create_queued(encryption_properties(&key))
+            .await;
+        caller(&node).remove(&image).await.expect(204);
+        keys.push(key);
+    }
+    let counts = |status: &Value| json!([status["report"]["healed"], status["report"]["backlog"]]);
+    node.worker("purger", |it| counts(it) == json!([0, 2]))
+        .await;
+    let back = (keys[0].clone(), Some((204, Vec::new())));
+    manager.secrets.lock().unwrap().extend([back]);
+    node.worker("purger", |it| counts(it) == json!([1, 1]))
+        .await;
+
+    node.kill();
+    node.restart().await;
+    let is_refused = |status: &Value| status["report"].to_string().contains("denied the caller");
+    let status = node.worker("purger", is_refused).await;
+    assert_eq!(counts(&status), json!([0, 1]));
+    assert!(status["report"].to_string().contains(&keys[1]), "{status}");
+    assert!(!node.log().contains(TOKEN));
+}
+
+#[tokio::test]
+async fn a_killed_import_of_a_signed_image_is_verified_without_its_caller_or_the_key_manager() {
+    let manager = MockKeyManager::start().await;
+    let mut node = manager
+        .setup()
+        .set("import.concurrent_jobs", 1)
+        .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
+        .set("import.uri_filter.allowed_ports", Vec::<toml::Value>::new())
+        .start()
+        .await;
+    let client = caller(&node);
+    // A source that never responds keeps the later imports queued.
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let uri = format!("http://{}/image", silent.local_addr().unwrap());
+    let first = client.create_queued(json!({})).await;
+    let body = json!({"method": {"name": "web-download", "uri": uri}});
+    client.import(&first, body).await.expect(202);
+    let (_held, _) = silent.accept().await.unwrap();
+
+    let certificate = manager.certificate(&vectors()["good"][4]);
+    let mut images = Vec::new();
+    for data in [data(), "other data".to_owned()] {
+        let id = client
+            .create_queued(overridden_properties(&certificate, &[]))
+            .await;
+        client.stage(&id, data).await.expect(204);
+        let body = json!({"method": {"name": "glance-direct"}});
+        client.import(&id, body).await.expect(202);
+        images.push(id);
+    }
+    node.kill();
+    drop(manager);
+    node.configure("import.concurrent_jobs", 3);
+    node.restart().await;
+    let client = caller(&node);
+    for (id, status) in images.iter().zip(["success", "failure"]) {
+        let task = client.wait_for_task(id).await;
+        assert_eq!(task["status"], status, "{task}");
+    }
+}
+
+#[tokio::test]
+async fn an_upload_in_parts_is_verified_as_a_whole() {
+    let manager = MockKeyManager::start().await;
+    let node = manager.setup().start().await;
+    let client = caller(&node);
+    let certificate = manager.certificate(&vectors()["good"][4]);
+    let id = client
+        .create_queued(overridden_properties(&certificate, &[]))
+        .await;
+    for (data, status) in [("other data".to_owned(), 400), (data(), 204)] {
+        client
+            .call("PUT", &format!("/v2/images/{id}/file"))
+            .header("content-type", "application/octet-stream")
+            .header("upload-complete", "?0")
+            .body("")
+            .send()
+            .await
+            .expect(201);
+        let response = client
+            .call("PATCH", &format!("/v2/images/{id}/uploads/current"))
+            .header("content-type", "application/partial-upload")
+            .header("upload-offset", "0")
+            .header("upload-complete", "?1")
+            .body(data)
+            .send()
+            .await;
+        response.expect(status);
+    }
+    client.wait_for_status(&id, "active").await;
+}

@@ -1,0 +1,142 @@
+//! Tests for scheduled cache maintenance: pinned sets, cleaning and pruning.
+
+use std::collections::BTreeMap;
+
+use glimpse_tests::{Node, Setup, eventually};
+use serde_json::{Value, json};
+
+const EACH_SECOND: &str = "* * * * * *";
+
+/// Waits until exactly the given images are cached, each with the given pinned flag.
+async fn wait_for_cached(node: &Node, wanted: &[(&str, bool)]) {
+    let wanted = BTreeMap::from_iter(wanted.iter().copied());
+    eventually(&format!("the cache holds {wanted:?}"), async || {
+        let state = node.client().get("/v2/cache?detail=true").await.json();
+        let rows = state["cached_images"].as_array().unwrap().iter();
+        let held = rows.map(|row| (row["image_id"].as_str().unwrap(), row["pinned"] == true));
+        (BTreeMap::from_iter(held) == wanted).then_some(())
+    })
+    .await;
+}
+
+async fn pin(node: &Node, id: &str) {
+    let request = node.client().call("PUT", &format!("/v2/cache/pins/{id}"));
+    request.send().await.expect(202);
+}
+
+#[tokio::test]
+async fn a_set_pins_what_its_query_finds_and_lets_go_of_nothing_that_was_pinned_by_hand() {
+    let mut node = Setup::new()
+        .set("workers.prefetcher.pinned_sets", vec!["tag=golden"])
+        .set("workers.prefetcher.schedule", EACH_SECOND)
+        .start()
+        .await;
+    let (client, golden) = (node.client(), json!({"tags": ["golden"]}));
+    client.create_active(json!({}), "other").await;
+    client.create_queued(golden.clone()).await;
+    let leaves = client.create_active(golden.clone(), "leaves").await;
+    let stays = client.create_active(golden.clone(), "stays").await;
+    let by_hand = client.create_active(golden, "by hand").await;
+    wait_for_cached(&node, &[(&leaves, true), (&stays, true), (&by_hand, true)]).await;
+    let is_done = |status: &Value| status["report"]["healed"] == 3;
+    let status = node.worker("prefetcher", is_done).await;
+    assert_eq!(
+        (&status["done"]["bytes"], &status["report"]["backlog"]),
+        (&json!(18), &json!(0))
+    );
+
+    pin(&node, &by_hand).await;
+    for id in [&by_hand, &leaves] {
+        client
+            .delete(&format!("/v2/images/{id}/tags/golden"))
+            .await
+            .expect(204);
+    }
+    wait_for_cached(&node, &[(&leaves, false), (&stays, true), (&by_hand, true)]).await;
+
+    node.stop().await;
+    node.configure("workers.prefetcher.pinned_sets", Vec::<String>::new());
+    node.restart().await;
+    wait_for_cached(
+        &node,
+        &[(&leaves, false), (&stays, false), (&by_hand, true)],
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn the_cleaner_drops_what_nobody_reads_but_no_pin_and_nothing_in_a_dry_run() {
+    let node = Setup::new()
+        .set("workers.cleaner.schedule", EACH_SECOND)
+        .set("workers.cleaner.max_unread", "1ms")
+        .start()
+        .await;
+    let set = async |setting| {
+        let output = node.command(&["worker", "set", "cleaner", setting]).await;
+        assert_eq!(output.code, Some(0), "{}", output.stderr);
+    };
+    set("dry_run=true").await;
+    let pinned = node.client().create_active(json!({}), "pinned").await;
+    let unread = node.client().create_active(json!({}), "unread").await;
+    pin(&node, &pinned).await;
+    node.client().download(&unread).await.expect(200);
+    let subject = format!("image {unread}");
+    let would_drop = |status: &Value| status["report"]["findings"][0]["subject"] == subject;
+    node.worker("cleaner", would_drop).await;
+    wait_for_cached(&node, &[(&pinned, true), (&unread, false)]).await;
+
+    set("dry_run=").await;
+    wait_for_cached(&node, &[(&pinned, true)]).await;
+}
+
+#[tokio::test]
+async fn in_a_dry_run_the_prefetcher_tells_what_it_would_fetch_and_fetches_it_afterwards() {
+    let node = Setup::new()
+        .set("workers.prefetcher.pinned_sets", vec!["tag=golden"])
+        .set("workers.prefetcher.schedule", "@yearly")
+        .set("cache.accounts_interval", "1h")
+        .start()
+        .await;
+    let order = async |args: &[&str]| {
+        let output = node.command(&[&["worker"], args].concat()).await;
+        assert_eq!(output.code, Some(0), "{}", output.stderr);
+    };
+    order(&["set", "prefetcher", "dry_run=true"]).await;
+    let client = node.client();
+    let golden = client
+        .create_active(json!({"tags": ["golden"]}), "golden")
+        .await;
+    let queued = client.create_active(json!({}), "queued").await;
+    let queue = client.call("PUT", &format!("/v2/cache/{queued}"));
+    queue.send().await.expect(202);
+    order(&["run", "prefetcher"]).await;
+    let names_both = |status: &Value| {
+        let findings = status["report"]["findings"].to_string();
+        findings.contains(&golden) && findings.contains(&queued)
+    };
+    let status = node.worker("prefetcher", names_both).await;
+    assert_eq!(status["done"]["bytes"], 0);
+    wait_for_cached(&node, &[]).await;
+
+    order(&["set", "prefetcher", "dry_run="]).await;
+    wait_for_cached(&node, &[(&golden, true), (&queued, false)]).await;
+    node.worker("prefetcher", |it| it["report"]["findings"] == json!([]))
+        .await;
+}
+
+#[tokio::test]
+async fn a_wrong_schedule_window_or_set_is_refused_by_its_key() {
+    for (key, value) in [
+        ("workers.cleaner.schedule", toml::Value::from("nightly")),
+        ("workers.prefetcher.window", "* * 31 2 *".into()),
+        (
+            "workers.prefetcher.pinned_sets",
+            vec!["visibility=all of them"].into(),
+        ),
+    ] {
+        let node = Setup::new().set(key, value).prepare();
+        let output = node.command(&["check"]).await;
+        let text = output.stdout + &output.stderr;
+        assert!(output.code == Some(2) && text.contains(key), "{text}");
+    }
+}
