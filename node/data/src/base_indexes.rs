@@ -7,10 +7,9 @@
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use foyer_memory::{CacheBuilder, LruConfig};
 use futures_util::{StreamExt as _, stream};
-use glimpse_cache::{ChunkName, Source as _, Work, chunk_offset};
+use glimpse_cache::ChunkName;
 use glimpse_config::CacheConfig;
 use glimpse_host::single_flight::SingleFlight;
 use glimpse_protocol::{
@@ -21,11 +20,7 @@ use glimpse_protocol::{
 use glimpse_registry::image::Image;
 use tokio::{sync::Semaphore, time::timeout};
 
-use crate::{
-    download::{locations::Locations, source::ChunkSource},
-    plane::DataPlane,
-    stores::read_limiter::{ReadPriority, Reader},
-};
+use crate::{download::ImageReader, plane::DataPlane, stores::read_limiter::Reader};
 
 /// Maximum number of pairs of images that are being compared or that wait for an index.
 const MAX_CONCURRENT_PAIRS: usize = 8;
@@ -163,19 +158,17 @@ async fn ensure_index(plane: &Arc<DataPlane>, base: &Arc<Image>, key: Key) -> bo
 struct DataChunk {
     index: u32,
     digest: ChunkName,
-    len: u32,
 }
 
 /// Returns the first occurrence of each chunk of the image.
-async fn distinct_chunks(plane: &Arc<DataPlane>, image: &Arc<Image>) -> Option<Vec<DataChunk>> {
-    let loaded = plane.data.manifests.of(image, plane).await.ok()?;
-    let (manifest, mut seen) = (&loaded.manifest, HashSet::new());
+fn distinct_chunks(reader: &ImageReader) -> Vec<DataChunk> {
+    let manifest = &reader.digests.manifest;
+    let mut seen = HashSet::new();
     let chunks = (0..manifest.chunk_count()).filter_map(|index| {
-        let (digest, len) = (manifest.chunk(index).name()?, manifest.chunk_len(index));
-        seen.insert(digest)
-            .then_some(DataChunk { index, digest, len })
+        let digest = manifest.chunk(index).name()?;
+        seen.insert(digest).then_some(DataChunk { index, digest })
     });
-    Some(chunks.collect())
+    chunks.collect()
 }
 
 /// Returns true if the base image's index fits into memory and a sample shows that the images share enough blocks.
@@ -183,8 +176,14 @@ async fn distinct_chunks(plane: &Arc<DataPlane>, image: &Arc<Image>) -> Option<V
 /// The sample has every n-th chunk of the base image, and a few windows of n consecutive chunks of the new one. However
 /// far the data of a window has moved, one of the sampled base chunks lies in it. With 1,024 chunks, n is 18.
 async fn compare(plane: &Arc<DataPlane>, image: &Arc<Image>, base: &Arc<Image>) -> Option<bool> {
-    let mut new = distinct_chunks(plane, image).await?;
-    let mut old = distinct_chunks(plane, base).await?;
+    let image = ImageReader::open(plane, image, Reader::BACKGROUND)
+        .await
+        .ok()?;
+    let base = ImageReader::open(plane, base, Reader::BACKGROUND)
+        .await
+        .ok()?;
+    let mut new = distinct_chunks(&image);
+    let mut old = distinct_chunks(&base);
     let index_bytes = old
         .len()
         .saturating_mul(BLOCKS_PER_CHUNK as usize * size_of::<Block>());
@@ -204,33 +203,23 @@ async fn compare(plane: &Arc<DataPlane>, image: &Arc<Image>, base: &Arc<Image>) 
     }
     let spread = Vec::from_iter(old.into_iter().step_by(stride));
     let if_all_shared = windows.len() * BLOCKS_PER_CHUNK as usize / stride;
-    let (new, old) = tokio::join!(
-        index_chunks(plane, image, windows),
-        index_chunks(plane, base, spread)
-    );
+    let (new, old) = tokio::join!(index_chunks(&image, windows), index_chunks(&base, spread));
     Some(new?.count_shared(&old?) * MIN_SHARE_DIVISOR >= if_all_shared.max(1))
 }
 
 async fn build(plane: &Arc<DataPlane>, base: &Arc<Image>) -> Option<BlockIndex> {
-    let chunks = distinct_chunks(plane, base).await?;
-    index_chunks(plane, base, chunks).await
+    let base = ImageReader::open(plane, base, Reader::BACKGROUND)
+        .await
+        .ok()?;
+    index_chunks(&base, distinct_chunks(&base)).await
 }
 
 /// Reads and indexes `chunks`. Returns `None` if a read fails.
-async fn index_chunks(
-    plane: &Arc<DataPlane>,
-    image: &Image,
-    chunks: Vec<DataChunk>,
-) -> Option<BlockIndex> {
-    let reader = Reader {
-        class: ReadPriority::Prefetch,
-        ..Reader::default()
-    };
-    let locations = Arc::new(Locations::of(image, &plane.stores, &[]).wanted_by(reader));
+async fn index_chunks(reader: &ImageReader, chunks: Vec<DataChunk>) -> Option<BlockIndex> {
     let mut blocks = Vec::with_capacity(chunks.len() * BLOCKS_PER_CHUNK as usize);
     let reads = chunks
         .into_iter()
-        .map(|chunk| read_blocks(Arc::clone(plane), Arc::clone(&locations), chunk));
+        .map(|chunk| read_blocks(reader.clone(), chunk.index));
     let mut reads = stream::iter(reads)
         .buffer_unordered(MAX_CONCURRENT_READS)
         .boxed();
@@ -242,24 +231,11 @@ async fn index_chunks(
         .ok()
 }
 
-async fn read_blocks(
-    plane: Arc<DataPlane>,
-    locations: Arc<Locations>,
-    chunk: DataChunk,
-) -> Option<Vec<Block>> {
-    let cached = plane.cache.get(chunk.digest);
-    let pieces: Vec<Bytes> = match cached {
-        Some(bytes) => vec![bytes],
-        None => {
-            let source =
-                ChunkSource::for_peer(plane, locations, chunk.digest, chunk_offset(chunk.index));
-            let _permit = source.permit(Work::Read).await;
-            source.read(chunk.len).await.ok()?
-        }
-    };
+async fn read_blocks(reader: ImageReader, index: u32) -> Option<Vec<Block>> {
+    let pieces = reader.read_unverified(index).await?;
     let hash = move || match pieces.as_slice() {
-        [only] => blocks_of(chunk.index, only),
-        several => blocks_of(chunk.index, &several.concat()),
+        [only] => blocks_of(index, only),
+        several => blocks_of(index, &several.concat()),
     };
     tokio::task::spawn_blocking(hash).await.ok()
 }

@@ -10,14 +10,15 @@ pub mod locations;
 pub mod open;
 pub(crate) mod outages;
 pub(crate) mod peer_manifests;
-mod prefetch;
 pub(crate) mod ranges;
 pub(crate) mod read_ahead;
+mod reader;
 pub mod recents;
 mod reported;
 pub(crate) mod runs;
 pub mod sequential;
 pub mod source;
+mod streams;
 pub mod trusted;
 
 use std::{
@@ -38,8 +39,10 @@ use glimpse_protocol::chunk_use::ChunkUse;
 use http_body::{Body, Frame, SizeHint};
 use tokio_util::task::AbortOnDropHandle;
 
+#[doc(hidden)]
+pub use self::{reader::ImageReader, streams::ChunkStream};
 use crate::{
-    download::{locations::Locations, sequential::SequentialStream, source::ChunkSource},
+    download::{locations::Locations, sequential::SequentialStream},
     manifests::pass_progress::ChunkDigests,
     plane::DataPlane,
 };
@@ -59,9 +62,7 @@ enum QueuedChunk {
 
 /// A response body for a byte range of an image. It counts against the limit on concurrent downloads until dropped.
 pub struct ChunkBody {
-    plane: Arc<DataPlane>,
-    digests: ChunkDigests,
-    locations: Arc<Locations>,
+    reader: ImageReader<ChunkDigests>,
     chunks: Arc<ChunkUse>,
     /// The bytes still to be sent.
     range: Range<u64>,
@@ -83,8 +84,8 @@ pub struct ChunkBody {
     cache_full: bool,
     /// Whether the first chunk has arrived and the response has started.
     response_started: bool,
-    /// Whether any bytes have been sent.
-    has_sent_bytes: bool,
+    /// Whether the next frame may be only the start of its chunk ([`FIRST_WRITE_BYTES`]).
+    may_split_chunk: bool,
     /// Whether the next poll yields once to let other tasks run.
     should_yield: bool,
     failed: bool,
@@ -103,9 +104,11 @@ impl ChunkBody {
     ) -> Self {
         let Range { start: next, end } = overlapping_chunks(&range);
         Self {
-            plane,
-            digests,
-            locations,
+            reader: ImageReader {
+                plane,
+                digests,
+                locations,
+            },
             chunks,
             range,
             next,
@@ -116,7 +119,7 @@ impl ChunkBody {
             waited_for: None,
             cache_full: false,
             response_started: false,
-            has_sent_bytes: false,
+            may_split_chunk: true,
             should_yield: false,
             failed: false,
             _permit: slot,
@@ -125,7 +128,7 @@ impl ChunkBody {
 
     /// Marks this body as a range request, so that read-ahead carries over between a client's consecutive ranges.
     pub fn of_part(mut self) -> Self {
-        let found = accounting::find_stream(&self.plane, &self.locations, &self.range);
+        let found = accounting::find_stream(&self.reader, &self.range);
         if let Some((stream, is_sequential)) = found {
             (self.sequential_stream, self.is_sequential) = (stream.into(), is_sequential);
         }
@@ -148,7 +151,7 @@ impl ChunkBody {
                 .inspect_err(|error| self.fail(error))?;
         }
         self.response_started = true;
-        accounting::record_start(&self.plane);
+        accounting::record_start(&self.reader.plane);
         Ok(())
     }
 
@@ -182,7 +185,7 @@ impl ChunkBody {
         if result.is_pending() && self.waited_for != due {
             self.waited_for = due;
             self.sequential_stream()
-                .grow(self.plane.config.cache.read_ahead);
+                .grow(self.reader.plane.config.cache.read_ahead);
         }
         let ahead = self
             .sequential_stream
@@ -209,9 +212,9 @@ impl ChunkBody {
     /// Uses what is left of the read-ahead window to prefetch chunks after the end of the range.
     fn prefetch_past_range(&self, ahead: usize) {
         let left = (ahead + 1).saturating_sub(self.queue.len());
-        if let ChunkDigests::Known(known) = &self.digests {
-            self.sequential_stream()
-                .prefetch(&self.plane, known, &self.locations, self.end, left);
+        if let ChunkDigests::Known(known) = &self.reader.digests {
+            self.reader
+                .read_ahead(self.sequential_stream(), known, self.end, left);
         }
     }
 
@@ -234,21 +237,22 @@ impl ChunkBody {
     }
 
     fn request_chunk(&self, index: u32, turn: Turn) -> QueuedChunk {
-        let len = self.digests.chunk_len(index);
+        let len = self.reader.digests.chunk_len(index);
         // Fast path: a cache hit needs neither a `ChunkSource` nor a future.
-        if let ChunkDigests::Known(known) = &self.digests
-            && let Some(bytes) = accounting::read_hit(&self.plane, known, index, &self.chunks)
+        if let ChunkDigests::Known(known) = &self.reader.digests
+            && let Some(bytes) =
+                accounting::read_hit(&self.reader.plane, known, index, &self.chunks)
         {
             return QueuedChunk::Ready(bytes);
         }
         self.chunks.record_miss();
         let offset = chunk_offset(index);
-        let (digests, chunks) = (self.digests.clone(), Arc::clone(&self.chunks));
-        let (plane, locations) = (Arc::clone(&self.plane), Arc::clone(&self.locations));
+        let reader = self.reader.clone();
+        let chunks = Arc::clone(&self.chunks);
         let stream = Arc::clone(self.sequential_stream());
         let (began, run_end) = (Instant::now(), self.run_end(index).unwrap_or(offset));
         let fetch = async move {
-            let chunk = digests.chunk(index).await;
+            let chunk = reader.digests.chunk(index).await;
             let (found, from) = match chunk.map_err(|error| Error::Source(error.to_string()))? {
                 ChunkRef::Zero => {
                     let found = Found {
@@ -259,10 +263,9 @@ impl ChunkBody {
                     (found, None)
                 }
                 ChunkRef::Data(name) => {
-                    let source =
-                        ChunkSource::from_plane(Arc::clone(&plane), locations, name, offset);
-                    let source = Arc::new(source.with_run_end(run_end));
-                    let fill = plane.cache.chunk(name, len, Arc::clone(&source), turn);
+                    let source = Arc::new(reader.source(name, index).with_run_end(run_end));
+                    let cache = &reader.plane.cache;
+                    let fill = cache.chunk(name, len, Arc::clone(&source), turn);
                     (fill.await?, source.gave())
                 }
             };
@@ -283,13 +286,13 @@ impl ChunkBody {
     /// that one request can cover them all. Faster clients get longer spans. Returns `None` if no such chunks are known
     /// or the store does not benefit from long ranges.
     fn run_end(&self, index: u32) -> Option<u64> {
-        let first = self.locations.iter().next()?;
+        let first = self.reader.locations.iter().next()?;
         let (ChunkDigests::Known(known), true) =
-            (&self.digests, first.store.capabilities().long_ranges)
+            (&self.reader.digests, first.store.capabilities().long_ranges)
         else {
             return None;
         };
-        let DataPlane { cache, cluster, .. } = &*self.plane;
+        let DataPlane { cache, cluster, .. } = &*self.reader.plane;
         let mut seen = vec![known.manifest.chunk(index)];
         let is_to_read = |next: &u32| match known.manifest.chunk(*next) {
             chunk @ ChunkRef::Data(name) if !seen.contains(&chunk) => {
@@ -306,7 +309,7 @@ impl ChunkBody {
             .take(4 * self.sequential_stream().window_size().saturating_sub(1))
             .take_while(is_to_read)
             .last()?;
-        Some(chunk_offset(last) + u64::from(self.digests.chunk_len(last)))
+        Some(chunk_offset(last) + u64::from(self.reader.digests.chunk_len(last)))
     }
 
     /// Removes the front chunk, which must be ready, and returns the part of it that is within the range.
@@ -315,9 +318,9 @@ impl ChunkBody {
             return Err(Error::BadManifest);
         };
         let index = chunk_index(self.range.start);
-        let is_first_after_miss = !self.has_sent_bytes && self.waited_for.is_some();
+        let is_first_after_miss = self.may_split_chunk && self.waited_for.is_some();
         let whole = is_first_after_miss.then(|| chunk.clone());
-        let len = self.digests.chunk_len(index);
+        let len = self.reader.digests.chunk_len(index);
         let mut part = accounting::trim_to_range(chunk, index, len, &self.range)?;
         if let Some(whole) = whole
             && part.len() > FIRST_WRITE_BYTES
@@ -328,9 +331,9 @@ impl ChunkBody {
             self.queue.push_front(QueuedChunk::Ready(whole));
             self.should_yield = true;
         }
-        self.has_sent_bytes = true;
+        self.may_split_chunk = false;
         self.range.start += part.len() as u64;
-        accounting::record_sent(&self.plane, self.sequential_stream.get(), part.len());
+        accounting::record_sent(&self.reader.plane, self.sequential_stream.get(), part.len());
         Ok(part)
     }
 
@@ -338,10 +341,10 @@ impl ChunkBody {
         self.failed = true;
         self.chunks.record_failure(error);
         self.queue.clear();
-        let (image, offset) = (self.locations.image(), self.range.start);
-        let throttle = &self.plane.data.said;
+        let (image, offset) = (self.reader.locations.image(), self.range.start);
+        let throttle = &self.reader.plane.data.said;
         if self.response_started {
-            self.plane.data.counters.downloads_broken.add(1);
+            self.reader.plane.data.counters.downloads_broken.add(1);
             if throttle.first(image, "broken off") {
                 tracing::error!(image.id = %image, offset, %error, "download aborted");
             }
@@ -439,14 +442,10 @@ impl Body for ChunkBody {
 impl Drop for ChunkBody {
     fn drop(&mut self) {
         if self.response_started && !self.failed && !self.range.is_empty() {
-            accounting::record_left(&self.plane);
+            accounting::record_left(&self.reader.plane);
         }
-        accounting::record_end(
-            &self.plane,
-            &self.locations,
-            self.digests.manifest(),
-            &self.chunks,
-            self.response_started,
-        );
+        let reader = &self.reader;
+        let manifest = reader.digests.manifest();
+        accounting::record_end(reader, manifest, &self.chunks, self.response_started);
     }
 }

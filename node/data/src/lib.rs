@@ -6,7 +6,8 @@
 //! [`services::Services::open_download`].
 //!
 //! - `upload` inspects, hashes and stores incoming data, and holds staged data and incomplete resumable uploads.
-//! - `download` turns a manifest and a range into a response body, fetching missing chunks and reading ahead.
+//! - `download` turns a manifest and a range into a response body, fetching missing chunks and reading ahead. All
+//!   reads through the cache use its `ImageReader`.
 //! - `copies` decides which nodes keep an image, and streams an upload to them.
 //! - `manifests` caches decoded manifests and computes missing ones from the data.
 //! - `base_indexes` indexes the blocks of older images, so that a rebuilt image can be sent as block deltas.

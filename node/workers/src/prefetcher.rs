@@ -16,13 +16,9 @@ mod sets;
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use glimpse_cache::{CHUNK_SIZE, ChunkName, ChunkRef, Keep, Turn};
+use glimpse_cache::{ChunkName, ChunkRef, Keep};
 use glimpse_data::{
-    cached,
-    download::{locations::Locations, source::ChunkSource},
-    manifests::LoadedManifest,
-    services::Services,
-    stores::read_limiter::{ReadPriority, Reader},
+    cached, download::ImageReader, services::Services, stores::read_limiter::Reader,
 };
 use glimpse_registry::{
     image::{Image, ImageId, Timestamp},
@@ -71,8 +67,7 @@ pub struct Prefetcher {
 /// The image that is being fetched.
 struct PrefetchJob {
     image: Arc<Image>,
-    manifest: Arc<LoadedManifest>,
-    locations: Arc<Locations>,
+    reader: ImageReader,
     /// The URL of a copy on this node's disk, if there is one. That copy is verified instead of being cached.
     local_url: Option<String>,
     /// The index of the next chunk to examine.
@@ -122,7 +117,7 @@ impl Prefetcher {
                 if let Some(job) = self.job.take() {
                     let now = self.services.registry.clock();
                     let cached = &self.services.data.cached;
-                    cached.note_fetched(id, job.manifest.name, job.local_url, now);
+                    cached.note_fetched(id, job.reader.digests.name, job.local_url, now);
                 }
                 self.fetched += 1;
                 self.services.metrics.cache_prefetched_images.inc();
@@ -195,16 +190,11 @@ impl Prefetcher {
 
     async fn begin(&self, image: Arc<Image>) -> Result<PrefetchJob, PrefetchError> {
         let services = &self.services;
-        let known = services.data.manifests.of(&image, services).await;
-        let known = known.map_err(transient)?;
-        let reader = Reader {
-            class: ReadPriority::Prefetch,
-            ..Reader::default()
-        };
-        let locations = Locations::of(&image, &services.stores, &[]).wanted_by(reader);
-        let local_url = locations.near().map(|place| place.url.clone());
+        let reader = ImageReader::open(services, &image, Reader::BACKGROUND).await;
+        let mut reader = reader.map_err(transient)?;
+        let local_url = reader.locations.near().map(|place| place.url.clone());
         let stats = services.cache.stats();
-        let (slots, key) = match locations.keep() {
+        let (slots, key) = match reader.locations.keep() {
             Keep::Memory => (stats.memory_slots, "cache.memory"),
             Keep::Both | Keep::Again => (stats.slots, "cache.size"),
         };
@@ -212,18 +202,16 @@ impl Prefetcher {
             // Pin again, because this image's chunks are known only from its manifest, which may have just loaded.
             self.pin().await.map_err(transient)?;
         }
-        if local_url.is_none() && known.manifest.names().len() as u64 > slots {
+        if local_url.is_none() && reader.digests.manifest.names().len() as u64 > slots {
             let cause = format!("the image is larger than the cache ({key})");
             return Err(PrefetchError::Permanent(cause));
         }
-        let locations = match local_url {
-            Some(_) => locations.first(),
-            None => locations,
-        };
+        if local_url.is_some() {
+            reader.locations = Arc::new(Arc::unwrap_or_clone(reader.locations).first());
+        }
         Ok(PrefetchJob {
             image,
-            manifest: known,
-            locations: Arc::new(locations),
+            reader,
             local_url,
             next: 0,
             read: 0,
@@ -289,7 +277,8 @@ fn transient(cause: impl ToString) -> PrefetchError {
 
 impl PrefetchJob {
     async fn step(&mut self, services: &Arc<Services>) -> Result<bool, PrefetchError> {
-        let manifest = &self.manifest.manifest;
+        let reader = &self.reader;
+        let manifest = &reader.digests.manifest;
         let end = manifest
             .chunk_count()
             .min(self.next.saturating_add(MAX_SCANNED_PER_STEP));
@@ -305,24 +294,13 @@ impl PrefetchJob {
         }
         let lengths = wanted.iter().map(|(index, _)| manifest.chunk_len(*index));
         self.read = lengths.map(u64::from).sum();
-        let fetches = wanted.into_iter().map(|(index, name)| {
-            let offset = u64::from(index) * u64::from(CHUNK_SIZE);
-            let locations = Arc::clone(&self.locations);
-            let source = ChunkSource::from_plane(Arc::clone(services), locations, name, offset);
-            let len = manifest.chunk_len(index);
-            async move {
-                if is_local {
-                    return source.verify(len).await;
-                }
-                let source = Arc::new(source);
-                let fetched = services.cache.chunk(name, len, source, Turn::Ahead);
-                fetched.await.map(drop).map_err(|error| error.to_string())
-            }
-        });
+        let fetches = wanted
+            .into_iter()
+            .map(|(index, name)| reader.prefetch(name, index));
         let fetched = stream::iter(fetches)
             .buffer_unordered(MAX_CONCURRENT_FETCHES)
             .try_for_each(|_| std::future::ready(Ok(())));
-        fetched.await.map_err(PrefetchError::Transient)?;
+        fetched.await.map_err(transient)?;
         let ended = self.next == manifest.chunk_count();
         let names = manifest.names();
         if ended && !is_local && services.cache.count_held(names) < names.len() {

@@ -8,7 +8,7 @@ use bytes::{Buf as _, Bytes};
 use glimpse_cache::{Cache, ChunkRef, Error, ManifestName, range_in_chunk};
 use glimpse_protocol::chunk_use::ChunkUse;
 
-use super::{locations::Locations, recents::RecentDownload, sequential::SequentialStream};
+use super::{reader::ImageReader, recents::RecentDownload, sequential::SequentialStream};
 use crate::{manifests::LoadedManifest, plane::DataPlane};
 
 /// Returns the chunk at `index` and records the hit, if the chunk is all zeros or ready in the cache.
@@ -48,14 +48,14 @@ pub(super) fn trim_to_range(
 
 /// Returns the read-ahead state for a range request, and whether the range continues an earlier one. Returns `None` if
 /// read-ahead does not carry over between this image's ranges.
-pub(super) fn find_stream(
-    plane: &DataPlane,
-    locations: &Locations,
+pub(super) fn find_stream<D>(
+    reader: &ImageReader<D>,
     range: &Range<u64>,
 ) -> Option<(Arc<SequentialStream>, bool)> {
-    let (image, client) = (locations.image(), locations.reader().client);
-    let carries_over = !locations.are_near() && plane.config.cache.read_ahead > 0;
-    carries_over.then(|| plane.data.trails.of(image, client, range))
+    let locations = &reader.locations;
+    let carries_over = !locations.are_near() && reader.plane.config.cache.read_ahead > 0;
+    let detector = &reader.plane.data.trails;
+    carries_over.then(|| detector.of(locations.image, locations.reader.client, range))
 }
 
 /// Records that the client has requested a non-empty range.
@@ -85,14 +85,14 @@ pub(super) fn record_left(plane: &DataPlane) {
 }
 
 /// Records that a download has ended. It counts as a read of the image only if its response has started.
-pub(super) fn record_end(
-    plane: &DataPlane,
-    locations: &Locations,
+pub(super) fn record_end<D>(
+    reader: &ImageReader<D>,
     manifest: Option<ManifestName>,
     chunks: &Arc<ChunkUse>,
     has_started: bool,
 ) {
-    let (image, now) = (locations.image(), plane.registry.clock());
+    let plane = &reader.plane;
+    let (image, now) = (reader.locations.image(), plane.registry.clock());
     plane.data.recents.record(RecentDownload {
         image,
         at: now,

@@ -13,7 +13,7 @@ use glimpse_protocol::chunk_use::ChunkUse;
 use glimpse_registry::{events::IMAGE_SEND, image::Image};
 use http::HeaderValue;
 
-use super::{accounting, locations::Locations};
+use super::{accounting, reader::ImageReader};
 use crate::{
     manifests::LoadedManifest,
     plane::DataPlane,
@@ -25,11 +25,9 @@ pub const MAX_RANGE_BYTES: u64 = CHUNK_SIZE as u64;
 
 /// One client's access to the cached chunks of one image. Authorization is the caller's job.
 pub struct CachedRanges {
-    plane: Arc<DataPlane>,
-    /// Weak, so that an idle client does not keep the manifest in memory beyond `cache.manifest_memory`.
-    known: Weak<LoadedManifest>,
+    /// The reference is weak, so that an idle client does not keep the manifest beyond `cache.manifest_memory`.
+    reader: ImageReader<Weak<LoadedManifest>>,
     length: u64,
-    locations: Arc<Locations>,
 }
 
 impl CachedRanges {
@@ -60,10 +58,8 @@ impl CachedRanges {
             client: Some(client),
         };
         Some(Self {
-            plane: Arc::clone(plane),
-            known: Arc::downgrade(&known),
+            reader: ImageReader::new(plane, image, Arc::downgrade(&known), reader),
             length: known.manifest.length(),
-            locations: Arc::new(Locations::of(image, &plane.stores, &[]).wanted_by(reader)),
         })
     }
 
@@ -78,8 +74,10 @@ impl CachedRanges {
     /// Never waits. Returns `None` and records no download if the range is too long, the manifest has left memory, a
     /// chunk is not ready in the cache, no download permit is free, or downloads must be reported as events.
     pub fn read(&self, range: &Range<u64>, chunks: &Arc<ChunkUse>) -> Option<[Bytes; 2]> {
-        let (plane, known, locations) = (&self.plane, &self.known.upgrade()?, &self.locations);
-        let project = locations.reader().project.as_deref();
+        let reader = &self.reader;
+        let plane = &reader.plane;
+        let known = &reader.digests.upgrade()?;
+        let project = reader.locations.reader().project.as_deref();
         // A body holds its permit until the connection has its last bytes. Here that is at once, so none is taken.
         if range.end - range.start > MAX_RANGE_BYTES
             || plane.registry.records_event(IMAGE_SEND)
@@ -89,21 +87,21 @@ impl CachedRanges {
         }
         let indexes = overlapping_chunks(range);
         let pieces = self.read_pieces(known, range, &indexes, chunks)?;
-        let found = accounting::find_stream(plane, locations, range);
+        let found = accounting::find_stream(reader, range);
         let stream = found.as_ref().map(|(stream, _)| stream);
         accounting::record_request(chunks, stream);
         accounting::record_start(plane);
         if let Some((stream, true)) = &found {
-            stream.prefetch(plane, known, locations, indexes.end, stream.window_size());
+            reader.read_ahead(stream, known, indexes.end, stream.window_size());
         }
         accounting::record_sent(plane, stream, pieces.iter().map(Bytes::len).sum());
-        accounting::record_end(plane, locations, Some(known.name), chunks, true);
+        accounting::record_end(reader, Some(known.name), chunks, true);
         Some(pieces)
     }
 
     /// Counts an aborted download. Call this if the range from [`Self::read`] could not be sent.
     pub fn record_left(&self) {
-        accounting::record_left(&self.plane);
+        accounting::record_left(&self.reader.plane);
     }
 
     /// Returns the parts of the one or two chunks at `indexes` that are within `range`.
@@ -116,7 +114,7 @@ impl CachedRanges {
     ) -> Option<[Bytes; 2]> {
         let manifest = &known.manifest;
         let read = |index: u32| {
-            let chunk = accounting::read_hit(&self.plane, known, index, chunks)?;
+            let chunk = accounting::read_hit(&self.reader.plane, known, index, chunks)?;
             accounting::trim_to_range(chunk, index, manifest.chunk_len(index), range).ok()
         };
         let (first, last) = (indexes.start, indexes.end.checked_sub(1)?);
@@ -126,7 +124,7 @@ impl CachedRanges {
         // A successful lookup counts as a cache hit, so make none if the second chunk is missing. If that chunk only
         // needs verification, the usual handler counts the first chunk's hit again.
         if let ChunkRef::Data(name) = manifest.chunk(last)
-            && self.plane.cache.count_held(&[name]) == 0
+            && self.reader.plane.cache.count_held(&[name]) == 0
         {
             return None;
         }

@@ -16,8 +16,8 @@ use glimpse_registry::{events::IMAGE_SEND, image::Image, status::Status};
 use http::HeaderValue;
 
 use super::{
-    ChunkBody,
     locations::Locations,
+    reader::ImageReader,
     reported::{DownloadEvent, ReportedBody},
     trusted::TrustedBody,
 };
@@ -169,18 +169,13 @@ impl DownloadRange<'_> {
         if let Some(body) = open_trusted(services, &self.locations, &self.bytes, &chunks).await {
             return Ok(response_body(body.holding(self.slot), event));
         }
-        let mut body = ChunkBody::from_plane(
-            Arc::clone(&services.plane),
-            self.names,
-            self.locations,
-            chunks,
-            self.bytes,
-            self.slot,
-        );
-        if self.is_part {
-            body = body.of_part();
-        }
-        body.first()
+        let reader = ImageReader {
+            plane: Arc::clone(&services.plane),
+            digests: self.names,
+            locations: self.locations,
+        };
+        let body = reader
+            .start_body(self.bytes, self.is_part, chunks, self.slot)
             .await
             .map_err(|error| unreadable(services, &error))?;
         Ok(response_body(body, event))

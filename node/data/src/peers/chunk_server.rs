@@ -5,16 +5,13 @@ use std::{future::ready, sync::Arc};
 use axum::{body::Body, response::Response};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use glimpse_cache::{Error, Turn};
+use glimpse_cache::Error;
 use glimpse_cluster::messages;
 use glimpse_registry::image::{Image, ImageId};
 use http::StatusCode;
 
 use super::chunks::{ChunkRequest, Effort, REDIRECT_HEADER, find_cached};
-use crate::{
-    download::{locations::Locations, source::ChunkSource},
-    plane::DataPlane,
-};
+use crate::{download::ImageReader, plane::DataPlane};
 
 /// Answers a chunk request from node `from` with the chunk, an empty response or a redirect.
 pub(super) fn handle_request(plane: &Arc<DataPlane>, wanted: ChunkRequest, from: u64) -> Response {
@@ -36,6 +33,7 @@ fn chunk_body(plane: &Arc<DataPlane>, wanted: ChunkRequest) -> Body {
     let chunk = async move {
         let found = find(&plane, &wanted).await;
         let found = found.inspect_err(|error| {
+            let error = error.to_string();
             tracing::debug!(chunk = ?wanted.name, error, "cannot serve a chunk to a peer");
         });
         let bytes = found.ok()?;
@@ -45,19 +43,17 @@ fn chunk_body(plane: &Arc<DataPlane>, wanted: ChunkRequest) -> Body {
     messages::body(stream::once(chunk).filter_map(ready))
 }
 
-async fn find(plane: &Arc<DataPlane>, wanted: &ChunkRequest) -> Result<Bytes, String> {
+async fn find(plane: &Arc<DataPlane>, wanted: &ChunkRequest) -> anyhow::Result<Bytes> {
     let Effort::ReadStore { image, offset, .. } = wanted.effort else {
         return find_cached(plane, wanted).await;
     };
-    let (cache, name, length) = (&plane.cache, wanted.name, wanted.length);
-    if let Some(bytes) = cache.get(name) {
+    let name = wanted.name;
+    if let Some(bytes) = plane.cache.get(name) {
         return Ok(bytes);
     }
     let read = async |image: Arc<Image>| {
-        let locations = Locations::of(&image, &plane.stores, &[]);
-        let locations = Arc::new(locations.wanted_by(wanted.reader.clone()));
-        let source = ChunkSource::for_peer(Arc::clone(plane), locations, name, offset);
-        cache.chunk(name, length, Arc::new(source), Turn::Due).await
+        let reader = ImageReader::new(plane, &image, (), wanted.reader.clone());
+        reader.read_for_peer(name, offset, wanted.length).await
     };
     let known = plane.registry.read_local().image(image).ok().flatten();
     let mut found = match &known {
@@ -69,7 +65,7 @@ async fn find(plane: &Arc<DataPlane>, wanted: &ChunkRequest) -> Result<Bytes, St
     {
         found = read(current).await;
     }
-    Ok(found.map_err(|error| error.to_string())?.bytes)
+    Ok(found?)
 }
 
 /// Reads the latest image record. Returns it only if this node's copy, `known`, was missing or had other locations.

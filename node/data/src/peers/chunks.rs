@@ -3,6 +3,7 @@
 
 use std::{io, pin::pin, sync::Arc};
 
+use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use futures_util::{
     StreamExt as _,
@@ -227,10 +228,7 @@ pub async fn find_in_caches(
         name,
         length,
         effort: Effort::CachedOnly,
-        reader: Reader {
-            class: ReadPriority::Prefetch,
-            ..Reader::default()
-        },
+        reader: Reader::BACKGROUND,
     };
     if let Ok(bytes) = find_cached(plane, &wanted).await {
         return Some(vec![bytes]);
@@ -329,7 +327,7 @@ async fn request_once(
 
 /// Returns a chunk from this node's cache without fetching it. Unless the request is [`Effort::CachedOnly`], a fetch
 /// that is in progress counts too.
-pub(super) async fn find_cached(plane: &DataPlane, wanted: &ChunkRequest) -> Result<Bytes, String> {
+pub(super) async fn find_cached(plane: &DataPlane, wanted: &ChunkRequest) -> anyhow::Result<Bytes> {
     let (cache, name) = (&plane.cache, wanted.name);
     if let Some(bytes) = cache.get(name) {
         return Ok(bytes);
@@ -338,9 +336,7 @@ pub(super) async fn find_cached(plane: &DataPlane, wanted: &ChunkRequest) -> Res
         Effort::CachedOnly => cache.count_held(&[name]) > 0,
         Effort::AwaitFetch | Effort::ReadStore { .. } => cache.has_or_gets(name),
     };
-    if !is_available {
-        return Err("the chunk is not cached".to_owned());
-    }
+    ensure!(is_available, "the chunk is not cached");
     let source = Arc::new(CacheOnlySource {
         verify_limiter: Arc::clone(&plane.data.checks),
         reader: wanted.reader.clone(),
@@ -348,8 +344,7 @@ pub(super) async fn find_cached(plane: &DataPlane, wanted: &ChunkRequest) -> Res
     let found = cache.chunk(name, wanted.length, source, Turn::Due);
     // Use a timeout: the disk may hang or the chunk may still be in flight, and the requester has other sources.
     let found = timeout(plane.config.cache.peer_timeout, found).await;
-    let found = found.map_err(|_| "the chunk is not available yet")?;
-    Ok(found.map_err(|error| error.to_string())?.bytes)
+    Ok(found.context("the chunk is not available yet")??.bytes)
 }
 
 /// A chunk source that always fails, for requests that may be served only from the cache.

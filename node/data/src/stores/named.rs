@@ -9,7 +9,7 @@ use glimpse_store::{Store, layers::Meter};
 use super::{
     clustered::ClusteredFileStore,
     health::Health,
-    read_limiter::{ReadLimiter, ReadPermit, ReadPriority, Reader},
+    read_limiter::{ReadLimiter, ReadPermit, Reader},
     shares::Shares,
 };
 
@@ -71,11 +71,7 @@ impl NamedStore {
 
     /// Waits for a read permit at prefetch priority, behind all waiting clients.
     pub async fn acquire_background_permit(&self) -> ReadPermit {
-        let reader = Reader {
-            class: ReadPriority::Prefetch,
-            ..Reader::default()
-        };
-        self.reads.take(&reader).await
+        self.reads.take(&Reader::BACKGROUND).await
     }
 
     /// Builds the location for an object that this node has written to the store.

@@ -60,6 +60,14 @@ pub struct Reader {
 }
 
 impl Reader {
+    /// Background work that no client waits for.
+    #[doc(hidden)]
+    pub const BACKGROUND: Self = Self {
+        class: ReadPriority::Prefetch,
+        project: None,
+        client: None,
+    };
+
     /// Encodes the client's priority, address and project as URL path segments, for a chunk request to a peer.
     pub fn path(&self) -> String {
         let class = match self.class {

@@ -8,18 +8,16 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use glimpse_cache::{CHUNK_SIZE, Manifest, chunk_offset};
+use glimpse_cache::Manifest;
 use glimpse_client::{
     replicate::{DataStream, Source, record::Record},
     transfer::TransferError,
 };
 use glimpse_data::{
-    base_indexes::BaseStatus,
-    download::{ChunkBody, locations::Locations},
-    manifests::{LoadedManifest, pass_progress::ChunkDigests},
-    services::Services,
-    stores::read_limiter::{ReadPriority, Reader},
+    base_indexes::BaseStatus, download::ImageReader, services::Services,
+    stores::read_limiter::Reader,
 };
+use glimpse_http::slots::Slot;
 use glimpse_protocol::{
     blocks::BlockIndex,
     delta_base::{BaseOffer, MAX_INDEX_WAIT},
@@ -86,14 +84,14 @@ impl<'a> LocalSource<'a> {
         }
     }
 
-    async fn load_manifest(&self) -> Result<Arc<LoadedManifest>, TransferError> {
-        let manifest = self
-            .services
-            .data
-            .manifests
-            .of(self.image, self.services)
-            .await;
-        manifest.map_err(unreadable)
+    async fn open_reader(&self) -> Result<ImageReader, TransferError> {
+        let reader = ImageReader::open(self.services, self.image, Reader::BACKGROUND).await;
+        reader.map_err(unreadable)
+    }
+
+    fn take_download_slot(&self) -> Result<Slot, TransferError> {
+        let slot = self.services.download_slots.take(None);
+        slot.map_err(|_| unreadable("too many downloads are running"))
     }
 
     async fn base_status(&self, id: ImageId, wait: Duration) -> BaseStatus {
@@ -130,31 +128,15 @@ impl Source for LocalSource<'_> {
         start: u64,
         end: Option<u64>,
     ) -> Result<DataStream, TransferError> {
-        let (services, known) = (Arc::clone(self.services), self.load_manifest().await?);
-        let length = known.manifest.length();
-        let range = start.min(length)..end.unwrap_or(length).min(length);
-        let reader = Reader {
-            class: ReadPriority::Prefetch,
-            ..Reader::default()
-        };
-        let locations =
-            Arc::new(Locations::of(self.image, &services.stores, &[]).wanted_by(reader));
-        let slot = services.download_slots.take(None);
-        let slot = slot.map_err(|_| unreadable("too many downloads are running"))?;
-        let mut body = ChunkBody::from_plane(
-            Arc::clone(&services.plane),
-            ChunkDigests::Known(known),
-            locations,
-            Arc::default(),
-            range,
-            slot,
-        );
-        body.first().await.map_err(unreadable)?;
+        let reader = self.open_reader().await?;
+        let slot = self.take_download_slot()?;
+        let body = reader.body(start..end.unwrap_or(u64::MAX), Arc::default(), slot);
+        let body = body.await.map_err(unreadable)?;
         Ok(body.into_data_stream().map_err(unreadable).boxed())
     }
 
     async fn manifest(&self, _image: &Record) -> Result<Option<Manifest>, TransferError> {
-        Ok(Some(self.load_manifest().await?.manifest.clone()))
+        Ok(Some(self.open_reader().await?.digests.manifest.clone()))
     }
 
     async fn accepts_base(&self, _image: &Record, base: ImageId) -> bool {
@@ -164,17 +146,11 @@ impl Source for LocalSource<'_> {
         )
     }
 
-    async fn frame(&self, image: &Record, base: ImageId, index: u32) -> Option<Bytes> {
-        let start = chunk_offset(index);
-        let pieces = self
-            .read(image, start, Some(start + u64::from(CHUNK_SIZE)))
-            .await
-            .ok()?;
-        let pieces: Vec<Bytes> = pieces.try_collect().await.ok()?;
-        let (chunk, encoder) = (
-            Bytes::from(pieces.concat()),
-            &self.services.data.bases.encoder,
-        );
+    async fn frame(&self, _image: &Record, base: ImageId, index: u32) -> Option<Bytes> {
+        let reader = self.open_reader().await.ok()?;
+        let slot = self.take_download_slot().ok()?;
+        let chunk = reader.chunk(index, slot).await.ok()?;
+        let encoder = &self.services.data.bases.encoder;
         let offer = Arc::new(BaseOffer::whole(base));
         if let BaseStatus::Ready(blocks) = self.base_status(base, Duration::ZERO).await
             && let Some(frame) = encoder

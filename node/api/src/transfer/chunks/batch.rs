@@ -2,9 +2,7 @@
 //! defines the format. If the request offers a base image ([`delta_base`]), frames may hold block deltas.
 
 use std::{
-    collections::VecDeque,
     io,
-    ops::Range,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -17,11 +15,10 @@ use glimpse_cache::{CHUNK_SIZE, ChunkRef};
 use glimpse_data::{
     base_indexes::BaseStatus,
     download::{
-        ChunkBody,
-        locations::Locations,
+        ChunkStream, ImageReader,
         open::{SMALL_PART, download_slot, unreadable},
     },
-    manifests::{LoadedManifest, pass_progress::ChunkDigests},
+    manifests::LoadedManifest,
     stores::read_limiter::{ReadPriority, Reader},
 };
 use glimpse_http::{error::ApiError, serve::Client};
@@ -34,7 +31,6 @@ use glimpse_protocol::{
 };
 use glimpse_registry::image::Image;
 use http::{header, request::Parts};
-use http_body_util::BodyExt as _;
 
 use super::{continuation, edges::EdgeApiState, find_downloadable};
 use crate::{ApiResult, responses, state::ApiState};
@@ -81,14 +77,14 @@ pub(super) async fn send_chunks(
 ) -> ApiResult {
     let slot = download_slot(app, context)?;
     let known = app.data.manifests.of(image, app).await?;
-    let (count, length) = (known.manifest.chunk_count(), known.manifest.length());
+    let count = known.manifest.chunk_count();
     let indexes = batch::indexes(request.uri.query(), count).ok_or_else(|| {
         let max = batch::MAX_CHUNKS_PER_REQUEST;
         ApiError::bad_request(format!(
             "'at' must list 1 to {max} chunk indexes below {count}"
         ))
     })?;
-    let reader = Reader {
+    let client = Reader {
         class: match indexes.len() as u64 * CHUNK_LEN <= SMALL_PART {
             true => ReadPriority::Part,
             false => ReadPriority::Whole,
@@ -96,17 +92,12 @@ pub(super) async fn send_chunks(
         project: context.project_id.as_deref().map(Arc::from),
         client: request.extensions.get::<Client>().map(Client::address),
     };
-    let locations = Arc::new(Locations::of(image, &app.stores, &[]).wanted_by(reader));
+    let reader = ImageReader::new(app, image, Arc::clone(&known), client);
     let used = request.extensions.get::<Arc<ChunkUse>>();
     let used = used.cloned().unwrap_or_default();
-    let mut runs = byte_ranges(&indexes, length);
-    let (etag, run) = (known.etag.clone(), runs.pop_front().unwrap_or_default());
-    let plane = Arc::clone(&app.plane);
-    let names = ChunkDigests::Known(Arc::clone(&known));
-    let mut data =
-        ChunkBody::from_plane(plane, names, locations, used, run.clone(), slot).of_part();
-    let begun = data.first().await;
-    begun.map_err(|error| unreadable(app, &error))?;
+    let etag = known.etag.clone();
+    let chunks = reader.chunks(&indexes, used, slot).await;
+    let chunks = chunks.map_err(|error| unreadable(app, &error))?;
     let renewed = continuation::renew(app, edges, image, &request.headers, &indexes).await;
     let mut base = None;
     if let Some(offer) = offer
@@ -119,9 +110,7 @@ pub(super) async fn send_chunks(
         base,
         edges: Arc::clone(edges),
         loaded: known,
-        data,
-        run,
-        runs,
+        chunks,
     };
     let frames = stream::try_unfold(frames, |mut frames| async move {
         let frame = frames.next_frame().await?;
@@ -152,45 +141,20 @@ async fn base_status(
     }
 }
 
-/// Converts chunk indexes to byte ranges. Consecutive chunks are merged into one range, so that read-ahead applies to
-/// them.
-fn byte_ranges(indexes: &[u32], length: u64) -> VecDeque<Range<u64>> {
-    let runs = indexes.chunk_by(|index, next| index + 1 == *next);
-    let bytes = |run: &[u32]| {
-        let start = u64::from(*run.first()?) * CHUNK_LEN;
-        Some(start..length.min(start + run.len() as u64 * CHUNK_LEN))
-    };
-    runs.filter_map(bytes).collect()
-}
-
 struct Frames {
     /// The index and the offered chunks of the base image, if deltas can be sent. The reference is weak, so that slow
     /// clients cannot keep evicted indexes in memory.
     base: Option<(Weak<BlockIndex>, Arc<BaseOffer>)>,
     edges: Arc<EdgeApiState>,
     loaded: Arc<LoadedManifest>,
-    data: ChunkBody,
-    /// The bytes of the current run of consecutive requested chunks that have not yet been read from `data`.
-    run: Range<u64>,
-    runs: VecDeque<Range<u64>>,
+    chunks: ChunkStream,
 }
 
 impl Frames {
     async fn next_frame(&mut self) -> io::Result<Option<[Bytes; 2]>> {
-        if self.run.is_empty() {
-            let Some(run) = self.runs.pop_front() else {
-                return Ok(None);
-            };
-            self.data.go_to(run.clone());
-            self.run = run;
-        }
-        let index = (self.run.start / CHUNK_LEN) as u32;
-        let len = CHUNK_LEN.min(self.run.end - self.run.start);
-        self.run.start += len;
-        let mut chunk = self.read_piece().await?;
-        while (chunk.len() as u64) < len {
-            chunk = [chunk, self.read_piece().await?].concat().into();
-        }
+        let Some((index, chunk)) = self.chunks.next_chunk().await.map_err(io::Error::other)? else {
+            return Ok(None);
+        };
         let encoder = &self.edges.encoder;
         if let Some((base, offer)) = self.base.clone()
             && let Some(base) = base.upgrade()
@@ -202,13 +166,5 @@ impl Frames {
             ChunkRef::Data(digest) => encoder.cached_frame(index, digest, chunk).await?,
             ChunkRef::Zero => encoder.frame(index, chunk).await?,
         }))
-    }
-
-    /// Reads the next buffer of image data from the download. A buffer never crosses a chunk boundary.
-    async fn read_piece(&mut self) -> io::Result<Bytes> {
-        let frame = self.data.frame().await.transpose();
-        let piece = frame.map_err(io::Error::other)?;
-        let piece = piece.and_then(|frame| frame.into_data().ok());
-        piece.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 }

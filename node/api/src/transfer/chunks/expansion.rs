@@ -9,8 +9,7 @@ use futures_util::stream;
 use glimpse_auth::Context;
 use glimpse_cache::{CHUNK_SIZE, Cache, ChunkHasher, ChunkName, ChunkRef, chunk_index};
 use glimpse_data::{
-    download::{ChunkBody, locations::Locations, open::download_slot},
-    manifests::{LoadedManifest, pass_progress::ChunkDigests},
+    download::{ImageReader, open::download_slot},
     stores::{
         projects::ensure_location_trusts,
         read_limiter::{ReadPriority, Reader},
@@ -44,7 +43,7 @@ pub(crate) struct Expansion {
     remaining: Range<u64>,
     inline: Option<InlineEntry>,
     /// The image that the delta last referred to for a chunk, kept to save a lookup on the next reference.
-    last_source: Option<(ImageId, Arc<LoadedManifest>, Arc<Locations>)>,
+    last_source: Option<ImageReader>,
 }
 
 /// A delta entry whose data is still arriving from the client. The data is passed on to the upload as it arrives, so
@@ -236,26 +235,20 @@ impl Expansion {
         let ChunkAddress { image, index } = at;
         // Use the same error whether the image is missing, is forbidden to the caller, or has different content.
         let not_held = || ApiError::conflict(format!("image {image} has no such chunk {index}"));
-        if !matches!(&self.last_source, Some((id, ..)) if *id == image) {
+        if !matches!(&self.last_source, Some(reader) if reader.locations.image == image) {
             self.last_source = open_source(&self.app, &self.context, &self.headers, image).await?;
         }
-        let (_, known, locations) = self.last_source.clone().ok_or_else(not_held)?;
-        let manifest = &known.manifest;
+        let reader = self.last_source.clone().ok_or_else(not_held)?;
+        let manifest = &reader.digests.manifest;
         let (length, found) = (manifest.chunk_len(index), manifest.chunk(index));
         if length == 0
             || expected.is_some_and(|(name, len)| len != length || found != ChunkRef::Data(name))
         {
             return Err(not_held());
         }
-        let start = u64::from(index) * u64::from(CHUNK_SIZE);
-        let range = start..start + u64::from(length);
         let slot = download_slot(&self.app, &self.context)?;
-        let (plane, digests) = (Arc::clone(&self.app.plane), ChunkDigests::Known(known));
-        let mut body =
-            ChunkBody::from_plane(plane, digests, locations, Arc::default(), range, slot).of_part();
-        let unreadable = |error| unreadable_source_error(image, error);
-        body.first().await.map_err(unreadable)?;
-        Ok(body.collect().await.map_err(unreadable)?.to_bytes())
+        let chunk = reader.chunk(index, slot).await;
+        chunk.map_err(|error| unreadable_source_error(image, error))
     }
 
     /// Appends bytes of the delta to `bytes` until it has `len`.
@@ -286,13 +279,13 @@ impl Expansion {
     }
 }
 
-/// Returns the manifest and locations of an image that a delta refers to, or `None` if the caller may not use it.
+/// Returns a reader for an image that a delta refers to, or `None` if the caller may not use it.
 async fn open_source(
     app: &Arc<ApiState>,
     context: &Arc<Context>,
     headers: &HeaderMap,
     id: ImageId,
-) -> ApiResult<Option<(ImageId, Arc<LoadedManifest>, Arc<Locations>)>> {
+) -> ApiResult<Option<ImageReader>> {
     let image = match find_downloadable(app, context, &id.to_string()).await {
         Ok(Some(image)) => image,
         Err(error) if error.status.is_server_error() => return Err(error),
@@ -306,15 +299,15 @@ async fn open_source(
     if app.stores.has_multi_tenant() {
         ensure_location_trusts(app, context, headers, id).await;
     }
-    let known = app.data.manifests.of(&image, app).await;
-    let known = known.map_err(|error| unreadable_source_error(id, error))?;
-    let reader = Reader {
+    let client = Reader {
         class: ReadPriority::Whole,
         project: context.project_id.as_deref().map(Arc::from),
         client: None,
     };
-    let locations = Locations::of(&image, &app.stores, &[]).wanted_by(reader);
-    Ok(Some((id, known, Arc::new(locations))))
+    let reader = ImageReader::open(app, &image, client).await;
+    reader
+        .map(Some)
+        .map_err(|error| unreadable_source_error(id, error))
 }
 
 /// Builds a 503 that names the unreadable source image, so that the client can retry without it.
