@@ -32,7 +32,7 @@ pub use self::{
 };
 use crate::{
     chunk::{CHUNK_SIZE, ChunkName, ChunkRef, ZEROS},
-    errors::Error,
+    errors::{Error, FillError},
     fill::{Fills, Joined},
     pool::{Mappings, Memory, Pool, Settings, VerifyIntervals},
     read::{Cause, Found, Turn},
@@ -203,6 +203,20 @@ impl Cache {
         source: Arc<S>,
         turn: Turn,
     ) -> Result<Found, Error> {
+        let found = self.chunk_typed(name, len, source, turn).await;
+        found.map_err(FillError::into_untyped)
+    }
+
+    /// Reads a chunk like [`Cache::chunk`], but keeps the typed error of `source`. The error of another reader's source
+    /// arrives only as text, because it may not apply to this reader.
+    #[doc(hidden)]
+    pub async fn chunk_typed<S: Source>(
+        self: &Arc<Self>,
+        name: ChunkName,
+        len: u32,
+        source: Arc<S>,
+        turn: Turn,
+    ) -> Result<Found, FillError> {
         let hit = |bytes| {
             let found = Found {
                 bytes,
@@ -215,7 +229,7 @@ impl Cache {
             return hit(bytes);
         }
         if !(1..=CHUNK_SIZE).contains(&len) {
-            return Err(Error::Source(format!("invalid chunk size of {len} bytes")));
+            return Err(Error::Source(format!("invalid chunk size of {len} bytes")).into());
         }
         let mut shared = 0;
         loop {
@@ -228,15 +242,17 @@ impl Cache {
                 Joined::Shared(waiting) => {
                     add_to_counter(&self.counters.shared_fills, 1);
                     shared += 1;
-                    match waiting.outcome().await {
+                    match waiting.outcome().await.map_err(FillError::into_untyped) {
                         Ok(found) => {
                             let cause = Cause::Shared;
                             return check_result(Found { cause, ..found }, len, turn);
                         }
-                        Err(Error::NoRoom) if turn == Turn::Ahead => return Err(Error::NoRoom),
+                        Err(Error::NoRoom) if turn == Turn::Ahead => {
+                            return Err(Error::NoRoom.into());
+                        }
                         // The failed fill used another reader's source. Retry once, since this reader's may work.
                         Err(_) if shared == 1 => {}
-                        Err(error) => return Err(error),
+                        Err(error) => return Err(error.into()),
                     }
                 }
             }
@@ -439,12 +455,12 @@ impl Drop for Cache {
 
 /// Checks a chunk before it is returned to a reader. Fails if its length is not `len`, which means that the digest
 /// belongs to another chunk. Fails for a prefetch if neither tier stores the chunk, even if other readers get it.
-fn check_result(found: Found, len: u32, turn: Turn) -> Result<Found, Error> {
+fn check_result(found: Found, len: u32, turn: Turn) -> Result<Found, FillError> {
     if turn == Turn::Ahead && !found.pooled {
-        return Err(Error::NoRoom);
+        return Err(Error::NoRoom.into());
     }
     if found.bytes.len() == len as usize {
         return Ok(found);
     }
-    Err(Error::Damaged)
+    Err(Error::Damaged.into())
 }

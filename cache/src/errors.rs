@@ -1,6 +1,6 @@
 //! The error type of the cache, and the classification of I/O errors.
 
-use std::io;
+use std::{io, sync::Arc};
 
 use rustix::io::Errno;
 
@@ -60,6 +60,28 @@ impl Error {
     /// tier.
     pub(crate) fn is_disk_fault(&self) -> bool {
         matches!(self, Self::Disk(_) | Self::Full(_) | Self::ReadOnly(_))
+    }
+}
+
+/// An error of a fill that keeps the type of the source's own error.
+#[doc(hidden)]
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum FillError {
+    /// The source failed with this error, which the caller can downcast.
+    #[error("{0}")]
+    Source(Arc<dyn std::error::Error + Send + Sync>),
+    /// Any other failure.
+    #[error(transparent)]
+    Cache(#[from] Error),
+}
+
+impl FillError {
+    /// Replaces the source's error with its text.
+    pub(crate) fn into_untyped(self) -> Error {
+        match self {
+            Self::Source(error) => Error::Source(error.to_string()),
+            Self::Cache(error) => error,
+        }
     }
 }
 

@@ -7,7 +7,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::{
     chunk::ChunkName,
-    errors::Error,
+    errors::{Error, FillError},
     read::{Found, Turn},
     sync::{
         Mutex,
@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The outcome of a fill, or `None` while it is in progress.
-type Outcome = Option<Result<Found, Error>>;
+type Outcome = Option<Result<Found, FillError>>;
 
 /// The table of fills in progress.
 #[derive(Default)]
@@ -106,11 +106,11 @@ impl Fills {
 
 impl FillWaiter {
     /// Waits for the fill to end and returns its outcome.
-    pub(crate) async fn outcome(mut self) -> Result<Found, Error> {
+    pub(crate) async fn outcome(mut self) -> Result<Found, FillError> {
         let ended = || Error::Source("the task ended without a result".into());
         let outcome = self.0.wait_for(Option::is_some).await.ok();
         let outcome = outcome.and_then(|outcome| outcome.clone());
-        outcome.unwrap_or_else(|| Err(ended()))
+        outcome.unwrap_or_else(|| Err(ended().into()))
     }
 }
 
@@ -145,7 +145,7 @@ impl Fill {
     }
 
     /// Ends the fill and sends its outcome to the waiters.
-    pub(crate) fn finish(self, outcome: Result<Found, Error>) {
+    pub(crate) fn finish(self, outcome: Result<Found, FillError>) {
         self.shared.sender.send_replace(Some(outcome));
     }
 

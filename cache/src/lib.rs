@@ -48,6 +48,8 @@ pub use chunk_buffer::ChunkBuffer;
 pub use chunk_hasher::ChunkHasher;
 pub use digest::ManifestBuilder;
 pub use errors::Error;
+#[doc(hidden)]
+pub use errors::FillError;
 pub use manifest::{MANIFEST_FORMAT, Manifest, ManifestName};
 pub use manifests::Manifests;
 pub use pool::{Mappings, POOL_FORMAT, Reach, SEGMENT_SIZE, check_pool};

@@ -9,7 +9,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::{Cache, Damage, Permit, Source, Tier, Work, stats::add_to_counter, tiers::Filled};
 use crate::{
     chunk::ChunkName,
-    errors::Error,
+    errors::{Error, FillError},
     fill::Fill,
     pool::{Pool, Slot},
     read::{Cause, Found},
@@ -65,7 +65,7 @@ impl Cache {
                 .fill_from_source(name, len, &*source, room, &fill)
                 .await;
             drop(permit);
-            if waited || !matches!(filled, Err(Error::NoRoom)) || fill.close_if_prefetch_only() {
+            if waited || !lacks_room(&filled) || fill.close_if_prefetch_only() {
                 break filled;
             }
             // Wait until the heap budget has room for the chunk, without holding its bytes or a fill permit.
@@ -79,7 +79,7 @@ impl Cache {
                 () = fill.abandoned() => return,
             };
         };
-        if matches!(filled, Err(Error::NoRoom)) && !fill.close_if_prefetch_only() {
+        if lacks_room(&filled) && !fill.close_if_prefetch_only() {
             add_to_counter(&self.counters.refused_unpooled, 1);
         }
         let mut behind = None;
@@ -179,17 +179,18 @@ impl Cache {
         source: &S,
         room: Option<OwnedSemaphorePermit>,
         fill: &Fill,
-    ) -> Result<Filled, Error> {
+    ) -> Result<Filled, FillError> {
         // Retry on a mismatch: the bytes may have been corrupted in transit, or another location may have a good copy.
         for _ in 0..MAX_SOURCE_READS {
-            let failed = |text| {
-                add_to_counter(&self.counters.failed_sources, 1);
-                Error::Source(text)
-            };
-            let pieces = source.read(len).await.map_err(failed)?;
+            let count_failure = || add_to_counter(&self.counters.failed_sources, 1);
+            let pieces = source
+                .read_typed(len)
+                .await
+                .inspect_err(|_| count_failure())?;
             let got: usize = pieces.iter().map(Bytes::len).sum();
             if got != len as usize {
-                return Err(failed(format!("received {got} bytes, expected {len}")));
+                count_failure();
+                return Err(Error::Source(format!("received {got} bytes, expected {len}")).into());
             }
             let (cache, keep) = (Arc::clone(self), source.keep());
             let fetched = Arc::new(Fetched {
@@ -217,7 +218,7 @@ impl Cache {
             };
             let filled = match stored {
                 Ok(filled) => filled,
-                Err(_) if fill.close_if_prefetch_only() => return Err(Error::NoRoom),
+                Err(_) if fill.close_if_prefetch_only() => return Err(Error::NoRoom.into()),
                 Err(pieces) => Filled {
                     bytes: self.wrap_unpooled(pieces, len, room)?,
                     pooled: false,
@@ -227,7 +228,7 @@ impl Cache {
             add_to_counter(&self.counters.fill_bytes, len.into());
             return Ok(filled);
         }
-        Err(Error::Damaged)
+        Err(Error::Damaged.into())
     }
 
     /// Charges a chunk that neither tier stored to the heap budget until its bytes are dropped. Fails if there is no
@@ -254,6 +255,10 @@ impl Cache {
             _permit: room,
         }))
     }
+}
+
+fn lacks_room(filled: &Result<Filled, FillError>) -> bool {
+    matches!(filled, Err(FillError::Cache(Error::NoRoom)))
 }
 
 /// The bytes that a source returned for the chunk `name`. A slow write to the disk tier shares them with its fallback

@@ -2,6 +2,8 @@
 
 use bytes::Bytes;
 
+use crate::errors::{Error, FillError};
+
 /// Where the cache reads a chunk from on a miss. Fetching and storing one missing chunk is called a "fill".
 pub trait Source: Send + Sync + 'static {
     /// Waits for a permit to do `work` for this source. Returning `None` makes the cache use one of its own permits. A
@@ -27,6 +29,15 @@ pub trait Source: Send + Sync + 'static {
     /// Reads exactly the `len` bytes of the chunk. A short read is an error.
     fn read(&self, len: u32) -> impl Future<Output = Result<Vec<Bytes>, String>> + Send;
 
+    /// Reads the chunk for the cache. A source overrides this to pass a typed error to `Cache::chunk_typed`.
+    #[doc(hidden)]
+    fn read_typed(&self, len: u32) -> impl Future<Output = Result<Vec<Bytes>, FillError>> + Send {
+        async move {
+            self.read(len)
+                .await
+                .map_err(|text| FillError::Cache(Error::Source(text)))
+        }
+    }
     /// Called when corruption is found, so that the source can log it. Only the source knows what the chunk belongs to.
     fn damaged(&self, _damage: Damage) {}
 }

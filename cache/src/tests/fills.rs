@@ -182,3 +182,33 @@ async fn a_reader_whose_shared_fill_failed_tries_its_own_source() {
     assert!(first.await.unwrap().is_err());
     assert!(second.await.unwrap().unwrap() == data);
 }
+
+#[tokio::test]
+async fn typed_error_reaches_only_its_own_reader() {
+    struct Denied;
+    impl Source for Denied {
+        async fn read(&self, _len: u32) -> Result<Vec<Bytes>, String> {
+            Err("untyped".into())
+        }
+
+        async fn read_typed(&self, _len: u32) -> Result<Vec<Bytes>, crate::FillError> {
+            Err(crate::FillError::Source(Arc::new(std::io::Error::other(
+                "denied",
+            ))))
+        }
+    }
+    let dir = dir_on_disk();
+    let cache = Cache::open(config(dir.path(), 4)).unwrap();
+    let (name, _) = full_chunk(1);
+    let read = || cache.chunk_typed(name, CHUNK_SIZE, Arc::new(Denied), Turn::Due);
+    // One reader starts the fill and another the retry. The third shares both.
+    let results: [_; 3] = tokio::join!(read(), read(), read()).into();
+    let mut untyped = Vec::new();
+    for result in results {
+        match result.unwrap_err() {
+            crate::FillError::Source(error) => assert!(error.is::<std::io::Error>()),
+            crate::FillError::Cache(error) => untyped.push(error),
+        }
+    }
+    assert_eq!(untyped, [Error::Source("denied".into())]);
+}

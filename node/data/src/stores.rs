@@ -25,6 +25,7 @@ use std::{
     sync::Arc,
 };
 
+use anyhow::{Context as _, anyhow};
 use clustered::ClusteredFileStore;
 use glimpse_cache::Keep;
 use glimpse_cluster::Cluster;
@@ -67,9 +68,9 @@ pub fn open(
     roots.retain(|_, directories| !directories.is_empty());
     let mut by_name = BTreeMap::new();
     for store in &config.stores {
-        let refused = |cause: String| StoreOpenError {
+        let refused = |cause: anyhow::Error| StoreOpenError {
             name: store.name.clone(),
-            cause,
+            cause: cause.to_string(),
         };
         let opened: Arc<dyn Store> = match store.kind.as_str() {
             "file" => {
@@ -85,7 +86,7 @@ pub fn open(
                     registry: Arc::clone(registry),
                 };
                 server::open_for_node(store, cluster_id, late_deletes)
-                    .map_err(|error| refused(error.to_string()))?
+                    .map_err(|error| refused(error.into()))?
             }
         };
         roots.entry(store.name.clone()).or_default();
@@ -102,7 +103,7 @@ pub fn open(
         let meter = Arc::<Meter>::default();
         let opened = traced(around(opened, Arc::clone(&meter)), &store.name);
         let shares =
-            read_shares(store).map_err(|problem| refused(format!("metadata_file {problem}")))?;
+            read_shares(store).map_err(|problem| refused(anyhow!("metadata_file {problem}")))?;
         let is_remote = opened.capabilities().is_remote();
         let elsewhere = cluster.filter(|_| !is_remote).map(|cluster| {
             let (own, peers) = (Arc::clone(&opened), Arc::new(Arc::clone(cluster)));
@@ -142,15 +143,15 @@ pub fn open(
 
 /// Returns why a store's `metadata_file` is unusable, or `None` if it is valid or not configured.
 pub fn metadata_problem(store: &StoreConfig) -> Option<String> {
-    read_shares(store).err()
+    read_shares(store).err().map(|problem| problem.to_string())
 }
 
-fn read_shares(store: &StoreConfig) -> Result<Shares, String> {
+fn read_shares(store: &StoreConfig) -> anyhow::Result<Shares> {
     let Some(file) = &store.metadata_file else {
         return Ok(Shares::default());
     };
     Shares::read(file, store.places().map(|(path, _)| path))
-        .map_err(|cause| format!("{}: {cause}", file.display()))
+        .map_err(|cause| anyhow!("{}: {cause}", file.display()))
 }
 
 /// The statfs(2) `f_type` values of network file systems: NFS, SMB and CIFS, CephFS, FUSE, Lustre, GPFS, AFS, 9p,
@@ -189,7 +190,7 @@ fn cache_tiers(store: &StoreConfig, is_remote: bool) -> Keep {
 
 /// Rejects a new or renamed store whose directory is missing although another store has used it, since its disk may not
 /// be mounted.
-fn refuse_lost_directory(store: &StoreConfig, known: &StoreRoots) -> Result<(), String> {
+fn refuse_lost_directory(store: &StoreConfig, known: &StoreRoots) -> anyhow::Result<()> {
     let is_lost = |path: &&Path| {
         let was_used = |path: PathBuf| known.values().flatten().any(|root| *root == path);
         !path.exists() && absolute(path).is_ok_and(was_used)
@@ -197,7 +198,7 @@ fn refuse_lost_directory(store: &StoreConfig, known: &StoreRoots) -> Result<(), 
     match store.places().map(|(path, _)| path).find(is_lost) {
         Some(path) if !known.contains_key(&store.name) => {
             let dir = path.to_owned();
-            Err(NotOurs::Unmarked { dir }.to_string())
+            Err(NotOurs::Unmarked { dir }.into())
         }
         _ => Ok(()),
     }
@@ -210,7 +211,7 @@ fn open_files(
     store: &StoreConfig,
     roots: &mut Vec<PathBuf>,
     data_dir: &DataDir,
-) -> Result<Arc<dyn Store>, String> {
+) -> anyhow::Result<Arc<dyn Store>> {
     let before = roots.clone();
     let mut opened = Vec::new();
     for (path, weight) in store.places() {
@@ -225,7 +226,7 @@ fn open_files(
     if opened.len() > 1 {
         return Ok(Arc::new(SpreadStore::new(opened)));
     }
-    let only = opened.pop().ok_or("the store has no directory")?;
+    let only = opened.pop().context("the store has no directory")?;
     Ok(Arc::new(only.1))
 }
 
@@ -236,7 +237,7 @@ fn open_directory(
     path: &Path,
     roots: &[PathBuf],
     data_dir: &DataDir,
-) -> Result<FileStore, String> {
+) -> anyhow::Result<FileStore> {
     let mut owner = Owner {
         cluster: data_dir.identity().cluster_id.clone(),
         store: store.name.clone(),
@@ -251,17 +252,16 @@ fn open_directory(
             );
             owner = other;
         }
-        Err(problem @ NotOurs::Other { .. }) => return Err(problem.to_string()),
-        Err(problem) if roots.is_empty() => return Err(problem.to_string()),
+        Err(problem @ NotOurs::Other { .. }) => return Err(problem.into()),
+        Err(problem) if roots.is_empty() => return Err(problem.into()),
         Err(problem) => {
             tracing::error!(store = store.name, %problem, "a store is closed: uploads to it get 503");
         }
     }
-    FileStore::open(file::Config {
+    Ok(FileStore::open(file::Config {
         owner: Some(owner),
         ..file_config(config, store, path, roots, data_dir.root())
-    })
-    .map_err(|cause| cause.to_string())
+    })?)
 }
 
 /// Returns the driver settings for one directory of a file store, leaving `owner` (its cluster and store) unset.
@@ -272,10 +272,6 @@ pub fn file_config(
     roots: &[PathBuf],
     data_dir: &Path,
 ) -> file::Config {
-    let keep_free = match same_file_system(path, data_dir) {
-        true => config.node.keep_free,
-        false => 0,
-    };
     // `earlier_roots` lists the paths from which this directory may have moved. Leave out the store's other current
     // directories, because each of those serves its own files.
     let others = store.places().filter(|(other, _)| *other != path);
@@ -290,7 +286,7 @@ pub fn file_config(
         earlier_roots: earlier.cloned().collect(),
         thin_provisioning: store.thin_provisioning,
         file_mode: store.file_mode,
-        keep_free,
+        keep_free: reserved_bytes(config, path, data_dir),
         threads: store.threads,
         timeout: store.timeout,
     }
@@ -333,6 +329,15 @@ fn warn_of_missing(config: &Config, known: &StoreRoots) {
                  unless another store uses its directory"
             );
         }
+    }
+}
+
+/// Returns how many bytes writes to `path` must leave free for the data directory.
+pub(crate) fn reserved_bytes(config: &Config, path: &Path, data_dir: &Path) -> u64 {
+    if same_file_system(path, data_dir) {
+        config.node.keep_free
+    } else {
+        0
     }
 }
 

@@ -58,7 +58,7 @@ impl Work {
         };
         tokio::select! {
             biased;
-            outcome = waiting.outcome() => match outcome {
+            outcome = waiting.outcome() => match outcome.map_err(crate::FillError::into_untyped) {
                 Ok(_) => {}
                 Err(Error::NoRoom) if turn == Turn::Ahead => {}
                 Err(error) => panic!("{turn:?}: {error}"),
@@ -84,7 +84,7 @@ impl Work {
         yield_now().await;
         self.busy.store(false, Ordering::SeqCst);
         if any(2) == 0 && fill.close_if_prefetch_only() {
-            return fill.finish(Err(Error::NoRoom));
+            return fill.finish(Err(Error::NoRoom.into()));
         }
         let bytes = short(0).1;
         *self.held.lock() = Some(bytes.clone());

@@ -14,6 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::bail;
 use bytes::Bytes;
 use futures_util::{
     StreamExt,
@@ -136,7 +137,7 @@ impl ChunkSource {
     }
 
     /// Fetches the chunk from a peer or a store. If the peers are slow, both are asked.
-    async fn fetch(&self, len: u32) -> Result<Vec<Bytes>, String> {
+    async fn fetch(&self, len: u32) -> anyhow::Result<Vec<Bytes>> {
         if self.failed_verification.load(Ordering::Relaxed) || self.locations.are_near() {
             return self.read_stores(len).await;
         }
@@ -202,7 +203,7 @@ impl ChunkSource {
     }
 
     /// Reads the chunk from whichever of the image's locations delivers it first.
-    async fn read_stores(&self, len: u32) -> Result<Vec<Bytes>, String> {
+    async fn read_stores(&self, len: u32) -> anyhow::Result<Vec<Bytes>> {
         *self.supplied_by.lock() = None;
         // If peers were to read this chunk, the permit that the cache holds is for reads through a peer. Reading the
         // store from this node then needs a permit from the local limiter too.
@@ -238,7 +239,7 @@ impl ChunkSource {
                     pending.retain(|other| other.name != location.name);
                     failure = format!("store {}: {cause}", location.name);
                 }
-                Ok(None) => return Err(failure),
+                Ok(None) => bail!(failure),
                 Err(_late) => {}
             }
         }
@@ -268,14 +269,14 @@ impl ChunkSource {
         index: usize,
         location: &ReadLocation,
         len: u32,
-    ) -> Result<Vec<Bytes>, String> {
+    ) -> anyhow::Result<Vec<Bytes>> {
         let (store, url) = (&location.store, &location.url);
         let outages = self.outages(location);
         // Skip the backoff if this fetch found the corruption itself: it may have happened in transit, so retry now.
         let backoff = outages.filter(|_| !self.damaged.lock().contains(&index));
         if let Some(cause) = backoff.and_then(|(outages, request)| outages.backoff_reason(&request))
         {
-            return Err(cause);
+            bail!(cause);
         }
         let (time_limit, began) = (self.plane.config.cache.fill_timeout, Instant::now());
         let mut is_from_run = false;
@@ -316,7 +317,7 @@ impl ChunkSource {
         if matches!(read, Err(StoreError::NotFound | StoreError::Damaged(_))) {
             self.report_suspect_copy(location);
         }
-        let bytes = read.map_err(|error| {
+        let bytes = read.inspect_err(|error| {
             if self.should_log("reading failed") {
                 tracing::warn!(
                     image.id = %self.locations.image,
@@ -327,7 +328,6 @@ impl ChunkSource {
                     "reading a chunk failed"
                 );
             }
-            error.to_string()
         })?;
         if let Some(limiter) = limiter
             && self.owners.is_empty()
@@ -454,7 +454,7 @@ impl Source for ChunkSource {
         let start = || Span::cache_fill(self.locations.image, self.offset);
         let mut span = self.trace.clone().sync_scope(start);
         let fetched = span.scope(pin!(self.fetch(len))).await;
-        span.record(fetched)
+        span.record(fetched).map_err(|error| error.to_string())
     }
 
     fn damaged(&self, damage: Damage) {

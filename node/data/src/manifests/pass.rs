@@ -7,6 +7,7 @@
 
 use std::{mem, sync::Arc, time::Duration};
 
+use anyhow::{Context as _, anyhow, ensure};
 use bytes::Bytes;
 use futures_util::{
     StreamExt as _,
@@ -109,15 +110,15 @@ impl ManifestPass {
                     self.log_start();
                     self.read(&locations, location, &stat, algorithm).await
                 }
-                Ok(Stat { size, .. }) => Err(format!("{size} bytes instead of {length}")),
-                Err(error) => Err(error.to_string()),
+                Ok(Stat { size, .. }) => Err(anyhow!("{size} bytes instead of {length}")),
+                Err(error) => Err(error.into()),
             };
             // The peer that has the file may have failed during the read.
             if read.is_err() && !is_unreachable && !location.store.capabilities().is_remote() {
                 let stat = location.store.stat(url).await;
                 is_unreachable = matches!(stat, Err(StoreError::Unavailable(_)));
             }
-            let failure = match read {
+            let failure = match read.map_err(|error| error.to_string()) {
                 Ok(Ok(digests))
                     if matches_record(image, *reference, length, &digests, algorithm) =>
                 {
@@ -192,12 +193,12 @@ impl ManifestPass {
         location: &ReadLocation,
         stat: &Stat,
         algorithm: Algorithm,
-    ) -> Result<Result<Digests, FormatError>, String> {
+    ) -> anyhow::Result<Result<Digests, FormatError>> {
         let length = self.progress.length();
         if let Some(data) = &stat.parts {
             let parts = ranges::read(locations, location, length, data);
             let failure = match self.consume(location, parts, algorithm).await {
-                Err(failure) if self.is_needed() => failure,
+                Err(failure) if self.is_needed() => failure.to_string(),
                 read => return read,
             };
             // Fall back to a single request: the object may have changed, or the server may limit concurrent requests.
@@ -211,10 +212,7 @@ impl ManifestPass {
         }
         let whole = match length {
             0 => stream::empty().boxed(),
-            _ => {
-                let stream = location.store.get(&location.url, 0..length).await;
-                stream.map_err(|e| e.to_string())?
-            }
+            _ => location.store.get(&location.url, 0..length).await?,
         };
         self.consume(location, whole, algorithm).await
     }
@@ -226,7 +224,7 @@ impl ManifestPass {
         location: &ReadLocation,
         mut stream: BoxStream<'_, Result<Bytes, StoreError>>,
         algorithm: Algorithm,
-    ) -> Result<Result<Digests, FormatError>, String> {
+    ) -> anyhow::Result<Result<Digests, FormatError>> {
         let image = &self.image;
         // Data that never had a manifest was added by URL and has never had a safety inspection, so inspect it now.
         let is_new = self.reference.is_none();
@@ -244,8 +242,7 @@ impl ManifestPass {
             image.checksum.is_some() || image.os_hash_value.is_some() || image.import.is_some();
         let hashes = needs_hashes
             .then(|| ImageHashers::start(algorithm))
-            .transpose();
-        let hashes = hashes.map_err(|e| e.to_string())?;
+            .transpose()?;
         let (mut manifest, mut writes) = (Manifest::default(), FuturesOrdered::new());
         let (mut buffer, mut ended) = (ChunkBuffer::default(), false);
         let mut last_log = Instant::now();
@@ -254,7 +251,7 @@ impl ManifestPass {
                 Some(chunk) = writes.next() => {
                     let (chunk, len) = chunk?;
                     self.progress.publish_chunk(manifest.chunk_count(), chunk, len);
-                    manifest.append(chunk, len).ok_or("the image has too many chunks")?;
+                    manifest.append(chunk, len).context("the image has too many chunks")?;
                 }
                 piece = stream.next(), if !ended && writes.len() < MAX_CONCURRENT_WRITES => {
                     let Some(piece) = piece else {
@@ -264,12 +261,12 @@ impl ManifestPass {
                         }
                         continue;
                     };
-                    let mut piece = piece.map_err(|e| e.to_string())?;
+                    let mut piece = piece?;
                     if let Some(Err(refused)) = inspector.as_mut().map(|inspector| inspector.update(&piece)) {
                         return Ok(Err(refused));
                     }
                     if let Some(hashes) = &hashes {
-                        hashes.update(&piece).await.map_err(|e| e.to_string())?;
+                        hashes.update(&piece).await?;
                     }
                     while buffer.fill_from(&mut piece, CHUNK_SIZE) {
                         writes.push_back(self.cache_chunk(mem::take(&mut buffer), location.keep));
@@ -288,7 +285,7 @@ impl ManifestPass {
             None => {}
         }
         let (md5, hash) = match hashes {
-            Some(hashes) => hashes.finish().await.map_err(|e| e.to_string())?,
+            Some(hashes) => hashes.finish().await?,
             None => Default::default(),
         };
         Ok(Ok(Digests {
@@ -304,20 +301,21 @@ impl ManifestPass {
         &self,
         chunk: ChunkBuffer,
         keep: Keep,
-    ) -> impl Future<Output = Result<(ChunkRef, u32), String>> + use<> {
+    ) -> impl Future<Output = Result<(ChunkRef, u32), glimpse_cache::Error>> + use<> {
         let len = chunk.len() as u32;
         let write = self.plane.cache.keep(chunk.into_pieces(), keep);
-        async move { Ok((write.await.map_err(|error| error.to_string())?, len)) }
+        async move { Ok((write.await?, len)) }
     }
 
     /// Logs progress. Fails if the image no longer needs a manifest.
-    fn log_progress(&self, done: u64) -> Result<(), String> {
+    fn log_progress(&self, done: u64) -> anyhow::Result<()> {
         let (id, length) = (self.image.id, self.progress.length());
         tracing::info!(image.id = %id, done, of = length, "computing the manifest");
-        match self.is_needed() {
-            true => Ok(()),
-            false => Err("the image was deleted or no longer needs the manifest".to_owned()),
-        }
+        ensure!(
+            self.is_needed(),
+            "the image was deleted or no longer needs the manifest"
+        );
+        Ok(())
     }
 
     fn is_needed(&self) -> bool {

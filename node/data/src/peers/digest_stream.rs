@@ -3,7 +3,8 @@
 
 use std::{io, sync::Arc};
 
-use axum::{BoxError, body::Body};
+use anyhow::{Context as _, anyhow, ensure};
+use axum::body::Body;
 use bytes::Bytes;
 use futures_util::stream;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest, ManifestName, chunk_len};
@@ -71,13 +72,13 @@ pub(crate) async fn follow_owner(
         cluster.record_response(&node, received.as_ref().err());
         let followed = match received {
             Ok(Some((found, name))) => check(plane, image.id, found, name).await,
-            Ok(None) => Err("the peer could not read the image".to_owned()),
+            Ok(None) => Err(anyhow!("the peer could not read the image")),
             // The peer is unreachable, so ask the next one.
             Err(_) => continue,
         };
         let cause = match followed {
             Ok(known) => return Some(known),
-            Err(cause) => cause,
+            Err(cause) => cause.to_string(),
         };
         let (id, name) = (image.id, &node.name);
         tracing::info!(
@@ -129,14 +130,14 @@ async fn check(
     id: ImageId,
     found: Manifest,
     name: ManifestName,
-) -> Result<Arc<LoadedManifest>, String> {
-    let view = plane.registry.read().await.map_err(|e| e.to_string())?;
-    let now = view.image(id).map_err(|error| error.to_string())?;
-    let recorded = now.and_then(|now| now.manifest);
-    let recorded = recorded.is_some_and(|manifest| manifest.name == name.0);
-    if !recorded || found.encode().0 != name {
-        return Err("the peer's manifest does not match the image record".to_owned());
-    }
+) -> anyhow::Result<Arc<LoadedManifest>> {
+    let image = plane.registry.read().await?.image(id)?;
+    let recorded = image.and_then(|image| Some(image.manifest?.name));
+    let is_valid = recorded == Some(name.0) && found.encode().0 == name;
+    ensure!(
+        is_valid,
+        "the peer's manifest does not match the image record"
+    );
     Ok(plane.data.manifests.insert(name, found))
 }
 
@@ -158,9 +159,9 @@ async fn send_digests(
     plane: &Arc<DataPlane>,
     id: ImageId,
     to: &mpsc::Sender<Bytes>,
-) -> Result<(), BoxError> {
+) -> anyhow::Result<()> {
     let image = plane.registry.read().await?.image(id)?;
-    let image = image.ok_or("there is no such image")?;
+    let image = image.context("there is no such image")?;
     let digests = plane.data.manifests.along(&image, plane).await?;
     let mut index = 0;
     while digests.chunk_len(index) > 0 {

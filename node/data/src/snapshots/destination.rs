@@ -10,6 +10,7 @@ use std::{
     sync::Arc,
 };
 
+use anyhow::Context as _;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use glimpse_config::Config;
@@ -24,7 +25,7 @@ use tokio::{sync::mpsc, task::spawn_blocking};
 use super::{header::Head, name::SnapshotName};
 use crate::{
     plane::DataPlane,
-    stores::{same_file_system, server},
+    stores::{reserved_bytes, server},
 };
 
 /// The size of the pieces in which a snapshot is written.
@@ -86,10 +87,7 @@ impl Destination {
         let files = FileStore::open(file::Config {
             // Image locations may contain credentials.
             file_mode: Some(0o600),
-            keep_free: match same_file_system(path, &config.node.data_dir) {
-                true => config.node.keep_free,
-                false => 0,
-            },
+            keep_free: reserved_bytes(config, path, &config.node.data_dir),
             ..file::Config::new(path)
         })?;
         let store = Arc::new(files);
@@ -143,7 +141,7 @@ impl Destination {
         }
         drop(sender);
         let decoded = decoding.await.map_err(StoreError::unavailable)?;
-        decoded.map_err(StoreError::Damaged)
+        decoded.map_err(|damage| StoreError::Damaged(damage.to_string()))
     }
 
     /// Removes what interrupted writes of the cluster's snapshots have left. None of its nodes may be writing one.
@@ -171,11 +169,11 @@ fn encode(line: &[u8], view: &View, sender: &mpsc::Sender<Bytes>) -> io::Result<
 }
 
 /// Verifies a backup and returns its header, or describes the damage. Blocks.
-fn decode(from: ChannelReader) -> Result<Head, String> {
+fn decode(from: ChannelReader) -> anyhow::Result<Head> {
     let mut from = BufReader::new(from);
-    let head = Head::read(&mut from).map_err(|error| error.to_string())?;
-    let head = head.ok_or("it does not begin with the header of a snapshot")?;
-    snapshot::inspect(&mut from).map_err(|fault| fault.to_string())?;
+    let head = Head::read(&mut from)?;
+    let head = head.context("it does not begin with the header of a snapshot")?;
+    snapshot::inspect(&mut from)?;
     Ok(head)
 }
 

@@ -8,6 +8,7 @@ use std::{
     path::{Path, absolute},
 };
 
+use anyhow::bail;
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 
@@ -33,19 +34,16 @@ impl Shares {
     pub(super) fn read<'a>(
         file: &Path,
         mut directories: impl Iterator<Item = &'a Path>,
-    ) -> Result<Self, String> {
-        let text = glimpse_text::read(file).map_err(|error| error.to_string())?;
+    ) -> anyhow::Result<Self> {
+        let text = glimpse_text::read(file)?;
         let shares = match serde_json::from_str(&text) {
             Ok(MetadataFile::One(share)) => vec![share],
             Ok(MetadataFile::Several(shares)) => shares,
-            Err(_) => {
-                let problem = "must be a JSON object with string values, or a list of such objects";
-                return Err(problem.to_owned());
-            }
+            Err(_) => bail!("must be a JSON object with string values, or a list of such objects"),
         };
         let lacks = |share: &Metadata| REQUIRED_KEYS.iter().any(|key| !share.contains_key(*key));
         if shares.iter().any(lacks) {
-            return Err("needs `id` and `mountpoint` for each share".to_owned());
+            bail!("needs `id` and `mountpoint` for each share");
         }
         let shares = Self(shares);
         let is_on_none = |directory: &&Path| {
@@ -53,10 +51,7 @@ impl Shares {
         };
         match directories.find(is_on_none) {
             None => Ok(shares),
-            Some(directory) => Err(format!(
-                "has no `mountpoint` that contains {}",
-                directory.display()
-            )),
+            Some(directory) => bail!("has no `mountpoint` that contains {}", directory.display()),
         }
     }
 

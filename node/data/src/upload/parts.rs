@@ -16,6 +16,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use anyhow::{anyhow, bail};
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream::BoxStream};
 use glimpse_host::{
@@ -177,11 +178,11 @@ impl ResumableUploads {
         staging: &Path,
         space: Arc<StagingSpace>,
         keep_free: u64,
-    ) -> Result<Self, String> {
+    ) -> anyhow::Result<Self> {
         let dir = staging.join(FOLDER);
-        let shown = |cause: io::Error| format!("{}: {cause}", dir.display());
+        let shown = |cause: io::Error| anyhow!("{}: {cause}", dir.display());
         make_folder(&dir, 0o700).map_err(shown)?;
-        let files = FileStore::open(file::Config::new(&dir)).map_err(|cause| cause.to_string())?;
+        let files = FileStore::open(file::Config::new(&dir))?;
         let mut open = HashMap::new();
         for entry in fs::read_dir(&dir).map_err(shown)?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
@@ -495,19 +496,20 @@ fn with_checksum(object: &str) -> String {
     format!("{CHECKSUM_PREFIX}{checksum},{members}")
 }
 
-fn parse(bytes: &[u8]) -> Result<ResumableState, String> {
+fn parse(bytes: &[u8]) -> anyhow::Result<ResumableState> {
     let text = String::from_utf8_lossy(bytes);
     let (_, members) = text.split_once(',').unwrap_or_default();
     if text.starts_with(CHECKSUM_PREFIX) && with_checksum(members) != text {
-        return Err("the file does not match its checksum".to_owned());
+        bail!("the file does not match its checksum");
     }
-    serde_json::from_slice(bytes).map_err(|error| error.to_string())
+    Ok(serde_json::from_slice(bytes)?)
 }
 
 fn read(dir: &Path, image: ImageId) -> Option<ResumableState> {
     let file = dir.join(state_name(image));
     let state = parse(&fs::read(&file).ok()?);
-    let report = |error: &String| {
+    let report = |error: &anyhow::Error| {
+        let error = error.to_string();
         tracing::warn!(image.id = %image, file = %file.display(), error, "the state of a resumable upload is damaged: the client must start again");
     };
     state.inspect_err(report).ok()

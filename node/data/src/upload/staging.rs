@@ -66,28 +66,22 @@ impl Staging {
         config.owner = Some(owner);
         config.keep_free = keep_free;
         let files = FileStore::open(config).map_err(|cause| cause.to_string())?;
-        let mut taken = HashMap::new();
+        let space = Arc::new(StagingSpace {
+            size,
+            reserved: Mutex::default(),
+            registry: OnceLock::new(),
+        });
         let read = std::fs::read_dir(dir).map_err(|cause| cause.to_string())?;
         for entry in read.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             let length = entry.metadata().map_or(0, |found| found.len());
             // The directory's marker file, unfinished files and quarantined files do not count against the size limit.
             if image_of(&name).is_some() && Quarantined::from_key(&name).is_none() {
-                taken.insert(
-                    name,
-                    Reserved {
-                        bytes: length,
-                        owner: None,
-                    },
-                );
+                space.count(&name, length);
             }
         }
-        let space = Arc::new(StagingSpace {
-            size,
-            reserved: Mutex::new(taken),
-            registry: OnceLock::new(),
-        });
-        let parts = ResumableUploads::open(dir, Arc::clone(&space), keep_free)?;
+        let parts = ResumableUploads::open(dir, Arc::clone(&space), keep_free)
+            .map_err(|cause| cause.to_string())?;
         let store = SizeLimitedStore {
             files,
             space: Arc::clone(&space),

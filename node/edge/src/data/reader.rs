@@ -13,7 +13,9 @@ use std::{
 use axum::body::Body;
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use bytes::Bytes;
-use glimpse_cache::{Cache, ChunkName, ChunkRef, Damage, Keep, Permit, Source, Turn, Work};
+use glimpse_cache::{
+    Cache, ChunkName, ChunkRef, Damage, FillError, Keep, Permit, Source, Turn, Work,
+};
 use glimpse_config::Unverified;
 use glimpse_protocol::tickets::CONTINUATION;
 use glimpse_trace::{Span, TraceContext};
@@ -287,19 +289,24 @@ impl Reader {
             reader: self.clone(),
             index,
             permit: Mutex::new(permit),
-            failure: Mutex::default(),
             // If the image has ever failed verification, skip the other edges, which may still have the corrupt data.
             tries_peers: AtomicBool::new(self.image.mismatches == 0),
             trace: TraceContext::current(),
         });
         let (cache, len) = (&self.plane.cache, self.image.chunk_len(index));
-        match cache.chunk(name, len, Arc::clone(&fill), Turn::Due).await {
+        match cache.chunk_typed(name, len, fill, Turn::Due).await {
             Ok(found) => Ok(found.bytes),
-            Err(glimpse_cache::Error::Damaged) => Err(match self.image.verified_by() {
-                None if !self.for_peer => self.plane.discard(&self.image),
-                None | Some(_) => WRONG_CHUNK,
-            }),
-            Err(_) => Err(fill.failure.lock().take().unwrap_or(EdgeError::Busy)),
+            Err(FillError::Cache(glimpse_cache::Error::Damaged)) => {
+                Err(match self.image.verified_by() {
+                    None if !self.for_peer => self.plane.discard(&self.image),
+                    None | Some(_) => WRONG_CHUNK,
+                })
+            }
+            Err(FillError::Cache(_)) => Err(EdgeError::Busy),
+            Err(FillError::Source(error)) => Err(error
+                .downcast_ref::<EdgeError>()
+                .cloned()
+                .unwrap_or(EdgeError::Busy)),
         }
     }
 
@@ -412,8 +419,6 @@ struct ChunkFill {
     reader: Reader,
     index: u32,
     permit: Mutex<Option<LinkPermit>>,
-    /// The typed error of the last failed fetch. The cache passes on only the error's text.
-    failure: Mutex<Option<EdgeError>>,
     tries_peers: AtomicBool,
     /// The trace of the request that missed the chunk. The cache runs the fill in another task.
     trace: TraceContext,
@@ -430,14 +435,20 @@ impl Source for ChunkFill {
         self.reader.image.size() > self.reader.plane.config.cache.large_image_size
     }
 
-    async fn read(&self, _: u32) -> Result<Vec<Bytes>, String> {
+    async fn read(&self, len: u32) -> Result<Vec<Bytes>, String> {
+        self.read_typed(len)
+            .await
+            .map_err(|error| error.to_string())
+    }
+
+    async fn read_typed(&self, _: u32) -> Result<Vec<Bytes>, FillError> {
         let permit = self.permit.lock().take();
         let tries_peers = self.tries_peers.load(Ordering::Relaxed);
         let fetch = pin!(self.reader.fetch(self.index, permit, tries_peers));
         let fetched = self.trace.clone().scope(fetch).await;
         fetched
             .map(|bytes| vec![bytes])
-            .map_err(|failure| self.failure.lock().insert(failure).to_string())
+            .map_err(|failure| FillError::Source(Arc::new(failure)))
     }
 
     fn damaged(&self, damage: Damage) {
