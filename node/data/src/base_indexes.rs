@@ -5,99 +5,31 @@
 //! worst yield a delta that fails verification at the receiver. Images with the same data share these results across
 //! projects, so images on a server that a user controls are not read.
 
+pub(crate) mod table;
+
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
-use foyer_memory::{CacheBuilder, LruConfig};
 use futures_util::{StreamExt as _, stream};
 use glimpse_cache::ChunkName;
-use glimpse_config::CacheConfig;
-use glimpse_host::single_flight::SingleFlight;
 use glimpse_protocol::{
-    batch::Encoder,
     blocks::{BLOCKS_PER_CHUNK, Block, BlockIndex, blocks_of},
     delta_base::MIN_NEW_CHUNKS,
 };
 use glimpse_registry::image::Image;
-use tokio::{sync::Semaphore, time::timeout};
+use tokio::time::timeout;
 
+use self::table::Key;
+pub use self::table::{BaseIndexes, BaseStatus};
 use crate::{download::ImageReader, plane::DataPlane, stores::read_limiter::Reader};
-
-/// Maximum number of pairs of images that are being compared or that wait for an index.
-const MAX_CONCURRENT_PAIRS: usize = 8;
-
-/// Maximum number of indexes that are built at a time.
-const MAX_CONCURRENT_BUILDS: usize = 2;
 
 /// Maximum number of chunks that one sample or build reads at a time.
 const MAX_CONCURRENT_READS: usize = 8;
-
-/// Maximum number of pairs of images whose comparison is remembered.
-const MAX_REMEMBERED_PAIRS: u64 = 4096;
-
-/// How long a comparison is remembered. Only after this time is a failed read retried or an evicted index built again,
-/// so that indexes that do not fit into memory together are not rebuilt all the time.
-const PAIR_TTL: Duration = Duration::from_secs(600);
 
 /// Number of places in the new image from which consecutive chunks are sampled.
 const SAMPLE_WINDOWS: usize = 3;
 
 /// A base image is used if the sample suggests that it has at least one in this many of the new blocks.
 const MIN_SHARE_DIVISOR: usize = 8;
-
-/// The digest of a manifest, or a hash of two such digests.
-type Key = [u8; 32];
-
-/// The block indexes of the base images that were used most recently.
-pub struct BaseIndexes {
-    /// Encodes the frames that this node sends to other sites.
-    pub encoder: Encoder,
-    max_bytes: usize,
-    indexes: foyer_memory::Cache<Key, Arc<BlockIndex>>,
-    /// For each pair of images, whether deltas are worthwhile and the base image was indexed.
-    pairs: moka::sync::Cache<Key, bool>,
-    comparisons: SingleFlight<()>,
-    builds: SingleFlight<bool>,
-    build_permits: Semaphore,
-}
-
-/// Whether an image can be sent as deltas against a base image.
-pub enum BaseStatus {
-    /// Deltas can be encoded with this index.
-    Ready(Arc<BlockIndex>),
-    /// The images are still being compared, or the base image is being indexed.
-    Pending,
-    /// Deltas are disabled or not worthwhile, the base image cannot be read, or its index was evicted.
-    Unused,
-}
-
-impl BaseIndexes {
-    pub(crate) fn new(config: &CacheConfig) -> Self {
-        let max_bytes = usize::try_from(config.delta_index_memory).unwrap_or(usize::MAX);
-        let indexes = CacheBuilder::new(max_bytes.max(1))
-            .with_shards(1)
-            .with_eviction_config(LruConfig::default())
-            .with_weighter(|_: &Key, index: &Arc<BlockIndex>| size_of::<Key>() + index.memory())
-            .build();
-        let pairs = moka::sync::Cache::builder().max_capacity(MAX_REMEMBERED_PAIRS);
-        Self {
-            encoder: Encoder::default(),
-            max_bytes,
-            indexes,
-            pairs: pairs.time_to_live(PAIR_TTL).build(),
-            comparisons: SingleFlight::new(MAX_CONCURRENT_PAIRS),
-            builds: SingleFlight::new(MAX_CONCURRENT_PAIRS),
-            build_permits: Semaphore::new(MAX_CONCURRENT_BUILDS),
-        }
-    }
-
-    fn status(&self, pair: &Key, base: &Key) -> BaseStatus {
-        match (self.pairs.get(pair), self.indexes.get(base)) {
-            (None, _) => BaseStatus::Pending,
-            (Some(true), Some(entry)) => BaseStatus::Ready(Arc::clone(entry.value())),
-            (Some(true), None) | (Some(false), _) => BaseStatus::Unused,
-        }
-    }
-}
 
 impl DataPlane {
     /// Returns whether `image` can be sent as deltas against `base`. If that is not known yet, starts comparing and

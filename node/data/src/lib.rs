@@ -13,9 +13,10 @@
 //! - `base_indexes` indexes the blocks of older images, so that a rebuilt image can be sent as block deltas.
 //! - `peers` exchanges chunks with other nodes, so that one node reads from a store for the whole cluster.
 //! - `stores` opens the configured stores, limits reads from them and tracks their health.
-//! - `snapshots` names, writes and verifies the scheduled snapshots of the registry.
 //! - `cached` tracks cached images, pins and the prefetch queue.
-//! - `holds`, `imports`, `key_deletion` and `worker_state` contain what the API shares with the workers.
+//! - `imports` and `worker_state` contain what the API shares with the workers in memory.
+//! - The folder `records` has what is kept in or of the registry, and is part of no transfer: `holds`, `key_deletion`,
+//!   `stored_boots` and the scheduled `snapshots`.
 //!
 //! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
 //! in any release.
@@ -26,9 +27,7 @@ mod compat;
 pub mod copies;
 mod counters;
 pub mod download;
-pub mod holds;
 pub mod imports;
-pub mod key_deletion;
 pub mod keyed_locks;
 pub mod log_throttle;
 pub mod manifests;
@@ -37,12 +36,20 @@ pub mod peers;
 pub mod plane;
 pub(crate) mod responses;
 pub mod services;
-pub mod snapshots;
 mod state;
-pub mod stored_boots;
 pub mod stores;
 pub mod upload;
 pub mod worker_state;
+
+// These modules keep their released paths, which are also their log targets.
+#[path = "records/holds.rs"]
+pub mod holds;
+#[path = "records/key_deletion.rs"]
+pub mod key_deletion;
+#[path = "records/snapshots/mod.rs"]
+pub mod snapshots;
+#[path = "records/stored_boots.rs"]
+pub mod stored_boots;
 
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    base_indexes::BaseIndexes,
+    base_indexes::table::BaseIndexes,
     cached::tracker::CachedImageTracker,
     copies::locks::CopyLocks,
     counters::Counters,

@@ -10,7 +10,6 @@ mod lost;
 mod maintenance;
 mod manifests;
 mod multi_store;
-mod pipeline;
 mod power_cut;
 mod quarantine;
 mod read_only;

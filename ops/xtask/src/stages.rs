@@ -173,7 +173,7 @@ pub(crate) const STAGES: &[Stage] = &[
         setup_seconds: 60,
         paths: &[
             "node/data/src/peers/",
-            "node/data/src/key_deletion.rs",
+            "node/data/src/records/key_deletion.rs",
             "replication/",
             "registry/src/",
             "cache/",

@@ -8,13 +8,10 @@ use futures_util::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
-use glimpse_cache::{chunk_len, chunk_offset};
+use glimpse_cache::{ChunkBuffer, chunk_len, chunk_offset};
 use glimpse_store::StoreError;
 
-use super::{
-    locations::{Locations, ReadLocation},
-    source::collect_chunk,
-};
+use super::locations::{Locations, ReadLocation};
 
 /// Number of one-chunk ranges read concurrently. It is not configurable, because more would use more memory for every
 /// image being read.
@@ -55,4 +52,27 @@ async fn read_chunk(
     let range = offset..offset + u64::from(len);
     let stream = place.store.get_part(&place.url, range, data).await?;
     collect_chunk(stream, offset, len).await
+}
+
+/// Collects a stream into one chunk, failing unless it has exactly `len` bytes.
+pub(super) async fn collect_chunk(
+    mut stream: BoxStream<'_, Result<Bytes, StoreError>>,
+    offset: u64,
+    len: u32,
+) -> Result<Vec<Bytes>, StoreError> {
+    let mut parts = ChunkBuffer::default();
+    while let Some(part) = stream.next().await {
+        parts.push(part?);
+        if parts.len() > len as usize {
+            break;
+        }
+    }
+    let total = parts.len();
+    if total == len as usize {
+        Ok(parts.into_pieces())
+    } else {
+        Err(StoreError::Damaged(format!(
+            "{total} bytes instead of {len} at offset {offset}"
+        )))
+    }
 }

@@ -19,9 +19,9 @@ use bytes::Bytes;
 use futures_util::{
     StreamExt,
     future::{Either, select},
-    stream::{BoxStream, FuturesUnordered},
+    stream::FuturesUnordered,
 };
-use glimpse_cache::{CHUNK_SIZE, ChunkBuffer, ChunkName, Damage, Keep, Permit, Source, Work};
+use glimpse_cache::{CHUNK_SIZE, ChunkName, Damage, Keep, Permit, Source, Work};
 use glimpse_cluster::Peer;
 use glimpse_http::outbound::redact_url;
 use glimpse_store::StoreError;
@@ -33,6 +33,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     locations::{Locations, ReadLocation},
     outages::{ChunkRead, Outages},
+    ranges::collect_chunk,
 };
 use crate::{
     peers::{chunks, hedge::HedgeTimer},
@@ -499,28 +500,5 @@ impl Source for ChunkSource {
             ),
             Damage::Memory | Damage::Slot { .. } | Damage::Source => {}
         }
-    }
-}
-
-/// Collects a stream into one chunk, failing unless it has exactly `len` bytes.
-pub(crate) async fn collect_chunk(
-    mut stream: BoxStream<'_, Result<Bytes, StoreError>>,
-    offset: u64,
-    len: u32,
-) -> Result<Vec<Bytes>, StoreError> {
-    let mut parts = ChunkBuffer::default();
-    while let Some(part) = stream.next().await {
-        parts.push(part?);
-        if parts.len() > len as usize {
-            break;
-        }
-    }
-    let total = parts.len();
-    if total == len as usize {
-        Ok(parts.into_pieces())
-    } else {
-        Err(StoreError::Damaged(format!(
-            "{total} bytes instead of {len} at offset {offset}"
-        )))
     }
 }

@@ -3,16 +3,14 @@
 //!
 //! Only periodic probes decide whether a store is down, because a failed download may be due to one corrupt object.
 
-use std::{
-    sync::OnceLock,
-    time::{Duration, Instant},
-};
+pub(super) mod state;
 
-use glimpse_config::StoreConfig;
+use std::time::Duration;
+
 use glimpse_store::{Store, StoreError};
-use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
+pub use self::state::Health;
 use super::fence;
 use crate::stores::named::NamedStore;
 
@@ -21,60 +19,6 @@ const PROBE_KEY: &str = "00000000-glimpse-probe";
 
 /// Maximum probe interval while a store is down, since deletes and cleanups are waiting for it to return.
 const MAX_DOWN_PROBE_INTERVAL: Duration = Duration::from_secs(10);
-
-/// The health of one store. A store without a server is always healthy.
-#[derive(Debug, Default)]
-pub struct Health {
-    /// Why the last probe failed.
-    failure: Mutex<Option<StoreError>>,
-    /// Set once any probe has succeeded.
-    reached: OnceLock<()>,
-    /// When the store was last slow to deliver a chunk.
-    last_slow_at: Mutex<Option<Instant>>,
-    probe_interval: Duration,
-    timeout: Duration,
-    /// This cluster's ID, with which probes check that no restore has handed the store to another cluster.
-    cluster_id: String,
-    /// How long to wait for a chunk before sending a hedged request to another copy.
-    pub hedge_after: Option<Duration>,
-}
-
-impl Health {
-    /// Creates the health state for a server-based store.
-    pub(super) fn new(store: &StoreConfig, cluster_id: &str) -> Self {
-        Self {
-            cluster_id: cluster_id.to_owned(),
-            probe_interval: store.probe_interval,
-            timeout: store.settings("").timeout,
-            hedge_after: store.hedge_after,
-            ..Self::default()
-        }
-    }
-
-    /// Returns the error of the last probe, if it failed.
-    pub fn check(&self) -> Result<(), StoreError> {
-        self.failure.lock().clone().map_or(Ok(()), Err)
-    }
-
-    /// Returns whether any probe has ever succeeded.
-    pub(super) fn was_reached(&self) -> bool {
-        self.reached.get().is_some()
-    }
-
-    /// Returns whether the store is down or was recently slow, in which case other copies should be tried first.
-    pub fn is_doubtful(&self) -> bool {
-        let was_late = self
-            .last_slow_at
-            .lock()
-            .is_some_and(|at| at.elapsed() < self.probe_interval);
-        was_late || self.failure.lock().is_some()
-    }
-
-    /// Records that the store failed to deliver a chunk in time, or that another copy was faster.
-    pub fn note_late(&self) {
-        *self.last_slow_at.lock() = Some(Instant::now());
-    }
-}
 
 /// Checks once whether a store is reachable and usable.
 pub async fn probe(store: &dyn Store, time_limit: Duration) -> Result<(), StoreError> {

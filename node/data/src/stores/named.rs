@@ -8,7 +8,7 @@ use glimpse_store::{Store, layers::Meter};
 
 use super::{
     clustered::ClusteredFileStore,
-    health::Health,
+    health::state::Health,
     read_limiter::{ReadLimiter, ReadPermit, Reader},
     shares::Shares,
 };

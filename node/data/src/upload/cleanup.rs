@@ -1,33 +1,20 @@
 //! Cleans up after a failed upload: removes its object, aborts its registry row and drains its request body.
 
-use std::time::Duration;
-
-use backon::{BackoffBuilder as _, ExponentialBuilder};
 use glimpse_registry::Error as RegistryError;
 use glimpse_store::StoreError;
 
-use super::{drain, task::UploadTask};
+use super::{
+    drain,
+    task::{MAX_RETRY_DELAY, UploadTask, retry_delays},
+};
 use crate::stores::objects;
 
 // These retry limits are not configurable. The reaper, whose schedule is configurable, finishes what is left undone.
 
-/// Initial backoff between attempts to reach the registry or the store. It doubles after each attempt.
-const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Maximum backoff between attempts to reach the registry or the store.
-pub(super) const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Number of attempts to remove an object before responding to the client.
 const REMOVE_ATTEMPTS: usize = 5;
 /// Number of attempts to abort an upload before leaving it to the reaper.
 const ABORT_ATTEMPTS: usize = 20;
-
-/// Returns the endless sequence of delays between attempts to reach the registry or the store.
-pub(super) fn retry_delays() -> impl Iterator<Item = Duration> {
-    ExponentialBuilder::new()
-        .with_min_delay(INITIAL_RETRY_DELAY)
-        .with_max_delay(MAX_RETRY_DELAY)
-        .without_max_times()
-        .build()
-}
 
 impl UploadTask {
     /// Removes the object that this upload wrote, by URL if known and otherwise by key.

@@ -1,10 +1,20 @@
 //! Sets up the format inspection of data that enters an image, and logs data that is accepted but probably mislabeled.
 
 use glimpse_config::Config;
-use glimpse_format::{Inspection, Inspector, VIRTUAL_DISK_FORMATS};
+use glimpse_format::{Inspection, InspectionRules, Inspector, VIRTUAL_DISK_FORMATS};
 use glimpse_registry::image::Image;
 
-use super::rules;
+/// Returns the format inspection rules for an image's data.
+pub fn rules(image: &Image, config: &Config) -> InspectionRules {
+    let (format, attributes) = (&config.image_format, &image.attributes);
+    InspectionRules {
+        disk_format: attributes.disk_format.clone().unwrap_or_default(),
+        container_format: attributes.container_format.clone().unwrap_or_default(),
+        vmdk_allowed_types: format.vmdk_allowed_types.clone(),
+        require_match: format.require_image_format_match,
+        gpt_nonfatal: format.gpt_safety_checks_nonfatal.clone(),
+    }
+}
 
 /// Returns the inspector for data that is uploaded or imported into `image`.
 #[doc(hidden)]

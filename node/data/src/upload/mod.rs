@@ -27,9 +27,9 @@ pub mod staging;
 mod task;
 mod warm;
 
+pub use inspection::rules;
 #[doc(hidden)]
 pub use inspection::{inspector, warn_if_mislabeled};
-pub use task::rules;
 
 use std::sync::Arc;
 

@@ -39,7 +39,7 @@ use tokio::{
     sync::{MutexGuard, watch},
 };
 
-use super::staging::StagingSpace;
+use super::staging::space::StagingSpace;
 
 /// The subdirectory of the staging directory that holds resumable uploads.
 const FOLDER: &str = ".parts";

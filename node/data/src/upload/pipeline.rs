@@ -388,3 +388,6 @@ impl PipelineSink {
         })
     }
 }
+
+#[cfg(test)]
+mod tests;

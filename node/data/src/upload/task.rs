@@ -6,16 +6,16 @@ use std::{
     time::Duration,
 };
 
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use glimpse_auth::quotas::OwnerQuota;
 use glimpse_cache::{Manifest, ManifestName};
-use glimpse_config::Config;
-use glimpse_format::{InspectionRules, Inspector};
+use glimpse_format::Inspector;
 use glimpse_http::slots::Slot;
 use glimpse_registry::{
     Error as RegistryError,
     command::UploadedData,
     events::Report,
-    image::{Image, ImageId, UploadId},
+    image::{ImageId, UploadId},
     outcome::Rejection,
     task::STAGING,
 };
@@ -25,7 +25,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     UploadError, UploadJob,
-    cleanup::{MAX_RETRY_DELAY, retry_delays},
     commit_outcome::{CommitOutcome, classify_rejection},
     inspection,
     lease::UploadLease,
@@ -42,6 +41,20 @@ use crate::{
 /// outcome is unknown, while the task keeps trying. The limit is not configurable: it allows a few attempts
 /// (`registry.timeout`) and is shorter than clients' own timeouts.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Initial backoff between attempts to reach the registry or the store. It doubles after each attempt.
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Maximum backoff between attempts to reach the registry or the store.
+pub(super) const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Returns the endless sequence of delays between attempts to reach the registry or the store.
+pub(super) fn retry_delays() -> impl Iterator<Item = Duration> {
+    ExponentialBuilder::new()
+        .with_min_delay(INITIAL_RETRY_DELAY)
+        .with_max_delay(MAX_RETRY_DELAY)
+        .without_max_times()
+        .build()
+}
 
 pub(super) type ResultSender = oneshot::Sender<Result<(), UploadError>>;
 
@@ -402,17 +415,5 @@ impl RunningUploadGuard {
 impl Drop for RunningUploadGuard {
     fn drop(&mut self) {
         self.plane.data.running_uploads.lock().remove(&self.upload);
-    }
-}
-
-/// Returns the format inspection rules for an image's data.
-pub fn rules(image: &Image, config: &Config) -> InspectionRules {
-    let (format, attributes) = (&config.image_format, &image.attributes);
-    InspectionRules {
-        disk_format: attributes.disk_format.clone().unwrap_or_default(),
-        container_format: attributes.container_format.clone().unwrap_or_default(),
-        vmdk_allowed_types: format.vmdk_allowed_types.clone(),
-        require_match: format.require_image_format_match,
-        gpt_nonfatal: format.gpt_safety_checks_nonfatal.clone(),
     }
 }

@@ -15,9 +15,6 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use glimpse_cache::ManifestBuilder;
 use glimpse_config::DEFAULT_UPLOAD_WINDOW;
-use glimpse_data::upload::pipeline::{
-    PIECE_BYTES, QuotaReservation, Received, TooSlow, TransferError, UploadLimits, receive,
-};
 use glimpse_format::{InspectionRules, Inspector};
 use glimpse_protocol::hashes::Algorithm;
 use glimpse_store::{Result as StoreResult, StoreError, Stored, Write, buffer::DIRECT_ALIGNMENT};
@@ -27,6 +24,10 @@ use proptest::prelude::*;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
+
+use super::{
+    PIECE_BYTES, QuotaReservation, Received, TooSlow, TransferError, UploadLimits, receive,
+};
 
 /// A body that yields the given frames and then behaves as `end` specifies.
 struct Frames {
