@@ -292,18 +292,18 @@ impl Cache {
         keep: Keep,
     ) -> impl Future<Output = Result<ChunkRef, Error>> + Send + use<> {
         let cache = Arc::clone(self);
-        let (named, name) = oneshot::channel();
+        let (digest_sender, name) = oneshot::channel();
         spawn(async move {
             let permit = cache.fill_permits.acquire().await;
-            let taking = Arc::clone(&cache);
-            let taken = spawn_blocking(move || taking.digest_and_admit(pieces, keep));
-            let Ok((chunk, behind)) = taken.await else {
+            let admitting = Arc::clone(&cache);
+            let admitted = spawn_blocking(move || admitting.digest_and_admit(pieces, keep));
+            let Ok((chunk, unwritten)) = admitted.await else {
                 return;
             };
             drop(permit);
             // The send fails only if the caller has dropped the future and no longer wants the digest.
-            let _ = named.send(chunk);
-            if let Some(slot) = behind {
+            let _ = digest_sender.send(chunk);
+            if let Some(slot) = unwritten {
                 cache.write_behind(slot).await;
             }
         });
@@ -432,8 +432,8 @@ impl Cache {
     /// Prepares for a clean shutdown: writes the chunks that are waiting to go to disk, then writes the index durably.
     /// Blocks.
     pub fn checkpoint(&self) -> Result<(), Error> {
-        let behind: Vec<_> = self.pending_writes.lock().iter().copied().collect();
-        for name in behind {
+        let unwritten: Vec<_> = self.pending_writes.lock().iter().copied().collect();
+        for name in unwritten {
             if let Some(slot) = self.memory.slot_table.find(name) {
                 self.write_to_disk(&slot);
             }

@@ -146,19 +146,19 @@ impl Eviction {
         self.small.len() + self.main.len()
     }
 
-    /// Drops stale entries, which are those for which `stays` returns false.
-    pub(crate) fn remove_stale(&mut self, stays: impl Fn(QueueEntry) -> bool) {
-        self.small.retain(|entry| stays(*entry));
-        self.main.retain(|entry| stays(*entry));
+    /// Drops stale entries, which are those for which `is_current` returns false.
+    pub(crate) fn remove_stale(&mut self, is_current: impl Fn(QueueEntry) -> bool) {
+        self.small.retain(|entry| is_current(*entry));
+        self.main.retain(|entry| is_current(*entry));
     }
 
     /// Chooses the entry to evict, or returns `None` if every entry is pinned, being read or not among `victims`.
-    /// `look` returns an entry's state, or `None` if its chunk is gone. The caller must keep read counts from rising
+    /// `inspect` returns an entry's state, or `None` if its chunk is gone. The caller must keep read counts from rising
     /// during the call.
     pub(crate) fn choose_victim<'a>(
         &mut self,
         victims: Victims,
-        look: impl Fn(QueueEntry) -> Option<Candidate<'a>>,
+        inspect: impl Fn(QueueEntry) -> Option<Candidate<'a>>,
     ) -> Option<QueueEntry> {
         // An entry whose chunk is pinned or being read cannot be evicted, so the loop skips it and queues it again.
         // `skipped_small` and `skipped_main` count the skips in each queue. Once all of a queue's entries have been
@@ -187,7 +187,7 @@ impl Eviction {
                 &mut self.main
             };
             let entry = queue.pop_front()?;
-            let Some(candidate) = look(entry) else {
+            let Some(candidate) = inspect(entry) else {
                 continue;
             };
             let uses = candidate.uses.get();

@@ -59,13 +59,13 @@ impl Fills {
     /// Joins the fill of `name`, or starts one. A fill becomes urgent as soon as any of its waiters needs the chunk
     /// now.
     ///
-    /// Before starting a fill, calls `look` to check the cache again. This closes the race with a fill that just ended,
-    /// because a fill stores its chunk before it leaves the table.
+    /// Before starting a fill, calls `find_cached` to check the cache again. This closes the race with a fill that just
+    /// ended, because a fill stores its chunk before it leaves the table.
     pub(crate) fn join(
         self: &Arc<Self>,
         name: ChunkName,
         turn: Turn,
-        look: impl Fn() -> Option<Bytes>,
+        find_cached: impl Fn() -> Option<Bytes>,
     ) -> Joined {
         let mut table = self.table.lock();
         let due = turn == Turn::Due;
@@ -74,7 +74,7 @@ impl Fills {
             shared.joined.notify_one();
             return Joined::Shared(FillWaiter(shared.sender.subscribe()));
         }
-        if let Some(bytes) = look() {
+        if let Some(bytes) = find_cached() {
             return Joined::Cached(bytes);
         }
         let (sender, receiver) = watch::channel(None);

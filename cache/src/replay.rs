@@ -59,10 +59,10 @@ impl Replay {
             return;
         };
         self.last_generation += 1;
-        let stay = self.last_generation;
-        if let Some(place) = self.slots.get_mut(slot as usize) {
-            *place = Some(Entry {
-                generation: stay,
+        let generation = self.last_generation;
+        if let Some(cell) = self.slots.get_mut(slot as usize) {
+            *cell = Some(Entry {
+                generation,
                 name,
                 uses: Uses::default(),
                 has_readers: false,
@@ -70,13 +70,7 @@ impl Replay {
             });
         }
         self.by_name.insert(name, slot);
-        self.eviction.insert(
-            QueueEntry {
-                slot,
-                generation: stay,
-            },
-            name,
-        );
+        self.eviction.insert(QueueEntry { slot, generation }, name);
     }
 
     /// Returns true if the chunk is cached.
@@ -105,8 +99,8 @@ impl Replay {
     #[cfg(test)]
     pub(crate) fn forget(&mut self, name: u64) {
         if let Some(slot) = self.by_name.remove(&name) {
-            if let Some(place) = self.slots.get_mut(slot as usize) {
-                *place = None;
+            if let Some(cell) = self.slots.get_mut(slot as usize) {
+                *cell = None;
             }
             self.free.push(slot);
         }
@@ -119,18 +113,18 @@ impl Replay {
 
     fn evict(&mut self) -> Option<u32> {
         let slots = &self.slots;
-        let ticket = self.eviction.choose_victim(Victims::Any, |ticket| {
-            let entry = slots.get(ticket.slot as usize)?.as_ref()?;
-            (entry.generation == ticket.generation).then_some(Candidate {
+        let queued = self.eviction.choose_victim(Victims::Any, |queued| {
+            let entry = slots.get(queued.slot as usize)?.as_ref()?;
+            (entry.generation == queued.generation).then_some(Candidate {
                 uses: &entry.uses,
                 has_readers: entry.has_readers,
                 is_pinned: entry.is_pinned,
                 key: entry.name,
             })
         })?;
-        let gone = self.slots.get_mut(ticket.slot as usize)?.take()?;
-        self.by_name.remove(&gone.name);
-        Some(ticket.slot)
+        let evicted = self.slots.get_mut(queued.slot as usize)?.take()?;
+        self.by_name.remove(&evicted.name);
+        Some(queued.slot)
     }
 
     #[cfg(test)]

@@ -55,14 +55,14 @@ impl Cache {
             drop(permit);
         }
         add_to_counter(&self.counters.misses, 1);
-        let mut room = None;
+        let mut heap_permit = None;
         let mut waited = false;
         let filled = loop {
             let Some(permit) = self.acquire_permit(&fill, &*source, Work::Read).await else {
                 return;
             };
             let filled = self
-                .fill_from_source(name, len, &*source, room, &fill)
+                .fill_from_source(name, len, &*source, heap_permit, &fill)
                 .await;
             drop(permit);
             if waited || !lacks_room(&filled) || fill.close_if_prefetch_only() {
@@ -71,7 +71,7 @@ impl Cache {
             // Wait until the heap budget has room for the chunk, without holding its bytes or a fill permit.
             waited = true;
             let unpooled = Arc::clone(&self.unpooled_budget).acquire_many_owned(len);
-            room = tokio::select! {
+            heap_permit = tokio::select! {
                 biased;
                 got = timeout(self.unpooled_wait, unpooled) => {
                     got.ok().and_then(Result::ok)
@@ -82,16 +82,16 @@ impl Cache {
         if lacks_room(&filled) && !fill.close_if_prefetch_only() {
             add_to_counter(&self.counters.refused_unpooled, 1);
         }
-        let mut behind = None;
+        let mut to_write = None;
         fill.finish(filled.map(|filled| {
-            behind = filled.unwritten_slot;
+            to_write = filled.unwritten_slot;
             Found {
                 bytes: filled.bytes,
                 cause,
                 pooled: filled.pooled,
             }
         }));
-        if let Some(slot) = behind {
+        if let Some(slot) = to_write {
             self.write_behind(slot).await;
         }
     }
@@ -113,7 +113,7 @@ impl Cache {
             };
             Box::new(Arc::clone(permits).acquire_owned().await)
         };
-        let tell = async {
+        let report_joins = async {
             loop {
                 fill.joined().await;
                 source.joined();
@@ -123,7 +123,7 @@ impl Cache {
             biased;
             permit = permit => Some(permit),
             () = fill.abandoned() => None,
-            () = tell => None,
+            () = report_joins => None,
         }
     }
 
@@ -171,13 +171,13 @@ impl Cache {
     }
 
     /// Reads a chunk from its source, verifies it and stores it. If neither tier stores it, the bytes are charged to
-    /// the heap budget (`unpooled_size`). `room` is the chunk's share of that budget, if the caller has reserved it.
+    /// the heap budget (`unpooled_size`). `heap_permit` is the chunk's share of that budget, if it is reserved.
     async fn fill_from_source<S: Source>(
         self: &Arc<Self>,
         name: ChunkName,
         len: u32,
         source: &S,
-        room: Option<OwnedSemaphorePermit>,
+        heap_permit: Option<OwnedSemaphorePermit>,
         fill: &Fill,
     ) -> Result<Filled, FillError> {
         // Retry on a mismatch: the bytes may have been corrupted in transit, or another location may have a good copy.
@@ -220,7 +220,7 @@ impl Cache {
                 Ok(filled) => filled,
                 Err(_) if fill.close_if_prefetch_only() => return Err(Error::NoRoom.into()),
                 Err(pieces) => Filled {
-                    bytes: self.wrap_unpooled(pieces, len, room)?,
+                    bytes: self.wrap_unpooled(pieces, len, heap_permit)?,
                     pooled: false,
                     unwritten_slot: None,
                 },
@@ -237,10 +237,10 @@ impl Cache {
         &self,
         pieces: Vec<Bytes>,
         len: u32,
-        room: Option<OwnedSemaphorePermit>,
+        heap_permit: Option<OwnedSemaphorePermit>,
     ) -> Result<Bytes, Error> {
-        let room = match room {
-            Some(room) => room,
+        let heap_permit = match heap_permit {
+            Some(heap_permit) => heap_permit,
             None => Arc::clone(&self.unpooled_budget)
                 .try_acquire_many_owned(len)
                 .map_err(|_| Error::NoRoom)?,
@@ -252,7 +252,7 @@ impl Cache {
         };
         Ok(Bytes::from_owner(Unpooled {
             bytes,
-            _permit: room,
+            _permit: heap_permit,
         }))
     }
 }

@@ -47,7 +47,7 @@ impl PendingChunks {
     /// read at most once.
     pub fn offer(self: &Arc<Self>, index: u32, chunk: Bytes) {
         let acquire = |permits: &Arc<Semaphore>| Arc::clone(permits).try_acquire_owned().ok();
-        let (Some(own_write), Some(write), Some(room)) = (
+        let (Some(own_write), Some(write), Some(slot_permit)) = (
             acquire(&self.writes),
             acquire(&self.cache.write_permits),
             acquire(&self.cache.pending_slots),
@@ -63,7 +63,7 @@ impl PendingChunks {
             }
             let pool = &pending.cache.pool;
             match pool.write_unnamed(slice::from_ref(&chunk), Victims::Cold) {
-                Ok(Some(slot)) => pending.written.lock().push((index, slot, room)),
+                Ok(Some(slot)) => pending.written.lock().push((index, slot, slot_permit)),
                 Ok(None) => {}
                 Err(error) => {
                     pending.writes.close();
@@ -85,7 +85,7 @@ impl PendingChunks {
     /// Publishes the written chunks that the committed manifest lists, and frees the slots of all others.
     fn publish_or_discard(&self) {
         let written = mem::take(&mut *self.written.lock());
-        for (index, slot, _room) in written {
+        for (index, slot, _slot_permit) in written {
             let manifest = self.manifest.get();
             let manifest =
                 manifest.filter(|manifest| manifest.chunk_len(index) == slot.chunk_len());

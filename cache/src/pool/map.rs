@@ -187,12 +187,12 @@ fn mmap_options(slots: u32) -> MmapOptions {
 
 /// Creates exactly one handle for each slot of a new segment.
 fn slot_handles(segment: &Arc<Segment>, first: u32, slots: u32) -> Vec<SlotHandle> {
-    let place = |at: u32| SlotHandle {
+    let handle = |at: u32| SlotHandle {
         segment: Arc::clone(segment),
         index: at,
         number: first + at,
     };
-    (0..slots).map(place).collect()
+    (0..slots).map(handle).collect()
 }
 
 /// Tests whether a slot's pages can be dropped from the page cache on this file system, by creating and removing the
@@ -200,11 +200,11 @@ fn slot_handles(segment: &Arc<Segment>, first: u32, slots: u32) -> Vec<SlotHandl
 pub(super) fn can_drop_pages(path: &Path, shared: &SegmentContext) -> io::Result<bool> {
     let opened = open_segment(path, true, 0, 1, shared);
     fs::remove_file(path)?;
-    let Some(mut place) = opened?.pop() else {
+    let Some(mut handle) = opened?.pop() else {
         return Ok(false);
     };
-    place.write(&[[1; MIN_PAGE_BYTES]])?;
-    place.prepare_overwrite()
+    handle.write(&[[1; MIN_PAGE_BYTES]])?;
+    handle.prepare_overwrite()
 }
 
 impl Segment {
@@ -216,8 +216,8 @@ impl Segment {
     /// Drops the pages of a range from memory, except those in use. The range must be inside the mapping and start at a
     /// slot boundary.
     fn drop_pages(&self, offset: usize, len: usize) -> io::Result<()> {
-        let of_kernel = |number: usize| i64::try_from(number).map_err(|_| Errno::OVERFLOW);
-        let (start, bytes) = (of_kernel(offset)?, of_kernel(len)?);
+        let to_signed = |number: usize| i64::try_from(number).map_err(|_| Errno::OVERFLOW);
+        let (start, bytes) = (to_signed(offset)?, to_signed(len)?);
         let all = libc::SYNC_FILE_RANGE_WAIT_BEFORE
             | libc::SYNC_FILE_RANGE_WRITE
             | libc::SYNC_FILE_RANGE_WAIT_AFTER;
@@ -397,8 +397,8 @@ impl SlotHandle {
         let len = u32::try_from(len).ok().filter(|len| *len <= CHUNK_SIZE);
         let len = len.ok_or(Errno::FBIG)?;
         let mut pieces = pieces.iter().map(AsRef::<[u8]>::as_ref);
-        if let Some(mut room) = self.pages_to_reuse(len) {
-            return pieces.try_for_each(|piece| room.write_all(piece));
+        if let Some(mut pages_in_place) = self.pages_to_reuse(len) {
+            return pieces.try_for_each(|piece| pages_in_place.write_all(piece));
         }
         let mut offset = self.offset() as u64;
         // Pass all pieces in one call, because the kernel chooses the size of its folios by the length of the write.

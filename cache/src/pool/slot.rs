@@ -91,12 +91,12 @@ impl FreeList {
     }
 
     fn quarantine(&self, handle: SlotHandle) {
-        let mut aside = self.quarantined.lock();
-        aside.push_back(handle);
-        if aside.len() > self.max_quarantined
-            && let Some(oldest) = aside.pop_front()
+        let mut quarantined_slots = self.quarantined.lock();
+        quarantined_slots.push_back(handle);
+        if quarantined_slots.len() > self.max_quarantined
+            && let Some(oldest) = quarantined_slots.pop_front()
         {
-            drop(aside);
+            drop(quarantined_slots);
             self.lock().push_front(oldest);
         }
     }
@@ -163,14 +163,14 @@ impl Slot {
     pub(super) fn new(
         handle: SlotHandle,
         free: Arc<FreeList>,
-        held: SlotContents,
-        stay: u32,
+        contents: SlotContents,
+        generation: u32,
     ) -> Self {
         Self {
             handle: Some(handle),
             free,
-            contents: held,
-            generation: stay,
+            contents,
+            generation,
             uses: Uses::default(),
             verified_at: AtomicU64::new(0),
             resident_at: AtomicU64::new(0),

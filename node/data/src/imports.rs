@@ -61,10 +61,10 @@ impl ImportJobs {
 
     fn count(&self, kind: TaskKind, wanted: impl Fn(&RunningImport) -> bool) -> usize {
         let live = self.running.lock();
-        let of_its_kind = |job: &&RunningImport| {
+        let shares_limit = |job: &&RunningImport| {
             !job.is_rolling_back && job.transfers_data == transfers_data(kind)
         };
-        let counted = live.values().filter(of_its_kind);
+        let counted = live.values().filter(shares_limit);
         counted.filter(|job| wanted(job)).count()
     }
 

@@ -52,7 +52,7 @@ impl ManifestCache {
     pub async fn get(
         &self,
         reference: &ManifestRef,
-        bodies: &Arc<Manifests>,
+        files: &Arc<Manifests>,
     ) -> Result<Arc<LoadedManifest>, ManifestError> {
         if let Some(loaded) = self.in_memory(reference) {
             return loaded;
@@ -60,7 +60,7 @@ impl ManifestCache {
         let name = ManifestName(reference.name);
         let loading = self
             .decoded
-            .get_or_fetch(&name, || load(name, Arc::clone(bodies)));
+            .get_or_fetch(&name, || load(name, Arc::clone(files)));
         let entry = loading.await.map_err(|error| {
             let cause = error.downcast_ref::<ManifestError>().cloned();
             cause.unwrap_or_else(|| ManifestError::Task(error.to_string()))
@@ -88,9 +88,9 @@ impl ManifestCache {
 /// Reads and verifies a stored manifest on the blocking pool.
 async fn load(
     name: ManifestName,
-    bodies: Arc<Manifests>,
+    files: Arc<Manifests>,
 ) -> Result<Arc<LoadedManifest>, ManifestError> {
-    let manifest = tokio::task::spawn_blocking(move || bodies.get(name))
+    let manifest = tokio::task::spawn_blocking(move || files.get(name))
         .await
         .map_err(|error| ManifestError::Task(error.to_string()))??
         .ok_or(ManifestError::Missing)?;

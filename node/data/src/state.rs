@@ -113,11 +113,14 @@ impl DataState {
         }
     }
 
-    /// Dequeues the objects that blocked uploads (see `report_leftover`) in the stores for which `of` returns true.
-    pub fn take_leftovers(&self, of: impl Fn(&str) -> bool) -> BTreeSet<(String, ImageId)> {
+    /// Dequeues the objects that blocked uploads (see `report_leftover`) in the selected stores.
+    pub fn take_leftovers(
+        &self,
+        is_selected: impl Fn(&str) -> bool,
+    ) -> BTreeSet<(String, ImageId)> {
         self.leftovers
             .lock()
-            .extract_if(.., |(store, _)| of(store))
+            .extract_if(.., |(store, _)| is_selected(store))
             .collect()
     }
 

@@ -30,8 +30,8 @@ pub async fn verified_local_images(
         };
         let locations = Locations::of(&image, &plane.stores, &[]);
         // Count the file only if it is still the image's first location, which may have changed since the verification.
-        if let Some(place) = locations.near().filter(|place| place.url == verified) {
-            let store = Arc::clone(&place.store);
+        if let Some(location) = locations.near().filter(|location| location.url == verified) {
+            let store = Arc::clone(&location.store);
             checks.push(async move {
                 let found = store.stat(&verified).await.ok()?;
                 (Some(found.size) == image.size).then_some(id)

@@ -24,9 +24,9 @@ pub fn apply_pins(
     let cached = &plane.data.cached;
     let _guard = cached.pin_lock.lock();
     let max_bytes = plane.config.cache.most_pinned();
-    let mut kept: HashSet<ChunkName> = HashSet::new();
+    let mut pinned_chunks: HashSet<ChunkName> = HashSet::new();
     // Total size of the pinned images whose manifest is not available yet.
-    let mut unknown = 0;
+    let mut unknown_bytes = 0;
     for id in cached.pins() {
         let Some(image) = image_with_data(view, id)? else {
             if known.contains(&id) {
@@ -39,10 +39,10 @@ pub fn apply_pins(
             Some(manifest) => (manifest.names(), 0),
             None => (&[][..], image.size.unwrap_or(0)),
         };
-        let more = names.iter().filter(|name| !kept.contains(name));
-        let more: HashSet<ChunkName> = more.copied().collect();
-        let chunks = (kept.len() + more.len()) as u64;
-        let bytes = chunks * u64::from(CHUNK_SIZE) + unknown + size;
+        let new_chunks = names.iter().filter(|name| !pinned_chunks.contains(name));
+        let new_chunks: HashSet<ChunkName> = new_chunks.copied().collect();
+        let chunks = (pinned_chunks.len() + new_chunks.len()) as u64;
+        let bytes = chunks * u64::from(CHUNK_SIZE) + unknown_bytes + size;
         if bytes > max_bytes {
             let cause = format!(
                 "Pinned images would take {bytes} bytes of the cache, but the limit is {max_bytes}."
@@ -52,9 +52,9 @@ pub fn apply_pins(
             cached.note_failed(id, cause, plane.registry.clock());
             continue;
         }
-        unknown += size;
-        kept.extend(more);
+        unknown_bytes += size;
+        pinned_chunks.extend(new_chunks);
     }
-    plane.cache.pin(kept);
+    plane.cache.pin(pinned_chunks);
     Ok(())
 }

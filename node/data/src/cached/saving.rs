@@ -9,7 +9,7 @@ use crate::plane::DataPlane;
 pub async fn save(plane: &Arc<DataPlane>) -> Result<(), String> {
     let plane = Arc::clone(plane);
     let saved = tokio::task::spawn_blocking(move || plane.data.cached.save()).await;
-    saved.unwrap_or_else(|died| Err(died.to_string()))
+    saved.unwrap_or_else(|error| Err(error.to_string()))
 }
 
 /// Saves the state every `cache.stats_save_interval`. The future is safe to cancel at any point.

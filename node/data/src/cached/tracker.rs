@@ -155,11 +155,11 @@ impl CachedImageTracker {
         now: Timestamp,
     ) {
         let mut state = self.state.lock();
-        let account = state.stats_for(image, manifest, self.max_images, now);
-        account.accessed = now.0;
+        let stats = state.stats_for(image, manifest, self.max_images, now);
+        stats.accessed = now.0;
         match hit {
-            true => account.hits = account.hits.saturating_add(1),
-            false => account.modified = now.0,
+            true => stats.hits = stats.hits.saturating_add(1),
+            false => stats.modified = now.0,
         }
         state.changed = true;
         state.unsaved_since.get_or_insert(now);
@@ -179,9 +179,9 @@ impl CachedImageTracker {
         now: Timestamp,
     ) {
         let mut state = self.state.lock();
-        let account = state.stats_for(image, Some(manifest), self.max_images, now);
-        account.modified = now.0;
-        account.near = near;
+        let stats = state.stats_for(image, Some(manifest), self.max_images, now);
+        stats.modified = now.0;
+        stats.near = near;
         state.dequeue(image);
         state.changed = true;
     }
@@ -189,8 +189,8 @@ impl CachedImageTracker {
     /// Records that a location of the image returned corrupt data, so its local copy no longer counts as verified.
     pub fn note_damaged(&self, image: ImageId) {
         let mut state = self.state.lock();
-        let account = state.stats.get_mut(&image);
-        let near = account.and_then(|account| account.near.take());
+        let stats = state.stats.get_mut(&image);
+        let near = stats.and_then(|stats| stats.near.take());
         state.changed |= near.is_some();
     }
 
@@ -216,7 +216,7 @@ impl CachedImageTracker {
         let unread = state.pins.iter().filter(|id| !state.stats.contains_key(id));
         all.extend(unread.map(|id| (*id, AccessStats::default())));
         drop(state);
-        all.sort_unstable_by_key(|(id, account)| (std::cmp::Reverse(account.accessed), *id));
+        all.sort_unstable_by_key(|(id, stats)| (std::cmp::Reverse(stats.accessed), *id));
         all
     }
 
@@ -248,9 +248,9 @@ impl CachedImageTracker {
 
     /// Pins or unpins an image. Returns `false` if too many images are pinned. The change takes effect with
     /// `apply_pins`.
-    pub fn pin(&self, image: ImageId, stays: bool) -> bool {
+    pub fn pin(&self, image: ImageId, is_pinned: bool) -> bool {
         let mut state = self.state.lock();
-        if !stays {
+        if !is_pinned {
             state.unpin(image);
             return true;
         }
@@ -280,9 +280,9 @@ impl CachedImageTracker {
         for id in Vec::from_iter(left.copied()) {
             state.unpin(id);
         }
-        let room = self.max_images.saturating_sub(state.pins.len());
+        let free_pins = self.max_images.saturating_sub(state.pins.len());
         let new = members.iter().filter(|id| !state.pins.contains(id));
-        let new = Vec::from_iter(new.take(room).copied());
+        let new = Vec::from_iter(new.take(free_pins).copied());
         state.pins.extend(&new);
         state.pinned_by_sets.extend(&new);
         state.changed |= !new.is_empty();
@@ -343,12 +343,12 @@ impl CachedImageTracker {
     /// Removes an image's queue entry, pin, failure and statistics. Returns the statistics.
     pub(super) fn forget(&self, image: ImageId) -> Option<AccessStats> {
         let mut state = self.state.lock();
-        let account = state.stats.remove(&image);
-        state.changed |= account.is_some();
+        let stats = state.stats.remove(&image);
+        state.changed |= stats.is_some();
         state.dequeue(image);
         state.unpin(image);
         state.failures.retain(|failure| failure.image != image);
-        account
+        stats
     }
 
     /// Forgets all statistics, pins and failures. The queue is kept.
@@ -364,7 +364,7 @@ impl CachedImageTracker {
     /// Writes the state file durably if there are unsaved changes. Blocks.
     pub fn save(&self) -> Result<(), String> {
         let _guard = self.write_lock.lock();
-        let kept = {
+        let state_file = {
             let mut state = self.state.lock();
             if !std::mem::take(&mut state.changed) {
                 return Ok(());
@@ -372,18 +372,14 @@ impl CachedImageTracker {
             let accounts = state.stats.iter();
             StateFile {
                 images: accounts
-                    .map(|(id, a)| (id.to_string(), a.clone()))
+                    .map(|(id, stats)| (id.to_string(), stats.clone()))
                     .collect(),
-                queue: state.queue.iter().map(ImageId::to_string).collect(),
-                pinned: state.pins.iter().map(ImageId::to_string).collect(),
-                of_sets: state
-                    .pinned_by_sets
-                    .iter()
-                    .map(ImageId::to_string)
-                    .collect(),
+                queue: format_ids(&state.queue),
+                pinned: format_ids(&state.pins),
+                of_sets: format_ids(&state.pinned_by_sets),
             }
         };
-        let written = serde_json::to_string(&kept)
+        let written = serde_json::to_string(&state_file)
             .map_err(|error| error.to_string())
             .and_then(|text| {
                 replace(&self.dir, STATE_FILE, &text).map_err(|error| error.to_string())
@@ -397,6 +393,10 @@ impl CachedImageTracker {
         }
         written
     }
+}
+
+fn format_ids<'a>(ids: impl IntoIterator<Item = &'a ImageId>) -> Vec<String> {
+    ids.into_iter().map(ImageId::to_string).collect()
 }
 
 fn parse_ids(ids: &[String]) -> impl Iterator<Item = ImageId> {
@@ -414,13 +414,13 @@ impl TrackerState {
         if self.stats.len() >= max_images && !self.stats.contains_key(&image) {
             self.make_room(max_images);
         }
-        let account = self.stats.entry(image).or_insert(AccessStats {
+        let stats = self.stats.entry(image).or_insert(AccessStats {
             accessed: now.0,
             modified: now.0,
             ..AccessStats::default()
         });
-        account.manifest = manifest.map(|name| name.0).or(account.manifest);
-        account
+        stats.manifest = manifest.map(|name| name.0).or(stats.manifest);
+        stats
     }
 
     /// Drops the statistics of the least recently read images. It drops an eighth at a time because each call scans all
@@ -431,8 +431,8 @@ impl TrackerState {
         let (_, last, _) = times.select_nth_unstable(count - 1);
         let last = *last;
         let mut left = count;
-        self.stats.retain(|_, account| {
-            let is_dropped = left > 0 && account.accessed <= last;
+        self.stats.retain(|_, stats| {
+            let is_dropped = left > 0 && stats.accessed <= last;
             left -= usize::from(is_dropped);
             !is_dropped
         });
@@ -448,8 +448,8 @@ impl TrackerState {
     fn dequeue(&mut self, image: ImageId) -> bool {
         let before = self.queue.len();
         self.queue.retain(|waiting| *waiting != image);
-        let waited = self.queue.len() < before;
-        self.changed |= waited;
-        waited
+        let was_queued = self.queue.len() < before;
+        self.changed |= was_queued;
+        was_queued
     }
 }

@@ -71,13 +71,8 @@ impl IncomingCopy {
     ) where
         F: Future<Output = Result<StoredCopy, CommitFailure>>,
     {
-        let CopyRequest {
-            store,
-            image,
-            writer,
-            ..
-        } = &self.request;
-        let key = (store.clone(), *image, *writer);
+        let request = &self.request;
+        let key = (request.store.clone(), request.image, request.writer);
         if let Some(stored) = self.locks.finished.lock().get(&key) {
             let reply = serde_json::to_vec(&CopyReply::Ok(stored.clone())).unwrap_or_default();
             return drop(respond.send((ALREADY_STORED, reply).into_response()));

@@ -18,11 +18,11 @@ impl PlacementRequirement<'_> {
     }
 }
 
-/// Returns `wants`, or the default of one copy on any node if it is empty.
+/// Returns `requirements`, or the default of one copy on any node if it is empty.
 pub fn or_default_requirement<'a>(
-    wants: &'a [PlacementRequirement<'a>],
+    requirements: &'a [PlacementRequirement<'a>],
 ) -> &'a [PlacementRequirement<'a>] {
-    match wants {
+    match requirements {
         [] => &[PlacementRequirement {
             copies: 1,
             nodes: &[],
@@ -43,14 +43,17 @@ pub struct HolderChoice<'a> {
 
 /// Chooses the nodes that should hold an image from `ranked`, which is in order of preference. One copy counts for
 /// every rule that allows its node, so the rules that allow the fewest nodes are satisfied first.
-pub fn choose_holders<'a>(wants: &[PlacementRequirement], ranked: &[&'a str]) -> HolderChoice<'a> {
-    let mut wants = or_default_requirement(wants).to_vec();
-    wants.sort_by_key(|want| (want.nodes.is_empty(), want.nodes.len()));
+pub fn choose_holders<'a>(
+    requirements: &[PlacementRequirement],
+    ranked: &[&'a str],
+) -> HolderChoice<'a> {
+    let mut requirements = or_default_requirement(requirements).to_vec();
+    requirements.sort_by_key(|requirement| (requirement.nodes.is_empty(), requirement.nodes.len()));
     let (mut chosen, mut missing) = (Vec::new(), 0);
-    for want in wants {
-        let admitted = ranked.iter().filter(|node| want.admits(node));
+    for requirement in requirements {
+        let admitted = ranked.iter().filter(|node| requirement.admits(node));
         let (have, free): (Vec<&&str>, Vec<_>) = admitted.partition(|node| chosen.contains(node));
-        let more = want.copies.saturating_sub(have.len());
+        let more = requirement.copies.saturating_sub(have.len());
         missing = more.saturating_sub(free.len()).max(missing);
         chosen.extend(free.into_iter().take(more));
     }

@@ -88,8 +88,12 @@ fn draining_key(raft_id: u64) -> String {
 }
 
 /// Starts or cancels the draining of a node, which moves its copies to the other nodes.
-pub async fn set_draining(registry: &Registry, raft_id: u64, is: bool) -> Result<(), Error> {
-    let note = is.then(|| "{}".to_owned());
+pub async fn set_draining(
+    registry: &Registry,
+    raft_id: u64,
+    should_drain: bool,
+) -> Result<(), Error> {
+    let note = should_drain.then(|| "{}".to_owned());
     registry.put_note(&draining_key(raft_id), note).await
 }
 
@@ -139,8 +143,9 @@ impl Roster {
                 raft_id: node.raft_id,
                 name: node.name.clone(),
                 zone: heartbeat.zone,
-                is_down: silence.is_some_and(|was| {
-                    was.last == heartbeat.time && was.beats >= HEARTBEATS_PER_TIMEOUT
+                is_down: silence.is_some_and(|missed_beats| {
+                    missed_beats.last == heartbeat.time
+                        && missed_beats.beats >= HEARTBEATS_PER_TIMEOUT
                 }),
                 is_draining: view.note(&draining_key(node.raft_id))?.is_some(),
                 disks: heartbeat.disks,
@@ -197,7 +202,10 @@ impl Roster {
     /// Returns true if at least two nodes are known to mount the same directory of the store.
     pub fn is_shared(&self, store: &str) -> bool {
         let mut seen = BTreeSet::new();
-        let disks = self.members.iter().filter_map(|one| one.disks.get(store));
+        let disks = self
+            .members
+            .iter()
+            .filter_map(|member| member.disks.get(store));
         !disks.flatten().all(|disk| seen.insert(disk)) && !is_planted("a shared disk counts twice")
     }
 
@@ -209,8 +217,11 @@ impl Roster {
 
     /// Returns the nodes that can hold a copy of the image in their own directories of the store, best first.
     pub fn candidates(&self, image: ImageId, store: &str) -> Vec<&str> {
-        let can = |one: &&Member| !one.is_down && !one.is_draining && one.disks.contains_key(store);
-        let mut names = Vec::from_iter(self.members.iter().filter(can).map(|one| &*one.name));
+        let is_eligible = |member: &&Member| {
+            !member.is_down && !member.is_draining && member.disks.contains_key(store)
+        };
+        let eligible = self.members.iter().filter(is_eligible);
+        let mut names = Vec::from_iter(eligible.map(|member| &*member.name));
         names.sort_by_cached_key(|name| Reverse(rendezvous_score(&image.0, name)));
         names
     }
@@ -219,13 +230,14 @@ impl Roster {
     /// names no zone is a zone of its own.
     pub fn spread_over_zones(&self, nodes: &mut [&str]) {
         let mut seen = BTreeMap::<&str, usize>::new();
-        let earlier_in_zone = |node: &&str| match self.member(node).map(|one| one.zone.as_str()) {
-            None | Some("") => 0,
-            Some(zone) => *seen
-                .entry(zone)
-                .and_modify(|count| *count += 1)
-                .or_default(),
-        };
+        let earlier_in_zone =
+            |node: &&str| match self.member(node).map(|member| member.zone.as_str()) {
+                None | Some("") => 0,
+                Some(zone) => *seen
+                    .entry(zone)
+                    .and_modify(|count| *count += 1)
+                    .or_default(),
+            };
         let mut ranked =
             Vec::from_iter(nodes.iter().map(earlier_in_zone).zip(nodes.iter().copied()));
         ranked.sort_by_key(|(earlier, _)| *earlier);
@@ -237,13 +249,13 @@ impl Roster {
     /// Returns true if the node is a member and has reported its directories of the store.
     pub fn has_reported(&self, node: &str, store: &str) -> bool {
         let member = self.member(node);
-        member.is_some_and(|one| one.disks.contains_key(store))
+        member.is_some_and(|member| member.disks.contains_key(store))
     }
 
     /// Returns true if the node has reported that it has no space in the store.
     pub fn is_full(&self, node: &str, store: &str) -> bool {
         let member = self.member(node);
-        member.is_some_and(|one| one.full_stores.contains(store))
+        member.is_some_and(|member| member.full_stores.contains(store))
     }
 }
 

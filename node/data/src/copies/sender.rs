@@ -245,16 +245,13 @@ impl PeerStream {
                 None => Err(io::Error::other("the upload was aborted")),
             }
         });
-        let is_sent = Arc::default();
-        (
-            Self {
-                pieces,
-                timeout,
-                is_unneeded: false,
-                is_sent,
-            },
-            Body::from_stream(body),
-        )
+        let stream = Self {
+            pieces,
+            timeout,
+            is_unneeded: false,
+            is_sent: Arc::default(),
+        };
+        (stream, Body::from_stream(body))
     }
 
     /// Returns false if the peer has failed or accepts no data.

@@ -165,6 +165,7 @@ impl DownloadRange<'_> {
                 project: self.context.project_id.clone(),
                 user: self.context.user_id.clone(),
                 requested: self.bytes.end - self.bytes.start,
+                sent: 0,
             });
         if let Some(body) = open_trusted(services, &self.locations, &self.bytes, &chunks).await {
             return Ok(response_body(body.holding(self.slot), event));
@@ -189,7 +190,7 @@ where
     B::Error: Into<BoxError>,
 {
     match event {
-        Some(event) => Body::new(ReportedBody::new(body, event)),
+        Some(event) => Body::new(ReportedBody { body, event }),
         None => Body::new(body),
     }
 }
@@ -197,9 +198,9 @@ where
 /// Takes a download permit, or fails with 503 if the node or the project is at its limit.
 pub fn download_slot(services: &Services, context: &Context) -> Result<Slot, ApiError> {
     let slot = services.download_slots.take(context.project_id.as_deref());
-    slot.map_err(|taken| {
+    slot.map_err(|exhausted| {
         services.metrics.refuse_download("slots");
-        ApiError::busy(match taken {
+        ApiError::busy(match exhausted {
             SlotsExhausted::Node => "downloads",
             SlotsExhausted::Project => "downloads of the project",
         })
@@ -223,12 +224,12 @@ async fn open_trusted(
     part: &Range<u64>,
     chunks: &Arc<ChunkUse>,
 ) -> Option<TrustedBody> {
-    let (place, image) = (locations.trusted()?, locations.image());
+    let (location, image) = (locations.trusted()?, locations.image());
     let (plane, chunks) = (Arc::clone(&services.plane), Arc::clone(chunks));
-    let body = TrustedBody::open(plane, image, place, part.clone(), chunks).await;
+    let body = TrustedBody::open(plane, image, location, part.clone(), chunks).await;
     let opened = body.inspect_err(|error| {
         if services.data.said.first(image, "reading failed") {
-            tracing::warn!(image.id = %image, store = place.name, %error, "cannot read an image from a trusted store");
+            tracing::warn!(image.id = %image, store = location.name, %error, "cannot read an image from a trusted store");
         }
     });
     opened.ok()

@@ -36,9 +36,9 @@ pub(crate) async fn fetch_from_peers(
         if manifest.length() != reference.length {
             continue;
         }
-        let (bodies, kept) = (Arc::clone(&plane.manifests), manifest.clone());
-        let kept = tokio::task::spawn_blocking(move || bodies.put(&kept)).await;
-        if !matches!(kept, Ok(Ok(_))) {
+        let (files, saved) = (Arc::clone(&plane.manifests), manifest.clone());
+        let saved = tokio::task::spawn_blocking(move || files.put(&saved)).await;
+        if !matches!(saved, Ok(Ok(_))) {
             tracing::warn!(image.id = %image.id, "cannot save a manifest received from a peer");
         }
         return Some(manifest);

@@ -17,22 +17,22 @@ use super::locations::{Locations, ReadLocation};
 /// image being read.
 const MAX_CONCURRENT_RANGES: usize = 8;
 
-/// Streams the `length` bytes of the object at `place`. `data` is the store's version tag of the object, and a range
-/// with another tag fails. Otherwise parts of a changed object, or of differing copies, could combine into data that
-/// never existed.
+/// Streams the `length` bytes of the object at `location`. `tag` is the store's version tag of the object, and a
+/// range with another tag fails. Otherwise parts of a changed object, or of differing copies, could combine into data
+/// that never existed.
 pub(crate) fn read<'a>(
     locations: &'a Locations,
-    place: &'a ReadLocation,
+    location: &'a ReadLocation,
     length: u64,
-    data: &'a str,
+    tag: &'a str,
 ) -> BoxStream<'a, Result<Bytes, StoreError>> {
-    if place.store.capabilities().long_ranges {
-        let all = place.store.get_part(&place.url, 0..length, data);
+    if location.store.capabilities().long_ranges {
+        let all = location.store.get_part(&location.url, 0..length, tag);
         return stream::once(all).try_flatten().boxed();
     }
     let chunks = (0..).map(move |index| (index, chunk_len(length, index)));
     let chunks = stream::iter(chunks.take_while(|(_, len)| *len > 0));
-    let read = chunks.map(move |(index, len)| read_chunk(locations, place, index, len, data));
+    let read = chunks.map(move |(index, len)| read_chunk(locations, location, index, len, tag));
     let pieces = read.buffered(MAX_CONCURRENT_RANGES).map(|read| match read {
         Ok(pieces) => stream::iter(pieces.into_iter().map(Ok)).boxed(),
         Err(error) => stream::iter([Err(error)]).boxed(),
@@ -42,15 +42,15 @@ pub(crate) fn read<'a>(
 
 async fn read_chunk(
     locations: &Locations,
-    place: &ReadLocation,
+    location: &ReadLocation,
     index: u32,
     len: u32,
-    data: &str,
+    tag: &str,
 ) -> Result<Vec<Bytes>, StoreError> {
     let offset = chunk_offset(index);
-    let _place = locations.acquire_permit().await;
+    let _permit = locations.acquire_permit().await;
     let range = offset..offset + u64::from(len);
-    let stream = place.store.get_part(&place.url, range, data).await?;
+    let stream = location.store.get_part(&location.url, range, tag).await?;
     collect_chunk(stream, offset, len).await
 }
 

@@ -19,23 +19,13 @@ pub(super) struct DownloadEvent {
     pub(super) project: Option<String>,
     pub(super) user: Option<String>,
     pub(super) requested: u64,
+    pub(super) sent: u64,
 }
 
 /// A body that counts the bytes that it hands to the connection.
 pub(super) struct ReportedBody<B> {
-    body: B,
-    event: DownloadEvent,
-    sent: u64,
-}
-
-impl<B> ReportedBody<B> {
-    pub(super) const fn new(body: B, event: DownloadEvent) -> Self {
-        Self {
-            body,
-            event,
-            sent: 0,
-        }
-    }
+    pub(super) body: B,
+    pub(super) event: DownloadEvent,
 }
 
 impl<B: Body<Data = Bytes> + Unpin> Body for ReportedBody<B> {
@@ -49,7 +39,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for ReportedBody<B> {
         let this = self.get_mut();
         let frame = ready!(Pin::new(&mut this.body).poll_frame(cx));
         if let Some(Ok(frame)) = &frame {
-            this.sent += frame.data_ref().map_or(0, |data| data.len() as u64);
+            this.event.sent += frame.data_ref().map_or(0, |data| data.len() as u64);
         }
         Poll::Ready(frame)
     }
@@ -67,8 +57,8 @@ impl<B> Drop for ReportedBody<B> {
     fn drop(&mut self) {
         let event = &self.event;
         let (project, user) = (event.project.as_deref(), event.user.as_deref());
-        let is_complete = self.sent == event.requested;
-        let report = Report::download(&event.image, project, user, self.sent, is_complete);
+        let is_complete = event.sent == event.requested;
+        let report = Report::download(&event.image, project, user, event.sent, is_complete);
         let has_projects = event.plane.config.auth.has_project_shares();
         event
             .plane

@@ -100,18 +100,18 @@ impl MultiChunkReads {
         mut range: Range<u64>,
     ) -> Option<Arc<MultiChunkRead>> {
         let mut runs = self.open.lock();
-        let has_it =
+        let covers_start =
             |run: &&Arc<MultiChunkRead>| run.url == url && run.range.contains(&range.start);
-        if let Some(run) = runs.iter().find(has_it) {
+        if let Some(run) = runs.iter().find(covers_start) {
             return Some(Arc::clone(run));
         }
-        let mut begun = self.recent_starts.lock();
-        let later = begun
+        let mut starts = self.recent_starts.lock();
+        let later = starts
             .iter()
-            .filter(|(of, at)| of == url && *at > range.start);
+            .filter(|(other_url, at)| other_url == url && *at > range.start);
         range.end = later.map(|(_, at)| *at).fold(range.end, u64::min);
-        begun.truncate(2 * MAX_OPEN_RUNS);
-        begun.push_front((url.to_owned(), range.start));
+        starts.truncate(2 * MAX_OPEN_RUNS);
+        starts.push_front((url.to_owned(), range.start));
         if runs.len() >= MAX_OPEN_RUNS || range.end - range.start <= CHUNK_SIZE.into() {
             return None;
         }

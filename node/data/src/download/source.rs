@@ -196,7 +196,7 @@ impl ChunkSource {
         let _permit = self.permit(Work::Read).await;
         let pieces = self.read(len).await?;
         let named = tokio::task::spawn_blocking(move || ChunkName::of(&pieces)).await;
-        if named.map_err(|died| died.to_string())? == self.chunk {
+        if named.map_err(|error| error.to_string())? == self.chunk {
             return Ok(());
         }
         self.damaged(Damage::Source);
@@ -219,9 +219,9 @@ impl ChunkSource {
         loop {
             let mut time_limit = None;
             // Do not hedge with a copy known to be corrupt: it could only win the race with bad data.
-            let is_worth_it =
+            let should_try =
                 |(index, _): &(usize, _)| reads.is_empty() || !self.damaged.lock().contains(index);
-            if let Some((index, location)) = order.next_if(is_worth_it) {
+            if let Some((index, location)) = order.next_if(should_try) {
                 let read = self.read_at(index, location, len);
                 reads.push(async move { (index, location, read.await) });
                 pending.push(location);
@@ -348,8 +348,9 @@ impl ChunkSource {
             version: self.locations.version,
             chunk: self.chunk,
         };
-        let can = location.store.capabilities();
-        can.is_remote()
+        let capabilities = location.store.capabilities();
+        capabilities
+            .is_remote()
             .then_some((&self.plane.data.outages, request))
     }
 
@@ -420,17 +421,18 @@ impl Source for ChunkSource {
         let Some(token) = &self.prefetch_token else {
             return Some(Box::new(limiter.take(reader).await));
         };
-        let of = |class| Reader {
+        let with_class = |class| Reader {
             class,
             ..reader.clone()
         };
-        let (last, first) = (of(ReadPriority::Prefetch), of(ReadPriority::Part));
-        let behind = pin!(limiter.take(&last));
-        let before = pin!(async {
+        let lowest = with_class(ReadPriority::Prefetch);
+        let highest = with_class(ReadPriority::Part);
+        let queued = pin!(limiter.take(&lowest));
+        let promoted = pin!(async {
             token.cancelled().await;
-            limiter.take(&first).await
+            limiter.take(&highest).await
         });
-        Some(Box::new(select(behind, before).await.factor_first().0))
+        Some(Box::new(select(queued, promoted).await.factor_first().0))
     }
 
     fn joined(&self) {

@@ -40,24 +40,24 @@ impl TrustedBody {
     pub async fn open(
         plane: Arc<DataPlane>,
         image: ImageId,
-        place: &ReadLocation,
+        location: &ReadLocation,
         range: Range<u64>,
         chunks: Arc<ChunkUse>,
     ) -> Result<Self, StoreError> {
         let (left, all) = (range.end - range.start, overlapping_chunks(&range));
         let time_limit = plane.config.cache.fill_timeout;
-        let begun = timeout(time_limit, async {
+        let first_read = timeout(time_limit, async {
             let mut rest = match left {
                 0 => futures_util::stream::empty().boxed(),
-                _ => place.store.get(&place.url, range).await?,
+                _ => location.store.get(&location.url, range).await?,
             };
             let first = rest.next().await.transpose()?;
             Ok((first, rest))
         });
         let too_slow =
             |_| StoreError::Unavailable(format!("the read took longer than {time_limit:?}"));
-        let (first, rest) = begun.await.map_err(too_slow)??;
-        chunks.record_bypass(all, &place.name);
+        let (first, rest) = first_read.await.map_err(too_slow)??;
+        chunks.record_bypass(all, &location.name);
         Ok(Self {
             plane,
             image,
@@ -103,8 +103,8 @@ impl Body for TrustedBody {
             Some(first) => Some(Ok(first)),
             None => ready!(Pin::new(&mut this.rest).poll_next(cx)),
         };
-        let cut = || StoreError::Damaged("the object ends too early".to_owned());
-        let part = next.unwrap_or_else(|| Err(cut())).and_then(|part| {
+        let truncated = || StoreError::Damaged("the object ends too early".to_owned());
+        let part = next.unwrap_or_else(|| Err(truncated())).and_then(|part| {
             let left = this.left.checked_sub(part.len() as u64);
             this.left = left.ok_or_else(|| {
                 StoreError::Damaged("the store returned more data than requested".to_owned())

@@ -62,12 +62,12 @@ impl HashBackfill {
     pub async fn begin(plane: &DataPlane, image: Arc<Image>) -> Result<Self, Error> {
         let mut failure = Error::Changed;
         let locations = Locations::of(&image, &plane.stores, &[]);
-        for place in locations.iter() {
-            let pieces = match place.store.stat(&place.url).await {
+        for candidate in locations.iter() {
+            let pieces = match candidate.store.stat(&candidate.url).await {
                 Ok(stat) if Some(stat.size) != image.size => Err(DATA_MISMATCH),
                 Ok(stat) if stat.size == 0 => Ok(stream::empty().boxed()),
                 Ok(stat) => {
-                    let pieces = place.store.get(&place.url, 0..stat.size).await;
+                    let pieces = candidate.store.get(&candidate.url, 0..stat.size).await;
                     pieces.map_err(Into::into)
                 }
                 Err(error) => Err(error.into()),
@@ -78,7 +78,7 @@ impl HashBackfill {
             let algorithm = algorithm(&image, plane.config.api.hashing_algorithm);
             let inspector = || Inspector::new(safety_rules(&image, plane));
             return Ok(Self {
-                location: place.clone(),
+                location: candidate.clone(),
                 pieces,
                 algorithm,
                 hashers: Hashers::start(Some(algorithm), None).map_err(StoreError::unavailable)?,
@@ -118,16 +118,17 @@ impl HashBackfill {
         }
         let digests = self.hashers.finish().await;
         let digests = digests.map_err(StoreError::unavailable)?;
-        let now = plane.registry.read().await?.image(self.image.id)?;
-        let has_location = |now: &Arc<Image>| now.copies().any(|at| at.url == self.location.url);
-        let now = now.filter(has_location).ok_or(Error::Changed)?;
-        let length = now.size.ok_or(Error::Changed)?;
-        if !matches_record(&now, now.manifest, length, &digests, self.algorithm) {
+        let current = plane.registry.read().await?.image(self.image.id)?;
+        let has_location =
+            |current: &Arc<Image>| current.copies().any(|at| at.url == self.location.url);
+        let current = current.filter(has_location).ok_or(Error::Changed)?;
+        let length = current.size.ok_or(Error::Changed)?;
+        if !matches_record(&current, current.manifest, length, &digests, self.algorithm) {
             return Err(DATA_MISMATCH);
         }
-        let mut data = ImageData::of(&now);
+        let mut data = ImageData::of(&current);
         if data.manifest.is_none() {
-            save_manifest(plane, &now, &digests.manifest).await;
+            save_manifest(plane, &current, &digests.manifest).await;
             data.manifest = Some(ManifestRef {
                 name: digests.manifest.encode().0.0,
                 length,
@@ -141,9 +142,9 @@ impl HashBackfill {
                 data.os_hash_value = Some(digests.hash);
             }
         }
-        if data != ImageData::of(&now) {
-            let (registry, attributes) = (&plane.registry, now.attributes.clone());
-            let set = registry.set_data(now.id, now.version, attributes, data, None);
+        if data != ImageData::of(&current) {
+            let (registry, attributes) = (&plane.registry, current.attributes.clone());
+            let set = registry.set_data(current.id, current.version, attributes, data, None);
             set.await?;
         }
         Ok(())

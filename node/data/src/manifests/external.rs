@@ -127,25 +127,29 @@ pub(crate) async fn record(
         length: digests.manifest.length(),
         chunk_size: CHUNK_SIZE,
     };
-    let of = |image: &Image| {
+    let size_and_hashes = |image: &Image| {
         let hash = (image.os_hash_algo.clone(), image.os_hash_value.clone());
         (image.size, image.checksum.clone(), hash)
     };
     for _ in 0..MAX_ATTEMPTS {
         let view = plane.registry.read().await.map_err(failed)?;
         let image = view.image(read.id).map_err(failed)?;
-        let now = image.ok_or(ManifestError::Lost)?;
-        match now.manifest {
+        let current = image.ok_or(ManifestError::Lost)?;
+        match current.manifest {
             Some(manifest) if manifest == reference => return Ok(()),
             Some(_) => return Err(ManifestError::Differs),
             None => {}
         }
-        if of(&now) != of(read) || !now.copies().any(|copy| copy.url == url) {
+        if size_and_hashes(&current) != size_and_hashes(read)
+            || !current.copies().any(|copy| copy.url == url)
+        {
             return Err(ManifestError::Lost);
         }
-        let mut data = ImageData::of(&now);
+        let mut data = ImageData::of(&current);
         data.manifest = Some(reference);
-        if plane.config.locations.do_secure_hash && is_being_added(&view, &now).map_err(failed)? {
+        if plane.config.locations.do_secure_hash
+            && is_being_added(&view, &current).map_err(failed)?
+        {
             if digests.md5.is_empty() {
                 // The image's hashes were not computed, because the task that adds the location did not exist when the
                 // read began. Fail, so that a retry reads the data again and hashes it.
@@ -155,8 +159,8 @@ pub(crate) async fn record(
             data.os_hash_algo = Some(algorithm.as_str().to_owned());
             data.os_hash_value = Some(digests.hash.clone());
         }
-        let (registry, attributes) = (&plane.registry, now.attributes.clone());
-        let set = registry.set_data(now.id, now.version, attributes, data, None);
+        let (registry, attributes) = (&plane.registry, current.attributes.clone());
+        let set = registry.set_data(current.id, current.version, attributes, data, None);
         match set.await {
             Ok(_) => return Ok(()),
             Err(RegistryError::Rejected(Rejection::VersionConflict { .. })) => {}

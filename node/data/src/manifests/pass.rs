@@ -319,8 +319,8 @@ impl ManifestPass {
     }
 
     fn is_needed(&self) -> bool {
-        let now = self.plane.registry.read_local().image(self.image.id);
-        !now.is_ok_and(|now| now.is_none_or(|now| now.status == Status::Queued))
+        let current = self.plane.registry.read_local().image(self.image.id);
+        !current.is_ok_and(|current| current.is_none_or(|current| current.status == Status::Queued))
     }
 }
 
@@ -362,8 +362,8 @@ pub(crate) fn matches_record(
 /// Saves a manifest to disk so that it survives a restart. A failure is only logged, and the manifest is then served
 /// from memory.
 pub(crate) async fn save_manifest(plane: &DataPlane, image: &Image, manifest: &Manifest) {
-    let (bodies, manifest) = (Arc::clone(&plane.manifests), manifest.clone());
-    let saved = tokio::task::spawn_blocking(move || bodies.put(&manifest)).await;
+    let (files, manifest) = (Arc::clone(&plane.manifests), manifest.clone());
+    let saved = tokio::task::spawn_blocking(move || files.put(&manifest)).await;
     let failure = match saved {
         Ok(Ok(_)) => {
             tracing::info!(image.id = %image.id, "saved the manifest");

@@ -148,10 +148,10 @@ pub(crate) async fn fetch_from_owners(
                 result
             };
             let (node, result) = result?;
-            let laggard = hedge.record_response(node);
+            let slow_peer = hedge.record_response(node);
             match result {
                 Ok(Some(chunk)) => {
-                    mark_slow(plane, laggard, wanted);
+                    mark_slow(plane, slow_peer, wanted);
                     return Some(chunk);
                 }
                 // The peer could not read the chunk. The failure may be transient, so ask one more peer before this
@@ -264,14 +264,11 @@ async fn request_chunk(
     {
         return Ok(Some(chunk));
     }
-    let Effort::ReadStore { image, offset, .. } = wanted.effort else {
+    let mut insisted = wanted.clone();
+    let Effort::ReadStore { insists, .. } = &mut insisted.effort else {
         return Ok(None);
     };
-    let insisted = wanted.with_effort(Effort::ReadStore {
-        image,
-        offset,
-        insists: true,
-    });
+    *insists = true;
     let result = request_once(cluster, node, &insisted).await?;
     Ok(result.into_chunk(node))
 }

@@ -68,14 +68,14 @@ impl PeerInventories {
     pub(crate) async fn local_filter(&self, plane: &DataPlane) -> Bytes {
         let mut own = self.local_filter.lock().await;
         let interval = plane.config.cache.holdings_interval / 2;
-        if let Some((made, filter)) = &*own
-            && made.elapsed() < interval
+        if let Some((built, filter)) = &*own
+            && built.elapsed() < interval
         {
             return filter.clone();
         }
         let cache = Arc::clone(&plane.cache);
-        let made = spawn_blocking(move || BloomFilter::from_digests(&cache.names()).0).await;
-        let filter = made.unwrap_or_default();
+        let built = spawn_blocking(move || BloomFilter::from_digests(&cache.names()).0).await;
+        let filter = built.unwrap_or_default();
         *own = Some((Instant::now(), filter.clone()));
         filter
     }

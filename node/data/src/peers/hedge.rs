@@ -45,9 +45,9 @@ impl HedgeTimer {
 
     /// Returns how long to wait for the first peer that is asked for the chunk. The wait doubles for each further peer.
     pub(super) fn timeout(&self) -> Duration {
-        let usual = self.limiter.as_ref().and_then(|limiter| limiter.usual());
-        let usual = usual.unwrap_or(self.min_timeout);
-        self.min_timeout.max(usual.saturating_mul(LATE_FACTOR))
+        let latency = self.limiter.as_ref().and_then(|limiter| limiter.usual());
+        let latency = latency.unwrap_or(self.min_timeout);
+        self.min_timeout.max(latency.saturating_mul(LATE_FACTOR))
     }
 
     /// Records that a request was sent to `node`.
@@ -57,9 +57,9 @@ impl HedgeTimer {
 
     /// Records that the request to `node` has ended. Returns the first peer asked earlier that has not responded.
     pub(super) fn record_response(&self, node: &Peer) -> Option<Peer> {
-        let laggard = self.oldest_pending().filter(|laggard| laggard != node);
+        let slow_peer = self.oldest_pending().filter(|slow_peer| slow_peer != node);
         self.pending.lock().retain(|asked| asked != node);
-        laggard
+        slow_peer
     }
 
     /// Returns the peer that has not responded for the longest. Peers asked later may merely be waiting for it.

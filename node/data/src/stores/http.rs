@@ -61,8 +61,10 @@ impl OpenResponses {
         let before = responses
             .iter()
             .enumerate()
-            .filter_map(|(index, (of, fetch))| {
-                let at = fetch.rest().filter(|at| of == url && *at <= range.start)?;
+            .filter_map(|(index, (open_url, fetch))| {
+                let at = fetch
+                    .rest()
+                    .filter(|at| open_url == url && *at <= range.start)?;
                 Some((at, index))
             });
         let (_, index) = before.max()?;
@@ -81,8 +83,9 @@ impl OpenResponses {
         drop(responses);
         tokio::spawn(async move {
             tokio::time::sleep(OPEN_RESPONSE_TTL).await;
-            let stands = |(of, fetch): &(String, Fetch)| *of == url && fetch.rest() == Some(at);
-            self.0.lock().retain(|one| !stands(one));
+            let is_unused =
+                |(open_url, fetch): &(String, Fetch)| *open_url == url && fetch.rest() == Some(at);
+            self.0.lock().retain(|response| !is_unused(response));
         });
     }
 }

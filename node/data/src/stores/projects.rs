@@ -99,13 +99,13 @@ pub async fn ensure_location_trusts(
         return;
     };
     let (plane, context, headers) = (Arc::clone(plane), Arc::clone(context), headers.clone());
-    let mut giving = Box::pin(async move {
+    let mut creating = Box::pin(async move {
         let mut stores = Vec::from_iter(image.locations.iter().map(|copy| copy.store.clone()));
         stores.extend(image.upload.iter().map(|upload| upload.store.clone()));
         ensure_trust(&plane, &context, &headers, &image, &stores).await;
     });
-    if timeout(TRUST_TIMEOUT, &mut giving).await.is_err() {
-        tokio::spawn(giving);
+    if timeout(TRUST_TIMEOUT, &mut creating).await.is_err() {
+        tokio::spawn(creating);
     }
 }
 

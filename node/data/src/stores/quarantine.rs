@@ -12,7 +12,7 @@ use glimpse_registry::{
     Registry,
     image::{ImageId, Timestamp},
 };
-use glimpse_store::{Result, Stat, Store, StoreError};
+use glimpse_store::{Result, Store, StoreError};
 use jiff::{civil::Date, tz::Offset};
 
 use crate::stores::named::NamedStore;
@@ -65,14 +65,9 @@ pub async fn quarantine_object(
     let store = named.own().as_ref();
     for url in store.urls(&id.to_string())? {
         let size = match store.stat(&url).await {
-            Ok(Stat {
-                foreign: false,
-                size,
-                ..
-            }) => size,
+            Ok(stat) if !stat.foreign => stat.size,
             // `objects::remove_key` never deletes a foreign, missing or inaccessible object, so none needs a copy.
-            Ok(Stat { foreign: true, .. })
-            | Err(StoreError::NotFound | StoreError::BadLocation) => continue,
+            Ok(_) | Err(StoreError::NotFound | StoreError::BadLocation) => continue,
             Err(StoreError::Denied(_)) if store.projects().is_some() => continue,
             Err(error) => return Err(error),
         };

@@ -71,7 +71,7 @@ pub async fn clean_up_upload(
 ) -> Result<bool, CleanupError> {
     // Lock the image: of two concurrent cleanups, the slower could delete what the next upload writes under the key.
     // The lock is per image, so that a hung store does not delay other cleanups.
-    let _one = plane.data.cleanup_locks.lock(dead.image).await;
+    let _guard = plane.data.cleanup_locks.lock(dead.image).await;
     condemn_and_abort(&plane.registry, dead, until, remove(plane, dead)).await
 }
 

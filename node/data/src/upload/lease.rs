@@ -108,11 +108,11 @@ impl UploadLease {
         let Some(owner) = &self.owner else {
             return Ok(u64::MAX);
         };
-        let has = self.plane.registry.read_local().owned(owner)?;
+        let usage = self.plane.registry.read_local().owned(owner)?;
         let left =
-            |limit: Option<u64>, has| limit.map_or(u64::MAX, |limit| limit.saturating_sub(has));
-        let stored = left(self.quota, has.used());
-        Ok(stored.min(left(self.staging_limit, has.staged)))
+            |limit: Option<u64>, usage| limit.map_or(u64::MAX, |limit| limit.saturating_sub(usage));
+        let stored = left(self.quota, usage.used());
+        Ok(stored.min(left(self.staging_limit, usage.staged)))
     }
 
     /// Returns a registry handle that applies this upload's staging limit and lease duration.

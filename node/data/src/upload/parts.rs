@@ -180,11 +180,11 @@ impl ResumableUploads {
         keep_free: u64,
     ) -> anyhow::Result<Self> {
         let dir = staging.join(FOLDER);
-        let shown = |cause: io::Error| anyhow!("{}: {cause}", dir.display());
-        make_folder(&dir, 0o700).map_err(shown)?;
+        let with_path = |cause: io::Error| anyhow!("{}: {cause}", dir.display());
+        make_folder(&dir, 0o700).map_err(with_path)?;
         let files = FileStore::open(file::Config::new(&dir))?;
         let mut open = HashMap::new();
-        for entry in fs::read_dir(&dir).map_err(shown)?.flatten() {
+        for entry in fs::read_dir(&dir).map_err(with_path)?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             if let Ok(image) = name.parse::<ImageId>()
                 && !dir.join(state_name(image)).exists()
@@ -224,8 +224,8 @@ impl ResumableUploads {
     /// Returns the number of open uploads to images of `owner`.
     pub fn count_of(&self, owner: Option<&str>) -> usize {
         let open = self.open.lock();
-        let its = open.values().filter(|part| part.owner.as_deref() == owner);
-        its.count()
+        let owned = open.values().filter(|part| part.owner.as_deref() == owner);
+        owned.count()
     }
 
     /// Returns the image's open upload, if any.

@@ -194,33 +194,27 @@ pub async fn receive<B>(
     body: &mut B,
     writer: &mut dyn Write,
     mut inspector: Inspector,
-    bounds: UploadLimits<'_>,
-    room: &impl QuotaReservation,
+    limits: UploadLimits<'_>,
+    quota: &impl QuotaReservation,
     lost: &CancellationToken,
 ) -> Result<Received, TransferError>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
-    let signed = bounds.signature.map(|signature| signature.method());
-    let hashers = Hashers::start(bounds.algorithm, signed)
+    let signed = limits.signature.map(|signature| signature.method());
+    let hashers = Hashers::start(limits.algorithm, signed)
         .map_err(|error| TransferError::Fault(format!("cannot start hash threads: {error}")))?;
-    let buffers = buffers(&bounds);
+    let buffers = buffers(&limits);
     let (pieces, mut queue) = mpsc::channel::<Bytes>(MIN_PIECES);
-    let mut store_error = None;
-
-    let writing = async {
-        while let Some(piece) = queue.recv().await {
-            if lost.is_cancelled() {
-                break;
-            }
-            if let Err(error) = writer.write(piece).await {
-                store_error = Some(error);
-                // Leaving the loop closes the queue, which stops the reading of the request body.
-                break;
-            }
+    // Returning closes the queue, which stops the reading of the request body.
+    let writing = async move {
+        while let Some(piece) = queue.recv().await
+            && !lost.is_cancelled()
+        {
+            writer.write(piece).await?;
         }
-        drop(queue);
+        Ok::<_, StoreError>(())
     };
     // Cancellation also interrupts waits for the store or the registry.
     let reading = lost.run_until_cancelled(async {
@@ -230,25 +224,23 @@ where
             hashers,
             pieces,
         };
-        let size = read_body(body, &mut inspector, bounds, room, &mut out).await?;
+        let size = read_body(body, &mut inspector, limits, quota, &mut out).await?;
         out.flush().await?;
         Ok::<_, TransferError>((size, out.hashers))
     });
-    let (read, ()) = tokio::join!(reading, writing);
+    let (read, written) = tokio::join!(reading, writing);
     // Check for cancellation first: the read or the write may have failed only because cancellation stopped the other.
     if lost.is_cancelled() {
         return Err(TransferError::Lost);
     }
-    if let Some(error) = store_error {
-        return Err(error.into());
-    }
+    written?;
     let (size, hashers) = read.unwrap_or(Err(TransferError::Lost))?;
     let verdict = inspector.finish()?;
     let digests = hashers
         .finish()
         .await
         .map_err(|error| TransferError::Fault(error.to_string()))?;
-    if let Some(signature) = bounds.signature {
+    if let Some(signature) = limits.signature {
         verify(Arc::clone(signature), digests.signed.clone()).await?;
     }
     Ok(Received {
@@ -270,8 +262,8 @@ async fn verify(signature: Arc<Signature>, hash: Vec<u8>) -> Result<(), Transfer
 async fn read_body<B>(
     body: &mut B,
     inspector: &mut Inspector,
-    bounds: UploadLimits<'_>,
-    room: &impl QuotaReservation,
+    limits: UploadLimits<'_>,
+    quota: &impl QuotaReservation,
     out: &mut PipelineSink,
 ) -> Result<u64, TransferError>
 where
@@ -279,15 +271,15 @@ where
     B::Error: std::fmt::Display,
 {
     let mut received = 0u64;
-    let mut pace = MinRateMeter::default();
-    while let Some(data) = next_data(body, received, &bounds, &mut pace).await? {
+    let mut rate_meter = MinRateMeter::default();
+    while let Some(data) = next_data(body, received, &limits, &mut rate_meter).await? {
         received = received.saturating_add(data.len() as u64);
-        bounds.check(received)?;
-        room.reserve(received).await?;
+        limits.check(received)?;
+        quota.reserve(received).await?;
         inspector.update(&data)?;
         out.push(data).await?;
     }
-    match bounds.declared.filter(|declared| received != *declared) {
+    match limits.declared.filter(|declared| received != *declared) {
         Some(declared) => Err(TransferError::WrongSize {
             declared,
             received,
@@ -302,8 +294,8 @@ where
 pub(crate) async fn next_data<B>(
     body: &mut B,
     received: u64,
-    bounds: &UploadLimits<'_>,
-    pace: &mut MinRateMeter,
+    limits: &UploadLimits<'_>,
+    rate_meter: &mut MinRateMeter,
 ) -> Result<Option<Bytes>, TransferError>
 where
     B: Body<Data = Bytes> + Unpin,
@@ -311,9 +303,9 @@ where
 {
     loop {
         let started = Instant::now();
-        let frame = tokio::time::timeout(bounds.idle, body.frame()).await;
+        let frame = tokio::time::timeout(limits.idle, body.frame()).await;
         let waited = started.elapsed();
-        let Some(frame) = frame.map_err(|_| TooSlow::Silent(bounds.idle))? else {
+        let Some(frame) = frame.map_err(|_| TooSlow::Silent(limits.idle))? else {
             return Ok(None);
         };
         let frame = frame.map_err(|error| TransferError::Cut {
@@ -322,8 +314,9 @@ where
         })?;
         // Trailers are ignored.
         if let Ok(data) = frame.into_data() {
-            let min_rate = bounds.min_rate;
-            pace.add(waited, data.len(), bounds.idle, min_rate)
+            let min_rate = limits.min_rate;
+            rate_meter
+                .add(waited, data.len(), limits.idle, min_rate)
                 .map_err(|MinRateMeter { bytes, time }| TooSlow::Drip {
                     bytes,
                     time,
@@ -335,14 +328,14 @@ where
 }
 
 /// Creates as many buffers as fit in `limits.upload_window`. They are smaller if that or the declared size is small.
-fn buffers(bounds: &UploadLimits<'_>) -> Buffers {
-    let longest = (bounds.window / MIN_PIECES).min(PIECE_BYTES);
-    let size = match bounds.declared.map(usize::try_from) {
+fn buffers(limits: &UploadLimits<'_>) -> Buffers {
+    let longest = (limits.window / MIN_PIECES).min(PIECE_BYTES);
+    let size = match limits.declared.map(usize::try_from) {
         Some(Ok(declared)) => longest.min(declared),
         _ => longest,
     };
     let size = size.max(1).next_multiple_of(DIRECT_ALIGNMENT);
-    Buffers::new((bounds.window / size).max(MIN_PIECES), size)
+    Buffers::new((limits.window / size).max(MIN_PIECES), size)
 }
 
 /// Collects body frames into buffers and passes each full buffer to the hashers and the store. If no buffer is free, it

@@ -122,11 +122,11 @@ pub async fn find(
     let ended = parts.ended(image.id).await;
     // Without an upload ID, report only a successful upload. After a rejected one the image is waiting for a new
     // upload, and the old error would mislead the client that starts it.
-    let meant = |state: &ResumableState| match upload {
+    let is_wanted = |state: &ResumableState| match upload {
         Some(upload) => upload == state.upload,
         None => state.ended == Some(FinalResponse::done()),
     };
-    Ok(ended.filter(meant).map(FoundUpload::Ended))
+    Ok(ended.filter(is_wanted).map(FoundUpload::Ended))
 }
 
 /// Starts a resumable upload to a queued image, claiming the image and reserving `length` bytes if known. `registry`
@@ -396,16 +396,16 @@ impl AppendTask {
         let bounds = UploadLimits::from_config(&plane.config, state.length);
         let begun = state.offset;
         let mut file = parts.writer(image, begun).await?;
-        let mut pace = MinRateMeter::default();
+        let mut rate_meter = MinRateMeter::default();
         let mut wanted = self.upload.wanted.subscribe();
-        // `saved` is the last durable offset and checksum, and `room` the number of bytes reserved in staging.
-        let (mut saved, mut room) = ((begun, state.crc32), begun);
+        // `saved` is the last durable offset and checksum, and `reserved_bytes` the space reserved in staging.
+        let (mut saved, mut reserved_bytes) = ((begun, state.crc32), begun);
         let mut reclaimed_until = begun;
         let copied = async {
             loop {
                 let received = state.offset.saturating_sub(begun);
                 let next = tokio::select! {
-                    next = pipeline::next_data(body, received, &bounds, &mut pace) => next,
+                    next = pipeline::next_data(body, received, &bounds, &mut rate_meter) => next,
                     () = lease.lost.cancelled() => Err(TransferError::Lost),
                     () = wait_for_contender(&mut wanted) => return Ok(BodyEnd::Interrupted),
                 };
@@ -418,11 +418,11 @@ impl AppendTask {
                 }
                 let end = state.offset.saturating_add(bytes);
                 bounds.check(end)?;
-                if end > room {
-                    room = state
+                if end > reserved_bytes {
+                    reserved_bytes = state
                         .length
                         .unwrap_or(end.saturating_add(limits.reserve_step));
-                    parts.reserve(image, room, state.offset).await?;
+                    parts.reserve(image, reserved_bytes, state.offset).await?;
                 }
                 if end.saturating_sub(saved.0) > limits.reserve_step {
                     parts.save(image, &mut file, state).await?;
@@ -445,8 +445,8 @@ impl AppendTask {
             return Err(error.into());
         }
         // Release the staging space reserved beyond the data. Ignore errors: shrinking never fails for lack of room.
-        let room = state.length.unwrap_or(state.offset);
-        drop(parts.reserve(image, room, room).await);
+        let reserved_bytes = state.length.unwrap_or(state.offset);
+        drop(parts.reserve(image, reserved_bytes, reserved_bytes).await);
         copied
     }
 
@@ -506,14 +506,14 @@ impl AppendTask {
         state: &mut ResumableState,
         error: UploadError,
     ) -> AppendOutcome {
-        let kept = matches!(
+        let is_resumable = matches!(
             error,
             UploadError::Broken(
                 TransferError::Cut { .. } | TransferError::Idle(_) | TransferError::Lost
             )
         );
         let response = (self.request.tell)(error);
-        if kept || response.status >= 500 {
+        if is_resumable || response.status >= 500 {
             return AppendOutcome::Failed(response);
         }
         state.ended = Some(response.clone());

@@ -310,12 +310,8 @@ impl Write for StagingWriter {
     }
 
     async fn finish(self: Box<Self>) -> Result<Stored> {
-        let Self {
-            inner,
-            reservation: mut held,
-            ..
-        } = *self;
-        let stored = inner.finish().await;
+        let mut held = self.reservation;
+        let stored = self.inner.finish().await;
         // Keep the space reserved even after an error, since the file may exist. Deleting the file releases it.
         held.kept = !matches!(stored, Err(StoreError::Exists));
         if let Ok(stored) = &stored {
