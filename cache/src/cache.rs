@@ -32,7 +32,7 @@ pub use self::{
 };
 use crate::{
     chunk::{CHUNK_SIZE, ChunkName, ChunkRef, ZEROS},
-    errors::Error,
+    errors::{Error, FillError},
     fill::{Fills, Joined},
     pool::{Mappings, Memory, Pool, Settings, VerifyIntervals},
     read::{Cause, Found, Turn},
@@ -203,6 +203,20 @@ impl Cache {
         source: Arc<S>,
         turn: Turn,
     ) -> Result<Found, Error> {
+        let found = self.chunk_typed(name, len, source, turn).await;
+        found.map_err(FillError::into_untyped)
+    }
+
+    /// Reads a chunk like [`Cache::chunk`], but keeps the typed error of `source`. The error of another reader's source
+    /// arrives only as text, because it may not apply to this reader.
+    #[doc(hidden)]
+    pub async fn chunk_typed<S: Source>(
+        self: &Arc<Self>,
+        name: ChunkName,
+        len: u32,
+        source: Arc<S>,
+        turn: Turn,
+    ) -> Result<Found, FillError> {
         let hit = |bytes| {
             let found = Found {
                 bytes,
@@ -215,7 +229,7 @@ impl Cache {
             return hit(bytes);
         }
         if !(1..=CHUNK_SIZE).contains(&len) {
-            return Err(Error::Source(format!("invalid chunk size of {len} bytes")));
+            return Err(Error::Source(format!("invalid chunk size of {len} bytes")).into());
         }
         let mut shared = 0;
         loop {
@@ -228,15 +242,17 @@ impl Cache {
                 Joined::Shared(waiting) => {
                     add_to_counter(&self.counters.shared_fills, 1);
                     shared += 1;
-                    match waiting.outcome().await {
+                    match waiting.outcome().await.map_err(FillError::into_untyped) {
                         Ok(found) => {
                             let cause = Cause::Shared;
                             return check_result(Found { cause, ..found }, len, turn);
                         }
-                        Err(Error::NoRoom) if turn == Turn::Ahead => return Err(Error::NoRoom),
+                        Err(Error::NoRoom) if turn == Turn::Ahead => {
+                            return Err(Error::NoRoom.into());
+                        }
                         // The failed fill used another reader's source. Retry once, since this reader's may work.
                         Err(_) if shared == 1 => {}
-                        Err(error) => return Err(error),
+                        Err(error) => return Err(error.into()),
                     }
                 }
             }
@@ -276,18 +292,18 @@ impl Cache {
         keep: Keep,
     ) -> impl Future<Output = Result<ChunkRef, Error>> + Send + use<> {
         let cache = Arc::clone(self);
-        let (named, name) = oneshot::channel();
+        let (digest_sender, name) = oneshot::channel();
         spawn(async move {
             let permit = cache.fill_permits.acquire().await;
-            let taking = Arc::clone(&cache);
-            let taken = spawn_blocking(move || taking.digest_and_admit(pieces, keep));
-            let Ok((chunk, behind)) = taken.await else {
+            let admitting = Arc::clone(&cache);
+            let admitted = spawn_blocking(move || admitting.digest_and_admit(pieces, keep));
+            let Ok((chunk, unwritten)) = admitted.await else {
                 return;
             };
             drop(permit);
             // The send fails only if the caller has dropped the future and no longer wants the digest.
-            let _ = named.send(chunk);
-            if let Some(slot) = behind {
+            let _ = digest_sender.send(chunk);
+            if let Some(slot) = unwritten {
                 cache.write_behind(slot).await;
             }
         });
@@ -416,8 +432,8 @@ impl Cache {
     /// Prepares for a clean shutdown: writes the chunks that are waiting to go to disk, then writes the index durably.
     /// Blocks.
     pub fn checkpoint(&self) -> Result<(), Error> {
-        let behind: Vec<_> = self.pending_writes.lock().iter().copied().collect();
-        for name in behind {
+        let unwritten: Vec<_> = self.pending_writes.lock().iter().copied().collect();
+        for name in unwritten {
             if let Some(slot) = self.memory.slot_table.find(name) {
                 self.write_to_disk(&slot);
             }
@@ -439,12 +455,12 @@ impl Drop for Cache {
 
 /// Checks a chunk before it is returned to a reader. Fails if its length is not `len`, which means that the digest
 /// belongs to another chunk. Fails for a prefetch if neither tier stores the chunk, even if other readers get it.
-fn check_result(found: Found, len: u32, turn: Turn) -> Result<Found, Error> {
+fn check_result(found: Found, len: u32, turn: Turn) -> Result<Found, FillError> {
     if turn == Turn::Ahead && !found.pooled {
-        return Err(Error::NoRoom);
+        return Err(Error::NoRoom.into());
     }
     if found.bytes.len() == len as usize {
         return Ok(found);
     }
-    Err(Error::Damaged)
+    Err(Error::Damaged.into())
 }

@@ -5,104 +5,31 @@
 //! worst yield a delta that fails verification at the receiver. Images with the same data share these results across
 //! projects, so images on a server that a user controls are not read.
 
+pub(crate) mod table;
+
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
-use bytes::Bytes;
-use foyer_memory::{CacheBuilder, LruConfig};
 use futures_util::{StreamExt as _, stream};
-use glimpse_cache::{ChunkName, Source as _, Work, chunk_offset};
-use glimpse_config::CacheConfig;
-use glimpse_host::single_flight::SingleFlight;
+use glimpse_cache::ChunkName;
 use glimpse_protocol::{
-    batch::Encoder,
     blocks::{BLOCKS_PER_CHUNK, Block, BlockIndex, blocks_of},
     delta_base::MIN_NEW_CHUNKS,
 };
 use glimpse_registry::image::Image;
-use tokio::{sync::Semaphore, time::timeout};
+use tokio::time::timeout;
 
-use crate::{
-    download::{locations::Locations, source::ChunkSource},
-    plane::DataPlane,
-    stores::read_limiter::{ReadPriority, Reader},
-};
-
-/// Maximum number of pairs of images that are being compared or that wait for an index.
-const MAX_CONCURRENT_PAIRS: usize = 8;
-
-/// Maximum number of indexes that are built at a time.
-const MAX_CONCURRENT_BUILDS: usize = 2;
+use self::table::Key;
+pub use self::table::{BaseIndexes, BaseStatus};
+use crate::{download::ImageReader, plane::DataPlane, stores::read_limiter::Reader};
 
 /// Maximum number of chunks that one sample or build reads at a time.
 const MAX_CONCURRENT_READS: usize = 8;
-
-/// Maximum number of pairs of images whose comparison is remembered.
-const MAX_REMEMBERED_PAIRS: u64 = 4096;
-
-/// How long a comparison is remembered. Only after this time is a failed read retried or an evicted index built again,
-/// so that indexes that do not fit into memory together are not rebuilt all the time.
-const PAIR_TTL: Duration = Duration::from_secs(600);
 
 /// Number of places in the new image from which consecutive chunks are sampled.
 const SAMPLE_WINDOWS: usize = 3;
 
 /// A base image is used if the sample suggests that it has at least one in this many of the new blocks.
 const MIN_SHARE_DIVISOR: usize = 8;
-
-/// The digest of a manifest, or a hash of two such digests.
-type Key = [u8; 32];
-
-/// The block indexes of the base images that were used most recently.
-pub struct BaseIndexes {
-    /// Encodes the frames that this node sends to other sites.
-    pub encoder: Encoder,
-    max_bytes: usize,
-    indexes: foyer_memory::Cache<Key, Arc<BlockIndex>>,
-    /// For each pair of images, whether deltas are worthwhile and the base image was indexed.
-    pairs: moka::sync::Cache<Key, bool>,
-    comparisons: SingleFlight<()>,
-    builds: SingleFlight<bool>,
-    build_permits: Semaphore,
-}
-
-/// Whether an image can be sent as deltas against a base image.
-pub enum BaseStatus {
-    /// Deltas can be encoded with this index.
-    Ready(Arc<BlockIndex>),
-    /// The images are still being compared, or the base image is being indexed.
-    Pending,
-    /// Deltas are disabled or not worthwhile, the base image cannot be read, or its index was evicted.
-    Unused,
-}
-
-impl BaseIndexes {
-    pub(crate) fn new(config: &CacheConfig) -> Self {
-        let max_bytes = usize::try_from(config.delta_index_memory).unwrap_or(usize::MAX);
-        let indexes = CacheBuilder::new(max_bytes.max(1))
-            .with_shards(1)
-            .with_eviction_config(LruConfig::default())
-            .with_weighter(|_: &Key, index: &Arc<BlockIndex>| size_of::<Key>() + index.memory())
-            .build();
-        let pairs = moka::sync::Cache::builder().max_capacity(MAX_REMEMBERED_PAIRS);
-        Self {
-            encoder: Encoder::default(),
-            max_bytes,
-            indexes,
-            pairs: pairs.time_to_live(PAIR_TTL).build(),
-            comparisons: SingleFlight::new(MAX_CONCURRENT_PAIRS),
-            builds: SingleFlight::new(MAX_CONCURRENT_PAIRS),
-            build_permits: Semaphore::new(MAX_CONCURRENT_BUILDS),
-        }
-    }
-
-    fn status(&self, pair: &Key, base: &Key) -> BaseStatus {
-        match (self.pairs.get(pair), self.indexes.get(base)) {
-            (None, _) => BaseStatus::Pending,
-            (Some(true), Some(entry)) => BaseStatus::Ready(Arc::clone(entry.value())),
-            (Some(true), None) | (Some(false), _) => BaseStatus::Unused,
-        }
-    }
-}
 
 impl DataPlane {
     /// Returns whether `image` can be sent as deltas against `base`. If that is not known yet, starts comparing and
@@ -163,19 +90,17 @@ async fn ensure_index(plane: &Arc<DataPlane>, base: &Arc<Image>, key: Key) -> bo
 struct DataChunk {
     index: u32,
     digest: ChunkName,
-    len: u32,
 }
 
 /// Returns the first occurrence of each chunk of the image.
-async fn distinct_chunks(plane: &Arc<DataPlane>, image: &Arc<Image>) -> Option<Vec<DataChunk>> {
-    let loaded = plane.data.manifests.of(image, plane).await.ok()?;
-    let (manifest, mut seen) = (&loaded.manifest, HashSet::new());
+fn distinct_chunks(reader: &ImageReader) -> Vec<DataChunk> {
+    let manifest = &reader.digests.manifest;
+    let mut seen = HashSet::new();
     let chunks = (0..manifest.chunk_count()).filter_map(|index| {
-        let (digest, len) = (manifest.chunk(index).name()?, manifest.chunk_len(index));
-        seen.insert(digest)
-            .then_some(DataChunk { index, digest, len })
+        let digest = manifest.chunk(index).name()?;
+        seen.insert(digest).then_some(DataChunk { index, digest })
     });
-    Some(chunks.collect())
+    chunks.collect()
 }
 
 /// Returns true if the base image's index fits into memory and a sample shows that the images share enough blocks.
@@ -183,8 +108,14 @@ async fn distinct_chunks(plane: &Arc<DataPlane>, image: &Arc<Image>) -> Option<V
 /// The sample has every n-th chunk of the base image, and a few windows of n consecutive chunks of the new one. However
 /// far the data of a window has moved, one of the sampled base chunks lies in it. With 1,024 chunks, n is 18.
 async fn compare(plane: &Arc<DataPlane>, image: &Arc<Image>, base: &Arc<Image>) -> Option<bool> {
-    let mut new = distinct_chunks(plane, image).await?;
-    let mut old = distinct_chunks(plane, base).await?;
+    let image = ImageReader::open(plane, image, Reader::BACKGROUND)
+        .await
+        .ok()?;
+    let base = ImageReader::open(plane, base, Reader::BACKGROUND)
+        .await
+        .ok()?;
+    let mut new = distinct_chunks(&image);
+    let mut old = distinct_chunks(&base);
     let index_bytes = old
         .len()
         .saturating_mul(BLOCKS_PER_CHUNK as usize * size_of::<Block>());
@@ -204,33 +135,23 @@ async fn compare(plane: &Arc<DataPlane>, image: &Arc<Image>, base: &Arc<Image>) 
     }
     let spread = Vec::from_iter(old.into_iter().step_by(stride));
     let if_all_shared = windows.len() * BLOCKS_PER_CHUNK as usize / stride;
-    let (new, old) = tokio::join!(
-        index_chunks(plane, image, windows),
-        index_chunks(plane, base, spread)
-    );
+    let (new, old) = tokio::join!(index_chunks(&image, windows), index_chunks(&base, spread));
     Some(new?.count_shared(&old?) * MIN_SHARE_DIVISOR >= if_all_shared.max(1))
 }
 
 async fn build(plane: &Arc<DataPlane>, base: &Arc<Image>) -> Option<BlockIndex> {
-    let chunks = distinct_chunks(plane, base).await?;
-    index_chunks(plane, base, chunks).await
+    let base = ImageReader::open(plane, base, Reader::BACKGROUND)
+        .await
+        .ok()?;
+    index_chunks(&base, distinct_chunks(&base)).await
 }
 
 /// Reads and indexes `chunks`. Returns `None` if a read fails.
-async fn index_chunks(
-    plane: &Arc<DataPlane>,
-    image: &Image,
-    chunks: Vec<DataChunk>,
-) -> Option<BlockIndex> {
-    let reader = Reader {
-        class: ReadPriority::Prefetch,
-        ..Reader::default()
-    };
-    let locations = Arc::new(Locations::of(image, &plane.stores, &[]).wanted_by(reader));
+async fn index_chunks(reader: &ImageReader, chunks: Vec<DataChunk>) -> Option<BlockIndex> {
     let mut blocks = Vec::with_capacity(chunks.len() * BLOCKS_PER_CHUNK as usize);
     let reads = chunks
         .into_iter()
-        .map(|chunk| read_blocks(Arc::clone(plane), Arc::clone(&locations), chunk));
+        .map(|chunk| read_blocks(reader.clone(), chunk.index));
     let mut reads = stream::iter(reads)
         .buffer_unordered(MAX_CONCURRENT_READS)
         .boxed();
@@ -242,24 +163,11 @@ async fn index_chunks(
         .ok()
 }
 
-async fn read_blocks(
-    plane: Arc<DataPlane>,
-    locations: Arc<Locations>,
-    chunk: DataChunk,
-) -> Option<Vec<Block>> {
-    let cached = plane.cache.get(chunk.digest);
-    let pieces: Vec<Bytes> = match cached {
-        Some(bytes) => vec![bytes],
-        None => {
-            let source =
-                ChunkSource::for_peer(plane, locations, chunk.digest, chunk_offset(chunk.index));
-            let _permit = source.permit(Work::Read).await;
-            source.read(chunk.len).await.ok()?
-        }
-    };
+async fn read_blocks(reader: ImageReader, index: u32) -> Option<Vec<Block>> {
+    let pieces = reader.read_unverified(index).await?;
     let hash = move || match pieces.as_slice() {
-        [only] => blocks_of(chunk.index, only),
-        several => blocks_of(chunk.index, &several.concat()),
+        [only] => blocks_of(index, only),
+        several => blocks_of(index, &several.concat()),
     };
     tokio::task::spawn_blocking(hash).await.ok()
 }

@@ -14,13 +14,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::bail;
 use bytes::Bytes;
 use futures_util::{
     StreamExt,
     future::{Either, select},
-    stream::{BoxStream, FuturesUnordered},
+    stream::FuturesUnordered,
 };
-use glimpse_cache::{CHUNK_SIZE, ChunkBuffer, ChunkName, Damage, Keep, Permit, Source, Work};
+use glimpse_cache::{CHUNK_SIZE, ChunkName, Damage, Keep, Permit, Source, Work};
 use glimpse_cluster::Peer;
 use glimpse_http::outbound::redact_url;
 use glimpse_store::StoreError;
@@ -32,6 +33,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     locations::{Locations, ReadLocation},
     outages::{ChunkRead, Outages},
+    ranges::collect_chunk,
 };
 use crate::{
     peers::{chunks, hedge::HedgeTimer},
@@ -136,7 +138,7 @@ impl ChunkSource {
     }
 
     /// Fetches the chunk from a peer or a store. If the peers are slow, both are asked.
-    async fn fetch(&self, len: u32) -> Result<Vec<Bytes>, String> {
+    async fn fetch(&self, len: u32) -> anyhow::Result<Vec<Bytes>> {
         if self.failed_verification.load(Ordering::Relaxed) || self.locations.are_near() {
             return self.read_stores(len).await;
         }
@@ -194,7 +196,7 @@ impl ChunkSource {
         let _permit = self.permit(Work::Read).await;
         let pieces = self.read(len).await?;
         let named = tokio::task::spawn_blocking(move || ChunkName::of(&pieces)).await;
-        if named.map_err(|died| died.to_string())? == self.chunk {
+        if named.map_err(|error| error.to_string())? == self.chunk {
             return Ok(());
         }
         self.damaged(Damage::Source);
@@ -202,7 +204,7 @@ impl ChunkSource {
     }
 
     /// Reads the chunk from whichever of the image's locations delivers it first.
-    async fn read_stores(&self, len: u32) -> Result<Vec<Bytes>, String> {
+    async fn read_stores(&self, len: u32) -> anyhow::Result<Vec<Bytes>> {
         *self.supplied_by.lock() = None;
         // If peers were to read this chunk, the permit that the cache holds is for reads through a peer. Reading the
         // store from this node then needs a permit from the local limiter too.
@@ -217,9 +219,9 @@ impl ChunkSource {
         loop {
             let mut time_limit = None;
             // Do not hedge with a copy known to be corrupt: it could only win the race with bad data.
-            let is_worth_it =
+            let should_try =
                 |(index, _): &(usize, _)| reads.is_empty() || !self.damaged.lock().contains(index);
-            if let Some((index, location)) = order.next_if(is_worth_it) {
+            if let Some((index, location)) = order.next_if(should_try) {
                 let read = self.read_at(index, location, len);
                 reads.push(async move { (index, location, read.await) });
                 pending.push(location);
@@ -238,7 +240,7 @@ impl ChunkSource {
                     pending.retain(|other| other.name != location.name);
                     failure = format!("store {}: {cause}", location.name);
                 }
-                Ok(None) => return Err(failure),
+                Ok(None) => bail!(failure),
                 Err(_late) => {}
             }
         }
@@ -268,14 +270,14 @@ impl ChunkSource {
         index: usize,
         location: &ReadLocation,
         len: u32,
-    ) -> Result<Vec<Bytes>, String> {
+    ) -> anyhow::Result<Vec<Bytes>> {
         let (store, url) = (&location.store, &location.url);
         let outages = self.outages(location);
         // Skip the backoff if this fetch found the corruption itself: it may have happened in transit, so retry now.
         let backoff = outages.filter(|_| !self.damaged.lock().contains(&index));
         if let Some(cause) = backoff.and_then(|(outages, request)| outages.backoff_reason(&request))
         {
-            return Err(cause);
+            bail!(cause);
         }
         let (time_limit, began) = (self.plane.config.cache.fill_timeout, Instant::now());
         let mut is_from_run = false;
@@ -316,7 +318,7 @@ impl ChunkSource {
         if matches!(read, Err(StoreError::NotFound | StoreError::Damaged(_))) {
             self.report_suspect_copy(location);
         }
-        let bytes = read.map_err(|error| {
+        let bytes = read.inspect_err(|error| {
             if self.should_log("reading failed") {
                 tracing::warn!(
                     image.id = %self.locations.image,
@@ -327,7 +329,6 @@ impl ChunkSource {
                     "reading a chunk failed"
                 );
             }
-            error.to_string()
         })?;
         if let Some(limiter) = limiter
             && self.owners.is_empty()
@@ -347,8 +348,9 @@ impl ChunkSource {
             version: self.locations.version,
             chunk: self.chunk,
         };
-        let can = location.store.capabilities();
-        can.is_remote()
+        let capabilities = location.store.capabilities();
+        capabilities
+            .is_remote()
             .then_some((&self.plane.data.outages, request))
     }
 
@@ -419,17 +421,18 @@ impl Source for ChunkSource {
         let Some(token) = &self.prefetch_token else {
             return Some(Box::new(limiter.take(reader).await));
         };
-        let of = |class| Reader {
+        let with_class = |class| Reader {
             class,
             ..reader.clone()
         };
-        let (last, first) = (of(ReadPriority::Prefetch), of(ReadPriority::Part));
-        let behind = pin!(limiter.take(&last));
-        let before = pin!(async {
+        let lowest = with_class(ReadPriority::Prefetch);
+        let highest = with_class(ReadPriority::Part);
+        let queued = pin!(limiter.take(&lowest));
+        let promoted = pin!(async {
             token.cancelled().await;
-            limiter.take(&first).await
+            limiter.take(&highest).await
         });
-        Some(Box::new(select(behind, before).await.factor_first().0))
+        Some(Box::new(select(queued, promoted).await.factor_first().0))
     }
 
     fn joined(&self) {
@@ -454,7 +457,7 @@ impl Source for ChunkSource {
         let start = || Span::cache_fill(self.locations.image, self.offset);
         let mut span = self.trace.clone().sync_scope(start);
         let fetched = span.scope(pin!(self.fetch(len))).await;
-        span.record(fetched)
+        span.record(fetched).map_err(|error| error.to_string())
     }
 
     fn damaged(&self, damage: Damage) {
@@ -499,28 +502,5 @@ impl Source for ChunkSource {
             ),
             Damage::Memory | Damage::Slot { .. } | Damage::Source => {}
         }
-    }
-}
-
-/// Collects a stream into one chunk, failing unless it has exactly `len` bytes.
-pub(crate) async fn collect_chunk(
-    mut stream: BoxStream<'_, Result<Bytes, StoreError>>,
-    offset: u64,
-    len: u32,
-) -> Result<Vec<Bytes>, StoreError> {
-    let mut parts = ChunkBuffer::default();
-    while let Some(part) = stream.next().await {
-        parts.push(part?);
-        if parts.len() > len as usize {
-            break;
-        }
-    }
-    let total = parts.len();
-    if total == len as usize {
-        Ok(parts.into_pieces())
-    } else {
-        Err(StoreError::Damaged(format!(
-            "{total} bytes instead of {len} at offset {offset}"
-        )))
     }
 }

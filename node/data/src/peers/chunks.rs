@@ -3,6 +3,7 @@
 
 use std::{io, pin::pin, sync::Arc};
 
+use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use futures_util::{
     StreamExt as _,
@@ -147,10 +148,10 @@ pub(crate) async fn fetch_from_owners(
                 result
             };
             let (node, result) = result?;
-            let laggard = hedge.record_response(node);
+            let slow_peer = hedge.record_response(node);
             match result {
                 Ok(Some(chunk)) => {
-                    mark_slow(plane, laggard, wanted);
+                    mark_slow(plane, slow_peer, wanted);
                     return Some(chunk);
                 }
                 // The peer could not read the chunk. The failure may be transient, so ask one more peer before this
@@ -227,10 +228,7 @@ pub async fn find_in_caches(
         name,
         length,
         effort: Effort::CachedOnly,
-        reader: Reader {
-            class: ReadPriority::Prefetch,
-            ..Reader::default()
-        },
+        reader: Reader::BACKGROUND,
     };
     if let Ok(bytes) = find_cached(plane, &wanted).await {
         return Some(vec![bytes]);
@@ -266,14 +264,11 @@ async fn request_chunk(
     {
         return Ok(Some(chunk));
     }
-    let Effort::ReadStore { image, offset, .. } = wanted.effort else {
+    let mut insisted = wanted.clone();
+    let Effort::ReadStore { insists, .. } = &mut insisted.effort else {
         return Ok(None);
     };
-    let insisted = wanted.with_effort(Effort::ReadStore {
-        image,
-        offset,
-        insists: true,
-    });
+    *insists = true;
     let result = request_once(cluster, node, &insisted).await?;
     Ok(result.into_chunk(node))
 }
@@ -329,7 +324,7 @@ async fn request_once(
 
 /// Returns a chunk from this node's cache without fetching it. Unless the request is [`Effort::CachedOnly`], a fetch
 /// that is in progress counts too.
-pub(super) async fn find_cached(plane: &DataPlane, wanted: &ChunkRequest) -> Result<Bytes, String> {
+pub(super) async fn find_cached(plane: &DataPlane, wanted: &ChunkRequest) -> anyhow::Result<Bytes> {
     let (cache, name) = (&plane.cache, wanted.name);
     if let Some(bytes) = cache.get(name) {
         return Ok(bytes);
@@ -338,9 +333,7 @@ pub(super) async fn find_cached(plane: &DataPlane, wanted: &ChunkRequest) -> Res
         Effort::CachedOnly => cache.count_held(&[name]) > 0,
         Effort::AwaitFetch | Effort::ReadStore { .. } => cache.has_or_gets(name),
     };
-    if !is_available {
-        return Err("the chunk is not cached".to_owned());
-    }
+    ensure!(is_available, "the chunk is not cached");
     let source = Arc::new(CacheOnlySource {
         verify_limiter: Arc::clone(&plane.data.checks),
         reader: wanted.reader.clone(),
@@ -348,8 +341,7 @@ pub(super) async fn find_cached(plane: &DataPlane, wanted: &ChunkRequest) -> Res
     let found = cache.chunk(name, wanted.length, source, Turn::Due);
     // Use a timeout: the disk may hang or the chunk may still be in flight, and the requester has other sources.
     let found = timeout(plane.config.cache.peer_timeout, found).await;
-    let found = found.map_err(|_| "the chunk is not available yet")?;
-    Ok(found.map_err(|error| error.to_string())?.bytes)
+    Ok(found.context("the chunk is not available yet")??.bytes)
 }
 
 /// A chunk source that always fails, for requests that may be served only from the cache.
