@@ -4,13 +4,14 @@ use axum::body::Body;
 use glimpse_auth::Context;
 use glimpse_config::Config;
 use glimpse_data::upload::{UploadError, pipeline::TransferError};
-use glimpse_host::{disk_space::DiskSpace, fair_share::ProjectSemaphores};
+use glimpse_host::disk_space::DiskSpace;
 use glimpse_http::error::ApiError;
 use glimpse_registry::{
     image::ImageId,
     shares::{DailyCounters, LARGE_WRITES_PER_PROJECT, limit_large_writes},
 };
 use glimpse_store::StoreError;
+use glimpse_util::fair_share::ProjectSemaphores;
 use http::{Method, Request};
 use http_body::Body as _;
 use parking_lot::Mutex;

@@ -8,6 +8,7 @@ use std::{
 
 use glimpse_config::CacheConfig;
 use glimpse_registry::image::{ImageId, UploadId};
+use glimpse_util::keyed_locks::KeyedLocks;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -22,7 +23,6 @@ use crate::{
         sequential::SequentialReadDetector,
     },
     imports::ImportJobs,
-    keyed_locks::KeyedLocks,
     log_throttle::LogThrottle,
     manifests::ManifestCache,
     peers::inventories::PeerInventories,

@@ -21,6 +21,4 @@ pub mod values;
 // Released paths of modules in other crates.
 pub use glimpse_format::qemu_img;
 pub use glimpse_text::{terminal, yaml};
-#[doc(hidden)]
-pub use glimpse_util::fair_share;
 pub use glimpse_util::{log_throttle, min_rate, priority_semaphore, single_flight};

@@ -14,10 +14,11 @@ use glimpse_cli::{
     output::{CommandError, CommandResult, Output, show},
 };
 use glimpse_config::Config;
-use glimpse_host::{clock::SystemClock, terminal::escape_inline, timestamp};
+use glimpse_host::{clock::SystemClock, timestamp};
 use glimpse_http::outbound::redact_url;
 use glimpse_registry::{image::Timestamp, snapshot::RescueLosses};
 use glimpse_replication::Clock as _;
+use glimpse_text::terminal::escape_inline;
 use serde_json::{Value, json};
 
 use super::scheduled_snapshots;

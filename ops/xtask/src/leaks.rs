@@ -95,7 +95,7 @@ mod tests {
             "{error}"
         );
         assert!(!leaked.wait().unwrap().success());
-        assert_eq!(check(name), Ok(()));
+        check(name).unwrap();
         // Waiting closes the shell's input, so it exits by itself.
         assert!(other.wait().unwrap().success());
     }

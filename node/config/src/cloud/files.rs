@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use glimpse_host::yaml;
+use glimpse_text::yaml;
 use serde_json::Value;
 
 use super::{Environment, variable};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, anyhow, bail};
-use glimpse_host::yaml;
+use glimpse_text::yaml;
 use serde_json::{Map, Value};
 
 use super::Cloud;

@@ -5,10 +5,8 @@ use std::{
     time::Duration,
 };
 
-use glimpse_host::{
-    qemu_img::QemuImg,
-    values::{self, strings},
-};
+use glimpse_format::qemu_img::QemuImg;
+use glimpse_host::values::{self, strings};
 
 use crate::sections::uri_filter::UriFilter;
 

@@ -4,11 +4,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 use glimpse_registry::image::ImageId;
 use glimpse_store::StoreError;
+use glimpse_util::keyed_locks::KeyedLocks;
 use parking_lot::Mutex;
 use tokio::{sync::OwnedMutexGuard, time::timeout};
 
 use super::protocol::StoredCopy;
-use crate::keyed_locks::KeyedLocks;
 
 /// How long to wait for the lock on a key. Its holder normally releases it one poll after its upload has ended.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(3);

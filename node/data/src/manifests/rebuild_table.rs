@@ -3,8 +3,8 @@
 use std::{collections::HashMap, sync::Arc};
 
 use glimpse_config::CacheConfig;
-use glimpse_host::fair_share::ProjectSemaphores;
 use glimpse_registry::image::{Image, ImageId};
+use glimpse_util::fair_share::ProjectSemaphores;
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::Instant};
 

@@ -15,8 +15,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_host::fair_share::RoundRobin;
-use glimpse_host::priority_semaphore::{Permit, PermitPolicy, PrioritySemaphore, Waiter};
+use glimpse_util::{
+    fair_share::RoundRobin,
+    priority_semaphore::{Permit, PermitPolicy, PrioritySemaphore, Waiter},
+};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 

@@ -10,12 +10,12 @@ use bytes::Bytes;
 use glimpse_auth::signatures::Signature;
 use glimpse_config::Config;
 use glimpse_format::{FormatError, Inspection, Inspector};
-use glimpse_host::min_rate::MinRateMeter;
 use glimpse_protocol::hashes::{Algorithm, Digests, Hashers};
 use glimpse_store::{
     StoreError, Write,
     buffer::{BLOCK, Buffer, Buffers, DIRECT_ALIGNMENT},
 };
+use glimpse_util::min_rate::MinRateMeter;
 use http_body::Body;
 use http_body_util::BodyExt;
 use tokio::{sync::mpsc, time::Instant};

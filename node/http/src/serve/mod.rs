@@ -36,7 +36,8 @@ use std::{
 
 use glimpse_cache::Mappings;
 use glimpse_config::{AdminConfig, Config, Limits, Network};
-use glimpse_host::{log_throttle::LogThrottle, metrics::Metrics, tls::Certificate};
+use glimpse_host::{metrics::Metrics, tls::Certificate};
+use glimpse_util::log_throttle::LogThrottle;
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},

@@ -8,8 +8,9 @@ use std::{
 };
 
 use glimpse_client::{Client, replicate::record::Record};
-use glimpse_host::{terminal::escape_inline, timestamp};
+use glimpse_host::timestamp;
 use glimpse_registry::image::ImageId;
+use glimpse_text::terminal::escape_inline;
 
 /// Limit on the images in the catalog. The server lists the newest first.
 const MAX_IMAGES: usize = 10_000;

@@ -2,10 +2,11 @@
 
 use std::{path::Path, sync::Arc};
 
-use glimpse_host::{clock::SystemClock, data_dir::read_store_roots, terminal::escape_inline};
+use glimpse_host::{clock::SystemClock, data_dir::read_store_roots};
 use glimpse_registry::{audit::Audit, image::Timestamp, mirror::Mirror, moving::CLOSED};
 use glimpse_replication::Clock as _;
 use glimpse_sql::{Config as Database, Finding};
+use glimpse_text::terminal::escape_inline;
 
 use super::{CommandContext, CommandOutput, Secrets, object};
 use crate::{

@@ -13,8 +13,9 @@ use glimpse_cli::{
     progress,
 };
 use glimpse_config::{Config, database::throttled_progress};
-use glimpse_host::{terminal::escape_inline, values::parse_duration};
+use glimpse_host::values::parse_duration;
 use glimpse_sql::{Config as Database, Finding};
+use glimpse_text::terminal::escape_inline;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 

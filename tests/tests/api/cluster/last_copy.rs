@@ -214,7 +214,10 @@ async fn an_image_that_was_given_up_blocks_only_the_drain_of_a_node_with_its_fil
 
 #[tokio::test(flavor = "multi_thread")]
 async fn file_from_former_member_blocks_node_removal() {
-    let nodes = start_each(3, || crate::node_local_stores::with_one_copy(Setup::new())).await;
+    let nodes = start_each(3, || {
+        crate::cluster::node_local_stores::with_one_copy(Setup::new())
+    })
+    .await;
     let id = nodes[2].client().create_active(json!({}), "data").await;
     let removed = nodes[0]
         .command(&["cluster", "remove", "node-2", "--lose-data"])

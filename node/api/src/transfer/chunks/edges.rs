@@ -3,8 +3,8 @@
 use std::sync::{Arc, Weak};
 
 use glimpse_config::{Config, EventsConfig};
-use glimpse_host::fair_share::ProjectSemaphores;
 use glimpse_protocol::batch::Encoder;
+use glimpse_util::fair_share::ProjectSemaphores;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
