@@ -162,7 +162,8 @@ fn is_higher_better(unit: &str) -> bool {
 
 /// Pairs the results of both builds. Rows that compare the same Glimpse result with different systems become one.
 fn merge(baseline: &[Measurement], new: &[Measurement]) -> Vec<Comparison> {
-    let (mut rows, mut seen) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut seen = Vec::new();
     for key @ (id, what, unit) in baseline.iter().chain(new).map(Measurement::key) {
         if seen.contains(&key) {
             continue;
@@ -191,9 +192,10 @@ fn print_table(rows: &[Comparison]) {
         "id", "what", "baseline", "new", "unit", "better", "ratio"
     );
     for row in rows {
-        let better = match is_higher_better(&row.unit) {
-            true => "higher",
-            false => "lower",
+        let better = if is_higher_better(&row.unit) {
+            "higher"
+        } else {
+            "lower"
         };
         let result = match row.is_worse {
             Some(false) => "ok",

@@ -56,7 +56,8 @@ impl Etcd {
         let all: Vec<String> = all
             .map(|(n, (_, peer))| format!("n{n}={}", url(*peer)))
             .collect();
-        let (mut members, mut arguments) = (Vec::new(), Vec::new());
+        let mut members = Vec::new();
+        let mut arguments = Vec::new();
         for (number, (client, peer)) in ports.iter().enumerate() {
             let mut command = Command::new("etcd");
             command
@@ -107,7 +108,8 @@ impl Etcd {
             }
             let count = connections.len() as u64;
             let connection = &mut connections[usize::try_from(key % count)?];
-            let (connection, body) = (connection.clone(), encode_put(key, &value));
+            let connection = connection.clone();
+            let body = encode_put(key, &value);
             running.spawn(call(connection, "Put", body));
         }
         while let Some(done) = running.join_next().await {
@@ -199,7 +201,8 @@ impl Etcd {
     #[tokio::main(flavor = "current_thread")]
     pub(crate) async fn load_at_rate(&self, rate: f64, seconds: f64) -> Result<LoadStats> {
         let connections = self.connect(MAX_CONNECTIONS).await?;
-        let (cpu, begin) = (self.cpu_seconds(), Instant::now());
+        let cpu = self.cpu_seconds();
+        let begin = Instant::now();
         let value = Bytes::from(vec![b'v'; self.value_bytes]);
         let mut running = JoinSet::new();
         let all = (rate * seconds) as u64;
@@ -208,10 +211,8 @@ impl Etcd {
             let due = |number: u64| begin + Duration::from_secs_f64(number as f64 / rate);
             while next < all && due(next) <= Instant::now() {
                 let connection = connections[next as usize % connections.len()].clone();
-                let (key, asked) = (
-                    next.wrapping_mul(0x9E37_79B9_7F4A_7C15) % self.keys,
-                    due(next),
-                );
+                let key = next.wrapping_mul(0x9E37_79B9_7F4A_7C15) % self.keys;
+                let asked = due(next);
                 let body = encode_put(key, &value);
                 running.spawn(async move {
                     call(connection, "Put", body).await?;
@@ -249,13 +250,15 @@ impl Etcd {
         seconds: f64,
     ) -> Result<LoadStats> {
         let connections = self.connect(clients.min(MAX_CONNECTIONS)).await?;
-        let (cpu, begin) = (self.cpu_seconds(), Instant::now());
+        let cpu = self.cpu_seconds();
+        let begin = Instant::now();
         let end = begin + Duration::from_secs_f64(seconds);
         let value = Bytes::from(vec![b'v'; self.value_bytes]);
         let mut running = JoinSet::new();
         for client in 0..clients {
             let connection = connections[client % connections.len()].clone();
-            let (keys, value) = (self.keys, value.clone());
+            let keys = self.keys;
+            let value = value.clone();
             running.spawn(async move {
                 let mut state = 0x9E37_79B9_7F4A_7C15 ^ (client as u64 + 1);
                 let mut took = Vec::new();

@@ -23,16 +23,19 @@ pub(crate) struct IdlePollGuard(Arc<AtomicBool>);
 
 impl IdlePollGuard {
     pub(crate) fn new() -> Result<Self> {
-        let (awake, allowed) = (Self(Arc::new(true.into())), sched_getaffinity(None)?);
+        let awake = Self(Arc::new(true.into()));
+        let allowed = sched_getaffinity(None)?;
         for cpu in (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu)) {
-            let (goes_on, (tell, told)) = (Arc::clone(&awake.0), mpsc::channel());
+            let goes_on = Arc::clone(&awake.0);
+            let (tell, told) = mpsc::channel();
             std::thread::spawn(move || {
                 let _ = tell.send(gettid());
                 while goes_on.load(Ordering::Relaxed) {
                     std::thread::yield_now();
                 }
             });
-            let (thread, mut only) = (told.recv()?, CpuSet::new());
+            let thread = told.recv()?;
+            let mut only = CpuSet::new();
             only.set(cpu);
             sched_setaffinity(Some(thread), &only)?;
             // A CPU that runs only a `SCHED_IDLE` thread counts as idle for the scheduler; see sched(7).

@@ -36,7 +36,8 @@ impl Keystone {
         for keys in ["fernet", "credential"] {
             std::fs::create_dir_all(dir.join(keys))?;
         }
-        let (port, d) = (process::free_port()?, dir.display());
+        let port = process::free_port()?;
+        let d = dir.display();
         let config = dir.join("keystone.conf");
         std::fs::write(
             &config,

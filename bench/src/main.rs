@@ -194,9 +194,10 @@ impl Options {
 
     /// Returns the name of the results file. A partial run must not overwrite the results of a full run.
     fn results_file(&self, table: &str) -> String {
-        match self.row.is_empty() {
-            true => format!("{table}.json"),
-            false => format!("{table}-rows.json"),
+        if self.row.is_empty() {
+            format!("{table}.json")
+        } else {
+            format!("{table}-rows.json")
         }
     }
 }

@@ -60,7 +60,8 @@ impl HttpServer {
     /// Starts nginx as an origin that logs the bytes it sends. Under `/slow/`, each connection is limited to [`SLOW_BYTES_PER_SECOND`]
     /// bytes per second.
     pub(crate) fn origin(dir: &Path, root: &Path) -> Result<Self> {
-        let (log, root) = (log_of(dir, "origin"), root.display());
+        let log = log_of(dir, "origin");
+        let root = root.display();
         let server = format!(
             "sendfile on; root {root}; access_log {} bytes;
   location /slow/ {{ limit_rate {SLOW_BYTES_PER_SECOND}; alias {root}/; }}",
@@ -103,7 +104,8 @@ impl HttpServer {
     /// Starts Varnish, which caches everything in memory and streams responses while it fetches them.
     pub(crate) fn varnish(dir: &Path, origin: SocketAddr) -> Result<Self> {
         install_varnish()?;
-        let (port, rules) = (process::free_port()?, dir.join("varnish.vcl"));
+        let port = process::free_port()?;
+        let rules = dir.join("varnish.vcl");
         let text = format!(
             "vcl 4.1; backend o {{ .host=\"{}\"; .port=\"{}\"; .first_byte_timeout=120s; .between_bytes_timeout=120s; }}
 sub vcl_backend_response {{ set beresp.ttl = 1d; set beresp.do_stream = true; return (deliver); }}\n",
@@ -122,7 +124,8 @@ sub vcl_backend_response {{ set beresp.ttl = 1d; set beresp.do_stream = true; re
     /// Starts lighttpd serving the files in `root`.
     pub(crate) fn lighttpd(dir: &Path, root: &Path) -> Result<Self> {
         process::install("lighttpd", &["lighttpd"])?;
-        let (port, config) = (process::free_port()?, dir.join("lighttpd.conf"));
+        let port = process::free_port()?;
+        let config = dir.join("lighttpd.conf");
         let text = format!(
             "server.port = {port}\nserver.bind = \"127.0.0.1\"\nserver.document-root = {root:?}
 server.network-backend = \"sendfile\"\nserver.max-keep-alive-requests = 1000000000
@@ -173,7 +176,8 @@ fn start_nginx_listening(
     let own = dir.join(name);
     let _ = fs::remove_dir_all(&own);
     fs::create_dir_all(&own)?;
-    let (port, d) = (process::free_port()?, own.display());
+    let port = process::free_port()?;
+    let d = own.display();
     let config = format!(
         "user root; worker_processes 1; daemon off; pid {d}/pid; error_log {d}/error.log;
 events {{ worker_connections 4096; }}

@@ -94,10 +94,8 @@ async fn a_run_says_what_clients_saw_and_leaves_nothing() {
     let endpoint = format!("http://operator:secret@{}", node.address());
     let folder = node.folder();
     let (outcome, report) = (folder.join("run.json"), folder.join("run.html"));
-    let (pid, files) = (
-        node.pid().to_string(),
-        [outcome.display(), report.display()].map(|f| f.to_string()),
-    );
+    let pid = node.pid().to_string();
+    let files = [outcome.display(), report.display()].map(|f| f.to_string());
     let words = [
         "run",
         "ranges",
@@ -558,7 +556,8 @@ async fn a_server_that_stops_for_a_moment_is_seen() {
             value.expect("a figure").parse().expect("a number")
         };
         // The server stalls for 200 ms every second, and 1% of the requests arrive at the very start of a stall.
-        let (open, closed) = ("p99 of the open loop", "p99 of a closed loop");
+        let open = "p99 of the open loop";
+        let closed = "p99 of a closed loop";
         assert!(milliseconds(open) > 180.0, "{}", ran.output);
         assert!(
             milliseconds(closed) < 0.5 * milliseconds(open),
@@ -587,10 +586,8 @@ async fn the_training_workload_succeeds_and_leaves_nothing() {
 #[tokio::test]
 async fn the_training_workload_fails_if_a_node_does_not_exit_normally() {
     let folder = tempfile::tempdir().unwrap();
-    let (wrapper, binary) = (
-        folder.path().join("glimpse"),
-        std::env::var("GLIMPSE_BIN").unwrap(),
-    );
+    let wrapper = folder.path().join("glimpse");
+    let binary = std::env::var("GLIMPSE_BIN").unwrap();
     let script = format!("#!/bin/sh\ntrap : TERM\n'{binary}' \"$@\"\nexit 7\n");
     std::fs::write(&wrapper, script).unwrap();
     std::fs::set_permissions(&wrapper, Permissions::from_mode(0o755)).unwrap();

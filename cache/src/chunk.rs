@@ -32,9 +32,10 @@ pub fn chunk_index(offset: u64) -> u32 {
 
 /// Returns the indexes of the chunks that overlap a byte range.
 pub fn overlapping_chunks(range: &Range<u64>) -> Range<u32> {
-    match range.is_empty() {
-        true => 0..0,
-        false => chunk_index(range.start)..chunk_index(range.end - 1).saturating_add(1),
+    if range.is_empty() {
+        0..0
+    } else {
+        chunk_index(range.start)..chunk_index(range.end - 1).saturating_add(1)
     }
 }
 
@@ -96,9 +97,10 @@ impl ChunkRef {
 
     /// Computes the manifest entry for the chunk made of `pieces`.
     pub(crate) fn from_pieces(pieces: &[Bytes]) -> Self {
-        match pieces.iter().all(|piece| is_zero(piece)) {
-            true => Self::Zero,
-            false => Self::Data(ChunkName::of(pieces)),
+        if pieces.iter().all(|piece| is_zero(piece)) {
+            Self::Zero
+        } else {
+            Self::Data(ChunkName::of(pieces))
         }
     }
 }

@@ -164,7 +164,8 @@ impl Eviction {
         // `skipped_small` and `skipped_main` count the skips in each queue. Once all of a queue's entries have been
         // skipped, that queue has no victim. The loop ends because every other step removes an entry, promotes one or
         // lowers a read count.
-        let (mut skipped_small, mut skipped_main) = (0, 0);
+        let mut skipped_small = 0;
+        let mut skipped_main = 0;
         loop {
             let small_has = skipped_small < self.small.len();
             let main_has = skipped_main < self.main.len();
@@ -197,9 +198,10 @@ impl Eviction {
                 skipped_main += 1;
             } else if candidate.has_readers || candidate.is_pinned {
                 queue.push_back(entry);
-                match from_small {
-                    true => skipped_small += 1,
-                    false => skipped_main += 1,
+                if from_small {
+                    skipped_small += 1;
+                } else {
+                    skipped_main += 1;
                 }
             } else if from_small && uses < PROMOTE_USES {
                 self.add_ghost(candidate.key);

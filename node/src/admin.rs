@@ -174,7 +174,8 @@ impl Admin {
         if self.stopping.is_cancelled() {
             reasons.push("the node is stopping".to_owned());
         }
-        let (registry, cluster) = (self.app.registry.status(), self.app.cluster.as_ref());
+        let registry = self.app.registry.status();
+        let cluster = self.app.cluster.as_ref();
         if let Some(cause) = registry.stopped {
             reasons.push(format!("the registry has stopped: {cause}"));
         } else if let Some(cause) = registry.away {

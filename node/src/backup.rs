@@ -317,7 +317,8 @@ async fn fence_remote_stores(
     old: &str,
     new: &str,
 ) -> Result<Vec<String>, BackupError> {
-    let (mut fenced, mut unfenced) = (Vec::new(), Vec::new());
+    let mut fenced = Vec::new();
+    let mut unfenced = Vec::new();
     for (name, driver) in servers {
         match fence::write_fence(driver.as_ref(), old, new).await {
             Ok(()) => fenced.push(name.clone()),

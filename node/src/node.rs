@@ -117,7 +117,8 @@ impl Node {
             let runs = cluster.run(listener, registry.clone(), Arc::clone(&handler_slot));
             Some(AbortOnDropHandle::new(tokio::spawn(runs)))
         };
-        let (mut opened, mut peers) = (None, None);
+        let mut opened = None;
+        let mut peers = None;
         if let Some(cluster) = cluster.as_ref().filter(|_| data_dir.identity().is_founding) {
             // Opening the registry blocks, but only briefly here, because a founding node's registry is new.
             let registry = backend.open(&config, &data_dir, Some(cluster), clock)?;
@@ -135,7 +136,8 @@ impl Node {
         }
         let members = cluster.clone();
         let (app, data_dir) = tokio::task::spawn_blocking(move || {
-            let (storage, members) = ((&backend, &data_dir), members.as_ref());
+            let storage = (&backend, &data_dir);
+            let members = members.as_ref();
             let app = build(
                 config,
                 metrics,

@@ -98,7 +98,8 @@ impl Disks {
     /// Checks all directories. A hung disk makes the node not ready even if the directory is optional, because it
     /// stalls requests.
     pub async fn look(&self) -> Found {
-        let (watched, limiter) = (Arc::clone(&self.watched), Arc::clone(&self.check_limiter));
+        let watched = Arc::clone(&self.watched);
+        let limiter = Arc::clone(&self.check_limiter);
         let stores = self.stores.clone();
         let look = async move {
             // The semaphore is never closed.
@@ -110,9 +111,10 @@ impl Disks {
                 });
                 let mut found = Found::default();
                 for watched in watched.iter() {
-                    let list = match watched.is_required {
-                        true => &mut found.reasons,
-                        false => &mut found.warnings,
+                    let list = if watched.is_required {
+                        &mut found.reasons
+                    } else {
+                        &mut found.warnings
                     };
                     list.extend(watched.reason());
                 }
@@ -137,7 +139,9 @@ impl Disks {
 
 impl WatchedDir {
     fn reason(&self) -> Option<String> {
-        let (label, path, needed) = (&self.label, self.path.display(), self.min_free_bytes);
+        let label = &self.label;
+        let path = self.path.display();
+        let needed = self.min_free_bytes;
         let space = match DiskSpace::of(&self.path) {
             Ok(space) => space,
             Err(cause) => return Some(format!("{label} is not accessible: {cause}, {path}")),

@@ -76,8 +76,10 @@ impl TraceExport {
             max_queued_spans: settings.max_queued_spans,
             scheme: config.api.tls.files().map_or("http", |_| "https"),
         });
-        let (stop, (running, finished)) = (CancellationToken::new(), mpsc::channel());
-        let (stopping, interval) = (stop.clone(), settings.export_interval);
+        let stop = CancellationToken::new();
+        let (running, finished) = mpsc::channel();
+        let stopping = stop.clone();
+        let interval = settings.export_interval;
         let thread = std::thread::Builder::new().name("trace-export".to_owned());
         let thread = thread.spawn(move || {
             runtime.block_on(export_loop(exporter, queue, interval, stopping));

@@ -137,7 +137,8 @@ fn write_range(file: &File, offset: u64, bytes: u64) {
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
         | libc::SYNC_FILE_RANGE_WRITE
         | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-    let (offset, bytes) = (offset.cast_signed(), bytes.cast_signed());
+    let offset = offset.cast_signed();
+    let bytes = bytes.cast_signed();
     // SAFETY: the descriptor is open, and the system call accesses none of our memory.
     unsafe { libc::sync_file_range(file.as_raw_fd(), offset, bytes, flags) };
 }

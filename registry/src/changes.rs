@@ -214,9 +214,10 @@ impl BitmapDelta {
 
 impl AddedAndRemoved {
     fn push(&mut self, row: u32, is_in: bool) {
-        let (into, from) = match is_in {
-            true => (&mut self.added, &mut self.removed),
-            false => (&mut self.removed, &mut self.added),
+        let (into, from) = if is_in {
+            (&mut self.added, &mut self.removed)
+        } else {
+            (&mut self.removed, &mut self.added)
         };
         from.remove(row);
         into.insert(row);

@@ -377,9 +377,10 @@ impl ImageData {
     /// Copies these fields from an image. The locations of a `queued` image are omitted, because they are left over
     /// from rejected data.
     pub fn of(image: &Image) -> Self {
-        let locations = match image.status == Status::Queued {
-            true => Vec::new(),
-            false => image.locations.clone(),
+        let locations = if image.status == Status::Queued {
+            Vec::new()
+        } else {
+            image.locations.clone()
         };
         Self {
             status: image.status,

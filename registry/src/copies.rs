@@ -189,7 +189,9 @@ impl Registry {
         locations: Vec<Location>,
         discarded: Option<Location>,
     ) -> Result<()> {
-        let (id, expected, discarded) = (image.id, image.version, Vec::from_iter(discarded));
+        let id = image.id;
+        let expected = image.version;
+        let discarded = Vec::from_iter(discarded);
         if !image.is_deleted() {
             self.require_level(LEVEL_MAINTENANCE).await?;
             let set = CopyCommand::Set {

@@ -143,8 +143,8 @@ impl DedupIndex {
             let Some((key, value)) = first_from(state, self.oldest)? else {
                 break;
             };
-            let (number, group): (_, DedupGroup) =
-                (decode_group_number(&key)?, decode(FAULT_CONTEXT, &value)?);
+            let number = decode_group_number(&key)?;
+            let group: DedupGroup = decode(FAULT_CONTEXT, &value)?;
             for (id, _) in &group {
                 if self.groups.get(id) == Some(&number) {
                     self.groups.remove(id);

@@ -46,9 +46,10 @@ pub(crate) fn append_checksum(mut value: Vec<u8>) -> Vec<u8> {
 pub(crate) fn verify_checksum<'a>(what: &'static str, bytes: &'a [u8]) -> Result<&'a [u8], Fault> {
     let damaged = || fault(what)("the value in the tables is damaged");
     let (value, sum) = bytes.split_last_chunk().ok_or_else(damaged)?;
-    match crc32fast::hash(value) == u32::from_le_bytes(*sum) {
-        true => Ok(value),
-        false => Err(damaged()),
+    if crc32fast::hash(value) == u32::from_le_bytes(*sum) {
+        Ok(value)
+    } else {
+        Err(damaged())
     }
 }
 

@@ -148,9 +148,10 @@ fn between(
     // The bit slices reflect only the last checkpoint, so check each value that has changed since then individually.
     for (row, number) in view.state().numbers(kind, chunk) {
         let is_present = !nullable || number >> PRESENT_BIT & 1 == 1;
-        match is_present && range.contains(&(number as u64)) {
-            true => rows.insert(row),
-            false => rows.remove(row),
+        if is_present && range.contains(&(number as u64)) {
+            rows.insert(row)
+        } else {
+            rows.remove(row)
         };
     }
     Ok(rows & within)

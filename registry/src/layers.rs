@@ -115,7 +115,8 @@ pub(crate) struct LayeredBitmap<'v> {
 impl LayeredBitmap<'_> {
     /// Combines what two layers hold for the same bitmap.
     pub(crate) fn join(older: Self, newer: Self) -> Self {
-        let ([first, second], [third, fourth]) = (older.deltas, newer.deltas);
+        let [first, second] = older.deltas;
+        let [third, fourth] = newer.deltas;
         Self {
             checkpointed: older.checkpointed.or(newer.checkpointed),
             deltas: [first.or(third), second.or(fourth)],

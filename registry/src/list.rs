@@ -140,7 +140,8 @@ impl Page<'_> {
         marker: Option<&Image>,
     ) -> Result<()> {
         // The rows still to visit are `from..=to`.
-        let (mut from, mut to) = (0, u32::MAX);
+        let mut from = 0;
+        let mut to = u32::MAX;
         if let Some(marker) = marker {
             let bound = match direction {
                 Direction::Ascending => marker.row.checked_add(1).map(|row| from = row),

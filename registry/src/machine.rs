@@ -437,7 +437,8 @@ impl<V: StateView> CommandContext<'_, V> {
             let owner = &image.attributes.owner;
             (!image.is_deleted()).then(|| (owner.clone(), transfers, staged_bytes(image)))
         };
-        let (before, after) = (before.and_then(counted), after.and_then(counted));
+        let before = before.and_then(counted);
+        let after = after.and_then(counted);
         if before == after {
             return Ok(());
         }
@@ -529,9 +530,10 @@ fn check_version(expected: Option<Version>, current: Version) -> Decision<()> {
 fn staged_bytes(image: &Image) -> u64 {
     let is_receiving = matches!(image.status, Status::Uploading | Status::Importing);
     let is_staging = is_receiving && image.locations.is_empty();
-    match is_staging || is_being_copied(image) {
-        true => image.size.unwrap_or(0),
-        false => 0,
+    if is_staging || is_being_copied(image) {
+        image.size.unwrap_or(0)
+    } else {
+        0
     }
 }
 

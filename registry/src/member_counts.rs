@@ -58,7 +58,8 @@ impl MemberCounts {
 }
 
 fn count_rows(state: &State, row: u32) -> Result<u64, Fault> {
-    let (prefix, mut count) = (tables::row_key(row), 0);
+    let prefix = tables::row_key(row);
+    let mut count = 0;
     let span = (Bound::Included(&prefix[..]), Bound::Unbounded);
     for entry in state.rows(tables::MEMBERS, span, Direction::Ascending)? {
         if !entry?.0.starts_with(&prefix) {

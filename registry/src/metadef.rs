@@ -32,10 +32,7 @@ pub struct NamespaceAttributes {
 impl NamespaceAttributes {
     /// Returns the visibility as the API names it: `public` or `private`.
     pub const fn visibility(&self) -> &'static str {
-        match self.public {
-            true => "public",
-            false => "private",
-        }
+        if self.public { "public" } else { "private" }
     }
 }
 

@@ -93,7 +93,8 @@ pub(crate) fn postings(state: &State, row: u32) -> Result<BTreeSet<Posting>, Fau
 
 /// Rebuilds a row's bitmap entries. See [`crate::upkeep::UpkeepCommand::Reindex`].
 pub(crate) fn reindex(state: &mut State, row: u32, stale: Option<&[u8]>) -> Result<(), Fault> {
-    let (wanted, stale) = (postings(state, row)?, stale.and_then(Posting::from_key));
+    let wanted = postings(state, row)?;
+    let stale = stale.and_then(Posting::from_key);
     for posting in wanted.iter().chain(&stale).filter(|one| !one.is_bit()) {
         let belongs = wanted.contains(posting);
         // Record only real changes. Opposite changes to a bitmap cancel out in memory, so a redundant addition would

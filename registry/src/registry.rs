@@ -144,9 +144,10 @@ impl Registry {
         let applied = self.backend.apply(envelope).await;
         let outcome = span.record(applied)?;
         if let Outcome::Rejected(rejection) = outcome {
-            return Err(match rejection == Rejection::Closed {
-                true => closed_error(self.closed()).into(),
-                false => rejection.into(),
+            return Err(if rejection == Rejection::Closed {
+                closed_error(self.closed()).into()
+            } else {
+                rejection.into()
             });
         }
         Ok(outcome)

@@ -58,7 +58,8 @@ impl RaftBackend {
         let leader = self.group.leader();
         let begun = Instant::now();
         // `may_apply`: an unanswered attempt may still be applied. `may_retry`: a retry after a timeout may help.
-        let (mut may_apply, mut may_retry) = (false, true);
+        let mut may_apply = false;
+        let mut may_retry = true;
         loop {
             let before = *leader.borrow();
             let result = tokio::select! {

@@ -126,21 +126,24 @@ fn catch_panic<T>(call: impl FnOnce() -> T) -> Option<T> {
 /// Returns the rows with an intact value, and how many rows the table should have. Iteration stops at a damaged page,
 /// so in that case the table is also read backwards from its end.
 fn read_intact_rows(database: &Database, table: TableSpec) -> (Rows, Option<u64>) {
-    let (mut rows, mut expected) = (Rows::new(), None);
+    let mut rows = Rows::new();
+    let mut expected = None;
     for is_backwards in [false, true] {
         let pass = || -> Result<bool, redb::Error> {
             let stored = database.begin_read()?.open_table(table.redb_definition())?;
             let count = *expected.insert(stored.len()?);
             let mut entries = stored.iter()?;
             for _ in 0..count {
-                let entry = match is_backwards {
-                    true => entries.next_back(),
-                    false => entries.next(),
+                let entry = if is_backwards {
+                    entries.next_back()
+                } else {
+                    entries.next()
                 };
                 let Some((key, value)) = entry.transpose()? else {
                     return Ok(false);
                 };
-                let (key, value) = (key.value(), value.value());
+                let key = key.value();
+                let value = value.value();
                 // Tombstones have no checksum. The format row is skipped because the new tables already have one.
                 let is_format = table == META && key == FORMAT_KEY;
                 if table == TOMBSTONES

@@ -189,9 +189,10 @@ impl<'r> PieceReader<'r> {
         if read as u64 != u64::from(length) {
             return Err(fault(IMPORT)("it is truncated"));
         }
-        match crc32fast::hash(&self.piece) == sum {
-            true => Ok(length > 0),
-            false => Err(fault(IMPORT)("it is damaged")),
+        if crc32fast::hash(&self.piece) == sum {
+            Ok(length > 0)
+        } else {
+            Err(fault(IMPORT)("it is damaged"))
         }
     }
 
@@ -232,9 +233,10 @@ impl<'r> PieceReader<'r> {
 
     /// Verifies that no data follows the last table.
     fn expect_end(mut self) -> Result<(), Fault> {
-        match self.at < self.piece.len() || self.read_piece()? {
-            true => Err(fault(IMPORT)("it has unexpected data after the tables")),
-            false => Ok(()),
+        if self.at < self.piece.len() || self.read_piece()? {
+            Err(fault(IMPORT)("it has unexpected data after the tables"))
+        } else {
+            Ok(())
         }
     }
 }
@@ -298,7 +300,8 @@ pub(crate) fn detach_from_backend(
         table.remove(key).map_err(fault(IMPORT))?;
     }
     // UTF-8 never contains 0xff, so this range covers every key with the prefix.
-    let (first, last) = (note_key(FLAW), [note_key(FLAW), vec![0xff]].concat());
+    let first = note_key(FLAW);
+    let last = [note_key(FLAW), vec![0xff]].concat();
     (table.retain_in(&*first..&*last, |_, _| false)).map_err(fault(IMPORT))?;
     cluster.duties.clear();
     for node in &mut cluster.nodes {
@@ -317,7 +320,8 @@ fn take_deletes(transaction: &WriteTransaction) -> Result<Vec<PendingDelete>, Fa
     open(DELETES_BY_IMAGE)?
         .retain(|_, _| false)
         .map_err(fault(IMPORT))?;
-    let (mut queue, mut taken) = (open(PENDING_DELETES)?, Vec::new());
+    let mut queue = open(PENDING_DELETES)?;
+    let mut taken = Vec::new();
     while let Some((_, pending)) = queue.pop_first().map_err(fault(IMPORT))? {
         taken.push(decode(IMPORT, pending.value())?);
     }

@@ -452,7 +452,8 @@ impl StateMachine for Store {
         // disk reads.
         let mut current = self.shared.current.upgradable_read();
         for (index, envelope) in commands {
-            let (mut changes, mut outcome) = (Vec::new(), Outcome::Done);
+            let mut changes = Vec::new();
+            let mut outcome = Outcome::Done;
             if let Some(envelope) = envelope {
                 let state = MachineState {
                     state: &current,
@@ -493,11 +494,10 @@ impl StateMachine for Store {
             // Throttle in proportion to the backlog, and wait for the checkpoint once the backlog is 50% over the
             // threshold.
             let max_excess = self.checkpoint_threshold / 2;
-            match excess < max_excess {
-                true => std::thread::sleep(
-                    MAX_THROTTLE_DELAY.mul_f64(excess as f64 / max_excess as f64),
-                ),
-                false => self.wait_for_checkpoint()?,
+            if excess < max_excess {
+                std::thread::sleep(MAX_THROTTLE_DELAY.mul_f64(excess as f64 / max_excess as f64))
+            } else {
+                self.wait_for_checkpoint()?
             }
         }
         self.begin_checkpoint()
@@ -611,7 +611,8 @@ fn create_tables(database: &Database) -> Result<(), Fault> {
         checkpoint::open(&transaction, table, WHAT)?;
     }
     let mut table = checkpoint::open(&transaction, META, WHAT)?;
-    let (format, meta) = (TABLE_FORMAT.to_be_bytes(), encode(&Meta::default())?);
+    let format = TABLE_FORMAT.to_be_bytes();
+    let meta = encode(&Meta::default())?;
     table.insert(FORMAT_KEY, &format[..]).map_err(fault(WHAT))?;
     table.insert(META_KEY, &meta[..]).map_err(fault(WHAT))?;
     drop(table);

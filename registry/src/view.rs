@@ -80,7 +80,8 @@ impl View {
         limit: usize,
     ) -> Result<Vec<Arc<Image>>> {
         let posting = Posting::status(Status::PendingDelete);
-        let (chunks, mut due) = (postings::chunk_of(first)..=u16::MAX, Vec::new());
+        let chunks = postings::chunk_of(first)..=u16::MAX;
+        let mut due = Vec::new();
         for chunk in self.0.chunks(&posting, chunks, Direction::Ascending)? {
             for row in chunk?.1.rows()?.into_iter().filter(|row| *row >= first) {
                 if due.len() >= limit {
@@ -150,7 +151,8 @@ impl View {
             postings::Kind::UpdatedAt,
             &time.0.saturating_add(1).to_be_bytes(),
         );
-        let (first, end) = (first.chunk_key(0), [postings::Kind::UpdatedAt as u8 + 1]);
+        let first = first.chunk_key(0);
+        let end = [postings::Kind::UpdatedAt as u8 + 1];
         let span = (Bound::Included(&*first), Bound::Excluded(end.as_slice()));
         let mut images = Vec::new();
         for entry in self.0.bitmaps(span, Direction::Ascending)? {
@@ -335,7 +337,8 @@ impl View {
         limit: usize,
         before: Timestamp,
     ) -> Result<Vec<(ImageId, bool)>> {
-        let (state, table) = (self.state(), tables::TOMBSTONES);
+        let state = self.state();
+        let table = tables::TOMBSTONES;
         let after = after.as_ref().map(|id| id.0.as_slice());
         let rows = state.rows_after(table, after, Direction::Ascending)?;
         rows.take(limit)
@@ -368,7 +371,8 @@ impl View {
         prefix: &str,
         from: &str,
     ) -> Result<impl Iterator<Item = Result<(String, String), Fault>> + use<'_>> {
-        let (prefix, table) = (tables::note_key(prefix), tables::META);
+        let prefix = tables::note_key(prefix);
+        let table = tables::META;
         let start = [&*prefix, from.as_bytes()].concat();
         // UTF-8 never contains 0xff, so this range covers every key with the prefix.
         let end = [&*prefix, &[0xff]].concat();

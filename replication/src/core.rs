@@ -156,9 +156,10 @@ impl<M: StateMachine> Core<M> {
         // A node that has just become the only member may still lack writes that the former members acknowledged.
         // Publish 0 until it has applied them, so that reads go through Raft.
         let has_all = || raft.commit_to_current_term() && applied == raft.raft_log.committed;
-        let applied = match self.is_sole_member() && self.is_leader() && has_all() {
-            true => applied,
-            false => 0,
+        let applied = if self.is_sole_member() && self.is_leader() && has_all() {
+            applied
+        } else {
+            0
         };
         self.standalone_applied.store(applied, Ordering::Release);
     }

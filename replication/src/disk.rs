@@ -220,7 +220,8 @@ impl File for RealFile {
         if !kind.is_ok_and(|kind| IN_PLACE_FS_MAGICS.contains(&kind)) {
             return;
         }
-        let (file, should_stop) = (Arc::clone(&self.file), Arc::new(AtomicBool::new(false)));
+        let file = Arc::clone(&self.file);
+        let should_stop = Arc::new(AtomicBool::new(false));
         let stop_flag = Arc::clone(&should_stop);
         let thread = std::thread::Builder::new().name("prefill".to_owned());
         let thread = thread.spawn(move || write_zeros(&file, len, &stop_flag));

@@ -70,7 +70,8 @@ impl<M: StateMachine> Driver<M> {
         let max_ticks = u32::try_from(self.core.config.election_ticks / 2)
             .unwrap_or(u32::MAX)
             .max(1);
-        let (now, tick) = (self.clock.monotonic(), self.tick_length());
+        let now = self.clock.monotonic();
+        let tick = self.tick_length();
         let mut ticks = 0;
         while now.saturating_sub(self.last_tick) >= tick {
             if ticks == max_ticks {

@@ -164,7 +164,8 @@ impl<O: Send + 'static> Handle<O> {
     /// Proposes a command and waits until it is applied on this node. Dropping the future does not reliably cancel the
     /// command.
     pub async fn propose(&self, command: Bytes) -> Result<O, Unavailable> {
-        let (size, limit) = (command.len(), self.0.max_command_bytes);
+        let size = command.len();
+        let limit = self.0.max_command_bytes;
         if size > limit {
             return Err(Unavailable::TooLarge { size, limit });
         }

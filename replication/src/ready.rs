@@ -186,9 +186,10 @@ impl<M: StateMachine> Core<M> {
         let mut encoded = Vec::with_capacity(messages.len());
         for mut message in messages {
             self.report_space(&mut message);
-            let snapshot = match message.get_msg_type() == MessageType::MsgSnapshot {
-                true => self.attach_snapshot(&message),
-                false => None,
+            let snapshot = if message.get_msg_type() == MessageType::MsgSnapshot {
+                self.attach_snapshot(&message)
+            } else {
+                None
             };
             encoded.push(transport::Message {
                 from: message.from,

@@ -155,7 +155,8 @@ async fn at_the_bound_of_the_queue_more_is_refused_and_what_waits_is_answered() 
         refused = tasks.iter().filter(|task| task.is_finished()).count();
     }
     drop(closed);
-    let (mut answered, mut overloaded) = (0, 0);
+    let mut answered = 0;
+    let mut overloaded = 0;
     for task in tasks {
         match task.await.unwrap() {
             Ok(_) => answered += 1,

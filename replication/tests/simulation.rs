@@ -318,7 +318,8 @@ fn run(seed: u64, size: u64, steps: u64) -> Client {
 
 fn keeps_what_it_acknowledged(size: u64) {
     let mut seeds = Random::new(seed());
-    let (mut acknowledged, mut reads) = (0, 0);
+    let mut acknowledged = 0;
+    let mut reads = 0;
     for _ in 0..crash_points(300) / 30 {
         let client = run(seeds.next_u64() >> 16, size, 500);
         let statuses = client.statuses.iter();

@@ -22,10 +22,12 @@ impl Balancer {
     pub async fn start(servers: Vec<String>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let port = listener.local_addr().expect("an address").port();
-        let (servers, turn) = (Arc::new(servers), Arc::new(AtomicUsize::new(0)));
+        let servers = Arc::new(servers);
+        let turn = Arc::new(AtomicUsize::new(0));
         let task = tokio::spawn(async move {
             while let Ok((mut client, _)) = listener.accept().await {
-                let (servers, turn) = (Arc::clone(&servers), Arc::clone(&turn));
+                let servers = Arc::clone(&servers);
+                let turn = Arc::clone(&turn);
                 tokio::spawn(async move {
                     let first = turn.fetch_add(1, Ordering::Relaxed);
                     for next in first..first + servers.len() {

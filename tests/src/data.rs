@@ -70,7 +70,8 @@ pub fn random_bytes(length: usize, seed: u64) -> Bytes {
 /// all others move and the images share no chunk.
 pub fn rebuilt_image(base: &[u8], seed: u64) -> Bytes {
     const BLOCK: usize = 4 << 10;
-    let (mut random, mut rebuilt) = (Random::new(seed), Vec::new());
+    let mut random = Random::new(seed);
+    let mut rebuilt = Vec::new();
     for part in base.chunks(100 * BLOCK) {
         rebuilt.extend_from_slice(&random.bytes(11 * BLOCK));
         rebuilt.extend_from_slice(part.get(10 * BLOCK..).unwrap_or_default());

@@ -244,7 +244,8 @@ impl MariaDb {
 
     /// Starts a server with its data under `folder` and the given extra lines in its `[mysqld]` section.
     pub fn start_in(folder: &Path, more: &str) -> Self {
-        let (folder, port) = (TempDir::new_in(folder).expect("a folder"), free_ports(1));
+        let folder = TempDir::new_in(folder).expect("a folder");
+        let port = free_ports(1);
         let mut serve = script("serve", folder.path(), port, more);
         let mut script = serve
             .stdin(Stdio::piped())

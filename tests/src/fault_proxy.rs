@@ -65,7 +65,8 @@ impl FaultProxy {
         let shared = Arc::clone(&state);
         let task = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                let (address, state) = (address.clone(), Arc::clone(&shared));
+                let address = address.clone();
+                let state = Arc::clone(&shared);
                 tokio::spawn(async move {
                     let Ok(server) = TcpStream::connect(&address).await else {
                         return;

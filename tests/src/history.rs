@@ -138,9 +138,12 @@ impl Search<'_> {
             }
             Operation::Delete { done } => (None, done),
         };
-        let by_name = name.and_then(|name| match self.seen.contains(name) {
-            true => Some(true),
-            false => self.all_known.then_some(false),
+        let by_name = name.and_then(|name| {
+            if self.seen.contains(name) {
+                Some(true)
+            } else {
+                self.all_known.then_some(false)
+            }
         });
         done.or(by_name)
     }
@@ -361,7 +364,8 @@ mod tests {
                     let mut moment = || moments.remove(random.below(moments.len()));
                     let (one, other) = (moment(), moment());
                     let done = [None, Some(true), Some(true), Some(false)][random.below(4)];
-                    let (seen, name) = (random.below(count) as Name, number as Name);
+                    let seen = random.below(count) as Name;
+                    let name = number as Name;
                     let operation = match random.below(6) {
                         0 | 1 => Operation::Create { name, done },
                         2 | 3 if seen != name => update(seen, name, done),

@@ -128,15 +128,17 @@ async fn serve_connection(
         out.push_str(&format!("content-range: bytes {from}-{last}/{total}\r\n"));
     }
     out.push_str("etag: \"one\"\r\nconnection: close\r\n");
-    match page.sends_length {
-        true => out.push_str(&format!("content-length: {}\r\n\r\n", data.len())),
-        false => out.push_str("transfer-encoding: chunked\r\n\r\n"),
+    if page.sends_length {
+        out.push_str(&format!("content-length: {}\r\n\r\n", data.len()))
+    } else {
+        out.push_str("transfer-encoding: chunked\r\n\r\n")
     }
     connection.write_all(out.as_bytes()).await?;
     let cut = number < page.cuts;
-    let sent = match cut {
-        true => data.slice(..data.len() / 2),
-        false => data,
+    let sent = if cut {
+        data.slice(..data.len() / 2)
+    } else {
+        data
     };
     for piece in sent.chunks(64 << 10) {
         if !page.sends_length {

@@ -7,7 +7,8 @@ use crate::{Node, eventually};
 impl Node {
     /// Waits until the status of the first worker with the given name satisfies `wanted`, and returns that status.
     pub async fn worker(&self, name: &str, wanted: impl Fn(&Value) -> bool) -> Value {
-        let (admin, path) = (self.admin(), format!("/workers/{name}"));
+        let admin = self.admin();
+        let path = format!("/workers/{name}");
         eventually(&format!("a status of {name}"), async || {
             Some(admin.get(&path).await.expect(200).json()[0].take()).filter(&wanted)
         })

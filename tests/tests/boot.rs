@@ -88,10 +88,8 @@ async fn boot(how: &str, disk: &str, format: &str) {
     let machine = "qemu-system-x86_64 -accel tcg -m 192 -nodefaults -display none -serial stdio -no-reboot \
                    -device nvme,drive=disk,serial=1,bootindex=0";
     let drive = format!("if=none,id=disk,snapshot=on,format={format},file={disk}");
-    let (bios, roms) = (
-        prepared("unpacked/usr/share/seabios"),
-        prepared("unpacked/usr/share/qemu"),
-    );
+    let bios = prepared("unpacked/usr/share/seabios");
+    let roms = prepared("unpacked/usr/share/qemu");
     let console = run(machine, &["-L", &bios, "-L", &roms, "-drive", &drive]).await;
     let digest = std::fs::read_to_string(prepared("payload.md5")).unwrap();
     let marker = format!("booted, and read {}", digest.trim());
@@ -260,7 +258,8 @@ async fn the_tools_of_qemu_and_libnbd_agree_with_the_listener_and_with_the_comma
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs QEMU: cargo xtask test --stage boot"]
 async fn a_qcow2_is_exported_as_its_bytes_and_an_overlay_takes_the_writes() {
-    let (origin, raw) = (Node::start().await, prepared("disk.raw"));
+    let origin = Node::start().await;
+    let raw = prepared("disk.raw");
     let file = |name| origin.folder().join(name).to_str().unwrap().to_owned();
     let (qcow2, overlay) = (file("disk.qcow2"), file("overlay.qcow2"));
     run("qemu-img convert -f raw -O qcow2", &[&raw, &qcow2]).await;

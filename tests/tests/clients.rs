@@ -59,7 +59,8 @@ async fn run_scenario(name: &str, setup: Setup) {
         .set("api.show_multiple_locations", true)
         .start()
         .await;
-    let (origin, data) = (Origin::start().await, random_bytes((3 << 20) + 5, 1));
+    let origin = Origin::start().await;
+    let data = random_bytes((3 << 20) + 5, 1);
     origin.put("image", &data);
     script(&node, name, &[&origin.url("image")], &data).await;
 }
@@ -142,10 +143,8 @@ async fn upload_image(node: &Node, path: &Path, format: &str) -> String {
 #[ignore = "needs qemu-img: cargo xtask test --stage clients"]
 async fn qemu_reads_an_image_straight_from_the_url() {
     let node = Node::start().await;
-    let (qcow2, raw) = (
-        node.folder().join("disk.qcow2"),
-        node.folder().join("disk.raw"),
-    );
+    let qcow2 = node.folder().join("disk.qcow2");
+    let raw = node.folder().join("disk.raw");
     make_qcow2(&qcow2);
     let convert = ["convert", "-f", "qcow2", "-O", "raw"];
     run(program("qemu-img").args(convert).arg(&qcow2).arg(&raw));

@@ -134,7 +134,8 @@ impl Owner {
 
     async fn create(&mut self, client: &Client) -> Result<(), NodeDied> {
         let id = uuid::Builder::from_random_bytes(rand_bytes(&mut self.random)).into_uuid();
-        let (id, name) = (id.to_string(), self.word());
+        let id = id.to_string();
+        let name = self.word();
         self.in_flight = Some(InFlight::Create {
             id: id.clone(),
             name: name.clone(),
@@ -259,7 +260,8 @@ impl Owner {
             request.try_send().await.map_err(|_| NodeDied)?.expect(204);
             return Ok(());
         };
-        let (mut status, mut wanted) = (200, data.clone());
+        let mut status = 200;
+        let mut wanted = data.clone();
         if !data.is_empty() && self.random.one_in(2) {
             let from = self.random.below(data.len());
             let to = from + self.random.below(data.len() - from);

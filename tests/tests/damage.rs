@@ -43,7 +43,8 @@ async fn run(
     let (kinds, (segment, mut last_frame)) = (copies[0].kinds(), copies[0].last_frame());
     let pairs = kinds.len() * Action::ALL.len();
     assert!(rounds >= pairs, "{rounds} rounds cannot cover {kinds:?}");
-    let (mut random, mut outcomes) = (Random::new(seed), BTreeMap::new());
+    let mut random = Random::new(seed);
+    let mut outcomes = BTreeMap::new();
     for round in 0..rounds {
         let in_frame = (round >= pairs && round % 2 == 0).then(|| last_frame.next());
         let damage = match in_frame.flatten() {
@@ -54,10 +55,8 @@ async fn run(
                 } else {
                     random.below(pairs)
                 };
-                let (kind, action) = (
-                    &kinds[pair / Action::ALL.len()],
-                    Action::ALL[pair % Action::ALL.len()],
-                );
+                let kind = &kinds[pair / Action::ALL.len()];
+                let action = Action::ALL[pair % Action::ALL.len()];
                 copies[0].choose(kind, action, &mut random)
             }
         };

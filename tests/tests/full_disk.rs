@@ -151,10 +151,8 @@ async fn an_edge_on_a_full_disk_serves_and_no_right_that_has_ended_comes_back() 
         .set("cache.memory", "8MiB")
         .start()
         .await;
-    let (gone, data) = (
-        node.client().create_active(json!({}), "gone").await,
-        random_bytes(30 * MIB, 1),
-    );
+    let gone = node.client().create_active(json!({}), "gone").await;
+    let data = random_bytes(30 * MIB, 1);
     edge.client().download(&gone).await.expect(200);
     edge.stop().await;
     edge.restart().await;

@@ -174,14 +174,13 @@ async fn an_upload_whose_token_expires_goes_on_and_one_that_is_deleted_meanwhile
         .start()
         .await;
     let early = with_token(&node, &keystone.token("demo", "demo").await);
-    let (kept, doomed) = (
-        early.create_queued(json!({})).await,
-        early.create_queued(json!({})).await,
-    );
+    let kept = early.create_queued(json!({})).await;
+    let doomed = early.create_queued(json!({})).await;
     let piece = || bytes::Bytes::from(vec![7; 1 << 20]);
     let upload = |id: &str| {
         let (more, taken) = tokio::sync::mpsc::channel(1);
-        let (client, id) = (early.clone(), id.to_owned());
+        let client = early.clone();
+        let id = id.to_owned();
         let pieces = futures_util::stream::unfold(taken, |mut taken| async {
             taken.recv().await.map(|piece| (piece, taken))
         });

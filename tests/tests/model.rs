@@ -37,7 +37,8 @@ async fn random_calls_answer_as_the_model_says() {
     let steps = number("GLIMPSE_MODEL_STEPS", 400);
     let personas = personas();
     // Count the conditional (`If-Match`) changes that succeeded and that were rejected.
-    let (mut done, mut prevented) = (0, 0);
+    let mut done = 0;
+    let mut prevented = 0;
     for round in 0..rounds {
         let setup = Model::apply_limits(Setup::trusted(), STORAGE_QUOTA);
         let mut node = setup.start().await;

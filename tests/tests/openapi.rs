@@ -39,10 +39,8 @@ async fn run(name: &str, arguments: &[&str], folder: PathBuf) {
         .current_dir(folder);
     let output = tokio::task::spawn_blocking(move || command.output());
     let output = output.await.unwrap().unwrap();
-    let (out, errors) = (
-        String::from_utf8_lossy(&output.stdout).into_owned(),
-        String::from_utf8_lossy(&output.stderr).into_owned(),
-    );
+    let out = String::from_utf8_lossy(&output.stdout).into_owned();
+    let errors = String::from_utf8_lossy(&output.stderr).into_owned();
     // Skip the fuzzer's long progress output and start at the errors.
     let headings = ["== ERRORS ==", "== FAILURES =="];
     let found = headings.iter().filter_map(|heading| out.find(heading));

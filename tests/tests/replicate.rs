@@ -30,7 +30,8 @@ async fn mixed_images_come_from_the_reference_and_go_back_to_one_though_each_way
     let folders = ["first", "second"].map(|name| node.folder().join(name));
     let ((_first, first), (_second, second)) =
         tokio::join!(start_glance(&folders[0]), start_glance(&folders[1]));
-    let (origin, ours) = (Client::new(&first), format!("http://{}", node.address()));
+    let origin = Client::new(&first);
+    let ours = format!("http://{}", node.address());
     let images = MixedImages::create(&origin, count).await;
 
     images.copy_interrupted(&first, node.address(), 10).await;
@@ -45,7 +46,8 @@ async fn mixed_images_come_from_the_reference_and_go_back_to_one_though_each_way
 
     // An interrupted download from Glance resumes at the exact byte.
     let cuts = FaultProxy::start(first.replace("http://", ""), Fault::Cut, 1 << 20, 1).await;
-    let (dump, (large, data)) = (node.folder().join("dump"), &images.0[10]);
+    let dump = node.folder().join("dump");
+    let (large, data) = &images.0[10];
     let report = replicate(
         &[
             "dump",
@@ -68,7 +70,8 @@ async fn mixed_images_come_from_the_reference_and_go_back_to_one_though_each_way
         {"op": "replace", "path": "/owner", "value": "another"},
         {"op": "add", "path": "/os_distro", "value": "fedora"},
     ]);
-    let (client, id) = (node.client(), |number: usize| &images.0[number].0);
+    let client = node.client();
+    let id = |number: usize| &images.0[number].0;
     client.patch(id(0), changes).await.expect(200);
     client
         .delete(&format!("/v2/images/{}/members/accepted", id(1)))
@@ -97,7 +100,8 @@ async fn check_site_replicator(reference: &str) {
     // request for the whole image.
     let setup = setup.set("workers.site_replicator.resumable_size", "1B");
     let node = setup.start().await;
-    let (here, there) = (node.client(), Client::new(reference));
+    let here = node.client();
+    let there = Client::new(reference);
     let mut images = MixedImages::create(&here, 10).await;
     let (queued, _) = images.0.remove(3);
     wait_for_backlog(&node, 0).await;

@@ -109,7 +109,8 @@ impl Arrivals {
             !all.is_empty(),
             "no request is scheduled within {seconds} s"
         );
-        let (mut burst, mut last) = (0, all[0]);
+        let mut burst = 0;
+        let mut last = all[0];
         let arrivals = all.into_iter().map(|at| {
             burst += u32::from(at != last);
             last = at;

@@ -89,7 +89,8 @@ impl Limit {
 impl Options {
     /// Compares the two runs, prints the result and returns the exit code.
     pub(crate) fn run(&self) -> Result<u8> {
-        let (before, after) = (Outcome::read(&self.before)?, Outcome::read(&self.after)?);
+        let before = Outcome::read(&self.before)?;
+        let after = Outcome::read(&self.after)?;
         let rows = compare(&before.latencies, &after.latencies)?;
         let alone = unmatched_statistics(&before.latencies, &after.latencies);
         let remarks = comparison_warnings(&before, &after);
@@ -103,7 +104,8 @@ impl Options {
         for row in &rows {
             let (before, after) = (format_number(row.before), format_number(row.after));
             let (figure, change) = (&row.statistic, row.change);
-            let (interval, verdict) = (interval(row), row.verdict());
+            let interval = interval(row);
+            let verdict = row.verdict();
             println!(
                 "{figure:<30} {before:>9} {after:>9} {change:>+8.1}%   {interval:<20} {verdict}"
             );
@@ -237,9 +239,10 @@ fn html(
     remarks: &[String],
     verdict: &str,
 ) -> Result<String> {
-    let class = match rows.iter().any(|row| row.verdict() == "slower") {
-        true => "verdict bad",
-        false => "verdict",
+    let class = if rows.iter().any(|row| row.verdict() == "slower") {
+        "verdict bad"
+    } else {
+        "verdict"
     };
     let mut html = format!("<p class=\"{class}\">{}</p>\n", escape(verdict));
     for remark in remarks {

@@ -52,7 +52,9 @@ impl Content {
 
     /// Counts the bytes of `data` that differ from the content that starts at `offset`.
     pub(crate) fn count_mismatches(self, offset: u64, data: &[u8]) -> u64 {
-        let (mut expected, mut at, mut wrong) = ([0; COMPARE_BYTES], offset, 0);
+        let mut expected = [0; COMPARE_BYTES];
+        let mut at = offset;
+        let mut wrong = 0;
         for piece in data.chunks(COMPARE_BYTES) {
             let expected = &mut expected[..piece.len()];
             self.fill(at, expected);

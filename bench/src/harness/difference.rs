@@ -58,12 +58,14 @@ pub(crate) fn compare(before: &Latencies, after: &Latencies) -> Result<Vec<Compa
         let Some(later) = after.get(name) else {
             continue;
         };
-        let (one, other) = (Slices::from_latency(earlier), Slices::from_latency(later));
+        let one = Slices::from_latency(earlier);
+        let other = Slices::from_latency(later);
         let enough = one.count.min(other.count) >= MIN_SLICES;
         let mut numbers = Random::new(1);
         let mut changes = [const { Vec::new() }; PERCENTILES.len()];
         for _ in 0..if enough { ROUNDS } else { 0 } {
-            let (one, other) = (one.resample(&mut numbers), other.resample(&mut numbers));
+            let one = one.resample(&mut numbers);
+            let other = other.resample(&mut numbers);
             for ((changes, before), after) in changes.iter_mut().zip(one).zip(other) {
                 changes.push(percent_change(before, after));
             }
@@ -121,7 +123,8 @@ struct Slices {
 impl Slices {
     fn from_latency(latency: &Latency) -> Self {
         let slices = latency.slices.iter().filter(|slice| slice.count() > 0);
-        let (mut count, mut values) = (0, Vec::new());
+        let mut count = 0;
+        let mut values = Vec::new();
         for slice in slices {
             let recorded = slice.recorded();
             values.extend(recorded.map(|(time, many)| (time, count, f64::from(many))));
@@ -143,7 +146,8 @@ impl Slices {
             .iter()
             .map(|(_, slice, many)| many * times[*slice])
             .sum();
-        let (mut found, mut sum) = ([0.0; PERCENTILES.len()], 0.0);
+        let mut found = [0.0; PERCENTILES.len()];
+        let mut sum = 0.0;
         let mut left = PERCENTILES.iter().zip(&mut found).peekable();
         for (time, slice, many) in &self.values {
             sum += many * times[*slice];
@@ -167,10 +171,8 @@ mod tests {
     fn latency(micros: u64, seed: u64, slices: usize) -> Latency {
         let mut numbers = Random::new(seed);
         let slices = (0..slices).map(|_| {
-            let (mut times, base) = (
-                LatencyHistogram::new().unwrap(),
-                micros + numbers.below(micros / 10),
-            );
+            let mut times = LatencyHistogram::new().unwrap();
+            let base = micros + numbers.below(micros / 10);
             for _ in 0..100 {
                 let time = base + numbers.below(micros);
                 times.add(Duration::from_micros(time));

@@ -226,7 +226,8 @@ mod tests {
         let others = Arc::clone(&load.permits).acquire_many_owned(SLOTS);
         let others = others.await.unwrap();
         let plan = [(Duration::ZERO, Operation::List); SLOTS as usize];
-        let (runtime, driven) = (Handle::current(), Arc::clone(&load));
+        let runtime = Handle::current();
+        let driven = Arc::clone(&load);
         let driver =
             tokio::task::spawn_blocking(move || driven.run_schedule(&plan, begin, &runtime));
         // A request that is waiting for a permit holds a third reference to the semaphore, in addition to those of

@@ -104,9 +104,10 @@ impl Options {
             self.size > 0,
             "--size must be greater than 0; for images without data, use the metadata scenario"
         );
-        let arrivals = self.arrivals.clone().unwrap_or(match scenario.bursts {
-            true => Arrivals::Burst,
-            false => Arrivals::Poisson,
+        let arrivals = self.arrivals.clone().unwrap_or(if scenario.bursts {
+            Arrivals::Burst
+        } else {
+            Arrivals::Poisson
         });
         ensure!(
             self.burst.is_none() || arrivals == Arrivals::Burst,

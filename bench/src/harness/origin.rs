@@ -51,7 +51,8 @@ impl Origin {
             sent: Arc::default(),
             gate: Arc::default(),
         });
-        let (sent, gate) = (Arc::clone(&origin.sent), Arc::clone(&origin.gate));
+        let sent = Arc::clone(&origin.sent);
+        let gate = Arc::clone(&origin.gate);
         tokio::spawn(async move {
             loop {
                 let Ok((stream, _)) = listener.accept().await else {
@@ -59,9 +60,11 @@ impl Origin {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                     continue;
                 };
-                let (sent, gate) = (Arc::clone(&sent), Arc::clone(&gate));
+                let sent = Arc::clone(&sent);
+                let gate = Arc::clone(&gate);
                 let service = service_fn(move |request| {
-                    let (answer, gate) = (serve_content(&request, &sent), Arc::clone(&gate));
+                    let answer = serve_content(&request, &sent);
+                    let gate = Arc::clone(&gate);
                     async move {
                         drop(gate.read().await);
                         Ok::<_, Infallible>(answer)
@@ -156,7 +159,9 @@ fn parse_range(text: &str, size: u64) -> Option<std::ops::Range<u64>> {
 /// from the store.
 pub(crate) fn distinct_bytes(mut reads: Vec<(u32, u64, u64)>) -> u64 {
     reads.sort_unstable();
-    let (mut sum, mut image, mut end) = (0, u32::MAX, 0);
+    let mut sum = 0;
+    let mut image = u32::MAX;
+    let mut end = 0;
     for (of, offset, length) in reads {
         if of != image {
             (image, end) = (of, 0);

@@ -164,16 +164,15 @@ impl Plot<'_> {
         };
         let top = points().map(|point| point.1).fold(0.0, f64::max);
         let mut svg = String::new();
-        match self.logarithmic {
-            true => {
-                let least = points().map(|point| point.1).filter(|y| *y > 0.0);
-                let least = least.fold(top.max(1e-3), f64::min);
-                // Round outward to powers of ten, so that there are at least two grid lines.
-                let from = 10_f64.powf(least.log10().floor());
-                let to = 10_f64.powf(top.max(1e-3).log10().floor() + 1.0);
-                self.draw(&mut svg, right, (from..to).log_scale())?;
-            }
-            false => self.draw(&mut svg, right, 0.0..(top * 1.1).max(1e-3))?,
+        if self.logarithmic {
+            let least = points().map(|point| point.1).filter(|y| *y > 0.0);
+            let least = least.fold(top.max(1e-3), f64::min);
+            // Round outward to powers of ten, so that there are at least two grid lines.
+            let from = 10_f64.powf(least.log10().floor());
+            let to = 10_f64.powf(top.max(1e-3).log10().floor() + 1.0);
+            self.draw(&mut svg, right, (from..to).log_scale())?;
+        } else {
+            self.draw(&mut svg, right, 0.0..(top * 1.1).max(1e-3))?
         }
         // Remove the fixed size so that the page determines the width.
         let (width, height) = SIZE;
@@ -183,7 +182,8 @@ impl Plot<'_> {
         let mut html =
             format!("<figure><h3>{title}</h3><div class=\"scroll\">{svg}</div><figcaption>");
         for (line, color) in self.lines.iter().zip(COLORS.iter().cycle()) {
-            let (RGBColor(r, g, b), name) = (color, escape(&line.name));
+            let RGBColor(r, g, b) = color;
+            let name = escape(&line.name);
             write!(
                 html,
                 "<span><i style=\"background:rgb({r},{g},{b})\"></i>{name}</span>"
@@ -234,9 +234,10 @@ impl Plot<'_> {
             // Put the labels above the plot, where no line crosses them. Stagger them in rows, because related events
             // are close in time.
             let row = number as i32 % LABEL_ROWS;
-            let side = match at < right * 0.9 {
-                true => HPos::Left,
-                false => HPos::Right,
+            let side = if at < right * 0.9 {
+                HPos::Left
+            } else {
+                HPos::Right
             };
             let style = TextStyle::from(("sans-serif", 12)).pos(Pos::new(side, VPos::Top));
             let text = Text::new(

@@ -86,7 +86,9 @@ impl ImageFactory {
     ) -> Result<Vec<Image>> {
         let bar = progress::step_bar("creating images", count.into());
         let all = run_concurrently(0..count, |number| {
-            let (maker, origin, bar) = (self.clone(), origin.cloned(), bar.clone());
+            let maker = self.clone();
+            let origin = origin.cloned();
+            let bar = bar.clone();
             async move {
                 let image = timeout(REQUEST_TIMEOUT, maker.create(number.into(), size)).await??;
                 match origin {
@@ -116,7 +118,8 @@ impl ImageFactory {
 pub(crate) async fn read_all(target: &Arc<Target>, images: &[Image]) -> Result<()> {
     let bar = progress::step_bar("reading each image once", images.len() as u64);
     run_concurrently(images.to_vec(), |image| {
-        let (target, bar) = (Arc::clone(target), bar.clone());
+        let target = Arc::clone(target);
+        let bar = bar.clone();
         async move {
             let mut watch = RequestTimings::from_due_time(Instant::now());
             timeout(
@@ -150,7 +153,8 @@ pub(crate) async fn remove(target: &Arc<Target>, tag: &str) -> Result<usize> {
         }
         let bar = progress::step_bar("removing images", ids.len() as u64);
         let outcomes = run_concurrently(ids, |id| {
-            let (target, bar) = (Arc::clone(target), bar.clone());
+            let target = Arc::clone(target);
+            let bar = bar.clone();
             async move {
                 let path = format!("/v2/images/{id}");
                 let done =
@@ -235,7 +239,8 @@ where
     T: Send + 'static,
     F: Future<Output = Result<T>> + Send + 'static,
 {
-    let (mut running, mut done) = (JoinSet::new(), Vec::new());
+    let mut running = JoinSet::new();
+    let mut done = Vec::new();
     for item in items {
         if running.len() >= CONCURRENCY
             && let Some(one) = running.join_next().await

@@ -68,9 +68,10 @@ impl Recorder {
         let late = due.elapsed();
         if due >= self.begin {
             let mut found = self.measurements.lock();
-            match held {
-                true => found.requests.held += 1,
-                false => found.lag.add(late),
+            if held {
+                found.requests.held += 1;
+            } else {
+                found.lag.add(late)
             }
         }
     }

@@ -46,9 +46,10 @@ impl Failure {
 
 impl From<reqwest::Error> for Failure {
     fn from(error: reqwest::Error) -> Self {
-        Self::retryable(match error.is_connect() {
-            true => "no connection",
-            false => "connection cut",
+        Self::retryable(if error.is_connect() {
+            "no connection"
+        } else {
+            "connection cut"
         })
     }
 }

@@ -139,16 +139,16 @@ impl Options {
         mut sampler: Sampler,
     ) -> Result<Observations> {
         let begin = load.recorder.begin;
-        let (commands, target) = (self.commands.clone(), Arc::clone(&load.target));
-        let (trouble, duration) = (settled.scenario.fault, self.duration);
+        let commands = self.commands.clone();
+        let target = Arc::clone(&load.target);
+        let trouble = settled.scenario.fault;
+        let duration = self.duration;
         // Dropping the set aborts the task, so it never outlives this function.
         let mut troubles = JoinSet::new();
         troubles.spawn(async move { commands.inject(trouble, &target, begin, duration).await });
-        let (runtime, plan, driven) = (
-            Handle::current(),
-            Arc::clone(&settled.plan),
-            Arc::clone(load),
-        );
+        let runtime = Handle::current();
+        let plan = Arc::clone(&settled.plan);
+        let driven = Arc::clone(load);
         let driver = spawn_blocking(move || driven.run_schedule(&plan, start, &runtime));
         let requests = async {
             driver.await?;

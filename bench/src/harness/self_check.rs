@@ -51,7 +51,8 @@ const CLOSED_LOOP_PAUSE: Duration = Duration::from_millis(1);
 pub(crate) async fn run() -> Result<ExitCode> {
     let origin = Origin::start(([127, 0, 0, 1], 0).into()).await?;
     let target = Arc::new(Target::new(&Address::from_endpoint(origin.root.clone()))?);
-    let (content, size) = (Content(1), 1 << 20);
+    let content = Content(1);
+    let size = 1 << 20;
     let image = Image {
         id: origin::id(content, size),
         size,
@@ -82,7 +83,9 @@ pub(crate) async fn run() -> Result<ExitCode> {
         permits: Arc::new(Semaphore::new(1000)),
     });
     println!("testing for {DURATION:?} against a server that stalls for {STALL:?} every second");
-    let (runtime, planned, driven) = (Handle::current(), plan.clone(), Arc::clone(&load));
+    let runtime = Handle::current();
+    let planned = plan.clone();
+    let driven = Arc::clone(&load);
     let open = spawn_blocking(move || driven.run_schedule(&planned, begin, &runtime));
     let (stalls, closed) = tokio::join!(
         stall(&origin, begin),
@@ -99,7 +102,9 @@ pub(crate) async fn run() -> Result<ExitCode> {
     for (due, _) in &plan {
         truth.add(stall_delay(begin + *due, &stalls));
     }
-    let (truth, open, closed) = (truth.percentile(99.0), open.p99, closed?.percentile(99.0));
+    let truth = truth.percentile(99.0);
+    let open = open.p99;
+    let closed = closed?.percentile(99.0);
     let late = found.lag.percentile(99.0);
     println!("\ntrue p99              {:>7} ms", format_number(truth));
     println!("p99 of the open loop  {:>7} ms", format_number(open));

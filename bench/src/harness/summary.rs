@@ -128,9 +128,10 @@ pub(crate) fn format_number(value: f64) -> String {
 /// Prints the description and defaults of each scenario.
 pub(crate) fn print_scenarios() {
     for scenario in &SCENARIOS {
-        let come = match scenario.bursts {
-            true => format!("in bursts of {}", scenario.burst),
-            false => "at random".to_owned(),
+        let come = if scenario.bursts {
+            format!("in bursts of {}", scenario.burst)
+        } else {
+            "at random".to_owned()
         };
         let images = match scenario.images {
             Images::WithData(count) => format!("{count} images"),

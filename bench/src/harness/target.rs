@@ -161,9 +161,10 @@ impl Target {
         url: String,
         body: Option<&Value>,
     ) -> Result<Value, Failure> {
-        let kind = match method == Method::PATCH {
-            true => "application/openstack-images-v2.1-json-patch",
-            false => "application/json",
+        let kind = if method == Method::PATCH {
+            "application/openstack-images-v2.1-json-patch"
+        } else {
+            "application/json"
         };
         let mut request = self.client.request(method, url);
         if let Some(body) = body {
@@ -177,9 +178,10 @@ impl Target {
                 return Err(Failure::new("endless answer"));
             }
         }
-        match text.is_empty() {
-            true => Ok(Value::Null),
-            false => serde_json::from_slice(&text).map_err(|_| Failure::new("no JSON")),
+        if text.is_empty() {
+            Ok(Value::Null)
+        } else {
+            serde_json::from_slice(&text).map_err(|_| Failure::new("no JSON"))
         }
     }
 
@@ -233,7 +235,8 @@ impl Target {
         if part.is_some() && answer.status() != StatusCode::PARTIAL_CONTENT {
             return Err(Failure::new("range ignored"));
         }
-        let (mut got, mut wrong) = (0, 0);
+        let mut got = 0;
+        let mut wrong = 0;
         while let Some(piece) = answer.chunk().await? {
             wrong += image.content.count_mismatches(offset + got, &piece);
             got += piece.len() as u64;

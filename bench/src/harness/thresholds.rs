@@ -66,10 +66,12 @@ impl FromStr for Threshold {
         let (figure, bound) = rule.split_once(['>', '<']).ok_or(
             "expected a statistic, > or <, and a limit, such as \"first-byte.p99 > 50ms\"",
         )?;
-        let (figure, bound) = (figure.trim(), bound.trim());
+        let figure = figure.trim();
+        let bound = bound.trim();
         let unit = unit(figure).ok_or_else(|| {
             let names = STATISTICS.map(|(name, ..)| name).join(", ");
-            let (operations, phases) = (Operation::NAMES.join(", "), PHASES.join(", "));
+            let operations = Operation::NAMES.join(", ");
+            let phases = PHASES.join(", ");
             format!(
                 "unknown statistic {figure:?}; choose from {names}, or [OPERATION.]PHASE.STATISTIC with {operations}; \
                  {phases}; mean, max, p50, p99.9 or any other percentile"
@@ -162,9 +164,12 @@ pub(crate) fn check_thresholds(
 ) -> Result<Vec<ThresholdResult>> {
     let judged = thresholds.iter().map(|threshold| {
         let value = threshold.value(outcome)?;
-        let crossed = value.is_none_or(|value| match threshold.above {
-            true => value > threshold.limit,
-            false => value < threshold.limit,
+        let crossed = value.is_none_or(|value| {
+            if threshold.above {
+                value > threshold.limit
+            } else {
+                value < threshold.limit
+            }
         });
         Ok(ThresholdResult {
             rule: threshold.rule.clone(),

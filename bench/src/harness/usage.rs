@@ -89,7 +89,8 @@ impl Source {
                 let answer = client.get(url).send().await?.error_for_status()?;
                 let text = answer.text().await?;
                 let found = (metric(&text, &CPU_METRICS), metric(&text, &RSS_METRICS));
-                let (cpu, resident) = (CPU_METRICS[0], RSS_METRICS[0]);
+                let cpu = CPU_METRICS[0];
+                let resident = RSS_METRICS[0];
                 ensure!(
                     found != (None, None),
                     "the metrics have neither {cpu} nor {resident}"

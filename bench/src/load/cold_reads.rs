@@ -64,7 +64,8 @@ pub(crate) fn read_ranges(
 ) -> Result<ResponseTimes> {
     let clients = (0..connections).map(|_| ColdClient::open(api));
     let clients = clients.collect::<Result<Vec<_>>>()?;
-    let (next, begin) = (AtomicUsize::new(0), Instant::now());
+    let next = AtomicUsize::new(0);
+    let begin = Instant::now();
     let ask = |mut client: ColdClient| -> Result<Vec<(f64, f64)>> {
         let mut times = Vec::new();
         loop {
@@ -118,7 +119,8 @@ impl ColdClient {
     fn get(&mut self, path: &str, range: &str, length: u64, due: Instant) -> Result<(f64, f64)> {
         self.send(path, range)?;
         let since = || due.elapsed().as_secs_f64() * 1e3;
-        let (mut bytes, mut first) = (0, 0.0);
+        let mut bytes = 0;
+        let mut first = 0.0;
         while self.connection.remaining_bytes != Some(0) {
             ensure!(due.elapsed() < RESPONSE_TIMEOUT, "{path} takes too long");
             let took = advance(&mut self.connection, &mut self.scratch)?;
@@ -135,7 +137,8 @@ impl ColdClient {
     fn hash_chunk(&mut self, path: &str, range: &str, due: Instant) -> Result<(f64, f64)> {
         self.send(path, range)?;
         let since = || due.elapsed().as_secs_f64() * 1e3;
-        let (mut reader, mut head) = (BufReader::new(&self.connection.stream), String::new());
+        let mut reader = BufReader::new(&self.connection.stream);
+        let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
             let got = reader.read_line(&mut head)?;
             ensure!(got > 0, "the server closed a connection before it answered");

@@ -157,11 +157,14 @@ fn run(
     let mut scratch = vec![0u8; 1 << 20];
     let all = (0..connections).map(|index| open(&poll, index, &asker));
     let mut all = all.collect::<Result<Vec<_>>>()?;
-    let (mut requests, mut bytes) = (0u64, 0u64);
+    let mut requests = 0u64;
+    let mut bytes = 0u64;
     // The idle connections and the number of requests sent so far, used only with a fixed `rate`. All connections start
     // idle then, because sending on all of them at once would exceed the rate.
-    let (mut idle, mut come) = (VecDeque::from_iter(0..connections), 0);
-    let (cpu, begin) = (cpu_of_all(servers), Instant::now());
+    let mut idle = VecDeque::from_iter(0..connections);
+    let mut come = 0;
+    let cpu = cpu_of_all(servers);
+    let begin = Instant::now();
     if rate.is_none() {
         for connection in &mut all {
             send(connection, &mut asker, Instant::now())?;
@@ -249,7 +252,8 @@ pub(crate) fn fan_in(
     let mut scratch = vec![0u8; 1 << 20];
     let mut first = vec![0.0; clients];
     let mut left = clients;
-    let (cpu, begin) = (cpu_of_all(servers), Instant::now());
+    let cpu = cpu_of_all(servers);
+    let begin = Instant::now();
     for connection in &mut all {
         send(connection, &mut asker, begin)?;
     }

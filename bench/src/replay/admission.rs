@@ -33,7 +33,8 @@ pub(crate) struct DiskTraffic {
 
 /// Replays a trace through the memory cache and the disk cache, following a node's read path.
 pub(crate) fn traffic(trace: &Trace, takes_in: Rule) -> DiskTraffic {
-    let (mut memory, mut pool) = (Replay::new(MEMORY_CHUNKS), Replay::new(SLOTS));
+    let mut memory = Replay::new(MEMORY_CHUNKS);
+    let mut pool = Replay::new(SLOTS);
     let mut traffic = DiskTraffic::default();
     for read in &trace.reads {
         let name = read.digest();

@@ -31,7 +31,9 @@ fn glimpse_policy(trace: &Trace) -> usize {
 
 /// Evicts the least recently used chunk.
 fn lru(trace: &Trace) -> usize {
-    let (mut times, mut by_time, mut now) = (HashMap::new(), BTreeMap::new(), 0_u64);
+    let mut times = HashMap::new();
+    let mut by_time = BTreeMap::new();
+    let mut now = 0_u64;
     misses(trace, |read| {
         now += 1;
         let last = times.insert(read.digest(), now);
@@ -62,8 +64,12 @@ pub(crate) fn fetched_images(trace: &Trace) -> usize {
 /// Replays a trace through an LRU cache of whole images and returns the numbers of misses and of fetched chunks. An
 /// image is fetched in full when a client starts to read it while it is not cached.
 fn replay_images(trace: &Trace) -> (usize, usize) {
-    let (mut held, mut by_time, mut now, mut taken) = (HashMap::new(), BTreeMap::new(), 0_u64, 0);
-    let (mut fetched, mut reading) = (0, HashMap::new());
+    let mut held = HashMap::new();
+    let mut by_time = BTreeMap::new();
+    let mut now = 0_u64;
+    let mut taken = 0;
+    let mut fetched = 0;
+    let mut reading = HashMap::new();
     let missed = misses(trace, |read| {
         now += 1;
         let begins = reading.insert(read.client, read.image) != Some(read.image);
@@ -97,7 +103,8 @@ fn replay_images(trace: &Trace) -> (usize, usize) {
 
 /// Evicts the chunk that was inserted first.
 fn fifo(trace: &Trace) -> usize {
-    let (mut held, mut queue) = (HashSet::new(), VecDeque::new());
+    let mut held = HashSet::new();
+    let mut queue = VecDeque::new();
     misses(trace, |read| {
         let is_new = held.insert(read.digest());
         if is_new {
@@ -116,7 +123,9 @@ fn fifo(trace: &Trace) -> usize {
 /// not been read since the hand last passed it.
 fn sieve(trace: &Trace) -> usize {
     let mut visited: HashMap<u64, bool> = HashMap::new();
-    let (mut queue, mut hand, mut now) = (BTreeMap::new(), 0_u64, 0_u64);
+    let mut queue = BTreeMap::new();
+    let mut hand = 0_u64;
+    let mut now = 0_u64;
     misses(trace, |read| {
         if let Some(visited) = visited.get_mut(&read.digest()) {
             *visited = true;
@@ -169,7 +178,9 @@ pub(crate) fn belady_optimal(trace: &Trace) -> usize {
 /// Simulates a cache that evicts the chunk with the lowest rank, and returns the number of misses. On each read, `rank`
 /// receives the read's index in the trace and the chunk's previous rank, if it is cached.
 fn by_rank(trace: &Trace, mut rank: impl FnMut(usize, Option<(u64, u64)>) -> (u64, u64)) -> usize {
-    let (mut held, mut order, mut numbers) = (HashMap::new(), BTreeSet::new(), 0..);
+    let mut held = HashMap::new();
+    let mut order = BTreeSet::new();
+    let mut numbers = 0..;
     misses(trace, |read| {
         let name = read.digest();
         let before: Option<(u64, u64)> = held.get(&name).copied();

@@ -133,9 +133,10 @@ impl Trace {
                 .partition_point(|sum| *sum < wanted)
                 .min(ranks.len() - 1);
             let image = ranks[rank];
-            let step = match numbers.below(100) < BOOT_PERCENT {
-                true => BOOT_SHARE,
-                false => 1,
+            let step = if numbers.below(100) < BOOT_PERCENT {
+                BOOT_SHARE
+            } else {
+                1
             };
             at_work.push(client(image, sizes[image as usize], step));
             while at_work.len() >= CONCURRENT_CLIENTS {

@@ -68,19 +68,21 @@ fn small(options: &Options) -> Result<Vec<Row>> {
             let Some(bar) = bar.filter(|_| options.wants(id)) else {
                 continue;
             };
-            let (ask, theirs, what) = match id == put {
-                true => (
+            let (ask, theirs, what) = if id == put {
+                (
                     RequestPattern::Patch(paths.clone()),
                     etcd::EtcdRequest::Put,
                     "changes of one property",
-                ),
-                false => (
+                )
+            } else {
+                (
                     RequestPattern::Paths(paths.clone()),
                     etcd::EtcdRequest::Get,
                     "linearizable image shows",
-                ),
+                )
             };
-            let (mut ours, mut peer) = (Vec::new(), Vec::new());
+            let mut ours = Vec::new();
+            let mut peer = Vec::new();
             for _ in 0..options.rounds {
                 let figures = load_servers(&servers, clients, options.seconds(), &ask)?;
                 ours.push(print_stats(id, "glimpse", figures));
@@ -161,7 +163,8 @@ fn p99(
         peak = peak.min(most(etcd.load(etcd::EtcdRequest::Put, 64, seconds)?));
     }
     let rate = peak / 2.0;
-    let (mut ours, mut peer) = (Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut peer = Vec::new();
     for _ in 0..options.rounds {
         ours.push(
             print_stats(

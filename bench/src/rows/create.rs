@@ -29,7 +29,8 @@ pub(super) fn run(
     }
     let ask = request();
     for (clients, bar) in [(1, 3.0), (64, 30.0)] {
-        let (mut we, mut they) = (Vec::new(), Vec::new());
+        let mut we = Vec::new();
+        let mut they = Vec::new();
         for _ in options.each_round() {
             we.push(
                 load::load(

@@ -32,7 +32,8 @@ pub(crate) fn database(options: &Options) -> Result<Vec<Row>> {
         "import-1m",
         "cutover",
     ])?;
-    let (mut rows, mut failed) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut failed = Vec::new();
     if ["show-sql", "list-sql", "list-queries"]
         .iter()
         .any(|row| options.wants(row))
@@ -74,10 +75,8 @@ fn node(options: &Options, kind: &str, url: &str) -> Result<(Process, Api)> {
     ))?;
     let migrated = begun.elapsed();
     let serve = glimpse::command(options, &["serve"], &config);
-    let (mut process, api) = (
-        Process::start(serve, &data.with_extension("log"))?,
-        Api::from_port(ports[0]),
-    );
+    let mut process = Process::start(serve, &data.with_extension("log"))?;
+    let api = Api::from_port(ports[0]);
     process.wait_port(api.port, Duration::from_secs(60))?;
     // The node accepts connections while it takes over the existing images, but responds only afterwards.
     while api.get("/versions").is_err() {
@@ -151,10 +150,8 @@ fn fill(reference: &Glance, count: usize) -> Result<()> {
 }
 
 fn on_mariadb(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
-    let (reference, count) = (
-        Glance::start(&options.dir)?,
-        options.large_image_count() / 10,
-    );
+    let reference = Glance::start(&options.dir)?;
+    let count = options.large_image_count() / 10;
     fill(&reference, count)?;
     let (ours, api) = node(options, "mysql", &reference.database.url())?;
     let page = api.get(PAGE)?;

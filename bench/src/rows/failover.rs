@@ -26,7 +26,8 @@ pub(super) fn run(
     etcd: Option<&mut Etcd>,
 ) -> Result<Vec<Row>> {
     let rounds = if options.quick { 3 } else { 20 };
-    let (mut ours, mut peer) = (Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut peer = Vec::new();
     let mut etcd = etcd;
     for _ in 0..rounds {
         let leader = wait_until_caught_up(options, &datas[0])?;

@@ -26,14 +26,16 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     curl::install()?;
     let root = super::fresh_data_dir(options, "www-fresh")?;
     std::fs::create_dir_all(&root)?;
-    let (file, bytes) = (root.join("object"), options.object_bytes());
+    let file = root.join("object");
+    let bytes = options.object_bytes();
     let runs_openssl = wants_upload && options.has_peers();
     if runs_openssl {
         process::install("openssl", &["openssl"])?;
     }
-    let nginx = match wants_download {
-        true => options.start_peer("nginx", || HttpServer::nginx(&options.dir, &root)),
-        false => None,
+    let nginx = if wants_download {
+        options.start_peer("nginx", || HttpServer::nginx(&options.dir, &root))
+    } else {
+        None
     };
     let data = super::fresh_data_dir(options, "glimpse-fresh")?;
     let node = Glimpse::start_with(options, &data, NO_ACCESS_LOG)?;

@@ -38,8 +38,10 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         let upload = || Side::upload("glimpse", &node, api, &file);
         let first = upload()?;
         first.warm_up()?;
-        let (len, size) = (SMALL_RANGE, IMAGE_BYTES);
-        let (path, paths) = (first.path.clone(), alternating_paths(&first, upload)?);
+        let len = SMALL_RANGE;
+        let size = IMAGE_BYTES;
+        let path = first.path.clone();
+        let paths = alternating_paths(&first, upload)?;
         let loads = [
             (
                 "per warm 4 KiB range",

@@ -36,7 +36,8 @@ pub(super) fn run(options: &Options, value: usize) -> Result<Vec<Row>> {
         let etcd = Etcd::start(&options.dir, count as u64, value)
             .inspect_err(|error| eprintln!("etcd did not start: {error:#}"))
             .ok();
-        let (mut ours, mut peer) = (Vec::new(), Vec::new());
+        let mut ours = Vec::new();
+        let mut peer = Vec::new();
         for _ in 0..options.rounds {
             print_stats(
                 "memory",
@@ -96,7 +97,9 @@ fn catch_up(options: &Options, nodes: &mut Nodes, ask: &RequestPattern) -> Resul
         )
         .p99)
     };
-    let (mut took, mut before, mut meanwhile) = (Vec::new(), Vec::new(), Vec::new());
+    let mut took = Vec::new();
+    let mut before = Vec::new();
+    let mut meanwhile = Vec::new();
     for round in 0..options.rounds {
         for _ in 0..BASELINE_ROUNDS {
             before.push(p99()?);

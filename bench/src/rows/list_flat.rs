@@ -16,15 +16,11 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     if !options.wants("list-flat") {
         return Ok(());
     }
-    let (few, many) = (
-        glimpse::filled_data_dir(options, SMALL_IMAGE_COUNT)?,
-        glimpse::filled_data_dir(options, options.large_image_count())?,
-    );
+    let few = glimpse::filled_data_dir(options, SMALL_IMAGE_COUNT)?;
+    let many = glimpse::filled_data_dir(options, options.large_image_count())?;
     process::pin(std::process::id(), super::PINNED_CPU)?;
-    let (few, many) = (
-        Glimpse::start(options, &few)?,
-        Glimpse::start(options, &many)?,
-    );
+    let few = Glimpse::start(options, &few)?;
+    let many = Glimpse::start(options, &many)?;
     let first = RequestPattern::Same("/v2/images?limit=25".to_owned());
     let markers = RequestPattern::Paths(random_markers(&many)?);
     let three = RequestPattern::Same(glimpse::THREE_PREDICATES.to_owned());

@@ -21,7 +21,8 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     let data = super::fresh_data_dir(options, "glimpse-members")?;
     let settings = format!("[limits]\nimage_member_quota = -1\n{NO_ACCESS_LOG}");
     let node = Glimpse::start_with(options, &data, &settings)?;
-    let (mut many, mut few) = (Vec::new(), Vec::new());
+    let mut many = Vec::new();
+    let mut few = Vec::new();
     for _ in options.each_round() {
         few.push(add_members(node.api, 200)?);
         many.push(add_members(node.api, 2000)?);

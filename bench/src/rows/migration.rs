@@ -155,7 +155,9 @@ pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
             member("move-1", process::free_port()?)?,
             member("move-2", process::free_port()?)?,
         ];
-        let (begun, most, own) = (Instant::now(), AtomicU64::new(0), std::process::id());
+        let begun = Instant::now();
+        let most = AtomicU64::new(0);
+        let own = std::process::id();
         // The import is the only other child process, so its memory is the process tree's total minus the database's.
         let sample = || {
             let import =
@@ -166,7 +168,8 @@ pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         let steps = with_background_loop(sample, || {
             first.registry(&["import", "--from", &database.url(), "--cut-over"])
         })?;
-        let (imported, mut running) = (begun.elapsed(), vec![first.serve()?]);
+        let imported = begun.elapsed();
+        let mut running = vec![first.serve()?];
         first.wait_for_images(count)?;
         for other in &others {
             process::run(&mut other.command(&[
@@ -226,7 +229,8 @@ pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
 /// Returns the longest time, in seconds, without an acknowledged write while `work` runs. The client writes to
 /// whichever of the two APIs accepts the request.
 fn longest_gap(sides: [Api; 2], work: impl FnOnce() -> Result<()>) -> Result<f64> {
-    let (mut last, mut longest) = (Instant::now(), Duration::ZERO);
+    let mut last = Instant::now();
+    let mut longest = Duration::ZERO;
     let write = || {
         let begun = Instant::now();
         if sides.iter().any(|api| api.create("meanwhile").is_ok()) {
@@ -245,13 +249,13 @@ fn longest_gap(sides: [Api; 2], work: impl FnOnce() -> Result<()>) -> Result<f64
 pub(super) fn cutover(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     let count = options.large_image_count() / 10;
     let database = filled_database(options, count)?;
-    let (old, url) = (
-        NodeSetup::from_database(options, &database)?,
-        database.url(),
-    );
+    let old = NodeSetup::from_database(options, &database)?;
+    let url = database.url();
     old.registry(&["migrate"])?;
     let _old = old.serve()?;
-    let (mut calm, mut there, mut back) = (Vec::new(), Vec::new(), Vec::new());
+    let mut calm = Vec::new();
+    let mut there = Vec::new();
+    let mut back = Vec::new();
     for _ in 0..options.rounds {
         old.wait_for_images(count)?;
         let new = NodeSetup::new(options, "move-0", "")?;

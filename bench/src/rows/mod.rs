@@ -87,7 +87,8 @@ pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
         TRACING_OFF,
         traces::SAMPLED,
     ])?;
-    let (mut rows, mut failed) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut failed = Vec::new();
     let needs_reference = ["show", "list", "create", "upload", "download", "memory"]
         .iter()
         .any(|r| options.wants(r));
@@ -142,7 +143,8 @@ fn run_selected(options: &Options, all: &[Benchmark]) -> Result<Vec<Row>> {
     options.check_rows(&Vec::from_iter(
         all.iter().flat_map(|(ids, _)| *ids).copied(),
     ))?;
-    let (mut rows, mut failed) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut failed = Vec::new();
     for &(ids, run) in all {
         if let Some(id) = ids.iter().find(|id| options.wants(id)) {
             let begun = Instant::now();

@@ -87,7 +87,8 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     broker.take_messages()?;
 
     for clients in [1, 64] {
-        let (mut with, mut without) = (Vec::new(), Vec::new());
+        let mut with = Vec::new();
+        let mut without = Vec::new();
         for _ in options.each_round() {
             let broker_cpu = process::cpu_seconds(broker.process.pid());
             let stats = create(&on, clients)?;
@@ -95,7 +96,8 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
             wait_until_published(&on)?;
             let lag = ended.elapsed().as_secs_f64();
             let broker_cpu = process::cpu_seconds(broker.process.pid()) - broker_cpu;
-            let (arrived, created) = (broker.take_messages()?, stats.requests);
+            let arrived = broker.take_messages()?;
+            let created = stats.requests;
             ensure!(
                 arrived >= created,
                 "{arrived} events arrived for {created} images"

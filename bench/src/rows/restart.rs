@@ -71,7 +71,8 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         page["images"][0]["id"].as_str().context("no image")?
     );
     let expected = node.api.get_bytes(&path)?;
-    let (mut ours, mut peer) = (Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut peer = Vec::new();
     let copy = options.dir.join("tables-without-quick-repair.redb");
     for _ in options.each_round() {
         node.api.create("before the crash")?;

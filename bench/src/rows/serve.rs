@@ -50,15 +50,17 @@ pub(super) fn run(
     if !ids.any(|id| options.wants(id)) {
         return Ok(());
     }
-    let (file, root) = (super::object_file(options)?, options.dir.join("www"));
+    let file = super::object_file(options)?;
+    let root = options.dir.join("www");
     let data = super::fresh_data_dir(options, "glimpse-serve")?;
     super::pinned(|| {
-        let servers = match options.has_peers() {
-            true => vec![
+        let servers = if options.has_peers() {
+            vec![
                 ("nginx", HttpServer::nginx(&options.dir, &root)?),
                 ("lighttpd", HttpServer::lighttpd(&options.dir, &root)?),
-            ],
-            false => Vec::new(),
+            ]
+        } else {
+            Vec::new()
         };
         let node = Glimpse::start_with(options, &data, NO_ACCESS_LOG)?;
         let upload = || Side::upload("glimpse", &node.process, node.api, &file);
@@ -161,9 +163,10 @@ pub(super) fn alternating_paths(
 /// chunks as in `ranges-4k`. nginx serves its one file.
 fn ranges_of_several_images(options: &Options, sides: &[Side], paths: &[String]) -> Result<Row> {
     let (ours, peers) = measure(options, sides, ALTERNATING, |side| {
-        let paths = match side.pid == sides[0].pid {
-            true => paths.to_vec(),
-            false => vec![side.path.clone()],
+        let paths = if side.pid == sides[0].pid {
+            paths.to_vec()
+        } else {
+            vec![side.path.clone()]
         };
         let pattern = RequestPattern::AlternatingRanges {
             paths,

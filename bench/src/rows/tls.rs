@@ -22,7 +22,8 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         return Ok(());
     }
     curl::install()?;
-    let (dir, file) = (&options.dir, super::object_file(options)?);
+    let dir = &options.dir;
+    let file = super::object_file(options)?;
     let (cert, key) = (dir.join("tls-cert.pem"), dir.join("tls-key.pem"));
     // The key is ECDSA P-256.
     let pair = KeyPair::generate()?;

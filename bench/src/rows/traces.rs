@@ -156,7 +156,8 @@ fn start_collector() -> Result<(SocketAddr, Arc<AtomicU64>)> {
 /// Responds to the requests of one connection until it closes.
 fn accept_exports(mut stream: &TcpStream, received: &AtomicU64) -> io::Result<()> {
     let mut reader = BufReader::new(stream);
-    let (mut line, mut length) = (String::new(), 0);
+    let mut line = String::new();
+    let mut length = 0;
     while reader.read_line(&mut line)? > 0 {
         if let Some(value) = line.to_ascii_lowercase().strip_prefix("content-length:") {
             length = value.trim().parse::<u64>().map_err(io::Error::other)?;

@@ -193,7 +193,8 @@ impl Workload {
 
     /// Shows and downloads the image at the path `image` and reads its ranges, on kept and on new connections.
     fn reads(&self, node: &Glimpse, image: &str) -> Result<()> {
-        let (path, size) = (format!("{image}/file"), self.image_mib() << 20);
+        let path = format!("{image}/file");
+        let size = self.image_mib() << 20;
         let ranges = |len| RequestPattern::Ranges {
             path: path.clone(),
             len,
@@ -223,7 +224,8 @@ impl Workload {
         pattern: &RequestPattern,
         requests: u64,
     ) -> Result<()> {
-        let (wanted, mut completed) = (self.scaled(requests), 0);
+        let wanted = self.scaled(requests);
+        let mut completed = 0;
         for run in 0..MAX_RUNS {
             let seconds = FIRST_RUN_SECONDS * 2_f64.powi(run);
             completed +=

@@ -22,7 +22,8 @@ pub(super) const ROW: &str = "two-copies";
 const DELETE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) fn run(options: &Options) -> Result<Row> {
-    let (file, dir) = (super::object_file(options)?, options.dir.join(ROW));
+    let file = super::object_file(options)?;
+    let dir = options.dir.join(ROW);
     let start = |copies: usize| {
         let mut side = options.clone();
         side.dir = dir.join(copies.to_string());
@@ -33,7 +34,8 @@ pub(super) fn run(options: &Options) -> Result<Row> {
     // The first upload may wait for the nodes to report their directories, so it is not counted.
     upload_rate(&two, &file, 2)?;
     upload_rate(&one, &file, 1)?;
-    let (mut with_two, mut with_one) = (Vec::new(), Vec::new());
+    let mut with_two = Vec::new();
+    let mut with_one = Vec::new();
     for _ in options.each_round() {
         with_two.push(upload_rate(&two, &file, 2)?);
         with_one.push(upload_rate(&one, &file, 1)?);
@@ -55,7 +57,8 @@ pub(super) fn run(options: &Options) -> Result<Row> {
 /// image when the upload is acknowledged.
 fn upload_rate(nodes: &Nodes, file: &Path, copies: usize) -> Result<f64> {
     let api = nodes.all[0].api;
-    let (id, size) = (api.create(ROW)?, fs::metadata(file)?.len());
+    let id = api.create(ROW)?;
+    let size = fs::metadata(file)?.len();
     let begun = Instant::now();
     api.upload(&id, file)?;
     let rate = size as f64 / 1e6 / begun.elapsed().as_secs_f64();

@@ -27,16 +27,16 @@ pub(super) fn run(
     let gib = options.object_bytes() as f64 / f64::from(1u32 << 30);
     let once = |pid: u32, api: Api| -> Result<(f64, f64)> {
         let id = api.create("upload")?;
-        let (cpu, begin) = (process::cpu_seconds(pid), Instant::now());
+        let cpu = process::cpu_seconds(pid);
+        let begin = Instant::now();
         api.upload(&id, &file)?;
-        let (seconds, cpu) = (
-            begin.elapsed().as_secs_f64(),
-            process::cpu_seconds(pid) - cpu,
-        );
+        let seconds = begin.elapsed().as_secs_f64();
+        let cpu = process::cpu_seconds(pid) - cpu;
         api.delete(&id)?;
         Ok((mib / seconds, cpu / gib))
     };
-    let (mut we, mut they) = (Vec::new(), Vec::new());
+    let mut we = Vec::new();
+    let mut they = Vec::new();
     for _ in options.each_round() {
         we.push(once(ours.process.pid(), ours.api)?);
         if let Some(peer) = reference {

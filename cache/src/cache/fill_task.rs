@@ -29,9 +29,10 @@ impl Cache {
         len: u32,
         source: Arc<S>,
     ) {
-        let mut cause = match self.pool.was_evicted(name) {
-            true => Cause::Evicted,
-            false => Cause::Absent,
+        let mut cause = if self.pool.was_evicted(name) {
+            Cause::Evicted
+        } else {
+            Cause::Absent
         };
         for tier in [Tier::Memory, Tier::Disk] {
             let slot = match tier {
@@ -192,7 +193,8 @@ impl Cache {
                 count_failure();
                 return Err(Error::Source(format!("received {got} bytes, expected {len}")).into());
             }
-            let (cache, keep) = (Arc::clone(self), source.keep());
+            let cache = Arc::clone(self);
+            let keep = source.keep();
             let fetched = Arc::new(Fetched {
                 name,
                 pieces,

@@ -39,7 +39,8 @@ impl Cache {
             Keep::Again | Keep::Both => Victims::Any,
         };
         let permit = Arc::clone(&self.write_permits).try_acquire_owned().ok()?;
-        let (cache, fetched) = (Arc::clone(self), Arc::clone(fetched));
+        let cache = Arc::clone(self);
+        let fetched = Arc::clone(fetched);
         let write = spawn_blocking(move || {
             let _permit = permit;
             cache.admit_to_disk(name, fetched.verify()?, victims)

@@ -236,7 +236,8 @@ impl Segment {
         if unmapped != 0 {
             return Err(io::Error::last_os_error());
         }
-        let (start, bytes) = (offset as u64, NonZeroU64::new(len as u64));
+        let start = offset as u64;
+        let bytes = NonZeroU64::new(len as u64);
         fadvise(&*self.file, start, bytes, FileAdvice::DontNeed)?;
         Ok(())
     }
@@ -361,7 +362,8 @@ impl SlotHandle {
     }
 
     fn fallocate(&self, flags: FallocateFlags) -> io::Result<()> {
-        let (offset, len) = (self.offset() as u64, SLOT_BYTES as u64);
+        let offset = self.offset() as u64;
+        let len = SLOT_BYTES as u64;
         Ok(rustix::fs::fallocate(
             &*self.segment.file,
             flags,

@@ -34,9 +34,10 @@ impl Memory {
             tracing::warn!(%error, "cannot allocate the memory cache (cache.memory); continuing without it");
             (Vec::new(), false)
         });
-        let intervals = match is_locked {
-            true => intervals.for_locked_memory(),
-            false => intervals,
+        let intervals = if is_locked {
+            intervals.for_locked_memory()
+        } else {
+            intervals
         };
         let slots = u32::try_from(handles.len()).unwrap_or(u32::MAX);
         let handles = handles.into_iter().map(|handle| (handle, None)).collect();

@@ -208,7 +208,8 @@ impl Pool {
         let Some((handle, in_memory)) = self.write_slot(Victims::Any, write)? else {
             return Ok(None);
         };
-        let (number, resident_at) = (handle.number(), in_memory.then(|| self.slot_table.now()));
+        let number = handle.number();
+        let resident_at = in_memory.then(|| self.slot_table.now());
         let slot = self.slot_table.insert(handle, contents, sum, resident_at);
         self.mark_dirty(number);
         Ok(Some(slot))

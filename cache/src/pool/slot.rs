@@ -351,9 +351,10 @@ impl Drop for Slot {
         let Some(handle) = self.handle.take() else {
             return;
         };
-        match *self.damaged.get_mut() {
-            true => self.free.quarantine(handle),
-            false => self.free.lock().push_back(handle),
+        if *self.damaged.get_mut() {
+            self.free.quarantine(handle)
+        } else {
+            self.free.lock().push_back(handle)
         }
     }
 }

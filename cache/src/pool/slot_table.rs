@@ -122,9 +122,10 @@ impl SlotTable {
 
     /// Converts the slot into a slice that pins it, or returns the slot if it must be verified first.
     pub(crate) fn try_into_bytes(&self, slot: Arc<Slot>) -> Result<Bytes, Arc<Slot>> {
-        match slot.is_servable(&self.intervals) {
-            true => Ok(slot.into_bytes()),
-            false => Err(slot),
+        if slot.is_servable(&self.intervals) {
+            Ok(slot.into_bytes())
+        } else {
+            Err(slot)
         }
     }
 
@@ -301,9 +302,12 @@ impl SlotTable {
     /// Returns the eviction priority of each slot's chunk, as stored in [`IndexEntry`], indexed by slot number.
     pub(super) fn priorities(&self) -> Vec<u8> {
         let state = self.state.read();
-        let priority = |slot: &Arc<Slot>| match state.pinned.contains(&slot.name().short_digest()) {
-            true => PINNED_PRIORITY,
-            false => slot.uses().get(),
+        let priority = |slot: &Arc<Slot>| {
+            if state.pinned.contains(&slot.name().short_digest()) {
+                PINNED_PRIORITY
+            } else {
+                slot.uses().get()
+            }
         };
         let slots = state.by_number.iter();
         slots

@@ -300,11 +300,15 @@ fn a_passing_error_costs_no_segment_and_another_sets_it_aside_until_the_next_sta
     let layout = || Layout::open(dir.path().to_owned(), 4 << 20, 0, true).unwrap();
     let errno = |errno: rustix::io::Errno| Err(errno.into());
     let first = layout();
-    let (segment, aside) = (first.segment_path(0), dir.path().join("lost-00000000"));
+    let segment = first.segment_path(0);
+    let aside = dir.path().join("lost-00000000");
     fs::write(&segment, "kept").unwrap();
-    let refused = open_segments(&first, |number, new, slots| match new {
-        true => open_numbered_segment(&first, number, new, slots),
-        false => errno(rustix::io::Errno::MFILE),
+    let refused = open_segments(&first, |number, new, slots| {
+        if new {
+            open_numbered_segment(&first, number, new, slots)
+        } else {
+            errno(rustix::io::Errno::MFILE)
+        }
     });
     assert!(refused.is_err() && !aside.exists());
     // A replacement segment cannot be created either.
@@ -317,9 +321,12 @@ fn a_passing_error_costs_no_segment_and_another_sets_it_aside_until_the_next_sta
     });
     assert!(refused.is_err() && !aside.exists());
     assert_eq!(fs::read(&segment).unwrap(), b"kept");
-    let opened = open_segments(&first, |number, new, slots| match new {
-        true => open_numbered_segment(&first, number, new, slots),
-        false => errno(rustix::io::Errno::IO),
+    let opened = open_segments(&first, |number, new, slots| {
+        if new {
+            open_numbered_segment(&first, number, new, slots)
+        } else {
+            errno(rustix::io::Errno::IO)
+        }
     });
     assert!(matches!(
         opened.unwrap().as_slice(),

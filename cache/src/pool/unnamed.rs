@@ -51,7 +51,8 @@ impl Pool {
             sum,
             written_at,
         } = unnamed;
-        let (number, contents) = (handle.number(), SlotContents { name, len });
+        let number = handle.number();
+        let contents = SlotContents { name, len };
         let slot = self
             .slot_table
             .insert(handle, contents, sum, Some(written_at));
@@ -64,9 +65,10 @@ impl Pool {
     pub(crate) fn publish_and_pin(&self, unnamed: UnnamedSlot, name: ChunkName) -> Option<Bytes> {
         let number = unnamed.handle.number();
         let slot = self.publish(unnamed, name);
-        match slot.number() == number {
-            true => Some(slot.pin()),
-            false => self.slot_table.bytes(&slot),
+        if slot.number() == number {
+            Some(slot.pin())
+        } else {
+            self.slot_table.bytes(&slot)
         }
     }
 

@@ -155,7 +155,8 @@ impl OpenedCache {
             // Wait first, or a pending write could take the chunk's slot.
             self.wait_for_writes().await;
             self.read(number, false).await;
-            let (data, nothing) = (data(number, LEN), Arc::new(FailingSource));
+            let data = data(number, LEN);
+            let nothing = Arc::new(FailingSource);
             // The chunk is cached again.
             let name = ChunkName::of([&data]);
             let held = self.cache.read(name, LEN as u32, nothing).await;
@@ -194,9 +195,10 @@ impl PoolFiles {
     /// Picks a random offset that holds data: in the used part of a slot, or anywhere in the index.
     fn random_offset(path: &Path, numbers: &mut SplitMix64) -> u64 {
         let len = fs::metadata(path).map_or(0, |found| found.len()).max(1);
-        match path.ends_with("index.redb") {
-            true => numbers.below(len),
-            false => (numbers.below(SLOTS) * MIB as u64 + numbers.below(LEN as u64)).min(len - 1),
+        if path.ends_with("index.redb") {
+            numbers.below(len)
+        } else {
+            (numbers.below(SLOTS) * MIB as u64 + numbers.below(LEN as u64)).min(len - 1)
         }
     }
 
@@ -288,7 +290,8 @@ async fn no_fault_of_the_disks_lets_a_wrong_byte_out() {
         };
         OpenedCache::new(config, &store)
     };
-    let (mut old, mut faults) = (Vec::new(), 0);
+    let mut old = Vec::new();
+    let mut faults = 0;
     let wanted = env_number_or("GLIMPSE_FAULTS", 200);
     while faults < wanted {
         let mut said = Vec::new();

@@ -36,7 +36,8 @@ async fn thirty_two_readers_of_a_missing_chunk_share_one_fill() {
     let source = CountingSource::gated(data.clone(), 0);
     let readers: Vec<_> = (0..32)
         .map(|_| {
-            let (cache, source) = (Arc::clone(&cache), Arc::clone(&source));
+            let cache = Arc::clone(&cache);
+            let source = Arc::clone(&source);
             tokio::spawn(async move { cache.read(name, CHUNK_SIZE, source).await })
         })
         .collect();
@@ -56,7 +57,8 @@ async fn a_fill_survives_its_first_caller() {
     let (name, data) = full_chunk(1);
     let source = CountingSource::gated(data.clone(), 0);
     let first = tokio::spawn({
-        let (cache, source) = (Arc::clone(&cache), Arc::clone(&source));
+        let cache = Arc::clone(&cache);
+        let source = Arc::clone(&source);
         async move { cache.read(name, CHUNK_SIZE, source).await }
     });
     wait_until("the fill began", || source.reads() == 1).await;
@@ -79,14 +81,16 @@ async fn a_queued_fill_that_nobody_waits_for_is_not_begun() {
     let (slow_name, slow_data) = full_chunk(1);
     let slow = CountingSource::gated(slow_data, 0);
     let blocker = tokio::spawn({
-        let (cache, slow) = (Arc::clone(&cache), Arc::clone(&slow));
+        let cache = Arc::clone(&cache);
+        let slow = Arc::clone(&slow);
         async move { cache.read(slow_name, CHUNK_SIZE, slow).await }
     });
     wait_until("the slow fill began", || slow.reads() == 1).await;
     let (name, data) = full_chunk(2);
     let queued = CountingSource::new(data);
     let caller = tokio::spawn({
-        let (cache, queued) = (Arc::clone(&cache), Arc::clone(&queued));
+        let cache = Arc::clone(&cache);
+        let queued = Arc::clone(&queued);
         async move { cache.read(name, CHUNK_SIZE, queued).await }
     });
     tokio::task::yield_now().await;
@@ -169,12 +173,14 @@ async fn a_reader_whose_shared_fill_failed_tries_its_own_source() {
     let (name, data) = full_chunk(1);
     let bad = CountingSource::gated(Bytes::from_static(b"short"), 0);
     let first = tokio::spawn({
-        let (cache, bad) = (Arc::clone(&cache), Arc::clone(&bad));
+        let cache = Arc::clone(&cache);
+        let bad = Arc::clone(&bad);
         async move { cache.read(name, CHUNK_SIZE, bad).await }
     });
     wait_until("the fill began", || bad.reads() == 1).await;
     let second = tokio::spawn({
-        let (cache, good) = (Arc::clone(&cache), CountingSource::new(data.clone()));
+        let cache = Arc::clone(&cache);
+        let good = CountingSource::new(data.clone());
         async move { cache.read(name, CHUNK_SIZE, good).await }
     });
     wait_until("the second waits", || cache.stats().shared_fills == 1).await;

@@ -45,10 +45,8 @@ fn is_held(cache: &Cache, number: u64) -> bool {
 
 /// Offers the chunks one at a time. Returns them with a builder that has hashed the same data.
 async fn upload(cache: &Arc<Cache>, numbers: &[u64]) -> (Arc<PendingChunks>, ManifestBuilder) {
-    let (pending, mut builder) = (
-        PendingChunks::new(Arc::clone(cache), 1),
-        ManifestBuilder::new(),
-    );
+    let pending = PendingChunks::new(Arc::clone(cache), 1);
+    let mut builder = ManifestBuilder::new();
     for (index, number) in (0..).zip(numbers) {
         let data = data(*number, MIB);
         builder.update(&data);
@@ -87,7 +85,8 @@ async fn a_large_chunk_skips_the_memory_tier_even_if_every_read_is_verified() {
         audit_interval: Duration::ZERO,
         ..config(dir.path(), 4)
     };
-    let (cache, (name, data)) = (Cache::open(config).unwrap(), full_chunk(0));
+    let cache = Cache::open(config).unwrap();
+    let (name, data) = full_chunk(0);
     let source = Arc::new(LargeSource(CountingSource::new(data.clone()), Keep::Both));
     assert!(cache.read(name, CHUNK_SIZE, source).await.unwrap() == data);
     assert_eq!(cache.whereabouts(name), Whereabouts::Disk);

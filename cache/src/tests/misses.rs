@@ -49,7 +49,8 @@ async fn chunks_beside_the_pool_are_bounded_and_one_more_waits_until_there_is_ro
     }
     let source = CountingSource::new(data.clone());
     let waiting = tokio::spawn({
-        let (cache, source) = (Arc::clone(&cache), Arc::clone(&source));
+        let cache = Arc::clone(&cache);
+        let source = Arc::clone(&source);
         async move { cache.chunk(name, CHUNK_SIZE, source, Turn::Due).await }
     });
     wait_until("it has found no room", || source.reads() == 1).await;
@@ -85,7 +86,8 @@ async fn what_is_fetched_ahead_takes_no_memory_beside_the_pool_unless_another_ne
     // An urgent reader joins the fill of a prefetch.
     let source = CountingSource::gated(data.clone(), 0);
     let ahead = tokio::spawn({
-        let (cache, source) = (Arc::clone(&cache), Arc::clone(&source));
+        let cache = Arc::clone(&cache);
+        let source = Arc::clone(&source);
         async move { cache.chunk(name, CHUNK_SIZE, source, Turn::Ahead).await }
     });
     wait_until("the fill has begun", || source.reads() == 1).await;

@@ -47,7 +47,8 @@ async fn under_many_readers_every_byte_stays_what_it_was() {
     let chunks: Arc<Vec<_>> = Arc::new((0..24).map(full_chunk).collect());
     let readers: Vec<_> = (0..8_usize)
         .map(|reader| {
-            let (cache, chunks) = (Arc::clone(&cache), Arc::clone(&chunks));
+            let cache = Arc::clone(&cache);
+            let chunks = Arc::clone(&chunks);
             tokio::spawn(async move {
                 let mut before: Option<(usize, Bytes)> = None;
                 for step in 0..150_usize {

@@ -34,7 +34,8 @@ fn explore(test: impl Fn() + Send + Sync + 'static) {
     let mut config = shuttle::Config::new();
     config.silence_warnings = true;
     config.failure_persistence = shuttle::FailurePersistence::None;
-    let (test, half) = (Arc::new(test), schedules.div_ceil(2) as usize);
+    let test = Arc::new(test);
+    let half = schedules.div_ceil(2) as usize;
     let again = Arc::clone(&test);
     Runner::new(RandomScheduler::new_from_seed(seed, half), config.clone()).run(move || test());
     Runner::new(PctScheduler::new_from_seed(seed, DEPTH, half), config).run(move || again());

@@ -17,7 +17,8 @@ async fn simulate_day(cache: &Arc<Cache>, numbers: &mut SplitMix64) {
         let reads = (0..4).map(|_| numbers.below(if popular { SLOTS } else { CHUNKS }));
         let reads: Vec<_> = reads
             .map(|number| {
-                let (cache, data) = (Arc::clone(cache), data(number, LEN));
+                let cache = Arc::clone(cache);
+                let data = data(number, LEN);
                 tokio::spawn(async move {
                     let name = ChunkName::of([&data]);
                     let held = CountingSource::new(data.clone());

@@ -92,7 +92,9 @@ mod tests {
 
     #[test]
     fn a_burst_passes_then_one_for_each_interval_and_a_rest_fills_the_bucket_again() {
-        let (rate, limits, now) = (CreateRateLimiter::default(), limits(6, 3), Instant::now());
+        let rate = CreateRateLimiter::default();
+        let limits = limits(6, 3);
+        let now = Instant::now();
         let second = Duration::from_secs(1);
         let count = |at| {
             (0..10)
@@ -109,7 +111,8 @@ mod tests {
 
     #[test]
     fn a_higher_rate_holds_at_once_and_no_rate_is_none() {
-        let (rate, now) = (CreateRateLimiter::default(), Instant::now());
+        let rate = CreateRateLimiter::default();
+        let now = Instant::now();
         for _ in 0..10 {
             assert_eq!(rate.take("p", &limits(1, 10), now), Ok(()));
         }
@@ -120,7 +123,9 @@ mod tests {
 
     #[test]
     fn so_many_projects_are_remembered_and_no_more() {
-        let (rate, limits, now) = (CreateRateLimiter::default(), limits(1, 1), Instant::now());
+        let rate = CreateRateLimiter::default();
+        let limits = limits(1, 1);
+        let now = Instant::now();
         for number in 0..MAX_BUCKETS + 10 {
             assert_eq!(rate.take(&number.to_string(), &limits, now), Ok(()));
         }

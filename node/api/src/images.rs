@@ -100,7 +100,8 @@ pub(crate) async fn create_image(
     context: &Context,
     members: &Map<String, Value>,
 ) -> ApiResult<(Image, MemoryReservation)> {
-    let (config, project) = (&app.config, context.project_id.as_deref());
+    let config = &app.config;
+    let project = context.project_id.as_deref();
     let new = new_image::parse(members, project, &config.image_format, &config.limits)?;
     may_create(app, context, &new)?;
     protection::check_create(&app.policy, context, &new.attributes)?;
@@ -282,15 +283,14 @@ pub(crate) async fn update(
         let (key, version) = (image.id, image.version);
         let data_changed = data != ImageData::of(&image);
         let registry = &app.registry;
-        let updated = match data_changed {
-            true => {
-                let allowed = app.allowed(attributes.owner.as_deref()).await?;
-                registry
-                    .within(allowed.bounds)
-                    .set_data(key, version, attributes, data, allowed.bytes)
-                    .await
-            }
-            false => registry.update_image(key, version, attributes).await,
+        let updated = if data_changed {
+            let allowed = app.allowed(attributes.owner.as_deref()).await?;
+            registry
+                .within(allowed.bounds)
+                .set_data(key, version, attributes, data, allowed.bytes)
+                .await
+        } else {
+            registry.update_image(key, version, attributes).await
         };
         match updated {
             Err(Rejected(Rejection::VersionConflict { .. })) => {
@@ -318,9 +318,10 @@ fn may_change(app: &ApiState, context: &Context, image: &Image, change: &Change)
     match change.name() {
         "locations" => {
             let is_removal = matches!(change, Change::Locations(LocationChange::Remove(_)));
-            let rule = match is_removal {
-                true => "delete_image_location",
-                false => "set_image_location",
+            let rule = if is_removal {
+                "delete_image_location"
+            } else {
+                "set_image_location"
             };
             return Ok(authorize::check(policy, rule, context, image)?);
         }
@@ -376,9 +377,10 @@ pub(crate) async fn delete(
         let token = glimpse_auth::token(headers);
         let queued = key_deletion::queue_key_deletion(app, &image, context, token);
         let key = Box::pin(queued).await?;
-        let deleted = match app.config.workers.reaper.keep_deleted.is_zero() {
-            true => app.registry.delete_image(image.id, expected).await,
-            false => app.registry.delay_delete(image.id, expected).await,
+        let deleted = if app.config.workers.reaper.keep_deleted.is_zero() {
+            app.registry.delete_image(image.id, expected).await
+        } else {
+            app.registry.delay_delete(image.id, expected).await
         };
         match deleted {
             Ok(()) => {

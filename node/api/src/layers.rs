@@ -195,7 +195,8 @@ async fn handle_request(
         }
         let client = entry.client.as_ref().map(Client::address);
         let (method, headers) = (request.method(), request.headers());
-        let (config, failure) = (&api.app.config.api, healthcheck::node_failure(&api.app));
+        let config = &api.app.config.api;
+        let failure = healthcheck::node_failure(&api.app);
         return healthcheck::handle_request(method, headers, client, config, failure).await;
     }
     if path == openapi::PATH {
@@ -321,10 +322,8 @@ mod tests {
 
     #[test]
     fn a_new_request_id_is_made_where_none_is_sent() {
-        let (one, two) = (
-            adopt_or_generate(None, 64).unwrap(),
-            adopt_or_generate(None, 64).unwrap(),
-        );
+        let one = adopt_or_generate(None, 64).unwrap();
+        let two = adopt_or_generate(None, 64).unwrap();
         assert_ne!(one, two);
         let text = one.to_str().unwrap();
         assert_eq!(text.len(), 40);

@@ -103,7 +103,8 @@ impl Quotas {
         if let Some(limits) = cached() {
             return Ok(Some(limits));
         }
-        let (state, project) = (Arc::clone(unified), project.to_owned());
+        let state = Arc::clone(unified);
+        let project = project.to_owned();
         let load = || async move {
             // The TTL starts when the request is sent, because the response may not reflect changes made in the
             // meantime.

@@ -125,9 +125,10 @@ pub fn run(command: &CacheCommand) -> CommandResult {
                 Ok(ExitCode::SUCCESS)
             }
         };
-        match caches.incomplete.get() {
-            true => done.map(|_| ExitCode::FAILURE),
-            false => done,
+        if caches.incomplete.get() {
+            done.map(|_| ExitCode::FAILURE)
+        } else {
+            done
         }
     })
 }
@@ -160,9 +161,10 @@ impl CacheClient<'_> {
     /// Queues an image for caching and, unless `no_wait` is set, waits for the fetch to finish.
     async fn fetch(&self, path: &str, image: &str, no_wait: bool) -> Result<(), CommandError> {
         let image = self.change(Method::PUT, path, image).await?;
-        match no_wait {
-            true => Ok(()),
-            false => self.follow(&image).await,
+        if no_wait {
+            Ok(())
+        } else {
+            self.follow(&image).await
         }
     }
 
@@ -187,9 +189,10 @@ impl CacheClient<'_> {
     }
 
     async fn explain(&self, what: &str, output: Output) -> CommandResult {
-        let what = match what.starts_with("req-") {
-            true => what.to_owned(),
-            false => id(&find(self.client, what).await?).to_owned(),
+        let what = if what.starts_with("req-") {
+            what.to_owned()
+        } else {
+            id(&find(self.client, what).await?).to_owned()
         };
         let path = format!("/explain/{what}?");
         let response = self.request(Method::GET, &path).await?;
@@ -247,9 +250,10 @@ fn format_explanation(report: &Value) -> String {
     let rows = Vec::from_iter(items(&report["chunks"]).map(|run| {
         let first = count(&run["first"]);
         let last = first + run["count"].as_u64().unwrap_or(1).saturating_sub(1);
-        let chunks = match first == last {
-            true => first.to_string(),
-            false => format!("{first}-{last}"),
+        let chunks = if first == last {
+            first.to_string()
+        } else {
+            format!("{first}-{last}")
         };
         let [state, from] = ["state", "from"].map(|key| text(&run[key]).to_owned());
         vec![chunks, state, from]
@@ -265,9 +269,10 @@ fn format_list(state: &Value) -> String {
     let mut rows = Vec::new();
     for (list, name) in [("cached_images", "cached"), ("partial_images", "partial")] {
         rows.extend(items(&state[list]).map(|row| {
-            let state = match row["pinned"] == true {
-                true => format!("{name}, pinned"),
-                false => name.to_owned(),
+            let state = if row["pinned"] == true {
+                format!("{name}, pinned")
+            } else {
+                name.to_owned()
             };
             let id = text(&row["image_id"]).to_owned();
             let chunks = format!("{} of {}", row["chunks_cached"], row["chunks"]);

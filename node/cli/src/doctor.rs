@@ -55,7 +55,8 @@ fn run_checks<'a>(
     checks: &'a [String],
     timeout: Duration,
 ) -> BTreeMap<&'a str, Value> {
-    let (bar, mut results) = (progress::spinner("the checks"), BTreeMap::new());
+    let bar = progress::spinner("the checks");
+    let mut results = BTreeMap::new();
     std::thread::scope(|threads| {
         let (sender, receiver) = mpsc::sync_channel(checks.len());
         for name in checks {

@@ -44,7 +44,8 @@ pub struct WaitNotice {
 impl WaitNotice {
     /// Starts a wait. `subject` follows the words "waiting for".
     pub fn start(subject: impl Into<String>) -> Self {
-        let (subject, (sender, receiver)) = (subject.into(), mpsc::channel::<()>());
+        let subject = subject.into();
+        let (sender, receiver) = mpsc::channel::<()>();
         print_notices(move |delay| {
             let is_waiting = receiver.recv_timeout(delay) == Err(RecvTimeoutError::Timeout);
             is_waiting.then(|| subject.clone())

@@ -19,11 +19,10 @@ pub fn run(options: &AdminOptions) -> CommandResult {
 pub fn run_for_edge(options: &AdminOptions) -> CommandResult {
     let status = options.edge_listener().and_then(|admin| {
         let status = fetch_status(&admin)?;
-        match edge_status::is_edge_status(&status) {
-            true => Ok(status),
-            false => {
-                Err(format!("the node at {admin} is not an edge; use `glimpse status`").into())
-            }
+        if edge_status::is_edge_status(&status) {
+            Ok(status)
+        } else {
+            Err(format!("the node at {admin} is not an edge; use `glimpse status`").into())
         }
     });
     show(status, options.output())
@@ -39,9 +38,12 @@ fn show(status: Result<Value, CommandError>, output: Output) -> CommandResult {
         }
         Err(error) => return Err(error),
     };
-    let text = || match edge_status::is_edge_status(&status) {
-        true => edge_status::table(&status),
-        false => table(&status),
+    let text = || {
+        if edge_status::is_edge_status(&status) {
+            edge_status::table(&status)
+        } else {
+            table(&status)
+        }
     };
     Ok(output.print(&status, u8::from(status["ready"] != true), text))
 }

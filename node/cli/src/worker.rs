@@ -99,9 +99,12 @@ pub fn run(command: &WorkerCommand) -> CommandResult {
         (400 | 404, body) => return Err(CommandError::Usage(cell(&body["error"]))),
         (_, body) => return Err(CommandError::Failed(cell(&body["error"]))),
     };
-    let text = || match matches!(command.action, Action::Show(_) | Action::Set { .. }) {
-        true => Vec::from_iter(workers.iter().cloned().map(format_details)).join("\n"),
-        false => list(&workers),
+    let text = || {
+        if matches!(command.action, Action::Show(_) | Action::Set { .. }) {
+            Vec::from_iter(workers.iter().cloned().map(format_details)).join("\n")
+        } else {
+            list(&workers)
+        }
     };
     Ok(command.common.output().print(&workers, 0, text))
 }

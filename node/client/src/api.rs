@@ -160,7 +160,8 @@ impl Client {
         key: &str,
         limit: usize,
     ) -> Result<Vec<Value>, TransferError> {
-        let (mut found, mut seen) = (Vec::new(), HashSet::new());
+        let mut found = Vec::new();
+        let mut seen = HashSet::new();
         let mut next = Some(first.to_owned());
         while let Some(link) = next.take().filter(|_| found.len() < limit) {
             let response = self.call(Method::GET, &link, |request| request).await;
@@ -238,9 +239,10 @@ pub(crate) fn format_error_response(status: StatusCode, body: &[u8]) -> String {
     // Other Image API servers send the message as HTML with line breaks. Reduce it to one line.
     let message = message.unwrap_or_default().replace("<br />", " ");
     let words: Vec<&str> = message.split_whitespace().collect();
-    match words.is_empty() {
-        false => format!("{status}: {}", escape_inline(&words.join(" "))),
-        true => status.to_string(),
+    if words.is_empty() {
+        status.to_string()
+    } else {
+        format!("{status}: {}", escape_inline(&words.join(" ")))
     }
 }
 

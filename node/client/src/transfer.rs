@@ -239,11 +239,12 @@ impl Hashes {
             (_, Some(expected)) => ("md5", hex::encode(md5), expected),
             (_, None) => return Ok(false),
         };
-        match actual.eq_ignore_ascii_case(expected) {
-            true => Ok(true),
-            false => Err(format!(
+        if actual.eq_ignore_ascii_case(expected) {
+            Ok(true)
+        } else {
+            Err(format!(
                 "hash mismatch: the {name} of the data is {actual}, but the image record has {expected}"
-            )),
+            ))
         }
     }
 }

@@ -424,7 +424,8 @@ fn add_health(
     handler: &dyn PeerHandler,
     known: &Known,
 ) {
-    let (health, draining) = (cluster.health(registry), handler.draining_nodes());
+    let health = cluster.health(registry);
+    let draining = handler.draining_nodes();
     let unreachable = cluster.unreachable_peers();
     (status.quorum, status.images) = (health.quorum, Some(handler.copy_counts()));
     for node in &mut status.nodes {

@@ -66,7 +66,8 @@ pub(crate) async fn connect(
         }
     };
     // The first message may describe this node's current state, so build it only once the connection is open.
-    let (version, wants) = (wire::VERSION, wants());
+    let version = wire::VERSION;
+    let wants = wants();
     wire::write_json_line(&mut stream, &Hello { version, wants }).await?;
     let reply = wire::read_json_line(&mut stream).await?;
     Ok((stream, reply))

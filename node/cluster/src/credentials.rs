@@ -108,7 +108,8 @@ impl Credentials {
     fn issue(config: &Config, ca: ClusterCa, authority: Authority) -> Result<Self> {
         let mut roots = RootCertStore::empty();
         roots.add(authority.certificate().clone())?;
-        let (roots, provider) = (Arc::new(roots), Arc::new(ring::default_provider()));
+        let roots = Arc::new(roots);
+        let provider = Arc::new(ring::default_provider());
         // A joining node has no certificate yet. The listener lets such a connection do nothing but redeem a token.
         let clients =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))

@@ -90,9 +90,10 @@ async fn handle_traced(handler: &dyn PeerHandler, from: u64, request: Request<Bo
     let mut span = Span::peer_server(&request);
     let response = span.scope(handler.handle(from, request)).await;
     span.set_status_code(response.status().as_u16());
-    match span.is_sampled() {
-        true => response.map(|body| Body::new(TracedBody { body, span })),
-        false => response,
+    if span.is_sampled() {
+        response.map(|body| Body::new(TracedBody { body, span }))
+    } else {
+        response
     }
 }
 

@@ -189,15 +189,17 @@ impl Cluster {
             peers.insert(node.name.clone(), report);
         }
         let status = registry.status();
-        let (mut voters, mut reachable) = (0, 0);
+        let mut voters = 0;
+        let mut reachable = 0;
         for voter in status.members.iter().filter(|member| member.votes) {
             let probe = self.probes.last(voter.raft_id);
             // A replaced node briefly remains a Raft voter after its address is removed. It counts as unreachable.
             let has_address = self.members.get(voter.raft_id).is_some();
             voters += 1;
-            let can_vote = match voter.raft_id == self.members.own_id {
-                true => status.stopped.is_none(),
-                false => probe.is_none_or(|probe| probe.error.is_none() && !probe.is_stopped),
+            let can_vote = if voter.raft_id == self.members.own_id {
+                status.stopped.is_none()
+            } else {
+                probe.is_none_or(|probe| probe.error.is_none() && !probe.is_stopped)
             };
             reachable += u32::from(has_address && can_vote);
         }

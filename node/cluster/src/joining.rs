@@ -53,9 +53,10 @@ pub(crate) fn authenticate(
         secret.verify(authority, node.raft_id)?;
         return Ok(Some(ca.clone()));
     }
-    match matches!(identity, PeerIdentity::Anonymous) {
-        true => Err("a connection without a certificate can only join with a token"),
-        false => Ok(None),
+    if matches!(identity, PeerIdentity::Anonymous) {
+        Err("a connection without a certificate can only join with a token")
+    } else {
+        Ok(None)
     }
 }
 
@@ -248,7 +249,8 @@ async fn join_through(
     }
     let now = SystemClock::default().wall();
     let existing = existing.map(|_| DataDir::open(root, now)).transpose()?;
-    let (mut raft_id, mut own_disk) = (token.map_or_else(new_raft_id, |token| token.raft_id), None);
+    let mut raft_id = token.map_or_else(new_raft_id, |token| token.raft_id);
+    let mut own_disk = None;
     if let Some(existing) = &existing {
         raft_id = existing.identity().raft_id;
         let persisted = existing.members::<PersistedMembers>()?;

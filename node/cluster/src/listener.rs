@@ -87,8 +87,9 @@ impl Listener {
                 tracing::warn!("dropped a connection to the cluster port: too many connections");
                 continue;
             }
-            let (cluster, registry, served) =
-                (Arc::clone(&cluster), registry.clone(), Arc::clone(&served));
+            let cluster = Arc::clone(&cluster);
+            let registry = registry.clone();
+            let served = Arc::clone(&served);
             let pending = Arc::new(());
             let unknown = Arc::downgrade(&pending);
             let connection = connections.spawn(async move {

@@ -216,20 +216,20 @@ impl Members {
                 return Err(MembersError::BeganAlone);
             }
             (false, None) => {
-                let (cluster_id, mut members) = match config.bootstrap.is_empty() {
-                    false => founders(config),
-                    true => {
-                        let own = Member::new(identity.raft_id, &node.name, config.advertised());
-                        (identity.cluster_id.clone(), vec![own])
-                    }
+                let (cluster_id, mut members) = if config.bootstrap.is_empty() {
+                    let own = Member::new(identity.raft_id, &node.name, config.advertised());
+                    (identity.cluster_id.clone(), vec![own])
+                } else {
+                    founders(config)
                 };
                 let own = find_by_name(&mut members, &node.name)?;
                 if (&cluster_id, own.raft_id) != (&identity.cluster_id, identity.raft_id) {
                     return Err(MembersError::OtherList);
                 }
-                own.disk = Some(match identity.is_founding {
-                    true => crate::founders::new_founder_marker(),
-                    false => new_marker(),
+                own.disk = Some(if identity.is_founding {
+                    crate::founders::new_founder_marker()
+                } else {
+                    new_marker()
                 });
                 let persisted = PersistedMembers {
                     joins: false,
@@ -241,9 +241,10 @@ impl Members {
         };
         let members = Self {
             initial_id: identity.cluster_id.clone(),
-            agreed_id: match identity.is_founding {
-                true => OnceLock::new(),
-                false => identity.cluster_id.clone().into(),
+            agreed_id: if identity.is_founding {
+                OnceLock::new()
+            } else {
+                identity.cluster_id.clone().into()
             },
             own_id: identity.raft_id,
             data_dir: data_dir.root().to_owned(),
@@ -280,9 +281,10 @@ impl Members {
     /// Returns how this node starts if it has no Raft log yet: by joining a group or by founding one.
     pub(crate) fn start_mode(&self) -> Beginning {
         let persisted = self.persisted.lock();
-        match persisted.joins {
-            true => Beginning::Joining,
-            false => Beginning::Group(persisted.members.iter().map(|one| one.raft_id).collect()),
+        if persisted.joins {
+            Beginning::Joining
+        } else {
+            Beginning::Group(persisted.members.iter().map(|one| one.raft_id).collect())
         }
     }
 
@@ -401,7 +403,8 @@ impl Members {
                 greeting.features
             );
         }
-        let (members, identity) = (Arc::clone(self), identity.clone());
+        let members = Arc::clone(self);
+        let identity = identity.clone();
         let from = greeting.from.clone();
         // Find the last log index that the peer has acknowledged. Only the leader knows it, and only for its own term.
         let mut peers = status.members.iter();

@@ -28,7 +28,8 @@ pub const FRESHNESS_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn run(cluster: Arc<Cluster>, registry: Registry) {
     let mut interval = tokio::time::interval(INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut last_error, mut leader_log) = (None, LeaderLog::new());
+    let mut last_error = None;
+    let mut leader_log = LeaderLog::new();
     loop {
         cluster.peers.sync_members(&cluster);
         interval.tick().await;
@@ -58,7 +59,8 @@ pub(crate) async fn stay_fresh(registry: Registry) {
 /// Updates the local member list from the registry, and returns the registry's list.
 pub(crate) async fn sync_members(cluster: &Cluster, registry: &Registry) -> Result<Known> {
     let known = registry.read_local().cluster()?;
-    let (members, update) = (Arc::clone(&cluster.members), known.clone());
+    let members = Arc::clone(&cluster.members);
+    let update = known.clone();
     let group = registry.status().members;
     tokio::task::spawn_blocking(move || members.update(&update, &group)).await??;
     Ok(known)

@@ -77,7 +77,8 @@ impl MessageReader {
 
     /// Reads exactly `length` bytes.
     async fn take(&mut self, length: usize) -> io::Result<Vec<Bytes>> {
-        let (mut pieces, mut left) = (Vec::new(), length);
+        let mut pieces = Vec::new();
+        let mut left = length;
         while left > 0 {
             if !self.fill().await? {
                 return Err(io::ErrorKind::UnexpectedEof.into());

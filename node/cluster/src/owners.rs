@@ -62,9 +62,10 @@ impl UnresponsivePeers {
     /// Records whether a peer responded. Returns true if its state changed.
     fn record(&self, node: u64, responded: bool) -> bool {
         let mut unresponsive = self.0.lock();
-        match responded {
-            true => unresponsive.remove(&node).is_some(),
-            false => unresponsive.insert(node, Instant::now()).is_none(),
+        if responded {
+            unresponsive.remove(&node).is_some()
+        } else {
+            unresponsive.insert(node, Instant::now()).is_none()
         }
     }
 
@@ -103,7 +104,8 @@ impl Cluster {
     pub fn is_responsive(self: &Arc<Self>, peer: &Peer) -> bool {
         let health = self.unresponsive.health(peer.raft_id, self.config.timeout);
         if health == PeerHealth::ProbeDue {
-            let (cluster, peer) = (Arc::clone(self), peer.clone());
+            let cluster = Arc::clone(self);
+            let peer = peer.clone();
             // Probe in the background so that no download waits for it.
             tokio::spawn(async move {
                 let request = Request::head("/").body(Body::empty());
@@ -187,7 +189,8 @@ mod tests {
 
     #[test]
     fn one_at_a_time_looks_whether_a_node_answers_again() {
-        let (unresponsive, interval) = (UnresponsivePeers::default(), Duration::from_secs(600));
+        let unresponsive = UnresponsivePeers::default();
+        let interval = Duration::from_secs(600);
         assert_eq!(unresponsive.health(1, interval), PeerHealth::Responsive);
         assert!(unresponsive.record(1, false) && !unresponsive.record(1, false));
         assert_eq!(unresponsive.health(1, interval), PeerHealth::Unresponsive);

@@ -120,18 +120,20 @@ impl Cluster {
         {
             span.set_text("peer.name", &peer.name);
         }
-        let max_requests = match purpose == RequestPurpose::Copy {
-            true => self.max_copies,
-            false => self.config.requests,
+        let max_requests = if purpose == RequestPurpose::Copy {
+            self.max_copies
+        } else {
+            self.config.requests
         };
         let pool = self.pools.pool(node, purpose, max_requests);
         let permit = Arc::clone(&pool.permits).acquire_owned();
         let permit = timeout(self.config.timeout, permit).await;
         let permit = permit.map_err(|_| io::ErrorKind::ResourceBusy)?;
         let permit = permit.map_err(io::Error::other)?;
-        let limit = match purpose.responds_immediately() {
-            true => self.peer_timeout,
-            false => self.config.timeout,
+        let limit = if purpose.responds_immediately() {
+            self.peer_timeout
+        } else {
+            self.config.timeout
         };
         loop {
             let idle = pool.idle.lock().pop();
@@ -146,9 +148,10 @@ impl Cluster {
                 continue;
             }
             let sent = sender.try_send_request(request);
-            let response = match purpose.responds_immediately() {
-                true => timeout(limit, sent).await?,
-                false => sent.await,
+            let response = if purpose.responds_immediately() {
+                timeout(limit, sent).await?
+            } else {
+                sent.await
             };
             match response {
                 Ok(response) => {

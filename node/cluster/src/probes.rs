@@ -89,7 +89,8 @@ impl Probes {
 
 /// Answers another node's probe.
 pub(crate) fn respond(registry: &Registry) -> Response {
-    let (status, mut response) = (registry.status(), StatusCode::OK.into_response());
+    let status = registry.status();
+    let mut response = StatusCode::OK.into_response();
     // A node with a database backend has no log.
     if status.run > 0 {
         let applied = HeaderValue::from(status.applied);
@@ -132,7 +133,8 @@ pub(crate) async fn watch(raft_id: u64, cluster: Arc<Cluster>) {
 }
 
 async fn probe(cluster: &Arc<Cluster>, raft_id: u64) {
-    let (sent_at, committed) = (Instant::now(), cluster.status().committed);
+    let sent_at = Instant::now();
+    let committed = cluster.status().committed;
     let answer = timeout(cluster.config.timeout, request_headers(cluster, raft_id)).await;
     let (headers, error) = match answer {
         Ok(Ok(headers)) => (headers, None),

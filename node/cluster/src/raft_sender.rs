@@ -94,7 +94,8 @@ impl Transport for PeerQueues {
 
 /// Sends queued messages to a member, reconnecting with backoff, until the queue is closed.
 async fn deliver(raft_id: u64, cluster: Arc<Cluster>, mut queue: mpsc::Receiver<Message>) {
-    let (mut delays, mut last_error) = (RECONNECT_BACKOFF.build(), String::new());
+    let mut delays = RECONNECT_BACKOFF.build();
+    let mut last_error = String::new();
     while !queue.is_closed()
         && let Some(peer) = cluster.members.get(raft_id)
     {

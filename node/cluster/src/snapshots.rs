@@ -118,7 +118,8 @@ async fn send(node: u64, cluster: &Arc<Cluster>, id: &str, message: &Message) ->
     let head = timeout(cluster.config.timeout, head).await??;
     let offset = fields::integer(head.headers(), &OFFSET).unwrap_or(0);
     let (pieces, mut waiting) = mpsc::channel(MAX_QUEUED_BLOCKS);
-    let (message, rate) = (message.clone(), cluster.config.snapshot_rate);
+    let message = message.clone();
+    let rate = cluster.config.snapshot_rate;
     spawn_blocking(move || {
         if let Err(error) = read(&message, offset, rate, &pieces) {
             // An error in the body aborts the request and closes the connection.
@@ -156,7 +157,8 @@ fn read(
     let head = [&length.to_le_bytes()[..], &message.body].concat();
     let mut all = head.chain(attached.snapshot.read()?);
     io::copy(&mut (&mut all).take(offset), &mut io::sink())?;
-    let (begun, mut sent) = (Instant::now(), 0u64);
+    let begun = Instant::now();
+    let mut sent = 0u64;
     loop {
         let mut piece = Vec::with_capacity(BLOCK_BYTES);
         (&mut all)
@@ -229,7 +231,8 @@ impl Cluster {
             Ok(()) => {
                 // The transfer is complete. Whether or not the snapshot is valid, the next transfer starts from zero.
                 *current = None;
-                let (path, to) = (receiver.path.clone(), self.members.own_id);
+                let path = receiver.path.clone();
+                let to = self.members.own_id;
                 let loaded = spawn_blocking(move || {
                     check_space(&path)?;
                     load_message(&path, from, to)

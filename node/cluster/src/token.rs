@@ -48,11 +48,10 @@ impl JoinSecret {
         if mac(authority, raft_id, self.expires) != self.mac {
             return Err("the token is not valid for this cluster");
         }
-        match UnixTime::now().as_secs() <= self.expires {
-            true => Ok(()),
-            false => Err(
-                "the token has expired: run `glimpse cluster token` on a member to get a new one",
-            ),
+        if UnixTime::now().as_secs() <= self.expires {
+            Ok(())
+        } else {
+            Err("the token has expired: run `glimpse cluster token` on a member to get a new one")
         }
     }
 }
@@ -206,7 +205,8 @@ mod tests {
 
     #[test]
     fn a_secret_is_valid_only_for_its_cluster_its_node_and_its_expiry() {
-        let (ours, later) = (authority(), UnixTime::now().as_secs() + 3600);
+        let ours = authority();
+        let later = UnixTime::now().as_secs() + 3600;
         let text = JoinToken::new(&ours, "one@[::1]:9393".to_owned(), later).encode();
         let JoinToken {
             raft_id, secret, ..

@@ -154,9 +154,10 @@ pub(crate) async fn read(
     // Allocate as data arrives instead of trusting the announced length.
     let mut message = Vec::new();
     let read = from.take(length as u64).read_to_end(&mut message).await?;
-    match read == length {
-        true => Ok(Some(message)),
-        false => Err(io::ErrorKind::UnexpectedEof.into()),
+    if read == length {
+        Ok(Some(message))
+    } else {
+        Err(io::ErrorKind::UnexpectedEof.into())
     }
 }
 

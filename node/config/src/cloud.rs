@@ -106,11 +106,12 @@ pub fn find(
         .text(&ADDRESSES)
         .or(from_variables.text(&["auth_type", "token"]))
         .is_some();
-    let found = match name.map_or(is_defined_by_variables || has_endpoint, |name| {
+    let found = if name.map_or(is_defined_by_variables || has_endpoint, |name| {
         name == variables_name
     }) {
-        true => Ok(None),
-        false => find_in_files(name, region, &from_variables, environment, &mut warnings),
+        Ok(None)
+    } else {
+        find_in_files(name, region, &from_variables, environment, &mut warnings)
     };
     match found {
         Ok(cloud) => {
@@ -230,7 +231,8 @@ fn read_clouds(
         let Some((path, file)) = found else {
             return Ok(Value::Null);
         };
-        let (path, clouds) = (path.display().to_string(), &file["clouds"]);
+        let path = path.display().to_string();
+        let clouds = &file["clouds"];
         if !clouds.is_object() && !clouds.is_null() {
             warnings.push(format!("{path} is ignored: `clouds` is not a mapping"));
         }

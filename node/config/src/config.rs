@@ -109,9 +109,10 @@ impl Config {
             certfile: account.certfile,
             keyfile: account.keyfile,
             insecure: account.insecure,
-            region_name: match account.region_name.is_empty() {
-                true => shared.region_name,
-                false => account.region_name,
+            region_name: if account.region_name.is_empty() {
+                shared.region_name
+            } else {
+                account.region_name
             },
             ..shared
         })

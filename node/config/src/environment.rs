@@ -28,7 +28,8 @@ pub(crate) fn overlay<E>(
 where
     E: IntoIterator<Item = (OsString, OsString)>,
 {
-    let (mut overrides, mut problems) = (Vec::new(), Vec::new());
+    let mut overrides = Vec::new();
+    let mut problems = Vec::new();
     let mut variables: Vec<(String, OsString)> = environment
         .into_iter()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value)))

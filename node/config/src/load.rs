@@ -129,9 +129,10 @@ impl Config {
         }
         problems.extend(config.problems());
         problems.retain(|problem| !is_ignored(problem));
-        match problems.is_empty() {
-            true => Ok(config),
-            false => Err(problems),
+        if problems.is_empty() {
+            Ok(config)
+        } else {
+            Err(problems)
         }
     }
 
@@ -149,7 +150,8 @@ impl Config {
                 Err(problem) => found.0.push(problem),
             }
         };
-        let (auth, limits) = (&mut self.auth.keystone, &mut self.limits.keystone);
+        let auth = &mut self.auth.keystone;
+        let limits = &mut self.limits.keystone;
         read("auth", "password", &mut auth.password, &auth.password_file);
         read(
             "auth",

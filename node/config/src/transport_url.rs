@@ -29,9 +29,10 @@ pub struct Broker {
 
 impl fmt::Display for Broker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.host.contains(':') {
-            true => write!(f, "[{}]:{}", self.host, self.port),
-            false => write!(f, "{}:{}", self.host, self.port),
+        if self.host.contains(':') {
+            write!(f, "[{}]:{}", self.host, self.port)
+        } else {
+            write!(f, "{}:{}", self.host, self.port)
         }
     }
 }
@@ -61,9 +62,10 @@ fn parse(url: &str) -> Result<Vec<Broker>, &'static str> {
     let brokers = hosts.split(',').filter(|text| !text.is_empty());
     let brokers = brokers.map(|text| parse_broker(text, &vhost));
     let brokers = brokers.collect::<Result<Vec<_>, _>>()?;
-    match brokers.is_empty() {
-        true => Err("names no broker"),
-        false => Ok(brokers),
+    if brokers.is_empty() {
+        Err("names no broker")
+    } else {
+        Ok(brokers)
     }
 }
 

@@ -168,7 +168,8 @@ impl Config {
     /// Warns about values that are valid but probably unintended.
     fn warn_likely_mistakes(&self, found: &mut Problems) {
         // Unknown formats are only a warning, because operators may define their own.
-        let (formats, mut known) = (&self.image_format, ImageFormatConfig::default());
+        let formats = &self.image_format;
+        let mut known = ImageFormatConfig::default();
         known.disk_formats.extend(strings(&["gpt", "luks"]));
         for (key, names, known) in [
             (

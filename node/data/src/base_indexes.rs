@@ -48,11 +48,14 @@ impl DataPlane {
         let Some((new, old)) = manifests.filter(|_| is_enabled) else {
             return BaseStatus::Unused;
         };
-        let (pair, key): (Key, Key) = (blake3::keyed_hash(&old.name, &new.name).into(), old.name);
+        let pair: Key = blake3::keyed_hash(&old.name, &new.name).into();
+        let key: Key = old.name;
         if !bases.pairs.contains_key(&pair) {
             let finished = || bases.pairs.contains_key(&pair).then_some(());
             let start = || {
-                let (plane, image, base) = (Arc::clone(self), Arc::clone(image), Arc::clone(base));
+                let plane = Arc::clone(self);
+                let image = Arc::clone(image);
+                let base = Arc::clone(base);
                 async move {
                     let is_related = compare(&plane, &image, &base).await == Some(true);
                     let is_usable = is_related && ensure_index(&plane, &base, key).await;
@@ -71,7 +74,8 @@ async fn ensure_index(plane: &Arc<DataPlane>, base: &Arc<Image>, key: Key) -> bo
     let bases = &plane.data.bases;
     let cached = || bases.indexes.get(&key).map(|_| true);
     let start = || {
-        let (plane, base) = (Arc::clone(plane), Arc::clone(base));
+        let plane = Arc::clone(plane);
+        let base = Arc::clone(base);
         async move {
             let _permit = plane.data.bases.build_permits.acquire().await;
             let Some(index) = build(&plane, &base).await else {

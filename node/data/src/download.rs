@@ -250,7 +250,8 @@ impl ChunkBody {
         let reader = self.reader.clone();
         let chunks = Arc::clone(&self.chunks);
         let stream = Arc::clone(self.sequential_stream());
-        let (began, run_end) = (Instant::now(), self.run_end(index).unwrap_or(offset));
+        let began = Instant::now();
+        let run_end = self.run_end(index).unwrap_or(offset);
         let fetch = async move {
             let chunk = reader.digests.chunk(index).await;
             let (found, from) = match chunk.map_err(|error| Error::Source(error.to_string()))? {
@@ -341,7 +342,8 @@ impl ChunkBody {
         self.failed = true;
         self.chunks.record_failure(error);
         self.queue.clear();
-        let (image, offset) = (self.reader.locations.image(), self.range.start);
+        let image = self.reader.locations.image();
+        let offset = self.range.start;
         let throttle = &self.reader.plane.data.said;
         if self.response_started {
             self.reader.plane.data.counters.downloads_broken.add(1);

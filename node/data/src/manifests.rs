@@ -149,7 +149,8 @@ mod tests {
     async fn concurrent_misses_share_one_load_and_a_failure_is_not_cached() {
         let dir = tempfile::TempDir::new().unwrap();
         let bodies = Arc::new(Manifests::open(dir.path().join("manifests")).unwrap());
-        let (cache, manifest) = (ManifestCache::new(&CacheConfig::default()), manifest(1));
+        let cache = ManifestCache::new(&CacheConfig::default());
+        let manifest = manifest(1);
         let reference = ManifestRef {
             name: manifest.encode().0.0,
             length: manifest.length(),

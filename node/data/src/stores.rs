@@ -106,7 +106,8 @@ pub fn open(
             read_shares(store).map_err(|problem| refused(anyhow!("metadata_file {problem}")))?;
         let is_remote = opened.capabilities().is_remote();
         let elsewhere = cluster.filter(|_| !is_remote).map(|cluster| {
-            let (own, peers) = (Arc::clone(&opened), Arc::new(Arc::clone(cluster)));
+            let own = Arc::clone(&opened);
+            let peers = Arc::new(Arc::clone(cluster));
             Arc::new(ClusteredFileStore::new(
                 &store.name,
                 own,

@@ -46,7 +46,8 @@ impl Fixture {
 
     /// Opens a node after `change` has adjusted its settings.
     pub fn with(change: impl FnOnce(&mut Config)) -> Self {
-        let (dir, mut config) = (TempDir::new().unwrap(), config());
+        let dir = TempDir::new().unwrap();
+        let mut config = config();
         change(&mut config);
         let files = glimpse_store::file::Config::new(dir.path().join("images"));
         let store = named_store("local", Arc::new(FileStore::open(files).unwrap()));
@@ -145,7 +146,8 @@ pub async fn set_locations(registry: &Registry, id: ImageId, locations: &[(&str,
 
 /// Returns the configuration of a one-node registry in `dir`.
 pub fn registry_config(dir: &TempDir, config: &Config) -> glimpse_registry::Config {
-    let (dir, lease) = (dir.path().join("registry"), config.limits.upload_lease);
+    let dir = dir.path().join("registry");
+    let lease = config.limits.upload_lease;
     glimpse_registry::testing::single_node_config(dir, lease, rand::random())
 }
 

@@ -30,7 +30,8 @@ pub(crate) fn compress(
     sha512_state: &mut [u64; 8],
     blocks: &[[u8; BLOCK]],
 ) {
-    let (mut md5, mut sha512) = (*md5_state, Sha512::new(*sha512_state));
+    let mut md5 = *md5_state;
+    let mut sha512 = Sha512::new(*sha512_state);
     let mut schedule = sha512_rounds::Schedule::new();
     for group in blocks.chunks(LANES) {
         let sums = schedule.compute(group);

@@ -131,14 +131,16 @@ impl Admin {
     }
 
     fn status(&self) -> Value {
-        let (metrics, upstream) = (&self.edge.metrics, &self.edge.upstream);
+        let metrics = &self.edge.metrics;
+        let upstream = &self.edge.upstream;
         let addresses = upstream
             .endpoints
             .iter()
             .map(|endpoint| json!({"url": endpoint.url, "up": endpoint.is_up(), "cause": endpoint.down_reason()}));
         let peers = self.edge.site.iter().flat_map(|site| site.others());
         let peers = peers.map(|(peer, up)| json!({"url": peer.endpoint.url, "up": up, "cause": peer.endpoint.down_reason()}));
-        let (images, sets) = (self.edge.images.all(), boots::list(&self.edge));
+        let images = self.edge.images.all();
+        let sets = boots::list(&self.edge);
         // The image table and the local `images` list each hold one reference. A third one means that the image is in
         // use.
         let transfers = images.iter().filter(|image| Arc::strong_count(image) > 2).map(|image| {

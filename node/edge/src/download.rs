@@ -173,7 +173,8 @@ async fn streaming_body(
     reader: Reader,
     part: Range<u64>,
 ) -> Result<(Body, &'static str), EdgeError> {
-    let (slot, indexes) = (reader.slot()?, overlapping_chunks(&part));
+    let slot = reader.slot()?;
+    let indexes = overlapping_chunks(&part);
     let cached = reader.count_cached(indexes.clone());
     let status = match cached {
         all if all == indexes.len() => "edge; hit",
@@ -186,7 +187,8 @@ async fn streaming_body(
     let verifier = awaits_verification(&reader, &part)
         .then(|| DownloadVerifier::new(&reader))
         .transpose()?;
-    let (remaining, last) = (part.end - part.start, indexes.end - 1);
+    let remaining = part.end - part.start;
+    let last = indexes.end - 1;
     let may_outlive_token =
         cached < indexes.len() && indexes.len() > 1 && reader.priority != Priority::Boot;
     let chunks = ChunkStream::new(reader.clone(), indexes);
@@ -213,9 +215,10 @@ async fn streaming_body(
         },
     );
     let continuation = async {
-        match may_outlive_token {
-            true => reader.request_continuation().await,
-            false => Ok(()),
+        if may_outlive_token {
+            reader.request_continuation().await
+        } else {
+            Ok(())
         }
     };
     let (pieces, ()) = tokio::try_join!(await_first_item(pieces.boxed()), continuation)?;

@@ -32,7 +32,8 @@ pub(crate) async fn bind(
         Some(path) => Listener::Unix(Box::new(SocketFile::bind(path, mode)?)),
         None => Listener::Tcp(TcpListener::bind(&config.listen).await?),
     };
-    let (metrics, login) = (&edge.metrics, config.clone());
+    let metrics = &edge.metrics;
+    let login = config.clone();
     let server = Server::<CachedDisk> {
         source: Arc::new(Exports {
             edge: Arc::clone(edge),
@@ -77,7 +78,8 @@ impl CachedDisk {
     /// open connections. Failures other than a denial are retried for `edge.link.retry_timeout`, because a virtual
     /// machine does not retry a failed read.
     async fn authorize(&self, caller: &Arc<Caller>) -> Result<Authorization, EdgeError> {
-        let (edge, mut since) = (&self.exports.edge, None);
+        let edge = &self.exports.edge;
+        let mut since = None;
         loop {
             match edge.authorizer.authorize(caller, self.image.id).await {
                 Err(failure)

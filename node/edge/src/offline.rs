@@ -51,7 +51,8 @@ pub(crate) async fn serve_offline(
         return Err(EdgeError::Offline);
     }
     let path = head.uri.path();
-    let (mut status, mut age) = (StatusCode::OK, Duration::ZERO);
+    let mut status = StatusCode::OK;
+    let mut age = Duration::ZERO;
     let body = match (path, path.strip_prefix("/v2/images/")) {
         ("/" | "/versions", _) => {
             if path == "/" {
@@ -126,7 +127,8 @@ async fn records(edge: &Edge, caller: &Caller) -> Result<Vec<(Authorization, Byt
             .await
             .is_some();
     }
-    let (mut records, grants) = (Vec::new(), &edge.authorizations);
+    let mut records = Vec::new();
+    let grants = &edge.authorizations;
     for image in edge.images.all() {
         let grant = grants.cached_grant(image.id, caller, edge.grace(), is_verified);
         if grant.is_some()

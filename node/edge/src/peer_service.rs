@@ -38,7 +38,8 @@ pub(crate) struct PeerService(pub(super) Arc<Edge>);
 impl Service for PeerService {
     async fn answer(&self, request: Request<Body>) -> Response {
         let mut span = Span::peer_server(&request);
-        let (edge, (head, body)) = (&self.0, request.into_parts());
+        let edge = &self.0;
+        let (head, body) = request.into_parts();
         if let Some(site) = &edge.site {
             let revocations = site.tls.revocations();
             let opened = head.extensions.get::<Client>().map(Client::opened);
@@ -82,7 +83,9 @@ async fn serve_peer_chunk(edge: &Edge, head: &Parts) -> Option<Bytes> {
         return None;
     };
     let digest = |text| <[u8; 32]>::try_from(hex::decode(text).ok()?).ok();
-    let (id, tag, index) = (id.parse().ok()?, digest(tag)?, index.parse().ok()?);
+    let id = id.parse().ok()?;
+    let tag = digest(tag)?;
+    let index = index.parse().ok()?;
     let len: u32 = head.uri.query()?.parse().ok()?;
     let name = digest(name).map(ChunkName);
     let known = || {

@@ -77,7 +77,8 @@ impl StateSaver {
     pub(crate) async fn run(self: Arc<Self>, plane: Arc<EdgePlane>) {
         loop {
             drop(timeout(SAVE_INTERVAL, plane.authorizations.revoked.notified()).await);
-            let (saver, plane) = (Arc::clone(&self), Arc::clone(&plane));
+            let saver = Arc::clone(&self);
+            let plane = Arc::clone(&plane);
             drop(tokio::task::spawn_blocking(move || saver.save(&plane)).await);
             sleep(MIN_SAVE_INTERVAL).await;
         }

@@ -33,7 +33,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Starts a prefetch and returns a response that streams its progress.
 pub(crate) async fn serve_prefetch(reader: Reader, head: &Parts) -> Result<Response, EdgeError> {
-    let (mut only_set, mut rate) = (false, 0);
+    let mut only_set = false;
+    let mut rate = 0;
     let query = head.uri.query().unwrap_or_default();
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         match (pair, pair.strip_prefix("rate=").map(str::parse)) {
@@ -50,9 +51,10 @@ pub(crate) async fn serve_prefetch(reader: Reader, head: &Parts) -> Result<Respo
     let slot = reader.slot()?;
     reader.request_continuation().await?;
     reader.image.touch();
-    let indexes = match only_set {
-        true => reader.boot_set().await,
-        false => (0..reader.image.chunk_count()).collect(),
+    let indexes = if only_set {
+        reader.boot_set().await
+    } else {
+        (0..reader.image.chunk_count()).collect()
     };
     let total: u64 = indexes
         .iter()
@@ -70,11 +72,12 @@ pub(crate) async fn serve_prefetch(reader: Reader, head: &Parts) -> Result<Respo
             reader.plane.boots.invalidate_pins();
             return reader.verify().await;
         }
-        match indexes.is_empty() || reader.pin_boot_set().await {
-            true => Ok(()),
-            false => Err(EdgeError::Uncacheable(
+        if indexes.is_empty() || reader.pin_boot_set().await {
+            Ok(())
+        } else {
+            Err(EdgeError::Uncacheable(
                 "its boot set does not fit into cache.pinned_size",
-            )),
+            ))
         }
     })));
     let lines = stream::unfold(Some(work), move |work| {

@@ -87,10 +87,14 @@ impl RunningEdge {
             build(config, metrics, site, &data_dir).map(|built| (built, data_dir))
         });
         let ((edge, state_saver), data_dir) = built.await??;
-        let (config, stopping) = (&edge.config, CancellationToken::new());
-        let (tls, mut tasks, mut site_server) = (&config.api.tls, JoinSet::new(), None);
+        let config = &edge.config;
+        let stopping = CancellationToken::new();
+        let tls = &config.api.tls;
+        let mut tasks = JoinSet::new();
+        let mut site_server = None;
         if let Some(keys) = keys {
-            let (listen, settings) = (&config.edge.site.listen, Settings::api(&config.limits));
+            let listen = &config.edge.site.listen;
+            let settings = Settings::api(&config.limits);
             let server = bind("edge.site.listen", listen, settings, Counters::default())?;
             let certificate = Arc::new(Certificate::fixed(keys.server));
             site_server = Some(server.with_tls(certificate, tls.handshake_timeout));
@@ -188,7 +192,8 @@ impl RunningEdge {
             nova.wait_for_link_removal().await;
         }
         self.tasks.shutdown().await;
-        let (edge, state_saver) = (self.edge, self.state_saver);
+        let edge = self.edge;
+        let state_saver = self.state_saver;
         let saved = tokio::task::spawn_blocking(move || {
             state_saver.save(&edge);
             edge.cache.checkpoint().map_err(|cause| cause.to_string())

@@ -86,7 +86,8 @@ pub(crate) struct Api(pub(super) Arc<Edge>);
 
 impl Service for Api {
     async fn answer(&self, request: Request<Body>) -> Response {
-        let (edge, accept) = (&self.0, request.headers().get(header::ACCEPT).cloned());
+        let edge = &self.0;
+        let accept = request.headers().get(header::ACCEPT).cloned();
         let limit = edge.config.limits.max_request_id_length;
         // If the client's request id is too long, generate one and leave it to the upstream to reject the request.
         let id = adopt_or_generate(request.headers().get(REQUEST_ID), limit)
@@ -221,11 +222,12 @@ fn check_target(head: &Parts) -> Result<(), ApiError> {
     let escapes = path
         .split(['/', '\\'])
         .any(|part| part.split(';').next() == Some(".."));
-    match head.method == Method::CONNECT || !path.starts_with('/') || escapes {
-        true => Err(ApiError::bad_request(
+    if head.method == Method::CONNECT || !path.starts_with('/') || escapes {
+        Err(ApiError::bad_request(
             "The request target is not a path of the Image API.",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

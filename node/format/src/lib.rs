@@ -308,9 +308,10 @@ impl Inspector {
                     false
                 }
             });
-        match self.undecided.len() == before {
-            true => Ok(()),
-            false => self.validate(),
+        if self.undecided.len() == before {
+            Ok(())
+        } else {
+            self.validate()
         }
     }
 
@@ -457,9 +458,10 @@ impl Inspector {
     /// Builds the result for a stream that has ended without being rejected.
     fn build_result(&self) -> Inspection {
         let declared = &*self.rules.disk_format;
-        let main = match self.is_bootable_iso() {
-            true => self.detections.iter().find(|(name, _)| *name == "iso"),
-            false => self.detections.first(),
+        let main = if self.is_bootable_iso() {
+            self.detections.iter().find(|(name, _)| *name == "iso")
+        } else {
+            self.detections.first()
         };
         let (format, size) = main.map_or((RAW, VirtualSize::Unknown), |(name, found)| {
             (*name, found.size)

@@ -78,7 +78,8 @@ impl QemuImg<'_> {
             file: 0,
             wall: self.timeout,
         };
-        let (input, format) = (format!("file:{}", file.display()), qemu_name(format));
+        let input = format!("file:{}", file.display());
+        let format = qemu_name(format);
         let args = ["info", "--output=json", "-f", format, &input];
         let json = qemu_img(self.program, self.folder, &limits, &args).await;
         let json = json.map_err(|error| error.to_string())?;
@@ -118,10 +119,8 @@ impl QemuImg<'_> {
         target: &str,
         output: &Path,
     ) -> Result<(), String> {
-        let (limits, output) = (
-            self.limits(image.max_output()),
-            format!("file:{}", output.display()),
-        );
+        let limits = self.limits(image.max_output());
+        let output = format!("file:{}", output.display());
         let args = [
             "convert",
             "-f",

@@ -118,10 +118,11 @@ impl Detector for Vhd {
             return Some(Detection::truncated());
         }
         let footer = self.footer.data().unwrap_or_default();
-        let checked = match footer.starts_with(MAGIC) {
-            true => check(footer),
+        let checked = if footer.starts_with(MAGIC) {
+            check(footer)
+        } else {
             // The last sector lacks the magic number, so no VHD reader would use it as a footer and it needs no check.
-            false => Ok(()),
+            Ok(())
         };
         Some(detection_from_footer(copy).with_check(checked))
     }

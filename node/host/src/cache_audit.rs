@@ -100,7 +100,8 @@ impl CacheAudit {
         &mut self,
         now: Timestamp,
     ) -> Option<impl FnOnce() -> Audited + Send + use<>> {
-        let (cache, started_at) = (Arc::clone(&self.cache), self.walk.started_at);
+        let cache = Arc::clone(&self.cache);
+        let started_at = self.walk.started_at;
         let has_readers = || cache.is_waited_for();
         let due = self
             .walk
@@ -109,14 +110,17 @@ impl CacheAudit {
             self.passes += 1;
             self.last_pass = Some(now);
         }
-        let (first, round, rounds) = (self.walk.next, self.first_round + self.passes, self.rounds);
+        let first = self.walk.next;
+        let round = self.first_round + self.passes;
+        let rounds = self.rounds;
         let reach = move |slot: u32| match (round + u64::from(slot)).checked_rem(rounds) {
             Some(0) => Reach::Disk,
             Some(_) | None => Reach::Memory,
         };
         let max_bytes = self.rate as f64 * MIN_BATCH_INTERVAL.as_secs_f64();
         (due > 0).then_some(move || {
-            let (mut slots, mut bytes) = (0_u32, 0_u64);
+            let mut slots = 0_u32;
+            let mut bytes = 0_u64;
             while slots < due.min(MAX_SLOTS_PER_BATCH) && (bytes as f64) < max_bytes {
                 bytes += u64::from(cache.audit(first + slots, reach(first + slots)));
                 slots += 1;
@@ -193,14 +197,13 @@ impl WalkSchedule {
             return 0;
         }
         let left = slots.saturating_sub(self.next);
-        let due = match now < end {
+        let due = if now < end {
             // Spread the remaining slots over the remaining time.
-            true => {
-                let part = (now - self.last_batch_at).as_secs_f64()
-                    / (end - self.last_batch_at).as_secs_f64();
-                (f64::from(left) * part) as u32
-            }
-            false => left,
+            let part =
+                (now - self.last_batch_at).as_secs_f64() / (end - self.last_batch_at).as_secs_f64();
+            (f64::from(left) * part) as u32
+        } else {
+            left
         };
         if due == 0 {
             return 0;
@@ -233,8 +236,10 @@ mod tests {
     ) -> (Duration, u32) {
         let begun = Instant::now();
         let mut walk = WalkSchedule::new(interval, begun);
-        let (mut visited, mut now) = (Vec::new(), begun);
-        let (mut longest, mut largest_batch) = (Duration::ZERO, 0);
+        let mut visited = Vec::new();
+        let mut now = begun;
+        let mut longest = Duration::ZERO;
+        let mut largest_batch = 0;
         for step in 0..3000 {
             now = begun + MIN_BATCH_INTERVAL * step;
             visited.resize(slot_count(step) as usize, now);
@@ -285,7 +290,8 @@ mod tests {
 
     #[test]
     fn a_walk_that_takes_too_long_shows_before_it_ends_and_until_one_does_not() {
-        let (interval, begun) = (Duration::from_secs(60), Instant::now());
+        let interval = Duration::from_secs(60);
+        let begun = Instant::now();
         let mut walk = WalkSchedule::new(interval, begun);
         let after = |seconds| begun + Duration::from_secs(seconds);
         assert_eq!(walk.due_slots(after(100), 10, || false), 10);

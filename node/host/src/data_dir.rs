@@ -279,7 +279,8 @@ impl DataDir {
     /// Converts the directory of a database-backed node into that of a new member of a Raft group. Everything except
     /// the local registry is kept.
     pub fn leave_database(self, members: &impl Serialize) -> Result<(), DataDirError> {
-        let (root, registry) = (&self.root, self.registry());
+        let root = &self.root;
+        let registry = self.registry();
         fs::remove_dir_all(&registry).map_err(path_error(&registry))?;
         write(root, MEMBERS, members)?;
         remove(root, IMPORT)?;

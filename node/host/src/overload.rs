@@ -150,7 +150,8 @@ pub async fn watch(
     let mut last = (Instant::now(), average_busy_time());
     loop {
         let (then, before) = std::mem::replace(&mut last, (Instant::now(), average_busy_time()));
-        let (busy, elapsed) = (last.1.saturating_sub(before), then.elapsed());
+        let busy = last.1.saturating_sub(before);
+        let elapsed = then.elapsed();
         overload.update_utilization(busy.div_duration_f64(elapsed.max(PROBE_INTERVAL)));
         let (limit, transfers) = now();
         let due = overload.origin + overload.record_probe(overload.origin.elapsed(), limit);

@@ -168,9 +168,10 @@ impl FailureReporter {
 /// Builds the event filter from `log.level` and `log.access`.
 fn filter(config: &LogConfig) -> anyhow::Result<Targets> {
     let filter = parse_level(&config.level).map_err(anyhow::Error::msg)?;
-    Ok(match config.access {
-        true => filter,
-        false => filter.with_target(ACCESS, LevelFilter::OFF),
+    Ok(if config.access {
+        filter
+    } else {
+        filter.with_target(ACCESS, LevelFilter::OFF)
     })
 }
 

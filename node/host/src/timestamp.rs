@@ -23,7 +23,8 @@ pub fn write(out: &mut Vec<u8>, time: Timestamp) {
 pub fn parse(text: &str) -> Option<i128> {
     let mut rest = Cursor(text.as_bytes());
     let year = rest.digits(4, 4)?;
-    let (mut month, mut day) = (1, 1);
+    let mut month = 1;
+    let mut day = 1;
     if !rest.is_empty() {
         let dashed = rest.take(b'-');
         month = rest.digits(if dashed { 1 } else { 2 }, 2)?;
@@ -36,7 +37,10 @@ pub fn parse(text: &str) -> Option<i128> {
         let dashed = rest.take(b'-');
         day = rest.digits(if dashed { 1 } else { 2 }, 2)?;
     }
-    let (mut hour, mut minute, mut second, mut micros) = (0, 0, 0, 0);
+    let mut hour = 0;
+    let mut minute = 0;
+    let mut second = 0;
+    let mut micros = 0;
     let mut offset_minutes = 0;
     if rest.take(b'T') || rest.take(b' ') {
         hour = rest.digits(2, 2)?;
@@ -88,7 +92,8 @@ impl Cursor<'_> {
 
     /// Parses a decimal number of `min` to `max` digits, where `max` is at most 4.
     fn digits(&mut self, min: usize, max: usize) -> Option<i16> {
-        let (mut value, mut count) = (0, 0);
+        let mut value = 0;
+        let mut count = 0;
         while count < max
             && let Some(digit) = self.digit()
         {

@@ -263,7 +263,8 @@ mod tests {
 
     #[test]
     fn a_key_of_another_certificate_is_refused() {
-        let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let one = tempfile::tempdir().unwrap();
+        let two = tempfile::tempdir().unwrap();
         let ((cert, _), (_, key)) = (write(one.path()), write(two.path()));
         assert!(matches!(check(&cert, &key), Err(TlsError::Refused { .. })));
         assert!(matches!(check(&key, &key), Err(TlsError::NotPem { .. })));

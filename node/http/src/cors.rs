@@ -60,11 +60,12 @@ pub fn check_origin(
         allowed.any(|allowed| allowed == origin || allowed == "*")
             || own().is_ok_and(|own| own.is_tuple() && own.ascii_serialization() == *origin)
     };
-    match method.is_safe() || request.get_all(ORIGIN).iter().all(is_allowed) {
-        true => Ok(()),
-        false => Err(ApiError::forbidden(
+    if method.is_safe() || request.get_all(ORIGIN).iter().all(is_allowed) {
+        Ok(())
+    } else {
+        Err(ApiError::forbidden(
             "Web pages from this origin are not allowed to make changes (api.cors.allowed_origin).",
-        )),
+        ))
     }
 }
 

@@ -109,11 +109,12 @@ impl ChunkMap {
         let mut words = [[0; 8]; 2];
         file.read_exact_at(words.as_flattened_mut(), 0)?;
         let map = Self::new(file, u64::from_le_bytes(words[1]))?;
-        match words[0] == *MAGIC && length == entry_offset(map.chunk_count) {
-            true => Ok(map),
-            false => Err(invalid(
+        if words[0] == *MAGIC && length == entry_offset(map.chunk_count) {
+            Ok(map)
+        } else {
+            Err(invalid(
                 "the chunk map is damaged or has an unknown version",
-            )),
+            ))
         }
     }
 

@@ -127,7 +127,8 @@ impl<S: Source> ImageFilesystem<S> {
         work: impl Future<Output = io::Result<T>> + Send + 'static,
         reply: impl FnOnce(io::Result<T>) + Send + 'static,
     ) {
-        let (id, waiting) = (request.request_id(), Arc::clone(&self.waiting));
+        let id = request.request_id();
+        let waiting = Arc::clone(&self.waiting);
         let (interrupt, interrupted) = oneshot::channel();
         waiting.lock().insert(id, interrupt);
         let thread = request.pid();

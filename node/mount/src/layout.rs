@@ -176,7 +176,8 @@ mod tests {
     #[test]
     fn a_name_has_one_spelling() {
         assert_eq!(NAME.parse::<ImageName>().unwrap().to_string(), NAME);
-        let (upper, map) = (NAME.to_uppercase(), format!("{NAME}.map"));
+        let upper = NAME.to_uppercase();
+        let map = format!("{NAME}.map");
         for other in [upper.as_str(), map.as_str(), &NAME[..51], "..", ""] {
             assert!(other.parse::<ImageName>().is_err(), "{other}");
         }

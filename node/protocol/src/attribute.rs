@@ -249,9 +249,10 @@ pub fn check_locations(
     after: usize,
     quotas: impl Into<Quotas>,
 ) -> Result<(), AttributeError> {
-    match after > before {
-        true => check_count("locations", after, quotas.into().locations),
-        false => Ok(()),
+    if after > before {
+        check_count("locations", after, quotas.into().locations)
+    } else {
+        Ok(())
     }
 }
 

@@ -330,7 +330,8 @@ mod tests {
     #[tokio::test]
     async fn a_corrupt_chunk_is_not_sent_again_after_its_repair() {
         let encoder = Encoder::new(1 << 20);
-        let (intact, corrupt) = (Bytes::from(vec![1; 100_000]), Bytes::from(vec![2; 100_000]));
+        let intact = Bytes::from(vec![1; 100_000]);
+        let corrupt = Bytes::from(vec![2; 100_000]);
         let frame = encoder.cached_frame(0, ChunkName::of([&intact]), corrupt);
         frame.await.unwrap();
         assert_eq!(

@@ -101,9 +101,12 @@ impl BlockIndex {
     /// Encodes `chunk` as a delta that copies only from the base chunks for which `is_held` is true. Returns `None` if
     /// there is too little to copy. Takes milliseconds.
     pub(crate) fn encode(&self, chunk: &[u8], is_held: impl Fn(u32) -> bool) -> Option<Vec<u8>> {
-        let source_of = |block: &[u8]| match is_zero(block) {
-            true => ZEROS,
-            false => self.find(block_fingerprint(block)).unwrap_or(LITERAL),
+        let source_of = |block: &[u8]| {
+            if is_zero(block) {
+                ZEROS
+            } else {
+                self.find(block_fingerprint(block)).unwrap_or(LITERAL)
+            }
         };
         let sources = Vec::from_iter(chunk.chunks(BLOCK_BYTES).map(source_of));
         let mut uses = BTreeMap::<u32, usize>::new();
@@ -116,7 +119,8 @@ impl BlockIndex {
         if best.iter().map(|(_, blocks)| blocks).sum::<usize>() < MIN_COPIED_BLOCKS {
             return None;
         }
-        let (mut runs, mut literals) = (Vec::<(u32, u16)>::new(), Vec::new());
+        let mut runs = Vec::<(u32, u16)>::new();
+        let mut literals = Vec::new();
         for (block, mut source) in chunk.chunks(BLOCK_BYTES).zip(sources) {
             if source < ZEROS
                 && best
@@ -146,9 +150,10 @@ impl BlockIndex {
 
 /// Returns true if a block from `source` extends the run of `blocks` blocks from `first`.
 fn continues_run(first: u32, blocks: u16, source: u32) -> bool {
-    match first.max(source) >= ZEROS {
-        true => source == first,
-        false => source == first + u32::from(blocks) && !source.is_multiple_of(BLOCKS_PER_CHUNK),
+    if first.max(source) >= ZEROS {
+        source == first
+    } else {
+        source == first + u32::from(blocks) && !source.is_multiple_of(BLOCKS_PER_CHUNK)
     }
 }
 

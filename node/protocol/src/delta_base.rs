@@ -87,7 +87,8 @@ impl Lineage {
         others: impl Iterator<Item = (ImageId, &'a Self)>,
     ) -> Vec<ImageId> {
         let mut ranked = Vec::from_iter(others.filter_map(|(id, other)| {
-            let (is_named, likeness) = (self.base == Some(id), self.name_likeness(other));
+            let is_named = self.base == Some(id);
+            let likeness = self.name_likeness(other);
             let rank = (
                 is_named,
                 self.owner == other.owner,

@@ -190,7 +190,8 @@ fn worker_findings(admin: &Admin, names: &[&str]) -> Vec<Finding> {
 
 /// Reports workers that are paused, in dry-run mode or failing, or that have quarantined items.
 fn check_workers(admin: &Admin) -> Vec<Finding> {
-    let (registry, mut found) = (&admin.app.registry, Vec::new());
+    let registry = &admin.app.registry;
+    let mut found = Vec::new();
     for worker in &admin.workers {
         let (name, status) = (worker.name, worker.status());
         let subject = match &worker.store {

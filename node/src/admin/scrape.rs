@@ -23,7 +23,8 @@ pub(super) static SCRAPING: Mutex<()> = Mutex::new(());
 
 impl MetricsSource for App {
     fn report(&self, metrics: &Metrics) {
-        let (data, syncs) = (&self.data.counters, self.registry.syncs());
+        let data = &self.data.counters;
+        let syncs = self.registry.syncs();
         let now = self.registry.clock();
         let unsaved = self.data.cached.unsaved_since().unwrap_or(now);
         let seconds = now.since(unsaved).as_secs();
@@ -63,7 +64,8 @@ impl MetricsSource for App {
         let kinds = [TaskKind::Import, TaskKind::LocationImport];
         let running: usize = kinds.map(|kind| self.data.jobs.running(kind)).iter().sum();
         let tokens = self.auth.tokens().map_or(0, TokenValidator::remembered);
-        let (uploads, downloads) = (self.upload_slots.running(), self.download_slots.running());
+        let uploads = self.upload_slots.running();
+        let downloads = self.download_slots.running();
         let torn_writes = self.torn_writes().map_or(0, |files| files.len() as u64);
         let clock_behind = clock_lag(&self.registry).as_secs();
         for (gauge, value) in [

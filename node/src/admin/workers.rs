@@ -202,7 +202,8 @@ fn status_response(admin: &Admin, workers: &[Arc<WorkerControl>]) -> Response {
 pub(super) fn describe(admin: &Admin, workers: &[Arc<WorkerControl>]) -> Vec<Value> {
     let (registry, now) = (&admin.app.registry, admin.app.registry.clock());
     let entries = workers.iter().map(|worker| {
-        let (status, set) = (worker.status(), notes::settings(registry, worker.name));
+        let status = worker.status();
+        let set = notes::settings(registry, worker.name);
         let pace = worker.pace.with(&set);
         let mut entry = json!(status);
         entry["report"]["backlog_age_seconds"] = json!(status.report.backlog_age(now).as_secs());

@@ -162,13 +162,12 @@ fn describe(left_out: &RescueLosses) -> String {
     let images = left_out.images.iter();
     let images = images.map(|id| format!("left out: image {id}\n"));
     let lines: String = tables.chain(images).collect();
-    match lines.is_empty() {
-        true => "no row was left out\n".to_owned(),
-        false => {
-            lines
-                + "Images whose ID was also lost are not listed. After the restore, `glimpse doctor orphans` lists \
+    if lines.is_empty() {
+        "no row was left out\n".to_owned()
+    } else {
+        lines
+            + "Images whose ID was also lost are not listed. After the restore, `glimpse doctor orphans` lists \
                    the data of all lost images.\n"
-        }
     }
 }
 
@@ -241,12 +240,13 @@ pub(super) async fn restore(
     let restored = backup::restore(config, database, file, SystemClock::default().wall()).await;
     let root = root.display();
     let restored = restored.map_err(|error| {
-        match matches!(error, BackupError::Registry(_) | BackupError::Store(_)) {
-            true => format!(
+        if matches!(error, BackupError::Registry(_) | BackupError::Store(_)) {
+format!(
                 "{error}; remove FORMAT, REGISTRY, STORES and registry/ in {root} before you try again"
-            ),
-            false => error.to_string(),
-        }
+            )
+} else {
+error.to_string()
+}
     })?;
     let mut text = String::new();
     for store in &restored.unfenced {
@@ -254,7 +254,8 @@ pub(super) async fn restore(
             "store {store:?} denies writes, so it was not fenced: the old cluster can still modify it\n"
         );
     }
-    let (mut left_out, mut skipped_deletions) = (Vec::new(), Vec::new());
+    let mut left_out = Vec::new();
+    let mut skipped_deletions = Vec::new();
     for row in &restored.left_out {
         let (subject, wrong) = (escape_inline(&row.subject), escape_inline(&row.wrong));
         text += &format!("left out: {subject}: {wrong}\n");

@@ -253,9 +253,10 @@ mod tests {
         std::fs::set_permissions(dir.path(), PermissionsExt::from_mode(0o500)).unwrap();
         let found = keys(&config);
         // Root ignores permissions, both in this check and at startup.
-        match rustix::process::geteuid().is_root() {
-            true => assert_eq!(found, [""; 0]),
-            false => assert_eq!(found, ["node.data_dir"]),
+        if rustix::process::geteuid().is_root() {
+            assert_eq!(found, [""; 0])
+        } else {
+            assert_eq!(found, ["node.data_dir"])
         }
         std::fs::set_permissions(dir.path(), PermissionsExt::from_mode(0o700)).unwrap();
     }

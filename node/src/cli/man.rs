@@ -201,13 +201,14 @@ fn synopsis(command: &Command) -> String {
 /// Returns an argument's value placeholder with a leading space, such as ` FILE`, or an empty string if it takes no
 /// value.
 pub(super) fn value_placeholder(argument: &Arg) -> String {
-    match argument.get_action().takes_values() {
-        true => argument
+    if argument.get_action().takes_values() {
+        argument
             .get_value_names()
             .unwrap_or_default()
             .iter()
             .map(|name| format!(" {name}"))
-            .collect(),
-        false => String::new(),
+            .collect()
+    } else {
+        String::new()
     }
 }

@@ -127,7 +127,8 @@ pub(crate) async fn copy_and_verify(
     scratch: &ScratchDir,
     if_refused: &'static str,
 ) -> Result<Export> {
-    let ((path, memory), clock) = (scratch.allocate_path(), Arc::new(SystemClock::default()));
+    let (path, memory) = scratch.allocate_path();
+    let clock = Arc::new(SystemClock::default());
     let mut export = Export::begin(to, cluster_id, source, (&path, memory), clock).await?;
     export.copy(source).await?;
     fail_on_findings(export.refused(), if_refused)?;

@@ -65,11 +65,13 @@ pub(crate) async fn run(
     from: &glimpse_sql::Config,
     options: ImportOptions,
 ) -> Result<Imported> {
-    let (started, mut done) = (Instant::now(), Imported::default());
+    let started = Instant::now();
+    let mut done = Imported::default();
     let (data_dir, mut state) = prepare(config, from).await?;
     // Use only two thirds of `registry.table_cache`, to leave memory for the buffer of unwritten changes. That buffer
     // is always full, because the disk never keeps up with an import.
-    let (name, memory) = (state.name.to_string(), config.registry.table_cache / 3 * 2);
+    let name = state.name.to_string();
+    let memory = config.registry.table_cache / 3 * 2;
     let raft_id = data_dir.identity().raft_id;
     // Open the cluster membership now, so that anything that would keep the node from starting fails before the
     // cut-over.
@@ -99,7 +101,8 @@ pub(crate) async fn run(
     done.times.push(("copying", started.elapsed()));
     done.flaws = import.flaws()?;
     if !state.is_compared {
-        let (started, [differences, flaws]) = (Instant::now(), import.compare().await?);
+        let started = Instant::now();
+        let [differences, flaws] = import.compare().await?;
         fail_on_findings(
             differences,
             "the imported copy differs from the database; nothing was closed",
@@ -175,7 +178,8 @@ pub(crate) fn unreachable_stores(config: &Config, view: &View) -> Result<Vec<Fin
 /// Installs Glimpse's triggers in the Glance database, and opens the data directory. The directory must be new or
 /// belong to a node that uses this database.
 async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir, ImportState)> {
-    let (root, now) = (&config.node.data_dir, SystemClock::default().wall());
+    let root = &config.node.data_dir;
+    let now = SystemClock::default().wall();
     let refused = |what| {
         Error::Refused(format!(
             "{} is the data directory of {what}: use a new node.data_dir",

@@ -61,9 +61,10 @@ pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Fails with `advice` if there are any findings.
 fn fail_on_findings(findings: Vec<Finding>, advice: &'static str) -> Result<()> {
-    match findings.is_empty() {
-        true => Ok(()),
-        false => Err(Error::Findings(findings, advice)),
+    if findings.is_empty() {
+        Ok(())
+    } else {
+        Err(Error::Findings(findings, advice))
     }
 }
 

@@ -58,11 +58,12 @@ fn check_peer_user(stream: &UnixStream, data_dir: &Path) -> io::Result<()> {
         rustix::process::geteuid().as_raw(),
         fs::metadata(data_dir)?.uid(),
     ];
-    match trusted.contains(&user) {
-        true => Ok(()),
-        false => Err(io::Error::other(format!(
+    if trusted.contains(&user) {
+        Ok(())
+    } else {
+        Err(io::Error::other(format!(
             "the other end of the socket belongs to user {user}"
-        ))),
+        )))
     }
 }
 
@@ -148,7 +149,8 @@ impl SocketSession {
     }
 
     fn handle_request(&mut self, request: SocketRequest) -> Result<(Vec<u8>, Option<View>)> {
-        let (registry, config) = (&self.app.registry, &self.app.config.registry);
+        let registry = &self.app.registry;
+        let config = &self.app.config.registry;
         let refused = |why: &str| Error::Refused(why.to_owned());
         match request {
             SocketRequest::Snapshot => {

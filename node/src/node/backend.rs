@@ -99,7 +99,8 @@ impl MetadataBackend {
             (false, Some(cluster)) => cluster.start_mode(),
             (false, None) => Beginning::Group(vec![data_dir.identity().raft_id]),
         };
-        let (settings, clock) = (settings(config, data_dir, beginning), Arc::new(clock));
+        let settings = settings(config, data_dir, beginning);
+        let clock = Arc::new(clock);
         if let Self::Database(database, cluster_id) = self {
             let opened = glimpse_sql::open(database, cluster_id, &settings, clock);
             return opened.map_err(database_error(database));

@@ -18,7 +18,8 @@ pub(super) async fn share_disk(app: Arc<App>, stopping: CancellationToken) {
     let root = &app.config.node.data_dir;
     let cache_dir = root.join("cache");
     let shares_with_registry = same_file_system(&cache_dir, &root.join("registry"));
-    let (cache, keep_free) = (Arc::downgrade(&app.cache), app.config.node.keep_free);
+    let cache = Arc::downgrade(&app.cache);
+    let keep_free = app.config.node.keep_free;
     drop(app);
     let for_stores = cache.clone();
     glimpse_store::file::set_space_reclaimer(move |directory: &Path, bytes| {

@@ -119,9 +119,10 @@ pub(super) fn build(
 
 fn open_staging(config: &Config, data_dir: &DataDir) -> Result<Staging, StartError> {
     let dir = &config.import.staging_dir;
-    let keep_free = match glimpse_data::stores::same_file_system(dir, data_dir.root()) {
-        true => config.node.keep_free,
-        false => 0,
+    let keep_free = if glimpse_data::stores::same_file_system(dir, data_dir.root()) {
+        config.node.keep_free
+    } else {
+        0
     };
     Staging::open(
         dir,

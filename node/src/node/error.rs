@@ -119,12 +119,11 @@ impl From<glimpse_edge::StartError> for StartError {
 
 /// Returns advice to append to an error from opening the cache.
 fn cache_error_advice(cause: &glimpse_cache::Error) -> &'static str {
-    match matches!(cause, glimpse_cache::Error::Format { .. }) {
-        true => {
-            ". A later version wrote the directory `cache` in node.data_dir, or its FORMAT file is damaged or missing: move that \
+    if matches!(cause, glimpse_cache::Error::Format { .. }) {
+        ". A later version wrote the directory `cache` in node.data_dir, or its FORMAT file is damaged or missing: move that \
              directory away and start the node again"
-        }
-        false => "",
+    } else {
+        ""
     }
 }
 

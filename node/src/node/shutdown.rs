@@ -122,9 +122,12 @@ impl Node {
 /// and time out one after another.
 async fn stop_if_leaderless(app: Arc<App>) {
     let config = &app.config;
-    let max_wait = || match app.data.is_busy() {
-        true => config.limits.drain_timeout / 2,
-        false => app.registry.election() * 2 + FRESHNESS_INTERVAL,
+    let max_wait = || {
+        if app.data.is_busy() {
+            config.limits.drain_timeout / 2
+        } else {
+            app.registry.election() * 2 + FRESHNESS_INTERVAL
+        }
     };
     let mut heard = Instant::now();
     while heard.elapsed() < max_wait() {

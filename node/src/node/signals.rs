@@ -65,7 +65,8 @@ pub async fn serve(
             started.inspect_err(|cause| tracing::error!(%cause, "the node failed to start"))?
         }
     };
-    let (registry, until) = (node.app.registry.clone(), stop.clone());
+    let registry = node.app.registry.clone();
+    let until = stop.clone();
     let _reports = AbortOnDropHandle::new(tokio::spawn(async move {
         until
             .run_until_cancelled(systemd::report_node(&registry))

@@ -24,9 +24,10 @@ fn config(root: &Path) -> Config {
 
 async fn call(address: SocketAddr, method: &str, path: &str, body: &str) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
-    let kind = match body.starts_with('{') {
-        true => "application/json",
-        false => "application/octet-stream",
+    let kind = if body.starts_with('{') {
+        "application/json"
+    } else {
+        "application/octet-stream"
     };
     let request = format!(
         "{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Type: {kind}\r\n\
@@ -262,7 +263,8 @@ async fn a_store_finds_its_data_under_another_name_and_again_under_its_own() {
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_parents_are_made_for_a_new_store_and_never_again() {
     let temp = tempfile::tempdir().unwrap();
-    let (mut config, disk) = (config(temp.path()), temp.path().join("disk"));
+    let mut config = config(temp.path());
+    let disk = temp.path().join("disk");
     config.stores[0].path = disk.join("glance/images");
     with_node(&config, async |api, _| {
         assert_status(&upload(api, &image(api).await, "data").await, 204);

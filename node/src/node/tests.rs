@@ -192,10 +192,8 @@ async fn a_node_on_a_directory_of_an_unknown_format_ends_and_has_touched_nothing
     config.stores[0].path = temp.path().join("other");
     let format = data.join("FORMAT");
     let log = data.join("registry/log/0000000000000001.log");
-    let (text, frames) = (
-        std::fs::read(&format).unwrap(),
-        std::fs::read(&log).unwrap(),
-    );
+    let text = std::fs::read(&format).unwrap();
+    let frames = std::fs::read(&log).unwrap();
     for name in [
         "log",
         "commands",

@@ -57,7 +57,8 @@ async fn without_a_manifest_either_of_the_recorded_hashes_shows_rot() {
             manifest: None,
             ..ImageData::of(&image)
         };
-        let (registry, attributes) = (&rig.app.registry, image.attributes.clone());
+        let registry = &rig.app.registry;
+        let attributes = image.attributes.clone();
         registry
             .set_data(id, image.version, attributes, data, None)
             .await
@@ -101,7 +102,8 @@ async fn a_stores_bad_moment_holds_up_no_pass_and_is_forgotten_at_the_second_loo
 
 #[tokio::test]
 async fn no_shutdown_waits_for_a_read_that_hangs() {
-    let ((rig, faults), shutdown) = (faulty(Fault::Hangs).await, CancellationToken::new());
+    let (rig, faults) = faulty(Fault::Hangs).await;
+    let shutdown = CancellationToken::new();
     let workers = spawn_all(&rig.app, &shutdown);
     workers.controls().iter().for_each(|worker| worker.hurry());
     rig.wait_until("it hangs", async || faults.remaining() == 0)

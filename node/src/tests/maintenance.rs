@@ -60,7 +60,8 @@ async fn stored_as(
         .unwrap();
     rig.put(id, data.to_vec()).await.unwrap();
     let image = rig.record(id);
-    let (attributes, mut data) = (image.attributes.clone(), ImageData::of(&image));
+    let attributes = image.attributes.clone();
+    let mut data = ImageData::of(&image);
     change(&mut data);
     let set = registry.set_data(id, image.version, attributes, data, None);
     set.await.unwrap();
@@ -73,7 +74,8 @@ fn bare(data: &mut ImageData) {
 }
 
 async fn miscount(rig: &TestNode, id: ImageId) {
-    let (owner, bytes) = (rig.record(id).attributes.owner.clone(), 7);
+    let owner = rig.record(id).attributes.owner.clone();
+    let bytes = 7;
     let wrong = UpkeepCommand::Miscount { owner, bytes };
     rig.app.registry.upkeep(wrong).await.unwrap();
 }
@@ -96,7 +98,8 @@ async fn wrong_usage_metadata_dead_leases_and_notes_of_removed_nodes_are_repaire
             .put_node(cluster_node(raft_id), false)
             .await
             .unwrap();
-        let (key, note) = (format!("any/{raft_id}"), Some("{}".to_owned()));
+        let key = format!("any/{raft_id}");
+        let note = Some("{}".to_owned());
         registry.put_note(&key, note).await.unwrap();
     }
     let lease = registry.take_duty("any", Duration::ZERO, None);
@@ -110,10 +113,8 @@ async fn wrong_usage_metadata_dead_leases_and_notes_of_removed_nodes_are_repaire
     })
     .await;
     // The expired lease and the stale key-value record do not count as health problems.
-    let (ills, all) = (
-        diagnose_registry(&rig.app).await.unwrap(),
-        auditor.report().findings,
-    );
+    let ills = diagnose_registry(&rig.app).await.unwrap();
+    let all = auditor.report().findings;
     assert!(
         ills.len() == 2 && ills.iter().all(|ill| all.contains(ill)),
         "{ills:?}"
@@ -162,10 +163,8 @@ async fn the_next_process_goes_on_with_a_look_and_knows_what_it_has_found() {
 async fn looks_that_follow_each_other_at_once_repair_nothing() {
     let rig = TestNode::new();
     miscount(&rig, rig.image().await).await;
-    let (registry, mut suspects) = (
-        &rig.app.registry,
-        InconsistencyTracker::new(&rig.app.config.workers),
-    );
+    let registry = &rig.app.registry;
+    let mut suspects = InconsistencyTracker::new(&rig.app.config.workers);
     let applied = registry.read_local().applied_index();
     for _ in 0..3 {
         suspects.run_audit(registry, &["local"]).await.unwrap();
@@ -296,7 +295,8 @@ async fn a_purge_waits_until_no_node_has_a_program_that_would_keep_the_deleted_r
             features,
         };
         registry.put_node(node, false).await.unwrap();
-        let (ids, before) = (Vec::new(), registry.clock());
+        let ids = Vec::new();
+        let before = registry.clock();
         let purged = registry.upkeep(UpkeepCommand::Purge { ids, before }).await;
         assert_eq!(
             matches!(purged, Err(Error::Rejected(Rejection::NodeTooOld))),

@@ -31,10 +31,8 @@ async fn with_leftover(rig: &TestNode) -> ImageId {
 #[tokio::test]
 async fn an_incomplete_copy_in_quarantine_does_not_count_as_saved() {
     let rig = TestNode::new();
-    let (id, named) = (
-        with_leftover(&rig).await,
-        rig.app.stores.get("local").unwrap(),
-    );
+    let id = with_leftover(&rig).await;
+    let named = rig.app.stores.get("local").unwrap();
     for _ in 0..2 {
         assert!(rig.app.quarantine(named, id).await.unwrap());
         assert_eq!(rig.quarantined(), ["data"]);
@@ -58,9 +56,10 @@ impl Layer for DeniesOnce {
         operation: Operation,
         call: Call<'_, T>,
     ) -> Result<T, StoreError> {
-        match operation == Operation::Stat && !self.0.swap(true, Ordering::Relaxed) {
-            true => Err(StoreError::Denied("the token has expired".to_owned())),
-            false => call.await,
+        if operation == Operation::Stat && !self.0.swap(true, Ordering::Relaxed) {
+            Err(StoreError::Denied("the token has expired".to_owned()))
+        } else {
+            call.await
         }
     }
 }
@@ -71,10 +70,8 @@ async fn an_object_that_could_not_be_examined_is_not_released_for_deletion() {
         |store| around(store, Arc::new(DeniesOnce::default())),
         |_| (),
     );
-    let (id, named) = (
-        with_leftover(&rig).await,
-        rig.app.stores.get("local").unwrap(),
-    );
+    let id = with_leftover(&rig).await;
+    let named = rig.app.stores.get("local").unwrap();
     rig.app.quarantine(named, id).await.unwrap_err();
     assert!(rig.app.quarantine(named, id).await.unwrap());
     assert_eq!(rig.quarantined(), ["data"]);
@@ -83,11 +80,10 @@ async fn an_object_that_could_not_be_examined_is_not_released_for_deletion() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_search_for_orphans_spares_a_deleted_images_object_that_another_image_names() {
     let rig = TestNode::new();
-    let (registry, first) = (&rig.app.registry, with_leftover(&rig).await);
-    let (url, second) = (
-        rig.store().urls(&first.to_string()).unwrap().remove(0),
-        rig.image().await,
-    );
+    let registry = &rig.app.registry;
+    let first = with_leftover(&rig).await;
+    let url = rig.store().urls(&first.to_string()).unwrap().remove(0);
+    let second = rig.image().await;
     rig.put(second, "data").await.unwrap();
     let record = rig.record(second);
     let mut data = ImageData::of(&record);

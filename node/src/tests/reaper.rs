@@ -209,7 +209,8 @@ async fn data_stays_when_its_store_was_moved_or_renamed() {
     // Simulate moving the data directory and renaming the store.
     let elsewhere = tempfile::tempdir().unwrap();
     for folder in ["registry", "images", "manifests"] {
-        let (from, to) = (dir.path().join(folder), elsewhere.path().join(folder));
+        let from = dir.path().join(folder);
+        let to = elsewhere.path().join(folder);
         std::fs::rename(from, to).unwrap();
     }
     let rig = TestNode::named("renamed", elsewhere, |store| store, |_| {});

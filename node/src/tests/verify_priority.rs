@@ -43,7 +43,8 @@ async fn a_range_is_verified_before_the_rest_of_a_copy_that_came_earlier() {
     for number in 0..FULL_DOWNLOAD_CHUNKS {
         let offset = number * MIB;
         let name = ChunkName::of([&data[offset..][..MIB]]);
-        let (app, locations) = (Arc::clone(app), Arc::clone(&locations));
+        let app = Arc::clone(app);
+        let locations = Arc::clone(&locations);
         let source = ChunkSource::from_plane(Arc::clone(&app), locations, name, offset as u64);
         copy.push(tokio::spawn(async move {
             let chunk = app

@@ -9,9 +9,10 @@ fn is_unsafe(c: char) -> bool {
 fn replace_unsafe(text: &str, escape: fn(char) -> String) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
-        match is_unsafe(c) {
-            true => escaped.push_str(&escape(c)),
-            false => escaped.push(c),
+        if is_unsafe(c) {
+            escaped.push_str(&escape(c))
+        } else {
+            escaped.push(c)
         }
     }
     escaped

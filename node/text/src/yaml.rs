@@ -83,7 +83,8 @@ pub fn read(text: &str) -> Result<Node, Error> {
     loop {
         let event = reader.next()?;
         if event == Event::StreamEnd {
-            let (line, kind) = (1, Kind::Null);
+            let line = 1;
+            let kind = Kind::Null;
             return Ok(document.unwrap_or(Node { line, kind }));
         }
         if matches!(event, Event::DocumentStart(_)) {
@@ -134,9 +135,10 @@ impl<'t> Reader<'t> {
             }
             Event::Scalar(text, style, anchor, tag) => {
                 let is_str = tag.as_ref().is_some_and(|tag| tag.suffix == "str");
-                match style != ScalarStyle::Plain || is_str {
-                    true => (anchor, tag, Kind::Text(text.into_owned())),
-                    false => (anchor, tag, resolve_unquoted(text.into_owned())),
+                if style != ScalarStyle::Plain || is_str {
+                    (anchor, tag, Kind::Text(text.into_owned()))
+                } else {
+                    (anchor, tag, resolve_unquoted(text.into_owned()))
                 }
             }
             Event::SequenceStart(anchor, tag) => (anchor, tag, Kind::List(self.items(depth + 1)?)),
@@ -216,9 +218,10 @@ impl<'t> Reader<'t> {
     }
 
     fn check_depth(&self, depth: usize) -> Result<(), Error> {
-        match depth < MAX_DEPTH {
-            true => Ok(()),
-            false => Err(self.error("the document is nested too deeply")),
+        if depth < MAX_DEPTH {
+            Ok(())
+        } else {
+            Err(self.error("the document is nested too deeply"))
         }
     }
 
@@ -241,18 +244,22 @@ impl<'t> Reader<'t> {
                 }
             }
         }
-        match self.copied_bytes <= MAX_COPIED_BYTES {
-            true => Ok(()),
-            false => Err(self.error("aliases expand to too many values")),
+        if self.copied_bytes <= MAX_COPIED_BYTES {
+            Ok(())
+        } else {
+            Err(self.error("aliases expand to too many values"))
         }
     }
 }
 
 fn is_supported(tag: Option<&Tag>) -> bool {
     const KNOWN: [&str; 7] = ["str", "int", "float", "bool", "null", "seq", "map"];
-    tag.is_none_or(|tag| match tag.is_yaml_core_schema() {
-        true => KNOWN.contains(&tag.suffix.as_str()),
-        false => tag.suffix == "!",
+    tag.is_none_or(|tag| {
+        if tag.is_yaml_core_schema() {
+            KNOWN.contains(&tag.suffix.as_str())
+        } else {
+            tag.suffix == "!"
+        }
     })
 }
 

@@ -52,7 +52,8 @@ impl Verifier {
         name: &ServerName<'_>,
         now: UnixTime,
     ) -> Result<(), Error> {
-        let (parsed, all) = (ParsedCertificate::try_from(der)?, self.algorithms.all);
+        let parsed = ParsedCertificate::try_from(der)?;
+        let all = self.algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, all)?;
         verify_server_name(&parsed, name)
     }

@@ -232,7 +232,8 @@ fn a_wildcard_in_a_common_name_stands_for_one_label() {
 
 #[test]
 fn a_directory_of_certificates_is_trusted_and_an_error_names_its_setting() {
-    let (directory, pair) = (tempfile::tempdir().unwrap(), Pair::new(None, mark_as_ca));
+    let directory = tempfile::tempdir().unwrap();
+    let pair = Pair::new(None, mark_as_ca);
     let trust = Trust::File(directory.path());
     assert!(matches!(client_config(trust, None), Err(Error::Trust(_))));
     let [certificate, key] = ["0a1b2c3d.0", "key"].map(|name| directory.path().join(name));
@@ -240,7 +241,8 @@ fn a_directory_of_certificates_is_trusted_and_an_error_names_its_setting() {
     assert_eq!(connect(trust, &pair, HOST), "ok");
 
     fs::write(&key, pair.key.serialize_pem()).unwrap();
-    let (certificate, key) = (certificate.as_path(), key.as_path());
+    let certificate = certificate.as_path();
+    let key = key.as_path();
     client_config(trust, Some((certificate, key))).unwrap();
     let no_certificate = client_config(trust, Some((key, key)));
     assert!(matches!(no_certificate, Err(Error::Certificate(_))));

@@ -24,27 +24,30 @@ impl TraceContext {
     /// Returns the context that the calling code runs in.
     #[inline]
     pub fn current() -> Self {
-        match is_on() {
-            true => CURRENT.try_with(Self::clone).unwrap_or_default(),
-            false => Self(None),
+        if is_on() {
+            CURRENT.try_with(Self::clone).unwrap_or_default()
+        } else {
+            Self(None)
         }
     }
 
     /// Makes this the current context whenever `future` is polled.
     #[inline]
     pub fn scope<F: Future>(self, future: F) -> Scoped<F> {
-        match self.0.is_some() {
-            true => Either::Right(CURRENT.scope(self, Box::pin(future))),
-            false => Either::Left(future),
+        if self.0.is_some() {
+            Either::Right(CURRENT.scope(self, Box::pin(future)))
+        } else {
+            Either::Left(future)
         }
     }
 
     /// Makes this the current context while `work` runs.
     #[inline]
     pub fn sync_scope<T>(self, work: impl FnOnce() -> T) -> T {
-        match self.0.is_some() {
-            true => CURRENT.sync_scope(self, work),
-            false => work(),
+        if self.0.is_some() {
+            CURRENT.sync_scope(self, work)
+        } else {
+            work()
         }
     }
 }

@@ -28,9 +28,10 @@ impl MinRateMeter {
             return Ok(());
         }
         let measured = std::mem::take(self);
-        match u128::from(measured.bytes) * 1000 < u128::from(min_rate) * measured.time.as_millis() {
-            true => Err(measured),
-            false => Ok(()),
+        if u128::from(measured.bytes) * 1000 < u128::from(min_rate) * measured.time.as_millis() {
+            Err(measured)
+        } else {
+            Ok(())
         }
     }
 }

@@ -16,10 +16,8 @@ pub struct CacheAuditor {
 impl CacheAuditor {
     /// Creates the auditor for this node's cache. Returns `None` if auditing is disabled.
     pub fn from_services(services: Arc<Services>) -> Option<Self> {
-        let (cache, settings) = (
-            Arc::clone(&services.cache),
-            services.config.cache.audit_settings(),
-        );
+        let cache = Arc::clone(&services.cache);
+        let settings = services.config.cache.audit_settings();
         let audit = CacheAudit::new(cache, settings, services.registry.clock())?;
         Some(Self { services, audit })
     }
@@ -53,7 +51,8 @@ impl Worker for CacheAuditor {
     }
 
     fn report(&self) -> Report {
-        let (cache, progress) = (&self.services.cache, self.audit.progress());
+        let cache = &self.services.cache;
+        let progress = self.audit.progress();
         // A damaged chunk is evicted as soon as the auditor or a reader finds it, and fetched again on demand, so it
         // counts as repaired.
         let damaged = cache.stats().corrupt_slots;

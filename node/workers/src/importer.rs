@@ -72,7 +72,8 @@ impl Importer {
             return Ok(());
         }
         let open = self.skip_if_token_is_elsewhere(open).await;
-        let (view, config) = (self.services.registry.read_local(), &self.services.config);
+        let view = self.services.registry.read_local();
+        let config = &self.services.config;
         for task in open {
             let limit = match task.made.kind {
                 TaskKind::LocationImport => config.locations.concurrency,
@@ -106,7 +107,8 @@ impl Importer {
     /// Removes the unclaimed `glance-download` tasks whose caller's token another node may hold, because they would
     /// fail here. Once no node has reported the token for `limits.upload_lease`, this node claims and fails the task.
     async fn skip_if_token_is_elsewhere(&mut self, mut tasks: Vec<Task>) -> Vec<Task> {
-        let (services, config) = (&self.services, &self.services.config);
+        let services = &self.services;
+        let config = &self.services.config;
         let lacks_token = |task: &&Task| {
             task.run.incarnation == 0
                 && matches!(task.made.plan.origin(), Source::Region { .. })
@@ -118,10 +120,8 @@ impl Importer {
         if ids.is_empty() || is_only_node {
             return tasks;
         }
-        let (reported, now) = (
-            reports::imports_on_all_nodes(services).await,
-            Instant::now(),
-        );
+        let reported = reports::imports_on_all_nodes(services).await;
+        let now = Instant::now();
         for id in ids {
             let last_seen = self.token_last_seen.entry(id).or_insert(now);
             if reported.contains_key(&id.to_string()) {
@@ -147,7 +147,8 @@ impl Importer {
     /// Quarantines the unused staged files that the next sweep will remove, except those whose image has data or was
     /// deleted. A file that cannot be quarantined is dropped from `suspects`, so that it is not removed.
     async fn quarantine_suspects(&mut self) -> Result<(), StepError> {
-        let (services, staging) = (&self.services, &self.services.staging.named);
+        let services = &self.services;
+        let staging = &self.services.staging.named;
         for suspect in std::mem::take(&mut self.suspects) {
             if let Ok(id) = suspect.key.parse()
                 && (services.registry.image_local(id)?)

@@ -170,9 +170,10 @@ impl Worker for Notifier {
         let events = registry
             .read_local()
             .events(self.position, config.batch, MAX_BATCH_BYTES)?;
-        let progress = match events.is_empty() {
-            true => Ok(Progress::Idle),
-            false => self.deliver(&events).await,
+        let progress = if events.is_empty() {
+            Ok(Progress::Idle)
+        } else {
+            self.deliver(&events).await
         };
         self.save_position().await?;
         if progress.is_ok() && (1..config.batch).contains(&events.len()) {

@@ -370,7 +370,7 @@ impl Worker for Prefetcher {
 
     fn report(&self) -> Report {
         let cursor = |job: &PrefetchJob| {
-            let (id, chunks) = (job.image.id, job.reader.manifest().chunk_count());
+            let (id, chunks) = (job.image.id, job.reader.digests.manifest.chunk_count());
             format!("image {id}: {} of {chunks} chunks", job.next)
         };
         let failures = self.services.data.cached.failures().into_iter();

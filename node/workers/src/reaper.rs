@@ -208,7 +208,8 @@ impl Reaper {
         drop(local);
         let me = self.leader_id();
         let view = self.services.registry.read().await?;
-        let (now, clock) = (view.time(), self.services.registry.clock());
+        let now = view.time();
+        let clock = self.services.registry.clock();
         let mut overdue = false;
         let mut dead = Vec::new();
         let mut after = None;
@@ -222,9 +223,10 @@ impl Reaper {
                 if !self.collector.handles_store(&row.upload.store) {
                     continue;
                 }
-                let image = match row.image_exists {
-                    true => view.image(row.image_id)?,
-                    false => None,
+                let image = if row.image_exists {
+                    view.image(row.image_id)?
+                } else {
+                    None
                 };
                 let upload = &row.upload;
                 let live = self.services.data.is_live(upload.id);

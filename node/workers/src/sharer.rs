@@ -205,7 +205,8 @@ impl Worker for Sharer {
             return Ok(Progress::Idle);
         }
         self.refresh_desired().await?;
-        let (services, began) = (&self.services, Instant::now());
+        let services = &self.services;
+        let began = Instant::now();
         let mut due = Vec::from_iter(&mut self.desired);
         due.retain(|(object, wanted)| {
             wanted.due <= Some(began) && reachable(services, object).is_some()
@@ -250,7 +251,8 @@ mod tests {
 
     #[test]
     fn what_has_failed_or_found_no_container_is_soon_told_again() {
-        let (config, mut failures) = (WorkersConfig::default(), 0);
+        let config = WorkersConfig::default();
+        let mut failures = 0;
         let mut after = |outcome| next_delay(&config, &outcome, &mut failures);
         assert_eq!(after(Err(StoreError::NotFound)), config.first_backoff);
         assert_eq!(after(Err(StoreError::Full)), config.first_backoff * 2);

@@ -63,10 +63,12 @@ impl Spawner<'_> {
     fn spawn<W: Worker>(&mut self, worker: W) {
         let control = Arc::new(WorkerControl::for_worker(&worker));
         self.handle.controls.push(Arc::clone(&control));
-        let (services, shutdown) = (Arc::clone(self.services), self.shutdown.clone());
-        let throttle = match W::CAN_PAUSE {
-            true => Arc::clone(&self.cpu_throttle),
-            false => Arc::new(CpuThrottle::disabled()),
+        let services = Arc::clone(self.services);
+        let shutdown = self.shutdown.clone();
+        let throttle = if W::CAN_PAUSE {
+            Arc::clone(&self.cpu_throttle)
+        } else {
+            Arc::new(CpuThrottle::disabled())
         };
         self.handle.tasks.spawn(async move {
             let conditions = || Conditions {
@@ -85,13 +87,15 @@ impl Spawner<'_> {
 /// Runs a worker forever in the simulation, without client load or operator commands.
 #[cfg(test)]
 pub(crate) async fn simulate<W: Worker>(worker: W, storage: Arc<storage_context::StorageContext>) {
-    let (control, shutdown) = (WorkerControl::for_worker(&worker), CancellationToken::new());
+    let control = WorkerControl::for_worker(&worker);
+    let shutdown = CancellationToken::new();
     let conditions = || Conditions {
         now: storage.registry.clock(),
         ..Conditions::default()
     };
     let span = tracing::info_span!("node", raft_id = storage.registry.node());
-    let (config, throttle) = (&storage.config, CpuThrottle::disabled());
+    let config = &storage.config;
+    let throttle = CpuThrottle::disabled();
     let running = runner::run(worker, config, &control, conditions, &throttle, &shutdown);
     tracing::Instrument::instrument(running, span).await;
 }

@@ -32,7 +32,8 @@ struct Candidate {
 
 /// Runs the stages of one CI run, and returns true if none failed. With `dry_run`, prints their order and runs nothing.
 pub(crate) fn run(workspace: &Workspace, time: Duration, gaps: &[String], dry_run: bool) -> bool {
-    let (start, root) = (Instant::now(), &workspace.root);
+    let start = Instant::now();
+    let root = &workspace.root;
     let mut runner = Runner::new(workspace, Budget::Standard, gaps);
     let base = git::base(root);
     match &base {
@@ -126,7 +127,8 @@ impl Candidate {
         };
         let expected = self.expected_time();
         (expected > left).then(|| {
-            let (expected, left) = (expected.as_secs(), left.as_secs());
+            let expected = expected.as_secs();
+            let left = left.as_secs();
             format!("needs about {expected} s, {left} s were left{note}")
         })
     }

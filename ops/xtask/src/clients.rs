@@ -36,9 +36,10 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
         Ok(path) => qemu(workspace, &path)?,
         Err(error) => gaps.push(("qemu", format!("{error:#}"))),
     }
-    match gaps.is_empty() {
-        true => Ok(Outcome::Passed),
-        false => Ok(Outcome::Gaps(gaps)),
+    if gaps.is_empty() {
+        Ok(Outcome::Passed)
+    } else {
+        Ok(Outcome::Gaps(gaps))
     }
 }
 

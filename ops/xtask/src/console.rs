@@ -48,7 +48,8 @@ fn install_linters(workspace: &Workspace) -> Result<PathBuf> {
     let _alone = workspace.lock("npm-linters")?;
     tools::ensure_program("npm", "npm")?;
     let folder = workspace.folder("npm-linters")?;
-    let (installed, wanted) = (folder.join("installed"), LINTERS.join("\n"));
+    let installed = folder.join("installed");
+    let wanted = LINTERS.join("\n");
     if std::fs::read_to_string(&installed).ok().as_ref() != Some(&wanted) {
         command::run(
             Command::new("npm")

@@ -91,9 +91,10 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
 
 /// Returns a Python interpreter that has Nova. It reuses this stage's environment, or else installs only Nova.
 pub(crate) fn nova_python(workspace: &Workspace) -> Result<PathBuf> {
-    let (name, packages) = match workspace.target.join(SERVICES_VENV).exists() {
-        true => (SERVICES_VENV, SERVICES),
-        false => ("venv-nova", &[NOVA, GLANCE_CLIENT][..]),
+    let (name, packages) = if workspace.target.join(SERVICES_VENV).exists() {
+        (SERVICES_VENV, SERVICES)
+    } else {
+        ("venv-nova", &[NOVA, GLANCE_CLIENT][..])
     };
     let venv = tools::venv_from(workspace, Path::new("python3"), name, packages)?;
     Ok(venv.join("bin/python"))
@@ -107,7 +108,8 @@ pub(crate) fn install_conda_packages(
 ) -> Result<PathBuf> {
     let _lock = workspace.lock(name)?;
     let prefix = workspace.target.join(name);
-    let (installed, wanted) = (prefix.join("installed"), packages.join("\n"));
+    let installed = prefix.join("installed");
+    let wanted = packages.join("\n");
     if std::fs::read_to_string(&installed).is_ok_and(|there| there == wanted) {
         return Ok(prefix);
     }

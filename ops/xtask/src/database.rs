@@ -87,7 +87,8 @@ fn api(
         api.env("GLIMPSE_TEST_REGISTRY", backend);
         api
     };
-    let (mut api, areas) = (on_backend(), budget.select((areas, &[])));
+    let mut api = on_backend();
+    let areas = budget.select((areas, &[]));
     let skipped = REPLICATED_ONLY_TESTS
         .iter()
         .chain(CASE_SENSITIVE_TESTS.iter().filter(|_| backend == "mysql"));

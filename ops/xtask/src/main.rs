@@ -197,7 +197,8 @@ fn print_stages() {
 
 /// Runs the selected stages. Returns true if none failed.
 fn test(options: &Test) -> Result<bool> {
-    let (stages, workspace) = (selected_stages(options)?, Workspace::find()?);
+    let stages = selected_stages(options)?;
+    let workspace = Workspace::find()?;
     let budget = if options.full {
         Budget::Full
     } else {

@@ -137,12 +137,13 @@ fn raw_profiles(folder: &Path) -> Result<Vec<PathBuf>> {
         .filter(|entry| entry.metadata().is_ok_and(|file| file.len() > 0))
         .map(|entry| entry.path())
         .collect();
-    match profiles.is_empty() {
-        true => Err(anyhow!(
+    if profiles.is_empty() {
+        Err(anyhow!(
             "the instrumented binary wrote no profile into {}",
             folder.display()
-        )),
-        false => Ok(profiles),
+        ))
+    } else {
+        Ok(profiles)
     }
 }
 

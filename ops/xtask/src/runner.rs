@@ -171,15 +171,19 @@ fn evaluate_outcome(outcome: Result<Outcome>, allowed_gaps: &[String]) -> (Verdi
     let is_allowed =
         |name: &str| ALWAYS_ALLOWED.contains(&name) || allowed_gaps.iter().any(|gap| gap == name);
     let parts: Vec<String> = (gaps.iter())
-        .map(|(name, reason)| match is_allowed(name) {
-            true => format!("{name} ({reason})"),
-            false => format!("{name} ({reason}; --allow-gap {name} permits this)"),
+        .map(|(name, reason)| {
+            if is_allowed(name) {
+                format!("{name} ({reason})")
+            } else {
+                format!("{name} ({reason}; --allow-gap {name} permits this)")
+            }
         })
         .collect();
     let parts = parts.join(", ");
-    match gaps.iter().all(|(name, _)| is_allowed(name)) {
-        true => (Verdict::Incomplete, format!("INCOMPLETE, NOT RUN: {parts}")),
-        false => (Verdict::Failed, format!("FAILED, NOT RUN: {parts}")),
+    if gaps.iter().all(|(name, _)| is_allowed(name)) {
+        (Verdict::Incomplete, format!("INCOMPLETE, NOT RUN: {parts}"))
+    } else {
+        (Verdict::Failed, format!("FAILED, NOT RUN: {parts}"))
     }
 }
 
@@ -211,7 +215,8 @@ mod tests {
     #[test]
     #[ignore = "needs git: cargo xtask test --stage tools"]
     fn resuming_skips_only_a_pass_on_the_same_files() {
-        let (root, target) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let root = tempfile::tempdir().unwrap();
+        let target = tempfile::tempdir().unwrap();
         let workspace = Workspace {
             root: root.path().to_owned(),
             target: target.path().to_owned(),

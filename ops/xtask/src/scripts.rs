@@ -35,7 +35,8 @@ pub(crate) fn lint(workspace: &Workspace) -> Result<()> {
         ),
     };
 
-    let (python, linters) = (written_in(Language::Python), tools::linters(workspace)?);
+    let python = written_in(Language::Python);
+    let linters = tools::linters(workspace)?;
     let ruff = linters.join("ruff");
     check(&ruff, &["check", "--no-cache"], &python)?;
     check(&ruff, &["format", "--no-cache", "--check"], &python)?;

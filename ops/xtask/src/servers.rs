@@ -100,7 +100,8 @@ pub(crate) fn nova(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     tools::ensure_program("qemu-img", "qemu-utils")?;
     tools::ensure_program("debootstrap", "debootstrap")?;
     let python = consumers::nova_python(workspace)?;
-    let (qemu, disks) = (prepare_qemu(workspace)?, workspace.folder("tools/debian")?);
+    let qemu = prepare_qemu(workspace)?;
+    let disks = workspace.folder("tools/debian")?;
     let mut debian = Command::new(workspace.path("tests/nova/debian.sh"));
     command::run(debian.arg(&qemu).arg(&disks).arg("small"))?;
     workspace.build()?;

@@ -153,9 +153,10 @@ pub(crate) fn venv_from(
 /// Installs the Debian `package` unless a program of this name is on the `PATH`.
 pub(crate) fn ensure_program(name: &str, package: &str) -> Result<()> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    match std::env::split_paths(&path).any(|folder| folder.join(name).is_file()) {
-        true => Ok(()),
-        false => apt(&[package]),
+    if std::env::split_paths(&path).any(|folder| folder.join(name).is_file()) {
+        Ok(())
+    } else {
+        apt(&[package])
     }
 }
 
@@ -180,9 +181,10 @@ pub(crate) fn browser() -> Result<()> {
         return Ok(());
     }
     apt(&["chromium", "chromium-driver"])?;
-    match start() {
-        true => Ok(()),
-        false => Err(anyhow!("the installed Chromium does not start")),
+    if start() {
+        Ok(())
+    } else {
+        Err(anyhow!("the installed Chromium does not start"))
     }
 }
 

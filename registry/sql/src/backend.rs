@@ -135,9 +135,11 @@ pub fn open(
         ended: watch::Sender::new(None),
     });
     let (opened, is_open) = std::sync::mpsc::channel();
-    let (thread_shared, settings) = (Arc::clone(&shared), registry.clone());
-    let (config, cluster_id, own_clock) =
-        (config.clone(), cluster_id.to_owned(), Arc::clone(&clock));
+    let thread_shared = Arc::clone(&shared);
+    let settings = registry.clone();
+    let config = config.clone();
+    let cluster_id = cluster_id.to_owned();
+    let own_clock = Arc::clone(&clock);
     let work = async move |shared: &Shared| {
         let path = settings.dir.join(MIRROR);
         let mirror = (path.as_path(), settings.table_cache_bytes);
@@ -247,7 +249,8 @@ impl SqlBackend {
         queue: &mpsc::Sender<Q>,
         build: impl FnOnce(Instant, oneshot::Sender<A>) -> Q,
     ) -> Result<A, Unavailable> {
-        let (timeout, (sender, response)) = (self.shared.limits.timeout, oneshot::channel());
+        let timeout = self.shared.limits.timeout;
+        let (sender, response) = oneshot::channel();
         let stopped = || Unavailable::Stopped("the database is closed".into());
         // Give the request three quarters of the timeout, so that the caller gets the database's error, not a timeout.
         match queue.try_send(build(Instant::now() + timeout * 3 / 4, sender)) {
@@ -308,8 +311,10 @@ impl glimpse_registry::home::Home for SqlBackend {
     /// Returns the backend's status in the form of a Raft status. Every node can write, so each reports itself as
     /// leader.
     fn status(&self) -> Status {
-        let (shared, view) = (&self.shared, self.reader.view());
-        let (own_id, cluster) = (shared.limits.raft_id, view.cluster().unwrap_or_default());
+        let shared = &self.shared;
+        let view = self.reader.view();
+        let own_id = shared.limits.raft_id;
+        let cluster = view.cluster().unwrap_or_default();
         let mut members: Vec<u64> = cluster.live().map(|node| node.raft_id).collect();
         if cluster.nodes.iter().all(|node| node.raft_id != own_id) {
             members.push(own_id);

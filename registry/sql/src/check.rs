@@ -84,7 +84,8 @@ impl Session {
     }
 
     async fn check_once(&mut self) -> Result<CheckReport> {
-        let (first, second) = (self.start_snapshot().await?, self.start_snapshot().await?);
+        let first = self.start_snapshot().await?;
+        let second = self.start_snapshot().await?;
         let recorded = second.view.notes_under(FLAW, MAX_FINDINGS)?;
         let flaws = Mutex::new(BTreeMap::from_iter(recorded));
         let [lower, upper] = IdRange::HALVES;

@@ -26,7 +26,8 @@ pub struct Cipher {
 type CipherFn = fn(&[u8], &[u8], &mut [u8]) -> Option<()>;
 
 fn encrypt<C: BlockCipherEncrypt + KeyInit>(key: &[u8], iv: &[u8], data: &mut [u8]) -> Option<()> {
-    let (mode, length) = (cbc::Encryptor::<C>::new_from_slices(key, iv), data.len());
+    let mode = cbc::Encryptor::<C>::new_from_slices(key, iv);
+    let length = data.len();
     let result = mode.ok()?.encrypt_padded::<NoPadding>(data, length);
     result.ok().map(drop)
 }

@@ -87,10 +87,13 @@ impl<'c> RowScan<'c> {
         view: &View,
         mut on_change: impl FnMut(RecordChange),
     ) -> Result<()> {
-        let (config, now, seen) = (self.config, self.now, &self.seen);
+        let config = self.config;
+        let now = self.now;
+        let seen = &self.seen;
         let mut dry_run = BackgroundWork::spawn(|| Ok(Vec::new()));
         let mut compare_rows = async |db: &mut Connection, subjects: Subjects| -> Result<()> {
-            let (rows, view) = (LoadedRows::load(db, subjects, false).await?, view.clone());
+            let rows = LoadedRows::load(db, subjects, false).await?;
+            let view = view.clone();
             let next = BackgroundWork::spawn(move || dry_run_changes(&rows, &view, now));
             let changes = std::mem::replace(&mut dry_run, next).join().await?;
             changes.into_iter().for_each(&mut on_change);
@@ -100,9 +103,11 @@ impl<'c> RowScan<'c> {
             compare_rows(db, Subjects::from_ids(METADEFS, &[String::new()])).await?;
         }
         let mut scan = IdScan::new(ScanOrder::ById(range.clone()), self.page_size);
-        let (mut keys, mut is_last) = (view.keys().peekable(), false);
+        let mut keys = view.keys().peekable();
+        let mut is_last = false;
         while !is_last {
-            let (page, mut compared) = (scan.next(db).await?, BTreeSet::new());
+            let page = scan.next(db).await?;
+            let mut compared = BTreeSet::new();
             is_last = page.is_none();
             if let Some((kind, ids)) = page {
                 compare_rows(db, Subjects::from_consecutive_ids(kind, &ids)).await?;
@@ -118,7 +123,8 @@ impl<'c> RowScan<'c> {
                 Ok(_) | Err(_) => true,
             };
             while keys.peek().is_some_and(is_reached) {
-                let (mut images, mut tasks) = (Vec::new(), Vec::new());
+                let mut images = Vec::new();
+                let mut tasks = Vec::new();
                 for key in std::iter::from_fn(|| keys.next_if(is_reached)).take(self.page_size) {
                     match key? {
                         key if compared.contains(&key) => {}
@@ -182,9 +188,10 @@ async fn snapshot(config: &Config) -> Result<(Connection, bool)> {
     verify_glance(&mut db, &tables).await?;
     db.begin_snapshot().await?;
     let is_migrated = tables.contains("glimpse_head");
-    match is_migrated {
-        true => check_head(&ledger::head(&mut db, false).await?, config)?,
-        false => check_key(&mut db).await?,
+    if is_migrated {
+        check_head(&ledger::head(&mut db, false).await?, config)?
+    } else {
+        check_key(&mut db).await?
     }
     Ok((db, is_migrated))
 }
@@ -195,7 +202,8 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
     let (mut db, is_migrated) = snapshot(config).await?;
     let mut order = ScanOrder::OldestFirst;
     if is_migrated {
-        let (mut cursor, mut has_more) = ((0, String::new()), true);
+        let mut cursor = (0, String::new());
+        let mut has_more = true;
         while has_more {
             let mut draft = mirror.draft()?;
             has_more = ledger::read_page(&mut db, &mut draft, &mut cursor, config.page).await?;
@@ -208,7 +216,8 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
         order = ScanOrder::WithRecords;
     }
     let mut scan = IdScan::new(order, config.page);
-    let (mut page, mut seen) = (Some((METADEFS, vec![String::new()])), 0);
+    let mut page = Some((METADEFS, vec![String::new()]));
+    let mut seen = 0;
     while let Some((kind, ids)) = page {
         let mut draft = mirror.draft()?;
         let rows = LoadedRows::load(&mut db, Subjects::from_ids(kind, &ids), false).await?;
@@ -331,7 +340,8 @@ pub fn differences([one, other]: [&View; 2], names: [&str; 2]) -> Result<Vec<Fin
     let all = one.keys().map(|key| (key, true));
     for (key, is_from_first) in all.chain(other.keys().map(|key| (key, false))) {
         let key = key?;
-        let (before, after) = (one.record_of(&key)?, other.record_of(&key)?);
+        let before = one.record_of(&key)?;
+        let after = other.record_of(&key)?;
         if before != after && (is_from_first || before.is_none()) {
             RecordChange { key, before, after }.report_difference(names, &mut findings);
         }

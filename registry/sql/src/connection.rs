@@ -201,7 +201,8 @@ impl Connection {
         // ignore sessions that set `@glimpse`. `lock_wait_timeout` is short because all of Glance's queries on a table
         // wait behind a session that waits to lock that table.
         let seconds = self.timeout.as_secs().max(2);
-        let (lock, idle) = (seconds / 2, seconds * 3);
+        let lock = seconds / 2;
+        let idle = seconds * 3;
         self.execute_script(&format!(
             "SET SESSION sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', autocommit = 1, @glimpse = 1, \
              innodb_lock_wait_timeout = {lock}, lock_wait_timeout = 1, wait_timeout = {idle}; \
@@ -278,9 +279,10 @@ impl Connection {
 
     /// Rolls the transaction back. If that fails, drops the connection, which has the same effect.
     pub(crate) async fn roll_back(&mut self) {
-        let end = match std::mem::take(&mut self.has_rollback_guard) {
-            true => "ROLLBACK; SET autocommit = 1",
-            false => "ROLLBACK",
+        let end = if std::mem::take(&mut self.has_rollback_guard) {
+            "ROLLBACK; SET autocommit = 1"
+        } else {
+            "ROLLBACK"
         };
         if self.open.is_some() && self.execute_script(end).await.is_err() {
             self.open = None;
@@ -323,7 +325,8 @@ impl Connection {
 
     /// Runs one or more statements without bound values.
     pub(crate) async fn execute_script(&mut self, sql: &str) -> Result<()> {
-        let (timeout, open) = (self.timeout, self.checked_connection(sql, &[])?);
+        let timeout = self.timeout;
+        let open = self.checked_connection(sql, &[])?;
         let script = sqlx::raw_sql(AssertSqlSafe(sql));
         let result = async { with_raw!(open, it => script.execute(it).await.map(drop)) };
         let result = with_timeout(timeout, result).await;
@@ -332,7 +335,8 @@ impl Connection {
 
     /// Runs a statement and returns the number of rows it matched.
     pub(crate) async fn execute(&mut self, sql: &str, values: &[Cell]) -> Result<u64> {
-        let (timeout, open) = (self.timeout, self.checked_connection(sql, values)?);
+        let timeout = self.timeout;
+        let open = self.checked_connection(sql, values)?;
         let result = async {
             with_raw!(open, it => Ok(bound!(sql, values).execute(it).await?.rows_affected()))
         };
@@ -349,7 +353,8 @@ impl Connection {
 
     /// Runs a query and returns all rows. Time columns must be cast to text in the query.
     pub(crate) async fn query(&mut self, sql: &str, values: &[Cell]) -> Result<Vec<Row>> {
-        let (timeout, open) = (self.timeout, self.checked_connection(sql, values)?);
+        let timeout = self.timeout;
+        let open = self.checked_connection(sql, values)?;
         let rows = async {
             with_raw!(open, it => {
                 // Decode each row as it arrives, while the server produces the next.
@@ -399,7 +404,8 @@ impl Connection {
         let max_bytes = MAX_STATEMENT_BYTES.min(self.max_packet / 4);
         let mut rows = rows.into_iter().peekable();
         while let Some(mut values) = rows.next() {
-            let (width, mut bytes) = (values.len(), size(&values));
+            let width = values.len();
+            let mut bytes = size(&values);
             while values.len() < MAX_BOUND_VALUES.min(MAX_INSERT_ROWS * width)
                 && let Some(row) = rows.next_if(|row| bytes + size(row) <= max_bytes)
             {

@@ -178,9 +178,10 @@ impl Error {
 
     /// Converts this error into the one that a read returns.
     pub(crate) fn unavailable(&self) -> Unavailable {
-        match matches!(self, Self::Full(_)) {
-            true => Unavailable::Full,
-            false => Unavailable::Away(self.to_string().into()),
+        if matches!(self, Self::Full(_)) {
+            Unavailable::Full
+        } else {
+            Unavailable::Away(self.to_string().into())
         }
     }
 

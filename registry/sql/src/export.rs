@@ -138,24 +138,22 @@ impl Export {
         }
         migrate(config, false).await?;
         let is_empty = readiness == Readiness::Empty;
-        let mut session = match is_empty {
-            true => {
-                claim_database(config, cluster_id, source).await?;
-                // Do not load the existing rows until the database is closed. Otherwise an interrupted export would
-                // leave a database that looks as if it were in use.
-                Session::new(config, cluster_id, recreate_mirror(scratch, memory)?, clock)?
-            }
-            false => {
-                let mirror = (scratch, memory);
-                open_session(config, cluster_id, mirror, clock, Checkpoints::Paced).await?
-            }
+        let mut session = if is_empty {
+            claim_database(config, cluster_id, source).await?;
+            // Do not load the existing rows until the database is closed. Otherwise an interrupted export would
+            // leave a database that looks as if it were in use.
+            Session::new(config, cluster_id, recreate_mirror(scratch, memory)?, clock)?
+        } else {
+            let mirror = (scratch, memory);
+            open_session(config, cluster_id, mirror, clock, Checkpoints::Paced).await?
         };
         let reason = format!("{EXPORT_IN_PROGRESS} (run {:08x})", rand::random::<u32>());
         let importer = source.note(IMPORTED_BY)?;
         let guard = |view: &View| {
-            let is_unchanged = match is_empty {
-                true => view.applied_index() == 0,
-                false => view.note(CLOSED)?.is_some() && view.note(IMPORTED_BY)? == importer,
+            let is_unchanged = if is_empty {
+                view.applied_index() == 0
+            } else {
+                view.note(CLOSED)?.is_some() && view.note(IMPORTED_BY)? == importer
             };
             is_unchanged.then_some(()).ok_or_else(already_claimed_error)
         };
@@ -201,7 +199,8 @@ impl Export {
     /// Makes the database's records equal to those of `source`. Also restores the soft-deleted rows and the rows of
     /// Glance's cache tables that the source registry saved when it was imported.
     pub async fn copy(&mut self, source: &View) -> Result<()> {
-        let (target, page) = (self.session.mirror.view(), self.session.config.page);
+        let target = self.session.mirror.view();
+        let page = self.session.config.page;
         let is_metadef = |key: &Key| matches!(key, Key::Namespace(_) | Key::ResourceType(_));
         let metadef_keys = |view: &View| {
             let keys = view.keys();
@@ -240,8 +239,9 @@ impl Export {
     }
 
     async fn copy_soft_deleted(&mut self, source: &View) -> Result<()> {
-        let (session, guard, mut seen) =
-            (&mut self.session, closed_by_guard(&self.close_reason), 0);
+        let session = &mut self.session;
+        let guard = closed_by_guard(&self.close_reason);
+        let mut seen = 0;
         let mut page = soft_deleted::page(source, None, session.page_size)?;
         while let Some((last, _)) = page.last() {
             let rejected = session.put_soft_deleted(&page, &guard).await?;
@@ -257,7 +257,8 @@ impl Export {
     /// Returns the differences between the database's rows and `source`. Call it after [`Export::copy`].
     pub async fn compare(&mut self, source: &View) -> Result<Vec<Finding>> {
         let compare = async |session: &mut Session| {
-            let (mut findings, now) = (Vec::new(), session.now());
+            let mut findings = Vec::new();
+            let now = session.now();
             session.db.begin_snapshot().await?;
             let on_change = |change: RecordChange| {
                 change.report_difference(["the registry", "the database"], &mut findings)
@@ -277,7 +278,8 @@ impl Export {
         let is_local =
             |key: &str| key == CLOSED || key.starts_with(FLAW) || key.starts_with(REMAINS);
         records.retain(|(key, _)| !matches!(key, Key::Note(key) if is_local(key)));
-        let (target, mut deletions) = (self.session.mirror.view(), Vec::new());
+        let target = self.session.mirror.view();
+        let mut deletions = Vec::new();
         for (key, record) in &mut records {
             if let Some(Record::Cluster(cluster)) = record {
                 // Drop the leases of singleton tasks: their holders stop when the source is closed.

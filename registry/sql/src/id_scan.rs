@@ -75,15 +75,17 @@ impl IdScan {
     }
 
     async fn rows(&mut self, db: &mut Connection, table: &str) -> Result<Option<Vec<String>>> {
-        let ((time, id), limit) = (self.after.clone(), self.page_size as u64);
+        let (time, id) = self.after.clone();
+        let limit = self.page_size as u64;
         let is_text = db.non_blob_id_condition();
         let (sql, values) = match &self.order {
             ScanOrder::ById(range) => {
                 // The first page has no lower bound: an ID may be empty, and MySQL sorts some strings before the empty
                 // one.
-                let (lower_bound, values) = match time == MIN_TIME_CURSOR {
-                    true => ("", cells![limit]),
-                    false => ("AND id > ?", cells![&*id, limit]),
+                let (lower_bound, values) = if time == MIN_TIME_CURSOR {
+                    ("", cells![limit])
+                } else {
+                    ("AND id > ?", cells![&*id, limit])
                 };
                 let within = range.sql_condition("id");
                 let sql = format!(
@@ -116,7 +118,8 @@ impl IdScan {
     ) -> Result<Option<Vec<String>>> {
         let sql = "SELECT name FROM glimpse_records WHERE name > ? AND name < ? AND record IS NOT NULL ORDER BY name LIMIT ?";
         // `0` is the character after `/`, so this range covers all names with the prefix.
-        let (after, end) = (format!("{kind}/{}", self.after.1), format!("{kind}0"));
+        let after = format!("{kind}/{}", self.after.1);
+        let end = format!("{kind}0");
         let values = cells![after, end, self.page_size as u64];
         let names = db.query_texts(sql, &values).await?;
         let id = |name: &String| Some(name.split_once('/')?.1.to_owned());

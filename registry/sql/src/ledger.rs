@@ -81,9 +81,10 @@ pub(crate) async fn head_if_any(
     tables: &BTreeSet<String>,
 ) -> Result<Option<Head>> {
     let sql = "SELECT 1 FROM glimpse_head";
-    match tables.contains("glimpse_head") && db.has_row(sql, &[]).await? {
-        true => head(db, false).await.map(Some),
-        false => Ok(None),
+    if tables.contains("glimpse_head") && db.has_row(sql, &[]).await? {
+        head(db, false).await.map(Some)
+    } else {
+        Ok(None)
     }
 }
 
@@ -167,7 +168,8 @@ pub(crate) async fn delete_inbox_entries(
 ) -> Result<()> {
     if !entries.is_empty() {
         let ids: Vec<Cell> = entries.iter().map(|entry| entry.id.into()).collect();
-        let (hint, placeholders) = (db.primary_key_hint(), sql_placeholders(ids.len()));
+        let hint = db.primary_key_hint();
+        let placeholders = sql_placeholders(ids.len());
         // MySQL accepts an index hint only in the multi-table form of DELETE.
         let table = match hint {
             "" => "",
@@ -280,7 +282,8 @@ pub(crate) async fn write_commit(
     records: EncodedRecords,
     mark: Mark,
 ) -> Result<()> {
-    let (cipher, mut rows) = (db.cipher(), Vec::new());
+    let cipher = db.cipher();
+    let mut rows = Vec::new();
     for (key, bytes) in records {
         let bytes = bytes.map(|it| cipher.map(|cipher| cipher.encrypt_bytes(&it)).unwrap_or(it));
         let bytes = bytes.map(Cell::Bytes);
@@ -310,7 +313,8 @@ pub(crate) async fn write_commit(
 /// Prunes the history entries and the tombstones of removed records that are more than `keep` versions old. Does
 /// nothing until enough have accumulated to be worth the statements.
 pub(crate) async fn prune_history(db: &mut Connection, head: &Head, keep: u64) -> Result<()> {
-    let (from, step) = (head.history_start, keep.div_ceil(64));
+    let from = head.history_start;
+    let step = keep.div_ceil(64);
     if head.mark.version.saturating_sub(keep) < from + step {
         return Ok(());
     }

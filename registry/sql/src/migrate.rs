@@ -304,12 +304,13 @@ pub(crate) async fn check_key(db: &mut Connection) -> Result<()> {
     let (id, value): (i64, _) = (row.number(), row.text_or_empty());
     let cipher = db.cipher();
     let url = cipher.map_or(Some(value.clone()), |cipher| cipher.decrypt_url(&value));
-    match url.is_some_and(|url| url.contains("://")) {
-        true => Ok(()),
-        false => Err(Error::Schema(format!(
+    if url.is_some_and(|url| url.contains("://")) {
+        Ok(())
+    } else {
+        Err(Error::Schema(format!(
             "image_locations, id {id}, does not decode to a URL: registry.encryption_key_file must contain Glance's \
              metadata_encryption_key, or be unset if Glance has none"
-        ))),
+        )))
     }
 }
 
@@ -321,7 +322,8 @@ async fn enqueue_all_rows(db: &mut Connection, config: &Config) -> Result<u64> {
     let last = db.query_row(sql, &[]).await?.and_then(|mut row| row.int());
     let mut id = last.unwrap_or(INITIAL_INBOX_ID) + 1;
     db.insert(HEAD, [cells![id, METADEFS, ""]], "").await?;
-    let (mut scan, mut count) = (IdScan::new(ScanOrder::WithRecords, config.page), 0);
+    let mut scan = IdScan::new(ScanOrder::WithRecords, config.page);
+    let mut count = 0;
     while let Some((kind, subjects)) = scan.next(db).await? {
         count += subjects.len() as u64;
         let entry = |subject: String| {

@@ -55,7 +55,8 @@ impl Session {
 
     async fn try_put(&mut self, records: &[Put], source: Mark, guard: Guard<'_>) -> Result<usize> {
         let head = self.lock().await?;
-        let (mut draft, mut changes) = (self.mirror.draft()?, Vec::new());
+        let mut draft = self.mirror.draft()?;
+        let mut changes = Vec::new();
         for (key, after) in records {
             let (key, before, after) = (key.clone(), draft.record(key)?, after.clone());
             changes.extend((before != after).then_some(RecordChange { key, before, after }));

@@ -302,10 +302,12 @@ impl Table {
             format!("INSERT INTO glimpse_inbox (kind, subject) VALUES ('{kind}', {subject});")
         };
         let trigger = |(event, mut body): (&str, String)| {
-            let (table, lower) = (self.name, event.to_lowercase());
+            let table = self.name;
+            let lower = event.to_lowercase();
             // If an operator moves a row to another image, both images change, so log the old image too.
             if let ("UPDATE", Some(column)) = (event, column) {
-                let (moved, old) = (format!("OLD.{column} <> NEW.{column}"), log_change("OLD"));
+                let moved = format!("OLD.{column} <> NEW.{column}");
+                let old = log_change("OLD");
                 body += &match dialect {
                     Dialect::Sqlite => format!(
                         " INSERT INTO glimpse_inbox (kind, subject) SELECT '{kind}', OLD.{column} WHERE {moved};"

@@ -193,7 +193,8 @@ impl Session {
                 return Ok(std::mem::take(outcomes));
             }
         }
-        let (mut draft, mut changed) = (self.mirror.draft()?, BTreeSet::new());
+        let mut draft = self.mirror.draft()?;
+        let mut changed = BTreeSet::new();
         let outcomes = self.evaluate(batch, &mut draft, &mut changed).await?;
         if !changed.is_empty() {
             ledger::delete_own_inbox_entries(&mut self.db, last_inbox_id).await?;
@@ -253,7 +254,9 @@ impl Session {
         changed: &mut BTreeSet<Key>,
     ) -> Result<Vec<Outcome>> {
         for _ in 0..MAX_EVALUATION_ROUNDS {
-            let (mut trial, mut outcomes, mut keys) = (draft.clone(), Vec::new(), BTreeSet::new());
+            let mut trial = draft.clone();
+            let mut outcomes = Vec::new();
+            let mut keys = BTreeSet::new();
             for command in batch.commands {
                 let (outcome, touched) = trial.decide(command)?;
                 outcomes.push(outcome);
@@ -304,7 +307,8 @@ impl Session {
             return Ok(());
         }
         self.check_history(head, local.version, local).await?;
-        let (mut draft, mut cursor) = (self.mirror.draft()?, (local.version + 1, String::new()));
+        let mut draft = self.mirror.draft()?;
+        let mut cursor = (local.version + 1, String::new());
         // Limit the number of records as well as versions, because an export stores many records in one version.
         let mut left = self.config.history.saturating_mul(2);
         while self.read_page(&mut draft, &mut cursor).await? {
@@ -348,7 +352,8 @@ impl Session {
             // The server lacks a commit that this node has seen. Disconnect, since a new connection may reach the right
             // one.
             self.db.disconnect();
-            let (has, seen) = (head.mark.version, seen.version);
+            let has = head.mark.version;
+            let seen = seen.version;
             return Err(Error::WentBack { has, seen });
         }
         Ok(())

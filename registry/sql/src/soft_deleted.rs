@@ -61,7 +61,8 @@ pub(crate) fn page(
     limit: usize,
 ) -> Result<Vec<(Key, SoftDeletedRows)>> {
     let from = after.map(|key| format!("{key}\0")).unwrap_or_default();
-    let (mut page, mut bytes) = (Vec::new(), 0);
+    let mut page = Vec::new();
+    let mut bytes = 0;
     for note in view.notes(REMAINS, &from)?.take(limit) {
         let (owner, note) = note?;
         page.push((owner.parse()?, decode(&note)?));
@@ -145,7 +146,8 @@ impl SoftDeletedTracker {
         at: &ScanPosition,
         limit: usize,
     ) -> Result<Option<ScanPosition>> {
-        let (view, mut owners) = (mirror.view(), Vec::new());
+        let view = mirror.view();
+        let mut owners = Vec::new();
         let next = match at.clone() {
             ScanPosition::Notes(after) => {
                 let preserved = page(&view, after.as_ref(), limit)?;
@@ -183,9 +185,11 @@ impl SoftDeletedTracker {
         owners: &[Key],
     ) -> Result<()> {
         let found = soft_deleted::load(db, owners).await?;
-        let (view, mut notes) = (mirror.view(), Vec::new());
+        let view = mirror.view();
+        let mut notes = Vec::new();
         for owner in owners {
-            let (key, after) = (remains_of(owner), found.get(owner));
+            let key = remains_of(owner);
+            let after = found.get(owner);
             let before = view.note(&key)?.as_deref().map(decode).transpose()?;
             if before.as_ref() != after {
                 self.rows += after.map_or(0, rows_in);

@@ -115,7 +115,8 @@ fn split_login(url: &str) -> Option<(&str, &str, &str)> {
 }
 
 fn parameters(mut options: MySqlConnectOptions, url: &Url) -> Result<MySqlConnectOptions> {
-    let (mut mode, mut names_tls) = (None, false);
+    let mut mode = None;
+    let mut names_tls = false;
     for (key, value) in url.query_pairs() {
         names_tls |= key.starts_with("ssl");
         options = match &*key.replace('-', "_") {
@@ -156,9 +157,10 @@ fn parameters(mut options: MySqlConnectOptions, url: &Url) -> Result<MySqlConnec
             }
         };
     }
-    Ok(options.ssl_mode(mode.unwrap_or(match names_tls {
-        true => MySqlSslMode::VerifyIdentity,
-        false => MySqlSslMode::Preferred,
+    Ok(options.ssl_mode(mode.unwrap_or(if names_tls {
+        MySqlSslMode::VerifyIdentity
+    } else {
+        MySqlSslMode::Preferred
     })))
 }
 

@@ -43,10 +43,13 @@ pub(crate) async fn run(
     requests: &mut mpsc::Receiver<SessionRequest>,
     shared: &Shared,
 ) -> Result<(), Fault> {
-    let (limits, mut written) = (&shared.limits, Instant::now());
+    let limits = &shared.limits;
+    let mut written = Instant::now();
     let mut is_last = false;
     while !is_last && let Some(first) = requests.recv().await {
-        let (mut writes, mut reads, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut writes = Vec::new();
+        let mut reads = Vec::new();
+        let mut bytes = 0;
         let mut next = Some(first);
         while let Some(request) = next.take() {
             match request {

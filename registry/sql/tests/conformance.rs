@@ -94,10 +94,8 @@ impl TestStorage {
 
     async fn mysql() -> Self {
         let ports = std::env::var("MARIADB_PORTS").unwrap();
-        let (port, name) = (
-            ports.split(' ').next().unwrap(),
-            format!("image_{:x}", rand::random::<u64>()),
-        );
+        let port = ports.split(' ').next().unwrap();
+        let name = format!("image_{:x}", rand::random::<u64>());
         let mut make = Program::new("mariadb");
         make.args(["--no-defaults", "-uroot", "-h127.0.0.1", "-P", port, "-e"]);
         assert!(
@@ -339,7 +337,8 @@ async fn a_batch_of_downloads_takes_many_versions_of_the_history() {
 async fn a_change_that_glance_makes_in_the_database_has_no_event() {
     use sqlx::Connection as _;
     let storage = TestStorage::sqlite().await;
-    let (registry, id) = (storage.open("first").await, image_id(1));
+    let registry = storage.open("first").await;
+    let id = image_id(1);
     registry.require_event_settings(event_settings());
     registry.create_image(id, attributes()).await.unwrap();
 
@@ -357,7 +356,8 @@ async fn a_change_that_glance_makes_in_the_database_has_no_event() {
 
 async fn outcomes_match_the_state_machine_across_restarts(storage: TestStorage) {
     let machine = Mirror::open(&storage.folder.path().join("machine"), 1 << 20).unwrap();
-    let (mut random, mut machine) = (seeded(), machine.draft().unwrap());
+    let mut random = seeded();
+    let mut machine = machine.draft().unwrap();
     let mut follower = None;
     if storage.database.is_some() {
         follower = Some(storage.open("follower").await);
@@ -409,7 +409,8 @@ async fn outcomes_match_the_state_machine_across_restarts(storage: TestStorage) 
 }
 
 async fn concurrent_commands_apply_once_and_one_wins_a_version(storage: TestStorage) {
-    let (registry, id) = (storage.open("first").await, image_id(1));
+    let registry = storage.open("first").await;
+    let id = image_id(1);
     let version = registry
         .create_image(id, attributes())
         .await
@@ -417,7 +418,8 @@ async fn concurrent_commands_apply_once_and_one_wins_a_version(storage: TestStor
         .version;
     let mut calls = tokio::task::JoinSet::new();
     for number in 0..64 {
-        let (registry, own) = (registry.clone(), image_id(100 + number));
+        let registry = registry.clone();
+        let own = image_id(100 + number);
         calls.spawn(async move {
             let won = registry.update_image(id, version, attributes()).await;
             let (made, deleted) = tokio::join!(
@@ -514,11 +516,10 @@ async fn while_it_is_closed_it_applies_nothing_and_confirms_no_read(storage: Tes
 
 /// Each round starts a new export that resumes the previous one and then follows the source's changes.
 async fn any_replicated_state_can_be_exported(storage: TestStorage) {
-    let (from, database) = (
-        TestStorage::new(None).await,
-        storage.database.as_ref().unwrap(),
-    );
-    let (source, mut random) = (from.open("source").await, seeded());
+    let from = TestStorage::new(None).await;
+    let database = storage.database.as_ref().unwrap();
+    let source = from.open("source").await;
+    let mut random = seeded();
     let mut change = async |commands| {
         for _ in 0..commands {
             let now = from.clock.0.fetch_add(400_000, Ordering::Relaxed) + 400_000;
@@ -579,11 +580,10 @@ async fn whatever_a_replicated_one_comes_to_is_exported_to_mysql() {
 
 #[tokio::test]
 async fn an_export_that_another_has_overtaken_writes_nothing() {
-    let (storage, from) = (TestStorage::sqlite().await, TestStorage::new(None).await);
-    let (source, database) = (
-        from.open("source").await,
-        storage.database.as_ref().unwrap(),
-    );
+    let storage = TestStorage::sqlite().await;
+    let from = TestStorage::new(None).await;
+    let source = from.open("source").await;
+    let database = storage.database.as_ref().unwrap();
     source
         .create_image(image_id(1), attributes())
         .await
@@ -616,7 +616,8 @@ async fn an_export_that_another_has_overtaken_writes_nothing() {
 async fn the_rows_of_a_kept_image_follow_a_copy_that_has_moved() {
     use sqlx::Connection as _;
     let storage = TestStorage::sqlite().await;
-    let (registry, id) = (storage.open("first").await, image_id(1));
+    let registry = storage.open("first").await;
+    let id = image_id(1);
     registry.create_image(id, attributes()).await.unwrap();
     for command in [
         begin(1, 1, 4, None, Timestamp(u64::MAX)),

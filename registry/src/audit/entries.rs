@@ -14,7 +14,8 @@ use crate::{
 const MISSING_ENTRY: &str = "it is not in the index that it is looked up by";
 
 pub(super) fn repair_remedy(table: TableSpec, key: &[u8]) -> Remedy {
-    let (table, key) = (table.number, key.to_vec());
+    let table = table.number;
+    let key = key.to_vec();
     Remedy::Command(UpkeepCommand::Mend { table, key })
 }
 
@@ -70,10 +71,8 @@ impl Audit {
     ) -> Result<bool, Fault> {
         let is_orphaned = repair::is_orphaned(&self.state, index, key, value)?;
         if is_orphaned {
-            let (subject, wrong) = (
-                format!("table {}", index.name),
-                "an entry refers to a record that does not exist",
-            );
+            let subject = format!("table {}", index.name);
+            let wrong = "an entry refers to a record that does not exist";
             self.report_bad_index(&subject, wrong, repair_remedy(index, key))?;
         }
         Ok(is_orphaned)

@@ -176,7 +176,8 @@ impl Audit {
     pub fn advance(&mut self, rows: usize) -> Result<Option<Vec<Flaw>>> {
         let mut left = rows.max(1);
         while left > 0 {
-            let (after, mut next) = (self.after.take(), self.stage + 1);
+            let after = self.after.take();
+            let mut next = self.stage + 1;
             let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
             let Some((part, stage)) = STAGES.get(self.stage) else {
                 return Ok(Some(self.take_findings()));
@@ -222,7 +223,8 @@ impl Audit {
         from: Bound<&[u8]>,
         left: &mut usize,
     ) -> Result<Option<Key>, Fault> {
-        let (state, mut stopped) = (self.state.clone(), None);
+        let state = self.state.clone();
+        let mut stopped = None;
         for entry in state.rows(table, (from, Bound::Unbounded), Direction::Ascending)? {
             let (key, value) = entry?;
             if let Err(fault) = check(self, &key, &value) {
@@ -239,7 +241,8 @@ impl Audit {
     }
 
     fn check_totals(&mut self) -> Result<(), Fault> {
-        let (stored, expected) = (self.state.meta.counters, recount::totals(&self.state)?);
+        let stored = self.state.meta.counters;
+        let expected = recount::totals(&self.state)?;
         if stored != expected {
             let remedy = Remedy::Command(UpkeepCommand::RecountTotals);
             self.report(

@@ -81,11 +81,12 @@ impl Audit {
                 continue;
             }
             let subject = format!("usage of {}", owner.as_deref().unwrap_or("no owner"));
-            let remedy = match actual.images <= most {
-                true => Remedy::Command(UpkeepCommand::RecountUsage { owner, most }),
-                false => manual_remedy(
+            let remedy = if actual.images <= most {
+                Remedy::Command(UpkeepCommand::RecountUsage { owner, most })
+            } else {
+                manual_remedy(
                     "raise workers.registry_auditor.max_recount above the owner's number of images",
-                ),
+                )
             };
             self.report(
                 &subject,

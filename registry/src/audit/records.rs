@@ -48,7 +48,8 @@ fn invalid_state_reason(image: &Image, has_upload: bool) -> Option<&'static str>
 impl Audit {
     pub(super) fn check_image(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let image: Image = decode(tables::RECORDS.read_context, value)?;
-        let (id, subject) = (image.id, format!("image {}", image.id));
+        let id = image.id;
+        let subject = format!("image {}", image.id);
         if repair::missing_id_entry(&self.state, key, &image)?.is_some() {
             self.lacks_entry(&subject, tables::RECORDS, key)?;
         } else if self.row_of(id)? != Some(image.row) || key != tables::row_key(image.row) {
@@ -142,7 +143,8 @@ impl Audit {
 
     pub(super) fn check_pending_delete(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let pending: PendingDelete = decode(tables::PENDING_DELETES.read_context, value)?;
-        let (id, table) = (pending.image_id, tables::PENDING_DELETES);
+        let id = pending.image_id;
+        let table = tables::PENDING_DELETES;
         if !repair::missing_index_entries(&self.state, table, key, value)?.is_empty() {
             self.lacks_entry(&format!("pending delete of image {id}"), table, key)?;
         }

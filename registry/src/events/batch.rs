@@ -50,9 +50,10 @@ impl EventBatch<'_> {
     pub(crate) fn add_upload(&mut self, image: &Image, activates: bool) -> Result<(), Fault> {
         let payload = TransferPayload::new(image, None);
         self.add("image.upload", Some(image.id), payload)?;
-        match activates {
-            true => self.add_image("image.activate", image),
-            false => Ok(()),
+        if activates {
+            self.add_image("image.activate", image)
+        } else {
+            Ok(())
         }
     }
 

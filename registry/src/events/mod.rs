@@ -183,9 +183,10 @@ impl Report {
             "receiver_tenant_id": project,
             "receiver_user_id": user,
         });
-        let priority = match is_complete {
-            true => Priority::Info,
-            false => Priority::Error,
+        let priority = if is_complete {
+            Priority::Info
+        } else {
+            Priority::Error
         };
         Self::new(IMAGE_SEND, priority, image.id, &payload)
     }

@@ -152,7 +152,8 @@ impl Outbox {
         sequence: u64,
         note: impl Fn(&str) -> Result<Option<String>, E>,
     ) -> Result<u64, E> {
-        let (mut low, mut high) = (self.spans[log].removed, self.spans[log].last);
+        let mut low = self.spans[log].removed;
+        let mut high = self.spans[log].last;
         if sequence >= self.last() {
             return Ok(high);
         }
@@ -163,9 +164,10 @@ impl Outbox {
             let text = earlier.find_map(|index| note(&event_key(log, index)).transpose());
             let text = text.transpose()?.unwrap_or_default();
             let found = text.split(' ').next().and_then(|it| it.parse::<u64>().ok());
-            match found.is_some_and(|found| found > sequence) {
-                true => high = middle - 1,
-                false => low = middle,
+            if found.is_some_and(|found| found > sequence) {
+                high = middle - 1;
+            } else {
+                low = middle;
             }
         }
         Ok(low)
@@ -188,7 +190,9 @@ impl Header<'_> {
         write_payload: impl FnOnce(&mut Vec<u8>) -> std::io::Result<()>,
     ) -> Result<String, Fault> {
         let mut text = Vec::with_capacity(1024);
-        let (id, time, priority) = (self.id, self.time.0, self.priority.as_str());
+        let id = self.id;
+        let time = self.time.0;
+        let priority = self.priority.as_str();
         let event_type = self.event_type;
         let header = match self.image {
             Some(image) => write!(text, "{id} {time} {priority} {event_type} {image} "),

@@ -24,13 +24,15 @@ impl<V: StateView> CommandContext<'_, V> {
                 locations,
                 discarded,
             } => {
-                let before = match is_planted("copies change whatever the version") {
-                    true => self.image(*id)?,
-                    false => self.image_at_version(*id, *expected)?,
+                let before = if is_planted("copies change whatever the version") {
+                    self.image(*id)?
+                } else {
+                    self.image_at_version(*id, *expected)?
                 };
                 let status = before.status;
                 if !matches!(status, Status::Active | Status::Deactivated) {
-                    let (from, to) = (status, Status::Active);
+                    let from = status;
+                    let to = Status::Active;
                     return Err(Rejection::ForbiddenMove { from, to }.into());
                 }
                 // A running task may delete any object of this image in its target stores, including a new copy, so

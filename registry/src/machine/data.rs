@@ -32,7 +32,8 @@ impl<V: StateView> CommandContext<'_, V> {
         task: Option<TaskId>,
     ) -> Decision {
         let before = self.image_at_version(id, expected)?;
-        let (from, to) = (before.status, data.status);
+        let from = before.status;
+        let to = data.status;
         let is_allowed = |status| {
             use Status::{Active, Deactivated, Importing, Queued};
             matches!(status, Queued | Importing | Active | Deactivated)
@@ -96,7 +97,8 @@ impl<V: StateView> CommandContext<'_, V> {
         owner: Option<&str>,
         bytes: u64,
     ) -> Decision<()> {
-        let (old_owner, old_bytes) = (before.attributes.owner.as_deref(), charged_bytes(before));
+        let old_owner = before.attributes.owner.as_deref();
+        let old_bytes = charged_bytes(before);
         if old_owner == owner {
             if old_bytes != bytes {
                 self.put_usage(owner, |usage| {

@@ -121,9 +121,10 @@ fn add_image_change(
         return Ok(());
     }
     if after.is_deleted() {
-        return match before.is_deleted() {
-            true => Ok(()),
-            false => events.add_image("image.delete", after),
+        return if before.is_deleted() {
+            Ok(())
+        } else {
+            events.add_image("image.delete", after)
         };
     }
     if let Command::Task { id, command } = command

@@ -59,9 +59,10 @@ impl<V: StateView> CommandContext<'_, V> {
         let before = self.image_at_version(id, expected)?;
         check_formats(&before, attributes)?;
         self.recharge(&before, attributes.owner.as_deref(), charged_bytes(&before))?;
-        let upload = match before.status.has_upload() {
-            true => self.view.upload(id)?,
-            false => None,
+        let upload = if before.status.has_upload() {
+            self.view.upload(id)?
+        } else {
+            None
         };
         let after = before.with_attributes(attributes.clone());
         let after = self.put_image(before, after)?;
@@ -92,7 +93,8 @@ impl<V: StateView> CommandContext<'_, V> {
         if let Some(staged) = image.import.as_ref().and_then(|i| i.staged.as_ref()) {
             self.queue_delete(id, &staged.location)?;
         }
-        let (live, reserved) = (charged_bytes(&image), staged_charge(&image));
+        let live = charged_bytes(&image);
+        let reserved = staged_charge(&image);
         if live > 0 || reserved > 0 {
             self.put_usage(image.attributes.owner.as_deref(), |usage| {
                 usage.live = usage.live.saturating_sub(live);
@@ -111,9 +113,10 @@ impl<V: StateView> CommandContext<'_, V> {
     fn deletable_image(&self, id: ImageId, expected: Option<Version>) -> Decision<Arc<Image>> {
         let image = self.image(id)?;
         check_version(expected, image.version)?;
-        match image.attributes.protected {
-            true => Err(Rejection::Protected.into()),
-            false => Ok(image),
+        if image.attributes.protected {
+            Err(Rejection::Protected.into())
+        } else {
+            Ok(image)
         }
     }
 
@@ -199,10 +202,11 @@ pub(super) fn check_formats(before: &Image, attributes: &Attributes) -> Decision
         old != new && !before.status.takes_format(old.is_some())
     };
     let old = &before.attributes;
-    match frozen(&old.disk_format, &attributes.disk_format)
+    if frozen(&old.disk_format, &attributes.disk_format)
         || frozen(&old.container_format, &attributes.container_format)
     {
-        true => Err(Rejection::FormatsFrozen.into()),
-        false => Ok(()),
+        Err(Rejection::FormatsFrozen.into())
+    } else {
+        Ok(())
     }
 }

@@ -342,8 +342,9 @@ fn size(definition: &Definition) -> u64 {
 }
 
 fn check_unprotected(namespace: &Namespace) -> Decision<()> {
-    match namespace.attributes.protected {
-        true => Err(Rejection::NamespaceProtected.into()),
-        false => Ok(()),
+    if namespace.attributes.protected {
+        Err(Rejection::NamespaceProtected.into())
+    } else {
+        Ok(())
     }
 }

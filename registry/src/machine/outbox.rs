@@ -25,8 +25,10 @@ const MAX_REMOVALS: usize = 2048;
 impl<V: StateView> CommandContext<'_, V> {
     pub(super) fn apply_events(&mut self, id: CommandId, command: &EventCommand) -> Decision {
         let outbox = self.view.outbox().cloned().unwrap_or_default();
-        let (view, before) = (self.view, outbox.queue.as_deref());
-        let (mut queue, mut events) = (before.cloned().unwrap_or_default(), Vec::new());
+        let view = self.view;
+        let before = outbox.queue.as_deref();
+        let mut queue = before.cloned().unwrap_or_default();
+        let mut events = Vec::new();
         match command {
             EventCommand::Configure(settings) => {
                 let names = &settings.destinations;
@@ -65,9 +67,10 @@ impl<V: StateView> CommandContext<'_, V> {
                     };
                     if queue.settings.records(&report.event_type) {
                         let payload = report.payload.as_bytes();
-                        let log = match report.event_type == IMAGE_SEND {
-                            true => DOWNLOADS,
-                            false => CHANGES,
+                        let log = if report.event_type == IMAGE_SEND {
+                            DOWNLOADS
+                        } else {
+                            CHANGES
                         };
                         events.push((log, header.encode(|text| text.write_all(payload))?));
                     }
@@ -126,14 +129,13 @@ impl<V: StateView> CommandContext<'_, V> {
                 break;
             }
             span.removed += 1;
-            let text = match span.removed > before.last {
-                true => new.pop_front(),
-                false => {
-                    let key = stored::event_key(log, span.removed);
-                    let text = self.view.note(&key)?;
-                    self.changes.push(Change::PutNote(key, None));
-                    text
-                }
+            let text = if span.removed > before.last {
+                new.pop_front()
+            } else {
+                let key = stored::event_key(log, span.removed);
+                let text = self.view.note(&key)?;
+                self.changes.push(Change::PutNote(key, None));
+                text
             };
             let size = text.map_or(0, |text| text.len());
             span.bytes = span.bytes.saturating_sub(size as u64);

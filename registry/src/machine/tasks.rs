@@ -93,7 +93,8 @@ impl<V: StateView> CommandContext<'_, V> {
         // The status `uploading` does not prove that staging has finished, so check for the staged data too.
         let missing = *origin == Source::Staged && staged.is_none();
         if before.status != expected || missing {
-            let (from, to) = (before.status, Status::Importing);
+            let from = before.status;
+            let to = Status::Importing;
             return Err(Rejection::ForbiddenMove { from, to }.into());
         }
         let attributes = &before.attributes;
@@ -290,7 +291,8 @@ impl<V: StateView> CommandContext<'_, V> {
     /// Replaces the task's reservation with `size` bytes for each remaining store.
     fn reserve_for(&mut self, task: &mut Task, size: u64, quota: Option<u64>) -> Decision<()> {
         let stores = u64::try_from(task.remaining().count()).unwrap_or(u64::MAX);
-        let (old, reserved) = (task.run.reserved, size.saturating_mul(stores));
+        let old = task.run.reserved;
+        let reserved = size.saturating_mul(stores);
         self.check_storage(task.run.owner.as_deref(), old, reserved, quota)?;
         self.change_reserved(task.run.owner.as_deref(), old, reserved)?;
         task.run.reserved = reserved;
@@ -374,7 +376,8 @@ impl<V: StateView> CommandContext<'_, V> {
                 changed.status = Status::Active;
             }
             (Status::Importing, true) => {
-                let (from, to) = (Status::Importing, Status::Active);
+                let from = Status::Importing;
+                let to = Status::Active;
                 return Err(Rejection::ForbiddenMove { from, to }.into());
             }
             (Status::Importing, false) => {
@@ -408,9 +411,10 @@ impl<V: StateView> CommandContext<'_, V> {
 
     /// Marks a task as ended and sets the time at which its record expires.
     fn close_task(&self, task: &mut Task, success: bool, message: &str) {
-        task.status = match success {
-            true => TaskStatus::Success,
-            false => TaskStatus::Failure,
+        task.status = if success {
+            TaskStatus::Success
+        } else {
+            TaskStatus::Failure
         };
         message.clone_into(&mut task.message);
         task.updated_at = self.now;

@@ -40,9 +40,10 @@ impl<V: StateView> CommandContext<'_, V> {
     ) -> Decision {
         let before = self.image(id)?;
         let staging = upload.store == STAGING;
-        let to = match staging {
-            true => Status::Uploading,
-            false => Status::Saving,
+        let to = if staging {
+            Status::Uploading
+        } else {
+            Status::Saving
         };
         if before.status != Status::Queued {
             let from = before.status;

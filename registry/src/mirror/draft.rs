@@ -80,9 +80,10 @@ impl Draft {
             self.apply_change(change)?;
         }
         if !keys.is_empty() {
-            let skipped = match matches!(envelope.command, Command::Events(_)) {
-                true => keys.len() as u64 / EVENT_RECORDS_PER_VERSION,
-                false => 0,
+            let skipped = if matches!(envelope.command, Command::Events(_)) {
+                keys.len() as u64 / EVENT_RECORDS_PER_VERSION
+            } else {
+                0
             };
             self.state.meta.applied = version + skipped;
         }

@@ -195,7 +195,8 @@ mod tests {
     fn a_checkpoint_writes_notes_that_took_no_version() {
         let folder = tempfile::tempdir().unwrap();
         let open = || Mirror::open(&folder.path().join("mirror"), 1 << 20).unwrap();
-        let (mut mirror, note) = (open(), Some("note".to_owned()));
+        let mut mirror = open();
+        let note = Some("note".to_owned());
 
         mirror
             .put_own_notes([("key".to_owned(), note.clone())])

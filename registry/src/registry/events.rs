@@ -71,7 +71,8 @@ impl View {
     /// Returns up to `limit` events that follow the sequence number `after`. The page ends early once its payloads have
     /// `max_bytes` bytes.
     pub fn events(&self, after: u64, limit: usize, max_bytes: usize) -> Result<Vec<Event>> {
-        let (outbox, mut indexes) = (&self.state().outbox, [0; 2]);
+        let outbox = &self.state().outbox;
+        let mut indexes = [0; 2];
         for (log, index) in indexes.iter_mut().enumerate() {
             *index = outbox.index_at(log, after, |key| self.note(key))?;
         }
@@ -87,7 +88,8 @@ impl View {
     ) -> Result<Vec<Event>> {
         let mut logs = Vec::new();
         for log in LOGS {
-            let (index, last) = (indexes[log], self.state().outbox.spans[log].last);
+            let index = indexes[log];
+            let last = self.state().outbox.spans[log].last;
             if index < last {
                 let notes = self.notes(EVENT_PREFIXES[log], &stored::key_suffix(index + 1))?;
                 let events = notes.map(|note| -> Result<Event, Fault> {
@@ -97,7 +99,8 @@ impl View {
                 logs.push(events.peekable());
             }
         }
-        let (mut events, mut bytes) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut bytes = 0;
         while events.len() < limit {
             // An error sorts first.
             let heads = logs.iter_mut().filter_map(|log| {
@@ -120,7 +123,9 @@ impl View {
     /// Returns the size of the event queue and the progress of its destinations.
     pub fn event_queue(&self) -> Result<QueueStatus> {
         let outbox = &self.state().outbox;
-        let (spans, last, mut destinations) = (outbox.spans, outbox.last(), Vec::new());
+        let spans = outbox.spans;
+        let last = outbox.last();
+        let mut destinations = Vec::new();
         for (name, position) in outbox.queue.iter().flat_map(|queue| &queue.positions) {
             let position = position.past_drops(spans);
             let next = self.events_after(position.acknowledged, 1, 0)?.pop();

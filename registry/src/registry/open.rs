@@ -82,7 +82,8 @@ impl Registry {
 
     /// Starts a node's registry with the given clock, log disk, transport and tables.
     pub fn start(config: Config, seams: Seams, store: Store) -> Result<Self, OpenError> {
-        let (clock, reader) = (Arc::clone(&seams.clock), store.reader());
+        let clock = Arc::clone(&seams.clock);
+        let reader = store.reader();
         let group = glimpse_replication::start(config.replication.clone(), seams, store)?;
         Ok(Self::from_group(group, &config, clock, reader))
     }
@@ -94,7 +95,8 @@ impl Registry {
         seams: Seams,
         store: Store,
     ) -> Result<(Self, DrivenGroup<Store>), OpenError> {
-        let (clock, reader) = (Arc::clone(&seams.clock), store.reader());
+        let clock = Arc::clone(&seams.clock);
+        let reader = store.reader();
         let (group, driven) = DrivenGroup::start(config.replication.clone(), seams, store)?;
         Ok((Self::from_group(group, config, clock, reader), driven))
     }

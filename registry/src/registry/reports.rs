@@ -214,9 +214,10 @@ impl Registry {
             };
             let count = reports.len();
             // Without stored settings the reports are discarded, and some node may be unable to decode the command.
-            let written = match self.reader.outbox().queue.is_some() {
-                true => (self.propose_events(EventCommand::Record { reports, lost })).await,
-                false => Ok(()),
+            let written = if self.reader.outbox().queue.is_some() {
+                (self.propose_events(EventCommand::Record { reports, lost })).await
+            } else {
+                Ok(())
             };
             let mut waiting = self.unwritten.reports.lock();
             match written {

@@ -363,9 +363,10 @@ impl Registry {
 
     /// Fails with `NodeTooOld` unless all nodes support this feature level.
     pub(crate) async fn require_level(&self, features: u32) -> Result<()> {
-        match self.all_nodes_support(features, &self.read().await?.cluster()?) {
-            true => Ok(()),
-            false => Err(Rejection::NodeTooOld.into()),
+        if self.all_nodes_support(features, &self.read().await?.cluster()?) {
+            Ok(())
+        } else {
+            Err(Rejection::NodeTooOld.into())
         }
     }
 
@@ -421,9 +422,10 @@ impl Registry {
 /// Returns the error for an outcome that lacks the expected record. [`Outcome::Done`] means that an earlier attempt
 /// succeeded and the record was deleted before the retry.
 fn missing_record(outcome: &Outcome, not_found: Rejection) -> Error {
-    match matches!(outcome, Outcome::Done) {
-        true => not_found.into(),
-        false => unexpected_outcome(outcome),
+    if matches!(outcome, Outcome::Done) {
+        not_found.into()
+    } else {
+        unexpected_outcome(outcome)
     }
 }
 

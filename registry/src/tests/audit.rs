@@ -29,7 +29,8 @@ fn owned_by(owner: &str) -> Attributes {
 }
 
 fn delete(node: &mut Node, id: u128) {
-    let (id, expected) = (image_id(id), None);
+    let id = image_id(id);
+    let expected = None;
     node.run(Command::DeleteImage { id, expected });
 }
 
@@ -245,7 +246,8 @@ fn a_look_that_is_broken_off_anywhere_goes_on_after_writes_and_finds_the_same() 
             state.put(tables::USAGE, &tables::owner_key(Some(owner)), None);
         }
     });
-    let (whole, mut bookmarks) = (node.audit_findings(), Vec::new());
+    let whole = node.audit_findings();
+    let mut bookmarks = Vec::new();
     assert_eq!(whole.len(), 6, "{whole:?}");
     let mut first = node.audit();
     while first.advance(1).unwrap().is_none() {
@@ -340,7 +342,9 @@ fn what_no_command_repairs_is_told() {
 
 #[test]
 fn an_owner_with_too_many_images_is_not_counted_while_writes_wait() {
-    let (mut node, owner, bytes) = (populated_node(), Some("c".to_owned()), 5);
+    let mut node = populated_node();
+    let owner = Some("c".to_owned());
+    let bytes = 5;
     node.run(Command::Upkeep(UpkeepCommand::Miscount {
         owner: owner.clone(),
         bytes,
@@ -384,7 +388,8 @@ fn an_id_is_freed_only_when_it_is_old_enough_and_nothing_of_its_image_is_left() 
     let mut node = populated_node();
     delete(&mut node, 3);
     let purge = |node: &mut Node, before| {
-        let (ids, before) = ([0, 3, 4].map(image_id), Timestamp(before));
+        let ids = [0, 3, 4].map(image_id);
+        let before = Timestamp(before);
         node.run(Command::Upkeep(UpkeepCommand::Purge {
             ids: ids.to_vec(),
             before,

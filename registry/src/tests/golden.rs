@@ -101,7 +101,8 @@ fn namespace_attributes() -> NamespaceAttributes {
 }
 
 fn metadef_commands() -> Vec<MetadefCommand> {
-    let (id, attributes) = (NAMESPACE, namespace_attributes());
+    let id = NAMESPACE;
+    let attributes = namespace_attributes();
     let bounds = MetadefBounds {
         namespaces: 60,
         resource_types: 61,
@@ -163,7 +164,10 @@ fn metadef_commands() -> Vec<MetadefCommand> {
 }
 
 fn commands() -> Vec<Command> {
-    let (id, upload, tag, member) = (ID, UPLOAD, "tag".to_owned(), "member".to_owned());
+    let id = ID;
+    let upload = UPLOAD;
+    let tag = "tag".to_owned();
+    let member = "member".to_owned();
     vec![
         Command::CreateImage {
             id,

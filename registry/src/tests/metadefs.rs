@@ -126,7 +126,8 @@ impl Model {
                 check_version(*expected, before.version)?;
                 self.definitions.remove(&key);
                 // An update creates no resource type, so the limit on resource types does not apply.
-                let (types, mut bounds) = (self.types.clone(), *bounds);
+                let types = self.types.clone();
+                let mut bounds = *bounds;
                 bounds.resource_types = u64::MAX;
                 self.add(index, now, *id, std::slice::from_ref(definition), &bounds)?;
                 self.types = types;
@@ -199,16 +200,18 @@ impl Model {
 
     fn check_name_free(&self, name: &str) -> Result<(), Rejection> {
         let mut names = self.namespaces.values();
-        match names.any(|namespace| namespace.attributes.name == name) {
-            true => Err(Rejection::NamespaceExists),
-            false => Ok(()),
+        if names.any(|namespace| namespace.attributes.name == name) {
+            Err(Rejection::NamespaceExists)
+        } else {
+            Ok(())
         }
     }
 
     fn check_unprotected(&self, id: NamespaceId) -> Result<(), Rejection> {
-        match self.find(id)?.attributes.protected {
-            true => Err(Rejection::NamespaceProtected),
-            false => Ok(()),
+        if self.find(id)?.attributes.protected {
+            Err(Rejection::NamespaceProtected)
+        } else {
+            Ok(())
         }
     }
 
@@ -283,12 +286,13 @@ fn check_version(expected: Option<Version>, current: Version) -> Result<(), Reje
 }
 
 fn check_limit(what: CountedThing, attempted: u64, limit: u64) -> Result<(), Rejection> {
-    match attempted > limit {
-        true => Err(Rejection::CountQuota {
+    if attempted > limit {
+        Err(Rejection::CountQuota {
             what,
             attempted,
             limit,
-        }),
-        false => Ok(()),
+        })
+    } else {
+        Ok(())
     }
 }

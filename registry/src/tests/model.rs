@@ -101,7 +101,8 @@ impl Model {
                 current: image.version,
             });
         }
-        let (from, to) = (image.status, data.status);
+        let from = image.status;
+        let to = data.status;
         if from == Status::Saving || to == Status::Saving || from != to && !from.may_become(to) {
             return Err(Rejection::ForbiddenMove { from, to });
         }

@@ -41,7 +41,8 @@ fn types(registry: &Registry) -> String {
 #[tokio::test]
 async fn the_first_write_is_recorded_and_a_download_precedes_the_next_change() {
     let dir = tempfile::tempdir().unwrap();
-    let (registry, id) = (open(&dir), image_id(1));
+    let registry = open(&dir);
+    let id = image_id(1);
     assert!(!registry.records_event(IMAGE_SEND));
     registry.require_event_settings(settings());
     let image = registry.create_image(id, attributes()).await.unwrap();

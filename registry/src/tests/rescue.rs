@@ -33,7 +33,8 @@ fn populated_tables() -> (Vec<u8>, Vec<u8>) {
             quota: None,
         });
     }
-    let (id, expected) = (image_id(IMAGES), None);
+    let id = image_id(IMAGES);
+    let expected = None;
     node.run(Command::DeleteImage { id, expected });
     node.create(1000, attributes());
     node.begin(1000, 1000, 50);

@@ -103,12 +103,13 @@ impl Run {
         let pending: Vec<_> = pending.iter().map(|pending| pending.sequence).collect();
         self.clock += self.rng.random_range(0..SECOND);
         self.sequence += 1;
-        let command = match self.rng.random_bool(0.1) {
-            true => Command::Events(random_event_command(
+        let command = if self.rng.random_bool(0.1) {
+            Command::Events(random_event_command(
                 &mut self.rng,
                 view.event_queue().unwrap().last,
-            )),
-            false => random_command(&mut self.rng, 60, self.clock, known, &pending),
+            ))
+        } else {
+            random_command(&mut self.rng, 60, self.clock, known, &pending)
         };
         let bytes = encoded(self.sequence, self.clock, command);
         self.offer(id, bytes);

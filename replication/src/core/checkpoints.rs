@@ -51,9 +51,10 @@ impl<M: StateMachine> Core<M> {
 
     /// Compacts the log up to the state machine's durable index, keeping the entries that followers may still need.
     fn compact_log(&mut self) -> Result<(), Fault> {
-        let durable = match is_planted("the log is cut before the tables are durable") {
-            true => self.machine.applied_index(),
-            false => self.machine.durable_index(),
+        let durable = if is_planted("the log is cut before the tables are durable") {
+            self.machine.applied_index()
+        } else {
+            self.machine.durable_index()
         };
         if durable <= self.checkpoint.durable {
             return Ok(());
@@ -62,7 +63,8 @@ impl<M: StateMachine> Core<M> {
         let target = if self.is_sole_member() {
             durable
         } else {
-            let (entries, bytes) = (self.config.keep_entries, self.config.keep_bytes);
+            let entries = self.config.keep_entries;
+            let bytes = self.config.keep_bytes;
             let state = self.raw.store().state();
             state.compaction_index(durable, entries, bytes)
         };

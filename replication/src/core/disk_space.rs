@@ -69,7 +69,8 @@ impl<M: StateMachine> Core<M> {
                 .get(id)
                 .is_some_and(|at| self.now - at <= timeout_ticks)
         };
-        let (mut voters, mut full_voters) = (0, 0);
+        let mut voters = 0;
+        let mut full_voters = 0;
         for member in self.members.iter() {
             let space = self
                 .disk

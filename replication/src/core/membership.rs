@@ -71,9 +71,10 @@ impl<M: StateMachine> Core<M> {
             Peer {
                 raft_id: *id,
                 votes: votes(id),
-                matched: match own {
-                    true => self.raw.store().state().last().index,
-                    false => progress.matched,
+                matched: if own {
+                    self.raw.store().state().last().index
+                } else {
+                    progress.matched
                 },
                 silent: ticks.map(|ticks| {
                     let ticks = u32::try_from(ticks).unwrap_or(u32::MAX);

@@ -282,9 +282,10 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
         let last = segments.last().map_or(first, |segment| segment.number);
         // If the state machine has applied entries that the log has lost, the node cannot start from what is left of
         // the log, so report it as damaged. Otherwise only the end of the log is lost.
-        let error = match applied > state.last().index {
-            true => StartError::Damaged,
-            false => StartError::LostWrites,
+        let error = if applied > state.last().index {
+            StartError::Damaged
+        } else {
+            StartError::LostWrites
         };
         return Err(error(format!(
             "frames up to {} were durable, but frame {sequence} is unreadable or missing, at byte {end} of {} or at the start of {}",

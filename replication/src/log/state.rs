@@ -62,7 +62,8 @@ impl State {
     /// Returns the index up to which the log can be compacted. Of the entries up to `durable`, this keeps the newest
     /// that fit within `entries` entries and `bytes` bytes.
     pub(crate) fn compaction_index(&self, durable: u64, entries: u64, bytes: u64) -> u64 {
-        let (mut index, mut budget) = (durable, bytes);
+        let mut index = durable;
+        let mut budget = bytes;
         while durable - index < entries
             && let Some(entry) = self.entry(index)
             && let Some(rest) = budget.checked_sub((entry.data.len() + entry.context.len()) as u64)

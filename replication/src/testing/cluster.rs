@@ -121,9 +121,10 @@ impl<M: StateMachine> Cluster<M> {
 
     /// Starts a node that is down.
     pub fn start(&mut self, id: u64) -> Result<(), StartError> {
-        let beginning = match self.founders.contains(&id) {
-            true => Beginning::Group(self.founders.clone()),
-            false => Beginning::Joining,
+        let beginning = if self.founders.contains(&id) {
+            Beginning::Group(self.founders.clone())
+        } else {
+            Beginning::Joining
         };
         let Some(member) = self.members.get_mut(&id) else {
             return Ok(());
@@ -208,7 +209,8 @@ impl<M: StateMachine> Cluster<M> {
 
     /// Delivers the messages that are due, and returns the nodes that received any.
     fn deliver(&mut self) -> BTreeSet<u64> {
-        let (now, mut arrived) = (self.now, Vec::new());
+        let now = self.now;
+        let mut arrived = Vec::new();
         let mut heard = BTreeSet::new();
         arrived.extend(self.in_flight.extract_if(.., |(due, _)| *due <= now));
         while !arrived.is_empty() {

@@ -107,7 +107,8 @@ impl FaultyServer {
             counters: Mutex::default(),
             stopped: AtomicBool::new(false),
         });
-        let (accepting, shared) = (listener.try_clone().expect("a handle"), state.clone());
+        let accepting = listener.try_clone().expect("a handle");
+        let shared = state.clone();
         thread::spawn(move || {
             let is_running = |_: &_| !shared.stopped.load(Ordering::Relaxed);
             for stream in accepting.incoming().take_while(is_running).flatten() {

@@ -177,7 +177,8 @@ async fn who_takes_an_old_answer_gets_one_where_no_majority_is_left() {
         (is_active && response.header("age").is_some()).then_some(())
     })
     .await;
-    let (fresh, newest) = (nodes[2].client(), taking("max-stale=0"));
+    let fresh = nodes[2].client();
+    let newest = taking("max-stale=0");
     nodes[0].kill();
     nodes[1].kill();
     fresh.show(&id).await.expect(503);

@@ -43,7 +43,8 @@ async fn wait_until_paused(node: &Node, worker: &str) {
 async fn what_is_lost_cut_or_rotten_is_found_though_the_cache_has_it_and_after_a_kill() {
     let mut node = setup().start().await;
     worker_command(&node, "pause", "replicator").await;
-    let (client, data) = (node.client(), random_bytes(2 * MIB + 1, 1));
+    let client = node.client();
+    let data = random_bytes(2 * MIB + 1, 1);
     let image = async || client.create_active(json!({}), data.clone()).await;
     let (lost, cut, corrupt, _sound) = tokio::join!(image(), image(), image(), image());
     client.create_active(json!({}), "").await;
@@ -208,7 +209,8 @@ async fn the_reaper_searches_for_orphans_when_it_is_told_to() {
         .start()
         .await;
     let id = node.client().create_active(json!({}), "data").await;
-    let (place, aside) = (file(&node, &id), node.folder().join("aside"));
+    let place = file(&node, &id);
+    let aside = node.folder().join("aside");
     fs::hard_link(&place, &aside).unwrap();
     node.client().remove(&id).await.expect(204);
     node.wait_for_file_count(0).await;

@@ -37,7 +37,8 @@ impl Network {
 
     /// Drops packets from one node to another: all of them, or only those above the rate limit in `over`.
     fn rule(&self, from: usize, to: usize, over: &str) {
-        let (group, port) = (group(from), self.ports[to]);
+        let group = group(from);
+        let port = self.ports[to];
         let rule = format!("meta skgid {group} tcp dport {port} {over}drop");
         run("nft", &format!("add rule {TABLE} sent {rule}"));
     }

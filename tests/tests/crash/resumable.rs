@@ -61,10 +61,7 @@ impl Sender {
             let left = self.data.len() - offset;
             // Send parts of random length. Sometimes the final part is empty.
             let length = self.random.below(left + 1);
-            let complete = match length == left {
-                true => "?1",
-                false => "?0",
-            };
+            let complete = if length == left { "?1" } else { "?0" };
             let part = client
                 .call("PATCH", &self.path())
                 .header("content-type", "application/partial-upload")

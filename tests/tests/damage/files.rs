@@ -90,7 +90,8 @@ fn kind_of(path: &Path) -> PathBuf {
 
 impl Files {
     pub fn read(node: &Node) -> Self {
-        let (mut files, mut left) = (Self::default(), ROOTS.map(PathBuf::from).to_vec());
+        let mut files = Self::default();
+        let mut left = ROOTS.map(PathBuf::from).to_vec();
         while let Some(relative) = left.pop() {
             let path = node.folder().join(&relative);
             if path.is_dir() {
@@ -158,7 +159,8 @@ impl Files {
         let (path, content) = files
             .rfind(|(path, _)| kind_of(path) == Path::new("data/registry/log/*.log"))
             .unwrap();
-        let (mut frame, mut at) = (0..0, 0);
+        let mut frame = 0..0;
+        let mut at = 0;
         while content[at..].starts_with(b"GLOG") {
             let length = u32::from_le_bytes(content[at + 24..at + 28].try_into().unwrap());
             frame = at..at + HEADER_BYTES + length as usize;

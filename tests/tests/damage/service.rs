@@ -108,12 +108,11 @@ impl Service {
             _ => setup(count).member(&ports, number).start(),
         };
         let mut nodes = join_all((0..count).map(start)).await;
-        let (mut active, mut ids) = (Vec::new(), Vec::new());
+        let mut active = Vec::new();
+        let mut ids = Vec::new();
         let mut upload = async |client: &Client, number: u64| {
-            let (attributes, data) = (
-                json!({"name": format!("image-{number}"), "note": "kept"}),
-                random_bytes(70_000, number),
-            );
+            let attributes = json!({"name": format!("image-{number}"), "note": "kept"});
+            let data = random_bytes(70_000, number);
             let id = client.create_active(attributes, data.clone()).await;
             active.push((id.clone(), data));
             id
@@ -176,9 +175,10 @@ impl Service {
             records.push(client.show(id).await.expect(200).json());
         }
         for node in &mut nodes {
-            match is_killed {
-                true => node.kill(),
-                false => assert!(node.stop().await.success()),
+            if is_killed {
+                node.kill()
+            } else {
+                assert!(node.stop().await.success())
             }
         }
         Self {
@@ -249,7 +249,8 @@ impl Service {
     /// Waits for the damaged node to start. Returns `None` if it becomes ready, or else the reason why it exited or is
     /// not ready.
     async fn start_failure(&mut self, damage: &Damage, context: &str) -> Option<String> {
-        let (node, deadline) = (&mut self.nodes[0], Instant::now() + START_TIMEOUT);
+        let node = &mut self.nodes[0];
+        let deadline = Instant::now() + START_TIMEOUT;
         let admin = node.admin();
         loop {
             if !node.is_running() {
@@ -276,10 +277,8 @@ impl Service {
 
     async fn check_records(&self, client: &Client, context: &str) {
         for record in &self.records {
-            let (id, name) = (
-                record["id"].as_str().unwrap(),
-                record["name"].as_str().unwrap(),
-            );
+            let id = record["id"].as_str().unwrap();
+            let name = record["name"].as_str().unwrap();
             let shown = client.show(id).await;
             assert_eq!(
                 (shown.status, fields(&shown.json())),
@@ -305,7 +304,8 @@ impl Service {
     }
 
     async fn check_running(&self, damage: &Damage, context: &str) -> Outcome {
-        let (node, client) = (&self.nodes[0], self.nodes[0].client());
+        let node = &self.nodes[0];
+        let client = self.nodes[0].client();
         self.check_records(&client, context).await;
         let direct = json!({"method": {"name": "glance-direct"}});
         if client.import(&self.staged.0, direct).await.status == 202 {

@@ -96,10 +96,8 @@ impl Glance {
 /// Makes one random change to an image through Glance or the node. Both respond alike, so the possible rejections are
 /// known.
 async fn change(client: &Client, id: &str, random: &mut StdRng) -> TestResponse {
-    let (word, path) = (
-        ["a", "b", "\u{e4}"][random.random_range(0..3)],
-        format!("/v2/images/{id}"),
-    );
+    let word = ["a", "b", "\u{e4}"][random.random_range(0..3)];
+    let path = format!("/v2/images/{id}");
     let plain = ["a", "b"][random.random_range(0..2)];
     match random.random_range(0..14) {
         0 => client.replace(id, "name", json!(word)).await,
@@ -138,7 +136,9 @@ async fn change(client: &Client, id: &str, random: &mut StdRng) -> TestResponse 
 /// Creates and changes images through either service at random, and checks after each change that both agree. Returns
 /// the image IDs and the number of successful changes.
 async fn run_mixed_changes(both: &[Client; 2], seed: u64, until: Instant) -> (Vec<String>, usize) {
-    let (mut random, mut ids, mut changes) = (StdRng::seed_from_u64(seed), Vec::new(), 0);
+    let mut random = StdRng::seed_from_u64(seed);
+    let mut ids = Vec::new();
+    let mut changes = 0;
     while Instant::now() < until || ids.len() < 4 {
         let id = both[random.random_range(0..2)]
             .create_queued(json!({"a": "0"}))
@@ -282,7 +282,8 @@ async fn whatever_is_changed_through_either_is_the_same_through_both() {
 #[tokio::test]
 #[ignore = "needs the reference: cargo xtask test --servers --stage database"]
 async fn on_sqlite_they_take_turns() {
-    let (folder, database) = (tempfile::tempdir().unwrap(), Database::sqlite());
+    let folder = tempfile::tempdir().unwrap();
+    let database = Database::sqlite();
     let reference = Glance::start(folder.path(), &database).await;
     let theirs = reference
         .client
@@ -341,12 +342,10 @@ async fn staging(reference: &Glance, [theirs, ours]: &[Client; 2], database: &Da
         ))
     };
     let direct = || json!({"method": {"name": "glance-direct"}});
-    let (imported, deleted, lost, own) = (
-        staged(theirs).await,
-        staged(theirs).await,
-        staged(theirs).await,
-        staged(ours).await,
-    );
+    let imported = staged(theirs).await;
+    let deleted = staged(theirs).await;
+    let lost = staged(theirs).await;
+    let own = staged(ours).await;
     assert_eq!(host(&own), "http://node");
     theirs.tag(&own, "meanwhile").await.expect(204);
 

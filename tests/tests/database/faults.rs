@@ -71,7 +71,8 @@ async fn a_write_that_loses_a_deadlock_is_done_again_and_only_so_often() {
         .with_database(&database)
         .set("registry.retries", 3);
     let node = setup.set("registry.timeout", "60s").start().await;
-    let (client, rival) = (node.client(), Arc::clone(&database));
+    let client = node.client();
+    let rival = Arc::clone(&database);
     let id = client.create_queued(json!({})).await;
     // Provoke a deadlock. The rival locks the image, waits until the node holds `glimpse_head` and is blocked, and
     // then locks `glimpse_head` too. The server aborts the node's transaction, because it has written less.
@@ -206,7 +207,8 @@ async fn a_database_that_lacks_commits_is_not_used_until_it_has_them_even_if_it_
         .set("registry.url", database.url_at(proxy.port))
         .start()
         .await;
-    let (client, lagging) = (node.client(), database.dump());
+    let client = node.client();
+    let lagging = database.dump();
     let id = client.create_active(json!({}), "data").await;
     // Simulate a failover: the same address leads to a server with different contents.
     let fail_over = async |to: &str| {
@@ -291,7 +293,8 @@ async fn after_a_failover_to_a_replica_that_lags_a_node_waits_until_it_has_caugh
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn reads_ask_the_replica_and_never_lack_what_their_node_has_written() {
-    let (database, replica) = (Database::mysql().migrated(), Database::mysql());
+    let database = Database::mysql().migrated();
+    let replica = Database::mysql();
     let proxy = SqlFaultProxy::start(database.ports()[0]).await;
     let setup = with_short_timeout(&database).set("registry.url", database.url_at(proxy.port));
     let mut node = setup.start().await;
@@ -363,7 +366,8 @@ async fn a_server_that_is_read_only_has_small_packets_or_a_wrong_clock_serves_wh
 /// Writes until the full disk makes a write fail. MariaDB may shut down at that point, and is then restarted.
 async fn write_until_full(database: Database, disk: &SmallDisk, server: Option<&MariaDb>) {
     let (node, _database) = migrate_and_start(database).await;
-    let (client, mut made) = (node.client(), Vec::new());
+    let client = node.client();
+    let mut made = Vec::new();
     made.push(client.create_active(json!({}), "data").await);
 
     disk.fill();
@@ -415,10 +419,8 @@ async fn the_server_is_proved_by_tls_and_the_password_comes_from_its_file() {
         "ssl-cert = {}\nssl-key = {}",
         files["cert"], files["key"]
     ));
-    let (database, password) = (
-        server.database().migrated(),
-        folders[0].path().join("password"),
-    );
+    let database = server.database().migrated();
+    let password = folders[0].path().join("password");
     database.sql("ALTER USER 'image'@'127.0.0.1' REQUIRE SSL");
     let setup = |authority: &toml::Table, secret: &str| {
         std::fs::write(&password, secret).unwrap();
@@ -481,7 +483,8 @@ async fn a_new_node_reads_all_though_its_connection_is_cut_again_and_again() {
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn a_primary_that_is_demoted_is_left_for_the_one_that_its_address_leads_to() {
-    let (old, new) = (MariaDb::start(""), Database::mysql());
+    let old = MariaDb::start("");
+    let new = Database::mysql();
     let was = old.database_named_like(&new).migrated();
     let proxy = SqlFaultProxy::start(was.ports()[0]).await;
     let node = Setup::new()

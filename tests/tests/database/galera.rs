@@ -71,7 +71,8 @@ async fn a_write_that_fails_its_certification_is_done_again() {
              WHERE variable_name IN ('wsrep_local_cert_failures', 'wsrep_local_bf_aborts')",
         )
     };
-    let (before, created) = (lost(), Cell::new(0));
+    let before = lost();
+    let created = Cell::new(0);
 
     eventually("a write that loses", async || {
         let create = async |node: &Node| node.client().create_queued(json!({})).await;
@@ -97,7 +98,8 @@ async fn a_transaction_that_is_rolled_back_without_a_word_is_done_again_whole() 
     let database = Database::mysql().migrated();
     let proxy = SqlFaultProxy::start(database.ports()[0]).await;
     let node = setup_for_server(&database, proxy.port).start().await;
-    let (client, mut made) = (node.client(), 0);
+    let client = node.client();
+    let mut made = 0;
 
     for commands in 0..40 {
         proxy.roll_back_after(commands);
@@ -123,13 +125,11 @@ async fn when_a_server_is_killed_each_write_is_done_once_at_another() {
     let database = Database::mysql().migrated();
     let [first, second, third] = database.ports().try_into().expect("three servers");
     let proxy = SqlFaultProxy::start(third).await;
-    let (nodes, created) = (
-        [
-            setup_for_server(&database, first).start().await,
-            setup_for_server(&database, proxy.port).start().await,
-        ],
-        RefCell::new(Vec::new()),
-    );
+    let nodes = [
+        setup_for_server(&database, first).start().await,
+        setup_for_server(&database, proxy.port).start().await,
+    ];
+    let created = RefCell::new(Vec::new());
     let write = async |node: &Node| {
         for _ in 0..60 {
             let id = node.client().create_queued(json!({"os": "a"})).await;

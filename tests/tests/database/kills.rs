@@ -77,15 +77,14 @@ async fn write(
 
 async fn assert_survives_kills(database: &Database, server: Option<&MariaDb>) {
     let number = |name| std::env::var(name).ok().and_then(|it| it.parse().ok());
-    let (seed, rounds) = (
-        number("GLIMPSE_KILL_SEED").unwrap_or_else(rand::random),
-        number("GLIMPSE_KILL_ROUNDS").unwrap_or(8),
-    );
+    let seed = number("GLIMPSE_KILL_SEED").unwrap_or_else(rand::random);
+    let rounds = number("GLIMPSE_KILL_ROUNDS").unwrap_or(8);
     println!("GLIMPSE_KILL_SEED={seed}");
     let setup = Setup::new().set("registry.checkpoint_interval", "100ms");
     let mut node = setup.with_database(database).start().await;
-    let (mut random, continues, responses) =
-        (StdRng::seed_from_u64(seed), Cell::new(true), Cell::new(0));
+    let mut random = StdRng::seed_from_u64(seed);
+    let continues = Cell::new(true);
+    let responses = Cell::new(0);
     let writers = join_all(
         (0..4)
             .map(|_| write(node.client(), &continues, &responses))

@@ -128,7 +128,8 @@ async fn round_trip_migration_preserves_all_records(database: Database) {
          INSERT INTO cached_images (image_id, last_accessed, last_modified, size, hits, node_reference_id) \
          VALUES ('{kept}', '2020-01-01 00:00:00', '2020-01-01 00:00:00', 4, 7, 1);"
     ));
-    let (mut new, url) = (sharing_store_of(&old).prepare(), database.url());
+    let mut new = sharing_store_of(&old).prepare();
+    let url = database.url();
 
     let seen = registry(&new, &["import", "--from", &url, "--dry-run"]).await;
     assert_eq!(
@@ -283,10 +284,8 @@ async fn closed_database_can_be_reopened(database: Database) {
 
 async fn one_concurrent_import_wins(database: Database) {
     let database = database.migrated();
-    let (nodes, url) = (
-        [Setup::new().prepare(), Setup::new().prepare()],
-        database.url(),
-    );
+    let nodes = [Setup::new().prepare(), Setup::new().prepare()];
+    let url = database.url();
     for node in &nodes {
         registry(node, &["import", "--from", &url]).await;
     }
@@ -302,10 +301,8 @@ async fn one_concurrent_import_wins(database: Database) {
 async fn backups_restore_across_backends(database: Database) {
     let mut first = Node::start().await;
     let [kept, _] = populate_registry(&first.client(), "A").await;
-    let (before, file) = (
-        readable_state(&first.client()).await,
-        first.folder().join("one"),
-    );
+    let before = readable_state(&first.client()).await;
+    let file = first.folder().join("one");
     let file = file.to_str().unwrap();
     assert_eq!(registry(&first, &["backup", file]).await["images"], 2);
     assert_command_fails(&first, &["backup", file], "already exists").await;
@@ -420,7 +417,8 @@ async fn compare_skips_no_row_at_page_boundaries(database: Database) {
 }
 
 async fn invalid_rows_block_cutover_until_accepted(database: Database) {
-    let (mut node, url) = (Setup::new().prepare(), database.url());
+    let mut node = Setup::new().prepare();
+    let url = database.url();
     assert_command_fails(&node, &["import", "--from", &url], "the database").await;
     let database = database.migrated();
     registry(
@@ -458,11 +456,10 @@ async fn invalid_rows_block_cutover_until_accepted(database: Database) {
 }
 
 async fn export_rejects_database_of_another_registry(database: Database) {
-    let (node, (mut other, database)) = (Node::start().await, migrate_and_start(database).await);
-    let (theirs, export) = (
-        other.client().create_queued(json!({})).await,
-        ["export", "--to", &database.url(), "--cut-over"],
-    );
+    let node = Node::start().await;
+    let (mut other, database) = migrate_and_start(database).await;
+    let theirs = other.client().create_queued(json!({})).await;
+    let export = ["export", "--to", &database.url(), "--cut-over"];
 
     assert_command_fails(&node, &export, "another cluster").await;
     other.stop().await;
@@ -477,11 +474,10 @@ async fn export_rejects_database_of_another_registry(database: Database) {
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn what_the_database_does_not_take_is_named_and_the_registry_goes_on() {
-    let (node, database) = (Node::start().await, Database::mysql());
-    let (client, export) = (
-        node.client(),
-        ["export", "--to", &database.url(), "--cut-over"],
-    );
+    let node = Node::start().await;
+    let database = Database::mysql();
+    let client = node.client();
+    let export = ["export", "--to", &database.url(), "--cut-over"];
     client.create_queued(json!({})).await;
     let twins = client.create_queued(json!({"key": "a", "KEY": "b"})).await;
     client.create_queued(json!({})).await;
@@ -489,7 +485,8 @@ async fn what_the_database_does_not_take_is_named_and_the_registry_goes_on() {
     let output = assert_command_fails(&node, &export, "rejected these records").await;
 
     registry(&node, &["backup", "twins"]).await;
-    let (file, other) = (node.folder().join("twins"), Database::mysql());
+    let file = node.folder().join("twins");
+    let other = Database::mysql();
     let restore = ["restore", file.to_str().unwrap()];
     assert_command_fails(
         &Setup::new().with_database(&other).prepare(),
@@ -548,7 +545,8 @@ async fn compare_finds_missing_rows_at_page_boundaries(database: Database) {
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn an_import_takes_its_secrets_from_files_tells_its_progress_and_goes_on_where_it_was_killed()
 {
-    let (database, secrets) = (Database::mysql(), tempfile::tempdir().unwrap());
+    let database = Database::mysql();
+    let secrets = tempfile::tempdir().unwrap();
     let [key, password] = ["a key of 16 byte", "imagepass"].map(|secret| {
         let file = secrets.path().join(secret.len().to_string());
         std::fs::write(&file, secret).unwrap();
@@ -605,7 +603,8 @@ async fn an_import_takes_its_secrets_from_files_tells_its_progress_and_goes_on_w
     let whole = more_messages();
     registry(&new, &[&import[..], &["--cut-over"]].concat()).await;
 
-    let (after, rest) = (taken_over(), more_messages());
+    let after = taken_over();
+    let rest = more_messages();
     assert!(
         before
             .lines()
@@ -623,8 +622,11 @@ async fn an_import_takes_its_secrets_from_files_tells_its_progress_and_goes_on_w
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn three_nodes_follow_their_registry_with_what_lies_on_their_disks() {
-    let (database, ports) = (Database::mysql().migrated(), [(); 3].map(|()| free_port()));
-    let (mut nodes, mut ids, url) = (Vec::new(), Vec::new(), database.url());
+    let database = Database::mysql().migrated();
+    let ports = [(); 3].map(|()| free_port());
+    let mut nodes = Vec::new();
+    let mut ids = Vec::new();
+    let url = database.url();
     for (number, port) in ports.iter().enumerate() {
         let setup = Setup::new()
             .with_database(&database)

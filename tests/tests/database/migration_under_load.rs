@@ -76,7 +76,8 @@ async fn run_with_kills(
 ) -> usize {
     node.write_config_file();
     let args = [&["registry", "--config", "glimpse.toml"], args].concat();
-    let (mut patience, mut kills) = (Duration::from_millis(20), 0);
+    let mut patience = Duration::from_millis(20);
+    let mut kills = 0;
     while !is_done() {
         let mut child = command(node.folder(), &args, &[]).spawn().unwrap();
         if tokio::time::timeout(patience, child.wait()).await.is_ok() {
@@ -132,16 +133,13 @@ async fn no_acknowledged_write_is_lost_on_the_way_there_and_back() {
             .ok()
             .and_then(|it| it.parse::<u64>().ok())
     };
-    let (count, seed) = (
-        number("GLIMPSE_FIRE_IMAGES").unwrap_or(2000),
-        number("GLIMPSE_FIRE_SEED").unwrap_or_else(rand::random),
-    );
+    let count = number("GLIMPSE_FIRE_IMAGES").unwrap_or(2000);
+    let seed = number("GLIMPSE_FIRE_SEED").unwrap_or_else(rand::random);
     println!("GLIMPSE_FIRE_SEED={seed}");
-    let (database, folder) = (Database::mysql(), tempfile::tempdir().unwrap());
-    let (reference, url) = (
-        Glance::start(folder.path(), &database).await,
-        database.url(),
-    );
+    let database = Database::mysql();
+    let folder = tempfile::tempdir().unwrap();
+    let reference = Glance::start(folder.path(), &database).await;
+    let url = database.url();
     let with_data = reference.client.create_active(json!({}), "old data").await;
     database.sql(&format!(
         "INSERT INTO images (id, name, status, created_at, updated_at, deleted_at, deleted, min_disk, min_ram, visibility, owner) \
@@ -154,8 +152,10 @@ async fn no_acknowledged_write_is_lost_on_the_way_there_and_back() {
     let mut old = reference.start_node_alongside(&database).await;
     let mut new = reference.setup().prepare();
     let ours = [&old, &new].map(|node| node.client_of(&Persona::admin()));
-    let (acknowledged, mut random) = (Acknowledged::default(), StdRng::seed_from_u64(seed));
-    let (theirs, nodes) = ([&reference.client], [&ours[0], &ours[1]]);
+    let acknowledged = Acknowledged::default();
+    let mut random = StdRng::seed_from_u64(seed);
+    let theirs = [&reference.client];
+    let nodes = [&ours[0], &ours[1]];
 
     let import = ["import", "--from", &url];
     // Do not write to the new node yet, so that the two registries can be compared afterwards.

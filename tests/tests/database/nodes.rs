@@ -37,7 +37,8 @@ async fn each_reads_what_another_has_written_and_no_update_is_lost() {
         );
     }
     let counts = async |node: &Node| {
-        let (client, mut done) = (node.client(), 0);
+        let client = node.client();
+        let mut done = 0;
         while done < 8 {
             let read = client.show(&id).await.expect(200);
             let next = json!(read.json()["min_ram"].as_u64().unwrap() + 1);
@@ -118,7 +119,8 @@ async fn a_replicated_node_cannot_join_them_and_is_told_what_to_do() {
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn an_upload_is_left_to_its_node_while_that_lives_and_cleared_up_by_another_after() {
-    let (database, store) = (Database::mysql().migrated(), tempfile::tempdir().unwrap());
+    let database = Database::mysql().migrated();
+    let store = tempfile::tempdir().unwrap();
     let setup = |_| {
         Setup::new()
             .store("path", store.path().to_str().unwrap())
@@ -127,10 +129,8 @@ async fn an_upload_is_left_to_its_node_while_that_lives_and_cleared_up_by_anothe
     };
     let mut nodes = start_three_nodes(&database, setup).await;
     let client = nodes[1].client();
-    let (whole, dead) = (
-        client.create_queued(json!({})).await,
-        client.create_queued(json!({})).await,
-    );
+    let whole = client.create_queued(json!({})).await;
+    let dead = client.create_queued(json!({})).await;
 
     let mut going_on = nodes[1].stalled_upload(&whole, 4).await;
     let _standing = nodes[0].stalled_upload(&dead, 4).await;

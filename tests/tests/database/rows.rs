@@ -27,10 +27,8 @@ async fn soft_deletion_matches_glance(database: Database) {
     let id = client
         .create_active(json!({"os": "a", "tags": ["t"]}), "data")
         .await;
-    let (tag, member) = (
-        format!("/v2/images/{id}/tags/t"),
-        format!("/v2/images/{id}/members/m"),
-    );
+    let tag = format!("/v2/images/{id}/tags/t");
+    let member = format!("/v2/images/{id}/members/m");
     let rows = || {
         database.sql(
             "SELECT name, value, deleted, deleted_at IS NULL FROM image_properties; \
@@ -204,9 +202,10 @@ async fn invalid_rows_are_reported_without_changes(database: Database) {
     let client = node.client();
     let (odd, broken, nul, upper) = (id(1), id(2), id(3), id(4));
     let is_mysql = database.kind() == "mysql";
-    let (with_nul, unchecked) = match is_mysql {
-        true => ("'a\\0b'", "SET foreign_key_checks = 0;"),
-        false => ("'a' || char(0) || 'b'", ""),
+    let (with_nul, unchecked) = if is_mysql {
+        ("'a\\0b'", "SET foreign_key_checks = 0;")
+    } else {
+        ("'a' || char(0) || 'b'", "")
     };
     let property =
         "INSERT INTO image_properties (id, image_id, name, value, created_at, deleted) VALUES";
@@ -267,10 +266,8 @@ async fn placeholder_rows_stay_hidden(database: Database) {
     let database = database.migrated();
     let setup = Setup::new().set("api.show_multiple_locations", true);
     let node = setup.with_database(&database).start().await;
-    let (client, row) = (
-        node.client(),
-        "INSERT INTO image_locations (image_id, value, meta_data, status, created_at, deleted) VALUES",
-    );
+    let client = node.client();
+    let row = "INSERT INTO image_locations (image_id, value, meta_data, status, created_at, deleted) VALUES";
     let id = client.create_queued(json!({})).await;
     database.sql(&format!(
         "{row} ('{id}', 'pending://a', '{{}}', 'pending', '{LONG_AGO}', 0), ('{id}', 'pending://b', '{{}}', 'uploading', '{LONG_AGO}', 0)"
@@ -300,10 +297,8 @@ async fn change_bypassing_triggers_is_not_overwritten(database: Database) {
     let setup = Setup::new().set("registry.poll_interval", "1h");
     let mut node = setup.with_database(&database).start().await;
     let client = node.client();
-    let (first, second) = (
-        client.create_queued(json!({})).await,
-        client.create_queued(json!({})).await,
-    );
+    let first = client.create_queued(json!({})).await;
+    let second = client.create_queued(json!({})).await;
     node.stop().await;
     database.sql("UPDATE images SET protected = 1; DELETE FROM glimpse_inbox");
     node.restart().await;
@@ -414,10 +409,8 @@ async fn what_the_collation_or_a_column_does_not_take_is_refused_and_nothing_els
 async fn glance_delayed_delete_is_restorable(database: Database) {
     let (mut node, database) = migrate_and_start(database).await;
     let client = node.client();
-    let (id, other) = (
-        client.create_active(json!({}), "data").await,
-        client.create_active(json!({}), "other").await,
-    );
+    let id = client.create_active(json!({}), "data").await;
+    let other = client.create_active(json!({}), "other").await;
 
     // Replay Glance's three transactions for a delayed delete, and let the node see each one.
     let deleted = format!("deleted = 1, deleted_at = '{LONG_AGO}', updated_at = '{LONG_AGO}'");
@@ -462,7 +455,8 @@ async fn glance_store_name_is_preserved(database: Database) {
 #[ignore = "needs sqlite3: cargo xtask test --servers --stage database"]
 async fn an_id_in_another_case_takes_no_image_over() {
     let (node, database) = migrate_and_start(Database::sqlite()).await;
-    let (client, id) = (node.client(), id(1));
+    let client = node.client();
+    let id = id(1);
     client
         .create_active(json!({"id": id, "name": "ours"}), "data")
         .await;

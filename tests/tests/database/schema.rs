@@ -33,7 +33,8 @@ async fn unsuitable_database_is_rejected_with_reason(database: Database) {
     let database = database.migrated();
     let node = Setup::new().with_database(&database).prepare();
     let revision = |name| format!("UPDATE alembic_version SET version_num = '{name}'");
-    let (half, whole) = ("2024_1_expand01", "2024_1_contract01");
+    let half = "2024_1_expand01";
+    let whole = "2024_1_contract01";
 
     for (damage, mend, expected_text) in [
         (
@@ -54,10 +55,8 @@ async fn unsuitable_database_is_rejected_with_reason(database: Database) {
         ),
     ] {
         database.sql(damage);
-        let (start, migrate) = (
-            start_failure(&database).await,
-            node.command(&["registry", "migrate"]).await,
-        );
+        let start = start_failure(&database).await;
+        let migrate = node.command(&["registry", "migrate"]).await;
         assert!(
             start.contains(expected_text) && migrate.stderr.contains(expected_text),
             "{start} {migrate:?}"
@@ -137,11 +136,10 @@ async fn lost_or_stale_mirror_is_rebuilt(database: Database) {
             .with_database(&database)
     };
     let (mut away, other) = tokio::join!(setup().start(), setup().start());
-    let (client, theirs) = (away.client(), other.client());
-    let (kept, purged) = (
-        client.create_active(json!({}), "data").await,
-        client.create_queued(json!({})).await,
-    );
+    let client = away.client();
+    let theirs = other.client();
+    let kept = client.create_active(json!({}), "data").await;
+    let purged = client.create_queued(json!({})).await;
     let etag = async || client.show(&kept).await.header("etag").unwrap().to_owned();
     let before = etag().await;
 
@@ -208,7 +206,8 @@ async fn database_snapshot_restores_as_replicated_registry(database: Database) {
 #[ignore = "cargo xtask test --servers --stage database"]
 async fn the_data_directory_of_another_registry_is_refused() {
     let (mut on_database, _first) = migrate_and_start(Database::sqlite()).await;
-    let (mut replicated, second) = (Node::start().await, Database::sqlite().migrated());
+    let mut replicated = Node::start().await;
+    let second = Database::sqlite().migrated();
     for (node, message) in [
         (&mut on_database, "another database"),
         (&mut replicated, "a replicated registry"),
@@ -252,7 +251,8 @@ async fn earlier_glance_schemas_are_supported(database: Database) {
     assert_consistent(&node).await;
     registry(&node, &["stats"]).await;
 
-    let (successor, url) = (Setup::new().prepare(), database.url());
+    let successor = Setup::new().prepare();
+    let url = database.url();
     let imported = registry(&successor, &["import", "--from", &url]).await;
     assert_eq!(imported["carried"]["images"], 1, "{imported}");
     // Glance's own `db sync` creates the cache tables later, and would fail if they existed.
@@ -281,7 +281,8 @@ async fn a_missing_privilege_for_triggers_is_found_before_anything_is_changed() 
     registry(&node, &["migrate"]).await;
 
     trust("OFF");
-    let (successor, url) = (Setup::new().prepare(), database.url());
+    let successor = Setup::new().prepare();
+    let url = database.url();
     let dry_run = registry(&successor, &["import", "--from", &url, "--dry-run"]).await;
     assert!(
         dry_run["flaws"].to_string().contains("triggers"),

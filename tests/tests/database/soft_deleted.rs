@@ -25,7 +25,8 @@ const ROWS: usize = 18;
 /// Fills the database with soft-deleted rows. Image 1 is deleted, image 2 is live and image 3 is pending deletion. Each
 /// has soft-deleted rows in every child table. Task 4 is deleted.
 fn with_soft_deleted_rows(database: Database) -> Database {
-    let (database, [gone, living, pending, task]) = (database.migrated(), [1, 2, 3, 4].map(id));
+    let database = database.migrated();
+    let [gone, living, pending, task] = [1, 2, 3, 4].map(id);
     database.sql(&format!(
         "INSERT INTO images (id, name, status, visibility, protected, os_hidden, owner, disk_format, container_format, min_disk, min_ram, \
          size, virtual_size, checksum, os_hash_algo, os_hash_value, {TIMES}) \
@@ -88,11 +89,10 @@ async fn export(node: &Node, to: &Database) {
 }
 
 async fn deleted_rows_export_with_every_column(database: Database) {
-    let (database, mut node) = (with_soft_deleted_rows(database), replicated());
-    let (before, old) = (
-        soft_deleted_rows(&database),
-        Setup::new().with_database(&database).prepare(),
-    );
+    let database = with_soft_deleted_rows(database);
+    let mut node = replicated();
+    let before = soft_deleted_rows(&database);
+    let old = Setup::new().with_database(&database).prepare();
     assert_eq!(before.len(), ROWS);
     assert_eq!(
         registry(&old, &["backup", "all"]).await["deleted_rows"],
@@ -109,7 +109,8 @@ async fn deleted_rows_export_with_every_column(database: Database) {
         assert_eq!(empty.sql("SELECT COUNT(*) FROM image_tags"), "7");
     }
 
-    let (restored, file) = (Database::sqlite(), old.folder().join("all"));
+    let restored = Database::sqlite();
+    let file = old.folder().join("all");
     let other = Setup::new().with_database(&restored).prepare();
     registry(&other, &["restore", file.to_str().unwrap()]).await;
     assert_eq!(soft_deleted_rows(&restored), before);
@@ -117,7 +118,9 @@ async fn deleted_rows_export_with_every_column(database: Database) {
 }
 
 async fn export_to_original_database_duplicates_no_rows(database: Database) {
-    let (database, mut node, living) = (with_soft_deleted_rows(database), replicated(), id(2));
+    let database = with_soft_deleted_rows(database);
+    let mut node = replicated();
+    let living = id(2);
     import(&mut node, &database).await;
     let revival = json!([{"op": "add", "path": "/os", "value": "again"}]);
     node.client().patch(&living, revival).await.expect(200);
@@ -135,7 +138,8 @@ async fn export_to_original_database_duplicates_no_rows(database: Database) {
 }
 
 async fn rows_purged_before_cutover_are_not_migrated(database: Database) {
-    let (database, mut node) = (with_soft_deleted_rows(database), replicated());
+    let database = with_soft_deleted_rows(database);
+    let mut node = replicated();
     registry(&node, &["import", "--from", &database.url()]).await;
     database.sql("DELETE FROM image_members; DELETE FROM task_info; DELETE FROM tasks");
     assert_eq!(import(&mut node, &database).await, ROWS - 5);
@@ -192,11 +196,10 @@ async fn rows_under_another_spelling_of_an_id_do_not_become_that_images() {
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn deleted_rows_that_a_database_does_not_take_are_named_and_stop_nothing() {
-    let (from, to) = (
-        with_soft_deleted_rows(Database::sqlite()),
-        Database::mysql(),
-    );
-    let (mut node, [gone, task]) = (replicated(), [1, 4].map(id));
+    let from = with_soft_deleted_rows(Database::sqlite());
+    let to = Database::mysql();
+    let mut node = replicated();
+    let [gone, task] = [1, 4].map(id);
     from.sql(&format!(
         "UPDATE tasks SET owner = '\u{1f600}'; INSERT INTO image_properties (image_id, name, {TIMES}) VALUES ('{gone}', 'OS', {GONE})"
     ));
@@ -219,11 +222,10 @@ async fn deleted_rows_that_a_database_does_not_take_are_named_and_stop_nothing()
 #[tokio::test]
 #[ignore = "needs sqlite3: cargo xtask test --servers --stage database"]
 async fn deleted_locations_are_encrypted_where_the_database_has_a_key() {
-    let (from, to) = (
-        with_soft_deleted_rows(Database::sqlite()),
-        Database::sqlite(),
-    );
-    let (mut node, url) = (replicated(), to.url());
+    let from = with_soft_deleted_rows(Database::sqlite());
+    let to = Database::sqlite();
+    let mut node = replicated();
+    let url = to.url();
     let earlier = "under an earlier key";
     from.sql(&format!(
         "UPDATE image_locations SET value = '{earlier}' WHERE id = 1"
@@ -248,10 +250,8 @@ async fn deleted_locations_are_encrypted_where_the_database_has_a_key() {
 #[tokio::test]
 #[ignore = "needs sqlite3: cargo xtask test --servers --stage database"]
 async fn the_rows_of_an_image_go_when_its_id_is_freed() {
-    let (from, to) = (
-        with_soft_deleted_rows(Database::sqlite()),
-        Database::sqlite(),
-    );
+    let from = with_soft_deleted_rows(Database::sqlite());
+    let to = Database::sqlite();
     let mut node = replicated();
     import(&mut node, &from).await;
     node.stop().await;

@@ -39,7 +39,8 @@ const ROLLBACK: &[u8] = b"\x09\0\0\0\x03ROLLBACK";
 impl SqlFaultProxy {
     pub async fn start(server: u16) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (port, state) = (listener.local_addr().unwrap().port(), Arc::default());
+        let port = listener.local_addr().unwrap().port();
+        let state = Arc::default();
         let shared = Arc::clone(&state);
         let task = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
@@ -134,7 +135,9 @@ async fn forward_connection(
     let mut server = TcpStream::connect(("127.0.0.1", server)).await?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
-    let (mut up, mut down, mut is_last) = (vec![0; 1 << 16], vec![0; 1 << 16], false);
+    let mut up = vec![0; 1 << 16];
+    let mut down = vec![0; 1 << 16];
+    let mut is_last = false;
     loop {
         tokio::select! {
             read = client.read(&mut up) => {

@@ -81,10 +81,8 @@ async fn run(cloud: &Cloud, line: &str, id: &str) {
 impl Program {
     /// Downloads the image with this client, checks the data, and returns the number of bytes that crossed the link.
     async fn check_download(&self, cloud: &Cloud, id: &str, data: &Bytes) -> usize {
-        let (file, before) = (
-            cloud.edge.folder().join("FILE"),
-            cloud.line.bytes_forwarded(),
-        );
+        let file = cloud.edge.folder().join("FILE");
+        let before = cloud.line.bytes_forwarded();
         std::fs::remove_file(&file).ok();
         run(cloud, self.download, id).await;
         assert!(std::fs::read(file).unwrap() == *data, "other bytes");
@@ -93,7 +91,8 @@ impl Program {
 
     async fn check_client(&self, cloud: Cloud) {
         publish(&cloud).await;
-        let (uploaded, own) = (uuid::Uuid::new_v4().to_string(), fresh_data());
+        let uploaded = uuid::Uuid::new_v4().to_string();
+        let own = fresh_data();
         std::fs::write(cloud.edge.folder().join("FILE"), &own).unwrap();
         run(&cloud, self.upload, &uploaded).await;
         assert_downloads(&cloud.upstream_client(&token(OWNER).await), &uploaded, &own).await;

@@ -52,7 +52,8 @@ async fn cut_link(line: &FaultProxy, edge: &Node) {
 #[tokio::test]
 #[ignore = "needs libfaketime: cargo xtask test --stage edge"]
 async fn a_clock_that_jumps_ahead_ends_no_right() {
-    let (origin, data) = (Node::start().await, fresh_data());
+    let origin = Node::start().await;
+    let data = fresh_data();
     let id = origin.client().create_active(json!({}), data.clone()).await;
     let proxy = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
     let (edge, clock) = edge_with_clock(Setup::new(), &proxy.url()).await;
@@ -70,16 +71,15 @@ async fn a_clock_that_jumps_ahead_ends_no_right() {
 #[tokio::test]
 #[ignore = "needs libfaketime: cargo xtask test --stage edge"]
 async fn a_clock_that_jumps_back_makes_no_right_last_longer() {
-    let (origin, data) = (
-        Setup::new().set("api.chunks", false).start().await,
-        fresh_data(),
-    );
+    let origin = Setup::new().set("api.chunks", false).start().await;
+    let data = fresh_data();
     let proxy = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
     let setup = Setup::new()
         .set("edge.right_ttl", "2s")
         .set("edge.offline_grace", "4s");
     let (edge, clock) = edge_with_clock(setup, &proxy.url()).await;
-    let (client, mut ids) = (edge.client(), Vec::new());
+    let client = edge.client();
+    let mut ids = Vec::new();
     for _ in 0..2 {
         let id = origin.client().create_active(json!({}), data.clone()).await;
         assert_downloads(&client, &id, &data).await;

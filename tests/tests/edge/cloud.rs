@@ -135,7 +135,8 @@ impl Cloud {
 
     /// Creates an image owned by [`OWNER`] directly at the upstream, and returns its ID and data.
     pub async fn image(&self, visibility: &str) -> (String, Bytes) {
-        let (owner, data) = (self.upstream_client(&token(OWNER).await), fresh_data());
+        let owner = self.upstream_client(&token(OWNER).await);
+        let data = fresh_data();
         let id = owner.create_active(json!({}), data.clone()).await;
         let admin = self.upstream_client(&keystone().await.admin_token().await);
         let changed = admin.replace(&id, "visibility", visibility.into()).await;

@@ -45,7 +45,9 @@ fn certificates(folder: &Path, name: &str) -> [String; 3] {
 
 impl Nginx {
     async fn start(options: Options) -> Self {
-        let (dir, port, data) = (tempfile::tempdir().unwrap(), free_port(), fresh_data());
+        let dir = tempfile::tempdir().unwrap();
+        let port = free_port();
+        let data = fresh_data();
         let record = json!({
             "id": ID, "status": "active", "size": SIZE, "checksum": md5_hex(&data),
             "os_hash_algo": "sha512", "os_hash_value": sha512_hex(&data),
@@ -189,7 +191,8 @@ async fn with_http2_clients_that_take_nothing_hold_up_no_other() {
     let edge = nginx.edge("http", "").set("edge.http2_only", true);
     let edge = edge.set("limits.slow_client_timeout", "10m").start().await;
     // A request with a query string is proxied instead of being served from the cache.
-    let (path, mut standing) = (format!("/v2/images/{ID}/file?passed"), Vec::new());
+    let path = format!("/v2/images/{ID}/file?passed");
+    let mut standing = Vec::new();
     for _ in 0..32 {
         let download = caller(&edge).call("GET", &path).open().await;
         assert_eq!(download.status(), 200);

@@ -27,7 +27,8 @@ async fn command_and_worker_log_in_to_each_site_by_itself_and_again_when_their_t
     let created = &created["application_credential"];
 
     let setup = || keystone.setup().set("auth.keystone.token_cache_time", "1s");
-    let (remote, certificate) = (setup(), TestCertificate::generate());
+    let remote = setup();
+    let certificate = TestCertificate::generate();
     let (cert, key) = certificate.write(remote.folder());
     let remote = remote
         .set("api.tls.cert", cert.to_str().unwrap())
@@ -94,10 +95,8 @@ async fn command_and_worker_log_in_to_each_site_by_itself_and_again_when_their_t
         // The node caches this token later than the command's, so once this one is rejected, the command's is too.
         let later = site.with_header("x-auth-token", &keystone.token(name, "sites").await);
         later.list("").await.expect(200);
-        let (path, change) = (
-            format!("/users/{user}"),
-            json!({"user": {"password": PASSWORD}}),
-        );
+        let path = format!("/users/{user}");
+        let change = json!({"user": {"password": PASSWORD}});
         keystone
             .call(&admin, Method::PATCH, &path, &[], change)
             .await;

@@ -41,7 +41,8 @@ impl Model {
     /// Returns the IDs that a client gets by following all pages of a listing.
     pub(crate) fn all_pages(&self, caller: &Persona, listing: &Listing) -> Vec<String> {
         let rows = self.rows(caller, listing);
-        let (mut ids, mut at) = (Vec::new(), 0);
+        let mut ids = Vec::new();
+        let mut at = 0;
         loop {
             let page = &rows[at..rows.len().min(at + listing.limit)];
             let shown = page.iter().filter(|image| can_see(caller, image));

@@ -340,9 +340,10 @@ impl Model {
                         let is_first = |one: &Operation| {
                             one.key == "status" || (one.key == "owner" && is_found)
                         };
-                        match operations.iter().any(is_first) {
-                            true => expect_error(&[403, 404]),
-                            false => expect_error(&[404]),
+                        if operations.iter().any(is_first) {
+                            expect_error(&[403, 404])
+                        } else {
+                            expect_error(&[404])
                         }
                     }
                     _ => expect_error(&[404]),

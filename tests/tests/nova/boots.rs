@@ -52,7 +52,8 @@ async fn boot_seeded(format: &str, force_raw_images: bool, backing_format: &str)
 }
 
 async fn boot_lazy(format: &str, force_raw_images: bool, kind: &str) {
-    let (mut host, data) = (Host::start(force_raw_images).await, debian(format));
+    let mut host = Host::start(force_raw_images).await;
+    let data = debian(format);
     // That is enough for Nova's inspection, and far less than a boot reads.
     host.link.pause_after(8 * MIB as u64);
     let id = host.offer("lazy", format, &data).await;
@@ -74,7 +75,8 @@ async fn boot_before_completion(
     kind: &str,
 ) {
     let image = host.lazy_image(id, data);
-    let (mut guest, mut has_waited) = (Guest::boot(disk, &[kind]), false);
+    let mut guest = Guest::boot(disk, &[kind]);
+    let mut has_waited = false;
     while guest.is_running() {
         has_waited = has_waited || host.awaited_chunk(&guest, &image).is_some();
         host.feed(&guest).await;

@@ -52,9 +52,11 @@ fn own_files(host: &Host, id: &str) -> usize {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Nova and FUSE: cargo xtask test --stage nova"]
 async fn the_manager_keeps_offered_and_used_images_and_ages_withdrawn_ones() {
-    let (mut host, data) = (Host::start(true).await, random_bytes(2 * MIB, 1));
-    let (mut offered, mut withdrawn, mut instances) =
-        (BTreeSet::new(), BTreeSet::new(), Vec::new());
+    let mut host = Host::start(true).await;
+    let data = random_bytes(2 * MIB, 1);
+    let mut offered = BTreeSet::new();
+    let mut withdrawn = BTreeSet::new();
+    let mut instances = Vec::new();
     for name in ["lazy", "seeded"] {
         let unused = host.offer(name, "raw", &data).await;
         offered.insert(host.nova.entry(&unused));
@@ -105,7 +107,8 @@ async fn the_manager_keeps_offered_and_used_images_and_ages_withdrawn_ones() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Nova and FUSE: cargo xtask test --stage nova"]
 async fn nova_downloads_and_ages_an_image_that_is_not_offered() {
-    let (host, data) = (Host::start(true).await, random_bytes(2 * MIB, 2));
+    let host = Host::start(true).await;
+    let data = random_bytes(2 * MIB, 2);
     let id = host.upload("other", "raw", &data).await;
     // Once a later image is offered, the edge has seen this one too.
     host.offer("lazy", "raw", &data).await;

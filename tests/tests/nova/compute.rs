@@ -59,9 +59,10 @@ impl Compute {
     /// Makes the disk of a new instance. If the image is not in its cache, Nova downloads it from `image_api`.
     pub(crate) async fn make_disk(&self, image_api: &Node, id: &str) -> InstanceDisk {
         let endpoint = format!("http://{}", image_api.address());
-        let conversion = match self.force_raw_images {
-            true => "--force-raw-images",
-            false => "--no-force-raw-images",
+        let conversion = if self.force_raw_images {
+            "--force-raw-images"
+        } else {
+            "--no-force-raw-images"
         };
         let report = self
             .run(&["disk", "--endpoint", &endpoint, conversion, id])
@@ -77,7 +78,8 @@ impl Compute {
 
     /// Runs one pass of Nova's image cache manager, and returns the entries that it removed.
     pub(crate) async fn manage_cache(&self) -> BTreeSet<PathBuf> {
-        let (report, base) = (self.run(&["manage"]).await, self.instances().join("_base"));
+        let report = self.run(&["manage"]).await;
+        let base = self.instances().join("_base");
         let names = report["removed"].as_array().unwrap();
         names
             .iter()

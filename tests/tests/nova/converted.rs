@@ -34,7 +34,8 @@ struct Host {
 
 impl Host {
     async fn start(disk: &[u8], force_raw_images: bool) -> Self {
-        let (upstream, instances) = (Node::start().await, TempDir::new().unwrap());
+        let upstream = Node::start().await;
+        let instances = TempDir::new().unwrap();
         fs::write(upstream.folder().join("disk.raw"), disk).unwrap();
         qemu_img(
             upstream.folder(),

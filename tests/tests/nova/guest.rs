@@ -95,8 +95,10 @@ impl Guest {
             .next()
             .filter(|number| [PREAD, PREADV].contains(number))?;
         let mut argument = || u64::from_str_radix(args.next()?.strip_prefix("0x")?, 16).ok();
-        let (descriptor, buffer, count, offset) =
-            (argument()?, argument()?, argument()?, argument()?);
+        let descriptor = argument()?;
+        let buffer = argument()?;
+        let count = argument()?;
+        let offset = argument()?;
         let file = fs::read_link(self.process.join(format!("fd/{descriptor}"))).ok()?;
         // Only the name is compared, because the path in a mount changes when it is unmounted.
         if !directory.join(file.file_name()?).exists() {

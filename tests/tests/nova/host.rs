@@ -65,7 +65,8 @@ impl Host {
     }
 
     pub(crate) async fn start_with_edge(setup: Setup, force_raw_images: bool) -> Self {
-        let (upstream, nova) = (Node::start().await, Compute::new(force_raw_images));
+        let upstream = Node::start().await;
+        let nova = Compute::new(force_raw_images);
         let link = FaultProxy::start(upstream.address(), Fault::Cut, 0, 0).await;
         let edge = edge_setup(setup, &nova, RULES)
             .set("cache.size", "256MiB")

@@ -76,7 +76,8 @@ async fn a_guest_survives_50_kills_of_the_edge_and_of_the_mount() {
     let mut random = Random::from_env("GLIMPSE_NOVA_SEED");
     let mut data = fs::read(prepared("GLIMPSE_DEBIAN")).unwrap();
     data.extend_from_slice(&random.bytes(EXTRA_BYTES));
-    let (data, host) = (Bytes::from(data), Host::start(true).await);
+    let data = Bytes::from(data);
+    let host = Host::start(true).await;
     let original = host.upstream.folder().join("original.raw");
     fs::write(&original, &data).unwrap();
 
@@ -106,7 +107,8 @@ async fn a_guest_survives_50_kills_of_the_edge_and_of_the_mount() {
     run.host.restart_mount().await;
     run.host.edge.spawn();
 
-    let (mut hits, mut kills) = (0, 0);
+    let mut hits = 0;
+    let mut kills = 0;
     while hits < KILLS {
         hits += usize::from(
             run.kill_and_recover(random.below(MAX_BYTES_BEFORE_KILL))

@@ -145,7 +145,8 @@ async fn an_offer_costs_no_image_data_and_no_disk_space() {
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
 async fn the_first_read_needs_one_chunk_and_a_sparse_file_then_replaces_the_link() {
-    let (mut host, data) = (Host::start(true).await, disk());
+    let mut host = Host::start(true).await;
+    let data = disk();
     reconfigure_edge(&mut host, "edge.link.prefetch_window", "0 0 29 2 *").await;
     let id = host.offer("lazy", "raw", &data).await;
     let backing = backing_file(&host, &id);
@@ -171,7 +172,8 @@ async fn the_first_read_needs_one_chunk_and_a_sparse_file_then_replaces_the_link
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
 async fn the_rest_is_fetched_only_after_the_completion_delay_or_a_restart() {
-    let (mut host, data) = (Host::start(true).await, disk());
+    let mut host = Host::start(true).await;
+    let data = disk();
     reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
     let id = host.offer("lazy", "raw", &data).await;
     let file = open(host.nova.entry(&id)).await.unwrap();
@@ -191,7 +193,8 @@ async fn the_rest_is_fetched_only_after_the_completion_delay_or_a_restart() {
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
 async fn sequential_reads_fetch_the_next_chunks_but_no_distant_ones() {
-    let (mut host, data) = (Host::start(true).await, random_bytes(32 * MIB, 3));
+    let mut host = Host::start(true).await;
+    let data = random_bytes(32 * MIB, 3);
     reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
     let id = host.offer("lazy", "raw", &data).await;
     let image = host.lazy_image(&id, &data);
@@ -251,7 +254,8 @@ async fn the_status_shows_the_time_and_bytes_that_each_boot_waited_for() {
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
 async fn a_read_waits_while_the_edge_is_killed_and_the_upstream_is_down() {
-    let (mut host, data) = (Host::start(true).await, disk());
+    let mut host = Host::start(true).await;
+    let data = disk();
     let id = host.offer("lazy", "raw", &data).await;
     let file = begin_boot(&host, &id, &data).await;
     let reading = read(&file, 0, data.len());
@@ -279,7 +283,8 @@ async fn a_read_waits_while_the_edge_is_killed_and_the_upstream_is_down() {
 #[ignore = "needs FUSE and root"]
 async fn a_deleted_image_is_withdrawn_and_its_guest_reads_all_of_it_also_after_a_kill_of_the_edge()
 {
-    let (mut host, data) = (Host::start(true).await, disk());
+    let mut host = Host::start(true).await;
+    let data = disk();
     reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
     let id = host.offer("lazy", "raw", &data).await;
     let file = open(host.nova.entry(&id)).await.unwrap();
@@ -310,12 +315,13 @@ async fn a_deactivated_or_private_image_is_withdrawn_and_its_guest_reads_all_of_
         let file = open(host.nova.entry(&id)).await.unwrap();
         wait_for_reason(&host, &id, "the upstream holds it for 35").await;
         let client = host.upstream.client();
-        match is_deactivated {
-            true => client.post_action(&id, "deactivate").await.expect(204),
-            false => client
+        if is_deactivated {
+            client.post_action(&id, "deactivate").await.expect(204)
+        } else {
+            client
                 .replace(&id, "visibility", "private".into())
                 .await
-                .expect(200),
+                .expect(200)
         };
         client.download(&id).await.expect(403);
         assert_not_offered(&host, &id).await;
@@ -326,7 +332,8 @@ async fn a_deactivated_or_private_image_is_withdrawn_and_its_guest_reads_all_of_
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
 async fn the_hold_is_renewed_for_as_long_as_the_copy_is_incomplete() {
-    let (mut host, data) = (Host::start(true).await, disk());
+    let mut host = Host::start(true).await;
+    let data = disk();
     reconfigure_upstream(&mut host, "api.hold_ttl", "1s").await;
     reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
     let id = host.offer("lazy", "raw", &data).await;
@@ -356,7 +363,8 @@ async fn the_hold_is_renewed_for_as_long_as_the_copy_is_incomplete() {
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
 async fn without_a_hold_a_deleted_image_keeps_its_present_chunks_until_the_last_close() {
-    let (host, data) = (host_without_holds().await, disk());
+    let host = host_without_holds().await;
+    let data = disk();
     let id = host.offer("lazy", "raw", &data).await;
     let file = begin_boot(&host, &id, &data).await;
     host.edge.wait_for_log("does not hold a lazy image").await;
@@ -378,7 +386,8 @@ async fn without_a_hold_a_deleted_image_keeps_its_present_chunks_until_the_last_
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
 async fn without_a_hold_a_deleted_image_is_still_read_from_the_chunk_cache() {
-    let (host, data) = (host_without_holds().await, disk());
+    let host = host_without_holds().await;
+    let data = disk();
     let id = host.offer("lazy", "raw", &data).await;
     let last = 22 * MIB;
     let range = format!("bytes={last}-{last}");
@@ -418,7 +427,8 @@ async fn an_image_is_offered_only_if_its_data_fits_into_the_budget() {
 async fn an_unused_complete_image_turns_back_into_a_link_when_another_needs_the_budget() {
     let mut host = Host::start(true).await;
     reconfigure_edge(&mut host, "edge.nova.budget", "20MiB").await;
-    let (old_data, new_data) = (disk(), random_bytes(16 * MIB, 4));
+    let old_data = disk();
+    let new_data = random_bytes(16 * MIB, 4);
     let old = host.offer("lazy", "raw", &old_data).await;
     let file = begin_boot(&host, &old, &old_data).await;
     host.complete(&old, &old_data).await;
@@ -449,7 +459,8 @@ async fn an_unused_complete_image_turns_back_into_a_link_when_another_needs_the_
 #[ignore = "needs FUSE and root"]
 async fn a_second_host_prefetches_the_boot_set_that_the_first_learned_through_the_view() {
     const BOOT_CHUNKS: [usize; 3] = [46, 40, 43];
-    let (first, data) = (Host::start(true).await, random_bytes(48 * MIB, 5));
+    let first = Host::start(true).await;
+    let data = random_bytes(48 * MIB, 5);
     let id = first.offer("lazy", "raw", &data).await;
     let file = begin_boot(&first, &id, &data).await;
     // The test lets little data through to the edge, so these chunks are still missing when they are read. The edge
@@ -497,7 +508,8 @@ async fn a_second_host_prefetches_the_boot_set_that_the_first_learned_through_th
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
 async fn after_a_reboot_intact_chunks_are_kept_and_wrong_bytes_are_replaced() {
-    let (mut host, data) = (Host::start(true).await, disk());
+    let mut host = Host::start(true).await;
+    let data = disk();
     let id = host.offer("lazy", "raw", &data).await;
     let backing = backing_file(&host, &id);
     drop(begin_boot(&host, &id, &data).await);
@@ -519,7 +531,8 @@ async fn after_a_reboot_intact_chunks_are_kept_and_wrong_bytes_are_replaced() {
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
 async fn an_image_without_a_manifest_is_completed_although_it_is_larger_than_the_cache() {
-    let (mut host, data) = (host_without_manifests().await, random_bytes(40 * MIB, 3));
+    let mut host = host_without_manifests().await;
+    let data = random_bytes(40 * MIB, 3);
     let id = host.offer("lazy", "raw", &data).await;
     let _file = begin_boot(&host, &id, &data).await;
     host.complete(&id, &data).await;
@@ -530,7 +543,8 @@ async fn an_image_without_a_manifest_is_completed_although_it_is_larger_than_the
 #[ignore = "needs FUSE and root"]
 async fn a_file_that_does_not_match_the_hash_fails_its_reads_and_is_withdrawn() {
     // The image is too large to be verified in the cache, from which the edge could otherwise repair the file.
-    let (host, data) = (host_without_manifests().await, random_bytes(40 * MIB, 3));
+    let host = host_without_manifests().await;
+    let data = random_bytes(40 * MIB, 3);
     let id = host.offer("lazy", "raw", &data).await;
     let file = begin_boot(&host, &id, &data).await;
     overwrite(&backing_file(&host, &id), 4096, b"wrong bytes");
@@ -542,7 +556,8 @@ async fn a_file_that_does_not_match_the_hash_fails_its_reads_and_is_withdrawn() 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
 async fn a_guest_gets_no_wrong_bytes_from_a_backing_file_that_was_deleted() {
-    let (mut host, data) = (Host::start(true).await, disk());
+    let mut host = Host::start(true).await;
+    let data = disk();
     let id = host.offer("lazy", "raw", &data).await;
     let file = begin_boot(&host, &id, &data).await;
     host.edge.kill();

@@ -51,10 +51,8 @@ impl Site {
     }
 
     async fn mount(&self) -> Mount {
-        let (folder, endpoint) = (
-            self.edge.folder(),
-            format!("http://{}", self.edge.address()),
-        );
+        let folder = self.edge.folder();
+        let endpoint = format!("http://{}", self.edge.address());
         let log = tempfile::NamedTempFile::new().unwrap();
         let process = command(
             folder,
@@ -163,10 +161,8 @@ async fn an_image_is_a_read_only_file_with_holes_and_locks() {
     let path = mount.by_id(&id);
     assert!(fs::read(&path).unwrap() == data);
     assert!(read_chunk(&open_direct(&path), 3).await.unwrap().unwrap() == data[3 * MIB..4 * MIB]);
-    let (file, by_name) = (
-        File::open(&path).unwrap(),
-        File::open(mount.directory.join("by-name/disk")).unwrap(),
-    );
+    let file = File::open(&path).unwrap();
+    let by_name = File::open(mount.directory.join("by-name/disk")).unwrap();
     assert_eq!(
         file.metadata().unwrap().ino(),
         by_name.metadata().unwrap().ino()
@@ -247,10 +243,8 @@ async fn reads_wait_for_a_killed_edge_and_block_nothing_else() {
     let data = random_bytes(24 * MIB, 3);
     let id = site.image("disk", &data).await;
     let mount = site.mount().await;
-    let (mut cached, file) = (
-        File::open(mount.by_id(&id)).unwrap(),
-        open_direct(&mount.by_id(&id)),
-    );
+    let mut cached = File::open(mount.by_id(&id)).unwrap();
+    let file = open_direct(&mount.by_id(&id));
     let mut start = [0; 100];
     cached.read_exact(&mut start).unwrap();
     site.edge.kill();
@@ -417,7 +411,8 @@ async fn run_without_devices(folder: &Path, args: &[&str]) -> std::process::Outp
 #[tokio::test]
 #[ignore = "needs root"]
 async fn without_fuse_the_mount_names_the_device_and_the_edge_says_so_and_still_seeds() {
-    let (node, nova) = (Node::start().await, Compute::new(true));
+    let node = Node::start().await;
+    let nova = Compute::new(true);
     let client = node.client();
     let public = |name: &str| json!({"name": name, "visibility": "public"});
     let lazy = client.create_active(public("lazy"), "data").await;

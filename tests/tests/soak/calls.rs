@@ -35,7 +35,8 @@ impl<'w> Lane<'w> {
         ] {
             // `looker` is a reader in the owner's project.
             let project = if name == "looker" { "owner" } else { name };
-            let (user, project) = (format!("{name}-{number}"), format!("{project}-{number}"));
+            let user = format!("{name}-{number}");
+            let project = format!("{project}-{number}");
             let caller = Caller::new(world, &user, &project, roles).await;
             let persona = Persona {
                 user,
@@ -97,7 +98,8 @@ impl<'w> Lane<'w> {
                 key: "protected".to_owned(),
                 value: json!(false),
             };
-            let (id, tag) = (id.to_owned(), None);
+            let id = id.to_owned();
+            let tag = None;
             let operations = vec![open];
             let patch = Step::Patch {
                 id: id.clone(),

@@ -130,9 +130,10 @@ pub(crate) async fn try_dead_tokens(world: &SoakState, mut random: Random) {
                 .filter(|(_, from)| *from < now)
                 .map(|(token, _)| token)
                 .collect();
-            match sure.is_empty() || random.one_in(4) {
-                true => format!("made-up-{}", random.below(1000)),
-                false => (*random.pick(&sure)).clone(),
+            if sure.is_empty() || random.one_in(4) {
+                format!("made-up-{}", random.below(1000))
+            } else {
+                (*random.pick(&sure)).clone()
             }
         };
         let outages = world.outages.load(Relaxed);

@@ -12,7 +12,8 @@ use crate::{
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn each_copy_on_a_server_is_audited_by_one_node_and_every_defect_is_found() {
-    let (backends, ports) = (TestBackend::all().await, [free_port(), free_port()]);
+    let backends = TestBackend::all().await;
+    let ports = [free_port(), free_port()];
     let start = |number| {
         setup(&backends)
             .set("registry.election_ticks", 30)
@@ -47,7 +48,8 @@ async fn each_copy_on_a_server_is_audited_by_one_node_and_every_defect_is_found(
     };
     let expected = join_all(backends.iter().map(fill)).await.concat();
 
-    let (mut found, mut sound) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut sound = 0;
     for node in &nodes {
         // A read makes sure that the node has caught up on all images.
         node.client().get("/v2/images").await.expect(200);

@@ -113,7 +113,8 @@ impl TestBackend {
     }
 
     pub async fn s3() -> Self {
-        let (name, line) = (new_name(), proxy_to(&variable("RGW_S3_ENDPOINT")).await);
+        let name = new_name();
+        let line = proxy_to(&variable("RGW_S3_ENDPOINT")).await;
         s3_request("-X PUT", &name).await;
         let keys = json!({
             "endpoint": line.url(), "bucket": name,
@@ -193,7 +194,8 @@ impl TestBackend {
     pub async fn put(&self, object: &str, data: &Bytes) {
         let mut file = NamedTempFile::new().unwrap();
         file.write_all(data).unwrap();
-        let (source, path) = (file.path().display(), format!("{}/{object}", self.name));
+        let source = file.path().display();
+        let path = format!("{}/{object}", self.name);
         match &self.server {
             Server::Rbd => {
                 tool(&format!("rbd import {source} {path}")).await;

@@ -27,7 +27,8 @@ async fn an_import_fills_all_stores_and_the_preferred_or_heaviest_one_is_read() 
         s3.with_setting("weight", 3),
         swift.with_setting("weight", 2),
     ];
-    let (mut node, data) = (setup(&backends).start().await, large());
+    let mut node = setup(&backends).start().await;
+    let data = large();
     let id = import_to_all_stores(&node.client(), &data).await;
     for (query, store) in [
         ("", "s3"),
@@ -50,7 +51,8 @@ async fn an_import_fills_all_stores_and_the_preferred_or_heaviest_one_is_read() 
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn an_image_moves_through_all_stores_by_copying_and_removing() {
     let backends = TestBackend::all().await;
-    let (mut node, data) = (setup(&backends).start().await, large());
+    let mut node = setup(&backends).start().await;
+    let data = large();
     let id = node.client().create_active(json!({}), data.clone()).await;
     for (from, into) in [
         ("local", "rbd"),
@@ -78,7 +80,8 @@ async fn an_image_moves_through_all_stores_by_copying_and_removing() {
 async fn a_store_that_fails_undoes_an_import_only_where_all_must_succeed() {
     let backends = TestBackend::all().await;
     let [rbd, s3, swift] = &backends;
-    let (node, data) = (setup(&backends).start().await, small());
+    let node = setup(&backends).start().await;
+    let data = small();
     let client = node.client();
     swift.proxy().fail_after(Fault::Cut, 0);
 

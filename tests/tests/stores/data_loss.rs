@@ -19,10 +19,8 @@ async fn an_object_is_refused_to_a_second_image_and_while_its_delete_is_queued()
     let node = setup(&backends).start().await;
     let client = node.client();
     for backend in &backends {
-        let (first, second) = (
-            client.create_queued(json!({})).await,
-            client.create_queued(json!({})).await,
-        );
+        let first = client.create_queued(json!({})).await;
+        let second = client.create_queued(json!({})).await;
         backend.put("golden", &small()).await;
         let url = backend.url("golden").await;
         add(&client, &first, backend.kind, &url).await.expect(200);
@@ -52,12 +50,12 @@ async fn an_object_that_two_images_have_stays_until_the_last_of_them_is_deleted(
         for first_deleted in 0..2 {
             // An image may always refer to the object named after its ID, even if, as here, another image already
             // refers to that object.
-            let (client, data, id) = (node.client(), small(), uuid::Uuid::new_v4().to_string());
+            let client = node.client();
+            let data = small();
+            let id = uuid::Uuid::new_v4().to_string();
             backend.put(&id, &data).await;
-            let (url, other) = (
-                backend.url(&id).await,
-                client.create_queued(json!({})).await,
-            );
+            let url = backend.url(&id).await;
+            let other = client.create_queued(json!({})).await;
             add(&client, &other, backend.kind, &url).await.expect(200);
             client.create_queued(json!({"id": id})).await;
             add(&client, &id, backend.kind, &url).await.expect(200);
@@ -67,10 +65,8 @@ async fn an_object_that_two_images_have_stays_until_the_last_of_them_is_deleted(
             let is_reaped =
                 async || (node.metric("reaper_pending_deletes").await == 0.0).then_some(());
             eventually("an empty queue", is_reaped).await;
-            let (client, last) = (
-                restart_with_cold_cache(&mut node).await,
-                &ids[1 - first_deleted],
-            );
+            let client = restart_with_cold_cache(&mut node).await;
+            let last = &ids[1 - first_deleted];
             assert_serves(&client, last, &data).await;
             client.remove(last).await.expect(204);
             backend.wait_until_empty().await;
@@ -81,8 +77,10 @@ async fn an_object_that_two_images_have_stays_until_the_last_of_them_is_deleted(
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn after_a_restore_no_earlier_cluster_can_write_or_delete() {
-    let (backends, data) = (TestBackend::all().await, small());
-    let (mut old, mut ids) = (setup(&backends).start().await, Vec::new());
+    let backends = TestBackend::all().await;
+    let data = small();
+    let mut old = setup(&backends).start().await;
+    let mut ids = Vec::new();
     for backend in &backends {
         ids.push(
             uploading_to(&old.client(), backend.kind)
@@ -146,7 +144,8 @@ async fn after_a_restore_no_earlier_cluster_can_write_or_delete() {
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn an_object_that_an_older_registry_does_not_know_is_quarantined_and_can_be_fetched() {
-    let (backends, data) = (TestBackend::all().await, large());
+    let backends = TestBackend::all().await;
+    let data = large();
     let mut node = setup(&backends)
         .set("workers.reaper.orphan_quarantine", "1d")
         .set("workers.reaper.sweep_interval", "1s")

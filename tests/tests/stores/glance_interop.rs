@@ -75,9 +75,10 @@ fn pieces(data: &Bytes) -> Vec<Bytes> {
 async fn upload(writer: &Client, id: &str, kind: &str, data: &Bytes) {
     // Use a chunked upload here. When Glance knows the size, it declares the last Swift segment as full-sized, however
     // short that segment is.
-    let response = match kind == "swift" && data.len() > MIB {
-        true => writer.upload_chunked(id, stream::iter(pieces(data))).await,
-        false => writer.upload(id, data.clone()).await,
+    let response = if kind == "swift" && data.len() > MIB {
+        writer.upload_chunked(id, stream::iter(pieces(data))).await
+    } else {
+        writer.upload(id, data.clone()).await
     };
     response.expect(204);
 }
@@ -120,7 +121,8 @@ async fn each_serves_and_deletes_what_the_other_has_written() {
         tokio::join!(TestBackend::rbd(), TestBackend::s3(), swift).into();
     let node = setup(&backends).start().await;
     let (_script, theirs) = start_glance(node.folder(), &backends).await;
-    let (ours, theirs) = (node.client(), theirs.as_persona(&Persona::admin()));
+    let ours = node.client();
+    let theirs = theirs.as_persona(&Persona::admin());
     let both_ways = async |backend| {
         for make in [small, large] {
             let data = make();
@@ -191,9 +193,10 @@ swift_store_large_object_chunk_size = 1
             assert_eq!(url, owner.location(&id));
             reader.create_queued(json!({"id": id})).await;
             add(reader, &id, "swift", &url).await.expect(200);
-            match has_ranges {
-                true => assert_serves(reader, &id, &data).await,
-                false => assert!(reader.download(&id).await.expect(200).body == data),
+            if has_ranges {
+                assert_serves(reader, &id, &data).await
+            } else {
+                assert!(reader.download(&id).await.expect(200).body == data)
             }
             reader.remove(&id).await.expect(204);
             owner.wait_for_container_removal(&id).await;

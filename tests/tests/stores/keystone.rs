@@ -43,7 +43,8 @@ impl<'a> Tenant<'a> {
 
     /// Creates a container in the tenant's account, with a store configuration that uses the tenant's password.
     pub async fn create_container(&self) -> TestBackend {
-        let (url, user) = (self.swift.keystone.url(), format!("{0}:{0}", self.name));
+        let url = self.swift.keystone.url();
+        let user = format!("{0}:{0}", self.name);
         let keys = json!({"auth_url": url, "user": user, "key": PASSWORD});
         TestBackend::container(self.login().await, keys).await
     }
@@ -60,7 +61,8 @@ async fn is_refused(account: &Client) -> bool {
 }
 
 async fn assert_stores_image(backend: &TestBackend) {
-    let (mut node, data) = (setup([backend]).start().await, small());
+    let mut node = setup([backend]).start().await;
+    let data = small();
     let id = uploading_to(&node.client(), "swift")
         .create_active(json!({}), data.clone())
         .await;
@@ -127,7 +129,8 @@ async fn the_account_is_that_of_one_service_region_and_interface_of_the_catalog(
 
 /// Runs an upload that stores one segment before `meanwhile` and two segments after it.
 async fn upload_across(tenant: &Tenant<'_>, backend: &TestBackend, meanwhile: impl AsyncFnOnce()) {
-    let (mut node, data) = (setup([backend]).start().await, large());
+    let mut node = setup([backend]).start().await;
+    let data = large();
     let (id, upload) = begin(&node, "swift", &data, 8 * MIB).await;
     backend.wait_for_objects_of(&id, true).await;
     // This token is newer than the node's, so once it is rejected, the node's is too.
@@ -150,11 +153,10 @@ async fn an_upload_outlasts_the_revocation_of_its_token() {
     let tenant = Tenant::new(shared().await, "revoked").await;
     // Setting a password revokes all of the user's tokens.
     upload_across(&tenant, &tenant.create_container().await, async || {
-        let (keystone, path) = (&tenant.swift.keystone, format!("/users/{}", tenant.user));
-        let (admin, body) = (
-            keystone.admin_token().await,
-            json!({"user": {"password": PASSWORD}}),
-        );
+        let keystone = &tenant.swift.keystone;
+        let path = format!("/users/{}", tenant.user);
+        let admin = keystone.admin_token().await;
+        let body = json!({"user": {"password": PASSWORD}});
         keystone.call(&admin, Method::PATCH, &path, &[], body).await;
     })
     .await;
@@ -166,7 +168,9 @@ async fn an_upload_outlasts_the_time_of_its_token() {
     let mut swift = Swift::start_with_keystone(Keystone::start().await).await;
     let tenant = Tenant::new(&swift, "expired").await;
     let backend = tenant.create_container().await;
-    let (name, user, project) = ("expired", tenant.user, tenant.project);
+    let name = "expired";
+    let user = tenant.user;
+    let project = tenant.project;
     // Shorten the tokens only after the setup, which can take longer than that on freshly started servers.
     swift.keystone.shorten_tokens(10).await;
     let tenant = Tenant {

@@ -42,7 +42,8 @@ async fn an_upload_whose_client_goes_away_leaves_nothing() {
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn an_upload_whose_server_goes_away_leaves_nothing_once_that_is_back() {
     let backends = [TestBackend::s3().await, TestBackend::swift().await];
-    let (node, data) = (start_with_fast_orphan_scan(&backends).await, large());
+    let node = start_with_fast_orphan_scan(&backends).await;
+    let data = large();
     for backend in &backends {
         let (id, upload) = begin(&node, backend.kind, &data, FIRST_PART_BYTES).await;
         backend.wait_for_objects_of(&id, true).await;
@@ -56,10 +57,8 @@ async fn an_upload_whose_server_goes_away_leaves_nothing_once_that_is_back() {
 
 /// Kills a node during uploads at three stages: just started, after the first stored part, and while finishing.
 async fn kill_within_uploads(backend: &TestBackend) {
-    let (mut node, data) = (
-        start_with_fast_orphan_scan(std::slice::from_ref(backend)).await,
-        large(),
-    );
+    let mut node = start_with_fast_orphan_scan(std::slice::from_ref(backend)).await;
+    let data = large();
     let last = data.len() - 1;
     let points = [3, FIRST_PART_BYTES, last, last, last];
     let mut uploads = join_all(points.map(|sent| begin(&node, backend.kind, &data, sent))).await;

@@ -19,10 +19,8 @@ async fn check_lifecycle(backend: TestBackend) {
     for make in [small, large] {
         let (sized, chunked) = (make(), make());
         images.push((client.create_active(json!({}), sized.clone()).await, sized));
-        let (id, pieces) = (
-            client.create_queued(json!({})).await,
-            stream::iter([chunked.clone()]),
-        );
+        let id = client.create_queued(json!({})).await;
+        let pieces = stream::iter([chunked.clone()]);
         client.upload_chunked(&id, pieces).await.expect(204);
         images.push((id, chunked));
     }
@@ -72,7 +70,8 @@ async fn qemu_reads_a_cold_image_from_each_store() {
     let [raw, qcow2] = ["raw", "qcow2"].map(|name| node.folder().join(name).display().to_string());
     std::fs::write(&raw, random_bytes(6 * MIB, 1)).unwrap();
     run("qemu-img", &["convert", "-O", "qcow2", &raw, &qcow2]).await;
-    let (origin, data) = (Origin::start().await, std::fs::read(&qcow2).unwrap());
+    let origin = Origin::start().await;
+    let data = std::fs::read(&qcow2).unwrap();
     origin.put("image", &data);
     for kind in ["rbd", "s3", "swift", "local", "web"] {
         let client = uploading_to(&node.client(), kind);

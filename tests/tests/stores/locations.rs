@@ -17,8 +17,10 @@ use crate::{
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_clone_keeps_its_image_from_being_deleted_and_becomes_an_image_itself() {
     let (rbd, vms) = tokio::join!(TestBackend::rbd(), TestBackend::rbd());
-    let (mut node, data) = (setup([&rbd]).start().await, random_bytes(5 * MIB, 1));
-    let (client, pool) = (node.client(), &rbd.name);
+    let mut node = setup([&rbd]).start().await;
+    let data = random_bytes(5 * MIB, 1);
+    let client = node.client();
+    let pool = &rbd.name;
     let base = import_to_all_stores(&client, &data).await;
     let url = rbd.url(&base).await;
     let stat = async || {
@@ -61,7 +63,8 @@ async fn a_service_names_an_object_on_a_server_and_a_member_does_not() {
     let member = node.client_of(&Persona::member("alpha"));
     let service = node.client_of(&Persona::new("alpha", &["service", "member", "reader"]));
     for backend in &backends {
-        let (id, data) = (member.create_queued(json!({})).await, small());
+        let id = member.create_queued(json!({})).await;
+        let data = small();
         backend.put(&id, &data).await;
         let url = backend.url(&id).await;
         post(&member, &id, &url).await.expect(403);
@@ -109,10 +112,8 @@ async fn not_even_an_admin_names_the_object_of_another_image_or_the_login_of_the
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_cluster_reads_an_object_that_was_named_once() {
-    let (s3, ports) = (
-        TestBackend::s3().await,
-        [free_port(), free_port(), free_port()],
-    );
+    let s3 = TestBackend::s3().await;
+    let ports = [free_port(), free_port(), free_port()];
     let nodes = join_all((0..ports.len()).map(|number| {
         // Use long timeouts, because a chunk request that timed out on a busy machine would cause a second read.
         let patient = setup([&s3])
@@ -121,7 +122,8 @@ async fn a_cluster_reads_an_object_that_was_named_once() {
         patient.member(&ports, number).start()
     }))
     .await;
-    let (client, data) = (nodes[0].client(), random_bytes(4 * MIB + 7, 2));
+    let client = nodes[0].client();
+    let data = random_bytes(4 * MIB + 7, 2);
     let id = client.create_queued(json!({})).await;
     s3.put(&id, &data).await;
     add(&client, &id, "s3", &s3.url(&id).await)

@@ -15,13 +15,12 @@ use crate::{
 /// Injects a fault into the connection to the first store during a download, which must continue from the second.
 /// Returns the number of failed calls to the first store.
 async fn fail_over(first: TestBackend, second: TestBackend, fault: Fault) -> f64 {
-    let (first, second) = (
-        first.with_setting("weight", 2),
-        second.with_setting("weight", 1),
-    );
+    let first = first.with_setting("weight", 2);
+    let second = second.with_setting("weight", 1);
     // Fetch one chunk at a time, so that some chunks are complete before the fault.
     let setup = setup([&first, &second]).set("cache.max_fills", 1);
-    let (mut node, data) = (setup.start().await, large());
+    let mut node = setup.start().await;
+    let data = large();
     let id = import_to_all_stores(&node.client(), &data).await;
     let client = restart_with_cold_cache(&mut node).await;
     first.proxy().fail_after(fault, 7 * MIB as u64 / 2);
@@ -71,7 +70,8 @@ async fn a_pool_that_hangs_holds_up_neither_downloads_nor_the_end_of_the_node() 
         .await
         .with_setting("weight", 1)
         .with_setting("hedge_after", "100ms");
-    let (mut node, data) = (setup([&rbd]).start().await, large());
+    let mut node = setup([&rbd]).start().await;
+    let data = large();
     let id = import_to_all_stores(&node.client(), &data).await;
     let client = restart_with_cold_cache(&mut node).await;
     // Make the pool hang: it requires a second replica, which the single OSD cannot provide.
@@ -136,7 +136,8 @@ async fn a_node_starts_without_its_servers_and_takes_each_up_when_it_is_back() {
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_node_starts_without_cephs_library_and_says_so() {
-    let (rbd, folder) = (TestBackend::rbd().await, tempfile::tempdir().unwrap());
+    let rbd = TestBackend::rbd().await;
+    let folder = tempfile::tempdir().unwrap();
     // The loader finds this empty library first and does not search further.
     std::fs::write(folder.path().join("librbd.so.1"), "").unwrap();
     let setup = setup([&rbd]).env("LD_LIBRARY_PATH", folder.path().to_str().unwrap());
@@ -153,7 +154,8 @@ async fn what_a_store_could_not_serve_or_delete_while_it_was_away_it_does_afterw
     let s3 = TestBackend::s3()
         .await
         .with_setting("probe_interval", "100ms");
-    let (mut node, data) = (setup([&s3]).start().await, small());
+    let mut node = setup([&s3]).start().await;
+    let data = small();
     let client = uploading_to(&node.client(), "s3");
     let kept = client.create_active(json!({}), data.clone()).await;
     let deleted = client.create_active(json!({}), small()).await;

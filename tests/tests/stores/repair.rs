@@ -41,10 +41,8 @@ async fn audit_is_clean(nodes: &[Node], copies: u64) -> bool {
 /// Kills and restarts random nodes at random moments, `times` times.
 async fn kill_at_random(nodes: &mut [Node], times: usize) {
     for _ in 0..times {
-        let (node, after) = (
-            rand::random_range(0..nodes.len()),
-            rand::random_range(0..700),
-        );
+        let node = rand::random_range(0..nodes.len());
+        let after = rand::random_range(0..700);
         println!("node {node} is killed after {after} ms");
         tokio::time::sleep(Duration::from_millis(after)).await;
         nodes[node].kill();
@@ -93,10 +91,8 @@ async fn plant_orphans(node: &mut Node, backends: &[TestBackend], id: &str) -> V
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
-    let (backends, ports) = (
-        TestBackend::all().await,
-        [free_port(), free_port(), free_port()],
-    );
+    let backends = TestBackend::all().await;
+    let ports = [free_port(), free_port(), free_port()];
     let stores = backends.iter().map(|backend| backend.kind).chain(["local"]);
     let rules = Value::from_iter(stores.map(|store| json!({"store": store})));
     let start = |number| {
@@ -241,7 +237,8 @@ async fn a_defective_image_in_ceph_is_not_given_up_while_it_has_clones() {
         .set("workers.store_auditor.checkpoint_interval", "100ms")
         .start()
         .await;
-    let (data, pool) = (small(), &backend.name);
+    let data = small();
+    let pool = &backend.name;
     let id = import_to_all_stores(&node.client(), &data).await;
     node.command(&["worker", "pause", "replicator"]).await;
     backend.remove(&id).await;

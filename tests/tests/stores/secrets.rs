@@ -25,7 +25,8 @@ async fn no_secret_is_in_the_log_an_answer_a_task_or_a_metric() {
     let [rbd, s3, swift] = &backends;
     let setup = setup(&backends).set("api.show_image_direct_url", true);
     let mut node = setup.set("log.level", "trace").start().await;
-    let (client, mut answers) = (node.client(), Vec::new());
+    let client = node.client();
+    let mut answers = Vec::new();
     import_to_all_stores(&client, &small()).await;
     let in_rbd = uploading_to(&client, "rbd")
         .create_active(json!({}), small())
@@ -35,10 +36,8 @@ async fn no_secret_is_in_the_log_an_answer_a_task_or_a_metric() {
     // objects.
     let mut located = vec![in_rbd];
     for (backend, is_there) in [(s3, true), (s3, false), (swift, true), (swift, false)] {
-        let (patched, posted) = (
-            client.create_queued(json!({})).await,
-            client.create_queued(json!({})).await,
-        );
+        let patched = client.create_queued(json!({})).await;
+        let posted = client.create_queued(json!({})).await;
         if is_there {
             backend.put(&patched, &small()).await;
             backend.put(&posted, &small()).await;

@@ -24,7 +24,8 @@ async fn a_snapshot_in_a_remote_store_is_no_location_or_orphan_and_restores_a_lo
             .start()
             .await;
         wait_for_snapshots(&node, 1).await;
-        let (client, data) = (node.client(), small());
+        let client = node.client();
+        let data = small();
         let id = uploading_to(&client, backend.kind)
             .create_active(json!({}), data.clone())
             .await;
@@ -33,10 +34,8 @@ async fn a_snapshot_in_a_remote_store_is_no_location_or_orphan_and_restores_a_lo
         node.command_ok(&["doctor", "orphans", "snapshots"]).await;
         let status = node.worker("snapshotter", |_| true).await;
         let name = status["report"]["details"]["newest"].as_str().unwrap();
-        let (other, url) = (
-            client.create_queued(json!({})).await,
-            backend.url(name).await,
-        );
+        let other = client.create_queued(json!({})).await;
+        let url = backend.url(name).await;
         add(&client, &other, backend.kind, &url).await.expect(400);
         post(&client, &other, &url).await.expect(403);
 

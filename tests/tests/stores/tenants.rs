@@ -128,7 +128,8 @@ async fn images_lie_with_their_owner_and_are_reached_by_any_trust_that_is_left()
     let first = User::login("team", "first", &["admin"]).await;
     let second = User::login("team", "second", &["member"]).await;
     let setup = service.setup(json!({})).await.set("log.level", "trace");
-    let (mut node, data) = (setup.start().await, segmented());
+    let mut node = setup.start().await;
+    let data = segmented();
 
     // An application credential cannot create a trust, so it depends on trusts that other users have created.
     let path = format!("/users/{}/application_credentials", second.id);
@@ -265,10 +266,8 @@ async fn a_killed_upload_leaves_no_container_even_where_its_image_is_deleted() {
     let ((queued, _one), (deleted, _other)) = tokio::join!(begin(), begin());
     // Simulate two more killed uploads: one before its first segment was stored, and one before its location was
     // recorded.
-    let (empty, orphan) = (
-        client.create_queued(json!({})).await,
-        client.create_queued(json!({})).await,
-    );
+    let empty = client.create_queued(json!({})).await;
+    let orphan = client.create_queued(json!({})).await;
     let kept = client.create_active(json!({}), small()).await;
     let object = format!("/glance_{kept}/{kept}");
     let head = owner.account.get(&object).await;
@@ -325,7 +324,8 @@ async fn no_link_or_manifest_of_a_user_leads_the_rights_of_a_reseller_out_of_the
         .await;
     let check = node.command(&["store", "check", "swift"]).await;
     assert_eq!(check.code, Some(0), "{}", check.stdout);
-    let (admin, client) = (service.client_for(&node), thief.client_for(&node));
+    let admin = service.client_for(&node);
+    let client = thief.client_for(&node);
     for user in [&service, &thief] {
         user.put("/private", &[], "").await;
         user.put("/private/secret", &[], "secret").await;

@@ -98,7 +98,8 @@ fn new_tokens(
         api.get(path)?;
         Ok(begin.elapsed().as_secs_f64() * 1e3)
     };
-    let (mut we, mut they) = (Vec::new(), Vec::new());
+    let mut we = Vec::new();
+    let mut they = Vec::new();
     for turn in options.turns(count) {
         let (one, other) = &tokens[turn];
         we.push(timed(with_token(ours, one), &path)?);

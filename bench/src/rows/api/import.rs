@@ -87,7 +87,8 @@ fn row(
         api.delete(&image)?;
         Ok(options.object_bytes() as f64 / 1e6 / seconds)
     };
-    let (mut we, mut they) = (Vec::new(), Vec::new());
+    let mut we = Vec::new();
+    let mut they = Vec::new();
     for _ in options.each_round() {
         we.push(once(keystone.with_admin_token(ours.api)?)?);
         if let Some(peer) = &peer {

@@ -29,7 +29,8 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     let member = "X-Identity-Status: Confirmed\r\nX-User-Id: user\r\nX-Project-Id: project-0\r\n\
                   X-Roles: member,reader\r\n";
     let ask = RequestPattern::Same("/v2/images?limit=25".to_owned());
-    let (mut ours, mut peer) = (Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut peer = Vec::new();
     for _ in options.each_round() {
         for (node, rate) in [(&data, &mut ours), (&few, &mut peer)] {
             let api = node.api.with_headers(member.to_owned());

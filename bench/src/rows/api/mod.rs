@@ -19,7 +19,8 @@ pub(crate) fn api(options: &Options) -> Result<Vec<Row>> {
         "convert",
         "list-auth",
     ])?;
-    let (mut rows, mut failed) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut failed = Vec::new();
     let mut record = |id, result| super::record_failure(&mut failed, id, result);
     record("auth", auth::run(options, &mut rows));
     record("policy", policy::run(options, &mut rows));

@@ -94,7 +94,8 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         Ok(compute.base().is_ok_and(|path| !path.is_symlink()))
     })?;
 
-    let (time, mut rows) = (Duration::from_secs_f64(options.seconds()), Vec::new());
+    let time = Duration::from_secs_f64(options.seconds());
+    let mut rows = Vec::new();
     for pattern in [SEQUENTIAL, RANDOM] {
         let [view, mount, nbdfuse] =
             measure_interleaved(options, &files, |file| pattern.measure(file, &image, time))?;
@@ -148,19 +149,24 @@ fn open_direct(path: &Path) -> Result<File> {
 impl ReadPattern {
     /// Reads from `file` for at least `time`, and at least as many bytes as `image` has. Returns MiB/s.
     fn measure(&self, file: &File, image: &FileImage, time: Duration) -> Result<f64> {
-        let (original, length) = (File::open(&image.file)?, self.length as usize);
-        let (mut expected, mut buffer) = (vec![0; length], vec![0; length + PAGE_BYTES]);
+        let original = File::open(&image.file)?;
+        let length = self.length as usize;
+        let mut expected = vec![0; length];
+        let mut buffer = vec![0; length + PAGE_BYTES];
         let start = buffer.as_ptr().align_offset(PAGE_BYTES);
         let found = &mut buffer[start..start + length];
         let mut numbers = Random::new(uuid::Uuid::new_v4().as_u64_pair().0);
-        let (blocks, mut reads, mut spent) = (image.size / self.length, 0, Duration::ZERO);
+        let blocks = image.size / self.length;
+        let mut reads = 0;
+        let mut spent = Duration::ZERO;
         while spent < time || reads < blocks {
             let block = if self.is_random {
                 numbers.below(blocks)
             } else {
                 reads % blocks
             };
-            let (offset, begun) = (block * self.length, Instant::now());
+            let offset = block * self.length;
+            let begun = Instant::now();
             file.read_exact_at(found, offset)?;
             spent += begun.elapsed();
             original.read_exact_at(&mut expected, offset)?;

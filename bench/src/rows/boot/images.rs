@@ -45,7 +45,8 @@ impl FileImage {
 
     /// Downloads and verifies the image through `edge`, and returns the seconds taken.
     pub(super) fn download(&self, edge: &Node) -> Result<f64> {
-        let (path, begun) = (format!("/v2/images/{}/file", self.id), Instant::now());
+        let path = format!("/v2/images/{}/file", self.id);
+        let begun = Instant::now();
         self.verify(edge.client()?.start_download(&path, self.size)?)?;
         Ok(begun.elapsed().as_secs_f64())
     }
@@ -53,7 +54,8 @@ impl FileImage {
     /// Fails unless `copy` yields exactly the image's data.
     pub(super) fn verify(&self, mut copy: impl Read) -> Result<()> {
         let mut original = File::open(&self.file)?;
-        let (mut expected, mut found) = (vec![0; MIB as usize], vec![0; MIB as usize]);
+        let mut expected = vec![0; MIB as usize];
+        let mut found = vec![0; MIB as usize];
         for offset in (0..self.size).step_by(MIB as usize) {
             let length = MIB.min(self.size - offset) as usize;
             original.read_exact(&mut expected[..length])?;

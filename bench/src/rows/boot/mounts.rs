@@ -34,7 +34,8 @@ impl ScratchDir {
     /// Starts `command`, which mounts a file system at the relative path `point`, and waits until it has done so. The
     /// process's log is beside this directory.
     pub(super) fn mount(&self, command: Command, point: &str) -> Result<Process> {
-        let (point, log) = (self.path.join(point), self.path.with_extension("log"));
+        let point = self.path.join(point);
+        let log = self.path.with_extension("log");
         fs::create_dir_all(&point)?;
         let mut process = Process::start(command, &log)?;
         wait_until("the mount", || {

@@ -60,7 +60,8 @@ struct Cloud<'a> {
 }
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
-    let (cloud, mut rows) = (Cloud::start(options)?, Vec::new());
+    let cloud = Cloud::start(options)?;
+    let mut rows = Vec::new();
     if options.wants("nova-cold") {
         rows.extend(cloud.cold_rows()?);
     }
@@ -84,7 +85,8 @@ fn summarize(what: &str, rounds: &[BootTimes], init: usize) -> Vec<f64> {
 
 impl<'a> Cloud<'a> {
     fn start(options: &'a Options) -> Result<Self> {
-        let (launcher, disk) = (Launcher::install(options)?, tools::bootable_disk(options)?);
+        let launcher = Launcher::install(options)?;
+        let disk = tools::bootable_disk(options)?;
         let file = disk.metadata()?;
         println!(
             "the raw image has {} MiB, of which {} MiB are allocated",
@@ -193,7 +195,8 @@ impl<'a> Cloud<'a> {
             "{before} bytes crossed the link before the boot"
         );
         let time = self.boot_cached(&compute.placement(), image, init)?;
-        let (seconds, mib) = (time.total(), site.transferred()? / MIB);
+        let seconds = time.total();
+        let mib = site.transferred()? / MIB;
         println!(
             "{link}, image {}, {init}: {seconds:.1} s, {mib} MiB on the link",
             image.name
@@ -216,7 +219,8 @@ impl<'a> Cloud<'a> {
     /// Lets Nova download the image into the empty directory `instances`, and boots it with each init. The download
     /// happens once, and its time counts for both.
     fn boot_from_glance(&self, host: &Host, instances: &ScratchDir) -> Result<BootTimes> {
-        let (place, image) = (self.glance_placement(host, instances), &self.glance_image);
+        let place = self.glance_placement(host, instances);
+        let image = &self.glance_image;
         let (disk, first) = self.launcher.boot(&place, image, INITS[0])?;
         ensure!(disk.downloaded, "Nova did not download the image");
         let second = BootTime {
@@ -240,7 +244,8 @@ impl<'a> Cloud<'a> {
     }
 
     fn seeded_rows(&self) -> Result<Vec<Row>> {
-        let (image, host) = (self.upload("seeded")?, self.network.host()?);
+        let image = self.upload("seeded")?;
+        let host = self.network.host()?;
         let compute = ComputeHost::seeded(self.options, host.clone(), &self.upstream, &image)?;
         image.verify(File::open(compute.base()?)?)?;
         let instances = ScratchDir::new(self.options, "glance")?;
@@ -256,10 +261,8 @@ impl<'a> Cloud<'a> {
             ])
         })?;
         let row = |(index, init): (usize, &str)| {
-            let (ours, theirs) = (
-                summarize("seeded", &seeded, index),
-                summarize("Nova's own _base", &warm, index),
-            );
+            let ours = summarize("seeded", &seeded, index);
+            let theirs = summarize("Nova's own _base", &warm, index);
             let what = format!("raw, {init}, Nova's own warm _base");
             Row::new(
                 "nova-seeded",

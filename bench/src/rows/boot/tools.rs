@@ -48,7 +48,8 @@ pub(super) fn rebuilt_pair(options: &Options) -> Result<[PathBuf; 2]> {
 fn build_disks(options: &Options, variant: &str) -> Result<PathBuf> {
     println!("preparing the Debian disks ({variant})");
     process::install("debootstrap", &["debootstrap"])?;
-    let (tools, dir) = (qemu_and_nbd(options)?, options.dir.join("boot-disks"));
+    let tools = qemu_and_nbd(options)?;
+    let dir = options.dir.join("boot-disks");
     process::run(
         Command::new(script("nova/debian.sh"))
             .args([&tools, &dir])

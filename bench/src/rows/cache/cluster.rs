@@ -59,7 +59,8 @@ fn storm(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -> Result<
             count,
             "cache = \"none\"\n[cache]\nmemory = \"1200MiB\"\n",
         )?;
-        let (mut last, mut read) = (Vec::new(), Vec::new());
+        let mut last = Vec::new();
+        let mut read = Vec::new();
         for _ in options.each_round() {
             let id = create_remote_image(nodes.all[0].api, origin, "slow/object")?;
             let before = origin.bytes_sent()?;
@@ -174,7 +175,8 @@ fn dedup(options: &Options, origin: &HttpServer, nodes: &Nodes, rows: &mut Vec<R
     let more = read(nodes, &ids[1..])?;
     for (what, at) in [("bytes in the pool", 0), ("bytes between three nodes", 1)] {
         let what = format!("{VERSIONS} versions, 5 % of chunks changed each: {what}, one");
-        let (all, one) = ((one[at] + more[at]) / 1e6, one[at] / 1e6);
+        let all = (one[at] + more[at]) / 1e6;
+        let one = one[at] / 1e6;
         rows.push(Row::new(
             "dedup",
             what,
@@ -201,10 +203,8 @@ fn sparse(
     let path = options.dir.join("www").join("sparse");
     let file = File::create(&path)?;
     file.set_len(8 * data)?;
-    let (mut random, mut piece) = (
-        File::open("/dev/urandom")?,
-        vec![0; usize::try_from(16 * MIB)?],
-    );
+    let mut random = File::open("/dev/urandom")?;
+    let mut piece = vec![0; usize::try_from(16 * MIB)?];
     for at in (0..data).step_by(piece.len()) {
         std::io::Read::read_exact(&mut random, &mut piece)?;
         file.write_all_at(&piece, 8 * at)?;
@@ -216,7 +216,8 @@ fn sparse(
         ("bytes between three nodes", sent),
     ] {
         let what = format!("an eighth of an image is not zeros: {what}, that eighth");
-        let (ours, peer) = ([bytes / 1e6], [data as f64 / 1e6]);
+        let ours = [bytes / 1e6];
+        let peer = [data as f64 / 1e6];
         rows.push(Row::new(
             "sparse",
             what,

@@ -57,13 +57,15 @@ pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) 
     if !kinds.iter().any(|(id, _)| options.wants(id)) {
         return Ok(());
     }
-    let (dir, origin) = (&options.dir, stage.origin.api.address());
-    let peers = match options.has_peers() {
-        true => Some((
+    let dir = &options.dir;
+    let origin = stage.origin.api.address();
+    let peers = if options.has_peers() {
+        Some((
             HttpServer::nginx_slices(dir, origin, SLICE)?,
             HttpServer::varnish(dir, origin)?,
-        )),
-        false => None,
+        ))
+    } else {
+        None
     };
     // Read the image once so that the node has its manifest.
     stage.glimpse_side(&stage.id).download_whole(1, 0.1)?;
@@ -148,12 +150,14 @@ pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) 
             ),
             ("first byte", "ms", 2.0, |r| r.first),
         ] {
-            let (name, best) = match nginx.median(figure) < other.median(figure) {
-                true => (names[1], &nginx),
-                false => (names[2], &other),
+            let (name, best) = if nginx.median(figure) < other.median(figure) {
+                (names[1], &nginx)
+            } else {
+                (names[2], &other)
             };
             let what = format!("{clients} clients, cold: {what}, {name}");
-            let (we, they) = (ours.all(figure), best.all(figure));
+            let we = ours.all(figure);
+            let they = best.all(figure);
             rows.push(Row::new(
                 id,
                 what,

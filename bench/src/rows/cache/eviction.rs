@@ -13,7 +13,8 @@ use crate::{
 pub(super) fn run(dir: &Path, rows: &mut Vec<Row>) -> Result<()> {
     // Miss ratios, indexed by policy and then by workload.
     let mut missed = vec![Vec::new(); POLICIES.len()];
-    let (mut best, mut fetched) = (Vec::new(), Vec::new());
+    let mut best = Vec::new();
+    let mut fetched = Vec::new();
     let traces = WORKLOADS.each_ref().map(Trace::from_workload);
     for trace in &traces {
         let part = |misses: usize| misses as f64 / trace.reads.len() as f64;

@@ -40,7 +40,8 @@ pub(crate) fn cache(options: &Options) -> Result<Vec<Row>> {
         "dedup",
         "sparse",
     ])?;
-    let (mut rows, mut failed) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut failed = Vec::new();
     if options.wants("eviction") {
         if is_measured_in_process(options, "eviction") {
             eviction::run(&options.dir, &mut rows)?;

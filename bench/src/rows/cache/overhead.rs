@@ -42,7 +42,8 @@ pub(super) fn run(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -
         }
         if options.wants("verify") {
             let gib = options.object_bytes() as f64 / f64::from(1u32 << 30);
-            let (mut costs, mut last_pass) = (Vec::new(), Instant::now());
+            let mut costs = Vec::new();
+            let mut last_pass = Instant::now();
             for _ in options.each_round() {
                 sleep(AUDIT_INTERVAL.saturating_sub(last_pass.elapsed()));
                 let (first, second) = (pass()?.server_cpu / gib, pass()?.server_cpu / gib);
@@ -55,9 +56,10 @@ pub(super) fn run(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -
                     first
                 });
             }
-            let what = match options.has_peers() {
-                true => "a pass that checks all chunks, beyond one that checks none; the bar",
-                false => "server CPU of a pass that checks all chunks",
+            let what = if options.has_peers() {
+                "a pass that checks all chunks, beyond one that checks none; the bar"
+            } else {
+                "server CPU of a pass that checks all chunks"
             };
             rows.push(Row::new(
                 "verify",

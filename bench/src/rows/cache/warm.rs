@@ -25,9 +25,8 @@ pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) 
         return Ok(());
     }
     let (dir, files) = (&options.dir, options.dir.join("www"));
-    let servers = match options.has_peers() {
-        false => Vec::new(),
-        true => vec![
+    let servers = if options.has_peers() {
+        vec![
             ("nginx", HttpServer::nginx(dir, &files)?),
             ("nginx, buffered", HttpServer::nginx_buffered(dir, &files)?),
             (
@@ -35,7 +34,9 @@ pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) 
                 HttpServer::varnish(dir, stage.origin.api.address())?,
             ),
             ("lighttpd", HttpServer::lighttpd(dir, &files)?),
-        ],
+        ]
+    } else {
+        Vec::new()
     };
     let mut sides = vec![stage.glimpse_side(&stage.id)];
     let side = |(name, server): &(&'static str, HttpServer)| {
@@ -86,7 +87,8 @@ pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) 
         for (peers, bar) in [(peers.as_slice(), bars.0), (nginx, bars.1)] {
             if let Some(best) = best(peers, |peer| peer.median(rate)) {
                 let what = format!("warm random ranges, 32 connections, {}", best.name);
-                let (we, they) = (ours.all(rate), best.all(rate));
+                let we = ours.all(rate);
+                let they = best.all(rate);
                 rows.push(Row::new(
                     id,
                     what,
@@ -141,10 +143,12 @@ fn single_connection_rows(
     peers: &[ServerRounds],
     rows: &mut Vec<Row>,
 ) {
-    let (cpu, rate) = (LoadStats::cpu_per_gib, LoadStats::gigabytes_per_second);
+    let cpu = LoadStats::cpu_per_gib;
+    let rate = LoadStats::gigabytes_per_second;
     if let Some(peer) = best(peers, |peer| -peer.median(cpu)) {
         let what = format!("warm 1 GiB, one connection, server CPU, {}", peer.name);
-        let (we, they) = (ours.all(cpu), peer.all(cpu));
+        let we = ours.all(cpu);
+        let they = peer.all(cpu);
         rows.push(Row::new(
             id,
             what,
@@ -156,7 +160,8 @@ fn single_connection_rows(
     }
     if let Some(peer) = best(peers, |peer| peer.median(rate)) {
         let what = format!("warm 1 GiB, one connection, {}", peer.name);
-        let (we, they) = (ours.all(rate), peer.all(rate));
+        let we = ours.all(rate);
+        let they = peer.all(rate);
         rows.push(Row::new(
             id,
             what,
@@ -176,7 +181,8 @@ fn many_connections_row(
     peers: &[ServerRounds],
     rows: &mut Vec<Row>,
 ) {
-    let (cpu, rate) = (LoadStats::cpu_per_gib, LoadStats::gigabytes_per_second);
+    let cpu = LoadStats::cpu_per_gib;
+    let rate = LoadStats::gigabytes_per_second;
     let lead = |peer: &ServerRounds| {
         let by_cpu = ours.median(cpu) / peer.median(cpu);
         by_cpu.min(peer.median(rate) / ours.median(rate))

@@ -103,7 +103,8 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     ensure!(!has_set, "the cold boots have got a set");
     for ((name, ..), all) in sides.iter().zip(&boots) {
         let bytes = median(&per_round(all, |boot| (boot.bytes / MIB) as f64)).unwrap_or_default();
-        let (chunks, seconds) = (stage.trace.chunks(), per_round(all, |boot| boot.seconds));
+        let chunks = stage.trace.chunks();
+        let seconds = per_round(all, |boot| boot.seconds);
         println!("{name}: {bytes} MiB over the link for {chunks} chunks; {seconds:.2?} s");
     }
     let [cold, set, nginx, small] = boots.map(|all| per_round(&all, |boot| boot.seconds));
@@ -193,7 +194,9 @@ impl BootFixture<'_> {
     /// Measures the first boot through an empty cache at a new site.
     fn cold(&self, cache: BootCache, image: &EdgeImage) -> Result<BootResult> {
         let site = self.network.site(LINK_MBITS)?;
-        let (host, dir, upstream) = (site.host(None)?, &self.options.dir, self.upstream.address());
+        let host = site.host(None)?;
+        let dir = &self.options.dir;
+        let upstream = self.upstream.address();
         let by_peer = |peer: HttpServer| self.boot(VerifyingClient::from_api(peer.api)?, image);
         let seconds = host.enter(|| match cache {
             BootCache::Edge(name) => self.boot(self.edge(name, host.clone())?.client()?, image),
@@ -234,10 +237,8 @@ impl BootFixture<'_> {
             LocalSource::File(File::open(&path)?),
             LocalSource::File(direct.open(&path)?),
         ];
-        let (mut ours, mut theirs) = (
-            edge.client()?,
-            edge.host.enter(|| VerifyingClient::from_api(nginx.api))?,
-        );
+        let mut ours = edge.client()?;
+        let mut theirs = edge.host.enter(|| VerifyingClient::from_api(nginx.api))?;
         let times = measure_interleaved(self.options, &sides, |disk| {
             self.trace.replay(image, |offset, into| match disk {
                 LocalSource::File(file) => Ok(file.read_exact_at(into, offset)?),

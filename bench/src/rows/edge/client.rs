@@ -115,7 +115,8 @@ impl VerifyingClient {
 
     /// Uploads the image's content and returns the seconds until the server acknowledged it.
     pub(super) fn upload(mut self, image: &EdgeImage) -> Result<f64> {
-        let (begun, size) = (Instant::now(), image.size);
+        let begun = Instant::now();
+        let size = image.size;
         let lines = format!("Content-Type: application/octet-stream\r\nContent-Length: {size}\r\n");
         self.send_request("PUT", &image.path(), &lines)?;
         image.write(self.stream.get_mut())?;

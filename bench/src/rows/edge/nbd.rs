@@ -110,7 +110,8 @@ fn load(
     time: Duration,
 ) -> Result<f64> {
     let clients = (0..connections).map(|_| NbdClient::open(port, &image.id));
-    let (clients, begun) = (clients.collect::<Result<Vec<_>>>()?, Instant::now());
+    let clients = clients.collect::<Result<Vec<_>>>()?;
+    let begun = Instant::now();
     let reads: Result<u64> = scope(|threads| {
         let read =
             |client: NbdClient| threads.spawn(move || client.read(image, depth, begun + time));
@@ -161,7 +162,9 @@ impl NbdClient {
     /// its cookie.
     fn read(mut self, image: &EdgeImage, depth: usize, end: Instant) -> Result<u64> {
         let mut numbers = Random::new(uuid::Uuid::new_v4().as_u64_pair().0);
-        let (mut under_way, mut answered, mut bytes) = (0, 0, 0);
+        let mut under_way = 0;
+        let mut answered = 0;
+        let mut bytes = 0;
         loop {
             while under_way < depth && Instant::now() < end {
                 let at = (numbers.below(image.size / BLOCK as u64) * BLOCK as u64).to_be_bytes();
@@ -175,7 +178,8 @@ impl NbdClient {
             }
             let magic = u32::from_be_bytes(self.take()?);
             ensure!(magic == STRUCTURED_REPLY_MAGIC, "no structured reply");
-            let (flags, kind) = (self.take()?, u16::from_be_bytes(self.take()?));
+            let flags = self.take()?;
+            let kind = u16::from_be_bytes(self.take()?);
             let cookie = u64::from_be_bytes(self.take()?);
             match (kind, u32::from_be_bytes(self.take()?) as usize) {
                 (TYPE_NONE, 0) => {}

@@ -174,12 +174,11 @@ ip link set dev up{n} master site{n} up"
     }
 
     fn host_at(&self, bridge: &str, megabits: Option<u32>) -> Result<Host> {
-        let (n, namespace) = (
-            self.next_number.fetch_add(1, Ordering::Relaxed),
-            namespace()?,
-        );
+        let n = self.next_number.fetch_add(1, Ordering::Relaxed);
+        let namespace = namespace()?;
         let path = format!("/proc/{}/fd/{}", std::process::id(), namespace.as_raw_fd());
-        let ([high, low], port) = (n.to_be_bytes(), format!("port{n}"));
+        let [high, low] = n.to_be_bytes();
+        let port = format!("port{n}");
         let host = Host {
             namespace: Some(namespace),
             address: Ipv4Addr::new(10, 9, high, low),

@@ -34,9 +34,10 @@ pub(crate) struct Node {
 
 impl Node {
     pub(crate) fn upstream(options: &Options, host: Host, settings: &str) -> Result<Self> {
-        let listen = match host.address.is_loopback() {
-            true => host.address,
-            false => Ipv4Addr::UNSPECIFIED,
+        let listen = if host.address.is_loopback() {
+            host.address
+        } else {
+            Ipv4Addr::UNSPECIFIED
         };
         Self::start(options, "upstream", host, listen, settings)
     }

@@ -80,7 +80,8 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         for spell in 0..(options.seconds() * INTERVALS_PER_SECOND) as usize {
             // Alternate the order so that no side always follows the same one.
             for side in [[0, 1, 2], [0, 2, 1]][spell % 2] {
-                let (edge, took) = (sides[side].0, &mut took[side]);
+                let edge = sides[side].0;
+                let took = &mut took[side];
                 let server = [(edge.pid(), edge.api)];
                 let times = edge.host.enter(|| {
                     load::latencies_at_rate(&server, CONNECTIONS, rate, INTERVAL_SECONDS, &ask)

@@ -63,10 +63,8 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let upstream = Node::upstream(options, Host::LOCAL, ALL_ADMINS)?;
     let (image, origin) = (upstream.image(SIZE)?, upstream.address());
     let start = || Node::edge(options, "overload", Host::LOCAL, origin, NO_SENDFILE);
-    let (edge, time) = (
-        on_cpu(MEASURED_CPU, start)?,
-        Duration::from_secs_f64(options.seconds()),
-    );
+    let edge = on_cpu(MEASURED_CPU, start)?;
+    let time = Duration::from_secs_f64(options.seconds());
     let mut all = Vec::new();
     edge.client()?.download(&image)?;
     for _ in 0..options.rounds {
@@ -89,10 +87,8 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         middle(|round| round.rejected),
         middle(|round| 100.0 * round.busy)
     );
-    let (good, peak) = (
-        per_round(&all, |round| round.goodput),
-        per_round(&all, |round| round.peak),
-    );
+    let good = per_round(&all, |round| round.goodput);
+    let peak = per_round(&all, |round| round.peak);
     let bar = PassCriterion::AtLeast(0.9);
     Ok(vec![Row::new("overload", what, "1/s", &good, &peak, bar)])
 }
@@ -106,10 +102,12 @@ async fn round(
 ) -> Result<Round> {
     let request = |number: u64| {
         let first = number * RANGE % SIZE;
-        let (path, last) = (image.path(), first + RANGE - 1);
+        let path = image.path();
+        let last = first + RANGE - 1;
         format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nRange: bytes={first}-{last}\r\n\r\n")
     };
-    let (mut clients, end) = (JoinSet::new(), Instant::now() + time);
+    let mut clients = JoinSet::new();
+    let end = Instant::now() + time;
     for request in (0..CLIENTS).map(request) {
         clients.spawn(async move {
             let mut served = 0;
@@ -123,7 +121,9 @@ async fn round(
     let served: Result<u32> = clients.join_all().await.into_iter().sum();
     let peak = f64::from(served?) / time.as_secs_f64();
 
-    let (mut flood, begun, cpu) = (JoinSet::new(), Instant::now(), process::cpu_seconds(server));
+    let mut flood = JoinSet::new();
+    let begun = Instant::now();
+    let cpu = process::cpu_seconds(server);
     let measured = begun + CLIENT_TIMEOUT..begun + CLIENT_TIMEOUT + time;
     for number in 0.. {
         let due = begun + Duration::from_secs_f64(number as f64 / (OVERLOAD_FACTOR * peak));

@@ -76,7 +76,8 @@ fn run(options: &Options, id: &'static str, how: &str, trouble: SiteFault) -> Re
     let network = Network::new()?;
     let upstream = Node::upstream(options, network.host()?, ALL_ADMINS)?;
     let image = upstream.image(size)?;
-    let (mut ours, mut plain) = (Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut plain = Vec::new();
     for _ in 0..options.rounds {
         let (site, beside) = (network.site(LINK_MBITS)?, network.site(LINK_MBITS)?);
         let edges = edges(options, &site, &upstream, trouble)?;
@@ -85,7 +86,8 @@ fn run(options: &Options, id: &'static str, how: &str, trouble: SiteFault) -> Re
             let client = host.enter(|| VerifyingClient::connect(upstream.address(), ""))?;
             let download = threads.spawn(|| client.download(&image));
             ours.push(download_on_all(&site, edges, &image, trouble)?);
-            let (seconds, bytes) = (join_thread(download)?, beside.received()?);
+            let seconds = join_thread(download)?;
+            let bytes = beside.received()?;
             plain.push(Transfer { bytes, seconds });
             anyhow::Ok(())
         })?;
@@ -171,10 +173,12 @@ fn edges(options: &Options, site: &Site, upstream: &Node, trouble: SiteFault) ->
     let hosts = (0..EDGES).map(|_| site.host(port));
     let hosts = hosts.collect::<Result<Vec<_>>>()?;
     let listen = |host: &Host| format!("{}:{SITE_PORT}", host.address);
-    let (peers, tls) = (Vec::from_iter(hosts.iter().map(listen)), tls(&options.dir)?);
-    let health = match options.quick && trouble == SiteFault::Cut {
-        true => "health_interval = \"500ms\"\nhealth_timeout = \"2s\"\n",
-        false => "",
+    let peers = Vec::from_iter(hosts.iter().map(listen));
+    let tls = tls(&options.dir)?;
+    let health = if options.quick && trouble == SiteFault::Cut {
+        "health_interval = \"500ms\"\nhealth_timeout = \"2s\"\n"
+    } else {
+        ""
     };
     let start = |(number, host): (usize, Host)| {
         // Keep the memory cache small, because all ten edges share one machine.
@@ -200,9 +204,11 @@ fn edges(options: &Options, site: &Site, upstream: &Node, trouble: SiteFault) ->
 
 /// Creates a CA and one certificate for all edges, and returns the settings that refer to them.
 pub(super) fn tls(dir: &Path) -> Result<String> {
-    let (mut authority, signer) = (CertificateParams::new(Vec::new())?, KeyPair::generate()?);
+    let mut authority = CertificateParams::new(Vec::new())?;
+    let signer = KeyPair::generate()?;
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let (ca, key) = (authority.self_signed(&signer)?, KeyPair::generate()?);
+    let ca = authority.self_signed(&signer)?;
+    let key = KeyPair::generate()?;
     let cert = CertificateParams::new([SITE_NAME.to_owned()])?;
     let cert = cert.signed_by(&key, &Issuer::new(authority, signer))?;
     let mut settings = "[edge.site.tls]\n".to_owned();

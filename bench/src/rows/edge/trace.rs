@@ -25,17 +25,20 @@ pub(super) struct BootTrace(Vec<(u64, u64)>);
 impl BootTrace {
     /// Generates the trace for an image of `size` bytes. The result depends only on `size`.
     pub(super) fn from_size(size: u64) -> Self {
-        let (mut numbers, part) = (Random::new(1), |full| full * size / FULL_SIZE);
+        let mut numbers = Random::new(1);
+        let part = |full| full * size / FULL_SIZE;
         let first = size / MIB / 16;
         let kernel = first..first + part(KERNEL_CHUNKS);
-        let (mut others, most) = (BTreeSet::from([0]), part(MAX_CHUNKS) - part(KERNEL_CHUNKS));
+        let mut others = BTreeSet::from([0]);
+        let most = part(MAX_CHUNKS) - part(KERNEL_CHUNKS);
         while (others.len() as u64) < most {
             let place = kernel.end + numbers.below(size / MIB - kernel.end - 7);
             others.extend(place..place + (1 + numbers.below(7)).min(most - others.len() as u64));
         }
         let mut scattered = Vec::new();
         for chunk in others {
-            let (mut at, end) = (chunk * MIB + PAGE, (chunk + 1) * MIB);
+            let mut at = chunk * MIB + PAGE;
+            let end = (chunk + 1) * MIB;
             while at < end {
                 let length = (PAGE << numbers.below(7)).min(end - at);
                 scattered.push((numbers.next_u64(), at, length));

@@ -24,10 +24,8 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let size = if options.quick { 64 * MIB } else { 1024 * MIB };
     let network = Network::new()?;
     let upstream = Node::upstream(options, network.host()?, ALL_ADMINS)?;
-    let (site, beside) = (
-        network.site(LINK_MBITS)?,
-        network.site(LINK_MBITS)?.host(None)?,
-    );
+    let site = network.site(LINK_MBITS)?;
+    let beside = network.site(LINK_MBITS)?.host(None)?;
     let edge = Node::edge(options, "upload", site.host(None)?, upstream.address(), "")?;
     let mut rates = [Vec::new(), Vec::new()];
     for _ in 0..options.rounds {
@@ -37,10 +35,8 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
                 .enter(|| EdgeImage::create(upstream.api, size))
         };
         let images = [create()?, create()?];
-        let (through, direct) = (
-            edge.client()?,
-            beside.enter(|| VerifyingClient::connect(upstream.address(), ""))?,
-        );
+        let through = edge.client()?;
+        let direct = beside.enter(|| VerifyingClient::connect(upstream.address(), ""))?;
         let seconds = scope(|threads| {
             let direct = threads.spawn(|| direct.upload(&images[1]));
             anyhow::Ok([through.upload(&images[0])?, join_thread(direct)?])
@@ -58,7 +54,8 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         }
     }
     let what = format!("{} MiB over {LINK_MBITS} Mbit/s, direct", size / MIB);
-    let ([ours, direct], bar) = (rates, PassCriterion::AtLeast(0.9));
+    let [ours, direct] = rates;
+    let bar = PassCriterion::AtLeast(0.9);
     Ok(vec![Row::new(
         "upload", what, "Mbit/s", &ours, &direct, bar,
     )])

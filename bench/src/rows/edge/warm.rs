@@ -35,7 +35,9 @@ pub(super) fn run_cached(options: &Options) -> Result<Vec<Row>> {
         Ok((keystone, upstream))
     })?;
     let image = upstream.image(options.object_bytes())?;
-    let (dir, origin, path) = (&options.dir, upstream.address(), image.path());
+    let dir = &options.dir;
+    let origin = upstream.address();
+    let path = image.path();
     on_cpu(MEASURED_CPU, || {
         let edge = Node::edge(options, "warm", Host::LOCAL, origin, "")?;
         let peers = [
@@ -79,7 +81,8 @@ pub(super) fn run_cached(options: &Options) -> Result<Vec<Row>> {
             side.ranges(RANGE, options, CONNECTIONS)
         })?;
         check()?;
-        let (cpu, rate) = (LoadStats::cpu_per_gib, LoadStats::requests_per_second);
+        let cpu = LoadStats::cpu_per_gib;
+        let rate = LoadStats::requests_per_second;
         let mut rows = Vec::new();
         for (what, unit, figure, all, bar) in [
             (
@@ -106,7 +109,8 @@ pub(super) fn run_cached(options: &Options) -> Result<Vec<Row>> {
         ] {
             let ours = per_round(&all[0], figure);
             for (peer, bar) in [(1, bar), (2, bar), (3, PassCriterion::Informational)] {
-                let (what, theirs) = (format!("{what}, {}", sides[peer].name), &all[peer]);
+                let what = format!("{what}, {}", sides[peer].name);
+                let theirs = &all[peer];
                 rows.push(Row::new(
                     "warm",
                     what,

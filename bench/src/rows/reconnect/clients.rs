@@ -77,7 +77,9 @@ async fn run_client(
         schedule.set_missed_tick_behavior(MissedTickBehavior::Skip);
         schedule
     });
-    let (mut connection, mut outcomes, mut index) = (None, Vec::new(), number as usize);
+    let mut connection = None;
+    let mut outcomes = Vec::new();
+    let mut index = number as usize;
     loop {
         if let Some(schedule) = &mut schedule {
             schedule.tick().await;
@@ -114,7 +116,9 @@ async fn request(
     connection: &mut Option<BufReader<TcpStream>>,
     first: usize,
 ) -> Result<Option<Vec<u8>>> {
-    let (address, path, last) = (target.address, &target.path, first + RANGE_BYTES - 1);
+    let address = target.address;
+    let path = &target.path;
+    let last = first + RANGE_BYTES - 1;
     let stream = match connection.take() {
         Some(stream) => stream,
         None => BufReader::new(TcpStream::connect(address).await?),

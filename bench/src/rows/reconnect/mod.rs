@@ -49,7 +49,8 @@ fn measure_row(options: &Options, id: &'static str, keeps_alive: bool) -> Result
     let (node, target) = start_node(options)?;
     quota.add(node.process.pid())?;
     let duration = Duration::from_secs(if options.quick { 3 } else { 10 });
-    let (mut peaks, mut goodputs) = (Vec::new(), Vec::new());
+    let mut peaks = Vec::new();
+    let mut goodputs = Vec::new();
     for _ in options.each_round() {
         let load = Load {
             clients: PEAK_CLIENTS,
@@ -102,7 +103,8 @@ fn start_node(options: &Options) -> Result<(Glimpse, Arc<Target>)> {
     process::pin(std::process::id(), super::PINNED_CPU)?;
     let data = super::fresh_data_dir(options, "glimpse-reconnect")?;
     let node = Glimpse::start(options, &data)?;
-    let (file, mut content) = (data.with_extension("image"), vec![0; IMAGE_BYTES]);
+    let file = data.with_extension("image");
+    let mut content = vec![0; IMAGE_BYTES];
     File::open("/dev/urandom")?.read_exact(&mut content)?;
     std::fs::write(&file, &content)?;
     let id = node.api.create("object")?;

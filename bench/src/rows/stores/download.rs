@@ -34,7 +34,8 @@ pub(super) fn cpu(stage: &StoreFixture, id: &'static str, store: Store) -> Resul
         node.api,
         &stage.image(node.api, store)?.path,
     );
-    let (mut rounds, mut warm) = (TransferRounds::new(id, options.object_bytes()), Vec::new());
+    let mut rounds = TransferRounds::new(id, options.object_bytes());
+    let mut warm = Vec::new();
     for _ in 0..options.rounds {
         measure_both(stage, store, &mut rounds)?;
         let before = stage.filled_bytes()?;

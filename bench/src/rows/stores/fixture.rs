@@ -73,9 +73,10 @@ impl StoreContainers {
 
     /// Runs a subcommand of `clients.py` against a store and parses its JSON output.
     pub(super) fn client<T: DeserializeOwned>(&self, store: Store, words: &[&str]) -> Result<T> {
-        let target = match store == Store::Http {
-            true => format!("http://127.0.0.1:{}", self.origin()?.api.port),
-            false => store.container_name(),
+        let target = if store == Store::Http {
+            format!("http://127.0.0.1:{}", self.origin()?.api.port)
+        } else {
+            store.container_name()
         };
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/src/rows/stores/clients.py");
         let mut command = Command::new(&self.python);
@@ -198,7 +199,8 @@ impl<'a> StoreFixture<'a> {
         self.wait_until_idle()?;
         self.node.api.exchange("DELETE", "/v2/cache", "", b"")?;
         let pid = self.node.process.pid();
-        let (before, cpu) = (self.filled_bytes()?, process::cpu_seconds(pid));
+        let before = self.filled_bytes()?;
+        let cpu = process::cpu_seconds(pid);
         let (result, mut cost) = Cost::measure(pid, read)?;
         self.wait_until_idle()?;
         cost.cpu = process::cpu_seconds(pid) - cpu;

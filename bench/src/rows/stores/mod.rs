@@ -59,7 +59,8 @@ pub(crate) fn stores(options: &Options) -> Result<Vec<Row>> {
         .copied()
         .collect();
     let stage = StoreFixture::start(options, stores, wanted().any(|(.., reference)| reference))?;
-    let (mut rows, mut failed) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut failed = Vec::new();
     for (id, measure, stores, _) in wanted() {
         let measured = measure(&stage, id, stores[0]);
         super::record_failure(&mut failed, id, measured.map(|new| rows.extend(new)));

@@ -59,7 +59,9 @@ pub(super) fn rate(stage: &StoreFixture, id: &'static str, store: Store) -> Resu
 /// Measures cold ranges of 64 KiB. The node has to read and hash the whole chunk for each, so the native client is
 /// also measured doing just that. If even it then misses the goal, only the comparison with that rate is judged.
 pub(super) fn small_rate(stage: &StoreFixture, id: &'static str, store: Store) -> Result<Vec<Row>> {
-    let (mut we, mut they, mut hashing) = (Vec::new(), Vec::new(), Vec::new());
+    let mut we = Vec::new();
+    let mut they = Vec::new();
+    let mut hashing = Vec::new();
     for _ in 0..stage.options.rounds {
         let starts = chunk_offsets(stage, chunks(stage) / 2);
         let costs = [
@@ -77,9 +79,10 @@ pub(super) fn small_rate(stage: &StoreFixture, id: &'static str, store: Store) -
     }
     let goal = PassCriterion::AtLeast(SMALL_RANGE_GOAL);
     let is_reachable = median(&hashing) >= median(&they).map(|rate| rate * SMALL_RANGE_GOAL);
-    let direct_goal = match is_reachable {
-        true => goal,
-        false => PassCriterion::Informational,
+    let direct_goal = if is_reachable {
+        goal
+    } else {
+        PassCriterion::Informational
     };
     let what = format!("cold ranges of 64 KiB, {CLIENTS} at once, {NATIVE_CLIENT}");
     let what_hashing = format!("{what} hashing 1 MiB");
@@ -90,7 +93,8 @@ pub(super) fn small_rate(stage: &StoreFixture, id: &'static str, store: Store) -
 }
 
 pub(super) fn first_byte(stage: &StoreFixture, id: &'static str, store: Store) -> Result<Vec<Row>> {
-    let (mut we, mut they) = (Vec::new(), Vec::new());
+    let mut we = Vec::new();
+    let mut they = Vec::new();
     for _ in 0..stage.options.rounds {
         let starts = chunk_offsets(stage, chunks(stage) / 8);
         let first = percentile(
@@ -158,7 +162,8 @@ pub(super) fn isolate(stage: &StoreFixture, id: &'static str, store: Store) -> R
             })
         })
     };
-    let (mut we, mut they) = (Vec::new(), Vec::new());
+    let mut we = Vec::new();
+    let mut they = Vec::new();
     for _ in 0..stage.options.rounds {
         let well = read_via_node(stage, store, &starts, WHOLE_CHUNK, MANY_CLIENTS, Some(rate))?;
         let hung = stage.measure_cold(stage.options.object_bytes(), beside_hung)?;

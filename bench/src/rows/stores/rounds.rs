@@ -28,13 +28,16 @@ impl Cost {
     /// Runs `work` and returns its result, with the elapsed time and the CPU time that process `pid` used.
     pub(super) fn measure<T>(pid: u32, work: impl FnOnce() -> Result<T>) -> Result<(T, Self)> {
         // For this process, exclude the children, because they are the servers.
-        let used = match pid == std::process::id() {
-            true => process::own_cpu_seconds,
-            false => process::cpu_seconds,
+        let used = if pid == std::process::id() {
+            process::own_cpu_seconds
+        } else {
+            process::cpu_seconds
         };
-        let (before, begin) = (used(pid), Instant::now());
+        let before = used(pid);
+        let begin = Instant::now();
         let result = work()?;
-        let (seconds, cpu) = (begin.elapsed().as_secs_f64(), used(pid) - before);
+        let seconds = begin.elapsed().as_secs_f64();
+        let cpu = used(pid) - before;
         Ok((result, Self { seconds, cpu }))
     }
 }

@@ -20,9 +20,10 @@ pub(super) enum Store {
 impl Store {
     /// Returns the store's name in the configuration of both services.
     pub(super) fn name(self) -> &'static str {
-        match self == Self::Thin {
-            true => "thin",
-            false => self.driver(),
+        if self == Self::Thin {
+            "thin"
+        } else {
+            self.driver()
         }
     }
 
@@ -47,7 +48,9 @@ impl Store {
 
     /// Returns the store's configuration for Glimpse and for Glance.
     pub(super) fn settings(self, servers: &Servers) -> Result<(String, String)> {
-        let (name, driver, place) = (self.name(), self.driver(), self.container_name());
+        let name = self.name();
+        let driver = self.driver();
+        let place = self.container_name();
         let (ours, theirs) = match self {
             Self::Swift => {
                 let login = servers.get("SWIFT_KEYSTONE_URL")?;
@@ -64,7 +67,8 @@ swift_store_user = admin:admin\nswift_store_key = {PASSWORD}"
             }
             Self::Rbd | Self::Thin => {
                 let file = servers.get("RBD_STORE_CEPH_CONF")?;
-                let (user, thin) = (servers.get("RBD_STORE_USER")?, self == Self::Thin);
+                let user = servers.get("RBD_STORE_USER")?;
+                let thin = self == Self::Thin;
                 (
                     format!(
                         "thin_provisioning = {thin}\n[stores.rbd]\nceph_conf = {file:?}\nuser = {user:?}\npool = {place:?}"

@@ -34,7 +34,8 @@ pub(super) fn whole(stage: &StoreFixture, id: &'static str, store: Store) -> Res
 
 pub(super) fn thin(stage: &StoreFixture, id: &'static str, store: Store) -> Result<Vec<Row>> {
     let data = stage.options.object_bytes();
-    let (path, size) = (stage.options.dir.join("sparse"), data * SPARSE_RATIO as u64);
+    let path = stage.options.dir.join("sparse");
+    let size = data * SPARSE_RATIO as u64;
     let file = File::create(&path)?;
     file.set_len(size)?;
     for (number, run) in std::fs::read(object_file(stage.options)?)?
@@ -46,7 +47,8 @@ pub(super) fn thin(stage: &StoreFixture, id: &'static str, store: Store) -> Resu
     file.sync_all()?;
     // Read the file into the page cache first, holes included, so that the first measured upload does not pay for that.
     std::io::copy(&mut File::open(&path)?, &mut std::io::sink())?;
-    let (mut rounds, mut written) = (TransferRounds::new(id, size), Vec::new());
+    let mut rounds = TransferRounds::new(id, size);
+    let mut written = Vec::new();
     for _ in 0..stage.options.rounds {
         measure_both(stage, store, &path, &mut rounds, |side, image| {
             let bytes: u64 = stage.containers.client(store, &["written", image])?;

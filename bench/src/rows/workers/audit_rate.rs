@@ -18,19 +18,16 @@ const IMAGES: u64 = 2;
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     process::install("b3sum", &["b3sum"])?;
-    let (data, object) = (
-        fresh_data_dir(options, "glimpse-audit")?,
-        object_file(options)?,
-    );
+    let data = fresh_data_dir(options, "glimpse-audit")?;
+    let object = object_file(options)?;
     let node = Glimpse::start(options, &data)?;
     let files = (0..IMAGES).map(|_| Ok(stored_path(&data, &upload_image(&node, &object)?)));
     let files = files.collect::<Result<Vec<_>>>()?;
-    let (auditor, bytes) = (
-        WorkerHandle(&node, STORE_AUDITOR),
-        IMAGES * options.object_bytes(),
-    );
+    let auditor = WorkerHandle(&node, STORE_AUDITOR);
+    let bytes = IMAGES * options.object_bytes();
     auditor.remove_rate_limits()?;
-    let (mut ours, mut peer) = (Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut peer = Vec::new();
     for _ in 0..options.rounds {
         drop_pages(&files)?;
         let before = auditor.count("/done/bytes")?;

@@ -123,7 +123,8 @@ fn lose_node(nodes: &mut Nodes, ids: &[String]) -> Result<Row> {
 
 /// Uploads `count` images, through each node in turn. No two images share a chunk, so caching cannot help.
 fn upload(options: &Options, nodes: &Nodes, count: usize) -> Result<Vec<String>> {
-    let (mut bytes, file) = (vec![0; SIZE], options.dir.join("cluster").join("upload"));
+    let mut bytes = vec![0; SIZE];
+    let file = options.dir.join("cluster").join("upload");
     fs::File::open("/dev/urandom")?.read_exact(&mut bytes)?;
     let image = |number: usize| {
         for chunk in bytes.chunks_mut(1 << 20) {

@@ -40,7 +40,8 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
 
 /// Measures one scan of the store by the reaper. All of the node's workers must be paused, and they are left paused.
 fn measure(node: &Glimpse, count: usize) -> Result<Vec<Row>> {
-    let (reaper, pid) = (WorkerHandle(node, REAPER), node.process.pid());
+    let reaper = WorkerHandle(node, REAPER);
+    let pid = node.process.pid();
     let idle = process::rss(pid);
     let mut most = idle;
     reaper.send_command("resume")?;
@@ -51,10 +52,8 @@ fn measure(node: &Glimpse, count: usize) -> Result<Vec<Row>> {
         report["unknown"] == 1 && report["objects"].as_u64() > Some(count as u64),
         "not all was seen: {report}"
     );
-    let (more, what) = (
-        (most - idle) as f64 / MIB,
-        format!("{count} objects and records"),
-    );
+    let more = (most - idle) as f64 / MIB;
+    let what = format!("{count} objects and records");
     Ok(vec![
         Row::new(
             "list-1m",
@@ -95,10 +94,8 @@ fn fill(options: &Options, data: &Path, count: usize) -> Result<()> {
                 .image(model)?
                 .context("the model is gone")?;
             let uploaded = clone_upload(&model, id).context("the model has no data")?;
-            let (upload, store) = (
-                UploadId(u128::from_le_bytes(id.0)),
-                uploaded.location.store.clone(),
-            );
+            let upload = UploadId(u128::from_le_bytes(id.0));
+            let store = uploaded.location.store.clone();
             fs::write(file, b"")?;
             registry.create_image(id, model.attributes.clone()).await?;
             registry.begin_upload(id, upload, store, 0, None).await?;

@@ -33,10 +33,8 @@ pub(super) fn between_nodes(options: &Options) -> Result<Vec<Row>> {
     let source = Glimpse::start(options, &fresh_data_dir(options, "livecopy-source")?)?;
     let target = Glimpse::start(options, &fresh_data_dir(options, "livecopy-target")?)?;
     let ids = fill(options, source.api)?;
-    let (from, to) = (
-        CountingProxy::start(source.api)?,
-        CountingProxy::start(target.api)?,
-    );
+    let from = CountingProxy::start(source.api)?;
+    let to = CountingProxy::start(target.api)?;
     livecopy(options, from.api, to.api, ids.len())?;
     let all = [(ids.len() as u64 * IMAGE / MIB) as f64];
     let row = |(line, which): (CountingProxy, &str)| {
@@ -72,7 +70,8 @@ pub(super) fn from_glance(options: &Options) -> Result<Vec<Row>> {
         copy(target.api)?;
         Ok((ids.len() as u64 * IMAGE) as f64 / 1e6 / begun.elapsed().as_secs_f64())
     };
-    let (mut ours, mut peer) = (Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut peer = Vec::new();
     for _ in 0..options.rounds {
         ours.push(rate(&|to| livecopy(options, reference.api, to, ids.len()))?);
         let each = |to| {
@@ -159,10 +158,8 @@ struct CountingProxy {
 impl CountingProxy {
     fn start(server: Api) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
-        let (api, moved) = (
-            Api::from_port(listener.local_addr()?.port()),
-            Arc::default(),
-        );
+        let api = Api::from_port(listener.local_addr()?.port());
+        let moved = Arc::default();
         let counter = Arc::clone(&moved);
         std::thread::spawn(move || -> io::Result<()> {
             loop {

@@ -34,7 +34,8 @@ pub(crate) fn workers(options: &Options) -> Result<Vec<Row>> {
         ("livecopy-ref", livecopy::from_glance),
     ];
     options.check_rows(&all.map(|(id, _)| id))?;
-    let (mut rows, mut failed) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut failed = Vec::new();
     for (id, run) in all.into_iter().filter(|(id, _)| options.wants(id)) {
         super::record_failure(&mut failed, id, run(options).map(|more| rows.extend(more)));
     }

@@ -98,10 +98,12 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         len: RANGE,
         size: HOT_BYTES,
     };
-    let (names, server) = (pausable_workers(&node)?, [(node.process.pid(), node.api)]);
+    let names = pausable_workers(&node)?;
+    let server = [(node.process.pid(), node.api)];
     let bytes = |name| WorkerHandle(&node, name).count("/done/bytes");
     let done = || anyhow::Ok([bytes(STORE_AUDITOR)?, bytes(REPLICATOR)?]);
-    let (mut rows, _awake) = (Vec::new(), IdlePollGuard::new()?);
+    let mut rows = Vec::new();
+    let _awake = IdlePollGuard::new()?;
     for (kind, ask) in [("ranges", ranges), ("shows", shows)] {
         set_worker_mode(&node, &names, WorkerMode::Paused)?;
         let peak = || load::load_servers(&server, CONNECTIONS, 1.0, &ask);
@@ -115,9 +117,11 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         let run = |workers| {
             let measure = || {
                 load(WARM_UP)?;
-                let (before, ticks) = (done()?, CpuTicks::now()?);
+                let before = done()?;
+                let ticks = CpuTicks::now()?;
                 let p99 = load(SECONDS)?.p99;
-                let (stolen, after) = (ticks.stolen_since()?, done()?);
+                let stolen = ticks.stolen_since()?;
+                let after = done()?;
                 let bytes = [0, 1].map(|worker| after[worker] - before[worker]);
                 Ok(QuietRound { p99, bytes, stolen })
             };

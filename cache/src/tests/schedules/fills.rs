@@ -148,9 +148,10 @@ impl Source for Alone {
         assert!(!busy, "two fills of one chunk at once");
         yield_now().await;
         self.busy.store(false, Ordering::SeqCst);
-        match self.fails {
-            true => Err("as told".into()),
-            false => Ok(vec![self.data.clone()]),
+        if self.fails {
+            Err("as told".into())
+        } else {
+            Ok(vec![self.data.clone()])
         }
     }
 }

@@ -108,12 +108,11 @@ async fn explain_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiR
     let app = Arc::clone(app);
     concurrency::run_blocking(move || {
         let runs = chunk_runs(&app, &image);
-        let unknown = match image.locations.is_empty() {
-            true => "the image has no data",
-            false => {
-                "this node has no manifest for the image, because the image has not been read in \
+        let unknown = if image.locations.is_empty() {
+            "the image has no data"
+        } else {
+            "this node has no manifest for the image, because the image has not been read in \
                  full yet"
-            }
         };
         let error = runs.is_none().then(|| unknown.to_owned());
         Explanation {

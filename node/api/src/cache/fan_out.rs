@@ -57,9 +57,10 @@ impl PeerResponses {
         path: &str,
     ) -> Self {
         let query = request.uri.query().unwrap_or_default();
-        match query.split('&').any(|pair| pair == "everywhere=true") {
-            true => Self::relay(app, request, method, path).await,
-            false => Self::default(),
+        if query.split('&').any(|pair| pair == "everywhere=true") {
+            Self::relay(app, request, method, path).await
+        } else {
+            Self::default()
         }
     }
 
@@ -105,12 +106,13 @@ impl PeerResponses {
 
     /// Returns a sentence for an error message that names the nodes that did not carry out the request, if any.
     pub(super) fn missed_nodes_message(&self) -> String {
-        match self.missed.is_empty() {
-            true => String::new(),
-            false => format!(
+        if self.missed.is_empty() {
+            String::new()
+        } else {
+            format!(
                 " These nodes could not be queried: {}.",
                 self.missed.join("; ")
-            ),
+            )
         }
     }
 

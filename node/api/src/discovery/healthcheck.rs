@@ -39,9 +39,10 @@ pub(crate) fn node_failure(plane: &DataPlane) -> Option<&'static str> {
         .tick
         .saturating_mul(ticks.saturating_mul(MAX_ELECTION_TIMEOUTS));
     // While there is a leader, slow reads mean overload, which gets worse for the other nodes if this one drops out.
-    let max_wait = match status.leader == 0 || status.away.is_some() {
-        true => election,
-        false => election.max(config.timeout),
+    let max_wait = if status.leader == 0 || status.away.is_some() {
+        election
+    } else {
+        election.max(config.timeout)
     };
     let max_age = max_wait.saturating_add(FRESHNESS_INTERVAL * 2);
     let is_stale = registry
@@ -68,9 +69,10 @@ pub(crate) fn node_failure(plane: &DataPlane) -> Option<&'static str> {
     if cluster.has_lost_data_dir() {
         return Some("DATA DIRECTORY LOST");
     }
-    is_stale.then_some(match config.is_database() {
-        true => "REGISTRY UNAVAILABLE",
-        false => "NO QUORUM",
+    is_stale.then_some(if config.is_database() {
+        "REGISTRY UNAVAILABLE"
+    } else {
+        "NO QUORUM"
     })
 }
 

@@ -27,9 +27,10 @@ pub(crate) async fn set_active(
     headers: &HeaderMap,
     active: bool,
 ) -> ApiResult {
-    let (action, to) = match active {
-        true => ("reactivate", Status::Active),
-        false => ("deactivate", Status::Deactivated),
+    let (action, to) = if active {
+        ("reactivate", Status::Active)
+    } else {
+        ("deactivate", Status::Deactivated)
     };
     let image = authorize::find_allowed(app, context, id, action).await?;
     // Check the status here too. The registry allows `queued` → `active` for uploads, so it would let a client

@@ -17,18 +17,21 @@ pub(crate) async fn list(app: &ApiState, context: &Context, query: &str) -> ApiR
         return Err(ApiError::forbidden("Only admins may list deleted images."));
     }
     let limits = &app.config.limits;
-    let (mut first, mut limit) = (0, limits.limit_param_default);
+    let mut first = 0;
+    let mut limit = limits.limit_param_default;
     for (name, value) in list_query::decode(query)? {
         match name.as_str() {
             "limit" => limit = list_query::parse_limit(&value)?,
             "marker" => {
-                let (row, name) = (value.parse(), "marker");
+                let row = value.parse();
+                let name = "marker";
                 first = row.map_err(|_| BadQuery::Value { name, value })?;
             }
             _ => {}
         }
     }
-    let (view, limit) = (app.registry.read().await?, limit.min(limits.api_limit_max));
+    let view = app.registry.read().await?;
+    let limit = limit.min(limits.api_limit_max);
     let page = view.pending_delete_images_from(first, Timestamp(u64::MAX), limit)?;
     let mut body =
         json!({"images": Value::from_iter(page.iter().map(|image| render_deleted(app, image)))});

@@ -55,9 +55,10 @@ pub(crate) async fn start(
     let image = authorize::find_current(app, context, id).await?;
     check_limit(app, &image).await?;
     check_state(&image, &import.source)?;
-    let rule = match import.source == Source::Store {
-        true => "copy_image",
-        false => "modify_image",
+    let rule = if import.source == Source::Store {
+        "copy_image"
+    } else {
+        "modify_image"
     };
     authorize::check(&app.policy, rule, context, &image)?;
     check_lock(app, &image)?;
@@ -151,12 +152,11 @@ pub(crate) async fn create_task(
     let config = &app.config.import;
     let exempt = &config.inject.ignore_user_roles;
     // Fetch a signed image's certificate now: that needs the caller's token, which is not stored with the task.
-    let signed = match spec.kind == TaskKind::LocationImport {
+    let signed = if spec.kind == TaskKind::LocationImport {
         // As in Glance, adding a location does not verify signatures.
-        true => None,
-        false => {
-            signatures::from_image(image, &app.key_manager, glimpse_auth::token(headers)).await?
-        }
+        None
+    } else {
+        signatures::from_image(image, &app.key_manager, glimpse_auth::token(headers)).await?
     };
     ensure_trust(app, context, headers, image, &spec.stores).await;
     let task = NewTask {
@@ -326,9 +326,10 @@ fn parse_store_names(value: &Value) -> ApiResult<Vec<String>> {
             names.push(name.to_owned());
         }
     }
-    match names.is_empty() {
-        true => Err(bad()),
-        false => Ok(names),
+    if names.is_empty() {
+        Err(bad())
+    } else {
+        Ok(names)
     }
 }
 
@@ -408,9 +409,10 @@ fn check_lock(app: &ApiState, image: &Image) -> ApiResult<()> {
         return Ok(());
     };
     let age = app.registry.clock().0.saturating_sub(task.updated_at.0);
-    match u128::from(age) < app.config.import.lock_timeout.as_micros() {
-        true => Err(Rejection::ImportLocked.into()),
-        false => Ok(()),
+    if u128::from(age) < app.config.import.lock_timeout.as_micros() {
+        Err(Rejection::ImportLocked.into())
+    } else {
+        Ok(())
     }
 }
 

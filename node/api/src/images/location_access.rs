@@ -98,12 +98,11 @@ mod tests {
 
     #[tokio::test]
     async fn not_even_an_admin_names_a_snapshot_or_one_of_its_segments() {
-        let (rig, admin) = (Fixture::open(), user_context("p", &["admin"], true));
+        let rig = Fixture::open();
+        let admin = user_context("p", &["admin"], true);
         let image = rig.record(rig.image().await);
-        let (authorizer, view) = (
-            LocationAuthorizer::new(&admin, &image),
-            rig.services.registry.read_local(),
-        );
+        let authorizer = LocationAuthorizer::new(&admin, &image);
+        let view = rig.services.registry.read_local();
         for suffix in ["", "-00001"] {
             let name = format!("glimpse-snapshot-a-000001-20260101T000000Z{suffix}");
             let refusal = authorizer.denial_reason(&view, "ceph", &name).unwrap();
@@ -113,7 +112,8 @@ mod tests {
 
     #[tokio::test]
     async fn no_object_is_named_while_its_delete_is_queued() {
-        let (rig, admin) = (Fixture::open(), user_context("p", &["admin"], true));
+        let rig = Fixture::open();
+        let admin = user_context("p", &["admin"], true);
         let (id, registry) = (rig.image().await, &rig.services.registry);
         rig.locate(id, &[("ceph", "rbd://x")]).await;
         rig.locate(id, &[("web", "http://host/x")]).await;

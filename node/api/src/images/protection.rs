@@ -49,9 +49,10 @@ pub(crate) fn check_change(
         Change::Add { .. } => policy.may_write(name, exists, context),
         Change::Locations(_) => true,
     };
-    match allowed {
-        true => Ok(()),
-        false => Err(AttributeError::Reserved(name.to_owned())),
+    if allowed {
+        Ok(())
+    } else {
+        Err(AttributeError::Reserved(name.to_owned()))
     }
 }
 

@@ -98,7 +98,8 @@ impl<'a> Definitions<'a> {
 
     /// `GET .../{part}`
     pub(crate) async fn list(&self, query: &str) -> ApiResult {
-        let (kind, rules) = (self.kind, kind_rules(self.kind));
+        let kind = self.kind;
+        let rules = kind_rules(self.kind);
         let listing = match kind {
             Kind::Tag => Some(Listing::for_tags(query)?),
             // The query is validated but otherwise ignored: all objects are returned.
@@ -162,7 +163,8 @@ impl<'a> Definitions<'a> {
 
     /// `GET .../{part}/{name}`. With `?resource_type=`, a property's name must include that resource type's prefix.
     pub(crate) async fn show(&self, item: &str, query: &str, headers: &HeaderMap) -> ApiResult {
-        let (app, kind) = (self.app, self.kind);
+        let app = self.app;
+        let kind = self.kind;
         let query = list_query::decode(query)?;
         let resource_type = query.iter().rev().find(|(name, value)| {
             kind == Kind::Property && name == "resource_type" && !value.is_empty()
@@ -222,7 +224,8 @@ impl<'a> Definitions<'a> {
     /// `DELETE .../{part}`
     pub(crate) async fn clear(&self) -> ApiResult {
         let (_, namespace) = self.find_allowed("delete_metadef_namespace").await?;
-        let (id, kind) = (namespace.id, self.kind);
+        let id = namespace.id;
+        let kind = self.kind;
         if kind == Kind::Tag {
             check(self.app, "delete_metadef_tags", self.context, &namespace)?;
         }
@@ -258,9 +261,10 @@ impl<'a> Definitions<'a> {
     ) -> ApiResult {
         let changed = self.app.registry.change_definition(command).await;
         let changed = changed.map_err(|error| self.change_error(error, namespace, item))?;
-        let rendered = match self.kind == Kind::Object {
-            true => render::changed_object(namespace, &changed),
-            false => render_definition(namespace, self.kind, &changed),
+        let rendered = if self.kind == Kind::Object {
+            render::changed_object(namespace, &changed)
+        } else {
+            render_definition(namespace, self.kind, &changed)
         };
         let response = budgeted_value(self.app, &rendered)?;
         Ok(with_etag(response, changed.version))

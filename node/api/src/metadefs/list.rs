@@ -211,9 +211,10 @@ impl Listing {
     fn order<T: ListItem>(&self, a: &T, b: &T) -> Ordering {
         let ascending = (a.sort_value(&self.key), a.creation_order())
             .cmp(&(b.sort_value(&self.key), b.creation_order()));
-        match self.descending {
-            true => ascending.reverse(),
-            false => ascending,
+        if self.descending {
+            ascending.reverse()
+        } else {
+            ascending
         }
     }
 

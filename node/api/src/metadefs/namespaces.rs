@@ -45,7 +45,9 @@ pub(crate) async fn list(app: &ApiState, context: &Context, query: &str) -> ApiR
     listing.page(&mut found, marker.as_ref());
     let mut full = !found.is_empty() && found.len() == listing.limit;
     found.retain(|namespace| metadef::is_listed(&app.policy, context, namespace));
-    let (mut rendered, mut bytes, mut last) = (Vec::new(), 0, None);
+    let mut rendered = Vec::new();
+    let mut bytes = 0;
+    let mut last = None;
     for namespace in &found {
         // End the page early if the namespaces are large.
         if bytes >= app.config.limits.page_bytes {

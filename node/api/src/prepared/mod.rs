@@ -60,7 +60,8 @@ impl Candidate {
         if !client.count_repetition(request) {
             return None;
         }
-        let (app, headers) = (&api.app, request.headers());
+        let app = &api.app;
+        let headers = request.headers();
         let rest = request.uri().path().strip_prefix("/v2/images/")?;
         let file = rest.strip_suffix("/file");
         file.unwrap_or(rest).parse::<ImageId>().ok()?;
@@ -99,7 +100,8 @@ impl Candidate {
         entry: &AccessLogEntry,
         response: &Response,
     ) -> Option<PreparedImageRead> {
-        let (app, headers) = (&api.app, response.headers());
+        let app = &api.app;
+        let headers = response.headers();
         let (context, grant) = self.granted?;
         let image = &grant.image;
         let status = response.status();
@@ -126,7 +128,8 @@ impl Candidate {
             {
                 return None;
             }
-            let (project, client) = (context.project_id.as_deref(), entry.client.as_ref()?);
+            let project = context.project_id.as_deref();
+            let client = entry.client.as_ref()?;
             let etag = headers.get(header::ETAG)?;
             let ranges = CachedRanges::new(&app.plane, image, etag, project, client.address())?;
             Content::Ranges(ranges)

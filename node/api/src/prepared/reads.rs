@@ -59,7 +59,8 @@ impl PreparedRead for PreparedImageRead {
 impl PreparedImageRead {
     /// Responds to requests until one needs the usual handlers. Nothing is recorded of that one.
     async fn serve_all(&mut self, mut connection: PreparedConnection<'_>) -> io::Result<()> {
-        let (app, empty) = (&*self.app, Bytes::new());
+        let app = &*self.app;
+        let empty = Bytes::new();
         while let Some(request) = connection.next_request().await? {
             let started = Instant::now();
             let limits = &app.config.limits;

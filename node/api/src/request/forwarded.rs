@@ -19,7 +19,8 @@ impl<'a> Forwarded<'a> {
     pub(crate) fn from_headers(headers: &'a HeaderMap) -> Self {
         let (proto, host) = match header_text(headers, "forwarded") {
             Some(all) => {
-                let (mut proto, mut host) = (None, None);
+                let mut proto = None;
+                let mut host = None;
                 for pair in all.split(',').next().unwrap_or_default().split(';') {
                     let (name, value) = pair.split_once('=').unwrap_or_default();
                     // Strip the quotes that a host with a port must have (RFC 7239 4).
@@ -79,10 +80,8 @@ mod tests {
             )
         };
         let host = |name: &str| Some(name.to_owned());
-        let (one, two) = (
-            "for=192.0.2.1;Proto=HTTPS;host=\"a:8\", host=b",
-            "proto=http",
-        );
+        let one = "for=192.0.2.1;Proto=HTTPS;host=\"a:8\", host=b";
+        let two = "proto=http";
         assert_eq!(
             of(&[("forwarded", one), ("x-forwarded-prefix", "/p/")]),
             (Some("https"), host("a:8"), host("/p"))

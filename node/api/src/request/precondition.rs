@@ -76,9 +76,10 @@ pub(crate) fn check_subresource_write(
     headers: &HeaderMap,
     image: &Image,
 ) -> Result<(), PreconditionFailed> {
-    match conditional::if_match_holds(headers, Some(&quoted(image.version))) {
-        true => Ok(()),
-        false => Err(PreconditionFailed),
+    if conditional::if_match_holds(headers, Some(&quoted(image.version))) {
+        Ok(())
+    } else {
+        Err(PreconditionFailed)
     }
 }
 

@@ -43,9 +43,10 @@ pub(crate) fn header_value(
         }
         ChunkDigests::Coming(_) => return Some(HeaderValue::from_static("glimpse; fwd=miss")),
     };
-    let held = match locations.are_near() {
-        true => wanted.len(),
-        false => app.cache.count_held(&wanted),
+    let held = if locations.are_near() {
+        wanted.len()
+    } else {
+        app.cache.count_held(&wanted)
     };
     Some(HeaderValue::from_static(match held {
         all if all == wanted.len() => HIT,

@@ -262,16 +262,16 @@ pub(crate) async fn download_with_grant(
         None => delivery.not_modified(),
         Some(wanted) => {
             let range = download.select(&wanted);
-            let status = match context.read_only {
-                true => None,
-                false => {
-                    cache_status::header_value(app, &range.names, &range.bytes, &range.locations)
-                }
+            let status = if context.read_only {
+                None
+            } else {
+                cache_status::header_value(app, &range.names, &range.bytes, &range.locations)
             };
             let chunks = request.extensions.get::<Arc<ChunkUse>>();
-            let body = match request.method == Method::HEAD {
-                true => Body::empty(),
-                false => range.body(chunks.cloned().unwrap_or_default()).await?,
+            let body = if request.method == Method::HEAD {
+                Body::empty()
+            } else {
+                range.body(chunks.cloned().unwrap_or_default()).await?
             };
             let mut response = delivery.build_response(&wanted, body);
             let status =

@@ -234,7 +234,8 @@ async fn append(
     let outcome = match found {
         FoundUpload::Open(part) if append.is_delta => {
             let rest = offset..append.length.unwrap_or_default();
-            let (app, context) = (Arc::clone(app), Arc::clone(context));
+            let app = Arc::clone(app);
+            let context = Arc::clone(context);
             let expansion = Expansion::new(Arc::clone(&app), context, head.headers, body, rest);
             let (data, mut refusal) = expansion.into_body();
             let outcome = resumable::append(Arc::clone(&app.plane), part, append, data, slot).await;
@@ -298,10 +299,11 @@ async fn cancel(
         FoundUpload::Open(part) => resumable::cancel(app, &part).await,
         FoundUpload::Ended(_) => Ok(false),
     };
-    match cancelled.map_err(|error| ApiError::of_upload(error, id))? {
-        true => Ok(responses::no_content()),
-        false => Err(ApiError::conflict("The upload has already ended.")
-            .with_header(COMPLETE, complete_header(true))),
+    if cancelled.map_err(|error| ApiError::of_upload(error, id))? {
+        Ok(responses::no_content())
+    } else {
+        Err(ApiError::conflict("The upload has already ended.")
+            .with_header(COMPLETE, complete_header(true)))
     }
 }
 
@@ -383,9 +385,10 @@ impl PartHeaders {
         let length = lengths.next();
         Self {
             complete,
-            length: match lengths.all(|other| Some(other) == length) {
-                true => Ok(length),
-                false => Err(inconsistent_length()),
+            length: if lengths.all(|other| Some(other) == length) {
+                Ok(length)
+            } else {
+                Err(inconsistent_length())
             },
             part_size,
             expects_continue: headers.contains_key(header::EXPECT),
@@ -465,7 +468,8 @@ fn append_response(
             return Ok(response);
         }
         AppendOutcome::Ended(response) if response == FinalResponse::done() => {
-            let (response, complete) = (responses::no_content(), complete_header(true));
+            let response = responses::no_content();
+            let complete = complete_header(true);
             return Ok(responses::with_header(response, COMPLETE, complete));
         }
         AppendOutcome::Ended(response) => (failure_to_error(response), true),
@@ -534,10 +538,7 @@ fn inconsistent_length() -> ApiError {
 }
 
 fn complete_header(complete: bool) -> HeaderValue {
-    HeaderValue::from_static(match complete {
-        true => "?1",
-        false => "?0",
-    })
+    HeaderValue::from_static(if complete { "?1" } else { "?0" })
 }
 
 /// Builds the `Upload-Limit` header value for an upload that expires after `age`.

@@ -175,9 +175,10 @@ impl Keystone {
         token: &HeaderValue,
         allow_expired: bool,
     ) -> Result<Option<(Token, bool)>, Error> {
-        let path = match allow_expired {
-            false => "/auth/tokens?nocatalog",
-            true => "/auth/tokens?nocatalog&allow_expired=1",
+        let path = if allow_expired {
+            "/auth/tokens?nocatalog&allow_expired=1"
+        } else {
+            "/auth/tokens?nocatalog"
         };
         let headers = [
             (SUBJECT_TOKEN, token.clone()),

@@ -109,7 +109,8 @@ impl RulesBuilder {
             });
         }
         // No rule is undefined at this point, so the loop skips none and the indexes in `rule:` checks stay valid.
-        let (mut rules, mut warnings) = (Vec::new(), Vec::new());
+        let mut rules = Vec::new();
+        let mut warnings = Vec::new();
         for pending in self.rules {
             if let Some(rule) = pending.definition {
                 warnings.extend(find_mistakes(&rule, pending.referrer.is_some()));
@@ -180,9 +181,10 @@ fn chain_length(
     for check in rule.check.flatten() {
         if let Check::Rule(reference) = check {
             // Stop recursing at `MAX_CHAIN`, so that a very long chain cannot overflow the stack.
-            length = match path.len() < MAX_CHAIN {
-                true => length.max(1 + chain_length(rules, *reference, path, lengths)?),
-                false => MAX_CHAIN + 1,
+            length = if path.len() < MAX_CHAIN {
+                length.max(1 + chain_length(rules, *reference, path, lengths)?)
+            } else {
+                MAX_CHAIN + 1
             };
         }
     }

@@ -42,9 +42,10 @@ impl Rules {
             remote: None,
         };
         let foreign = found.project_scoped && context.foreign_scope;
-        let scope = match foreign {
-            true => " (needs a token scoped to a project)",
-            false => "",
+        let scope = if foreign {
+            " (needs a token scoped to a project)"
+        } else {
+            ""
         };
         let checks = found.extra_check.iter().chain([&found.check]);
         let below: Vec<Explanation> = checks.map(|check| explain(check, &eval)).collect();

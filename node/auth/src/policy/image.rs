@@ -106,9 +106,10 @@ pub fn check(
         return require_owner(rule, context, image);
     }
     // Reveal nothing about an image that the caller cannot see.
-    match rule != VISIBILITY_RULE && is_listed(policy, context, image, is_member) {
-        true => Err(Denied::by_rule(rule)),
-        false => Err(Denied::NotFound),
+    if rule != VISIBILITY_RULE && is_listed(policy, context, image, is_member) {
+        Err(Denied::by_rule(rule))
+    } else {
+        Err(Denied::NotFound)
     }
 }
 
@@ -202,19 +203,21 @@ fn enforce(
     context: &Context,
     target: &Target<'_>,
 ) -> Result<(), Denied> {
-    match policy.allows(rule, context, target) {
-        true => Ok(()),
-        false => Err(Denied::by_rule(rule)),
+    if policy.allows(rule, context, target) {
+        Ok(())
+    } else {
+        Err(Denied::by_rule(rule))
     }
 }
 
 /// Fails with 403 if the token is scoped to the system or a domain.
 pub(super) fn require_project_scope(context: &Context) -> Result<(), Denied> {
-    match context.foreign_scope {
-        true => Err(Denied::Forbidden(
+    if context.foreign_scope {
+        Err(Denied::Forbidden(
             "the token is not scoped to a project".to_owned(),
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

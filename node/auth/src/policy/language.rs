@@ -108,9 +108,10 @@ pub(super) fn parse_list(
         let checks = all.iter().map(|text| parse_check(text, intern));
         any.push(join_checks(checks.collect::<Result<_, _>>()?, Check::And));
     }
-    Ok(match any.is_empty() {
-        true => Check::Never,
-        false => join_checks(any, Check::Or),
+    Ok(if any.is_empty() {
+        Check::Never
+    } else {
+        join_checks(any, Check::Or)
     })
 }
 

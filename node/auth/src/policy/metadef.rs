@@ -40,9 +40,10 @@ pub fn check(
     if rule_allows(policy, rule, context, namespace) {
         return Ok(());
     }
-    match rule_allows(policy, "get_metadef_namespace", context, namespace) {
-        true => Err(Denied::by_rule(rule)),
-        false => Err(Denied::NotFound),
+    if rule_allows(policy, "get_metadef_namespace", context, namespace) {
+        Err(Denied::by_rule(rule))
+    } else {
+        Err(Denied::NotFound)
     }
 }
 

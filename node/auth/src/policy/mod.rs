@@ -236,9 +236,10 @@ impl Policy {
                 let cause = cause.to_string();
                 let already_reported = !changed && watched.load_error.as_ref() == Some(&cause);
                 watched.load_error = Some(cause.clone());
-                match already_reported {
-                    true => ReloadOutcome::Unchanged,
-                    false => ReloadOutcome::Kept(cause),
+                if already_reported {
+                    ReloadOutcome::Unchanged
+                } else {
+                    ReloadOutcome::Kept(cause)
                 }
             }
         }

@@ -141,9 +141,10 @@ pub(super) fn read(path: &Path) -> Result<String, PolicyError> {
     let max = file::MAX_BYTES;
     glimpse_text::read_at_most(path, max).map_err(|source| {
         let file = path.to_owned();
-        match source.kind() == ErrorKind::FileTooLarge {
-            true => PolicyError::TooLarge { file, max },
-            false => PolicyError::Unreadable { file, source },
+        if source.kind() == ErrorKind::FileTooLarge {
+            PolicyError::TooLarge { file, max }
+        } else {
+            PolicyError::Unreadable { file, source }
         }
     })
 }
@@ -160,7 +161,8 @@ pub(super) fn parse(
         line: error.line,
         message: error.message,
     })?;
-    let (mut entries, mut lines) = (Vec::new(), HashMap::new());
+    let mut entries = Vec::new();
+    let mut lines = HashMap::new();
     for file::FileEntry { line, name, rule } in found.into_iter().rev() {
         let origin = format!("{}:{line}", path.display());
         if let Some(last) = lines.get(&name) {

@@ -134,7 +134,8 @@ impl TokenValidator {
             return result;
         }
         self.0.metrics.auth_cache_misses.inc();
-        let (state, token) = (Arc::clone(&self.0), token.clone());
+        let state = Arc::clone(&self.0);
+        let token = token.clone();
         let validate = || async move { state.validate(key, &token, allow_expired).await };
         self.0.flights.run(key, cached, validate).await?
     }
@@ -204,9 +205,10 @@ impl ValidatorState {
             user_id: Some(token.user.id),
             user_domain_id: token.user.domain_id,
             // Roles are assigned on a scope, so an unscoped token gets none, even if it lists some.
-            roles: match foreign_scope || project_id.is_some() {
-                true => roles,
-                false => Vec::new(),
+            roles: if foreign_scope || project_id.is_some() {
+                roles
+            } else {
+                Vec::new()
             },
             project_domain_id,
             project_id,

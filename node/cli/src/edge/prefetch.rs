@@ -173,7 +173,8 @@ impl Prefetch {
             .map(|it| PrefetchOutcome::failed(edge, it.name_or_id, it.cause));
         let mut outcomes: Vec<_> = failed_lookups.collect();
         for image in &images {
-            let (id, name) = (id(image).to_owned(), text(&image["name"]).to_owned());
+            let id = id(image).to_owned();
+            let name = text(&image["name"]).to_owned();
             if done.contains(&id) {
                 continue;
             }

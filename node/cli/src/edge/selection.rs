@@ -43,7 +43,8 @@ impl ImageSelection {
     /// Returns the current records of the selected images, without duplicates, and the lookups that failed. A failed
     /// lookup does not affect the others.
     pub(crate) async fn images(&self, client: &Client) -> (Vec<Value>, Vec<FailedLookup>) {
-        let (mut found, mut failed_lookups) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut failed_lookups = Vec::new();
         for name_or_id in &self.images {
             match find(client, name_or_id).await {
                 Ok(image) => found.push(image),

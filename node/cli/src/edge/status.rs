@@ -121,10 +121,8 @@ fn nova_rows(nova: &Value) -> Vec<(&'static str, String)> {
     for boot in items(&nova["boots"]) {
         let started = jiff::Timestamp::from_second(count(&boot["started_at"]).cast_signed())
             .unwrap_or_default();
-        let (seconds, waited) = (
-            boot["waited_seconds"].as_f64().unwrap_or(0.0),
-            bytes(&boot["waited_bytes"]),
-        );
+        let seconds = boot["waited_seconds"].as_f64().unwrap_or(0.0);
+        let waited = bytes(&boot["waited_bytes"]);
         let image = text(&boot["image"]);
         rows.push((
             "nova boot",
@@ -136,9 +134,10 @@ fn nova_rows(nova: &Value) -> Vec<(&'static str, String)> {
 
 fn format_health(server: &Value) -> String {
     let url = text(&server["url"]);
-    match server["up"] == true {
-        true => format!("{url} is up"),
-        false => with_cause(&format!("{url} is down"), text(&server["cause"])),
+    if server["up"] == true {
+        format!("{url} is up")
+    } else {
+        with_cause(&format!("{url} is down"), text(&server["cause"]))
     }
 }
 

@@ -237,7 +237,8 @@ fn note_location_rule(options: &Options, rules: &Rules, draft: &mut Draft) {
 
 /// Converts `[cors] allow_credentials`. In Glance, allowed origins may send credentials unless the option is false.
 fn convert_cors(options: &Options, draft: &mut Draft) {
-    let (group, name) = ("cors", "allow_credentials");
+    let group = "cors";
+    let name = "allow_credentials";
     if options.non_empty(group, "allowed_origin").is_some() {
         let allowed = options.non_empty(group, name).is_none() || options.is_true(group, name);
         let source = option_label(group, name);

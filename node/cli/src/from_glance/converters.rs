@@ -123,9 +123,10 @@ pub(super) fn interface(value: &str) -> Result<Value, ValueError> {
 
 /// Prefixes an address with `scheme`, unless it already has one.
 pub(super) fn with_scheme(scheme: &str, address: &str) -> String {
-    match address.contains("://") {
-        true => address.to_owned(),
-        false => format!("{scheme}://{address}"),
+    if address.contains("://") {
+        address.to_owned()
+    } else {
+        format!("{scheme}://{address}")
     }
 }
 

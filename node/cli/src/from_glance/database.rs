@@ -82,9 +82,10 @@ fn remove_option_file(url: &str, source: &str, draft: &mut Draft) -> String {
             _ => kept.push(parameter),
         }
     }
-    match kept.is_empty() {
-        true => base.to_owned(),
-        false => format!("{base}?{}", kept.join("&")),
+    if kept.is_empty() {
+        base.to_owned()
+    } else {
+        format!("{base}?{}", kept.join("&"))
     }
 }
 

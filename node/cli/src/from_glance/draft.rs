@@ -141,9 +141,12 @@ impl Draft {
 
     /// Removes the setting that causes a validation problem. Returns false if there is nothing to remove.
     fn remove_setting(&mut self, Problem { key, message }: &Problem) -> bool {
-        let why = |key: &str| match message.starts_with("unknown key") {
-            true => format!("this version of Glimpse has no such setting ({key})"),
-            false => format!("{key}: {message}"),
+        let why = |key: &str| {
+            if message.starts_with("unknown key") {
+                format!("this version of Glimpse has no such setting ({key})")
+            } else {
+                format!("{key}: {message}")
+            }
         };
         if let Some((index, below)) = store_key(key)
             && let Some(store) = self.stores.get_mut(index)
@@ -228,9 +231,10 @@ impl Draft {
         let text = toml::to_string_pretty(&table)?;
         // Printing escapes some characters with a backslash, which TOML does not interpret in single-quoted strings. If
         // the text has such characters, use double quotes throughout so that the values survive.
-        Ok(match escape_output(&text) == text {
-            true => text,
-            false => assignments(&table).join("\n") + "\n",
+        Ok(if escape_output(&text) == text {
+            text
+        } else {
+            assignments(&table).join("\n") + "\n"
         })
     }
 

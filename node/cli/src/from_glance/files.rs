@@ -86,7 +86,8 @@ pub(super) fn read(
         referred.extend(referred_files(&text));
         texts.push((path, text));
     }
-    let (mut options, mut files) = (Options::default(), FileLocator::default());
+    let mut options = Options::default();
+    let mut files = FileLocator::default();
     for (path, text) in texts {
         let name = file_name(&path);
         let endings = [".json", ".yaml", ".yml", "paste.ini"];

@@ -158,9 +158,10 @@ impl Options {
     /// Returns the error from expanding an option's references, if any. [`Self::get`] returns such a value unexpanded.
     pub(super) fn reference_error(&self, group: &str, name: &str) -> Option<substitute::Error> {
         let entry = self.find(group, name).filter(|entry| !entry.is_literal)?;
-        let count = match table::REPEATABLE.contains(&name) {
-            true => entry.values.len(),
-            false => 1,
+        let count = if table::REPEATABLE.contains(&name) {
+            entry.values.len()
+        } else {
+            1
         };
         let mut values = entry.values.iter().rev().take(count);
         values.find_map(|value| substitute::expand(self, &normalize_group(group), value).err())

@@ -91,9 +91,10 @@ impl Expansion<'_> {
         if self.references > MAX_REFERENCES || self.bytes > MAX_REFERRED_BYTES {
             return Err(Error::TooLarge);
         }
-        let value = match is_literal {
-            true => raw.to_owned(),
-            false => self.expand(group, raw)?,
+        let value = if is_literal {
+            raw.to_owned()
+        } else {
+            self.expand(group, raw)?
         };
         format_as_python(name, default.unwrap_or_default(), value).ok_or(Error::Invalid)
     }
@@ -137,9 +138,10 @@ fn default_value(row: &OptionRow) -> Option<&'static str> {
 /// Formats a boolean or an integer as Python prints it. The option's type is inferred from its default.
 fn format_as_python(name: &str, default: &str, value: String) -> Option<String> {
     if matches!(default, "true" | "false") {
-        let text = match types::boolean(&value)? {
-            true => "True",
-            false => "False",
+        let text = if types::boolean(&value)? {
+            "True"
+        } else {
+            "False"
         };
         return Some(text.to_owned());
     }

@@ -79,9 +79,10 @@ impl OptionRow {
                 // sets.
                 Err(why @ types::ValueError::NoBrackets) if !value.trim().is_empty() => {
                     let list = convert(&format!("[{}]", value.trim().trim_matches(['[', ']'])));
-                    let why = match list.is_ok() {
-                        true => format!("{why}; it is converted as if it had them"),
-                        false => why.to_string(),
+                    let why = if list.is_ok() {
+                        format!("{why}; it is converted as if it had them")
+                    } else {
+                        why.to_string()
                     };
                     draft.lost(source, why);
                     return list.ok().map(|list| (key, list));

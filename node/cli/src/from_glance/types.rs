@@ -49,11 +49,12 @@ pub(super) fn bracketed_list(value: &str) -> Result<Vec<String>, ValueError> {
         }
     }
     items.retain(|item| !item.is_empty());
-    match pending.is_empty() {
-        true => Ok(items),
-        false => Err(ValueError::Invalid(
+    if pending.is_empty() {
+        Ok(items)
+    } else {
+        Err(ValueError::Invalid(
             "its value has a quote that is not closed",
-        )),
+        ))
     }
 }
 

@@ -144,7 +144,9 @@ impl Upload {
         let path = self.file.canonicalize().ok()?;
         let metadata = path.metadata().ok().filter(|metadata| metadata.is_file())?;
         let (size, changed) = (metadata.len(), metadata.modified().ok()?);
-        let (base, record, store) = (client.base(), &self.record, &self.store);
+        let base = client.base();
+        let record = &self.record;
+        let store = &self.store;
         Some(format!(
             "{base} {path:?} {size} {changed:?} {record:?} {store:?}"
         ))
@@ -183,9 +185,10 @@ async fn put(
         .header(header::CONTENT_TYPE, "application/octet-stream");
     let all = 0..source.size.unwrap_or(u64::MAX);
     let response = source.send_range(request, all).await?;
-    match response.status().is_success() {
-        true => Ok(()),
-        false => Err(TransferError::from_response(response).await),
+    if response.status().is_success() {
+        Ok(())
+    } else {
+        Err(TransferError::from_response(response).await)
     }
 }
 
@@ -202,9 +205,10 @@ fn guess_disk_format(path: &Path) -> Option<String> {
         "img" => {
             let mut start = [0; 4];
             let read = std::fs::File::open(path).and_then(|mut file| file.read_exact(&mut start));
-            match read.is_ok() && start == *b"QFI\xfb" {
-                true => "qcow2",
-                false => "raw",
+            if read.is_ok() && start == *b"QFI\xfb" {
+                "qcow2"
+            } else {
+                "raw"
             }
         }
         _ => return None,

@@ -283,9 +283,10 @@ pub fn run(command: &ReplicateCommand) -> CommandResult {
                 pace,
                 scope,
             } => {
-                let mode = match size_only {
-                    true => VerifyMode::Size,
-                    false => VerifyMode::Hash,
+                let mode = if size_only {
+                    VerifyMode::Size
+                } else {
+                    VerifyMode::Hash
                 };
                 run::dump(source, directory, mode, pace, scope).await
             }

@@ -70,7 +70,8 @@ pub(super) async fn dump(
     pace: &RateArgs,
     common: &CommonArgs,
 ) -> CommandResult {
-    let (source, dump) = (common.connect(source).await?, Dump(directory.to_owned()));
+    let source = common.connect(source).await?;
+    let dump = Dump(directory.to_owned());
     let images = selected_images(&source, common).await?;
     let claim = (!pace.dry_run).then(|| dump.lock());
     let _claim = claim.transpose()?;
@@ -201,7 +202,8 @@ async fn process_images(
         }
         sync(image).await
     };
-    let (bar, all) = (progress::bytes_bar(None), lines.len() + images.len());
+    let bar = progress::bytes_bar(None);
+    let all = lines.len() + images.len();
     let running = stream::iter(images).map(&process_image);
     let mut running = pin!(running.buffer_unordered(common.concurrency.get()));
     while lines.len() < all {
@@ -247,6 +249,7 @@ fn report(
     let counts = counts
         .into_iter()
         .map(|(outcome, count)| format!("{count} {}, ", word(outcome)));
-    let (counts, transferred_bytes) = (String::from_iter(counts), BinaryBytes(transferred_bytes));
+    let counts = String::from_iter(counts);
+    let transferred_bytes = BinaryBytes(transferred_bytes);
     print(&format!("{rows}{counts}{transferred_bytes} moved\n"), code)
 }

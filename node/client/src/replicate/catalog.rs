@@ -71,7 +71,8 @@ impl ChunkCatalog {
 
     /// Records that the target has `image` with the chunks in `manifest`.
     pub(super) fn add_image(&self, record: &Record, manifest: &Manifest) {
-        let (image, mut state) = (record.id, self.state.lock());
+        let image = record.id;
+        let mut state = self.state.lock();
         state
             .images
             .insert(image, Lineage::from_record(&record.image));

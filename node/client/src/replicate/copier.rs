@@ -112,9 +112,10 @@ impl Copier {
         let is_copy = done
             .iter()
             .any(|step| matches!(step, Step::Create(_) | Step::Data));
-        let outcome = match done.is_empty() {
-            true => Outcome::Equal,
-            false => Outcome::for_change(is_copy, options.is_dry_run),
+        let outcome = if done.is_empty() {
+            Outcome::Equal
+        } else {
+            Outcome::for_change(is_copy, options.is_dry_run)
         };
         let steps = Vec::from_iter(done.iter().map(Step::to_string));
         ImageReport::new(wanted, outcome, steps.join(", "))
@@ -191,7 +192,9 @@ impl Copier {
         existing: Option<Record>,
         upload_offset: Option<u64>,
     ) -> Result<(), TransferError> {
-        let (target, wanted, id) = (&self.target, transfer.image, transfer.image.id);
+        let target = &self.target;
+        let wanted = transfer.image;
+        let id = transfer.image.id;
         match step {
             Step::Create(attributes) => target.create(id, attributes).await,
             Step::Patch(operations) => target.patch(id, operations).await,
@@ -211,7 +214,8 @@ impl Copier {
         transfer: &Transfer<'_>,
         upload_offset: Option<u64>,
     ) -> Result<(), TransferError> {
-        let (target, image) = (&self.target, transfer.image);
+        let target = &self.target;
+        let image = transfer.image;
         let extensions = *self
             .extensions
             .get_or_try_init(|| target.extensions(image.id))

@@ -92,7 +92,8 @@ impl Dump {
             let cause = "the directory is not a dump: it has no ID.json file";
             return Err(file_error(&self.0, cause));
         }
-        let (mut whole, mut damaged) = (Vec::new(), Vec::new());
+        let mut whole = Vec::new();
+        let mut damaged = Vec::new();
         for id in ids {
             let detail = match self.record(id).await {
                 Ok(Some(record)) => {
@@ -198,7 +199,8 @@ impl Dump {
         meter: &Meter,
         retries: &mut RetryState,
     ) -> Result<(), TransferError> {
-        let (part, data) = (self.path(image.id, "part"), self.path(image.id, "data"));
+        let part = self.path(image.id, "part");
+        let data = self.path(image.id, "data");
         // Treat a data file without a record as a partial download, so that it is verified.
         drop(fs::rename(&data, &part).await);
         let mut options = File::options();
@@ -265,9 +267,10 @@ impl Dump {
         };
         let record: Record =
             serde_json::from_str(&text).map_err(|cause| file_error(&path, cause))?;
-        match record.text("id").and_then(|id| id.parse().ok()) == Some(id) {
-            true => Ok(Some(Record { id, ..record })),
-            false => Err(file_error(&path, "the record belongs to a different image")),
+        if record.text("id").and_then(|id| id.parse().ok()) == Some(id) {
+            Ok(Some(Record { id, ..record }))
+        } else {
+            Err(file_error(&path, "the record belongs to a different image"))
         }
     }
 

@@ -166,7 +166,8 @@ impl Endpoint {
                 self.change(Method::POST, &all, Some(&body)).await?;
             }
             if present.get(member).map_or("pending", String::as_str) != status {
-                let (path, body) = (member_path(member), json!({"status": status}));
+                let path = member_path(member);
+                let body = json!({"status": status});
                 self.change(Method::PUT, &path, Some(&body)).await?;
             }
         }

@@ -179,10 +179,8 @@ mod tests {
 
     #[test]
     fn what_is_done_follows_from_what_both_have() {
-        let (queued, withheld) = (
-            json!({"status": "queued"}),
-            json!({"status": "deactivated"}),
-        );
+        let queued = json!({"status": "queued"});
+        let withheld = json!({"status": "deactivated"});
         let shared = |members| json!({"visibility": "shared", "members": members});
         let table = json!([
             [{}, null, "create, data"],
@@ -244,7 +242,8 @@ mod tests {
             unchecked_signatures: true,
             ..CopyOptions::default()
         };
-        let (signed, none) = (json!({"img_signature": "x"}), Value::Null);
+        let signed = json!({"img_signature": "x"});
+        let none = Value::Null;
         assert_eq!(
             describe_plan(&signed, &none, &choices),
             "create, data, set /img_signature"

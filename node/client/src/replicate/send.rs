@@ -139,7 +139,8 @@ impl Transfer<'_> {
     async fn write_whole(&self, out: &BodySender) -> Result<(), TransferError> {
         let mut hashes = Hashes::start(&self.image.image).map_err(TransferError::Refused)?;
         let mut pieces = self.range_reader(0, None);
-        let (size, mut last) = (self.image.size(), Bytes::new());
+        let size = self.image.size();
+        let mut last = Bytes::new();
         while let Some(piece) = pieces.next(u64::MAX).await? {
             let hashed = hashes.update(&piece).await;
             hashed.map_err(TransferError::Refused)?;
@@ -165,7 +166,8 @@ impl Transfer<'_> {
         entries: &[DeltaEntry],
         from: u64,
     ) -> Result<(), TransferError> {
-        let (size, chunk) = (self.image.size().unwrap_or_default(), u64::from(CHUNK_SIZE));
+        let size = self.image.size().unwrap_or_default();
+        let chunk = u64::from(CHUNK_SIZE);
         let is_sent = |entry: &DeltaEntry| matches!(entry, DeltaEntry::Inline(_));
         let offset = |index: u32| (u64::from(index) * chunk).min(size);
         let mut index = u32::try_from(from.div_ceil(chunk)).unwrap_or(u32::MAX);
@@ -221,7 +223,8 @@ impl Transfer<'_> {
                         .await?;
                     self.send_throttled(out, frame).await?;
                 } else {
-                    let (start, length) = (chunk_offset(index), u64::from(chunk_len(size, index)));
+                    let start = chunk_offset(index);
+                    let length = u64::from(chunk_len(size, index));
                     self.put(out, Some(entry.encode())).await?;
                     let mut pieces = self.range_reader(start, Some(start + length));
                     self.copy(&mut pieces, out, length).await?;

@@ -60,7 +60,8 @@ fn scope<'c>(cloud: &'c Cloud, kind: &str) -> anyhow::Result<Option<LoginScope<'
 fn domain_of<'c>(owner: &str, cloud: &'c Cloud, kind: &str) -> Domain<'c> {
     let has_project = cloud.text(&["project_id", "project_name"]).is_some();
     let has_default = matches!(kind, "password" | "token");
-    let (own_id, own_name) = (format!("{owner}_domain_id"), format!("{owner}_domain_name"));
+    let own_id = format!("{owner}_domain_id");
+    let own_name = format!("{owner}_domain_name");
     let candidates = [
         (own_id.as_str(), true),
         ("domain_id", has_project),
@@ -76,9 +77,10 @@ fn domain_of<'c>(owner: &str, cloud: &'c Cloud, kind: &str) -> Domain<'c> {
     ];
     for (setting, applies) in candidates {
         if applies && let Some(value) = cloud.text(&[setting]) {
-            return match setting.ends_with("_name") {
-                true => Domain::Name(value),
-                false => Domain::Id(value),
+            return if setting.ends_with("_name") {
+                Domain::Name(value)
+            } else {
+                Domain::Id(value)
             };
         }
     }
@@ -170,9 +172,10 @@ impl Credentials {
             _ => scope(cloud, kind)?,
         };
         Ok(Self::Keystone {
-            url: match url.ends_with("/v3") {
-                true => url.to_owned(),
-                false => format!("{url}/v3"),
+            url: if url.ends_with("/v3") {
+                url.to_owned()
+            } else {
+                format!("{url}/v3")
             },
             request: identity.map(|identity| identity.request(scope)),
             given,
@@ -193,9 +196,10 @@ pub(crate) fn check_login(file: Option<&Path>, name: &str) -> anyhow::Result<()>
 pub fn tls_config(cloud: &Cloud, url: &str) -> Result<rustls::ClientConfig, String> {
     let file = |key: &str| cloud.text(&[key]).map(expand_home);
     let (ca_file, certificate, key) = (file("cacert"), file("cert"), file("key"));
-    let trust = match url.starts_with("https://") {
-        true => Trust::new(ca_file.as_deref(), cloud.skips_verification),
-        false => Trust::Nothing,
+    let trust = if url.starts_with("https://") {
+        Trust::new(ca_file.as_deref(), cloud.skips_verification)
+    } else {
+        Trust::Nothing
     };
     // If `key` is not set, the certificate file also contains the key.
     let identity = certificate.as_deref();

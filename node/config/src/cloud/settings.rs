@@ -95,7 +95,8 @@ pub(super) fn resolve(
         bail!("the entry is not a mapping of settings");
     }
     let (region, values) = choose_region(entry, profile, wanted)?;
-    let (mut top, mut auth) = (BTreeMap::new(), BTreeMap::new());
+    let mut top = BTreeMap::new();
+    let mut auth = BTreeMap::new();
     for layer in [profile, entry, &values] {
         overlay(&mut top, layer);
         overlay(&mut auth, &layer["auth"]);
@@ -168,9 +169,10 @@ fn warnings(
             && !outside.is_empty()
             && outside != inside
         {
-            let place = match cloud.settings.get(name) == Some(outside) {
-                true => "outside",
-                false => "inside",
+            let place = if cloud.settings.get(name) == Some(outside) {
+                "outside"
+            } else {
+                "inside"
             };
             found.push(format!(
                 "the cloud sets {name} twice, and the value {place} auth is used"
@@ -266,9 +268,12 @@ fn expand(
     settings: &BTreeMap<String, String>,
     is_path: bool,
 ) -> anyhow::Result<String> {
-    let invalid = |cause: String| match is_path {
-        true => Ok(template.to_owned()),
-        false => Err(anyhow!(cause)),
+    let invalid = |cause: String| {
+        if is_path {
+            Ok(template.to_owned())
+        } else {
+            Err(anyhow!(cause))
+        }
     };
     let mut text = String::new();
     let mut rest = template;

@@ -154,7 +154,8 @@ fn subject(certificate: &[u8]) -> Option<DistinguishedName> {
     let certificate = Certificate::from_der(certificate).ok()?;
     let mut name = DistinguishedName::new();
     for part in certificate.tbs_certificate().subject().iter() {
-        let (tag, text) = (part.value.tag(), str::from_utf8(part.value.value()).ok()?);
+        let tag = part.value.tag();
+        let text = str::from_utf8(part.value.value()).ok()?;
         let value = if tag == Tag::PrintableString {
             DnValue::PrintableString(text.try_into().ok()?)
         } else if tag == Tag::Ia5String {

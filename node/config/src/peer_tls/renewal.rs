@@ -63,10 +63,12 @@ impl RenewingCertificate {
 
     /// Renews the certificate if that is due. Returns it with its expiry.
     pub(super) fn renew(&self) -> (Arc<CertifiedKey>, u64) {
-        let (mut current, now) = (self.current.lock(), UnixTime::now().as_secs());
-        let expires = match current.expires.saturating_sub(now) <= self.lifetime_seconds / 2 {
-            true => now.saturating_add(self.lifetime_seconds),
-            false => current.expires,
+        let mut current = self.current.lock();
+        let now = UnixTime::now().as_secs();
+        let expires = if current.expires.saturating_sub(now) <= self.lifetime_seconds / 2 {
+            now.saturating_add(self.lifetime_seconds)
+        } else {
+            current.expires
         };
         if expires != current.expires {
             match self.authority.issue(&self.name, expires) {

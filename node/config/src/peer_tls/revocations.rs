@@ -155,10 +155,8 @@ mod tests {
         let (ours, other) = (authority(), authority());
         let revocations = Revocations::new(std::slice::from_ref(ours.certificate()));
         let line = revoke(&ours, "first").unwrap();
-        let (foreign, altered) = (
-            revoke(&other, "second").unwrap(),
-            line.replace("first", "third"),
-        );
+        let foreign = revoke(&other, "second").unwrap();
+        let altered = line.replace("first", "third");
         revocations.merge(&format!("{foreign}{altered}no signature\n\n{line}"));
         assert_eq!(revocations.to_list(), line);
     }

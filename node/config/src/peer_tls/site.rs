@@ -79,7 +79,8 @@ impl SiteTls {
     }
 
     fn from_files(site: &EdgeSiteConfig) -> anyhow::Result<Self> {
-        let (files, provider) = (&site.tls, Arc::new(ring::default_provider()));
+        let files = &site.tls;
+        let provider = Arc::new(ring::default_provider());
         let (chain, key) = read_pair(&files.cert, &files.key)?;
         let own = chain.first().context("there is no certificate")?;
         let id = revocations::certificate_id(own).context("the certificate cannot be parsed")?;
@@ -172,9 +173,10 @@ impl SiteVerifier {
         // A certificate without an ID cannot be parsed, so it is no part of the verified path.
         let others = intermediates.iter().filter_map(revocations::certificate_id);
         let mut ids = others.chain(revocations::certificate_id(end_entity));
-        match ids.any(|id| self.revocations.contains(&id)) {
-            true => Err(CertificateError::Revoked.into()),
-            false => Ok(()),
+        if ids.any(|id| self.revocations.contains(&id)) {
+            Err(CertificateError::Revoked.into())
+        } else {
+            Ok(())
         }
     }
 }

@@ -132,7 +132,8 @@ fn a_variable_overrides_the_file_whichever_name_each_uses() {
 
 #[test]
 fn an_invalid_value_is_reported_with_the_name_that_set_it() {
-    let (text, key) = ("[cache]\naccounts = 0", "cache.max_image_stats");
+    let text = "[cache]\naccounts = 0";
+    let key = "cache.max_image_stats";
     assert_rejected(load(text), key, "at least 1 (set as accounts)");
     let loaded = load_with(text, &[("GLIMPSE_CACHE__ACCOUNTS", "0")]);
     assert_rejected(loaded, key, "at least 1 (set by GLIMPSE_CACHE__ACCOUNTS)");

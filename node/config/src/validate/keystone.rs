@@ -79,12 +79,13 @@ impl KeystoneConfig {
 
     /// Checks that the account has its password or secret. `reason` says why the account is needed.
     fn check_secret(&self, section: &str, reason: &str, found: &mut Problems) {
-        let (key, secret) = match self.has_application_credential() {
-            false => ("password", &self.password),
-            true => (
+        let (key, secret) = if self.has_application_credential() {
+            (
                 "application_credential_secret",
                 &self.application_credential_secret,
-            ),
+            )
+        } else {
+            ("password", &self.password)
         };
         if secret.is_empty() {
             let message = format!("must be set: {reason}");

@@ -66,9 +66,10 @@ pub fn survey(
             continue;
         }
         budget -= chunks;
-        let held = match near.contains(&id) {
-            true => chunks,
-            false => plane.cache.count_held(manifest.names()),
+        let held = if near.contains(&id) {
+            chunks
+        } else {
+            plane.cache.count_held(manifest.names())
         };
         let entry = CachedImage {
             account,

@@ -157,9 +157,10 @@ impl CachedImageTracker {
         let mut state = self.state.lock();
         let stats = state.stats_for(image, manifest, self.max_images, now);
         stats.accessed = now.0;
-        match hit {
-            true => stats.hits = stats.hits.saturating_add(1),
-            false => stats.modified = now.0,
+        if hit {
+            stats.hits = stats.hits.saturating_add(1);
+        } else {
+            stats.modified = now.0;
         }
         state.changed = true;
         state.unsaved_since.get_or_insert(now);

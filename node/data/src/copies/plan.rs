@@ -44,7 +44,8 @@ pub async fn plan(
     let Some(clustered) = &store.elsewhere else {
         return Ok(None);
     };
-    let (me, deadline) = (clustered.node(), Instant::now() + clustered.peer_timeout);
+    let me = clustered.node();
+    let deadline = Instant::now() + clustered.peer_timeout;
     loop {
         let roster = Roster::read(&registry.read_local(), Some(&me), &[].into())?;
         let mut peers = clustered.cluster.peers(None);

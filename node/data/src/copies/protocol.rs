@@ -87,9 +87,10 @@ pub enum CopyFailure {
 
 impl CopyFailure {
     pub(super) fn of_store(error: &StoreError) -> Self {
-        match matches!(error, StoreError::Full | StoreError::KeptFree) {
-            true => Self::NoSpace,
-            false => Self::Failed,
+        if matches!(error, StoreError::Full | StoreError::KeptFree) {
+            Self::NoSpace
+        } else {
+            Self::Failed
         }
     }
 
@@ -102,9 +103,10 @@ impl CopyFailure {
     }
 
     pub(super) fn from_status(status: StatusCode) -> Self {
-        match status == StatusCode::INSUFFICIENT_STORAGE {
-            true => Self::NoSpace,
-            false => Self::Failed,
+        if status == StatusCode::INSUFFICIENT_STORAGE {
+            Self::NoSpace
+        } else {
+            Self::Failed
         }
     }
 }

@@ -127,7 +127,8 @@ impl IncomingCopy {
 
     /// Locks the key, checks that the sender's upload owns it, and opens the object.
     async fn open(&self) -> Result<(OwnedMutexGuard<()>, Box<dyn Write>), StoreError> {
-        let (store, image) = (&self.store, self.request.image);
+        let store = &self.store;
+        let image = self.request.image;
         // Catch up first, so that the holder of the lock sees at once if its upload has ended.
         self.registry
             .read()
@@ -160,9 +161,10 @@ impl IncomingCopy {
                 .map(|task| CopyRequest::import_writer(task.id, task.run.incarnation)),
             None => image.upload.as_ref().map(|upload| upload.id.0),
         };
-        Ok(match writer == Some(self.request.writer) {
-            true => UploadState::Running,
-            false => UploadState::Failed,
+        Ok(if writer == Some(self.request.writer) {
+            UploadState::Running
+        } else {
+            UploadState::Failed
         })
     }
 

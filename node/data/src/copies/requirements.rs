@@ -49,7 +49,8 @@ pub fn choose_holders<'a>(
 ) -> HolderChoice<'a> {
     let mut requirements = or_default_requirement(requirements).to_vec();
     requirements.sort_by_key(|requirement| (requirement.nodes.is_empty(), requirement.nodes.len()));
-    let (mut chosen, mut missing) = (Vec::new(), 0);
+    let mut chosen = Vec::new();
+    let mut missing = 0;
     for requirement in requirements {
         let admitted = ranked.iter().filter(|node| requirement.admits(node));
         let (have, free): (Vec<&&str>, Vec<_>) = admitted.partition(|node| chosen.contains(node));

@@ -99,7 +99,8 @@ pub async fn set_draining(
 
 /// Returns the names of the members that are being drained.
 pub fn draining_nodes(view: &View) -> Result<Vec<String>, Error> {
-    let (cluster, mut names) = (view.cluster()?, Vec::new());
+    let cluster = view.cluster()?;
+    let mut names = Vec::new();
     for node in cluster.live() {
         if view.note(&draining_key(node.raft_id))?.is_some() {
             names.push(node.name.clone());
@@ -135,7 +136,8 @@ impl Roster {
         me: Option<&str>,
         missed: &BTreeMap<u64, MissedHeartbeats>,
     ) -> Result<Self, Error> {
-        let (cluster, mut members) = (view.cluster()?, Vec::new());
+        let cluster = view.cluster()?;
+        let mut members = Vec::new();
         for node in cluster.live().filter(|_| me.is_some()) {
             let heartbeat = read_heartbeat(view, node.raft_id)?;
             let silence = missed.get(&node.raft_id);

@@ -152,7 +152,8 @@ impl PeerCopies {
         match response.unwrap_or_else(|late| Err(late.into())) {
             Ok(response) if response.status().is_success() => {
                 stream.is_unneeded = response.status() == ALREADY_STORED;
-                let (body, is_sent) = (response.into_body().into(), Arc::clone(&stream.is_sent));
+                let body = response.into_body().into();
+                let is_sent = Arc::clone(&stream.is_sent);
                 Ok((stream, PendingReply { body, is_sent }))
             }
             Ok(response) => Err(CopyFailure::from_status(response.status())),
@@ -170,10 +171,11 @@ impl PeerCopies {
         reply: PendingReply,
         data: &UploadedData,
     ) -> Result<Location, CopyFailure> {
-        let limit = match reply.is_sent.load(Ordering::Relaxed) {
-            true => self.store.timeout,
+        let limit = if reply.is_sent.load(Ordering::Relaxed) {
+            self.store.timeout
+        } else {
             // The peer has failed or stalled. Read its reason only if it has already sent one.
-            false => FAILED_REPLY_TIMEOUT,
+            FAILED_REPLY_TIMEOUT
         };
         let reply = to_bytes(reply.body.into_inner(), MAX_REPLY_BYTES);
         let reply = tokio::select! {

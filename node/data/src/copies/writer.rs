@@ -126,7 +126,8 @@ pub async fn check_peers(
         .urls(&image.id.to_string())?
         .pop()
         .unwrap_or_default();
-    let (mut missing, mut causes) = (plan.needed, Vec::new());
+    let mut missing = plan.needed;
+    let mut causes = Vec::new();
     for peer in &plan.peers {
         let directory = clustered.part_of(&peer.name);
         match timeout(clustered.peer_timeout, directory.stat(&url)).await {
@@ -139,7 +140,8 @@ pub async fn check_peers(
             return Ok(());
         }
     }
-    let (needed, causes) = (plan.needed + 1, causes.join(" and "));
+    let needed = plan.needed + 1;
+    let causes = causes.join(" and ");
     Err(TransferError::TooFewCopies { needed, causes })
 }
 
@@ -166,7 +168,8 @@ pub(crate) async fn receive_copy(
         quarantine: plane.config.workers.reaper.orphan_quarantine,
         request,
     };
-    let (plane, (respond, response)) = (Arc::clone(plane), oneshot::channel());
+    let plane = Arc::clone(plane);
+    let (respond, response) = oneshot::channel();
     tokio::spawn(glimpse_trace::propagate(
         incoming.run(respond, move |writer, ended| {
             write_copy(plane, store, body, size, writer, ended)
@@ -191,7 +194,8 @@ async fn write_copy(
         min_rate: 0,
         ..UploadLimits::from_config(&plane.config, size)
     };
-    let (inspector, quota) = (Inspector::idle(), &PreReservedQuota);
+    let inspector = Inspector::idle();
+    let quota = &PreReservedQuota;
     let received = pipeline::receive(&mut body, writer.as_mut(), inspector, limits, quota, &ended);
     match received.await {
         Ok(received) => {

@@ -92,7 +92,8 @@ pub(super) fn record_end<D>(
     has_started: bool,
 ) {
     let plane = &reader.plane;
-    let (image, now) = (reader.locations.image(), plane.registry.clock());
+    let image = reader.locations.image();
+    let now = plane.registry.clock();
     plane.data.recents.record(RecentDownload {
         image,
         at: now,

@@ -56,9 +56,10 @@ pub struct Locations {
 impl Locations {
     /// Orders the image's locations, leaving out those in stores that are not configured on this node.
     pub fn of(image: &Image, stores: &Stores, prefer: &[String]) -> Self {
-        let copies = match image.locations.iter().all(Location::is_one_copy) {
-            true => Cow::Borrowed(image.locations.as_slice()),
-            false => image.copies().collect(),
+        let copies = if image.locations.iter().all(Location::is_one_copy) {
+            Cow::Borrowed(image.locations.as_slice())
+        } else {
+            image.copies().collect()
         };
         let mut list: Vec<_> = copies
             .iter()

@@ -59,12 +59,13 @@ impl Services {
         let slot = download_slot(self, options.context)?;
         // Range requests and responses that depend on the `ETag` must wait for a manifest.
         let manifests = &self.data.manifests;
-        let names = match options.is_plain_get {
-            true => manifests.along(image, &self.plane).await,
-            false => manifests
+        let names = if options.is_plain_get {
+            manifests.along(image, &self.plane).await
+        } else {
+            manifests
                 .of(image, &self.plane)
                 .await
-                .map(ChunkDigests::Known),
+                .map(ChunkDigests::Known)
         };
         let names = names.inspect_err(|error| {
             if matches!(error, ManifestError::Away) {
@@ -114,9 +115,10 @@ impl<'a> Download<'a> {
         let bytes = wanted.bytes(self.length());
         let is_part = matches!(wanted, RequestedRange::Part(_));
         let reader = Reader {
-            class: match is_part && bytes.end - bytes.start <= SMALL_PART {
-                true => ReadPriority::Part,
-                false => ReadPriority::Whole,
+            class: if is_part && bytes.end - bytes.start <= SMALL_PART {
+                ReadPriority::Part
+            } else {
+                ReadPriority::Whole
             },
             project: self.options.context.project_id.as_deref().map(Arc::from),
             client: self.options.client,
@@ -225,7 +227,8 @@ async fn open_trusted(
     chunks: &Arc<ChunkUse>,
 ) -> Option<TrustedBody> {
     let (location, image) = (locations.trusted()?, locations.image());
-    let (plane, chunks) = (Arc::clone(&services.plane), Arc::clone(chunks));
+    let plane = Arc::clone(&services.plane);
+    let chunks = Arc::clone(chunks);
     let body = TrustedBody::open(plane, image, location, part.clone(), chunks).await;
     let opened = body.inspect_err(|error| {
         if services.data.said.first(image, "reading failed") {

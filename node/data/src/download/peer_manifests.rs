@@ -36,7 +36,8 @@ pub(crate) async fn fetch_from_peers(
         if manifest.length() != reference.length {
             continue;
         }
-        let (files, saved) = (Arc::clone(&plane.manifests), manifest.clone());
+        let files = Arc::clone(&plane.manifests);
+        let saved = manifest.clone();
         let saved = tokio::task::spawn_blocking(move || files.put(&saved)).await;
         if !matches!(saved, Ok(Ok(_))) {
             tracing::warn!(image.id = %image.id, "cannot save a manifest received from a peer");

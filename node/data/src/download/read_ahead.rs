@@ -130,7 +130,8 @@ mod tests {
 
     #[test]
     fn small_ranges_count_as_the_chunks_that_they_make_up() {
-        let (mut ahead, mut now) = (ReadAheadWindow::default(), Instant::now());
+        let mut ahead = ReadAheadWindow::default();
+        let mut now = Instant::now();
         ahead.grow(MAX_WINDOW);
         ahead.grow(MAX_WINDOW);
         ahead.record_fetch_time(Duration::from_millis(10));
@@ -146,7 +147,8 @@ mod tests {
     }
     #[test]
     fn who_was_away_is_not_taken_for_slow() {
-        let (mut ahead, mut now) = (ReadAheadWindow::default(), Instant::now());
+        let mut ahead = ReadAheadWindow::default();
+        let mut now = Instant::now();
         for _ in 0..4 {
             ahead.grow(MAX_WINDOW);
         }

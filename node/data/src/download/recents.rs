@@ -44,9 +44,10 @@ impl RecentDownloads {
 
     /// Records a download that has ended.
     pub fn record(&self, recent: RecentDownload) {
-        match recent.chunks.waited() {
-            true => self.waited.put(recent),
-            false => self.others.put(recent),
+        if recent.chunks.waited() {
+            self.waited.put(recent)
+        } else {
+            self.others.put(recent)
         }
     }
 
@@ -94,12 +95,11 @@ mod tests {
 
     fn ended(request: &'static str, at: u64, waited: bool) -> RecentDownload {
         let chunks = ChunkUse::new(HeaderValue::from_static(request));
-        match waited {
-            true => {
-                chunks.record_miss();
-                chunks.record_miss_cause(0, Cause::Absent, None);
-            }
-            false => chunks.record_hit(0, None),
+        if waited {
+            chunks.record_miss();
+            chunks.record_miss_cause(0, Cause::Absent, None);
+        } else {
+            chunks.record_hit(0, None)
         }
         RecentDownload {
             image: ImageId([0; 16]),

@@ -122,7 +122,8 @@ impl MultiChunkReads {
             expires_at: Mutex::new(Instant::now() + IDLE_TIMEOUT),
         });
         runs.push(Arc::clone(&run));
-        let (all, this) = (Arc::clone(&self.open), Arc::downgrade(&run));
+        let all = Arc::clone(&self.open);
+        let this = Arc::downgrade(&run);
         tokio::spawn(async move {
             let expiry = || this.upgrade().map(|run| *run.expires_at.lock());
             while let Some(at) = expiry().filter(|at| *at > Instant::now()) {

@@ -60,7 +60,8 @@ impl SequentialReadDetector {
         client: Option<IpAddr>,
         range: &Range<u64>,
     ) -> (Arc<SequentialStream>, bool) {
-        let (key, now) = ((image, client), Instant::now());
+        let key = (image, client);
+        let now = Instant::now();
         let mut readers = self.shard(&key).lock();
         if readers.len() >= MAX_READERS / SHARDS && !readers.contains_key(&key) {
             forget_older_half(&mut readers);

@@ -175,7 +175,8 @@ impl ChunkSource {
         wanted: &chunks::ChunkRequest,
         hedge: &HedgeTimer,
     ) -> Option<Vec<Bytes>> {
-        let (plane, has_external) = (&self.plane, self.locations.has_external);
+        let plane = &self.plane;
+        let has_external = self.locations.has_external;
         let request = async {
             match chunks::fetch_from_owners(plane, &self.owners, wanted, hedge).await {
                 None => chunks::fetch_from_holders(plane, wanted, has_external, hedge).await,
@@ -208,9 +209,10 @@ impl ChunkSource {
         *self.supplied_by.lock() = None;
         // If peers were to read this chunk, the permit that the cache holds is for reads through a peer. Reading the
         // store from this node then needs a permit from the local limiter too.
-        let _permit = match self.owners.is_empty() {
-            true => None,
-            false => self.locations.acquire_permit().await,
+        let _permit = if self.owners.is_empty() {
+            None
+        } else {
+            self.locations.acquire_permit().await
         };
         let mut order = self.order().into_iter().peekable();
         let mut pending = Vec::<&ReadLocation>::new();
@@ -279,10 +281,12 @@ impl ChunkSource {
         {
             bail!(cause);
         }
-        let (time_limit, began) = (self.plane.config.cache.fill_timeout, Instant::now());
+        let time_limit = self.plane.config.cache.fill_timeout;
+        let began = Instant::now();
         let mut is_from_run = false;
         let read = timeout(time_limit, async {
-            let (runs, offset) = (&self.plane.data.runs, self.offset);
+            let runs = &self.plane.data.runs;
+            let offset = self.offset;
             if store.capabilities().long_ranges
                 && let Some(chunk) = runs.read(store, url, offset..self.run_end).await
             {
@@ -376,7 +380,8 @@ impl ChunkSource {
 
     /// Records that the location that responded last has corrupt data. Repeated reads are recorded only once.
     fn record_damaged(&self) {
-        let (last, mut damaged) = (self.last_index(), self.damaged.lock());
+        let last = self.last_index();
+        let mut damaged = self.damaged.lock();
         if damaged.contains(&last) {
             return;
         }

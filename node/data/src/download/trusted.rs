@@ -44,7 +44,8 @@ impl TrustedBody {
         range: Range<u64>,
         chunks: Arc<ChunkUse>,
     ) -> Result<Self, StoreError> {
-        let (left, all) = (range.end - range.start, overlapping_chunks(&range));
+        let left = range.end - range.start;
+        let all = overlapping_chunks(&range);
         let time_limit = plane.config.cache.fill_timeout;
         let first_read = timeout(time_limit, async {
             let mut rest = match left {

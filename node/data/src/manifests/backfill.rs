@@ -143,7 +143,8 @@ impl HashBackfill {
             }
         }
         if data != ImageData::of(&current) {
-            let (registry, attributes) = (&plane.registry, current.attributes.clone());
+            let registry = &plane.registry;
+            let attributes = current.attributes.clone();
             let set = registry.set_data(current.id, current.version, attributes, data, None);
             set.await?;
         }

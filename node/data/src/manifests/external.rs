@@ -40,9 +40,10 @@ pub async fn check_outbound_filter(
     store: &NamedStore,
     url: &str,
 ) -> Result<(), UrlRejected> {
-    match store.store.capabilities().one_server {
-        true => Ok(()),
-        false => plane.outbound.check(url).await,
+    if store.store.capabilities().one_server {
+        Ok(())
+    } else {
+        plane.outbound.check(url).await
     }
 }
 
@@ -159,7 +160,8 @@ pub(crate) async fn record(
             data.os_hash_algo = Some(algorithm.as_str().to_owned());
             data.os_hash_value = Some(digests.hash.clone());
         }
-        let (registry, attributes) = (&plane.registry, current.attributes.clone());
+        let registry = &plane.registry;
+        let attributes = current.attributes.clone();
         let set = registry.set_data(current.id, current.version, attributes, data, None);
         match set.await {
             Ok(_) => return Ok(()),

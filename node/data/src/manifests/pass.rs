@@ -171,7 +171,8 @@ impl ManifestPass {
     }
 
     fn log_start(&self) {
-        let (id, bytes) = (self.image.id, self.progress.length());
+        let id = self.image.id;
+        let bytes = self.progress.length();
         match self.reference {
             Some(_) => tracing::warn!(
                 image.id = %id,
@@ -243,8 +244,10 @@ impl ManifestPass {
         let hashes = needs_hashes
             .then(|| ImageHashers::start(algorithm))
             .transpose()?;
-        let (mut manifest, mut writes) = (Manifest::default(), FuturesOrdered::new());
-        let (mut buffer, mut ended) = (ChunkBuffer::default(), false);
+        let mut manifest = Manifest::default();
+        let mut writes = FuturesOrdered::new();
+        let mut buffer = ChunkBuffer::default();
+        let mut ended = false;
         let mut last_log = Instant::now();
         loop {
             tokio::select! {
@@ -309,7 +312,8 @@ impl ManifestPass {
 
     /// Logs progress. Fails if the image no longer needs a manifest.
     fn log_progress(&self, done: u64) -> anyhow::Result<()> {
-        let (id, length) = (self.image.id, self.progress.length());
+        let id = self.image.id;
+        let length = self.progress.length();
         tracing::info!(image.id = %id, done, of = length, "computing the manifest");
         ensure!(
             self.is_needed(),
@@ -362,7 +366,8 @@ pub(crate) fn matches_record(
 /// Saves a manifest to disk so that it survives a restart. A failure is only logged, and the manifest is then served
 /// from memory.
 pub(crate) async fn save_manifest(plane: &DataPlane, image: &Image, manifest: &Manifest) {
-    let (files, manifest) = (Arc::clone(&plane.manifests), manifest.clone());
+    let files = Arc::clone(&plane.manifests);
+    let manifest = manifest.clone();
     let saved = tokio::task::spawn_blocking(move || files.put(&manifest)).await;
     let failure = match saved {
         Ok(Ok(_)) => {

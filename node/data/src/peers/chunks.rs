@@ -93,7 +93,9 @@ impl ChunkRequest {
                 format!("{how}/{image}/{offset}")
             }
         };
-        let (name, length, reader) = (hex::encode(self.name.0), self.length, self.reader.path());
+        let name = hex::encode(self.name.0);
+        let length = self.length;
+        let reader = self.reader.path();
         format!("/chunks/{name}/{length}/{effort}/{reader}")
     }
 
@@ -325,7 +327,8 @@ async fn request_once(
 /// Returns a chunk from this node's cache without fetching it. Unless the request is [`Effort::CachedOnly`], a fetch
 /// that is in progress counts too.
 pub(super) async fn find_cached(plane: &DataPlane, wanted: &ChunkRequest) -> anyhow::Result<Bytes> {
-    let (cache, name) = (&plane.cache, wanted.name);
+    let cache = &plane.cache;
+    let name = wanted.name;
     if let Some(bytes) = cache.get(name) {
         return Ok(bytes);
     }
@@ -369,7 +372,8 @@ mod tests {
 
     #[test]
     fn what_is_asked_for_is_read_as_it_was_written() {
-        let (image, offset) = (ImageId([7; 16]), 1 << 40);
+        let image = ImageId([7; 16]);
+        let offset = 1 << 40;
         for effort in [
             Effort::CachedOnly,
             Effort::AwaitFetch,

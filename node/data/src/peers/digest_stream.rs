@@ -80,7 +80,8 @@ pub(crate) async fn follow_owner(
             Ok(known) => return Some(known),
             Err(cause) => cause.to_string(),
         };
-        let (id, name) = (image.id, &node.name);
+        let id = image.id;
+        let name = &node.name;
         tracing::info!(
             image.id = %id,
             peer.name = name,

@@ -93,7 +93,8 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     async fn turns(hedge: &HedgeTimer) -> [u64; 3] {
-        let (mut turns, asked) = ([0; 3], Instant::now());
+        let mut turns = [0; 3];
+        let asked = Instant::now();
         for (late, turn) in turns.iter_mut().enumerate() {
             hedge.wait_for_turn(late + 1).await;
             *turn = asked.elapsed().as_secs();

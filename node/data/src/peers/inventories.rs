@@ -100,7 +100,8 @@ mod tests {
 
     #[test]
     fn who_wants_what_many_got_is_sent_to_one_of_those_and_none_gets_many() {
-        let (holders, name) = (PeerInventories::default(), ChunkName([1; 32]));
+        let holders = PeerInventories::default();
+        let name = ChunkName([1; 32]);
         let mut children = HashMap::new();
         for node in 10..30 {
             let from = holders.redirect_target(name, node);

@@ -151,7 +151,8 @@ impl KeyToDelete {
     /// Deletes the key after its image has been deleted; a failure here does not affect the image's deletion. The key
     /// is left to the purger if the image can still be restored or the key manager is unavailable.
     pub async fn delete_key(self, services: &Services) {
-        let (image, secret) = (self.image, self.secret);
+        let image = self.image;
+        let secret = self.secret;
         let Some(token) = &self.token else {
             tracing::warn!(
                 image.id = %image,
@@ -234,9 +235,10 @@ impl PendingKeyDeletion {
                     manager.creator(secret, &own).await?.as_ref() == Some(user)
                 }
             };
-            match is_permitted {
-                true => manager.delete(secret, Some(&own)).await,
-                false => Err(key_manager::Error::Refused),
+            if is_permitted {
+                manager.delete(secret, Some(&own)).await
+            } else {
+                Err(key_manager::Error::Refused)
             }
         };
         finish_deletion(image, secret, deleted.await)

@@ -55,7 +55,8 @@ impl StoredBoots {
         if self.boot_set(count).boots.len() < self.0.len() {
             let first_to_go = self.0.iter().enumerate().max_by_key(|(place, boot)| {
                 let same = self.0.iter().filter(|other| other.project == boot.project);
-                let (share, is_own) = (same.count(), boot.project.as_deref() == project);
+                let share = same.count();
+                let is_own = boot.project.as_deref() == project;
                 (share, is_own && share > 1, Reverse(*place))
             });
             self.0.remove(first_to_go.map_or(0, |(place, _)| place));

@@ -70,9 +70,10 @@ impl Peers for Arc<Cluster> {
     }
 
     async fn call(&self, node: u64, request: Request<Body>) -> io::Result<Response> {
-        let purpose = match request.method() == Method::PUT {
-            true => RequestPurpose::Copy,
-            false => RequestPurpose::Data,
+        let purpose = if request.method() == Method::PUT {
+            RequestPurpose::Copy
+        } else {
+            RequestPurpose::Data
         };
         Cluster::call(self, node, purpose, request).await
     }
@@ -356,15 +357,17 @@ impl Store for ClusteredFileStore {
     }
 
     async fn get(&self, url: &str, range: Range<u64>) -> Result<BoxStream<'static, Result<Bytes>>> {
-        let own = match self.skips_local() {
-            true => StoreError::NotFound,
-            false => match self.local.get(url, range.clone()).await {
+        let own = if self.skips_local() {
+            StoreError::NotFound
+        } else {
+            match self.local.get(url, range.clone()).await {
                 Ok(data) => return Ok(data),
                 Err(error) => error,
-            },
+            }
         };
         let response = self.try_peers(own, Method::GET, url, Some(&range)).await?;
-        let (data, time_limit) = (response.into_body().into_data_stream(), self.timeout);
+        let data = response.into_body().into_data_stream();
+        let time_limit = self.timeout;
         // The peer declares `Content-Length`, so a truncated body yields an error and needs no check here.
         let pieces = stream::try_unfold(data, move |mut data| async move {
             match timeout(time_limit, data.next()).await {
@@ -378,12 +381,13 @@ impl Store for ClusteredFileStore {
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {
-        let own = match self.skips_local() {
-            true => StoreError::NotFound,
-            false => match self.local.stat(url).await {
+        let own = if self.skips_local() {
+            StoreError::NotFound
+        } else {
+            match self.local.stat(url).await {
                 Ok(stat) => return Ok(stat),
                 Err(error) => error,
-            },
+            }
         };
         let response = self.try_peers(own, Method::HEAD, url, None).await?;
         let number = |name| glimpse_http::fields::integer(response.headers(), &name);
@@ -395,9 +399,10 @@ impl Store for ClusteredFileStore {
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
-        let own = match self.skips_local() {
-            true => Err(StoreError::NotFound),
-            false => self.local.delete(url).await,
+        let own = if self.skips_local() {
+            Err(StoreError::NotFound)
+        } else {
+            self.local.delete(url).await
         };
         if let Err(own) = own {
             self.try_peers(own, Method::DELETE, url, None).await?;

@@ -143,9 +143,10 @@ mod tests {
     #[async_trait]
     impl Layer for Silent {
         async fn once<T: Send>(&self, operation: Operation, call: Call<'_, T>) -> Result<T> {
-            match operation == Operation::Delete {
-                true => Err(StoreError::silent(Duration::ZERO)),
-                false => call.await,
+            if operation == Operation::Delete {
+                Err(StoreError::silent(Duration::ZERO))
+            } else {
+                call.await
             }
         }
     }
@@ -153,10 +154,8 @@ mod tests {
     #[tokio::test]
     async fn no_node_writes_under_a_key_while_an_unanswered_delete_may_still_take_it() {
         let rig = Fixture::open();
-        let (registry, files) = (
-            &rig.services.registry,
-            &rig.services.stores.get("local").unwrap().store,
-        );
+        let registry = &rig.services.registry;
+        let files = &rig.services.stores.get("local").unwrap().store;
         let node = |store: Arc<dyn Store>, window| {
             let registry = Arc::new(registry.clone().into());
             around(
@@ -168,10 +167,10 @@ mod tests {
                 }),
             )
         };
-        let (hour, silent) = (Duration::from_secs(3600), || {
-            around(Arc::clone(files), Arc::new(Silent))
-        });
-        let (healthy, key) = (node(Arc::clone(files), hour), rig.image().await.to_string());
+        let hour = Duration::from_secs(3600);
+        let silent = || around(Arc::clone(files), Arc::new(Silent));
+        let healthy = node(Arc::clone(files), hour);
+        let key = rig.image().await.to_string();
         let upload = async || put(&*healthy, &key, None, &"data".into(), 4).await;
 
         let url = upload().await.unwrap().url;

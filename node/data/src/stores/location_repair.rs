@@ -27,7 +27,8 @@ pub async fn repair_and_save(plane: &DataPlane, image: Arc<Image>) -> Arc<Image>
     if !may_save(plane, &image, &repaired) {
         return repaired;
     }
-    let (attributes, data) = (repaired.attributes.clone(), ImageData::of(&repaired));
+    let attributes = repaired.attributes.clone();
+    let data = ImageData::of(&repaired);
     let registry = &plane.registry;
     // Box the future, since otherwise this rare path would enlarge the future of every request.
     match Box::pin(registry.set_data(image.id, image.version, attributes, data, None)).await {

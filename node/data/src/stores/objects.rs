@@ -60,9 +60,10 @@ pub async fn finish(
         .and_then(|kept| kept.map_err(manifest_write_error));
     let Stored { url, size: written } = stored.map_err(|error| CommitFailure {
         // `Exists` means that this upload did not write the object. After any other error, it may have done so anyway.
-        left: match matches!(error, StoreError::Exists) {
-            true => CommitLeftover::Nothing,
-            false => CommitLeftover::Perhaps,
+        left: if matches!(error, StoreError::Exists) {
+            CommitLeftover::Nothing
+        } else {
+            CommitLeftover::Perhaps
         },
         broken: error.into(),
     })?;

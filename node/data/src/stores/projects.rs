@@ -41,7 +41,8 @@ impl Stores {
     /// Gives the multi-tenant stores access to the registry, which is opened after them.
     pub fn attach(&self, registry: &Registry) {
         for (named, projects) in self.multi_tenant() {
-            let (registry, store) = (registry.clone(), named.name.clone());
+            let registry = registry.clone();
+            let store = named.name.clone();
             projects.attach(Arc::new(RegistryOwnerLookup { registry, store }));
         }
     }
@@ -98,7 +99,9 @@ pub async fn ensure_location_trusts(
     let Ok(Some(image)) = plane.registry.image_local(id) else {
         return;
     };
-    let (plane, context, headers) = (Arc::clone(plane), Arc::clone(context), headers.clone());
+    let plane = Arc::clone(plane);
+    let context = Arc::clone(context);
+    let headers = headers.clone();
     let mut creating = Box::pin(async move {
         let mut stores = Vec::from_iter(image.locations.iter().map(|copy| copy.store.clone()));
         stores.extend(image.upload.iter().map(|upload| upload.store.clone()));

@@ -109,12 +109,14 @@ async fn copy(
             "a multi-tenant store holds only images",
         ));
     }
-    let (mut hasher, mut pieces) = (blake3::Hasher::new(), store.get(url, 0..size).await?);
+    let mut hasher = blake3::Hasher::new();
+    let mut pieces = store.get(url, 0..size).await?;
     while let Some(piece) = pieces.try_next().await? {
         hasher.update(&piece);
     }
     let now = jiff::Timestamp::from_microsecond(now.0.cast_signed()).unwrap_or_default();
-    let (date, hash) = (Offset::UTC.to_datetime(now).date(), hasher.finalize());
+    let date = Offset::UTC.to_datetime(now).date();
+    let hash = hasher.finalize();
     let key = format!("{id}{INFIX}{date}-{}", hex::encode(&hash.as_bytes()[..8]));
     if store.link(url, &key).await.is_ok() {
         return Ok(key);

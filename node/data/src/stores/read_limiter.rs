@@ -427,7 +427,8 @@ mod tests {
 
     #[test]
     fn untimed_reads_do_not_raise_the_limit_while_the_store_is_saturated() {
-        let (mut limit, now) = (AdaptiveLimit::new(16), Instant::now());
+        let mut limit = AdaptiveLimit::new(16);
+        let now = Instant::now();
         limit.record_read(Duration::from_millis(1), 1, now);
         (0..15).for_each(|_| limit.record_read(Duration::from_secs(1), 16, now));
         (0..200).for_each(|_| limit.record_untimed_read(16, now));

@@ -85,7 +85,8 @@ pub async fn is_taken(
     if !named.store.capabilities().writable {
         return Ok(false);
     }
-    let (name, mut after) = (object_name(named, url), 0);
+    let name = object_name(named, url);
+    let mut after = 0;
     loop {
         let queued = view.pending_deletes(after, PAGE)?;
         let Some(last) = queued.last() else { break };

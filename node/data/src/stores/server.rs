@@ -43,7 +43,8 @@ fn open_with_layers(
     // Mark written objects with the store's name as well as the cluster. If two stores are the same bucket or pool
     // under different spellings, neither then cleans up the other's objects.
     let settings = store.settings(&format!("{cluster}/{}", store.name));
-    let (deadline, retry) = (Deadline(settings.timeout), settings.retry);
+    let deadline = Deadline(settings.timeout);
+    let retry = settings.retry;
     let driver: Arc<dyn Store> = match store.kind.as_str() {
         "rbd" => Arc::new(RbdStore::open(store.rbd.clone(), settings)),
         "s3" => Arc::new(S3Store::open(store.s3.clone(), settings)?),

@@ -74,7 +74,8 @@ impl UploadTask {
             return;
         }
         for delay in retry_delays().take(ABORT_ATTEMPTS) {
-            let (id, upload) = (self.lease.id, self.lease.upload);
+            let id = self.lease.id;
+            let upload = self.lease.upload;
             match self.plane.registry.abort_upload(id, upload).await {
                 Ok(()) | Err(RegistryError::Rejected(_)) => return,
                 Err(RegistryError::Fault(_)) => break,

@@ -6,7 +6,8 @@ use glimpse_registry::image::Image;
 
 /// Returns the format inspection rules for an image's data.
 pub fn rules(image: &Image, config: &Config) -> InspectionRules {
-    let (format, attributes) = (&config.image_format, &image.attributes);
+    let format = &config.image_format;
+    let attributes = &image.attributes;
     InspectionRules {
         disk_format: attributes.disk_format.clone().unwrap_or_default(),
         container_format: attributes.container_format.clone().unwrap_or_default(),

@@ -282,9 +282,10 @@ impl ResumableUploads {
         })
         .await?;
         // Skip the free space check on file systems that do not report their size.
-        match disk.total == 0 || disk.free.saturating_add(reclaimable) >= needed {
-            true => Ok(()),
-            false => Err(StoreError::KeptFree),
+        if disk.total == 0 || disk.free.saturating_add(reclaimable) >= needed {
+            Ok(())
+        } else {
+            Err(StoreError::KeptFree)
         }
     }
 

@@ -72,9 +72,10 @@ impl UploadLimits<'_> {
                 more: true,
             });
         }
-        match received > self.cap {
-            true => Err(TransferError::TooLarge { cap: self.cap }),
-            false => Ok(()),
+        if received > self.cap {
+            Err(TransferError::TooLarge { cap: self.cap })
+        } else {
+            Ok(())
         }
     }
 }
@@ -355,9 +356,10 @@ impl PipelineSink {
                 None => self.buffers.take().await,
             };
             buffer.fill(&mut data);
-            match buffer.is_full() {
-                true => self.send(buffer).await?,
-                false => self.filling = Some(buffer),
+            if buffer.is_full() {
+                self.send(buffer).await?
+            } else {
+                self.filling = Some(buffer);
             }
         }
         Ok(())

@@ -238,7 +238,8 @@ async fn claim_image(
     store: String,
     length: Option<u64>,
 ) -> Result<Arc<ResumableUpload>, UploadError> {
-    let (id, upload) = (image.id, new_id(registry.node()));
+    let id = image.id;
+    let upload = new_id(registry.node());
     let allowed = plane.allowed(image.attributes.owner.as_deref()).await;
     let allowed = allowed.map_err(UploadError::Quota)?;
     // Start with a short lease, which each append extends. If the response to this request is lost, no client will
@@ -288,7 +289,8 @@ impl AppendTask {
     }
 
     async fn work(&self, body: &mut Body, slot: Slot) -> AppendOutcome {
-        let (plane, part) = (&self.plane, &self.upload);
+        let plane = &self.plane;
+        let part = &self.upload;
         // Do not reject a retried final request while the data is being copied to the store: it waits for the outcome.
         let awaited = self.request.complete && part.moving.borrow().is_some();
         if plane.data.is_live(part.upload) && !awaited {
@@ -390,7 +392,8 @@ impl AppendTask {
         state: &mut ResumableState,
         lease: &UploadLease,
     ) -> Result<BodyEnd, TransferError> {
-        let (plane, image) = (&self.plane, self.upload.image);
+        let plane = &self.plane;
+        let image = self.upload.image;
         let (parts, limits) = (&plane.staging.parts, &plane.config.limits);
         // Hashes and signature are checked later, when the complete data is copied to its store.
         let bounds = UploadLimits::from_config(&plane.config, state.length);
@@ -399,7 +402,8 @@ impl AppendTask {
         let mut rate_meter = MinRateMeter::default();
         let mut wanted = self.upload.wanted.subscribe();
         // `saved` is the last durable offset and checksum, and `reserved_bytes` the space reserved in staging.
-        let (mut saved, mut reserved_bytes) = ((begun, state.crc32), begun);
+        let mut saved = (begun, state.crc32);
+        let mut reserved_bytes = begun;
         let mut reclaimed_until = begun;
         let copied = async {
             loop {
@@ -457,7 +461,8 @@ impl AppendTask {
         state: &ResumableState,
         slot: Slot,
     ) -> Result<(), UploadError> {
-        let (plane, key) = (&self.plane, image.id.to_string());
+        let plane = &self.plane;
+        let key = image.id.to_string();
         let named = plane.stores.get(&state.store).ok_or_else(|| {
             let text = format!("store {:?} is not configured", state.store);
             TransferError::Store(StoreError::Unavailable(text))
@@ -517,7 +522,8 @@ impl AppendTask {
             return AppendOutcome::Failed(response);
         }
         state.ended = Some(response.clone());
-        let (plane, part) = (&self.plane, &self.upload);
+        let plane = &self.plane;
+        let part = &self.upload;
         if let Err(error) = plane.staging.parts.end(part, state).await {
             tracing::warn!(image.id = %part.image, %error, "cannot remove the parts of an upload yet");
         }

@@ -155,7 +155,8 @@ pub async fn remove_unneeded(
     view: impl Fn() -> View,
     suspects: &mut Vec<Listed>,
 ) -> Result<u64, glimpse_registry::Error> {
-    let (before, mut removed) = (std::mem::take(suspects), 0);
+    let before = std::mem::take(suspects);
+    let mut removed = 0;
     for found in unneeded_files(store, &view).await? {
         if !before.contains(&found) {
             suspects.push(found);

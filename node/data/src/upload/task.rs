@@ -106,7 +106,8 @@ impl UploadTask {
             Ok(()) => counters.uploads_finished.add(1),
             Err(error) => {
                 counters.uploads_failed.add(1);
-                let (id, store) = (self.lease.id, &self.job.store.name);
+                let id = self.lease.id;
+                let store = &self.job.store.name;
                 if let UploadError::Broken(TransferError::Store(
                     StoreError::Full | StoreError::KeptFree,
                 )) = error
@@ -141,7 +142,8 @@ impl UploadTask {
             }
         };
         if self.job.in_parts {
-            let (image, quota) = (&self.job.image, allowed.bytes);
+            let image = &self.job.image;
+            let quota = allowed.bytes;
             self.lease = Arc::new(self.lease.with_owner_limits(image, quota, None));
             return Ok(self.lease.renew().await?);
         }
@@ -161,9 +163,10 @@ impl UploadTask {
             // Use the formats and owner from the record that `begin_upload` returned, since they can no longer change.
             // A PATCH may have changed them since the handler read the image.
             Ok(image) => {
-                let of_owner = match image.attributes.owner == owner {
-                    true => Ok(allowed),
-                    false => self.plane.allowed(image.attributes.owner.as_deref()).await,
+                let of_owner = if image.attributes.owner == owner {
+                    Ok(allowed)
+                } else {
+                    self.plane.allowed(image.attributes.owner.as_deref()).await
                 };
                 let OwnerQuota { bytes, bounds } = of_owner.as_ref().copied().unwrap_or_default();
                 let is_staged = self.job.store.name == STAGING;
@@ -211,7 +214,8 @@ impl UploadTask {
 
     /// Reports the error event `image.upload`. As in Glance, a failure to stage data has none.
     fn report_failure(&self, cause: &dyn Display) {
-        let (registry, id) = (&self.plane.registry, self.lease.id);
+        let registry = &self.plane.registry;
+        let id = self.lease.id;
         if self.job.store.name != STAGING && registry.records_event("image.upload") {
             let message = format!("Failed to upload image data for image {id}: {cause}");
             registry.report(Report::failed_upload(id, &message));
@@ -234,11 +238,14 @@ impl UploadTask {
             signature: self.job.signature.as_ref(),
             ..UploadLimits::from_config(config, self.job.declared)
         };
-        let inspector = match staging {
-            true => Inspector::idle(),
-            false => inspection::inspector(&self.job.image, config),
+        let inspector = if staging {
+            Inspector::idle()
+        } else {
+            inspection::inspector(&self.job.image, config)
         };
-        let (store, image, size) = (&self.job.store, &self.job.image, self.job.declared);
+        let store = &self.job.store;
+        let image = &self.job.image;
+        let size = self.job.declared;
         let (mut writer, copies) =
             writer::open(&self.plane, store, image, self.lease.upload.0, size).await?;
         if let Some(warm) = warm {
@@ -294,7 +301,8 @@ impl UploadTask {
         manifest: Manifest,
         warm: Option<WarmUpload>,
     ) -> Result<(), UploadError> {
-        let (id, upload) = (self.lease.id, self.lease.upload);
+        let id = self.lease.id;
+        let upload = self.lease.upload;
         let since = tokio::time::Instant::now();
         let mut delays = retry_delays();
         let mut renewed = false;
@@ -363,7 +371,8 @@ impl UploadTask {
     ) -> Option<CommitOutcome> {
         let view = self.plane.registry.read().await.ok()?;
         let image = view.image(self.lease.id).ok()?;
-        let (image, upload) = (image.as_deref(), self.lease.upload);
+        let image = image.as_deref();
+        let upload = self.lease.upload;
         Some(classify_rejection(rejection, image, upload, data))
     }
 }

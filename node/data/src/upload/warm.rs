@@ -22,7 +22,8 @@ pub(super) struct WarmUpload(Arc<PendingChunks>);
 impl WarmUpload {
     /// Returns `None` if the upload must not be cached, or is declared to be small.
     pub(super) fn start(plane: &DataPlane, job: &UploadJob) -> Option<Self> {
-        let (config, store) = (&plane.config, &job.store);
+        let config = &plane.config;
+        let store = &job.store;
         let is_cached = store.name != STAGING && store.keep != Keep::Memory && !store.trusted;
         let may_be_large = job
             .declared

@@ -73,7 +73,8 @@ async fn process_events(plane: &EdgePlane, tickets: &[(ImageId, Ticket)]) -> Res
         caller::with_json(request, &body)
     };
     let mut events = plane.upstream.request_ok(request).await?.into_body();
-    let (mut line, mut has_reported) = (String::new(), false);
+    let mut line = String::new();
+    let mut has_reported = false;
     let mut outdated = std::pin::pin!(wait_for_new_tickets(plane));
     loop {
         let piece = tokio::select! {

@@ -103,7 +103,8 @@ impl Authorizer {
         caller: &Caller,
         id: ImageId,
     ) -> Result<(Authorization, Option<Bytes>), EdgeError> {
-        let (plane, grace) = (&self.plane, self.plane.grace());
+        let plane = &self.plane;
+        let grace = self.plane.grace();
         // Read the invalidation token first. Paired with a newer token, an outdated authorization would look current.
         let ticket = plane.authorizations.table.lock().ticket(id);
         let mut grant = plane.authorizations.cached_grant(id, caller, grace, false);
@@ -161,7 +162,8 @@ impl Authorizer {
         let ticket = table.ticket(id);
         drop(table);
         if renews {
-            let (this, caller) = (Arc::clone(self), Arc::clone(caller));
+            let this = Arc::clone(self);
+            let caller = Arc::clone(caller);
             tokio::spawn(async move { this.authorize_upstream(&caller, id).await.map(drop) });
         }
         let image = plane.images.get(id, &tag)?;
@@ -191,16 +193,18 @@ impl Authorizer {
         let key = blake3::keyed_hash(&caller.key, &[&id.0[..], &changes.to_le_bytes()].concat());
         let check = || {
             let slot = project.map(|project| self.renewals.take(Some(&*project)));
-            let (this, caller) = (Arc::clone(self), Arc::clone(caller));
+            let this = Arc::clone(self);
+            let caller = Arc::clone(caller);
             async move {
                 let _slot = slot.transpose().or(Err(EdgeError::Busy))?;
                 upstream_check::check_and_cache(this, caller, id, changes).await
             }
         };
         let flight = self.flights[usize::from(is_known)].run(key.into(), || None, check);
-        flight.await.unwrap_or(Err(match is_known {
-            true => EdgeError::Busy,
-            false => EdgeError::TooManyNewCallers,
+        flight.await.unwrap_or(Err(if is_known {
+            EdgeError::Busy
+        } else {
+            EdgeError::TooManyNewCallers
         }))
     }
 }

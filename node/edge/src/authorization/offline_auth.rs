@@ -24,7 +24,8 @@ pub(crate) struct OfflineAuthorizer {
 impl OfflineAuthorizer {
     /// Authenticates a client for a download of this image. Returns `None` if authentication fails.
     pub(crate) async fn authenticate(&self, caller: &Caller, id: ImageId) -> Option<Arc<Context>> {
-        let (path, headers) = (format!("/v2/images/{id}/file"), caller.headers());
+        let path = format!("/v2/images/{id}/file");
+        let headers = caller.headers();
         let request = AuthRequest {
             method: &Method::GET,
             path: &path,

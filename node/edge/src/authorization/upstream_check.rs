@@ -72,7 +72,8 @@ async fn request_authorization(
     caller: &Arc<Caller>,
     id: ImageId,
 ) -> Result<(Authorization, Grant), EdgeError> {
-    let (plane, began) = (&authorizer.plane, Instant::now());
+    let plane = &authorizer.plane;
+    let began = Instant::now();
     // Reuse the image record of the client's previous authorization only if offline authorization is off. With it on,
     // other clients are authorized from that record, so it must be refetched every time.
     let table = &plane.authorizations.table;
@@ -245,9 +246,10 @@ async fn probe(
         match head.status {
             StatusCode::OK | StatusCode::PARTIAL_CONTENT => {
                 let field = |name| header_text(&head.headers, name);
-                let length = match is_part {
-                    true => field("content-range").and_then(|range| range.rsplit('/').next()),
-                    false => field("content-length"),
+                let length = if is_part {
+                    field("content-range").and_then(|range| range.rsplit('/').next())
+                } else {
+                    field("content-length")
                 };
                 return Ok(DownloadHeaders {
                     length: length.and_then(|length| length.parse().ok()),

@@ -80,7 +80,8 @@ impl Batcher {
         if queue.running < MIN_RUNNING_REQUESTS || queue.collected.len() >= size {
             self.flush(reader, &mut queue);
         } else if queue.collected.len() == 1 {
-            let (batcher, reader) = (Arc::clone(self), reader.clone());
+            let batcher = Arc::clone(self);
+            let reader = reader.clone();
             tokio::spawn(glimpse_trace::propagate(async move {
                 sleep(MAX_COLLECT_TIME).await;
                 batcher.flush(&reader, &mut batcher.0.lock());
@@ -96,7 +97,8 @@ impl Batcher {
             return;
         }
         queue.running += 1;
-        let (batcher, reader) = (Arc::clone(self), reader.clone());
+        let batcher = Arc::clone(self);
+        let reader = reader.clone();
         tokio::spawn(glimpse_trace::propagate(async move {
             request(&reader, chunks, reader.image.delta.offer()).await;
             batcher.end_request(&reader);

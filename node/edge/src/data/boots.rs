@@ -218,7 +218,8 @@ pub(crate) async fn learn(plane: &Arc<EdgePlane>, all: bool) -> usize {
 fn pin(plane: &EdgePlane) {
     let max_chunks = (plane.config.cache.most_pinned() / u64::from(CHUNK_SIZE)) as usize;
     // Hold the lock throughout, so that a concurrent call cannot overwrite newer pins with older ones.
-    let (mut names, mut pinned) = (HashSet::new(), plane.boots.pinned.lock());
+    let mut names = HashSet::new();
+    let mut pinned = plane.boots.pinned.lock();
     pinned.clear();
     for image in plane.images.all() {
         let chunks = image.boot_set.lock().chunks();

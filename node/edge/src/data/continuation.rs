@@ -63,7 +63,8 @@ impl Reader {
 /// Fetches a continuation token and stores it in the reader's `Caller`. Concurrent downloads of one image with the same
 /// credentials share one request.
 async fn store_continuation(reader: Reader) -> Result<(), EdgeError> {
-    let (plane, caller) = (Arc::clone(&reader.plane), Arc::clone(&reader.caller));
+    let plane = Arc::clone(&reader.plane);
+    let caller = Arc::clone(&reader.caller);
     let key = blake3::keyed_hash(&caller.key, &reader.image.tag);
     let fetch = || fetch_continuation(reader);
     let flight = plane.images.continuations.run(key.into(), || None, fetch);

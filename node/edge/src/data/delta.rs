@@ -84,7 +84,8 @@ impl Reader {
     }
 
     fn start_choice(&self) -> CancellationToken {
-        let (delta, caller) = (&self.image.delta, self.caller.key);
+        let delta = &self.image.delta;
+        let caller = self.caller.key;
         let mut choices = delta.choices.lock();
         choices.retain(|choice| choice.began.elapsed() < CHOICE_TTL);
         // A refusal may only mean that its caller may not download the base, so another caller asks again.
@@ -102,7 +103,8 @@ impl Reader {
             began: Instant::now(),
             ended: ended.clone(),
         });
-        let (candidates, guard) = (self.candidates(), ended.clone().drop_guard());
+        let candidates = self.candidates();
+        let guard = ended.clone().drop_guard();
         if !candidates.is_empty() {
             let reader = self.clone();
             tokio::spawn(glimpse_trace::propagate(async move {
@@ -159,7 +161,8 @@ impl Reader {
             && let Some(base) = to_offer_again
         {
             // Look up the remaining chunks in the background, because a boot may be waiting for this one.
-            let (plane, image) = (Arc::clone(&self.plane), Arc::clone(&self.image));
+            let plane = Arc::clone(&self.plane);
+            let image = Arc::clone(&self.image);
             spawn_blocking(move || {
                 let remaining = offer_of(&plane, &base);
                 *image.delta.offer.lock() = remaining;

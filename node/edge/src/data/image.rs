@@ -285,7 +285,8 @@ impl Image {
             ChunkDigests::Verified { .. } => return true,
         }
         let (name, body) = manifest.encode();
-        let (etag, body) = (glimpse_protocol::etag::etag(name), body.into());
+        let etag = glimpse_protocol::etag::etag(name);
+        let body = body.into();
         *names = ChunkDigests::Verified {
             manifest,
             proof,

@@ -196,9 +196,10 @@ pub(crate) async fn get_or_add_image(
         known.update_lineage(record);
         return Ok(known);
     }
-    let method = match download.has_ranges {
-        true => FetchMethod::Ranges,
-        false => FetchMethod::Whole,
+    let method = if download.has_ranges {
+        FetchMethod::Ranges
+    } else {
+        FetchMethod::Whole
     };
     let image = Image::new(id, attributes, method);
     image.update_lineage(record);
@@ -206,9 +207,10 @@ pub(crate) async fn get_or_add_image(
         && let Some(manifest) = manifest(plane, caller, &image, name).await?
     {
         let weak = VerifiedBy::header_value(Some(VerifiedBy::Checksum));
-        let verified_by = match download.headers.get(VERIFIED) == Some(&weak) {
-            true => VerifiedBy::Checksum,
-            false => VerifiedBy::Chunks,
+        let verified_by = if download.headers.get(VERIFIED) == Some(&weak) {
+            VerifiedBy::Checksum
+        } else {
+            VerifiedBy::Chunks
         };
         image.mark_verified(Arc::unwrap_or_clone(manifest), verified_by);
         image.set_fetch_method(FetchMethod::Chunks);
@@ -238,9 +240,11 @@ async fn manifest(
 ) -> Result<Option<Arc<Manifest>>, EdgeError> {
     let path = format!("/v2/images/{}/glimpse/v1/manifest", image.id);
     // Allow for the largest possible manifest, in which every chunk is encoded separately.
-    let (max_bytes, size) = (64 + 37 * image.chunk_count() as usize, image.size());
+    let max_bytes = 64 + 37 * image.chunk_count() as usize;
+    let size = image.size();
     let fetch = || {
-        let (plane, caller) = (Arc::clone(plane), Arc::clone(caller));
+        let plane = Arc::clone(plane);
+        let caller = Arc::clone(caller);
         async move {
             let request = || caller.request(Method::GET, &path);
             let body = plane.upstream.get(request, max_bytes).await?;
@@ -285,7 +289,8 @@ impl EdgePlane {
         {
             *known = Arc::new(replacement);
         }
-        let (cache, others) = (Arc::clone(&self.cache), self.images.all());
+        let cache = Arc::clone(&self.cache);
+        let others = self.images.all();
         tokio::task::spawn_blocking(move || {
             // Keep the chunks that other images also use. Otherwise anyone who can create a corrupt image could evict
             // other images' chunks.

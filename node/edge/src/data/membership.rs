@@ -83,7 +83,8 @@ impl MemberList {
             let state = if peer.is_up() { "up" } else { "down" };
             Some(format!("{} {} {state}\n", peer.endpoint.url, peer.id?))
         });
-        let (text, mut digest): (String, _) = (lines.collect(), [0; 8]);
+        let text: String = lines.collect();
+        let mut digest = [0; 8];
         digest.copy_from_slice(&blake3::hash(text.as_bytes()).as_bytes()[..8]);
         Self {
             text,

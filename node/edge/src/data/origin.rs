@@ -70,7 +70,8 @@ async fn fetch_by_range(
     index: u32,
     permit: &mut Option<LinkPermit>,
 ) -> Result<Option<Bytes>, EdgeError> {
-    let (image, start) = (&reader.image, chunk_offset(index));
+    let image = &reader.image;
+    let start = chunk_offset(index);
     let len = image.chunk_len(index);
     let part = start..start + u64::from(len);
     let path = format!("/v2/images/{}/file", image.id);
@@ -98,9 +99,10 @@ async fn fetch_by_range(
     }
     check_data(reader, &head.headers)?;
     let bytes = body.read_all(len as usize).await?;
-    match bytes.len() == len as usize {
-        true => Ok(Some(bytes)),
-        false => Err(EdgeError::InvalidResponse("the body is too short")),
+    if bytes.len() == len as usize {
+        Ok(Some(bytes))
+    } else {
+        Err(EdgeError::InvalidResponse("the body is too short"))
     }
 }
 

@@ -161,7 +161,9 @@ impl Reader {
         index: u32,
         retry_timeout: Duration,
     ) -> Result<Bytes, EdgeError> {
-        let (mut deadline, mut tries, mut delays) = (None, 0, BACKOFF.build());
+        let mut deadline = None;
+        let mut tries = 0;
+        let mut delays = BACKOFF.build();
         loop {
             let failure = match self.try_chunk(index).await {
                 Ok(bytes) => return Ok(bytes),
@@ -227,12 +229,11 @@ impl Reader {
         let site = self.plane.site.as_ref();
         let is_owner =
             || self.for_peer || site.is_none_or(|site| site.owns_chunk(&self.image, index));
-        let permit = match needs_link() && is_owner() && !self.plane.upstream.is_offline() {
-            true => {
-                self.prepare_delta(index).await;
-                Some(self.acquire_link(self.priority).await)
-            }
-            false => None,
+        let permit = if needs_link() && is_owner() && !self.plane.upstream.is_offline() {
+            self.prepare_delta(index).await;
+            Some(self.acquire_link(self.priority).await)
+        } else {
+            None
         };
         self.overtake_batch(index);
         let permit = permit.filter(|_| needs_link());
@@ -240,7 +241,8 @@ impl Reader {
             Some(ChunkRef::Zero) => Ok(Cache::zeros(self.image.chunk_len(index) as usize)),
             Some(ChunkRef::Data(name)) => self.get_by_digest(name, index, permit).await,
             None => {
-                let (reader, key) = (self.clone(), self.key(index));
+                let reader = self.clone();
+                let key = self.key(index);
                 let cached = || self.chunk_if_ready(index).map(Ok);
                 let fill = || async move { reader.fetch_unknown_chunk(index, permit).await };
                 let flight = self.plane.images.fills.run(key, cached, fill);
@@ -297,7 +299,8 @@ impl Reader {
             tries_peers: AtomicBool::new(self.image.mismatches == 0),
             trace: TraceContext::current(),
         });
-        let (cache, len) = (&self.plane.cache, self.image.chunk_len(index));
+        let cache = &self.plane.cache;
+        let len = self.image.chunk_len(index);
         match cache.chunk_typed(name, len, fill, Turn::Due).await {
             Ok(found) => Ok(found.bytes),
             Err(FillError::Cache(glimpse_cache::Error::Damaged)) => {
@@ -389,7 +392,8 @@ impl EdgePlane {
 
     /// Counts how many of these chunks are cached or all zeros, and so need no network access.
     pub(crate) fn count_cached(&self, image: &Image, indexes: impl Iterator<Item = u32>) -> usize {
-        let (mut zeros, mut names) = (0, smallvec::SmallVec::<[_; 2]>::new());
+        let mut zeros = 0;
+        let mut names = smallvec::SmallVec::<[_; 2]>::new();
         for chunk in indexes.filter_map(|index| image.chunk(index)) {
             match chunk {
                 ChunkRef::Zero => zeros += 1,

@@ -41,11 +41,9 @@ impl RevocationSync {
         }
         let lists = join_all(exchanges).await;
         let lists: Vec<String> = lists.into_iter().flatten().flatten().collect();
-        let (tls, data_dir, saved) = (
-            site.tls.clone(),
-            plane.config.node.data_dir.clone(),
-            self.saved,
-        );
+        let tls = site.tls.clone();
+        let data_dir = plane.config.node.data_dir.clone();
+        let saved = self.saved;
         let merged = spawn_blocking(move || {
             for list in &lists {
                 tls.revocations().merge(list);
@@ -53,9 +51,10 @@ impl RevocationSync {
             let read = tls.read_revocations_file();
             // Count before saving, because another edge may send a revocation at any time.
             let revoked = tls.revocations().count();
-            let written = match revoked == saved {
-                true => Ok(()),
-                false => tls.save_revocations(&data_dir),
+            let written = if revoked == saved {
+                Ok(())
+            } else {
+                tls.save_revocations(&data_dir)
             };
             (revoked, written.and(read).err())
         });
@@ -78,7 +77,8 @@ impl RevocationSync {
             announce(site, &forgotten, limit);
             tracing::info!(revoked, "applied the site's revocations");
         }
-        let (metrics, expires) = (&plane.metrics, site.tls.expires().unwrap_or(0));
+        let metrics = &plane.metrics;
+        let expires = site.tls.expires().unwrap_or(0);
         metrics
             .edge_site_revoked
             .set((revoked as u64).cast_signed());
@@ -93,7 +93,8 @@ fn announce(site: &Site, peers: &[Peer], limit: Duration) {
     let list = site.tls.revocations().to_list();
     for peer in peers {
         if peer.is_up() && peer.id != Some(site.id) {
-            let (peer, list) = (peer.clone(), list.clone());
+            let peer = peer.clone();
+            let list = list.clone();
             tokio::spawn(async move { timeout(limit, exchange_lists(&peer, list)).await });
         }
     }

@@ -83,7 +83,8 @@ impl Site {
     /// Fetches a chunk from another edge. Returns `None` if this edge has to fetch it over the link itself.
     pub(crate) async fn fetch(&self, reader: &Reader, index: u32) -> Option<Bytes> {
         let (peers, above) = self.rank_peers(&reader.image, index);
-        let (is_offline, mut fetched) = (reader.plane.upstream.is_offline(), None);
+        let is_offline = reader.plane.upstream.is_offline();
+        let mut fetched = None;
         // Fetches are only ever delegated to higher-ranked edges, so two edges never wait for each other.
         for owner in peers[..above]
             .iter()
@@ -117,7 +118,9 @@ impl Site {
 
 fn request(method: Method, reader: &Reader, index: u32, only_cached: bool) -> Request<Body> {
     let image = &reader.image;
-    let (id, tag, len) = (image.id, hex::encode(image.tag), image.chunk_len(index));
+    let id = image.id;
+    let tag = hex::encode(image.tag);
+    let len = image.chunk_len(index);
     let name = image.chunk_digest(index);
     let name = name.map_or("-".to_owned(), |name| hex::encode(name.0));
     let path = format!("/v1/chunks/{id}/{tag}/{index}/{name}?{len}");

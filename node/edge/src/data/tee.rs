@@ -31,7 +31,8 @@ impl Tee {
     /// Starts the task. Returns `None` if `limits.concurrent_uploads` uploads are already being cached.
     pub(crate) fn new(plane: &Arc<EdgePlane>) -> Option<Self> {
         let permit = Arc::clone(&plane.images.tees).try_acquire_owned().ok()?;
-        let (plane, (input, pieces)) = (Arc::clone(plane), mpsc::channel(QUEUE_CAPACITY));
+        let plane = Arc::clone(plane);
+        let (input, pieces) = mpsc::channel(QUEUE_CAPACITY);
         let task = tokio::spawn(async move {
             let _permit = permit;
             capture_upload(&plane, pieces).await
@@ -96,7 +97,8 @@ async fn capture_upload(
     if chunk.is_empty() {
         return None;
     }
-    let (mut manifest, hashes) = (Manifest::default(), ImageHashers::start(algorithm).ok()?);
+    let mut manifest = Manifest::default();
+    let hashes = ImageHashers::start(algorithm).ok()?;
     while !chunk.is_empty() {
         let len = chunk.len() as u32;
         hashes.update(&chunk).await.ok()?;

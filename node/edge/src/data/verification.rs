@@ -28,9 +28,10 @@ pub(super) struct VerificationTask(Mutex<Option<(WeakShared<VerificationFuture>,
 impl VerifiedBy {
     /// Returns the verification level that a hash with this algorithm gives.
     pub(super) fn from_algorithm(algorithm: Algorithm) -> Self {
-        match algorithm == Algorithm::Md5 {
-            true => Self::Checksum,
-            false => Self::Hash,
+        if algorithm == Algorithm::Md5 {
+            Self::Checksum
+        } else {
+            Self::Hash
         }
     }
 }
@@ -121,11 +122,12 @@ pub(crate) enum DownloadVerifier {
 
 impl DownloadVerifier {
     pub(crate) fn new(reader: &Reader) -> Result<Self, EdgeError> {
-        match reader.plane.has_room_for(&reader.image) {
-            true => Ok(Self::Shared {
+        if reader.plane.has_room_for(&reader.image) {
+            Ok(Self::Shared {
                 _running: reader.verify(),
-            }),
-            false => Self::inline(reader),
+            })
+        } else {
+            Self::inline(reader)
         }
     }
 

@@ -271,7 +271,8 @@ impl GrantTable {
         }
         all.sort_unstable_by_key(|(_, grant)| Reverse(grant.requested_at));
         // Rank each authorization within its project, starting with 1 for the newest.
-        let (mut counts, mut ranked) = (HashMap::new(), Vec::with_capacity(all.len()));
+        let mut counts = HashMap::new();
+        let mut ranked = Vec::with_capacity(all.len());
         for (key, grant) in all {
             let rank = counts.entry(grant.project.clone()).or_insert(0_usize);
             *rank += 1;
@@ -379,7 +380,9 @@ impl GrantTable {
         if !std::mem::take(&mut self.unsaved) {
             return None;
         }
-        let (mut records, mut grants, mut indexes) = (Vec::new(), Vec::new(), HashMap::new());
+        let mut records = Vec::new();
+        let mut grants = Vec::new();
+        let mut indexes = HashMap::new();
         for (image, entry) in &self.images {
             for (caller, grant) in entry.grants.iter().filter(|(_, grant)| !grant.invalidated) {
                 let record = *indexes.entry(grant.record.as_ptr()).or_insert_with(|| {
@@ -474,13 +477,14 @@ mod tests {
         let mut table = GrantTable::new(16);
         for caller in 0..=200 {
             tokio::time::advance(Duration::from_secs(1)).await;
-            match caller < 40 {
-                true => table.put(IMAGE, [caller; 32], grant(), None),
-                false => table.record_denial(
+            if caller < 40 {
+                table.put(IMAGE, [caller; 32], grant(), None)
+            } else {
+                table.record_denial(
                     IMAGE,
                     [caller; 32],
                     EdgeError::UpstreamStatus(StatusCode::NOT_FOUND),
-                ),
+                )
             };
             assert!(table.count() <= 16);
         }

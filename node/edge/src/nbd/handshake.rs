@@ -170,7 +170,8 @@ impl<'a, D: Disk> Handshake<'a, D> {
         }
         let export = self.open(name).await.map_err(OptionError::Export)?;
         let sizes = BLOCK_SIZES.map(u32::to_be_bytes);
-        let (info, sizes) = (size_and_flags(&export), sizes.as_flattened());
+        let info = size_and_flags(&export);
+        let sizes = sizes.as_flattened();
         self.reply(REP_INFO, &[&INFO_EXPORT.to_be_bytes(), &info]);
         self.reply(REP_INFO, &[&INFO_BLOCK_SIZE.to_be_bytes(), sizes]);
         Ok(export)

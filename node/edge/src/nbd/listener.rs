@@ -113,7 +113,8 @@ impl<D: Disk> Server<D> {
                 socket2::TcpKeepalive::new().with_time(client_timeout.max(Duration::from_secs(1)));
             socket2::SockRef::from(&stream).set_tcp_keepalive(&probes)?;
         }
-        let (counters, mappings) = (&self.counters.connections, self.mappings.clone());
+        let counters = &self.counters.connections;
+        let mappings = self.mappings.clone();
         let mut stream = CountedStream::plain((stream, peer), counters, mappings, client_timeout);
         let handshake = Handshake::<D>::new(&self.source, self.image, peer.ip().to_canonical());
         let chosen = timeout(self.limits.handshake_timeout, handshake.run(&mut stream)).await;

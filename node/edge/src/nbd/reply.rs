@@ -128,9 +128,10 @@ impl<D: Disk> Export<D> {
             Bytes::from(head)
         };
         if !self.structured || request.flags & DONT_FRAGMENT != 0 {
-            let head = match self.structured {
-                true => data_head(request.offset, request.length as usize, true),
-                false => simple_reply(request, 0),
+            let head = if self.structured {
+                data_head(request.offset, request.length as usize, true)
+            } else {
+                simple_reply(request, 0)
             };
             pieces.insert(0, head);
             return pieces;
@@ -138,7 +139,8 @@ impl<D: Disk> Export<D> {
         let mut reply = Vec::with_capacity(pieces.len() * 2);
         let (mut at, end) = (request.offset, request.offset + u64::from(request.length));
         for piece in pieces {
-            let (start, length) = (at, piece.len());
+            let start = at;
+            let length = piece.len();
             at += length as u64;
             if self.disk.is_zero(chunk_index(start)) {
                 let mut hole = structured_header(request, TYPE_HOLE, at == end, 12);
@@ -155,7 +157,8 @@ impl<D: Disk> Export<D> {
     fn extents(&self, request: Request, range: Range<u64>) -> Bytes {
         let mut extents: Vec<(u32, bool)> = Vec::new();
         for (index, within) in spans(range) {
-            let (length, is_zero) = (within.len() as u32, self.disk.is_zero(index));
+            let length = within.len() as u32;
+            let is_zero = self.disk.is_zero(index);
             match extents.last_mut() {
                 Some((so_far, was_zero)) if *was_zero == is_zero => *so_far += length,
                 Some(_) if request.flags & ONE_EXTENT != 0 => break,

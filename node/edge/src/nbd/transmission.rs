@@ -45,7 +45,8 @@ pub(super) async fn serve(
     let mut requests = RequestParser::new();
     let mut answers = FuturesUnordered::new();
     let mut outbox = ReplyQueue::default();
-    let (mut buffered, mut is_closing) = (0, false);
+    let mut buffered = 0;
+    let mut is_closing = false;
     poll_fn(|context| {
         loop {
             while !is_closing

@@ -34,7 +34,8 @@ pub(super) fn apply(
     action: FileAction,
     withdrawals: &mut Withdrawals,
 ) -> io::Result<bool> {
-    let (file, interval) = (&found.file, nova.config.poll_interval);
+    let file = &found.file;
+    let interval = nova.config.poll_interval;
     let waiting = withdrawals.remove(&file.path);
     match action {
         FileAction::Keep => {}
@@ -54,9 +55,10 @@ pub(super) fn apply(
                 let cause = "its state changed during the update";
                 return Err(io::Error::new(io::ErrorKind::WouldBlock, cause));
             }
-            match action == FileAction::InstallFile {
-                true => locked.install_file(&file.path)?,
-                false => locked.install_link(file.name)?,
+            if action == FileAction::InstallFile {
+                locked.install_file(&file.path)?
+            } else {
+                locked.install_link(file.name)?
             }
         }
         FileAction::Withdraw => {
@@ -75,7 +77,8 @@ pub(super) fn apply(
 }
 
 fn remove_entry(nova: &Nova, found: &ScannedFile<'_>) -> io::Result<bool> {
-    let (file, locked) = (&found.file, nova.base.lock(found.file.name.id)?);
+    let file = &found.file;
+    let locked = nova.base.lock(found.file.name.id)?;
     let is_unused = file.attachment(locked.entry()?) == found.facts.attachment
         && fs::metadata(&file.path)?.modified()? == file.modified
         && !Disks::scan(nova).need(file.name.id);

@@ -77,11 +77,9 @@ impl BaseDirectory {
     pub(super) fn prepare(&self) -> io::Result<()> {
         self.check_user()
             .map_err(|cause| with_path(&self.instances, &cause))?;
-        let (root, images, seeds) = (
-            self.layout.root().to_owned(),
-            self.layout.images(),
-            self.seeds(),
-        );
+        let root = self.layout.root().to_owned();
+        let images = self.layout.images();
+        let seeds = self.seeds();
         for path in [&self.path, &self.locks, &root, &images, &seeds] {
             let created = match fs::create_dir(path) {
                 Err(cause) if cause.kind() == io::ErrorKind::AlreadyExists => Ok(()),
@@ -105,7 +103,8 @@ impl BaseDirectory {
     /// Fails unless the edge runs as Nova's user. Nova could not open the lock files of another user. Root would also
     /// follow any link that Nova's user puts into these directories, and so write to files that this user cannot.
     fn check_user(&self) -> io::Result<()> {
-        let (user, instances) = (geteuid(), fs::metadata(&self.instances)?);
+        let user = geteuid();
+        let instances = fs::metadata(&self.instances)?;
         let owner = instances.uid();
         if user.as_raw() != owner {
             let problem = format!("it belongs to user {owner}, and the edge runs as another user");
@@ -159,7 +158,8 @@ impl BaseDirectory {
     /// Takes Nova's lock for an image's entry, as oslo.concurrency does. Fails with `WouldBlock` after a short wait.
     pub(super) fn lock(&self, id: ImageId) -> io::Result<LockedEntry<'_>> {
         let name = entry_name(id);
-        let (path, began) = (self.locks.join(format!("nova-{name}")), Instant::now());
+        let path = self.locks.join(format!("nova-{name}"));
+        let began = Instant::now();
         loop {
             let guard = self.locking.lock();
             if let Some(file) = self.try_lock(&path)? {

@@ -111,7 +111,8 @@ pub(super) async fn follow(nova: Arc<Nova>, listings: watch::Sender<Listing>) {
 }
 
 async fn list_with_new_token(nova: &Nova, settings: &NovaSettings) -> anyhow::Result<Catalog> {
-    let (account, client) = (&nova.account, Ipv4Addr::LOCALHOST.into());
+    let account = &nova.account;
+    let client = Ipv4Addr::LOCALHOST.into();
     let old = account.session(client, None).await?;
     account.session(client, Some(&old)).await?;
     list(nova, settings).await
@@ -159,7 +160,8 @@ async fn list_visibility(
     visibility: &str,
     found: &mut Records,
 ) -> anyhow::Result<()> {
-    let (plane, mut marker) = (&nova.plane, String::new());
+    let plane = &nova.plane;
+    let mut marker = String::new();
     for _ in 0..MAX_PAGES {
         let path = &format!("/v2/images?visibility={visibility}&limit={PAGE_SIZE}{marker}");
         let fetch = |caller: Arc<Caller>| async move {

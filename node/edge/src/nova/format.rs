@@ -95,11 +95,12 @@ impl FormatCheck {
     pub(super) fn finish(self) -> Result<(), FormatError> {
         let found = self.inspector.finish()?.format;
         let declared = self.disk_format;
-        match found == declared || (declared == RAW && found == "gpt") {
-            true => Ok(()),
-            false => Err(FormatError(format!(
+        if found == declared || (declared == RAW && found == "gpt") {
+            Ok(())
+        } else {
+            Err(FormatError(format!(
                 "its disk_format is {declared}, but its data is {found}"
-            ))),
+            )))
         }
     }
 }

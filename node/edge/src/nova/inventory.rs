@@ -117,7 +117,8 @@ pub(super) fn partial_path(nova: &Nova) -> PathBuf {
 /// Returns the edge's files and their total disk space. Translation files and the files of an unfinished seed count
 /// only towards the total. The latter are removed unless `is_seeding`.
 pub(super) fn list(nova: &Nova, is_seeding: bool) -> io::Result<(Vec<OwnFile>, u64)> {
-    let (mut files, mut partial_usage) = (Vec::new(), 0);
+    let mut files = Vec::new();
+    let mut partial_usage = 0;
     for (folder, is_seed) in [(nova.base.seeds(), true), (nova.layout.images(), false)] {
         for found in fs::read_dir(folder)? {
             let found = found?;
@@ -128,9 +129,10 @@ pub(super) fn list(nova: &Nova, is_seeding: bool) -> io::Result<(Vec<OwnFile>, u
             let text = file_name.to_str().unwrap_or_default();
             let (stem, seeded_as) = match text.rsplit_once('.') {
                 Some((_, PARTIAL)) if is_seed => {
-                    match is_seeding {
-                        true => partial_usage += disk_usage(&metadata),
-                        false => if_exists(fs::remove_file(&path))?.unwrap_or_default(),
+                    if is_seeding {
+                        partial_usage += disk_usage(&metadata);
+                    } else {
+                        if_exists(fs::remove_file(&path))?.unwrap_or_default()
                     }
                     continue;
                 }

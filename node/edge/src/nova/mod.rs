@@ -105,11 +105,12 @@ impl Nova {
     async fn reader(&self, name: ImageName, priority: Priority) -> Result<Reader, AccountError> {
         let open = |caller: Arc<Caller>| async move {
             let image = self.authorizer.authorize(&caller, name.id).await?.image;
-            match ImageName::new(image.id, &image.tag) == name {
-                true => Ok(Reader::new(&self.plane, &caller, image, priority)),
-                false => Err(EdgeError::Uncacheable(
+            if ImageName::new(image.id, &image.tag) == name {
+                Ok(Reader::new(&self.plane, &caller, image, priority))
+            } else {
+                Err(EdgeError::Uncacheable(
                     "its data has changed since it was offered",
-                )),
+                ))
             }
         };
         self.with_login(open).await

@@ -171,7 +171,8 @@ pub(super) fn check_host(nova: &Nova, found: &mut Vec<Finding>) {
 }
 
 fn check_directories(nova: &Nova) -> Vec<Finding> {
-    let (base, mut found) = (&nova.base, Vec::new());
+    let base = &nova.base;
+    let mut found = Vec::new();
     for path in [
         &base.path,
         &base.locks,

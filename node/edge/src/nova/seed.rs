@@ -109,7 +109,8 @@ fn conversion_failed(cause: String) -> SeedError {
 }
 
 async fn create(nova: &Arc<Nova>, path: &Path) -> io::Result<Arc<File>> {
-    let (nova, path) = (Arc::clone(nova), path.to_owned());
+    let nova = Arc::clone(nova);
+    let path = path.to_owned();
     blocking(move || {
         let file = File::create_new(path)?;
         nova.base.give_to_nova(&file)?;
@@ -125,7 +126,8 @@ async fn download(
     mut reader: Reader,
     file: &Arc<File>,
 ) -> Result<(), SeedError> {
-    let (image, config) = (Arc::clone(&reader.image), &nova.plane.config);
+    let image = Arc::clone(&reader.image);
+    let config = &nova.plane.config;
     let (algorithm, expected) = image
         .attributes
         .hash()
@@ -133,7 +135,8 @@ async fn download(
     let hashers = Hashers::start(None, Some(algorithm)).or(Err(EdgeError::Busy))?;
     let mut check = FormatCheck::new(config, &offer.disk_format);
     let mut chunks = ChunkStream::new(reader.clone(), 0..image.chunk_count());
-    let (mut next, mut resumed_at) = (0, None);
+    let mut next = 0;
+    let mut resumed_at = None;
     loop {
         while !config.edge.link.prefetch_window.is_open(clock::now()) {
             tokio::time::sleep(WINDOW_CHECK_INTERVAL).await;
@@ -155,7 +158,9 @@ async fn download(
         };
         check.update(&bytes).map_err(refused)?;
         hashers.update(&bytes).await.or(Err(EdgeError::Busy))?;
-        let (nova, file, offset) = (Arc::clone(nova), Arc::clone(file), chunk_offset(next));
+        let nova = Arc::clone(nova);
+        let file = Arc::clone(file);
+        let offset = chunk_offset(next);
         blocking(move || write_chunk(&nova, &file, offset, &bytes)).await?;
         next += 1;
     }

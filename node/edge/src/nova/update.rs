@@ -109,7 +109,8 @@ impl Updater {
         catalog: Option<&Catalog>,
         no_links: Option<&'static str>,
     ) -> io::Result<Outcome> {
-        let (nova, mut outcome) = (Arc::clone(&self.nova), Outcome::default());
+        let nova = Arc::clone(&self.nova);
+        let mut outcome = Outcome::default();
         nova.base.prepare()?;
         nova.base.remove_dangling_links()?;
         let (files, used) = inventory::list(&nova, self.seeding.is_some())?;
@@ -151,7 +152,8 @@ impl Updater {
             }
         }
         // A round of offers ends when the upstream fails, so images that keep failing go last.
-        let (offers, failed) = (&mut outcome.offers, &self.failed_offers);
+        let offers = &mut outcome.offers;
+        let failed = &self.failed_offers;
         offers.retain(|offer| failed.is_due(&offer.name));
         offers.sort_by_key(|offer| failed.count(&offer.name));
         Ok(outcome)
@@ -230,7 +232,8 @@ impl Updater {
         host: &HostFacts,
         outcome: &mut Outcome,
     ) -> bool {
-        let (id, action) = (found.file.name.id, plan::decide_file(found.facts));
+        let id = found.file.name.id;
+        let action = plan::decide_file(found.facts);
         let applied = apply::apply(&self.nova, &self.lazy, found, action, &mut self.withdrawals);
         let (state, reason) = match applied {
             Ok(has_removed) => {

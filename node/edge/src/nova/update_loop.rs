@@ -58,7 +58,8 @@ pub(crate) struct NovaCache {
 impl NovaCache {
     /// Returns `None` if `[edge.nova]` is off.
     pub(crate) fn new(plane: &Arc<EdgePlane>, authorizer: &Arc<Authorizer>) -> Option<Arc<Self>> {
-        let (nova, report) = (Nova::new(plane, authorizer)?, Report::default());
+        let nova = Nova::new(plane, authorizer)?;
+        let report = Report::default();
         report.set_metrics(&plane.metrics);
         Some(Arc::new(Self {
             nova,
@@ -114,10 +115,8 @@ impl NovaCache {
             let nova = Arc::clone(&self.nova);
             let opened = blocking(move || {
                 nova.base.prepare()?;
-                let (lock, is_on_network) = (
-                    inventory::lock(&nova)?,
-                    inventory::is_on_network(&nova.base.instances)?,
-                );
+                let lock = inventory::lock(&nova)?;
+                let is_on_network = inventory::is_on_network(&nova.base.instances)?;
                 Ok((lock, LazyImages::open(&nova), is_on_network))
             });
             match opened.await {
@@ -142,11 +141,13 @@ impl NovaCache {
         let mut seeding = JoinSet::<Result<(), SeedError>>::new();
         let mut offering = JoinSet::<Vec<(ImageName, Result<(), OfferError>)>>::new();
         // There is one round of offers for each poll, or the space checks would be repeated without a pause.
-        let (mut may_offer, mut mount_check) = (true, None);
+        let mut may_offer = true;
+        let mut mount_check = None;
         loop {
-            let unusable = match is_on_network {
-                true => Some(ON_NETWORK),
-                false => (!self.listen(lazy, &mut serving)).then_some(NO_SOCKET),
+            let unusable = if is_on_network {
+                Some(ON_NETWORK)
+            } else {
+                (!self.listen(lazy, &mut serving)).then_some(NO_SOCKET)
             };
             let listed = listing.borrow_and_update().clone();
             let mount = check_mount(nova, &mut mount_check).await;
@@ -286,7 +287,8 @@ async fn check_mount(
     pending: &mut Option<oneshot::Receiver<MountState>>,
 ) -> MountState {
     let mut check = pending.take().unwrap_or_else(|| {
-        let ((sender, receiver), layout) = (oneshot::channel(), nova.layout.clone());
+        let (sender, receiver) = oneshot::channel();
+        let layout = nova.layout.clone();
         drop(std::thread::Builder::new().spawn(move || {
             sender.send(MountState {
                 is_mounted: layout.is_view_mounted(),

@@ -34,7 +34,8 @@ pub(crate) async fn proxy_request(
     let client = head.extensions.get::<Client>();
     let expects = head.headers.get(header::EXPECT);
     let expects = expects.is_some_and(|what| what.as_bytes().eq_ignore_ascii_case(b"100-continue"));
-    let (length, progress) = (body.size_hint().exact(), UploadProgress::default());
+    let length = body.size_hint().exact();
+    let progress = UploadProgress::default();
     let outgoing = (!body.is_end_stream())
         .then(|| OutgoingBody::new(body, expects, tee, progress.clone(), &plane.config.limits));
     let is_document = head.method == Method::GET && Documents::is_cacheable(head.uri.path());

@@ -263,7 +263,8 @@ impl Endpoint {
             () = silence => return Err(sent(EdgeError::Timeout)),
         };
         span.set_status_code(response.status().as_u16());
-        let (endpoint, aborted) = (Arc::clone(self), connections.aborted.clone());
+        let endpoint = Arc::clone(self);
+        let aborted = connections.aborted.clone();
         let is_probe = matches!(pool, PoolKind::Health);
         let link = self.link.clone().filter(|_| !is_probe);
         Ok(response.map(|body| UpstreamBody::new(body, endpoint, link, aborted, span)))

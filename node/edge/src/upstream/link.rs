@@ -219,9 +219,10 @@ impl Link {
     /// Returns the rate limit that currently applies in bytes per second, or 0 if there is none.
     fn rate(&self) -> u64 {
         let config = self.config.load();
-        match config.rate > 0 && config.rate_window.is_open(crate::clock::now()) {
-            true => config.rate,
-            false => 0,
+        if config.rate > 0 && config.rate_window.is_open(crate::clock::now()) {
+            config.rate
+        } else {
+            0
         }
     }
 
@@ -260,10 +261,8 @@ mod tests {
     #[tokio::test]
     async fn a_boot_does_not_wait_for_copies_and_a_copy_goes_before_a_prefetch() {
         let link = link();
-        let (one, _two) = (
-            link.acquire(Priority::Bulk, None).await,
-            link.acquire(Priority::Bulk, None).await,
-        );
+        let one = link.acquire(Priority::Bulk, None).await;
+        let _two = link.acquire(Priority::Bulk, None).await;
         let mut prefetch = waiting(&link, Priority::Prefetch);
         drop(waiting(&link, Priority::Interactive));
         let bulk = waiting(&link, Priority::Bulk);
@@ -308,10 +307,8 @@ mod tests {
     fn a_long_link_is_filled_and_a_queue_in_it_is_not() {
         let link = link();
         let after = |millis, chunks| {
-            let (took, target_delay) = (
-                Duration::from_millis(millis),
-                link.config.load().target_delay,
-            );
+            let took = Duration::from_millis(millis);
+            let target_delay = link.config.load().target_delay;
             for _ in 0..chunks {
                 link.permits
                     .with_policy(|policy, _| policy.record_fetch(took, target_delay, 100));

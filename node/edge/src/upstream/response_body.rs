@@ -118,7 +118,8 @@ impl UpstreamBody {
     }
 
     async fn next_piece_in_time(&mut self) -> Result<Option<Bytes>, EdgeError> {
-        let (began, grace) = (Instant::now(), self.endpoint.response_timeout);
+        let began = Instant::now();
+        let grace = self.endpoint.response_timeout;
         let piece = self.next_piece().await?;
         if let Some(piece) = &piece {
             let metered = self

@@ -173,9 +173,10 @@ fn a_vhdx_with_a_parent_is_refused() {
     let flags = VHDX_METADATA + 0x1_0000 + 4;
     for (word, safe) in [(0u32, true), (1, true), (2, false), (3, false)] {
         let data = with(flags, &word.to_le_bytes());
-        match safe {
-            true => assert_eq!(accepted("vhdx", &data).1, Some(7 << 30)),
-            false => assert!(rejection_message("vhdx", &data).contains("parent")),
+        if safe {
+            assert_eq!(accepted("vhdx", &data).1, Some(7 << 30))
+        } else {
+            assert!(rejection_message("vhdx", &data).contains("parent"))
         }
     }
     let mut data = with(VHDX_METADATA + 10, &3u16.to_le_bytes());

@@ -124,10 +124,8 @@ pub fn describe_read_error(path: &Path, cause: &io::Error) -> String {
 }
 
 fn describe_user(uid: u32) -> String {
-    let (users, uid) = (
-        fs::read_to_string("/etc/passwd").unwrap_or_default(),
-        uid.to_string(),
-    );
+    let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
+    let uid = uid.to_string();
     let entry = users
         .lines()
         .find(|line| line.split(':').nth(2) == Some(uid.as_str()));

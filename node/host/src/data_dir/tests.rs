@@ -91,9 +91,10 @@ fn an_unknown_format_version_is_refused_by_name_and_nothing_is_touched() {
         assert_ne!(changed, text, "{name} is not in FORMAT");
         fs::write(&path, changed).unwrap();
         let what = if name == "version" { "layout" } else { &name };
-        let supported = match name == "edges" {
-            true => "does not know that format",
-            false => "supports ",
+        let supported = if name == "edges" {
+            "does not know that format"
+        } else {
+            "supports "
         };
         let expected_text = format!("format version 99 of {what} (this build {supported}");
         let before = snapshot_files(temp.path());
@@ -134,7 +135,8 @@ fn a_lock_that_is_a_link_or_no_file_is_refused_and_nothing_is_written_through_it
     let temp = tempfile::tempdir().unwrap();
     let root = temp.path().join("data");
     drop(DataDir::open(&root, NOW).unwrap());
-    let (lock, victim) = (root.join("LOCK"), temp.path().join("victim"));
+    let lock = root.join("LOCK");
+    let victim = temp.path().join("victim");
     fs::write(&victim, "precious").unwrap();
     fs::remove_file(&lock).unwrap();
     std::os::unix::fs::symlink(&victim, &lock).unwrap();

@@ -84,7 +84,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_hung_disk_does_not_hang_a_scrape_and_a_file_system_is_measured_once() {
-        let (metrics, temp) = (Arc::new(Metrics::new()), tempfile::tempdir().unwrap());
+        let metrics = Arc::new(Metrics::new());
+        let temp = tempfile::tempdir().unwrap();
         let directories = vec![temp.path().to_owned(), temp.path().join("images")];
         std::fs::create_dir(&directories[1]).unwrap();
         let count_series = || metrics.encode().matches("\ndisk_free_bytes{").count();

@@ -83,7 +83,8 @@ fn encode_entry(mut fields: Map<String, Value>) -> String {
     let mut entry = format!("PRIORITY={priority}\nSYSLOG_IDENTIFIER=glimpse\n");
     for (key, value) in &fields {
         let name = key.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
-        let (name, value) = (name.to_ascii_uppercase(), encode_value(value));
+        let name = name.to_ascii_uppercase();
+        let value = encode_value(value);
         entry.extend(["GLIMPSE_", name.as_str(), "=", value.as_str(), "\n"]);
         if key != "target" {
             message.extend([" ", key.as_str(), "=", value.as_str()]);

@@ -79,7 +79,8 @@ pub fn parameter(uri: &Uri, name: &str) -> Option<String> {
 
 /// Returns the size and the use of the cache's tiers, in bytes.
 pub fn cache_summary(cache: &Cache) -> Value {
-    let (stats, chunk) = (cache.stats(), u64::from(CHUNK_SIZE));
+    let stats = cache.stats();
+    let chunk = u64::from(CHUNK_SIZE);
     json!({
         "disk_used": stats.used_slots * chunk,
         "disk_size": stats.slots * chunk,
@@ -121,10 +122,8 @@ fn is_fixed_address(host: &HeaderValue) -> bool {
 
 fn with_security_headers(mut response: Response) -> Response {
     for (name, value) in HEADERS {
-        let (name, value) = (
-            HeaderName::from_static(name),
-            HeaderValue::from_static(value),
-        );
+        let name = HeaderName::from_static(name);
+        let value = HeaderValue::from_static(value);
         response.headers_mut().insert(name, value);
     }
     response

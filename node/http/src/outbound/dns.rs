@@ -51,7 +51,8 @@ pub(super) struct FilteredResolver {
 
 impl Resolve for FilteredResolver {
     fn resolve(&self, name: Name) -> Resolving {
-        let (filter, dns) = (Arc::clone(&self.filter), Arc::clone(&self.dns));
+        let filter = Arc::clone(&self.filter);
+        let dns = Arc::clone(&self.dns);
         Box::pin(async move {
             let found = dns.lookup(name.as_str()).await?;
             let passed = filter.addresses(name.as_str(), &found)?;

@@ -196,7 +196,8 @@ impl Fetch {
                     None => continue,
                 }
             }
-            let (started, config) = (Instant::now(), &self.source.outbound.config);
+            let started = Instant::now();
+            let config = &self.source.outbound.config;
             let (idle, minimum) = (config.idle_timeout, config.min_rate);
             let until = self.deadline.min(started + idle);
             let chunk = timeout_at(until, self.response.chunk()).await;
@@ -263,7 +264,8 @@ impl Fetch {
         if self.source.is_import && self.progress.bytes >= minimum.max(MIN_PROGRESS_BYTES) {
             (self.resumes, self.progress) = (0, MinRateMeter::default());
         }
-        let (began, mut wait) = (Instant::now(), Duration::ZERO);
+        let began = Instant::now();
+        let mut wait = Duration::ZERO;
         while self.resumes < max_resumes {
             let delay = std::mem::take(&mut wait).max(backoff(self.resumes));
             pause(delay, self.deadline).await;

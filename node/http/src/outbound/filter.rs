@@ -43,7 +43,8 @@ impl UrlFilter {
     pub fn url(&self, text: &str) -> Result<Url, UrlRejected> {
         let url = Url::parse(text).map_err(|_| UrlRejected("the URL is invalid"))?;
         let raw = RawAuthority::parse(text).ok_or(UrlRejected("the URL has no valid host part"))?;
-        let (rules, scheme) = (&self.0, url.scheme());
+        let rules = &self.0;
+        let scheme = url.scheme();
         if !matches!(scheme, "http" | "https")
             || !passes_lists(&rules.allowed_schemes, &rules.disallowed_schemes, scheme)
         {

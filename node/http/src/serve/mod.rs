@@ -266,7 +266,9 @@ impl Server {
         let serving = Arc::new(serving);
         let mut connections = JoinSet::new();
         let mut bad_request_log = LogThrottle::new(BAD_REQUEST_LOG_INTERVAL);
-        let (mut closing, mut accepted_while_closing, mut since_yield) = (false, 0, 0);
+        let mut closing = false;
+        let mut accepted_while_closing = 0;
+        let mut since_yield = 0;
         loop {
             since_yield += 1;
             if since_yield == BACKLOG {
@@ -420,7 +422,8 @@ pub struct ListenError {
 
 /// Opens the API listener, without TLS.
 pub fn bind_api(config: &Config, metrics: &Metrics) -> Result<Server, ListenError> {
-    let (settings, counters) = (Settings::api(&config.limits), Counters::api(metrics));
+    let settings = Settings::api(&config.limits);
+    let counters = Counters::api(metrics);
     let mut server = bind("api.listen", &config.api.listen, settings, counters)?;
     let sources = config.api.proxy_protocol_sources.iter();
     server.proxies = sources.filter_map(|text| Network::parse(text)).collect();

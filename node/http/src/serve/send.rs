@@ -107,9 +107,10 @@ pub(super) fn send(
                 let (memory, after) = rest.split_at(end.unwrap_or(rest.len()));
                 rest = after;
                 // `MSG_MORE` holds the headers back until the first bytes of the body follow.
-                let more = match rest.is_empty() {
-                    true => SendFlags::empty(),
-                    false => SendFlags::MORE,
+                let more = if rest.is_empty() {
+                    SendFlags::empty()
+                } else {
+                    SendFlags::MORE
                 };
                 let wanted = memory.iter().map(|slice| slice.len()).sum();
                 let mut nothing = SendAncillaryBuffer::default();

@@ -127,10 +127,11 @@ impl CountedStream {
 
 /// Runs work that may block, while another thread takes over this thread's other tasks.
 fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
-    match Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
-        true => block_in_place(work),
+    if Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
+        block_in_place(work)
+    } else {
         // A single-threaded runtime has no other thread to take over.
-        false => work(),
+        work()
     }
 }
 
@@ -243,9 +244,10 @@ impl AsyncWrite for CountedStream {
             Stream::Tls(stream) => Pin::new(stream).poll_flush(context),
         })?;
         // No waker is needed, because the connection's task looks for a handover whenever hyper is pending.
-        match self.client.handover().stops_at_flush() {
-            true => Poll::Pending,
-            false => Poll::Ready(Ok(())),
+        if self.client.handover().stops_at_flush() {
+            Poll::Pending
+        } else {
+            Poll::Ready(Ok(()))
         }
     }
 

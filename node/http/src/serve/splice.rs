@@ -55,7 +55,8 @@ pub(super) fn send(
     let Some(pipe) = pipe else {
         return Ok(rustix::fs::sendfile(socket, file, Some(&mut offset), len)?);
     };
-    let (blocking, nonblocking) = (SpliceFlags::empty(), SpliceFlags::NONBLOCK);
+    let blocking = SpliceFlags::empty();
+    let nonblocking = SpliceFlags::NONBLOCK;
     let buffered = splice(file, Some(&mut offset), &pipe.writer, None, len, blocking)?;
     let sent = match buffered {
         0 => Ok(0),

@@ -327,9 +327,11 @@ async fn a_client_that_closes_has_left() {
 
 #[tokio::test]
 async fn stopping_closes_idle_connections_at_once_and_lets_requests_end() {
-    let (begun, gate) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+    let begun = Arc::new(Notify::new());
+    let gate = Arc::new(Notify::new());
     let slow = {
-        let (begun, gate) = (Arc::clone(&begun), Arc::clone(&gate));
+        let begun = Arc::clone(&begun);
+        let gate = Arc::clone(&gate);
         async move |body: Body| {
             begun.notify_one();
             let body = axum::body::to_bytes(body, 100).await.unwrap();

@@ -141,7 +141,8 @@ mod tests {
 
     #[test]
     fn every_name_becomes_a_valid_file_name_of_its_own() {
-        let (long, imitation) = ("€".repeat(100), format!("twin~{}", id(1)));
+        let long = "€".repeat(100);
+        let imitation = format!("twin~{}", id(1));
         let cases = [
             ("Debian 13", "Debian 13".to_owned()),
             ("twin", format!("twin~{}", id(1))),

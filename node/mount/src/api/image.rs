@@ -94,7 +94,8 @@ impl OpenImage for RemoteImage {
 
     async fn read(self: Arc<Self>, range: Range<u64>) -> io::Result<Vec<u8>> {
         let _permit = self.requests.acquire().await.map_err(io::Error::other)?;
-        let (id, mut has_logged) = (self.version.id, false);
+        let id = self.version.id;
+        let mut has_logged = false;
         let result = (|| self.attempt(&range))
             .retry(RETRY_BACKOFF)
             .when(|error: &TransferError| matches!(error, TransferError::Cut(_)))

@@ -124,7 +124,9 @@ impl ConnectionTask {
                 .filter_map(|subject| encode(*subject))
                 .flatten(),
         );
-        let (mut input, mut filled, mut is_open) = ([0; MESSAGE_LEN], 0, false);
+        let mut input = [0; MESSAGE_LEN];
+        let mut filled = 0;
+        let mut is_open = false;
         loop {
             tokio::select! {
                 // Reading comes first, so that a refusal is seen before a write fails on the closed socket.

@@ -135,9 +135,10 @@ impl LazyImage {
                 missing.push(index);
             }
         }
-        match !missing.is_empty() && self.map.state()? == MapState::Failed {
-            true => Err(io::Error::other("the image failed verification")),
-            false => Ok(missing),
+        if !missing.is_empty() && self.map.state()? == MapState::Failed {
+            Err(io::Error::other("the image failed verification"))
+        } else {
+            Ok(missing)
         }
     }
 

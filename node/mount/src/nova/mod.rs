@@ -102,9 +102,10 @@ impl NovaView {
         let file = self
             .layout
             .open(&self.layout.backing_file(backing.name), OFlags::RDONLY)?;
-        match backing.matches(&file.metadata()?) {
-            true => Ok(file),
-            false => Err(io::ErrorKind::NotFound.into()),
+        if backing.matches(&file.metadata()?) {
+            Ok(file)
+        } else {
+            Err(io::ErrorKind::NotFound.into())
         }
     }
 

@@ -36,7 +36,8 @@ struct Host {
 impl Host {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let (layout, name) = (Layout::new(directory.path()), NAME.parse().unwrap());
+        let layout = Layout::new(directory.path());
+        let name = NAME.parse().unwrap();
         fs::create_dir_all(layout.images()).unwrap();
         let file = File::create(layout.backing_file(name)).unwrap();
         file.set_len(3 * MIB).unwrap();
@@ -180,10 +181,8 @@ async fn a_linked_directory_is_not_followed() {
 #[tokio::test]
 async fn a_map_that_is_a_link_or_a_pipe_fails_the_open_at_once() {
     let host = Host::new();
-    let (node, map) = (
-        host.lookup(NAME).unwrap(),
-        host.view.layout.chunk_map(host.name),
-    );
+    let node = host.lookup(NAME).unwrap();
+    let map = host.view.layout.chunk_map(host.name);
     fs::rename(&map, map.with_file_name("other")).unwrap();
     symlink("other", &map).unwrap();
     assert!(host.view.open(&node).is_err());
@@ -195,10 +194,8 @@ async fn a_map_that_is_a_link_or_a_pipe_fails_the_open_at_once() {
 #[tokio::test]
 async fn a_hard_link_is_not_touched_and_a_private_file_is_not_shown() {
     let host = Host::new();
-    let (node, path) = (
-        host.lookup(NAME).unwrap(),
-        host.view.layout.backing_file(host.name),
-    );
+    let node = host.lookup(NAME).unwrap();
+    let path = host.view.layout.backing_file(host.name);
     let is_touched = || {
         host.view.set_modified(&node, SystemTime::UNIX_EPOCH);
         host.file.metadata().unwrap().modified().unwrap() == SystemTime::UNIX_EPOCH

@@ -186,10 +186,8 @@ impl Session {
     /// Declares the exchange and a queue that is named after the routing key, so that messages wait for a consumer.
     async fn declare(&mut self, config: &AmqpConfig, key: &ShortString) -> lapin::Result<()> {
         let exchange = ShortString::truncated(config.exchange.as_str());
-        let (durable, auto_delete) = (
-            config.durable_queues || config.quorum_queues,
-            config.auto_delete,
-        );
+        let durable = config.durable_queues || config.quorum_queues;
+        let auto_delete = config.auto_delete;
         // The queue comes first. If the broker refuses it as transient, no transient exchange is left behind that
         // would conflict with the consumers' durable one.
         let options = QueueDeclareOptions {
@@ -217,7 +215,8 @@ impl Session {
             )
             .await;
         self.accept_existing(declared).await?;
-        let (options, arguments) = (QueueBindOptions::default(), FieldTable::default());
+        let options = QueueBindOptions::default();
+        let arguments = FieldTable::default();
         self.channel
             .queue_bind(key.clone(), exchange, key.clone(), options, arguments)
             .await

@@ -70,7 +70,8 @@ impl Search {
 
 fn by_name(view: &View, prefix: &str, marker: Option<&Image>) -> Result<SearchPage> {
     let from = marker.and_then(|marker| marker.attributes.name.as_deref());
-    let (mut page, mut bytes) = (SearchPage::default(), 0);
+    let mut page = SearchPage::default();
+    let mut bytes = 0;
     // The marker's name may have no further images, and one more name shows that there is a next page.
     for name in view.names_with_prefix(prefix, from.unwrap_or_default(), PAGE_IMAGES + 2)? {
         let remaining = PAGE_IMAGES - page.images.len();
@@ -99,7 +100,8 @@ fn newest(
     marker: Option<&Image>,
     limit: usize,
 ) -> Result<SearchPage> {
-    let (mut page, mut lowest_row) = (SearchPage::default(), 0_u32);
+    let mut page = SearchPage::default();
+    let mut lowest_row = 0_u32;
     for hidden in [false, true] {
         let query = ListQuery {
             scope: Scope::Admin { project: None },

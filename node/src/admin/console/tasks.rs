@@ -26,7 +26,8 @@ fn describe(view: &View, progress: &ImportReport) -> Result<Value> {
     let (cluster, open) = (view.cluster()?, view.open_tasks()?);
     let ended = view.tasks(None, true, MAX_ENDED_TASKS, |task| !task.is_open())?;
     let row = |task: &Task| -> Result<Value> {
-        let (id, image) = (task.id.to_string(), view.image(task.image)?);
+        let id = task.id.to_string();
+        let image = view.image(task.image)?;
         let node = cluster.nodes.iter().find(|it| it.raft_id == task.run.node);
         Ok(json!({
             "id": id,
@@ -49,7 +50,9 @@ fn describe(view: &View, progress: &ImportReport) -> Result<Value> {
             .map(row)
             .collect::<Result<Vec<_>>>()
     };
-    let (total, open, ended) = (open.len(), rows(&open)?, rows(&ended)?);
+    let total = open.len();
+    let open = rows(&open)?;
+    let ended = rows(&ended)?;
     Ok(json!({"open": open, "total_open": total, "ended": ended}))
 }
 

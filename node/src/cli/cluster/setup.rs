@@ -57,11 +57,10 @@ pub(super) fn init(common: &ConfigAndOutput, replace_ca: bool) -> CommandResult 
     create_ca(&config, replace_ca)?;
     let root = &config.node.data_dir;
     let root = std::path::absolute(root).unwrap_or_else(|_| root.clone());
-    let next = match replace_ca {
-        true => {
-            "Copy the file CLUSTER_CA from there to the data directory of every other member, and restart all nodes."
-        }
-        false => "Start this node, or restart it if it is running.",
+    let next = if replace_ca {
+        "Copy the file CLUSTER_CA from there to the data directory of every other member, and restart all nodes."
+    } else {
+        "Start this node, or restart it if it is running."
     };
     let heading = format!("Created the cluster CA in {}.\n{next}\n", root.display());
     print_tokens(common, &config, INITIAL_TOKENS, &heading)

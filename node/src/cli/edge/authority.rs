@@ -31,7 +31,8 @@ pub(super) const PUBLIC_FILE_MODE: u32 = 0o644;
 /// Ensures that the files in `site.tls` hold an edge certificate from the site CA in `dir`, creating the CA if needed.
 /// Valid existing files are kept, in which case `dir` need not exist.
 pub(super) fn ensure_certificate(dir: &Path, site: &EdgeSiteConfig) -> Result<(), CommandError> {
-    let (cert_file, files) = (dir.join(CERT), &site.tls);
+    let cert_file = dir.join(CERT);
+    let files = &site.tls;
     if let Ok(id) = SiteTls::verify_files(site) {
         if !cert_file.exists() {
             return Ok(());

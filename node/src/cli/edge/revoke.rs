@@ -33,7 +33,8 @@ impl Revoke {
             let message = "edge.site.listen is empty: run this command on an edge of the site, with its --config";
             return Err(CommandError::Usage(message.to_owned()));
         }
-        let (id, files) = (self.id()?, &config.edge.site.tls);
+        let id = self.id()?;
+        let files = &config.edge.site.tls;
         let site_ca = authority::open(&self.site_ca)?;
         let trusted = authority::read(&files.ca)?;
         let mut trusted = CertificateDer::pem_slice_iter(trusted.as_bytes()).map_while(Result::ok);

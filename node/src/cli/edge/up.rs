@@ -103,12 +103,13 @@ impl Up {
         let is_known = is_written(&file, &settings)?;
         // For an edge that is already set up, failed checks are only warnings: it must be able to start while offline,
         // and it may already be running.
-        let warn_or_fail = |cause: String| match is_known {
-            true => {
+        let warn_or_fail = |cause: String| {
+            if is_known {
                 print_message(&format!("warning: {cause}"));
                 Ok(())
+            } else {
+                Err(cause)
             }
-            false => Err(cause),
         };
         match check_upstream(&upstream).await {
             Ok(kind) => print_message(&format!("{} is {kind}", upstream.base())),
@@ -143,7 +144,8 @@ impl Up {
 
     /// Returns an unauthenticated client for the upstream, and the path of the CA file used to verify it, if any.
     async fn upstream(&self) -> Result<(Client, Option<String>), CommandError> {
-        let (name, region) = (self.os_cloud.as_deref(), self.os_region_name.as_deref());
+        let name = self.os_cloud.as_deref();
+        let region = self.os_region_name.as_deref();
         let mut cloud = match name {
             Some(_) => cloud::find(name, region, false, &cloud::environment())
                 .map_err(CommandError::Usage)?,
@@ -246,14 +248,11 @@ async fn check_upstream(upstream: &Client) -> Result<&'static str, CommandError>
         )
         .into());
     }
-    Ok(match offers_chunks(upstream).await {
-        true => {
-            "a Glimpse service: each chunk is verified separately, and image changes apply immediately"
-        }
-        false => {
-            "an Image API without chunks: images are verified as a whole, and changes apply after \
+    Ok(if offers_chunks(upstream).await {
+        "a Glimpse service: each chunk is verified separately, and image changes apply immediately"
+    } else {
+        "an Image API without chunks: images are verified as a whole, and changes apply after \
              edge.authorization_ttl"
-        }
     })
 }
 

@@ -34,7 +34,8 @@ fn closed_finding(why: Option<String>) -> Option<Finding> {
 }
 
 pub(super) async fn check(context: &CommandContext) -> Result<CommandOutput> {
-    let (config, scratch) = (&context.config, ScratchDir::new(&context.config)?);
+    let config = &context.config;
+    let scratch = ScratchDir::new(&context.config)?;
     if let Some(database) = context.configured_database()? {
         let clock = Arc::new(SystemClock::default());
         let mut findings = glimpse_sql::check(&database, scratch.mirror()?, clock).await?;
@@ -73,7 +74,8 @@ pub(super) async fn backup(context: &CommandContext, file: &Path) -> Result<Comm
     if file.exists() {
         return Err(Error::Refused(format!("{} already exists", file.display())));
     }
-    let (node, scratch) = (&context.config.node, ScratchDir::new(&context.config)?);
+    let node = &context.config.node;
+    let scratch = ScratchDir::new(&context.config)?;
     let (cluster_id, copy) = match context.configured_database()? {
         Some(database) => (
             glimpse_sql::identify(&database).await?,
@@ -88,7 +90,8 @@ pub(super) async fn backup(context: &CommandContext, file: &Path) -> Result<Comm
             escape_inline(&why)
         )));
     }
-    let (view, stores) = (copy.view(), read_store_roots(&node.data_dir)?);
+    let view = copy.view();
+    let stores = read_store_roots(&node.data_dir)?;
     let written = backup::write(file, &cluster_id, &node.name, stores, &view);
     let bytes = written.map_err(|error| Error::Refused(error.to_string()))?;
     let bytes = [("bytes", bytes)].into_iter();

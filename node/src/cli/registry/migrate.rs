@@ -79,15 +79,12 @@ pub(super) async fn import(context: &CommandContext, args: &ImportArgs) -> Resul
         accept_flaws: args.accept_problems,
     };
     let done = import::run(&context.config, &from, options).await?;
-    let next = match done.is_cut_over {
-        true => {
-            "the database is closed and this node has the registry. Start this node if it is not already running, then \
+    let next = if done.is_cut_over {
+        "the database is closed and this node has the registry. Start this node if it is not already running, then \
              join the other nodes to it"
-        }
-        false => {
-            "all records are copied and verified. Start this node, which waits for the cut-over. STOP GLANCE NOW, but \
+    } else {
+        "all records are copied and verified. Start this node, which waits for the cut-over. STOP GLANCE NOW, but \
              keep the nodes running. Then run this command with --cut-over"
-        }
     };
     Ok(CommandOutput::Record(json!({
         "carried": object(done.counts), "flaws": lines(&done.flaws), "seconds": seconds(done.times), "cut_over": done.is_cut_over, "next": next,

@@ -149,11 +149,10 @@ impl CommandContext {
         let bar = self.bar.clone();
         Database {
             timeout: self.timeout,
-            progress: match std::io::stderr().is_terminal() {
-                true => Arc::new(move |what, count| bar.set_message(format!("{count} {what}"))),
-                false => {
-                    throttled_progress(|what, count| print_message(&format!("{count} {what}")))
-                }
+            progress: if std::io::stderr().is_terminal() {
+                Arc::new(move |what, count| bar.set_message(format!("{count} {what}")))
+            } else {
+                throttled_progress(|what, count| print_message(&format!("{count} {what}")))
             },
             ..database
         }
@@ -193,7 +192,8 @@ pub(super) fn run(command: &RegistryCommand) -> CommandResult {
     if !mismatch.is_empty() {
         return Err(CommandError::Usage(format!("registry.type is {mismatch}")));
     }
-    let (timeout, bar) = (command.timeout, progress::spinner("the registry"));
+    let timeout = command.timeout;
+    let bar = progress::spinner("the registry");
     let context = CommandContext {
         config,
         timeout,

@@ -139,7 +139,8 @@ impl<'a> StoreCheck<'a> {
         }
         for probe in probes {
             if let Err(error) = probe.clean_up().await {
-                let (key, error) = (probe.key, error.to_string());
+                let key = probe.key;
+                let error = error.to_string();
                 self.left.push(LeftoverObject { key, error });
             }
         }
@@ -171,7 +172,8 @@ impl<'a> StoreCheck<'a> {
     }
 
     fn record(&mut self, step: Step, result: Result<()>) -> bool {
-        let (ok, is_denied) = (result.is_ok(), matches!(result, Err(StoreError::Denied(_))));
+        let ok = result.is_ok();
+        let is_denied = matches!(result, Err(StoreError::Denied(_)));
         self.ok &= ok;
         self.steps.push(StepOutcome {
             step: step.name(),

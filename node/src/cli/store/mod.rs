@@ -190,7 +190,8 @@ async fn find<'a>(
 ) -> Result<(&'a OpenedStore, &'a dyn Store, u64, bool), CommandError> {
     let stat =
         async |store: &dyn Store| Ok((store.stat(url).await?.size, store.has_clones(url).await?));
-    let (mut failed, mut skipped) = (Vec::new(), String::new());
+    let mut failed = Vec::new();
+    let mut skipped = String::new();
     for opened in opened_stores {
         let name = &opened.config.name;
         match &opened.store {
@@ -203,8 +204,9 @@ async fn find<'a>(
             },
         }
     }
-    match failed.is_empty() {
-        true => Err(format!("this location belongs to no configured store{skipped}").into()),
-        false => Err(failed.join("\n").into()),
+    if failed.is_empty() {
+        Err(format!("this location belongs to no configured store{skipped}").into())
+    } else {
+        Err(failed.join("\n").into())
     }
 }

@@ -70,9 +70,10 @@ impl OpenedStore {
     /// Opens the staging directory for reading.
     pub(super) fn staging(config: &Config) -> Self {
         let path = &config.import.staging_dir;
-        let store = match path.is_dir() {
-            true => FileStore::open(file::Config::new(path)).map(|files| Arc::new(files) as _),
-            false => Err(StoreError::unavailable("its directory does not exist")),
+        let store = if path.is_dir() {
+            FileStore::open(file::Config::new(path)).map(|files| Arc::new(files) as _)
+        } else {
+            Err(StoreError::unavailable("its directory does not exist"))
         };
         Self {
             config: StoreConfig {

@@ -59,9 +59,10 @@ impl Step {
             }
             _ => return format!("{access} and search permission on the directory for this user"),
         };
-        match self == Reach {
-            true => format!("valid credentials, and {permission}"),
-            false => permission,
+        if self == Reach {
+            format!("valid credentials, and {permission}")
+        } else {
+            permission
         }
     }
 

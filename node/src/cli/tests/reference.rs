@@ -85,9 +85,10 @@ fn sentence(text: &str) -> String {
 
 fn row(argument: &Arg) -> String {
     let value = value_placeholder(argument);
-    let value = match argument.is_require_equals_set() {
-        true => format!("[={}]", value.trim_start()),
-        false => value,
+    let value = if argument.is_require_equals_set() {
+        format!("[={}]", value.trim_start())
+    } else {
+        value
     };
     let name = match (argument.get_short(), argument.get_long()) {
         (Some(short), Some(long)) => format!("-{short}, --{long}{value}"),

@@ -227,7 +227,8 @@ impl SimProcess {
         let app = &self.rig.app;
         let view = self.expect_ok("reading", app.registry.read().await)?;
         let mut live = 0;
-        let (mut objects, mut manifests) = (BTreeSet::new(), BTreeSet::new());
+        let mut objects = BTreeSet::new();
+        let mut manifests = BTreeSet::new();
         for id in self.known.ids() {
             let image = self.expect_ok("an image", view.image(id))?;
             if let ModelState::Active(data) = self.known.reconcile(id, image.as_deref()) {

@@ -81,9 +81,10 @@ impl Power {
 
 impl State {
     fn check(&self) -> io::Result<()> {
-        match self.off {
-            true => Err(io::Error::other("the power is off")),
-            false => Ok(()),
+        if self.off {
+            Err(io::Error::other("the power is off"))
+        } else {
+            Ok(())
         }
     }
 }
@@ -162,9 +163,10 @@ impl registry::File for Powered<registry_disk::SimDisk, Box<dyn registry::File>>
         self.change(|file| file.write_at(offset, data))
     }
     fn allocate(&self, len: u64) -> io::Result<()> {
-        match len <= self.len()? {
-            true => Ok(()),
-            false => self.set_len(len),
+        if len <= self.len()? {
+            Ok(())
+        } else {
+            self.set_len(len)
         }
     }
     fn set_len(&self, len: u64) -> io::Result<()> {

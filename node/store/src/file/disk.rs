@@ -219,7 +219,8 @@ impl Disk for RealDisk {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let (from, to) = (self.root.join(from), self.root.join(to));
+        let from = self.root.join(from);
+        let to = self.root.join(to);
         match rustix::fs::renameat_with(CWD, &from, CWD, &to, RenameFlags::NOREPLACE) {
             // Not every file system supports `NOREPLACE`. A hard link never replaces its target either.
             Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {

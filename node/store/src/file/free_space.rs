@@ -100,9 +100,10 @@ impl FreeSpace {
         if free >= needed {
             return Ok(());
         }
-        match free < more || !self.has_reserve() {
-            true => Err(Errno::NOSPC.into()),
-            false => Err(io::Error::other(SpaceReserved)),
+        if free < more || !self.has_reserve() {
+            Err(Errno::NOSPC.into())
+        } else {
+            Err(io::Error::other(SpaceReserved))
         }
     }
 

@@ -198,7 +198,8 @@ impl Store for FileStore {
         let (file, _) = self.open_object(url, direct).await?;
         let limiter = self.limiter.clone();
         let pieces = stream::try_unfold(range, move |rest| {
-            let (limiter, file) = (limiter.clone(), Arc::clone(&file));
+            let limiter = limiter.clone();
+            let file = Arc::clone(&file);
             async move {
                 let left = rest.end.saturating_sub(rest.start);
                 if left == 0 {
@@ -230,7 +231,8 @@ impl Store for FileStore {
         let foreign = match since {
             None => false,
             Some(since) => {
-                let (key, [_, real]) = (self.locations.key(url)?, self.roots.clone());
+                let key = self.locations.key(url)?;
+                let [_, real] = self.roots.clone();
                 let check_foreign = move || Owner::is_foreign(&real, &key, since);
                 self.limiter.run(check_foreign).await?
             }
@@ -243,7 +245,8 @@ impl Store for FileStore {
     }
 
     async fn link(&self, url: &str, key: &str) -> Result<()> {
-        let (from, to) = (self.locations.key(url)?, validate_key(key)?.to_owned());
+        let from = self.locations.key(url)?;
+        let to = validate_key(key)?.to_owned();
         let link = move |disk: &dyn Disk| match disk.link(&from, &to) {
             Ok(()) => disk.sync().map(Ok),
             // File systems without hard links fail with many different errors, so treat any other error as unsupported.
@@ -260,9 +263,11 @@ impl Store for FileStore {
 
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
         let entries = self.run_owned(|disk| disk.list()).await?;
-        let (limiter, locations) = (self.limiter.clone(), Arc::clone(&self.locations));
+        let limiter = self.limiter.clone();
+        let locations = Arc::clone(&self.locations);
         let batches = stream::try_unfold(Some(entries), move |entries| {
-            let (limiter, locations) = (limiter.clone(), Arc::clone(&locations));
+            let limiter = limiter.clone();
+            let locations = Arc::clone(&locations);
             async move {
                 let Some(entries) = entries else {
                     return Ok(None);

@@ -130,7 +130,8 @@ impl Store for SpreadStore {
     }
 
     async fn remove_unfinished(&self) -> Result<u64> {
-        let (mut removed, mut last_error) = (0, None);
+        let mut removed = 0;
+        let mut last_error = None;
         for (_, store) in &self.directories {
             match store.remove_unfinished().await {
                 Ok(count) => removed += count,

@@ -162,10 +162,12 @@ impl FileWrite {
         url: String,
         declared: Option<u64>,
     ) -> Result<Self> {
-        let (disk, space) = (Arc::clone(&store.disk), Arc::clone(&store.free_space));
+        let disk = Arc::clone(&store.disk);
+        let space = Arc::clone(&store.free_space);
         let config = &store.config;
         let thin = config.thin_provisioning;
-        let (mode, object) = (config.file_mode, key.to_owned());
+        let mode = config.file_mode;
+        let object = key.to_owned();
         let path = config.path.join(key);
         let create = store.limiter.run(move || {
             // Fail early if the key exists. The authoritative check is the final rename.
@@ -224,7 +226,8 @@ impl FileWrite {
             Some(data) => WriteData::ZeroCopy(data),
             None => WriteData::Copied(std::mem::replace(&mut self.block, free)),
         };
-        let (limiter, file) = (self.limiter.clone(), Arc::clone(&self.file));
+        let limiter = self.limiter.clone();
+        let file = Arc::clone(&self.file);
         let plan = self.plan_write(buffer.as_slice().len());
         let space = Arc::clone(&self.free_space);
         self.writing = Some(tokio::spawn(async move {

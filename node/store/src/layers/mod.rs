@@ -128,7 +128,8 @@ struct Layered<W, L> {
 
 impl<L: Layer> Layered<Arc<dyn Store>, L> {
     async fn read(&self, url: &str, range: Range<u64>, data: Option<&str>) -> Result<Pieces> {
-        let (store, version) = (Arc::clone(&self.inner), data.map(str::to_owned));
+        let store = Arc::clone(&self.inner);
+        let version = data.map(str::to_owned);
         let object = Arc::new((store, url.to_owned(), version));
         let open: Open = Box::new(move |range| {
             let object = Arc::clone(&object);
@@ -238,7 +239,8 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
 #[async_trait]
 impl<L: Layer> Write for Layered<Box<dyn Write>, L> {
     async fn write(&mut self, data: Bytes) -> Result<()> {
-        let (bytes, call) = (data.len(), self.inner.write(data));
+        let bytes = data.len();
+        let call = self.inner.write(data);
         self.layer.once(Operation::Write, call).await?;
         self.layer.moved(Operation::Write, bytes);
         Ok(())

@@ -63,9 +63,10 @@ impl Retry {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
-            let retry = match error.is_throttled() {
-                true => throttled,
-                false => self,
+            let retry = if error.is_throttled() {
+                throttled
+            } else {
+                self
             };
             retry.backoff_or_fail(error, &mut failures).await?;
         }

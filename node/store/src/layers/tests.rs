@@ -55,7 +55,8 @@ async fn a_guarded_store_gets_over_a_hang_with_its_one_turn() {
 
 #[tokio::test(start_paused = true)]
 async fn a_call_is_made_again_as_often_as_configured_after_ever_longer_pauses() {
-    let (retries, pause) = (4, SECOND);
+    let retries = 4;
+    let pause = SECOND;
     let (store, faults) = layered_store(Retry { retries, pause }).await;
     faults.plan(Operation::Stat, vec![unavailable_fault(); 9]);
     let began = Instant::now();
@@ -88,7 +89,8 @@ async fn neither_an_answer_nor_a_write_is_tried_again() {
 
 #[tokio::test(start_paused = true)]
 async fn a_range_goes_on_at_the_byte_as_long_as_it_gets_ahead() {
-    let (retries, pause) = (2, SECOND);
+    let retries = 2;
+    let pause = SECOND;
     let (store, faults) = layered_store(Retry { retries, pause }).await;
     for _ in 0..5 {
         faults.plan(Operation::Read, [Fault::Passes, Fault::LosesResponse]);
@@ -144,7 +146,8 @@ async fn a_range_keeps_its_turn_until_it_is_dropped_and_a_write_needs_none() {
 
 #[tokio::test]
 async fn calls_failures_and_bytes_are_counted_by_operation() {
-    let ((store, faults), meter) = (faulty_store().await, Arc::new(Meter::default()));
+    let (store, faults) = faulty_store().await;
+    let meter = Arc::new(Meter::default());
     let store = around(store, Arc::clone(&meter));
     put(&*store, "other", None, &sample(30, 0), 10)
         .await

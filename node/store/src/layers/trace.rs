@@ -20,7 +20,8 @@ pub fn traced(store: Arc<dyn Store>, name: &str) -> Arc<dyn Store> {
     if !glimpse_trace::is_on() {
         return store;
     }
-    let (name, kind) = (name.to_owned(), store.kind());
+    let name = name.to_owned();
+    let kind = store.kind();
     around(store, Arc::new(Trace { name, kind }))
 }
 

@@ -115,9 +115,10 @@ impl Client {
         // Never return `NotFound` here, because callers would take it to mean that an image is missing.
         let connect_error = |(step, error): (&str, io::Error)| {
             let reason = format!("{step}: {error}");
-            match error.kind() == io::ErrorKind::PermissionDenied {
-                true => StoreError::Denied(reason),
-                false => StoreError::Unavailable(reason),
+            if error.kind() == io::ErrorKind::PermissionDenied {
+                StoreError::Denied(reason)
+            } else {
+                StoreError::Unavailable(reason)
             }
         };
         let pool = Pool::connect(Ceph::load().ok_or_else(missing)?, &self.config, &options);

@@ -246,7 +246,9 @@ impl Pool {
     /// Creates an empty image that supports cloning, with objects of 2^`order` bytes. The objects are stored in
     /// `data_pool` unless that is empty.
     pub(super) fn create(&self, name: &str, order: u32, data_pool: &str) -> io::Result<()> {
-        let (ceph, name, data_pool) = (self.ceph, CString::new(name)?, CString::new(data_pool)?);
+        let ceph = self.ceph;
+        let name = CString::new(name)?;
+        let data_pool = CString::new(data_pool)?;
         let mut options = NONE;
         // SAFETY: the pool handle is live, and the strings outlive their calls. Nothing returns between creating and
         // destroying the options. Setting an option fails only if its type is wrong.
@@ -275,7 +277,8 @@ impl Pool {
 
     /// Fails with `ENOENT` unless Ceph has reserved `name` for an image, which it does first when it creates one.
     pub(super) fn require_name(&self, name: &str) -> io::Result<()> {
-        let (object, mut size) = (CString::new(format!("rbd_id.{name}"))?, 0);
+        let object = CString::new(format!("rbd_id.{name}"))?;
+        let mut size = 0;
         // SAFETY: the handle is live, and the name and `size` outlive the call. The time pointer may be null.
         check_errno(unsafe {
             (self.ceph.rados_stat)(self.io, object.as_ptr(), &raw mut size, ptr::null_mut())
@@ -335,7 +338,8 @@ impl Pool {
     ) -> io::Result<Image> {
         let name = CString::new(name)?;
         let snapshot = CString::new(snapshot.unwrap_or_default())?;
-        let (mut handle, snapshot_ptr) = (NONE, ptr_or_null(&snapshot));
+        let mut handle = NONE;
+        let snapshot_ptr = ptr_or_null(&snapshot);
         // SAFETY: the pool handle is live, and the strings and the output pointer outlive the call.
         check_errno(unsafe { open(self.io, name.as_ptr(), &raw mut handle, snapshot_ptr) })?;
         Ok(Image {
@@ -421,7 +425,8 @@ impl Image {
     }
 
     pub(super) fn has_snapshot(&self, name: &str) -> io::Result<bool> {
-        let (name, mut exists) = (CString::new(name)?, false);
+        let name = CString::new(name)?;
+        let mut exists = false;
         // SAFETY: the handle is live, and the name and the output pointer outlive the call.
         check_errno(unsafe {
             (self.ceph.rbd_snap_exists)(self.handle, name.as_ptr(), &raw mut exists)
@@ -443,7 +448,8 @@ impl Image {
 
     /// Returns true if the snapshot that this handle was opened at has clones in any pool.
     pub(super) fn has_clones(&self) -> io::Result<bool> {
-        let (mut unused, mut capacity) = (0, 0);
+        let mut unused = 0;
+        let mut capacity = 0;
         // SAFETY: the handle is live. The output capacity is 0, so no entry is written.
         match unsafe {
             (self.ceph.rbd_list_children3)(self.handle, &raw mut unused, &raw mut capacity)
@@ -503,7 +509,8 @@ impl Image {
         memory: M,
         start: impl FnOnce(Handle) -> c_int,
     ) -> CompletionFuture<M> {
-        let (ceph, (result_sender, receiver)) = (self.ceph, oneshot::channel());
+        let ceph = self.ceph;
+        let (result_sender, receiver) = oneshot::channel();
         let call = Box::into_raw(Box::new(PendingCall {
             ceph,
             memory,

@@ -44,7 +44,8 @@ pub(super) fn find_attempt(
     key: &str,
 ) -> io::Result<Option<Attempt>> {
     let Some(image) = ignore_missing(pool.open_read_only(key, None))? else {
-        let (key, id) = (key.to_owned(), String::new());
+        let key = key.to_owned();
+        let id = String::new();
         let remains =
             ignore_missing(pool.require_name(&key))?.is_some() || pool.names()?.contains(&key);
         return Ok(remains.then_some(Attempt { key, id }));
@@ -58,7 +59,8 @@ pub(super) fn find_attempt(
         None => image.size()? == 0,
         mark => mark::is_own_mark(mark.as_deref(), owner, key),
     };
-    let (key, id) = (key.to_owned(), image.id()?);
+    let key = key.to_owned();
+    let id = image.id()?;
     Ok(is_own.then_some(Attempt { key, id }))
 }
 

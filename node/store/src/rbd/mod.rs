@@ -66,9 +66,10 @@ impl RbdStore {
     async fn resolve(&self, url: &str) -> Result<(Arc<Session>, Location)> {
         let location = Location::parse(&self.0.config, url)?;
         let session = self.0.session().await?;
-        match location.is_in_cluster(&session.fsid) {
-            true => Ok((session, location)),
-            false => Err(StoreError::BadLocation),
+        if location.is_in_cluster(&session.fsid) {
+            Ok((session, location))
+        } else {
+            Err(StoreError::BadLocation)
         }
     }
 
@@ -151,7 +152,8 @@ impl Store for RbdStore {
         let owner = self.0.settings.owner.clone();
         let stat = session.run(move |pool| {
             let image = pool.open_read_only(&location.image, location.snapshot())?;
-            let (size, mark) = (image.size()?, images::read_mark(&image)?);
+            let size = image.size()?;
+            let mark = images::read_mark(&image)?;
             Ok(Stat {
                 size,
                 foreign: !mark::is_own_mark(mark.as_deref(), &owner, &location.image),
@@ -188,7 +190,8 @@ impl Store for RbdStore {
     }
 
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
-        let (store, keys) = (self.clone(), stream::iter(self.keys().await?).map(Ok));
+        let store = self.clone();
+        let keys = stream::iter(self.keys().await?).map(Ok);
         let entries = keys.try_filter_map(move |key| store.clone().listing_entry(key));
         Ok(entries.boxed())
     }
@@ -198,7 +201,8 @@ impl Store for RbdStore {
             Some(key) => vec![key::validate_key(key)?.to_owned()],
             None => self.keys().await?,
         };
-        let (session, mut attempts) = (self.0.session().await?, Vec::new());
+        let session = self.0.session().await?;
+        let mut attempts = Vec::new();
         for key in keys {
             let owner = self.0.settings.owner.clone();
             let found = session.run(move |pool| images::find_attempt(pool, &owner, &key));
@@ -208,7 +212,8 @@ impl Store for RbdStore {
     }
 
     async fn discard(&self, attempt: &Attempt) -> Result<()> {
-        let (attempt, owner) = (attempt.clone(), self.0.settings.owner.clone());
+        let attempt = attempt.clone();
+        let owner = self.0.settings.owner.clone();
         let session = self.0.session().await?;
         let removed = session.run(move |pool| {
             let found = images::find_attempt(pool, &owner, &attempt.key)?;

@@ -35,7 +35,9 @@ impl RbdStore {
             let location = location.clone();
             session.run(move |pool| {
                 let image = pool.open_read_only(&location.image, location.snapshot())?;
-                let (size, id, image) = (image.size()?, image.id()?, AsyncImage::new(image));
+                let size = image.size()?;
+                let id = image.id()?;
+                let image = AsyncImage::new(image);
                 Ok(Arc::new(Reader { image, size, id }))
             })
         };
@@ -56,7 +58,8 @@ impl RbdStore {
         }
         let pieces = stream::iter(range.step_by(BLOCK)).map(move |offset| {
             let len = usize::try_from(end - offset).map_or(BLOCK, |left| left.min(BLOCK));
-            let (session, read) = (Arc::clone(&session), reader.image.read(offset, len));
+            let session = Arc::clone(&session);
+            let read = reader.image.read(offset, len);
             async move {
                 match session.wait(read).await? {
                     piece if piece.len() == len => Ok(piece),

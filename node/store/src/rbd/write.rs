@@ -78,7 +78,8 @@ impl RbdWrite {
     }
 
     async fn send(&mut self, piece: Bytes) -> Result<()> {
-        let (offset, end) = (self.offset, self.offset + piece.len() as u64);
+        let offset = self.offset;
+        let end = self.offset + piece.len() as u64;
         if end > self.image_size {
             let (min_step, max_step) = GROWTH_STEP_RANGE;
             let doubled = self.image_size + self.image_size.clamp(min_step, max_step);
@@ -88,9 +89,10 @@ impl RbdWrite {
             .await?;
         let image = self.image()?;
         let write = |run: Range<usize>| image.write(offset + run.start as u64, piece.slice(run));
-        let calls = match self.client.settings.thin_provisioning {
-            true => nonzero_ranges(&piece).into_iter().map(write).collect(),
-            false => vec![write(0..piece.len())],
+        let calls = if self.client.settings.thin_provisioning {
+            nonzero_ranges(&piece).into_iter().map(write).collect()
+        } else {
+            vec![write(0..piece.len())]
         };
         if !calls.is_empty() {
             self.writing
@@ -139,7 +141,8 @@ impl RbdWrite {
 
     /// Closes the image, after which it can be removed.
     fn close(&mut self) -> impl Future<Output = Result<()>> + use<> {
-        let (session, image) = (Arc::clone(&self.session), self.image.take());
+        let session = Arc::clone(&self.session);
+        let image = self.image.take();
         let close = move |_: &_| {
             if let Some(image) = image.and_then(Arc::into_inner) {
                 image.close();
@@ -150,8 +153,9 @@ impl RbdWrite {
     }
 
     fn undo(&mut self) -> impl Future<Output = Result<()>> + use<> {
-        let (close, client, attempt) =
-            (self.close(), Arc::clone(&self.client), self.attempt.clone());
+        let close = self.close();
+        let client = Arc::clone(&self.client);
+        let attempt = self.attempt.clone();
         async move {
             close.await?;
             // Get the current connection, since the upload's own may be what failed.
@@ -188,9 +192,10 @@ impl Write for RbdWrite {
                 None => self.buffers.take().await,
             };
             buffer.fill(&mut data);
-            match buffer.is_full() {
-                true => self.send(buffer.freeze()).await?,
-                false => self.filling = Some(buffer),
+            if buffer.is_full() {
+                self.send(buffer.freeze()).await?
+            } else {
+                self.filling = Some(buffer);
             }
         }
         Ok(())

@@ -191,7 +191,8 @@ impl HttpClient {
 
     /// Reads a whole response body that is not image data, within size and time limits.
     pub(crate) async fn read_document(&self, mut response: Response) -> Result<Vec<u8>> {
-        let (mut body, began) = (Vec::new(), Instant::now());
+        let mut body = Vec::new();
+        let began = Instant::now();
         loop {
             let piece = timeout(self.timeout, response.chunk()).await;
             let piece = piece.map_err(|_| StoreError::silent(self.timeout))?;

@@ -288,7 +288,8 @@ impl<S: UploadProtocol> PartWrite<S> {
             Some(attempt) => attempt.clone(),
             None => self.attempt.insert(target.begin().await?).clone(),
         };
-        let (blocks, size) = (mem::take(&mut self.filling), mem::take(&mut self.filled));
+        let blocks = mem::take(&mut self.filling);
+        let size = mem::take(&mut self.filled);
         self.earlier_bytes += size;
         self.parts += 1;
         let number = self.parts;
@@ -341,7 +342,8 @@ impl<S: UploadProtocol> PartWrite<S> {
 
     /// Removes the parts that were uploaded.
     fn undo(&mut self) -> impl Future<Output = Result<()>> + use<S> {
-        let (attempt, mut sending) = (self.attempt.take(), mem::take(&mut self.sending));
+        let attempt = self.attempt.take();
+        let mut sending = mem::take(&mut self.sending);
         let target = Arc::clone(&self.target);
         async move {
             // Wait for pending parts instead of aborting them: an aborted request could still arrive after the
@@ -422,8 +424,10 @@ mod tests {
 
     #[test]
     fn the_largest_object_of_s3_fits_into_its_parts() {
-        let (min_size, largest) = (5 << 20, 5 << 40);
-        let (mut bytes, mut parts) = (0, 0);
+        let min_size = 5 << 20;
+        let largest = 5 << 40;
+        let mut bytes = 0;
+        let mut parts = 0;
         while bytes < largest {
             let part = part_size(min_size, MAX_PARTS, None, bytes);
             assert!((min_size..=5 << 30).contains(&part));

@@ -80,7 +80,8 @@ impl Config {
 
     /// Returns the URL of the bucket.
     pub(super) fn bucket_url(&self) -> String {
-        let (endpoint, bucket) = (self.endpoint.trim_end_matches('/'), &self.bucket);
+        let endpoint = self.endpoint.trim_end_matches('/');
+        let bucket = &self.bucket;
         let in_host = match self.addressing {
             Addressing::Auto => {
                 endpoint.ends_with(".amazonaws.com") && !bucket.contains(['.', '_'])
@@ -88,9 +89,10 @@ impl Config {
             Addressing::Path => false,
             Addressing::Virtual => true,
         };
-        match in_host {
-            true => endpoint.replacen("://", &format!("://{bucket}."), 1),
-            false => format!("{endpoint}/{bucket}"),
+        if in_host {
+            endpoint.replacen("://", &format!("://{bucket}."), 1)
+        } else {
+            format!("{endpoint}/{bucket}")
         }
     }
 }

@@ -7,9 +7,10 @@ use crate::{Result, StoreError, key::is_name, remote::http_client::without_schem
 
 /// Returns the location URL of an object, in the form that Glance writes.
 pub(super) fn url(config: &Config, name: &str) -> String {
-    let scheme = match config.endpoint.starts_with("https://") {
-        true => "s3+https",
-        false => "s3",
+    let scheme = if config.endpoint.starts_with("https://") {
+        "s3+https"
+    } else {
+        "s3"
     };
     let host = without_scheme(&config.endpoint);
     format!("{scheme}://{host}/{}/{name}", config.bucket)

@@ -142,7 +142,8 @@ impl Store for S3Store {
     }
 
     async fn attempts(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
-        let (store, key) = (self.clone(), key.map(str::to_owned));
+        let store = self.clone();
+        let key = key.map(str::to_owned);
         let page = move |marker| store.clone().attempts_after(key.clone(), marker);
         pages::stream_pages(self.uploads.settings.retry, page)
             .try_collect()

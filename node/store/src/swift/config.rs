@@ -78,7 +78,8 @@ impl Config {
 
     /// Returns the errors in this configuration.
     pub fn problems(&self) -> Vec<Problem> {
-        let (url, name) = ("must be http(s)://host[:port]/path", "must be a valid name");
+        let url = "must be http(s)://host[:port]/path";
+        let name = "must be a valid name";
         let has_file = !self.key_file.is_empty();
         let is_application = !self.application_credential_id.is_empty();
         let has_user = self.user.contains(':') || self.auth_version == 1 && !self.user.is_empty();

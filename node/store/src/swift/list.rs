@@ -46,9 +46,10 @@ pub(super) struct Entry {
 impl SwiftStore {
     /// Returns `limit` for a multi-tenant store, and no limit otherwise.
     fn tenant_limit(&self, limit: usize) -> usize {
-        match self.config.multi_tenant {
-            true => limit,
-            false => usize::MAX,
+        if self.config.multi_tenant {
+            limit
+        } else {
+            usize::MAX
         }
     }
 
@@ -111,12 +112,11 @@ impl SwiftStore {
         let url = Object { container, name }.url(&self.config);
         // For a segmented image, the container listing may give its manifest's size. Ask for the real size of any
         // object that is small enough to be a manifest.
-        let size = match bytes < segments::MAX_MANIFEST_BYTES {
-            true => {
-                let stat = self.uploads.settings.retry.run(|| self.stat(&url)).await;
-                stat.optional()?.map(|stat| stat.size)
-            }
-            false => Some(bytes),
+        let size = if bytes < segments::MAX_MANIFEST_BYTES {
+            let stat = self.uploads.settings.retry.run(|| self.stat(&url)).await;
+            stat.optional()?.map(|stat| stat.size)
+        } else {
+            Some(bytes)
         };
         Ok(size.map(|size| Listed { key, url, size }))
     }
@@ -127,7 +127,8 @@ impl SwiftStore {
             Some(key) => vec![Object::from_key(&self.config, key).container],
             None => self.containers().await?,
         };
-        let (mut attempts, mut objects) = (BTreeSet::new(), BTreeSet::new());
+        let mut attempts = BTreeSet::new();
+        let mut objects = BTreeSet::new();
         for container in containers {
             let mut entries = self.entries(Some(&container), key.unwrap_or_default());
             while let Some(Entry { name, .. }) = entries.try_next().await? {
@@ -138,7 +139,8 @@ impl SwiftStore {
             }
         }
         attempts.retain(|attempt| key.is_none_or(|key| key == attempt.key));
-        let (attempts, mut unfinished) = (Vec::from_iter(attempts), Vec::new());
+        let attempts = Vec::from_iter(attempts);
+        let mut unfinished = Vec::new();
         let limit = self.tenant_limit(self.config.max_leftovers);
         for same_key in attempts.chunk_by(|one, other| one.key == other.key) {
             for attempt in same_key.iter().take(limit) {

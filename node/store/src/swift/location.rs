@@ -57,7 +57,8 @@ impl Object {
                 _ => false,
             };
             let is_ours = is_our_account && is_our_container(config, container) && is_name(name);
-            let (container, name) = (container.to_owned(), name.to_owned());
+            let container = container.to_owned();
+            let name = name.to_owned();
             is_ours.then_some(Self { container, name })
         };
         parse().ok_or(StoreError::BadLocation)
@@ -68,7 +69,8 @@ impl Object {
     pub(super) fn from_path(path: &str) -> Option<Self> {
         let (container, name) = path.trim_start_matches('/').split_once('/')?;
         let has_dots = path.split('/').any(|part| matches!(part, "." | ".."));
-        let (container, name) = (container.to_owned(), name.to_owned());
+        let container = container.to_owned();
+        let name = name.to_owned();
         (!has_dots && !name.is_empty()).then_some(Self { container, name })
     }
 
@@ -77,9 +79,10 @@ impl Object {
     }
 
     pub(super) fn url(&self, config: &Config) -> String {
-        match config.multi_tenant {
-            true => format!("swift+{}{}", config.endpoint, self.path()),
-            false => format!("swift+config://{}{}", config.reference, self.path()),
+        if config.multi_tenant {
+            format!("swift+{}{}", config.endpoint, self.path())
+        } else {
+            format!("swift+config://{}{}", config.reference, self.path())
         }
     }
 

@@ -50,7 +50,8 @@ pub(super) fn strip_segment_number(name: &str) -> Option<&str> {
 pub(super) fn attempt_of(name: &str) -> Option<Attempt> {
     let (key, id) = strip_segment_number(name)?.split_once('.')?;
     let is_nonce = id.len() == 16 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let (key, id) = (key.to_owned(), id.to_owned());
+    let key = key.to_owned();
+    let id = id.to_owned();
     (is_key(&key) && is_nonce).then_some(Attempt { key, id })
 }
 
@@ -156,7 +157,8 @@ impl SwiftStore {
     pub(super) async fn remove_segments(&self, mut segments: Vec<Entry>) -> Result<()> {
         let mut levels = Vec::new();
         for _ in 0..MAX_MANIFEST_DEPTH {
-            let (mut level, mut below) = (Vec::new(), Vec::new());
+            let mut level = Vec::new();
+            let mut below = Vec::new();
             for segment in segments {
                 let Some(object) = Object::from_path(&segment.name) else {
                     continue;

@@ -190,7 +190,8 @@ impl UploadProtocol for SwiftStore {
 
     async fn begin_multipart(&self, key: &str, mark: &str) -> Result<Attempt> {
         self.require_container(key).await?;
-        let (key, id) = (key.to_owned(), mark::nonce_of(mark).to_owned());
+        let key = key.to_owned();
+        let id = mark::nonce_of(mark).to_owned();
         Ok(Attempt { key, id })
     }
 

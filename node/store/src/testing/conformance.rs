@@ -169,7 +169,8 @@ async fn a_range_is_exact(store: &dyn Store, part: usize) {
     let data = sample(part + 2 * MIB + 17, 9);
     let len = data.len() as u64;
     let url = put(store, "ranged", None, &data, MIB).await.unwrap().url;
-    let (mib, part) = (MIB as u64, part as u64);
+    let mib = MIB as u64;
+    let part = part as u64;
     for range in [
         0..0,
         5..5,

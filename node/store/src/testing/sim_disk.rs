@@ -293,7 +293,8 @@ impl Disk for SimDisk {
         if state.names.contains_key(to) {
             return Err(Errno::EXIST.into());
         }
-        let (from, to) = (from.to_owned(), to.to_owned());
+        let from = from.to_owned();
+        let to = to.to_owned();
         state.change_names(NameChange::Rename { from, to, file })
     }
 

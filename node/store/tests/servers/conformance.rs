@@ -92,11 +92,9 @@ async fn parts_go_side_by_side() {
         // Create the container first and turn off retries, so that no part is sent twice.
         round_trip(&*container.store()).await.unwrap();
         container.settings.retry.retries = 0;
-        let (origin, part, both) = (
-            container.origin(),
-            container.part(),
-            Arc::new(Barrier::new(2)),
-        );
+        let origin = container.origin();
+        let part = container.part();
+        let both = Arc::new(Barrier::new(2));
         let in_pairs = move |request: Request| async move {
             if request.body().len() >= part {
                 both.wait().await;

@@ -51,7 +51,8 @@ async fn a_server_that_is_not_there_is_unavailable() {
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn a_certificate_is_taken_only_where_it_is_trusted_or_any_will_do() {
-    let (folder, certificate) = (tempfile::tempdir().unwrap(), TestCertificate::generate());
+    let folder = tempfile::tempdir().unwrap();
+    let certificate = TestCertificate::generate();
     for (server, driver) in SERVERS_AND_DRIVERS {
         let plain = TestContainer::new(server, driver).await;
         let origin = plain.origin();
@@ -88,7 +89,8 @@ async fn a_missing_place_is_made_for_any_size_or_the_error_names_the_key_that_wo
     for (server, driver) in SERVERS_AND_DRIVERS.into_iter().chain([(SWIFT, Driver::S3)]) {
         for more in [0, 1] {
             let mut container = TestContainer::new(server, driver).await;
-            let (making, data) = (container.store(), sample(container.part() + more, 0));
+            let making = container.store();
+            let data = sample(container.part() + more, 0);
             (container.s3.create_bucket, container.swift.create_container) = (false, false);
             let error = upload(&*container.store(), "first", &data)
                 .await

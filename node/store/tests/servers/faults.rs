@@ -249,7 +249,8 @@ impl FaultFixture {
     }
 
     async fn check(&self, fault: Fault, allowed: Outcomes) {
-        let (call, direct) = (self.call, &*self.direct);
+        let call = self.call;
+        let direct = &*self.direct;
         if call == Call::Delete {
             upload(direct, KEY, &self.data).await.unwrap();
         }
@@ -287,7 +288,8 @@ impl FaultFixture {
     /// Makes the call under test. Also returns `NotFound` if the driver wrongly concluded that the object does not
     /// exist.
     async fn make_call(&self) -> Result<()> {
-        let (store, size) = (&*self.store, self.data.len());
+        let store = &*self.store;
+        let size = self.data.len();
         match self.call {
             Call::Small | Call::Part | Call::Join => upload(store, KEY, &self.data).await.map(drop),
             Call::Download => self.read(0..size).await,

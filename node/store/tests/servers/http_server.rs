@@ -33,7 +33,8 @@ pub(crate) fn client() -> Client {
 }
 
 pub(crate) fn response(status: u16, body: impl Into<Bytes>) -> Response {
-    let (head, body) = (http::Response::builder().status(status), body.into());
+    let head = http::Response::builder().status(status);
+    let body = body.into();
     head.header("content-length", body.len())
         .body(body)
         .unwrap()
@@ -89,10 +90,12 @@ pub(crate) async fn serve<F: Future<Output = Reply> + Send + 'static>(
     reply: impl FnOnce(Request) -> F + Clone + Send + 'static,
 ) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, tls) = (listener.local_addr().unwrap(), certificate.map(acceptor));
+    let address = listener.local_addr().unwrap();
+    let tls = certificate.map(acceptor);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (reply, tls) = (reply.clone(), tls.clone());
+            let reply = reply.clone();
+            let tls = tls.clone();
             tokio::spawn(async move {
                 stream.set_nodelay(true)?;
                 match tls {
@@ -138,10 +141,8 @@ async fn read(stream: &mut BufReader<impl AsyncRead + Unpin>) -> io::Result<Requ
     let [method, target, _] = first.split(' ').collect::<Vec<_>>()[..] else {
         return Err(io::ErrorKind::InvalidData.into());
     };
-    let (mut head, mut body) = (
-        http::Request::builder().method(method).uri(target),
-        Vec::new(),
-    );
+    let mut head = http::Request::builder().method(method).uri(target);
+    let mut body = Vec::new();
     while let Some(line) = lines.next_line().await?
         && let Some((name, value)) = line.split_once(": ")
     {

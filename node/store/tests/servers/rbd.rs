@@ -13,7 +13,8 @@ use crate::{MIB, assert_has, new_name, pool::Pool, upload};
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn an_image_grows_to_its_size_in_objects_as_configured_and_a_thin_one_has_none_for_zeros() {
-    let (mut pool, file) = (Pool::new().await, tempfile::NamedTempFile::new().unwrap());
+    let mut pool = Pool::new().await;
+    let file = tempfile::NamedTempFile::new().unwrap();
     // Exceed the first growth step of an image of unknown size.
     let mut data = vec![0; 65 * MIB + 3];
     (data[5], data[64 * MIB]) = (1, 2);
@@ -71,7 +72,8 @@ async fn format_2_clones_keep_their_data_after_the_image_is_deleted() {
 #[ignore = "needs servers"]
 async fn a_format_1_clone_keeps_an_image_and_another_snapshot_sends_it_to_the_trash() {
     let pool = Pool::new().await;
-    let (store, data) = (pool.store(), sample(MIB, 0));
+    let store = pool.store();
+    let data = sample(MIB, 0);
     let url = upload(&*store, "image", &data).await.unwrap();
     let fsid = pool.run("ceph fsid").await;
     assert_eq!(
@@ -122,7 +124,8 @@ async fn an_image_without_a_snapshot_is_read_and_deleted_by_a_url_of_old() {
 async fn data_goes_to_an_erasure_coded_pool() {
     let mut pool = Pool::new().await;
     pool.config.data_pool = format!("{}-data", pool.name);
-    let (store, data) = (pool.store(), sample(9 * MIB + 1, 0));
+    let store = pool.store();
+    let data = sample(9 * MIB + 1, 0);
     let error = upload(&*store, "image", &data).await.unwrap_err();
     assert!(error.to_string().contains("data_pool"), "{error}");
     pool.run(ERASURE_CODED).await;

@@ -51,7 +51,8 @@ async fn assert_unavailable(store: &dyn Store, url: &str) {
 #[ignore = "needs servers"]
 async fn a_full_pool_takes_nothing_keeps_nothing_of_it_and_can_be_emptied() {
     let pool = Pool::new().await;
-    let (store, data) = (pool.store(), sample(MIB, 0));
+    let store = pool.store();
+    let data = sample(MIB, 0);
     let url = upload(&*store, "before", &data).await.unwrap();
     let mut write = store.put("during", None).await.unwrap();
     write.write(sample(PIECE + MIB, 0)).await.unwrap();
@@ -71,7 +72,9 @@ async fn a_full_pool_takes_nothing_keeps_nothing_of_it_and_can_be_emptied() {
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn a_reader_cannot_write_a_wrong_key_is_denied_and_a_new_one_is_taken_up() {
-    let (mut pool, folder, data) = (Pool::new().await, TempDir::new().unwrap(), sample(9, 0));
+    let mut pool = Pool::new().await;
+    let folder = TempDir::new().unwrap();
+    let data = sample(9, 0);
     let url = upload(&*pool.store(), "image", &data).await.unwrap();
     let keyring = folder.path().join("keyring").display().to_string();
     configure(&mut pool, &folder, &format!("keyring = {keyring}"));
@@ -97,7 +100,8 @@ async fn a_reader_cannot_write_a_wrong_key_is_denied_and_a_new_one_is_taken_up()
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn without_pool_configuration_or_monitor_no_image_is_said_to_be_missing() {
-    let (mut pool, folder) = (Pool::new().await, TempDir::new().unwrap());
+    let mut pool = Pool::new().await;
+    let folder = TempDir::new().unwrap();
     let url = "rbd://image";
     pool.config.pool = "missing".to_owned();
     assert_unavailable(&*pool.store(), url).await;
@@ -168,7 +172,8 @@ async fn a_delete_that_its_caller_has_given_up_removes_nothing() {
     let mut pool = Pool::new().await;
     // With one thread, the read below starts only after the delete has ended.
     pool.settings.threads = 1;
-    let (store, data) = (pool.store(), sample(MIB, 0));
+    let store = pool.store();
+    let data = sample(MIB, 0);
     let url = upload(&*store, "image", &data).await.unwrap();
     let _servers_lock = pool.lock_servers().await;
 
@@ -197,7 +202,8 @@ fn a_hung_osd_fails_every_call_and_holds_only_the_threads_of_its_store() {
     runtime.unwrap().block_on(async {
         let mut pool = Pool::new().await;
         (pool.settings.threads, pool.settings.retry.retries) = (THREADS, 0);
-        let (patient, data) = (pool.store(), sample(MIB, 0));
+        let patient = pool.store();
+        let data = sample(MIB, 0);
         let url = upload(&*patient, "image", &data).await.unwrap();
         let _servers_lock = pool.lock_servers().await;
 
@@ -245,12 +251,14 @@ fn a_hung_osd_fails_every_call_and_holds_only_the_threads_of_its_store() {
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn reads_and_writes_do_not_wait_for_the_answer_to_those_before() {
-    let (mut pool, folder) = (Pool::new().await, TempDir::new().unwrap());
+    let mut pool = Pool::new().await;
+    let folder = TempDir::new().unwrap();
     let socket = folder.path().join("socket").display().to_string();
     // Disable the object map. With it, librbd delays a write until the map has recorded its object.
     let lines = format!("admin socket = {socket}\nrbd default features = layering");
     configure(&mut pool, &folder, &lines);
-    let (store, data) = (pool.store(), sample(4 * PIECE, 0));
+    let store = pool.store();
+    let data = sample(4 * PIECE, 0);
     let url = upload(&*store, "read", &data).await.unwrap();
     let _servers_lock = pool.lock_servers().await;
 

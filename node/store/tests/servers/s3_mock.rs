@@ -217,7 +217,8 @@ async fn s3_and_swift_send_their_requests_through_the_proxy() {
         let has_password = header(request, "proxy-authorization") == "Basic dXNlcjpwYXNz";
         (!has_password).then(|| http_server::response(407, ""))
     });
-    let (proxy, target) = (proxy.await, Mock::start(|_, _| None).await);
+    let proxy = proxy.await;
+    let target = Mock::start(|_, _| None).await;
     let settings = Settings {
         proxy: Secret::new(proxy.origin.replace("://", "://user:pass@")),
         ..settings(MIB)

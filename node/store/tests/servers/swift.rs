@@ -124,7 +124,8 @@ async fn later_ranges_go_straight_to_their_segment() {
     for (server, driver) in [(SWIFT, Driver::Swift), (SWIFT, dynamic), (GATEWAY, dynamic)] {
         let container = TestContainer::new(server, driver).await;
         let (proxy, origin) = Proxy::start(container.origin()).await;
-        let (store, data) = (container.with_origin(&origin).store(), sample(MIB + 9, 0));
+        let store = container.with_origin(&origin).store();
+        let data = sample(MIB + 9, 0);
         let url = upload(&*store, "image", &data).await.unwrap();
         assert_has(&*store, &url, &data).await;
         let is_for_object = |request: &Request| request.uri().to_string().ends_with("/image");
@@ -146,10 +147,8 @@ async fn later_ranges_go_straight_to_their_segment() {
 #[ignore = "needs servers"]
 async fn a_new_key_in_its_file_is_taken_up_and_a_user_without_rights_is_denied() {
     let mut container = TestContainer::new(SWIFT, Driver::Swift).await;
-    let (file, key) = (
-        tempfile::NamedTempFile::new().unwrap(),
-        mem::take(&mut container.swift.key),
-    );
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let key = mem::take(&mut container.swift.key);
     container.swift.key_file = file.path().display().to_string();
     let store = container.store();
     fs::write(&file, "of-yesterday").unwrap();
@@ -173,7 +172,8 @@ async fn a_login_of_version_2_finds_its_endpoint_by_service_region_and_interface
     let (project, user) = container.swift.user.split_once(':').unwrap();
     let credentials = json!({"username": user, "password": container.swift.key.reveal()});
     let expected = json!({"auth": {"tenantName": project, "passwordCredentials": credentials}});
-    let (right, wrong) = (container.account.as_str(), "http://127.0.0.1:1");
+    let right = container.account.as_str();
+    let wrong = "http://127.0.0.1:1";
     let access = json!({"access": {
         "token": {"id": container.token, "expires": "2100-01-01T00:00:00Z"},
         "serviceCatalog": [
@@ -187,9 +187,10 @@ async fn a_login_of_version_2_finds_its_endpoint_by_service_region_and_interface
     let login = |request: Request| async move {
         let login_body: Value = serde_json::from_slice(request.body()).unwrap();
         Reply::Close(Some(
-            match request.uri() == "/v2.0/tokens" && login_body == expected {
-                true => http_server::response(200, access.to_string()),
-                false => http_server::response(401, ""),
+            if request.uri() == "/v2.0/tokens" && login_body == expected {
+                http_server::response(200, access.to_string())
+            } else {
+                http_server::response(401, "")
             },
         ))
     };

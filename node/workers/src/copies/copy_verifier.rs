@@ -216,7 +216,9 @@ impl RunningDigest {
         storage: &StorageContext,
         pieces: Pieces,
     ) -> Result<u64, StoreError> {
-        let (mut chunks, mut digests, mut total) = (ChunkReader::new(pieces), VecDeque::new(), 0);
+        let mut chunks = ChunkReader::new(pieces);
+        let mut digests = VecDeque::new();
+        let mut total = 0;
         loop {
             let (chunk, length) = chunks.next_chunk().await?;
             total += u64::from(length);
@@ -291,13 +293,15 @@ pub(crate) struct ChunkReader {
 
 impl ChunkReader {
     pub(crate) fn new(pieces: Pieces) -> Self {
-        let (pieces, rest) = (pieces.fuse(), Bytes::new());
+        let pieces = pieces.fuse();
+        let rest = Bytes::new();
         Self { pieces, rest }
     }
 
     /// Returns the next chunk and its length. The length is 0 at the end of the data.
     pub(crate) async fn next_chunk(&mut self) -> Result<(Vec<Bytes>, u32), StoreError> {
-        let (mut chunk, mut length) = (Vec::new(), 0);
+        let mut chunk = Vec::new();
+        let mut length = 0;
         while length < CHUNK_SIZE {
             if !self.rest.is_empty() {
                 let remaining = (CHUNK_SIZE - length) as usize;

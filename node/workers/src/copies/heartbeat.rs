@@ -28,7 +28,8 @@ impl HeartbeatWorker {
     }
 
     async fn write_heartbeat(&self) -> Result<(), Error> {
-        let (registry, mut disks) = (&self.storage.registry, BTreeMap::new());
+        let registry = &self.storage.registry;
+        let mut disks = BTreeMap::new();
         for (name, named) in &self.storage.stores.by_name {
             if named.elsewhere.is_some() {
                 disks.insert(name.clone(), self.storage.machine.disks(name).await);
@@ -96,9 +97,10 @@ impl Worker for HeartbeatWorker {
     async fn wait(&mut self) {
         let config = &self.storage.config;
         let interval = config.absence / HEARTBEATS_PER_TIMEOUT;
-        let pause = match self.has_written {
-            true => interval,
-            false => config.first_backoff.min(interval),
+        let pause = if self.has_written {
+            interval
+        } else {
+            config.first_backoff.min(interval)
         };
         tokio::time::sleep(pause).await;
     }

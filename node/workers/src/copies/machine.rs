@@ -110,9 +110,12 @@ impl Machine for Arc<Services> {
             keep_free: self.config.node.keep_free,
             ..file::Config::new(self.config.node.data_dir.join(SPOOL_DIR))
         };
-        let opening = spawn_blocking(move || match is_needed || config.path.exists() {
-            true => Ok(Some(Arc::new(FileStore::open(config)?) as Arc<dyn Store>)),
-            false => Ok(None),
+        let opening = spawn_blocking(move || {
+            if is_needed || config.path.exists() {
+                Ok(Some(Arc::new(FileStore::open(config)?) as Arc<dyn Store>))
+            } else {
+                Ok(None)
+            }
         });
         opening.await.map_err(StoreError::unavailable)?
     }

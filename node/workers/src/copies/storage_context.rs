@@ -131,9 +131,10 @@ impl StorageContext {
 
     /// Looks up a store by name, including the staging store.
     pub fn store_or_staging(&self, name: &str) -> Option<&NamedStore> {
-        match name == self.staging.name {
-            true => Some(&self.staging),
-            false => self.stores.get(name),
+        if name == self.staging.name {
+            Some(&self.staging)
+        } else {
+            self.stores.get(name)
         }
     }
 

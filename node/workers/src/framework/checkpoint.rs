@@ -62,9 +62,10 @@ impl<T: Serialize + DeserializeOwned + Default + Clone + PartialEq> Checkpoint<T
             return Ok(());
         }
         self.is_uncertain = true;
-        let written = match *position == T::default() {
-            true => self.registry.put_note(&self.key, None).await,
-            false => notes::write(&self.registry, &self.key, position).await,
+        let written = if *position == T::default() {
+            self.registry.put_note(&self.key, None).await
+        } else {
+            notes::write(&self.registry, &self.key, position).await
         };
         match written {
             Ok(()) => self.saved.clone_from(position),

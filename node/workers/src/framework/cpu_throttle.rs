@@ -80,7 +80,8 @@ impl CpuThrottle {
 
     /// Runs a step under the throttle. Returns its result and the total time for which it was paused.
     pub(crate) async fn run_throttled<T>(&self, step: impl Future<Output = T>) -> (T, Duration) {
-        let (mut step, mut paused_for) = (pin!(step), Duration::ZERO);
+        let mut step = pin!(step);
+        let mut paused_for = Duration::ZERO;
         let used = || STEP.with(|step| step.used.take());
         let stepping = async {
             loop {

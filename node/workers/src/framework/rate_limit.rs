@@ -140,7 +140,8 @@ mod tests {
 
     #[test]
     fn the_rest_grows_with_the_load_up_to_its_bound() {
-        let (config, ms) = (WorkersConfig::default(), Duration::from_millis);
+        let config = WorkersConfig::default();
+        let ms = Duration::from_millis;
         for (took, load, expected) in [
             (125, 0.0, 0),
             (125, 0.5, 1250),

@@ -42,7 +42,8 @@ pub(crate) async fn run<W: Worker>(
     let mut run_requests = control.run_requested.subscribe();
     // After an operator's `run` command, the time window is ignored until the worker has nothing left to do.
     let mut ignores_window = false;
-    let (mut pace, mut next_step) = (control.pace.clone(), Instant::now());
+    let mut pace = control.pace.clone();
+    let mut next_step = Instant::now();
     while !shutdown.is_cancelled() {
         let current = conditions();
         let wanted = control.pace.with(&current.settings);
@@ -242,9 +243,11 @@ mod tests {
         is_requested: bool,
         conditions: impl Fn() -> Conditions,
     ) -> Status {
-        let (control, config) = (WorkerControl::for_worker(&worker), WorkersConfig::default());
+        let control = WorkerControl::for_worker(&worker);
+        let config = WorkersConfig::default();
         control.run_requested.send_replace(is_requested);
-        let (throttle, never) = (CpuThrottle::disabled(), CancellationToken::new());
+        let throttle = CpuThrottle::disabled();
+        let never = CancellationToken::new();
         let running = run(worker, &config, &control, conditions, &throttle, &never);
         assert!(timeout(Duration::from_secs(20), running).await.is_err());
         control.status()
@@ -280,8 +283,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_order_to_run_does_not_cut_short_the_rest_that_clients_get() {
-        let (worker, config) = (Steady(u32::MAX), WorkersConfig::default());
-        let (control, never) = (WorkerControl::for_worker(&worker), CancellationToken::new());
+        let worker = Steady(u32::MAX);
+        let config = WorkersConfig::default();
+        let control = WorkerControl::for_worker(&worker);
+        let never = CancellationToken::new();
         let loaded = || Conditions {
             load: 1.0,
             ..Conditions::default()
@@ -343,9 +348,10 @@ mod tests {
         const NAME: &'static str = "counting";
         async fn step(&mut self) -> Result<Progress, StepError> {
             self.steps.fetch_add(1, Ordering::SeqCst);
-            match self.fails {
-                true => Err(StepError::Manifests("as told".to_owned())),
-                false => Ok(Progress::Idle),
+            if self.fails {
+                Err(StepError::Manifests("as told".to_owned()))
+            } else {
+                Ok(Progress::Idle)
             }
         }
         async fn wait(&mut self) {
@@ -381,8 +387,10 @@ mod tests {
         // Make the next backoff long.
         control.status.lock().failures_in_a_row = 31;
         let running = tokio::spawn({
-            let (control, shutdown) = (Arc::clone(&control), shutdown.clone());
-            let (conditions, throttle) = (Conditions::default, CpuThrottle::disabled());
+            let control = Arc::clone(&control);
+            let shutdown = shutdown.clone();
+            let conditions = Conditions::default;
+            let throttle = CpuThrottle::disabled();
             async move { run(worker, &config, &control, conditions, &throttle, &shutdown).await }
         });
         for round in 1..=3u32 {

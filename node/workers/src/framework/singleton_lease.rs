@@ -170,14 +170,14 @@ mod tests {
 
     #[tokio::test]
     async fn work_renews_its_lease_and_ends_with_it() {
-        let (fixture, lease) = (Fixture::open(), Duration::from_secs(3600));
-        let (registry, mut duty) = (
-            &fixture.services.registry,
-            SingletonLease::new("any", Some(lease)),
-        );
+        let fixture = Fixture::open();
+        let lease = Duration::from_secs(3600);
+        let registry = &fixture.services.registry;
+        let mut duty = SingletonLease::new("any", Some(lease));
         let held = || registry.read_local().cluster().unwrap().duties.remove(0);
         assert!(duty.acquire(registry).await.unwrap());
-        let (first, soon) = (held(), Some(Instant::now() + lease / 4));
+        let first = held();
+        let soon = Some(Instant::now() + lease / 4);
 
         duty.deadline = soon;
         let work = eventually("a new lease", async || (held() != first).then_some(()));

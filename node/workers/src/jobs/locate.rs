@@ -25,15 +25,17 @@ impl ImportJob {
     ) -> Result<(), JobFailure> {
         let hashes = self.services.config.locations.do_secure_hash;
         if self.image()?.locations.is_empty() {
-            let status = match hashes && hash.is_some() {
-                true => Status::Importing,
-                false => Status::Active,
+            let status = if hashes && hash.is_some() {
+                Status::Importing
+            } else {
+                Status::Active
             };
             self.add_location(task, location, hash, status).await?;
         }
-        let message = match hashes {
-            true => self.compute_hashes().await?,
-            false => "",
+        let message = if hashes {
+            self.compute_hashes().await?
+        } else {
+            ""
         };
         self.finish(message).await
     }
@@ -101,13 +103,15 @@ impl ImportJob {
             let differs = matches!(error, ManifestError::Differs);
             if differs || tries == 0 {
                 tracing::warn!(image.id = %self.image, %error, "cannot compute the hashes of the data at a location");
-                let text = match differs {
-                    true => "The data at the location does not match the expected hash.",
-                    false => "The data at the location could not be read.",
+                let text = if differs {
+                    "The data at the location does not match the expected hash."
+                } else {
+                    "The data at the location could not be read."
                 };
-                return match image.status == Status::Importing {
-                    true => Err(failed(text)),
-                    false => Ok(text),
+                return if image.status == Status::Importing {
+                    Err(failed(text))
+                } else {
+                    Ok(text)
                 };
             }
             tries -= 1;

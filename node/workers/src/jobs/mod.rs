@@ -150,7 +150,8 @@ impl ImportJob {
         if live.contains_key(&task.id) {
             return None;
         }
-        let (job_bytes, expected_bytes) = (Arc::default(), Arc::default());
+        let job_bytes = Arc::default();
+        let expected_bytes = Arc::default();
         let job = RunningImport {
             image: task.image,
             owner: task.made.owner.clone(),
@@ -221,7 +222,8 @@ impl ImportJob {
     /// Periodically renews the task's lease and reports progress. Cancels the job if the registry rejects an update or
     /// closes.
     async fn heartbeat(&self) {
-        let (config, registry) = (&self.services.config, &self.services.registry);
+        let config = &self.services.config;
+        let registry = &self.services.registry;
         let lease = config.limits.upload_lease / 3;
         let period = config.import.progress_interval.min(lease);
         loop {

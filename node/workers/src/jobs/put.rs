@@ -61,14 +61,13 @@ impl ImportJob {
             return Err(StoreError::Exists.into());
         }
         objects::remove_key(to, key).await?;
-        let (mut writer, copies) = match to.name == STAGING {
-            true => (to.store.put(key, size).await?, None),
-            false => {
-                let image = self.services.registry.image_local(self.image)?;
-                let image = image.ok_or(TransferError::Lost)?;
-                let id = CopyRequest::import_writer(self.id, self.services.registry.incarnation());
-                writer::open(&self.services, to, &image, id, size).await?
-            }
+        let (mut writer, copies) = if to.name == STAGING {
+            (to.store.put(key, size).await?, None)
+        } else {
+            let image = self.services.registry.image_local(self.image)?;
+            let image = image.ok_or(TransferError::Lost)?;
+            let id = CopyRequest::import_writer(self.id, self.services.registry.incarnation());
+            writer::open(&self.services, to, &image, id, size).await?
         };
         let limits = UploadLimits {
             declared: size,

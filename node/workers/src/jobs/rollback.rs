@@ -121,12 +121,11 @@ mod tests {
     #[tokio::test]
     async fn nothing_is_removed_from_a_server_once_the_task_is_another_nodes() {
         let rig = Fixture::open();
-        let (registry, named) = (
-            &rig.services.registry,
-            rig.services.stores.get("local").unwrap(),
-        );
+        let registry = &rig.services.registry;
+        let named = rig.services.stores.get("local").unwrap();
         for (node, stays) in [(1, false), (2, true)] {
-            let (id, image) = (TaskId::from_random(rand::random()), rig.image().await);
+            let id = TaskId::from_random(rand::random());
+            let image = rig.image().await;
             let task = NewTask {
                 kind: TaskKind::ApiImageImport,
                 owner: None,

@@ -88,7 +88,8 @@ impl ImportJob {
     async fn origin(&self, task: Task) -> Result<(Task, DataOrigin), JobFailure> {
         let image = self.image()?;
         let staged = image.import.as_ref().and_then(|i| i.staged.clone());
-        let (node, source) = (self.services.registry.node(), task.made.plan.origin());
+        let node = self.services.registry.node();
+        let source = task.made.plan.origin();
         let (task, staged) = match (source, staged) {
             (Source::Store, _) => {
                 return Ok((task, DataOrigin::Image(self.ensure_manifest(image).await?)));

@@ -47,11 +47,13 @@ pub(crate) fn start_recording(services: &Services) {
 /// keeps renewing it, so recording stops only after those leases have been unchanged for twice that time.
 pub(crate) async fn stop_recording(services: Arc<Services>) {
     let (registry, config) = (&services.registry, &services.config);
-    let quiet_time = match config.is_alone() {
-        true => Duration::ZERO,
-        false => config.workers.duty_lease.saturating_mul(2),
+    let quiet_time = if config.is_alone() {
+        Duration::ZERO
+    } else {
+        config.workers.duty_lease.saturating_mul(2)
     };
-    let (mut known, mut since) = (None, Instant::now());
+    let mut known = None;
+    let mut since = Instant::now();
     loop {
         // The read is linearizable, because a node that has not caught up may not know of the recording.
         let leases = match registry.read().await {

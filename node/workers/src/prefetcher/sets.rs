@@ -15,9 +15,11 @@ pub(super) async fn sync_pinned_sets(services: &Arc<Services>) -> Result<(), Ste
     if sets.is_empty() && !services.data.cached.has_pins_of_sets() {
         return Ok(());
     }
-    let (view, services) = (services.registry.read().await?, Arc::clone(services));
+    let view = services.registry.read().await?;
+    let services = Arc::clone(services);
     run_blocking(move || {
-        let (cached, members) = (&services.data.cached, members(&services, &view)?);
+        let cached = &services.data.cached;
+        let members = members(&services, &view)?;
         let mut wanted = cached.pin_sets(&members);
         // Also queue the images that the prefetcher had given up on, to try them again.
         wanted.extend(cached.failures().iter().map(|failure| failure.image));
@@ -37,9 +39,11 @@ pub(super) async fn sync_pinned_sets(services: &Arc<Services>) -> Result<(), Ste
 
 /// Returns the images that are in a pinned set but not pinned yet. Changes nothing.
 pub(super) async fn unpinned(services: &Arc<Services>) -> Result<Vec<ImageId>, StepError> {
-    let (view, services) = (services.registry.read().await?, Arc::clone(services));
+    let view = services.registry.read().await?;
+    let services = Arc::clone(services);
     run_blocking(move || {
-        let (mut members, pins) = (members(&services, &view)?, services.data.cached.pins());
+        let mut members = members(&services, &view)?;
+        let pins = services.data.cached.pins();
         members.retain(|id| !pins.contains(id));
         Ok(members)
     })

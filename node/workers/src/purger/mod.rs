@@ -107,7 +107,8 @@ impl Purger {
     /// Loads the pending key deletions of this node and of nodes that have left the cluster. Skips the keys of
     /// soft-deleted images, which may still be restored, so that they do not count as backlog.
     fn load_pending(&mut self) -> Result<(), Error> {
-        let (registry, tokens) = (&self.services.registry, &self.services.key_manager.tokens);
+        let registry = &self.services.registry;
+        let tokens = &self.services.key_manager.tokens;
         // Drop the saved auth tokens whose key deletion is no longer pending. A token is saved after its deletion is
         // recorded, so read the registry anew for each token: an older view could make a new token look unneeded.
         tokens.retain(|image| {
@@ -187,7 +188,8 @@ impl Purger {
     /// Frees a batch of deleted images' IDs for reuse, and returns true if there are more to examine. No lease is
     /// needed, because the registry itself checks whether each ID may be freed.
     async fn free_ids(&mut self) -> Result<bool, Error> {
-        let (registry, keep) = (self.services.registry.clone(), self.config.keep_ids);
+        let registry = self.services.registry.clone();
+        let keep = self.config.keep_ids;
         if keep.is_zero() || !self.schedule.is_interval_over() {
             return Ok(false);
         }
@@ -226,10 +228,12 @@ impl Worker for Purger {
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        let (key, ids) = (self.process_key().await, self.free_ids().await);
-        Ok(match key? | ids? {
-            true => Progress::Did(Work { bytes: 0, items: 1 }),
-            false => Progress::Idle,
+        let key = self.process_key().await;
+        let ids = self.free_ids().await;
+        Ok(if key? | ids? {
+            Progress::Did(Work { bytes: 0, items: 1 })
+        } else {
+            Progress::Idle
         })
     }
 

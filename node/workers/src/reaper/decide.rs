@@ -53,9 +53,10 @@ pub(crate) fn classify_upload(facts: &UploadFacts) -> UploadState {
     if !process_gone && !facts.lease_expired && !facts.has_ended {
         return UploadState::Alive;
     }
-    UploadState::Dead(match facts.image_has_data {
-        true => Removal::Row,
-        false => Removal::Object,
+    UploadState::Dead(if facts.image_has_data {
+        Removal::Row
+    } else {
+        Removal::Object
     })
 }
 
@@ -101,9 +102,10 @@ pub(crate) fn decide_orphan(
         | ObjectClass::ImageHasData
         | ObjectClass::Unrecorded => OrphanAction::Keep,
         ObjectClass::Leftover | ObjectClass::Stray => {
-            match is_planted("the grace is ignored") || seen.is_some_and(|seen| seen >= grace) {
-                true => OrphanAction::Remove,
-                false => OrphanAction::Suspect,
+            if is_planted("the grace is ignored") || seen.is_some_and(|seen| seen >= grace) {
+                OrphanAction::Remove
+            } else {
+                OrphanAction::Suspect
             }
         }
     }

@@ -48,7 +48,8 @@ impl<'a> DeleteAction<'a> {
         // with other credentials or under another store name.
         let clean =
             |url: &str| location_repair::strip_credentials(url).unwrap_or_else(|| url.to_owned());
-        let (same, holder) = (clean(url), pending.location.holder());
+        let same = clean(url);
+        let holder = pending.location.holder();
         let is_kept = kept.any(|at| clean(&at.url) == same && at.holder() == holder);
         if is_kept || location_repair::has_no_driver(url) {
             return Ok(Self::Forget);
@@ -92,9 +93,10 @@ impl<'a> DeleteAction<'a> {
         );
         let image = view.image(id)?;
         let is_replaced = image.is_some_and(|image| image.copies().any(|copy| copy.url == *url));
-        Ok(match is_replaced {
-            true => Self::Shared,
-            false => Self::Forget,
+        Ok(if is_replaced {
+            Self::Shared
+        } else {
+            Self::Forget
         })
     }
 }
@@ -168,9 +170,10 @@ impl Collector {
                 // The removal must not outlast the reaper's lease. Once another node has taken over and processed this
                 // queue entry, the location may hold a new copy.
                 let removing = Self::remove(&storage, pending, action);
-                let removed = match is_planted("a removal outlasts its lease") {
-                    true => Some(removing.await),
-                    false => self.lease.run_with_renewal(registry, removing).await,
+                let removed = if is_planted("a removal outlasts its lease") {
+                    Some(removing.await)
+                } else {
+                    self.lease.run_with_renewal(registry, removing).await
                 };
                 let Some(removed) = removed else {
                     return self.acknowledge_removals().await;
@@ -261,17 +264,16 @@ impl Collector {
     fn schedule_retry(&mut self, pending: &PendingDelete, error: &StoreError) -> bool {
         let entry = (pending.sequence, pending.image_id);
         let is_remembered = self.failed.failed(entry, error);
-        match is_remembered {
-            true => tracing::warn!(
+        if is_remembered {
+            tracing::warn!(
                 image.id = %pending.image_id,
                 store = pending.location.store,
                 url = redact_url(&pending.location.url),
                 %error,
                 "deleted data could not be removed"
-            ),
-            false => {
-                tracing::debug!(image.id = %pending.image_id, %error, "deleted data could not be removed")
-            }
+            )
+        } else {
+            tracing::debug!(image.id = %pending.image_id, %error, "deleted data could not be removed")
         }
         is_remembered
     }
@@ -302,7 +304,8 @@ impl Collector {
         view: &View,
         queue: &[PendingDelete],
     ) -> Result<Vec<PendingDelete>, Error> {
-        let (now, mut removable) = (self.storage.registry.clock(), Vec::new());
+        let now = self.storage.registry.clock();
+        let mut removable = Vec::new();
         for pending in queue {
             if !holds::keeps_deleted_data(view, pending.image_id, now)? {
                 removable.push(pending.clone());
@@ -348,7 +351,8 @@ impl Collector {
 
     /// Returns findings for the overdue deletions in `head`, or for all of them during a pause or a dry run.
     pub(super) fn findings(&self, head: &[PendingDelete]) -> Vec<Finding> {
-        let (mut findings, is_suspended) = (Vec::new(), !head.is_empty() && self.is_suspended());
+        let mut findings = Vec::new();
+        let is_suspended = !head.is_empty() && self.is_suspended();
         for pending in head {
             let (wrong, remedy) = match self.is_overdue(pending) {
                 true => (

@@ -24,7 +24,8 @@ impl Reaper {
             return Ok(());
         }
         self.manifest_sweeps.start_pass();
-        let (after, limit) = (self.manifests_after, self.config.max_suspects);
+        let after = self.manifests_after;
+        let limit = self.config.max_suspects;
         let list = self.with_manifest_store(move |store| store.list(after, limit));
         let page = list.await?;
         // Wrap around to the first page after the last.

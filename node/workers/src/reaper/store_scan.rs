@@ -79,17 +79,21 @@ impl StoreItem {
                 // If all holders have left the cluster, this object may be the last copy. The replicator records it.
                 let is_held =
                     |copy: Location| copy.store == store && !roster.has_holder_left(&copy);
-                match is_others && image.copies().any(is_held) && !image.is_deleted() {
-                    true => ObjectClass::Stray,
-                    false => ObjectClass::ImageHasData,
+                if is_others && image.copies().any(is_held) && !image.is_deleted() {
+                    ObjectClass::Stray
+                } else {
+                    ObjectClass::ImageHasData
                 }
             }
             // The image has data only in other stores. Keep the object: this store may have been renamed or moved, and
             // the object may be the only copy, recorded under the old name.
-            Some(image) if !image.locations.is_empty() => match view.is_leaving(id, store)? {
-                true => ObjectClass::ImageHasData,
-                false => ObjectClass::Unrecorded,
-            },
+            Some(image) if !image.locations.is_empty() => {
+                if view.is_leaving(id, store)? {
+                    ObjectClass::ImageHasData
+                } else {
+                    ObjectClass::Unrecorded
+                }
+            }
             _ if uploading()? => ObjectClass::Uploading,
             // Another service on the same database is uploading the data.
             Some(image) if image.status == Status::Saving => ObjectClass::Uploading,
@@ -288,7 +292,8 @@ impl StoreScan {
     }
 
     pub(super) fn findings(&self, store: &str, config: &ReaperConfig) -> Vec<Finding> {
-        let (mut findings, subject) = (Vec::new(), format!("store {store}"));
+        let mut findings = Vec::new();
+        let subject = format!("store {store}");
         let mut remedy = "the reaper removes it after workers.reaper.orphan_grace. If it is complete and its image \
             exists, the reaper quarantines it or leaves it in place";
         if self.exceeds_orphan_limit(config) {
@@ -357,10 +362,12 @@ mod tests {
         for (keys, exceeds_limit) in [(config.max_orphans, false), (config.max_orphans + 1, true)] {
             let mut result = StoreScan::default();
             for number in 0..3 * keys {
-                let (key, id) = ((number % keys).to_string(), number.to_string());
-                let listed = match number < 2 * keys {
-                    true => StoreItem::Attempt(Attempt { key, id }),
-                    false => StoreItem::Object { key, url: id },
+                let key = (number % keys).to_string();
+                let id = number.to_string();
+                let listed = if number < 2 * keys {
+                    StoreItem::Attempt(Attempt { key, id })
+                } else {
+                    StoreItem::Object { key, url: id }
                 };
                 result.count(listed, ObjectClass::Leftover, None, &config);
             }

@@ -114,7 +114,8 @@ impl Collector {
         let alarm = alarms.lock().get(&named.name).copied();
         let is_released =
             |one: &SuspectedOrphan| alarm.is_none_or(|confirmed| Some(one.since) <= confirmed);
-        let (mut gone, mut outcome) = (Vec::new(), Ok(()));
+        let mut gone = Vec::new();
+        let mut outcome = Ok(());
         for (item, suspect) in &mut scan.suspects {
             if !suspect.is_removable || !is_released(suspect) {
                 continue;
@@ -144,7 +145,9 @@ impl Collector {
         item: &StoreItem,
         suspect: SuspectedOrphan,
     ) -> Result<bool, StepError> {
-        let (name, store, key) = (&named.name, named.own(), item.key());
+        let name = &named.name;
+        let store = named.own();
+        let key = item.key();
         // The final check uses a linearizable read instead of this node's local state.
         let view = self.storage.registry.read().await?;
         let class = item.classify(&view, &self.storage.roster(&view)?, name)?;
@@ -217,7 +220,8 @@ impl Collector {
 /// overdue deletions.
 pub async fn diagnose_stores(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
     let storage = StorageContext::from_services(services);
-    let (config, mut findings) = (&services.config.workers.reaper, Vec::new());
+    let config = &services.config.workers.reaper;
+    let mut findings = Vec::new();
     drop(services.registry.read().await?);
     for (name, named) in &storage.stores.by_name {
         if named.store.capabilities().writable && named.health.check().is_ok() {
@@ -234,7 +238,8 @@ pub async fn diagnose_stores(services: &Arc<Services>) -> Result<Vec<Finding>, S
     }
     let staged = staging::unneeded_files(named.store.as_ref(), || services.registry.read_local());
     for Listed { key, .. } in staged.await? {
-        let (subject, remedy) = (format!("staged file {key}"), "the importer removes it");
+        let subject = format!("staged file {key}");
+        let remedy = "the importer removes it";
         findings.push(Finding::new(subject, "no image needs it", remedy));
     }
     Ok(findings)

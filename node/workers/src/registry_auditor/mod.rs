@@ -139,7 +139,8 @@ async fn advance(services: &Services, from: AuditState) -> Result<Result<Vec<Fla
         Ok(audit.advance(rows)?.ok_or(audit))
     });
     advanced.await.unwrap_or_else(|died| {
-        let (what, cause) = ("auditing the registry", died.to_string());
+        let what = "auditing the registry";
+        let cause = died.to_string();
         Err(glimpse_replication::Fault { what, cause }.into())
     })
 }

@@ -125,13 +125,10 @@ impl InconsistencyTracker {
             let (subject, wrong) = (&flaw.subject, &flaw.wrong);
             if before == SuspectStage::Suspected && is_old {
                 self.found += 1;
-                match flaw.remedy.is_routine() {
-                    true => {
-                        tracing::info!(subject, wrong, "found an obsolete record in the registry")
-                    }
-                    false => {
-                        tracing::error!(subject, wrong, "found an inconsistency in the registry")
-                    }
+                if flaw.remedy.is_routine() {
+                    tracing::info!(subject, wrong, "found an obsolete record in the registry")
+                } else {
+                    tracing::error!(subject, wrong, "found an inconsistency in the registry")
                 }
             }
             if stage == SuspectStage::Repaired {
@@ -162,9 +159,10 @@ impl InconsistencyTracker {
     /// Returns how long an inconsistency must persist to be confirmed. For a lease that looks abandoned this is at
     /// least the lease's duration, because its holder may still renew it until then.
     fn confirmation_delay(&self, flaw: &Flaw) -> Duration {
-        match matches!(flaw.remedy, Remedy::Command(UpkeepCommand::DropDuty(_))) {
-            true => self.config.second_look.max(self.lease_duration),
-            false => self.config.second_look,
+        if matches!(flaw.remedy, Remedy::Command(UpkeepCommand::DropDuty(_))) {
+            self.config.second_look.max(self.lease_duration)
+        } else {
+            self.config.second_look
         }
     }
 

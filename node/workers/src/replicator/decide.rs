@@ -60,9 +60,10 @@ pub(super) fn decide_jobs<'a>(
 
 /// Returns the job for one store, or `None` if there is nothing to do yet.
 fn decide_job(facts: &ReplicationFacts) -> Option<ReplicationJob> {
-    match facts.roster.is_per_node_store(facts.store) {
-        true => decide_per_node_store(facts),
-        false => decide_shared_store(facts),
+    if facts.roster.is_per_node_store(facts.store) {
+        decide_per_node_store(facts)
+    } else {
+        decide_shared_store(facts)
     }
 }
 
@@ -105,7 +106,8 @@ fn decide_per_node_store(facts: &ReplicationFacts) -> Option<ReplicationJob> {
     }
     let held_by = |node: &str| copies.iter().find(|copy| copy.holder() == Some(node));
     let healthy_copy_on = |node: &&str| held_by(node).filter(|copy| copy.defect().is_none());
-    let (me, HolderChoice { holders, missing }) = (roster.me.as_deref()?, desired_holders(facts));
+    let me = roster.me.as_deref()?;
+    let HolderChoice { holders, missing } = desired_holders(facts);
     let mine = held_by(me);
     if holders.contains(&me) {
         if healthy_copy_on(&me).is_none() {

@@ -57,9 +57,10 @@ impl ReplicaDeficits {
                     .any(|one| survey::shortfall(one, nodes).is_some())
         };
         let is_short = is_short_without(&[]);
-        let is_short_now = match self.unreachable.is_empty() {
-            true => is_short,
-            false => is_short_without(&self.unreachable),
+        let is_short_now = if self.unreachable.is_empty() {
+            is_short
+        } else {
+            is_short_without(&self.unreachable)
         };
         let is_unavailable = unavailable::cause(stores, roster, &self.unreachable, image).is_some();
         for (affected, applies) in [
@@ -69,9 +70,10 @@ impl ReplicaDeficits {
             (&mut self.short_of_reachable, is_short_now),
             (&mut self.single, single_copies::has_one_copy(roster, image)),
         ] {
-            match applies {
-                true => affected.insert(image.id, pass),
-                false => affected.remove(&image.id),
+            if applies {
+                affected.insert(image.id, pass)
+            } else {
+                affected.remove(&image.id)
             };
         }
     }

@@ -155,7 +155,8 @@ impl JobExecution {
             }
         }
         // Check for an object that an earlier attempt wrote or that was moved here.
-        let (own, key) = (&Arc::clone(self.store.own()), self.image.id.to_string());
+        let own = &Arc::clone(self.store.own());
+        let key = self.image.id.to_string();
         // After a restore, every object on a node's disk predates the new cluster and so counts as foreign. A healthy
         // one is still a copy if the image's record lists this store.
         let name = &self.store.name;
@@ -170,12 +171,11 @@ impl JobExecution {
             if is_foreign && !(is_intact && expects_object) || self.is_store_alias().await? {
                 return Err(ReplicationError::KeyOccupied);
             }
-            return match is_intact {
-                true => self.adopt(defective, &found.url).await,
-                false => {
-                    self.unrecorded_object = Some(found.clone().with_defect(Some("corrupt")));
-                    self.discard_defective(found).await
-                }
+            return if is_intact {
+                self.adopt(defective, &found.url).await
+            } else {
+                self.unrecorded_object = Some(found.clone().with_defect(Some("corrupt")));
+                self.discard_defective(found).await
             };
         }
         let attempts = match own.attempts(Some(&key)).await {
@@ -204,9 +204,10 @@ impl JobExecution {
     /// Restricts a location to the node that holds the copy, if each node has its own directories for the store, so
     /// that no other node's copy is read instead.
     pub(super) fn pin_to_holder(&self, copy: Location) -> Location {
-        match self.roster.is_per_node_store(&copy.store) && copy.holder().is_some() {
-            true => copy.exact(),
-            false => copy,
+        if self.roster.is_per_node_store(&copy.store) && copy.holder().is_some() {
+            copy.exact()
+        } else {
+            copy
         }
     }
 
@@ -243,7 +244,8 @@ impl JobExecution {
         healthy: Option<Location>,
         discarded: Option<Location>,
     ) -> JobResult {
-        let (registry, original) = (&self.storage.registry, &self.image);
+        let registry = &self.storage.registry;
+        let original = &self.image;
         let locations =
             original.locations_with(removed, healthy.map(|copy| copy.with_defect(None)));
         let mut image = Arc::clone(original);

@@ -35,7 +35,8 @@ struct ChunkSources<'a> {
 impl JobExecution {
     /// Returns the image's reachable copies, with healthy before defective and then local before remote.
     pub(super) fn sources(&self) -> Vec<CopySource> {
-        let (roster, mut sources) = (&self.roster, Vec::new());
+        let roster = &self.roster;
+        let mut sources = Vec::new();
         for copy in self.image.copies().chain(self.unrecorded_object.clone()) {
             let copy = self.pin_to_holder(copy);
             let is_away = copy.is_exact() && !copy.holder().is_some_and(|node| roster.is_up(node));
@@ -79,7 +80,8 @@ impl JobExecution {
             let copies = copies.into_iter().map(|copy| (copy, Arc::clone(&spool)));
             sources.copies.extend(copies);
         }
-        let (key, size) = (self.image.id.to_string(), sources.manifest.length());
+        let key = self.image.id.to_string();
+        let size = sources.manifest.length();
         let mut writer = store.put(&key, Some(size)).await?;
         match sources.write_to(writer.as_mut()).await {
             Ok(()) => Ok(writer.finish().await?.url),
@@ -100,7 +102,8 @@ impl ChunkSources<'_> {
             let slice = usize::try_from(slice.div_ceil(CHUNK_SIZE.into())).unwrap_or(usize::MAX);
             // Finish all reads of this batch of chunks before ending the step, because the job may be suspended for a
             // long time between steps.
-            let (mut indexes, mut bytes) = (left.by_ref().take(slice), 0);
+            let mut indexes = left.by_ref().take(slice);
+            let mut bytes = 0;
             let mut reads = FuturesOrdered::new();
             loop {
                 while reads.len() < MAX_CONCURRENT_READS
@@ -122,13 +125,16 @@ impl ChunkSources<'_> {
     }
 
     async fn chunk(&self, index: u32) -> Result<Vec<Bytes>, ReplicationError> {
-        let (wanted, length) = (self.manifest.chunk(index), self.manifest.chunk_len(index));
+        let wanted = self.manifest.chunk(index);
+        let length = self.manifest.chunk_len(index);
         let ChunkRef::Data(name) = wanted else {
             return Ok(vec![Cache::zeros(length as usize)]);
         };
         let offset = u64::from(index) * u64::from(CHUNK_SIZE);
-        let (storage, end) = (&self.execution.storage, offset + u64::from(length));
-        let (first, count) = (self.last.load(Relaxed), self.copies.len());
+        let storage = &self.execution.storage;
+        let end = offset + u64::from(length);
+        let first = self.last.load(Relaxed);
+        let count = self.copies.len();
         for at in (first..first + count).map(|at| at % count) {
             let (copy, store) = &self.copies[at];
             let _permit = storage.acquire_read_permit(copy).await;

@@ -170,9 +170,10 @@ impl Replicator {
 
     async fn scan_spool(&mut self) -> Result<(), ReplicationError> {
         let storage = Arc::clone(&self.storage);
-        let pass = match is_planted("the spool is listed only once") {
-            true => Some(0),
-            false => Some(self.picker.pass().0),
+        let pass = if is_planted("the spool is listed only once") {
+            Some(0)
+        } else {
+            Some(self.picker.pass().0)
         };
         if self.spool_listed != pass {
             storage.list_spool().await?;
@@ -256,7 +257,8 @@ impl Replicator {
             self.defer(item, since);
             return Ok(());
         }
-        let (storage, roster) = (Arc::clone(&self.storage), self.roster.clone());
+        let storage = Arc::clone(&self.storage);
+        let roster = self.roster.clone();
         let writes_for_all =
             !is_per_node && storage.node.is_some() && job != ReplicationJob::Unspool;
         let lease_name = writes_for_all.then(|| format!("{}/{}", Self::NAME, share_of(image.id)));
@@ -312,7 +314,8 @@ impl Replicator {
         let Some(name) = &running.lease_name else {
             return Some(step.await);
         };
-        let (registry, lease) = (&self.storage.registry, self.leases.entry(name.clone()));
+        let registry = &self.storage.registry;
+        let lease = self.leases.entry(name.clone());
         let lease = lease.or_insert_with(|| self.storage.singleton_lease(name));
         match lease.acquire(registry).await {
             Ok(true) => lease.run_with_renewal(registry, step).await,
@@ -357,9 +360,10 @@ impl Replicator {
     /// Sets an image and store aside to be examined again soon. If too many are already waiting, drops them; the next
     /// pass over all images finds them again.
     fn defer(&mut self, item: WorkItem, since: Timestamp) {
-        match self.waiting.len() < self.storage.config.max_failing {
-            true => drop(self.waiting.insert(item, since)),
-            false => self.clear_item(&item),
+        if self.waiting.len() < self.storage.config.max_failing {
+            drop(self.waiting.insert(item, since))
+        } else {
+            self.clear_item(&item)
         }
     }
 

@@ -91,7 +91,8 @@ impl JobExecution {
     }
 
     async fn spool(&self) -> Result<(), ReplicationError> {
-        let (storage, id) = (&self.storage, self.image.id);
+        let storage = &self.storage;
+        let id = self.image.id;
         if let Some((spool, copies)) = storage.spooled(id).await? {
             for copy in copies {
                 match self.is_healthy(&copy, Arc::clone(&spool)).await? {

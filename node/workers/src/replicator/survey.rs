@@ -112,7 +112,8 @@ pub(super) fn shortfall(
     let want = requirements::or_default_requirement(&facts.requirements)
         .iter()
         .find(|want| count(want) < want.copies)?;
-    let (healthy, wanted) = (count(want), want.copies);
+    let healthy = count(want);
+    let wanted = want.copies;
     let holders = copies.iter().filter_map(Location::holder);
     let unreachable_holders =
         Vec::from_iter(holders.filter(|node| is_unreachable(node))).join(", ");
@@ -171,7 +172,8 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
     let unreachable = storage.machine.unreachable_nodes();
     let view = services.registry.read().await?;
     let roster = storage.roster(&view)?;
-    let (mut lost, mut short) = (partly_shared_stores(&roster), Vec::new());
+    let mut lost = partly_shared_stores(&roster);
+    let mut short = Vec::new();
     for node in &roster.members {
         let (wrong, remedy) = match (node.is_down, node.is_draining) {
             (true, _) => ("is down", "bring it back, replace it or remove it"),

@@ -19,7 +19,8 @@ impl JobExecution {
     ///
     /// The test writes a temporary probe object to this store and looks for it in the others.
     pub(super) async fn is_store_alias(&self) -> Result<bool, StoreError> {
-        let (own, others) = (self.store.own(), self.image.locations.iter());
+        let own = self.store.own();
+        let others = self.image.locations.iter();
         let others = others.filter(|at| at.store != self.store.name);
         let mut others = Vec::from_iter(others.filter_map(|at| self.storage.writable(&at.store)));
         // A store with per-project accounts can hold only images, so no probe object can be written to it.

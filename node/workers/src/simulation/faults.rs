@@ -114,9 +114,10 @@ impl World {
         let other = *ids.choose(&mut self.rng).unwrap();
         let soon = self.rng.random_range(0..40);
         let host = self.hosts.get_mut(&id).unwrap();
-        let disk = match self.rng.random_bool(0.5) {
-            true => host.log.clone(),
-            false => host.tables.clone(),
+        let disk = if self.rng.random_bool(0.5) {
+            host.log.clone()
+        } else {
+            host.tables.clone()
         };
         match fault {
             Fault::Isolated => {
@@ -266,7 +267,8 @@ impl World {
         }
         self.lose_disks(id, false);
         self.faults.leaving.push(id);
-        let (shared, mut rng) = (Arc::clone(&self.shared), StdRng::seed_from_u64(id));
+        let shared = Arc::clone(&self.shared);
+        let mut rng = StdRng::seed_from_u64(id);
         self.clients.spawn(async move {
             loop {
                 if let Some(registry) = shared.random_registry(&mut rng)
@@ -286,9 +288,10 @@ impl World {
         }
         if let Some(host) = self.hosts.get_mut(&id) {
             host.has_disk_fault = true;
-            let (disk, most) = match self.rng.random_bool(0.5) {
-                true => (&host.log, 12),
-                false => (&host.tables, 60),
+            let (disk, most) = if self.rng.random_bool(0.5) {
+                (&host.log, 12)
+            } else {
+                (&host.tables, 60)
             };
             disk.cut_at(disk.operations() + self.rng.random_range(0..most));
         }

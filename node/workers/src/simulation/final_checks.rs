@@ -35,7 +35,8 @@ pub(super) fn check_final_state(world: &mut World) -> Summary {
     let history = world.invariants.history();
     let mut again =
         Store::open_on(&SimDisk::default(), "tables", 1 << 20, Remember::STANDARD).unwrap();
-    let (mut names, mut statuses) = (BTreeSet::new(), BTreeMap::new());
+    let mut names = BTreeSet::new();
+    let mut statuses = BTreeMap::new();
     for entry in &history {
         for outcome in again.apply(std::slice::from_ref(entry)).unwrap() {
             if let Outcome::Image(image) = outcome {
@@ -62,7 +63,8 @@ fn name(image: &Image) -> Option<Name> {
 }
 
 fn check_status_transition(statuses: &mut BTreeMap<ImageId, Status>, image: &Image) {
-    let (before, now) = (statuses.insert(image.id, image.status), image.status);
+    let before = statuses.insert(image.id, image.status);
+    let now = image.status;
     let Some(before) = before.filter(|before| *before != now) else {
         return;
     };

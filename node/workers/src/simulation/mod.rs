@@ -74,7 +74,8 @@ fn try_simulate(seed: u64) -> Option<Summary> {
 
 /// Calls `run` on every item, with one thread per CPU. The results are in completion order.
 fn parallel_map<T: Sync, R: Send>(all: &[T], run: impl Fn(&T) -> R + Sync) -> Vec<R> {
-    let (next, done) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+    let next = AtomicUsize::new(0);
+    let done = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
@@ -99,7 +100,8 @@ fn seeds(few: u64) -> Vec<u64> {
 
 #[test]
 fn clusters_keep_their_promises_whatever_fails() {
-    let (seeds, began) = (seeds(8), Instant::now());
+    let seeds = seeds(8);
+    let began = Instant::now();
     let failed = Mutex::new(Vec::new());
     let runs = parallel_map(&seeds, |seed| {
         let run = try_simulate(*seed);

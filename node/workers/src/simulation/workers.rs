@@ -146,9 +146,10 @@ pub(super) fn dead_uploads(registry: &Registry, shared: &Shared) -> Vec<DeadUplo
     let view = registry.read_local();
     let rows = view.uploads(None::<ImageId>, 20).unwrap();
     let dead = rows.into_iter().filter_map(|row| {
-        let image = match row.image_exists {
-            true => view.image(row.image_id).unwrap(),
-            false => None,
+        let image = if row.image_exists {
+            view.image(row.image_id).unwrap()
+        } else {
+            None
         };
         let of_this_node = row.upload.node == registry.node();
         let of_this_process = row.upload.incarnation == registry.incarnation();

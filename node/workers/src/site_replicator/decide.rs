@@ -61,7 +61,8 @@ mod tests {
     use super::*;
 
     fn entry(is_ours: bool, agreed: Option<u64>) -> Option<Entry> {
-        let (size, checksum) = (Some(3), Some("aa".to_owned()));
+        let size = Some(3);
+        let checksum = Some("aa".to_owned());
         Some(Entry {
             is_ours,
             size,
@@ -122,7 +123,8 @@ mod tests {
         ] {
             let id = "71c675ab-d94f-49cd-a114-e12490b328d9";
             let there = json!({"id": id, "status": status, "size": size, "checksum": checksum});
-            let (entry, there) = (entry(is_ours, None).unwrap(), Record::new(there).unwrap());
+            let entry = entry(is_ours, None).unwrap();
+            let there = Record::new(there).unwrap();
             assert_eq!(is_our_copy(&entry, &there), expected, "{there:?}");
         }
     }

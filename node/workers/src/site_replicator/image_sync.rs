@@ -84,7 +84,9 @@ impl ImageSync<'_> {
         state: u64,
         before: Entry,
     ) -> Result<bool, SyncError> {
-        let (id, target, wanted) = (image.id, &self.copier.target, record(image, members));
+        let id = image.id;
+        let target = &self.copier.target;
+        let wanted = record(image, members);
         let remote = target.show(id).await?;
         let has_its_data = remote
             .as_ref()
@@ -136,7 +138,8 @@ impl ImageSync<'_> {
     }
 
     async fn delete(&self, id: ImageId, entry: Entry) -> Result<bool, SyncError> {
-        let (site, target) = (&self.site.name, &self.copier.target);
+        let site = &self.site.name;
+        let target = &self.copier.target;
         let mut remote = target.show(id).await?.filter(|_| entry.is_ours);
         // Cancel an interrupted upload, which would otherwise wait a day for its remaining data.
         let is_saving = remote.as_ref().map(Record::status) == Some("saving");

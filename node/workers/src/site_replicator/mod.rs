@@ -105,11 +105,13 @@ impl SiteReplicator {
     /// processed, so that urgent work moves to the front.
     async fn rebuild_queue(&mut self, is_dry_run: bool) -> Result<(), StepError> {
         let all = survey(&self.services, &self.site).await?;
-        let (mut outdated, mut in_sync) = (BTreeSet::new(), BTreeSet::new());
+        let mut outdated = BTreeSet::new();
+        let mut in_sync = BTreeSet::new();
         for pending in &all {
-            match pending.action == SyncAction::Recheck {
-                true => in_sync.insert(pending.id),
-                false => outdated.insert(pending.id),
+            if pending.action == SyncAction::Recheck {
+                in_sync.insert(pending.id)
+            } else {
+                outdated.insert(pending.id)
             };
         }
         self.report.found += outdated.difference(&self.out_of_sync).count() as u64;
@@ -178,7 +180,8 @@ impl SiteReplicator {
         copier.meter.rate = rate;
         let at_once = self.services.config.workers.site_replicator.at_once;
         let ids = Vec::from_iter(self.queue.drain(..at_once.min(self.queue.len())));
-        let (before, mut items) = (copier.meter.transferred(), 0);
+        let before = copier.meter.transferred();
+        let mut items = 0;
         let syncer = ImageSync {
             services: &self.services,
             site: &self.site,
@@ -246,9 +249,10 @@ impl Worker for SiteReplicator {
     async fn wait(&mut self) {
         let due = self.surveys.sleep_time(self.services.registry.clock());
         let renewal = self.services.config.workers.duty_lease / 8;
-        match self.lease.is_held() {
-            true => sleep(due.min(renewal)).await,
-            false => sleep(renewal).await,
+        if self.lease.is_held() {
+            sleep(due.min(renewal)).await
+        } else {
+            sleep(renewal).await
         }
     }
 

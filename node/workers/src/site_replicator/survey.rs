@@ -32,9 +32,11 @@ pub(super) async fn survey(
     site: &SiteConfig,
 ) -> Result<Vec<PendingAction>> {
     let view = services.registry.read().await?;
-    let (services, site) = (Arc::clone(services), site.clone());
+    let services = Arc::clone(services);
+    let site = site.clone();
     let all = tokio::task::spawn_blocking(move || {
-        let (mut entries, mut all) = (SiteLedger(&site.name).all(&view)?, Vec::new());
+        let mut entries = SiteLedger(&site.name).all(&view)?;
+        let mut all = Vec::new();
         let now = services.registry.clock();
         for page in view.pages(PAGE) {
             for image in page? {

@@ -71,7 +71,8 @@ impl Snapshotter {
     /// Updates the destination if that is due and the lease is free. Returns the size of a new snapshot.
     async fn update_if_due(&mut self) -> Result<Option<u64>, StepError> {
         let services = Arc::clone(&self.services);
-        let (config, registry) = (&*services.config, &services.registry);
+        let config = &*services.config;
+        let registry = &services.registry;
         if !self.has_listed {
             within_timeout(config, self.series.refresh()).await?;
             self.has_listed = true;
@@ -156,7 +157,8 @@ pub fn diagnose_snapshots(services: &Services, workers: &[Arc<WorkerControl>]) -
     let Some(worker) = workers.iter().find(|worker| worker.name == NAME) else {
         return Vec::new();
     };
-    let (status, mut findings) = (worker.status(), Vec::new());
+    let status = worker.status();
+    let mut findings = Vec::new();
     let subject = "the scheduled snapshot";
     if let (1.., Some(error)) = (status.failures_in_a_row, &status.last_error) {
         let remedy =
@@ -167,10 +169,8 @@ pub fn diagnose_snapshots(services: &Services, workers: &[Arc<WorkerControl>]) -
             remedy,
         ));
     }
-    let (now, allowed) = (
-        services.registry.clock(),
-        services.config.workers.snapshotter.timeout,
-    );
+    let now = services.registry.clock();
+    let allowed = services.config.workers.snapshotter.timeout;
     if let Some(due) = status
         .report
         .next_pass

@@ -125,9 +125,10 @@ impl Series {
         self.damaged.retain(|stored| snapshots.contains(stored));
         let mut intact = None;
         for stored in snapshots.iter().rev() {
-            let checked = match Some(stored) == self.verified.as_ref() {
-                true => Ok(()),
-                false => listing.destination.verify(stored).await.map(drop),
+            let checked = if Some(stored) == self.verified.as_ref() {
+                Ok(())
+            } else {
+                listing.destination.verify(stored).await.map(drop)
             };
             match checked {
                 Ok(()) => {
@@ -154,7 +155,8 @@ impl Series {
             // Do not fail, because the permission to list unfinished uploads may be missing permanently.
             tracing::warn!(%error, "cannot remove unfinished snapshots");
         }
-        let (registry, node) = (&self.services.registry, &self.services.config.node.name);
+        let registry = &self.services.registry;
+        let node = &self.services.config.node.name;
         let seconds = registry.clock().0 / 1_000_000;
         let view = registry.read().await?;
         let head = Head::new(cluster_id, node, seconds, listing.store_roots.clone());

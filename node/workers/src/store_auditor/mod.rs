@@ -297,9 +297,10 @@ impl<const READS: bool> Auditor<READS> {
     /// Continues the verification of one copy, and returns the number of bytes read.
     async fn advance(&mut self, mut verifier: CopyVerifier) -> Result<u64, Error> {
         let before = verifier.offset;
-        let outcome = match READS {
-            true => verifier.advance(&self.storage, self.config.slice).await,
-            false => Some(verifier.check_size().await),
+        let outcome = if READS {
+            verifier.advance(&self.storage, self.config.slice).await
+        } else {
+            Some(verifier.check_size().await)
         };
         let bytes = verifier.offset - before;
         self.storage.metrics.audit_bytes.inc_by(bytes);
@@ -319,7 +320,8 @@ impl<const READS: bool> Auditor<READS> {
         check: &CopyVerifier,
         outcome: &VerifyOutcome,
     ) -> Result<(), Error> {
-        let (registry, id) = (&self.storage.registry, check.image.id);
+        let registry = &self.storage.registry;
+        let id = check.image.id;
         // Read the latest record after the check, because a copy that was deleted meanwhile is not a defect.
         let latest = match outcome {
             VerifyOutcome::Healthy => None,
@@ -361,7 +363,8 @@ impl<const READS: bool> Auditor<READS> {
 
     /// Marks the copy as defective or healthy in the image's record, unless the record changed during the check.
     async fn mark(&self, verifier: &CopyVerifier, outcome: &VerifyOutcome) -> Result<(), Error> {
-        let (registry, CopyVerifier { image, copy, .. }) = (&self.storage.registry, verifier);
+        let registry = &self.storage.registry;
+        let CopyVerifier { image, copy, .. } = verifier;
         let finding = self.ledger.finding(image.id, copy);
         let found = finding.and_then(|one| one.mark());
         let mark = match outcome {
@@ -404,7 +407,8 @@ impl<const READS: bool> Auditor<READS> {
         if !READS {
             return;
         }
-        let (metrics, ledger) = (&self.storage.metrics, &self.ledger);
+        let metrics = &self.storage.metrics;
+        let ledger = &self.ledger;
         let last = ledger.last_pass.clone().unwrap_or_default();
         let count = |certainty| ledger.count(certainty) as u64;
         let ended = last.ended.map_or(0, |at| at.0 / 1_000_000);
@@ -456,9 +460,10 @@ impl<const READS: bool> Worker for Auditor<READS> {
 
     async fn wait(&mut self) {
         let interval = self.config.checkpoint_interval;
-        let pause = match self.is_joining {
-            true => self.storage.config.first_backoff.min(interval),
-            false => interval,
+        let pause = if self.is_joining {
+            self.storage.config.first_backoff.min(interval)
+        } else {
+            interval
         };
         tokio::time::sleep(pause).await;
     }
@@ -469,13 +474,14 @@ impl<const READS: bool> Worker for Auditor<READS> {
     }
 
     fn pace(&self) -> RateLimit {
-        match READS {
-            true => RateLimit {
+        if READS {
+            RateLimit {
                 rate: Some(self.config.rate),
                 items_per_second: Some(self.config.reads_per_second),
                 window: self.config.window.clone(),
-            },
-            false => RateLimit::items(self.config.scans_per_second),
+            }
+        } else {
+            RateLimit::items(self.config.scans_per_second)
         }
     }
 
@@ -495,11 +501,13 @@ pub async fn diagnose_copies(services: &Arc<Services>) -> Result<Vec<Finding>, S
         cluster.probe_peers().await;
     }
     let scanner = StoreScanner::new(StorageContext::from_services(services));
-    let (mut row, mut findings) = (0, Vec::new());
+    let mut row = 0;
+    let mut findings = Vec::new();
     while findings.len() < Report::MOST_FINDINGS {
         // Read the registry again for each page, so that images deleted meanwhile are not reported as missing.
         let view = services.registry.read().await?;
-        let (images, roster) = (view.images_from(row, PAGE)?, scanner.storage.roster(&view)?);
+        let images = view.images_from(row, PAGE)?;
+        let roster = scanner.storage.roster(&view)?;
         drop(view);
         let Some(last) = images.last() else {
             break;

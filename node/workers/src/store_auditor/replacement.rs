@@ -14,7 +14,8 @@ use crate::copies::{
 /// Returns true if this node is in a cluster and `view` does not list it yet. Such a view may lack images, because the
 /// node has not caught up with the log.
 pub(super) fn is_joining(storage: &StorageContext, view: &View) -> Result<bool, Error> {
-    let (known, own) = (view.cluster()?, storage.registry.node());
+    let known = view.cluster()?;
+    let own = storage.registry.node();
     Ok(storage.node.is_some() && known.nodes.iter().all(|node| node.raft_id != own))
 }
 

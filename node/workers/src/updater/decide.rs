@@ -55,10 +55,8 @@ mod tests {
 
     #[test]
     fn locations_are_healed_at_once_and_data_is_read_only_when_its_image_has_come_to_rest() {
-        let (heal, describe) = (
-            Some(RecordUpdate::RepairLocations),
-            Some(RecordUpdate::Backfill),
-        );
+        let heal = Some(RecordUpdate::RepairLocations);
+        let describe = Some(RecordUpdate::Backfill);
         for (row, expected) in [
             ([true, true, true, false, false], heal),
             ([true, false, true, true, true], describe),

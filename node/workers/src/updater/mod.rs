@@ -89,7 +89,8 @@ impl Updater {
     }
 
     fn needed_update(&self, image: &Image) -> Option<RecordUpdate> {
-        let (stores, now) = (&self.services.stores, self.services.registry.clock());
+        let stores = &self.services.stores;
+        let now = self.services.registry.clock();
         let lacks_hash = image.checksum.is_none() || image.os_hash_value.is_none();
         let mut image_stores = image.locations.iter().map(|at| stores.get(&at.store));
         decide::decide_update(UpdateFacts {
@@ -190,9 +191,10 @@ impl Updater {
             let patience = services.config.workers.updater.patience;
             let read = tokio::time::timeout(patience, reading.read(&services, slice)).await;
             work.bytes = read.map_err(|_| StoreError::silent(patience))??;
-            match work.bytes < slice {
-                true => reading.record(&services).await.map(|()| None),
-                false => Ok(Some(reading)),
+            if work.bytes < slice {
+                reading.record(&services).await.map(|()| None)
+            } else {
+                Ok(Some(reading))
             }
         };
         match self.lease.run_with_renewal(&services.registry, job).await {
@@ -230,15 +232,17 @@ impl Updater {
         if let Some(waiting) = self.waiting.get_mut(&image.id) {
             waiting.failed_version = is_final.then_some(image.version);
             waiting.finding.wrong = format!("the record cannot be updated: {error}");
-            waiting.finding.remedy = match is_final {
-                true => "restore the correct data, or delete the image".to_owned(),
-                false => "the updater retries automatically".to_owned(),
+            waiting.finding.remedy = if is_final {
+                "restore the correct data, or delete the image".to_owned()
+            } else {
+                "the updater retries automatically".to_owned()
             };
         }
-        match is_final {
-            true => self.retries.forget(&image.id),
+        if is_final {
+            self.retries.forget(&image.id)
+        } else {
             // If the retry table is full, the next pass finds the image again.
-            false => drop(self.retries.failed(image.id, error)),
+            drop(self.retries.failed(image.id, error))
         }
         self.advance_cursor(image);
     }
@@ -316,7 +320,8 @@ impl Worker for Updater {
     }
 
     fn report(&self) -> Report {
-        let (waiting, pass) = (self.waiting.values(), self.state.pass);
+        let waiting = self.waiting.values();
+        let pass = self.state.pass;
         let since = waiting.clone().map(|it| it.since);
         let findings = waiting.map(|it| it.finding.clone());
         let start = self.interval_start().ok().flatten();

@@ -101,7 +101,8 @@ pub(super) async fn load(db: &mut Connection) -> Result<MetadefRows> {
         "SELECT id, {TIMES}, namespace, display_name, description, visibility, protected, owner FROM metadef_namespaces d"
     );
     for mut row in db.query(&sql, &[]).await? {
-        let (id, (created_at, updated_at)) = (row.number(), times(&mut row));
+        let id = row.number();
+        let (created_at, updated_at) = times(&mut row);
         let namespace = Namespace {
             id: NamespaceId(rand::random()),
             version: 0,
@@ -137,15 +138,17 @@ pub(super) async fn load(db: &mut Connection) -> Result<MetadefRows> {
 
 async fn load_definitions(db: &mut Connection, kind: Kind, rows: &mut MetadefRows) -> Result<()> {
     let (table, names) = table(kind);
-    let join = match kind == Kind::ResourceType {
-        true => " JOIN metadef_resource_types t ON t.id = resource_type_id",
-        false => "",
+    let join = if kind == Kind::ResourceType {
+        " JOIN metadef_resource_types t ON t.id = resource_type_id"
+    } else {
+        ""
     };
     let wanted = [&["namespace_id", "id", TIMES, "name"], names].concat();
     let sql = format!("SELECT {} FROM {table} d{join}", wanted.join(", "));
     for mut row in db.query(&sql, &[]).await? {
         let (namespace_id, position): (i64, u32) = (row.number(), row.number());
-        let ((created_at, updated_at), name) = (times(&mut row), row.text_or_empty());
+        let (created_at, updated_at) = times(&mut row);
+        let name = row.text_or_empty();
         let values: Vec<_> = names.iter().map(|_| row.text()).collect();
         let body = body(kind, &values).unwrap_or_else(|| {
             (rows.inconsistencies).push(format!(
@@ -175,7 +178,8 @@ pub(super) fn records(
     flaws: &mut Inconsistencies,
 ) -> Result<Vec<(Key, Option<Record>)>> {
     flaws.extend(rows.inconsistencies.iter().cloned());
-    let (view, mut records) = (draft.view(), Vec::new());
+    let view = draft.view();
+    let mut records = Vec::new();
     let (namespaces, types) = (view.namespaces()?, view.resource_types()?);
     let exists = |name: &str| {
         rows.namespaces
@@ -342,19 +346,23 @@ async fn store_definitions(
 ) -> Result<()> {
     // The column that identifies a row within its namespace, and the SQL expression that computes its value from a
     // name.
-    let key_column = |kind| match kind == Kind::ResourceType {
-        true => (
-            "resource_type_id",
-            "(SELECT id FROM metadef_resource_types WHERE name = ?)",
-        ),
-        false => ("name", "?"),
+    let key_column = |kind| {
+        if kind == Kind::ResourceType {
+            (
+                "resource_type_id",
+                "(SELECT id FROM metadef_resource_types WHERE name = ?)",
+            )
+        } else {
+            ("name", "?")
+        }
     };
     let contains = |all: &[(Kind, Definition)], (kind, it): &(Kind, Definition)| {
         all.iter()
             .any(|entry| entry.0 == *kind && entry.1.name == it.name)
     };
     for (kind, removed) in before.iter().filter(|entry| !contains(after, entry)) {
-        let ((table, _), (column, name)) = (table(*kind), key_column(*kind));
+        let (table, _) = table(*kind);
+        let (column, name) = key_column(*kind);
         let sql = format!("DELETE FROM {table} WHERE namespace_id = ? AND {column} = {name}");
         db.execute(&sql, &cells![namespace, &*removed.name]).await?;
     }
@@ -364,7 +372,8 @@ async fn store_definitions(
         .collect();
     changed.sort_by_key(|(_, it)| (it.created_at, it.position));
     for entry @ (kind, it) in changed {
-        let ((table, names), (column, name)) = (table(*kind), key_column(*kind));
+        let (table, names) = table(*kind);
+        let (column, name) = key_column(*kind);
         let names = [names, &["created_at", "updated_at"]].concat();
         let body = columns(*kind, &it.body);
         let mut values: Vec<Cell> = body.into_iter().map(Cell::from).collect();
@@ -378,7 +387,8 @@ async fn store_definitions(
             let set = names.join(" = ?, ");
             format!("UPDATE {table} SET {set} = ? WHERE namespace_id = ? AND {column} = {name}")
         } else {
-            let (placeholders, names) = (sql_placeholders(names.len() + 1), names.join(", "));
+            let placeholders = sql_placeholders(names.len() + 1);
+            let names = names.join(", ");
             format!(
                 "INSERT INTO {table} ({names}, namespace_id, {column}) VALUES ({placeholders}, {name})"
             )

@@ -63,9 +63,10 @@ impl LoadedRows {
         Ok(Self {
             images: images::load(db, &subjects, lock).await?,
             tasks: tasks::load(db, &subjects.tasks, lock).await?,
-            metadefs: match subjects.metadefs {
-                true => Some(metadefs::load(db).await?),
-                false => None,
+            metadefs: if subjects.metadefs {
+                Some(metadefs::load(db).await?)
+            } else {
+                None
             },
             subjects,
             dialect: db.dialect(),
@@ -250,7 +251,8 @@ impl Adopter<'_> {
         mut flaws: Inconsistencies,
     ) -> Result<()> {
         flaws.truncate(MAX_INCONSISTENCIES);
-        let (key, wrong) = (Key::Note(format!("{FLAW}{subject}")), flaws.join("; "));
+        let key = Key::Note(format!("{FLAW}{subject}"));
+        let wrong = flaws.join("; ");
         let note = (!flaws.is_empty()).then(|| Record::Note(wrong.clone()));
         let before = self.draft.record(&key)?;
         if note.is_some() && note != before {

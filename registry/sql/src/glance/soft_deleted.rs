@@ -153,11 +153,14 @@ impl SoftDeleteTable {
         let Some(condition) = self.candidate_condition else {
             return Ok(None);
         };
-        let (name, (_, owner), is_plain) = (self.name, self.owner, db.non_blob_id_condition());
+        let name = self.name;
+        let (_, owner) = self.owner;
+        let is_plain = db.non_blob_id_condition();
         let sql = format!(
             "SELECT id, {owner} FROM {name} WHERE {condition} AND id > ? AND {is_plain} ORDER BY id LIMIT ?"
         );
-        let (before, mut owners) = (after.clone(), Vec::new());
+        let before = after.clone();
+        let mut owners = Vec::new();
         for mut row in db.query(&sql, &cells![&*before, limit as u64]).await? {
             *after = row.text_or_empty();
             owners.extend(self.key(&row.text_or_empty()));
@@ -193,12 +196,18 @@ impl SoftDeleteTable {
         if ids.is_empty() {
             return Ok(all);
         }
-        let columns = self.columns.iter().map(|column| match is_time(column) {
-            true => format!("CAST(t.{column} AS CHAR)"),
-            false => format!("t.{column}"),
+        let columns = self.columns.iter().map(|column| {
+            if is_time(column) {
+                format!("CAST(t.{column} AS CHAR)")
+            } else {
+                format!("t.{column}")
+            }
         });
-        let (columns, (list, values)) = (Vec::from_iter(columns).join(", "), db.id_in_clause(&ids));
-        let (name, (owners, owner), condition) = (self.name, self.owner, self.condition);
+        let columns = Vec::from_iter(columns).join(", ");
+        let (list, values) = db.id_in_clause(&ids);
+        let name = self.name;
+        let (owners, owner) = self.owner;
+        let condition = self.condition;
         let is_served = match (db.dialect(), owners) {
             (Dialect::Sqlite, IMAGES) => NO_OLDER_COLLISION,
             _ => "1 = 1",
@@ -291,7 +300,8 @@ pub(crate) async fn missing_rows<'r>(
     db: &mut Connection,
     saved: &'r [(Key, SoftDeletedRows)],
 ) -> Result<Vec<MissingRow<'r>>> {
-    let (mut saved, mut missing) = (Vec::from_iter(saved), Vec::new());
+    let mut saved = Vec::from_iter(saved);
+    let mut missing = Vec::new();
     for table in TABLES {
         let mut existing = table.load(db, saved.iter().map(|it| &it.0)).await?;
         if table.name == IMAGES {

@@ -26,7 +26,8 @@ impl Subjects {
 
     /// Builds the set to load from pairs of kind (image, task or metadata definitions) and ID, skipping duplicates.
     fn from_names<'n>(names: impl IntoIterator<Item = (&'n str, &'n str)>) -> Self {
-        let (mut subjects, mut seen) = (Self::default(), HashSet::new());
+        let mut subjects = Self::default();
+        let mut seen = HashSet::new();
         for (kind, id) in names.into_iter().filter(|name| seen.insert(*name)) {
             match kind {
                 schema::IMAGE => subjects.images.push(id.to_owned()),

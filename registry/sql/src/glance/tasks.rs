@@ -163,7 +163,8 @@ pub(super) async fn store(
         return Ok(());
     };
     let id = row.map_or_else(|| task.id.to_string(), |row| row.id.clone());
-    let (status, updated_at) = (task.status.as_str(), db.time_cell(task.updated_at));
+    let status = task.status.as_str();
+    let updated_at = db.time_cell(task.updated_at);
     let expires_at = task.expires_at.map(|at| db.time_cell(at));
     let state = cells![status, updated_at, expires_at, &*id];
     // The message may quote arbitrary input, so replace the characters that a three-byte UTF-8 column cannot store.

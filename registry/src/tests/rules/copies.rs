@@ -55,7 +55,8 @@ fn of_two_holders_that_trust_each_other_only_one_gives_its_copy_up() {
         rejection(node.run(set(&image, &[], &[]))),
         Rejection::LastLocation
     );
-    let (id, expected) = (image.id, None);
+    let id = image.id;
+    let expected = None;
     node.run(Command::DeleteImage { id, expected });
     assert_eq!(queued(&node), ["a", "b", "c"]);
 }
@@ -133,7 +134,8 @@ fn the_copies_of_a_deleted_image_change_only_by_their_own_command_and_keep_its_t
         rejection(node.run(set_kept(&image))),
         Rejection::ImageNotFound
     );
-    let (id, expected) = (image.id, None);
+    let id = image.id;
+    let expected = None;
     node.run(Command::DelayDelete { id, expected });
     let kept = node.view().image(id).unwrap().unwrap();
     // `Set` must keep rejecting deleted images, so that logs of earlier releases replay with the same result.

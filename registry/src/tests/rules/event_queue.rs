@@ -267,7 +267,8 @@ fn a_long_backlog_is_removed_in_steps_and_its_numbers_are_not_reused() {
 fn a_node_that_installs_a_snapshot_continues_the_queue() {
     let mut node = recording(settings(&["a"]));
     create(&mut node, 1..=2);
-    let (snapshot, mut other) = (node.store.snapshot().unwrap(), Node::new());
+    let snapshot = node.store.snapshot().unwrap();
+    let mut other = Node::new();
     other.store.restore(node.index, &*snapshot).unwrap();
     other.index = node.index;
     create(&mut node, 3..=3);

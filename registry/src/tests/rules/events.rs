@@ -25,7 +25,8 @@ fn node() -> Node {
 
 /// Acknowledges the waiting events. Returns their types, with `!` after an error, and their payloads.
 fn take(node: &mut Node) -> (String, Vec<Value>) {
-    let (mut types, mut payloads) = (Vec::new(), Vec::new());
+    let mut types = Vec::new();
+    let mut payloads = Vec::new();
     for event in events(node) {
         assert!(EVENT_TYPES.contains(&event.event_type.as_str()));
         assert!(!event.payload.contains("file://"), "{}", event.payload);
@@ -41,7 +42,8 @@ fn take(node: &mut Node) -> (String, Vec<Value>) {
 
 #[test]
 fn the_stored_form_of_an_event_does_not_change() {
-    let (mut node, mut attributes) = (node(), attributes());
+    let mut node = node();
+    let mut attributes = attributes();
     attributes.tags.insert("t".to_owned());
     let value = Some("a \"b\"\n".to_owned());
     attributes.properties.insert("k".to_owned(), value);
@@ -90,12 +92,14 @@ fn an_upload_has_the_events_of_glance_with_the_record_as_it_was_then() {
 
 #[test]
 fn what_a_client_changes_is_an_update_and_what_a_worker_changes_is_not() {
-    let (mut node, id) = (node(), image_id(1));
+    let mut node = node();
+    let id = image_id(1);
     node.create_active(1, attributes(), 4);
     take(&mut node);
     node.run(update(&node, 1, |it| it.min_ram = 1));
     for _ in 0..2 {
-        let (tag, to) = ("t".to_owned(), Status::Deactivated);
+        let tag = "t".to_owned();
+        let to = Status::Deactivated;
         let quota = None;
         node.run(Command::AddTag { id, tag, quota });
         node.run(Command::SetStatus { id, to });
@@ -126,7 +130,8 @@ fn what_a_client_changes_is_an_update_and_what_a_worker_changes_is_not() {
 
 #[test]
 fn a_delayed_delete_is_announced_once() {
-    let (mut node, id) = (node(), image_id(1));
+    let mut node = node();
+    let id = image_id(1);
     node.create_active(1, attributes(), 4);
     take(&mut node);
     node.run(Command::DelayDelete { id, expected: None });
@@ -140,11 +145,13 @@ fn a_delayed_delete_is_announced_once() {
 
 #[test]
 fn members_have_events_of_their_own() {
-    let (mut node, id) = (node(), image_id(1));
+    let mut node = node();
+    let id = image_id(1);
     node.create(1, attributes());
     take(&mut node);
     node.run(add_member(1, "q"));
-    let (member, status) = ("q".to_owned(), MemberStatus::Accepted);
+    let member = "q".to_owned();
+    let status = MemberStatus::Accepted;
     node.run(Command::SetMemberStatus { id, member, status });
     let member = "q".to_owned();
     node.run(Command::RemoveMember { id, member });
@@ -198,7 +205,8 @@ fn an_import_that_needs_all_stores_activates_after_the_last() {
     assert_eq!(payloads[8]["message"], Value::Null);
 
     node.clock += 100 * 3600 * SECOND;
-    let (id, command) = (TaskId([1; 16]), TaskCommand::Expire);
+    let id = TaskId([1; 16]);
+    let command = TaskCommand::Expire;
     node.run(Command::Task { id, command });
     assert_eq!(take(&mut node).0, "task.delete");
 }
@@ -228,7 +236,8 @@ fn a_failed_import_queues_the_image_again() {
 
 #[test]
 fn metadata_definitions_have_the_events_of_glance() {
-    let (mut node, id) = (node(), NamespaceId(1));
+    let mut node = node();
+    let id = NamespaceId(1);
     let bounds = MetadefBounds {
         bytes: 1000,
         ..metadefs::BOUNDS

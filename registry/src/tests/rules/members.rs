@@ -93,7 +93,8 @@ fn adding_a_member_reads_none_of_the_others() {
 
 #[test]
 fn the_member_quota_follows_removals_status_changes_and_snapshots() {
-    let (mut node, id) = (Node::new(), image_id(1));
+    let mut node = Node::new();
+    let id = image_id(1);
     node.create(1, attributes());
     for number in 0..50 {
         member(node.run(add_numbered_member(number, 50)));

@@ -16,10 +16,8 @@ use crate::{
 /// Returns the results of all queries on a storage, as text.
 fn query_results(storage: &impl Storage, before: u64, after: u64) -> Vec<String> {
     let context = || GetEntriesContext::empty(false);
-    let (first, last) = (
-        storage.first_index().unwrap(),
-        storage.last_index().unwrap(),
-    );
+    let first = storage.first_index().unwrap();
+    let last = storage.last_index().unwrap();
     let state = storage.initial_state().unwrap();
     let mut results = vec![format!("{first} {last} {:?}", state.hard_state)];
     // Querying beyond the end is a caller error, on which raft-rs's storage panics.
@@ -145,10 +143,8 @@ impl Pair {
 
     fn compare(&self) {
         // raft-rs's storage does not know the term of the last compacted entry, so do not query it.
-        let (ours, theirs) = (
-            query_results(&self.log, 0, 0),
-            query_results(&self.reference, 0, 0),
-        );
+        let ours = query_results(&self.log, 0, 0);
+        let theirs = query_results(&self.reference, 0, 0);
         assert_eq!(ours, theirs);
     }
 }

@@ -77,15 +77,14 @@ async fn start_proxy(
     rewrite: impl Fn(String, &str) -> String + Send + 'static,
 ) -> (String, Arc<Mutex<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (own, target) = (
-        listener.local_addr().unwrap().to_string(),
-        node.admin_address(),
-    );
+    let own = listener.local_addr().unwrap().to_string();
+    let target = node.admin_address();
     let seen = Arc::new(Mutex::new(String::new()));
     let result = (format!("http://{own}"), Arc::clone(&seen));
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
-            let (mut request, mut response) = (String::new(), String::new());
+            let mut request = String::new();
+            let mut response = String::new();
             while !request.ends_with("\r\n\r\n") {
                 request.push(char::from(client.read_u8().await.unwrap()));
             }
@@ -103,7 +102,8 @@ async fn start_proxy(
 #[tokio::test]
 async fn a_new_node_accepts_a_post_only_with_its_token() {
     let node = Node::start().await;
-    let (token, anonymous) = (token(&node), Client::new(&url(&node)));
+    let token = token(&node);
+    let anonymous = Client::new(&url(&node));
     let mode = token_file(&node).metadata().unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
     for path in [
@@ -153,7 +153,8 @@ async fn a_new_node_accepts_a_post_only_with_its_token() {
 
 #[tokio::test]
 async fn an_edge_requires_its_token_unless_its_data_directory_is_old() {
-    let (upstream, path) = (Node::start().await, "/boot-sets/learn");
+    let upstream = Node::start().await;
+    let path = "/boot-sets/learn";
     let edge = Setup::new().set("edge.upstream", format!("http://{}", upstream.address()));
     let mut edge = edge.start().await;
     assert_eq!(post_without_token(&edge, path).await, 401);
@@ -171,7 +172,8 @@ async fn an_edge_requires_its_token_unless_its_data_directory_is_old() {
 #[tokio::test]
 async fn a_restored_node_requires_a_new_token() {
     let mut node = Node::start().await;
-    let (old_token, file) = (token(&node), node.folder().join("backup"));
+    let old_token = token(&node);
+    let file = node.folder().join("backup");
     let file = file.to_str().unwrap();
     let output = node.command(&["cluster", "snapshot", "save", file]).await;
     assert_eq!(output.code, Some(0), "{output:?}");
@@ -237,11 +239,10 @@ async fn a_restart_keeps_the_token_and_replaces_a_missing_or_damaged_one() {
 #[tokio::test]
 async fn commands_find_the_token_or_name_the_file_and_the_user() {
     let node = Node::start().await;
-    let (url, address) = (url(&node), node.admin_address());
-    let (endpoint, listen) = (
-        ["--endpoint", url.as_str()],
-        ("GLIMPSE_ADMIN__LISTEN", address.as_str()),
-    );
+    let url = url(&node);
+    let address = node.admin_address();
+    let endpoint = ["--endpoint", url.as_str()];
+    let listen = ("GLIMPSE_ADMIN__LISTEN", address.as_str());
     for output in [
         node.command(&["worker", "pause", "importer"]).await,
         pause(&endpoint, &[]).await,
@@ -277,9 +278,11 @@ async fn commands_find_the_token_or_name_the_file_and_the_user() {
 
 #[tokio::test]
 async fn commands_send_no_token_to_another_server_unless_the_user_names_the_file() {
-    let (node, other) = (Node::start().await, Node::start().await);
+    let node = Node::start().await;
+    let other = Node::start().await;
     let [file, other_file] = [&node, &other].map(|node| token_file(node).display().to_string());
-    let (address, named) = (node.admin_address(), file.clone());
+    let address = node.admin_address();
+    let named = file.clone();
     let proxies = [
         start_proxy(&node, |response, _| response).await,
         start_proxy(&node, move |response, own| response.replace(&address, own)).await,

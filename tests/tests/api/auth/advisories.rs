@@ -231,7 +231,8 @@ async fn ossa_2015_003_deleting_while_uploading_does_not_hoard_bytes() {
     for _ in 0..10 {
         let id = client.create_queued(json!({})).await;
         let upload = tokio::spawn({
-            let (client, id) = (client.clone(), id.clone());
+            let client = client.clone();
+            let id = id.clone();
             async move {
                 let pieces: Vec<Bytes> = (0..24).map(|seed| random_bytes(MIB / 8, seed)).collect();
                 client
@@ -323,7 +324,8 @@ fn costly_images() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     };
     let qcow2 = |patches: &[(usize, &[u8])]| patched(samples::qcow2(1 << 40), patches);
     let vmdk = |patches: &[(usize, &[u8])]| patched(samples::good_vmdk(), patches);
-    let (most32, most64) = ([0xff; 4], [0xff; 8]);
+    let most32 = [0xff; 4];
+    let most64 = [0xff; 8];
     // Zero-length header extensions, back to back, up to the end of the file.
     let mut extensions = samples::qcow2(1 << 30);
     extensions.resize(LENGTH, 0);
@@ -418,7 +420,8 @@ async fn ossa_2016_012_crafted_images_cost_bounded_time_and_memory() {
         for declared in [format, "raw"] {
             let mut uploads = Vec::new();
             for _ in 0..4 {
-                let (client, data) = (client.clone(), data.clone());
+                let client = client.clone();
+                let data = data.clone();
                 let id = client.create_queued(json!({"disk_format": declared})).await;
                 uploads.push(tokio::spawn(async move {
                     let response = client.upload(&id, data).await;

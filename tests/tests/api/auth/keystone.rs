@@ -35,7 +35,8 @@ impl MockKeystone {
             logins: Arc::default(),
         };
         let response = Arc::clone(&mock.answer);
-        let (validations, logins) = (Arc::clone(&mock.validations), Arc::clone(&mock.logins));
+        let validations = Arc::clone(&mock.validations);
+        let logins = Arc::clone(&mock.logins);
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let login = match read_request_head(&mut stream).await.split(' ').next() {
@@ -322,7 +323,8 @@ async fn more_unknown_tokens_than_may_wait_are_503_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn policy_rules_see_whether_a_token_is_of_the_admin_project() {
-    let (mock, folder) = (MockKeystone::start().await, tempfile::tempdir().unwrap());
+    let mock = MockKeystone::start().await;
+    let folder = tempfile::tempdir().unwrap();
     let policy = folder.path().join("policy.yaml");
     std::fs::write(&policy, "get_images: is_admin_project:True").unwrap();
     let setup = mock.setup();

@@ -32,7 +32,8 @@ async fn serve_connection(stream: TcpStream, asked: RequestLog) -> Option<()> {
     let mut line = String::new();
     stream.read_line(&mut line).await.ok()?;
     let path = line.split(' ').nth(1)?.to_owned();
-    let (mut length, mut kind) = (0, String::new());
+    let mut length = 0;
+    let mut kind = String::new();
     loop {
         let mut header = String::new();
         stream.read_line(&mut header).await.ok()?;
@@ -171,7 +172,8 @@ async fn a_server_that_is_late_or_gone_refuses_below_a_not_as_well_and_holds_nob
     // The node still serves other requests while more checks are waiting than it has threads.
     let waiting: Vec<_> = (0..16)
         .map(|_| {
-            let (member, id) = (member.clone(), ids[0].clone());
+            let member = member.clone();
+            let id = ids[0].clone();
             tokio::spawn(async move { member.show(&id).await.status })
         })
         .collect();

@@ -32,10 +32,8 @@ delete = @
 
 async fn node(text: &str, format: &str, policy: &str) -> Node {
     let setup = Setup::trusted();
-    let (file, rules) = (
-        setup.folder().join("protections"),
-        setup.folder().join("policy.yaml"),
-    );
+    let file = setup.folder().join("protections");
+    let rules = setup.folder().join("policy.yaml");
     std::fs::write(&file, text).unwrap();
     std::fs::write(&rules, policy).unwrap();
     setup

@@ -9,7 +9,8 @@ use crate::cluster::{durable_uploads::holders, start_each, with_long_election_ti
 async fn a_nodes_own_copy_in_a_store_that_is_cached_like_a_remote_one_is_not_in_the_cache() {
     let setup = || with_long_election_timeout(Setup::new().store("cache", "pool"));
     let nodes = start_each(3, setup).await;
-    let (client, data) = (nodes[0].client(), random_bytes(1000, 1));
+    let client = nodes[0].client();
+    let data = random_bytes(1000, 1);
     let id = client.create_active(json!({}), data.clone()).await;
     assert!(holders(&nodes, &id, &data).contains(&0));
     client.download(&id).await.expect(200);

@@ -208,7 +208,9 @@ async fn commands_that_write_files_print_one_json_document() {
     let pages = written["pages"].as_array().unwrap();
     assert_eq!(pages.len(), fs::read_dir(folder.path()).unwrap().count());
 
-    let (upstream, api, admin) = (api_url(&node), free_port(), free_port());
+    let upstream = api_url(&node);
+    let api = free_port();
+    let admin = free_port();
     let line = format!(
         "edge up --no-start -o json --upstream {upstream} --listen 127.0.0.1:{api} --admin-listen 127.0.0.1:{admin}"
     );

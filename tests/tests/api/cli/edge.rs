@@ -98,7 +98,8 @@ impl Host {
 async fn up_writes_nothing_unless_both_ends_will_do_and_never_replaces_another_configuration() {
     let plain = Setup::new().set("api.chunks", false);
     let (mut upstream, plain) = tokio::join!(Node::start(), plain.start());
-    let (host, ours) = (Host::new(), url(&upstream));
+    let host = Host::new();
+    let ours = url(&upstream);
     for (more, code, reported) in [
         (
             &["--upstream", "images.example.org"][..],
@@ -152,7 +153,8 @@ async fn up_writes_nothing_unless_both_ends_will_do_and_never_replaces_another_c
 
 #[tokio::test]
 async fn up_takes_the_upstream_of_a_cloud_and_keeps_nothing_of_the_login() {
-    let (upstream, host) = (Node::start().await, Host::new());
+    let upstream = Node::start().await;
+    let host = Host::new();
     let auth = json!({"endpoint": url(&upstream), "token": "a secret"});
     let clouds = json!({"clouds": {"far": {"auth_type": "admin_token", "auth": auth}}});
     std::fs::write(host.folder.path().join("clouds.yaml"), clouds.to_string()).unwrap();
@@ -163,14 +165,17 @@ async fn up_takes_the_upstream_of_a_cloud_and_keeps_nothing_of_the_login() {
 
 #[tokio::test]
 async fn edges_that_came_up_with_one_authority_are_a_site() {
-    let (upstream, shared) = (Node::start().await, tempdir().unwrap());
+    let upstream = Node::start().await;
+    let shared = tempdir().unwrap();
     let data = random_bytes(8 * MIB, 1);
     let id = upstream
         .client()
         .create_active(json!({}), data.clone())
         .await;
-    let (ours, authority) = (url(&upstream), shared.path().join("ca"));
-    let (hosts, peers) = ([Host::new(), Host::new()], [address(), address()]);
+    let ours = url(&upstream);
+    let authority = shared.path().join("ca");
+    let hosts = [Host::new(), Host::new()];
+    let peers = [address(), address()];
     let args = |number: usize| {
         let site = [
             "--site-listen",
@@ -224,7 +229,8 @@ async fn edges_that_came_up_with_one_authority_are_a_site() {
 
 #[tokio::test]
 async fn an_authority_made_elsewhere_is_taken_if_its_key_is_its_own() {
-    let (upstream, host) = (Node::start().await, Host::new());
+    let upstream = Node::start().await;
+    let host = Host::new();
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let country = DnValue::PrintableString("NO".try_into().unwrap());
@@ -232,7 +238,8 @@ async fn an_authority_made_elsewhere_is_taken_if_its_key_is_its_own() {
     let [key, other] = [(); 2].map(|()| KeyPair::generate().unwrap());
     let cert = params.self_signed(&key).unwrap().pem();
     let put = |name: &str, text: &str| std::fs::write(host.folder.path().join(name), text).unwrap();
-    let (ours, listen) = (url(&upstream), address());
+    let ours = url(&upstream);
+    let listen = address();
     let args = [
         "--upstream",
         &ours,
@@ -291,10 +298,8 @@ async fn status_tells_of_hits_and_of_a_cut_link() {
 #[tokio::test]
 async fn prefetch_fills_each_edge_with_what_matches_and_reports_those_that_fail() {
     let upstream = Node::start().await;
-    let (edges, client) = (
-        tokio::join!(start_edge(&upstream), start_edge(&upstream)),
-        upstream.client(),
-    );
+    let edges = tokio::join!(start_edge(&upstream), start_edge(&upstream));
+    let client = upstream.client();
     let mut ids = Vec::new();
     for record in [
         json!({"name": "named"}),
@@ -364,8 +369,10 @@ async fn prefetch_fills_each_edge_with_what_matches_and_reports_those_that_fail(
 #[tokio::test]
 async fn a_new_image_that_matches_arrives_by_itself() {
     let upstream = Node::start().await;
-    let (edge, client) = (start_edge(&upstream).await, upstream.client());
-    let (report, ours) = (edge.folder().join("report"), url(&edge));
+    let edge = start_edge(&upstream).await;
+    let client = upstream.client();
+    let report = edge.folder().join("report");
+    let ours = url(&edge);
     let args = [
         "edge",
         "prefetch",
@@ -411,10 +418,8 @@ async fn a_new_image_that_matches_arrives_by_itself() {
 #[tokio::test]
 async fn a_boot_set_that_one_edge_has_learned_is_pinned_at_another() {
     let upstream = Node::start().await;
-    let ((learner, cold), client) = (
-        tokio::join!(start_edge(&upstream), start_edge(&upstream)),
-        upstream.client(),
-    );
+    let (learner, cold) = tokio::join!(start_edge(&upstream), start_edge(&upstream));
+    let client = upstream.client();
     let id = client
         .create_active(json!({}), random_bytes(12 * MIB, 1))
         .await;

@@ -670,7 +670,8 @@ async fn deleted_images_that_can_be_restored_are_listed_with_when_they_go_for_go
     let setup = Setup::new().set("workers.reaper.keep_deleted", "24h");
     let setup = setup.set("limits.limit_param_default", 2);
     let cli = ImageCli::from_setup(setup.set("limits.api_limit_max", 2)).await;
-    let (client, mut ids) = (cli.node.client(), Vec::new());
+    let client = cli.node.client();
+    let mut ids = Vec::new();
     for _ in 0..4 {
         let id = client.create_active(json!({"name": "old"}), "data").await;
         client.remove(&id).await.expect(204);

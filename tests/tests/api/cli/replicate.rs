@@ -69,7 +69,10 @@ async fn only_chunks_that_the_target_lacks_cross_either_line() {
 #[tokio::test]
 async fn differences_are_told_and_a_dry_run_changes_nothing_and_the_next_run_ends_them() {
     let (a, b) = start_two_nodes().await;
-    let (source, target, from, to) = (a.client(), b.client(), url(&a), url(&b));
+    let source = a.client();
+    let target = b.client();
+    let from = url(&a);
+    let to = url(&b);
     let id = source.create_active(json!({"old": "1"}), "data").await;
     source.share(&id, "leaves").await.expect(200);
     replicate(&["livecopy", &from, &to], 0).await;
@@ -117,7 +120,8 @@ async fn differences_are_told_and_a_dry_run_changes_nothing_and_the_next_run_end
 #[tokio::test]
 async fn filters_choose_images() {
     let node = Node::start().await;
-    let (client, site) = (node.client(), url(&node));
+    let client = node.client();
+    let site = url(&node);
     let id = client
         .create_active(json!({"owner": "p", "os_hidden": true}), "1")
         .await;
@@ -144,7 +148,10 @@ async fn filters_choose_images() {
 #[tokio::test]
 async fn what_cannot_be_copied_is_named_and_left_alone_and_stops_nothing_else() {
     let (a, b) = start_two_nodes().await;
-    let (source, target, from, to) = (a.client(), b.client(), url(&a), url(&b));
+    let source = a.client();
+    let target = b.client();
+    let from = url(&a);
+    let to = url(&b);
     let mut ids = Vec::new();
     for _ in 0..5 {
         ids.push(source.create_active(json!({}), "ours").await);
@@ -266,7 +273,8 @@ async fn an_upload_that_was_cut_goes_on_at_its_byte_in_the_next_run_through_any_
 async fn a_load_gets_through_a_line_that_never_carries_a_whole_image_and_trusts_no_parts_that_it_finds()
  {
     let (a, b) = start_two_nodes().await;
-    let (data, dump) = (random_bytes(3 * MIB, 1), a.folder().join("dump"));
+    let data = random_bytes(3 * MIB, 1);
+    let dump = a.folder().join("dump");
     let id = a.client().create_active(json!({}), data.clone()).await;
     let dump = dump.to_str().unwrap();
     replicate(&["dump", &url(&a), dump], 0).await;
@@ -314,7 +322,8 @@ async fn what_is_no_site_or_no_dump_is_refused_at_once() {
     let node = Node::start().await;
     let closed = Setup::trusted().start().await;
     fs::create_dir(node.folder().join("empty")).unwrap();
-    let (site, address) = (url(&node), node.address());
+    let site = url(&node);
+    let address = node.address();
     for (args, code, reason) in [
         (&["size", "http://127.0.0.1:1"][..], 1, "refused"),
         (
@@ -362,10 +371,11 @@ async fn a_source_that_is_cut_goes_on_at_the_byte_and_a_rotten_image_at_the_targ
 #[tokio::test]
 async fn a_killed_dump_goes_on_where_it_ended_and_only_sound_images_are_loaded() {
     let (a, b) = start_two_nodes().await;
-    let (dump, from, to) = (a.folder().join("dump"), url(&a), url(&b));
-    let (folder, file) = (dump.to_str().unwrap(), |id: &str, kind: &str| {
-        dump.join(format!("{id}.{kind}"))
-    });
+    let dump = a.folder().join("dump");
+    let from = url(&a);
+    let to = url(&b);
+    let folder = dump.to_str().unwrap();
+    let file = |id: &str, kind: &str| dump.join(format!("{id}.{kind}"));
     let mut images = MixedImages::create(&a.client(), 10).await;
     let large = images.0[0].0.clone();
     let proxy = FaultProxy::start(a.address(), Fault::Stall, MIB as u64 / 2, 1).await;
@@ -380,10 +390,8 @@ async fn a_killed_dump_goes_on_where_it_ended_and_only_sound_images_are_loaded()
         "failed: the dump of this image is incomplete; run the dump again"
     );
 
-    let (left, args) = (
-        images.bytes() - written(),
-        ["dump", &from, folder, "--members"],
-    );
+    let left = images.bytes() - written();
+    let args = ["dump", &from, folder, "--members"];
     assert_eq!(replicate(&args, 0).await["bytes_moved"], left);
     assert_eq!(replicate(&args, 0).await["counts"], json!({"equal": 10}));
 
@@ -424,7 +432,8 @@ async fn a_killed_dump_goes_on_where_it_ended_and_only_sound_images_are_loaded()
 #[tokio::test]
 async fn a_damaged_dump_is_kept_until_the_source_has_given_better() {
     let a = Node::start().await;
-    let (dump, from) = (a.folder().join("dump"), url(&a));
+    let dump = a.folder().join("dump");
+    let from = url(&a);
     let id = a.client().create_active(json!({}), "data").await;
     let args = ["dump", &from, dump.to_str().unwrap(), "--retry-for", "0"];
     replicate(&args, 0).await;
@@ -447,10 +456,8 @@ async fn a_damaged_dump_is_kept_until_the_source_has_given_better() {
 #[tokio::test]
 async fn a_copy_is_not_told_to_take_the_key_of_its_original_with_it() {
     let (a, b) = start_two_nodes().await;
-    let (key, policy) = (
-        "cinder_encryption_key_id",
-        "cinder_encryption_key_deletion_policy",
-    );
+    let key = "cinder_encryption_key_id";
+    let policy = "cinder_encryption_key_deletion_policy";
     let secret = "3f0e1f2a-7b1c-4d5e-8f90-123456789abc";
     let id = a
         .client()
@@ -464,7 +471,8 @@ async fn a_copy_is_not_told_to_take_the_key_of_its_original_with_it() {
 
 #[tokio::test]
 async fn each_site_is_a_cloud_with_its_own_trust() {
-    let (a, certificate) = (Node::start().await, TestCertificate::generate());
+    let a = Node::start().await;
+    let certificate = TestCertificate::generate();
     let (cert, key) = certificate.write(a.folder());
     let setup = Setup::new().set("api.tls.cert", cert.to_str().unwrap());
     let b = setup

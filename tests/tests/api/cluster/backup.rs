@@ -145,10 +145,8 @@ async fn what_one_of_three_has_left_is_enough_to_begin_anew() {
 async fn a_new_cluster_removes_nothing_that_was_written_after_its_backup() {
     let mut node = with_fast_orphan_scan().add_file_store("b").start().await;
     let client = node.client();
-    let (moved, late) = (
-        client.create_active(json!({}), "data").await,
-        client.create_queued(json!({})).await,
-    );
+    let moved = client.create_active(json!({}), "data").await;
+    let late = client.create_queued(json!({})).await;
     let copy = json!({"method": {"name": "copy-image"}, "stores": ["b"]});
     client.import(&moved, copy).await.expect(202);
     assert_eq!(client.wait_for_task(&moved).await["status"], "success");

@@ -66,7 +66,8 @@ async fn recover(node: &Node, id: &str) {
 
 #[tokio::test]
 async fn a_damaged_end_of_the_log_is_refused_and_after_the_way_out_the_upload_can_be_recovered() {
-    let (mut node, data) = (replicated().start().await, random_bytes(100_000, 1));
+    let mut node = replicated().start().await;
+    let data = random_bytes(100_000, 1);
     let id = node.client().create_active(json!({}), data.clone()).await;
     let checksum = node.client().show(&id).await.field("checksum");
     node.kill();
@@ -255,10 +256,8 @@ async fn a_key_of_the_tables_that_changes_below_a_running_node_is_an_error() {
     node.stop().await;
     node.restart().await;
     let tables = node.data().join("registry/tables.redb");
-    let (content, file) = (
-        fs::read(&tables).unwrap(),
-        fs::File::options().write(true).open(tables).unwrap(),
-    );
+    let content = fs::read(&tables).unwrap();
+    let file = fs::File::options().write(true).open(tables).unwrap();
     for (at, _) in content
         .windows(7)
         .enumerate()
@@ -313,10 +312,8 @@ async fn cluster_id(node: &Node) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clusters_with_the_same_bootstrap_list_get_different_ids_and_cannot_share_a_directory() {
-    let (shared, ports) = (
-        tempfile::tempdir().unwrap(),
-        [free_port(), free_port(), free_port()],
-    );
+    let shared = tempfile::tempdir().unwrap();
+    let ports = [free_port(), free_port(), free_port()];
     let prepare = |setup: &dyn Fn() -> Setup| {
         [0, 1, 2].map(|number| setup().member(&ports, number).prepare())
     };
@@ -365,9 +362,12 @@ async fn clusters_with_the_same_bootstrap_list_get_different_ids_and_cannot_shar
 async fn clusters_count_images_with_one_copy_and_do_not_warn_of_a_number_that_the_operator_chose() {
     let shared = tempfile::tempdir().unwrap();
     for (is_shared, copies, expected) in [(false, 0, 0.0), (false, 1, 1.0), (true, 1, 0.0)] {
-        let setup = || match is_shared {
-            true => cluster::setup(shared.path()),
-            false => with_long_election_timeout(Setup::new()),
+        let setup = || {
+            if is_shared {
+                cluster::setup(shared.path())
+            } else {
+                with_long_election_timeout(Setup::new())
+            }
         };
         let nodes = start_each(2, || setup().set("cluster.copies", copies)).await;
         let node = &nodes[0];

@@ -142,10 +142,8 @@ async fn import(client: &Client, id: &str, method: Value) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_nodes_have_the_data_and_the_manifest_when_an_image_becomes_active() {
-    let (nodes, origin) = (
-        start_each(3, || setup().http_store("web")).await,
-        Origin::start().await,
-    );
+    let nodes = start_each(3, || setup().http_store("web")).await;
+    let origin = Origin::start().await;
     let methods = [
         "plain",
         "chunked",
@@ -155,8 +153,10 @@ async fn two_nodes_have_the_data_and_the_manifest_when_an_image_becomes_active()
         "web-download",
     ];
     for (number, method) in methods.into_iter().enumerate() {
-        let (receiver, size) = (number % 3, if method == "empty" { 0 } else { 2 * MIB + 17 });
-        let (client, data) = (nodes[receiver].client(), random_bytes(size, number as u64));
+        let receiver = number % 3;
+        let size = if method == "empty" { 0 } else { 2 * MIB + 17 };
+        let client = nodes[receiver].client();
+        let data = random_bytes(size, number as u64);
         let id = client.create_queued(json!({})).await;
         let before = BTreeSet::from_iter(nodes.iter().flat_map(manifests));
         match method {
@@ -199,7 +199,8 @@ async fn two_nodes_have_the_data_and_the_manifest_when_an_image_becomes_active()
 #[tokio::test(flavor = "multi_thread")]
 async fn with_min_copies_3_an_upload_needs_all_three_nodes() {
     let mut nodes = start_three(|| setup().set("cluster.min_copies", 3)).await;
-    let (client, data) = (nodes[0].client(), random_bytes(1000, 1));
+    let client = nodes[0].client();
+    let data = random_bytes(1000, 1);
     let id = client.create_queued(json!({})).await;
     nodes[2].kill();
     assert_refused(
@@ -231,7 +232,8 @@ async fn with_min_copies_1_an_upload_needs_no_peer_and_the_second_copy_follows()
 async fn with_copies_3_the_third_copy_follows_the_upload() {
     let fast = || with_fast_workers(with_long_election_timeout(Setup::new()));
     let nodes = start_each(3, || fast().set("cluster.copies", 3)).await;
-    let (client, data) = (nodes[0].client(), random_bytes(1000, 1));
+    let client = nodes[0].client();
+    let data = random_bytes(1000, 1);
     let id = client.create_active(json!({}), data.clone()).await;
     wait_for_copies(&nodes, &vec![(id, data)], 3).await;
 }
@@ -257,7 +259,8 @@ async fn the_second_copy_goes_to_another_zone_or_moves_there_later() {
         with_fast_workers(with_long_election_timeout(Setup::new())).set("node.zone", zone)
     })
     .await;
-    let (client, data) = (nodes[0].client(), random_bytes(1000, 1));
+    let client = nodes[0].client();
+    let data = random_bytes(1000, 1);
     // The image ID ranks the peers, so repeat until chance is an unlikely explanation.
     for _ in 0..10 {
         let id = client.create_active(json!({}), data.clone()).await;
@@ -275,7 +278,8 @@ async fn the_second_copy_goes_to_another_zone_or_moves_there_later() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_that_is_killed_during_an_upload_is_replaced() {
-    let (mut nodes, data) = (start_three(setup).await, random_bytes(LARGE, 1));
+    let mut nodes = start_three(setup).await;
+    let data = random_bytes(LARGE, 1);
     let id = nodes[0].client().create_queued(json!({})).await;
     let (connection, peer) = begin_upload(&nodes, &id, &data).await;
     nodes[peer].kill();
@@ -304,7 +308,8 @@ async fn a_peer_that_freezes_early_or_late_in_an_upload_is_replaced() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_upload_without_a_peer_gets_503_leaves_nothing_and_can_be_retried() {
     let mut nodes = start_two(|_| setup()).await;
-    let (client, data) = (nodes[0].client(), random_bytes(LARGE, 1));
+    let client = nodes[0].client();
+    let data = random_bytes(LARGE, 1);
     let id = client.create_queued(json!({})).await;
 
     let (connection, _) = begin_upload(&nodes, &id, &data).await;
@@ -341,7 +346,8 @@ async fn an_upload_without_a_peer_gets_503_leaves_nothing_and_can_be_retried() {
 async fn the_reaper_removes_the_manifest_of_an_upload_that_lost_its_only_peer() {
     // The sender saves the manifest before its peer replies. Other images may share it, so only the reaper removes it.
     let mut nodes = start_two(|_| setup().set("workers.reaper.orphan_grace", "1ms")).await;
-    let (client, data) = (nodes[0].client(), random_bytes(LARGE, 1));
+    let client = nodes[0].client();
+    let data = random_bytes(LARGE, 1);
     let id = client.create_queued(json!({})).await;
     let (connection, _) = begin_upload(&nodes, &id, &data).await;
     nodes[1].kill();
@@ -359,7 +365,8 @@ async fn the_reaper_removes_the_manifest_of_an_upload_that_lost_its_only_peer() 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rejected_or_interrupted_upload_leaves_nothing_on_the_peer() {
     let mut nodes = start_two(|_| setup()).await;
-    let (client, data) = (nodes[0].client(), random_bytes(LARGE, 1));
+    let client = nodes[0].client();
+    let data = random_bytes(LARGE, 1);
     let id = client.create_queued(json!({"disk_format": "qcow2"})).await;
     client.upload(&id, data.slice(..100_000)).await.expect(415);
     wait_until_nothing_is_left(&nodes, &id).await;
@@ -384,7 +391,8 @@ async fn a_rejected_or_interrupted_upload_leaves_nothing_on_the_peer() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_import_without_a_peer_gets_503_and_keeps_its_staged_data() {
     let mut nodes = start_two(|_| setup()).await;
-    let (client, direct) = (nodes[0].client(), json!({"name": "glance-direct"}));
+    let client = nodes[0].client();
+    let direct = json!({"name": "glance-direct"});
     let id = client.create_queued(json!({})).await;
     client.stage(&id, "staged").await.expect(204);
     nodes[1].kill();

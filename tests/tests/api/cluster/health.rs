@@ -48,7 +48,8 @@ async fn json_of(node: &Node, args: &[&str]) -> Value {
 async fn every_node_shows_a_dead_voter_and_its_copies_until_it_is_back() {
     let mut nodes = start_with_local_disks(3, 2).await;
     let dead = (leader(&nodes).await + 1) % 3;
-    let (name, others) = (format!("node-{dead}"), [(dead + 1) % 3, (dead + 2) % 3]);
+    let name = format!("node-{dead}");
+    let others = [(dead + 1) % 3, (dead + 2) % 3];
     // The replicator may move copies. With this many images, the node keeps some of them.
     for _ in 0..16 {
         nodes[dead].client().create_active(json!({}), "data").await;

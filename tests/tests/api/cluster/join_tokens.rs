@@ -242,10 +242,8 @@ async fn a_single_node_keeps_its_images_and_admits_a_token_from_standard_input()
     // The CA's key is in one private file, and neither in a snapshot nor in a log.
     let path = second.data().join("CLUSTER_CA");
     assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
-    let (pem, der) = (
-        std::fs::read_to_string(&path).unwrap(),
-        PrivateKeyDer::from_pem_file(&path).unwrap(),
-    );
+    let pem = std::fs::read_to_string(&path).unwrap();
+    let der = PrivateKeyDer::from_pem_file(&path).unwrap();
     let key_line = pem
         .lines()
         .skip_while(|line| !line.contains("PRIVATE KEY"))

@@ -14,7 +14,8 @@ async fn an_image_that_nobody_reads_gets_its_hashes_and_no_registry_has_a_flaw()
             .set("workers.updater.min_age", "0s")
             .set("workers.updater.checkpoint_interval", "50ms")
     };
-    let (nodes, origin) = (start_each(3, setup).await, Origin::start().await);
+    let nodes = start_each(3, setup).await;
+    let origin = Origin::start().await;
     origin.put("a", "data");
     let client = nodes[0].client();
     let id = client.create_queued(json!({})).await;

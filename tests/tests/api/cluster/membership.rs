@@ -187,7 +187,8 @@ async fn who_is_removed_works_on_while_the_others_cannot_do_without_it() {
     let (_shared, mut nodes) = start(3).await;
     wait_for_voters(&nodes[0], &["node-0", "node-1", "node-2"]).await;
     let leads = leader(&nodes).await;
-    let (leaves, away) = ((leads + 1) % 3, (leads + 2) % 3);
+    let leaves = (leads + 1) % 3;
+    let away = (leads + 2) % 3;
     nodes[away].kill();
     let client = nodes[leads].client();
     eventually("that it is missed", async || {
@@ -244,7 +245,8 @@ async fn a_node_that_was_restarted_leads_without_a_pause() {
     let (_shared, mut nodes) = start(3).await;
     wait_for_voters(&nodes[0], &["node-0", "node-1", "node-2"]).await;
     let before = leader(&nodes).await;
-    let (next, third) = ((before + 1) % 3, (before + 2) % 3);
+    let next = (before + 1) % 3;
+    let third = (before + 2) % 3;
     nodes[next].stop().await;
     nodes[next].restart().await;
     let name = format!("node-{next}");
@@ -315,10 +317,8 @@ async fn an_older_state_of_a_disk_is_not_let_in() {
     wait_for_voters(&nodes[0], &["node-0", "node-1", "node-2"]).await;
     let restored = (leader(&nodes).await + 1) % 3;
     nodes[restored].stop().await;
-    let (data, backup) = (
-        nodes[restored].data(),
-        nodes[restored].folder().join("backup"),
-    );
+    let data = nodes[restored].data();
+    let backup = nodes[restored].folder().join("backup");
     copy(&data, &backup);
     nodes[restored].restart().await;
     nodes[restored].client().create_queued(json!({})).await;
@@ -426,7 +426,8 @@ fn copy(from: &Path, to: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_know_each_other_by_certificates_for_their_names() {
-    let (shared, authority) = (tempfile::tempdir().unwrap(), TestAuthority::generate());
+    let shared = tempfile::tempdir().unwrap();
+    let authority = TestAuthority::generate();
     let certified = |name: &str, authority: &TestAuthority, for_name: &str| {
         let (setup, member) = named_setup(setup(shared.path()), name);
         let tls = authority.write(setup.folder(), for_name);

@@ -124,7 +124,8 @@ async fn a_node_is_destroyed_with_its_disk_and_replaced_and_no_image_is_ever_mis
         (cluster::leader(&nodes).await == 0).then_some(())
     })
     .await;
-    let (clients, read) = ([nodes[0].client(), nodes[1].client()], images.clone());
+    let clients = [nodes[0].client(), nodes[1].client()];
+    let read = images.clone();
     let (stop, mut stopped) = tokio::sync::oneshot::channel::<()>();
     let reader = tokio::spawn(async move {
         while stopped.try_recv().is_err() {

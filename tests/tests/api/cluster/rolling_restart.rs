@@ -30,7 +30,8 @@ async fn no_request_fails_while_nodes_are_restarted_one_by_one() {
         .client()
         .create_active(json!({}), data.clone())
         .await;
-    let (ended, calls) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let ended = AtomicBool::new(false);
+    let calls = AtomicUsize::new(0);
     let callers = (0..CLIENTS).map(async |number| {
         let client = Client::new(&balancer.url());
         let own = client.create_queued(json!({})).await;

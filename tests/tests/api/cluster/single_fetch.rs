@@ -38,14 +38,14 @@ async fn create_with_location(client: &Client, url: &str) -> String {
 async fn download(nodes: &[Node], id: &str, data: &Bytes, parts: Vec<Range<usize>>) {
     let clients = nodes.iter().map(Node::client).cycle();
     let all = clients.zip(parts).map(|(client, part)| {
-        let (id, data) = (id.to_owned(), data.clone());
+        let id = id.to_owned();
+        let data = data.clone();
         tokio::spawn(async move {
-            let response = match part.len() == data.len() {
-                true => client.download(&id).await.expect(200),
-                false => {
-                    let range = format!("bytes={}-{}", part.start, part.end - 1);
-                    client.range(&id, &range).await.expect(206)
-                }
+            let response = if part.len() == data.len() {
+                client.download(&id).await.expect(200)
+            } else {
+                let range = format!("bytes={}-{}", part.start, part.end - 1);
+                client.range(&id, &range).await.expect(206)
             };
             response.body == data[part]
         })
@@ -76,7 +76,8 @@ async fn wait_for_log_on_any(nodes: &[Node], text: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_of_all_nodes_cost_one_reading_of_the_origin() {
     const CLIENTS: usize = 60;
-    let (nodes, origin) = (start(3, |setup| setup).await, Origin::start().await);
+    let nodes = start(3, |setup| setup).await;
+    let origin = Origin::start().await;
     let mut data = random_bytes(9 * MIB + 77, 1).to_vec();
     data[3 * MIB..5 * MIB].fill(0);
     let data = Bytes::from(data);
@@ -102,7 +103,8 @@ async fn clients_of_all_nodes_cost_one_reading_of_the_origin() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_any_node_holds_is_not_read_from_the_store_again() {
     let set = |setup: Setup| setup.set("cache.holdings_interval", "100ms");
-    let (mut nodes, origin) = (start(3, set).await, Origin::start().await);
+    let mut nodes = start(3, set).await;
+    let origin = Origin::start().await;
     let data = random_bytes(8 * MIB, 4);
     origin.put("image", &data);
     let id = create_with_location(&nodes[0].client(), &origin.faulty("ok", "image")).await;
@@ -119,7 +121,8 @@ async fn what_any_node_holds_is_not_read_from_the_store_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_chunk_that_all_nodes_want_is_not_all_its_owners_work() {
-    let (nodes, origin) = (start(5, |setup| setup).await, Origin::start().await);
+    let nodes = start(5, |setup| setup).await;
+    let origin = Origin::start().await;
     let data = random_bytes(MIB, 5);
     origin.put("image", &data);
     let id = create_with_location(&nodes[0].client(), &origin.faulty("ok", "image")).await;
@@ -144,7 +147,8 @@ async fn a_chunk_that_all_nodes_want_is_not_all_its_owners_work() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_stopped_or_dead_is_passed_over() {
     let set = |setup: Setup| setup.set("cache.peer_timeout", "300ms");
-    let (mut nodes, origin) = (start(3, set).await, Origin::start().await);
+    let mut nodes = start(3, set).await;
+    let origin = Origin::start().await;
     let data = random_bytes(24 * MIB, 2);
     origin.put("image", &data);
     let id = create_with_location(&nodes[0].client(), &origin.url("image")).await;
@@ -170,7 +174,8 @@ async fn a_node_that_is_stopped_or_dead_is_passed_over() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_works_and_gets_nowhere_is_passed_over() {
     let set = |setup: Setup| setup.set("cache.peer_timeout", "2s");
-    let (mut nodes, origin) = (start(3, set).await, Origin::start().await);
+    let mut nodes = start(3, set).await;
+    let origin = Origin::start().await;
     let data = random_bytes(24 * MIB, 7);
     origin.put("image", &data);
     let id = create_with_location(&nodes[0].client(), &origin.faulty("ok", "image")).await;
@@ -193,7 +198,8 @@ async fn a_node_that_works_and_gets_nowhere_is_passed_over() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_cannot_be_read_is_held_against_no_node() {
-    let (nodes, origin) = (start(3, |setup| setup).await, Origin::start().await);
+    let nodes = start(3, |setup| setup).await;
+    let origin = Origin::start().await;
     origin.put("image", random_bytes(2 * MIB, 6));
     // Repeat with several images, so that different nodes own the chunks.
     for _ in 0..4 {
@@ -213,7 +219,8 @@ async fn what_cannot_be_read_is_held_against_no_node() {
 async fn damaged_bytes_of_another_node_are_refused_and_read_from_the_store() {
     // Use only the disk cache, whose pages the test can overwrite from outside.
     let set = |setup: Setup| setup.set("cache.memory", "0B");
-    let (nodes, origin) = (start(3, set).await, Origin::start().await);
+    let nodes = start(3, set).await;
+    let origin = Origin::start().await;
     let data = random_bytes(12 * MIB, 3);
     origin.put("image", &data);
     let id = create_with_location(&nodes[0].client(), &origin.url("image")).await;

@@ -57,7 +57,9 @@ fn spawn_clients(
 ) -> Vec<JoinHandle<()>> {
     let client = node.client();
     let clients = clients.map(|number| {
-        let (client, id, data) = (client.clone(), id.to_owned(), data.clone());
+        let client = client.clone();
+        let id = id.to_owned();
+        let data = data.clone();
         tokio::spawn(async move {
             if number % 5 == 0 {
                 let path = format!("/v2/images/{id}/file");
@@ -84,10 +86,8 @@ async fn join_clients(clients: Vec<JoinHandle<()>>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thousand_clients_at_once_cost_one_reading_of_an_origin_that_cuts() {
     let _alone = MANY_CLIENTS_LOCK.lock().await;
-    let (node, origin) = (
-        start_with_long_timeout(Setup::new()).await,
-        Origin::start().await,
-    );
+    let node = start_with_long_timeout(Setup::new()).await;
+    let origin = Origin::start().await;
     let client = node.client();
     let data = random_bytes(3 * MIB + 77, 10);
     origin.put("image", &data);
@@ -101,10 +101,13 @@ async fn a_thousand_clients_at_once_cost_one_reading_of_an_origin_that_cuts() {
         }
         let before = origin.bytes_sent();
         let all = (0..CLIENTS).map(|number| {
-            let (client, id, data) = (client.clone(), id.clone(), data.clone());
-            let range = match parts {
-                true => part(number, data.len()),
-                false => 0..data.len(),
+            let client = client.clone();
+            let id = id.clone();
+            let data = data.clone();
+            let range = if parts {
+                part(number, data.len())
+            } else {
+                0..data.len()
             };
             // Every download must succeed on the first attempt.
             tokio::spawn(async move { read(&client, &id, &data, &range).await.unwrap() })
@@ -122,7 +125,8 @@ async fn an_origin_that_errs_cuts_and_stalls_is_read_once_though_those_leave_who
     let setup = web(Setup::new())
         .set("cache.manifest_rebuild_pause", "100ms")
         .set("outbound.idle_timeout", "4s");
-    let (node, origin) = (setup.start().await, Origin::start().await);
+    let node = setup.start().await;
+    let origin = Origin::start().await;
     let client = node.client();
     let data = random_bytes(3 * MIB + 77, 13);
     origin.put("image", &data);
@@ -161,7 +165,8 @@ async fn a_node_that_is_killed_while_it_reads_for_all_costs_what_it_had_read() {
     // Without a manifest, the image is read as one stream, which stalls partway. With a manifest, it is read chunk by
     // chunk.
     for (fault, is_known) in [("stall:4000000", false), ("mixed:600000", true)] {
-        let (mut nodes, origin) = (single_fetch::start(3, set).await, Origin::start().await);
+        let mut nodes = single_fetch::start(3, set).await;
+        let origin = Origin::start().await;
         origin.put("image", &data);
         let id = create_with_location(&nodes[0].client(), &origin.faulty(fault, "image")).await;
         if is_known {

@@ -23,7 +23,8 @@ type KnownImages = Vec<(String, String)>;
 /// Creates, updates and deletes images through each node, and checks that every node sees the changes.
 async fn run_workload(nodes: &[Node], known: &mut KnownImages) {
     for node in nodes {
-        let (client, text) = (node.client(), format!("data {}", known.len()));
+        let client = node.client();
+        let text = format!("data {}", known.len());
         let id = client.create_active(json!({}), text.clone()).await;
         let change = json!([{"op": "add", "path": "/text", "value": text}]);
         client.patch(&id, change).await.expect(200);
@@ -207,9 +208,10 @@ async fn upgrade_and_roll_back(is_release: bool) {
             .set("registry.keep_entries", 1);
         // Disable load shedding, so that a busy machine does not make a node refuse downloads. Only the releases have
         // this key.
-        match is_release {
-            true => setup.set("limits.max_lateness", "0s"),
-            false => setup,
+        if is_release {
+            setup.set("limits.max_lateness", "0s")
+        } else {
+            setup
         }
     };
     let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
@@ -275,7 +277,8 @@ async fn from_release_peers_accept_trace_context() {
     };
     let mut nodes = futures_util::future::join_all((0..3).map(start)).await;
     let id = nodes[0].client().create_active(json!({}), "data").await;
-    let (collector, upgraded) = (Collector::start().await, &mut nodes[2]);
+    let collector = Collector::start().await;
+    let upgraded = &mut nodes[2];
     upgraded.stop().await;
     upgraded.set_binary(None);
     upgraded.configure("tracing.endpoint", collector.0.url.as_str());

@@ -65,19 +65,20 @@ async fn a_held_image_is_refused_as_the_upstream_refuses_it() {
 #[tokio::test]
 async fn one_question_serves_all_requests_of_a_token_and_no_token_is_written_down() {
     let data = random_bytes(1000, 2);
-    let mock = MockUpstream::start(move |head| match head.contains("x-auth-token: a-secret") {
-        true => correct_response(head, &record(&data), &data),
-        false => build_response(401, "", b""),
+    let mock = MockUpstream::start(move |head| {
+        if head.contains("x-auth-token: a-secret") {
+            correct_response(head, &record(&data), &data)
+        } else {
+            build_response(401, "", b"")
+        }
     })
     .await;
     let mut edge = edge_setup(&mock.url)
         .set("log.level", "debug")
         .start()
         .await;
-    let (client, id) = (
-        edge.client().with_header("x-auth-token", "a-secret"),
-        uuid::Uuid::new_v4().to_string(),
-    );
+    let client = edge.client().with_header("x-auth-token", "a-secret");
+    let id = uuid::Uuid::new_v4().to_string();
     for _ in 0..2 {
         for response in join_all((0..16).map(|_| client.download(&id))).await {
             response.expect(200);
@@ -111,7 +112,8 @@ async fn one_question_serves_all_requests_of_a_token_and_no_token_is_written_dow
 /// Revokes access in every possible way, directly at the upstream, and checks that each revocation takes effect at the
 /// edge.
 async fn assert_revocations_propagate(upstream: &UpstreamNode, edge: &glimpse_tests::Node) {
-    let (member, admin) = (edge.client_of(&Persona::member("member")), upstream.admin());
+    let member = edge.client_of(&Persona::member("member"));
+    let admin = upstream.admin();
     for (how, status) in [
         ("deactivate", 403),
         ("delete", 404),
@@ -175,7 +177,8 @@ async fn a_revocation_through_the_edge_takes_effect_at_once_in_any_spelling() {
 #[tokio::test]
 async fn an_id_that_is_used_again_never_gives_the_bytes_of_before() {
     let (old, new) = (random_bytes(1000, 5), random_bytes(1000, 6));
-    let (first, second) = (old.clone(), new.clone());
+    let first = old.clone();
+    let second = new.clone();
     let mock = MockUpstream::start(move |head| {
         // The second owner's image even claims the first image's hash.
         let mut record = record(&first);
@@ -202,10 +205,8 @@ async fn an_id_that_is_used_again_never_gives_the_bytes_of_before() {
 async fn to_name_anothers_image_in_a_write_does_not_end_the_rights_to_it() {
     let upstream = UpstreamNode::without_chunk_api().await;
     let edge = upstream.edge().start().await;
-    let ((id, _), other) = (
-        upstream.image(1000, 7).await,
-        edge.client_of(&Persona::member("other")),
-    );
+    let (id, _) = upstream.image(1000, 7).await;
+    let other = edge.client_of(&Persona::member("other"));
     owner(&edge).download(&id).await.expect(200);
     other
         .tag(&other.create_queued(json!({})).await, &id)
@@ -220,7 +221,8 @@ async fn what_an_edge_asks_for_all_has_nothing_of_a_caller_that_a_server_would_s
     let data = random_bytes(1000, 8);
     let mock = MockUpstream::start(move |head| correct_response(head, &record(&data), &data)).await;
     let edge = edge_setup(&mock.url).start().await;
-    let (id, long) = (uuid::Uuid::new_v4().to_string(), "x".repeat(5000));
+    let id = uuid::Uuid::new_v4().to_string();
+    let long = "x".repeat(5000);
     for name in ["via", "x-openstack-request-id", "x-service-token"] {
         edge.client()
             .with_header(name, &long)

@@ -178,7 +178,8 @@ async fn a_copy_by_small_ranges_is_no_boot_whether_it_skips_holes_or_is_not_done
     let upstream = UpstreamNode::start().await;
     let edge = upstream.edge().start().await;
     // All chunks that are not holes have the same content.
-    let (chunk, hole) = (glimpse_tests::random_bytes(MIB, 13), vec![0; MIB]);
+    let chunk = glimpse_tests::random_bytes(MIB, 13);
+    let hole = vec![0; MIB];
     let data = Vec::from_iter((0..100).map(|at| if at < 80 { &chunk[..] } else { &hole[..] }));
     let id = owner(&upstream.node)
         .create_active(json!({}), data.concat())

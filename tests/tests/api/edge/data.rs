@@ -17,7 +17,8 @@ async fn many_readers_of_a_cold_image_cost_the_link_each_chunk_once() {
         (UpstreamNode::without_chunk_api().await, "hash"),
     ] {
         let edge = upstream.edge().start().await;
-        let (client, (id, data)) = (owner(&edge), upstream.image(9 * MIB + 7, 1).await);
+        let client = owner(&edge);
+        let (id, data) = upstream.image(9 * MIB + 7, 1).await;
         let part = client.range(&id, "bytes=1048570-1048589").await.expect(206);
         assert_eq!(part.body, data[MIB - 6..MIB + 14]);
         assert_eq!(part.header("cache-status"), Some("edge; fwd=miss"));
@@ -70,10 +71,8 @@ async fn an_upload_through_the_edge_lands_upstream_and_need_not_come_back() {
         let edge = upstream.edge().start().await;
         let client = owner(&edge);
         for (seed, is_sized) in [(3, true), (4, false)] {
-            let (id, data) = (
-                client.create_queued(json!({})).await,
-                random_bytes(3 * MIB + 5, seed),
-            );
+            let id = client.create_queued(json!({})).await;
+            let data = random_bytes(3 * MIB + 5, seed);
             let request = client.call("PUT", &format!("/v2/images/{id}/file"));
             let request = request.header("content-type", "application/octet-stream");
             let pieces: Vec<_> = data.chunks(70_000).map(Bytes::copy_from_slice).collect();
@@ -251,7 +250,8 @@ async fn a_download_outlasts_a_link_that_flaps() {
         .await
         .expect(206);
     upstream.link.fail_after(Fault::Cut, 2 * MIB as u64);
-    let (client, flaps) = (owner(&edge), async {
+    let client = owner(&edge);
+    let flaps = async {
         for flap in 0..4 {
             super::eventually("the next cut", || async {
                 (edge.log().matches("serving only from the cache").count() > flap).then_some(())
@@ -261,7 +261,7 @@ async fn a_download_outlasts_a_link_that_flaps() {
         }
         upstream.link.end_outage();
         std::future::pending().await
-    });
+    };
     tokio::select! {
     answer = client.download(&id) => assert!(answer.expect(200).body == data),
     () = flaps => {}
@@ -286,7 +286,8 @@ async fn an_edge_does_not_start_in_the_data_directory_of_a_node() {
 async fn what_was_staged_through_the_edge_need_not_come_back_after_its_import() {
     let upstream = UpstreamNode::start().await;
     let edge = upstream.edge().start().await;
-    let (client, data) = (owner(&edge), random_bytes(3 * MIB, 12));
+    let client = owner(&edge);
+    let data = random_bytes(3 * MIB, 12);
     let id = client.create_queued(json!({})).await;
     client.stage(&id, data.clone()).await.expect(204);
     client
@@ -302,7 +303,8 @@ async fn what_was_staged_through_the_edge_need_not_come_back_after_its_import() 
 async fn an_upload_is_kept_also_where_the_upstream_makes_another_hash() {
     let setup = glimpse_tests::Setup::trusted().set("api.chunks", false);
     let upstream = UpstreamNode::from_setup(setup.set("api.hashing_algorithm", "sha256")).await;
-    let (edge, data) = (upstream.edge().start().await, random_bytes(3 * MIB, 13));
+    let edge = upstream.edge().start().await;
+    let data = random_bytes(3 * MIB, 13);
     let id = owner(&edge).create_active(json!({}), data.clone()).await;
     assert!(owner(&edge).download(&id).await.body == data);
     let again = owner(&edge).download(&id).await;

@@ -85,7 +85,8 @@ async fn a_rebuilt_image_that_is_a_compressed_stream_is_sent_in_whole_chunks() {
         Bytes::from(encoder.finish().unwrap())
     });
     let upstream = UpstreamNode::start().await;
-    let (client, edge) = (owner(&upstream.node), upstream.edge().start().await);
+    let client = owner(&upstream.node);
+    let edge = upstream.edge().start().await;
     let mut ids = Vec::new();
     for image in [base, data] {
         let attributes = json!({"name": "debian"});
@@ -134,10 +135,8 @@ async fn whole_chunks_are_sent_if_either_side_disables_deltas_or_the_upstream_is
 #[tokio::test]
 async fn a_base_that_is_forbidden_missing_or_unrelated_is_declined_alike() {
     let upstream = UpstreamNode::start().await;
-    let (client, stranger) = (
-        owner(&upstream.node),
-        upstream.node.client_of(&Persona::member("stranger")),
-    );
+    let client = owner(&upstream.node);
+    let stranger = upstream.node.client_of(&Persona::member("stranger"));
     let (old, base) = upstream.image(6 * MIB, 1).await;
     let (unrelated, _) = upstream.image(6 * MIB, 2).await;
     let new = client

@@ -60,7 +60,9 @@ async fn wait_for_neighbours(edge: &Node, links: &[FaultProxy]) -> Vec<bool> {
 /// peers. Only that edge uses the links, so no other edge can tell it that one of them has failed.
 async fn site_behind_links(upstream: &UpstreamNode) -> (Vec<Node>, Vec<FaultProxy>, Setup) {
     let ca = TestAuthority::generate();
-    let (listen, mut others, mut links) = (addresses(8), Vec::new(), Vec::new());
+    let listen = addresses(8);
+    let mut others = Vec::new();
+    let mut links = Vec::new();
     for address in &listen[1..] {
         others.push(member(upstream, &ca, address, &listen[1..]).start().await);
         links.push(FaultProxy::start(address.clone(), Fault::Cut, 0, 0).await);
@@ -83,9 +85,10 @@ async fn an_edge_that_has_lost_all_its_neighbours_finds_the_remaining_edges() {
     wait_for_peers(&edge, 0).await;
     let mut remaining = Vec::new();
     for (mut other, is_neighbour) in others.into_iter().zip(is_neighbour) {
-        match is_neighbour {
-            true => other.kill(),
-            false => remaining.push(other),
+        if is_neighbour {
+            other.kill()
+        } else {
+            remaining.push(other)
         }
     }
     wait_for_all(&remaining).await;
@@ -127,7 +130,8 @@ pub(super) async fn wait_for_all(edges: &[Node]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_edge_of_a_large_site_learns_that_one_has_stopped_or_returned() {
-    let (upstream, ca) = (UpstreamNode::start().await, TestAuthority::generate());
+    let upstream = UpstreamNode::start().await;
+    let ca = TestAuthority::generate();
     let peers = addresses(12);
     let start = |listen: &String| member(&upstream, &ca, listen, &peers).start();
     let mut edges = join_all(peers.iter().map(start)).await;

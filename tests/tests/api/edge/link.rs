@@ -33,17 +33,21 @@ struct StallingUpstream {
 impl StallingUpstream {
     async fn start(data: &Bytes, waits: RequestFilter) -> Self {
         let (mock, mut requests) = MockUpstream::manual().await;
-        let (waits, waiting) = (Arc::new(Mutex::new(waits)), Arc::<Mutex<Vec<_>>>::default());
-        let (picks, picked) = (Arc::clone(&waits), Arc::clone(&waiting));
-        let (record, data) = (record(data), data.clone());
+        let waits = Arc::new(Mutex::new(waits));
+        let waiting = Arc::<Mutex<Vec<_>>>::default();
+        let picks = Arc::clone(&waits);
+        let picked = Arc::clone(&waiting);
+        let record = record(data);
+        let data = data.clone();
         tokio::spawn(async move {
             while let Some((head, mut stream)) = requests.recv().await {
                 if picks.lock()(&head) {
                     picked.lock().push((head, stream));
                 } else {
-                    let response = match head.contains(&format!("{}/file", id(WITHOUT_RANGES))) {
-                        true => build_response(200, "", &data),
-                        false => correct_response(&head, &record, &data),
+                    let response = if head.contains(&format!("{}/file", id(WITHOUT_RANGES))) {
+                        build_response(200, "", &data)
+                    } else {
+                        correct_response(&head, &record, &data)
                     };
                     tokio::spawn(async move { stream.write_all(&response).await });
                 }
@@ -95,14 +99,13 @@ async fn a_boot_overtakes_a_prefetch_of_its_own_chunk_also_where_another_edge_ow
     )
     .await;
     join_all(edges.iter().map(|edge| wait_for_peers(edge, 1))).await;
-    let (client, id) = (edges[0].client(), id(0));
+    let client = edges[0].client();
+    let id = id(0);
     let path = format!("/v2/images/{id}/glimpse/v1/prefetch");
     let _prefetch = client.call("POST", &path).open().await;
     let on_the_link = eventually("all chunks stand in a line", || async {
-        let ([ours, ours_behind], [theirs, theirs_behind]) = (
-            link_queue_counts(&edges[0]).await,
-            link_queue_counts(&edges[1]).await,
-        );
+        let [ours, ours_behind] = link_queue_counts(&edges[0]).await;
+        let [theirs, theirs_behind] = link_queue_counts(&edges[1]).await;
         let is_all = ours + ours_behind + theirs + theirs_behind == 17;
         Some(upstream.ranges()).filter(|asked| is_all && asked.len() == ours + theirs)
     })
@@ -131,7 +134,8 @@ async fn a_link_that_returns_meets_no_herd_of_transfers_or_questions() {
         .set("edge.link.max_parallel", 2)
         .start()
         .await;
-    let (client, mut downloads) = (edge.client(), Vec::new());
+    let client = edge.client();
+    let mut downloads = Vec::new();
     for number in 0..10 {
         client
             .range(&id(number), &chunk_start_range(0))
@@ -209,7 +213,8 @@ async fn a_download_without_ranges_stands_in_line_as_other_copies_do() {
     let data = random_bytes(2 * MIB, 3);
     let upstream = StallingUpstream::start(&data, |head| head.contains("priority: u=5")).await;
     let edge = edge_with_long_timeouts(&upstream.mock.url).start().await;
-    let (client, ids) = (edge.client(), [id(0), id(WITHOUT_RANGES)]);
+    let client = edge.client();
+    let ids = [id(0), id(WITHOUT_RANGES)];
     let are = async |wanted: [usize; 2]| {
         let condition = async || {
             (link_queue_counts(&edge).await == wanted && upstream.ranges().len() == 2).then_some(())

@@ -34,11 +34,13 @@ impl MockUpstream {
     async fn with_handler(take: impl Fn(String, TcpStream) + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let (seen, take) = (Arc::<Mutex<Vec<_>>>::default(), Arc::new(take));
+        let seen = Arc::<Mutex<Vec<_>>>::default();
+        let take = Arc::new(take);
         let all = Arc::clone(&seen);
         let task = tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
-                let (all, take) = (Arc::clone(&all), Arc::clone(&take));
+                let all = Arc::clone(&all);
+                let take = Arc::clone(&take);
                 tokio::spawn(async move {
                     let head = read_request_head(&mut stream).await?;
                     if head.contains("/ HTTP/1.1\r\nuser-agent: glimpse-edge") {

@@ -169,7 +169,8 @@ async fn whatever_may_end_a_right_is_told_of_that_image_alone() {
     let setup = setup.set("auth.policy_file", policy.to_str().unwrap());
     let node = setup.set("auth.reread_interval", "50ms").start().await;
     let admin = node.client_of(&Persona::admin());
-    let (mut ids, mut tickets) = (Vec::new(), json!({}));
+    let mut ids = Vec::new();
+    let mut tickets = json!({});
     for _ in 0..7 {
         let shared = json!({"visibility": "shared", "licence": "free"});
         let id = admin.create_active(shared, "data").await;
@@ -202,16 +203,15 @@ async fn whatever_may_end_a_right_is_told_of_that_image_alone() {
 #[tokio::test]
 async fn without_its_ticket_nothing_is_learned_of_an_image_and_no_stream_is_held() {
     let (node, twin) = tokio::join!(Node::start(), Node::start());
-    let (client, absent) = (node.client(), Uuid::new_v4().to_string());
+    let client = node.client();
+    let absent = Uuid::new_v4().to_string();
     let id = client.create_active(json!({}), "data").await;
     twin.client().create_active(json!({"id": id}), "data").await;
     let other = client.create_active(json!({}), "data").await;
     let plain = client.download(&id).await.expect(200);
     assert_eq!(plain.header("glimpse-ticket"), None);
-    let (foreign, others) = (
-        ticket(&twin.client(), &id).await,
-        ticket(&client, &other).await,
-    );
+    let foreign = ticket(&twin.client(), &id).await;
+    let others = ticket(&client, &other).await;
     for wrong in [&foreign, &others, &"0".repeat(64), &String::new()] {
         for id in [&id, &absent] {
             let response = client.post(EVENTS, json!({"tickets": {id: wrong}})).await;
@@ -254,10 +254,8 @@ async fn streams_are_bounded_and_do_not_keep_a_node_from_stopping() {
 async fn any_node_of_a_cluster_serves_tickets_and_boots_until_it_is_alone() {
     let (_shared, mut nodes) = cluster::start(3).await;
     let (one, two) = (nodes[0].client(), nodes[1].client());
-    let (gone, kept) = (
-        one.create_active(json!({}), "a").await,
-        one.create_active(json!({}), "b").await,
-    );
+    let gone = one.create_active(json!({}), "a").await;
+    let kept = one.create_active(json!({}), "b").await;
     eventually("all nodes have said that they know notes", async || {
         (report(&one, &kept, json!([0])).await.status == 200).then_some(())
     })

@@ -67,7 +67,8 @@ impl Instances {
 
     /// Writes the header of an instance's disk that has the image's entry as its backing file.
     fn add_disk(&self, id: &str, format: &str) -> PathBuf {
-        let (mut disk, name) = (samples::qcow2(1 << 30), self.entry(id));
+        let mut disk = samples::qcow2(1 << 30);
+        let name = self.entry(id);
         let name = name.to_str().unwrap().as_bytes();
         for (at, bytes) in [
             (8, &1024_u64.to_be_bytes()[..]),
@@ -246,10 +247,8 @@ async fn a_withdrawn_image_stays_only_while_a_disk_needs_it() {
 #[tokio::test]
 async fn an_outage_withdraws_nothing_even_across_a_restart() {
     let (upstream, client, url) = start_upstream(Setup::new()).await;
-    let (id, nova) = (
-        client.create_active(public(), "data").await,
-        Instances::new(),
-    );
+    let id = client.create_active(public(), "data").await;
+    let nova = Instances::new();
     let mut edge = nova.edge(&url, SEED_ALL).start().await;
     wait_for_state(&edge, &id, "seeded", "").await;
     upstream.cut_link(&edge).await;
@@ -266,7 +265,8 @@ async fn an_outage_withdraws_nothing_even_across_a_restart() {
 async fn wrong_data_is_not_seeded_and_a_partial_listing_withdraws_nothing() {
     const GOOD: &str = "00000000-0000-4000-8000-000000000001";
     const BAD: &str = "00000000-0000-4000-8000-000000000002";
-    let (data, is_broken) = (random_bytes(1000, 1), Arc::new(AtomicBool::new(false)));
+    let data = random_bytes(1000, 1);
+    let is_broken = Arc::new(AtomicBool::new(false));
     let describe = |id: &str, data: &[u8]| {
         let mut image = record(data);
         for (key, value) in [
@@ -355,10 +355,8 @@ async fn files_of_others_are_never_touched() {
 #[tokio::test]
 async fn a_link_whose_backing_file_is_lost_gives_way_to_a_seeded_file() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
-    let (id, nova) = (
-        client.create_active(public(), "data").await,
-        Instances::new(),
-    );
+    let id = client.create_active(public(), "data").await;
+    let nova = Instances::new();
     symlink(
         format!("../.glimpse/view/{id}.0011223344556677"),
         nova.entry(&id),
@@ -416,10 +414,8 @@ async fn assert_one_cause(edge: &Node, path: &Path, remedy: &str) {
 #[tokio::test]
 async fn an_entry_is_not_made_while_nova_holds_its_lock() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
-    let (id, nova) = (
-        client.create_active(public(), "data").await,
-        Instances::new(),
-    );
+    let id = client.create_active(public(), "data").await;
+    let nova = Instances::new();
     let lock = File::create(nova.path(&format!("locks/nova-{}", entry_name(&id)))).unwrap();
     fcntl_lock(&lock, FlockOperation::LockExclusive).unwrap();
     let edge = nova.edge(&url, SEED_ALL).start().await;
@@ -432,16 +428,12 @@ async fn an_entry_is_not_made_while_nova_holds_its_lock() {
 #[tokio::test]
 async fn an_offered_file_stays_young_and_returns_without_a_download_if_nova_removes_it() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
-    let (id, nova) = (
-        client.create_active(public(), "data").await,
-        Instances::new(),
-    );
+    let id = client.create_active(public(), "data").await;
+    let nova = Instances::new();
     let edge = nova.edge(&url, SEED_ALL).start().await;
     wait_for_state(&edge, &id, "seeded", "").await;
-    let (file, day) = (
-        File::open(nova.entry(&id)).unwrap(),
-        Duration::from_secs(86_400),
-    );
+    let file = File::open(nova.entry(&id)).unwrap();
+    let day = Duration::from_secs(86_400);
     file.set_modified(SystemTime::now() - 2 * day).unwrap();
     eventually("the file is touched", async || {
         (file.metadata().unwrap().modified().unwrap() > SystemTime::now() - day).then_some(())
@@ -458,10 +450,8 @@ async fn an_offered_file_stays_young_and_returns_without_a_download_if_nova_remo
 #[tokio::test]
 async fn an_image_is_not_seeded_in_another_format_than_a_disk_expects() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
-    let (id, nova) = (
-        client.create_active(public(), "data").await,
-        Instances::new(),
-    );
+    let id = client.create_active(public(), "data").await;
+    let nova = Instances::new();
     let disk = nova.add_disk(&id, "qcow2");
     let edge = nova.edge(&url, SEED_ALL).start().await;
     wait_for_state(&edge, &id, "skipped", "another format").await;
@@ -472,12 +462,10 @@ async fn an_image_is_not_seeded_in_another_format_than_a_disk_expects() {
 #[tokio::test]
 async fn an_image_beyond_the_budget_waits_for_room_and_costs_no_data() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
-    let (first, nova) = (
-        client
-            .create_active(public(), random_bytes(2 * MIB, 1))
-            .await,
-        Instances::new(),
-    );
+    let first = client
+        .create_active(public(), random_bytes(2 * MIB, 1))
+        .await;
+    let nova = Instances::new();
     let edge = nova
         .edge(&url, SEED_ALL)
         .set("edge.nova.budget", "3MiB")
@@ -496,7 +484,8 @@ async fn an_image_beyond_the_budget_waits_for_room_and_costs_no_data() {
 #[tokio::test]
 async fn a_kill_while_seeding_leaves_no_entry_and_no_partial_file() {
     let (upstream, client, url) = start_upstream(Setup::new()).await;
-    let (data, nova) = (random_bytes(8 * MIB, 1), Instances::new());
+    let data = random_bytes(8 * MIB, 1);
+    let nova = Instances::new();
     let id = client.create_active(public(), data.clone()).await;
     upstream.link.pause_after(4 * MIB as u64);
     let mut edge = nova.edge(&url, SEED_ALL).start().await;
@@ -517,10 +506,8 @@ async fn a_kill_while_seeding_leaves_no_entry_and_no_partial_file() {
 #[tokio::test]
 async fn without_the_mount_no_link_is_made_and_doctor_names_each_problem() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
-    let (id, nova) = (
-        client.create_active(public(), "data").await,
-        Instances::new(),
-    );
+    let id = client.create_active(public(), "data").await;
+    let nova = Instances::new();
     let conf = nova.path("nova.conf");
     let text = "[DEFAULT]\nforce_raw_images = False\ntransport_url = hunter2\n\
                 [glance]\nverify_glance_signatures = true\n[image_cache]\nsubdirectory_name = cache\n";

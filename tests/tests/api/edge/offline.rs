@@ -124,12 +124,11 @@ async fn assert_table_holds(upstream: UpstreamNode, right_ttl: &str) {
         .set("edge.right_ttl", right_ttl)
         .start()
         .await;
-    let (admin, mut cases) = (upstream.admin(), Vec::new());
+    let admin = upstream.admin();
+    let mut cases = Vec::new();
     for row in rows() {
-        let ((id, _), client) = (
-            upstream.image(1000, cases.len() as u64).await,
-            edge.client_of(&row.who),
-        );
+        let (id, _) = upstream.image(1000, cases.len() as u64).await;
+        let client = edge.client_of(&row.who);
         admin.share(&id, "member").await.expect(200);
         owner(&edge).download(&id).await.expect(200);
         if let (how, RevocationTime::Before) = row.revoked {

@@ -29,14 +29,16 @@ async fn all_tokens_of_a_project_share_its_download_slots() {
         keystone.respond_with("200 OK", &token(json!({})).to_string());
         let upstream = keystone.setup().set("api.chunks", has_chunk_api);
         let upstream = upstream.start().await;
-        let (uploader, data) = (client_with_new_token(&upstream), random_bytes(LARGE, 1));
+        let uploader = client_with_new_token(&upstream);
+        let data = random_bytes(LARGE, 1);
         let id = uploader.create_active(json!({}), data).await;
-        let edge = match has_chunk_api {
-            true => small_edge(&upstream),
-            false => keystone
+        let edge = if has_chunk_api {
+            small_edge(&upstream)
+        } else {
+            keystone
                 .setup()
                 .set("edge.upstream", super::url(&upstream))
-                .set("cache.size", "8MiB"),
+                .set("cache.size", "8MiB")
         };
         let edge = edge.set("limits.concurrent_downloads_per_project", 1);
         let edge = edge.start().await;
@@ -118,7 +120,8 @@ async fn one_project_leaves_event_streams_for_the_others() {
     let busy = downloads[0].header("glimpse-subscriber").unwrap();
     let other = downloads[1].header("glimpse-subscriber").unwrap();
     let tickets = json!({"tickets": {&id: downloads[0].header("glimpse-ticket").unwrap()}});
-    let (altered, both) = (busy.replace(".busy", ".idle"), format!("{busy}, {other}"));
+    let altered = busy.replace(".busy", ".idle");
+    let both = format!("{busy}, {other}");
     // A project gets its own quarter of the streams, and then the half that is open to all.
     let mut attempts = vec![(busy, 200); 6];
     attempts.extend([

@@ -175,7 +175,8 @@ async fn what_could_be_read_as_two_requests_or_another_path_never_reaches_the_up
 async fn a_body_goes_on_with_one_framing_whatever_the_client_named() {
     let (mock, mut connections) = MockUpstream::manual().await;
     let edge = edge_setup(&mock.url).start().await;
-    let (sized, chunked) = ("content-length: 3\r\n", "transfer-encoding: chunked\r\n");
+    let sized = "content-length: 3\r\n";
+    let chunked = "transfer-encoding: chunked\r\n";
     let chunks = "3\r\nabc\r\n0\r\n\r\n";
     for (method, fields, body, framing, passed) in [
         ("PUT", "Content-Length: 3", "abc", sized, "abc"),
@@ -341,9 +342,10 @@ async fn the_next_address_stands_in_and_the_first_is_used_again_when_it_is_back(
         .set("edge.fallbacks", vec![nobody, url(&upstream.node)]);
     let edge = setup.start().await;
     for first_is_up in [false, true] {
-        match first_is_up {
-            true => upstream.link.end_outage(),
-            false => upstream.link.fail_after(glimpse_tests::Fault::Cut, 0),
+        if first_is_up {
+            upstream.link.end_outage()
+        } else {
+            upstream.link.fail_after(glimpse_tests::Fault::Cut, 0)
         }
         owner(&edge).list("").await.expect(200);
         eventually("each address's health", || async {

@@ -82,7 +82,8 @@ async fn the_link_carries_each_chunk_once_for_a_whole_site() {
 
 #[tokio::test]
 async fn a_site_that_loses_an_edge_or_its_link_serves_what_any_of_the_others_holds() {
-    let (upstream, authority) = (UpstreamNode::start().await, TestAuthority::generate());
+    let upstream = UpstreamNode::start().await;
+    let authority = TestAuthority::generate();
     let mut edges = site(&upstream, &[&authority; 3]).await;
     join_all(edges.iter().map(|edge| wait_for_peers(edge, 2))).await;
     let (id, data) = upstream.image(16 * MIB, 2).await;
@@ -98,7 +99,8 @@ async fn a_site_that_loses_an_edge_or_its_link_serves_what_any_of_the_others_hol
 #[tokio::test]
 async fn to_be_named_as_a_peer_is_not_to_be_one() {
     let upstream = UpstreamNode::start().await;
-    let (ours, theirs) = (TestAuthority::generate(), TestAuthority::generate());
+    let ours = TestAuthority::generate();
+    let theirs = TestAuthority::generate();
     let edges = site(&upstream, &[&ours, &ours, &theirs]).await;
     join_all(edges[..2].iter().map(|edge| wait_for_peers(edge, 1))).await;
     let (id, data) = upstream.image(8 * MIB, 3).await;

@@ -23,7 +23,9 @@ async fn start_site(upstream: &Node, ca: &Path, lifetimes: &[&str]) -> Vec<Node>
     let peers: Vec<String> = lifetimes.iter().map(|_| address()).collect();
     let mut edges = Vec::new();
     for (listen, lifetime) in peers.iter().zip(lifetimes) {
-        let (setup, api, admin) = (Setup::new(), address(), address());
+        let setup = Setup::new();
+        let api = address();
+        let admin = address();
         let args = [
             &[
                 "edge",
@@ -79,7 +81,8 @@ fn now() -> f64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn edges_renew_without_the_ca_or_the_upstream_and_after_a_long_stop() {
-    let (mut upstream, ca) = (Node::start().await, tempdir().unwrap());
+    let mut upstream = Node::start().await;
+    let ca = tempdir().unwrap();
     let mut edges = start_site(&upstream, ca.path(), &["4s", "4s"]).await;
     drop(ca);
     upstream.kill();
@@ -99,11 +102,11 @@ async fn edges_renew_without_the_ca_or_the_upstream_and_after_a_long_stop() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_kept_certificate_is_recorded_once_and_revoking_an_unlisted_id_warns() {
-    let (upstream, ca, setup) = (Node::start().await, tempdir().unwrap(), Setup::new());
-    let (url, dir) = (
-        format!("http://{}", upstream.address()),
-        ca.path().to_str().unwrap(),
-    );
+    let upstream = Node::start().await;
+    let ca = tempdir().unwrap();
+    let setup = Setup::new();
+    let url = format!("http://{}", upstream.address());
+    let dir = ca.path().to_str().unwrap();
     let (api, admin, site) = (address(), address(), address());
     let up = [
         &["edge", "up", "--no-start", "--upstream", &url][..],
@@ -144,7 +147,9 @@ async fn a_kept_certificate_is_recorded_once_and_revoking_an_unlisted_id_warns()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revocation_reaches_every_edge_ends_open_connections_and_survives_a_restart() {
-    let (upstream, ca, other_ca) = (Node::start().await, tempdir().unwrap(), tempdir().unwrap());
+    let upstream = Node::start().await;
+    let ca = tempdir().unwrap();
+    let other_ca = tempdir().unwrap();
     let mut edges = start_site(&upstream, ca.path(), &["1h"; 3]).await;
     start_site(&upstream, other_ca.path(), &["1h"]).await;
     for edge in &edges {
@@ -190,7 +195,8 @@ async fn a_revocation_reaches_every_edge_ends_open_connections_and_survives_a_re
 /// Only the first edge knows the others, and they are more than its four neighbours.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revocation_reaches_all_peers_of_an_edge_that_no_other_edge_checks() {
-    let (upstream, ca) = (Node::start().await, tempdir().unwrap());
+    let upstream = Node::start().await;
+    let ca = tempdir().unwrap();
     let mut edges = start_site(&upstream, ca.path(), &["1h"; 6]).await;
     for edge in &mut edges {
         edge.kill();
@@ -201,10 +207,8 @@ async fn a_revocation_reaches_all_peers_of_an_edge_that_no_other_edge_checks() {
     }
     edges[0].restart().await;
     wait_for_peers(&edges[0], 5).await;
-    let (id, dir) = (
-        "0123456789abcdef0123456789abcdef",
-        ca.path().to_str().unwrap(),
-    );
+    let id = "0123456789abcdef0123456789abcdef";
+    let dir = ca.path().to_str().unwrap();
     let args = ["edge", "revoke", id, "--site-ca", dir];
     let output = edges[0].command(&args).await;
     assert_eq!(output.code, Some(0), "{output:?}");

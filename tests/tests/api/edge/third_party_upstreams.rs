@@ -179,7 +179,8 @@ async fn bytes_that_change_after_the_proof_are_never_served() {
 async fn an_upstream_without_ranges_is_read_once_and_its_clients_get_ranges() {
     let data = random_bytes(5 * MIB + 3, 5);
     for refuses in [true, false] {
-        let (record, sent) = (record(&data), data.clone());
+        let record = record(&data);
+        let sent = data.clone();
         let mock = MockUpstream::start(move |head| match range(head) {
             Some(_) if refuses => build_response(400, "", b"no random access"),
             Some(_) => build_response(200, "", &sent),
@@ -187,7 +188,8 @@ async fn an_upstream_without_ranges_is_read_once_and_its_clients_get_ranges() {
         })
         .await;
         let edge = edge_setup(&mock.url).start().await;
-        let (client, ranges) = (edge.client(), [4, 1, 3, 1].map(chunk_start_range));
+        let client = edge.client();
+        let ranges = [4, 1, 3, 1].map(chunk_start_range);
         let parts = join_all(ranges.iter().map(|range| client.range(ID, range))).await;
         for (part, chunk) in parts.into_iter().zip([4, 1, 3, 1]) {
             assert_eq!(part.expect(206).body, data[chunk * MIB..][..100]);
@@ -247,7 +249,9 @@ async fn an_edge_that_holds_back_passes_no_data_through_either() {
 #[tokio::test]
 async fn one_stray_answer_to_a_range_does_not_count_for_ever() {
     let data = random_bytes(9 * MIB, 10);
-    let (record, sent, strays) = (record(&data), data.clone(), Mutex::new(true));
+    let record = record(&data);
+    let sent = data.clone();
+    let strays = Mutex::new(true);
     let mock = MockUpstream::start(move |head| match range(head) {
         Some((MIB, _)) if std::mem::take(&mut *strays.lock()) => build_response(400, "", b""),
         Some(_) | None => correct_response(head, &record, &sent),
@@ -333,7 +337,9 @@ fn garble(mut response: Vec<u8>, random: &mut Random) -> Vec<u8> {
 async fn whatever_an_upstream_answers_no_wrong_byte_is_called_right_and_nothing_panics() {
     let data = random_bytes(MIB + 1000, 7);
     let random = Arc::new(Mutex::new(Some(Random::from_env("GLIMPSE_EDGE_SEED"))));
-    let (lies, record, sent) = (Arc::clone(&random), record(&data), data.clone());
+    let lies = Arc::clone(&random);
+    let record = record(&data);
+    let sent = data.clone();
     let mock = MockUpstream::start(move |head| {
         let response = correct_response(head, &record, &sent);
         // Corrupt only responses to the edge's own requests. Proxied responses are passed through unchecked.
@@ -394,7 +400,9 @@ async fn a_refusal_in_the_middle_breaks_the_transfer_and_a_failure_that_passes_d
         (500, 4),
         (503, 4),
     ] {
-        let (record, sent, left) = (record(&data), data.clone(), Mutex::new(times));
+        let record = record(&data);
+        let sent = data.clone();
+        let left = Mutex::new(times);
         let mock = MockUpstream::start(move |head| {
             let mut left = left.lock();
             if *left > 0 && range(head).is_some_and(|(first, _)| first == 2 * MIB) {
@@ -427,8 +435,10 @@ async fn an_upstream_that_is_there_and_does_not_answer_is_a_504_and_no_cut() {
 #[tokio::test]
 async fn whatever_becomes_of_manifests_frames_and_events_no_wrong_byte_is_served() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    let (node, (mock, mut connections)) = (Node::start().await, MockUpstream::manual().await);
-    let (address, mut random) = (node.address(), Random::from_env("GLIMPSE_EDGE_SEED"));
+    let node = Node::start().await;
+    let (mock, mut connections) = MockUpstream::manual().await;
+    let address = node.address();
+    let mut random = Random::from_env("GLIMPSE_EDGE_SEED");
     let mut images = Vec::new();
     for seed in 0..40 {
         // Alternate between incompressible and compressible data.

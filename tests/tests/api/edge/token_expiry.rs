@@ -35,7 +35,8 @@ struct KeystoneUpstream {
 
 impl KeystoneUpstream {
     async fn start(has_chunk_api: bool) -> Self {
-        let (keystone, data) = (MockKeystone::start().await, random_bytes(LARGE, 1));
+        let keystone = MockKeystone::start().await;
+        let data = random_bytes(LARGE, 1);
         keystone.respond_with("200 OK", &token(json!({})).to_string());
         let setup = keystone.setup().set("api.chunks", has_chunk_api);
         let node = setup
@@ -93,10 +94,8 @@ async fn with_a_plain_upstream_the_download_is_aborted_and_resumes_with_a_new_to
     }
     let valid = token(json!({})).to_string();
     upstream.keystone.respond_with("200 OK", &valid);
-    let (client, rest) = (
-        client_with_new_token(&edge),
-        format!("bytes={}-", received.len()),
-    );
+    let client = client_with_new_token(&edge);
+    let rest = format!("bytes={}-", received.len());
     received.extend_from_slice(&client.range(&upstream.id, &rest).await.expect(206).body);
     assert!(received == upstream.data);
 }
@@ -105,7 +104,8 @@ async fn with_a_plain_upstream_the_download_is_aborted_and_resumes_with_a_new_to
 async fn withdrawing_access_ends_a_running_download() {
     let upstream = UpstreamNode::start().await;
     let edge = small_edge(&upstream.node).start().await;
-    let (member, admin) = (edge.client_of(&Persona::member("member")), upstream.admin());
+    let member = edge.client_of(&Persona::member("member"));
+    let admin = upstream.admin();
     for (seed, how) in (0..).zip(["deactivate", "delete", "unshare"]) {
         let (id, _) = upstream.image(LARGE, seed).await;
         admin.share(&id, "member").await.expect(200);

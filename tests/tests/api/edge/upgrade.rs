@@ -15,7 +15,8 @@ use super::{
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
 async fn from_release_edge_works_in_mixed_site() {
     let before = earlier_binary();
-    let (upstream, ca) = (UpstreamNode::start().await, TestAuthority::generate());
+    let upstream = UpstreamNode::start().await;
+    let ca = TestAuthority::generate();
     // With six current edges, none of them has all the others as neighbours.
     let peers = addresses(7);
     let setup = |listen: &String| member(&upstream, &ca, listen, &peers);

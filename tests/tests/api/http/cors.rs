@@ -169,10 +169,8 @@ async fn a_page_of_another_origin_changes_nothing_on_any_listener() {
     let edge = Setup::new().set("edge.upstream", format!("http://{}", node.address()));
     let edge = edge.start().await;
     let id = node.client().create_active(json!({}), "data").await;
-    let (image, own_host) = (
-        format!("/v2/images/{id}"),
-        format!("http://{}", node.address()),
-    );
+    let image = format!("/v2/images/{id}");
+    let own_host = format!("http://{}", node.address());
     for origin in ["https://other.example", "null", &own_host] {
         for client in [node.client(), edge.client()] {
             for path in ["/v2/images", &format!("{image}/actions/deactivate")] {

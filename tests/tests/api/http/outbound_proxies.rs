@@ -23,9 +23,10 @@ async fn proxy_to(address: String) -> String {
                 while !head.ends_with(b"\r\n\r\n") {
                     head.push(client.read_u8().await?);
                 }
-                match head.starts_with(b"CONNECT images.invalid:") {
-                    true => client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await?,
-                    false => server.write_all(&head).await?,
+                if head.starts_with(b"CONNECT images.invalid:") {
+                    client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await?
+                } else {
+                    server.write_all(&head).await?
                 }
                 copy_bidirectional(&mut client, &mut server).await
             });

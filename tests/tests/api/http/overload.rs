@@ -23,10 +23,12 @@ async fn starve(server: &Node) {
 
 /// Uploads an image to `origin`, and checks which requests for it `server` rejects under overload.
 async fn check_only_small_ranges_are_served(origin: &Node, server: &Node) {
-    let (owner, data) = (Persona::member("owner"), random_bytes(300 << 10, 1));
+    let owner = Persona::member("owner");
+    let data = random_bytes(300 << 10, 1);
     let uploader = origin.client_of(&owner);
     let id = uploader.create_active(json!({}), data.clone()).await;
-    let (client, path) = (server.client_of(&owner), format!("/v2/images/{id}/file"));
+    let client = server.client_of(&owner);
+    let path = format!("/v2/images/{id}/file");
     eventually("a first download", async || {
         (client.download(&id).await.status == 200).then_some(())
     })

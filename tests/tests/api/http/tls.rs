@@ -277,7 +277,8 @@ async fn a_node_stops_at_once_though_a_handshake_stands_still() {
 
 #[tokio::test]
 async fn a_pair_that_cannot_be_used_is_refused_at_the_start_by_its_key() {
-    let (one, two) = (TestCertificate::generate(), TestCertificate::generate());
+    let one = TestCertificate::generate();
+    let two = TestCertificate::generate();
     for (certificate, expected_text) in [
         (
             TestCertificate {

@@ -144,7 +144,8 @@ async fn with_if_match_no_update_is_lost() {
     let id = client.create_queued(json!({"name": "0"})).await;
     let mut writers = Vec::new();
     for _ in 0..8 {
-        let (client, id) = (client.clone(), id.clone());
+        let client = client.clone();
+        let id = id.clone();
         writers.push(tokio::spawn(async move {
             for _ in 0..10 {
                 eventually("an increment", async || {
@@ -168,7 +169,8 @@ async fn with_if_match_no_update_is_lost() {
 #[tokio::test]
 async fn every_write_below_an_image_is_held_to_the_tag_of_its_record() {
     let setup = Setup::new().add_file_store("b").http_store("web");
-    let (node, origin) = (setup.start().await, Origin::start().await);
+    let node = setup.start().await;
+    let origin = Origin::start().await;
     let client = node.client();
     origin.put("image", "data");
     let write = async |method: &str, path: &str, tag: &str, body: &Value| {

@@ -162,7 +162,8 @@ async fn hashes_that_come_with_a_location_are_new_for_queued_images_only() {
     let client = node.client();
     origin.put("a", "data");
     origin.put("b", "data");
-    let (md5, sha512) = (md5_hex(b"data"), sha512_hex(b"data"));
+    let md5 = md5_hex(b"data");
+    let sha512 = sha512_hex(b"data");
     let with = |name: &str, checksum: &str, algorithm: &str, value: &str| {
         json!({"url": origin.url(name), "metadata": {}, "validation_data":
             {"checksum": checksum, "os_hash_algo": algorithm, "os_hash_value": value}})
@@ -618,7 +619,8 @@ async fn ossn_0078_what_cannot_be_fetched_looks_alike() {
     let client = node.client();
     let id = client.create_queued(json!({})).await;
     origin.put("empty", "");
-    let (mut told, mut tasks) = (Vec::new(), Vec::new());
+    let mut told = Vec::new();
+    let mut tasks = Vec::new();
     for url in [
         "http://127.0.0.1:1/closed".to_owned(),
         format!(

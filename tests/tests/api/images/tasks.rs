@@ -145,9 +145,10 @@ async fn a_task_that_waits_or_runs_is_cancelled_and_undone() {
     for (id, _) in tasks.iter().chain([&(last, cancel)]) {
         let task = owner.wait_for_task(id).await;
         let image = owner.show(id).await.expect(200).json();
-        let status = match task["status"] == "success" {
-            true => "active",
-            false => "queued",
+        let status = if task["status"] == "success" {
+            "active"
+        } else {
+            "queued"
         };
         assert_eq!(image["status"], status);
         if status == "queued" {

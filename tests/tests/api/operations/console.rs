@@ -25,7 +25,9 @@ async fn start_edge(upstream: &Node) -> Node {
 
 /// Follows the pages of a search, and returns the IDs of the images.
 async fn search(node: &Node, query: &str) -> Vec<String> {
-    let (admin, mut ids, mut marker) = (node.admin(), Vec::new(), String::new());
+    let admin = node.admin();
+    let mut ids = Vec::new();
+    let mut marker = String::new();
     loop {
         let page = read(&admin, &format!("images?{query}{marker}")).await;
         let images = page["images"].as_array().unwrap();
@@ -191,7 +193,8 @@ async fn under_a_host_name_all_data_needs_the_token() {
 #[tokio::test]
 async fn a_search_pages_through_hidden_and_other_images_exactly_once() {
     let node = Node::start().await;
-    let (client, mut created) = (node.client(), Vec::new());
+    let client = node.client();
+    let mut created = Vec::new();
     for number in 0..130_usize {
         // The first name fills more than a page, and the others together do too.
         let name = match number {
@@ -199,7 +202,8 @@ async fn a_search_pages_through_hidden_and_other_images_exactly_once() {
             60..120 => format!("débian {number:03}"),
             _ => format!("dea{number}"),
         };
-        let (owner, hidden) = (format!("p{}", number % 2), number.is_multiple_of(3));
+        let owner = format!("p{}", number % 2);
+        let hidden = number.is_multiple_of(3);
         let tags = [format!("t{number}")];
         let image = json!({"name": name, "owner": owner, "os_hidden": hidden, "tags": tags});
         created.push(client.create_queued(image).await);
@@ -239,7 +243,8 @@ async fn an_image_shows_its_copies_and_what_each_node_has_read() {
     let data = [&random_bytes(2 * MIB, 1)[..], &vec![0; 2 * MIB][..]].concat();
     let id = nodes[0].client().create_active(json!({}), data).await;
     nodes[1].client().download(&id).await.expect(200);
-    let (admin, route) = (nodes[0].admin(), format!("image?id={id}"));
+    let admin = nodes[0].admin();
+    let route = format!("image?id={id}");
     let image = eventually("the download is recorded", async || {
         let image = read(&admin, &route).await;
         let is_recorded = image["nodes"][1]["map"]["last_download"].is_u64();

@@ -46,10 +46,8 @@ async fn nodes_and_edges_append_to_a_file_and_reopen_it_on_a_hangup() {
     let upstream = Node::start().await;
     let edge = Setup::new().set("edge.upstream", format!("http://{}", upstream.address()));
     for setup in [Setup::new(), edge] {
-        let (log, rotated) = (
-            setup.folder().join("api.log"),
-            setup.folder().join("api.log.1"),
-        );
+        let log = setup.folder().join("api.log");
+        let rotated = setup.folder().join("api.log.1");
         fs::write(&log, "earlier\n").unwrap();
         let node = setup.set("log.file", log.to_str().unwrap()).start().await;
         send_request(&node, "req-before").await;
@@ -74,10 +72,8 @@ async fn nodes_and_edges_append_to_a_file_and_reopen_it_on_a_hangup() {
 #[tokio::test]
 async fn the_log_stays_in_the_previous_file_if_a_reload_cannot_open_the_path() {
     let setup = Setup::new();
-    let (log, rotated) = (
-        setup.folder().join("api.log"),
-        setup.folder().join("api.log.1"),
-    );
+    let log = setup.folder().join("api.log");
+    let rotated = setup.folder().join("api.log.1");
     let node = setup.set("log.file", log.to_str().unwrap()).start().await;
     fs::rename(&log, &rotated).unwrap();
     fs::create_dir(&log).unwrap();

@@ -49,7 +49,8 @@ async fn events_arrive_in_order_with_a_signature() {
         .set("notifications.publisher_id", "image.test")
         .start()
         .await;
-    let (client, id) = (node.client(), create(&node, "0").await);
+    let client = node.client();
+    let id = create(&node, "0").await;
     let mut expected = vec!["image.create 0".to_owned()];
     for number in 1..=20 {
         client
@@ -101,9 +102,10 @@ async fn an_event_is_retried_under_the_same_id_and_survives_a_kill_on_both_backe
     let database = Database::sqlite().migrated();
     for on_database in [false, true] {
         let receiver = Receiver::start(REFUSE).await;
-        let mut node = match on_database {
-            true => setup(&receiver).with_database(&database).start().await,
-            false => setup(&receiver).start().await,
+        let mut node = if on_database {
+            setup(&receiver).with_database(&database).start().await
+        } else {
+            setup(&receiver).start().await
         };
         create(&node, "a").await;
         receiver.wait_for_requests(2).await;
@@ -124,7 +126,8 @@ async fn an_event_is_retried_under_the_same_id_and_survives_a_kill_on_both_backe
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_event_is_lost_when_the_publisher_or_the_leader_is_killed() {
-    let (receiver, shared) = (Receiver::start(REFUSE).await, tempfile::tempdir().unwrap());
+    let receiver = Receiver::start(REFUSE).await;
+    let shared = tempfile::tempdir().unwrap();
     let member = || {
         with_webhooks(
             cluster::setup(shared.path()),
@@ -140,9 +143,10 @@ async fn no_event_is_lost_when_the_publisher_or_the_leader_is_killed() {
             create(node, &name).await;
             expected.push(format!("image.create {name}"));
         }
-        let victim = match kills_leader {
-            true => cluster::leader(&nodes).await,
-            false => publisher(&nodes).await,
+        let victim = if kills_leader {
+            cluster::leader(&nodes).await
+        } else {
+            publisher(&nodes).await
         };
         nodes[victim].kill();
         receiver.set_reply(ACCEPT);
@@ -168,10 +172,8 @@ async fn publisher(nodes: &[Node]) -> usize {
 
 #[tokio::test]
 async fn a_hung_receiver_holds_up_no_request_no_other_receiver_and_no_shutdown() {
-    let (hung, healthy) = (
-        Receiver::start(Reply::Nothing).await,
-        Receiver::start(ACCEPT).await,
-    );
+    let hung = Receiver::start(Reply::Nothing).await;
+    let healthy = Receiver::start(ACCEPT).await;
     let webhooks = vec![hung.webhook("hung"), healthy.webhook("healthy")];
     let setup = with_webhooks(Setup::new(), webhooks).set("notifications.timeout", "1h");
     let mut node = setup.start().await;
@@ -249,7 +251,8 @@ async fn a_full_backlog_drops_the_oldest_events_and_reports_that() {
 
 #[tokio::test]
 async fn disabled_events_and_those_that_a_webhook_does_not_ask_for_are_left_out() {
-    let (all, deletes) = (Receiver::start(ACCEPT).await, Receiver::start(ACCEPT).await);
+    let all = Receiver::start(ACCEPT).await;
+    let deletes = Receiver::start(ACCEPT).await;
     let mut selective = deletes.webhook("deletes");
     selective.insert("events".to_owned(), vec!["image.delete", "task"].into());
     let setup = with_webhooks(Setup::new(), vec![all.webhook("all"), selective]);
@@ -257,7 +260,8 @@ async fn disabled_events_and_those_that_a_webhook_does_not_ask_for_are_left_out(
         .set("notifications.disabled", vec!["image.update"])
         .start()
         .await;
-    let (client, id) = (node.client(), create(&node, "a").await);
+    let client = node.client();
+    let id = create(&node, "a").await;
     client.replace(&id, "name", json!("b")).await.expect(200);
     client.remove(&id).await.expect(204);
     assert_eq!(
@@ -327,7 +331,8 @@ async fn nothing_is_recorded_while_notifications_are_off() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_records_events_until_its_last_node_has_notifications_off() {
-    let (receiver, shared) = (Receiver::start(ACCEPT).await, tempfile::tempdir().unwrap());
+    let receiver = Receiver::start(ACCEPT).await;
+    let shared = tempfile::tempdir().unwrap();
     let member = || {
         with_webhooks(
             cluster::setup(shared.path()),

@@ -126,7 +126,8 @@ async fn the_trace_of_an_upload_has_its_registry_writes_and_both_copies() {
 #[tokio::test(flavor = "multi_thread")]
 async fn s3_and_swift_receive_the_context_outside_the_signature() {
     for kind in ["s3", "swift"] {
-        let (collector, server) = (Collector::start().await, Server::object_store().await);
+        let collector = Collector::start().await;
+        let server = Server::object_store().await;
         let url = &server.url;
         let keys = match kind {
             "s3" => {
@@ -169,7 +170,8 @@ async fn s3_and_swift_receive_the_context_outside_the_signature() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_users_web_server_does_not_receive_the_context() {
-    let (collector, server) = (Collector::start().await, Server::object_store().await);
+    let collector = Collector::start().await;
+    let server = Server::object_store().await;
     let setup = Setup::new()
         .http_store("web")
         .set("api.show_multiple_locations", true);
@@ -318,7 +320,8 @@ async fn a_flag_that_an_edge_does_not_trust_does_not_reach_the_upstream() {
 async fn a_malformed_context_is_ignored() {
     let collector = Collector::start().await;
     let node = collector.attach(Setup::new(), 1.0).start().await;
-    let (valid, long) = (format!("00-{TRACE}-{PARENT}-01"), "0".repeat(4000));
+    let valid = format!("00-{TRACE}-{PARENT}-01");
+    let long = "0".repeat(4000);
     let malformed = [
         valid[1..].to_owned(),
         valid.to_uppercase(),
@@ -396,7 +399,8 @@ async fn a_failed_export_is_counted_and_its_cause_is_logged() {
     // This node stands in for a collector with TLS that rejects spans.
     let setup = Setup::new();
     let (cert, key) = TestCertificate::generate().write(setup.folder());
-    let (cert, key) = (cert.to_str().unwrap(), key.to_str().unwrap());
+    let cert = cert.to_str().unwrap();
+    let key = key.to_str().unwrap();
     let other = setup
         .set("api.tls.cert", cert)
         .set("api.tls.key", key)

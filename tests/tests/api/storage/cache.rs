@@ -475,7 +475,8 @@ async fn row_2_many_first_downloads_read_the_store_once() {
     let (id, data) = image(&client, 8, 61).await;
     let mut readers = tokio::task::JoinSet::new();
     for _ in 0..12 {
-        let (client, id) = (client.clone(), id.clone());
+        let client = client.clone();
+        let id = id.clone();
         readers.spawn(async move { client.download(&id).await.expect(200).body });
     }
     while let Some(body) = readers.join_next().await {

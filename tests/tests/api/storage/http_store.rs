@@ -40,7 +40,8 @@ pub(crate) async fn create_with_location(client: &Client, url: &str) -> String {
 
 #[tokio::test]
 async fn an_image_at_an_http_location_is_downloaded_whole_and_by_ranges() {
-    let (node, origin) = (start(Setup::new()).await, Origin::start().await);
+    let node = start(Setup::new()).await;
+    let origin = Origin::start().await;
     let client = node.client();
     let data = random_bytes(3 * MIB + 17, 1);
     origin.put("image", &data);
@@ -73,7 +74,8 @@ async fn an_image_at_an_http_location_is_downloaded_whole_and_by_ranges() {
 
 #[tokio::test]
 async fn data_that_changed_at_its_origin_is_never_served() {
-    let (node, origin) = (start(Setup::new()).await, Origin::start().await);
+    let node = start(Setup::new()).await;
+    let origin = Origin::start().await;
     let client = node.client();
     let (old, new) = (random_bytes(MIB + 5, 1), random_bytes(MIB + 5, 2));
     // An image with a hash, whose data changes before the first read.
@@ -115,7 +117,8 @@ async fn data_that_changed_at_its_origin_is_never_served() {
 
 #[tokio::test]
 async fn faults_of_an_origin_cost_an_answer_and_never_wrong_bytes() {
-    let (node, origin) = (start(Setup::new()).await, Origin::start().await);
+    let node = start(Setup::new()).await;
+    let origin = Origin::start().await;
     let client = node.client();
     let data = random_bytes(2 * MIB + 100, 3);
     origin.put("image", &data);
@@ -166,10 +169,8 @@ async fn faults_of_an_origin_cost_an_answer_and_never_wrong_bytes() {
 
 #[tokio::test]
 async fn a_copy_of_what_was_never_read_is_judged_and_compared_with_its_hash() {
-    let (node, origin) = (
-        start(Setup::new().add_file_store("b")).await,
-        Origin::start().await,
-    );
+    let node = start(Setup::new().add_file_store("b")).await;
+    let origin = Origin::start().await;
     let client = node.client();
     let good = random_bytes(MIB + 5, 1);
     origin.put("good", &good);
@@ -197,10 +198,8 @@ async fn a_copy_of_what_was_never_read_is_judged_and_compared_with_its_hash() {
 
 #[tokio::test]
 async fn an_origin_that_knows_no_ranges_is_not_read_from_the_start_for_each_part() {
-    let (node, origin) = (
-        start_with_long_timeout(Setup::new()).await,
-        Origin::start().await,
-    );
+    let node = start_with_long_timeout(Setup::new()).await;
+    let origin = Origin::start().await;
     let client = node.client();
     let data = random_bytes(24 * MIB, 4);
     origin.put("image", &data);
@@ -219,10 +218,8 @@ async fn an_origin_that_knows_no_ranges_is_not_read_from_the_start_for_each_part
 
 #[tokio::test]
 async fn one_that_gives_ranges_is_read_by_several_at_once_where_nothing_is_known_of_its_data() {
-    let (node, origin) = (
-        start_with_long_timeout(Setup::new()).await,
-        Origin::start().await,
-    );
+    let node = start_with_long_timeout(Setup::new()).await;
+    let origin = Origin::start().await;
     let client = node.client();
     let data = random_bytes(12 * MIB + 5, 5);
     origin.put("image", &data);
@@ -292,10 +289,8 @@ async fn an_http_store_is_no_default_and_taking_any_certificate_is_announced() {
 
 #[tokio::test]
 async fn data_that_nobody_has_read_yet_is_read_once_for_all_who_ask() {
-    let (node, origin) = (
-        start_with_long_timeout(Setup::new()).await,
-        Origin::start().await,
-    );
+    let node = start_with_long_timeout(Setup::new()).await;
+    let origin = Origin::start().await;
     let client = node.client();
     let data = random_bytes(20 * MIB + 5, 6);
     origin.put("image", &data);
@@ -314,7 +309,8 @@ async fn data_that_nobody_has_read_yet_is_passed_on_as_it_comes_and_never_whole_
     let setup = web(Setup::new())
         .set("outbound.idle_timeout", "5s")
         .set("outbound.resumes", 0);
-    let (node, origin) = (setup.start().await, Origin::start().await);
+    let node = setup.start().await;
+    let origin = Origin::start().await;
     let client = node.client();
     let data = random_bytes(4 * MIB, 7);
     origin.put("image", &data);
@@ -345,7 +341,8 @@ async fn data_that_nobody_has_read_yet_is_passed_on_as_it_comes_and_never_whole_
 #[tokio::test]
 async fn a_slow_store_holds_up_nobody_who_reads_another() {
     let setup = Setup::new().set("cache.max_fills", 1);
-    let (node, origin) = (start_with_long_timeout(setup).await, Origin::start().await);
+    let node = start_with_long_timeout(setup).await;
+    let origin = Origin::start().await;
     let client = node.client();
     let data = random_bytes(12 * MIB, 8);
     origin.put("image", &data);
@@ -374,7 +371,8 @@ async fn a_slow_store_holds_up_nobody_who_reads_another() {
 #[tokio::test]
 async fn who_waits_for_a_part_is_served_before_a_download_of_the_whole_goes_on() {
     let setup = Setup::new().set("cache.max_fills", 1);
-    let (node, origin) = (start_with_long_timeout(setup).await, Origin::start().await);
+    let node = start_with_long_timeout(setup).await;
+    let origin = Origin::start().await;
     let client = node.client();
     origin.put("open", "");
     let mut images = Vec::new();
@@ -390,9 +388,11 @@ async fn who_waits_for_a_part_is_served_before_a_download_of_the_whole_goes_on()
     .await;
     client.delete("/v2/cache").await.expect(204);
     origin.remove("open");
-    let (before, mut readers) = (origin.request_targets().len(), tokio::task::JoinSet::new());
+    let before = origin.request_targets().len();
+    let mut readers = tokio::task::JoinSet::new();
     for (name, id) in images {
-        let (client, misses) = (client.clone(), node.metric("cache_misses_total").await);
+        let client = client.clone();
+        let misses = node.metric("cache_misses_total").await;
         readers.spawn(async move {
             match name {
                 "part" => client.range(&id, "bytes=100-199").await.expect(206),
@@ -413,10 +413,8 @@ async fn who_waits_for_a_part_is_served_before_a_download_of_the_whole_goes_on()
 
 #[tokio::test]
 async fn a_location_that_was_removed_while_it_was_read_is_not_passed_on_any_more() {
-    let (node, origin) = (
-        start_with_long_timeout(Setup::new()).await,
-        Origin::start().await,
-    );
+    let node = start_with_long_timeout(Setup::new()).await;
+    let origin = Origin::start().await;
     let client = node.client();
     let (old, new) = (random_bytes(4 * MIB, 11), random_bytes(4 * MIB, 12));
     origin.put("old", &old);
@@ -435,16 +433,15 @@ async fn a_location_that_was_removed_while_it_was_read_is_not_passed_on_any_more
 
 #[tokio::test]
 async fn ranges_of_data_that_changes_meanwhile_are_never_put_together() {
-    let (node, origin) = (
-        start_with_long_timeout(Setup::new()).await,
-        Origin::start().await,
-    );
+    let node = start_with_long_timeout(Setup::new()).await;
+    let origin = Origin::start().await;
     let client = node.client();
     let (old, new) = (random_bytes(4 * MIB, 13), random_bytes(4 * MIB, 14));
     origin.put("image", &old);
     let id = create_with_location(&client, &origin.faulty("held:1", "image")).await;
     let part = tokio::spawn({
-        let (client, id) = (client.clone(), id.clone());
+        let client = client.clone();
+        let id = id.clone();
         async move { client.range(&id, "bytes=0-9").await.expect(206).body }
     });
     eventually("one range came, and the others wait", async || {
@@ -463,7 +460,8 @@ async fn ranges_of_data_that_changes_meanwhile_are_never_put_together() {
 #[tokio::test]
 async fn data_that_nobody_has_read_yet_is_read_within_the_read_limit_of_its_store() {
     let setup = Setup::new().set("cache.max_fills", 2);
-    let (node, origin) = (start_with_long_timeout(setup).await, Origin::start().await);
+    let node = start_with_long_timeout(setup).await;
+    let origin = Origin::start().await;
     let client = node.client();
     let data = random_bytes(8 * MIB, 15);
     origin.put("image", &data);
@@ -474,10 +472,8 @@ async fn data_that_nobody_has_read_yet_is_read_within_the_read_limit_of_its_stor
 
 #[tokio::test]
 async fn who_finds_a_chunk_damaged_is_told_so_after_three_reads() {
-    let (node, origin) = (
-        start_with_long_timeout(Setup::new()).await,
-        Origin::start().await,
-    );
+    let node = start_with_long_timeout(Setup::new()).await;
+    let origin = Origin::start().await;
     let client = node.client();
     origin.put("image", random_bytes(MIB, 16));
     let id = create_with_location(&client, &origin.faulty("ok", "image")).await;
@@ -496,15 +492,14 @@ async fn who_finds_a_chunk_damaged_is_told_so_after_three_reads() {
 #[tokio::test]
 async fn what_is_secret_in_a_url_is_in_no_log_error_message_of_a_task_or_metric() {
     let mut node = start_with_long_timeout(Setup::new().set("log.level", "trace")).await;
-    let (client, origin) = (node.client(), Origin::start().await);
+    let client = node.client();
+    let origin = Origin::start().await;
     let url = origin
         .url("image?key=hunter2")
         .replace("://", "://user:hunter2@");
     origin.put("image", "data");
-    let (known, unknown) = (
-        create_with_location(&client, &url).await,
-        create_with_location(&client, &url).await,
-    );
+    let known = create_with_location(&client, &url).await;
+    let unknown = create_with_location(&client, &url).await;
     client.download(&known).await.expect(200);
     client.delete("/v2/cache").await.expect(204);
     origin.remove("image");
@@ -528,7 +523,8 @@ async fn what_is_secret_in_a_url_is_in_no_log_error_message_of_a_task_or_metric(
 #[tokio::test]
 async fn a_location_is_shown_without_its_password_and_can_be_restated_so() {
     let node = start_with_long_timeout(Setup::new()).await;
-    let (client, origin) = (node.client(), Origin::start().await);
+    let client = node.client();
+    let origin = Origin::start().await;
     origin.put("image", "data");
     let plain = origin.url("image?for=a@b");
     let id = create_with_location(&client, &plain.replace("://", "://user:hunter2@")).await;

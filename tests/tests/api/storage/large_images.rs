@@ -29,7 +29,8 @@ async fn wait_for_cached_chunks(node: &Node, count: f64) {
 #[tokio::test]
 async fn the_first_download_after_a_large_upload_reads_no_store() {
     let mut node = setup().start().await;
-    let (client, data) = (node.client(), random_bytes(LARGE, 1));
+    let client = node.client();
+    let data = random_bytes(LARGE, 1);
     let id = client.create_active(json!({}), data.clone()).await;
     wait_for_cached_chunks(&node, CHUNKS).await;
     let listed = client.get("/v2/cache").await.expect(200).json();
@@ -76,7 +77,8 @@ async fn small_uploads_and_uploads_to_uncached_stores_stay_cold() {
 #[tokio::test]
 async fn a_large_image_is_served_from_the_disk_cache_from_its_first_download_on() {
     let node = setup().set("cache.warm_uploads", false).start().await;
-    let (client, data) = (node.client(), random_bytes(LARGE, 5));
+    let client = node.client();
+    let data = random_bytes(LARGE, 5);
     let id = client.create_active(json!({}), data.clone()).await;
     assert_eq!(node.metric("cache_used_slots").await, 0.0);
     assert!(client.download(&id).await.expect(200).body == data);

@@ -80,10 +80,8 @@ async fn a_moved_data_directory_keeps_the_data_in_it() {
 #[tokio::test]
 async fn a_moved_data_directory_keeps_its_staged_data() {
     let mut node = with_fast_orphan_scan().start().await;
-    let (imported, deleted) = (
-        node.client().create_queued(json!({})).await,
-        node.client().create_queued(json!({})).await,
-    );
+    let imported = node.client().create_queued(json!({})).await;
+    let deleted = node.client().create_queued(json!({})).await;
     for id in [&imported, &deleted] {
         node.client().stage(id, "staged").await.expect(204);
     }
@@ -92,7 +90,8 @@ async fn a_moved_data_directory_keeps_its_staged_data() {
     std::fs::rename(node.data(), &moved).unwrap();
     node.configure("node.data_dir", text(&moved));
     node.restart().await;
-    let (client, staging) = (node.client(), moved.join("staging"));
+    let client = node.client();
+    let staging = moved.join("staging");
     wait_for_orphan_scan(&client, &staging).await;
     client.remove(&deleted).await.expect(204);
     client

@@ -156,7 +156,8 @@ async fn prefer_needs_a_right_of_its_own() {
 
 #[tokio::test]
 async fn one_copy_of_two_is_removed_and_the_last_one_stays() {
-    let (node, origin) = (with_web().start().await, Origin::start().await);
+    let node = with_web().start().await;
+    let origin = Origin::start().await;
     let client = node.client();
     let id = image_in_two_stores(&client, &origin, "data").await;
     let path = |store: &str| format!("/v2/stores/{store}/{id}");
@@ -176,7 +177,8 @@ async fn one_copy_of_two_is_removed_and_the_last_one_stays() {
 #[tokio::test]
 async fn a_store_without_the_image_has_no_copy_to_remove() {
     let setup = with_web().add_file_store("second");
-    let (node, origin) = (setup.start().await, Origin::start().await);
+    let node = setup.start().await;
+    let origin = Origin::start().await;
     let client = node.client();
     let id = image_in_two_stores(&client, &origin, "data").await;
     client

@@ -21,10 +21,8 @@ async fn assert_ranges_fail(client: &Client, id: &str, cause: &str) {
 
 #[tokio::test]
 async fn a_hundred_requests_for_what_is_gone_short_or_damaged_cost_its_origin_few() {
-    let (node, origin) = (
-        start_with_long_timeout(Setup::new()).await,
-        Origin::start().await,
-    );
+    let node = start_with_long_timeout(Setup::new()).await;
+    let origin = Origin::start().await;
     let client = node.client();
     let data = random_bytes(2 * MIB + 7, 1);
     for (name, cause, left) in [
@@ -61,10 +59,8 @@ async fn a_hundred_requests_for_what_is_gone_short_or_damaged_cost_its_origin_fe
 
 #[tokio::test]
 async fn where_one_copy_is_damaged_another_serves_all_chunks_and_is_asked_first_from_then_on() {
-    let (node, origin) = (
-        start_with_long_timeout(Setup::new()).await,
-        Origin::start().await,
-    );
+    let node = start_with_long_timeout(Setup::new()).await;
+    let origin = Origin::start().await;
     let client = node.client();
     let data: Bytes = random_bytes(24 * MIB, 3);
     origin.put("bad", &data);

@@ -10,7 +10,8 @@ const CHUNKS: usize = 24;
 
 /// Creates an image at a slow origin. The node has its manifest, but none of its chunks is cached.
 async fn create_cold_image(setup: Setup) -> (Node, Origin, Client, String, Bytes) {
-    let (node, origin) = (start_with_long_timeout(setup).await, Origin::start().await);
+    let node = start_with_long_timeout(setup).await;
+    let origin = Origin::start().await;
     let client = node.client();
     let data = random_bytes(CHUNKS * MIB, 21);
     origin.put("image", &data);
@@ -113,7 +114,9 @@ async fn assert_prefetch_is_promoted(from: usize, bytes: usize) {
     let shared = async || node.metric("cache_shared_fills_total").await;
     let before = shared().await;
     let comes = tokio::spawn({
-        let (client, id, data) = (client.clone(), id.clone(), data.clone());
+        let client = client.clone();
+        let id = id.clone();
+        let data = data.clone();
         async move { read(&client, &id, &data, from, bytes).await }
     });
     eventually("somebody comes for it", async || {

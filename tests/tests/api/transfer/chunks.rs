@@ -82,7 +82,8 @@ async fn a_block_delta_is_rebuilt_only_from_a_base_that_the_caller_may_download(
     owner.get(&path).await.expect(204);
     let frame = owner.get(&format!("{path}&at=0")).await.expect(200).body;
     assert!(frame.len() < MIB / 2);
-    let (digest, missing) = (blake3::hash(&new[..MIB]), Uuid::new_v4().to_string());
+    let digest = blake3::hash(&new[..MIB]);
+    let missing = Uuid::new_v4().to_string();
     for (client, base, status) in [
         (&owner, &base, 204),
         (&stranger, &base, 409),
@@ -111,10 +112,8 @@ async fn a_delta_of_held_sent_and_zero_chunks_is_an_upload_like_any_other() {
         vec![0],
         data_entry(&chunk_digest(&client, &other).await, &last),
     ];
-    let (id, data) = (
-        client.create_queued(json!({})).await,
-        [&first[..], &vec![0; MIB], &last].concat(),
-    );
+    let id = client.create_queued(json!({})).await;
+    let data = [&first[..], &vec![0; MIB], &last].concat();
     manifest(&client, &id).await.expect(204);
     delta(&client, &id, data.len(), entries.concat())
         .await
@@ -149,10 +148,8 @@ async fn the_name_of_a_chunk_gives_no_right_to_it_and_no_word_of_it() {
         .await;
     admin.post_action(&withheld, "deactivate").await.expect(204);
     let own = stranger.create_active(json!({}), "public").await;
-    let (secret, absent) = (
-        chunk_digest(&owner, &private).await,
-        Uuid::new_v4().to_string(),
-    );
+    let secret = chunk_digest(&owner, &private).await;
+    let absent = Uuid::new_v4().to_string();
     manifest(&stranger, &private).await.expect(404);
     manifest(&stranger, &withheld).await.expect(403);
     manifest(&node.client(), &private).await.expect(401);
@@ -183,10 +180,8 @@ async fn a_delta_that_is_not_what_it_says_leaves_the_image_queued() {
     let node = Setup::new().start().await;
     let client = node.client();
     let holder = client.create_active(json!({}), "abc").await;
-    let (name, id) = (
-        chunk_digest(&client, &holder).await,
-        client.create_queued(json!({})).await,
-    );
+    let name = chunk_digest(&client, &holder).await;
+    let id = client.create_queued(json!({})).await;
     for (size, entries, status) in [
         (3, data_entry(&name, b"abd"), 400),
         (3, data_entry(&name, b"ab"), 400),
@@ -218,11 +213,10 @@ async fn a_delta_that_is_not_what_it_says_leaves_the_image_queued() {
 async fn the_rest_of_an_upload_may_be_a_delta_and_the_whole_must_have_the_hashes_that_it_tells() {
     let node = Setup::trusted().start().await;
     let [client, stranger] = ["a", "b"].map(|project| node.client_of(&Persona::member(project)));
-    let (holder, private) = (
-        client.create_active(json!({}), "end").await,
-        stranger.create_active(json!({}), "end").await,
-    );
-    let (first, name) = (random_bytes(MIB, 1), chunk_digest(&client, &holder).await);
+    let holder = client.create_active(json!({}), "end").await;
+    let private = stranger.create_active(json!({}), "end").await;
+    let first = random_bytes(MIB, 1);
+    let name = chunk_digest(&client, &holder).await;
     let data = [&first[..], &vec![0; MIB], b"end"].concat();
     let entries = |holder: &str| {
         [
@@ -232,11 +226,11 @@ async fn the_rest_of_an_upload_may_be_a_delta_and_the_whole_must_have_the_hashes
         ]
         .concat()
     };
-    let (md5, sha512, range) = (md5_hex(&data), sha512_hex(&data), (7, data.len()));
-    let (id, right) = (
-        client.create_queued(json!({})).await,
-        format!("md5={md5}, sha512={sha512}"),
-    );
+    let md5 = md5_hex(&data);
+    let sha512 = sha512_hex(&data);
+    let range = (7, data.len());
+    let id = client.create_queued(json!({})).await;
+    let right = format!("md5={md5}, sha512={sha512}");
     for wrong in [
         format!("md5={}, sha256=00", md5_hex(b"")),
         format!("md5={md5}, sha512={}", sha512_hex(b"")),
@@ -257,7 +251,8 @@ async fn the_rest_of_an_upload_may_be_a_delta_and_the_whole_must_have_the_hashes
     assert!(vacuous.expect(400).text().contains("must be md5"));
     let refusal = send_final_delta(&client, &id, range, &right, entries(&private)).await;
     assert!(refusal.expect(409).text().contains(&private));
-    let (range, last) = ((2 * MIB, data.len()), reference_entry(&name, &holder, 0));
+    let range = (2 * MIB, data.len());
+    let last = reference_entry(&name, &holder, 0);
     send_final_delta(&client, &id, range, &right, last)
         .await
         .expect(204);
@@ -317,10 +312,8 @@ async fn zeros_that_cost_their_sender_nothing_count_against_the_size_cap_and_the
         .start()
         .await;
     let client = node.client_of(&Persona::member("a"));
-    let (first, id) = (
-        client.create_queued(json!({})).await,
-        client.create_queued(json!({})).await,
-    );
+    let first = client.create_queued(json!({})).await;
+    let id = client.create_queued(json!({})).await;
     let is_refused = async |output: usize, sent: usize, status: u16| {
         delta(&client, &id, output * MIB, vec![0; sent])
             .await

@@ -314,7 +314,9 @@ async fn many_readers_of_a_cold_image_all_get_it_right() {
     node.restart().await;
     let mut readers = Vec::new();
     for reader in 0..16 {
-        let (client, id, data) = (client.clone(), id.clone(), data.clone());
+        let client = client.clone();
+        let id = id.clone();
+        let data = data.clone();
         readers.push(tokio::spawn(async move {
             if reader % 2 == 0 {
                 assert!(client.download(&id).await.expect(200).body == data);

@@ -322,14 +322,17 @@ async fn a_container_that_becomes_bare_while_its_upload_begins_is_inspected() {
     let node = Node::start().await;
     let client = node.client();
     let data = bytes::Bytes::from(vec![7_u8; 256 << 10]);
-    let (mut active, mut changed) = (0, 0);
+    let mut active = 0;
+    let mut changed = 0;
     for round in 0..300_u32 {
         let container = ["ovf", "ova", "docker"][round as usize % 3];
         let id = client
             .create_queued(json!({"disk_format": "qcow2", "container_format": container}))
             .await;
         let upload = tokio::spawn({
-            let (client, id, data) = (client.clone(), id.clone(), data.clone());
+            let client = client.clone();
+            let id = id.clone();
+            let data = data.clone();
             async move { client.upload(&id, data).await }
         });
         // Vary the timing from round to round, so that the change lands at every stage of the upload.

@@ -354,7 +354,8 @@ async fn a_cluster_leaves_the_import_to_the_node_that_has_the_token() {
 
     // Keep the second task waiting for longer than `limits.upload_lease`. The running task's `updated_at` changes three
     // times in that period, so six different values span more than one period.
-    let (client, renewals) = (client_with_new_token(&nodes[0]), Mutex::new(HashSet::new()));
+    let client = client_with_new_token(&nodes[0]);
+    let renewals = Mutex::new(HashSet::new());
     eventually("six renewals of the lease", async || {
         let task = client.tasks_of(&imports.running).await.pop()?;
         let mut renewals = renewals.lock().expect("a lock");
@@ -374,7 +375,8 @@ async fn a_cluster_fails_the_import_when_the_node_with_the_token_is_killed() {
     let imports = QueuedImports::start(&keystone, &nodes, source).await;
 
     nodes[0].kill();
-    let (client, id) = (client_with_new_token(&nodes[1]), &imports.waiting);
+    let client = client_with_new_token(&nodes[1]);
+    let id = &imports.waiting;
     eventually("the failure of the task", async || {
         // Do not check the status: this request can fail while the remaining nodes elect a leader.
         let response = client.get(&format!("/v2/images/{id}/tasks")).await;
@@ -387,7 +389,8 @@ async fn a_cluster_fails_the_import_when_the_node_with_the_token_is_killed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_that_share_only_a_database_leave_the_import_to_the_node_that_has_the_token() {
-    let (keystone, database) = (MockKeystone::start().await, Database::sqlite().migrated());
+    let keystone = MockKeystone::start().await;
+    let database = Database::sqlite().migrated();
     let (remote, source) = start_remote(&keystone).await;
     let setup = || node_with_one_slot(&keystone).with_database(&database);
     let nodes = [setup().start().await, setup().start().await];
@@ -401,11 +404,10 @@ async fn nodes_that_share_only_a_database_leave_the_import_to_the_node_that_has_
 fn any_file_contains(folder: &Path, bytes: &[u8]) -> bool {
     std::fs::read_dir(folder).expect("a folder").any(|entry| {
         let path = entry.expect("an entry").path();
-        match path.is_dir() {
-            true => !path.ends_with("cache") && any_file_contains(&path, bytes),
-            false => {
-                std::fs::read(path).is_ok_and(|text| text.windows(bytes.len()).any(|w| w == bytes))
-            }
+        if path.is_dir() {
+            !path.ends_with("cache") && any_file_contains(&path, bytes)
+        } else {
+            std::fs::read(path).is_ok_and(|text| text.windows(bytes.len()).any(|w| w == bytes))
         }
     })
 }

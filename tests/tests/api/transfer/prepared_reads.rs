@@ -253,7 +253,8 @@ async fn a_prepared_range_counts_against_the_limit_of_its_own_project() {
         .set("limits.concurrent_downloads", 2)
         .set("limits.concurrent_downloads_per_project", 1);
     let node = setup.start().await;
-    let (busy, other) = (Persona::member("busy"), Persona::member("other"));
+    let busy = Persona::member("busy");
+    let other = Persona::member("other");
     let large = node
         .client_of(&busy)
         .create_active(json!({}), vec![0_u8; 48 * MIB])

@@ -38,10 +38,12 @@ impl MockKeyManager {
         let port = listener.local_addr().unwrap().port();
         let secrets = Arc::<Mutex<HashMap<String, MockResponse>>>::default();
         let asked = Arc::<Mutex<Vec<String>>>::default();
-        let (known, log) = (Arc::clone(&secrets), Arc::clone(&asked));
+        let known = Arc::clone(&secrets);
+        let log = Arc::clone(&asked);
         let task = tokio::spawn(async move {
             while let Ok((connection, _)) = listener.accept().await {
-                let (known, log) = (Arc::clone(&known), Arc::clone(&log));
+                let known = Arc::clone(&known);
+                let log = Arc::clone(&log);
                 // Ignore errors, which only mean that the client disconnected.
                 tokio::spawn(async move { drop(serve_connection(connection, &known, &log).await) });
             }
@@ -109,7 +111,8 @@ async fn serve_connection(
     let known = {
         // A sub-resource gets the same response as its secret, unless it has its own entry.
         let path = call.splitn(4, '/').nth(3).unwrap_or_default();
-        let (secrets, id) = (secrets.lock().unwrap(), path.split('/').next().unwrap());
+        let secrets = secrets.lock().unwrap();
+        let id = path.split('/').next().unwrap();
         secrets.get(path).or(secrets.get(id)).cloned()
     };
     asked.lock().unwrap().push(call);

@@ -49,7 +49,8 @@ async fn chunked_encoding_in_odd_pieces_is_the_same_upload() {
     let client = node.client();
     let data = random_bytes(2 * MIB + 3, 7);
     let mut pieces = Vec::new();
-    let (mut at, mut length) = (0, 1);
+    let mut at = 0;
+    let mut length = 1;
     while at < data.len() {
         let end = (at + length).min(data.len());
         pieces.push(data.slice(at..end));
@@ -267,7 +268,8 @@ async fn deleting_during_an_upload_leaves_nothing() {
     let id = client.create_queued(json!({})).await;
     let (sender, receiver) = tokio::sync::mpsc::channel::<Bytes>(1);
     let upload = tokio::spawn({
-        let (client, id) = (client.clone(), id.clone());
+        let client = client.clone();
+        let id = id.clone();
         async move {
             let pieces = stream::unfold(receiver, |mut receiver| async move {
                 receiver.recv().await.map(|piece| (piece, receiver))

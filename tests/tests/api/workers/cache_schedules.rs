@@ -31,7 +31,8 @@ async fn a_set_pins_what_its_query_finds_and_lets_go_of_nothing_that_was_pinned_
         .set("workers.prefetcher.schedule", EACH_SECOND)
         .start()
         .await;
-    let (client, golden) = (node.client(), json!({"tags": ["golden"]}));
+    let client = node.client();
+    let golden = json!({"tags": ["golden"]});
     client.create_active(json!({}), "other").await;
     client.create_queued(golden.clone()).await;
     let leaves = client.create_active(golden.clone(), "leaves").await;

@@ -86,7 +86,8 @@ async fn run_command(node: &Node, args: &str) -> String {
 
 #[tokio::test]
 async fn lost_cut_and_rotten_copies_are_made_anew_even_where_both_have_rotted() {
-    let (node, data) = (two_stores().start().await, random_bytes(2 * MIB + 1, 1));
+    let node = two_stores().start().await;
+    let data = random_bytes(2 * MIB + 1, 1);
     let image = async || image_in_two_stores(&node, &data).await.1;
     let (lost, cut, corrupt, both) = tokio::join!(image(), image(), image(), image());
     fs::remove_file(&lost[0]).unwrap();
@@ -111,10 +112,8 @@ async fn lost_cut_and_rotten_copies_are_made_anew_even_where_both_have_rotted() 
 
 #[tokio::test]
 async fn a_sole_copy_is_made_anew_from_the_cache() {
-    let (node, data) = (
-        with_fast_workers(Setup::new()).start().await,
-        random_bytes(2 * MIB + 1, 2),
-    );
+    let node = with_fast_workers(Setup::new()).start().await;
+    let data = random_bytes(2 * MIB + 1, 2);
     let id = node.client().create_active(json!({}), data.clone()).await;
     node.client().download(&id).await.expect(200);
     let file = node.images().join(&id);
@@ -129,7 +128,8 @@ async fn a_sole_copy_is_made_anew_from_the_cache() {
 
 #[tokio::test]
 async fn a_download_that_meets_a_defect_has_it_healed_without_waiting_for_a_pass() {
-    let (node, data) = (two_stores().start().await, random_bytes(2 * MIB + 1, 4));
+    let node = two_stores().start().await;
+    let data = random_bytes(2 * MIB + 1, 4);
     let (id, files) = image_in_two_stores(&node, &data).await;
     corrupt_file(&files[0], MIB + 5);
     assert!(node.client().download(&id).await.expect(200).body == data);
@@ -163,7 +163,8 @@ async fn a_deleted_image_that_can_be_restored_is_healed_and_keeps_its_time_of_de
         .set("workers.reaper.keep_deleted", "1h")
         .start()
         .await;
-    let (client, data) = (node.client(), random_bytes(MIB + 1, 11));
+    let client = node.client();
+    let data = random_bytes(MIB + 1, 11);
     let (id, files) = image_in_two_stores(&node, &data).await;
     client.remove(&id).await.expect(204);
     let deleted = client.get("/v2/deleted_images").await.expect(200).json();
@@ -182,7 +183,8 @@ async fn a_deleted_image_that_can_be_restored_is_healed_and_keeps_its_time_of_de
 #[tokio::test]
 async fn a_delete_that_comes_late_and_takes_the_new_copy_loses_nothing_also_after_a_restart() {
     let setup = with_fast_workers(Setup::new()).set("workers.replicator.keep_spooled", "1h");
-    let (mut node, data) = (setup.start().await, random_bytes(MIB + 1, 6));
+    let mut node = setup.start().await;
+    let data = random_bytes(MIB + 1, 6);
     let id = node.client().create_active(json!({}), data.clone()).await;
     node.client().download(&id).await.expect(200);
     let file = node.images().join(&id);
@@ -209,7 +211,8 @@ async fn a_delete_that_comes_late_and_takes_the_new_copy_loses_nothing_also_afte
 async fn a_spooled_image_stays_while_no_copy_is_found_sound_and_while_it_has_chunks_that_none_has()
 {
     let setup = with_fast_workers(Setup::new()).set("workers.store_auditor.interval", "0s");
-    let (mut node, data) = (setup.start().await, random_bytes(MIB + 1, 7));
+    let mut node = setup.start().await;
+    let data = random_bytes(MIB + 1, 7);
     let id = node.client().create_active(json!({}), data.clone()).await;
     run_command(&node, "worker pause store-auditor").await;
     node.kill();
@@ -280,12 +283,11 @@ async fn a_lost_image_is_counted_and_its_wait_is_measured_until_it_is_deleted() 
 async fn an_image_without_a_sound_copy_tells_its_owner_and_keeps_what_is_left_until_one_is_put_back()
  {
     let node = with_fast_workers(Setup::trusted()).start().await;
-    let (owner, other) = (Persona::member("p"), Persona::member("q"));
-    let (owner, other, data) = (
-        node.client_of(&owner),
-        node.client_of(&other),
-        random_bytes(MIB, 3),
-    );
+    let owner = Persona::member("p");
+    let other = Persona::member("q");
+    let owner = node.client_of(&owner);
+    let other = node.client_of(&other);
+    let data = random_bytes(MIB, 3);
     let id = owner
         .create_active(json!({"visibility": "community"}), data.clone())
         .await;
@@ -363,10 +365,8 @@ async fn a_source_that_is_too_slow_holds_up_no_other_image() {
         with_fast_workers(Setup::new().add_file_store("second")),
         json!([{"store": "second"}]),
     );
-    let (node, origin) = (
-        start_with_long_timeout(setup.set("workers.replicator.patience", "2s")).await,
-        Origin::start().await,
-    );
+    let node = start_with_long_timeout(setup.set("workers.replicator.patience", "2s")).await;
+    let origin = Origin::start().await;
     origin.put("image", "slow");
     let slow = create_with_location(&node.client(), &origin.faulty("held:0", "image")).await;
     let other = node.client().create_active(json!({}), "data").await;
@@ -560,7 +560,8 @@ async fn the_reaper_keeps_to_its_pace_and_tells_of_what_it_cannot_remove() {
 
 #[tokio::test]
 async fn copies_are_kept_made_while_stores_come_and_go() {
-    let (mut node, data) = (two_stores().start().await, random_bytes(1000, 9));
+    let mut node = two_stores().start().await;
+    let data = random_bytes(1000, 9);
     let (id, [file, _]) = image_in_two_stores(&node, &data).await;
     node.stop().await;
     let store = |name: &str, path| json!({"name": name, "type": "file", "path": path, "default": name == "local"});

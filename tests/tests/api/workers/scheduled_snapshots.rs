@@ -298,10 +298,8 @@ async fn fetch_newest(node: &Node) -> PathBuf {
         .command_ok(&["cluster", "snapshot", "list", "-o", "json"])
         .await;
     let listed: Vec<Value> = serde_json::from_str(&listed).unwrap();
-    let (name, file) = (
-        listed.last().unwrap()["name"].as_str().unwrap(),
-        node.folder().join("fetched"),
-    );
+    let name = listed.last().unwrap()["name"].as_str().unwrap();
+    let file = node.folder().join("fetched");
     node.command_ok(&["cluster", "snapshot", "fetch", name, text(&file)])
         .await;
     file
@@ -354,7 +352,8 @@ async fn a_snapshot_in_a_store_is_out_of_reach_of_the_reaper_and_of_clients_and_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_on_a_database_writes_snapshots_too() {
-    let (backups, database) = (tempfile::tempdir().unwrap(), Database::sqlite().migrated());
+    let backups = tempfile::tempdir().unwrap();
+    let database = Database::sqlite().migrated();
     let node = into_directory(backups.path())
         .with_database(&database)
         .start()

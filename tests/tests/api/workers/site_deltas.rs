@@ -15,8 +15,11 @@ fn url(node: &Node) -> String {
 #[tokio::test]
 async fn livecopy_sends_only_the_changed_blocks_of_a_rebuilt_image_also_in_a_resumable_upload() {
     for resumable_size in ["1MiB", "1GiB"] {
-        let (local, remote) = (Node::start().await, Node::start().await);
-        let (source, target, here) = (url(&local), url(&remote), local.client());
+        let local = Node::start().await;
+        let remote = Node::start().await;
+        let source = url(&local);
+        let target = url(&remote);
+        let here = local.client();
         let args = [
             "livecopy",
             &source,
@@ -69,7 +72,9 @@ async fn the_worker_sends_block_deltas_unless_they_are_disabled() {
 async fn whole_chunks_follow_without_an_error_if_the_sites_base_has_other_data() {
     let remote = Node::start().await;
     let node = to_site(Setup::new(), &url(&remote), "").start().await;
-    let (here, there, base) = (node.client(), remote.client(), random_bytes(8 * MIB, 1));
+    let here = node.client();
+    let there = remote.client();
+    let base = random_bytes(8 * MIB, 1);
     let old = here.create_active(json!({}), base.clone()).await;
     there
         .create_active(json!({"id": old}), random_bytes(8 * MIB, 2))

@@ -28,7 +28,8 @@ async fn wanted_images_go_to_the_site_and_changes_follow_them_also_when_no_rule_
     let node = to_site(Setup::new(), &url(&remote), ", unchecked_signatures = true")
         .start()
         .await;
-    let (here, there) = (node.client(), remote.client());
+    let here = node.client();
+    let there = remote.client();
     let mut images = MixedImages::create(&here, 10).await;
     let (queued, _) = images.0.remove(3);
     let unwanted = here.create_active(json!({}), "stays").await;
@@ -69,7 +70,8 @@ async fn a_delete_waits_out_an_outage_and_a_crash_and_takes_only_what_was_put_th
     let proxy = FaultProxy::start(remote.address(), Fault::Cut, 0, 0).await;
     let setup = to_site(Setup::new(), &proxy.url(), "").set("workers.quarantine_after", 1);
     let mut node = setup.start().await;
-    let (here, there) = (node.client(), remote.client());
+    let here = node.client();
+    let there = remote.client();
     let put = here
         .create_active(json!({"os_distro": "debian", "protected": true}), "put")
         .await;
@@ -119,7 +121,9 @@ async fn an_upload_that_is_cut_goes_on_and_holds_up_no_delete() {
     let setup = to_site(Setup::new(), &proxy.url(), "");
     let setup = setup.set("workers.site_replicator.resumable_size", "1MiB");
     let node = setup.start().await;
-    let (here, there, data) = (node.client(), remote.client(), random_bytes(3 * MIB, 1));
+    let here = node.client();
+    let there = remote.client();
+    let data = random_bytes(3 * MIB, 1);
     let id = here
         .create_active(replicated_properties(), data.clone())
         .await;
@@ -185,7 +189,8 @@ async fn a_dry_run_tells_what_would_go_and_sends_nothing() {
 
 #[tokio::test]
 async fn one_node_of_a_cluster_acts_and_another_deletes_what_that_one_has_put() {
-    let (remote, ports) = (Node::start().await, [free_port(), free_port(), free_port()]);
+    let remote = Node::start().await;
+    let ports = [free_port(), free_port(), free_port()];
     let member = |number| {
         let setup = to_site(
             crate::cluster::with_long_election_timeout(Setup::new()).member(&ports, number),

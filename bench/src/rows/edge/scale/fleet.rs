@@ -66,9 +66,11 @@ impl Settings {
     fn configuration(&self, edge: u16, data: &Path) -> String {
         let address = |edge: u16| format!("127.0.0.1:{}", FIRST_SITE_PORT + edge);
         let peers = Vec::from_iter((0..self.edges_per_site).map(address));
-        let (api, admin) = (FIRST_API_PORT + edge, FIRST_ADMIN_PORT + edge);
+        let api = FIRST_API_PORT + edge;
+        let admin = FIRST_ADMIN_PORT + edge;
         let upstream = self.upstreams[usize::from(edge) % self.upstreams.len()];
-        let (listen, tls) = (address(edge), &self.tls);
+        let listen = address(edge);
+        let tls = &self.tls;
         let interval = self.health_interval.as_millis();
         let idle = (self.health_interval * IDLE_CONNECTION_INTERVALS).as_millis();
         format!(
@@ -122,7 +124,8 @@ impl<'a> Fleet<'a> {
             dir: fresh_data_dir(options, name)?,
         };
         fs::create_dir_all(&fleet.dir)?;
-        let (dir, edges) = (&fleet.dir, &mut fleet.edges);
+        let dir = &fleet.dir;
+        let edges = &mut fleet.edges;
         fleet.edge_host.enter(|| {
             // The edges inherit these two settings, which end with this thread. Timer slack lets the kernel delay an
             // idle edge's short timers, whose wakeups would otherwise keep the machine busy.

@@ -78,9 +78,10 @@ struct Counters {
 }
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
-    let (sites, sizes, health_interval) = match options.quick {
-        true => (2, vec![6, 18], Duration::from_secs(1)),
-        false => (10, vec![10, 30, 100], Duration::from_secs(5)),
+    let (sites, sizes, health_interval) = if options.quick {
+        (2, vec![6, 18], Duration::from_secs(1))
+    } else {
+        (10, vec![10, 30, 100], Duration::from_secs(5))
     };
     // This process has a connection to each edge.
     let mut open_files = getrlimit(Resource::Nofile);
@@ -108,7 +109,8 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
                 Target::None => PassCriterion::Informational,
             };
             let what = format!("{edges} edges: {}, {fewer} edges", after.what);
-            let (ours, peer) = ([after.value], [before.value]);
+            let ours = [after.value];
+            let peer = [before.value];
             rows.push(Row::new("scale", what, after.unit, &ours, &peer, bar));
         }
     }

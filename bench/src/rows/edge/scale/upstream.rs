@@ -73,15 +73,17 @@ impl Upstream {
 
     /// Returns how many health checks the nodes have answered, and how many other requests.
     pub(super) fn count_requests(&self) -> Result<(u64, u64)> {
-        let (mut health_checks, mut others) = (0_u64, 0_u64);
+        let mut health_checks = 0_u64;
+        let mut others = 0_u64;
         for admin in self.nodes.all.iter().map(|node| node.admin) {
             let metrics = String::from_utf8(self.host.enter(|| admin.get_bytes("/metrics"))?)?;
             let lines = metrics.lines();
             for line in lines.filter(|line| line.starts_with("http_requests_total{")) {
                 let (labels, count) = line.rsplit_once(' ').context("a metric without a value")?;
-                match labels.contains("route=\"/versions\"") {
-                    true => health_checks += count.parse::<u64>()?,
-                    false => others += count.parse::<u64>()?,
+                if labels.contains("route=\"/versions\"") {
+                    health_checks += count.parse::<u64>()?;
+                } else {
+                    others += count.parse::<u64>()?;
                 }
             }
         }

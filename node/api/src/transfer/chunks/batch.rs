@@ -85,9 +85,10 @@ pub(super) async fn send_chunks(
         ))
     })?;
     let client = Reader {
-        class: match indexes.len() as u64 * CHUNK_LEN <= SMALL_PART {
-            true => ReadPriority::Part,
-            false => ReadPriority::Whole,
+        class: if indexes.len() as u64 * CHUNK_LEN <= SMALL_PART {
+            ReadPriority::Part
+        } else {
+            ReadPriority::Whole
         },
         project: context.project_id.as_deref().map(Arc::from),
         client: request.extensions.get::<Client>().map(Client::address),

@@ -108,9 +108,10 @@ pub(crate) async fn events(
         Some((lines, watch))
     });
     let lines = stream::iter([first]).chain(rest).map(|lines| {
-        Ok::<_, Infallible>(match lines.is_empty() {
-            true => "\n".to_owned(),
-            false => lines,
+        Ok::<_, Infallible>(if lines.is_empty() {
+            "\n".to_owned()
+        } else {
+            lines
         })
     });
     let response = responses::typed("text/plain", Body::from_stream(lines));
@@ -194,9 +195,10 @@ impl EventStream {
 
     async fn check_tickets(&mut self, since: Instant) -> ApiResult<String> {
         let edges = Arc::clone(&self.edges);
-        let _turn = match self.anonymous_permit.is_some() {
-            true => Some(edges.anonymous_check_lock.lock().await),
-            false => None,
+        let _turn = if self.anonymous_permit.is_some() {
+            Some(edges.anonymous_check_lock.lock().await)
+        } else {
+            None
         };
         let mut last = Arc::clone(&self.snapshot).lock_owned().await;
         let mut snapshot = match last.take().filter(|snapshot| snapshot.taken_at > since) {

@@ -104,7 +104,8 @@ impl Expansion {
                 Some(_) => Err(malformed("has data after the last chunk")),
             };
         }
-        let (entry, chunk) = (self.read_entry().await?, u64::from(CHUNK_SIZE));
+        let entry = self.read_entry().await?;
+        let chunk = u64::from(CHUNK_SIZE);
         let max_len = self.remaining.end - self.remaining.start;
         let left = match entry {
             DeltaEntry::Raw(length) if (1..=max_len).contains(&length) => length,

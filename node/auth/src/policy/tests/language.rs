@@ -228,7 +228,8 @@ fn a_server_that_is_not_asked_decides_nothing_and_what_does_not_need_it_is_decid
         ("http://host/ or not http://host/", None),
     ] {
         let policy = policy(&format!("rule: \"{rule}\"")).unwrap();
-        let (caller, target) = (caller("p", &["a"]), Target::default());
+        let caller = caller("p", &["a"]);
+        let target = Target::default();
         let rules = policy.rules();
         let explained = rules.explain("rule", &caller, &target).unwrap();
         assert_eq!(explained.holds, expected, "{rule}");

@@ -87,7 +87,8 @@ async fn assert_downloads_end(store: &dyn Store, url: &str, end: &str) {
 
 #[tokio::test]
 async fn every_wrong_answer_is_survived_or_is_the_right_error_after_few_requests() {
-    let (store, origin) = (store(LONG_TIMEOUT), Origin::start().await);
+    let store = store(LONG_TIMEOUT);
+    let origin = Origin::start().await;
     origin.put("image", sample(SIZE, 0));
     let rows = FAULTS.iter().map(async |(fault, end, _)| {
         assert_downloads_end(&*store, &origin.faulty(fault, "image"), end).await;
@@ -104,19 +105,19 @@ async fn every_wrong_answer_is_survived_or_is_the_right_error_after_few_requests
 
 #[tokio::test]
 async fn a_server_that_asks_for_a_pause_gets_it() {
-    let (store, origin) = (store(LONG_TIMEOUT), Origin::start().await);
+    let store = store(LONG_TIMEOUT);
+    let origin = Origin::start().await;
     origin.put("image", "data");
-    let (url, began) = (
-        origin.faulty("once:503", "image"),
-        std::time::Instant::now(),
-    );
+    let url = origin.faulty("once:503", "image");
+    let began = std::time::Instant::now();
     assert_eq!(collect(&*store, &url, 0..4).await.unwrap(), b"data");
     assert!(began.elapsed() >= Duration::from_secs(1));
 }
 
 #[tokio::test]
 async fn a_server_that_stalls_resets_or_is_not_there_is_unavailable() {
-    let (store, origin) = (store(Duration::from_millis(50)), Origin::start().await);
+    let store = store(Duration::from_millis(50));
+    let origin = Origin::start().await;
     origin.put("image", sample(SIZE, 0));
     let urls = [
         origin.faulty("stall", "image"),
@@ -133,13 +134,16 @@ async fn a_server_that_stalls_resets_or_is_not_there_is_unavailable() {
 
 #[tokio::test]
 async fn it_conforms_at_every_size() {
-    let (store, origin) = (store(LONG_TIMEOUT), Origin::start().await);
+    let store = store(LONG_TIMEOUT);
+    let origin = Origin::start().await;
     for size in [0, 1, MIB - 1, MIB, MIB + 1, 5 * MIB + 12_345] {
-        let (name, data) = (size.to_string(), sample(size, 0));
+        let name = size.to_string();
+        let data = sample(size, 0);
         origin.put(&name, &data);
         read_only(&*store, &origin.url(&name), &origin.url("missing"), &data).await;
     }
-    let (url, size) = (origin.url("sparse"), 5 << 30);
+    let url = origin.url("sparse");
+    let size = 5 << 30;
     let sparse = File::create(origin.path("sparse")).unwrap();
     sparse.write_all_at(b"end", size - 3).unwrap();
     assert_eq!(store.stat(&url).await.unwrap().size, size);

@@ -126,9 +126,10 @@ struct FixedQuota(u64);
 
 impl QuotaReservation for FixedQuota {
     async fn reserve(&self, total: u64) -> Result<(), TransferError> {
-        match total <= self.0 {
-            true => Ok(()),
-            false => Err(TransferError::Fault("no room".to_owned())),
+        if total <= self.0 {
+            Ok(())
+        } else {
+            Err(TransferError::Fault("no room".to_owned()))
         }
     }
 }
@@ -467,8 +468,10 @@ async fn a_slow_store_makes_no_slow_client() {
 async fn a_loss_ends_it_also_while_the_store_takes_nothing() {
     let mut run = PipelineRun::from_frames(vec![Bytes::from(vec![1; PIECE_BYTES]); 40]);
     run.store.gate = Arc::new(Semaphore::new(0));
-    let (gate, given) = (Arc::clone(&run.store.gate), Arc::clone(&run.given));
-    let (lost, written) = (run.lost.clone(), Arc::clone(&run.store.written));
+    let gate = Arc::clone(&run.store.gate);
+    let given = Arc::clone(&run.given);
+    let lost = run.lost.clone();
+    let written = Arc::clone(&run.store.written);
     let waiting = Arc::clone(&run.store.waiting);
     let task = tokio::spawn(run.run());
     let deadline = Instant::now() + Duration::from_secs(30);
@@ -508,7 +511,8 @@ async fn a_slow_store_holds_the_client_back_within_the_window() {
     const FRAME: usize = 1 << 20;
     let mut run = PipelineRun::from_frames(vec![Bytes::from(vec![1; FRAME]); 40]);
     run.store.gate = Arc::new(Semaphore::new(0));
-    let (gate, given) = (Arc::clone(&run.store.gate), Arc::clone(&run.given));
+    let gate = Arc::clone(&run.store.gate);
+    let given = Arc::clone(&run.given);
     let waiting = Arc::clone(&run.store.waiting);
     let task = tokio::spawn(run.run());
     let deadline = Instant::now() + Duration::from_secs(30);

@@ -207,10 +207,8 @@ impl BackingFile {
     }
 
     fn allocate(&self, mode: FallocateFlags, run: &Range<u32>) -> Result<(), Errno> {
-        let (start, end) = (
-            chunk_offset(run.start),
-            chunk_offset(run.end).min(self.map.size()),
-        );
+        let start = chunk_offset(run.start);
+        let end = chunk_offset(run.end).min(self.map.size());
         fallocate(&self.file, mode, start, end - start)
     }
 }

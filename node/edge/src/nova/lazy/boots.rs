@@ -55,7 +55,8 @@ pub(super) struct BootHistory(Mutex<VecDeque<Arc<Boot>>>);
 impl BootHistory {
     /// Returns the boot to which an open of the image belongs, which may be a new one.
     pub(super) fn record_open(&self, id: ImageId, metrics: &Arc<Metrics>) -> Arc<Boot> {
-        let (image, mut boots) = (id.to_string(), self.0.lock());
+        let image = id.to_string();
+        let mut boots = self.0.lock();
         let mut recent = boots
             .iter()
             .take_while(|boot| boot.began.elapsed() < SAME_BOOT_WITHIN);

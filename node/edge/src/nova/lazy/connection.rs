@@ -81,10 +81,8 @@ pub(super) async fn serve(
         // The mount has the image's files, so the next offer may add the image. A refusal would fail guests' reads.
         return Ok(());
     };
-    let (boot, began) = (
-        boots.record_open(image.name.id, &image.shared.nova.plane.metrics),
-        Instant::now(),
-    );
+    let boot = boots.record_open(image.name.id, &image.shared.nova.plane.metrics);
+    let began = Instant::now();
     // An image's first open waits for the first chunk, on which the format is checked.
     let bytes = if image.is_reserved() {
         0
@@ -164,7 +162,8 @@ async fn answer_requests(
             Some((message, input))
         }
     ));
-    let (mut needed, mut read_ahead) = (JoinSet::<Answer>::new(), ReadAhead::default());
+    let mut needed = JoinSet::<Answer>::new();
+    let mut read_ahead = ReadAhead::default();
     let mut waiting_since = Instant::now();
     loop {
         tokio::select! {

@@ -214,9 +214,12 @@ impl Filler {
         self: &Arc<Self>,
         disk_format: &str,
     ) -> Result<Bytes, LazyError> {
-        let has_first = |filler: &Self| match filler.backing.has(0) || filler.can_recover(0)? {
-            true => filler.backing.read(0).map(Some),
-            false => Ok(None),
+        let has_first = |filler: &Self| {
+            if filler.backing.has(0) || filler.can_recover(0)? {
+                filler.backing.read(0).map(Some)
+            } else {
+                Ok(None)
+            }
         };
         let chunk = match self.on_disk(has_first).await {
             Some(chunk) => chunk,
@@ -260,9 +263,12 @@ impl Filler {
 
     /// Adds a chunk to the map if an earlier run has left it in the file. Returns true if it has.
     async fn recover(self: &Arc<Self>, index: u32) -> bool {
-        let recover = move |filler: &Self| match filler.can_recover(index)? {
-            true => filler.backing.set(index, ChunkState::Data).map(|()| true),
-            false => Ok(false),
+        let recover = move |filler: &Self| {
+            if filler.can_recover(index)? {
+                filler.backing.set(index, ChunkState::Data).map(|()| true)
+            } else {
+                Ok(false)
+            }
         };
         self.is_resumed && self.on_disk(recover).await
     }
@@ -387,7 +393,8 @@ pub(super) async fn retry_on_disk<S: Send + Sync + 'static, T: Send + 'static>(
     state: Arc<S>,
     work: impl Fn(&S) -> io::Result<T> + Send + Sync + 'static,
 ) -> T {
-    let (work, mut has_logged) = (Arc::new(move || work(&state)), false);
+    let work = Arc::new(move || work(&state));
+    let mut has_logged = false;
     loop {
         let work = Arc::clone(&work);
         match blocking(move || (*work)()).await {

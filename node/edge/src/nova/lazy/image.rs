@@ -232,7 +232,8 @@ impl LazyImage {
     async fn complete(self: &Arc<Self>) -> Result<(), LazyError> {
         let Shared { nova, pacer, .. } = &*self.shared;
         let (backing, translation_file) = self.on_disk(Self::open_files).await?;
-        let (is_resumed, saved) = (self.is_reserved(), self.saved.lock().clone());
+        let is_resumed = self.is_reserved();
+        let saved = self.saved.lock().clone();
         let source = ImageName {
             id: self.name.id,
             tag: saved.source_tag.unwrap_or(self.name.tag),
@@ -249,9 +250,10 @@ impl LazyImage {
         .await?;
         // The first open also waits for the hold, so that no guest depends on an image that is not held yet.
         let first_hold = async {
-            match is_resumed {
-                true => Duration::ZERO,
-                false => self.renew_hold(&filler).await,
+            if is_resumed {
+                Duration::ZERO
+            } else {
+                self.renew_hold(&filler).await
             }
         };
         let (first_chunk, renewal) =
@@ -285,7 +287,8 @@ impl LazyImage {
 
     /// Asks the upstream for a hold, and returns when to ask again. After a failure the earlier hold stays in use.
     async fn renew_hold(self: &Arc<Self>, filler: &Filler) -> Duration {
-        let (nova, id) = (&self.shared.nova, self.name.id);
+        let nova = &self.shared.nova;
+        let id = self.name.id;
         let granted = match filler.image.fetch_method() {
             FetchMethod::Chunks => hold::request(nova, id)
                 .await
@@ -294,10 +297,8 @@ impl LazyImage {
         };
         match granted {
             Ok(hold) => {
-                let (delay, before) = (
-                    hold.renewal_delay(),
-                    filler.hold.lock().replace(hold.clone()),
-                );
+                let delay = hold.renewal_delay();
+                let before = filler.hold.lock().replace(hold.clone());
                 if before.is_none_or(|before| before.token != hold.token) {
                     self.on_disk(move |image| image.save_hold(&hold)).await;
                 }

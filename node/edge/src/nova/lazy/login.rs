@@ -120,12 +120,13 @@ impl ImageLogin {
         }
         let account = &self.nova.account;
         let latest = account.session(LOCALHOST, None).await?;
-        let (session, at) = match latest.caller.key == refused.key {
-            true => (
+        let (session, at) = if latest.caller.key == refused.key {
+            (
                 account.session(LOCALHOST, Some(&latest)).await?,
                 Some(Instant::now()),
-            ),
-            false => (latest, None),
+            )
+        } else {
+            (latest, None)
         };
         *issued_at = at;
         *self.caller.lock() = session.caller;

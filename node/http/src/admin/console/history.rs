@@ -54,7 +54,8 @@ impl History {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else {
             return history;
         };
-        let (weak_history, source) = (Arc::downgrade(&history), Arc::downgrade(source));
+        let weak_history = Arc::downgrade(&history);
+        let source = Arc::downgrade(source);
         runtime.spawn(async move {
             loop {
                 tokio::time::sleep(Duration::from_secs(INTERVAL_SECONDS as u64)).await;
@@ -81,7 +82,8 @@ impl History {
     pub(super) fn last(&self, seconds: usize) -> Vec<Sample> {
         let intervals = (seconds / INTERVAL_SECONDS).clamp(1, MAX_SAMPLES - 1);
         let step = intervals.div_ceil(MAX_INTERVALS);
-        let (samples, now) = (self.0.lock(), SystemClock::default().wall());
+        let samples = self.0.lock();
+        let now = SystemClock::default().wall();
         let recent = samples
             .iter()
             .skip(samples.len().saturating_sub(intervals + 1));

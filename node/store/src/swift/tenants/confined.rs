@@ -113,9 +113,10 @@ impl SwiftStore {
                 let response = account.send(&request).await?;
                 // Check the ETag before the range. If a user has replaced the segment, the error must say that it
                 // changed, not that the server misbehaved.
-                match http_client::etag(&response) == Some(&etag) {
-                    true => range::stream_range(response, &within, None),
-                    false => Err(StoreError::changed()),
+                if http_client::etag(&response) == Some(&etag) {
+                    range::stream_range(response, &within, None)
+                } else {
+                    Err(StoreError::changed())
                 }
             }
         });

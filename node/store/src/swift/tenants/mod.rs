@@ -152,7 +152,8 @@ impl Store for TenantStore {
     fn locate(&self, url: &str) -> Option<Located> {
         let urls = self.account_urls.get()?;
         let (_, key) = urls.parse(&self.base_store.config, url)?;
-        let (url, name) = (url.to_owned(), Some(key.to_owned()));
+        let url = url.to_owned();
+        let name = Some(key.to_owned());
         Some(Located { url, name })
     }
 
@@ -204,7 +205,8 @@ impl Store for TenantStore {
 
     async fn discard(&self, attempt: &Attempt) -> Result<()> {
         let (project, id) = attempt.id.split_once('/').ok_or(StoreError::BadLocation)?;
-        let (key, id) = (attempt.key.clone(), id.to_owned());
+        let key = attempt.key.clone();
+        let id = id.to_owned();
         let store = self.store_for_project(project).await?;
         store.discard(&Attempt { key, id }).await
     }
@@ -234,7 +236,8 @@ mod tests {
 
     #[test]
     fn a_location_names_the_container_of_an_image_on_the_known_server_or_nothing() {
-        let (accounts, own) = ("https://swift/v1/AUTH_".to_owned(), String::new());
+        let accounts = "https://swift/v1/AUTH_".to_owned();
+        let own = String::new();
         let urls = AccountUrls {
             prefix: accounts,
             service_project: own,

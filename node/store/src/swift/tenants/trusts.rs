@@ -30,7 +30,8 @@ impl TenantStore {
         let url = format!("{}{project}", self.account_urls().await?.prefix);
         let mut store = self.base_store.clone();
         Arc::make_mut(&mut store.config).endpoint.clone_from(&url);
-        let (trusts, id) = (Arc::clone(&self.trusts), project.to_owned());
+        let trusts = Arc::clone(&self.trusts);
+        let id = project.to_owned();
         store.account.project = Some(Arc::new(Project {
             trusts,
             id,

@@ -110,7 +110,8 @@ async fn send_as<T: DeserializeOwned>(
 }
 
 async fn parse_trusts(mut response: Response) -> Result<Vec<TrustRecord>> {
-    let ((sender, receiver), piece) = (mpsc::channel(1), Bytes::new());
+    let (sender, receiver) = mpsc::channel(1);
+    let piece = Bytes::new();
     let body = BufReader::new(BlockingBodyReader { piece, receiver });
     let parsing = spawn_blocking(|| serde_json::from_reader(body));
     // Stop at a read error without reporting it. The parser then fails on the truncated JSON.

@@ -193,9 +193,10 @@ impl Project {
         }
         // Reload the trusts and try them all again: another node may have obtained one, or a user who granted one may
         // have rejoined the project.
-        let listed = match self.relists_on_denial {
-            true => cached_or_run(&trusts.recent_relists, &self.id, trusts.refresh()).await,
-            false => Ok(()),
+        let listed = if self.relists_on_denial {
+            cached_or_run(&trusts.recent_relists, &self.id, trusts.refresh()).await
+        } else {
+            Ok(())
         };
         for was_denied in [false, true] {
             if let Some(response) = self.send_with_trusts(request, was_denied).await {
@@ -249,7 +250,8 @@ mod tests {
     #[test]
     fn a_listing_ends_only_trusts_that_were_known_before_it_began() {
         let own = Client::new(Arc::default(), &Settings::default()).unwrap();
-        let (trusts, mut record) = (Trusts::new(Arc::new(own)), TrustRecord::default());
+        let trusts = Trusts::new(Arc::new(own));
+        let mut record = TrustRecord::default();
         record.project_id = Some("p".to_owned());
         let before = Instant::now();
         trusts.insert(record);

@@ -26,7 +26,8 @@ pub(super) fn read_zip(file: &File, handle: DiskHandler<'_>) -> io::Result<()> {
     if directory.len() > MAX_ENTRIES {
         return Err(too_many_entries());
     }
-    let (mut entries, mut large) = (Vec::new(), Vec::new());
+    let mut entries = Vec::new();
+    let mut large = Vec::new();
     for entry in directory.files()? {
         let entry = entry?;
         if !entry.is_file() {
@@ -44,7 +45,8 @@ pub(super) fn read_zip(file: &File, handle: DiskHandler<'_>) -> io::Result<()> {
     at_most_one(&large)?;
     let mut selector = DiskSelector::new(handle);
     for entry in entries {
-        let (name, size) = (quoted(entry.name_raw()), entry.size());
+        let name = quoted(entry.name_raw());
+        let size = entry.size();
         let mut reader = BufReader::new(file);
         let mut content = entry.with_reader(&mut reader, ZipReadOptions::new())?;
         selector.add(name, size, &mut content)?;
@@ -110,7 +112,8 @@ impl<R: Read> Read for Budgeted<'_, R> {
 /// Returns the full size of an entry that is stored in the sparse format 1.0 of pax archives, as by `bsdtar`. The `tar`
 /// crate expands only GNU's own sparse format.
 fn pax_sparse_size<R: Read>(entry: &mut tar::Entry<'_, R>) -> io::Result<Option<u64>> {
-    let (mut is_sparse, mut size) = (false, None);
+    let mut is_sparse = false;
+    let mut size = None;
     for extension in entry.pax_extensions()?.into_iter().flatten() {
         let extension = extension?;
         is_sparse |= extension.key_bytes().starts_with(b"GNU.sparse.");
@@ -145,7 +148,8 @@ impl<R: BufRead> SparseReader<R> {
             map.read_line(&mut line)?;
             line.trim_end().parse().map_err(|_| invalid())
         };
-        let (mut extents, mut end) = (VecDeque::new(), 0);
+        let mut extents = VecDeque::new();
+        let mut end = 0;
         let count = number()?;
         for _ in 0..count {
             let start = number()?;

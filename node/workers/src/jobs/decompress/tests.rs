@@ -246,7 +246,8 @@ async fn only_one_layer_may_have_a_large_window() {
 
 #[tokio::test]
 async fn deflate_is_decoded_with_and_without_its_zlib_header() {
-    let (disk, level) = (disk(), Compression::fast());
+    let disk = disk();
+    let level = Compression::fast();
     let zlib = read_at_most(&mut ZlibEncoder::new(disk.as_slice(), level), 1 << 24);
     let raw = read_at_most(&mut DeflateEncoder::new(disk.as_slice(), level), 1 << 24);
     for data in [zlib.unwrap(), raw.unwrap()] {

@@ -33,9 +33,10 @@ impl DiskStore {
         self.wait_for_disk().await;
         self.disks.lock().disk(self.node).manifests.insert(manifest);
         let stored = writer.finish().await.map_err(|error| CommitFailure {
-            left: match matches!(error, StoreError::Exists) {
-                true => CommitLeftover::Nothing,
-                false => CommitLeftover::Perhaps,
+            left: if matches!(error, StoreError::Exists) {
+                CommitLeftover::Nothing
+            } else {
+                CommitLeftover::Perhaps
             },
             broken: error.into(),
         })?;
@@ -48,9 +49,10 @@ impl DiskStore {
     }
 
     fn fail_sometimes(&self, chance: f64) -> Result<()> {
-        match self.disks.lock().rng.random_bool(chance) {
-            true => Err(StoreError::unavailable("the disk reports an error")),
-            false => Ok(()),
+        if self.disks.lock().rng.random_bool(chance) {
+            Err(StoreError::unavailable("the disk reports an error"))
+        } else {
+            Ok(())
         }
     }
 
@@ -111,7 +113,8 @@ impl Store for DiskStore {
 
     async fn delete(&self, url: &str) -> Result<()> {
         self.wait_for_disk().await;
-        let (id, mut state) = (image_at(url)?, self.disks.lock());
+        let id = image_at(url)?;
+        let mut state = self.disks.lock();
         let disk = state.disk(self.node);
         disk.abandoned.remove(&id);
         disk.objects
@@ -142,7 +145,8 @@ impl Write for DiskWriter {
     async fn finish(self: Box<Self>) -> Result<Stored> {
         let Self { store, url, data } = *self;
         store.wait_for_disk().await;
-        let (id, size) = (image_at(&url)?, data.len() as u64);
+        let id = image_at(&url)?;
+        let size = data.len() as u64;
         if store
             .disks
             .lock()

@@ -97,8 +97,11 @@ fn try_simulate(seed: u64) -> Option<DiskLossSummary> {
 
 #[test]
 fn no_acknowledged_image_is_lost_with_a_disk() {
-    let (seeds, began) = (seeds(Step::ALL.len() as u64), Instant::now());
-    let (mut losses, mut acknowledged, mut failed) = (BTreeSet::new(), 0, Vec::new());
+    let seeds = seeds(Step::ALL.len() as u64);
+    let began = Instant::now();
+    let mut losses = BTreeSet::new();
+    let mut acknowledged = 0;
+    let mut failed = Vec::new();
     for (seed, run) in parallel_map(&seeds, |seed| (*seed, try_simulate(*seed))) {
         match run {
             Some(run) if run.violations.is_empty() => {

@@ -181,7 +181,8 @@ impl CopyNode {
         ended: CancellationToken,
     ) -> Result<StoredCopy, CommitFailure> {
         self.disks.lock().attempt(upload).peer = Some(self.registry.node());
-        let (mut pieces, mut data) = (body.into_data_stream(), Vec::<u8>::new());
+        let mut pieces = body.into_data_stream();
+        let mut data = Vec::<u8>::new();
         loop {
             let mut piece = match ended.run_until_cancelled(pieces.next()).await {
                 Some(Some(Ok(piece))) => piece.to_vec(),

@@ -125,7 +125,8 @@ impl CopyNode {
     ) -> Result<UploadedData, CommitFailure> {
         let mut bytes = vec![0; PIECES * rng.random_range(8..500_usize)];
         rng.fill_bytes(&mut bytes);
-        let (size, manifest) = (bytes.len() as u64, manifest_name(&bytes));
+        let size = bytes.len() as u64;
+        let manifest = manifest_name(&bytes);
         let attempt = Attempt {
             image: image.id,
             data: Bytes::copy_from_slice(&bytes),
@@ -174,7 +175,8 @@ impl CopyNode {
             location: self.store.location(url),
         };
         if let Some(copies) = copies {
-            let (location, left) = (copies.complete(&data).await, CommitLeftover::Perhaps);
+            let location = copies.complete(&data).await;
+            let left = CommitLeftover::Perhaps;
             data.location = location.map_err(|broken| CommitFailure { broken, left })?;
         }
         Ok(data)
@@ -186,7 +188,8 @@ impl CopyNode {
         image: &Image,
         request: CopyRequest,
     ) -> Result<(Box<dyn Write>, Option<PeerCopies>), TransferError> {
-        let (policy, key) = (CopyPolicy::default(), image.id.to_string());
+        let policy = CopyPolicy::default();
+        let key = image.id.to_string();
         let plan = plan(&self.registry, &policy, &self.store, image, request.size).await?;
         let local = self.store.store.put(&key, request.size).await?;
         let Some((plan, clustered)) = plan.zip(self.store.elsewhere.clone()) else {

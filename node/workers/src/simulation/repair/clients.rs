@@ -47,7 +47,8 @@ impl Clients {
         while self.shared.is_open()
             && self.sim_storage.lock().ground_truth.len() < MAX_IMAGES as usize
         {
-            let (id, (owner, store)) = (any_id(&mut rng), *OWNERS.choose(&mut rng).unwrap());
+            let id = any_id(&mut rng);
+            let (owner, store) = *OWNERS.choose(&mut rng).unwrap();
             let attributes = Attributes {
                 owner: Some(owner.to_owned()),
                 ..attributes()
@@ -57,9 +58,10 @@ impl Clients {
                     .lock()
                     .ground_truth
                     .insert(id, random_content(&mut rng));
-                match rng.random_bool(0.1) {
-                    true => self.request_import(id, store).await,
-                    false => self.upload(id, store, &mut rng).await,
+                if rng.random_bool(0.1) {
+                    self.request_import(id, store).await
+                } else {
+                    self.upload(id, store, &mut rng).await
                 }
             }
             pause(&mut rng, 500).await;
@@ -67,7 +69,8 @@ impl Clients {
     }
 
     async fn upload(&self, id: ImageId, store: &str, rng: &mut StdRng) {
-        let (registry, upload) = (self.registry(), UploadId(rng.random()));
+        let registry = self.registry();
+        let upload = UploadId(rng.random());
         let _live = self.shared.live.begin(upload);
         let begun = registry.begin_upload(id, upload, store.to_owned(), 0, None);
         if begun.await.is_err() {
@@ -100,13 +103,12 @@ impl Clients {
     }
 
     fn put(&self, id: ImageId, store: &str) -> UploadedData {
-        let (disk, mut state) = (
-            Disk::for_store(store, self.registry().node()),
-            self.sim_storage.lock(),
-        );
+        let disk = Disk::for_store(store, self.registry().node());
+        let mut state = self.sim_storage.lock();
         let truth = &state.ground_truth[&id];
         let (data, name) = (truth.data.clone(), truth.manifest.encode().0.0);
-        let (size, url) = (data.len() as u64, state.url(disk, &id.to_string()));
+        let size = data.len() as u64;
+        let url = state.url(disk, &id.to_string());
         if !state.objects.contains_key(&(id, disk)) {
             state.put(id, disk, data);
         }
@@ -181,9 +183,10 @@ impl Clients {
 }
 
 fn random_content(rng: &mut StdRng) -> GroundTruth {
-    let size = match rng.random_bool(0.3) {
-        true => MAX_IMAGE_BYTES,
-        false => rng.random_range(2..2000),
+    let size = if rng.random_bool(0.3) {
+        MAX_IMAGE_BYTES
+    } else {
+        rng.random_range(2..2000)
     };
     let mut data = vec![0; size];
     rng.fill_bytes(&mut data[..size.min(16)]);

@@ -127,9 +127,12 @@ fn try_simulate(seed: u64) -> Option<RepairSummary> {
 
 #[test]
 fn every_divergence_is_healed_in_time_and_nothing_healthy_is_deleted() {
-    let (seeds, began) = (seeds(2), Instant::now());
+    let seeds = seeds(2);
+    let began = Instant::now();
     let runs = parallel_map(&seeds, |seed| (*seed, try_simulate(*seed)));
-    let (mut all, mut slowest, mut failed) = (BTreeMap::new(), Duration::ZERO, Vec::new());
+    let mut all = BTreeMap::new();
+    let mut slowest = Duration::ZERO;
+    let mut failed = Vec::new();
     let mut commands = 0;
     for (seed, run) in runs {
         let Some(run) = run else {

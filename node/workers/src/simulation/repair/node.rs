@@ -200,7 +200,8 @@ struct SimNode {
 
 impl SimNode {
     fn store_on(&self, disk: Disk) -> Arc<dyn Store> {
-        let (shared, estate) = (Arc::clone(&self.shared), self.sim_storage.clone());
+        let shared = Arc::clone(&self.shared);
+        let estate = self.sim_storage.clone();
         Arc::new(SimStore {
             shared,
             sim_storage: estate,

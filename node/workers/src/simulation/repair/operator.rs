@@ -45,7 +45,8 @@ impl Clients {
 
     /// Returns the images whose only whole object is a recorded copy on `disk`.
     fn images_only_on_disk(&self, disk: Disk) -> Option<BTreeSet<ImageId>> {
-        let (known, state) = (LatestState::capture(&self.shared)?, self.sim_storage.lock());
+        let known = LatestState::capture(&self.shared)?;
+        let state = self.sim_storage.lock();
         let mut images = known.view.images_from(0, usize::MAX).ok()?;
         images.retain(|image| {
             image

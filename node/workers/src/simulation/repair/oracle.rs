@@ -34,9 +34,10 @@ impl LatestState {
 
     /// Returns the disk that holds a copy, or `None` if its node has left the cluster.
     pub(super) fn disk_of(&self, copy: &Location) -> Option<Disk> {
-        match copy.store == LOCAL {
-            true => Some(Disk::Local(self.roster.member(copy.holder()?)?.raft_id)),
-            false => Some(Disk::for_store(&copy.store, 0)),
+        if copy.store == LOCAL {
+            Some(Disk::Local(self.roster.member(copy.holder()?)?.raft_id))
+        } else {
+            Some(Disk::for_store(&copy.store, 0))
         }
     }
 
@@ -61,16 +62,17 @@ impl LatestState {
             .into_iter()
             .filter(|rule| rule.selects(image, self.view.time()));
         holders.iter().all(|node| takers.contains(&node.as_str()))
-            && rules.all(|rule| match rule.store == LOCAL {
-                true => {
+            && rules.all(|rule| {
+                if rule.store == LOCAL {
                     holders
                         == takers
                             .iter()
                             .take(rule.copies)
                             .map(|&node| node.to_owned())
                             .collect()
+                } else {
+                    image.is_in(&rule.store)
                 }
-                false => image.is_in(&rule.store),
             })
     }
 }
@@ -175,7 +177,8 @@ impl StorageState {
 impl SimStorage {
     /// Panics if the object that is about to be deleted must be kept.
     pub(super) fn assert_deletable(&self, shared: &Shared, id: ImageId, disk: Disk) {
-        let (known, mut state) = (LatestState::capture(shared).unwrap(), self.lock());
+        let known = LatestState::capture(shared).unwrap();
+        let mut state = self.lock();
         state.deleted.insert((id, disk));
         let Some(object) = state.objects.get(&(id, disk)) else {
             return;
@@ -253,9 +256,10 @@ impl SimStorage {
             state.miscounted = (!is_right).then_some(since);
         }
         for (id, since) in state.unrepaired.clone().into_iter().filter(|_| at_open) {
-            match state.is_consistent(&known, id) {
-                true => drop(state.unrepaired.remove(&id)),
-                false => state.check_repair_time(&known, id, since),
+            if state.is_consistent(&known, id) {
+                drop(state.unrepaired.remove(&id))
+            } else {
+                state.check_repair_time(&known, id, since)
             }
         }
     }
@@ -292,7 +296,8 @@ impl SimStorage {
 
     /// Records that a node's disks are about to leave the cluster. If `are_gone` is set, also removes their objects.
     pub(crate) fn lose_disks(&self, shared: &Shared, node: u64, are_gone: bool) {
-        let (known, mut state) = (LatestState::capture(shared), self.lock());
+        let known = LatestState::capture(shared);
+        let mut state = self.lock();
         state.was_replaced = true;
         let is_its = |disk: &Disk| {
             [Disk::Local(node), Disk::Spool(node), Disk::Staging(node)].contains(disk)

@@ -174,13 +174,13 @@ impl Saboteur<'_> {
             .ground_truth
             .keys()
             .choose(self.rng)?;
-        match self.rng.random_bool(0.3) {
-            true => self.registry.delete_image(id, None).await.ok(),
-            false => self
-                .registry
+        if self.rng.random_bool(0.3) {
+            self.registry.delete_image(id, None).await.ok()
+        } else {
+            self.registry
                 .add_tag(id, self.rng.next_u32().to_string(), None)
                 .await
-                .ok(),
+                .ok()
         }
     }
 
@@ -305,12 +305,11 @@ impl Saboteur<'_> {
         kind: Inconsistency,
         store: Option<&str>,
     ) -> Option<(Arc<Image>, FollowUp)> {
-        let (known, mut state) = (LatestState::capture(self.shared)?, self.sim_storage.lock());
+        let known = LatestState::capture(self.shared)?;
+        let mut state = self.sim_storage.lock();
         let fits = |image: &Arc<Image>| {
-            let (copies, is_twice) = (
-                image.copies().count(),
-                image.attributes.owner.as_deref() == Some("twice"),
-            );
+            let copies = image.copies().count();
+            let is_twice = image.attributes.owner.as_deref() == Some("twice");
             let fits = match kind {
                 Lost | Truncated | Corrupt => copies > 1,
                 AllCorrupt => copies > 1 && image.size == Some(MAX_IMAGE_BYTES as u64),
@@ -326,12 +325,12 @@ impl Saboteur<'_> {
         };
         let images = known.view.images_from(0, usize::MAX).ok()?;
         let image = images.into_iter().filter(fits).choose(self.rng)?;
-        let (id, disks) = (image.id, Vec::from_iter(state.disks_of(image.id)));
-        let (one, data) = (
-            *disks.choose(self.rng)?,
-            state.ground_truth[&id].data.clone(),
-        );
-        let (last, mut afterwards) = (data.len() - 1, FollowUp::Nothing);
+        let id = image.id;
+        let disks = Vec::from_iter(state.disks_of(image.id));
+        let one = *disks.choose(self.rng)?;
+        let data = state.ground_truth[&id].data.clone();
+        let last = data.len() - 1;
+        let mut afterwards = FollowUp::Nothing;
         if matches!(kind, OnlyStray | Stray | Excess) {
             let is_free = |node: &&roster::Member| {
                 !disks.contains(&Disk::Local(node.raft_id))

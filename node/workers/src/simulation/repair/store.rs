@@ -47,17 +47,19 @@ impl SimStore {
             (takes, hangs || state.fails(0.02))
         };
         sleep(Duration::from_millis(takes)).await;
-        match fails {
-            true => Err(StoreError::unavailable("it fails")),
-            false => Ok(()),
+        if fails {
+            Err(StoreError::unavailable("it fails"))
+        } else {
+            Ok(())
         }
     }
 
     /// Simulates the response to a call that has changed something. The response may be lost.
     fn simulate_response<T>(&self, answer: T) -> Result<T> {
-        match self.sim_storage.lock().fails(0.05) {
-            true => Err(StoreError::unavailable("its answer is lost")),
-            false => Ok(answer),
+        if self.sim_storage.lock().fails(0.05) {
+            Err(StoreError::unavailable("its answer is lost"))
+        } else {
+            Ok(answer)
         }
     }
 
@@ -248,7 +250,8 @@ impl Write for SimWriter {
             data,
         } = *self;
         store.simulate_request().await?;
-        let (size, mut data) = (data.len() as u64, Bytes::from(data));
+        let size = data.len() as u64;
+        let mut data = Bytes::from(data);
         let url = {
             let mut state = store.sim_storage.lock();
             if attempt.is_some_and(|attempt| !state.attempts.remove(&attempt)) {

@@ -88,9 +88,10 @@ const TIMES: &str = "CAST(created_at AS CHAR), CAST(updated_at AS CHAR)";
 /// In SQLite, a client of Glance can create an image whose ID differs from another's only in case. Glimpse looks up
 /// only the all-lower-case and all-upper-case spellings, so a mixed-case ID is its own key.
 pub(super) fn lookup_key(dialect: Dialect, id: &str) -> String {
-    match dialect == Dialect::MySql || id == id.to_ascii_uppercase() {
-        true => id.to_ascii_lowercase(),
-        false => id.to_owned(),
+    if dialect == Dialect::MySql || id == id.to_ascii_uppercase() {
+        id.to_ascii_lowercase()
+    } else {
+        id.to_owned()
     }
 }
 

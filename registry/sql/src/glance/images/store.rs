@@ -205,7 +205,8 @@ impl<'c> Writer<'c> {
         if before == after {
             return Ok(());
         }
-        let (mut set, mut bound) = (UNDELETE_ASSIGNMENTS.to_owned(), vec![updated_at]);
+        let mut set = UNDELETE_ASSIGNMENTS.to_owned();
+        let mut bound = vec![updated_at];
         let pairs = values(before).into_iter().zip(values(after));
         for (column, (old, new)) in COLUMNS.iter().zip(pairs) {
             if old != new {
@@ -249,11 +250,10 @@ impl<'c> Writer<'c> {
         before: Option<&Image>,
         after: &Image,
     ) -> Result<()> {
-        let (was_staged, is_staged) = (before.is_some_and(is_staged), is_staged(after));
-        let (mut before, mut after) = (
-            before.map(properties).unwrap_or_default(),
-            properties(after),
-        );
+        let was_staged = before.is_some_and(is_staged);
+        let is_staged = is_staged(after);
+        let mut before = before.map(properties).unwrap_or_default();
+        let mut after = properties(after);
         // The staging host property keeps naming the node that staged the data, even if another node writes later.
         let host = Some(self.config.self_url.clone()).filter(|url| was_staged || url.is_some());
         for (all, staged) in [(&mut before, was_staged), (&mut after, is_staged)] {
@@ -272,7 +272,8 @@ impl<'c> Writer<'c> {
             .await?;
         after.retain(|name, value| before.get(name) != Some(&*value));
         for (name, value) in &after {
-            let (now, value) = (self.now.clone(), Cell::from(value.clone()));
+            let now = self.now.clone();
+            let value = Cell::from(value.clone());
             let set = format!(
                 "UPDATE {PROPERTIES} SET {UNDELETE_ASSIGNMENTS}, name = ?, value = ? WHERE"
             );
@@ -303,7 +304,8 @@ impl<'c> Writer<'c> {
         before: Option<&Image>,
         after: &Image,
     ) -> Result<()> {
-        let (none, after) = (BTreeSet::new(), &after.attributes.tags);
+        let none = BTreeSet::new();
+        let after = &after.attributes.tags;
         let before = before.map_or(&none, |before| &before.attributes.tags);
         let live = || rows.tags.iter().filter(|row| !row.deleted);
         let removed = live().filter(|row| before.contains(&row.name) && !after.contains(&row.name));
@@ -371,7 +373,8 @@ impl<'c> Writer<'c> {
     /// Updates the location rows to match `after`. Row IDs define the order of locations, so the first location that is
     /// out of order, and every later one, gets a new row.
     async fn store_locations(&mut self, rows: &ImageRows, after: &[Location]) -> Result<()> {
-        let (mut left, mut removed) = (rows.live_locations(), Vec::new());
+        let mut left = rows.live_locations();
+        let mut removed = Vec::new();
         for location in after {
             let metadata = public_metadata(location);
             let json = escape_non_ascii(&serde_json::json!(metadata).to_string());
@@ -404,7 +407,8 @@ impl<'c> Writer<'c> {
     /// Soft-deletes an image and all its child rows.
     async fn delete(&mut self, rows: &ImageRows, status: Status, at: Timestamp) -> Result<()> {
         const SET: &str = "deleted = 1, updated_at = ?, deleted_at = ?";
-        let (times, id) = (vec![self.db.time_cell(at); 2], cells![rows.id.as_str()]);
+        let times = vec![self.db.time_cell(at); 2];
+        let id = cells![rows.id.as_str()];
         let with_status = [&times[..], &cells![status.as_str()], &id].concat();
         let image = format!("UPDATE images SET {SET}, status = ? WHERE id = ?");
         self.db.execute(&image, &with_status).await?;

@@ -34,7 +34,8 @@ async fn wait_until_denied(nbd: NbdClient) -> NbdClient {
 async fn a_listener_of_one_image_offers_no_other_and_its_deletion_ends_the_reads() {
     let (origin, id) = upstream().await;
     let other = origin.client().create_active(json!({}), data()).await;
-    let (listen, image) = (format!("127.0.0.1:{}", free_port()), id.as_str());
+    let listen = format!("127.0.0.1:{}", free_port());
+    let image = id.as_str();
     let nbd = toml! { listen = listen image = image };
     let address = nbd["listen"].as_str().unwrap().to_owned();
     let edge = Setup::new()
@@ -71,10 +72,8 @@ async fn keystone() -> (String, Arc<AtomicUsize>) {
     let minimum = Arc::clone(&valid_from);
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            let (request, minimum) = (
-                read_request_head(&mut stream).await,
-                minimum.load(Ordering::SeqCst),
-            );
+            let request = read_request_head(&mut stream).await;
+            let minimum = minimum.load(Ordering::SeqCst);
             let asked = request
                 .lines()
                 .find_map(|line| line.strip_prefix("x-subject-token: "));
@@ -100,7 +99,8 @@ async fn keystone() -> (String, Arc<AtomicUsize>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_listener_reads_as_its_login_and_renews_the_token_under_a_connection() {
-    let ((keystone, valid_from), data) = (keystone().await, data());
+    let (keystone, valid_from) = keystone().await;
+    let data = data();
     let origin = Setup::new()
         .set("auth.mode", "keystone")
         .set("auth.keystone.auth_url", keystone.as_str())
@@ -174,14 +174,16 @@ async fn listeners_that_strangers_reach_or_that_cannot_log_in_are_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_command_exports_an_image_by_its_name_until_it_is_told_to_stop() {
-    let (origin, data) = (Node::start().await, data());
+    let origin = Node::start().await;
+    let data = data();
     let id = origin
         .client()
         .create_active(json!({"name": "disk"}), data.clone())
         .await;
     let edge = Setup::new().set("edge.upstream", url(&origin));
     let edge = edge.set("edge.right_ttl", "1s").start().await;
-    let (endpoint, path) = (url(&edge), edge.folder().join("export"));
+    let endpoint = url(&edge);
+    let path = edge.folder().join("export");
     let args = |image, how, place| {
         [
             "edge",
@@ -220,7 +222,8 @@ async fn the_command_exports_an_image_by_its_name_until_it_is_told_to_stop() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_waits_for_the_right_while_the_link_fails_also_of_an_upstream_without_chunks() {
-    let (origin, data) = (Setup::new().set("api.chunks", false).start().await, data());
+    let origin = Setup::new().set("api.chunks", false).start().await;
+    let data = data();
     let id = origin.client().create_active(json!({}), data.clone()).await;
     let proxy = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
     let edge = edge_setup(&proxy.url(), &[])
@@ -261,10 +264,8 @@ async fn a_read_waits_for_the_right_while_the_link_fails_also_of_an_upstream_wit
 #[tokio::test(flavor = "multi_thread")]
 async fn an_edge_that_holds_back_gives_no_block_before_all_are_proved() {
     let origin = Setup::new().set("api.chunks", false).start().await;
-    let (id, data) = (
-        origin.client().create_active(json!({}), data()).await,
-        data(),
-    );
+    let id = origin.client().create_active(json!({}), data()).await;
+    let data = data();
     for (unverified, chunks) in [("serve", 1), ("hold", 4)] {
         let edge = edge_setup(&url(&origin), &[]).set("edge.unverified", unverified);
         let edge = edge.start().await;

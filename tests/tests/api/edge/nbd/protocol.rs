@@ -6,11 +6,13 @@ use super::{MIB, client::*, connect, data, edge_setup, upstream, url};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn structured_reads_give_data_and_holes_and_the_map_agrees() {
-    let ((origin, id), data) = (upstream().await, data());
+    let (origin, id) = upstream().await;
+    let data = data();
     let edge = edge_setup(&url(&origin), &[]).start().await;
     let mut nbd = connect(&edge).await.open(&id).await;
 
-    let (offset, length) = (MIB - 10, 2 * MIB + 30);
+    let offset = MIB - 10;
+    let length = 2 * MIB + 30;
     let parts = [
         ReplyPart::Data(offset as u64, data[offset..MIB].to_vec()),
         ReplyPart::Hole(1 << 20, 1 << 20),
@@ -51,7 +53,8 @@ async fn structured_reads_give_data_and_holes_and_the_map_agrees() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn options_describe_an_export_and_old_clients_get_simple_replies() {
-    let ((origin, id), data) = (upstream().await, data());
+    let (origin, id) = upstream().await;
+    let data = data();
     let edge = edge_setup(&url(&origin), &[]).start().await;
     let size = (data.len() as u64).to_be_bytes();
     let mut nbd = connect(&edge).await.handshake(3).await;
@@ -111,7 +114,8 @@ async fn options_describe_an_export_and_old_clients_get_simple_replies() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_wrong_gets_an_error_and_what_is_no_nbd_a_closed_connection() {
-    let ((origin, id), data) = (upstream().await, data());
+    let (origin, id) = upstream().await;
+    let data = data();
     let edge = edge_setup(&url(&origin), &[]).start().await;
     let greeted = async || connect(&edge).await.handshake(3).await;
     let mut nbd = greeted().await;
@@ -220,7 +224,8 @@ async fn clients_that_say_or_take_nothing_lose_their_slots() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_that_waits_for_the_link_keeps_no_other_waiting_and_fails_alone() {
-    let ((origin, id), data) = (upstream().await, data());
+    let (origin, id) = upstream().await;
+    let data = data();
     let proxy = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
     let edge = edge_setup(&proxy.url(), &[])
         .set("edge.health_interval", "100ms")

@@ -79,7 +79,8 @@ async fn a_missing_secret_file_is_the_only_error() {
 
 #[tokio::test]
 async fn secrets_are_read_from_files_and_never_shown_and_a_dead_broker_blocks_no_webhook() {
-    let (receiver, setup) = (Receiver::start(ACCEPT).await, Setup::new());
+    let receiver = Receiver::start(ACCEPT).await;
+    let setup = Setup::new();
     let write = |name: &str, text: String| {
         let path = setup.folder().join(name);
         std::fs::write(&path, text + "\n").unwrap();

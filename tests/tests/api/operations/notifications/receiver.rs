@@ -43,10 +43,8 @@ impl Request {
     }
 
     pub(super) fn is_signed(&self) -> bool {
-        let (id, time) = (
-            &self.headers["webhook-id"],
-            &self.headers["webhook-timestamp"],
-        );
+        let id = &self.headers["webhook-id"];
+        let time = &self.headers["webhook-timestamp"];
         let signed = format!("{id}.{time}.{}", self.body);
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, KEY), signed.as_bytes());
         self.headers["webhook-signature"] == format!("v1,{}", STANDARD.encode(tag))
@@ -113,7 +111,8 @@ impl Receiver {
     /// name in its payload.
     pub(super) async fn wait_for_events(&self, count: usize) -> Vec<String> {
         eventually("events at a webhook", async || {
-            let (mut ids, mut events) = (Vec::new(), Vec::new());
+            let mut ids = Vec::new();
+            let mut events = Vec::new();
             for request in self.requests() {
                 let (id, message) = (&request.headers["webhook-id"], request.message());
                 if request.reply == Reply::Status(204) && !ids.contains(id) {

@@ -46,12 +46,14 @@ async fn a_restored_backlog_keeps_its_ids_and_new_events_get_new_ones() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backlog_moves_out_of_a_database_and_back() {
-    let (receiver, database) = (Receiver::start(REFUSE).await, Database::sqlite().migrated());
+    let receiver = Receiver::start(REFUSE).await;
+    let database = Database::sqlite().migrated();
     let old = setup(&receiver).with_database(&database).start().await;
     create(&old, "a").await;
     let first = receiver.wait_for_requests(1).await.remove(0);
 
-    let (store, url) = (old.images(), database.url());
+    let store = old.images();
+    let url = database.url();
     let sharing = replicated(&receiver).store("path", store.to_str().unwrap());
     let mut new = sharing.prepare();
     new.command_ok(&["registry", "import", "--from", &url, "--cut-over"])

@@ -115,7 +115,8 @@ async fn a_flood_of_ranges_during_an_outage_displaces_no_change() {
 
 #[tokio::test]
 async fn the_credentials_in_a_location_or_an_import_uri_are_in_no_event() {
-    let (receiver, origin) = (Receiver::start(ACCEPT).await, Origin::start().await);
+    let receiver = Receiver::start(ACCEPT).await;
+    let origin = Origin::start().await;
     let node = web(setup(&receiver)).start().await;
     let client = node.client();
     origin.put("image", "data");

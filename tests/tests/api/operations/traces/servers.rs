@@ -105,7 +105,8 @@ async fn serve(
     respond: Respond,
     requests: Arc<Mutex<Vec<Received>>>,
 ) -> io::Result<()> {
-    let (mut stream, mut head) = (BufReader::new(stream), String::new());
+    let mut stream = BufReader::new(stream);
+    let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         if stream.read_line(&mut head).await? == 0 {
             return Ok(());

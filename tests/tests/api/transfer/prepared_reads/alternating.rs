@@ -8,7 +8,8 @@ use super::reader::{Reader, identity, prepared};
 
 /// Creates `count` cached images that differ in data and size, and returns their IDs and data.
 async fn warm_images(node: &Node, owner: &Persona, count: u8) -> Vec<(String, Bytes)> {
-    let (client, mut images) = (node.client_of(owner), Vec::new());
+    let client = node.client_of(owner);
+    let mut images = Vec::new();
     for number in 0..count {
         let data = random_bytes(8192 + usize::from(number), number.into());
         let id = client.create_active(json!({}), data.clone()).await;
@@ -43,7 +44,8 @@ async fn prepare_all(node: &Node, reader: &mut Reader, images: &[(String, Bytes)
 
 #[tokio::test]
 async fn a_connection_keeps_prepared_reads_for_four_images_and_no_more() {
-    let (node, owner) = (Node::start().await, Persona::admin());
+    let node = Node::start().await;
+    let owner = Persona::admin();
     let images = warm_images(&node, &owner, 5).await;
     let mut reader = Reader::of_data(&node, &images[0].0, "").await;
     prepare_all(&node, &mut reader, &images[..4]).await;
@@ -54,7 +56,8 @@ async fn a_connection_keeps_prepared_reads_for_four_images_and_no_more() {
 
 #[tokio::test]
 async fn a_change_affects_the_next_request_for_an_image_that_was_not_the_last_one_read() {
-    let (node, owner) = (Setup::trusted().start().await, Persona::member("p"));
+    let node = Setup::trusted().start().await;
+    let owner = Persona::member("p");
     let images = warm_images(&node, &owner, 2).await;
     let first = &images[0].0;
     let mut reader = Reader::of_data(&node, first, &identity(&owner)).await;

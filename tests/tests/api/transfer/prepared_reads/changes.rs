@@ -13,12 +13,11 @@ use crate::{
 
 /// Changes an image through `writer` in every way that affects a member who reads it from `node`.
 async fn assert_changes_take_effect(writer: &Node, node: &Node) {
-    let (owner, member) = (Persona::member("owner"), Persona::member("guest"));
+    let owner = Persona::member("owner");
+    let member = Persona::member("guest");
     let (id, _) = warm_image(writer, &owner, json!({"visibility": "shared", "a": "1"})).await;
-    let (client, admin) = (
-        writer.client_of(&owner),
-        writer.client_of(&Persona::admin()),
-    );
+    let client = writer.client_of(&owner);
+    let admin = writer.client_of(&Persona::admin());
     client.share(&id, "guest").await.expect(200);
     let mut data = Reader::of_data(node, &id, &identity(&member)).await;
     let mut record = Reader::of_record(node, &id, &identity(&member)).await;

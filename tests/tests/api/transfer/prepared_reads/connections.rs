@@ -14,17 +14,21 @@ async fn pipelined_requests_get_their_responses_in_order() {
     let other = "POST /v2/images HTTP/1.1\r\nhost: a\r\ncontent-type: application/json\r\n\
                  content-length: 2\r\n\r\n{}";
     let is_other = |number: usize| number % 100 == 7;
-    let requests = (0..300).map(|number| match is_other(number) {
-        true => other.to_owned(),
-        false => reader.request(&format!("bytes={number}-{}", number + 9)),
+    let requests = (0..300).map(|number| {
+        if is_other(number) {
+            other.to_owned()
+        } else {
+            reader.request(&format!("bytes={number}-{}", number + 9))
+        }
     });
     let requests: String = requests.collect();
     assert!(reader.connection.send(requests).await);
     for number in 0..300 {
         let response = reader.receive().await;
-        match is_other(number) {
-            true => assert_eq!(response.status, 201),
-            false => assert_eq!(response.body, data[number..number + 10]),
+        if is_other(number) {
+            assert_eq!(response.status, 201)
+        } else {
+            assert_eq!(response.body, data[number..number + 10])
         }
     }
     assert!(prepared(&node).await > 200.0);
@@ -77,7 +81,8 @@ async fn a_body_is_not_mistaken_for_a_request_and_a_request_to_close_is_honored(
     let (id, _) = any_image(&node).await;
     let mut reader = Reader::of_data(&node, &id, "").await;
     reader.prepare(&node).await;
-    let (body, before) = (reader.request(RANGE), prepared(&node).await);
+    let body = reader.request(RANGE);
+    let before = prepared(&node).await;
     reader.headers = format!("Content-Length: {}\r\nConnection: close\r\n", body.len());
     let request = reader.request(RANGE) + &body;
     assert_eq!(reader.exchange(&request).await.status, 400);
@@ -99,7 +104,8 @@ async fn a_body_is_not_mistaken_for_a_request_and_a_request_to_close_is_honored(
 
 #[tokio::test]
 async fn ranges_are_prepared_over_tls() {
-    let (setup, certificate) = (Setup::on_disk(), TestCertificate::generate());
+    let setup = Setup::on_disk();
+    let certificate = TestCertificate::generate();
     let (cert, key) = certificate.write(setup.folder());
     let setup = setup
         .set("cache.memory", 0)

@@ -18,7 +18,8 @@ pub(crate) async fn prepared(node: &Node) -> f64 {
 pub(super) async fn warm_image(node: &Node, owner: &Persona, attributes: Value) -> (String, Bytes) {
     let mut data = random_bytes(3 * MIB + 1000, 5).to_vec();
     data[MIB..2 * MIB].fill(0);
-    let (client, data) = (node.client_of(owner), Bytes::from(data));
+    let client = node.client_of(owner);
+    let data = Bytes::from(data);
     let id = client.create_active(attributes, data.clone()).await;
     assert!(client.download(&id).await.expect(200).body == data);
     (id, data)
@@ -84,9 +85,10 @@ impl Reader {
 
     /// Returns the text of a request. A show ignores `range`.
     pub(super) fn request(&self, range: &str) -> String {
-        let range = match self.path.ends_with("/file") {
-            true => format!("Range: {range}\r\n"),
-            false => String::new(),
+        let range = if self.path.ends_with("/file") {
+            format!("Range: {range}\r\n")
+        } else {
+            String::new()
         };
         format!(
             "GET {} HTTP/1.1\r\nHost: a\r\n{range}{}\r\n",

@@ -213,7 +213,8 @@ async fn retry_after_is_waited_for_in_seconds_and_by_date() {
         response(503, by_date, b"", 0),
         complete_response("", b"disk"),
     ];
-    let (server, started_at) = (ScriptedServer::start(responses).await, Instant::now());
+    let server = ScriptedServer::start(responses).await;
+    let started_at = Instant::now();
     let (task, data) = import_from(&client, json!({}), &server.url()).await;
     assert_eq!(data, b"disk", "{task}");
     assert!(started_at.elapsed() >= Duration::from_secs(2));

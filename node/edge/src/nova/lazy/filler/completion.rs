@@ -27,9 +27,10 @@ impl Filler {
     /// granted again.
     pub(in crate::nova::lazy) async fn complete(self: &Arc<Self>) -> Result<(), LazyError> {
         // After a restart of the edge, the first boot is over.
-        let rest_is_due = match self.is_resumed {
-            true => Instant::now(),
-            false => Instant::now() + self.nova.config.completion_delay,
+        let rest_is_due = if self.is_resumed {
+            Instant::now()
+        } else {
+            Instant::now() + self.nova.config.completion_delay
         };
         // The attempt below runs into the same failure, and handles it.
         drop(self.fill_boot_set().await);
@@ -87,7 +88,8 @@ impl Filler {
         {
             return Err(self.fail(cause).await);
         }
-        let (mut rest, mut running) = (self.backing.missing().into_iter(), FuturesUnordered::new());
+        let mut rest = self.backing.missing().into_iter();
+        let mut running = FuturesUnordered::new();
         while rest.len() + running.len() > 0 {
             let limit = self.background_limit();
             for index in rest.by_ref().take(limit.saturating_sub(running.len())) {

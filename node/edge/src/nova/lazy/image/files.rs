@@ -97,7 +97,8 @@ impl LazyImage {
 
     /// Creates the backing file and the map if they are missing.
     fn prepare_files(&self) -> io::Result<ChunkMap> {
-        let (nova, size) = (&self.shared.nova, self.size());
+        let nova = &self.shared.nova;
+        let size = self.size();
         // The state goes back first, or the next run would take the new, empty file for a complete one.
         if self.is_reserved() && !backing::exists(&nova.layout, self.name, size)? {
             self.write_state(Stage::Offered)?;
@@ -125,9 +126,10 @@ impl LazyImage {
     /// Records the image's stage, unless its files have been removed.
     pub(super) fn save(&self, stage: Stage) -> io::Result<()> {
         let is_removed = self.is_removed.lock();
-        match *is_removed {
-            true => Ok(()),
-            false => self.write_state(stage),
+        if *is_removed {
+            Ok(())
+        } else {
+            self.write_state(stage)
         }
     }
 
@@ -138,9 +140,10 @@ impl LazyImage {
         drop(self.shared.nova.plane.images.save());
         let is_removed = self.is_removed.lock();
         self.saved.lock().hold = Some(hold.clone());
-        match *is_removed {
-            true => Ok(()),
-            false => self.write_state(self.stage()),
+        if *is_removed {
+            Ok(())
+        } else {
+            self.write_state(self.stage())
         }
     }
 
@@ -171,7 +174,8 @@ impl LazyImage {
 
     /// Opens the backing file, and the translation file if the image needs one.
     pub(super) fn open_files(&self) -> io::Result<Result<(BackingFile, Option<File>), LazyError>> {
-        let (nova, is_removed) = (&self.shared.nova, self.is_removed.lock());
+        let nova = &self.shared.nova;
+        let is_removed = self.is_removed.lock();
         if *is_removed {
             return Ok(Err(LazyError::Withdrawn));
         }
@@ -219,7 +223,8 @@ impl LazyImage {
     }
 
     fn try_clean_up(&self) -> io::Result<bool> {
-        let (nova, name) = (&self.shared.nova, self.name);
+        let nova = &self.shared.nova;
+        let name = self.name;
         let has_link = || {
             nova.base
                 .entry(name.id)
