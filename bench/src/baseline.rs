@@ -218,7 +218,7 @@ fn print_table(rows: &[Comparison]) {
 mod tests {
     use super::{Measurement, TRACING_OFF, merge};
 
-    fn measured(what: &str, unit: &str, median: f64) -> Measurement {
+    fn sample_measurement(what: &str, unit: &str, median: f64) -> Measurement {
         Measurement {
             id: "row".to_owned(),
             what: what.to_owned(),
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_is_worse_beyond_five_percent_in_the_direction_of_its_unit() {
+    fn regression_threshold_is_five_percent() {
         for (unit, new, is_worse) in [
             ("1/s", 94.0, true),
             ("1/s", 96.0, false),
@@ -237,16 +237,19 @@ mod tests {
             ("s", 104.0, false),
             ("ms", 50.0, false),
         ] {
-            let rows = merge(&[measured("a", unit, 100.0)], &[measured("a", unit, new)]);
+            let rows = merge(
+                &[sample_measurement("a", unit, 100.0)],
+                &[sample_measurement("a", unit, new)],
+            );
             assert_eq!(rows[0].is_worse, Some(is_worse), "{new} {unit}");
         }
     }
 
     #[test]
-    fn tracing_off_is_worse_beyond_two_percent() {
+    fn tracing_off_threshold_is_two_percent() {
         let row = |median| Measurement {
             id: TRACING_OFF.to_owned(),
-            ..measured("a", "1/s", median)
+            ..sample_measurement("a", "1/s", median)
         };
         for (new, is_worse) in [(97.0, true), (99.0, false)] {
             assert_eq!(
@@ -257,11 +260,11 @@ mod tests {
     }
 
     #[test]
-    fn rows_that_differ_only_in_their_peer_merge_and_a_missing_row_has_no_verdict() {
+    fn rows_differing_only_by_peer_are_merged() {
         let baseline = [
-            measured("download, reference", "s", 1.0),
-            measured("download, nginx", "s", 1.0),
-            measured("upload, reference", "s", 1.0),
+            sample_measurement("download, reference", "s", 1.0),
+            sample_measurement("download, nginx", "s", 1.0),
+            sample_measurement("upload, reference", "s", 1.0),
         ];
         let rows = merge(&baseline, &baseline[..2]);
         let verdicts: Vec<_> = rows.iter().map(|it| (&*it.what, it.is_worse)).collect();

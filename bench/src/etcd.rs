@@ -92,12 +92,12 @@ impl Etcd {
             keys,
             value_bytes: value,
         };
-        etcd.fill()?;
+        etcd.populate_keys()?;
         Ok(etcd)
     }
 
     #[tokio::main(flavor = "current_thread")]
-    async fn fill(&self) -> Result<()> {
+    async fn populate_keys(&self) -> Result<()> {
         let mut connections = self.connect(MAX_CONNECTIONS).await?;
         // The first puts may have to wait for a leader election.
         let value = Bytes::from(vec![b'v'; self.value_bytes]);
@@ -110,7 +110,7 @@ impl Etcd {
             let connection = &mut connections[usize::try_from(key % count)?];
             let connection = connection.clone();
             let body = encode_put(key, &value);
-            running.spawn(call(connection, "Put", body));
+            running.spawn(send_grpc_request(connection, "Put", body));
         }
         while let Some(done) = running.join_next().await {
             done??;
@@ -192,7 +192,7 @@ impl Etcd {
         stream.set_nodelay(true)?;
         let (connection, runs) = handshake(stream).await?;
         tokio::spawn(runs);
-        let call = call(connection, "Put", encode_put(0, b"failover"));
+        let call = send_grpc_request(connection, "Put", encode_put(0, b"failover"));
         tokio::time::timeout(Duration::from_millis(200), call).await?
     }
 
@@ -215,7 +215,7 @@ impl Etcd {
                 let asked = due(next);
                 let body = encode_put(key, &value);
                 running.spawn(async move {
-                    call(connection, "Put", body).await?;
+                    send_grpc_request(connection, "Put", body).await?;
                     anyhow::Ok(asked.elapsed().as_secs_f64() * 1e3)
                 });
                 next += 1;
@@ -243,7 +243,7 @@ impl Etcd {
     /// Runs `clients` concurrent clients for `seconds`. Each sends its next request as soon as the previous one
     /// completes.
     #[tokio::main(flavor = "current_thread")]
-    pub(crate) async fn load(
+    pub(crate) async fn run_load(
         &self,
         ask: EtcdRequest,
         clients: usize,
@@ -271,7 +271,7 @@ impl Etcd {
                         EtcdRequest::Put => ("Put", encode_put(state % keys, &value)),
                         EtcdRequest::Get => ("Range", encode_get(state % keys)),
                     };
-                    call(connection.clone(), method, body).await?;
+                    send_grpc_request(connection.clone(), method, body).await?;
                     took.push(asked.elapsed().as_secs_f64() * 1e3);
                 }
                 anyhow::Ok(took)
@@ -321,7 +321,11 @@ fn encode_message(fields: &[(u8, &[u8])]) -> Bytes {
     framed.freeze()
 }
 
-async fn call(connection: SendRequest<Bytes>, method: &str, body: Bytes) -> Result<()> {
+async fn send_grpc_request(
+    connection: SendRequest<Bytes>,
+    method: &str,
+    body: Bytes,
+) -> Result<()> {
     let request = Request::builder()
         .method(Method::POST)
         .uri(format!("http://127.0.0.1/etcdserverpb.KV/{method}"))

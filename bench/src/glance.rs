@@ -74,7 +74,7 @@ impl Glance {
     /// Installs Glance and its database if necessary, and returns the path of Glance's virtual environment.
     pub(crate) fn install(dir: &Path) -> Result<PathBuf> {
         MariaDb::install()?;
-        process::venv(dir, VENV, "glance-manage", &PACKAGES)
+        process::ensure_venv(dir, VENV, "glance-manage", &PACKAGES)
     }
 
     /// Starts Glance like [`Self::start_with`], listening on `listen`.

@@ -109,11 +109,16 @@ impl Glimpse {
 
 /// Writes a node's configuration file next to its data directory and returns the file's path. The node is named after
 /// the directory. `ports` holds the API port and the admin port.
-pub(crate) fn configure(data: &Path, ports: [u16; 2], settings: &str) -> Result<PathBuf> {
-    configure_at(data, Ipv4Addr::LOCALHOST, ports, settings)
+pub(crate) fn write_config(data: &Path, ports: [u16; 2], settings: &str) -> Result<PathBuf> {
+    write_config_with_listener(data, Ipv4Addr::LOCALHOST, ports, settings)
 }
 
-fn configure_at(data: &Path, listen: Ipv4Addr, ports: [u16; 2], settings: &str) -> Result<PathBuf> {
+fn write_config_with_listener(
+    data: &Path,
+    listen: Ipv4Addr,
+    ports: [u16; 2],
+    settings: &str,
+) -> Result<PathBuf> {
     let [port, admin] = ports;
     let config = data.with_extension("toml");
     let name = data.file_name().unwrap_or_default();
@@ -148,7 +153,7 @@ fn spawn(
     ports: [u16; 2],
     settings: &str,
 ) -> Result<Process> {
-    let config = configure_at(data, listen, ports, settings)?;
+    let config = write_config_with_listener(data, listen, ports, settings)?;
     let command = command(options, &["serve"], &config);
     Process::start(command, &data.with_extension("log"))
 }
@@ -180,9 +185,9 @@ pub(crate) fn named_filled_dir(
     // Starting the node once initializes the directory.
     let mut node = Glimpse::start(options, &data)?;
     node.process.stop();
-    fill(&data, count, |registry, id, i| async move {
+    populate_registry(&data, count, |registry, id, i| async move {
         registry
-            .create_image(id, attributes(i, count, owners))
+            .create_image(id, image_attributes(i, count, owners))
             .await?;
         Ok(())
     })?;
@@ -195,7 +200,7 @@ const FILL_WRITERS: usize = 256;
 
 /// Opens the registry of a stopped node and calls `make` `count` times, with a new image ID and the image's index.
 #[tokio::main(flavor = "multi_thread", worker_threads = 1)]
-pub(crate) async fn fill<F: Future<Output = Result<()>> + Send + 'static>(
+pub(crate) async fn populate_registry<F: Future<Output = Result<()>> + Send + 'static>(
     data: &Path,
     count: usize,
     make: impl Fn(Registry, ImageId, usize) -> F,
@@ -247,7 +252,7 @@ pub(crate) const IMAGES_MATCHING_ALL_FILTERS: usize = 30;
 
 /// Returns the attributes of image `i` of `count`. Each of the `list-flat` benchmark's three filters matches about one
 /// image in 90, and [`IMAGES_MATCHING_ALL_FILTERS`] images match all of them.
-fn attributes(i: usize, count: usize, owners: usize) -> Attributes {
+fn image_attributes(i: usize, count: usize, owners: usize) -> Attributes {
     let all = i.is_multiple_of(count / IMAGES_MATCHING_ALL_FILTERS)
         && i / (count / IMAGES_MATCHING_ALL_FILTERS) < IMAGES_MATCHING_ALL_FILTERS;
     let marked = |rest: usize| all || i % 90 == rest;

@@ -24,7 +24,7 @@ pub(crate) struct Keystone {
 impl Keystone {
     /// Installs Keystone if necessary and starts it with fresh state.
     pub(crate) fn start(options: &Options) -> Result<Self> {
-        let venv = process::venv(
+        let venv = process::ensure_venv(
             options.install_dir(),
             "venv-keystone",
             "keystone-manage",

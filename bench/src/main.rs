@@ -138,7 +138,7 @@ impl Options {
         if self.quick { 256 << 20 } else { 1 << 30 }
     }
 
-    fn wants(&self, row: &str) -> bool {
+    fn is_row_selected(&self, row: &str) -> bool {
         self.row.is_empty() || self.row.iter().any(|r| r == row)
     }
 

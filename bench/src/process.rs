@@ -113,7 +113,7 @@ impl Drop for Process {
 }
 
 /// Returns the PIDs of a process and all its descendants.
-fn tree(root: u32) -> Vec<u32> {
+fn process_tree(root: u32) -> Vec<u32> {
     let mut parents = HashMap::new();
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
         if let Ok(pid) = entry.file_name().to_string_lossy().parse::<u32>()
@@ -144,7 +144,7 @@ fn stat_field(pid: u32, field: usize) -> Option<u64> {
 
 /// Returns the user and system CPU seconds of a process and its descendants, as accounted by the scheduler.
 pub(crate) fn cpu_seconds(root: u32) -> f64 {
-    tree(root).into_iter().map(own_cpu_seconds).sum()
+    process_tree(root).into_iter().map(own_cpu_seconds).sum()
 }
 
 /// Returns the user and system CPU seconds of a process, excluding its descendants.
@@ -155,16 +155,16 @@ pub(crate) fn own_cpu_seconds(pid: u32) -> f64 {
 
 /// Returns the anonymous resident memory of a process and its descendants, in bytes.
 pub(crate) fn rss_anon(root: u32) -> u64 {
-    resident(root, "RssAnon:")
+    resident_bytes(root, "RssAnon:")
 }
 
 /// Returns the total resident memory of a process and its descendants, in bytes. Shared pages are counted once per
 /// process.
 pub(crate) fn rss(root: u32) -> u64 {
-    resident(root, "VmRSS:")
+    resident_bytes(root, "VmRSS:")
 }
 
-fn resident(root: u32, kind: &str) -> u64 {
+fn resident_bytes(root: u32, kind: &str) -> u64 {
     let of = |pid: u32| {
         let text = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
         let line = text.lines().find_map(|l| l.strip_prefix(kind))?;
@@ -175,17 +175,17 @@ fn resident(root: u32, kind: &str) -> u64 {
             .ok()
             .map(|kib| kib * 1024)
     };
-    tree(root).into_iter().filter_map(of).sum()
+    process_tree(root).into_iter().filter_map(of).sum()
 }
 
 /// Pins every thread of a process and its descendants to one CPU, or allows all CPUs if `cpu` is `None`.
-pub(crate) fn pin(root: u32, cpu: Option<usize>) -> Result<()> {
+pub(crate) fn pin_to_cpu(root: u32, cpu: Option<usize>) -> Result<()> {
     let mut set = rustix::thread::CpuSet::new();
     match cpu {
         Some(cpu) => set.set(cpu),
         None => (0..std::thread::available_parallelism()?.get().max(2)).for_each(|c| set.set(c)),
     }
-    for pid in tree(root) {
+    for pid in process_tree(root) {
         for task in fs::read_dir(format!("/proc/{pid}/task"))
             .into_iter()
             .flatten()
@@ -229,7 +229,12 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
 
 /// Returns the path of the Python virtual environment `name` in `dir`. Unless it already contains `program`, it is
 /// created and `packages` are installed from PyPI.
-pub(crate) fn venv(dir: &Path, name: &str, program: &str, packages: &[&str]) -> Result<PathBuf> {
+pub(crate) fn ensure_venv(
+    dir: &Path,
+    name: &str,
+    program: &str,
+    packages: &[&str],
+) -> Result<PathBuf> {
     let venv = dir.join(name);
     let bin = venv.join("bin");
     if !bin.join(program).exists() {

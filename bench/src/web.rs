@@ -60,7 +60,7 @@ impl HttpServer {
     /// Starts nginx as an origin that logs the bytes it sends. Under `/slow/`, each connection is limited to [`SLOW_BYTES_PER_SECOND`]
     /// bytes per second.
     pub(crate) fn origin(dir: &Path, root: &Path) -> Result<Self> {
-        let log = log_of(dir, "origin");
+        let log = sent_bytes_log(dir, "origin");
         let root = root.display();
         let server = format!(
             "sendfile on; root {root}; access_log {} bytes;
@@ -145,7 +145,7 @@ server.feature-flags = (\"server.h2proto\" => \"disable\")\nmimetype.assign = (\
     }
 }
 
-fn log_of(dir: &Path, name: &str) -> PathBuf {
+fn sent_bytes_log(dir: &Path, name: &str) -> PathBuf {
     dir.join(name).join("sent")
 }
 
@@ -200,6 +200,6 @@ fn start(dir: &Path, name: &str, command: Command, port: u16) -> Result<HttpServ
     Ok(HttpServer {
         process,
         api: Api::from_port(port),
-        log: log_of(dir, name),
+        log: sent_bytes_log(dir, name),
     })
 }

@@ -23,14 +23,17 @@ struct RunOutput {
     output: String,
 }
 
-fn program(words: &[&str]) -> Command {
+fn bench_command(words: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_glimpse-bench"));
     command.args(words).stdin(Stdio::null()).kill_on_drop(true);
     command
 }
 
 async fn run_program(words: &[&str]) -> RunOutput {
-    let output = program(words).output().await.expect("the program starts");
+    let output = bench_command(words)
+        .output()
+        .await
+        .expect("the program starts");
     let text = [output.stdout, output.stderr].concat();
     RunOutput {
         code: output.status.code(),
@@ -52,12 +55,12 @@ impl RunOutput {
 }
 
 /// Starts a cluster of three nodes that share a store.
-async fn three_nodes(shared: &Path) -> [Node; 3] {
+async fn start_three_nodes(shared: &Path) -> [Node; 3] {
     let ports = [free_port(), free_port(), free_port()];
     let store = shared.join("images").display().to_string();
     let member = |number| {
         let setup = Setup::new().member(&ports, number);
-        setup.store("path", store.as_str()).start()
+        setup.set_store_key("path", store.as_str()).start()
     };
     tokio::join!(member(0), member(1), member(2)).into()
 }
@@ -71,12 +74,12 @@ fn node_kill<'w>(endpoint: &'w str, time: &'w str, stop: &'w str, start: &'w str
     words
 }
 
-fn json(file: &Path) -> Value {
+fn read_json(file: &Path) -> Value {
     let text = std::fs::read(file).expect("an outcome");
     serde_json::from_slice(&text).expect("JSON")
 }
 
-fn send(running: &Child, signal: Signal) {
+fn send_signal(running: &Child, signal: Signal) {
     let pid = running.id().and_then(|id| i32::try_from(id).ok());
     let pid = pid.and_then(rustix::process::Pid::from_raw);
     rustix::process::kill_process(pid.expect("an id"), signal).expect("it runs");
@@ -89,7 +92,7 @@ async fn is_empty(node: &Node) -> bool {
 }
 
 #[tokio::test]
-async fn a_run_says_what_clients_saw_and_leaves_nothing() {
+async fn run_reports_client_measurements() {
     let node = Node::start().await;
     let endpoint = format!("http://operator:secret@{}", node.address());
     let folder = node.folder();
@@ -117,7 +120,7 @@ async fn a_run_says_what_clients_saw_and_leaves_nothing() {
         &files[1],
     ];
     run_program(&words).await.assert_success();
-    let found = json(&outcome);
+    let found = read_json(&outcome);
     let due = found["requests"]["due"].as_u64().unwrap();
     // The expected count is 200, with a standard deviation of 14.
     assert!((120..280).contains(&due), "{due}");
@@ -140,7 +143,7 @@ async fn a_run_says_what_clients_saw_and_leaves_nothing() {
     let again = folder.join("again.json").display().to_string();
     let words = words.map(|word| if word == files[0] { &again } else { word });
     run_program(&words).await.assert_success();
-    assert_eq!(json(Path::new(&again))["requests"]["due"], due);
+    assert_eq!(read_json(Path::new(&again))["requests"]["due"], due);
     let page = folder.join("compared.html");
     let pages = page.display().to_string();
     let compared = run_program(&["compare", &files[0], &again, "--html", &pages])
@@ -155,7 +158,7 @@ async fn a_run_says_what_clients_saw_and_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn a_trace_says_when_requests_come() {
+async fn trace_file_sets_request_times() {
     let node = Node::start().await;
     let endpoint = format!("http://{}", node.address());
     let (trace, outcome) = (node.folder().join("trace"), node.folder().join("run.json"));
@@ -177,7 +180,7 @@ async fn a_trace_says_when_requests_come() {
         &file,
     ];
     run_program(&words).await.assert_success();
-    let found = json(&outcome);
+    let found = read_json(&outcome);
     assert_eq!(found["requests"]["due"], 4);
     let latencies = found["latencies"].as_object().unwrap().values();
     let slices = latencies.map(|one| one["slices"].as_array().unwrap().clone());
@@ -191,7 +194,7 @@ async fn a_trace_says_when_requests_come() {
 }
 
 #[tokio::test]
-async fn every_scenario_of_one_endpoint_runs() {
+async fn every_single_endpoint_scenario_runs() {
     let node = Node::start().await;
     let endpoint = format!("http://{}", node.address());
     for scenario in [
@@ -222,7 +225,7 @@ async fn every_scenario_of_one_endpoint_runs() {
 }
 
 #[tokio::test]
-async fn one_wrong_bit_fails_a_run() {
+async fn one_wrong_bit_fails_run() {
     let node = Node::start().await;
     // Flip a bit in the middle of a later download, after the upload and the first read of the only image. Downloads
     // run one at a time, so that one connection carries several.
@@ -252,13 +255,13 @@ async fn one_wrong_bit_fails_a_run() {
         ran.output
     );
     assert_eq!(ran.code, Some(1), "{}", ran.output);
-    let found = json(Path::new(&outcome));
+    let found = read_json(Path::new(&outcome));
     assert_eq!(found["wrong_bytes"], 1);
     assert_eq!(found["failures"]["wrong bytes"], 1);
 }
 
 #[tokio::test]
-async fn thresholds_set_the_exit_code() {
+async fn thresholds_set_exit_code() {
     let node = Node::start().await;
     let endpoint = format!("http://{}", node.address());
     let run = async |threshold: &str| {
@@ -286,7 +289,7 @@ async fn thresholds_set_the_exit_code() {
 }
 
 #[tokio::test]
-async fn a_store_that_counts_tells_the_amplification() {
+async fn counting_origin_reports_read_amplification() {
     // Configure the node with the example from the manual.
     let manual = include_str!("../README.md");
     let mut blocks = manual.split("```\n");
@@ -319,7 +322,7 @@ async fn a_store_that_counts_tells_the_amplification() {
         &outcome,
     ];
     run_program(&words).await.assert_success();
-    let found = json(Path::new(&outcome));
+    let found = read_json(Path::new(&outcome));
     // There are two bursts of eight requests, and each burst reads its own image.
     assert_eq!(found["store"]["distinct_bytes"], 2 * (3 << 20));
     let amplification = found["store"]["amplification"].as_f64().unwrap();
@@ -327,9 +330,9 @@ async fn a_store_that_counts_tells_the_amplification() {
 }
 
 #[tokio::test]
-async fn a_killed_node_is_a_silence_and_other_nodes_are_asked() {
+async fn requests_fail_over_from_killed_node() {
     let shared = tempfile::tempdir().expect("a folder");
-    let [mut first, second, third] = three_nodes(shared.path()).await;
+    let [mut first, second, third] = start_three_nodes(shared.path()).await;
     let [one, two, three] =
         [&first, &second, &third].map(|node| format!("http://{}", node.address()));
     let file = |name: &str| shared.path().join(name).display().to_string();
@@ -370,7 +373,7 @@ async fn a_killed_node_is_a_silence_and_other_nodes_are_asked() {
         std::fs::write(&started, "").expect("a file");
     });
     ran.assert_success();
-    let found = json(Path::new(&outcome));
+    let found = read_json(Path::new(&outcome));
     assert_eq!(found["events"][0]["what"], "stop 1");
     assert_eq!(found["events"][1]["what"], "start 1");
     assert!(
@@ -385,9 +388,9 @@ async fn a_killed_node_is_a_silence_and_other_nodes_are_asked() {
 }
 
 #[tokio::test]
-async fn a_rolling_restart_stops_one_node_after_the_other_and_fails_no_request() {
+async fn rolling_restart_fails_no_request() {
     let shared = tempfile::tempdir().expect("a folder");
-    let mut nodes = three_nodes(shared.path()).await;
+    let mut nodes = start_three_nodes(shared.path()).await;
     let file = |name: &str| shared.path().join(name).display().to_string();
     for (number, node) in (1..).zip(&nodes) {
         std::fs::write(file(&format!("pid-{number}")), node.pid().to_string()).expect("a file");
@@ -425,7 +428,7 @@ async fn a_rolling_restart_stops_one_node_after_the_other_and_fails_no_request()
         }
     });
     ran.assert_success();
-    let found = json(Path::new(&outcome));
+    let found = read_json(Path::new(&outcome));
     let events = found["events"].as_array().unwrap().iter();
     let events: Vec<&str> = events.filter_map(|event| event["what"].as_str()).collect();
     let each = (1..=3).flat_map(|n| {
@@ -450,7 +453,7 @@ async fn a_rolling_restart_stops_one_node_after_the_other_and_fails_no_request()
 }
 
 #[tokio::test]
-async fn a_run_whose_images_cannot_be_removed_is_told_all_the_same() {
+async fn failed_cleanup_still_produces_report() {
     let mut node = Node::start().await;
     let endpoint = format!("http://{}", node.address());
     let file = |name: &str| node.folder().join(name).display().to_string();
@@ -464,13 +467,13 @@ async fn a_run_whose_images_cannot_be_removed_is_told_all_the_same() {
     assert_eq!(ran.code, Some(1), "{}", ran.output);
     assert!(ran.output.contains("may be left: "), "{}", ran.output);
     assert!(ran.output.contains("longest silence"), "{}", ran.output);
-    let found = json(Path::new(&outcome));
+    let found = read_json(Path::new(&outcome));
     assert!(found["requests"]["succeeded"].as_u64() > Some(0));
     assert!(Path::new(&report).exists());
 }
 
 #[tokio::test]
-async fn what_would_spoil_a_run_is_said_before_images_are_made() {
+async fn invalid_options_fail_before_creating_images() {
     let node = Node::start().await;
     let endpoint = format!("http://{}", node.address());
     let elsewhere = format!("{endpoint}/v2/images");
@@ -491,7 +494,7 @@ async fn what_would_spoil_a_run_is_said_before_images_are_made() {
 }
 
 #[tokio::test]
-async fn an_interrupted_run_starts_the_server_that_it_stopped() {
+async fn interrupted_run_restarts_stopped_server() {
     let node = Node::start().await;
     let endpoint = format!("http://{}", node.address());
     let file = |name: &str| node.folder().join(name);
@@ -499,15 +502,15 @@ async fn an_interrupted_run_starts_the_server_that_it_stopped() {
     let stop = format!("touch {}", stopped.display());
     let start = format!("touch {}", started.display());
     let words = node_kill(&endpoint, "15s", &stop, &start);
-    let mut running = program(&words).spawn().expect("it starts");
+    let mut running = bench_command(&words).spawn().expect("it starts");
     eventually("the stop", async || stopped.exists().then_some(())).await;
-    send(&running, Signal::TERM);
+    send_signal(&running, Signal::TERM);
     assert_eq!(running.wait().await.expect("its end").code(), Some(1));
     assert!(started.exists());
 }
 
 #[tokio::test]
-async fn an_interrupted_run_removes_its_images_and_clean_those_of_a_killed_one() {
+async fn images_of_aborted_runs_are_removed() {
     let node = Node::start().await;
     let endpoint = format!("http://{}", node.address());
     let words = [
@@ -523,7 +526,7 @@ async fn an_interrupted_run_removes_its_images_and_clean_those_of_a_killed_one()
         "1MiB",
     ];
     for signal in [Signal::TERM, Signal::KILL] {
-        let mut running = program(&words)
+        let mut running = bench_command(&words)
             .stderr(Stdio::null())
             .spawn()
             .expect("it starts");
@@ -531,7 +534,7 @@ async fn an_interrupted_run_removes_its_images_and_clean_those_of_a_killed_one()
             (!is_empty(&node).await).then_some(())
         })
         .await;
-        send(&running, signal);
+        send_signal(&running, signal);
         let status = running.wait().await.expect("its end");
         assert_eq!(status.code(), (signal == Signal::TERM).then_some(1));
         assert_eq!(is_empty(&node).await, signal == Signal::TERM);
@@ -542,7 +545,7 @@ async fn an_interrupted_run_removes_its_images_and_clean_those_of_a_killed_one()
 }
 
 #[tokio::test]
-async fn a_server_that_stops_for_a_moment_is_seen() {
+async fn short_server_stalls_are_detected() {
     for _ in 0..ATTEMPTS {
         let ran = run_program(&["self-check"]).await;
         // The machine added its own delays, so this attempt is inconclusive.
@@ -576,7 +579,7 @@ async fn train(binary: &str, folder: &Path) -> RunOutput {
 }
 
 #[tokio::test]
-async fn the_training_workload_succeeds_and_leaves_nothing() {
+async fn training_workload_succeeds_without_leftovers() {
     let folder = tempfile::tempdir().unwrap();
     let ran = train(&std::env::var("GLIMPSE_BIN").unwrap(), folder.path()).await;
     assert_eq!(ran.code, Some(0), "{}", ran.output);
@@ -584,7 +587,7 @@ async fn the_training_workload_succeeds_and_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn the_training_workload_fails_if_a_node_does_not_exit_normally() {
+async fn training_fails_on_abnormal_node_exit() {
     let folder = tempfile::tempdir().unwrap();
     let wrapper = folder.path().join("glimpse");
     let binary = std::env::var("GLIMPSE_BIN").unwrap();

@@ -132,12 +132,12 @@ impl Cache {
     /// ([`Cache::no_pool`]). Configuration problems are returned as errors: another process is using the directory,
     /// access is denied, or the directory contains something else.
     pub fn open(config: Config) -> Result<Arc<Self>, Error> {
-        let mut cache = Self::without_indexer(config)?;
+        let mut cache = Self::open_without_indexer(config)?;
         let start = |name: &str, work: fn(&Pool)| {
             let pool = Arc::clone(&cache.pool);
             let thread = thread::Builder::new().name(name.into());
             let thread = thread.spawn(move || work(&pool));
-            thread.map_err(|error| Error::disk(name, &error))
+            thread.map_err(|error| Error::from_disk_error(name, &error))
         };
         let indexer = start("cache-index", Pool::run_index_writer)?;
         let too_large = cache.pool.is_too_large();
@@ -148,7 +148,7 @@ impl Cache {
     }
 
     /// Opens a cache without the index thread, so that only [`Cache::checkpoint`] writes the index.
-    pub(crate) fn without_indexer(config: Config) -> Result<Self, Error> {
+    pub(crate) fn open_without_indexer(config: Config) -> Result<Self, Error> {
         let intervals = || VerifyIntervals::new(config.audit_interval, config.residency_interval);
         let opened = Pool::open(Settings {
             dir: config.dir,
@@ -223,7 +223,7 @@ impl Cache {
                 cause: Cause::Hit,
                 pooled: true,
             };
-            check_result(found, len, turn)
+            validate_found_chunk(found, len, turn)
         };
         if let Some(bytes) = self.get(name) {
             return hit(bytes);
@@ -233,19 +233,23 @@ impl Cache {
         }
         let mut shared = 0;
         loop {
-            match self.fills.join(name, turn, || self.get(name)) {
+            match self.fills.join_or_start(name, turn, || self.get(name)) {
                 Joined::Cached(bytes) => return hit(bytes),
                 Joined::Started(waiting, fill) => {
                     spawn(Arc::clone(self).run_fill(fill, name, len, source));
-                    return check_result(waiting.outcome().await?, len, turn);
+                    return validate_found_chunk(waiting.wait_for_outcome().await?, len, turn);
                 }
                 Joined::Shared(waiting) => {
                     add_to_counter(&self.counters.shared_fills, 1);
                     shared += 1;
-                    match waiting.outcome().await.map_err(FillError::into_untyped) {
+                    match waiting
+                        .wait_for_outcome()
+                        .await
+                        .map_err(FillError::into_untyped)
+                    {
                         Ok(found) => {
                             let cause = Cause::Shared;
-                            return check_result(Found { cause, ..found }, len, turn);
+                            return validate_found_chunk(Found { cause, ..found }, len, turn);
                         }
                         Err(Error::NoRoom) if turn == Turn::Ahead => {
                             return Err(Error::NoRoom.into());
@@ -296,7 +300,7 @@ impl Cache {
         spawn(async move {
             let permit = cache.fill_permits.acquire().await;
             let admitting = Arc::clone(&cache);
-            let admitted = spawn_blocking(move || admitting.digest_and_admit(pieces, keep));
+            let admitted = spawn_blocking(move || admitting.hash_and_store_chunk(pieces, keep));
             let Ok((chunk, unwritten)) = admitted.await else {
                 return;
             };
@@ -329,17 +333,17 @@ impl Cache {
     pub fn count_held(&self, names: &[ChunkName]) -> usize {
         // Look up in batches to keep lock hold times short.
         let missing = names.chunks(LOOKUP_BATCH_SIZE).map(|piece| {
-            let missing = self.pool.slot_table.missing(piece);
-            self.memory.slot_table.missing(&missing).len()
+            let missing = self.pool.slot_table.filter_uncached(piece);
+            self.memory.slot_table.filter_uncached(&missing).len()
         });
         names.len() - missing.sum::<usize>()
     }
 
     /// Returns where a chunk is cached. Like [`Cache::count_held`], this does not count as a read.
     pub fn whereabouts(&self, name: ChunkName) -> Whereabouts {
-        if self.memory.slot_table.missing(&[name]).is_empty() {
+        if self.memory.slot_table.filter_uncached(&[name]).is_empty() {
             Whereabouts::Memory
-        } else if self.pool.slot_table.missing(&[name]).is_empty() {
+        } else if self.pool.slot_table.filter_uncached(&[name]).is_empty() {
             Whereabouts::Disk
         } else if self.pool.was_evicted(name) {
             Whereabouts::Evicted
@@ -376,8 +380,14 @@ impl Cache {
     }
 
     /// Returns true if the chunk is cached or a fill for it is in progress.
-    pub fn has_or_gets(&self, name: ChunkName) -> bool {
+    pub fn is_cached_or_filling(&self, name: ChunkName) -> bool {
         self.fills.contains(name) || self.count_held(&[name]) > 0
+    }
+
+    /// The released name of [`Self::is_cached_or_filling`].
+    #[deprecated = "use `is_cached_or_filling`"]
+    pub fn has_or_gets(&self, name: ChunkName) -> bool {
+        self.is_cached_or_filling(name)
     }
 
     /// Drops every chunk that is currently cached, frees its disk space and returns the number of bytes dropped. Blocks.
@@ -455,7 +465,7 @@ impl Drop for Cache {
 
 /// Checks a chunk before it is returned to a reader. Fails if its length is not `len`, which means that the digest
 /// belongs to another chunk. Fails for a prefetch if neither tier stores the chunk, even if other readers get it.
-fn check_result(found: Found, len: u32, turn: Turn) -> Result<Found, FillError> {
+fn validate_found_chunk(found: Found, len: u32, turn: Turn) -> Result<Found, FillError> {
     if turn == Turn::Ahead && !found.pooled {
         return Err(Error::NoRoom.into());
     }

@@ -131,7 +131,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_parts_of_the_chunks_make_up_the_range(
+        fn chunk_parts_cover_whole_range(
             length in 1..(5 * u64::from(CHUNK_SIZE)),
             a: u64,
             b: u64,
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_chunk_gives_no_bytes_beyond_it() {
+    fn range_is_clamped_to_short_chunk() {
         let size = u64::from(CHUNK_SIZE);
         assert_eq!(range_in_chunk(&(10..20), 0, 15), 10..15);
         assert!(range_in_chunk(&(10..20), 0, 10).is_empty());

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_chunk_takes_only_the_bytes_that_it_lacks() {
+    fn buffer_takes_only_missing_bytes() {
         let mut buffer = ChunkBuffer::default();
         let mut rest = Bytes::from_static(b"cde");
         assert!(!buffer.fill_from(&mut Bytes::from_static(b"ab"), 4));
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn tiny_pieces_are_put_together_and_all_stay_in_their_order() {
+    fn tiny_pieces_are_merged_in_order() {
         let mut buffer = ChunkBuffer::default();
         let mut all = Vec::new();
         for (byte, len) in [

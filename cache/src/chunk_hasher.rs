@@ -57,7 +57,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_digest_is_that_of_the_joined_pieces(lengths in prop::collection::vec(piece_length(), 0..8)) {
+        fn digest_is_independent_of_piece_sizes(lengths in prop::collection::vec(piece_length(), 0..8)) {
             let mut data = vec![0; lengths.iter().sum()];
             blake3::Hasher::new().finalize_xof().fill(&mut data);
             let (mut hasher, mut rest) = (ChunkHasher::default(), data.as_slice());

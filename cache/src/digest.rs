@@ -89,7 +89,7 @@ mod tests {
         #![proptest_config(proptest_config(24))]
 
         #[test]
-        fn the_manifest_does_not_depend_on_the_pieces(
+        fn manifest_is_independent_of_piece_sizes(
             runs in prop::collection::vec((0..2_500_000_usize, any::<bool>()), 0..4),
             pieces in prop::collection::vec(1..1_500_000_usize, 1..6),
         ) {
@@ -113,9 +113,10 @@ mod tests {
             let chunks: Vec<&[u8]> = data.chunks(CHUNK_SIZE as usize).collect();
             prop_assert_eq!(manifest.chunk_count() as usize, chunks.len());
             for (index, chunk) in (0..).zip(chunks) {
-                let expected = match chunk.iter().all(|byte| *byte == 0) {
-                    true => ChunkRef::Zero,
-                    false => ChunkRef::Data(ChunkName::of([chunk])),
+                let expected = if chunk.iter().all(|byte| *byte == 0) {
+                    ChunkRef::Zero
+                } else {
+                    ChunkRef::Data(ChunkName::of([chunk]))
                 };
                 prop_assert_eq!(manifest.chunk(index), expected);
                 prop_assert_eq!(manifest.chunk_len(index) as usize, chunk.len());
@@ -124,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_of_nothing_has_no_chunks() {
+    fn empty_image_has_no_chunks() {
         let manifest = ManifestBuilder::new().finish();
         assert_eq!((manifest.length(), manifest.chunk_count()), (0, 0));
         let (name, body) = manifest.encode();

@@ -46,7 +46,7 @@ pub enum Error {
 
 impl Error {
     /// Classifies an I/O error of the local disk. `what` names the failed operation.
-    pub(crate) fn disk(what: &str, error: &io::Error) -> Self {
+    pub(crate) fn from_disk_error(what: &str, error: &io::Error) -> Self {
         let text = format!("{what}: {error}");
         match Errno::from_io_error(error) {
             Some(Errno::NOSPC | Errno::DQUOT | Errno::FBIG) => Self::Full(text),
@@ -115,8 +115,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_and_a_denied_disk_are_told_from_a_broken_one() {
-        let of = |errno: Errno| Error::disk("manifest", &errno.into());
+    fn disk_errors_are_classified_by_errno() {
+        let of = |errno: Errno| Error::from_disk_error("manifest", &errno.into());
         for full in [Errno::NOSPC, Errno::DQUOT, Errno::FBIG] {
             assert!(matches!(of(full), Error::Full(_)));
         }

@@ -245,7 +245,7 @@ mod tests {
     use crate::{replay::Replay, tests::split_mix::SplitMix64};
 
     #[test]
-    fn a_scan_leaves_alone_what_is_read_often() {
+    fn scan_keeps_frequently_read_chunks() {
         let mut pool = Replay::new(100);
         for _ in 0..4 {
             for name in 0..50 {
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_back_soon_stays_longer() {
+    fn recently_evicted_chunk_enters_main_queue() {
         let mut pool = Replay::new(20);
         for name in 0..21 {
             pool.read(name);
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pinned_stay_and_when_all_are_pinned_none_leaves() {
+    fn chunks_with_readers_are_never_evicted() {
         let mut pool = Replay::new(10);
         for name in 0..10 {
             pool.read(name);
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_takes_no_room_from_newcomers() {
+    fn pinned_chunks_leave_room_for_new_entries() {
         let mut pool = Replay::new(200);
         for name in 0..100 {
             pool.read(name);
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_happens_the_one_that_is_not_pinned_is_found() {
+    fn only_evictable_chunk_is_always_found() {
         let mut numbers = SplitMix64(1);
         for _ in 0..300 {
             let slots = 1 + numbers.below(40);

@@ -61,7 +61,7 @@ impl Fills {
     ///
     /// Before starting a fill, calls `find_cached` to check the cache again. This closes the race with a fill that just
     /// ended, because a fill stores its chunk before it leaves the table.
-    pub(crate) fn join(
+    pub(crate) fn join_or_start(
         self: &Arc<Self>,
         name: ChunkName,
         turn: Turn,
@@ -106,7 +106,7 @@ impl Fills {
 
 impl FillWaiter {
     /// Waits for the fill to end and returns its outcome.
-    pub(crate) async fn outcome(mut self) -> Result<Found, FillError> {
+    pub(crate) async fn wait_for_outcome(mut self) -> Result<Found, FillError> {
         let ended = || Error::Source("the task ended without a result".into());
         let outcome = self.0.wait_for(Option::is_some).await.ok();
         let outcome = outcome.and_then(|outcome| outcome.clone());
@@ -117,7 +117,7 @@ impl FillWaiter {
 impl Fill {
     /// Completes once no reader waits for the fill, and removes the fill from the table so that no reader can join it.
     /// A fill that is still waiting for a permit is cancelled only in this case.
-    pub(crate) async fn abandoned(&self) {
+    pub(crate) async fn wait_until_abandoned(&self) {
         loop {
             self.shared.sender.closed().await;
             let mut table = self.fills.table.lock();
@@ -129,7 +129,7 @@ impl Fill {
     }
 
     /// Completes when another reader joins the fill.
-    pub(crate) async fn joined(&self) {
+    pub(crate) async fn wait_for_new_reader(&self) {
         self.shared.joined.notified().await;
     }
 

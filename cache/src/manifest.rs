@@ -71,7 +71,7 @@ impl Manifest {
     /// Returns the entry for the chunk at `index`, which must be below the chunk count.
     pub fn chunk(&self, index: u32) -> ChunkRef {
         let at = self.runs.partition_point(|run| run.end <= index);
-        let start = self.start_of(at);
+        let start = self.first_chunk_of_run(at);
         let name = match self.runs.get(at).map(|run| run.kind) {
             None | Some(RunKind::Zero) => None,
             Some(RunKind::Each { first }) => Some(first + (index - start) as usize),
@@ -101,7 +101,7 @@ impl Manifest {
         body.extend(CHUNK_SIZE.to_le_bytes());
         body.extend(self.length.to_le_bytes());
         for (at, run) in self.runs.iter().enumerate() {
-            let count = run.end - self.start_of(at);
+            let count = run.end - self.first_chunk_of_run(at);
             let (tag, names) = match run.kind {
                 RunKind::Zero => (ZERO_RUN, 0..0),
                 RunKind::Each { first } => (EACH_RUN, first..first + count as usize),
@@ -226,7 +226,7 @@ impl Manifest {
         }
     }
 
-    fn start_of(&self, run: usize) -> u32 {
+    fn first_chunk_of_run(&self, run: usize) -> u32 {
         let before = run.checked_sub(1).and_then(|before| self.runs.get(before));
         before.map_or(0, |run| run.end)
     }
@@ -264,7 +264,7 @@ mod tests {
         ChunkName([byte; 32])
     }
 
-    fn build(chunks: &[ChunkRef], length: u64) -> Manifest {
+    fn build_manifest(chunks: &[ChunkRef], length: u64) -> Manifest {
         let mut manifest = Manifest::default();
         for chunk in chunks {
             manifest.push(*chunk, 1).unwrap();
@@ -282,12 +282,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_encoded_is_decoded(
+        fn manifest_encoding_round_trips(
             chunks in prop::collection::vec(chunk(), 0..60),
             short in 0..MIB,
         ) {
             let length = (chunks.len() as u64 * MIB).saturating_sub(short);
-            let manifest = build(&chunks, length);
+            let manifest = build_manifest(&chunks, length);
             let (name, body) = manifest.encode();
             let decoded = Manifest::decode(name, &body).unwrap();
             prop_assert_eq!(&decoded, &manifest);
@@ -303,7 +303,7 @@ mod tests {
         }
 
         #[test]
-        fn a_body_of_any_bytes_is_refused_or_is_the_one_body(
+        fn only_canonical_bodies_decode(
             tail in prop::collection::vec(prop_oneof![Just(0_u8), Just(1), Just(2), any::<u8>()], 0..120),
             length in prop_oneof![0..10 * MIB, any::<u64>()],
         ) {
@@ -316,9 +316,9 @@ mod tests {
         }
 
         #[test]
-        fn a_changed_body_is_refused(at in any::<prop::sample::Index>(), bit in 0..8_u8) {
+        fn modified_manifest_body_is_rejected(at in any::<prop::sample::Index>(), bit in 0..8_u8) {
             let chunks = [ChunkRef::Zero, ChunkRef::Data(name(1)), ChunkRef::Data(name(2))];
-            let (name, mut body) = build(&chunks, 3 * MIB).encode();
+            let (name, mut body) = build_manifest(&chunks, 3 * MIB).encode();
             let at = at.index(body.len());
             body[at] ^= 1 << bit;
             prop_assert_eq!(Manifest::decode(name, &body), Err(Error::BadManifest));
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_run_costs_one_run() {
+    fn repeated_chunks_encode_as_one_run() {
         let mut manifest = Manifest::default();
         manifest.push(ChunkRef::Zero, u32::MAX - 3).unwrap();
         manifest.push(ChunkRef::Data(name(1)), 3).unwrap();
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn another_spelling_of_the_same_image_is_refused() {
+    fn noncanonical_encoding_is_rejected() {
         let zeros = |counts: &[u32]| {
             let mut body = b"GLMF\x01\x00\x00\x10\x00".to_vec();
             body.extend((2 * MIB).to_le_bytes());
@@ -355,21 +355,21 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_never_passes_for_a_manifest() {
-        let (_, body) = build(&[ChunkRef::Data(name(1))], 5).encode();
+    fn manifest_digest_differs_from_chunk_digest() {
+        let (_, body) = build_manifest(&[ChunkRef::Data(name(1))], 5).encode();
         let as_chunk = ManifestName(ChunkName::of([&body]).0);
         assert_eq!(Manifest::decode(as_chunk, &body), Err(Error::BadManifest));
     }
 
     #[test]
-    fn the_body_is_as_documented() {
+    fn encoding_matches_documented_layout() {
         let chunks = [
             ChunkRef::Data(name(7)),
             ChunkRef::Zero,
             ChunkRef::Data(name(9)),
             ChunkRef::Data(name(9)),
         ];
-        let (_, body) = build(&chunks, 3 * MIB + 5).encode();
+        let (_, body) = build_manifest(&chunks, 3 * MIB + 5).encode();
         let expected = [
             b"GLMF\x01\x00\x00\x10\x00".as_slice(),
             &(3 * MIB + 5).to_le_bytes(),

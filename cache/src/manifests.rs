@@ -44,7 +44,7 @@ impl Manifests {
             }
             Ok(())
         };
-        open().map_err(|error| Error::disk("manifests", &error))?;
+        open().map_err(|error| Error::from_disk_error("manifests", &error))?;
         Ok(Self {
             dir,
             next_temporary: AtomicU64::new(0),
@@ -58,7 +58,7 @@ impl Manifests {
         // Write even if the file exists, since it may be corrupt or not yet durable.
         match self.write(name, &body) {
             Ok(()) => Ok(name),
-            Err(error) => Err(Error::disk("manifest", &error)),
+            Err(error) => Err(Error::from_disk_error("manifest", &error)),
         }
     }
 
@@ -69,7 +69,7 @@ impl Manifests {
         match fs::read(subdir.join(file)) {
             Ok(body) => Manifest::decode(name, &body).map(Some),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) if is_transient(&error) => Err(Error::disk("manifest", &error)),
+            Err(error) if is_transient(&error) => Err(Error::from_disk_error("manifest", &error)),
             Err(error) => {
                 tracing::warn!(manifest = ?name, %error, "a manifest cannot be read");
                 Err(Error::BadManifest)
@@ -95,12 +95,12 @@ impl Manifests {
                     if found.len() == limit {
                         return Ok(found);
                     }
-                    found.extend(self.age(name)?.map(|age| (name, age)));
+                    found.extend(self.time_since_stored(name)?.map(|age| (name, age)));
                 }
             }
             Ok(found)
         };
-        list().map_err(|error| Error::disk("manifests", &error))
+        list().map_err(|error| Error::from_disk_error("manifests", &error))
     }
 
     /// Removes a manifest if it was last stored at least `age` ago, and returns whether it did. Blocks.
@@ -108,7 +108,10 @@ impl Manifests {
         let (subdir, file) = self.dir_and_file_name(name);
         let remove = || {
             let guard = self.rename_lock.lock();
-            if self.age(name)?.is_none_or(|found| found < age) {
+            if self
+                .time_since_stored(name)?
+                .is_none_or(|found| found < age)
+            {
                 return Ok(false);
             }
             fs::remove_file(subdir.join(file))?;
@@ -116,7 +119,7 @@ impl Manifests {
             // No sync is needed: if a crash undoes the removal, the file is removed again later.
             Ok(true)
         };
-        remove().map_err(|error| Error::disk("manifest", &error))
+        remove().map_err(|error| Error::from_disk_error("manifest", &error))
     }
 
     fn list_subdirectory(&self, prefix: u8) -> io::Result<Vec<ManifestName>> {
@@ -135,7 +138,7 @@ impl Manifests {
     }
 
     /// Returns the time since the manifest was last stored, or `None` if it is not stored.
-    fn age(&self, name: ManifestName) -> io::Result<Option<Duration>> {
+    fn time_since_stored(&self, name: ManifestName) -> io::Result<Option<Duration>> {
         let (subdir, file) = self.dir_and_file_name(name);
         let modified = fs::metadata(subdir.join(file)).and_then(|found| found.modified());
         Ok(if_exists(modified)?.map(|time| time.elapsed().unwrap_or_default()))
@@ -190,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_is_kept_until_it_is_removed() {
+    fn stored_manifest_persists_until_removed() {
         let dir = tempfile::tempdir().unwrap();
         let manifests = Manifests::open(dir.path().join("manifests")).unwrap();
         let one = manifest(b"one");
@@ -205,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn bodies_are_listed_in_pages_and_removed_only_when_old() {
+    fn paged_cleanup_removes_only_old_manifests() {
         let dir = tempfile::tempdir().unwrap();
         let manifests = Manifests::open(dir.path().to_owned()).unwrap();
         let mut names: Vec<_> = (0..100_u32)
@@ -244,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_body_is_refused_and_mended_by_the_next_put() {
+    fn put_repairs_corrupt_manifest_file() {
         let dir = tempfile::tempdir().unwrap();
         let manifests = Manifests::open(dir.path().to_owned()).unwrap();
         let one = manifest(b"one");
@@ -268,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn leftovers_of_a_crash_are_removed_at_start() {
+    fn open_removes_temporary_files() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("tmp-7"), "half").unwrap();
         Manifests::open(dir.path().to_owned()).unwrap();

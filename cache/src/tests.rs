@@ -36,7 +36,7 @@ const MIB: usize = CHUNK_SIZE as usize;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns `len` pseudo-random bytes that are unique to `number`.
-fn data(number: u64, len: usize) -> Bytes {
+fn seeded_bytes(number: u64, len: usize) -> Bytes {
     let mut out = vec![0; len];
     blake3::Hasher::new()
         .update(&number.to_le_bytes())
@@ -46,7 +46,7 @@ fn data(number: u64, len: usize) -> Bytes {
 }
 
 fn full_chunk(number: u64) -> (ChunkName, Bytes) {
-    let data = data(number, MIB);
+    let data = seeded_bytes(number, MIB);
     (ChunkName::of([&data]), data)
 }
 
@@ -60,10 +60,10 @@ struct CountingSource {
 
 impl CountingSource {
     fn new(data: Bytes) -> Arc<Self> {
-        Self::gated(data, 1_000)
+        Self::with_read_limit(data, 1_000)
     }
 
-    fn gated(data: Bytes, reads: usize) -> Arc<Self> {
+    fn with_read_limit(data: Bytes, reads: usize) -> Arc<Self> {
         Arc::new(Self {
             data,
             reads: AtomicU32::new(0),
@@ -142,7 +142,7 @@ fn config(dir: &Path, slots: u64) -> Config {
     }
 }
 
-async fn fill(cache: &Arc<Cache>, number: u64) -> Bytes {
+async fn fill_numbered_chunk(cache: &Arc<Cache>, number: u64) -> Bytes {
     let (name, data) = full_chunk(number);
     let bytes = cache
         .read(name, CHUNK_SIZE, CountingSource::new(data.clone()))

@@ -204,7 +204,7 @@ impl Admin {
                 data directory was lost, delete the new one and rejoin (`glimpse cluster join --replace`)";
             reasons.push(text.to_owned());
         }
-        if self.app.metrics.panicked_lately(NOT_READY_AFTER_PANIC) {
+        if self.app.metrics.has_recent_panic(NOT_READY_AFTER_PANIC) {
             reasons.push("a handler panicked less than a minute ago; see the log".to_owned());
         }
         reasons
@@ -212,7 +212,7 @@ impl Admin {
 
     /// Returns the problems with the cache disk, including the `warnings` from the disk checks. They do not stop the
     /// node from serving.
-    fn pool_problems(&self, warnings: Vec<String>) -> Vec<Problem> {
+    fn disk_cache_problems(&self, warnings: Vec<String>) -> Vec<Problem> {
         let since_start = self.app.cache.no_pool();
         let since_start = since_start
             .map(|cause| format!("the node started without its disk cache (pool): {cause}"));
@@ -255,7 +255,7 @@ impl Admin {
                 misses: cache.misses,
                 corrupt: cache.corrupt_slots + cache.corrupt_sources,
             },
-            cluster: cluster::report(&self.app),
+            cluster: cluster::build_cluster_report(&self.app),
             load: Load {
                 connections: self.app.metrics.http_connections.get(),
                 max_connections: limits.connections,
@@ -276,13 +276,13 @@ impl Admin {
     pub fn router(self) -> Router {
         let routes = console::router(&self.app)
             .route("/reload", post(reload))
-            .route("/snapshot", post(snapshot))
-            .route("/doctor", get(doctor::list))
+            .route("/snapshot", post(write_snapshot))
+            .route("/doctor", get(doctor::list_checks))
             .route("/doctor/{check}", post(doctor::run_check))
-            .route("/holds", get(holds::list))
-            .route("/holds/{image}/end", post(holds::end))
-            .route("/workers", get(workers::list))
-            .route("/workers/{name}", get(workers::show))
+            .route("/holds", get(holds::list_holds))
+            .route("/holds/{image}/end", post(holds::end_holds))
+            .route("/workers", get(workers::list_workers))
+            .route("/workers/{name}", get(workers::show_worker))
             .route("/workers/{name}/{order}", post(workers::run_command));
         glimpse_http::admin::router(routes, get(ready), get(metrics), get(status))
             .with_state(Arc::new(self))
@@ -290,10 +290,10 @@ impl Admin {
 }
 
 async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
-    let Found { reasons, warnings } = admin.disks.look().await;
+    let Found { reasons, warnings } = admin.disks.check_directories().await;
     let ready = admin.not_ready_reasons(reasons).is_empty();
     admin.app.metrics.node_ready.set(ready.into());
-    let pool_lost = !admin.pool_problems(warnings).is_empty();
+    let pool_lost = !admin.disk_cache_problems(warnings).is_empty();
     admin.app.metrics.cache_pool_lost.set(pool_lost.into());
     let metrics = Arc::clone(&admin.app.metrics);
     let keep_free = admin.app.config.node.keep_free;
@@ -319,7 +319,7 @@ async fn ready(State(admin): State<Arc<Admin>>) -> Response {
         #[serde(skip_serializing_if = "Vec::is_empty")]
         degraded: Vec<String>,
     }
-    let reasons = admin.not_ready_reasons(admin.disks.look().await.reasons);
+    let reasons = admin.not_ready_reasons(admin.disks.check_directories().await.reasons);
     let ready = reasons.is_empty();
     let status = if ready {
         StatusCode::OK
@@ -336,9 +336,9 @@ async fn ready(State(admin): State<Arc<Admin>>) -> Response {
 }
 
 async fn status(State(admin): State<Arc<Admin>>) -> Response {
-    let Found { reasons, warnings } = admin.disks.look().await;
+    let Found { reasons, warnings } = admin.disks.check_directories().await;
     let not_ready = admin.not_ready_reasons(reasons);
-    let warnings = admin.pool_problems(warnings);
+    let warnings = admin.disk_cache_problems(warnings);
     blocking(move || json(StatusCode::OK, &admin.status(not_ready, warnings))).await
 }
 
@@ -352,13 +352,13 @@ async fn reload(State(admin): State<Arc<Admin>>) -> Response {
 
 /// Writes a backup of the registry to the data directory, readable only by the node's user. Only one backup is written
 /// at a time, and it replaces the previous one.
-async fn snapshot(State(admin): State<Arc<Admin>>) -> Response {
+async fn write_snapshot(State(admin): State<Arc<Admin>>) -> Response {
     let Ok(_guard) = admin.saving.try_lock() else {
-        return unavailable("another snapshot is being written");
+        return unavailable_response("another snapshot is being written");
     };
     let view = match admin.app.registry.read_last().await {
         Ok(view) => view,
-        Err(error) => return unavailable(error),
+        Err(error) => return unavailable_response(error),
     };
     let admin = Arc::clone(&admin);
     blocking(move || {
@@ -372,12 +372,12 @@ async fn snapshot(State(admin): State<Arc<Admin>>) -> Response {
                 let body = serde_json::json!({ "path": path, "bytes": bytes });
                 json(StatusCode::OK, &body)
             }
-            Err(error) => unavailable(error),
+            Err(error) => unavailable_response(error),
         }
     })
     .await
 }
 
-fn unavailable(why: impl ToString) -> Response {
+fn unavailable_response(why: impl ToString) -> Response {
     error_response(StatusCode::SERVICE_UNAVAILABLE, why)
 }

@@ -39,7 +39,7 @@ impl App {
             self.cluster_warnings(),
             Vec::from_iter(self.full_registry_warning()),
             copies,
-            Vec::from_iter(crate::admin::holds::warning(self)),
+            Vec::from_iter(crate::admin::holds::held_images_warning(self)),
             notifier::backlog_warnings(self),
         ]
         .concat()

@@ -186,7 +186,7 @@ pub async fn restore(
     now: Duration,
 ) -> Result<Restored, BackupError> {
     let root = &config.node.data_dir;
-    let existing_id = DataDir::look(root)?.map(|(identity, _)| identity.cluster_id);
+    let existing_id = DataDir::inspect(root)?.map(|(identity, _)| identity.cluster_id);
     if existing_id.is_some() && database.is_none() {
         return Err(BackupError::There { path: root.clone() });
     }
@@ -196,7 +196,7 @@ pub async fn restore(
     let stores = config.stores.iter();
     let directories = stores.flat_map(|store| {
         store
-            .places()
+            .weighted_directories()
             .map(|(directory, _)| (store.name.clone(), directory))
     });
     let mut directories: Vec<(String, &Path)> = directories.collect();
@@ -256,23 +256,23 @@ pub async fn restore(
                 .map_err(failed)?;
             filled = Some((export, scratch));
             let made = DataDir::open_as(root, now, Some(founder))?;
-            made.keep_database()?;
+            made.mark_database_backed()?;
             (made, spared)
         }
         None => {
             let made = DataDir::open_as(root, now, Some(founder))?;
             // Record that this directory has a registry before restoring it. If the restore is interrupted, a node
             // started here then reports a missing registry instead of starting empty.
-            made.keep_registry()?;
+            made.mark_registry_created()?;
             let spared = restore(&made.registry())?;
             (made, spared)
         }
     };
-    made.keep_store_roots(&roots)?;
+    made.save_store_roots(&roots)?;
     // Fence the stores last, because from then on the old cluster cannot write to them.
     let unfenced = fence_remote_stores(&servers, &head.cluster_id, &cluster_id).await?;
     for (store, directory) in &directories {
-        owner(&head.cluster_id, store).pass_on(directory, &owner(&cluster_id, store))?;
+        owner(&head.cluster_id, store).transfer_to(directory, &owner(&cluster_id, store))?;
     }
     let mut left_out = Vec::new();
     if let Some((export, _scratch)) = filled {
@@ -382,7 +382,7 @@ fn salvage_with<T>(
     open: impl FnOnce(&Path, &Path) -> Result<(snapshot::Salvaged, T), glimpse_registry::OpenError>,
 ) -> Result<(u64, T), BackupError> {
     let root = &config.node.data_dir;
-    if DataDir::look(root)?.is_none() {
+    if DataDir::inspect(root)?.is_none() {
         let cause = io::Error::other("there is no data directory");
         return Err(io_error_at(root)(cause));
     }

@@ -32,7 +32,7 @@ fn is_renamed(store: &StoreConfig, location: &Location, known: &StoreRoots) -> b
         Some(file) => {
             let directory = std::path::Path::new(file).parent();
             let mut paths = store
-                .places()
+                .weighted_directories()
                 .flat_map(|(path, _)| [absolute(path), path.canonicalize()]);
             // The URL has the path on the node that wrote the copy, which can differ from this node's.
             let earlier = known.get(&location.store).map_or(&[][..], |paths| paths);
@@ -46,7 +46,7 @@ fn is_renamed(store: &StoreConfig, location: &Location, known: &StoreRoots) -> b
 }
 
 /// Returns a problem for each store in `known` that `config` lacks, and that has the only data of some images. Blocks.
-pub(crate) fn problems(
+pub(crate) fn find_dropped_stores(
     config: &Config,
     known: &StoreRoots,
     view: &View,
@@ -92,7 +92,7 @@ pub(crate) fn problems(
     Ok(counts.into_iter().map(problem).collect())
 }
 
-/// Returns [`problems`] for a node that may be running or stopped. It reads a temporary copy of the registry. Blocks.
+/// Returns [`find_dropped_stores`] for a node that may be running or stopped. It reads a temporary copy of the registry. Blocks.
 pub(crate) fn check(config: &Config) -> migration::Result<Vec<Problem>> {
     let root = &config.node.data_dir;
     // `glimpse check` reports an unreadable data directory by itself.
@@ -103,14 +103,14 @@ pub(crate) fn check(config: &Config) -> migration::Result<Vec<Problem>> {
     let scratch = ScratchDir::new(config)?;
     if let Ok(mut node) = Client::connect(root, config.registry.timeout) {
         let (_, copy) = node.snapshot(&scratch)?;
-        return Ok(problems(config, &known, &copy.view())?);
+        return Ok(find_dropped_stores(config, &known, &copy.view())?);
     }
     if let Ok(Some(database)) = config.registry.database() {
-        let mut copy = scratch.mirror()?;
+        let mut copy = scratch.create_mirror()?;
         let read = glimpse_sql::read(&database, &mut copy, Timestamp::default());
         glimpse_cli::client::runtime()?.block_on(read)?;
-        return Ok(problems(config, &known, &copy.view())?);
+        return Ok(find_dropped_stores(config, &known, &copy.view())?);
     }
     let copy = snapshot::salvage(&root.join("registry"), &scratch.allocate_path().0)?;
-    Ok(problems(config, &known, copy.view())?)
+    Ok(find_dropped_stores(config, &known, copy.view())?)
 }

@@ -36,7 +36,7 @@ use glimpse_replication::Clock as _;
 use glimpse_workers::WorkersHandle;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-use self::{backend::MetadataBackend, components::build};
+use self::{backend::MetadataBackend, components::build_app};
 pub use self::{
     error::{RunError, StartError},
     signals::serve,
@@ -62,12 +62,12 @@ impl Node {
     /// Builds the components in order and starts serving. The configuration must have no [`Config::problems`]. At the
     /// first start of a cluster from `cluster.bootstrap`, this waits for a quorum.
     pub async fn start(config: Config) -> Result<Self, StartError> {
-        Self::start_unless(config, std::future::pending()).await
+        Self::start_unless_stopped(config, std::future::pending()).await
     }
 
     /// Builds the components and starts serving. Fails with [`StartError::Stopped`] if `stop` resolves while the node
     /// waits for a quorum.
-    async fn start_unless(
+    async fn start_unless_stopped(
         config: Config,
         stop: impl Future<Output = ()>,
     ) -> Result<Self, StartError> {
@@ -76,7 +76,7 @@ impl Node {
         let backend = MetadataBackend::from_config(&config).await?;
         // Take the lock first, so that a second instance reports which process holds the directory rather than a port
         // in use.
-        let founder = backend.founder(&config)?;
+        let founder = backend.initial_identity(&config)?;
         // A founder that needs no other node would create a second cluster too.
         if founder.is_none() || config.cluster.bootstrap.len() == 1 {
             bootstrap::refuse_former_member(&config).await?;
@@ -124,7 +124,7 @@ impl Node {
             let registry = backend.open(&config, &data_dir, Some(cluster), clock)?;
             peers = serve_peers(&registry);
             let id = tokio::select! {
-                id = bootstrap::cluster_id(cluster, &registry, &api, admin.as_ref().map(|admin| &admin.server)) => id?,
+                id = bootstrap::wait_for_cluster_id(cluster, &registry, &api, admin.as_ref().map(|admin| &admin.server)) => id?,
                 () = stop => {
                     drop(registry.stop().await);
                     return Err(StartError::Stopped);
@@ -138,7 +138,7 @@ impl Node {
         let (app, data_dir) = tokio::task::spawn_blocking(move || {
             let storage = (&backend, &data_dir);
             let members = members.as_ref();
-            let app = build(
+            let app = build_app(
                 config,
                 metrics,
                 clock,
@@ -176,7 +176,7 @@ impl Node {
                 data_dir: data_dir.root().to_owned(),
                 started,
                 stopping: stopping.clone(),
-                disks: Disks::of(&app.config).and(&app.stores),
+                disks: Disks::from_config(&app.config).with_stores(&app.stores),
                 saving: tokio::sync::Mutex::default(),
                 examining: crate::admin::doctor::check_semaphore(),
                 workers: workers.controls(),
@@ -223,7 +223,7 @@ impl Node {
         tracing::info!(
             api = %self.api.address,
             admin = self.admin_address().map(tracing::field::display),
-            data_dir = %absolute(self.data_dir.root()),
+            data_dir = %format_absolute_path(self.data_dir.root()),
             cluster.id = identity.cluster_id,
             raft.id = identity.raft_id,
             version = build::VERSION,
@@ -254,7 +254,7 @@ async fn watch_load(app: Arc<App>, stopping: CancellationToken) {
 }
 
 /// Formats a path as an absolute path, for display.
-fn absolute(path: &std::path::Path) -> String {
+fn format_absolute_path(path: &std::path::Path) -> String {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     path.display().to_string()
 }

@@ -41,7 +41,7 @@ pub struct Found {
 
 impl Disks {
     /// Collects the directories to check from a configuration.
-    pub fn of(config: &Config) -> Self {
+    pub fn from_config(config: &Config) -> Self {
         let data_dir = &config.node.data_dir;
         let required = |label: &str, path: PathBuf| WatchedDir {
             label: label.to_owned(),
@@ -66,7 +66,7 @@ impl Disks {
         ];
         for store in &config.stores {
             let label = format!("store {:?}", store.name);
-            for (path, _) in store.places() {
+            for (path, _) in store.weighted_directories() {
                 watched.push(required(&label, path.to_owned()));
             }
         }
@@ -77,11 +77,23 @@ impl Disks {
         }
     }
 
+    /// The released name of [`Self::from_config`].
+    #[deprecated = "use `from_config`"]
+    pub fn of(config: &Config) -> Self {
+        Self::from_config(config)
+    }
+
     /// Adds the open stores, which check their own directories.
     #[must_use]
-    pub fn and(mut self, stores: &Stores) -> Self {
+    pub fn with_stores(mut self, stores: &Stores) -> Self {
         self.stores = stores.clone();
         self
+    }
+
+    /// The released name of [`Self::with_stores`].
+    #[deprecated = "use `with_stores`"]
+    pub fn and(self, stores: &Stores) -> Self {
+        self.with_stores(stores)
     }
 
     /// Copies the free space of the required directories into the metrics.
@@ -97,7 +109,7 @@ impl Disks {
 
     /// Checks all directories. A hung disk makes the node not ready even if the directory is optional, because it
     /// stalls requests.
-    pub async fn look(&self) -> Found {
+    pub async fn check_directories(&self) -> Found {
         let watched = Arc::clone(&self.watched);
         let limiter = Arc::clone(&self.check_limiter);
         let stores = self.stores.clone();
@@ -116,7 +128,7 @@ impl Disks {
                     } else {
                         &mut found.warnings
                     };
-                    list.extend(watched.reason());
+                    list.extend(watched.find_problem());
                 }
                 found.reasons.extend(closed);
                 drop(permit);
@@ -135,10 +147,16 @@ impl Disks {
             }
         }
     }
+
+    /// The released name of [`Self::check_directories`].
+    #[deprecated = "use `check_directories`"]
+    pub async fn look(&self) -> Found {
+        self.check_directories().await
+    }
 }
 
 impl WatchedDir {
-    fn reason(&self) -> Option<String> {
+    fn find_problem(&self) -> Option<String> {
         let label = &self.label;
         let path = self.path.display();
         let needed = self.min_free_bytes;
@@ -167,7 +185,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn directories_that_are_there_with_room_are_no_reason_and_others_are() {
+    async fn unusable_directories_fail_readiness() {
         let temp = tempfile::tempdir().unwrap();
         let mut config = Config::default();
         config.node.data_dir = temp.path().to_owned();
@@ -176,12 +194,15 @@ mod tests {
         for folder in ["registry", "manifests", "cache", "images"] {
             std::fs::create_dir(temp.path().join(folder)).unwrap();
         }
-        assert_eq!(Disks::of(&config).look().await, Found::default());
+        assert_eq!(
+            Disks::from_config(&config).check_directories().await,
+            Found::default()
+        );
         for folder in ["manifests", "cache", "images"] {
             std::fs::remove_dir(temp.path().join(folder)).unwrap();
         }
         config.registry.segment_size = 1 << 60;
-        let Found { reasons, warnings } = Disks::of(&config).look().await;
+        let Found { reasons, warnings } = Disks::from_config(&config).check_directories().await;
         let [log, manifests, store] = reasons.as_slice() else {
             panic!("{reasons:?}");
         };
@@ -211,9 +232,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_disk_that_hangs_is_a_reason_and_is_not_asked_again_meanwhile() {
-        let disks = Disks::of(&Config::default());
+    async fn hung_disk_fails_readiness() {
+        let disks = Disks::from_config(&Config::default());
         let _hung = disks.check_limiter.acquire().await.unwrap();
-        assert_eq!(disks.look().await.reasons, ["the disks are not responding"]);
+        assert_eq!(
+            disks.check_directories().await.reasons,
+            ["the disks are not responding"]
+        );
     }
 }

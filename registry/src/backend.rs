@@ -76,7 +76,7 @@ impl<B> PacedBackend<B> {
         }
         for piece in pieces {
             let begun = Instant::now();
-            write_range(&self.file, piece * FLUSH_BYTES, FLUSH_BYTES);
+            sync_file_range(&self.file, piece * FLUSH_BYTES, FLUSH_BYTES);
             if !self.pacing.is_urgent.load(Ordering::Relaxed) {
                 std::thread::sleep((begun.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE));
             }
@@ -133,7 +133,7 @@ impl<B: StorageBackend> StorageBackend for PacedBackend<B> {
 
 /// Starts writeback of a range of the file and waits for it. Only a later sync guarantees that the range is durable.
 #[expect(unsafe_code, reason = "one system call that rustix does not have")]
-fn write_range(file: &File, offset: u64, bytes: u64) {
+fn sync_file_range(file: &File, offset: u64, bytes: u64) {
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
         | libc::SYNC_FILE_RANGE_WRITE
         | libc::SYNC_FILE_RANGE_WAIT_AFTER;

@@ -82,7 +82,7 @@ impl Base {
     }
 
     /// Returns an image's row number, using the read cache.
-    pub(crate) fn row_of(&self, id: ImageId) -> Result<Option<u32>, Fault> {
+    pub(crate) fn find_row_number(&self, id: ImageId) -> Result<Option<u32>, Fault> {
         if let Some(row) = self.cache.row(self.applied(), id) {
             return Ok(Some(row));
         }
@@ -95,7 +95,11 @@ impl Base {
     }
 
     /// Decodes an image record that has not been checkpointed yet, using the read cache.
-    pub(crate) fn changed_record(&self, row: u32, record: &Value) -> Result<Arc<Image>, Fault> {
+    pub(crate) fn decode_changed_record(
+        &self,
+        row: u32,
+        record: &Value,
+    ) -> Result<Arc<Image>, Fault> {
         let decode = || tables::decode_record(record);
         match record {
             Value::Changed(bytes) => self.cache.changed_record(row, bytes, decode),

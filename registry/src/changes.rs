@@ -10,7 +10,7 @@ use roaring::RoaringBitmap;
 use smallvec::SmallVec;
 
 use crate::{
-    postings::{Kind, MIN_TRUNCATED_KEY_BYTES, PRESENT_BIT, Posting, chunk_of, chunk_rows},
+    postings::{Kind, MIN_TRUNCATED_KEY_BYTES, PRESENT_BIT, Posting, chunk_number, chunk_rows},
     tables::{TABLE_COUNT, TableSpec},
 };
 
@@ -79,7 +79,7 @@ impl Changes {
     /// Adds an image row to the index bitmap of `posting`, or removes it if `is_in` is false. A row that is added must
     /// not be in the bitmap yet.
     pub(crate) fn update_posting(&mut self, posting: &Posting, row: u32, is_in: bool) {
-        let key = posting.chunk_key(chunk_of(row));
+        let key = posting.chunk_key(chunk_number(row));
         // Two long values may be truncated to the same key, and an image may lose one and keep the other. An addition
         // and a removal are therefore sure to cancel out only under a key that is too short to have been truncated.
         let is_exact = key.len() < MIN_TRUNCATED_KEY_BYTES;
@@ -125,7 +125,11 @@ impl Changes {
     }
 
     /// Iterates, in row order, over the changed values of the numeric attribute `kind` in one chunk of image rows.
-    pub(crate) fn numbers(&self, kind: Kind, chunk: u16) -> impl Iterator<Item = (u32, u128)> {
+    pub(crate) fn changed_numbers(
+        &self,
+        kind: Kind,
+        chunk: u16,
+    ) -> impl Iterator<Item = (u32, u128)> {
         let rows = chunk_rows(chunk);
         let span = (kind, *rows.start())..=(kind, *rows.end());
         let found = self.numbers.range(span);
@@ -137,7 +141,7 @@ impl Changes {
     pub(crate) fn with_bit_slices(&self) -> Self {
         let mut all = self.clone();
         let numbers: Vec<_> = self.numbers.iter().collect();
-        let chunk_id = |((kind, row), _): &(&(Kind, u32), &u128)| (*kind, chunk_of(*row));
+        let chunk_id = |((kind, row), _): &(&(Kind, u32), &u128)| (*kind, chunk_number(*row));
         for numbers in numbers.chunk_by(|one, other| chunk_id(one) == chunk_id(other)) {
             let Some((kind, chunk)) = numbers.first().map(chunk_id) else {
                 continue;

@@ -32,7 +32,7 @@ static GROUPS: LazyLock<HashMap<char, &'static str>> = LazyLock::new(|| {
 });
 
 /// The characters that equal `character`, including itself, in ascending order.
-fn equivalents(character: char) -> impl Iterator<Item = char> {
+fn equivalent_chars(character: char) -> impl Iterator<Item = char> {
     let group = GROUPS.get(&character).copied();
     let alone = group.is_none().then_some(character);
     group.unwrap_or_default().chars().chain(alone)
@@ -40,14 +40,14 @@ fn equivalents(character: char) -> impl Iterator<Item = char> {
 
 /// Whether two names are equal under the collation.
 pub fn names_equal(a: &str, b: &str) -> bool {
-    let weight = |character: char| equivalents(character).next();
+    let weight = |character: char| equivalent_chars(character).next();
     let a = a.trim_end_matches(' ').chars().map(weight);
     a.eq(b.trim_end_matches(' ').chars().map(weight))
 }
 
 /// Returns one spelling for each group of equal names.
-pub(crate) fn distinct(names: &[String]) -> BTreeSet<String> {
-    let lowest = |character: char| equivalents(character).next().unwrap_or(character);
+pub(crate) fn distinct_names(names: &[String]) -> BTreeSet<String> {
+    let lowest = |character: char| equivalent_chars(character).next().unwrap_or(character);
     let keys = names.iter().map(|name| {
         name.trim_end_matches(' ')
             .chars()
@@ -58,7 +58,7 @@ pub(crate) fn distinct(names: &[String]) -> BTreeSet<String> {
 }
 
 /// Returns the index keys (postings) of all image names that equal `wanted` under the collation.
-pub(crate) fn postings(view: &View, wanted: &str) -> Result<Vec<Posting>> {
+pub(crate) fn find_equal_name_postings(view: &View, wanted: &str) -> Result<Vec<Posting>> {
     let mut found = Vec::new();
     let mut next = Some(String::new());
     while let Some(from) = next {
@@ -77,7 +77,7 @@ impl View {
     /// Returns up to `limit` image names that begin with `prefix` under the collation. The names are in byte order, and
     /// none sorts before `from`.
     pub fn names_with_prefix(&self, prefix: &str, from: &str, limit: usize) -> Result<Vec<String>> {
-        let weight = |character: char| equivalents(character).next();
+        let weight = |character: char| equivalent_chars(character).next();
         let length = prefix.chars().count();
         let mut found = Vec::new();
         let mut next = Some(from.to_owned());
@@ -124,10 +124,10 @@ fn next_prefix(name: &str, wanted: &str) -> Option<String> {
     // Find the last position, up to the first mismatch, at which a higher character would match.
     let mut last = None;
     for ((at, character), expected) in characters.zip(padded) {
-        if let Some(higher) = equivalents(expected).find(|other| Some(*other) > character) {
+        if let Some(higher) = equivalent_chars(expected).find(|other| Some(*other) > character) {
             last = Some((at, higher));
         }
-        if !equivalents(expected).any(|other| Some(other) == character) {
+        if !equivalent_chars(expected).any(|other| Some(other) == character) {
             break;
         }
     }

@@ -376,7 +376,7 @@ pub struct ImageData {
 impl ImageData {
     /// Copies these fields from an image. The locations of a `queued` image are omitted, because they are left over
     /// from rejected data.
-    pub fn of(image: &Image) -> Self {
+    pub fn from_image(image: &Image) -> Self {
         let locations = if image.status == Status::Queued {
             Vec::new()
         } else {
@@ -391,6 +391,12 @@ impl ImageData {
             locations,
             manifest: image.manifest,
         }
+    }
+
+    /// The released name of [`Self::from_image`].
+    #[deprecated = "use `from_image`"]
+    pub fn of(image: &Image) -> Self {
+        Self::from_image(image)
     }
 }
 

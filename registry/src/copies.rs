@@ -193,7 +193,7 @@ impl Registry {
         let expected = image.version;
         let discarded = Vec::from_iter(discarded);
         if !image.is_deleted() {
-            self.require_level(LEVEL_MAINTENANCE).await?;
+            self.require_feature_level(LEVEL_MAINTENANCE).await?;
             let set = CopyCommand::Set {
                 id,
                 expected,
@@ -202,7 +202,7 @@ impl Registry {
             };
             return self.propose(Command::Copies(set)).await.map(drop);
         }
-        self.require_level(LEVEL_KEPT_COPIES).await?;
+        self.require_feature_level(LEVEL_KEPT_COPIES).await?;
         let set = CopyCommand::SetKept {
             id,
             expected,
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_come_out_of_a_location_as_they_went_in() {
+    fn copies_round_trip_through_location() {
         let copies = [
             copy("c", Some("missing")),
             copy("a", None),

@@ -90,7 +90,11 @@ impl DedupIndex {
     }
 
     /// Returns a command's recorded outcome, if it is still in the history.
-    pub(crate) fn find(&self, state: &State, id: CommandId) -> Result<Option<Remembered>, Fault> {
+    pub(crate) fn find_outcome(
+        &self,
+        state: &State,
+        id: CommandId,
+    ) -> Result<Option<Remembered>, Fault> {
         let Some(number) = self.groups.get(&id) else {
             return Ok(None);
         };
@@ -108,7 +112,7 @@ impl DedupIndex {
     }
 
     /// Adds the command of the log entry at `index` to the history.
-    pub(crate) fn put(
+    pub(crate) fn record_outcome(
         &mut self,
         state: &mut State,
         index: LogIndex,
@@ -140,7 +144,7 @@ impl DedupIndex {
         while state.meta.remembered > self.limits.entries
             || state.meta.remembered_bytes > self.limits.bytes
         {
-            let Some((key, value)) = first_from(state, self.oldest)? else {
+            let Some((key, value)) = first_group_from(state, self.oldest)? else {
                 break;
             };
             let number = decode_group_number(&key)?;
@@ -162,7 +166,7 @@ impl DedupIndex {
 
 /// Returns the oldest history row whose group number is at least `number`. Starting there avoids a slow scan over the
 /// evicted rows.
-fn first_from(state: &State, number: u64) -> Result<Option<(Value, Value)>, Fault> {
+fn first_group_from(state: &State, number: u64) -> Result<Option<(Value, Value)>, Fault> {
     let number = number.to_be_bytes();
     let span = (Bound::Included(number.as_slice()), Bound::Unbounded);
     let mut rows = state.rows(DEDUP_HISTORY, span, Direction::Ascending)?;

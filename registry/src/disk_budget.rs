@@ -42,7 +42,7 @@ impl DiskBudget {
             file_bytes: AtomicU64::new(0),
         };
         budget.record_checkpoint(0);
-        if !budget.has_room(MEASURE_BELOW_BYTES) {
+        if !budget.has_free_space(MEASURE_BELOW_BYTES) {
             let unused = budget.measure_unused(database).unwrap_or(0);
             budget.reusable.store(unused, Ordering::Relaxed);
         }
@@ -57,14 +57,14 @@ impl DiskBudget {
     }
 
     /// Returns false if the disk is known to have less than `bytes` free.
-    pub(crate) fn has_room(&self, bytes: u64) -> bool {
+    pub(crate) fn has_free_space(&self, bytes: u64) -> bool {
         let disk = rustix::fs::statvfs(&self.path);
         !disk.is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < bytes)
     }
 
     /// Returns the free space below which the registry must stop growing. Half of it is for the commands that are in
     /// flight. The other half lets writes resume after deletions, whose space the disk does not show.
-    pub(crate) fn margin(&self) -> u64 {
+    pub(crate) fn required_free_bytes(&self) -> u64 {
         let half = self.segment_bytes.saturating_mul(2);
         half.saturating_add(half.saturating_sub(self.reusable.load(Ordering::Relaxed)))
     }

@@ -14,7 +14,7 @@ use glimpse_replication::Fault;
 use roaring::RoaringBitmap;
 
 use crate::{
-    postings::{Kind, PRESENT_BIT, Posting, chunk_of},
+    postings::{Kind, PRESENT_BIT, Posting, chunk_number},
     view::View,
 };
 
@@ -74,20 +74,20 @@ impl Expr {
             Self::Not(inner) => Ok(within - inner.eval(view, chunk, within)?),
             Self::Rows(range) => {
                 let mut rows = within.clone();
-                rows.remove_range(..clamp(range.start));
+                rows.remove_range(..clamp_to_row(range.start));
                 if range.end <= u64::from(u32::MAX) {
-                    rows.remove_range(clamp(range.end)..);
+                    rows.remove_range(clamp_to_row(range.end)..);
                 }
                 Ok(rows)
             }
             Self::Set(set) => Ok(within & set),
-            Self::Between(kind, range) => between(view, chunk, within, *kind, range),
+            Self::Between(kind, range) => filter_number_range(view, chunk, within, *kind, range),
             Self::Nothing => Ok(RoaringBitmap::new()),
         }
     }
 }
 
-fn clamp(row: u64) -> u32 {
+fn clamp_to_row(row: u64) -> u32 {
     u32::try_from(row).unwrap_or(u32::MAX)
 }
 
@@ -95,7 +95,7 @@ fn clamp(row: u64) -> u32 {
 ///
 /// The checkpointed index has one bitmap per bit position, and these are read from the highest bit down. While a row's
 /// bits equal those of a bound, it is undecided. The first bit that differs puts it above or below that bound.
-fn between(
+fn filter_number_range(
     view: &View,
     chunk: u16,
     within: &RoaringBitmap,
@@ -146,7 +146,7 @@ fn between(
         rows &= below | at_high;
     }
     // The bit slices reflect only the last checkpoint, so check each value that has changed since then individually.
-    for (row, number) in view.state().numbers(kind, chunk) {
+    for (row, number) in view.state().changed_numbers(kind, chunk) {
         let is_present = !nullable || number >> PRESENT_BIT & 1 == 1;
         if is_present && range.contains(&(number as u64)) {
             rows.insert(row)
@@ -174,13 +174,13 @@ impl<'v> Candidates<'v> {
     }
 
     /// Returns the matching rows that are also in the index bitmap of `posting`.
-    pub(crate) fn narrowed(&self, posting: &Posting) -> Self {
+    pub(crate) fn intersect_with(&self, posting: &Posting) -> Self {
         let expr = Expr::And(vec![Expr::Posting(posting.clone()), self.expr.clone()]);
         Self::new(self.view, expr)
     }
 
     /// Returns the matching rows in one chunk.
-    pub(crate) fn chunk(&self, chunk: u16) -> Result<Rc<RoaringBitmap>, Fault> {
+    pub(crate) fn rows_in_chunk(&self, chunk: u16) -> Result<Rc<RoaringBitmap>, Fault> {
         if let Some(rows) = self.cached.borrow().get(&chunk) {
             return Ok(Rc::clone(rows));
         }
@@ -193,6 +193,6 @@ impl<'v> Candidates<'v> {
 
     /// Returns true if the row matches the expression.
     pub(crate) fn contains(&self, row: u32) -> Result<bool, Fault> {
-        Ok(self.chunk(chunk_of(row))?.contains(row))
+        Ok(self.rows_in_chunk(chunk_number(row))?.contains(row))
     }
 }

@@ -165,7 +165,7 @@ impl Location {
     }
 
     /// Returns the size of the URL and the metadata, in bytes.
-    fn weight(&self) -> usize {
+    fn size_in_bytes(&self) -> usize {
         let metadata = self.metadata.iter();
         let metadata = metadata.map(|(key, value)| key.len() + value.len());
         self.url.len() + metadata.sum::<usize>()
@@ -335,7 +335,11 @@ impl Image {
         let tags = attributes.tags.iter();
         FIXED_BYTES
             + length(&attributes.name)
-            + self.locations.iter().map(Location::weight).sum::<usize>()
+            + self
+                .locations
+                .iter()
+                .map(Location::size_in_bytes)
+                .sum::<usize>()
             + tags.map(String::len).sum::<usize>()
             + properties
                 .map(|(key, value)| key.len() + length(value))

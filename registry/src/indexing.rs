@@ -3,7 +3,7 @@
 use crate::{
     changes::Changes,
     image::Image,
-    postings::{Kind, PRESENT_BIT, Posting, seconds, sort_posting},
+    postings::{Kind, PRESENT_BIT, Posting, sort_posting, whole_seconds},
     query::TextColumn,
     status::Status,
 };
@@ -15,12 +15,15 @@ impl Changes {
             return;
         };
         for (image, other, is_in) in [(before, after, false), (after, before, true)] {
-            let postings = image.map(|image| postings(image, other));
+            let postings = image.map(|image| postings_difference(image, other));
             for posting in postings.unwrap_or_default() {
                 self.update_posting(&posting, row, is_in);
             }
         }
-        for ((kind, before), (_, after)) in numbers(before).into_iter().zip(numbers(after)) {
+        for ((kind, before), (_, after)) in indexed_numbers(before)
+            .into_iter()
+            .zip(indexed_numbers(after))
+        {
             if before != after {
                 self.put_number(kind, row, after);
             }
@@ -30,8 +33,8 @@ impl Changes {
 
 /// Returns the keys (postings) of all index bitmaps that should contain the image, except those for its members.
 pub(crate) fn all_postings(image: &Image) -> Vec<Posting> {
-    let mut all = postings(image, None);
-    for (kind, number) in numbers(Some(image)) {
+    let mut all = postings_difference(image, None);
+    for (kind, number) in indexed_numbers(Some(image)) {
         let ones = (0..=PRESENT_BIT).filter(|bit| number >> bit & 1 == 1);
         all.extend(ones.map(|bit| Posting::bit(kind, bit)));
     }
@@ -40,7 +43,7 @@ pub(crate) fn all_postings(image: &Image) -> Vec<Posting> {
 
 /// Returns the keys of the index bitmaps that contain `image` but not `other`, excluding bit slices and members. Two
 /// versions of an image share most values, so a key is built only for a value that differs.
-fn postings(image: &Image, other: Option<&Image>) -> Vec<Posting> {
+fn postings_difference(image: &Image, other: Option<&Image>) -> Vec<Posting> {
     let a = &image.attributes;
     let b = other.map(|other| &other.attributes);
     let listed = |image: &Image| !matches!(image.status, Status::Killed | Status::PendingDelete);
@@ -100,10 +103,10 @@ fn postings(image: &Image, other: Option<&Image>) -> Vec<Posting> {
 
 /// Returns the image's numeric attributes that are indexed with one bitmap per bit. If a nullable attribute is not
 /// null, bit [`PRESENT_BIT`] is set in its value.
-pub(crate) fn numbers(image: Option<&Image>) -> [(Kind, u128); 5] {
+pub(crate) fn indexed_numbers(image: Option<&Image>) -> [(Kind, u128); 5] {
     let min_disk = image.map_or(0, |image| image.attributes.min_disk);
     let min_ram = image.map_or(0, |image| image.attributes.min_ram);
-    let updated_at = image.map_or(0, |image| seconds(image.updated_at));
+    let updated_at = image.map_or(0, |image| whole_seconds(image.updated_at));
     let nullable = |number: fn(&Image) -> Option<u64>| {
         let number = image.and_then(number);
         number.map_or(0, |number| u128::from(number) | 1 << PRESENT_BIT)

@@ -15,8 +15,8 @@ use crate::{
     expr::Candidates,
     image::Image,
     outcome::Rejection,
-    plan::plan,
-    postings::{Kind, Posting, chunk_of, sort_kind, sort_posting},
+    plan::plan_query,
+    postings::{Kind, Posting, chunk_number, sort_kind, sort_posting},
     query::{Direction, ListQuery, SortKey},
     tables::{IDS, decode_id_entry},
     view::View,
@@ -60,7 +60,7 @@ impl View {
             memory_bytes: 0,
         };
         if query.limit > 0 {
-            let candidates = Candidates::new(self, plan(self, query)?);
+            let candidates = Candidates::new(self, plan_query(self, query)?);
             let all = Posting::from_kind(Kind::All);
             page.fill(&query.sort, &candidates, &all, marker)?;
         }
@@ -122,7 +122,7 @@ impl Page<'_> {
         let candidates = if *driver == Posting::from_kind(Kind::All) {
             candidates
         } else {
-            narrowed = candidates.narrowed(driver);
+            narrowed = candidates.intersect_with(driver);
             &narrowed
         };
         match sort_kind(*key) {
@@ -151,14 +151,14 @@ impl Page<'_> {
                 return Ok(());
             }
         }
-        let chunks = chunk_of(from)..=chunk_of(to);
+        let chunks = chunk_number(from)..=chunk_number(to);
         let is_unfiltered = *driver == Posting::from_kind(Kind::All);
-        for chunk in self.view.state().chunks(driver, chunks, direction)? {
+        for chunk in self.view.state().bitmap_chunks(driver, chunks, direction)? {
             if self.is_full() {
                 break;
             }
             let (key, set) = chunk?;
-            let rows = candidates.chunk(chunk_in(&key)?)?;
+            let rows = candidates.rows_in_chunk(chunk_number_from_key(&key)?)?;
             let filtered;
             let rows = if is_unfiltered {
                 &*rows
@@ -231,9 +231,10 @@ impl Page<'_> {
                 let Some((key, set)) = entries.next().transpose()? else {
                     return Ok(());
                 };
-                let chunk = candidates.chunk(chunk_in(&key)?)?;
+                let chunk = candidates.rows_in_chunk(chunk_number_from_key(&key)?)?;
                 if !set.rows()?.is_disjoint(&chunk) {
-                    break Posting::from_key(&key).ok_or_else(|| bad_key("the key is invalid"))?;
+                    break Posting::from_key(&key)
+                        .ok_or_else(|| bad_key_fault("the key is invalid"))?;
                 }
             };
             let within = marker.filter(|_| at.as_ref() == Some(&value));
@@ -264,9 +265,9 @@ impl Page<'_> {
         let limit = self.max_sorted_candidates();
         let mut found = Vec::new();
         let state = self.view.state();
-        for entry in state.chunks(driver, 0..=u16::MAX, Direction::Ascending)? {
+        for entry in state.bitmap_chunks(driver, 0..=u16::MAX, Direction::Ascending)? {
             let (key, set) = entry?;
-            let rows = set.rows()? & &*candidates.chunk(chunk_in(&key)?)?;
+            let rows = set.rows()? & &*candidates.rows_in_chunk(chunk_number_from_key(&key)?)?;
             if found.len() as u64 + rows.len() > limit {
                 return Ok(None);
             }
@@ -293,9 +294,9 @@ impl Page<'_> {
         marker: Option<&Image>,
     ) {
         if let Some(marker) = marker {
-            images.retain(|image| compare(keys, image, marker) == Ordering::Greater);
+            images.retain(|image| compare_images(keys, image, marker) == Ordering::Greater);
         }
-        images.sort_unstable_by(|a, b| compare(keys, a, b));
+        images.sort_unstable_by(|a, b| compare_images(keys, a, b));
         for image in images {
             if self.is_full() {
                 break;
@@ -306,7 +307,7 @@ impl Page<'_> {
 }
 
 /// Compares two images by `keys`. Null sorts before every value, as `None` does.
-fn compare(keys: &SortKeys, a: &Image, b: &Image) -> Ordering {
+fn compare_images(keys: &SortKeys, a: &Image, b: &Image) -> Ordering {
     keys.iter()
         .map(|(key, direction)| {
             let ascending = match key {
@@ -331,13 +332,13 @@ fn compare(keys: &SortKeys, a: &Image, b: &Image) -> Ordering {
         .unwrap_or(Ordering::Equal)
 }
 
-fn chunk_in(key: &[u8]) -> Result<u16> {
+fn chunk_number_from_key(key: &[u8]) -> Result<u16> {
     let chunk = key
         .last_chunk()
-        .ok_or_else(|| bad_key("the key is too short"))?;
+        .ok_or_else(|| bad_key_fault("the key is too short"))?;
     Ok(u16::from_be_bytes(*chunk))
 }
 
-fn bad_key(cause: &str) -> glimpse_replication::Fault {
+fn bad_key_fault(cause: &str) -> glimpse_replication::Fault {
     fault("reading an index key")(cause)
 }

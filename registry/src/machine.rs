@@ -206,7 +206,10 @@ pub fn decide(
         }
     }
     changes.push(Change::PutCounters(context.counters));
-    changes.push(Change::Remember(envelope.id, Remembered::of(&outcome)));
+    changes.push(Change::Remember(
+        envelope.id,
+        Remembered::from_outcome(&outcome),
+    ));
     Ok((changes, outcome))
 }
 
@@ -380,7 +383,7 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Returns the image, or rejects the command if it does not exist or is in `pending_delete`.
-    fn image(&self, id: ImageId) -> Decision<Arc<Image>> {
+    fn require_image(&self, id: ImageId) -> Decision<Arc<Image>> {
         let image = self.view.image(id)?.filter(|image| !image.is_deleted());
         Ok(image.ok_or(Rejection::ImageNotFound)?)
     }
@@ -390,7 +393,7 @@ impl<V: StateView> CommandContext<'_, V> {
         after.version = self.index;
         after.updated_at = self.now;
         after.upload = None;
-        self.recount(Some(&before), Some(&after))?;
+        self.update_image_usage(Some(&before), Some(&after))?;
         let after = Arc::new(after);
         self.changes.push(Change::PutImage {
             before: Some(before),
@@ -416,7 +419,11 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Applies `change` to an owner's usage counters.
-    fn put_usage(&mut self, owner: Option<&str>, change: impl FnOnce(&mut Usage)) -> Decision<()> {
+    fn update_usage(
+        &mut self,
+        owner: Option<&str>,
+        change: impl FnOnce(&mut Usage),
+    ) -> Decision<()> {
         let owner = owner.map(str::to_owned);
         let (_, usage) = match self.usages.entry(owner) {
             Entry::Occupied(known) => known.into_mut(),
@@ -431,7 +438,11 @@ impl<V: StateView> CommandContext<'_, V> {
 
     /// Updates the owners' image, transfer and staging counters when an image is created or deleted, or changes its
     /// owner, status or staged size.
-    fn recount(&mut self, before: Option<&Image>, after: Option<&Image>) -> Decision<()> {
+    fn update_image_usage(
+        &mut self,
+        before: Option<&Image>,
+        after: Option<&Image>,
+    ) -> Decision<()> {
         let counted = |image: &Image| {
             let transfers = u64::from(image.status.transfers() || is_being_copied(image));
             let owner = &image.attributes.owner;
@@ -443,14 +454,14 @@ impl<V: StateView> CommandContext<'_, V> {
             return Ok(());
         }
         if let Some((owner, transfers, staged)) = before {
-            self.put_usage(owner.as_deref(), |usage| {
+            self.update_usage(owner.as_deref(), |usage| {
                 usage.images = usage.images.saturating_sub(1);
                 usage.transfers = usage.transfers.saturating_sub(transfers);
                 usage.staged = usage.staged.saturating_sub(staged);
             })?;
         }
         if let Some((owner, transfers, staged)) = after {
-            self.put_usage(owner.as_deref(), |usage| {
+            self.update_usage(owner.as_deref(), |usage| {
                 usage.images = usage.images.saturating_add(1);
                 usage.transfers = usage.transfers.saturating_add(transfers);
                 usage.staged = usage.staged.saturating_add(staged);
@@ -498,7 +509,7 @@ impl<V: StateView> CommandContext<'_, V> {
 
     /// Changes one reservation in the owner's storage usage from `from` bytes to `to` bytes.
     fn change_reserved(&mut self, owner: Option<&str>, from: u64, to: u64) -> Decision<()> {
-        self.put_usage(owner, |usage| {
+        self.update_usage(owner, |usage| {
             usage.reserved = usage.reserved.saturating_sub(from).saturating_add(to);
         })
     }
@@ -545,7 +556,7 @@ fn is_being_copied(image: &Image) -> bool {
 
 /// Returns the bytes that an image counts against its owner's quota: its size once per location, or zero in
 /// `pending_delete`.
-fn charged_bytes(image: &Image) -> u64 {
+fn quota_bytes(image: &Image) -> u64 {
     if image.is_deleted() {
         return 0;
     }

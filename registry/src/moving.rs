@@ -161,7 +161,9 @@ impl View {
         type KeyParser = fn(&[u8]) -> Option<Key>;
         let image: KeyParser = |key| Some(Key::Image(ImageId(key.try_into().ok()?)));
         let tables: [(TableSpec, KeyParser); 8] = [
-            (RESOURCE_TYPES, |key| Some(Key::ResourceType(text(key)))),
+            (RESOURCE_TYPES, |key| {
+                Some(Key::ResourceType(lossy_string(key)))
+            }),
             (NAMESPACES, |key| {
                 let id = u128::from_be_bytes(key.try_into().ok()?);
                 Some(Key::Namespace(NamespaceId(id)))
@@ -179,7 +181,7 @@ impl View {
             (tables::META, |key| {
                 let note = key.strip_prefix(&*tables::note_key(""));
                 let cluster = (key == tables::CLUSTER_KEY).then_some(Key::Cluster);
-                note.map(text).map(Key::Note).or(cluster)
+                note.map(lossy_string).map(Key::Note).or(cluster)
             }),
         ];
         tables.into_iter().flat_map(|(table, parse_key)| {
@@ -193,6 +195,6 @@ impl View {
     }
 }
 
-fn text(bytes: &[u8]) -> String {
+fn lossy_string(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }

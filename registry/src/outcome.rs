@@ -54,7 +54,7 @@ pub enum Remembered {
 
 impl Remembered {
     /// Reduces an outcome to its compact form.
-    pub fn of(outcome: &Outcome) -> Self {
+    pub fn from_outcome(outcome: &Outcome) -> Self {
         match outcome {
             Outcome::Image(image) => Self::Image(image.id),
             Outcome::Member(member) => Self::Member(member.image_id, member.member_id.clone()),
@@ -66,6 +66,12 @@ impl Remembered {
             Outcome::Rejected(rejection) => Self::Rejected(rejection.clone()),
             Outcome::Task(task) => Self::Task(task.id),
         }
+    }
+
+    /// The released name of [`Self::from_outcome`].
+    #[deprecated = "use `from_outcome`"]
+    pub fn of(outcome: &Outcome) -> Self {
+        Self::from_outcome(outcome)
     }
 }
 

@@ -9,7 +9,7 @@ use crate::{
     encoding::fault,
     expr::Expr,
     image::{Image, ImageId, MemberStatus, Visibility},
-    postings::{Kind, Posting, number_kind, seconds},
+    postings::{Kind, Posting, number_kind, whole_seconds},
     query::{Comparison, Filter, ListQuery, MemberFilter, Scope, TimeColumn, VisibilityFilter},
     tables,
     view::View,
@@ -17,12 +17,12 @@ use crate::{
 
 /// Returns an expression for the image rows that a listing may show, regardless of order. The query's filters are
 /// evaluated before the caller's visibility rules, because they exclude more rows.
-pub(crate) fn plan(view: &View, query: &ListQuery) -> Result<Expr> {
+pub(crate) fn plan_query(view: &View, query: &ListQuery) -> Result<Expr> {
     let mut all = Vec::with_capacity(query.filters.len() + 2);
     for filter in &query.filters {
         all.push(filter_expr(view, filter)?);
     }
-    all.push(flag(Kind::Hidden, query.hidden));
+    all.push(flag_expr(Kind::Hidden, query.hidden));
     all.extend(scope_expr(&query.scope, query.visibility, query.member));
     Ok(Expr::And(all))
 }
@@ -37,15 +37,15 @@ fn scope_expr(scope: &Scope, wanted: VisibilityFilter, member: MemberFilter) -> 
                 VisibilityFilter::All => None,
                 VisibilityFilter::Only(v) => Some(visibility(v)),
                 VisibilityFilter::Default => Some(match project {
-                    Some(project) => Expr::Or(vec![community().not(), owner(Some(project))]),
+                    Some(project) => Expr::Or(vec![community().not(), owner_expr(Some(project))]),
                     None => community().not(),
                 }),
             };
         }
         Scope::Project(project) => (
-            Some(owner(Some(project))),
+            Some(owner_expr(Some(project))),
             Some(Expr::And(vec![
-                membership(project, member),
+                membership_expr(project, member),
                 visibility(Visibility::Shared),
             ])),
         ),
@@ -73,11 +73,11 @@ fn scope_expr(scope: &Scope, wanted: VisibilityFilter, member: MemberFilter) -> 
     })
 }
 
-fn owner(project: Option<&str>) -> Expr {
+fn owner_expr(project: Option<&str>) -> Expr {
     Expr::Posting(Posting::owner(project))
 }
 
-fn membership(project: &str, filter: MemberFilter) -> Expr {
+fn membership_expr(project: &str, filter: MemberFilter) -> Expr {
     let status = |status| Expr::Posting(Posting::member(project, status));
     match filter {
         MemberFilter::Only(only) => status(only),
@@ -89,45 +89,47 @@ fn membership(project: &str, filter: MemberFilter) -> Expr {
     }
 }
 
-fn flag(kind: Kind, set: bool) -> Expr {
+fn flag_expr(kind: Kind, set: bool) -> Expr {
     let posting = Expr::Posting(Posting::from_kind(kind));
     if set { posting } else { posting.not() }
 }
 
-fn any_of(postings: impl Iterator<Item = Posting>) -> Expr {
+fn union_of_postings(postings: impl Iterator<Item = Posting>) -> Expr {
     Expr::Or(postings.map(Expr::Posting).collect())
 }
 
 fn filter_expr(view: &View, filter: &Filter) -> Result<Expr> {
     Ok(match filter {
-        Filter::Text(column, values) => any_of(values.iter().map(|v| Posting::text(*column, v))),
+        Filter::Text(column, values) => {
+            union_of_postings(values.iter().map(|v| Posting::text(*column, v)))
+        }
         Filter::Number(column, low, high) => Expr::Between(number_kind(*column), *low..=*high),
         Filter::Time(TimeColumn::CreatedAt, comparison, time) => {
-            created_at_expr(view, *comparison, seconds(*time))?
+            created_at_expr(view, *comparison, whole_seconds(*time))?
         }
         Filter::Time(TimeColumn::UpdatedAt, comparison, time) => {
-            updated_at_expr(*comparison, seconds(*time))
+            updated_at_expr(*comparison, whole_seconds(*time))
         }
-        Filter::Id(ids) => Expr::Set(rows_of(view, ids)?),
-        Filter::Status(statuses) => any_of(statuses.iter().map(|s| Posting::status(*s))),
-        Filter::Protected(set) => flag(Kind::Protected, *set),
+        Filter::Id(ids) => Expr::Set(rows_for_ids(view, ids)?),
+        Filter::Status(statuses) => union_of_postings(statuses.iter().map(|s| Posting::status(*s))),
+        Filter::Protected(set) => flag_expr(Kind::Protected, *set),
         Filter::Tag(tag) => Expr::Posting(Posting::tag(tag)),
         Filter::Property(name, value) => Expr::Posting(Posting::property(name, value)),
         Filter::Nothing => Expr::Nothing,
         Filter::CollatedName(names) => {
             let mut postings = Vec::new();
-            for name in collation::distinct(names) {
-                postings.extend(collation::postings(view, &name)?);
+            for name in collation::distinct_names(names) {
+                postings.extend(collation::find_equal_name_postings(view, &name)?);
             }
-            any_of(postings.into_iter())
+            union_of_postings(postings.into_iter())
         }
     })
 }
 
-fn rows_of(view: &View, ids: &[ImageId]) -> Result<RoaringBitmap> {
+fn rows_for_ids(view: &View, ids: &[ImageId]) -> Result<RoaringBitmap> {
     let mut rows = RoaringBitmap::new();
     for id in ids {
-        rows.extend(tables::row_of(view.state(), *id)?);
+        rows.extend(tables::find_row_number(view.state(), *id)?);
     }
     Ok(rows)
 }
@@ -151,9 +153,9 @@ fn updated_at_expr(comparison: Comparison, second: u64) -> Expr {
 /// Returns the rows whose creation time satisfies the comparison. Creation times increase with the row number, so the
 /// result is a row range, corrected for images that another service created out of order.
 fn created_at_expr(view: &View, comparison: Comparison, second: u64) -> Result<Expr> {
-    let unordered = view.state().out_of_order(|_| true)?;
-    let this = first_row_from(view, second, &unordered)?;
-    let next = first_row_from(view, second.saturating_add(1), &unordered)?;
+    let unordered = view.state().out_of_order_rows(|_| true)?;
+    let this = first_row_created_since(view, second, &unordered)?;
+    let next = first_row_created_since(view, second.saturating_add(1), &unordered)?;
     let (rows, is_match): (_, fn(Ordering) -> bool) = match comparison {
         Comparison::Gt => (Expr::Rows(next..u64::MAX), Ordering::is_gt),
         Comparison::Gte => (Expr::Rows(this..u64::MAX), Ordering::is_ge),
@@ -165,23 +167,26 @@ fn created_at_expr(view: &View, comparison: Comparison, second: u64) -> Result<E
     if unordered.is_empty() {
         return Ok(rows);
     }
-    let matching = (view.state()).out_of_order(|time| is_match(seconds(time).cmp(&second)))?;
+    let matching =
+        (view.state()).out_of_order_rows(|time| is_match(whole_seconds(time).cmp(&second)))?;
     let in_order = Expr::And(vec![rows, Expr::Set(unordered).not()]);
     Ok(Expr::Or(vec![in_order, Expr::Set(matching)]))
 }
 
 /// Binary-searches for the row that separates images created before `second` from the rest. The out-of-order rows in
 /// `unordered` are ignored.
-fn first_row_from(view: &View, second: u64, unordered: &RoaringBitmap) -> Result<u64> {
+fn first_row_created_since(view: &View, second: u64, unordered: &RoaringBitmap) -> Result<u64> {
     const WHAT: &str = "searching by creation time";
     let mut low = 0;
     let mut high = u64::from(view.next_row());
     while low < high {
         let middle = low.midpoint(high);
         let from = u32::try_from(middle).map_err(fault(WHAT))?;
-        let found = first_in_order(view, from, unordered)?;
+        let found = first_in_order_image(view, from, unordered)?;
         match found {
-            Some(image) if seconds(image.created_at) < second => low = u64::from(image.row) + 1,
+            Some(image) if whole_seconds(image.created_at) < second => {
+                low = u64::from(image.row) + 1
+            }
             Some(_) | None => high = middle,
         }
     }
@@ -189,7 +194,7 @@ fn first_row_from(view: &View, second: u64, unordered: &RoaringBitmap) -> Result
 }
 
 /// Returns the first image at or after row `from` that is not in `unordered`, the set of out-of-order rows.
-fn first_in_order(
+fn first_in_order_image(
     view: &View,
     mut from: u32,
     unordered: &RoaringBitmap,

@@ -252,12 +252,12 @@ pub(crate) fn sort_posting(kind: Kind, image: &Image) -> Posting {
 }
 
 /// Truncates a timestamp to whole seconds, the precision at which times are shown and compared.
-pub(crate) const fn seconds(time: crate::image::Timestamp) -> u64 {
+pub(crate) const fn whole_seconds(time: crate::image::Timestamp) -> u64 {
     time.0 / 1_000_000
 }
 
 /// Returns the number of the chunk (a block of 65,536 image rows) that contains a row.
-pub(crate) const fn chunk_of(row: u32) -> u16 {
+pub(crate) const fn chunk_number(row: u32) -> u16 {
     (row / CHUNK_ROWS) as u16
 }
 

@@ -211,8 +211,8 @@ impl State {
             upload: self.get(tables::UPLOADS, &id.0)?,
             ..ImageRecord::default()
         };
-        if let Some(row) = tables::row_of(self, id)? {
-            record.image = recount::record(self, row)?;
+        if let Some(row) = tables::find_row_number(self, id)? {
+            record.image = recount::read_image_uncached(self, row)?;
             record.members = tables::members(self, row)?;
             let note = self.row(tables::META, &tables::out_of_order_key(row))?;
             record.out_of_order = note.is_some();
@@ -222,7 +222,7 @@ impl State {
 
     /// Returns the rows of the images that are [`ImageRecord::out_of_order`] and whose creation time satisfies
     /// `wanted`.
-    pub(crate) fn out_of_order(
+    pub(crate) fn out_of_order_rows(
         &self,
         wanted: impl Fn(Timestamp) -> bool,
     ) -> Result<RoaringBitmap, Fault> {

@@ -10,7 +10,7 @@ use crate::{
     encoding::fault,
     image::{Image, ImageId, Timestamp},
     indexing,
-    postings::{Posting, chunk_of},
+    postings::{Posting, chunk_number},
     query::Direction,
     state::State,
     tables::{self, Counters, TableSpec, UploadState, Usage},
@@ -18,18 +18,18 @@ use crate::{
 };
 
 /// Reads the image in a row, if any. Bypasses the record cache, which is meant for client reads.
-pub(crate) fn record(state: &State, row: u32) -> Result<Option<Image>, Fault> {
+pub(crate) fn read_image_uncached(state: &State, row: u32) -> Result<Option<Image>, Fault> {
     state.get(tables::RECORDS, &tables::row_key(row))
 }
 
 /// Recomputes an owner's usage. Returns `None` if the owner has more than `limit` images.
-pub(crate) fn usage(
+pub(crate) fn recompute_usage(
     state: &State,
     owner: Option<&str>,
     limit: u64,
 ) -> Result<Option<Usage>, Fault> {
     let mut rows = RoaringBitmap::new();
-    for chunk in state.chunks(&Posting::owner(owner), 0..=u16::MAX, Direction::Ascending)? {
+    for chunk in state.bitmap_chunks(&Posting::owner(owner), 0..=u16::MAX, Direction::Ascending)? {
         rows |= chunk?.1.rows()?;
     }
     if rows.len() > limit {
@@ -37,7 +37,7 @@ pub(crate) fn usage(
     }
     let mut usage = Usage::default();
     for row in rows {
-        if let Some(image) = record(state, row)?
+        if let Some(image) = read_image_uncached(state, row)?
             && image.attributes.owner.as_deref() == owner
         {
             usage.add_image(&image);
@@ -63,7 +63,7 @@ fn open_tasks(state: &State) -> Result<Vec<u64>, Fault> {
 }
 
 /// Recomputes the global counters from the tables.
-pub(crate) fn totals(state: &State) -> Result<Counters, Fault> {
+pub(crate) fn recompute_counters(state: &State) -> Result<Counters, Fault> {
     let stored = state.meta.counters;
     let last_row = last_key(state, tables::RECORDS)?.map(u32::from_be_bytes);
     let next_row = last_row.map_or(0, |row| row.saturating_add(1));
@@ -84,26 +84,31 @@ fn last_key<const N: usize>(state: &State, table: TableSpec) -> Result<Option<[u
 }
 
 /// Returns the keys of the index bitmaps that should contain a row, based on its image and members.
-pub(crate) fn postings(state: &State, row: u32) -> Result<BTreeSet<Posting>, Fault> {
+pub(crate) fn expected_postings(state: &State, row: u32) -> Result<BTreeSet<Posting>, Fault> {
     let members = tables::members(state, row)?.into_iter();
     let members = members.map(|member| Posting::member(&member.member_id, member.status));
-    let own = record(state, row)?.map(|image| indexing::all_postings(&image));
+    let own = read_image_uncached(state, row)?.map(|image| indexing::all_postings(&image));
     Ok(own.into_iter().flatten().chain(members).collect())
 }
 
 /// Rebuilds a row's bitmap entries. See [`crate::upkeep::UpkeepCommand::Reindex`].
 pub(crate) fn reindex(state: &mut State, row: u32, stale: Option<&[u8]>) -> Result<(), Fault> {
-    let wanted = postings(state, row)?;
+    let wanted = expected_postings(state, row)?;
     let stale = stale.and_then(Posting::from_key);
     for posting in wanted.iter().chain(&stale).filter(|one| !one.is_bit()) {
         let belongs = wanted.contains(posting);
         // Record only real changes. Opposite changes to a bitmap cancel out in memory, so a redundant addition would
         // make the next removal have no effect.
-        if state.bitmap(posting, chunk_of(row))?.rows()?.contains(row) != belongs {
+        if state
+            .bitmap(posting, chunk_number(row))?
+            .rows()?
+            .contains(row)
+            != belongs
+        {
             state.changes_mut().update_posting(posting, row, belongs);
         }
     }
-    for (kind, number) in indexing::numbers(record(state, row)?.as_ref()) {
+    for (kind, number) in indexing::indexed_numbers(read_image_uncached(state, row)?.as_ref()) {
         state.changes_mut().put_number(kind, row, number);
     }
     Ok(())
@@ -121,7 +126,7 @@ pub(crate) fn deleted_at(state: &State, id: ImageId) -> Result<Option<Timestamp>
 pub(crate) fn may_purge(state: &State, id: ImageId, before: Timestamp) -> Result<bool, Fault> {
     let tasks = [&[tables::TASK_BY_IMAGE], &id.0[..]].concat();
     Ok(deleted_at(state, id)?.is_some_and(|at| at < before)
-        && tables::deletes_of(state, id)?.is_empty()
+        && tables::pending_delete_sequences(state, id)?.is_empty()
         && state.row(tables::UPLOADS, &id.0)?.is_none()
         && state
             .scan_prefix::<u64>(tables::TASK_INDEX, &tasks)?

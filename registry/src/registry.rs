@@ -162,11 +162,17 @@ impl Registry {
     }
 
     /// Returns a handle whose commands are rejected unless `image` is still at `version`.
-    pub fn while_at(&self, image: ImageId, version: Version) -> Self {
+    pub fn with_expected_version(&self, image: ImageId, version: Version) -> Self {
         Self {
             expected_version: Some((image, version)),
             ..self.clone()
         }
+    }
+
+    /// The released name of [`Self::with_expected_version`].
+    #[deprecated = "use `with_expected_version`"]
+    pub fn while_at(&self, image: ImageId, version: Version) -> Self {
+        self.with_expected_version(image, version)
     }
 
     /// Returns a handle that grants and renews leases for the given duration.
@@ -191,11 +197,17 @@ impl Registry {
         }
     }
 
-    /// Reports that a node's process has exited. See [`Handle::gone`].
-    pub fn gone(&self, node: u64) {
+    /// Reports that a node's process has exited. See [`Handle::report_peer_exit`].
+    pub fn report_peer_exit(&self, node: u64) {
         if let Some(group) = &self.group {
-            group.gone(node);
+            group.report_peer_exit(node);
         }
+    }
+
+    /// The released name of [`Self::report_peer_exit`].
+    #[deprecated = "use `report_peer_exit`"]
+    pub fn gone(&self, node: u64) {
+        self.report_peer_exit(node)
     }
 
     /// Returns how long a leader may be silent before a new one is elected.
@@ -222,7 +234,7 @@ impl Registry {
 
 impl Proposer {
     fn now(&self) -> Timestamp {
-        Timestamp(micros(self.clock.wall()))
+        Timestamp(saturating_micros(self.clock.wall()))
     }
 }
 
@@ -242,6 +254,6 @@ fn write_span(command: &Command) -> Span {
     span
 }
 
-fn micros(duration: Duration) -> u64 {
+fn saturating_micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }

@@ -9,7 +9,7 @@ use glimpse_replication::Fault;
 use crate::{
     encoding::{append_checksum, decode, encode},
     image::{Image, Member, PendingDelete},
-    postings::{Posting, chunk_of},
+    postings::{Posting, chunk_number},
     recount,
     state::State,
     tables::{
@@ -80,7 +80,7 @@ pub(crate) fn is_orphaned(
     let is_deleted = |id: &[u8], row| {
         Ok::<_, Fault>(
             state.row(TOMBSTONES, id)?.is_some()
-                && recount::record(state, row)?.is_none_or(|image| image.id.0 != *id),
+                && recount::read_image_uncached(state, row)?.is_none_or(|image| image.id.0 != *id),
         )
     };
     Ok(match table {
@@ -119,7 +119,8 @@ pub(crate) fn repair_row(state: &mut State, table: usize, key: &[u8]) -> Result<
         if table == MEMBERS {
             let member: Member = decode(table.read_context, &value)?;
             let row = tables::member_row(key)?;
-            let set = Posting::member(&member.member_id, member.status).chunk_key(chunk_of(row));
+            let set =
+                Posting::member(&member.member_id, member.status).chunk_key(chunk_number(row));
             recount::reindex(state, row, Some(&set))?;
         }
     }

@@ -51,7 +51,7 @@ pub struct RescueLosses {
 ///
 /// The ids of lost images stay reserved until [`release_ids`]. Otherwise, replaying the log could accept a command for
 /// such an id, such as a create, that was originally rejected.
-pub(crate) fn rescue(damaged: &Path, store: &mut Store) -> Result<RescueLosses, Fault> {
+pub(crate) fn copy_intact_rows(damaged: &Path, store: &mut Store) -> Result<RescueLosses, Fault> {
     let open = || {
         Database::builder()
             .set_check_integrity_on_open(false)
@@ -99,7 +99,7 @@ pub(crate) fn rescue(damaged: &Path, store: &mut Store) -> Result<RescueLosses, 
     copied?;
     let view = store.reader().view();
     let mut rebuilt = view.state().clone();
-    build_derived(view.state(), &mut rebuilt)?;
+    rebuild_derived_tables(view.state(), &mut rebuilt)?;
     drop(view);
     for id in &losses.images {
         rebuilt.put(TOMBSTONES, &id.0, Some(u64::MAX.to_be_bytes().into()));
@@ -191,7 +191,7 @@ fn expected_key(
 }
 
 /// Rebuilds the [`DERIVED_TABLES`] in `state` from the rescued rows in `copied`, and recomputes the global counters.
-fn build_derived(copied: &State, state: &mut State) -> Result<(), Fault> {
+fn rebuild_derived_tables(copied: &State, state: &mut State) -> Result<(), Fault> {
     let mut owners = BTreeSet::new();
     for table in [RECORDS, MEMBERS, UPLOADS, PENDING_DELETES, TASKS] {
         for entry in copied.rows(table, ALL, Direction::Ascending)? {
@@ -221,11 +221,11 @@ fn build_derived(copied: &State, state: &mut State) -> Result<(), Fault> {
         }
     }
     for owner in owners {
-        let usage = recount::usage(state, owner.as_deref(), u64::MAX)?;
+        let usage = recount::recompute_usage(state, owner.as_deref(), u64::MAX)?;
         let usage = usage.filter(|usage| *usage != tables::Usage::default());
         let value = usage.map(|usage| encode(&usage)).transpose()?;
         state.put(USAGE, &tables::owner_key(owner.as_deref()), value);
     }
-    state.meta.counters = recount::totals(state)?;
+    state.meta.counters = recount::recompute_counters(state)?;
     Ok(())
 }

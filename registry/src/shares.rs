@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_project_has_a_counter_that_is_reset_daily() {
+    fn project_counters_reset_daily() {
         let mut counters = DailyCounters::<u64>::default();
         let start = Timestamp(0).plus(DAY * 10);
         *counters.get_mut("a", start) += 5;

@@ -49,7 +49,7 @@ impl Snapshot for View {
         out.extend(SNAPSHOT_FORMAT.to_le_bytes());
         out.extend(TABLE_FORMAT.to_le_bytes());
         Ok(Box::new(Export {
-            state: self.state().as_written().map_err(io::Error::other)?,
+            state: self.state().with_pending_rows().map_err(io::Error::other)?,
             tables: ALL.iter(),
             next: None,
             out,
@@ -196,7 +196,7 @@ impl<'r> PieceReader<'r> {
         }
     }
 
-    fn take(&mut self, count: usize) -> Result<&[u8], Fault> {
+    fn read_bytes(&mut self, count: usize) -> Result<&[u8], Fault> {
         if self.at == self.piece.len() && !self.read_piece()? {
             return Err(fault(IMPORT)("it is truncated"));
         }
@@ -206,27 +206,27 @@ impl<'r> PieceReader<'r> {
         taken.ok_or_else(|| fault(IMPORT)("a row is truncated"))
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], Fault> {
-        self.take(N)?.try_into().map_err(fault(IMPORT))
+    fn read_array<const N: usize>(&mut self) -> Result<[u8; N], Fault> {
+        self.read_bytes(N)?.try_into().map_err(fault(IMPORT))
     }
 
     /// Reads the next table's header, which must match `definition`, and returns its row count.
-    fn table(&mut self, definition: &TableSpec) -> Result<u64, Fault> {
-        let [length] = self.array()?;
-        if self.take(usize::from(length))? != definition.name.as_bytes() {
+    fn read_table_header(&mut self, definition: &TableSpec) -> Result<u64, Fault> {
+        let [length] = self.read_array()?;
+        if self.read_bytes(usize::from(length))? != definition.name.as_bytes() {
             return Err(fault(IMPORT)(format!(
                 "table {} is missing",
                 definition.name
             )));
         }
-        Ok(u64::from_le_bytes(self.array()?))
+        Ok(u64::from_le_bytes(self.read_array()?))
     }
 
     /// Reads the key and value of the next row.
-    fn row(&mut self) -> Result<(&[u8], &[u8]), Fault> {
-        let lengths = [self.array()?, self.array()?].map(u32::from_le_bytes);
+    fn read_row(&mut self) -> Result<(&[u8], &[u8]), Fault> {
+        let lengths = [self.read_array()?, self.read_array()?].map(u32::from_le_bytes);
         let [key, value] = lengths.map(|length| usize::try_from(length).unwrap_or(usize::MAX));
-        let row = self.take(key.saturating_add(value))?;
+        let row = self.read_bytes(key.saturating_add(value))?;
         row.split_at_checked(key)
             .ok_or_else(|| fault(IMPORT)("a row is truncated"))
     }
@@ -250,7 +250,7 @@ pub(crate) fn import(
 ) -> Result<(), Fault> {
     let mut pieces = PieceReader::new(from)?;
     for definition in ALL {
-        let rows = pieces.table(&definition)?;
+        let rows = pieces.read_table_header(&definition)?;
         let stored = definition.redb_definition();
         transaction.delete_table(stored).map_err(fault(IMPORT))?;
         let mut table = transaction.open_table(stored).map_err(fault(IMPORT))?;
@@ -258,7 +258,7 @@ pub(crate) fn import(
         let end = table.upper_bound_mut(Bound::<&[u8]>::Unbounded);
         let mut end = end.map_err(fault(IMPORT))?;
         for _ in 0..rows {
-            let (key, value) = pieces.row()?;
+            let (key, value) = pieces.read_row()?;
             end.insert_before(key, value).map_err(fault(IMPORT))?;
         }
         end.close().map_err(fault(IMPORT))?;
@@ -345,9 +345,9 @@ pub fn inspect(from: &mut dyn io::Read) -> Result<Summary, Fault> {
     let mut meta = None;
     let mut tables = Vec::new();
     for definition in &ALL {
-        let rows = pieces.table(definition)?;
+        let rows = pieces.read_table_header(definition)?;
         for _ in 0..rows {
-            let (key, value) = pieces.row()?;
+            let (key, value) = pieces.read_row()?;
             if definition.name == META.name && key == META_KEY {
                 meta = Some(decode::<Meta>(IMPORT, value)?);
             }
@@ -421,7 +421,7 @@ pub fn restore(
 pub fn salvage(dir: &Path, copy: &Path) -> Result<Salvaged, OpenError> {
     copy_tables(dir, copy)?;
     let mut store = Store::open(copy, OFFLINE_CACHE_BYTES, Remember::STANDARD)?;
-    replay(dir, &mut store)?;
+    replay_log(dir, &mut store)?;
     Salvaged::new(store)
 }
 
@@ -432,8 +432,8 @@ pub fn salvage_damaged(dir: &Path, scratch: &Path) -> Result<(Salvaged, RescueLo
     copy_tables(dir, &damaged)?;
     let path = scratch.join(crate::TABLES);
     let mut store = Store::open(&path, OFFLINE_CACHE_BYTES, Remember::STANDARD)?;
-    let losses = rescue::rescue(&damaged, &mut store).map_err(OpenError::tables)?;
-    replay(dir, &mut store)?;
+    let losses = rescue::copy_intact_rows(&damaged, &mut store).map_err(OpenError::tables)?;
+    replay_log(dir, &mut store)?;
     rescue::release_ids(&mut store, &losses);
     Ok((Salvaged::new(store)?, losses))
 }
@@ -449,7 +449,7 @@ fn copy_tables(dir: &Path, copy: &Path) -> Result<(), OpenError> {
 }
 
 /// Applies to `store` the entries of the log in `dir` that it lacks.
-fn replay(dir: &Path, store: &mut Store) -> Result<(), OpenError> {
+fn replay_log(dir: &Path, store: &mut Store) -> Result<(), OpenError> {
     let path = dir.join("log");
     let log = RealDisk::new(&path).map_err(|error| OpenError::Io { path, error })?;
     glimpse_replication::salvage(&log, store)?;

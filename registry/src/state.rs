@@ -80,7 +80,7 @@ impl State {
 
     /// Freezes the current changes and returns them for a checkpoint to write. The previous checkpoint must have
     /// finished.
-    pub(crate) fn freeze(&mut self) -> Result<Arc<Changes>, Fault> {
+    pub(crate) fn freeze_changes(&mut self) -> Result<Arc<Changes>, Fault> {
         self.put_meta()?;
         self.frozen = std::mem::take(&mut self.changes);
         Ok(Arc::clone(&self.frozen))
@@ -123,7 +123,7 @@ impl State {
 
     /// Returns a copy in which all pending state, including bitmap changes, appears as the rows that a checkpoint would
     /// write.
-    pub(crate) fn as_written(&self) -> Result<Self, Fault> {
+    pub(crate) fn with_pending_rows(&self) -> Result<Self, Fault> {
         let mut all = self.clone();
         all.put_meta()?;
         let layers = [&self.frozen, &self.changes].map(|changes| changes.with_bit_slices());
@@ -149,7 +149,7 @@ impl State {
 
     /// Returns the change to a row since the last checkpoint: `None` if it is unchanged, `Some(None)` if it was
     /// deleted.
-    pub(crate) fn changed(&self, table: TableSpec, key: &[u8]) -> Option<Option<Value>> {
+    pub(crate) fn changed_row(&self, table: TableSpec, key: &[u8]) -> Option<Option<Value>> {
         let newest_first = [&self.changes, &self.frozen];
         let row = newest_first.iter().find_map(|layer| layer.row(table, key));
         row.map(|row| row.map(|row| Value::Changed(Arc::clone(row))))
@@ -157,7 +157,7 @@ impl State {
 
     /// Returns the current bytes of a row.
     pub(crate) fn row(&self, table: TableSpec, key: &[u8]) -> Result<Option<Value>, Fault> {
-        match self.changed(table, key) {
+        match self.changed_row(table, key) {
             Some(row) => Ok(row),
             None => self.base.row(table, key),
         }
@@ -184,7 +184,7 @@ impl State {
         let written: Layer<'_, Option<Value>> =
             Box::new(written.map(|entry| entry.map(|(key, value)| (key, Some(value)))));
         let changed = [&self.frozen, &self.changes].map(|changes| {
-            layer(changes.rows(table, span), direction, |value| {
+            changes_to_layer(changes.rows(table, span), direction, |value| {
                 let value = value.as_ref();
                 value.map(|value| Value::Changed(Arc::clone(value)))
             })
@@ -235,7 +235,7 @@ impl State {
         let mut count = self.base.count(table)?;
         let changed = [&self.frozen, &self.changes].map(|changes| {
             let rows = changes.rows(table, ALL);
-            layer(rows, Direction::Ascending, Option::is_some)
+            changes_to_layer(rows, Direction::Ascending, Option::is_some)
         });
         for entry in Layers::new(changed, Direction::Ascending, |_, newer| newer) {
             let (key, exists) = entry?;
@@ -249,7 +249,7 @@ impl State {
     }
 
     /// Returns one chunk of the index bitmap for `posting`. The per-bit bitmaps of numeric attributes reflect only the
-    /// last checkpoint; see [`State::numbers`] for later changes.
+    /// last checkpoint; see [`State::changed_numbers`] for later changes.
     pub(crate) fn bitmap(&self, posting: &Posting, chunk: u16) -> Result<LayeredBitmap<'_>, Fault> {
         let key = posting.chunk_key(chunk);
         Ok(LayeredBitmap {
@@ -259,7 +259,7 @@ impl State {
     }
 
     /// Iterates over a range of chunks of a posting's bitmap, with their keys. Some chunks may be empty.
-    pub(crate) fn chunks(
+    pub(crate) fn bitmap_chunks(
         &self,
         posting: &Posting,
         chunks: RangeInclusive<u16>,
@@ -292,9 +292,13 @@ impl State {
 
     /// Iterates over the values of the numeric attribute `kind` that have changed in one chunk of rows since the last
     /// checkpoint. A row may appear twice, with the newer value last.
-    pub(crate) fn numbers(&self, kind: Kind, chunk: u16) -> impl Iterator<Item = (u32, u128)> {
+    pub(crate) fn changed_numbers(
+        &self,
+        kind: Kind,
+        chunk: u16,
+    ) -> impl Iterator<Item = (u32, u128)> {
         let layers = [&self.frozen, &self.changes].into_iter();
-        layers.flat_map(move |changes| changes.numbers(kind, chunk))
+        layers.flat_map(move |changes| changes.changed_numbers(kind, chunk))
     }
 }
 
@@ -305,7 +309,7 @@ fn delta_layers<'s>(
     direction: Direction,
 ) -> [Layer<'s, LayeredBitmap<'s>>; 2] {
     let to_layer = |changes: &'s Changes, set: fn(&'s _) -> [Option<&'s _>; 2]| {
-        layer(changes.deltas(span), direction, move |delta| {
+        changes_to_layer(changes.deltas(span), direction, move |delta| {
             LayeredBitmap {
                 checkpointed: None,
                 deltas: set(delta),
@@ -319,7 +323,7 @@ fn delta_layers<'s>(
 }
 
 /// Converts an iterator over changes into a layer in the given direction.
-fn layer<'s, V: 's, T>(
+fn changes_to_layer<'s, V: 's, T>(
     entries: impl DoubleEndedIterator<Item = (&'s Key, &'s V)> + 's,
     direction: Direction,
     value: impl Fn(&'s V) -> T + 's,

@@ -109,9 +109,13 @@ impl Shared {
 
     /// Returns the in-memory change to a row, and the checkpoint to read if there is none. The caller reads the
     /// checkpoint after the lock is released, because holding the lock would block the thread that applies commands.
-    fn changed(&self, table: tables::TableSpec, key: &[u8]) -> (Option<Option<Value>>, Arc<Base>) {
+    fn changed_row_and_base(
+        &self,
+        table: tables::TableSpec,
+        key: &[u8],
+    ) -> (Option<Option<Value>>, Arc<Base>) {
         let current = self.current.read();
-        (current.changed(table, key), Arc::clone(current.base()))
+        (current.changed_row(table, key), Arc::clone(current.base()))
     }
 }
 
@@ -164,7 +168,7 @@ impl Reader {
     /// Returns true if an internal key-value record exists under `key`. As cheap as [`Reader::image`].
     pub(crate) fn has_note(&self, key: &str) -> Result<bool, Fault> {
         let key = tables::note_key(key);
-        Ok(match self.0.changed(META, &key) {
+        Ok(match self.0.changed_row_and_base(META, &key) {
             (Some(note), _) => note.is_some(),
             (None, base) => base.row(META, &key)?.is_some(),
         })
@@ -173,14 +177,14 @@ impl Reader {
     /// Returns an image's current record. This is normally cheaper than taking a view, which forces the next write to
     /// copy parts of the in-memory changes.
     pub fn image(&self, id: ImageId) -> Result<Option<Arc<Image>>, crate::Error> {
-        let row = match self.0.changed(IDS, &id.0) {
+        let row = match self.0.changed_row_and_base(IDS, &id.0) {
             (Some(row), _) => row.map(|row| tables::decode_id_entry(&row)).transpose()?,
-            (None, base) => base.row_of(id)?,
+            (None, base) => base.find_row_number(id)?,
         };
         let Some(row) = row else {
             return Ok(None);
         };
-        let image = match self.0.changed(RECORDS, &tables::row_key(row)) {
+        let image = match self.0.changed_row_and_base(RECORDS, &tables::row_key(row)) {
             (Some(record), _) => {
                 let image = record.map(|record| tables::decode_record(&record));
                 image.transpose()?
@@ -332,7 +336,7 @@ impl Store {
     }
 
     /// Makes checkpoints wait while they may not fit on the disk. `segment_bytes` is the size of the log's segments.
-    pub(crate) fn watch_disk(&self, segment_bytes: u64) {
+    pub(crate) fn enable_disk_budget(&self, segment_bytes: u64) {
         if let Some(path) = self.path.clone() {
             let budget = DiskBudget::new(path, segment_bytes, &self.shared.database);
             self.shared.disk_budget.get_or_init(|| budget);
@@ -367,7 +371,7 @@ impl Store {
 
     /// Changes the tables directly, bypassing the state machine.
     #[cfg(test)]
-    pub(crate) fn damage(&mut self, change: impl FnOnce(&mut State)) {
+    pub(crate) fn modify_state_directly(&mut self, change: impl FnOnce(&mut State)) {
         change(&mut self.shared.current.write());
     }
 
@@ -470,7 +474,7 @@ impl StateMachine for Store {
                 for change in changes {
                     self.member_counts.update(&change);
                     if let Change::Remember(id, outcome) = change {
-                        self.dedup.put(current, index, (id, outcome))?;
+                        self.dedup.record_outcome(current, index, (id, outcome))?;
                     } else {
                         writer::apply_change(current, change)?;
                     }
@@ -513,7 +517,10 @@ impl StateMachine for Store {
     }
 
     fn margin(&self) -> u64 {
-        self.shared.disk_budget.get().map_or(0, DiskBudget::margin)
+        self.shared
+            .disk_budget
+            .get()
+            .map_or(0, DiskBudget::required_free_bytes)
     }
 
     fn applied_index(&self) -> LogIndex {
@@ -533,7 +540,7 @@ impl StateMachine for Store {
         }
         self.wait_for_checkpoint()?;
         let budget = self.shared.disk_budget.get();
-        if budget.is_some_and(|budget| !budget.has_room(self.room())) {
+        if budget.is_some_and(|budget| !budget.has_free_space(self.room())) {
             return Ok(());
         }
         let mut current = self.shared.current.write();
@@ -541,7 +548,7 @@ impl StateMachine for Store {
         if current.meta.applied == current.base().applied() && current.count_unwritten() == 0 {
             return Ok(());
         }
-        let changes = current.freeze()?;
+        let changes = current.freeze_changes()?;
         drop(current);
         let shared = Arc::clone(&self.shared);
         let write = move || shared.write_checkpoint(&changes);

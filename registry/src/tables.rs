@@ -287,10 +287,10 @@ pub(crate) fn has_tombstone(state: &State, id: ImageId) -> Result<bool, Fault> {
 }
 
 /// Returns an image's row number.
-pub(crate) fn row_of(state: &State, id: ImageId) -> Result<Option<u32>, Fault> {
-    match state.changed(IDS, &id.0) {
+pub(crate) fn find_row_number(state: &State, id: ImageId) -> Result<Option<u32>, Fault> {
+    match state.changed_row(IDS, &id.0) {
         Some(row) => row.map(|row| decode_id_entry(&row)).transpose(),
-        None => state.base().row_of(id),
+        None => state.base().find_row_number(id),
     }
 }
 
@@ -314,8 +314,8 @@ pub(crate) fn decode_record(record: &[u8]) -> Result<Arc<Image>, Fault> {
 
 /// Returns the image in a row, without its upload. The row must exist.
 pub(crate) fn record(state: &State, row: u32) -> Result<Arc<Image>, Fault> {
-    let found = match state.changed(RECORDS, &row_key(row)) {
-        Some(record) => record.map(|record| state.base().changed_record(row, &record)),
+    let found = match state.changed_row(RECORDS, &row_key(row)) {
+        Some(record) => record.map(|record| state.base().decode_changed_record(row, &record)),
         None => state.base().record(row).transpose(),
     };
     // If an index points to a row that has no record, the tables are damaged.
@@ -328,7 +328,7 @@ pub(crate) fn members(state: &State, row: u32) -> Result<Vec<Member>, Fault> {
 }
 
 /// Returns the sequence numbers of an image's pending deletes.
-pub(crate) fn deletes_of(state: &State, id: ImageId) -> Result<Vec<u64>, Fault> {
+pub(crate) fn pending_delete_sequences(state: &State, id: ImageId) -> Result<Vec<u64>, Fault> {
     let (first, last) = (delete_key(id, 0), delete_key(id, u64::MAX));
     let span = (Bound::Included(&*first), Bound::Included(&*last));
     let rows = state.rows(DELETES_BY_IMAGE, span, Direction::Ascending)?;
@@ -346,7 +346,7 @@ pub(crate) fn pending_delete(state: &State, sequence: u64) -> Result<Option<Pend
 
 /// Returns true if data of the image is still queued for deletion from `store`.
 pub(crate) fn has_pending_delete(state: &State, id: ImageId, store: &str) -> Result<bool, Fault> {
-    for sequence in deletes_of(state, id)? {
+    for sequence in pending_delete_sequences(state, id)? {
         let pending = pending_delete(state, sequence)?;
         if pending.is_some_and(|pending| pending.location.store == store) {
             return Ok(true);
@@ -360,7 +360,7 @@ mod tests {
     use super::{ALL, TABLE_COUNT};
 
     #[test]
-    fn the_number_of_a_table_is_its_place() {
+    fn table_numbers_match_positions() {
         assert!(ALL.iter().map(|table| table.number).eq(0..TABLE_COUNT));
     }
 }

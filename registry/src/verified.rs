@@ -39,7 +39,7 @@ impl<B> VerifyingBackend<B> {
 
     /// Calls `visit` for each page that `bytes` overlaps, with the page's offset, its remembered checksum and its
     /// checksum computed from `bytes`. The computed checksum is `None` if `bytes` does not consist of whole pages.
-    fn each_page(
+    fn visit_page_checksums(
         &self,
         offset: u64,
         bytes: &[u8],
@@ -60,7 +60,7 @@ impl<B> VerifyingBackend<B> {
         Ok(())
     }
 
-    fn report(&self, what: &str) -> io::Error {
+    fn report_damage(&self, what: &str) -> io::Error {
         let message = self.damage.get_or_init(|| {
             let message = format!(
                 "{} is damaged: {what}. Check the disk and restart the node, which verifies the whole file",
@@ -81,18 +81,18 @@ impl<B: StorageBackend> StorageBackend for VerifyingBackend<B> {
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         match self.backend.read(offset, out) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                return Err(self.report("the file is too short"));
+                return Err(self.report_damage("the file is too short"));
             }
             read => read?,
         }
         let mut changed = None;
-        self.each_page(offset, out, |at, known, found| {
+        self.visit_page_checksums(offset, out, |at, known, found| {
             if found.is_some_and(|found| *known.get_or_insert(found) != found) {
                 changed = Some(at);
             }
         })?;
         match changed {
-            Some(at) => Err(self.report(&format!("the page at byte {at} changed on disk"))),
+            Some(at) => Err(self.report_damage(&format!("the page at byte {at} changed on disk"))),
             None => Ok(()),
         }
     }
@@ -109,7 +109,7 @@ impl<B: StorageBackend> StorageBackend for VerifyingBackend<B> {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.backend.write(offset, data)?;
-        self.each_page(offset, data, |_, known, written| *known = written)
+        self.visit_page_checksums(offset, data, |_, known, written| *known = written)
     }
 
     fn close(&self) -> io::Result<()> {

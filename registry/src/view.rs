@@ -39,7 +39,7 @@ impl View {
     /// Returns the image with this id. An image in `pending_delete` is returned too, although [`View::visible`] is
     /// false for every caller.
     pub fn image(&self, id: ImageId) -> Result<Option<Arc<Image>>> {
-        match tables::row_of(&self.0, id)? {
+        match tables::find_row_number(&self.0, id)? {
             Some(row) => self.record(row).map(Some),
             None => Ok(None),
         }
@@ -47,7 +47,7 @@ impl View {
 
     /// Returns true if the id belongs to an existing or deleted image.
     pub fn id_taken(&self, id: ImageId) -> Result<bool> {
-        Ok(tables::row_of(&self.0, id)?.is_some() || tables::has_tombstone(&self.0, id)?)
+        Ok(tables::find_row_number(&self.0, id)?.is_some() || tables::has_tombstone(&self.0, id)?)
     }
 
     /// Returns true if a caller with this scope may get the image by id.
@@ -80,9 +80,12 @@ impl View {
         limit: usize,
     ) -> Result<Vec<Arc<Image>>> {
         let posting = Posting::status(Status::PendingDelete);
-        let chunks = postings::chunk_of(first)..=u16::MAX;
+        let chunks = postings::chunk_number(first)..=u16::MAX;
         let mut due = Vec::new();
-        for chunk in self.0.chunks(&posting, chunks, Direction::Ascending)? {
+        for chunk in self
+            .0
+            .bitmap_chunks(&posting, chunks, Direction::Ascending)?
+        {
             for row in chunk?.1.rows()?.into_iter().filter(|row| *row >= first) {
                 if due.len() >= limit {
                     return Ok(due);
@@ -95,7 +98,7 @@ impl View {
 
     /// Returns one member of an image.
     pub fn member(&self, id: ImageId, member: &str) -> Result<Option<Member>> {
-        match tables::row_of(&self.0, id)? {
+        match tables::find_row_number(&self.0, id)? {
             Some(row) => self.member_of_row(row, member),
             None => Ok(None),
         }
@@ -103,7 +106,7 @@ impl View {
 
     /// Returns all members of an image, ordered by member id.
     pub fn members(&self, id: ImageId) -> Result<Vec<Member>> {
-        match tables::row_of(&self.0, id)? {
+        match tables::find_row_number(&self.0, id)? {
             Some(row) => Ok(tables::members(&self.0, row)?),
             None => Ok(Vec::new()),
         }
@@ -111,14 +114,20 @@ impl View {
 
     /// Returns an owner's stored bytes and reserved bytes.
     pub fn usage(&self, owner: &str) -> Result<(u64, u64)> {
-        let usage = self.owned(owner)?;
+        let usage = self.usage_counters(owner)?;
         Ok((usage.live, usage.reserved))
     }
 
     /// Returns all of an owner's usage counters.
-    pub fn owned(&self, owner: &str) -> Result<Usage> {
+    pub fn usage_counters(&self, owner: &str) -> Result<Usage> {
         let key = tables::owner_key(Some(owner));
         Ok(self.0.get(tables::USAGE, &key)?.unwrap_or_default())
+    }
+
+    /// The released name of [`Self::usage_counters`].
+    #[deprecated = "use `usage_counters`"]
+    pub fn owned(&self, owner: &str) -> Result<Usage> {
+        self.usage_counters(owner)
     }
 
     /// Returns up to `limit` entries of the reaper's queue with a sequence number above `after`. Sequence numbers start
@@ -135,13 +144,19 @@ impl View {
     }
 
     /// Returns the image's copies that are still queued for deletion.
-    pub fn leaving(&self, id: ImageId) -> Result<Vec<Location>> {
+    pub fn copies_pending_deletion(&self, id: ImageId) -> Result<Vec<Location>> {
         let mut copies = Vec::new();
-        for sequence in tables::deletes_of(&self.0, id)? {
+        for sequence in tables::pending_delete_sequences(&self.0, id)? {
             let pending = tables::pending_delete(&self.0, sequence)?;
             copies.extend(pending.map(|pending| pending.location));
         }
         Ok(copies)
+    }
+
+    /// The released name of [`Self::copies_pending_deletion`].
+    #[deprecated = "use `copies_pending_deletion`"]
+    pub fn leaving(&self, id: ImageId) -> Result<Vec<Location>> {
+        self.copies_pending_deletion(id)
     }
 
     /// Returns images of any status that changed after `time`, oldest change first. The result may slightly exceed
@@ -181,7 +196,7 @@ impl View {
                 Ok(UploadRow {
                     image_id,
                     upload: state.upload,
-                    image_exists: tables::row_of(&self.0, image_id)?.is_some(),
+                    image_exists: tables::find_row_number(&self.0, image_id)?.is_some(),
                 })
             })
             .collect()

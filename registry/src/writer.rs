@@ -147,11 +147,11 @@ impl StateView for MachineState<'_> {
 
     fn remembered(&self, id: CommandId) -> Result<Option<Remembered>, Fault> {
         self.dedup
-            .map_or(Ok(None), |dedup| dedup.find(self.state, id))
+            .map_or(Ok(None), |dedup| dedup.find_outcome(self.state, id))
     }
 
     fn image(&self, id: ImageId) -> Result<Option<Arc<Image>>, Fault> {
-        let row = tables::row_of(self.state, id)?;
+        let row = tables::find_row_number(self.state, id)?;
         row.map(|row| tables::record(self.state, row)).transpose()
     }
 
@@ -198,11 +198,11 @@ impl StateView for MachineState<'_> {
     }
 
     fn recounted_usage(&self, owner: Option<&str>, limit: u64) -> Result<Option<Usage>, Fault> {
-        recount::usage(self.state, owner, limit)
+        recount::recompute_usage(self.state, owner, limit)
     }
 
     fn recounted_totals(&self) -> Result<Counters, Fault> {
-        recount::totals(self.state)
+        recount::recompute_counters(self.state)
     }
 
     fn has_note(&self, key: &str) -> Result<bool, Fault> {

@@ -115,14 +115,14 @@ pub struct Parts<M> {
     pub seed: u64,
 }
 
-fn ticks(time: Duration, tick: Duration) -> u64 {
+fn duration_to_ticks(time: Duration, tick: Duration) -> u64 {
     let ticks = time.as_nanos().div_ceil(tick.as_nanos().max(1));
     u64::try_from(ticks).unwrap_or(u64::MAX)
 }
 
 impl<M: StateMachine> Core<M> {
     fn with_deadline<T>(&self, responder: Responder<T>) -> Waiter<T> {
-        let timeout_ticks = ticks(self.config.timeout, self.config.tick);
+        let timeout_ticks = duration_to_ticks(self.config.timeout, self.config.tick);
         Waiter {
             responder,
             deadline: self.now.saturating_add(timeout_ticks.max(1)),
@@ -241,7 +241,7 @@ impl<M: StateMachine> Core<M> {
     pub fn tick(&mut self) {
         self.now += 1;
         self.disk.is_check_due = true;
-        self.timeouts.set(&mut self.raw.raft);
+        self.timeouts.apply_timeout(&mut self.raw.raft);
         self.raw.tick();
         self.proposals.expire(self.now);
         let reason = if self.leader() == 0 {
@@ -300,7 +300,7 @@ impl<M: StateMachine> Core<M> {
             applied: self.machine.applied_index(),
             durable: self.machine.durable_index(),
             first: self.raw.store().state().base.index + 1,
-            tight: self.is_group_low(),
+            tight: self.is_group_low_on_space(),
             waiting: self.waiting(),
             snapshots: sent.filter(|sent| sent.transfer.strong_count() > 0).count(),
             away: None,

@@ -237,7 +237,7 @@ impl File for RealFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.syncs.time(|| self.file.sync_data())
+        self.syncs.measure_sync(|| self.file.sync_data())
     }
 }
 
@@ -246,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_while_zeros_still_are_stays() {
+    fn zero_prefill_never_overwrites_data() {
         let folder = tempfile::tempdir().unwrap();
         let disk = RealDisk::new(folder.path()).unwrap();
         let file = disk.open("segment", true).unwrap();

@@ -36,7 +36,7 @@ impl<M: StateMachine> Driver<M> {
     }
 
     /// Runs one turn of the loop, waiting up to `wait` if there is no input. Returns false if a stop was requested.
-    pub(crate) fn turn(
+    pub(crate) fn run_iteration(
         &mut self,
         shared: &Shared<M::Outcome>,
         wait: Duration,
@@ -53,14 +53,14 @@ impl<M: StateMachine> Driver<M> {
             core.hand_over(successor);
         }
         if let Some(peer) = input.exited_peer {
-            core.gone(peer);
+            core.report_peer_exit(peer);
         }
         for responder in input.reads {
             core.read(responder);
         }
         self.advance_ticks();
         self.core.step()?;
-        shared.publish(self.core.status());
+        shared.publish_status(self.core.status());
         Ok(!input.stop)
     }
 
@@ -91,7 +91,7 @@ pub(crate) fn run<M: StateMachine>(
     shared: &Shared<M::Outcome>,
 ) -> Result<(), Fault> {
     let result = loop {
-        match driver.turn(shared, driver.time_until_tick()) {
+        match driver.run_iteration(shared, driver.time_until_tick()) {
             Ok(true) => {}
             Ok(false) => break Ok(()),
             Err(fault) => break Err(fault),
@@ -108,7 +108,7 @@ pub(crate) fn run<M: StateMachine>(
     reject_input(unprocessed, &reason);
     // Skip the checkpoint after a fault, because it might make a corrupt state durable.
     let result = result.and_then(|()| core.checkpoint());
-    shared.publish(core.status());
+    shared.publish_status(core.status());
     result
 }
 

@@ -40,7 +40,7 @@ pub(crate) struct Shared<O> {
 
 impl<O> Shared<O> {
     /// Publishes the group's status, and notifies waiters if the leader has changed.
-    pub(crate) fn publish(&self, status: Status) {
+    pub(crate) fn publish_status(&self, status: Status) {
         let leader = Leader {
             term: status.term,
             raft_id: status.leader,
@@ -52,7 +52,7 @@ impl<O> Shared<O> {
         }
     }
 
-    pub(crate) fn end(&self, result: Result<(), Fault>) {
+    pub(crate) fn mark_stopped(&self, result: Result<(), Fault>) {
         let reason = match &result {
             Ok(()) => STOPPED.to_owned(),
             Err(fault) => {
@@ -100,12 +100,12 @@ pub fn start<M: StateMachine>(
     seams: Seams,
     machine: M,
 ) -> Result<Handle<M::Outcome>, StartError> {
-    let (handle, driver) = assemble(config, seams, machine)?;
+    let (handle, driver) = create_group(config, seams, machine)?;
     let shared = Arc::clone(&handle.0.shared);
     let thread = Builder::new().name("raft".to_owned()).spawn(move || {
         // raft-rs panics where its invariants are broken; that must stop the node, not hang it.
         let result = catch_unwind(AssertUnwindSafe(|| driver::run(driver, &shared)));
-        shared.end(result.unwrap_or_else(|panic| {
+        shared.mark_stopped(result.unwrap_or_else(|panic| {
             let cause = panic_message(panic.as_ref());
             Err(Fault::new("the Raft thread panicked", cause))
         }));
@@ -115,7 +115,7 @@ pub fn start<M: StateMachine>(
 }
 
 /// Creates a group without starting a thread. Returns its handle and the driver that the caller must run.
-pub(crate) fn assemble<M: StateMachine>(
+pub(crate) fn create_group<M: StateMachine>(
     config: Config,
     seams: Seams,
     machine: M,
@@ -137,7 +137,7 @@ pub(crate) fn assemble<M: StateMachine>(
         leader_changed: Notify::new(),
         ended: watch::Sender::new(None),
     });
-    shared.publish(core.status());
+    shared.publish_status(core.status());
     let handle = Handle(Arc::new(ThreadGuard {
         shared,
         thread: Mutex::default(),
@@ -183,7 +183,7 @@ impl<O: Send + 'static> Handle<O> {
         if self.0.shared.inbox.propose(proposal, sender)? {
             self.wake_soon();
         }
-        self.wait(receiver).await
+        self.await_response(receiver).await
     }
 
     /// Transfers leadership to `to`, or to the best candidate if that is `None`. This node must be the leader or be
@@ -198,8 +198,14 @@ impl<O: Send + 'static> Handle<O> {
     }
 
     /// Reports that a peer's process has exited. If it was the leader, an election starts at once.
-    pub fn gone(&self, peer: u64) {
+    pub fn report_peer_exit(&self, peer: u64) {
         self.0.shared.inbox.report_peer_exit(peer);
+    }
+
+    /// The released name of [`Self::report_peer_exit`].
+    #[deprecated = "use `report_peer_exit`"]
+    pub fn gone(&self, peer: u64) {
+        self.report_peer_exit(peer)
     }
 
     /// Returns a receiver that holds the current leader and is notified of every change.
@@ -235,7 +241,7 @@ impl<O: Send + 'static> Handle<O> {
         if self.0.shared.inbox.read(sender)? {
             self.wake_soon();
         }
-        self.wait(receiver).await
+        self.await_response(receiver).await
     }
 
     /// Wakes the Raft thread after the tasks that are currently runnable have queued their requests, so that it handles
@@ -251,7 +257,7 @@ impl<O: Send + 'static> Handle<O> {
 
     /// Waits for a response with a timeout. The Raft thread has its own deadline in ticks, but this timeout also
     /// works while the disk stalls that thread.
-    async fn wait<T>(
+    async fn await_response<T>(
         &self,
         receiver: oneshot::Receiver<Result<T, Unavailable>>,
     ) -> Result<T, Unavailable> {
@@ -275,13 +281,13 @@ impl<O: Send + 'static> Handle<O> {
 
     /// Waits until the group stops because of a fault, and returns the reason. Never returns after an orderly stop.
     pub async fn faulted(&self) -> String {
-        match self.ended().await {
+        match self.wait_until_stopped().await {
             Err(fault) => fault.to_string(),
             Ok(()) => std::future::pending().await,
         }
     }
 
-    async fn ended(&self) -> Result<(), Fault> {
+    async fn wait_until_stopped(&self) -> Result<(), Fault> {
         let mut ended = self.0.shared.ended.subscribe();
         match ended.wait_for(Option::is_some).await {
             Ok(result) => result.clone().unwrap_or(Ok(())),
@@ -294,7 +300,7 @@ impl<O: Send + 'static> Handle<O> {
     /// machine has been dropped on return. Calling this again gives the same result.
     pub async fn stop(&self) -> Result<(), Fault> {
         self.0.shared.inbox.stop();
-        let result = self.ended().await;
+        let result = self.wait_until_stopped().await;
         let thread = self.0.thread.lock().take();
         // The thread has finished its work, so this does not block.
         if let Some(thread) = thread {

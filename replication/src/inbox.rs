@@ -85,7 +85,7 @@ impl<O> Inbox<O> {
     }
 
     /// Adds a request without waking the thread. Fails if the inbox is closed or full.
-    fn put<T>(&self, put: impl FnOnce(&mut Input<O>) -> T) -> Result<T, Unavailable> {
+    fn enqueue_request<T>(&self, put: impl FnOnce(&mut Input<O>) -> T) -> Result<T, Unavailable> {
         let mut state = self.state.lock();
         if let Some(reason) = &state.closed {
             return Err(Unavailable::Stopped(reason.clone()));
@@ -103,7 +103,7 @@ impl<O> Inbox<O> {
         proposal: Entry,
         responder: Responder<O>,
     ) -> Result<bool, Unavailable> {
-        self.put(|input| {
+        self.enqueue_request(|input| {
             input.proposals.push((proposal, responder));
             input.proposals.len() == 1
         })
@@ -112,7 +112,7 @@ impl<O> Inbox<O> {
     /// Queues a read without waking the thread. Returns true if it is the only queued read, in which case the caller
     /// must wake the thread.
     pub(crate) fn read(&self, responder: Responder<LogIndex>) -> Result<bool, Unavailable> {
-        self.put(|input| {
+        self.enqueue_request(|input| {
             input.reads.push(responder);
             input.reads.len() == 1
         })

@@ -70,7 +70,7 @@ impl<M: StateMachine> Core<M> {
             None
         } else {
             let snapshot = snapshot.clone();
-            self.install(&snapshot)?;
+            self.install_snapshot(&snapshot)?;
             Some(Log::installed_record(&snapshot))
         };
         let entries = ready.take_entries();
@@ -90,7 +90,7 @@ impl<M: StateMachine> Core<M> {
 
     /// Replaces the state machine's contents with a snapshot. The log is reset afterwards, in the frame for the same
     /// `Ready`.
-    fn install(&mut self, snapshot: &Snapshot) -> Result<(), Fault> {
+    fn install_snapshot(&mut self, snapshot: &Snapshot) -> Result<(), Fault> {
         let index = snapshot.get_metadata().index;
         tracing::info!(raft.index = index, "installing a snapshot");
         let received = self.received_snapshot.take().filter(|(at, _)| *at == index);
@@ -115,7 +115,7 @@ impl<M: StateMachine> Core<M> {
             let command = match entry.entry_type {
                 EntryType::EntryNormal => entry.data,
                 EntryType::EntryConfChangeV2 => {
-                    self.apply_change(&entry)?;
+                    self.apply_membership_change(&entry)?;
                     Bytes::new()
                 }
                 // No version of Glimpse proposes this type of entry.
@@ -152,7 +152,7 @@ impl<M: StateMachine> Core<M> {
 
     /// Applies a membership change and writes the new membership to the log. It must be durable before the state
     /// machine applies the entry, because after a checkpoint beyond that entry a restart would never replay the change.
-    fn apply_change(&mut self, entry: &Entry) -> Result<(), Fault> {
+    fn apply_membership_change(&mut self, entry: &Entry) -> Result<(), Fault> {
         let change = ConfChangeV2::parse_from_bytes(&entry.data)
             .map_err(|error| Fault::new("reading a membership change", error))?;
         match self.raw.apply_conf_change(&change) {

@@ -49,7 +49,7 @@ impl Slowest {
 
 impl Syncs {
     /// Runs `sync` and records its duration.
-    pub(crate) fn time<T>(&self, sync: impl FnOnce() -> T) -> T {
+    pub(crate) fn measure_sync<T>(&self, sync: impl FnOnce() -> T) -> T {
         let begun = Instant::now();
         let done = sync();
         self.record(begun, Instant::now());
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_one_is_told_for_a_while_and_then_forgotten() {
+    fn slowest_sync_expires_after_window() {
         let syncs = Syncs::default();
         let begun = Instant::now();
         let note = |after: Duration, took_ms: u64| {

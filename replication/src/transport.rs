@@ -36,7 +36,7 @@ impl Attached {
     }
 
     /// Returns a weak reference that stays alive while this value or a clone of it exists.
-    pub(crate) fn watch(&self) -> Weak<()> {
+    pub(crate) fn transfer_watcher(&self) -> Weak<()> {
         Arc::downgrade(&self.transfer)
     }
 }

@@ -30,7 +30,7 @@ fn command(number: u64) -> Bytes {
 }
 
 #[test]
-fn a_node_that_is_alone_keeps_nothing_below_the_durable_index() {
+fn standalone_node_compacts_to_durable_index() {
     let disk = SimDisk::default();
     let mut core = Core::new(Parts {
         config: small_config(1),
@@ -56,7 +56,7 @@ fn a_node_that_is_alone_keeps_nothing_below_the_durable_index() {
 }
 
 #[test]
-fn what_is_kept_for_followers_is_bounded_by_bytes() {
+fn entries_kept_for_followers_are_size_limited() {
     let durable: Vec<_> = (0..3).map(|_| Durable::default()).collect();
     let open = move |id: u64| ListMachine::open(&durable[id as usize - 1]);
     let mut cluster = Cluster::new(3, 3, small_config, open).unwrap();

@@ -27,7 +27,7 @@ fn test_dependencies(directory: &tempfile::TempDir) -> Seams {
     }
 }
 
-fn begin(
+fn start_group(
     config: Config,
     directory: &tempfile::TempDir,
     durable: &Durable,
@@ -40,10 +40,10 @@ fn begin(
 }
 
 #[tokio::test]
-async fn a_proposal_is_applied_and_read_back_after_a_restart() {
+async fn applied_proposal_survives_restart() {
     let directory = tempfile::tempdir().unwrap();
     let durable = Durable::default();
-    let group = begin(config(7), &directory, &durable).unwrap();
+    let group = start_group(config(7), &directory, &durable).unwrap();
     assert!(group.status().leads);
     let mut last = 0;
     for number in 0..10 {
@@ -55,7 +55,7 @@ async fn a_proposal_is_applied_and_read_back_after_a_restart() {
     assert_eq!(group.read_index().await.unwrap(), last);
     group.stop().await.unwrap();
 
-    let group = begin(config(7), &directory, &durable).unwrap();
+    let group = start_group(config(7), &directory, &durable).unwrap();
     assert!(group.propose(Bytes::from_static(b"x")).await.unwrap() > last);
     group.stop().await.unwrap();
     let machine = ListMachine::open(&durable);
@@ -111,7 +111,7 @@ struct Gate {
     _directory: tempfile::TempDir,
 }
 
-fn gated(config: Config, make_fault: Option<fn() -> Fault>) -> Gate {
+fn start_gated_group(config: Config, make_fault: Option<fn() -> Fault>) -> Gate {
     let directory = tempfile::tempdir().unwrap();
     let durable = Durable::default();
     let gate = Arc::new(Mutex::new(()));
@@ -134,7 +134,7 @@ fn propose(group: &Handle<LogIndex>, number: usize) -> JoinHandle<Result<LogInde
 }
 
 #[tokio::test]
-async fn at_the_bound_of_the_queue_more_is_refused_and_what_waits_is_answered() {
+async fn full_queue_rejects_further_requests() {
     let bound = Config {
         queue: 8,
         ..config(1)
@@ -144,7 +144,7 @@ async fn at_the_bound_of_the_queue_more_is_refused_and_what_waits_is_answered() 
         gate,
         _directory,
         ..
-    } = gated(bound, None);
+    } = start_gated_group(bound, None);
     let closed = gate.try_lock_owned().unwrap();
     let tasks: Vec<_> = (0..40).map(|number| propose(&group, number)).collect();
     // Rejected proposals complete at once. The others cannot complete while the gate is locked.
@@ -178,7 +178,7 @@ async fn at_the_bound_of_the_queue_more_is_refused_and_what_waits_is_answered() 
 }
 
 #[tokio::test]
-async fn a_call_gives_up_in_time_and_the_abandoned_command_is_still_applied() {
+async fn timed_out_command_is_still_applied() {
     let short = Config {
         timeout: Duration::from_millis(50),
         ..config(1)
@@ -188,7 +188,7 @@ async fn a_call_gives_up_in_time_and_the_abandoned_command_is_still_applied() {
         gate,
         durable,
         _directory,
-    } = gated(short, None);
+    } = start_gated_group(short, None);
     let closed = gate.try_lock_owned().unwrap();
     let timed_out = group.propose(Bytes::from_static(b"slow")).await;
     assert!(matches!(timed_out, Err(Unavailable::Timeout)));
@@ -201,10 +201,10 @@ async fn a_call_gives_up_in_time_and_the_abandoned_command_is_still_applied() {
 }
 
 #[tokio::test]
-async fn a_command_over_the_bound_is_refused() {
+async fn oversized_command_is_rejected() {
     let Gate {
         group, _directory, ..
-    } = gated(config(1), None);
+    } = start_gated_group(config(1), None);
     let limit = config(1).max_command_bytes;
     let fits = group.propose(Bytes::from(vec![1; limit])).await;
     assert!(fits.is_ok());
@@ -216,10 +216,10 @@ async fn a_command_over_the_bound_is_refused() {
 }
 
 #[test]
-fn settings_that_cannot_work_are_refused() {
+fn invalid_settings_are_rejected() {
     let refused = |config| {
         let directory = tempfile::tempdir().unwrap();
-        let refused = begin(config, &directory, &Durable::default());
+        let refused = start_group(config, &directory, &Durable::default());
         assert!(matches!(refused, Err(StartError::Config(_))));
         assert!(
             std::fs::read_dir(directory.path().join("log"))
@@ -243,13 +243,13 @@ fn settings_that_cannot_work_are_refused() {
 }
 
 #[tokio::test]
-async fn stopping_checkpoints_and_refuses_what_comes_later() {
+async fn clean_stop_writes_checkpoint() {
     let Gate {
         group,
         durable,
         _directory,
         ..
-    } = gated(config(1), None);
+    } = start_gated_group(config(1), None);
     for number in 0..5 {
         propose(&group, number).await.unwrap().unwrap();
     }
@@ -264,13 +264,13 @@ async fn stopping_checkpoints_and_refuses_what_comes_later() {
     assert!(group.status().stopped.is_some());
 }
 
-async fn stops_on_a_fault(fault: fn() -> Fault, why: &str) {
+async fn assert_fault_stops_group(fault: fn() -> Fault, why: &str) {
     let Gate {
         group,
         durable,
         _directory,
         ..
-    } = gated(config(1), Some(fault));
+    } = start_gated_group(config(1), Some(fault));
     let before = group.status();
     let failed = group.propose(Bytes::from_static(b"fatal")).await;
     assert!(matches!(failed, Err(Unavailable::Stopped(_))), "{failed:?}");
@@ -283,27 +283,27 @@ async fn stops_on_a_fault(fault: fn() -> Fault, why: &str) {
 }
 
 #[tokio::test]
-async fn a_fault_of_the_machine_stops_the_group_before_the_entry_is_applied() {
+async fn state_machine_fault_stops_group() {
     let fault = || Fault {
         what: "writing the tables",
         cause: "input/output error".to_owned(),
     };
-    stops_on_a_fault(fault, "writing the tables: input/output error").await;
+    assert_fault_stops_group(fault, "writing the tables: input/output error").await;
 }
 
 #[tokio::test]
-async fn a_panic_on_the_thread_stops_the_group() {
-    stops_on_a_fault(|| panic!("a broken invariant"), "a broken invariant").await;
+async fn raft_thread_panic_stops_group() {
+    assert_fault_stops_group(|| panic!("a broken invariant"), "a broken invariant").await;
 }
 
 #[tokio::test]
-async fn a_group_without_handles_ends_and_leaves_its_log_to_the_next() {
+async fn dropping_last_handle_stops_group() {
     let Gate {
         group,
         durable,
         _directory,
         ..
-    } = gated(config(1), None);
+    } = start_gated_group(config(1), None);
     propose(&group, 1).await.unwrap().unwrap();
     drop(group);
     let deadline = Instant::now() + Duration::from_secs(20);
@@ -314,10 +314,10 @@ async fn a_group_without_handles_ends_and_leaves_its_log_to_the_next() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reads_see_what_was_acknowledged_before_them() {
+async fn reads_see_earlier_acknowledged_writes() {
     let Gate {
         group, _directory, ..
-    } = gated(config(1), None);
+    } = start_gated_group(config(1), None);
     let tasks: Vec<_> = (0..16)
         .map(|_| {
             let group = group.clone();
@@ -345,7 +345,7 @@ async fn timings() {
         checkpoint_bytes: 16 << 20,
         ..config(7)
     };
-    let group = begin(config, &directory, &Durable::default()).unwrap();
+    let group = start_group(config, &directory, &Durable::default()).unwrap();
     for round in 0..3 {
         for clients in [1_usize, 64] {
             let each = 4000 / clients;

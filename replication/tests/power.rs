@@ -59,7 +59,7 @@ impl Fixture {
     }
 
     /// Proposes a few commands, some of them large, and steps the core.
-    fn round(&mut self, core: &mut Core<ListMachine>) -> Result<(), Fault> {
+    fn propose_batch(&mut self, core: &mut Core<ListMachine>) -> Result<(), Fault> {
         let mut answers = Vec::new();
         for _ in 0..=self.random.below(6) {
             let number = self.proposed.len();
@@ -90,7 +90,7 @@ impl Fixture {
 
     /// Asserts that every applied command was proposed and appears intact, once and in order, and that every
     /// acknowledged command was applied.
-    fn check(&self, commands: &[(LogIndex, Vec<u8>)]) {
+    fn check_applied_commands(&self, commands: &[(LogIndex, Vec<u8>)]) {
         let mut proposed = self.proposed.iter().enumerate();
         let mut held = std::collections::BTreeSet::new();
         for (index, command) in commands {
@@ -120,7 +120,7 @@ impl Fixture {
             }
             match self.open() {
                 Ok(core) => {
-                    self.check(core.machine().commands());
+                    self.check_applied_commands(core.machine().commands());
                     return core;
                 }
                 Err(error) => assert!(self.disk.is_off(), "does not start: {error}"),
@@ -128,9 +128,9 @@ impl Fixture {
         }
     }
 
-    fn rounds(&mut self, core: &mut Core<ListMachine>, rounds: u64) -> bool {
+    fn propose_batches(&mut self, core: &mut Core<ListMachine>, rounds: u64) -> bool {
         for _ in 0..rounds {
-            if let Err(fault) = self.round(core) {
+            if let Err(fault) = self.propose_batch(core) {
                 assert!(self.disk.is_off(), "{fault}");
                 return false;
             }
@@ -142,11 +142,11 @@ impl Fixture {
 const ROUNDS: u64 = 30;
 
 /// Runs the script with a power failure at operation `cut`. Returns false if the script ends before that operation.
-fn scripted(seed: u64, cut: u64) -> bool {
+fn run_with_power_cut(seed: u64, cut: u64) -> bool {
     let mut fixture = Fixture::new(seed);
     fixture.disk.cut_at(cut);
     let survived = match fixture.open() {
-        Ok(mut core) => fixture.rounds(&mut core, ROUNDS),
+        Ok(mut core) => fixture.propose_batches(&mut core, ROUNDS),
         Err(error) => {
             assert!(fixture.disk.is_off(), "{error}");
             false
@@ -156,21 +156,21 @@ fn scripted(seed: u64, cut: u64) -> bool {
         return false;
     }
     let mut core = fixture.recover();
-    while !fixture.rounds(&mut core, 3) {
+    while !fixture.propose_batches(&mut core, 3) {
         core = fixture.recover();
     }
-    fixture.check(core.machine().commands());
+    fixture.check_applied_commands(core.machine().commands());
     true
 }
 
 #[test]
-fn a_cut_at_any_operation_loses_nothing_acknowledged() {
+fn any_power_cut_keeps_acknowledged_writes() {
     let mut seeds = Random::new(seed());
     for _ in 0..=crash_points(300) / 3000 {
         let seed = seeds.next_u64() >> 16;
         println!("GLIMPSE_SEED={seed}");
         let mut cut = 0;
-        while scripted(seed, cut) {
+        while run_with_power_cut(seed, cut) {
             cut += 1;
         }
         assert!(cut > 100, "the script is too short: {cut}");
@@ -178,7 +178,7 @@ fn a_cut_at_any_operation_loses_nothing_acknowledged() {
 }
 
 #[test]
-fn cuts_again_and_again_lose_nothing_acknowledged() {
+fn repeated_power_cuts_keep_acknowledged_writes() {
     let mut seeds = Random::new(seed());
     for _ in 0..crash_points(300) / 10 {
         let seed = seeds.next_u64() >> 16;
@@ -188,12 +188,12 @@ fn cuts_again_and_again_lose_nothing_acknowledged() {
         for _ in 0..10 {
             let soon = fixture.disk.operations() + fixture.random.below(60);
             fixture.disk.cut_at(soon);
-            while fixture.rounds(&mut core, 1) {}
+            while fixture.propose_batches(&mut core, 1) {}
             core = fixture.recover();
         }
         assert!(fixture.acknowledged.len() > 10);
         // The log stays short, because checkpointed entries are removed.
-        while !fixture.rounds(&mut core, 60) {
+        while !fixture.propose_batches(&mut core, 60) {
             core = fixture.recover();
         }
         let left: usize = fixture.disk.image().values().map(Vec::len).sum();
@@ -202,7 +202,7 @@ fn cuts_again_and_again_lose_nothing_acknowledged() {
 }
 
 #[test]
-fn after_a_failed_write_or_fsync_nothing_more_is_acknowledged() {
+fn disk_error_stops_acknowledgements() {
     let mut failed = 0;
     for at in 0..150 {
         let mut fixture = Fixture::new(5);
@@ -211,26 +211,26 @@ fn after_a_failed_write_or_fsync_nothing_more_is_acknowledged() {
             continue;
         };
         for _ in 0..ROUNDS {
-            if fixture.round(&mut core).is_ok() {
+            if fixture.propose_batch(&mut core).is_ok() {
                 continue;
             }
             failed += 1;
             let acknowledged = fixture.acknowledged.len();
             // Later proposals are rejected too, although the disk works again.
-            assert!(fixture.round(&mut core).is_err());
+            assert!(fixture.propose_batch(&mut core).is_err());
             assert_eq!(fixture.acknowledged.len(), acknowledged);
             break;
         }
         drop(core);
         fixture.disk.power_cut(&mut fixture.random);
         let core = fixture.open().unwrap();
-        fixture.check(core.machine().commands());
+        fixture.check_applied_commands(core.machine().commands());
     }
     assert!(failed > 50);
 }
 
 #[test]
-fn a_full_disk_refuses_writes_and_is_read_and_started_again() {
+fn full_disk_refuses_only_writes() {
     let disk = SimDisk::default();
     let durable = Durable::default();
     let open = || {
@@ -332,7 +332,7 @@ impl StateMachine for OversizedMachine {
 }
 
 #[test]
-fn a_checkpoint_that_does_not_fit_is_retried_after_a_pause() {
+fn checkpoint_without_space_is_retried_later() {
     let mut core = Core::new(Parts {
         config: Config {
             checkpoint_interval: Duration::from_secs(3600),

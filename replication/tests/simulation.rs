@@ -237,7 +237,7 @@ impl Client {
     }
 
     /// Removes all faults, waits until the nodes agree, and checks the guarantees given to the client.
-    fn settle(&mut self) -> Vec<(LogIndex, Vec<u8>)> {
+    fn heal_and_verify(&mut self) -> Vec<(LogIndex, Vec<u8>)> {
         self.cluster.heal();
         for member in self.cluster.members.values() {
             member.disk.cut_at(u64::MAX);
@@ -312,11 +312,11 @@ fn run(seed: u64, size: u64, steps: u64) -> Client {
     println!("size {size}, GLIMPSE_SEED={seed}");
     let mut client = Client::new(seed, size);
     client.run(steps);
-    client.settle();
+    client.heal_and_verify();
     client
 }
 
-fn keeps_what_it_acknowledged(size: u64) {
+fn assert_no_acknowledged_write_lost(size: u64) {
     let mut seeds = Random::new(seed());
     let mut acknowledged = 0;
     let mut reads = 0;
@@ -333,17 +333,17 @@ fn keeps_what_it_acknowledged(size: u64) {
 }
 
 #[test]
-fn a_cluster_of_one_keeps_what_it_acknowledged() {
-    keeps_what_it_acknowledged(1);
+fn single_node_keeps_acknowledged_writes() {
+    assert_no_acknowledged_write_lost(1);
 }
 
 #[test]
-fn a_cluster_of_three_keeps_what_it_acknowledged() {
-    keeps_what_it_acknowledged(3);
+fn three_nodes_keep_acknowledged_writes() {
+    assert_no_acknowledged_write_lost(3);
 }
 
 #[test]
-fn members_that_come_and_go_lose_nothing_that_was_acknowledged() {
+fn membership_changes_keep_acknowledged_writes() {
     let mut seeds = Random::new(seed());
     let mut acknowledged = 0;
     for _ in 0..crash_points(300) / 30 {
@@ -354,7 +354,7 @@ fn members_that_come_and_go_lose_nothing_that_was_acknowledged() {
         client.cluster.add(4).unwrap();
         client.cluster.add(5).unwrap();
         client.run(700);
-        client.settle();
+        client.heal_and_verify();
         let statuses = client.statuses.iter();
         acknowledged += statuses
             .filter(|status| matches!(status, CommandStatus::Acknowledged(_)))
@@ -364,7 +364,7 @@ fn members_that_come_and_go_lose_nothing_that_was_acknowledged() {
 }
 
 #[test]
-fn a_leader_hands_over_to_who_has_the_whole_log() {
+fn leadership_transfers_to_up_to_date_follower() {
     let mut client = Client::new(seed(), 3);
     while client.cluster.leader().is_none() {
         client.step();
@@ -381,11 +381,11 @@ fn a_leader_hands_over_to_who_has_the_whole_log() {
         // The transfer must not wait for an election timeout.
         assert!(steps < 8, "nobody takes over");
     }
-    client.settle();
+    client.heal_and_verify();
 }
 
 #[test]
-fn a_leader_whose_process_has_ended_is_followed_at_once() {
+fn leader_exit_triggers_immediate_election() {
     let mut client = Client::new(seed(), 3);
     for _ in 0..200 {
         client.step();
@@ -393,7 +393,7 @@ fn a_leader_whose_process_has_ended_is_followed_at_once() {
     let old = client.cluster.leader().unwrap();
     client.cluster.power_cut(old);
     for id in (1..=3).filter(|id| *id != old) {
-        client.cluster.core(id).unwrap().gone(old);
+        client.cluster.core(id).unwrap().report_peer_exit(old);
     }
     let mut steps = 0;
     while client.cluster.leader().is_none() {
@@ -401,18 +401,18 @@ fn a_leader_whose_process_has_ended_is_followed_at_once() {
         steps += 1;
         assert!(steps < 8, "nobody takes over");
     }
-    client.settle();
+    client.heal_and_verify();
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run() {
+fn same_seed_gives_same_run() {
     let seed = seed();
     let (first, second) = (run(seed, 3, 300), run(seed, 3, 300));
     assert_eq!(first.statuses, second.statuses);
 }
 
 #[test]
-fn a_follower_that_is_too_far_behind_is_given_a_snapshot() {
+fn lagging_follower_receives_snapshot() {
     let mut client = Client::new(seed(), 3);
     while client.cluster.leader().is_none() {
         client.step();
@@ -428,7 +428,7 @@ fn a_follower_that_is_too_far_behind_is_given_a_snapshot() {
     }
     let now = client.cluster.core(leader).unwrap().status().first;
     assert!(now > first && now > held + 1, "the log was not cut");
-    client.settle();
+    client.heal_and_verify();
     assert!(
         client
             .statuses
@@ -438,7 +438,7 @@ fn a_follower_that_is_too_far_behind_is_given_a_snapshot() {
 }
 
 #[test]
-fn a_leader_cut_off_acknowledges_nothing_and_the_others_go_on() {
+fn isolated_leader_acknowledges_nothing() {
     let mut client = Client::new(seed(), 3);
     while client.cluster.leader().is_none() {
         client.step();
@@ -461,5 +461,5 @@ fn a_leader_cut_off_acknowledges_nothing_and_the_others_go_on() {
     ));
     assert_eq!(client.reads_answered, 0);
     assert!(matches!(client.statuses[1], CommandStatus::Acknowledged(_)));
-    client.settle();
+    client.heal_and_verify();
 }

@@ -11,7 +11,7 @@ use std::{
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::{Client, Keystone, TestResponse, eventually, free_port, keystone::variable};
+use crate::{Client, Keystone, TestResponse, eventually, free_port, keystone::path_from_env};
 
 /// A running Barbican. It is killed when dropped, and exits on its own if the test process dies.
 pub struct Barbican {
@@ -30,7 +30,7 @@ impl Barbican {
         keystone.add_service("identity", &keystone.url()).await;
         let log = File::create(dir.path().join("output")).expect("a log");
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("keystone/serve_barbican.py");
-        let child = Command::new(variable("GLIMPSE_KEYSTONE"))
+        let child = Command::new(path_from_env("GLIMPSE_KEYSTONE"))
             .arg(script)
             .arg(dir.path())
             .arg(url.rsplit(':').next().unwrap_or_default())

@@ -33,7 +33,7 @@ impl Client {
     }
 
     /// Creates a client for the server at `base` (`https://host:port`) that trusts only the given certificate.
-    pub fn secure(base: &str, trusted: &TestCertificate, version: Option<TlsVersion>) -> Self {
+    pub fn with_tls(base: &str, trusted: &TestCertificate, version: Option<TlsVersion>) -> Self {
         Self::from_builder(base, |builder| {
             let builder = trusted.trust(builder);
             match version {
@@ -192,7 +192,7 @@ impl Client {
 
     /// `PUT /v2/images/{id}/file` with a Content-Length
     pub async fn upload(&self, id: &str, data: impl Into<Bytes>) -> TestResponse {
-        self.file(id).body(data.into()).send().await
+        self.upload_request(id).body(data.into()).send().await
     }
 
     /// `PUT /v2/images/{id}/file` with chunked transfer encoding
@@ -201,7 +201,7 @@ impl Client {
         id: &str,
         pieces: impl Stream<Item = Bytes> + Send + 'static,
     ) -> TestResponse {
-        self.file(id).stream(pieces).send().await
+        self.upload_request(id).stream(pieces).send().await
     }
 
     /// `PUT /v2/images/{id}/stage`
@@ -236,7 +236,7 @@ impl Client {
     }
 
     /// Starts building a `PUT /v2/images/{id}/file` request.
-    pub fn file(&self, id: &str) -> TestRequest {
+    pub fn upload_request(&self, id: &str) -> TestRequest {
         self.call("PUT", &format!("/v2/images/{id}/file"))
             .header("content-type", "application/octet-stream")
     }

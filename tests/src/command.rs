@@ -44,11 +44,11 @@ pub async fn glimpse_into(
 
 /// Builds a `glimpse` command without starting it. Once spawned, the process is killed when its handle is dropped.
 pub fn command(folder: &Path, args: &[&str], environment: &[(&str, &str)]) -> Command {
-    command_of(&binary(), folder, args, environment)
+    command_with_binary(&binary(), folder, args, environment)
 }
 
 /// Like [`command`], with another `glimpse` binary than the one under test.
-pub fn command_of(
+pub fn command_with_binary(
     binary: &Path,
     folder: &Path,
     args: &[&str],

@@ -55,13 +55,13 @@ impl Database {
 
     fn from_name(name: String, ports: Vec<u16>) -> Self {
         run(
-            &mut client("mariadb", ports[0]),
+            &mut mysql_client_command("mariadb", ports[0]),
             &format!("CREATE DATABASE {name}"),
         );
         // Wait until the other Galera nodes have replicated the new database.
         for port in &ports[1..] {
             run(
-                &mut client("mariadb", *port),
+                &mut mysql_client_command("mariadb", *port),
                 "SET wsrep_sync_wait = 1; SELECT 1",
             );
         }
@@ -127,7 +127,7 @@ impl Database {
     /// Runs SQL statements as an external client with full privileges. Returns one line per row, with `|` between
     /// values.
     pub fn sql(&self, statements: &str) -> String {
-        let output = run(&mut self.shell(), statements);
+        let output = run(&mut self.sql_shell_command(), statements);
         output.trim_end().replace('\t', "|")
     }
 
@@ -139,11 +139,11 @@ impl Database {
 
     /// Runs SQL statements and returns the error message if they fail.
     pub fn try_sql_error(&self, statements: &str) -> Option<String> {
-        let output = output(&mut self.shell(), statements);
+        let output = output(&mut self.sql_shell_command(), statements);
         (!output.status.success()).then(|| String::from_utf8_lossy(&output.stderr).into_owned())
     }
 
-    fn shell(&self) -> Command {
+    fn sql_shell_command(&self) -> Command {
         match &self.0 {
             DatabaseBackend::Sqlite(_) => {
                 let mut sqlite = Command::new("sqlite3");
@@ -152,7 +152,7 @@ impl Database {
                 sqlite
             }
             DatabaseBackend::MySql(name, ports) => {
-                let mut mariadb = client("mariadb", ports[0]);
+                let mut mariadb = mysql_client_command("mariadb", ports[0]);
                 mariadb.args([
                     "-N",
                     "-B",
@@ -167,7 +167,10 @@ impl Database {
 
     /// Kills the server on the given port with `SIGKILL`. The server is not restarted.
     pub fn kill_server(port: u16) {
-        let file = run(client("mariadb", port).arg("-N"), "SELECT @@pid_file");
+        let file = run(
+            mysql_client_command("mariadb", port).arg("-N"),
+            "SELECT @@pid_file",
+        );
         let pid = std::fs::read_to_string(file.trim())
             .ok()
             .and_then(|pid| Pid::from_raw(pid.trim().parse().ok()?));
@@ -177,7 +180,7 @@ impl Database {
     /// Returns an SQL dump of this MySQL database.
     pub fn dump(&self) -> String {
         let (name, ports) = self.server();
-        let mut dump = client("mariadb-dump", ports[0]);
+        let mut dump = mysql_client_command("mariadb-dump", ports[0]);
         run(dump.args(["--single-transaction", "--hex-blob", name]), "")
     }
 }
@@ -185,7 +188,7 @@ impl Database {
 impl Drop for Database {
     fn drop(&mut self) {
         if let DatabaseBackend::MySql(name, ports) = &self.0 {
-            let mut drop = client("mariadb", ports[0]);
+            let mut drop = mysql_client_command("mariadb", ports[0]);
             drop.args(["-e", &format!("DROP DATABASE {name}")]);
             // Ignore errors, because the server may have been killed.
             drop.output().ok();
@@ -193,7 +196,7 @@ impl Drop for Database {
     }
 }
 
-fn client(program: &str, port: u16) -> Command {
+fn mysql_client_command(program: &str, port: u16) -> Command {
     let mut command = Command::new(program);
     command.args([
         "--no-defaults",
@@ -246,7 +249,7 @@ impl MariaDb {
     pub fn start_in(folder: &Path, more: &str) -> Self {
         let folder = TempDir::new_in(folder).expect("a folder");
         let port = free_ports(1);
-        let mut serve = script("serve", folder.path(), port, more);
+        let mut serve = server_script_command("serve", folder.path(), port, more);
         let mut script = serve
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -266,7 +269,7 @@ impl MariaDb {
     }
 
     /// Creates an empty database on this server.
-    pub fn database(&self) -> Database {
+    pub fn create_database(&self) -> Database {
         Database::from_ports(vec![self.port])
     }
 
@@ -288,13 +291,13 @@ impl MariaDb {
 
     /// Restarts the server on its existing data and waits until it responds.
     pub async fn restart(&self) {
-        let up = script("up", self.folder.path(), self.port, &self.extra_config);
+        let up = server_script_command("up", self.folder.path(), self.port, &self.extra_config);
         let status = tokio::process::Command::from(up).status().await;
         assert!(status.expect("bash").success(), "MariaDB has not started");
     }
 }
 
-fn script(action: &str, folder: &Path, port: u16, more: &str) -> Command {
+fn server_script_command(action: &str, folder: &Path, port: u16, more: &str) -> Command {
     let mut script = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("servers/mariadb.sh"));
     script
         .arg(action)

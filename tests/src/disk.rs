@@ -22,7 +22,7 @@ impl SmallDisk {
         Self(path)
     }
 
-    fn filler(&self) -> PathBuf {
+    fn filler_path(&self) -> PathBuf {
         self.0.join("filler")
     }
 
@@ -31,7 +31,7 @@ impl SmallDisk {
         let mut command = Command::new("dd");
         command
             .args(["if=/dev/zero", "bs=64k", "status=none"])
-            .arg(format!("of={}", self.filler().display()))
+            .arg(format!("of={}", self.filler_path().display()))
             .stderr(Stdio::null());
         // Ignore the exit status: `dd` fails once the disk is full.
         command.status().expect("dd");
@@ -39,7 +39,7 @@ impl SmallDisk {
 
     /// Frees the space that [`SmallDisk::fill`] used, if any.
     pub fn free(&self) {
-        match std::fs::remove_file(self.filler()) {
+        match std::fs::remove_file(self.filler_path()) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             removed => removed.expect("the disk has room again"),
         }

@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_that_misses_an_answered_write_is_found() {
+    fn checker_detects_stale_read() {
         let created = Operation::Create {
             name: 1,
             done: Some(true),
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn the_judge_comes_to_what_trying_every_order_comes_to() {
+    fn linearizability_checker_agrees_with_brute_force() {
         let mut random = Random::from_env("GLIMPSE_SEED");
         let mut verdicts = [0, 0];
         for _ in 0..20_000 {

@@ -32,7 +32,7 @@ pub struct Keystone {
     http: reqwest::Client,
 }
 
-pub(crate) fn variable(name: &str) -> PathBuf {
+pub(crate) fn path_from_env(name: &str) -> PathBuf {
     match std::env::var_os(name) {
         Some(path) => PathBuf::from(path),
         None => panic!("{name} is not set: run `cargo xtask test --stage keystone`"),
@@ -48,7 +48,7 @@ impl Keystone {
     /// Starts a Keystone whose tokens expire after `token_seconds`.
     pub async fn with_token_lifetime(token_seconds: u32) -> Self {
         let dir = tempfile::tempdir().expect("a folder");
-        copy(&variable("GLIMPSE_KEYSTONE_FOLDER"), dir.path());
+        copy_directory(&path_from_env("GLIMPSE_KEYSTONE_FOLDER"), dir.path());
         // Creating a test client installs the TLS crypto provider that reqwest needs.
         drop(Client::new(""));
         // Disable connection pooling. Tests may share a Keystone, and a connection must not outlive the runtime of the
@@ -78,7 +78,7 @@ impl Keystone {
             .open(self.dir.path().join("output"))
             .expect("a log");
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("keystone/serve_keystone.py");
-        let child = Command::new(variable("GLIMPSE_KEYSTONE"))
+        let child = Command::new(path_from_env("GLIMPSE_KEYSTONE"))
             .arg(script)
             .arg("serve")
             .arg(self.dir.path())
@@ -253,7 +253,7 @@ impl Keystone {
     }
 
     /// Creates a user and a project, grants the user the roles in that project, and returns both IDs.
-    pub async fn user(&self, name: &str, project: &str, roles: &[&str]) -> (String, String) {
+    pub async fn create_user(&self, name: &str, project: &str, roles: &[&str]) -> (String, String) {
         let admin = self.admin_token().await;
         let domain = json!({"domain_id": "default"});
         let project = self
@@ -326,17 +326,17 @@ impl Keystone {
         let admin = self.admin_token().await;
         let typed = json!({"type": kind});
         let service = self.find_or_create(&admin, "services", kind, typed).await;
-        self.endpoint(&service, interface, region, url).await;
+        self.create_endpoint(&service, interface, region, url).await;
     }
 
     /// Adds an Image API endpoint to the catalog.
     pub async fn add_image_endpoint(&self, interface: &str, region: &str, url: &str) {
         let admin = self.admin_token().await;
         let service = self.image_service(&admin).await;
-        self.endpoint(&service, interface, region, url).await;
+        self.create_endpoint(&service, interface, region, url).await;
     }
 
-    async fn endpoint(&self, service: &str, interface: &str, region: &str, url: &str) {
+    async fn create_endpoint(&self, service: &str, interface: &str, region: &str, url: &str) {
         let admin = self.admin_token().await;
         let endpoint = json!({"endpoint": {
             "service_id": service, "interface": interface, "url": url, "region": region,
@@ -382,13 +382,13 @@ impl Drop for Keystone {
     }
 }
 
-fn copy(from: &Path, to: &Path) {
+fn copy_directory(from: &Path, to: &Path) {
     for entry in std::fs::read_dir(from).expect("the folder of a Keystone") {
         let entry = entry.expect("an entry");
         let target = to.join(entry.file_name());
         if entry.path().is_dir() {
             std::fs::create_dir(&target).expect("a folder");
-            copy(&entry.path(), &target);
+            copy_directory(&entry.path(), &target);
         } else {
             std::fs::copy(entry.path(), target).expect("a copy");
         }

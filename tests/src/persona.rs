@@ -37,7 +37,7 @@ impl Persona {
     }
 
     /// A user with a token for `project` but no role that grants access.
-    pub fn nobody(project: &str) -> Self {
+    pub fn without_access(project: &str) -> Self {
         Self::new(project, &["guest"])
     }
 

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reserved_port_takes_a_server_but_no_second_reservation() {
+    fn reserved_port_cannot_be_reserved_again() {
         let port = free_port();
         let address = (Ipv4Addr::LOCALHOST, port);
         assert!(reserve(port).is_none());

@@ -40,7 +40,7 @@ impl RawConnection {
     }
 
     /// Reads a response's status line and headers. Returns `None` if the connection closes first.
-    pub async fn head(&mut self) -> Option<String> {
+    pub async fn read_head(&mut self) -> Option<String> {
         loop {
             if let Some(end) = self
                 .received
@@ -58,7 +58,7 @@ impl RawConnection {
     }
 
     /// Reads exactly `length` bytes of the body.
-    pub async fn body(&mut self, length: usize) -> Vec<u8> {
+    pub async fn read_body(&mut self, length: usize) -> Vec<u8> {
         while self.received.len() < length {
             assert!(self.read_some().await, "the body ended early");
         }
@@ -103,7 +103,7 @@ impl RawConnection {
 pub async fn exchange(address: &str, request: &str) -> (u16, String, Vec<u8>) {
     let mut connection = RawConnection::connect(address).await;
     connection.send(request).await;
-    let head = connection.head().await.expect("an answer");
+    let head = connection.read_head().await.expect("an answer");
     let status = head
         .split(' ')
         .nth(1)

@@ -76,7 +76,7 @@ impl MixedImages {
             }
             match number % 20 {
                 8 | 9 => drop(site.post_action(&id, "deactivate").await.expect(204)),
-                7 => drop(site.patch(&id, signature()).await.expect(200)),
+                7 => drop(site.patch(&id, signature_properties()).await.expect(200)),
                 _ => {}
             }
             images.push((id, data));
@@ -139,7 +139,7 @@ impl MixedImages {
     }
 }
 
-fn signature() -> Value {
+fn signature_properties() -> Value {
     let properties = [
         ("img_signature", "c2lnbmVk"),
         ("img_signature_hash_method", "SHA-256"),
@@ -155,7 +155,7 @@ fn signature() -> Value {
 
 /// Starts a resumable upload with the given bytes, without declaring the total length.
 pub async fn begin_resumable_upload(site: &Client, id: &str, first: &[u8]) {
-    let begin = site.file(id).header("upload-complete", "?0");
+    let begin = site.upload_request(id).header("upload-complete", "?0");
     begin.body(first.to_vec()).send().await.expect(201);
 }
 
@@ -209,8 +209,8 @@ pub fn to_site(setup: Setup, url: &str, more: &str) -> Setup {
 /// report.
 pub async fn wait_for_backlog(node: &Node, owed: u64) -> Value {
     let passes = |status: &Value| status["report"]["passes"].as_u64().unwrap();
-    let before = passes(&node.worker(WORKER, |_| true).await);
+    let before = passes(&node.wait_for_worker(WORKER, |_| true).await);
     let is_done =
         |status: &Value| passes(status) > before + 1 && status["report"]["backlog"] == owed;
-    node.worker(WORKER, is_done).await["report"].take()
+    node.wait_for_worker(WORKER, is_done).await["report"].take()
 }

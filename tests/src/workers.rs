@@ -6,7 +6,7 @@ use crate::{Node, eventually};
 
 impl Node {
     /// Waits until the status of the first worker with the given name satisfies `wanted`, and returns that status.
-    pub async fn worker(&self, name: &str, wanted: impl Fn(&Value) -> bool) -> Value {
+    pub async fn wait_for_worker(&self, name: &str, wanted: impl Fn(&Value) -> bool) -> Value {
         let admin = self.admin();
         let path = format!("/workers/{name}");
         eventually(&format!("a status of {name}"), async || {
@@ -19,7 +19,7 @@ impl Node {
     pub async fn audit(&self) -> Value {
         let run = self.admin().call("POST", "/workers/store-auditor/run");
         let passes = |status: &Value| status["report"]["passes"].as_u64();
-        let done = passes(&self.worker("store-auditor", |_| true).await);
+        let done = passes(&self.wait_for_worker("store-auditor", |_| true).await);
         run.send().await.expect(200);
         let findings = |status: &Value| {
             status["report"]["details"]["findings"]
@@ -33,7 +33,7 @@ impl Node {
                     .iter()
                     .all(|one| one["certainty"] == "confirmed")
         };
-        let found = findings(&self.worker("store-auditor", is_done).await);
+        let found = findings(&self.wait_for_worker("store-auditor", is_done).await);
         Value::from_iter(
             found
                 .iter()

@@ -21,7 +21,7 @@ const MIB: u64 = 1 << 20;
 /// The timeout for external programs. It is generous because only failing tests reach it.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(180);
 
-fn prepared(name: &str) -> String {
+fn fixture_path(name: &str) -> String {
     let folder = std::env::var("GLIMPSE_BOOT");
     let folder = folder.expect("GLIMPSE_BOOT is set: run `cargo xtask test --stage boot`");
     format!("{folder}/{name}")
@@ -30,7 +30,7 @@ fn prepared(name: &str) -> String {
 /// Runs a program that must succeed and returns its output. `args` is split at whitespace, while the arguments in
 /// `more` are passed unchanged.
 async fn run(args: &str, more: &[&str]) -> String {
-    let mut program = Command::new(prepared("run"));
+    let mut program = Command::new(fixture_path("run"));
     program.args(args.split_whitespace()).args(more);
     let output = program.stdin(Stdio::null()).kill_on_drop(true).output();
     let output = tokio::time::timeout(PROGRAM_TIMEOUT, output).await;
@@ -70,12 +70,12 @@ async fn start_edge(upstream: String) -> Node {
 
 /// Returns the path of the edge's NBD socket. It is outside the edge's directory, whose path may be too long for a
 /// socket.
-fn socket(edge: &Node) -> PathBuf {
+fn socket_path(edge: &Node) -> PathBuf {
     std::env::temp_dir().join(edge.folder().file_name().unwrap())
 }
 
 fn by_nbd(edge: &Node, id: &str) -> String {
-    format!("nbd+unix:///{id}?socket={}", socket(edge).display())
+    format!("nbd+unix:///{id}?socket={}", socket_path(edge).display())
 }
 
 fn by_http(edge: &Node, id: &str) -> String {
@@ -88,10 +88,10 @@ async fn boot(how: &str, disk: &str, format: &str) {
     let machine = "qemu-system-x86_64 -accel tcg -m 192 -nodefaults -display none -serial stdio -no-reboot \
                    -device nvme,drive=disk,serial=1,bootindex=0";
     let drive = format!("if=none,id=disk,snapshot=on,format={format},file={disk}");
-    let bios = prepared("unpacked/usr/share/seabios");
-    let roms = prepared("unpacked/usr/share/qemu");
+    let bios = fixture_path("unpacked/usr/share/seabios");
+    let roms = fixture_path("unpacked/usr/share/qemu");
     let console = run(machine, &["-L", &bios, "-L", &roms, "-drive", &drive]).await;
-    let digest = std::fs::read_to_string(prepared("payload.md5")).unwrap();
+    let digest = std::fs::read_to_string(fixture_path("payload.md5")).unwrap();
     let marker = format!("booted, and read {}", digest.trim());
     assert!(console.contains(&marker), "{how}: {console}");
     println!("{how} from {}: {:.1?}", &disk[..4], started_at.elapsed());
@@ -120,7 +120,7 @@ async fn cached_boot_set(edge: &Node) -> Vec<Value> {
 
 async fn check_boot_scenarios(disk: fn(&Node, &str) -> String) {
     let origin = Node::start().await;
-    let id = upload(&origin, &prepared("disk.raw"), "raw").await;
+    let id = upload(&origin, &fixture_path("disk.raw"), "raw").await;
     let proxy = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
 
     let first = start_edge(proxy.url()).await;
@@ -168,13 +168,13 @@ async fn check_boot_scenarios(disk: fn(&Node, &str) -> String) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs QEMU: cargo xtask test --stage boot"]
-async fn linux_boots_by_http_cold_warm_by_its_set_and_cut_off() {
+async fn linux_boots_from_edge_over_http() {
     check_boot_scenarios(by_http).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs QEMU: cargo xtask test --stage boot"]
-async fn linux_boots_by_nbd_cold_warm_by_its_set_and_cut_off() {
+async fn linux_boots_from_edge_over_nbd() {
     check_boot_scenarios(by_nbd).await;
 }
 
@@ -193,7 +193,7 @@ fn zeros_in(map: &str, start: &str, is_zero: fn(&Value) -> bool) -> Vec<u64> {
 }
 
 async fn assert_tools_agree(uri: &str, folder: &Path) {
-    let raw = prepared("disk.raw");
+    let raw = fixture_path("disk.raw");
     let data = std::fs::read(&raw).unwrap();
     let info: Value = serde_json::from_str(&run("nbdinfo --json", &[uri]).await).unwrap();
     let export = &info["exports"][0];
@@ -230,7 +230,8 @@ async fn assert_tools_agree(uri: &str, folder: &Path) {
     assert!(std::fs::read(&copy).unwrap() == data);
     run("qemu-img compare -f raw -F raw", &[uri, &raw]).await;
 
-    let plugin = prepared("unpacked/usr/lib/x86_64-linux-gnu/nbdkit/plugins/nbdkit-nbd-plugin.so");
+    let plugin =
+        fixture_path("unpacked/usr/lib/x86_64-linux-gnu/nbdkit/plugins/nbdkit-nbd-plugin.so");
     let compare = format!("qemu-img compare -f raw -F raw \"$uri\" '{raw}'");
     run(
         "nbdkit -r -U -",
@@ -241,9 +242,9 @@ async fn assert_tools_agree(uri: &str, folder: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs QEMU: cargo xtask test --stage boot"]
-async fn the_tools_of_qemu_and_libnbd_agree_with_the_listener_and_with_the_command() {
+async fn nbd_tools_read_exports_correctly() {
     let origin = Node::start().await;
-    let id = upload(&origin, &prepared("disk.raw"), "raw").await;
+    let id = upload(&origin, &fixture_path("disk.raw"), "raw").await;
     let mut edge = start_edge(format!("http://{}", origin.address())).await;
     assert_tools_agree(&by_nbd(&edge, &id), edge.folder()).await;
 
@@ -257,9 +258,9 @@ async fn the_tools_of_qemu_and_libnbd_agree_with_the_listener_and_with_the_comma
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs QEMU: cargo xtask test --stage boot"]
-async fn a_qcow2_is_exported_as_its_bytes_and_an_overlay_takes_the_writes() {
+async fn exported_qcow2_backs_writable_overlay() {
     let origin = Node::start().await;
-    let raw = prepared("disk.raw");
+    let raw = fixture_path("disk.raw");
     let file = |name| origin.folder().join(name).to_str().unwrap().to_owned();
     let (qcow2, overlay) = (file("disk.qcow2"), file("overlay.qcow2"));
     run("qemu-img convert -f raw -O qcow2", &[&raw, &qcow2]).await;

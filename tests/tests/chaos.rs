@@ -24,7 +24,7 @@ use glimpse_tests::{Node, Random, Setup, SmallDisk, eventually, free_port, histo
 use parking_lot::Mutex;
 
 use callers::Caller;
-use faults::{Faults, group};
+use faults::{Faults, node_group_id};
 
 const NODES: usize = 5;
 
@@ -37,7 +37,7 @@ pub struct Shared {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root: cargo xtask test --stage chaos"]
-async fn nothing_is_lost_and_no_answer_wrong_whatever_happens_to_five_nodes() {
+async fn cluster_stays_consistent_under_random_faults() {
     let random = Random::from_env("GLIMPSE_CHAOS_SEED");
     let seconds = std::env::var("GLIMPSE_CHAOS_SECONDS").map_or(30, |text| text.parse().unwrap());
     let ports: Vec<u16> = (0..NODES).map(|_| free_port()).collect();
@@ -101,7 +101,7 @@ async fn nothing_is_lost_and_no_answer_wrong_whatever_happens_to_five_nodes() {
 }
 
 fn setup(ports: &[u16], number: usize) -> Setup {
-    let group = format!("--regid={}", group(number));
+    let group = format!("--regid={}", node_group_id(number));
     Setup::new()
         .member(ports, number)
         .set("cache.size", "16MiB")

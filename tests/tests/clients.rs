@@ -18,7 +18,7 @@ use std::{
 use glimpse_tests::{Node, Origin, Setup, random_bytes};
 use serde_json::{Value, json};
 
-fn folder(variable: &str) -> PathBuf {
+fn path_from_env(variable: &str) -> PathBuf {
     let Some(path) = std::env::var_os(variable) else {
         panic!("{variable} is not set: run `cargo xtask test --stage clients`");
     };
@@ -27,7 +27,7 @@ fn folder(variable: &str) -> PathBuf {
 
 /// Builds a command that is killed if it hangs, so that `run` always returns. The timeout is generous because only
 /// failing tests reach it.
-fn program(path: impl AsRef<OsStr>) -> Command {
+fn command_with_timeout(path: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("timeout");
     command.arg("900").arg(path);
     command
@@ -62,19 +62,19 @@ async fn run_scenario(name: &str, setup: Setup) {
     let origin = Origin::start().await;
     let data = random_bytes((3 << 20) + 5, 1);
     origin.put("image", &data);
-    script(&node, name, &[&origin.url("image")], &data).await;
+    run_script(&node, name, &[&origin.url("image")], &data).await;
 }
 
 /// Runs a client script. Its arguments are the node's URL, a directory that holds the data in a file named `source`,
 /// and `args`.
-async fn script(node: &Node, name: &str, args: &[&str], source: &[u8]) {
+async fn run_script(node: &Node, name: &str, args: &[&str], source: &[u8]) {
     let files = node.folder().join("files");
     std::fs::create_dir(&files).unwrap();
     std::fs::write(files.join("source"), source).unwrap();
-    let python = folder("GLIMPSE_CLIENTS").join("python");
-    let script = folder("GLIMPSE_CLIENT_SCRIPTS").join(name);
+    let python = path_from_env("GLIMPSE_CLIENTS").join("python");
+    let script = path_from_env("GLIMPSE_CLIENT_SCRIPTS").join(name);
     let base = format!("http://{}", node.address());
-    let mut command = program(python);
+    let mut command = command_with_timeout(python);
     command
         .arg(script)
         .arg(base)
@@ -90,33 +90,33 @@ async fn script(node: &Node, name: &str, args: &[&str], source: &[u8]) {
 
 #[tokio::test]
 #[ignore = "needs the openstack command: cargo xtask test --stage clients"]
-async fn the_openstack_command_takes_an_image_through_its_life() {
+async fn openstack_cli_manages_image_lifecycle() {
     run_scenario("openstack_cli.py", Setup::new()).await;
 }
 
 #[tokio::test]
 #[ignore = "needs the glance command: cargo xtask test --stage clients"]
-async fn the_glance_command_takes_an_image_through_its_life() {
+async fn glance_cli_manages_image_lifecycle() {
     run_scenario("glance_cli.py", Setup::new()).await;
 }
 
 #[tokio::test]
 #[ignore = "needs openstacksdk: cargo xtask test --stage clients"]
-async fn openstacksdk_takes_an_image_through_its_life() {
+async fn openstacksdk_manages_image_lifecycle() {
     run_scenario("sdk.py", Setup::new()).await;
 }
 
 #[tokio::test]
 #[ignore = "needs openstacksdk and glanceclient: cargo xtask test --stage clients"]
-async fn two_projects_share_an_image_each_by_its_own_client() {
+async fn clients_share_image_between_projects() {
     run_scenario("sharing.py", Setup::trusted()).await;
 }
 
 /// Uses QEMU to create a 64 MiB qcow2 with byte patterns at known offsets.
 fn make_qcow2(path: &Path) {
     let path = path.to_string_lossy().into_owned();
-    run(program("qemu-img").args(["create", "-q", "-f", "qcow2", &path, "64M"]));
-    run(program("qemu-io").args([
+    run(command_with_timeout("qemu-img").args(["create", "-q", "-f", "qcow2", &path, "64M"]));
+    run(command_with_timeout("qemu-io").args([
         "-f",
         "qcow2",
         "-c",
@@ -141,17 +141,20 @@ async fn upload_image(node: &Node, path: &Path, format: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs qemu-img: cargo xtask test --stage clients"]
-async fn qemu_reads_an_image_straight_from_the_url() {
+async fn qemu_reads_image_straight_from_url() {
     let node = Node::start().await;
     let qcow2 = node.folder().join("disk.qcow2");
     let raw = node.folder().join("disk.raw");
     make_qcow2(&qcow2);
     let convert = ["convert", "-f", "qcow2", "-O", "raw"];
-    run(program("qemu-img").args(convert).arg(&qcow2).arg(&raw));
+    run(command_with_timeout("qemu-img")
+        .args(convert)
+        .arg(&qcow2)
+        .arg(&raw));
     let raw_url = upload_image(&node, &raw, "raw").await;
     let qcow2_url = upload_image(&node, &qcow2, "qcow2").await;
 
-    let info = run(program("qemu-img").args(["info", "--output=json", &qcow2_url]));
+    let info = run(command_with_timeout("qemu-img").args(["info", "--output=json", &qcow2_url]));
     let info: Value = serde_json::from_str(&info).unwrap();
     assert_eq!(info["format"], "qcow2");
     assert_eq!(info["virtual-size"], 64 << 20);
@@ -159,7 +162,7 @@ async fn qemu_reads_an_image_straight_from_the_url() {
     for (url, format) in [(&raw_url, "raw"), (&qcow2_url, "qcow2")] {
         let out = node.folder().join("out.raw");
         // Send one request at a time. With several, QEMU 7.2 loses responses from any server and hangs.
-        run(program("qemu-img")
+        run(command_with_timeout("qemu-img")
             .args(["convert", "-m", "1", "-f", format, "-O", "raw", url])
             .arg(&out));
         assert!(
@@ -167,9 +170,9 @@ async fn qemu_reads_an_image_straight_from_the_url() {
             "{format}"
         );
         let compare = ["compare", "-f", format, "-F", "raw", url];
-        run(program("qemu-img").args(compare).arg(&raw));
+        run(command_with_timeout("qemu-img").args(compare).arg(&raw));
         let source = json!({"driver": format, "file": {"driver": "http", "url": url}});
-        let out = run(program("qemu-io")
+        let out = run(command_with_timeout("qemu-io")
             .args([
                 "-r",
                 "-c",

@@ -93,14 +93,14 @@ impl Owner {
     }
 
     /// Sends requests until the node dies.
-    async fn work(mut self, client: Client) -> Self {
-        while self.step(&client).await.is_ok() {
+    async fn run_until_node_dies(mut self, client: Client) -> Self {
+        while self.send_random_request(&client).await.is_ok() {
             self.acknowledged += 1;
         }
         self
     }
 
-    async fn step(&mut self, client: &Client) -> Result<(), NodeDied> {
+    async fn send_random_request(&mut self, client: &Client) -> Result<(), NodeDied> {
         let any = self.random_image(|_| true);
         match (self.random.below(16), any) {
             (_, None) | (0..=1, _) if self.images.len() < MAX_IMAGES_PER_TASK => {
@@ -128,14 +128,14 @@ impl Owner {
         (!all.is_empty()).then(|| (*self.random.pick(&all)).clone())
     }
 
-    fn word(&mut self) -> String {
+    fn random_name(&mut self) -> String {
         format!("name-{}", self.random.below(1_000_000))
     }
 
     async fn create(&mut self, client: &Client) -> Result<(), NodeDied> {
         let id = uuid::Builder::from_random_bytes(rand_bytes(&mut self.random)).into_uuid();
         let id = id.to_string();
-        let name = self.word();
+        let name = self.random_name();
         self.in_flight = Some(InFlight::Create {
             id: id.clone(),
             name: name.clone(),
@@ -158,7 +158,7 @@ impl Owner {
         let project = (*self.random.pick(&PROJECTS)).to_owned();
         let (call, status): (TestRequest, u16) = match self.random.below(8) {
             0..=2 => {
-                after.name = self.word();
+                after.name = self.random_name();
                 let document = json!([{"op": "replace", "path": "/name", "value": after.name}]);
                 let call = client
                     .call("PATCH", &path)
@@ -232,7 +232,7 @@ impl Owner {
             data: data.clone(),
         });
         client
-            .file(&id)
+            .upload_request(&id)
             .body(data.clone())
             .try_send()
             .await
@@ -317,7 +317,7 @@ impl Owner {
             }
             InFlight::Change { id, after } => {
                 let before = &self.images[&id];
-                let shown = observed(client, &id, before).await;
+                let shown = fetch_image_state(client, &id, before).await;
                 assert!(
                     shown == *before || shown == after,
                     "{id} is {shown:?}\nand was {before:?}\nor {after:?}"
@@ -363,7 +363,11 @@ async fn create(client: &Client, id: &str, name: &str) -> Result<TestResponse, N
 }
 
 /// Returns the image's current state from the API. Asserts that its size and checksum match the data in `known`.
-async fn observed(client: &Client, id: &str, known: &AcknowledgedImage) -> AcknowledgedImage {
+async fn fetch_image_state(
+    client: &Client,
+    id: &str,
+    known: &AcknowledgedImage,
+) -> AcknowledgedImage {
     let image = client.show(id).await.expect(200).json();
     let (status, size, checksum) = match &known.data {
         Some(data) => ("active", json!(data.len()), json!(md5_hex(data))),
@@ -400,7 +404,7 @@ async fn observed(client: &Client, id: &str, known: &AcknowledgedImage) -> Ackno
 
 /// Asserts that the image shows exactly the acknowledged state.
 async fn assert_same_state(client: &Client, id: &str, known: &AcknowledgedImage) {
-    assert_eq!(observed(client, id, known).await, *known, "{id}");
+    assert_eq!(fetch_image_state(client, id, known).await, *known, "{id}");
 }
 
 /// Asserts that the remaining quota is exactly the quota minus the size of the images.
@@ -428,7 +432,7 @@ async fn declared_upload(node: &Node, client: &Client, length: usize) -> (String
         ))
         .await;
     // The node sends 100 Continue when it wants the body, which is after it has reserved the quota.
-    let head = upload.head().await.expect("an answer");
+    let head = upload.read_head().await.expect("an answer");
     let status = client.show(&id).await.expect(200).field("status");
     drop(upload);
     client.wait_for_status(&id, "queued").await;
@@ -464,7 +468,7 @@ async fn check_listing_and_store(node: &Node, owners: &[Owner]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_acknowledged_is_lost_to_kills_at_random_points() {
+async fn acknowledged_writes_survive_random_kills() {
     let rounds: usize =
         std::env::var("GLIMPSE_KILL_ROUNDS").map_or(5, |text| text.parse().expect("a number"));
     let mut random = Random::from_env("GLIMPSE_CRASH_SEED");
@@ -481,7 +485,7 @@ async fn nothing_acknowledged_is_lost_to_kills_at_random_points() {
         let client = node.client();
         let work: Vec<JoinHandle<Owner>> = owners
             .drain(..)
-            .map(|owner| tokio::spawn(owner.work(client.clone())))
+            .map(|owner| tokio::spawn(owner.run_until_node_dies(client.clone())))
             .collect();
         tokio::time::sleep(Duration::from_micros(random.below(120_000) as u64)).await;
         node.kill();

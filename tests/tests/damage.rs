@@ -38,7 +38,7 @@ async fn run(
     seed: u64,
     is_full: bool,
 ) -> BTreeMap<Outcome, usize> {
-    let mut service = Service::fill(nodes, is_killed).await;
+    let mut service = Service::populate(nodes, is_killed).await;
     let copies = Vec::from_iter(service.nodes.iter().map(Files::read));
     let (kinds, (segment, mut last_frame)) = (copies[0].kinds(), copies[0].last_frame());
     let pairs = kinds.len() * Action::ALL.len();

@@ -27,7 +27,7 @@ use serde_json::Value;
 /// The size of each test image in bytes: several full chunks and a partial one.
 const SIZE: usize = (5 << 20) + 17;
 
-fn variable(name: &str) -> PathBuf {
+fn path_from_env(name: &str) -> PathBuf {
     match std::env::var_os(name) {
         Some(path) => PathBuf::from(path),
         None => panic!("{name} is not set: run `cargo xtask test --stage edge`"),

@@ -14,7 +14,7 @@ const MIB: usize = 1 << 20;
 
 #[tokio::test]
 #[ignore = "needs root: cargo xtask test --servers"]
-async fn a_full_store_answers_413_and_takes_data_again_when_there_is_room() {
+async fn full_store_returns_413_until_space_frees() {
     let setup = Setup::new();
     let disk = SmallDisk::mount(setup.folder().join("images"), "16m");
     let node = setup.start().await;
@@ -48,7 +48,7 @@ async fn a_full_store_answers_413_and_takes_data_again_when_there_is_room() {
 
 #[tokio::test]
 #[ignore = "needs root: cargo xtask test --servers"]
-async fn what_was_acknowledged_before_the_data_directory_was_full_is_there_after_it() {
+async fn acknowledged_writes_survive_full_data_directory() {
     let setup = Setup::new()
         .set("cache.size", "8MiB")
         .set("registry.segment_size", "4MiB")
@@ -91,7 +91,7 @@ async fn what_was_acknowledged_before_the_data_directory_was_full_is_there_after
 
 #[tokio::test]
 #[ignore = "needs root: cargo xtask test --servers"]
-async fn downloads_are_right_whatever_a_full_disk_does_to_the_pool() {
+async fn downloads_stay_correct_with_full_cache_disk() {
     let setup = Setup::new()
         .set("cache.memory", "0")
         .set("cache.size", "4MiB");
@@ -142,7 +142,7 @@ async fn downloads_are_right_whatever_a_full_disk_does_to_the_pool() {
 
 #[tokio::test]
 #[ignore = "needs root: cargo xtask test --servers"]
-async fn an_edge_on_a_full_disk_serves_and_no_right_that_has_ended_comes_back() {
+async fn full_edge_disk_revives_no_revoked_authorization() {
     let mut node = Setup::new().start().await;
     let setup = Setup::new().set("edge.upstream", format!("http://{}", node.address()));
     let disk = SmallDisk::mount(setup.folder().join("data"), "24m");

@@ -50,12 +50,12 @@ fn random_text(random: &mut Random, pieces: &[&str]) -> String {
 }
 
 /// Percent-encodes text for use in a query or path.
-fn escaped(text: &str) -> String {
+fn percent_encode_text(text: &str) -> String {
     percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string()
 }
 
 #[tokio::test]
-async fn fuzz_of_ranges_and_preconditions() {
+async fn node_survives_fuzzed_download_headers() {
     let mut node = Node::start().await;
     let client = node.client();
     let size = 3_000_000;
@@ -121,7 +121,7 @@ async fn fuzz_of_ranges_and_preconditions() {
 }
 
 #[tokio::test]
-async fn fuzz_of_list_queries() {
+async fn node_survives_fuzzed_list_queries() {
     let mut node = Node::start().await;
     let client = node.client();
     let mut ids = Vec::new();
@@ -200,13 +200,13 @@ async fn fuzz_of_list_queries() {
     while budget.is_left() {
         let mut query = Vec::new();
         for _ in 0..=budget.random.below(5) {
-            let key = escaped(keys[budget.random.below(keys.len())]);
+            let key = percent_encode_text(keys[budget.random.below(keys.len())]);
             let value = random_text(&mut budget.random, &values);
             query.push(match budget.random.below(20) {
                 0 => key,
                 1 => format!("{key}=%zz%"),
                 2 => format!("{key}=%ff%fe"),
-                _ => format!("{key}={}", escaped(&value)),
+                _ => format!("{key}={}", percent_encode_text(&value)),
             });
         }
         let query = query.join("&");
@@ -235,7 +235,7 @@ async fn fuzz_of_list_queries() {
     assert!(node.anonymous_memory() < before + MAX_MEMORY_GROWTH_BYTES);
 }
 
-fn any_value(random: &mut Random, depth: usize) -> Value {
+fn random_value(random: &mut Random, depth: usize) -> Value {
     match random.below(if depth == 0 { 7 } else { 9 }) {
         0 => Value::Null,
         1 => json!(random.one_in(2)),
@@ -257,13 +257,13 @@ fn any_value(random: &mut Random, depth: usize) -> Value {
         )),
         6 => json!(-5),
         7 => (0..random.below(5))
-            .map(|_| any_value(random, depth - 1))
+            .map(|_| random_value(random, depth - 1))
             .collect(),
         _ => {
             let mut object = serde_json::Map::new();
             for _ in 0..random.below(5) {
                 let key = random_text(random, &["name", "op", "path", "value", "id", "tags", ""]);
-                object.insert(key, any_value(random, depth - 1));
+                object.insert(key, random_value(random, depth - 1));
             }
             Value::Object(object)
         }
@@ -271,7 +271,7 @@ fn any_value(random: &mut Random, depth: usize) -> Value {
 }
 
 #[tokio::test]
-async fn fuzz_of_patches_and_creates() {
+async fn node_survives_fuzzed_json_writes() {
     let mut node = Node::start().await;
     let client = node.client();
     let mut id = client
@@ -315,7 +315,7 @@ async fn fuzz_of_patches_and_creates() {
         let document: Vec<Value> = (0..random.below(5))
             .map(|_| {
                 let (op, path) = (*random.pick(&ops), *random.pick(&paths));
-                let value = any_value(random, 3);
+                let value = random_value(random, 3);
                 match random.below(8) {
                     0 => value,
                     1 => json!({"op": op, "path": path}),
@@ -327,7 +327,7 @@ async fn fuzz_of_patches_and_creates() {
         let mut text = Value::Array(document).to_string();
         if random.one_in(10) {
             let at = random.below(text.len() + 1);
-            text.truncate(floor(&text, at));
+            text.truncate(floor_char_boundary(&text, at));
         }
         let media_type = if old { PATCH_V20 } else { PATCH_V21 };
         let response = client
@@ -344,7 +344,7 @@ async fn fuzz_of_patches_and_creates() {
             response.text()
         );
 
-        let body = any_value(&mut budget.random, 4);
+        let body = random_value(&mut budget.random, 4);
         let response = client.create(body.clone()).await;
         let expected = [201, 400, 403, 409, 413];
         assert!(
@@ -364,7 +364,7 @@ async fn fuzz_of_patches_and_creates() {
     assert!(node.anonymous_memory() < before + MAX_MEMORY_GROWTH_BYTES);
 }
 
-fn floor(text: &str, at: usize) -> usize {
+fn floor_char_boundary(text: &str, at: usize) -> usize {
     (0..=at)
         .rev()
         .find(|at| text.is_char_boundary(*at))
@@ -372,7 +372,7 @@ fn floor(text: &str, at: usize) -> usize {
 }
 
 #[tokio::test]
-async fn fuzz_of_disk_images() {
+async fn node_survives_fuzzed_disk_images() {
     let mut node = Node::start().await;
     let client = node.client();
     let mut vhdx = random_bytes(400_000, 1).to_vec();
@@ -394,7 +394,7 @@ async fn fuzz_of_disk_images() {
     let before = node.anonymous_memory();
     while budget.is_left() {
         let (format, original) = originals[budget.random.below(originals.len())].clone();
-        let data = mutated(&mut budget.random, original);
+        let data = mutate_image(&mut budget.random, original);
         let id = client.create_queued(json!({"disk_format": format})).await;
         let response = client.upload(&id, data.clone()).await;
         assert!(
@@ -420,7 +420,7 @@ async fn fuzz_of_disk_images() {
 }
 
 /// Randomly corrupts bytes or fields of a disk image or truncates it, mostly within its first sectors.
-fn mutated(random: &mut Random, mut data: Vec<u8>) -> Vec<u8> {
+fn mutate_image(random: &mut Random, mut data: Vec<u8>) -> Vec<u8> {
     for _ in 0..=random.below(8) {
         if data.is_empty() {
             break;
@@ -449,7 +449,7 @@ fn mutated(random: &mut Random, mut data: Vec<u8>) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn fuzz_of_the_wire() {
+async fn node_survives_fuzzed_http_framing() {
     let mut node = Node::start().await;
     let client = node.client();
     let id = client.create_active(json!({}), "data").await;

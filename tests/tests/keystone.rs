@@ -21,7 +21,7 @@ use tokio::sync::OnceCell;
 
 /// Returns the Keystone shared by tests that do not disrupt it, because starting one takes seconds. It stops when this
 /// process exits.
-async fn shared() -> &'static Keystone {
+async fn shared_keystone() -> &'static Keystone {
     static SHARED: OnceCell<Keystone> = OnceCell::const_new();
     SHARED.get_or_init(Keystone::start).await
 }
@@ -32,11 +32,13 @@ fn with_token(node: &Node, token: &str) -> Client {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn a_token_is_what_keystone_says_and_a_made_up_one_is_401() {
-    let keystone = shared().await;
-    let (user, project) = keystone.user("demo", "demo", &["Member", "reader"]).await;
-    keystone.user("looker", "demo", &["reader"]).await;
-    keystone.user("boss", "operators", &["admin"]).await;
+async fn identity_comes_from_validated_token() {
+    let keystone = shared_keystone().await;
+    let (user, project) = keystone
+        .create_user("demo", "demo", &["Member", "reader"])
+        .await;
+    keystone.create_user("looker", "demo", &["reader"]).await;
+    keystone.create_user("boss", "operators", &["admin"]).await;
     let node = keystone
         .setup()
         .set("auth.keystone.token_cache_time", "1s")
@@ -99,9 +101,9 @@ async fn a_token_is_what_keystone_says_and_a_made_up_one_is_401() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn requests_with_one_new_token_share_one_validation_and_later_ones_ask_nobody() {
-    let keystone = shared().await;
-    keystone.user("demo", "demo", &["member"]).await;
+async fn concurrent_requests_share_one_token_validation() {
+    let keystone = shared_keystone().await;
+    keystone.create_user("demo", "demo", &["member"]).await;
     let node = keystone.setup().start().await;
     let demo = with_token(&node, &keystone.token("demo", "demo").await);
     for response in join_all((0..50).map(|_| demo.list(""))).await {
@@ -125,10 +127,10 @@ async fn requests_with_one_new_token_share_one_validation_and_later_ones_ask_nob
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn an_expired_token_counts_with_the_token_of_a_service_only() {
+async fn expired_token_requires_service_token() {
     let keystone = Keystone::with_token_lifetime(15).await;
-    keystone.user("demo", "demo", &["member"]).await;
-    keystone.user("nova", "service", &["service"]).await;
+    keystone.create_user("demo", "demo", &["member"]).await;
+    keystone.create_user("nova", "service", &["service"]).await;
     // The token cache's TTL is longer than the token's lifetime.
     let node = keystone
         .setup()
@@ -165,9 +167,9 @@ fn user_project(user: &str) -> &str {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn an_upload_whose_token_expires_goes_on_and_one_that_is_deleted_meanwhile_leaves_nothing() {
+async fn running_upload_outlives_its_token() {
     let keystone = Keystone::with_token_lifetime(15).await;
-    keystone.user("demo", "demo", &["member"]).await;
+    keystone.create_user("demo", "demo", &["member"]).await;
     let node = keystone
         .setup()
         .set("limits.user_storage_quota", "64MiB")
@@ -185,7 +187,7 @@ async fn an_upload_whose_token_expires_goes_on_and_one_that_is_deleted_meanwhile
             taken.recv().await.map(|piece| (piece, taken))
         });
         let done = tokio::spawn(async move {
-            let call = client.file(&id).stream(pieces.boxed());
+            let call = client.upload_request(&id).stream(pieces.boxed());
             call.send().await
         });
         (more, done)
@@ -224,10 +226,12 @@ async fn an_upload_whose_token_expires_goes_on_and_one_that_is_deleted_meanwhile
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn an_application_credential_may_be_used_for_what_its_rules_say() {
-    let keystone = shared().await;
-    let (user, _) = keystone.user("demo", "demo", &["member"]).await;
-    let (service, _) = keystone.user("glance", "service", &["service"]).await;
+async fn application_credential_access_rules_are_enforced() {
+    let keystone = shared_keystone().await;
+    let (user, _) = keystone.create_user("demo", "demo", &["member"]).await;
+    let (service, _) = keystone
+        .create_user("glance", "service", &["service"])
+        .await;
     let credential = async |caller: &str, user: &str, project: &str, rules: Value| {
         let token = keystone.token(caller, project).await;
         let mut body = json!({"name": "c", "unrestricted": true});
@@ -284,10 +288,12 @@ async fn an_application_credential_may_be_used_for_what_its_rules_say() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn the_service_account_can_be_told_by_ids_and_its_credential_by_name() {
-    let keystone = shared().await;
-    keystone.user("demo", "demo", &["member"]).await;
-    let (user, project) = keystone.user("glance", "service", &["service"]).await;
+async fn service_account_accepts_ids_or_names() {
+    let keystone = shared_keystone().await;
+    keystone.create_user("demo", "demo", &["member"]).await;
+    let (user, project) = keystone
+        .create_user("glance", "service", &["service"])
+        .await;
     let own = keystone.token("glance", "service").await;
     let path = format!("/users/{user}/application_credentials");
     let body = json!({"application_credential": {"name": "of the node"}});
@@ -327,9 +333,9 @@ async fn the_service_account_can_be_told_by_ids_and_its_credential_by_name() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn tokens_of_the_system_or_a_domain_are_403_and_unscoped_ones_have_no_roles() {
-    let keystone = shared().await;
-    let (user, _) = keystone.user("boss", "operators", &["admin"]).await;
+async fn tokens_without_project_scope_are_denied() {
+    let keystone = shared_keystone().await;
+    let (user, _) = keystone.create_user("boss", "operators", &["admin"]).await;
     keystone.grant("/domains/default", &user, &["admin"]).await;
     keystone.grant("/system", &user, &["admin"]).await;
     let node = keystone.setup().start().await;
@@ -365,9 +371,9 @@ async fn tokens_of_the_system_or_a_domain_are_403_and_unscoped_ones_have_no_role
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn while_keystone_is_slow_or_down_known_tokens_go_on_and_others_are_503() {
+async fn cached_tokens_work_during_keystone_outage() {
     let mut keystone = Keystone::start().await;
-    keystone.user("demo", "demo", &["member"]).await;
+    keystone.create_user("demo", "demo", &["member"]).await;
     let tokens = [
         keystone.token("demo", "demo").await,
         keystone.token("demo", "demo").await,
@@ -418,9 +424,9 @@ async fn while_keystone_is_slow_or_down_known_tokens_go_on_and_others_are_503() 
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn the_anonymous_may_read_what_is_public_and_change_nothing() {
-    let keystone = shared().await;
-    keystone.user("boss", "operators", &["admin"]).await;
+async fn anonymous_callers_only_read_public_images() {
+    let keystone = shared_keystone().await;
+    keystone.create_user("boss", "operators", &["admin"]).await;
     let node = keystone
         .setup()
         .set("auth.allow_anonymous", true)
@@ -453,11 +459,13 @@ async fn the_anonymous_may_read_what_is_public_and_change_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn unified_limits_hold_to_the_last_image_and_byte_whoever_comes_together() {
+async fn unified_limits_hold_under_concurrency() {
     let keystone = Keystone::start().await;
-    let (_, project) = keystone.user("demo", "demo", &["member"]).await;
-    keystone.user("other", "other", &["member"]).await;
-    let (service, _) = keystone.user("glance", "service", &["service"]).await;
+    let (_, project) = keystone.create_user("demo", "demo", &["member"]).await;
+    keystone.create_user("other", "other", &["member"]).await;
+    let (service, _) = keystone
+        .create_user("glance", "service", &["service"])
+        .await;
     let setup = keystone
         .setup()
         .set("limits.unified", true)
@@ -510,7 +518,7 @@ async fn unified_limits_hold_to_the_last_image_and_byte_whoever_comes_together()
     let pieces = futures_util::stream::unfold(taken, |mut taken| async {
         taken.recv().await.map(|piece| (piece, taken))
     });
-    let call = demo.file(&ids[0]).stream(pieces.boxed());
+    let call = demo.upload_request(&ids[0]).stream(pieces.boxed());
     let first = tokio::spawn(call.send());
     more.send(vec![1; 1 << 20].into()).await.unwrap();
     demo.wait_for_status(&ids[0], "saving").await;
@@ -536,10 +544,12 @@ async fn unified_limits_hold_to_the_last_image_and_byte_whoever_comes_together()
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn signed_images_and_encryption_keys_with_a_real_key_manager() {
+async fn key_operations_work_with_real_barbican() {
     let keystone = Keystone::start().await;
     let barbican = Barbican::start(&keystone).await;
-    keystone.user("demo", "demo", &["member", "creator"]).await;
+    keystone
+        .create_user("demo", "demo", &["member", "creator"])
+        .await;
     let token = keystone.token("demo", "demo").await;
     let node = keystone.setup().start().await;
     let demo = with_token(&node, &token);
@@ -591,7 +601,9 @@ async fn signed_images_and_encryption_keys_with_a_real_key_manager() {
     // Barbican itself would allow either admin to delete any of these keys.
     let mut tokens = Vec::new();
     for (admin, project) in [("operator", "operators"), ("helper", "demo")] {
-        keystone.user(admin, project, &["admin", "member"]).await;
+        keystone
+            .create_user(admin, project, &["admin", "member"])
+            .await;
         tokens.push(keystone.token(admin, project).await);
     }
     let (operator, helper) = (&tokens[0], &tokens[1]);
@@ -616,12 +628,12 @@ async fn signed_images_and_encryption_keys_with_a_real_key_manager() {
 /// Checks that the service account deletes a key only on behalf of a user who could have deleted it. Images are deleted
 /// both while the key manager is up and while it is down, and each time a kill makes the node lose the users' tokens.
 async fn check_service_key_deletion(keystone: &Keystone, barbican: &Barbican) {
-    keystone.user("glance", "service", &["admin"]).await;
+    keystone.create_user("glance", "service", &["admin"]).await;
     keystone
-        .user("fellow", "demo", &["member", "creator"])
+        .create_user("fellow", "demo", &["member", "creator"])
         .await;
     keystone
-        .user("stranger", "far", &["member", "creator"])
+        .create_user("stranger", "far", &["member", "creator"])
         .await;
     let owner = keystone.token("demo", "demo").await;
     let fellow = keystone.token("fellow", "demo").await;
@@ -656,7 +668,7 @@ async fn check_service_key_deletion(keystone: &Keystone, barbican: &Barbican) {
         node.restart().await;
     }
     let refused = |status: &Value| status["report"].to_string().matches("refuses").count();
-    node.worker("purger", |it| {
+    node.wait_for_worker("purger", |it| {
         it["report"]["healed"] == 2 && refused(it) == 2
     })
     .await;
@@ -667,10 +679,12 @@ async fn check_service_key_deletion(keystone: &Keystone, barbican: &Barbican) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn a_location_that_is_added_counts_against_unified_limits() {
+async fn location_that_is_added_counts_against_unified_limits() {
     let keystone = Keystone::start().await;
-    let (_, project) = keystone.user("demo", "demo", &["member"]).await;
-    let (service, _) = keystone.user("glance", "service", &["service"]).await;
+    let (_, project) = keystone.create_user("demo", "demo", &["member"]).await;
+    let (service, _) = keystone
+        .create_user("glance", "service", &["service"])
+        .await;
     keystone.grant("/system", &service, &["reader"]).await;
     let registered = [
         ("image_count_total", 9),
@@ -716,10 +730,10 @@ async fn a_location_that_is_added_counts_against_unified_limits() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn an_image_is_fetched_from_the_region_that_the_catalog_names_as_who_asks() {
+async fn remote_region_import_uses_caller_identity() {
     let keystone = Keystone::start().await;
-    keystone.user("demo", "demo", &["member"]).await;
-    keystone.user("other", "other", &["member"]).await;
+    keystone.create_user("demo", "demo", &["member"]).await;
+    keystone.create_user("other", "other", &["member"]).await;
     let remote = keystone.setup().start().await;
     let node = keystone
         .setup()

@@ -23,18 +23,18 @@ fn compare(script: &str) {
 
 #[test]
 #[ignore = "needs openstacksdk: cargo xtask test --stage differential"]
-fn clouds_mean_what_they_mean_to_openstacksdk() {
+fn clouds_yaml_parsing_matches_openstacksdk() {
     compare("compare_clouds.py");
 }
 
 #[test]
 #[ignore = "needs oslo.policy: cargo xtask test --stage differential"]
-fn policy_files_mean_what_they_mean_to_oslo_policy() {
+fn policy_parsing_matches_oslo_policy() {
     compare("compare_policy.py");
 }
 
 #[test]
 #[ignore = "needs oslo.config: cargo xtask test --stage differential"]
-fn glance_api_conf_means_what_it_means_to_oslo_config() {
+fn glance_config_parsing_matches_oslo_config() {
     compare("compare_glance_conf.py");
 }

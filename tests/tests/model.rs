@@ -26,15 +26,15 @@ fn personas() -> Vec<Persona> {
     all
 }
 
-fn number(variable: &str, usual: usize) -> usize {
+fn number_from_env(variable: &str, usual: usize) -> usize {
     std::env::var(variable).map_or(usual, |text| text.parse().expect("a number"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn random_calls_answer_as_the_model_says() {
+async fn random_requests_match_model() {
     let mut random = Random::from_env("GLIMPSE_MODEL_SEED");
-    let rounds = number("GLIMPSE_MODEL_ROUNDS", 3);
-    let steps = number("GLIMPSE_MODEL_STEPS", 400);
+    let rounds = number_from_env("GLIMPSE_MODEL_ROUNDS", 3);
+    let steps = number_from_env("GLIMPSE_MODEL_STEPS", 400);
     let personas = personas();
     // Count the conditional (`If-Match`) changes that succeeded and that were rejected.
     let mut done = 0;

@@ -54,7 +54,7 @@ async fn run(name: &str, arguments: &[&str], folder: PathBuf) {
 
 #[tokio::test]
 #[ignore = "needs openapi-spec-validator: cargo xtask test --stage openapi"]
-async fn the_description_is_valid_openapi_3_1() {
+async fn openapi_document_is_valid() {
     let node = Setup::new().set("cache.legacy_api", true).start().await;
     let document = node.client().get("/openapi.json").await.expect(200);
     let folder = node.folder().to_owned();
@@ -65,7 +65,7 @@ async fn the_description_is_valid_openapi_3_1() {
 
 #[tokio::test]
 #[ignore = "needs schemathesis: cargo xtask test --stage openapi"]
-async fn no_request_that_is_made_of_the_description_is_a_failure_of_the_node() {
+async fn generated_requests_cause_no_server_error() {
     let node = Setup::new()
         .set("cache.legacy_api", true)
         .set("cache.prefetch_attempts", 1)

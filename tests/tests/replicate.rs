@@ -23,8 +23,7 @@ async fn start_glance(folder: &Path) -> (Script, String) {
 
 #[tokio::test]
 #[ignore = "needs the reference: cargo xtask test --stage differential"]
-async fn mixed_images_come_from_the_reference_and_go_back_to_one_though_each_way_is_interrupted_ten_times()
- {
+async fn glance_round_trip_survives_interruptions() {
     let count = std::env::var("GLIMPSE_IMAGES").map_or(20, |count| count.parse().unwrap());
     let node = Node::start().await;
     let folders = ["first", "second"].map(|name| node.folder().join(name));

@@ -40,7 +40,7 @@ const MAX_MEMORY_GROWTH_BYTES: u64 = 16 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage soak"]
-async fn mixed_calls_are_answered_right_while_tokens_policy_and_keystone_come_and_go() {
+async fn mixed_load_stays_correct_under_auth_faults() {
     let seed = Random::from_env("GLIMPSE_SOAK_SEED").seed;
     let random = |number: u64| Random::new(seed.wrapping_add(number));
     let seconds = std::env::var("GLIMPSE_SOAK_SECONDS").map_or(60, |text| text.parse().unwrap());
@@ -66,7 +66,7 @@ async fn mixed_calls_are_answered_right_while_tokens_policy_and_keystone_come_an
         carriers.push(calls::BulkClient::new(&world, number, random(100 + number)).await);
     }
     let mut faults = faults::Faults::new(&world, random(200)).await;
-    world.begin(Duration::from_secs(seconds));
+    world.start_timer(Duration::from_secs(seconds));
     let mut all = Vec::new();
     all.extend(lanes.iter_mut().map(|lane| lane.run().boxed_local()));
     all.extend(
@@ -76,7 +76,7 @@ async fn mixed_calls_are_answered_right_while_tokens_policy_and_keystone_come_an
     );
     all.push(faults.run().boxed_local());
     all.push(faults::try_dead_tokens(&world, random(201)).boxed_local());
-    let ((), memory) = tokio::join!(async { drop(join_all(all).await) }, memory(&world));
+    let ((), memory) = tokio::join!(async { drop(join_all(all).await) }, sample_memory(&world));
 
     let mut files = 0;
     for lane in &mut lanes {
@@ -92,7 +92,7 @@ async fn mixed_calls_are_answered_right_while_tokens_policy_and_keystone_come_an
     .await;
     assert_eq!(world.node.metric("http_panics_total").await, 0.0);
     println!("{}", world.counts);
-    for (name, count) in world.counts.all() {
+    for (name, count) in world.counts.named_counters() {
         assert!(count.load(Relaxed) > 0, "nothing came about of: {name}");
     }
     let (early, late) = early_and_late_medians(&memory);
@@ -110,7 +110,7 @@ async fn mixed_calls_are_answered_right_while_tokens_policy_and_keystone_come_an
 }
 
 /// Samples the node's anonymous memory until the load ends.
-async fn memory(world: &SoakState) -> Vec<u64> {
+async fn sample_memory(world: &SoakState) -> Vec<u64> {
     let mut samples = Vec::new();
     while world.is_running() {
         samples.push(world.node.anonymous_memory());

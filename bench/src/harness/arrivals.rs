@@ -150,7 +150,7 @@ pub(crate) fn random_fraction(numbers: &mut Random) -> f64 {
 mod tests {
     use super::*;
 
-    fn pace(rate: f64, burst: u32, seconds: u64) -> ArrivalRate {
+    fn arrival_rate(rate: f64, burst: u32, seconds: u64) -> ArrivalRate {
         let duration = Duration::from_secs(seconds);
         ArrivalRate {
             rate,
@@ -160,8 +160,10 @@ mod tests {
     }
 
     #[test]
-    fn poisson_arrivals_have_their_rate_and_spread_and_follow_from_the_seed() {
-        let draw = |seed| Arrivals::Poisson.generate(&pace(1000.0, 1, 100), &mut Random::new(seed));
+    fn poisson_arrivals_have_expected_distribution() {
+        let draw = |seed| {
+            Arrivals::Poisson.generate(&arrival_rate(1000.0, 1, 100), &mut Random::new(seed))
+        };
         let all = draw(1).unwrap();
         // The expected count is 100,000, with a standard deviation of 316.
         assert!((98_000..102_000).contains(&all.len()), "{}", all.len());
@@ -176,9 +178,9 @@ mod tests {
     }
 
     #[test]
-    fn bursts_come_at_once_and_in_even_distances() {
+    fn bursts_are_evenly_spaced() {
         let all = Arrivals::Burst
-            .generate(&pace(8.0, 16, 5), &mut Random::new(1))
+            .generate(&arrival_rate(8.0, 16, 5), &mut Random::new(1))
             .unwrap();
         let times: Vec<(u64, u32)> = all.iter().map(|a| (a.due.as_secs(), a.burst)).collect();
         let expected = [(0, 0), (2, 1), (4, 2)];
@@ -186,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trace_is_a_list_of_seconds() {
+    fn arrival_trace_parses_as_seconds() {
         assert_eq!(
             parse_trace("# when\n0.5\n\n0.25 # first\n").unwrap(),
             [0.25, 0.5]

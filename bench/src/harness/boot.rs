@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_boot_reads_within_the_image_whatever_its_size() {
+    fn boot_reads_stay_within_image() {
         for size in [1, 5000, MIB, 64 * MIB, 20 << 30] {
             let reads = synthetic_reads(size);
             assert_eq!(reads[0].0, 0);
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn recorded_reads_are_offsets_and_lengths() {
+    fn recorded_boot_reads_are_parsed() {
         let reads = parse("# a guest\n0 512\n4096  8192 # loader\n").unwrap();
         assert_eq!(clip_reads(reads, 5000), [(0, 512), (4096, 904)]);
         assert!(parse("0").is_err() && parse("0 1 2").is_err() && parse("x 1").is_err());

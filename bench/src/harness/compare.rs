@@ -8,8 +8,8 @@ use super::{
     EXIT_BOTTLENECK, EXIT_THRESHOLD,
     difference::{ComparisonRow, compare, unmatched_statistics},
     outcome::Outcome,
-    plot::{Axis, Plot, by_percentile},
-    report::{self, escape},
+    plot::{Axis, Plot, percentile_points},
+    report::{self, escape_html},
     summary::{format_number, summary_lines},
 };
 
@@ -104,7 +104,7 @@ impl Options {
         for row in &rows {
             let (before, after) = (format_number(row.before), format_number(row.after));
             let (figure, change) = (&row.statistic, row.change);
-            let interval = interval(row);
+            let interval = format_interval(row);
             let verdict = row.verdict();
             println!(
                 "{figure:<30} {before:>9} {after:>9} {change:>+8.1}%   {interval:<20} {verdict}"
@@ -125,8 +125,8 @@ impl Options {
         }
         println!("\n{verdict}");
         if let Some(file) = &self.html {
-            let body = html(&before, &after, &rows, &remarks, &verdict)?;
-            report::page(
+            let body = render_html(&before, &after, &rows, &remarks, &verdict)?;
+            report::write_page(
                 file,
                 &format!("Two runs compared: {}", after.scenario),
                 &body,
@@ -143,7 +143,7 @@ impl Options {
     }
 }
 
-fn interval(row: &ComparisonRow) -> String {
+fn format_interval(row: &ComparisonRow) -> String {
     match row.interval {
         Some((low, high)) => format!("{low:+.1}% to {high:+.1}%"),
         None => "-".to_owned(),
@@ -232,7 +232,7 @@ fn comparison_warnings(before: &Outcome, after: &Outcome) -> Vec<String> {
     all
 }
 
-fn html(
+fn render_html(
     before: &Outcome,
     after: &Outcome,
     rows: &[ComparisonRow],
@@ -244,9 +244,9 @@ fn html(
     } else {
         "verdict"
     };
-    let mut html = format!("<p class=\"{class}\">{}</p>\n", escape(verdict));
+    let mut html = format!("<p class=\"{class}\">{}</p>\n", escape_html(verdict));
     for remark in remarks {
-        html += &format!("<p>{}</p>\n", escape(remark));
+        html += &format!("<p>{}</p>\n", escape_html(remark));
     }
     html += "<div class=\"scroll\"><table><tr><th>milliseconds</th><th class=\"n\">before</th><th class=\"n\">after</th>\
              <th class=\"n\">change</th><th>95 % within</th><th></th></tr>\n";
@@ -263,14 +263,14 @@ fn html(
             format_number(row.before),
             format_number(row.after),
             row.change,
-            interval(row),
+            format_interval(row),
             row.verdict()
         );
     }
     html += "</table></div>\n";
     html += "<h2>Other results</h2>\n<div class=\"scroll\"><table><tr><th></th><th>before</th><th>after</th></tr>\n";
     for row in point_statistics(before, after) {
-        let [name, before, after] = row.map(|text| escape(&text));
+        let [name, before, after] = row.map(|text| escape_html(&text));
         html += &format!("<tr><th>{name}</th><td>{before}</td><td>{after}</td></tr>\n");
     }
     html += "</table></div>\n";
@@ -279,8 +279,8 @@ fn html(
             continue;
         };
         let lines = vec![
-            by_percentile("before", &earlier.histogram),
-            by_percentile("after", &later.histogram),
+            percentile_points("before", &earlier.histogram),
+            percentile_points("after", &later.histogram),
         ];
         html += &Plot {
             title: &format!("{name}: latency by percentile, ms"),
@@ -289,7 +289,7 @@ fn html(
             lines,
             marks: &[],
         }
-        .html()?;
+        .render_html()?;
     }
     Ok(html)
 }
@@ -299,7 +299,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_percentages() {
+    fn limits_parse_as_percentages() {
         let limit: Limit = "range.completion.p99 > 10 %".parse().unwrap();
         assert_eq!(
             (limit.statistic.as_str(), limit.percent),
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_is_crossed_by_what_grew_for_sure_and_by_what_only_one_run_has() {
+    fn significant_or_one_sided_results_cross_limits() {
         let row = |figure: &str, low| ComparisonRow {
             statistic: figure.to_owned(),
             before: 1.0,

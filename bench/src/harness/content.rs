@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_part_is_that_part_of_the_whole() {
+    fn generated_range_matches_whole_content() {
         let mut whole = vec![0; 3 * COMPARE_BYTES + 5];
         Content(7).fill(0, &mut whole);
         for (from, to) in [
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn each_wrong_byte_counts() {
+    fn wrong_bytes_are_counted() {
         let mut data = vec![0; 3 * COMPARE_BYTES];
         Content(7).fill(11, &mut data);
         for at in [0, 1, COMPARE_BYTES, 3 * COMPARE_BYTES - 1] {

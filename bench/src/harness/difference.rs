@@ -126,7 +126,7 @@ impl Slices {
         let mut count = 0;
         let mut values = Vec::new();
         for slice in slices {
-            let recorded = slice.recorded();
+            let recorded = slice.recorded_values();
             values.extend(recorded.map(|(time, many)| (time, count, f64::from(many))));
             count += 1;
         }
@@ -168,7 +168,7 @@ mod tests {
     use crate::harness::histogram::LatencyHistogram;
 
     /// Builds `slices` slices of 100 requests that take about one to two times `micros`. Each slice differs slightly.
-    fn latency(micros: u64, seed: u64, slices: usize) -> Latency {
+    fn synthetic_latency(micros: u64, seed: u64, slices: usize) -> Latency {
         let mut numbers = Random::new(seed);
         let slices = (0..slices).map(|_| {
             let mut times = LatencyHistogram::new().unwrap();
@@ -189,8 +189,8 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_is_seen_where_there_is_one_and_not_where_there_is_none() {
-        let of = |micros, seed| latency(micros, seed, 40);
+    fn only_significant_differences_are_reported() {
+        let of = |micros, seed| synthetic_latency(micros, seed, 40);
         assert_eq!(
             verdicts(of(10_000, 1), of(10_000, 2)),
             ["no difference seen"; 3]
@@ -198,7 +198,7 @@ mod tests {
         assert_eq!(verdicts(of(10_000, 1), of(12_000, 2)), ["slower"; 3]);
         assert_eq!(verdicts(of(12_000, 1), of(10_000, 2)), ["faster"; 3]);
         assert_eq!(
-            verdicts(of(10_000, 1), latency(20_000, 2, 3)),
+            verdicts(of(10_000, 1), synthetic_latency(20_000, 2, 3)),
             ["too short to tell"; 3]
         );
     }

@@ -115,7 +115,7 @@ impl Load {
             Err(failure) => (Err(failure), None),
         };
         self.recorder
-            .record_end(ask.name(), &watch, outcome, &self.reads(ask));
+            .record_end(ask.name(), &watch, outcome, &self.ranges_to_read(ask));
         if let Some(image) = made {
             // This deletion is not measured. If it fails, the cleanup at the end of the run removes the image.
             let path = format!("/v2/images/{}", image.id);
@@ -178,7 +178,7 @@ impl Load {
 
     /// Returns the image index, offset and length of each range that the request reads, or nothing if reads are not
     /// being recorded.
-    fn reads(&self, ask: Operation) -> Vec<(u32, u64, u64)> {
+    fn ranges_to_read(&self, ask: Operation) -> Vec<(u32, u64, u64)> {
         match ask {
             _ if !self.records_reads => Vec::new(),
             Operation::Download(of) | Operation::Scan(of) => {
@@ -205,7 +205,7 @@ mod tests {
     use crate::harness::target::Address;
 
     #[tokio::test]
-    async fn what_was_due_while_all_slots_were_taken_was_held_back_by_others() {
+    async fn waiting_for_permit_marks_request_as_delayed() {
         const SLOTS: u32 = 4;
         // Nothing listens on this port, so requests fail quickly.
         let nobody = Address::from_endpoint("http://127.0.0.1:1".to_owned());

@@ -44,13 +44,13 @@ impl Commands {
             Fault::None => {}
             Fault::Kill => {
                 at(1.0 / 3.0).await;
-                self.outage(0, at(2.0 / 3.0), &mut events).await?;
+                self.inject_outage(0, at(2.0 / 3.0), &mut events).await?;
             }
             Fault::Rolling => {
-                let count = target.endpoints();
+                let count = target.endpoint_count();
                 for endpoint in 0..count {
                     at((endpoint as f64 + 0.5) / (count as f64 + 0.5)).await;
-                    self.outage(endpoint, ready(()), &mut events).await?;
+                    self.inject_outage(endpoint, ready(()), &mut events).await?;
                     let asked = Instant::now();
                     while !target.is_responding(endpoint).await {
                         ensure!(
@@ -82,7 +82,7 @@ impl Commands {
 
     /// Stops an endpoint's server and restarts it once `pause` completes. The server is also restarted if the run is
     /// aborted in between.
-    async fn outage(
+    async fn inject_outage(
         &self,
         endpoint: usize,
         pause: impl Future<Output = ()>,

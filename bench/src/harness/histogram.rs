@@ -43,7 +43,7 @@ impl LatencyHistogram {
     }
 
     /// Iterates over the recorded values in ascending order, as milliseconds and request count.
-    pub(crate) fn recorded(&self) -> impl Iterator<Item = (f64, u32)> {
+    pub(crate) fn recorded_values(&self) -> impl Iterator<Item = (f64, u32)> {
         let values = self.0.iter_recorded();
         values.map(|value| {
             (
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_right_to_three_digits_and_survive_json() {
+    fn percentiles_are_accurate_after_json_round_trip() {
         let mut times = LatencyHistogram::new().unwrap();
         for millis in 1..=1000 {
             times.add(Duration::from_millis(millis));

@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_comes_in_the_second_third_of_what_counts() {
+    fn scan_runs_in_middle_third_of_measurement() {
         let settled = resolve_args("mixed --warm-up 60s --duration 30s").unwrap();
         let scans = settled
             .plan
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_is_refused_where_requests_come_alone() {
+    fn burst_option_requires_burst_arrivals() {
         assert!(resolve_args("ranges --burst 50").is_err());
         assert!(resolve_args("ranges --burst 50 --arrivals burst").is_ok());
         assert!(resolve_args("warm-storm --burst 50").is_ok());

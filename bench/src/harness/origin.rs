@@ -82,7 +82,7 @@ impl Origin {
 
     /// Returns the URL of an image's content on this server.
     pub(crate) fn url(&self, image: &Image) -> String {
-        let id = id(image.content, image.size);
+        let id = image_id_for(image.content, image.size);
         format!("{}/v2/images/{id}/file", self.root)
     }
 
@@ -93,7 +93,7 @@ impl Origin {
 }
 
 /// Returns the image ID under which the origin serves `size` bytes of `content`.
-pub(crate) fn id(content: Content, size: u64) -> String {
+pub(crate) fn image_id_for(content: Content, size: u64) -> String {
     format!("{:016x}-{size}", content.0)
 }
 
@@ -121,7 +121,7 @@ fn serve_content(request: &Request<Incoming>, sent: &Arc<AtomicU64>) -> Response
         CONTENT_TYPE,
         http::HeaderValue::from_static("application/octet-stream"),
     );
-    if let Ok(tag) = format!("\"{}\"", id(content, size)).parse() {
+    if let Ok(tag) = format!("\"{}\"", image_id_for(content, size)).parse() {
         headers.insert(ETAG, tag);
     }
     if range.is_some()
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_read_twice_counts_once() {
+    fn repeated_reads_count_once_as_distinct() {
         assert_eq!(distinct_bytes(Vec::new()), 0);
         let reads = vec![
             (1, 0, 10),
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_are_understood() {
+    fn range_headers_are_parsed() {
         assert_eq!(parse_range("bytes=2-5", 10), Some(2..6));
         assert_eq!(parse_range("bytes=2-50", 10), Some(2..10));
         assert_eq!(parse_range("bytes=2-", 10), Some(2..10));

@@ -116,7 +116,7 @@ impl Sample {
     }
 
     /// Returns the total image data received and sent, in MiB.
-    pub(crate) fn mib(&self) -> f64 {
+    pub(crate) fn transferred_mib(&self) -> f64 {
         (self.received_bytes + self.sent_bytes) as f64 / 1_048_576.0
     }
 }

@@ -18,7 +18,7 @@ use plotters::{
 use super::{
     histogram::LatencyHistogram,
     outcome::{Event, Latency},
-    report::escape,
+    report::escape_html,
 };
 
 const SIZE: (u32, u32) = (900, 300);
@@ -131,7 +131,7 @@ fn plain_label(x: f64) -> String {
 }
 
 /// Converts a histogram into a line of latency against percentile.
-pub(crate) fn by_percentile(name: &str, times: &LatencyHistogram) -> PlotSeries {
+pub(crate) fn percentile_points(name: &str, times: &LatencyHistogram) -> PlotSeries {
     // Stop where less than one request would remain above the percentile.
     let most = (times.count() as f64).log10().clamp(1.0, MAX_NINES);
     let steps = (0..=100).map(|step| f64::from(step) / 100.0 * most);
@@ -143,7 +143,7 @@ pub(crate) fn by_percentile(name: &str, times: &LatencyHistogram) -> PlotSeries 
 }
 
 /// Returns a line that shows the given latency percentile for each time slice.
-pub(crate) fn over_time(name: String, latency: &Latency, slice: f64, percent: f64) -> PlotSeries {
+pub(crate) fn time_series(name: String, latency: &Latency, slice: f64, percent: f64) -> PlotSeries {
     let slices = latency.slices.iter().enumerate();
     let points = slices.filter(|(_, times)| times.count() > 0);
     let points = points.map(|(at, times)| ((at as f64 + 0.5) * slice, times.percentile(percent)));
@@ -155,7 +155,7 @@ pub(crate) fn over_time(name: String, latency: &Latency, slice: f64, percent: f6
 
 impl Plot<'_> {
     /// Renders the plot as an HTML fragment, or as an empty string if no line has a positive value.
-    pub(crate) fn html(mut self) -> Result<String> {
+    pub(crate) fn render_html(mut self) -> Result<String> {
         self.lines
             .retain(|line| line.points.iter().any(|point| point.1 > 0.0));
         let points = || self.lines.iter().flat_map(|line| &line.points);
@@ -178,12 +178,12 @@ impl Plot<'_> {
         let (width, height) = SIZE;
         let fixed = format!("width=\"{width}\" height=\"{height}\" ");
         let svg = svg.replacen(&fixed, "role=\"img\" ", 1);
-        let title = escape(self.title);
+        let title = escape_html(self.title);
         let mut html =
             format!("<figure><h3>{title}</h3><div class=\"scroll\">{svg}</div><figcaption>");
         for (line, color) in self.lines.iter().zip(COLORS.iter().cycle()) {
             let RGBColor(r, g, b) = color;
-            let name = escape(&line.name);
+            let name = escape_html(&line.name);
             write!(
                 html,
                 "<span><i style=\"background:rgb({r},{g},{b})\"></i>{name}</span>"

@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 
 use super::{
     outcome::{Latency, Outcome, Sample},
-    plot::{Axis, Plot, PlotSeries, by_percentile, over_time},
+    plot::{Axis, Plot, PlotSeries, percentile_points, time_series},
     summary::{format_number, summary_lines},
 };
 
@@ -40,18 +40,18 @@ pub(crate) fn write(outcome: &Outcome, file: &Path) -> Result<()> {
          request's scheduled time, even if it started later.</p>",
         requests.due, outcome.seconds, requests.succeeded, requests.failed
     )?;
-    body.push_str(&verdict(outcome)?);
-    latencies(&mut body, outcome)?;
-    plots(&mut body, outcome)?;
+    body.push_str(&render_verdict(outcome)?);
+    render_latencies(&mut body, outcome)?;
+    render_plots(&mut body, outcome)?;
     body.push_str("<h2>Figures</h2>\n");
     let rows = summary_lines(outcome).into_iter();
-    table(
+    render_table(
         &mut body,
         rows.map(|(name, value)| (name.to_owned(), value)),
     )?;
     body.push_str("<h2>Settings</h2>\n");
-    table(&mut body, outcome.settings.clone())?;
-    page(
+    render_table(&mut body, outcome.settings.clone())?;
+    write_page(
         file,
         &format!("Image service load test: {}", outcome.scenario),
         &body,
@@ -59,11 +59,11 @@ pub(crate) fn write(outcome: &Outcome, file: &Path) -> Result<()> {
 }
 
 /// Renders the warnings and threshold results that the reader should see before any numbers.
-fn verdict(outcome: &Outcome) -> Result<String> {
+fn render_verdict(outcome: &Outcome) -> Result<String> {
     let mut html = String::new();
     let mut say = |bad: bool, text: &str| {
         let class = if bad { "verdict bad" } else { "verdict" };
-        writeln!(html, "<p class=\"{class}\">{}</p>", escape(text))
+        writeln!(html, "<p class=\"{class}\">{}</p>", escape_html(text))
     };
     match outcome.wrong_bytes {
         0 => {}
@@ -118,7 +118,7 @@ fn verdict(outcome: &Outcome) -> Result<String> {
     Ok(html)
 }
 
-fn latencies(html: &mut String, outcome: &Outcome) -> Result<()> {
+fn render_latencies(html: &mut String, outcome: &Outcome) -> Result<()> {
     html.push_str("<div class=\"scroll\"><table><tr><th>operation, phase</th>");
     for name in ["count", "mean", "p50", "p90", "p99", "p99.9", "max"] {
         write!(html, "<th class=\"n\">{name}</th>")?;
@@ -139,7 +139,7 @@ fn latencies(html: &mut String, outcome: &Outcome) -> Result<()> {
     Ok(())
 }
 
-fn plots(html: &mut String, outcome: &Outcome) -> Result<()> {
+fn render_plots(html: &mut String, outcome: &Outcome) -> Result<()> {
     // If there are too many lines, plot only the completion times.
     let all = outcome.latencies.iter();
     let few = outcome.latencies.len() <= MAX_PLOT_LINES;
@@ -154,7 +154,7 @@ fn plots(html: &mut String, outcome: &Outcome) -> Result<()> {
         marks: &outcome.events,
     };
     let mut plot = |plot: Plot<'_>| -> Result<()> {
-        html.push_str(&plot.html()?);
+        html.push_str(&plot.render_html()?);
         Ok(())
     };
     plot(Plot {
@@ -163,7 +163,7 @@ fn plots(html: &mut String, outcome: &Outcome) -> Result<()> {
         logarithmic: true,
         lines: chosen
             .iter()
-            .map(|(name, one)| by_percentile(name, &one.histogram))
+            .map(|(name, one)| percentile_points(name, &one.histogram))
             .collect(),
         marks: &[],
     })?;
@@ -177,7 +177,7 @@ fn plots(html: &mut String, outcome: &Outcome) -> Result<()> {
     let lines = ended.flat_map(|(name, one)| {
         percentiles.iter().map(move |percent| {
             let name = format!("{name} p{percent}");
-            over_time(name, one, outcome.slice_seconds, *percent)
+            time_series(name, one, outcome.slice_seconds, *percent)
         })
     });
     plot(Plot {
@@ -252,14 +252,14 @@ fn plots(html: &mut String, outcome: &Outcome) -> Result<()> {
     })
 }
 
-fn table(html: &mut String, rows: impl IntoIterator<Item = (String, String)>) -> Result<()> {
+fn render_table(html: &mut String, rows: impl IntoIterator<Item = (String, String)>) -> Result<()> {
     html.push_str("<table>");
     for (name, value) in rows {
         writeln!(
             html,
             "<tr><th>{}</th><td>{}</td></tr>",
-            escape(&name),
-            escape(&value)
+            escape_html(&name),
+            escape_html(&value)
         )?;
     }
     html.push_str("</table>\n");
@@ -267,8 +267,8 @@ fn table(html: &mut String, rows: impl IntoIterator<Item = (String, String)>) ->
 }
 
 /// Writes a self-contained HTML page.
-pub(crate) fn page(file: &Path, title: &str, body: &str) -> Result<()> {
-    let title = escape(title);
+pub(crate) fn write_page(file: &Path, title: &str, body: &str) -> Result<()> {
+    let title = escape_html(title);
     let text = format!(
         "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\">\
          <meta name=\"viewport\" content=\"width=device-width\"><title>{title}</title><style>{STYLE}</style>\n\
@@ -278,7 +278,7 @@ pub(crate) fn page(file: &Path, title: &str, body: &str) -> Result<()> {
 }
 
 /// Escapes text for use in HTML.
-pub(crate) fn escape(text: &str) -> String {
+pub(crate) fn escape_html(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for letter in text.chars() {
         match letter {

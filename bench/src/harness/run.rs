@@ -169,13 +169,13 @@ impl Options {
             tokio::select! {
                 ended = &mut both => break ended?,
                 _ = ticks.tick() => {
-                    let sample = sampler.take(load, begin).await;
+                    let sample = sampler.take_sample(load, begin).await;
                     bar.set_position(sample.seconds as u64);
                     bar.set_message(sampler.status_line());
                 }
             }
         };
-        sampler.take(load, begin).await;
+        sampler.take_sample(load, begin).await;
         bar.finish_and_clear();
         let (samples, sent) = sampler.relative_samples();
         Ok(Observations {
@@ -195,7 +195,7 @@ impl Options {
         let (found, latencies) = load.recorder.take()?;
         let seconds = self.duration.as_secs_f64();
         let last = seen.samples.last().copied().unwrap_or_default();
-        let gib = last.mib() / 1024.0;
+        let gib = last.transferred_mib() / 1024.0;
         let end = Sample::nearest(&seen.samples, seconds);
         let cpu = last.server_cpu_seconds;
         let resident = seen
@@ -233,7 +233,7 @@ impl Options {
             traffic: Volume {
                 received_bytes: last.received_bytes,
                 sent_bytes: last.sent_bytes,
-                mib_per_second: end.mib() / end.seconds.max(1e-3),
+                mib_per_second: end.transferred_mib() / end.seconds.max(1e-3),
             },
             server: Server {
                 cpu_seconds: cpu,

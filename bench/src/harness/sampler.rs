@@ -28,10 +28,10 @@ impl Sampler {
     }
 
     /// Samples the current traffic and resource use. The first sample is the baseline for the others.
-    pub(crate) async fn take(&mut self, load: &Load, begin: Instant) -> Sample {
+    pub(crate) async fn take_sample(&mut self, load: &Load, begin: Instant) -> Sample {
         self.usage.refresh().await;
         if self.samples.is_empty() {
-            self.sent_before = self.sent();
+            self.sent_before = self.origin_bytes_sent();
         }
         let traffic = &load.target.traffic;
         let (succeeded, failed) = load.recorder.counts();
@@ -50,7 +50,7 @@ impl Sampler {
         sample
     }
 
-    fn sent(&self) -> u64 {
+    fn origin_bytes_sent(&self) -> u64 {
         self.origin.as_ref().map_or(0, |origin| origin.bytes_sent())
     }
 
@@ -58,7 +58,8 @@ impl Sampler {
     pub(crate) fn status_line(&self) -> String {
         let speed = match self.samples.as_slice() {
             [.., before, now] => {
-                (now.mib() - before.mib()) / (now.seconds - before.seconds).max(1e-3)
+                (now.transferred_mib() - before.transferred_mib())
+                    / (now.seconds - before.seconds).max(1e-3)
             }
             _ => 0.0,
         };
@@ -74,7 +75,10 @@ impl Sampler {
     /// Returns all samples, with byte and CPU counters relative to the first one, and the bytes that the origin has
     /// sent since then.
     pub(crate) fn relative_samples(self) -> (Vec<Sample>, Option<u64>) {
-        let sent = self.origin.as_ref().map(|_| self.sent() - self.sent_before);
+        let sent = self
+            .origin
+            .as_ref()
+            .map(|_| self.origin_bytes_sent() - self.sent_before);
         let first = self.samples.first().copied().unwrap_or_default();
         let since = |sample: Sample| Sample {
             received_bytes: sample.received_bytes - first.received_bytes,

@@ -112,7 +112,7 @@ impl ChoiceInputs<'_> {
 
     /// Picks a range of a random image. It is `length` bytes long, or the whole image if that is shorter, and is
     /// aligned to its length.
-    fn range(&mut self, length: u64) -> Operation {
+    fn random_range(&mut self, length: u64) -> Operation {
         let length = length.min(self.size);
         let offset = self.rng.below(self.size / length) * length;
         Operation::Range(self.uniform_image(), offset, length)
@@ -141,7 +141,7 @@ const RANGES: Scenario = Scenario {
     warm: true,
     scan: false,
     fault: Fault::None,
-    choose: |choice| choice.range(64 << 10),
+    choose: |choice| choice.random_range(64 << 10),
 };
 
 /// All scenarios.
@@ -219,7 +219,7 @@ pub(crate) const SCENARIOS: [Scenario; 10] = [
             middle third of the run. The longest silence is the outage that clients saw.",
         rate: 50.0,
         fault: Fault::Kill,
-        choose: |choice| choice.range(1 << 20),
+        choose: |choice| choice.random_range(1 << 20),
         ..RANGES
     },
     Scenario {
@@ -227,7 +227,7 @@ pub(crate) const SCENARIOS: [Scenario; 10] = [
         description: "1 MiB ranges while each endpoint is restarted in turn, once the previous one responds again.",
         rate: 50.0,
         fault: Fault::Rolling,
-        choose: |choice| choice.range(1 << 20),
+        choose: |choice| choice.random_range(1 << 20),
         ..RANGES
     },
     Scenario {
@@ -248,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_stay_within_the_images() {
+    fn requests_stay_within_images() {
         let mut numbers = Random::new(1);
         for scenario in &SCENARIOS {
             for (images, size) in [(1, 1), (3, 100 << 10), (24, 5 << 20)] {
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn popular_images_are_read_by_the_law_of_zipf() {
+    fn image_popularity_follows_zipf_distribution() {
         let mut numbers = Random::new(1);
         let due = Duration::ZERO;
         let mut choice = ChoiceInputs {

@@ -54,7 +54,7 @@ pub(crate) async fn run() -> Result<ExitCode> {
     let content = Content(1);
     let size = 1 << 20;
     let image = Image {
-        id: origin::id(content, size),
+        id: origin::image_id_for(content, size),
         size,
         content,
     };
@@ -88,7 +88,7 @@ pub(crate) async fn run() -> Result<ExitCode> {
     let driven = Arc::clone(&load);
     let open = spawn_blocking(move || driven.run_schedule(&planned, begin, &runtime));
     let (stalls, closed) = tokio::join!(
-        stall(&origin, begin),
+        stall_periodically(&origin, begin),
         run_closed_loop(&target, &image, begin)
     );
     open.await?;
@@ -149,7 +149,7 @@ fn compare_p99(truth: f64, open: f64, closed: f64) -> Verdict {
 }
 
 /// Stalls the server periodically and returns the actual start and end of each stall.
-async fn stall(origin: &Origin, begin: Instant) -> Vec<(Instant, Instant)> {
+async fn stall_periodically(origin: &Origin, begin: Instant) -> Vec<(Instant, Instant)> {
     let mut stalls = Vec::new();
     let mut next = begin + STALL_INTERVAL / 2;
     while next < begin + DURATION {
@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_truth_is_what_is_left_of_a_stall() {
+    fn expected_latency_is_remaining_stall_time() {
         let begin = Instant::now();
         let at = |millis| begin + Duration::from_millis(millis);
         let stalls = [(at(100), at(300)), (at(1100), at(1300))];
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn delays_of_the_machine_are_not_taken_for_hidden_stalls() {
+    fn machine_delays_are_not_hidden_stalls() {
         assert_eq!(compare_p99(190.0, 192.0, 3.0), Verdict::Passed);
         assert_eq!(compare_p99(190.0, 230.0, 3.0), Verdict::MachineBusy);
         assert_eq!(compare_p99(190.0, 3.0, 3.0), Verdict::StallsHidden);

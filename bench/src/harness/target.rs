@@ -115,7 +115,7 @@ impl Target {
     }
 
     /// Returns the number of endpoints.
-    pub(crate) fn endpoints(&self) -> usize {
+    pub(crate) fn endpoint_count(&self) -> usize {
         self.endpoints.len()
     }
 
@@ -314,7 +314,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_password_of_a_url_is_shown() {
+    fn url_passwords_are_redacted() {
         for (url, expected) in [
             ("http://image:9292", "http://image:9292"),
             ("https://operator:secret@image/v2/", "https://image/v2"),

@@ -68,7 +68,7 @@ impl FromStr for Threshold {
         )?;
         let figure = figure.trim();
         let bound = bound.trim();
-        let unit = unit(figure).ok_or_else(|| {
+        let unit = statistic_unit(figure).ok_or_else(|| {
             let names = STATISTICS.map(|(name, ..)| name).join(", ");
             let operations = Operation::NAMES.join(", ");
             let phases = PHASES.join(", ");
@@ -79,7 +79,7 @@ impl FromStr for Threshold {
         })?;
         let number = bound.parse().ok().filter(|bound: &f64| bound.is_finite());
         let bound = match unit {
-            Unit::Time => milliseconds(bound)?,
+            Unit::Time => parse_milliseconds(bound)?,
             Unit::Size => parse_size(bound)? as f64,
             Unit::Number => number.ok_or_else(|| format!("{bound:?} is not a number"))?,
         };
@@ -92,7 +92,7 @@ impl FromStr for Threshold {
     }
 }
 
-fn milliseconds(text: &str) -> Result<f64, String> {
+fn parse_milliseconds(text: &str) -> Result<f64, String> {
     if let Some(micros) = text.strip_suffix("us") {
         let micros: u32 = micros
             .trim()
@@ -103,7 +103,7 @@ fn milliseconds(text: &str) -> Result<f64, String> {
     parse_duration(text).map(|time: Duration| time.as_secs_f64() * 1e3)
 }
 
-fn unit(figure: &str) -> Option<Unit> {
+fn statistic_unit(figure: &str) -> Option<Unit> {
     if let Some((_, unit, _)) = STATISTICS.iter().find(|(name, ..)| *name == figure) {
         return Some(*unit);
     }
@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn thresholds_are_read_with_their_units() {
+    fn thresholds_parse_with_units() {
         for (rule, figure, above, bound) in [
             ("first-byte.p99 > 50ms", "first-byte.p99", true, 50.0),
             (

@@ -88,7 +88,10 @@ impl Source {
             Self::Metrics(url) => {
                 let answer = client.get(url).send().await?.error_for_status()?;
                 let text = answer.text().await?;
-                let found = (metric(&text, &CPU_METRICS), metric(&text, &RSS_METRICS));
+                let found = (
+                    find_metric(&text, &CPU_METRICS),
+                    find_metric(&text, &RSS_METRICS),
+                );
                 let cpu = CPU_METRICS[0];
                 let resident = RSS_METRICS[0];
                 ensure!(
@@ -127,7 +130,7 @@ fn process_id(name: &str) -> Result<u32> {
 }
 
 /// Returns the value of the first of `names` that appears in `text` without labels.
-fn metric(text: &str, names: &[&str]) -> Option<f64> {
+fn find_metric(text: &str, names: &[&str]) -> Option<f64> {
     names.iter().find_map(|name| {
         let mut lines = text.lines();
         let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
@@ -140,11 +143,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metrics_are_found_by_their_whole_name() {
+    fn metrics_match_by_full_name() {
         let text = "# TYPE process_resident_bytes gauge\nprocess_resident_bytes_x 1\nprocess_resident_bytes 42\n\
                     process_cpu_seconds_total 1.5 1700000000\n";
-        assert_eq!(metric(text, &RSS_METRICS), Some(42.0));
-        assert_eq!(metric(text, &CPU_METRICS), Some(1.5));
-        assert_eq!(metric("", &CPU_METRICS), None);
+        assert_eq!(find_metric(text, &RSS_METRICS), Some(42.0));
+        assert_eq!(find_metric(text, &CPU_METRICS), Some(1.5));
+        assert_eq!(find_metric("", &CPU_METRICS), None);
     }
 }

@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Result, anyhow, ensure};
 use glimpse_cache::ChunkName;
 
-use super::{Connection, advance};
+use super::{Connection, consume_response};
 use crate::api::Api;
 
 /// Length of a range request for one whole chunk, in bytes.
@@ -123,7 +123,7 @@ impl ColdClient {
         let mut first = 0.0;
         while self.connection.remaining_bytes != Some(0) {
             ensure!(due.elapsed() < RESPONSE_TIMEOUT, "{path} takes too long");
-            let took = advance(&mut self.connection, &mut self.scratch)?;
+            let took = consume_response(&mut self.connection, &mut self.scratch)?;
             if bytes == 0 {
                 first = since();
             }

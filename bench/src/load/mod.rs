@@ -96,7 +96,7 @@ impl Connection {
 
 /// Sends requests to `api` back to back on `connections` connections for `seconds`, and measures the CPU time of the
 /// process with PID `server`.
-pub(crate) fn load(
+pub(crate) fn run_load(
     server: u32,
     api: Api,
     connections: usize,
@@ -163,7 +163,7 @@ fn run(
     // idle then, because sending on all of them at once would exceed the rate.
     let mut idle = VecDeque::from_iter(0..connections);
     let mut come = 0;
-    let cpu = cpu_of_all(servers);
+    let cpu = total_cpu_seconds(servers);
     let begin = Instant::now();
     if rate.is_none() {
         for connection in &mut all {
@@ -185,7 +185,7 @@ fn run(
         for event in events.iter().take(count) {
             let index = usize::try_from(event.data.u64())?;
             let connection = all.get_mut(index).context("an event of nobody")?;
-            if let Some(got) = advance(connection, &mut scratch)? {
+            if let Some(got) = consume_response(connection, &mut scratch)? {
                 bytes += got.bytes;
                 if got.finished {
                     requests += 1;
@@ -213,7 +213,7 @@ fn run(
     }
     let seconds = begin.elapsed().as_secs_f64();
     let figures = LoadStats {
-        server_cpu: cpu_of_all(servers) - cpu,
+        server_cpu: total_cpu_seconds(servers) - cpu,
         requests,
         bytes,
         seconds,
@@ -252,7 +252,7 @@ pub(crate) fn fan_in(
     let mut scratch = vec![0u8; 1 << 20];
     let mut first = vec![0.0; clients];
     let mut left = clients;
-    let cpu = cpu_of_all(servers);
+    let cpu = total_cpu_seconds(servers);
     let begin = Instant::now();
     for connection in &mut all {
         send(connection, &mut asker, begin)?;
@@ -270,7 +270,7 @@ pub(crate) fn fan_in(
         for event in events.iter().take(count) {
             let index = usize::try_from(event.data.u64())?;
             let connection = all.get_mut(index).context("an event of nobody")?;
-            let Some(got) = advance(connection, &mut scratch)? else {
+            let Some(got) = consume_response(connection, &mut scratch)? else {
                 continue;
             };
             if got.bytes > 0 && first[index] == 0.0 {
@@ -285,7 +285,7 @@ pub(crate) fn fan_in(
     Ok(FanIn {
         first: percentile(&mut first, 50),
         last: begin.elapsed().as_secs_f64(),
-        server_cpu: cpu_of_all(servers) - cpu,
+        server_cpu: total_cpu_seconds(servers) - cpu,
     })
 }
 
@@ -311,7 +311,7 @@ pub(crate) fn with_stalled_clients<T>(
     Ok(meanwhile())
 }
 
-fn cpu_of_all(servers: &[(u32, Api)]) -> f64 {
+fn total_cpu_seconds(servers: &[(u32, Api)]) -> f64 {
     let all = servers.iter();
     all.map(|(pid, _)| process::cpu_seconds(*pid)).sum()
 }
@@ -362,7 +362,10 @@ struct ReadProgress {
 }
 
 /// Consumes response data that has arrived. Returns `None` if the headers are not complete yet.
-fn advance(connection: &mut Connection, scratch: &mut [u8]) -> Result<Option<ReadProgress>> {
+fn consume_response(
+    connection: &mut Connection,
+    scratch: &mut [u8],
+) -> Result<Option<ReadProgress>> {
     let mut left = match connection.remaining_bytes {
         Some(left) => left,
         None => {

@@ -32,7 +32,7 @@ pub(crate) struct DiskTraffic {
 }
 
 /// Replays a trace through the memory cache and the disk cache, following a node's read path.
-pub(crate) fn traffic(trace: &Trace, takes_in: Rule) -> DiskTraffic {
+pub(crate) fn simulate_cache_traffic(trace: &Trace, takes_in: Rule) -> DiskTraffic {
     let mut memory = Replay::new(MEMORY_CHUNKS);
     let mut pool = Replay::new(SLOTS);
     let mut traffic = DiskTraffic::default();

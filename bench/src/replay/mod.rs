@@ -6,7 +6,7 @@ mod plot;
 mod policies;
 mod traces;
 
-pub(crate) use admission::{RULES, traffic};
+pub(crate) use admission::{RULES, simulate_cache_traffic};
 use glimpse_replication::random::Random;
 pub(crate) use plot::draw;
 pub(crate) use policies::{POLICIES, belady_optimal, fetched_images};

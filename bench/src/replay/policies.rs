@@ -20,13 +20,13 @@ pub(crate) const POLICIES: [(&str, Policy); 6] = [
     ("LFU", lfu),
 ];
 
-fn misses(trace: &Trace, mut read: impl FnMut(ChunkRead) -> bool) -> usize {
+fn count_misses(trace: &Trace, mut read: impl FnMut(ChunkRead) -> bool) -> usize {
     trace.reads.iter().filter(|one| !read(**one)).count()
 }
 
 fn glimpse_policy(trace: &Trace) -> usize {
     let mut pool = Replay::new(SLOTS);
-    misses(trace, |read| pool.read(read.digest()))
+    count_misses(trace, |read| pool.read(read.digest()))
 }
 
 /// Evicts the least recently used chunk.
@@ -34,7 +34,7 @@ fn lru(trace: &Trace) -> usize {
     let mut times = HashMap::new();
     let mut by_time = BTreeMap::new();
     let mut now = 0_u64;
-    misses(trace, |read| {
+    count_misses(trace, |read| {
         now += 1;
         let last = times.insert(read.digest(), now);
         by_time.insert(now, read.digest());
@@ -70,7 +70,7 @@ fn replay_images(trace: &Trace) -> (usize, usize) {
     let mut taken = 0;
     let mut fetched = 0;
     let mut reading = HashMap::new();
-    let missed = misses(trace, |read| {
+    let missed = count_misses(trace, |read| {
         now += 1;
         let begins = reading.insert(read.client, read.image) != Some(read.image);
         by_time.insert(now, read.image);
@@ -105,7 +105,7 @@ fn replay_images(trace: &Trace) -> (usize, usize) {
 fn fifo(trace: &Trace) -> usize {
     let mut held = HashSet::new();
     let mut queue = VecDeque::new();
-    misses(trace, |read| {
+    count_misses(trace, |read| {
         let is_new = held.insert(read.digest());
         if is_new {
             queue.push_back(read.digest());
@@ -126,7 +126,7 @@ fn sieve(trace: &Trace) -> usize {
     let mut queue = BTreeMap::new();
     let mut hand = 0_u64;
     let mut now = 0_u64;
-    misses(trace, |read| {
+    count_misses(trace, |read| {
         if let Some(visited) = visited.get_mut(&read.digest()) {
             *visited = true;
             return true;
@@ -181,7 +181,7 @@ fn by_rank(trace: &Trace, mut rank: impl FnMut(usize, Option<(u64, u64)>) -> (u6
     let mut held = HashMap::new();
     let mut order = BTreeSet::new();
     let mut numbers = 0..;
-    misses(trace, |read| {
+    count_misses(trace, |read| {
         let name = read.digest();
         let before: Option<(u64, u64)> = held.get(&name).copied();
         if let Some(before) = before {

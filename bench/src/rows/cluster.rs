@@ -39,23 +39,23 @@ const LARGE_ROWS: [&str; 2] = ["memory", "catch-up"];
 pub(crate) fn cluster(options: &Options) -> Result<Vec<Row>> {
     options.check_rows(&[&SMALL_ROWS[..], &LARGE_ROWS[..], &[two_copies::ROW][..]].concat())?;
     let mut rows = Vec::new();
-    if SMALL_ROWS.iter().any(|row| options.wants(row)) {
-        rows.extend(small(options)?);
+    if SMALL_ROWS.iter().any(|row| options.is_row_selected(row)) {
+        rows.extend(run_small_registry_rows(options)?);
     }
-    if LARGE_ROWS.iter().any(|row| options.wants(row)) {
+    if LARGE_ROWS.iter().any(|row| options.is_row_selected(row)) {
         rows.extend(large::run(options, VALUE)?);
     }
-    if options.wants(two_copies::ROW) {
+    if options.is_row_selected(two_copies::ROW) {
         rows.push(two_copies::run(options)?);
     }
     Ok(rows)
 }
 
 /// Runs the benchmarks that use the smaller registry.
-fn small(options: &Options) -> Result<Vec<Row>> {
-    let mut nodes = Nodes::filled(options, IMAGES)?;
+fn run_small_registry_rows(options: &Options) -> Result<Vec<Row>> {
+    let mut nodes = Nodes::start_populated(options, IMAGES)?;
     let servers = nodes.servers();
-    let paths = nodes.images(IMAGES)?;
+    let paths = nodes.image_paths(IMAGES)?;
     let mut etcd = Etcd::start(&options.dir, IMAGES as u64, VALUE)
         .inspect_err(|error| eprintln!("etcd did not start: {error:#}"))
         .ok();
@@ -65,7 +65,7 @@ fn small(options: &Options) -> Result<Vec<Row>> {
     for (put, read, clients, bar, read_bar) in LOADS {
         let wanted = [(put, Some(bar)), (read, read_bar)];
         for (id, bar) in wanted {
-            let Some(bar) = bar.filter(|_| options.wants(id)) else {
+            let Some(bar) = bar.filter(|_| options.is_row_selected(id)) else {
                 continue;
             };
             let (ask, theirs, what) = if id == put {
@@ -87,7 +87,7 @@ fn small(options: &Options) -> Result<Vec<Row>> {
                 let figures = load_servers(&servers, clients, options.seconds(), &ask)?;
                 ours.push(print_stats(id, "glimpse", figures));
                 if let Some(etcd) = &etcd {
-                    let figures = etcd.load(theirs, clients, options.seconds())?;
+                    let figures = etcd.run_load(theirs, clients, options.seconds())?;
                     peer.push(print_stats(id, "etcd", figures));
                 }
             }
@@ -108,10 +108,10 @@ fn small(options: &Options) -> Result<Vec<Row>> {
             ));
         }
     }
-    if options.wants("p99") {
-        rows.push(p99(options, &servers, &paths, etcd.as_ref())?);
+    if options.is_row_selected("p99") {
+        rows.push(measure_write_p99(options, &servers, &paths, etcd.as_ref())?);
     }
-    if options.wants("put-64") {
+    if options.is_row_selected("put-64") {
         let cost = |all: &[LoadStats]| -> Vec<f64> {
             all.iter().map(|one| one.cpu_per_request() * 1e5).collect()
         };
@@ -126,7 +126,7 @@ fn small(options: &Options) -> Result<Vec<Row>> {
             PassCriterion::AtMost(1.0),
         ));
     }
-    if options.wants("failover") {
+    if options.is_row_selected("failover") {
         rows.extend(failover::run(
             options,
             &mut nodes.all,
@@ -149,7 +149,7 @@ fn write_all(servers: &[(u32, Api)], paths: &[String]) -> Result<()> {
 
 /// Measures the p99 latency of writes at a fixed rate: half the peak throughput of Glimpse or etcd, whichever is
 /// slower.
-fn p99(
+fn measure_write_p99(
     options: &Options,
     servers: &[(u32, Api)],
     paths: &[String],
@@ -160,7 +160,7 @@ fn p99(
     let most = |figures: LoadStats| figures.requests_per_second();
     let mut peak = most(load_servers(servers, 64, seconds, &ask)?);
     if let Some(etcd) = etcd {
-        peak = peak.min(most(etcd.load(etcd::EtcdRequest::Put, 64, seconds)?));
+        peak = peak.min(most(etcd.run_load(etcd::EtcdRequest::Put, 64, seconds)?));
     }
     let rate = peak / 2.0;
     let mut ours = Vec::new();

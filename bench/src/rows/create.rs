@@ -24,7 +24,7 @@ pub(super) fn run(
     reference: Option<&Glance>,
     rows: &mut Vec<Row>,
 ) -> Result<()> {
-    if !options.wants("create") {
+    if !options.is_row_selected("create") {
         return Ok(());
     }
     let ask = request();
@@ -33,7 +33,7 @@ pub(super) fn run(
         let mut they = Vec::new();
         for _ in options.each_round() {
             we.push(
-                load::load(
+                load::run_load(
                     ours.process.pid(),
                     ours.api,
                     clients,
@@ -44,7 +44,7 @@ pub(super) fn run(
             );
             if let Some(peer) = reference {
                 they.push(
-                    load::load(
+                    load::run_load(
                         peer.process.pid(),
                         peer.api,
                         clients,

@@ -36,25 +36,29 @@ pub(crate) fn database(options: &Options) -> Result<Vec<Row>> {
     let mut failed = Vec::new();
     if ["show-sql", "list-sql", "list-queries"]
         .iter()
-        .any(|row| options.wants(row))
+        .any(|row| options.is_row_selected(row))
     {
-        record_failure(&mut failed, "show-sql", on_mariadb(options, &mut rows));
+        record_failure(
+            &mut failed,
+            "show-sql",
+            measure_on_mariadb(options, &mut rows),
+        );
     }
-    if options.wants("sqlite") {
-        record_failure(&mut failed, "sqlite", on_sqlite(options, &mut rows));
+    if options.is_row_selected("sqlite") {
+        record_failure(&mut failed, "sqlite", measure_on_sqlite(options, &mut rows));
     }
-    if options.wants("import-1m") {
+    if options.is_row_selected("import-1m") {
         record_failure(
             &mut failed,
             "import-1m",
-            migration::import(options, &mut rows),
+            migration::measure_import(options, &mut rows),
         );
     }
-    if options.wants("cutover") {
+    if options.is_row_selected("cutover") {
         record_failure(
             &mut failed,
             "cutover",
-            migration::cutover(options, &mut rows),
+            migration::measure_cutover(options, &mut rows),
         );
     }
     rows.extend(failed.into_iter().map(Row::from_error));
@@ -62,11 +66,11 @@ pub(crate) fn database(options: &Options) -> Result<Vec<Row>> {
 }
 
 /// Migrates the database at `url` and starts a node on it.
-fn node(options: &Options, kind: &str, url: &str) -> Result<(Process, Api)> {
+fn start_node(options: &Options, kind: &str, url: &str) -> Result<(Process, Api)> {
     let data = fresh_data_dir(options, &format!("glimpse-{kind}"))?;
     let settings = format!("[registry]\ntype = {kind:?}\nurl = {url:?}\n");
     let ports = process::free_ports()?;
-    let config = glimpse::configure(&data, ports, &settings)?;
+    let config = glimpse::write_config(&data, ports, &settings)?;
     let begun = Instant::now();
     process::run(&mut glimpse::command(
         options,
@@ -107,7 +111,7 @@ fn measure_both(
             // With this many images, Glance needs seconds for one page. Lengthen the round until it has enough
             // responses.
             let figures = loop {
-                let figures = load::load(*pid, *api, clients, seconds, ask)?;
+                let figures = load::run_load(*pid, *api, clients, seconds, ask)?;
                 if figures.requests >= MIN_RESPONSES * clients as u64 {
                     break figures;
                 }
@@ -136,7 +140,7 @@ fn stat_per_round(
 
 /// Inserts `count` images into Glance's database, with creation times one minute apart. Each has three properties and
 /// one tag.
-fn fill(reference: &Glance, count: usize) -> Result<()> {
+fn insert_images(reference: &Glance, count: usize) -> Result<()> {
     let statements = format!(
         "INSERT INTO images (id, name, status, created_at, updated_at, deleted, min_disk, min_ram, visibility, owner, disk_format, \
          container_format) SELECT UUID(), CONCAT('image-', seq), 'queued', '2024-01-01' + INTERVAL seq MINUTE, \
@@ -149,11 +153,11 @@ fn fill(reference: &Glance, count: usize) -> Result<()> {
     reference.database.sql(&statements).map(drop)
 }
 
-fn on_mariadb(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
+fn measure_on_mariadb(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     let reference = Glance::start(&options.dir)?;
     let count = options.large_image_count() / 10;
-    fill(&reference, count)?;
-    let (ours, api) = node(options, "mysql", &reference.database.url())?;
+    insert_images(&reference, count)?;
+    let (ours, api) = start_node(options, "mysql", &reference.database.url())?;
     let page = api.get(PAGE)?;
     ensure!(
         page["images"] == reference.api.get(PAGE)?["images"],
@@ -165,8 +169,8 @@ fn on_mariadb(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         ("show-sql", "show", show, 2.0),
         ("list-sql", "page of 25", PAGE, 3.0),
     ] {
-        if options.wants("list-queries") {
-            let [we, they] = sides.map(|(_, api)| statements(&reference, api, path));
+        if options.is_row_selected("list-queries") {
+            let [we, they] = sides.map(|(_, api)| statements_per_request(&reference, api, path));
             let text = format!("statements for a {what}, one client, reference");
             rows.push(Row::new(
                 "list-queries",
@@ -177,7 +181,7 @@ fn on_mariadb(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
                 PassCriterion::Below(most),
             ));
         }
-        if options.wants(id) {
+        if options.is_row_selected(id) {
             let rounds = measure_both(
                 options,
                 sides,
@@ -211,7 +215,7 @@ fn on_mariadb(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
 
 /// Returns the average number of SQL statements per request from a single client, as counted by the database. This
 /// includes the background queries of an idle node.
-fn statements(reference: &Glance, api: Api, path: &str) -> Result<f64> {
+fn statements_per_request(reference: &Glance, api: Api, path: &str) -> Result<f64> {
     const REQUESTS: u32 = 20;
     let count = || -> Result<f64> {
         let said = reference
@@ -231,7 +235,7 @@ fn statements(reference: &Glance, api: Api, path: &str) -> Result<f64> {
     Ok((count()? - before - (before - first)) / f64::from(REQUESTS))
 }
 
-fn on_sqlite(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
+fn measure_on_sqlite(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     let folder = fresh_data_dir(options, "sqlite")?;
     std::fs::create_dir(&folder)?;
     let url = |name: &str| format!("sqlite:///{}", folder.join(name).display());
@@ -240,7 +244,7 @@ fn on_sqlite(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         url("reference.db")
     );
     let reference = Glance::start_with(&options.dir, &theirs, ALL_ADMINS)?;
-    let (ours, api) = node(options, "sqlite", &url("glimpse.db"))?;
+    let (ours, api) = start_node(options, "sqlite", &url("glimpse.db"))?;
     let ask = RequestPattern::Post {
         path: "/v2/images".to_owned(),
         body: r#"{"name":"bench","disk_format":"raw","container_format":"bare"}"#.to_owned(),

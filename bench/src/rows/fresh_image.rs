@@ -19,7 +19,10 @@ pub(super) const UPLOAD: &str = "upload-openssl";
 pub(super) const FIRST_DOWNLOAD: &str = "first-download";
 
 pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
-    let (wants_upload, wants_download) = (options.wants(UPLOAD), options.wants(FIRST_DOWNLOAD));
+    let (wants_upload, wants_download) = (
+        options.is_row_selected(UPLOAD),
+        options.is_row_selected(FIRST_DOWNLOAD),
+    );
     if !wants_upload && !wants_download {
         return Ok(());
     }

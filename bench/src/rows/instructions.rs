@@ -25,7 +25,7 @@ const IMAGE_BYTES: u64 = 16 << 20;
 
 pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     // An older baseline crashes under Valgrind, so a comparison of two builds has this row only on request.
-    if !options.wants(ROW) || (options.take_turns && options.row.is_empty()) {
+    if !options.is_row_selected(ROW) || (options.take_turns && options.row.is_empty()) {
         return Ok(());
     }
     process::install("valgrind", &["valgrind"])?;
@@ -33,7 +33,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     fs::create_dir_all(&dir)?;
     let file = dir.join("image");
     super::write_random(&file, IMAGE_BYTES)?;
-    super::pinned(|| {
+    super::with_pinned_cpu(|| {
         let (node, api) = start_node(options, &dir)?;
         let upload = || Side::upload("glimpse", &node, api, &file);
         let first = upload()?;
@@ -56,16 +56,17 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
                 RequestPattern::Same(first.image_path().to_owned()),
             ),
         ];
-        control(node.pid(), "--instr=on")?;
+        control_callgrind(node.pid(), "--instr=on")?;
         for (dump, (what, pattern)) in (1..).zip(loads) {
-            let send = || load::load(node.pid(), api, 1, options.seconds(), &pattern);
+            let send = || load::run_load(node.pid(), api, 1, options.seconds(), &pattern);
             // The first pass lets Valgrind translate the code, and the node fill its caches.
             send()?;
-            control(node.pid(), "--zero")?;
+            control_callgrind(node.pid(), "--zero")?;
             let requests = send()?.requests;
-            control(node.pid(), "--dump")?;
+            control_callgrind(node.pid(), "--dump")?;
             ensure!(requests > 0, "no request was completed");
-            let count = total(&dir.join(format!("callgrind.out.{dump}")))? / requests as f64;
+            let count =
+                instruction_count(&dir.join(format!("callgrind.out.{dump}")))? / requests as f64;
             rows.push(Row::new(
                 ROW,
                 what,
@@ -89,7 +90,7 @@ fn start_node(options: &Options, dir: &Path) -> Result<(Process, Api)> {
         "[cache]\nresidency_interval = \"5m\"\naudit_rate = 0
 [limits]\nmax_scheduling_delay = \"1m\"\n{NO_ACCESS_LOG}"
     );
-    let config = glimpse::configure(&dir.join("node"), ports, &settings)?;
+    let config = glimpse::write_config(&dir.join("node"), ports, &settings)?;
     let serve = glimpse::command(options, &["serve"], &config);
     let mut command = Command::new("valgrind");
     command.args([
@@ -111,12 +112,12 @@ fn start_node(options: &Options, dir: &Path) -> Result<(Process, Api)> {
 }
 
 /// Sends a command to the callgrind process `pid`, and waits until that process has run it.
-fn control(pid: u32, command: &str) -> Result<()> {
+fn control_callgrind(pid: u32, command: &str) -> Result<()> {
     process::run(Command::new("callgrind_control").args([command, &pid.to_string()]))
 }
 
 /// Returns the number of instructions in a dump of callgrind.
-fn total(dump: &Path) -> Result<f64> {
+fn instruction_count(dump: &Path) -> Result<f64> {
     let text = fs::read_to_string(dump).with_context(|| dump.display().to_string())?;
     let count = text.lines().find_map(|line| line.strip_prefix("totals:"));
     Ok(count.context("the dump has no totals")?.trim().parse()?)

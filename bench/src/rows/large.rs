@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 
 use super::{
     cluster::print_stats,
-    nodes::{Nodes, voters},
+    nodes::{Nodes, count_voters},
 };
 use crate::{
     Options,
@@ -29,10 +29,10 @@ const BASELINE_ROUNDS: u32 = 6;
 /// Runs both benchmarks on a dedicated cluster. `value` is the size of an etcd value in bytes.
 pub(super) fn run(options: &Options, value: usize) -> Result<Vec<Row>> {
     let count = options.large_image_count();
-    let mut nodes = Nodes::filled(options, count)?;
-    let ask = RequestPattern::Patch(nodes.images(count)?);
+    let mut nodes = Nodes::start_populated(options, count)?;
+    let ask = RequestPattern::Patch(nodes.image_paths(count)?);
     let mut rows = Vec::new();
-    if options.wants("memory") {
+    if options.is_row_selected("memory") {
         let etcd = Etcd::start(&options.dir, count as u64, value)
             .inspect_err(|error| eprintln!("etcd did not start: {error:#}"))
             .ok();
@@ -54,7 +54,7 @@ pub(super) fn run(options: &Options, value: usize) -> Result<Vec<Row>> {
                 print_stats(
                     "memory",
                     "etcd",
-                    etcd.load(etcd::EtcdRequest::Put, 64, options.seconds())?,
+                    etcd.run_load(etcd::EtcdRequest::Put, 64, options.seconds())?,
                 );
                 peer.extend(etcd.pids().map(anonymous_memory));
             }
@@ -70,7 +70,7 @@ pub(super) fn run(options: &Options, value: usize) -> Result<Vec<Row>> {
             PassCriterion::AtMost(0.5),
         ));
     }
-    if options.wants("catch-up") {
+    if options.is_row_selected("catch-up") {
         rows.extend(catch_up(options, &mut nodes, &ask)?);
     }
     Ok(rows)
@@ -106,7 +106,7 @@ fn catch_up(options: &Options, nodes: &mut Nodes, ask: &RequestPattern) -> Resul
         }
         let begun = replace_last(options, nodes, round)?;
         let mut now = Vec::new();
-        while voters(options, &nodes.data_dirs[0])? < 3 {
+        while count_voters(options, &nodes.data_dirs[0])? < 3 {
             if begun.elapsed() > CATCH_UP_TIMEOUT {
                 bail!("the new node does not vote in time");
             }
@@ -148,7 +148,7 @@ fn replace_last(options: &Options, nodes: &mut Nodes, round: usize) -> Result<In
     // nodes do not.
     std::fs::rename(&data, data.with_extension(format!("lost-{round}")))?;
     let begun = Instant::now();
-    let config = glimpse::configure(&data, process::free_ports()?, &nodes.settings[2])?;
+    let config = glimpse::write_config(&data, process::free_ports()?, &nodes.settings[2])?;
     let join = ["cluster", "join", &nodes.join_address, "--replace"];
     process::run(&mut glimpse::command(options, &join, &config))?;
     nodes.all[2] = Glimpse::start_with(options, &data, &nodes.settings[2])?;

@@ -13,12 +13,12 @@ use crate::{
 const SMALL_IMAGE_COUNT: usize = 1000;
 
 pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
-    if !options.wants("list-flat") {
+    if !options.is_row_selected("list-flat") {
         return Ok(());
     }
     let few = glimpse::filled_data_dir(options, SMALL_IMAGE_COUNT)?;
     let many = glimpse::filled_data_dir(options, options.large_image_count())?;
-    process::pin(std::process::id(), super::PINNED_CPU)?;
+    process::pin_to_cpu(std::process::id(), super::PINNED_CPU)?;
     let few = Glimpse::start(options, &few)?;
     let many = Glimpse::start(options, &many)?;
     let first = RequestPattern::Same("/v2/images?limit=25".to_owned());
@@ -39,12 +39,12 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
             (&many, &three),
         ]) {
             rate.push(
-                load::load(node.process.pid(), node.api, 4, options.seconds(), ask)?
+                load::run_load(node.process.pid(), node.api, 4, options.seconds(), ask)?
                     .requests_per_second(),
             );
         }
     }
-    process::pin(std::process::id(), None)?;
+    process::pin_to_cpu(std::process::id(), None)?;
     let count = options.large_image_count();
     let [few, first, markers, three] = rates;
     rows.push(Row::new(

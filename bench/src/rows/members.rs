@@ -15,7 +15,7 @@ use crate::{
 pub(super) const ROW: &str = "members";
 
 pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
-    if !options.wants(ROW) {
+    if !options.is_row_selected(ROW) {
         return Ok(());
     }
     let data = super::fresh_data_dir(options, "glimpse-members")?;

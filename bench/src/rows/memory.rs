@@ -11,7 +11,7 @@ use crate::{
 };
 
 pub(super) fn run(options: &Options, reference: &[f64], rows: &mut Vec<Row>) -> Result<()> {
-    if !options.wants("memory") {
+    if !options.is_row_selected("memory") {
         return Ok(());
     }
     let many = Glimpse::start(

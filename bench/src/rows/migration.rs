@@ -38,7 +38,7 @@ impl<'o> NodeSetup<'o> {
         let ports = process::free_ports()?;
         Ok(Self {
             options,
-            config: glimpse::configure(&fresh_data_dir(options, name)?, ports, settings)?,
+            config: glimpse::write_config(&fresh_data_dir(options, name)?, ports, settings)?,
             api: Api::from_port(ports[0]),
             admin: Api::from_port(ports[1]),
         })
@@ -54,7 +54,7 @@ impl<'o> NodeSetup<'o> {
     }
 
     /// Runs `glimpse registry` with the given arguments and returns the seconds that it reports for each step.
-    fn registry(&self, words: &[&str]) -> Result<Value> {
+    fn time_registry_command(&self, words: &[&str]) -> Result<Value> {
         let said =
             process::output(&mut self.command(&[&["registry", "-o", "json"], words].concat()))?;
         Ok(serde_json::from_str::<Value>(&said)?["seconds"].take())
@@ -90,8 +90,8 @@ fn filled_database(options: &Options, count: usize) -> Result<MariaDb> {
     std::fs::create_dir(&dir)?;
     let database = MariaDb::start(&dir, "4G")?;
     let site = NodeSetup::from_database(options, &database)?;
-    site.registry(&["migrate"])?;
-    site.registry(&["unmigrate", "--yes"])?;
+    site.time_registry_command(&["migrate"])?;
+    site.time_registry_command(&["unmigrate", "--yes"])?;
     let id =
         "INSERT(INSERT(INSERT(INSERT(MD5(i.seq), 21, 0, '-'), 17, 0, '-'), 13, 0, '-'), 9, 0, '-')";
     let time = "'2020-01-01' + INTERVAL i.seq MINUTE";
@@ -123,7 +123,7 @@ fn with_background_loop<T>(mut beside: impl FnMut() + Send, work: impl FnOnce() 
     })
 }
 
-pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
+pub(super) fn measure_import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     let count = options.large_image_count();
     let database = filled_database(options, count)?;
     let begun = Instant::now();
@@ -166,7 +166,7 @@ pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
             std::thread::sleep(SAMPLE_EVERY);
         };
         let steps = with_background_loop(sample, || {
-            first.registry(&["import", "--from", &database.url(), "--cut-over"])
+            first.time_registry_command(&["import", "--from", &database.url(), "--cut-over"])
         })?;
         let imported = begun.elapsed();
         let mut running = vec![first.serve()?];
@@ -221,7 +221,8 @@ pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
             ));
         }
         drop(running);
-        NodeSetup::from_database(options, &database)?.registry(&["reopen", "--yes"])?;
+        NodeSetup::from_database(options, &database)?
+            .time_registry_command(&["reopen", "--yes"])?;
     }
     Ok(())
 }
@@ -246,12 +247,12 @@ fn longest_gap(sides: [Api; 2], work: impl FnOnce() -> Result<()>) -> Result<f64
     Ok(longest.max(last.elapsed()).as_secs_f64())
 }
 
-pub(super) fn cutover(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
+pub(super) fn measure_cutover(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     let count = options.large_image_count() / 10;
     let database = filled_database(options, count)?;
     let old = NodeSetup::from_database(options, &database)?;
     let url = database.url();
-    old.registry(&["migrate"])?;
+    old.time_registry_command(&["migrate"])?;
     let _old = old.serve()?;
     let mut calm = Vec::new();
     let mut there = Vec::new();
@@ -261,19 +262,19 @@ pub(super) fn cutover(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         let new = NodeSetup::new(options, "move-0", "")?;
         let sides = [old.api, new.api];
         calm.push(longest_gap(sides, || Ok(()))?);
-        new.registry(&["import", "--from", &url])?;
+        new.time_registry_command(&["import", "--from", &url])?;
         let _new = new.serve()?;
         there.push(longest_gap(sides, || {
             println!(
                 "import: {}",
-                new.registry(&["import", "--from", &url, "--cut-over"])?
+                new.time_registry_command(&["import", "--from", &url, "--cut-over"])?
             );
             new.wait_for_images(count)
         })?);
         back.push(longest_gap(sides, || {
             println!(
                 "export: {}",
-                new.registry(&["export", "--to", &url, "--cut-over"])?
+                new.time_registry_command(&["export", "--to", &url, "--cut-over"])?
             );
             old.wait_for_images(count)
         })?);

@@ -91,7 +91,7 @@ pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
     let mut failed = Vec::new();
     let needs_reference = ["show", "list", "create", "upload", "download", "memory"]
         .iter()
-        .any(|r| options.wants(r));
+        .any(|r| options.is_row_selected(r));
     let reference = if needs_reference {
         options.start_peer("Glance", || Glance::start(&options.dir))
     } else {
@@ -101,19 +101,19 @@ pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
     // Measure Glance's memory while it holds 1,000 images and nothing else.
     let mut reference_memory = Vec::new();
     if let Some(reference) = reference {
-        fill(reference.api)?;
-        if options.wants("memory") {
+        create_images(reference.api)?;
+        if options.is_row_selected("memory") {
             reference_memory =
                 memory::after_listing(reference.api, reference.process.pid(), IMAGES)?;
         }
     }
     if ["show", "list", "create", "upload"]
         .iter()
-        .any(|r| options.wants(r))
+        .any(|r| options.is_row_selected(r))
     {
         let data = fresh_data_dir(options, "glimpse-node")?;
         let ours = Glimpse::start(options, &data)?;
-        fill(ours.api)?;
+        create_images(ours.api)?;
         show_list::run(options, &ours, reference, &mut rows)?;
         create::run(options, &ours, reference, &mut rows)?;
         upload::run(options, &ours, reference, &mut rows)?;
@@ -129,8 +129,11 @@ pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
     record("restart", restart::run(options, &mut rows));
     record("reconnect", reconnect::run(options, &mut rows));
     record(notifications::ROW, notifications::run(options, &mut rows));
-    record(TRACING_OFF, traces::off(options, &mut rows));
-    record(traces::SAMPLED, traces::sampled(options, &mut rows));
+    record(TRACING_OFF, traces::measure_tracing_off(options, &mut rows));
+    record(
+        traces::SAMPLED,
+        traces::measure_tracing_sampled(options, &mut rows),
+    );
     rows.extend(failed.into_iter().map(Row::from_error));
     Ok(rows)
 }
@@ -146,7 +149,7 @@ fn run_selected(options: &Options, all: &[Benchmark]) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     let mut failed = Vec::new();
     for &(ids, run) in all {
-        if let Some(id) = ids.iter().find(|id| options.wants(id)) {
+        if let Some(id) = ids.iter().find(|id| options.is_row_selected(id)) {
             let begun = Instant::now();
             record_failure(&mut failed, id, run(options).map(|more| rows.extend(more)));
             println!("{id} took {:.0} s", begun.elapsed().as_secs_f64());
@@ -166,17 +169,17 @@ fn record_failure(failed: &mut Vec<&'static str>, id: &'static str, result: Resu
 
 /// Pins this process and its descendants to [`PINNED_CPU`] while `measure` runs. A server that starts meanwhile
 /// inherits the CPU, and sizes its thread pools for it.
-fn pinned<T>(measure: impl FnOnce() -> Result<T>) -> Result<T> {
-    process::pin(std::process::id(), PINNED_CPU)?;
+fn with_pinned_cpu<T>(measure: impl FnOnce() -> Result<T>) -> Result<T> {
+    process::pin_to_cpu(std::process::id(), PINNED_CPU)?;
     let result = measure();
-    process::pin(std::process::id(), None)?;
+    process::pin_to_cpu(std::process::id(), None)?;
     result
 }
 
 /// The default number of images that Glimpse and Glance each hold.
 const IMAGES: usize = 1000;
 
-fn fill(api: Api) -> Result<()> {
+fn create_images(api: Api) -> Result<()> {
     for i in 0..IMAGES {
         api.create(&format!("image-{i}"))?;
     }

@@ -28,7 +28,7 @@ pub(super) struct Nodes {
 
 impl Nodes {
     /// Starts three nodes that share one store and have `images` images in their registry.
-    pub(super) fn filled(options: &Options, images: usize) -> Result<Self> {
+    pub(super) fn start_populated(options: &Options, images: usize) -> Result<Self> {
         let filled = glimpse::filled_data_dir(options, images)?;
         let settings = format!(
             "[cache]\nsize = \"64MiB\"\n[log]\naccess = false\n[[stores]]\npath = {:?}\n",
@@ -82,7 +82,7 @@ impl Nodes {
             if nodes.join_address.is_empty() {
                 nodes.join_address = format!("node-1@{listen}");
             } else {
-                let config = glimpse::configure(data, process::free_ports()?, &settings)?;
+                let config = glimpse::write_config(data, process::free_ports()?, &settings)?;
                 let join = ["cluster", "join", &nodes.join_address];
                 process::run(&mut glimpse::command(options, &join, &config))?;
             }
@@ -92,7 +92,7 @@ impl Nodes {
             nodes.settings.push(settings);
         }
         let deadline = Instant::now() + Duration::from_secs(600);
-        while voters(options, &nodes.data_dirs[0])? < nodes.all.len() {
+        while count_voters(options, &nodes.data_dirs[0])? < nodes.all.len() {
             if Instant::now() > deadline {
                 bail!("not all nodes vote in time");
             }
@@ -108,7 +108,7 @@ impl Nodes {
     }
 
     /// Returns the API paths of all images. `count` is the expected number.
-    pub(super) fn images(&self, count: usize) -> Result<Vec<String>> {
+    pub(super) fn image_paths(&self, count: usize) -> Result<Vec<String>> {
         let mut paths = Vec::with_capacity(count);
         let mut next = "/v2/images?limit=1000".to_owned();
         loop {
@@ -132,7 +132,7 @@ pub(super) fn status(options: &Options, data: &Path) -> Result<Value> {
     Ok(serde_json::from_slice(&told.stdout)?)
 }
 
-pub(super) fn voters(options: &Options, data: &Path) -> Result<usize> {
+pub(super) fn count_voters(options: &Options, data: &Path) -> Result<usize> {
     let status = status(options, data)?;
     let nodes = status["nodes"].as_array().context("no nodes")?.iter();
     Ok(nodes

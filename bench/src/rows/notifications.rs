@@ -57,7 +57,7 @@ impl Broker {
 }
 
 pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
-    if !options.wants(ROW) || !options.has_peers() {
+    if !options.is_row_selected(ROW) || !options.has_peers() {
         return Ok(());
     }
     let broker = Broker::start(&options.dir)?;
@@ -73,7 +73,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     let off = start("glimpse-notifications-off", "")?;
     let request = super::create::request();
     let create = |node: &Glimpse, clients: usize| {
-        load::load(
+        load::run_load(
             node.process.pid(),
             node.api,
             clients,
@@ -102,12 +102,12 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
                 arrived >= created,
                 "{arrived} events arrived for {created} images"
             );
-            with.push(rate("on", stats));
+            with.push(report_rate("on", stats));
             println!(
                 "{arrived} events, the last {lag:.2} s after the round; {:.1} us of the broker's CPU each",
                 broker_cpu * 1e6 / arrived as f64
             );
-            without.push(rate("off", create(&off, clients)?));
+            without.push(report_rate("off", create(&off, clients)?));
         }
         rows.push(Row::new(
             ROW,
@@ -122,7 +122,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
 }
 
 /// Prints the figures of a round and returns its requests per second.
-fn rate(side: &str, stats: LoadStats) -> f64 {
+fn report_rate(side: &str, stats: LoadStats) -> f64 {
     super::cluster::print_stats(ROW, side, stats).requests_per_second()
 }
 

@@ -44,7 +44,7 @@ const SETTINGS: &str = "[cache]\nsize = \"100GiB\"\n";
 const TABLE: TableDefinition<'_, u64, u64> = TableDefinition::new("bench");
 
 pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
-    if !options.wants("restart") {
+    if !options.is_row_selected("restart") {
         return Ok(());
     }
     let data = glimpse::named_filled_dir(
@@ -99,7 +99,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     };
     for _ in options.turns(options.rounds.min(3)) {
         let (pid, api) = (node.process.pid(), node.api);
-        load::load(pid, api, 64, options.seconds(), &post)?;
+        load::run_load(pid, api, 64, options.seconds(), &post)?;
         busy.push(node.measure_restart(options, &data, &path, &expected)?);
     }
     rows.push(Row::new(

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::Result;
 
-use super::side::{ServerRounds, Side, best, measure};
+use super::side::{ServerRounds, Side, best_server, measure};
 use crate::{
     Options,
     glance::Glance,
@@ -47,13 +47,13 @@ pub(super) fn run(
     let mut ids = ["download", ALTERNATING, SHOW_STATIC]
         .into_iter()
         .chain(ranges);
-    if !ids.any(|id| options.wants(id)) {
+    if !ids.any(|id| options.is_row_selected(id)) {
         return Ok(());
     }
     let file = super::object_file(options)?;
     let root = options.dir.join("www");
     let data = super::fresh_data_dir(options, "glimpse-serve")?;
-    super::pinned(|| {
+    super::with_pinned_cpu(|| {
         let servers = if options.has_peers() {
             vec![
                 ("nginx", HttpServer::nginx(&options.dir, &root)?),
@@ -73,7 +73,7 @@ pub(super) fn run(
                 "/object",
             ));
         }
-        if let Some(glance) = reference.filter(|_| options.wants("download")) {
+        if let Some(glance) = reference.filter(|_| options.is_row_selected("download")) {
             sides.push(Side::upload(
                 "reference",
                 &glance.process,
@@ -82,17 +82,17 @@ pub(super) fn run(
             )?);
         }
         sides.iter().try_for_each(Side::warm_up)?;
-        if options.wants("download") {
-            downloads(options, &sides, rows)?;
+        if options.is_row_selected("download") {
+            measure_downloads(options, &sides, rows)?;
         }
         sides.truncate(1 + FILE_SERVERS);
         ranges_of_one_image(options, &sides, rows)?;
         // The remaining rows compare Glimpse with nginx only.
         sides.truncate(2);
-        if options.wants(SHOW_STATIC) {
-            rows.push(shows(options, &sides, &root)?);
+        if options.is_row_selected(SHOW_STATIC) {
+            rows.push(measure_shows(options, &sides, &root)?);
         }
-        if options.wants(ALTERNATING) {
+        if options.is_row_selected(ALTERNATING) {
             let paths = alternating_paths(&sides[0], upload)?;
             rows.push(ranges_of_several_images(options, &sides, &paths)?);
         }
@@ -100,14 +100,14 @@ pub(super) fn run(
     })
 }
 
-fn downloads(options: &Options, sides: &[Side], rows: &mut Vec<Row>) -> Result<()> {
+fn measure_downloads(options: &Options, sides: &[Side], rows: &mut Vec<Row>) -> Result<()> {
     let cpu = LoadStats::cpu_per_gib;
     for connections in [1, 8] {
         let (ours, peers) = measure(options, sides, "download", |side| {
             side.download_whole(connections, options.seconds())
         })?;
         let file_servers = peers.get(..FILE_SERVERS).unwrap_or_default();
-        let cheapest = best(file_servers, |peer| -peer.median(cpu));
+        let cheapest = best_server(file_servers, |peer| -peer.median(cpu));
         let what = format!("warm download, {connections} connections, server CPU");
         for (peer, bar) in [(peers.get(FILE_SERVERS), 0.1), (cheapest, 1.0)] {
             rows.push(ours.compare(
@@ -124,9 +124,12 @@ fn downloads(options: &Options, sides: &[Side], rows: &mut Vec<Row>) -> Result<(
 }
 
 fn ranges_of_one_image(options: &Options, sides: &[Side], rows: &mut Vec<Row>) -> Result<()> {
-    for (id, len, bars) in RANGE_ROWS.into_iter().filter(|(id, ..)| options.wants(id)) {
+    for (id, len, bars) in RANGE_ROWS
+        .into_iter()
+        .filter(|(id, ..)| options.is_row_selected(id))
+    {
         let (ours, peers) = measure(options, sides, id, |side| {
-            side.ranges(len, options, RANGE_CONNECTIONS)
+            side.measure_ranges(len, options, RANGE_CONNECTIONS)
         })?;
         let what = format!(
             "warm random {} KiB ranges, {RANGE_CONNECTIONS} connections",
@@ -173,7 +176,7 @@ fn ranges_of_several_images(options: &Options, sides: &[Side], paths: &[String])
             len: SMALL_RANGE,
             size: options.object_bytes(),
         };
-        load::load(
+        load::run_load(
             side.pid,
             side.api,
             RANGE_CONNECTIONS,
@@ -192,7 +195,7 @@ fn ranges_of_several_images(options: &Options, sides: &[Side], paths: &[String])
 }
 
 /// Compares image shows with a file server that sends the same bytes from a file in `root`.
-fn shows(options: &Options, sides: &[Side], root: &Path) -> Result<Row> {
+fn measure_shows(options: &Options, sides: &[Side], root: &Path) -> Result<Row> {
     let mut records = vec![sides[0].with_path(sides[0].image_path())];
     std::fs::write(
         root.join("record"),

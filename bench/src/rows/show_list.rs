@@ -22,7 +22,7 @@ pub(super) fn run(
 ) -> Result<()> {
     let wanted: Vec<_> = ["show", "list"]
         .into_iter()
-        .filter(|r| options.wants(r))
+        .filter(|r| options.is_row_selected(r))
         .collect();
     if wanted.is_empty() {
         return Ok(());
@@ -35,9 +35,9 @@ pub(super) fn run(
         let id = page["images"][0]["id"].as_str().context("no image")?;
         shown.push(id.to_owned());
     }
-    process::pin(std::process::id(), super::PINNED_CPU)?;
+    process::pin_to_cpu(std::process::id(), super::PINNED_CPU)?;
     for &(pid, _) in &sides {
-        process::pin(pid, super::PINNED_CPU)?;
+        process::pin_to_cpu(pid, super::PINNED_CPU)?;
     }
     for row in wanted {
         let mut cpu = vec![Vec::new(); sides.len()];
@@ -49,7 +49,7 @@ pub(super) fn run(
                 } else {
                     "/v2/images?limit=25".to_owned()
                 };
-                let figures = load::load(
+                let figures = load::run_load(
                     pid,
                     api,
                     CONNECTIONS,
@@ -83,9 +83,9 @@ pub(super) fn run(
             PassCriterion::AtLeast(60.0),
         ));
     }
-    process::pin(std::process::id(), None)?;
+    process::pin_to_cpu(std::process::id(), None)?;
     for &(pid, _) in &sides {
-        process::pin(pid, None)?;
+        process::pin_to_cpu(pid, None)?;
     }
     Ok(())
 }

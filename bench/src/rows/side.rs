@@ -81,21 +81,21 @@ impl Side {
     /// Downloads the whole object repeatedly for `seconds`.
     pub(super) fn download_whole(&self, connections: usize, seconds: f64) -> Result<LoadStats> {
         let ask = RequestPattern::Same(self.path.clone());
-        load::load(self.pid, self.api, connections, seconds, &ask)
+        load::run_load(self.pid, self.api, connections, seconds, &ask)
     }
 
     /// Reads random ranges of `len` bytes for the length of one measurement.
-    pub(super) fn ranges(
+    pub(super) fn measure_ranges(
         &self,
         len: u64,
         options: &Options,
         connections: usize,
     ) -> Result<LoadStats> {
-        self.ranges_for(len, options, connections, options.seconds())
+        self.measure_ranges_for(len, options, connections, options.seconds())
     }
 
     /// Reads random ranges of `len` bytes for `seconds`.
-    pub(super) fn ranges_for(
+    pub(super) fn measure_ranges_for(
         &self,
         len: u64,
         options: &Options,
@@ -107,7 +107,7 @@ impl Side {
             len,
             size: options.object_bytes(),
         };
-        load::load(self.pid, self.api, connections, seconds, &ask)
+        load::run_load(self.pid, self.api, connections, seconds, &ask)
     }
 }
 
@@ -118,12 +118,12 @@ pub(super) struct ServerRounds {
 }
 
 impl ServerRounds {
-    pub(super) fn all(&self, figure: fn(&LoadStats) -> f64) -> Vec<f64> {
+    pub(super) fn values_per_round(&self, figure: fn(&LoadStats) -> f64) -> Vec<f64> {
         self.rounds.iter().map(figure).collect()
     }
 
     pub(super) fn median(&self, figure: fn(&LoadStats) -> f64) -> f64 {
-        median(&self.all(figure)).unwrap_or(0.0)
+        median(&self.values_per_round(figure)).unwrap_or(0.0)
     }
 
     /// Returns a result row with only this server's measurements, and no baseline to compare them with.
@@ -134,7 +134,7 @@ impl ServerRounds {
         unit: &'static str,
         figure: fn(&LoadStats) -> f64,
     ) -> Row {
-        let rounds = self.all(figure);
+        let rounds = self.values_per_round(figure);
         Row::new(id, what, unit, &rounds, &[], PassCriterion::Informational)
     }
 
@@ -149,8 +149,10 @@ impl ServerRounds {
         bar: PassCriterion,
     ) -> Row {
         let what = format!("{what}; {}", peer.map_or("no peer", |peer| peer.name));
-        let theirs = peer.map(|peer| peer.all(figure)).unwrap_or_default();
-        Row::new(id, what, unit, &self.all(figure), &theirs, bar)
+        let theirs = peer
+            .map(|peer| peer.values_per_round(figure))
+            .unwrap_or_default();
+        Row::new(id, what, unit, &self.values_per_round(figure), &theirs, bar)
     }
 }
 
@@ -184,7 +186,7 @@ pub(super) fn measure(
 }
 
 /// Returns the server with the highest `merit`.
-pub(super) fn best(
+pub(super) fn best_server(
     peers: &[ServerRounds],
     merit: impl Fn(&ServerRounds) -> f64,
 ) -> Option<&ServerRounds> {

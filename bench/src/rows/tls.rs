@@ -18,7 +18,7 @@ use crate::{
 pub(super) const ROW: &str = "tls";
 
 pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
-    if !options.wants(ROW) {
+    if !options.is_row_selected(ROW) {
         return Ok(());
     }
     curl::install()?;
@@ -31,7 +31,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     fs::write(&cert, params.self_signed(&pair)?.pem())?;
     fs::write(&key, pair.serialize_pem())?;
 
-    let [ours, theirs] = super::pinned(|| {
+    let [ours, theirs] = super::with_pinned_cpu(|| {
         let nginx = options.start_peer("nginx", || {
             HttpServer::nginx_tls(dir, &dir.join("www"), &cert, &key)
         });

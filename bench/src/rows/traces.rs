@@ -18,9 +18,9 @@ use anyhow::{Result, ensure};
 
 use super::{
     edge::measure_interleaved,
-    pinned,
     serve::{RANGE, RANGE_CONNECTIONS},
     side::Side,
+    with_pinned_cpu,
 };
 use crate::{
     Options,
@@ -41,7 +41,7 @@ const TURN_SECONDS: f64 = 0.2;
 const WARM_UP_READS_PER_MIB: u64 = 96;
 
 /// Measures `tracing-off` if `--row` names it. The `--baseline` comparison applies its goal.
-pub(super) fn off(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
+pub(super) fn measure_tracing_off(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     if !options.row.iter().any(|row| row == TRACING_OFF) {
         return Ok(());
     }
@@ -49,7 +49,7 @@ pub(super) fn off(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         options.take_turns,
         "this row needs --baseline with a build that has no tracing"
     );
-    let turns = pinned(|| {
+    let turns = with_pinned_cpu(|| {
         let (_node, side) = start_warm(options, "glimpse-tracing-off", "")?;
         let turns = options
             .turns(turn_count(options))
@@ -69,11 +69,11 @@ pub(super) fn off(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
 }
 
 /// Measures `tracing-sampled`.
-pub(super) fn sampled(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
-    if !options.wants(SAMPLED) || !options.has_peers() {
+pub(super) fn measure_tracing_sampled(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
+    if !options.is_row_selected(SAMPLED) || !options.has_peers() {
         return Ok(());
     }
-    let [with, without] = pinned(|| {
+    let [with, without] = with_pinned_cpu(|| {
         let (address, received) = start_collector()?;
         let settings = format!("[tracing]\nendpoint = \"http://{address}\"\nsample_ratio = 0.01\n");
         let (_on, on) = start_warm(options, "glimpse-tracing-sampled", &settings)?;
@@ -114,7 +114,9 @@ fn start_warm(options: &Options, name: &'static str, settings: &str) -> Result<(
     side.warm_up()?;
     let mut reads = 0;
     while reads < WARM_UP_READS_PER_MIB * (options.object_bytes() >> 20) {
-        let requests = side.ranges(RANGE, options, RANGE_CONNECTIONS)?.requests;
+        let requests = side
+            .measure_ranges(RANGE, options, RANGE_CONNECTIONS)?
+            .requests;
         ensure!(requests > 0, "{name} completed no range");
         reads += requests;
     }
@@ -129,7 +131,7 @@ fn turn_count(options: &Options) -> usize {
 }
 
 fn take_turn(options: &Options, side: &Side) -> Result<LoadStats> {
-    side.ranges_for(RANGE, options, RANGE_CONNECTIONS, TURN_SECONDS)
+    side.measure_ranges_for(RANGE, options, RANGE_CONNECTIONS, TURN_SECONDS)
 }
 
 /// Returns the requests per second over all turns. A median would leave out the few turns in which spans are exported.

@@ -82,8 +82,8 @@ impl Workload {
         )?;
         let endpoint = format!("--endpoint=https://{}", node.api.address());
         let ca = format!("--ca-cert={}", cert.display());
-        self.scenario("ranges", 5_000, &[&endpoint, &ca, "--images=1"])?;
-        self.scenario("warm-storm", 100, &[&endpoint, &ca, "--images=1"])?;
+        self.run_scenario("ranges", 5_000, &[&endpoint, &ca, "--images=1"])?;
+        self.run_scenario("warm-storm", 100, &[&endpoint, &ca, "--images=1"])?;
         node.process.stop_normally()
     }
 
@@ -91,8 +91,8 @@ impl Workload {
         let settings = "[auth]\nmode = \"trusted-headers\"\n[log]\naccess = false\n";
         let mut node = self.start("member", settings)?;
         node.api.headers = MEMBER;
-        self.metadata(&node)?;
-        self.reads(&node, &self.upload(node.api)?)?;
+        self.run_metadata_load(&node)?;
+        self.run_read_load(&node, &self.upload(node.api)?)?;
         node.process.stop_normally()
     }
 
@@ -100,16 +100,16 @@ impl Workload {
         let mut node = self.start("upstream", WEB_STORE)?;
         let direct = endpoint_option(node.api);
         let origin = format!("--origin=127.0.0.1:{}", process::free_port()?);
-        self.scenario("metadata", 3_000, &[&direct, "--images=20"])?;
-        self.scenario("upload-download", 40, &[&direct, "--images=2"])?;
-        self.scenario("cold-storm", 40, &[&direct, &origin])?;
+        self.run_scenario("metadata", 3_000, &[&direct, "--images=20"])?;
+        self.run_scenario("upload-download", 40, &[&direct, "--images=2"])?;
+        self.run_scenario("cold-storm", 40, &[&direct, &origin])?;
         let image = self.upload(node.api)?;
-        self.reads(&node, &image)?;
+        self.run_read_load(&node, &image)?;
 
         let settings = format!("[edge]\nupstream = \"http://{}\"\n", node.api.address());
         let mut edge = self.start("edge", &settings)?;
-        self.reads(&edge, &image)?;
-        self.scenario("boot", 40, &[&endpoint_option(edge.api), "--images=1"])?;
+        self.run_read_load(&edge, &image)?;
+        self.run_scenario("boot", 40, &[&endpoint_option(edge.api), "--images=1"])?;
         edge.process.stop_normally()?;
         node.process.stop_normally()
     }
@@ -119,7 +119,7 @@ impl Workload {
         let settings = format!("[registry]\ntype = \"sqlite\"\nurl = {url:?}\n");
         self.run_command("migrate", &settings, &["registry", "migrate"])?;
         let mut node = self.start("database", &settings)?;
-        self.metadata(&node)?;
+        self.run_metadata_load(&node)?;
         node.process.stop_normally()?;
         self.run_command(
             "import",
@@ -131,16 +131,16 @@ impl Workload {
     /// Runs a command of the binary with a data directory of its own.
     fn run_command(&self, name: &str, settings: &str, words: &[&str]) -> Result<()> {
         let data = self.options.dir.join(name);
-        let config = glimpse::configure(&data, process::free_ports()?, settings)?;
+        let config = glimpse::write_config(&data, process::free_ports()?, settings)?;
         process::run(&mut glimpse::command(&self.options, words, &config))
     }
 
     fn in_cluster(&self) -> Result<()> {
         let mut nodes = Nodes::start(&self.options, 3, None, COMMON_SETTINGS)?;
-        self.metadata(nodes.all.last().context("the cluster has no node")?)?;
+        self.run_metadata_load(nodes.all.last().context("the cluster has no node")?)?;
         let endpoints = Vec::from_iter(nodes.all.iter().map(|node| endpoint_option(node.api)));
         let endpoints = Vec::from_iter(endpoints.iter().map(String::as_str));
-        self.scenario("cold-storm", 40, &endpoints)?;
+        self.run_scenario("cold-storm", 40, &endpoints)?;
         let mut followers_first = nodes.all.iter_mut().rev();
         followers_first.try_for_each(|node| node.process.stop_normally())
     }
@@ -157,7 +157,7 @@ impl Workload {
     }
 
     /// Returns how many of `requests` to send. With `--quick` it is a few.
-    fn scaled(&self, requests: u64) -> u64 {
+    fn scale_request_count(&self, requests: u64) -> u64 {
         if self.options.quick { 2 } else { requests }
     }
 
@@ -172,7 +172,7 @@ impl Workload {
     }
 
     /// Shows, lists, patches and creates images.
-    fn metadata(&self, node: &Glimpse) -> Result<()> {
+    fn run_metadata_load(&self, node: &Glimpse) -> Result<()> {
         let create = |number| node.api.create(&format!("image-{number}"));
         let paths = (0..IMAGES).map(|number| create(number).map(|id| format!("/v2/images/{id}")));
         let paths = paths.collect::<Result<Vec<_>>>()?;
@@ -192,7 +192,7 @@ impl Workload {
     }
 
     /// Shows and downloads the image at the path `image` and reads its ranges, on kept and on new connections.
-    fn reads(&self, node: &Glimpse, image: &str) -> Result<()> {
+    fn run_read_load(&self, node: &Glimpse, image: &str) -> Result<()> {
         let path = format!("{image}/file");
         let size = self.image_mib() << 20;
         let ranges = |len| RequestPattern::Ranges {
@@ -224,12 +224,12 @@ impl Workload {
         pattern: &RequestPattern,
         requests: u64,
     ) -> Result<()> {
-        let wanted = self.scaled(requests);
+        let wanted = self.scale_request_count(requests);
         let mut completed = 0;
         for run in 0..MAX_RUNS {
             let seconds = FIRST_RUN_SECONDS * 2_f64.powi(run);
             completed +=
-                load::load(node.process.pid(), api, CONNECTIONS, seconds, pattern)?.requests;
+                load::run_load(node.process.pid(), api, CONNECTIONS, seconds, pattern)?.requests;
             if completed >= wanted {
                 return Ok(());
             }
@@ -238,13 +238,16 @@ impl Workload {
     }
 
     /// Runs a scenario of the load harness with `requests` requests. The harness verifies every byte that it reads.
-    fn scenario(&self, name: &str, requests: u64, arguments: &[&str]) -> Result<()> {
+    fn run_scenario(&self, name: &str, requests: u64, arguments: &[&str]) -> Result<()> {
         let file = self.options.dir.join("scenario.json");
         let mut harness = Command::new(std::env::current_exe()?);
         harness.args(["run", name, "--token=", "--timeout=5m"]);
         // All requests fall due in pairs within a tenth of a second, and then wait for their turn.
         harness.args(["--arrivals=burst", "--burst=2", "--duration=100ms"]);
-        harness.arg(format!("--rate={}", self.scaled(requests) * 10));
+        harness.arg(format!(
+            "--rate={}",
+            self.scale_request_count(requests) * 10
+        ));
         harness.arg(format!("--in-flight={CONNECTIONS}"));
         harness.arg(format!("--size={}MiB", self.image_mib()));
         let output = harness.args(arguments).arg("--json").arg(&file).output()?;

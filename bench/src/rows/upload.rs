@@ -19,7 +19,7 @@ pub(super) fn run(
     reference: Option<&Glance>,
     rows: &mut Vec<Row>,
 ) -> Result<()> {
-    if !options.wants("upload") {
+    if !options.is_row_selected("upload") {
         return Ok(());
     }
     let file = super::object_file(options)?;

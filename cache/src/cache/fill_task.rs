@@ -77,7 +77,7 @@ impl Cache {
                 got = timeout(self.unpooled_wait, unpooled) => {
                     got.ok().and_then(Result::ok)
                 }
-                () = fill.abandoned() => return,
+                () = fill.wait_until_abandoned() => return,
             };
         };
         if lacks_room(&filled) && !fill.close_if_prefetch_only() {
@@ -116,14 +116,14 @@ impl Cache {
         };
         let report_joins = async {
             loop {
-                fill.joined().await;
+                fill.wait_for_new_reader().await;
                 source.joined();
             }
         };
         tokio::select! {
             biased;
             permit = permit => Some(permit),
-            () = fill.abandoned() => None,
+            () = fill.wait_until_abandoned() => None,
             () = report_joins => None,
         }
     }
@@ -208,7 +208,7 @@ impl Cache {
             }
             let stored = spawn_blocking(move || {
                 let pieces = fetched.verify()?;
-                Some(cache.admit(name, pieces.to_vec(), keep))
+                Some(cache.store_in_tiers(name, pieces.to_vec(), keep))
             });
             let stored = stored
                 .await

@@ -24,7 +24,7 @@ impl Cache {
         on_disk: Option<Arc<Slot>>,
     ) -> Option<Bytes> {
         let slot = self.memory.slot_table.find(name)?;
-        let bytes = self.memory.slot_table.bytes(&slot)?;
+        let bytes = self.memory.slot_table.verified_bytes(&slot)?;
         if let Some(on_disk) = on_disk.filter(|_| self.hot_on_disk)
             && slot.count_read(HOT_READ_THRESHOLD)
         {

@@ -22,7 +22,7 @@ pub(super) struct Filled {
 impl Cache {
     /// Computes a chunk's digest and caches the chunk unless it is all zeros or already cached. Also returns its memory
     /// slot if it still has to be written to disk. Blocks.
-    pub(super) fn digest_and_admit(
+    pub(super) fn hash_and_store_chunk(
         &self,
         pieces: Vec<Bytes>,
         keep: Keep,
@@ -32,7 +32,7 @@ impl Cache {
             return (chunk, None);
         };
         let bytes: usize = pieces.iter().map(Bytes::len).sum();
-        let Ok(filled) = self.admit(name, pieces, keep) else {
+        let Ok(filled) = self.store_in_tiers(name, pieces, keep) else {
             return (chunk, None);
         };
         add_to_counter(&self.counters.misses, 1);
@@ -42,7 +42,7 @@ impl Cache {
 
     /// Stores verified bytes in the memory tier, falling back to the disk tier. Returns the pieces as the error if
     /// neither tier stores them. Blocks.
-    pub(super) fn admit(
+    pub(super) fn store_in_tiers(
         &self,
         name: ChunkName,
         pieces: Vec<Bytes>,

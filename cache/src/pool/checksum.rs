@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sum_is_of_the_bytes_and_not_of_their_pieces() {
+    fn checksum_is_independent_of_piece_sizes() {
         let data: Vec<u8> = (0..100_000_u32).flat_map(u32::to_le_bytes).collect();
         let pieces: Vec<&[u8]> = data.chunks(7_777).collect();
         assert_eq!(compute_checksum(&[&data]), compute_checksum(&pieces));

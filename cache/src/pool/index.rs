@@ -92,7 +92,8 @@ impl Index {
             }
             Err(error) => {
                 tracing::warn!(%error, "the cache's index is unreadable; starting with an empty one");
-                if_exists(fs::remove_file(path)).map_err(|error| Error::disk("index", &error))?;
+                if_exists(fs::remove_file(path))
+                    .map_err(|error| Error::from_disk_error("index", &error))?;
                 open_and_load(path, slots).map_err(|error| Error::Disk(error.to_string()))?
             }
         };
@@ -128,12 +129,12 @@ impl Index {
         &self,
         contents: impl Fn(u32) -> Option<SlotContents>,
     ) -> Result<(), Error> {
-        self.write_and_mark(contents, None)
+        self.write_dirty_rows(contents, None)
     }
 
     /// Writes the changed rows like [`Index::write`]. The final write passes `priorities`, which also stores them
     /// and marks the shutdown as clean.
-    fn write_and_mark(
+    fn write_dirty_rows(
         &self,
         contents: impl Fn(u32) -> Option<SlotContents>,
         priorities: Option<&[u8]>,
@@ -152,7 +153,7 @@ impl Index {
 
     /// Writes changes in batches until [`Index::stop`] is called. `priorities` returns the eviction priority of each
     /// slot's chunk.
-    pub(super) fn run(
+    pub(super) fn run_writer_loop(
         &self,
         contents: impl Fn(u32) -> Option<SlotContents>,
         priorities: impl Fn() -> Vec<u8>,
@@ -166,7 +167,7 @@ impl Index {
             let stop = changes.stop;
             drop(changes);
             let priorities = stop.then(&priorities);
-            if let Err(error) = self.write_and_mark(&contents, priorities.as_deref()) {
+            if let Err(error) = self.write_dirty_rows(&contents, priorities.as_deref()) {
                 tracing::warn!(%error, "the cache's index could not be written");
             }
             if stop {
@@ -175,7 +176,7 @@ impl Index {
         }
     }
 
-    /// Makes [`Index::run`] return after a final write.
+    /// Makes [`Index::run_writer_loop`] return after a final write.
     pub(super) fn stop(&self) {
         self.changes.lock().stop = true;
         self.changed.notify_all();
@@ -228,7 +229,7 @@ fn open_and_load(path: &Path, slots: u32) -> Result<Loaded, redb::Error> {
         // Report a corrupt file as an error here, instead of panicking later.
         .set_check_integrity_on_open(true)
         .create(path)?;
-    let (entries, was_clean) = load(&db, slots)?;
+    let (entries, was_clean) = load_entries(&db, slots)?;
     // Clear the clean-shutdown flag. After a crash it is already clear, so startup need not wait for a disk write.
     if was_clean {
         let mut transaction = db.begin_write()?;
@@ -239,7 +240,7 @@ fn open_and_load(path: &Path, slots: u32) -> Result<Loaded, redb::Error> {
     Ok((db, entries, was_clean))
 }
 
-fn load(db: &Database, slots: u32) -> Result<(Vec<Option<IndexEntry>>, bool), redb::Error> {
+fn load_entries(db: &Database, slots: u32) -> Result<(Vec<Option<IndexEntry>>, bool), redb::Error> {
     let transaction = db.begin_read()?;
     let priorities = match table_if_exists(transaction.open_table(PRIORITIES))? {
         Some(table) => table.get(())?.map(|priorities| priorities.value().to_vec()),

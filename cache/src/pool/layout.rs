@@ -54,7 +54,7 @@ impl Layout {
         keep_free: u64,
         sendfile: bool,
     ) -> Result<Self, Error> {
-        let disk = |error: io::Error| Error::disk("pool", &error);
+        let disk = |error: io::Error| Error::from_disk_error("pool", &error);
         let known = match check_format(&dir)? {
             DirContents::Damaged => {
                 tracing::warn!(
@@ -67,9 +67,9 @@ impl Layout {
             DirContents::Empty | DirContents::Foreign => false,
         };
         fs::create_dir_all(dir.join("segments")).map_err(disk)?;
-        let lock = lock(&dir.join("LOCK"))?;
+        let lock = acquire_lock_file(&dir.join("LOCK"))?;
         if !known {
-            clear(&dir).map_err(disk)?;
+            remove_pool_files(&dir).map_err(disk)?;
             write_format(&dir).map_err(disk)?;
         }
         if let Err(error) = remove_quarantined(&dir) {
@@ -136,7 +136,7 @@ impl Layout {
     }
 
     /// Returns the shared state needed to open a segment.
-    pub(super) fn shared(&self) -> &SegmentContext {
+    pub(super) fn segment_context(&self) -> &SegmentContext {
         &self.shared
     }
 
@@ -217,7 +217,7 @@ pub fn check_pool(dir: &Path) -> Result<(), Error> {
 /// Inspects the pool directory and fails if it cannot be used as a pool.
 fn check_format(dir: &Path) -> Result<DirContents, Error> {
     let known = POOL_FORMAT;
-    match inspect_dir(dir).map_err(|error| Error::disk("pool", &error))? {
+    match inspect_dir(dir).map_err(|error| Error::from_disk_error("pool", &error))? {
         DirContents::Version(found) if found != known => Err(Error::Format { found, known }),
         DirContents::Foreign => Err(Error::Format { found: 0, known }),
         fine @ (DirContents::Version(_) | DirContents::Damaged | DirContents::Empty) => Ok(fine),
@@ -286,7 +286,7 @@ fn has_only_segments(dir: &Path, any: bool) -> io::Result<bool> {
 
 /// Removes the pool's segments and index. The caller writes `FORMAT` afterwards, so an interrupted removal is repeated
 /// at the next start.
-fn clear(dir: &Path) -> io::Result<()> {
+fn remove_pool_files(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir.join("segments"))? {
         fs::remove_file(entry?.path())?;
     }
@@ -321,17 +321,17 @@ fn supports_sendfile(segments: &Path, shared: &SegmentContext) -> bool {
     false
 }
 
-fn lock(path: &Path) -> Result<File, Error> {
+fn acquire_lock_file(path: &Path) -> Result<File, Error> {
     let open = OpenOptions::new()
         .create(true)
         .truncate(false)
         .write(true)
         .open(path);
-    let file = open.map_err(|error| Error::disk("pool lock", &error))?;
+    let file = open.map_err(|error| Error::from_disk_error("pool lock", &error))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(Error::InUse),
-        Err(TryLockError::Error(error)) => Err(Error::disk("pool lock", &error)),
+        Err(TryLockError::Error(error)) => Err(Error::from_disk_error("pool lock", &error)),
     }
 }
 

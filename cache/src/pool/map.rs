@@ -112,7 +112,7 @@ pub(super) fn open_segment(
         let len = u64::from(slots) * u64::from(CHUNK_SIZE);
         let found = file.metadata()?.len();
         if found < len {
-            reserve(&file, len)?;
+            preallocate_file(&file, len)?;
         }
         // Allow direct writes only with `sendfile`. Only then does `prepare_overwrite` drop a slot's pages from the
         // page cache, and a slot whose pages may still be there must be written through the page cache.
@@ -130,7 +130,7 @@ pub(super) fn open_segment(
         let file = Arc::clone(&segment.file);
         shared
             .mappings
-            .insert(segment.memory(), file, shared.sendfile);
+            .insert(segment.address_range(), file, shared.sendfile);
         Ok(slot_handles(&segment, first, slots))
     };
     open().inspect_err(|_| {
@@ -209,7 +209,7 @@ pub(super) fn can_drop_pages(path: &Path, shared: &SegmentContext) -> io::Result
 
 impl Segment {
     /// Returns the address range of the whole mapping.
-    fn memory(&self) -> *const [u8] {
+    fn address_range(&self) -> *const [u8] {
         ptr::slice_from_raw_parts(self.map.as_ptr(), self.map.len())
     }
 
@@ -246,11 +246,11 @@ impl Segment {
 impl Drop for Segment {
     fn drop(&mut self) {
         // Unregister the mapping before dropping the fields unmaps it.
-        self.shared.mappings.remove(self.memory());
+        self.shared.mappings.remove(self.address_range());
     }
 }
 
-fn reserve(file: &File, len: u64) -> io::Result<()> {
+fn preallocate_file(file: &File, len: u64) -> io::Result<()> {
     match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len) {
         // The file system cannot reserve space, so a full disk is detected only when writing.
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => file.set_len(len),
@@ -281,7 +281,7 @@ impl SlotHandle {
 
     /// Faults in the first `len` bytes, so that reading them neither waits for the disk nor kills the process if the
     /// disk fails.
-    pub(super) fn populate(&self, len: u32) -> io::Result<()> {
+    pub(super) fn fault_in_pages(&self, len: u32) -> io::Result<()> {
         let len = (len as usize).min(SLOT_BYTES);
         let advise = |advice| self.segment.map.advise_range(advice, self.offset(), len);
         // `WillNeed` reads the whole range at once. `PopulateRead` alone would read one readahead window at a time.
@@ -418,7 +418,7 @@ impl SlotHandle {
                 Err(error) => return Err(error.into()),
             }
         }
-        self.populate(len)
+        self.fault_in_pages(len)
     }
 
     /// Returns the first `len` bytes (at most a slot) for writing in place, if the slot is in the memory tier and its

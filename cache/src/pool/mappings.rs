@@ -22,16 +22,20 @@ impl Mappings {
     /// Sending from the file yields the same bytes as the slice, because a slot is not refilled while the kernel is
     /// still sending from it.
     pub fn file_of(&self, slice: &[u8]) -> Option<(Arc<File>, u64)> {
-        self.find(slice, |mapping| mapping.sendfile)
+        self.find_file_offset(slice, |mapping| mapping.sendfile)
     }
 
     /// Returns the file and offset that `slice` is mapped from, for reading. Every mapped file may be read. Reading the
     /// file reports a disk failure as an error, whereas reading the slice would kill the process.
     pub fn file_to_read(&self, slice: &[u8]) -> Option<(Arc<File>, u64)> {
-        self.find(slice, |_| true)
+        self.find_file_offset(slice, |_| true)
     }
 
-    fn find(&self, slice: &[u8], counts: impl Fn(&Mapping) -> bool) -> Option<(Arc<File>, u64)> {
+    fn find_file_offset(
+        &self,
+        slice: &[u8],
+        counts: impl Fn(&Mapping) -> bool,
+    ) -> Option<(Arc<File>, u64)> {
         // The owner of a slice keeps its mapping alive, and a mapping is unregistered before it is unmapped. A match
         // therefore cannot be unrelated memory that reused the address.
         let address = slice.as_ptr().addr();
@@ -70,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slice_is_found_in_its_mapping_and_nowhere_else() {
+    fn slice_resolves_only_within_its_mapping() {
         let files = [1, 2].map(|_| Arc::new(tempfile::tempfile().unwrap()));
         let memory = vec![0_u8; 100];
         let mappings = Mappings::default();

@@ -90,6 +90,6 @@ impl Memory {
 
     /// Returns the number of occupied slots and the total number of slots.
     pub(crate) fn usage(&self) -> (u64, u64) {
-        (self.slot_table.used(), self.slots.into())
+        (self.slot_table.occupied_slot_count(), self.slots.into())
     }
 }

@@ -113,7 +113,7 @@ impl Pool {
         } = settings;
         let layout = Layout::open(dir, size, keep_free, sendfile)?;
         let slots = layout.slots();
-        let unreadable = |error| Error::disk("segments", &error);
+        let unreadable = |error| Error::from_disk_error("segments", &error);
         let excess = layout.excess_segments().map_err(unreadable)?;
         let all_slots = slots.max(excess.end.saturating_mul(SEGMENT_SLOTS));
         // Open the index and the segments in parallel, since both are slow for a large pool.
@@ -153,7 +153,9 @@ impl Pool {
     }
 
     fn from_parts(disk: Option<Disk>, slot_table: SlotTable, next_segment: u32) -> Self {
-        let mappings = disk.as_ref().map(|disk| &disk.layout.shared().mappings);
+        let mappings = disk
+            .as_ref()
+            .map(|disk| &disk.layout.segment_context().mappings);
         Self {
             mappings: mappings.cloned().unwrap_or_default(),
             disk,
@@ -179,27 +181,27 @@ impl Pool {
     /// Returns true if `sendfile` may be used on the segment files.
     pub(crate) fn supports_sendfile(&self) -> bool {
         let disk = self.disk.as_ref();
-        disk.is_some_and(|disk| disk.layout.shared().sendfile)
+        disk.is_some_and(|disk| disk.layout.segment_context().sendfile)
     }
 
     /// Stores a verified chunk in a slot. Returns `Ok(None)` if every slot is pinned or still being sent from. Blocks.
     pub(crate) fn store(&self, name: ChunkName, pieces: &[Bytes]) -> io::Result<Option<Arc<Slot>>> {
         let contents = SlotContents::from_pieces(name, pieces);
         let sum = checksum::compute_checksum(pieces);
-        self.fill(contents, sum, |handle| handle.write(pieces).map(|()| true))
+        self.fill_free_slot(contents, sum, |handle| handle.write(pieces).map(|()| true))
     }
 
     /// Copies a chunk from the memory tier into a slot, bypassing the page cache if the disk supports that. In that
     /// case the copy is only on disk, and is verified again when it is read back.
     pub(crate) fn store_copy(&self, slot: &Slot) -> io::Result<Option<Arc<Slot>>> {
-        self.fill(slot.contents(), slot.checksum(), |handle| {
+        self.fill_free_slot(slot.contents(), slot.checksum(), |handle| {
             slot.copy_to(handle)
         })
     }
 
     /// Takes a free slot and fills it by calling `write`, which returns whether the bytes are resident in memory
     /// afterwards.
-    fn fill(
+    fn fill_free_slot(
         &self,
         contents: SlotContents,
         sum: u64,
@@ -298,7 +300,8 @@ impl Pool {
     pub(crate) fn run_index_writer(&self) {
         if let Some(disk) = &self.disk {
             let contents = |number| self.slot_contents(number);
-            disk.index.run(contents, || self.slot_table.priorities());
+            disk.index
+                .run_writer_loop(contents, || self.slot_table.priorities());
         }
     }
 
@@ -311,7 +314,7 @@ impl Pool {
     /// Returns the number of occupied slots and the total number of slots.
     pub(crate) fn usage(&self) -> (u64, u64) {
         let slots = self.disk.as_ref().map_or(0, |disk| disk.layout.slots());
-        (self.slot_table.used(), slots.into())
+        (self.slot_table.occupied_slot_count(), slots.into())
     }
 
     /// Returns how often a slot was skipped because the kernel was still sending from it.
@@ -494,5 +497,5 @@ fn open_numbered_segment(
 ) -> io::Result<Vec<SlotHandle>> {
     let first = number.saturating_mul(SEGMENT_SLOTS);
     let path = layout.segment_path(number);
-    open_segment(&path, new, first, slots, layout.shared())
+    open_segment(&path, new, first, slots, layout.segment_context())
 }

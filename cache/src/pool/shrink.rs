@@ -81,7 +81,7 @@ impl Pool {
             if let Err(error) = self.evacuate_segment(disk, segment) {
                 tracing::warn!(%error, segment, "cannot move chunks while shrinking the disk cache; discarding them");
             }
-            if self.stops_shrinking() {
+            if self.should_stop_shrinking() {
                 return;
             }
             if let Err(error) = self.truncate_segment(disk, segment) {
@@ -104,7 +104,7 @@ impl Pool {
         self.stops_shrinking.store(true, Ordering::Relaxed);
     }
 
-    fn stops_shrinking(&self) -> bool {
+    fn should_stop_shrinking(&self) -> bool {
         self.stops_shrinking.load(Ordering::Relaxed)
     }
 
@@ -124,8 +124,14 @@ impl Pool {
         let found = chunk_index(bytes);
         let path = disk.layout.segment_path(segment);
         let mut moved = Ok(());
-        for handle in open_segment(&path, false, slots.start, found, disk.layout.shared())? {
-            if self.stops_shrinking() {
+        for handle in open_segment(
+            &path,
+            false,
+            slots.start,
+            found,
+            disk.layout.segment_context(),
+        )? {
+            if self.should_stop_shrinking() {
                 break;
             }
             if let Some(entry) = retained.get(&handle.number()) {
@@ -138,10 +144,10 @@ impl Pool {
     fn move_chunk(&self, from: &SlotHandle, entry: IndexEntry) -> io::Result<()> {
         let IndexEntry { contents, priority } = entry;
         // Skip the chunk if a reader's miss has already cached it again within the limit.
-        if self.slot_table.missing(&[contents.name]).is_empty() {
+        if self.slot_table.filter_uncached(&[contents.name]).is_empty() {
             return Ok(());
         }
-        from.populate(contents.len)?;
+        from.fault_in_pages(contents.len)?;
         let bytes = from.bytes(contents.len);
         let sum = checksum::compute_checksum(&[bytes]);
         if ChunkName::of([bytes]) != contents.name {
@@ -149,8 +155,10 @@ impl Pool {
         }
         // Record the chunk as seen, so that it enters the main eviction queue.
         self.slot_table.insert_ghost_if_new(contents.name);
-        if let Some(slot) = self.fill(contents, sum, |to| to.copy_from(from, contents.len))? {
-            slot.uses().set(priority);
+        if let Some(slot) =
+            self.fill_free_slot(contents, sum, |to| to.copy_from(from, contents.len))?
+        {
+            slot.eviction_counter().set(priority);
         }
         Ok(())
     }

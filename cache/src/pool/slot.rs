@@ -14,7 +14,7 @@
 //! already being sent to a slow client. Locked memory needs no such check.
 //!
 //! If the disk fails while the kernel reads pages for a socket, the write fails and the connection ends. If it fails
-//! while this process reads the mapping, SIGBUS would kill the process. [`Slot::populate`] therefore faults in all
+//! while this process reads the mapping, SIGBUS would kill the process. [`Slot::fault_in_pages`] therefore faults in all
 //! pages first, which reports the failure as an error.
 //!
 //! Reads perform all of these checks. Corruption in resident chunks that are not being read is found by the audit
@@ -198,7 +198,7 @@ impl Slot {
         self.generation
     }
 
-    pub(super) fn uses(&self) -> &Uses {
+    pub(super) fn eviction_counter(&self) -> &Uses {
         &self.uses
     }
 
@@ -210,9 +210,9 @@ impl Slot {
         }
     }
 
-    pub(super) fn populate(&self) -> io::Result<()> {
+    pub(super) fn fault_in_pages(&self) -> io::Result<()> {
         match &self.handle {
-            Some(handle) => handle.populate(self.contents.len),
+            Some(handle) => handle.fault_in_pages(self.contents.len),
             None => Ok(()),
         }
     }

@@ -111,12 +111,12 @@ impl SlotTable {
             let number = *state.by_name.get(&name)?;
             Arc::clone(state.slot_at(number)?)
         };
-        slot.uses().increment();
+        slot.eviction_counter().increment();
         Some(slot)
     }
 
     /// Returns the chunk as a slice that pins the slot, or `None` if it must be verified first.
-    pub(crate) fn bytes(&self, slot: &Arc<Slot>) -> Option<Bytes> {
+    pub(crate) fn verified_bytes(&self, slot: &Arc<Slot>) -> Option<Bytes> {
         slot.is_servable(&self.intervals).then(|| slot.pin())
     }
 
@@ -210,7 +210,7 @@ impl SlotTable {
     pub(super) fn remove(&self, slot: &Arc<Slot>) -> Option<u32> {
         let removed = {
             let mut state = self.state.write();
-            let number = state.number_of(slot)?;
+            let number = state.current_slot_number(slot)?;
             state.remove(number)?
         };
         Some(removed.number())
@@ -218,7 +218,7 @@ impl SlotTable {
 
     /// Returns true if `slot` is still the current slot of its chunk.
     pub(crate) fn is_current(&self, slot: &Arc<Slot>) -> bool {
-        self.state.read().number_of(slot).is_some()
+        self.state.read().current_slot_number(slot).is_some()
     }
 
     /// Drops a chunk and returns its slot number and length, if it was cached. Current readers can continue to read it.
@@ -306,7 +306,7 @@ impl SlotTable {
             if state.pinned.contains(&slot.name().short_digest()) {
                 PINNED_PRIORITY
             } else {
-                slot.uses().get()
+                slot.eviction_counter().get()
             }
         };
         let slots = state.by_number.iter();
@@ -316,7 +316,7 @@ impl SlotTable {
     }
 
     /// Returns the digests in `names` that are not in this tier, keeping duplicates. Does not affect eviction order.
-    pub(crate) fn missing(&self, names: &[ChunkName]) -> Vec<ChunkName> {
+    pub(crate) fn filter_uncached(&self, names: &[ChunkName]) -> Vec<ChunkName> {
         let state = self.state.read();
         let is_missing = |name: &ChunkName| !state.by_name.contains_key(name);
         names.iter().copied().filter(is_missing).collect()
@@ -339,7 +339,7 @@ impl SlotTable {
     }
 
     /// Returns the number of occupied slots.
-    pub(super) fn used(&self) -> u64 {
+    pub(super) fn occupied_slot_count(&self) -> u64 {
         self.state.read().by_name.len() as u64
     }
 
@@ -384,7 +384,7 @@ fn matches_digest(slot: &Slot) -> bool {
         good
     };
     // An unreadable slot counts as corrupt.
-    let good = slot.populate().is_ok() && compare();
+    let good = slot.fault_in_pages().is_ok() && compare();
     if !good {
         slot.mark_corrupt();
     }
@@ -395,7 +395,7 @@ fn matches_digest(slot: &Slot) -> bool {
 fn eviction_candidate(by_number: &[Option<Arc<Slot>>], entry: QueueEntry) -> Option<Candidate<'_>> {
     let slot = by_number.get(entry.slot as usize)?.as_ref()?;
     (slot.generation() == entry.generation).then(|| Candidate {
-        uses: slot.uses(),
+        uses: slot.eviction_counter(),
         // The slot cannot gain a first reader after this check, because that needs the table's lock, which the caller
         // holds.
         has_readers: Arc::strong_count(slot) > 1,
@@ -457,7 +457,7 @@ impl State {
             Entry::Vacant(vacant) => vacant.insert(number),
         };
         let slot = Slot::new(handle, Arc::clone(free), contents, RESTORED_GENERATION);
-        slot.uses().set(priority);
+        slot.eviction_counter().set(priority);
         *at = Some(Arc::new(slot));
         self.eviction.restore(QueueEntry {
             slot: number,
@@ -467,7 +467,7 @@ impl State {
     }
 
     /// Returns the number of `slot`, if that is still the current slot of its chunk.
-    fn number_of(&self, slot: &Arc<Slot>) -> Option<u32> {
+    fn current_slot_number(&self, slot: &Arc<Slot>) -> Option<u32> {
         let number = *self.by_name.get(&slot.contents().name)?;
         self.slot_at(number).filter(|at| Arc::ptr_eq(at, slot))?;
         Some(number)

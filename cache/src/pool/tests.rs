@@ -27,7 +27,7 @@ fn disk(pool: &Pool) -> &Disk {
     pool.disk.as_ref().unwrap()
 }
 
-fn open(dir: &std::path::Path, size: u64) -> Pool {
+fn open_pool(dir: &std::path::Path, size: u64) -> Pool {
     let checks = VerifyIntervals::new(Duration::from_secs(600), Duration::ZERO);
     Pool::open(Settings {
         dir: dir.to_owned(),
@@ -40,7 +40,7 @@ fn open(dir: &std::path::Path, size: u64) -> Pool {
 }
 
 #[test]
-fn an_index_of_100_000_entries_is_read_whole() {
+fn large_index_loads_completely() {
     const ENTRIES: u32 = 100_000;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("index.redb");
@@ -69,7 +69,7 @@ fn an_index_of_100_000_entries_is_read_whole() {
 }
 
 #[test]
-fn a_later_write_of_the_index_replaces_an_earlier_one() {
+fn index_write_replaces_earlier_entry() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("index.redb");
     let (index, _) = Index::open(&path, 1000).unwrap();
@@ -94,7 +94,7 @@ fn a_later_write_of_the_index_replaces_an_earlier_one() {
 }
 
 #[test]
-fn chunks_from_before_a_start_are_found_pinned_evicted_and_forgotten_like_others() {
+fn restored_chunks_behave_like_new_chunks() {
     let dir = tempfile::tempdir().unwrap();
     let chunk = |number: u8| {
         let data = Bytes::from(vec![number; 10]);
@@ -104,25 +104,28 @@ fn chunks_from_before_a_start_are_found_pinned_evicted_and_forgotten_like_others
         let (name, data) = chunk(number);
         assert!(pool.store(name, &[data]).unwrap().is_some());
     };
-    let pool = open(dir.path(), 4 << 20);
+    let pool = open_pool(dir.path(), 4 << 20);
     (0..4).for_each(|number| store(&pool, number));
     pool.checkpoint().unwrap();
     drop(pool);
 
     // A rewritten row keeps the restored chunks that have not been read yet.
-    let pool = open(dir.path(), 4 << 20);
+    let pool = open_pool(dir.path(), 4 << 20);
     disk(&pool).index.mark_dirty(0);
     pool.checkpoint().unwrap();
     drop(pool);
 
-    let pool = open(dir.path(), 4 << 20);
+    let pool = open_pool(dir.path(), 4 << 20);
     assert_eq!(pool.usage(), (4, 4));
     let slot = pool.slot_table.find(chunk(2).0).unwrap();
     assert!(Arc::ptr_eq(
         &slot,
         &pool.slot_table.find(chunk(2).0).unwrap()
     ));
-    assert!(pool.slot_table.bytes(&slot).is_none(), "served unverified");
+    assert!(
+        pool.slot_table.verified_bytes(&slot).is_none(),
+        "served unverified"
+    );
     let bytes = pool.verify(&slot).unwrap();
     drop(slot);
     // This evicts a chunk to make room, and then finds that the new chunk is already cached.
@@ -142,12 +145,12 @@ fn chunks_from_before_a_start_are_found_pinned_evicted_and_forgotten_like_others
 }
 
 #[test]
-fn a_disk_without_room_for_a_segment_stops_growth_and_no_more() {
+fn full_disk_only_stops_pool_growth() {
     let dir = tempfile::tempdir().unwrap();
     // The pool has two segments, and the second cannot be created.
     let slots = layout::SEGMENT_SLOTS + 1;
     let size = u64::from(slots) * u64::from(crate::CHUNK_SIZE);
-    let pool = open(dir.path(), size);
+    let pool = open_pool(dir.path(), size);
     fs::create_dir(disk(&pool).layout.segment_path(1)).unwrap();
     let chunk = |number: u32| {
         let data = Bytes::copy_from_slice(&number.to_le_bytes());
@@ -162,9 +165,9 @@ fn a_disk_without_room_for_a_segment_stops_growth_and_no_more() {
 }
 
 #[test]
-fn a_piece_too_long_for_a_slot_is_refused_and_the_slot_kept() {
+fn oversized_write_does_not_leak_slot() {
     let dir = tempfile::tempdir().unwrap();
-    let pool = open(dir.path(), 4 << 20);
+    let pool = open_pool(dir.path(), 4 << 20);
     let long = Bytes::from(vec![1; (1 << 20) + 1]);
     assert!(
         pool.store(ChunkName::of([&long]), std::slice::from_ref(&long))
@@ -176,15 +179,15 @@ fn a_piece_too_long_for_a_slot_is_refused_and_the_slot_kept() {
             .store(ChunkName::of([&data]), std::slice::from_ref(&data))
             .unwrap()
             .unwrap();
-        assert!(pool.slot_table.bytes(&slot).unwrap() == data);
+        assert!(pool.slot_table.verified_bytes(&slot).unwrap() == data);
     }
     assert_eq!((pool.usage(), pool.slot_table.evictions()), ((4, 4), 0));
 }
 
 #[test]
-fn chunks_that_come_and_are_forgotten_leave_no_tickets_behind() {
+fn dropped_chunks_do_not_grow_eviction_queue() {
     let dir = tempfile::tempdir().unwrap();
-    let pool = open(dir.path(), 4 << 20);
+    let pool = open_pool(dir.path(), 4 << 20);
     for number in 0..100_u32 {
         let data = Bytes::copy_from_slice(&number.to_le_bytes());
         let name = ChunkName::of([&data]);
@@ -196,15 +199,15 @@ fn chunks_that_come_and_are_forgotten_leave_no_tickets_behind() {
 }
 
 #[test]
-fn a_removed_chunk_stays_with_its_readers_and_then_frees_its_slot() {
+fn slot_is_freed_after_last_reader() {
     let dir = tempfile::tempdir().unwrap();
-    let pool = open(dir.path(), 4 << 20);
+    let pool = open_pool(dir.path(), 4 << 20);
     let store = |number: u8| {
         let data = Bytes::from(vec![number; 10]);
         pool.store(ChunkName::of([&data]), &[data]).unwrap()
     };
     let slot = store(1).unwrap();
-    let reader = pool.slot_table.bytes(&slot).unwrap().slice(2..5);
+    let reader = pool.slot_table.verified_bytes(&slot).unwrap().slice(2..5);
     pool.remove(&slot);
     pool.remove(&slot);
     drop(slot);
@@ -219,26 +222,26 @@ fn a_removed_chunk_stays_with_its_readers_and_then_frees_its_slot() {
 }
 
 #[test]
-fn pages_that_left_memory_are_verified_before_they_are_served_again() {
+fn paged_out_chunk_is_verified_again() {
     let dir = crate::tests::dir_on_disk();
-    let pool = open(dir.path(), 4 << 20);
+    let pool = open_pool(dir.path(), 4 << 20);
     let data = Bytes::from(vec![7; 1 << 20]);
     let name = ChunkName::of([&data]);
     let slot = pool
         .store(name, std::slice::from_ref(&data))
         .unwrap()
         .unwrap();
-    assert!(pool.slot_table.bytes(&slot).unwrap() == data);
+    assert!(pool.slot_table.verified_bytes(&slot).unwrap() == data);
     let out = || {
         let deadline = Instant::now() + Duration::from_secs(30);
-        while pool.slot_table.bytes(&slot).is_some() {
+        while pool.slot_table.verified_bytes(&slot).is_some() {
             assert!(Instant::now() < deadline, "the pages never left memory");
             slot.page_out();
         }
     };
     out();
     assert!(pool.verify(&slot).unwrap() == data);
-    assert!(pool.slot_table.bytes(&slot).unwrap() == data);
+    assert!(pool.slot_table.verified_bytes(&slot).unwrap() == data);
     out();
     // This write brings only the one page back into memory.
     let segment = fs::OpenOptions::new()
@@ -246,18 +249,18 @@ fn pages_that_left_memory_are_verified_before_they_are_served_again() {
         .open(disk(&pool).layout.segment_path(0));
     let at = u64::from(slot.number()) << 20;
     std::os::unix::fs::FileExt::write_all_at(&segment.unwrap(), &[8], at).unwrap();
-    assert!(pool.slot_table.bytes(&slot).is_none());
+    assert!(pool.slot_table.verified_bytes(&slot).is_none());
     assert!(pool.verify(&slot).is_none());
     assert!(
-        pool.slot_table.bytes(&slot).is_none(),
+        pool.slot_table.verified_bytes(&slot).is_none(),
         "served although it is damaged"
     );
 }
 
 #[test]
-fn an_audit_leaves_memory_as_it_was_and_finds_a_single_page_that_is_wrong() {
+fn audit_finds_corrupt_page_without_changing_residency() {
     let dir = crate::tests::dir_on_disk();
-    let pool = open(dir.path(), 4 << 20);
+    let pool = open_pool(dir.path(), 4 << 20);
     let data = Bytes::from(vec![7; 1 << 20]);
     let slot = pool.store(ChunkName::of([&data]), &[data]).unwrap();
     let slot = slot.unwrap();
@@ -287,7 +290,10 @@ fn an_audit_leaves_memory_as_it_was_and_finds_a_single_page_that_is_wrong() {
     write(7);
     assert_eq!(pool.audit(&slot, Reach::Memory), Some(true));
     assert!(slot.residency() != Residency::All, "it came into memory");
-    assert!(pool.slot_table.bytes(&slot).is_none(), "served unverified");
+    assert!(
+        pool.slot_table.verified_bytes(&slot).is_none(),
+        "served unverified"
+    );
     out();
     write(8);
     assert_eq!(pool.audit(&slot, Reach::Memory), Some(false));
@@ -295,7 +301,7 @@ fn an_audit_leaves_memory_as_it_was_and_finds_a_single_page_that_is_wrong() {
 }
 
 #[test]
-fn a_passing_error_costs_no_segment_and_another_sets_it_aside_until_the_next_start() {
+fn only_permanent_errors_quarantine_segments() {
     let dir = tempfile::tempdir().unwrap();
     let layout = || Layout::open(dir.path().to_owned(), 4 << 20, 0, true).unwrap();
     let errno = |errno: rustix::io::Errno| Err(errno.into());
@@ -342,7 +348,7 @@ fn a_passing_error_costs_no_segment_and_another_sets_it_aside_until_the_next_sta
 }
 
 #[test]
-fn what_lies_behind_a_segment_that_is_not_whole_is_found_after_a_start() {
+fn chunks_after_partial_segment_survive_restart() {
     let dir = tempfile::tempdir().unwrap();
     let slots = layout::SEGMENT_SLOTS + 1;
     let open = |keep_free| {
@@ -381,10 +387,10 @@ fn what_lies_behind_a_segment_that_is_not_whole_is_found_after_a_start() {
 }
 
 #[test]
-fn what_lies_above_the_bound_and_behind_a_gap_is_removed() {
+fn excess_segments_after_gap_are_removed() {
     let dir = tempfile::tempdir().unwrap();
     let size = u64::from(layout::SEGMENT_SLOTS + 1) << 20;
-    let pool = open(dir.path(), size);
+    let pool = open_pool(dir.path(), size);
     let segment = disk(&pool).layout.segment_path(1);
     drop(pool);
     for (first, is_left) in [(false, false), (true, true)] {
@@ -395,7 +401,7 @@ fn what_lies_above_the_bound_and_behind_a_gap_is_removed() {
             .unwrap()
             .set_len(2 << 20)
             .unwrap();
-        let pool = open(dir.path(), size);
+        let pool = open_pool(dir.path(), size);
         assert_eq!(pool.is_too_large(), is_left);
         pool.shrink();
         assert!(!pool.is_too_large());
@@ -405,9 +411,9 @@ fn what_lies_above_the_bound_and_behind_a_gap_is_removed() {
 }
 
 #[test]
-fn a_pool_is_made_smaller_though_its_index_cannot_be_written() {
+fn pool_shrinks_despite_unwritable_index() {
     let dir = tempfile::tempdir().unwrap();
-    let pool = open(dir.path(), 8 << 20);
+    let pool = open_pool(dir.path(), 8 << 20);
     let names = [1_u8, 2, 3, 4, 5, 6, 7, 8].map(|number| {
         let data = Bytes::from(vec![number; 10]);
         let name = ChunkName::of([&data]);
@@ -427,14 +433,14 @@ fn a_pool_is_made_smaller_though_its_index_cannot_be_written() {
     fs::remove_file(&path).unwrap();
     let link = format!("/proc/{}/fd/{}", std::process::id(), sealed.as_raw_fd());
     std::os::unix::fs::symlink(link, &path).unwrap();
-    let pool = open(dir.path(), 4 << 20);
+    let pool = open_pool(dir.path(), 4 << 20);
     fcntl_add_seals(&sealed, SealFlags::WRITE).unwrap();
     disk(&pool).index.mark_dirty(0);
     assert!(pool.checkpoint().is_err());
     pool.shrink();
     let segment = fs::metadata(disk(&pool).layout.segment_path(0)).unwrap();
     assert_eq!(segment.len(), 4 << 20);
-    assert!(pool.slot_table.missing(upper).is_empty());
+    assert!(pool.slot_table.filter_uncached(upper).is_empty());
 }
 
 /// Makes the kernel hold part of a chunk until the pipe is dropped, as it would for a stalled client.
@@ -448,14 +454,14 @@ fn hold_in_pipe(mappings: &Mappings, chunk: &Bytes) -> io::PipeReader {
 }
 
 #[test]
-fn a_slot_is_not_filled_anew_while_the_kernel_sends_from_it() {
+fn slot_is_not_reused_during_sendfile() {
     let dir = crate::tests::dir_on_disk();
-    let pool = open(dir.path(), 4 << 20);
+    let pool = open_pool(dir.path(), 4 << 20);
     let data = |byte: u8| Bytes::from(vec![byte; 100_000]);
     let store = |byte: u8| {
         let data = data(byte);
         let stored = pool.store(ChunkName::of([&data]), &[data]).unwrap();
-        stored.map(|slot| pool.slot_table.bytes(&slot).unwrap())
+        stored.map(|slot| pool.slot_table.verified_bytes(&slot).unwrap())
     };
     let mut sent: Vec<_> = (0..4)
         .map(|byte| hold_in_pipe(pool.mappings(), &store(byte).unwrap()))
@@ -483,7 +489,7 @@ fn a_slot_is_not_filled_anew_while_the_kernel_sends_from_it() {
 }
 
 #[test]
-fn the_memory_tier_is_locked() {
+fn memory_tier_is_locked() {
     // Stay within the amount of memory that any user may lock.
     let memory = Memory::open(
         CHUNK_SIZE.into(),
@@ -503,9 +509,9 @@ fn the_memory_tier_is_locked() {
 }
 
 #[test]
-fn slots_whose_file_another_wrote_in_large_folios_can_be_filled() {
+fn slots_in_large_folios_can_be_reused() {
     let dir = crate::tests::dir_on_disk();
-    let pool = open(dir.path(), 8 << 20);
+    let pool = open_pool(dir.path(), 8 << 20);
     let store = |byte: u8| {
         let data = Bytes::from(vec![byte; 100]);
         pool.store(ChunkName::of([&data]), &[data])
@@ -519,24 +525,24 @@ fn slots_whose_file_another_wrote_in_large_folios_can_be_filled() {
 }
 
 #[test]
-fn without_sendfile_nothing_may_be_sent_from_the_files() {
+fn disabled_sendfile_exposes_no_files() {
     let dir = crate::tests::dir_on_disk();
     let layout = Layout::open(dir.path().to_owned(), 4 << 20, 0, false).unwrap();
     let handles = open_numbered_segment(&layout, 0, true, 4).unwrap();
-    let mappings = &layout.shared().mappings;
+    let mappings = &layout.segment_context().mappings;
     assert!(mappings.file_of(handles[0].bytes(10)).is_none());
     assert!(mappings.file_to_read(handles[0].bytes(10)).is_some());
     assert!(handles[0].prepare_overwrite().unwrap());
 }
 
 #[test]
-fn segments_are_sent_from_as_long_as_they_are_open_and_only_on_a_disk() {
+fn sendfile_requires_open_segment_on_disk() {
     let dir = crate::tests::dir_on_disk();
     let layout = Layout::open(dir.path().to_owned(), 4 << 20, 0, true).unwrap();
     let handles = open_numbered_segment(&layout, 0, true, 4).unwrap();
-    assert!(!layout.shared().mappings.is_empty());
+    assert!(!layout.segment_context().mappings.is_empty());
     drop(handles);
-    assert!(layout.shared().mappings.is_empty());
+    assert!(layout.segment_context().mappings.is_empty());
     assert_eq!(
         fs::read_dir(dir.path().join("segments")).unwrap().count(),
         1
@@ -547,13 +553,13 @@ fn segments_are_sent_from_as_long_as_they_are_open_and_only_on_a_disk() {
     assert_eq!(kind, 0x0102_1994, "/dev/shm is no tmpfs");
     let dir = tempfile::tempdir_in(memory).unwrap();
     let layout = Layout::open(dir.path().to_owned(), 4 << 20, 0, true).unwrap();
-    assert!(!layout.shared().sendfile);
+    assert!(!layout.segment_context().sendfile);
 }
 
 #[test]
-fn a_slot_is_good_by_its_sum_or_by_its_name_and_wrong_by_neither() {
+fn slot_verifies_by_checksum_or_digest() {
     let dir = tempfile::tempdir().unwrap();
-    let pool = open(dir.path(), 128 << 20);
+    let pool = open_pool(dir.path(), 128 << 20);
     let data = Bytes::from(vec![7; 1000]);
     let stored = pool.store(ChunkName::of([&data]), std::slice::from_ref(&data));
     let slot = stored.unwrap().unwrap();
@@ -568,9 +574,9 @@ fn a_slot_is_good_by_its_sum_or_by_its_name_and_wrong_by_neither() {
 }
 
 #[test]
-fn a_slot_whose_bytes_did_not_stay_what_they_were_is_set_aside_within_a_bound() {
+fn corrupt_slots_are_quarantined_up_to_limit() {
     let dir = tempfile::tempdir().unwrap();
-    let pool = open(dir.path(), 128 << 20);
+    let pool = open_pool(dir.path(), 128 << 20);
     let spoiled = |byte: u8| {
         let data = Bytes::from(vec![byte; 1000]);
         let stored = pool.store(ChunkName::of([&data]), &[data]);

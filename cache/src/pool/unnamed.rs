@@ -68,7 +68,7 @@ impl Pool {
         if slot.number() == number {
             Some(slot.pin())
         } else {
-            self.slot_table.bytes(&slot)
+            self.slot_table.verified_bytes(&slot)
         }
     }
 
@@ -91,7 +91,7 @@ impl Pool {
         let number = unnamed.handle.number();
         let slot = self.publish(unnamed, name);
         if slot.number() == number {
-            slot.uses().set_unread();
+            slot.eviction_counter().set_unread();
         }
     }
 

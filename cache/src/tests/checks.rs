@@ -3,11 +3,11 @@
 use super::*;
 
 #[tokio::test]
-async fn a_byte_flipped_on_disk_is_never_served() {
+async fn corrupt_disk_chunk_is_never_served() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 8)).unwrap();
     let (name, data) = full_chunk(1);
-    fill(&cache, 1).await;
+    fill_numbered_chunk(&cache, 1).await;
     drop(cache);
     let segment = dir.path().join("pool/segments/00000000");
     let mut bytes = fs::read(&segment).unwrap();
@@ -25,12 +25,12 @@ async fn a_byte_flipped_on_disk_is_never_served() {
     );
     let stats = cache.stats();
     assert_eq!((stats.corrupt_slots, stats.used_slots), (1, 0));
-    fill(&cache, 1).await;
+    fill_numbered_chunk(&cache, 1).await;
     assert_eq!(cache.stats().used_slots, 1);
 }
 
 #[tokio::test]
-async fn a_byte_flipped_while_the_cache_runs_is_not_served_past_the_audit_interval() {
+async fn live_corruption_is_detected_within_audit_interval() {
     let dir = tempfile::tempdir().unwrap();
     let audited = Config {
         audit_interval: Duration::from_millis(1),
@@ -55,7 +55,7 @@ async fn a_byte_flipped_while_the_cache_runs_is_not_served_past_the_audit_interv
 }
 
 #[tokio::test]
-async fn an_audit_interval_of_zero_verifies_every_read() {
+async fn zero_audit_interval_verifies_every_read() {
     let dir = tempfile::tempdir().unwrap();
     let audited = Config {
         audit_interval: Duration::ZERO,

@@ -33,7 +33,9 @@ struct Store(PathBuf);
 
 impl Store {
     fn restore(&self) {
-        let all: Vec<_> = (0..CHUNKS).map(|number| data(number, LEN)).collect();
+        let all: Vec<_> = (0..CHUNKS)
+            .map(|number| seeded_bytes(number, LEN))
+            .collect();
         fs::write(&self.0, all.concat()).unwrap();
     }
 
@@ -123,7 +125,7 @@ impl OpenedCache {
     /// Reads a chunk. Asserts that any bytes returned are correct, and that the read succeeds if the store or the cache
     /// has a good copy.
     async fn read(&mut self, number: u64, damaged: bool) {
-        let data = data(number, LEN);
+        let data = seeded_bytes(number, LEN);
         let name = ChunkName::of([&data]);
         let mut has_copy = self.store.chunk(number).is_ok_and(|stored| stored == data);
         if !has_copy && self.good.contains(&number) {
@@ -155,7 +157,7 @@ impl OpenedCache {
             // Wait first, or a pending write could take the chunk's slot.
             self.wait_for_writes().await;
             self.read(number, false).await;
-            let data = data(number, LEN);
+            let data = seeded_bytes(number, LEN);
             let nothing = Arc::new(FailingSource);
             // The chunk is cached again.
             let name = ChunkName::of([&data]);
@@ -273,7 +275,7 @@ impl PoolFiles {
 }
 
 #[tokio::test]
-async fn no_fault_of_the_disks_lets_a_wrong_byte_out() {
+async fn disk_faults_never_yield_wrong_bytes() {
     let dir = dir_on_disk();
     let media = PoolFiles {
         dir: dir.path().to_owned(),
@@ -404,7 +406,7 @@ impl FilesSnapshot {
 }
 
 #[tokio::test]
-async fn a_power_cut_costs_misses_and_nothing_else() {
+async fn power_loss_causes_only_misses() {
     // Use tmpfs if possible, since this test does not depend on real syncs.
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
     let dir = dir.unwrap();

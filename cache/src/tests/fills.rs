@@ -3,11 +3,11 @@
 use super::*;
 
 #[tokio::test]
-async fn a_chunk_is_filled_once_and_then_found() {
+async fn second_read_is_cache_hit() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 8)).unwrap();
     for len in [1, 4095, 4096, MIB - 1, MIB] {
-        let data = data(len as u64, len);
+        let data = seeded_bytes(len as u64, len);
         let name = ChunkName::of([&data]);
         let source = CountingSource::new(data.clone());
         for _ in 0..3 {
@@ -29,11 +29,11 @@ async fn a_chunk_is_filled_once_and_then_found() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn thirty_two_readers_of_a_missing_chunk_share_one_fill() {
+async fn concurrent_misses_share_one_fill() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 8)).unwrap();
     let (name, data) = full_chunk(1);
-    let source = CountingSource::gated(data.clone(), 0);
+    let source = CountingSource::with_read_limit(data.clone(), 0);
     let readers: Vec<_> = (0..32)
         .map(|_| {
             let cache = Arc::clone(&cache);
@@ -51,11 +51,11 @@ async fn thirty_two_readers_of_a_missing_chunk_share_one_fill() {
 }
 
 #[tokio::test]
-async fn a_fill_survives_its_first_caller() {
+async fn fill_survives_cancelled_caller() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 8)).unwrap();
     let (name, data) = full_chunk(1);
-    let source = CountingSource::gated(data.clone(), 0);
+    let source = CountingSource::with_read_limit(data.clone(), 0);
     let first = tokio::spawn({
         let cache = Arc::clone(&cache);
         let source = Arc::clone(&source);
@@ -71,7 +71,7 @@ async fn a_fill_survives_its_first_caller() {
 }
 
 #[tokio::test]
-async fn a_queued_fill_that_nobody_waits_for_is_not_begun() {
+async fn abandoned_queued_fill_never_starts() {
     let dir = tempfile::tempdir().unwrap();
     let config = Config {
         max_fills: 1,
@@ -79,7 +79,7 @@ async fn a_queued_fill_that_nobody_waits_for_is_not_begun() {
     };
     let cache = Cache::open(config).unwrap();
     let (slow_name, slow_data) = full_chunk(1);
-    let slow = CountingSource::gated(slow_data, 0);
+    let slow = CountingSource::with_read_limit(slow_data, 0);
     let blocker = tokio::spawn({
         let cache = Arc::clone(&cache);
         let slow = Arc::clone(&slow);
@@ -99,14 +99,14 @@ async fn a_queued_fill_that_nobody_waits_for_is_not_begun() {
     slow.gate.add_permits(1);
     blocker.await.unwrap().unwrap();
     // A fill that was queued later completes.
-    fill(&cache, 3).await;
+    fill_numbered_chunk(&cache, 3).await;
     assert_eq!(queued.reads(), 0);
     // The abandoned chunk can still be fetched.
-    fill(&cache, 2).await;
+    fill_numbered_chunk(&cache, 2).await;
 }
 
 #[tokio::test]
-async fn a_source_that_gives_wrong_bytes_is_asked_again_and_never_served() {
+async fn corrupt_source_read_is_retried() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 8)).unwrap();
     let (name, good) = full_chunk(1);
@@ -122,11 +122,11 @@ async fn a_source_that_gives_wrong_bytes_is_asked_again_and_never_served() {
         (3, 0, 0)
     );
     assert!(cache.get(name).is_none());
-    fill(&cache, 1).await;
+    fill_numbered_chunk(&cache, 1).await;
 }
 
 #[tokio::test]
-async fn a_short_or_failing_source_is_an_error() {
+async fn short_or_failed_source_read_is_error() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 8)).unwrap();
     let (name, data) = full_chunk(1);
@@ -151,7 +151,7 @@ async fn a_short_or_failing_source_is_an_error() {
 }
 
 #[tokio::test]
-async fn a_source_that_panics_fails_its_readers_and_no_others() {
+async fn source_panic_fails_only_its_readers() {
     struct Panics;
     impl Source for Panics {
         async fn read(&self, _len: u32) -> Result<Vec<Bytes>, String> {
@@ -163,15 +163,15 @@ async fn a_source_that_panics_fails_its_readers_and_no_others() {
     let (name, _) = full_chunk(1);
     let got = cache.read(name, CHUNK_SIZE, Arc::new(Panics)).await;
     assert!(matches!(got, Err(Error::Source(_))), "{got:?}");
-    fill(&cache, 1).await;
+    fill_numbered_chunk(&cache, 1).await;
 }
 
 #[tokio::test]
-async fn a_reader_whose_shared_fill_failed_tries_its_own_source() {
+async fn failed_shared_fill_retries_with_own_source() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 8)).unwrap();
     let (name, data) = full_chunk(1);
-    let bad = CountingSource::gated(Bytes::from_static(b"short"), 0);
+    let bad = CountingSource::with_read_limit(Bytes::from_static(b"short"), 0);
     let first = tokio::spawn({
         let cache = Arc::clone(&cache);
         let bad = Arc::clone(&bad);

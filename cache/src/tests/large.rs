@@ -21,7 +21,7 @@ impl Source for LargeSource {
 }
 
 /// Opens a cache with one slot in memory and four on disk.
-fn open(dir: &Path) -> Arc<Cache> {
+fn open_small_cache(dir: &Path) -> Arc<Cache> {
     let config = Config {
         memory: MIB as u64,
         residency_interval: Duration::ZERO,
@@ -39,16 +39,19 @@ async fn fill_large(cache: &Arc<Cache>, number: u64, keep: Keep) -> Bytes {
     bytes
 }
 
-fn is_held(cache: &Cache, number: u64) -> bool {
+fn is_chunk_cached(cache: &Cache, number: u64) -> bool {
     cache.count_held(&[full_chunk(number).0]) == 1
 }
 
 /// Offers the chunks one at a time. Returns them with a builder that has hashed the same data.
-async fn upload(cache: &Arc<Cache>, numbers: &[u64]) -> (Arc<PendingChunks>, ManifestBuilder) {
+async fn offer_upload_chunks(
+    cache: &Arc<Cache>,
+    numbers: &[u64],
+) -> (Arc<PendingChunks>, ManifestBuilder) {
     let pending = PendingChunks::new(Arc::clone(cache), 1);
     let mut builder = ManifestBuilder::new();
     for (index, number) in (0..).zip(numbers) {
-        let data = data(*number, MIB);
+        let data = seeded_bytes(*number, MIB);
         builder.update(&data);
         pending.offer(index, data);
         wait_until("it is written", || Arc::strong_count(&pending) == 1).await;
@@ -57,9 +60,9 @@ async fn upload(cache: &Arc<Cache>, numbers: &[u64]) -> (Arc<PendingChunks>, Man
 }
 
 #[tokio::test]
-async fn a_large_chunk_is_served_from_the_disk_tier_and_verified_again_after_it_left_memory() {
+async fn large_chunk_is_reverified_after_page_out() {
     let dir = dir_on_disk();
-    let cache = open(dir.path());
+    let cache = open_small_cache(dir.path());
     let name = full_chunk(0).0;
     fill_large(&cache, 0, Keep::Both).await;
     assert_eq!(cache.get_from(name).unwrap().1, Whereabouts::Disk);
@@ -78,7 +81,7 @@ async fn a_large_chunk_is_served_from_the_disk_tier_and_verified_again_after_it_
 
 // The paused clock keeps a slow write from timing out.
 #[tokio::test(start_paused = true)]
-async fn a_large_chunk_skips_the_memory_tier_even_if_every_read_is_verified() {
+async fn large_chunk_skips_memory_with_zero_audit_interval() {
     let dir = dir_on_disk();
     let config = Config {
         memory: MIB as u64,
@@ -93,19 +96,22 @@ async fn a_large_chunk_skips_the_memory_tier_even_if_every_read_is_verified() {
 }
 
 #[tokio::test]
-async fn a_large_chunk_with_the_wrong_digest_is_not_stored() {
+async fn corrupt_large_chunk_is_not_stored() {
     let dir = dir_on_disk();
-    let cache = open(dir.path());
-    let source = Arc::new(LargeSource(CountingSource::new(data(1, MIB)), Keep::Both));
+    let cache = open_small_cache(dir.path());
+    let source = Arc::new(LargeSource(
+        CountingSource::new(seeded_bytes(1, MIB)),
+        Keep::Both,
+    ));
     let got = cache.read(full_chunk(0).0, CHUNK_SIZE, source).await;
     assert!(matches!(got, Err(Error::Damaged)));
     assert!(cache.names().is_empty());
 }
 
 #[tokio::test]
-async fn a_large_chunk_uses_the_memory_tier_if_the_disk_tier_has_no_slot() {
+async fn large_chunk_falls_back_to_memory() {
     let dir = dir_on_disk();
-    let cache = open(dir.path());
+    let cache = open_small_cache(dir.path());
     cache.pin((0..4).map(|number| full_chunk(number).0));
     for number in 0..5 {
         fill_large(&cache, number, Keep::Both).await;
@@ -115,9 +121,9 @@ async fn a_large_chunk_uses_the_memory_tier_if_the_disk_tier_has_no_slot() {
 }
 
 #[tokio::test]
-async fn a_large_chunk_from_a_local_disk_evicts_only_on_its_second_read() {
+async fn local_large_chunk_evicts_only_when_reread() {
     let dir = dir_on_disk();
-    let cache = open(dir.path());
+    let cache = open_small_cache(dir.path());
     for number in 0..6 {
         fill_large(&cache, number, Keep::Again).await;
     }
@@ -127,40 +133,40 @@ async fn a_large_chunk_from_a_local_disk_evicts_only_on_its_second_read() {
 }
 
 #[tokio::test]
-async fn the_chunks_of_an_upload_are_readable_only_after_its_commit() {
+async fn uploaded_chunks_are_hidden_until_commit() {
     let dir = dir_on_disk();
-    let cache = open(dir.path());
+    let cache = open_small_cache(dir.path());
     // Together, the failed uploads would use up all slots if they kept them.
     for _ in 0..3 {
-        drop(upload(&cache, &[0, 1]).await);
+        drop(offer_upload_chunks(&cache, &[0, 1]).await);
         assert!(cache.names().is_empty());
     }
-    let (pending, builder) = upload(&cache, &[2, 3, 4]).await;
+    let (pending, builder) = offer_upload_chunks(&cache, &[2, 3, 4]).await;
     assert!(cache.names().is_empty());
     pending.commit(&builder.finish()).await;
     for number in [2, 3] {
         let (name, data) = full_chunk(number);
         assert!(cache.get(name).unwrap() == data);
     }
-    assert!(!is_held(&cache, 4), "more than half of the slots");
+    assert!(!is_chunk_cached(&cache, 4), "more than half of the slots");
 }
 
 #[tokio::test]
-async fn a_commit_does_not_wait_for_a_write_that_is_still_running() {
+async fn commit_does_not_await_running_writes() {
     let dir = dir_on_disk();
-    let cache = open(dir.path());
-    let (pending, builder) = upload(&cache, &[0]).await;
+    let cache = open_small_cache(dir.path());
+    let (pending, builder) = offer_upload_chunks(&cache, &[0]).await;
     // A running write holds such a reference.
     let _write = Arc::clone(&pending);
     pending.commit(&builder.finish()).await;
-    assert!(is_held(&cache, 0));
+    assert!(is_chunk_cached(&cache, 0));
 }
 
 #[tokio::test]
-async fn a_chunk_of_an_upload_is_verified_after_it_left_memory() {
+async fn uploaded_chunk_is_verified_after_page_out() {
     let dir = dir_on_disk();
-    let cache = open(dir.path());
-    let (pending, builder) = upload(&cache, &[0]).await;
+    let cache = open_small_cache(dir.path());
+    let (pending, builder) = offer_upload_chunks(&cache, &[0]).await;
     pending.commit(&builder.finish()).await;
     let name = full_chunk(0).0;
     cache.corrupt_on_disk(name);
@@ -169,20 +175,20 @@ async fn a_chunk_of_an_upload_is_verified_after_it_left_memory() {
         cache.get(name).is_none()
     })
     .await;
-    fill(&cache, 0).await;
+    fill_numbered_chunk(&cache, 0).await;
     assert_eq!(cache.stats().corrupt_slots, 1);
 }
 
 #[tokio::test]
-async fn an_upload_evicts_only_chunks_that_were_read_once() {
+async fn upload_evicts_only_cold_chunks() {
     let dir = dir_on_disk();
     let cache = Cache::open(config(dir.path(), 4)).unwrap();
     for number in [0, 1, 2, 3, 0, 1] {
-        fill(&cache, number).await;
+        fill_numbered_chunk(&cache, number).await;
     }
     wait_until("no fill is under way", || Arc::strong_count(&cache) == 1).await;
-    let (pending, builder) = upload(&cache, &[10, 11]).await;
+    let (pending, builder) = offer_upload_chunks(&cache, &[10, 11]).await;
     pending.commit(&builder.finish()).await;
-    let held = [0, 1, 2, 3, 10, 11].map(|number| is_held(&cache, number));
+    let held = [0, 1, 2, 3, 10, 11].map(|number| is_chunk_cached(&cache, number));
     assert_eq!(held, [true, true, false, true, true, false]);
 }

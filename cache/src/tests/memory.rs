@@ -16,12 +16,16 @@ fn with_memory(dir: &Path, memory: u64, slots: u64) -> Config {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_memory_was_filled_with_comes_to_the_disk_and_is_there_after_a_start() {
+async fn memory_fills_persist_across_restart() {
     let dir = dir_on_disk();
     let cache = Cache::open(with_memory(dir.path(), 3, 8)).unwrap();
-    let readers: Vec<_> = [fill(&cache, 0).await, fill(&cache, 1).await].into();
+    let readers: Vec<_> = [
+        fill_numbered_chunk(&cache, 0).await,
+        fill_numbered_chunk(&cache, 1).await,
+    ]
+    .into();
     for number in 2..8 {
-        fill(&cache, number).await;
+        fill_numbered_chunk(&cache, number).await;
     }
     wait_until("all are on the disk", || cache.stats().used_slots == 8).await;
     let stats = cache.stats();
@@ -46,7 +50,7 @@ async fn what_memory_was_filled_with_comes_to_the_disk_and_is_there_after_a_star
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_forgotten_does_not_come_back_from_memory() {
+async fn dropped_chunk_leaves_memory_tier() {
     let dir = dir_on_disk();
     let cache = Cache::open(with_memory(dir.path(), 8, 8)).unwrap();
     for round in 0..20 {
@@ -54,7 +58,7 @@ async fn what_is_forgotten_does_not_come_back_from_memory() {
             .map(|number| full_chunk(4 * round + number).0)
             .collect();
         for number in 0..4 {
-            fill(&cache, 4 * round + number).await;
+            fill_numbered_chunk(&cache, 4 * round + number).await;
         }
         // The chunks may not have reached the disk yet.
         assert_eq!(cache.forget(names.iter().copied()), 4 * MIB as u64);
@@ -65,7 +69,7 @@ async fn what_is_forgotten_does_not_come_back_from_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damage_in_memory_is_found_once_the_last_check_is_too_old() {
+async fn memory_corruption_is_detected_after_audit_interval() {
     let dir = dir_on_disk();
     let interval = Duration::from_millis(300);
     let cache = Cache::open(Config {
@@ -73,7 +77,7 @@ async fn damage_in_memory_is_found_once_the_last_check_is_too_old() {
         ..with_memory(dir.path(), 2, 4)
     });
     let cache = cache.unwrap();
-    fill(&cache, 1).await;
+    fill_numbered_chunk(&cache, 1).await;
     wait_until("it is on the disk", || cache.stats().used_slots == 1).await;
     let (name, data) = full_chunk(1);
     cache.corrupt_in_memory(name);
@@ -87,12 +91,12 @@ async fn damage_in_memory_is_found_once_the_last_check_is_too_old() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_memory_gives_out_again_and_again_is_served_from_the_disk_tier() {
+async fn hot_chunk_moves_to_disk_tier() {
     let dir = dir_on_disk();
     let cache = Cache::open(with_memory(dir.path(), 2, 4)).unwrap();
     let from = |name| cache.get_from(name).map(|(_, tier)| tier);
     for number in 0..2 {
-        fill(&cache, number).await;
+        fill_numbered_chunk(&cache, number).await;
     }
     wait_until("they are on the disk", || cache.stats().used_slots == 2).await;
     let ((hot, data), (spoiled, good)) = (full_chunk(0), full_chunk(1));
@@ -107,7 +111,7 @@ async fn what_memory_gives_out_again_and_again_is_served_from_the_disk_tier() {
     wait_until("it moved", || from(spoiled) == Some(Whereabouts::Disk)).await;
     assert!(cache.get(spoiled).unwrap() == good);
     let (lost, data) = full_chunk(2);
-    fill(&cache, 2).await;
+    fill_numbered_chunk(&cache, 2).await;
     wait_until("it is on the disk", || cache.stats().used_slots == 3).await;
     cache.corrupt_in_memory(lost);
     wait_until("the damage is found", || {
@@ -120,14 +124,14 @@ async fn what_memory_gives_out_again_and_again_is_served_from_the_disk_tier() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hot_chunk_whose_pages_leave_memory_comes_back_to_stay() {
+async fn paged_out_hot_chunk_returns_to_memory() {
     let dir = dir_on_disk();
     let cache = Cache::open(Config {
         residency_interval: Duration::ZERO,
         ..with_memory(dir.path(), 2, 4)
     });
     let cache = cache.unwrap();
-    fill(&cache, 0).await;
+    fill_numbered_chunk(&cache, 0).await;
     wait_until("it is on the disk", || cache.stats().used_slots == 1).await;
     let (name, data) = full_chunk(0);
     let from = || cache.get_from(name).map(|(_, tier)| tier);
@@ -156,11 +160,11 @@ async fn a_hot_chunk_whose_pages_leave_memory_comes_back_to_stay() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_running_pool_cannot_read_comes_from_its_source_and_is_counted() {
+async fn unreadable_slot_is_refetched() {
     let dir = dir_on_disk();
     let cache = Cache::open(with_memory(dir.path(), 1, 4)).unwrap();
     for number in 0..2 {
-        fill(&cache, number).await;
+        fill_numbered_chunk(&cache, number).await;
         wait_until("it is written", || Arc::strong_count(&cache) == 1).await;
     }
     assert_eq!(cache.whereabouts(full_chunk(0).0), Whereabouts::Disk);
@@ -168,7 +172,7 @@ async fn what_a_running_pool_cannot_read_comes_from_its_source_and_is_counted() 
     for segment in fs::read_dir(dir.path().join("pool/segments")).unwrap() {
         fs::File::create(segment.unwrap().path()).unwrap();
     }
-    assert!(fill(&cache, 0).await == full_chunk(0).1);
+    assert!(fill_numbered_chunk(&cache, 0).await == full_chunk(0).1);
     assert_eq!(cache.stats().corrupt_slots, 1);
 }
 
@@ -198,7 +202,7 @@ proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 20, ..ProptestConfig::with_cases(8) })]
 
     #[test]
-    fn two_hundred_fills_at_once_take_no_more_of_disk_and_memory_than_they_may(
+    fn concurrent_fills_respect_size_limits(
         memory in 0..40_u64,
         slots in 4..20_u64,
         lens in prop::collection::vec(1..=MIB, 200),
@@ -217,7 +221,7 @@ async fn assert_within_limits(memory: u64, slots: u64, lens: Vec<usize>) {
     });
     let cache = cache.unwrap();
     // The first chunk is in the memory tier, so its address identifies that tier's file.
-    let first = fill(&cache, 1_000).await;
+    let first = fill_numbered_chunk(&cache, 1_000).await;
     let memory_file = (memory > 0).then(|| backing_file(&first));
     drop(first);
     let within = || {
@@ -240,7 +244,7 @@ async fn assert_within_limits(memory: u64, slots: u64, lens: Vec<usize>) {
     let fills = (0..).zip(lens).map(|(number, len)| {
         let cache = Arc::clone(&cache);
         tokio::spawn(async move {
-            let data = data(number, len);
+            let data = seeded_bytes(number, len);
             let name = ChunkName::of([&data]);
             let bytes = cache
                 .read(name, len as u32, CountingSource::new(data.clone()))

@@ -5,12 +5,13 @@ use std::{fs, sync::Arc, time::Duration};
 use bytes::Bytes;
 
 use super::{
-    CountingSource, FailingSource, MIB, TIMEOUT, config, fill, flip_bit, full_chunk, wait_until,
+    CountingSource, FailingSource, MIB, TIMEOUT, config, fill_numbered_chunk, flip_bit, full_chunk,
+    wait_until,
 };
 use crate::{CHUNK_SIZE, Cache, Cause, Config, Damage, Error, Source, Turn, Whereabouts};
 
 #[tokio::test]
-async fn chunks_beside_the_pool_are_bounded_and_one_more_waits_until_there_is_room() {
+async fn fill_waits_for_overflow_memory() {
     let dir = tempfile::tempdir().unwrap();
     let bounded = |unpooled_wait| Config {
         unpooled_size: 3 * MIB as u64,
@@ -20,7 +21,7 @@ async fn chunks_beside_the_pool_are_bounded_and_one_more_waits_until_there_is_ro
     let cache = Cache::open(bounded(Duration::from_millis(1))).unwrap();
     let mut held = Vec::new();
     for number in 0..7 {
-        held.push(fill(&cache, number).await);
+        held.push(fill_numbered_chunk(&cache, number).await);
     }
     let (name, data) = full_chunk(7);
     for _ in 0..3 {
@@ -39,13 +40,13 @@ async fn chunks_beside_the_pool_are_bounded_and_one_more_waits_until_there_is_ro
     // Releasing a chunk, whether unpooled or in a slot, makes room for the next one.
     for freed in [6, 0] {
         held.remove(freed);
-        held.push(fill(&cache, 10 + freed as u64).await);
+        held.push(fill_numbered_chunk(&cache, 10 + freed as u64).await);
     }
     drop((held, cache));
     let cache = Cache::open(bounded(TIMEOUT)).unwrap();
     let mut held = Vec::new();
     for number in 20..27 {
-        held.push(fill(&cache, number).await);
+        held.push(fill_numbered_chunk(&cache, number).await);
     }
     let source = CountingSource::new(data.clone());
     let waiting = tokio::spawn({
@@ -59,12 +60,12 @@ async fn chunks_beside_the_pool_are_bounded_and_one_more_waits_until_there_is_ro
     assert!(found.bytes == data);
     assert!(!found.pooled);
     drop((held, found));
-    fill(&cache, 7).await;
+    fill_numbered_chunk(&cache, 7).await;
     assert!(cache.get(name).is_some(), "memory where a slot was free");
 }
 
 #[tokio::test]
-async fn what_is_fetched_ahead_takes_no_memory_beside_the_pool_unless_another_needs_it_now() {
+async fn prefetch_alone_uses_no_overflow_memory() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(Config {
         unpooled_size: MIB as u64,
@@ -74,7 +75,7 @@ async fn what_is_fetched_ahead_takes_no_memory_beside_the_pool_unless_another_ne
     let cache = cache.unwrap();
     let mut held = Vec::new();
     for number in 0..4 {
-        held.push(fill(&cache, number).await);
+        held.push(fill_numbered_chunk(&cache, number).await);
     }
     let (name, data) = full_chunk(7);
     let source = CountingSource::new(data.clone());
@@ -84,7 +85,7 @@ async fn what_is_fetched_ahead_takes_no_memory_beside_the_pool_unless_another_ne
     let stats = cache.stats();
     assert_eq!((stats.unpooled, stats.refused_unpooled), (0, 0));
     // An urgent reader joins the fill of a prefetch.
-    let source = CountingSource::gated(data.clone(), 0);
+    let source = CountingSource::with_read_limit(data.clone(), 0);
     let ahead = tokio::spawn({
         let cache = Arc::clone(&cache);
         let source = Arc::clone(&source);
@@ -103,7 +104,7 @@ async fn what_is_fetched_ahead_takes_no_memory_beside_the_pool_unless_another_ne
     assert!(due.await.unwrap().unwrap().bytes == data);
     assert_eq!(ahead.await.unwrap(), Err(Error::NoRoom));
     // Another reader takes the heap budget that was just released. A prefetch does not wait for it in this case either.
-    let beside = fill(&cache, 8).await;
+    let beside = fill_numbered_chunk(&cache, 8).await;
     let source = CountingSource::new(data);
     let refused = cache.chunk(name, CHUNK_SIZE, source, Turn::Ahead).await;
     assert_eq!(refused, Err(Error::NoRoom));
@@ -126,7 +127,7 @@ impl Source for DamageRecorder {
 }
 
 #[tokio::test]
-async fn a_chunk_comes_with_the_cause_of_its_miss_and_damage_is_told_with_its_place() {
+async fn read_reports_cause_of_miss() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 4)).unwrap();
     let told = |data: &Bytes| {
@@ -178,10 +179,10 @@ async fn a_chunk_comes_with_the_cause_of_its_miss_and_damage_is_told_with_its_pl
 }
 
 #[tokio::test]
-async fn a_segment_that_cannot_be_opened_is_set_aside_and_costs_misses_only() {
+async fn unopenable_segment_causes_only_misses() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 4)).unwrap();
-    fill(&cache, 1).await;
+    fill_numbered_chunk(&cache, 1).await;
     drop(cache);
     let segment = dir.path().join("pool/segments/00000000");
     fs::remove_file(&segment).unwrap();
@@ -189,27 +190,27 @@ async fn a_segment_that_cannot_be_opened_is_set_aside_and_costs_misses_only() {
     fs::write(segment.join("note"), "why").unwrap();
     let cache = Cache::open(config(dir.path(), 4)).unwrap();
     assert_eq!(cache.stats().used_slots, 0);
-    fill(&cache, 1).await;
+    fill_numbered_chunk(&cache, 1).await;
     assert_eq!(cache.stats().corrupt_slots, 0);
     assert!(segment.is_file());
     assert!(dir.path().join("pool/lost-00000000/note").exists());
     // The quarantined segment does not stop the directory from being recognized as a pool.
     drop(cache);
     fs::write(dir.path().join("pool/FORMAT"), "?").unwrap();
-    fill(&Cache::open(config(dir.path(), 4)).unwrap(), 1).await;
+    fill_numbered_chunk(&Cache::open(config(dir.path(), 4)).unwrap(), 1).await;
 }
 
 #[tokio::test]
-async fn pinned_chunks_stay_whatever_else_is_read_until_they_are_unpinned() {
+async fn pinned_chunks_stay_until_unpinned() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 8)).unwrap();
     let names = [0, 1].map(|number| full_chunk(number).0);
     // Pin the chunks before they are cached.
     cache.pin(names);
-    fill(&cache, 0).await;
-    fill(&cache, 1).await;
+    fill_numbered_chunk(&cache, 0).await;
+    fill_numbered_chunk(&cache, 1).await;
     for number in 10..40 {
-        fill(&cache, number).await;
+        fill_numbered_chunk(&cache, number).await;
         assert_eq!(cache.count_held(&names), 2);
     }
     assert_eq!(cache.whereabouts(names[0]), Whereabouts::Disk);
@@ -217,7 +218,7 @@ async fn pinned_chunks_stay_whatever_else_is_read_until_they_are_unpinned() {
     // Once unpinned, chunks are evicted in favor of chunks that are read repeatedly.
     for number in 40..70 {
         for _ in 0..3 {
-            fill(&cache, number).await;
+            fill_numbered_chunk(&cache, number).await;
         }
     }
     assert_eq!(cache.count_held(&names), 0);

@@ -3,16 +3,16 @@
 use super::*;
 
 #[tokio::test]
-async fn the_bound_holds_while_readers_pin_every_slot() {
+async fn size_limit_holds_with_all_slots_busy() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 6)).unwrap();
     let mut pinned = Vec::new();
     for number in 0..6 {
-        pinned.push(fill(&cache, number).await);
+        pinned.push(fill_numbered_chunk(&cache, number).await);
     }
     // These chunks are served but not cached.
     for number in 10..14 {
-        pinned.push(fill(&cache, number).await);
+        pinned.push(fill_numbered_chunk(&cache, number).await);
         assert!(cache.get(full_chunk(number).0).is_none());
     }
     let stats = cache.stats();
@@ -33,7 +33,7 @@ async fn the_bound_holds_while_readers_pin_every_slot() {
     assert_eq!(on_disk, 6 * MIB as u64);
     // When one reader finishes, only its slot is reused.
     pinned.remove(3);
-    fill(&cache, 20).await;
+    fill_numbered_chunk(&cache, 20).await;
     assert!(cache.get(full_chunk(20).0).is_some());
     assert!(cache.get(full_chunk(3).0).is_none());
     assert_eq!(cache.stats().evictions, 1);
@@ -41,7 +41,7 @@ async fn the_bound_holds_while_readers_pin_every_slot() {
 
 /// Readers on many threads hold slices of a small pool while its slots are constantly reused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn under_many_readers_every_byte_stays_what_it_was() {
+async fn bytes_stay_intact_under_concurrent_readers() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 6)).unwrap();
     let chunks: Arc<Vec<_>> = Arc::new((0..24).map(full_chunk).collect());
@@ -100,7 +100,7 @@ proptest! {
 /// Measures the cost of a hit. Run with `cargo test --profile dist -p glimpse-cache -- --ignored --nocapture hit`.
 #[tokio::test]
 #[ignore = "a measurement"]
-async fn what_a_hit_costs() {
+async fn measure_cache_hit_cost() {
     for residency_interval in [
         Duration::from_secs(600),
         Duration::from_millis(100),
@@ -113,7 +113,7 @@ async fn what_a_hit_costs() {
         });
         let cache = cache.unwrap();
         for number in 0..64 {
-            fill(&cache, number).await;
+            fill_numbered_chunk(&cache, number).await;
         }
         let names: Vec<_> = (0..64).map(|number| full_chunk(number).0).collect();
         let rounds = 20_000;
@@ -129,7 +129,7 @@ async fn what_a_hit_costs() {
 }
 
 #[test]
-fn zeros_are_zeros() {
+fn zero_chunk_contains_only_zeros() {
     for len in [0, 1, MIB] {
         assert!(Cache::zeros(len) == vec![0; len]);
     }

@@ -4,11 +4,11 @@ use super::*;
 use crate::Keep;
 
 #[tokio::test]
-async fn what_was_filled_is_found_after_a_restart_and_verified_then() {
+async fn cached_chunks_are_verified_after_restart() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 300)).unwrap();
     for number in 0..5 {
-        fill(&cache, number).await;
+        fill_numbered_chunk(&cache, number).await;
     }
     drop(cache);
     let cache = Cache::open(config(dir.path(), 300)).unwrap();
@@ -27,15 +27,15 @@ async fn what_was_filled_is_found_after_a_restart_and_verified_then() {
 }
 
 #[tokio::test]
-async fn a_killed_cache_finds_what_its_index_had_gathered() {
+async fn indexed_chunks_survive_kill() {
     let dir = tempfile::tempdir().unwrap();
-    let cache = Arc::new(Cache::without_indexer(config(dir.path(), 4)).unwrap());
+    let cache = Arc::new(Cache::open_without_indexer(config(dir.path(), 4)).unwrap());
     for number in 0..4 {
-        fill(&cache, number).await;
+        fill_numbered_chunk(&cache, number).await;
     }
     cache.checkpoint().unwrap();
     // This fill comes after the last index write. It costs a miss and leaves a stale entry for the slot of chunk 0.
-    fill(&cache, 9).await;
+    fill_numbered_chunk(&cache, 9).await;
     assert!(cache.get(full_chunk(0).0).is_none());
     let killed = dir.path().join("killed");
     copy_as_if_killed(&dir.path().join("pool"), &killed.join("pool"));
@@ -49,7 +49,7 @@ async fn a_killed_cache_finds_what_its_index_had_gathered() {
         assert!(got == data);
     }
     for number in [0, 9] {
-        fill(&after, number).await;
+        fill_numbered_chunk(&after, number).await;
     }
     let stats = after.stats();
     assert_eq!(stats.used_slots, 4);
@@ -60,17 +60,17 @@ async fn a_killed_cache_finds_what_its_index_had_gathered() {
     let (name, data) = full_chunk(3);
     flip_bit(&killed, &data);
     let after = Cache::open(config(&killed, 4)).unwrap();
-    assert!(fill(&after, 3).await == data);
+    assert!(fill_numbered_chunk(&after, 3).await == data);
     let stats = after.stats();
     assert_eq!((stats.stale_slots, stats.corrupt_slots), (0, 1));
     assert!(after.get(name).is_some());
 }
 
 #[tokio::test]
-async fn the_index_is_written_in_the_background() {
+async fn index_is_written_in_background() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 8)).unwrap();
-    fill(&cache, 1).await;
+    fill_numbered_chunk(&cache, 1).await;
     let round = AtomicU64::new(0);
     wait_until("a killed cache finds the chunk", || {
         let number = round.fetch_add(1, Ordering::Relaxed);
@@ -86,11 +86,11 @@ async fn the_index_is_written_in_the_background() {
 }
 
 #[tokio::test]
-async fn a_damaged_index_costs_misses_and_nothing_else() {
+async fn corrupt_index_causes_only_misses() {
     let dir = tempfile::tempdir().unwrap();
     let index = dir.path().join("pool/index.redb");
     let cache = Cache::open(config(dir.path(), 8)).unwrap();
-    fill(&cache, 1).await;
+    fill_numbered_chunk(&cache, 1).await;
     drop(cache);
     let good = fs::read(&index).unwrap();
     let mut damages: Vec<Vec<u8>> = vec![vec![], good[..good.len() / 2].to_vec(), vec![7; 5000]];
@@ -102,18 +102,18 @@ async fn a_damaged_index_costs_misses_and_nothing_else() {
     for (number, damaged) in damages.into_iter().enumerate() {
         fs::write(&index, damaged).unwrap();
         let cache = Cache::open(config(dir.path(), 8)).unwrap_or_else(|e| panic!("{number}: {e}"));
-        fill(&cache, 1).await;
-        fill(&cache, 2).await;
+        fill_numbered_chunk(&cache, 1).await;
+        fill_numbered_chunk(&cache, 2).await;
     }
 }
 
 #[tokio::test]
-async fn bytes_outlive_the_cache_and_keep_the_pool_locked() {
+async fn outstanding_bytes_keep_pool_locked() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 4)).unwrap();
     let again = Cache::open(config(dir.path(), 4)).map(drop);
     assert_eq!(again, Err(Error::InUse));
-    let bytes = fill(&cache, 1).await;
+    let bytes = fill_numbered_chunk(&cache, 1).await;
     drop(cache);
     let again = Cache::open(config(dir.path(), 4)).map(drop);
     assert_eq!(again, Err(Error::InUse));
@@ -123,7 +123,7 @@ async fn bytes_outlive_the_cache_and_keep_the_pool_locked() {
 }
 
 #[tokio::test]
-async fn without_a_disk_for_the_pool_the_memory_tier_serves_and_nothing_is_on_the_disk() {
+async fn memory_tier_serves_without_disk() {
     let dir = tempfile::tempdir().unwrap();
     // A dangling symlink simulates a pool whose disk is gone.
     std::os::unix::fs::symlink(dir.path().join("gone/pool"), dir.path().join("pool")).unwrap();
@@ -135,7 +135,7 @@ async fn without_a_disk_for_the_pool_the_memory_tier_serves_and_nothing_is_on_th
         let cache = cache.unwrap();
         assert!(cache.no_pool().is_some());
         for number in (0..6).chain(0..6) {
-            fill(&cache, number).await;
+            fill_numbered_chunk(&cache, number).await;
         }
         for number in 6..9 {
             let kept = cache.keep(vec![full_chunk(number).1], Keep::Again);
@@ -153,7 +153,7 @@ async fn without_a_disk_for_the_pool_the_memory_tier_serves_and_nothing_is_on_th
 }
 
 #[tokio::test]
-async fn a_pool_of_an_unknown_format_is_refused_untouched() {
+async fn unknown_pool_format_is_rejected_untouched() {
     let dir = tempfile::tempdir().unwrap();
     let pool = dir.path().join("pool");
     drop(Cache::open(config(dir.path(), 4)).unwrap());
@@ -190,17 +190,17 @@ async fn a_pool_of_an_unknown_format_is_refused_untouched() {
 }
 
 #[tokio::test]
-async fn a_pool_whose_format_is_damaged_is_made_anew() {
+async fn corrupt_format_file_resets_pool() {
     let dir = tempfile::tempdir().unwrap();
     let pool = dir.path().join("pool");
     for text in [&b""[..], b"\xff\x00noise", b"glimpse cache p"] {
         let cache = Cache::open(config(dir.path(), 4)).unwrap();
-        fill(&cache, 1).await;
+        fill_numbered_chunk(&cache, 1).await;
         drop(cache);
         fs::write(pool.join("FORMAT"), text).unwrap();
         let cache = Cache::open(config(dir.path(), 4)).unwrap();
         assert_eq!(cache.stats().used_slots, 0);
-        fill(&cache, 1).await;
+        fill_numbered_chunk(&cache, 1).await;
         assert_eq!(cache.stats().used_slots, 1);
         drop(cache);
         assert!(

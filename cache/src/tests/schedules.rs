@@ -26,7 +26,7 @@ const DEPTH: usize = 3;
 
 /// Runs a test under many schedules. In half of them, any thread may run at each step. In the other half (PCT), a
 /// thread runs as far as it can, except at a few preemption points.
-fn explore(test: impl Fn() + Send + Sync + 'static) {
+fn explore_schedules(test: impl Fn() + Send + Sync + 'static) {
     let given = |name: &str| env::var(name).ok().map(|number| number.parse().unwrap());
     let seed = given("GLIMPSE_SEED").unwrap_or(1);
     let schedules = given("GLIMPSE_SCHEDULES").unwrap_or(SCHEDULES);
@@ -42,12 +42,12 @@ fn explore(test: impl Fn() + Send + Sync + 'static) {
 }
 
 /// Returns a random number less than `below`, determined by the schedule's seed.
-fn any(below: u8) -> u8 {
+fn random_below(below: u8) -> u8 {
     thread_rng().gen_range(0..below)
 }
 
 /// Returns a short chunk that is unique to `number`.
-fn short(number: u8) -> (ChunkName, Bytes) {
+fn short_chunk(number: u8) -> (ChunkName, Bytes) {
     let data = Bytes::from(vec![number + 1; 10]);
     (ChunkName::of([&data]), data)
 }

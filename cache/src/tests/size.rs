@@ -27,11 +27,11 @@ async fn cached_chunks(cache: &Arc<Cache>, numbers: std::ops::Range<u64>) -> Vec
 }
 
 #[tokio::test]
-async fn a_pool_can_be_made_smaller_and_larger() {
+async fn pool_can_be_resized() {
     let dir = tempfile::tempdir().unwrap();
     let cache = open(dir.path(), 10);
     for number in 0..10 {
-        fill(&cache, number).await;
+        fill_numbered_chunk(&cache, number).await;
     }
     drop(cache);
     let cache = open(dir.path(), 5);
@@ -41,13 +41,13 @@ async fn a_pool_can_be_made_smaller_and_larger() {
     .await;
     assert_eq!((cache.stats().slots, cache.stats().used_slots), (5, 5));
     for number in 0..10 {
-        fill(&cache, number).await;
+        fill_numbered_chunk(&cache, number).await;
     }
     drop(cache);
     let cache = open(dir.path(), 8);
     assert_eq!((cache.stats().slots, cache.stats().used_slots), (8, 5));
     for number in 0..10 {
-        fill(&cache, number).await;
+        fill_numbered_chunk(&cache, number).await;
     }
     assert_eq!(
         (cache.stats().used_slots, allocated_slots(dir.path())),
@@ -56,19 +56,19 @@ async fn a_pool_can_be_made_smaller_and_larger() {
 }
 
 #[tokio::test]
-async fn a_half_full_pool_that_is_cut_to_half_keeps_all_though_it_is_stopped_meanwhile() {
+async fn interrupted_shrink_keeps_chunks_that_fit() {
     let dir = tempfile::tempdir().unwrap();
     let cache = open(dir.path(), 24);
     for number in 0..24 {
-        fill(&cache, number).await;
+        fill_numbered_chunk(&cache, number).await;
     }
     // Leave chunks only in the upper half.
     cache.forget((0..12).map(|number| full_chunk(number).0));
     drop(cache);
     // Interrupt shrinking once before any chunk has moved but after a slot within the limit has changed, and then at
     // several later points.
-    let cache = Arc::new(Cache::without_indexer(config(dir.path(), 12)).unwrap());
-    fill(&cache, 24).await;
+    let cache = Arc::new(Cache::open_without_indexer(config(dir.path(), 12)).unwrap());
+    fill_numbered_chunk(&cache, 24).await;
     cache.forget([full_chunk(24).0]);
     wait_until("no fill is under way", || Arc::strong_count(&cache) == 1).await;
     cache.checkpoint().unwrap();
@@ -92,11 +92,11 @@ async fn a_half_full_pool_that_is_cut_to_half_keeps_all_though_it_is_stopped_mea
 }
 
 #[tokio::test]
-async fn a_pool_that_is_killed_while_it_is_cut_has_no_wrong_byte_and_each_of_its_slots() {
+async fn kill_during_shrink_leaves_pool_consistent() {
     let dir = tempfile::tempdir().unwrap();
     let cache = open(dir.path(), 16);
     for number in 0..16 {
-        fill(&cache, number).await;
+        fill_numbered_chunk(&cache, number).await;
     }
     cache.forget((0..8).map(|number| full_chunk(number).0));
     drop(cache);
@@ -109,7 +109,7 @@ async fn a_pool_that_is_killed_while_it_is_cut_has_no_wrong_byte_and_each_of_its
         wait_until("the rest is given back", || allocated_slots(&killed) == 8).await;
         cached_chunks(&after, 0..16).await;
         for number in 20..28 {
-            fill(&after, number).await;
+            fill_numbered_chunk(&after, number).await;
         }
         let stats = after.stats();
         assert_eq!((stats.used_slots, stats.unpooled), (8, 0));
@@ -120,15 +120,15 @@ async fn a_pool_that_is_killed_while_it_is_cut_has_no_wrong_byte_and_each_of_its
 }
 
 #[tokio::test]
-async fn of_a_full_pool_that_is_cut_what_is_pinned_and_what_is_read_stays() {
+async fn shrink_keeps_most_valuable_chunks() {
     let dir = tempfile::tempdir().unwrap();
     let cache = open(dir.path(), 16);
     for number in 0..16 {
-        fill(&cache, number).await;
+        fill_numbered_chunk(&cache, number).await;
     }
     cache.pin([full_chunk(15).0]);
     for number in 9..13 {
-        fill(&cache, number).await;
+        fill_numbered_chunk(&cache, number).await;
     }
     drop(cache);
     let cache = open(dir.path(), 8);
@@ -142,7 +142,7 @@ async fn of_a_full_pool_that_is_cut_what_is_pinned_and_what_is_read_stays() {
 }
 
 #[tokio::test]
-async fn the_pool_leaves_room_on_the_disk_and_serves_without_it() {
+async fn pool_growth_respects_keep_free() {
     let dir = tempfile::tempdir().unwrap();
     let modest = |slots| Config {
         keep_free: u64::MAX,
@@ -151,7 +151,7 @@ async fn the_pool_leaves_room_on_the_disk_and_serves_without_it() {
     let segments = dir.path().join("pool/segments");
     let cache = Cache::open(modest(8)).unwrap();
     for number in 0..3 {
-        fill(&cache, number).await;
+        fill_numbered_chunk(&cache, number).await;
     }
     let stats = cache.stats();
     assert_eq!((stats.refused_growth, stats.unpooled), (1, 3));
@@ -161,13 +161,13 @@ async fn the_pool_leaves_room_on_the_disk_and_serves_without_it() {
     // The pool keeps and uses the space that it already has, but does not grow.
     let cache = Cache::open(config(dir.path(), 5)).unwrap();
     for number in 0..5 {
-        fill(&cache, number).await;
+        fill_numbered_chunk(&cache, number).await;
     }
     drop(cache);
     let cache = Cache::open(modest(8)).unwrap();
     assert_eq!(cache.stats().used_slots, 5);
     for number in 0..10 {
-        fill(&cache, number).await;
+        fill_numbered_chunk(&cache, number).await;
     }
     let stats = cache.stats();
     assert_eq!((stats.used_slots, stats.unpooled), (5, 0));

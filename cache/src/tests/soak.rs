@@ -18,7 +18,7 @@ async fn simulate_day(cache: &Arc<Cache>, numbers: &mut SplitMix64) {
         let reads: Vec<_> = reads
             .map(|number| {
                 let cache = Arc::clone(cache);
-                let data = data(number, LEN);
+                let data = seeded_bytes(number, LEN);
                 tokio::spawn(async move {
                     let name = ChunkName::of([&data]);
                     let held = CountingSource::new(data.clone());
@@ -33,7 +33,7 @@ async fn simulate_day(cache: &Arc<Cache>, numbers: &mut SplitMix64) {
         }
         kept.truncate(numbers.below(8) as usize);
         if numbers.below(10) == 0 {
-            let gone = data(numbers.below(CHUNKS), LEN);
+            let gone = seeded_bytes(numbers.below(CHUNKS), LEN);
             cache.forget([ChunkName::of([&gone])]);
         }
         if numbers.below(100) == 0 {
@@ -53,7 +53,7 @@ async fn assert_within_limits(cache: &Arc<Cache>, dir: &Path) {
     assert!(!cache.is_waited_for());
     let mut all = Vec::new();
     for number in 0..SLOTS + MEMORY {
-        let data = data(CHUNKS + number, LEN);
+        let data = seeded_bytes(CHUNKS + number, LEN);
         let name = ChunkName::of([&data]);
         let held = CountingSource::new(data);
         let found = cache.chunk(name, LEN as u32, held, Turn::Due).await;
@@ -71,7 +71,7 @@ async fn assert_within_limits(cache: &Arc<Cache>, dir: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_week_of_reads_loses_no_slot_and_takes_no_more_than_it_may() {
+async fn simulated_week_leaks_no_slots() {
     let [lasting, restarted] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let open = |dir: &Path| {
         let cache = Cache::open(Config {

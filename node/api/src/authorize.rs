@@ -31,7 +31,7 @@ pub(crate) struct ReadGrant {
 }
 
 /// Returns the scope that restricts a registry query to the images that the caller may see.
-pub(crate) fn scope(context: &Context) -> Scope {
+pub(crate) fn visibility_scope(context: &Context) -> Scope {
     match context.project_id.clone() {
         project if context.is_admin => Scope::Admin { project },
         Some(project) => Scope::Project(project),
@@ -40,68 +40,72 @@ pub(crate) fn scope(context: &Context) -> Scope {
 }
 
 /// Looks up the image named in the path. Fails with 404 unless it is visible to the caller.
-pub(crate) fn find(view: &View, context: &Context, id: &str) -> ApiResult<Arc<Image>> {
+pub(crate) fn find_visible_image(
+    view: &View,
+    context: &Context,
+    id: &str,
+) -> ApiResult<Arc<Image>> {
     let found = match id.parse::<ImageId>() {
         Ok(id) => view.image(id)?,
         Err(_) => None,
     };
     match found {
-        Some(image) if view.visible(&image, &scope(context))? => Ok(image),
+        Some(image) if view.visible(&image, &visibility_scope(context))? => Ok(image),
         _ => Err(ApiError::no_image(id)),
     }
 }
 
 /// Returns the up-to-date record of the image in the path. Fails with 404 unless it is visible to the caller.
-pub(crate) async fn find_current(
+pub(crate) async fn find_current_image(
     app: &ApiState,
     context: &Context,
     id: &str,
 ) -> ApiResult<Arc<Image>> {
     let now = app.registry.confirm().await?;
-    let image = find_at(app, context, id, now)?;
+    let image = find_image_at(app, context, id, now)?;
     Ok(location_repair::repair_and_save(app, image).await)
 }
 
-/// Like [`find`], in a state at least as new as `now`. Takes a registry view only if it must.
-pub(crate) fn find_at(
+/// Like [`find_visible_image`], in a state at least as new as `now`. Takes a registry view only if it must.
+pub(crate) fn find_image_at(
     app: &ApiState,
     context: &Context,
     id: &str,
     now: Confirmed,
 ) -> ApiResult<Arc<Image>> {
-    match find_local(app, context, id) {
+    match find_local_image(app, context, id) {
         Some(image) => Ok(image),
-        None => find(&app.registry.read_at(now)?, context, id),
+        None => find_visible_image(&app.registry.read_at(now)?, context, id),
     }
 }
 
 /// Returns the up-to-date record of the image in the path if it is visible to the caller and the policy allows `rule`.
-pub(crate) async fn find_allowed(
+pub(crate) async fn find_allowed_image(
     app: &ApiState,
     context: &Context,
     id: &str,
     rule: &str,
 ) -> ApiResult<Arc<Image>> {
-    let image = find_current(app, context, id).await?;
-    check(&app.policy, rule, context, &image)?;
+    let image = find_current_image(app, context, id).await?;
+    check_policy(&app.policy, rule, context, &image)?;
     Ok(image)
 }
 
 /// Returns this node's possibly stale record of an image, if the caller can see the image without being a member.
 /// Unlike taking a registry view, this costs writers nothing. `None` does not prove that the image is hidden: the
 /// caller may be a member, and members are not in the record.
-pub(crate) fn find_local(app: &ApiState, context: &Context, id: &str) -> Option<Arc<Image>> {
+pub(crate) fn find_local_image(app: &ApiState, context: &Context, id: &str) -> Option<Arc<Image>> {
     let image = app.registry.image_local(id.parse().ok()?).ok()??;
-    (!image.is_deleted() && image.is_open_to(&scope(context))).then_some(image)
+    (!image.is_deleted() && image.is_open_to(&visibility_scope(context))).then_some(image)
 }
 
-/// Whether the policy allows `rule` on an image that [`find`] or a listing returned.
-pub(crate) fn allows(policy: &Policy, rule: &str, context: &Context, image: &Image) -> bool {
+/// Whether the policy allows `rule` on an image that [`find_visible_image`] or a listing returned.
+pub(crate) fn policy_allows(policy: &Policy, rule: &str, context: &Context, image: &Image) -> bool {
     image::allows(policy, rule, context, image, is_member(context, image))
 }
 
 /// Checks that the policy allows `rule` on an image that the caller can see, and returns the denial otherwise.
-pub(crate) fn check(
+pub(crate) fn check_policy(
     policy: &Policy,
     rule: &str,
     context: &Context,
@@ -120,7 +124,7 @@ pub(crate) fn may_see_locations(policy: &Policy, context: &Context, image: &Imag
     let rules = policy.rules();
     let is_default = rules.named(RULE).is_some_and(Rule::is_default);
     let has_project = context.project_id.as_ref().is_some_and(|id| !id.is_empty());
-    (is_default && has_project) || allows(policy, RULE, context, image)
+    (is_default && has_project) || policy_allows(policy, RULE, context, image)
 }
 
 /// Checks a policy rule that applies to one member of an image.
@@ -164,7 +168,7 @@ mod tests {
     use super::*;
     use glimpse_protocol::attribute;
 
-    fn shared_by(owner: &str) -> Image {
+    fn shared_image_owned_by(owner: &str) -> Image {
         Image {
             id: ImageId([7; 16]),
             row: 0,
@@ -191,12 +195,12 @@ mod tests {
     }
 
     #[test]
-    fn an_admin_of_another_project_is_no_member_of_what_it_sees() {
+    fn foreign_admin_is_not_member() {
         let mut context = Context {
             project_id: Some("other".to_owned()),
             ..Context::default()
         };
-        let image = shared_by("owner");
+        let image = shared_image_owned_by("owner");
         assert!(is_member(&context, &image));
         context.is_admin = true;
         assert!(!is_member(&context, &image));

@@ -35,14 +35,14 @@ impl Default for CreateRateLimiter {
 impl CreateRateLimiter {
     /// Takes a token from the bucket of the caller's project, or fails with 429. Admins and services are exempt,
     /// because they act for many projects at once.
-    pub(crate) fn check(app: &ApiState, context: &Context) -> ApiResult<()> {
+    pub(crate) fn check_create_rate(app: &ApiState, context: &Context) -> ApiResult<()> {
         if context.is_admin || context.roles.iter().any(|role| role == "service") {
             return Ok(());
         }
         let project = context.project_id.as_deref().unwrap_or_default();
         let taken = app
             .creates
-            .take(project, &app.config.limits, Instant::now());
+            .take_token(project, &app.config.limits, Instant::now());
         taken.map_err(|wait| {
             app.metrics.http_refused_creates.inc();
             let seconds = wait.as_secs_f64().ceil() as u32;
@@ -60,7 +60,7 @@ impl CreateRateLimiter {
     }
 
     /// Takes a token, or returns the time until one is available.
-    fn take(&self, project: &str, limits: &Limits, now: Instant) -> Result<(), Duration> {
+    fn take_token(&self, project: &str, limits: &Limits, now: Instant) -> Result<(), Duration> {
         let Some(interval) = Duration::from_secs(60).checked_div(limits.create_rate) else {
             return Ok(());
         };
@@ -82,7 +82,7 @@ impl CreateRateLimiter {
 mod tests {
     use super::*;
 
-    fn limits(create_rate: u32, create_burst: u32) -> Limits {
+    fn rate_limits(create_rate: u32, create_burst: u32) -> Limits {
         Limits {
             create_rate,
             create_burst,
@@ -91,43 +91,43 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_passes_then_one_for_each_interval_and_a_rest_fills_the_bucket_again() {
+    fn bucket_refills_after_burst() {
         let rate = CreateRateLimiter::default();
-        let limits = limits(6, 3);
+        let limits = rate_limits(6, 3);
         let now = Instant::now();
         let second = Duration::from_secs(1);
         let count = |at| {
             (0..10)
-                .filter(|_| rate.take("p", &limits, at).is_ok())
+                .filter(|_| rate.take_token("p", &limits, at).is_ok())
                 .count()
         };
         assert_eq!(count(now), 3);
-        assert_eq!(rate.take("p", &limits, now), Err(10 * second));
-        assert_eq!(rate.take("q", &limits, now), Ok(()));
-        assert_eq!(rate.take("p", &limits, now + 9 * second), Err(second));
+        assert_eq!(rate.take_token("p", &limits, now), Err(10 * second));
+        assert_eq!(rate.take_token("q", &limits, now), Ok(()));
+        assert_eq!(rate.take_token("p", &limits, now + 9 * second), Err(second));
         assert_eq!(count(now + 10 * second), 1);
         assert_eq!(count(now + 1000 * second), 3);
     }
 
     #[test]
-    fn a_higher_rate_holds_at_once_and_no_rate_is_none() {
+    fn rate_changes_apply_immediately() {
         let rate = CreateRateLimiter::default();
         let now = Instant::now();
         for _ in 0..10 {
-            assert_eq!(rate.take("p", &limits(1, 10), now), Ok(()));
+            assert_eq!(rate.take_token("p", &rate_limits(1, 10), now), Ok(()));
         }
-        let wait = rate.take("p", &limits(60, 10), now);
+        let wait = rate.take_token("p", &rate_limits(60, 10), now);
         assert_eq!(wait, Err(Duration::from_secs(1)));
-        assert_eq!(rate.take("p", &limits(0, 10), now), Ok(()));
+        assert_eq!(rate.take_token("p", &rate_limits(0, 10), now), Ok(()));
     }
 
     #[test]
-    fn so_many_projects_are_remembered_and_no_more() {
+    fn bucket_count_is_bounded() {
         let rate = CreateRateLimiter::default();
-        let limits = limits(1, 1);
+        let limits = rate_limits(1, 1);
         let now = Instant::now();
         for number in 0..MAX_BUCKETS + 10 {
-            assert_eq!(rate.take(&number.to_string(), &limits, now), Ok(()));
+            assert_eq!(rate.take_token(&number.to_string(), &limits, now), Ok(()));
         }
         rate.0.run_pending_tasks();
         assert_eq!(rate.0.entry_count(), MAX_BUCKETS);

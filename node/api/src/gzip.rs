@@ -42,7 +42,7 @@ pub(crate) fn is_accepted(request: &HeaderMap) -> bool {
 
 /// Adds `Vary` to a JSON response and compresses it if the client accepts gzip. The response is sent uncompressed if
 /// the compressed copy does not fit in `limits.json_memory`.
-pub(crate) async fn encode(
+pub(crate) async fn compress_response(
     memory: &Arc<MemoryBudget>,
     mut response: Response,
     is_accepted: bool,
@@ -70,7 +70,7 @@ pub(crate) async fn encode(
             head.headers.remove(header::CONTENT_LENGTH);
             let gzip = HeaderValue::from_static("gzip");
             head.headers.insert(header::CONTENT_ENCODING, gzip);
-            reserved.attach(compressed)
+            reserved.attach_to_bytes(compressed)
         }
         Ok(_) | Err(_) => plain,
     };

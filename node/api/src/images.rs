@@ -55,7 +55,7 @@ use crate::{
         precondition,
         staleness::{self, Age},
     },
-    responses::{budgeted_json, created_at, no_content},
+    responses::{budgeted_json, created_with_location, no_content},
     shares,
     state::ApiState,
 };
@@ -69,16 +69,20 @@ const IMPORT_METHODS: HeaderName = HeaderName::from_static("openstack-image-impo
 const STORE_IDS: HeaderName = HeaderName::from_static("openstack-image-store-ids");
 
 /// `POST /v2/images`
-pub(crate) async fn create(app: &ApiState, context: &Context, request: Request<Body>) -> ApiResult {
+pub(crate) async fn handle_create_image(
+    app: &ApiState,
+    context: &Context,
+    request: Request<Body>,
+) -> ApiResult {
     let base = app.base_url(request.headers());
-    let (Value::Object(members), _reserved) = body::json(request, app).await? else {
+    let (Value::Object(members), _reserved) = body::read_json(request, app).await? else {
         return Err(ApiError::bad_request(
             "Request body must be a JSON object of image attributes.",
         ));
     };
     let (image, reserved) = create_image(app, context, &members).await?;
     let response = show_response(app, context, &image, reserved)?;
-    let mut response = created_at(response, format!("{base}/v2/images/{}", image.id));
+    let mut response = created_with_location(response, format!("{base}/v2/images/{}", image.id));
     let headers = response.headers_mut();
     let methods = app.config.import.methods.join(",");
     if !methods.is_empty()
@@ -102,14 +106,14 @@ pub(crate) async fn create_image(
 ) -> ApiResult<(Image, MemoryReservation)> {
     let config = &app.config;
     let project = context.project_id.as_deref();
-    let new = new_image::parse(members, project, &config.image_format, &config.limits)?;
-    may_create(app, context, &new)?;
+    let new = new_image::parse_new_image(members, project, &config.image_format, &config.limits)?;
+    authorize_create(app, context, &new)?;
     protection::check_create(&app.policy, context, &new.attributes)?;
     let id = new
         .id
         .unwrap_or_else(|| ImageId::from_random(rand::random()));
     let reserved = reserve_response(app, &new.attributes)?;
-    CreateRateLimiter::check(app, context)?;
+    CreateRateLimiter::check_create_rate(app, context)?;
     let allowed = app.allowed(new.attributes.owner.as_deref()).await?;
     let registry = app.registry.within(allowed.bounds);
     match registry.create_image(id, new.attributes).await {
@@ -120,7 +124,7 @@ pub(crate) async fn create_image(
     }
 }
 
-fn may_create(app: &ApiState, context: &Context, new: &new_image::NewImage) -> ApiResult<()> {
+fn authorize_create(app: &ApiState, context: &Context, new: &new_image::NewImage) -> ApiResult<()> {
     let owner = new.attributes.owner.as_deref();
     let visibility = new.visibility.unwrap_or(Visibility::Private);
     policy::image::check_create(&app.policy, context, owner, visibility).map_err(|denied| {
@@ -136,25 +140,25 @@ fn may_create(app: &ApiState, context: &Context, new: &new_image::NewImage) -> A
 }
 
 /// `GET /v2/images`
-pub(crate) async fn list(
+pub(crate) async fn list_images(
     app: &Arc<ApiState>,
     context: Arc<Context>,
     query: &str,
     headers: &HeaderMap,
 ) -> ApiResult {
-    let scope = authorize::scope(&context);
+    let scope = authorize::visibility_scope(&context);
     let mut listing = list_query::parse(query, scope, &app.config.limits)?;
     check_project(&app.policy, "get_images", &context)?;
     protection::mask_unreadable_filters(&app.policy, &context, &mut listing.query.filters);
     glimpse_config::apply_name_match(&mut listing.query, app.config.api.name_match);
     if listing.is_cheap() {
-        let (view, age) = staleness::read(app, headers).await?;
+        let (view, age) = staleness::read_view(app, headers).await?;
         return Ok(age.add_header(list_page(app, &context, &view, &listing)?));
     }
     // Take the permit before building the page, so that waiting requests use little memory.
-    let share = shares::acquire(app, &app.shares.pages, &context).await?;
+    let share = shares::acquire_project_permit(app, &app.shares.pages, &context).await?;
     let permit = acquire_with_timeout(app, Arc::clone(&app.page_limiter).acquire_owned()).await?;
-    let (view, age) = staleness::read(app, headers).await?;
+    let (view, age) = staleness::read_view(app, headers).await?;
     let app = Arc::clone(app);
     let page = run_blocking(move || {
         // The work continues if the client disconnects, so it must own the permits.
@@ -178,7 +182,7 @@ fn list_page(app: &ApiState, context: &Arc<Context>, view: &View, listing: &List
     let mut out = Vec::with_capacity(256 + page.len() * image_view::TYPICAL_JSON_BYTES);
     out.extend_from_slice(b"{\"images\":[");
     for image in &page {
-        if !authorize::allows(&app.policy, "get_image", context, image) {
+        if !authorize::policy_allows(&app.policy, "get_image", context, image) {
             continue;
         }
         if last.is_some() {
@@ -189,7 +193,7 @@ fn list_page(app: &ApiState, context: &Arc<Context>, view: &View, listing: &List
             }
             out.push(b',');
         }
-        image_view::write(&mut out, app, context, image);
+        image_view::write_image(&mut out, app, context, image);
         last = Some(image.id);
     }
     out.extend_from_slice(b"],\"first\":\"");
@@ -207,7 +211,7 @@ fn list_page(app: &ApiState, context: &Arc<Context>, view: &View, listing: &List
 }
 
 /// `GET /v2/images/{id}`
-pub(crate) async fn show(
+pub(crate) async fn show_image(
     app: &ApiState,
     context: &Context,
     id: &str,
@@ -217,12 +221,12 @@ pub(crate) async fn show(
     let max_age = staleness::allowed_staleness(headers, app.config.limits.max_staleness);
     let (image, age) = match max_age {
         None => (
-            authorize::find_current(app, context, id).await?,
+            authorize::find_current_image(app, context, id).await?,
             Age::default(),
         ),
         Some(max_age) => {
             let (view, age) = staleness::read_within(&app.registry, max_age).await?;
-            (authorize::find(&view, context, id)?, age)
+            (authorize::find_visible_image(&view, context, id)?, age)
         }
     };
     check_show_access(app, context, &image)?;
@@ -237,12 +241,17 @@ pub(crate) async fn show(
 
 /// Applies all access rules for showing an image that is visible to the caller. Prepared reads run it too.
 fn check_show_access(app: &ApiState, context: &Context, image: &Image) -> ApiResult<()> {
-    Ok(authorize::check(&app.policy, "get_image", context, image)?)
+    Ok(authorize::check_policy(
+        &app.policy,
+        "get_image",
+        context,
+        image,
+    )?)
 }
 
 /// `PATCH /v2/images/{id}`. Applies the patch to the record as read, and retries on a version conflict so that no
 /// update is lost. The client's preconditions are checked again on each attempt.
-pub(crate) async fn update(
+pub(crate) async fn update_image(
     app: &ApiState,
     context: &Context,
     id: &str,
@@ -250,10 +259,10 @@ pub(crate) async fn update(
 ) -> ApiResult {
     let headers = request.headers().clone();
     let media = patch::MediaType::parse(header_text(&headers, "content-type"))?;
-    let (document, _reserved) = body::json(request, app).await?;
-    let changes = patch::parse(media, document, &app.config.image_format)?;
+    let (document, _reserved) = body::read_json(request, app).await?;
+    let changes = patch::parse_patch(media, document, &app.config.image_format)?;
     if changes.is_empty() {
-        let image = authorize::find_allowed(app, context, id, "get_image").await?;
+        let image = authorize::find_allowed_image(app, context, id, "get_image").await?;
         precondition::check_write(&headers, image.version)?;
         return show_response(app, context, &image, app.memory.reservation());
     }
@@ -264,7 +273,7 @@ pub(crate) async fn update(
         // with a version conflict, by which time this node has the newer record. A client error may also be caused by
         // stale data, so in that case repeat the checks after an up-to-date read.
         let mut prepared = None;
-        if let Some(image) = authorize::find_local(app, context, id) {
+        if let Some(image) = authorize::find_local_image(app, context, id) {
             match apply_changes(app, context, &headers, &image, &changes, &mut patcher).await {
                 Ok(changed) => prepared = Some((image, changed)),
                 Err(error) if error.status.is_server_error() => return Err(error),
@@ -274,14 +283,14 @@ pub(crate) async fn update(
         let (image, (attributes, data, reserved)) = match prepared {
             Some(prepared) => prepared,
             None => {
-                let image = authorize::find_current(app, context, id).await?;
+                let image = authorize::find_current_image(app, context, id).await?;
                 let changed =
                     apply_changes(app, context, &headers, &image, &changes, &mut patcher).await?;
                 (image, changed)
             }
         };
         let (key, version) = (image.id, image.version);
-        let data_changed = data != ImageData::of(&image);
+        let data_changed = data != ImageData::from_image(&image);
         let registry = &app.registry;
         let updated = if data_changed {
             let allowed = app.allowed(attributes.owner.as_deref()).await?;
@@ -313,7 +322,12 @@ pub(crate) async fn update(
     Err(contention_error())
 }
 
-fn may_change(app: &ApiState, context: &Context, image: &Image, change: &Change) -> ApiResult<()> {
+fn authorize_change(
+    app: &ApiState,
+    context: &Context,
+    image: &Image,
+    change: &Change,
+) -> ApiResult<()> {
     let policy = &app.policy;
     match change.name() {
         "locations" => {
@@ -323,7 +337,7 @@ fn may_change(app: &ApiState, context: &Context, image: &Image, change: &Change)
             } else {
                 "set_image_location"
             };
-            return Ok(authorize::check(policy, rule, context, image)?);
+            return Ok(authorize::check_policy(policy, rule, context, image)?);
         }
         "owner" if !context.is_admin && !matches!(change, Change::Remove { .. }) => {
             return Err(ApiError::forbidden("Owner can't be updated by non admin."));
@@ -336,11 +350,16 @@ fn may_change(app: &ApiState, context: &Context, image: &Image, change: &Change)
         }
         _ => {}
     }
-    Ok(authorize::check(policy, "modify_image", context, image)?)
+    Ok(authorize::check_policy(
+        policy,
+        "modify_image",
+        context,
+        image,
+    )?)
 }
 
 /// `DELETE /v2/images/{id}`
-pub(crate) async fn delete(
+pub(crate) async fn delete_image(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
@@ -348,7 +367,7 @@ pub(crate) async fn delete(
 ) -> ApiResult {
     let conditional = precondition::is_conditional(headers);
     for _ in 0..MAX_ATTEMPTS {
-        let image = authorize::find_allowed(app, context, id, "delete_image").await?;
+        let image = authorize::find_allowed_image(app, context, id, "delete_image").await?;
         precondition::check_write(headers, image.version)?;
         let expected = conditional.then_some(image.version);
         if !image.attributes.protected {
@@ -400,7 +419,7 @@ pub(crate) async fn delete(
                     "Image {id} is protected and cannot be deleted."
                 )));
             }
-            Err(error) => return Err(ApiError::moving(error, StatusCode::BAD_REQUEST)),
+            Err(error) => return Err(ApiError::from_status_change(error, StatusCode::BAD_REQUEST)),
         }
     }
     Err(contention_error())
@@ -419,29 +438,31 @@ async fn apply_changes(
     if let Some(first) = changes.first() {
         // Authorize before evaluating preconditions, so that an unauthorized caller cannot learn whether the image has
         // changed (RFC 9110 13.2.1).
-        may_change(app, context, image, first)?;
+        authorize_change(app, context, image, first)?;
     }
     precondition::check_write(headers, image.version)?;
     let mut attributes = image.attributes.clone();
-    let mut data = ImageData::of(image);
+    let mut data = ImageData::from_image(image);
     let is_location = |change: &Change| matches!(change, Change::Locations(_));
     if changes.iter().any(is_location) {
         // Sort the locations as the client saw them, because the N in `/locations/N` refers to that order.
         data.locations = image_view::sort_by_weight(app, data.locations);
     }
     for change in changes {
-        may_change(app, context, image, change)?;
+        authorize_change(app, context, image, change)?;
         if let Change::Locations(change) = change {
             // Check the location quota first, because applying the change asks a store for each new location's size.
             let now = data.locations.len();
             attribute::check_locations(now, change.count_after(now), &app.config.limits)?;
             let authorizer = LocationAuthorizer::new(context, image);
-            patcher.apply(app, authorizer, change, &mut data).await?;
+            patcher
+                .apply_change(app, authorizer, change, &mut data)
+                .await?;
             continue;
         }
         protection::check_change(&app.policy, context, &attributes, change)?;
         let formats = &app.config.image_format;
-        patch::apply(change, &mut attributes, image.status, formats)?;
+        patch::apply_change(change, &mut attributes, image.status, formats)?;
     }
     let limits = &app.config.limits;
     attribute::check_quotas(Some(&image.attributes), &attributes, limits)?;
@@ -470,7 +491,7 @@ fn show_response(
     reserved: MemoryReservation,
 ) -> ApiResult {
     let mut out = Vec::with_capacity(image_view::TYPICAL_JSON_BYTES);
-    image_view::write(&mut out, app, context, image);
+    image_view::write_image(&mut out, app, context, image);
     let response = budgeted_json(reserved, out)?;
     Ok(precondition::with_etag(response, image.version))
 }

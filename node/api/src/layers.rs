@@ -55,23 +55,23 @@ impl Api {
 
     /// Handles a request that another node has forwarded.
     pub fn answer_forwarded(&self, request: Request<Body>) -> BoxFuture<'_, Response> {
-        Box::pin(serve(self, request))
+        Box::pin(serve_request(self, request))
     }
 }
 
 impl Service for Api {
     async fn answer(&self, request: Request<Body>) -> Response {
-        serve(self, request).await
+        serve_request(self, request).await
     }
 }
 
 /// Handles one request, from assigning its ID to logging its response.
-async fn serve(api: &Api, mut request: Request<Body>) -> Response {
+async fn serve_request(api: &Api, mut request: Request<Body>) -> Response {
     let client = request.extensions().get::<Client>().cloned();
     // This comes first, because a candidate must note the configuration's version before anything reads a setting.
     let mut candidate = client
         .as_ref()
-        .and_then(|client| Candidate::of(api, client, &request));
+        .and_then(|client| Candidate::from_request(api, client, &request));
     let method = request.method().clone();
     let accept = request.headers().get(header::ACCEPT).cloned();
     let limit = api.app.config.limits.max_request_id_length;
@@ -116,8 +116,8 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
                 project_id: project.map(str::to_owned),
                 ..Context::default()
             });
-            let encoded = gzip::encode(&api.app.memory, response, accepts_gzip);
-            memory::on_behalf_of(caller, encoded).await
+            let encoded = gzip::compress_response(&api.app.memory, response, accepts_gzip);
+            memory::charge_to_caller(caller, encoded).await
         }
         other => other,
     };
@@ -138,7 +138,7 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
         cors_headers.apply(response.headers_mut());
     }
     if let Some(candidate) = candidate {
-        response = candidate.offer(api, &entry, response);
+        response = candidate.offer_prepared_read(api, &entry, response);
     }
     entry.record_response(response)
 }
@@ -209,9 +209,9 @@ async fn handle_request(
     }
     let cache_api = api.app.config.cache.api;
     let offer = OfferedVersions { cache_api };
-    let negotiated = versions::negotiate(&path, request.headers(), offer);
+    let negotiated = versions::negotiate_version(&path, request.headers(), offer);
     let resource = match &negotiated {
-        Negotiated::Resource(rest) => Resource::find(rest),
+        Negotiated::Resource(rest) => Resource::from_path(rest),
         Negotiated::Versions(_) | Negotiated::Root => None,
     };
     let resource = resource.as_ref();
@@ -240,7 +240,7 @@ async fn handle_request(
     match negotiated {
         Negotiated::Versions(status) => {
             let base = api.app.base_url(request.headers());
-            return Ok(versions::document(status, &base, offer));
+            return Ok(versions::versions_response(status, &base, offer));
         }
         Negotiated::Root => {
             return Ok((StatusCode::FOUND, [(header::LOCATION, "/v2/")]).into_response());
@@ -292,13 +292,13 @@ mod tests {
 
     use super::*;
 
-    fn adopt(text: &'static str) -> Result<HeaderValue, u16> {
+    fn adopt_request_id(text: &'static str) -> Result<HeaderValue, u16> {
         adopt_or_generate(Some(&HeaderValue::from_static(text)), 64)
             .map_err(|error| error.status.as_u16())
     }
 
     #[test]
-    fn a_panic_is_a_500_that_is_counted_and_ends_the_connection() {
+    fn handler_panic_gives_counted_500() {
         let metrics = Metrics::default();
         let error = panic_error(&metrics, &"asked for");
         assert_eq!(error.status, 500);
@@ -309,19 +309,22 @@ mod tests {
     }
 
     #[test]
-    fn a_clients_request_id_is_adopted() {
-        assert_eq!(adopt("req-1").unwrap(), "req-1");
-        assert_eq!(adopt("1").unwrap(), "req-1");
-        assert_eq!(adopt(" ").unwrap().len(), 40);
-        assert!(adopt("0123456789012345678901234567890123456789012345678901234567890123").is_ok());
+    fn client_request_id_is_adopted() {
+        assert_eq!(adopt_request_id("req-1").unwrap(), "req-1");
+        assert_eq!(adopt_request_id("1").unwrap(), "req-1");
+        assert_eq!(adopt_request_id(" ").unwrap().len(), 40);
+        assert!(
+            adopt_request_id("0123456789012345678901234567890123456789012345678901234567890123")
+                .is_ok()
+        );
         assert_eq!(
-            adopt("01234567890123456789012345678901234567890123456789012345678901234"),
+            adopt_request_id("01234567890123456789012345678901234567890123456789012345678901234"),
             Err(431)
         );
     }
 
     #[test]
-    fn a_new_request_id_is_made_where_none_is_sent() {
+    fn missing_request_id_is_generated() {
         let one = adopt_or_generate(None, 64).unwrap();
         let two = adopt_or_generate(None, 64).unwrap();
         assert_ne!(one, two);

@@ -29,7 +29,7 @@ tokio::task_local! {
 }
 
 /// Runs a request's handler, so that its reservations count against the caller's project.
-pub(crate) fn on_behalf_of<F: Future>(
+pub(crate) fn charge_to_caller<F: Future>(
     caller: Arc<Context>,
     handler: F,
 ) -> impl Future<Output = F::Output> {
@@ -141,7 +141,7 @@ impl MemoryReservation {
 
     /// Ties the reservation to the response's bytes, so that it is released only when the connection has dropped them
     /// all. If the HTTP body owned it instead, it would be released when the bytes are queued, long before sending.
-    pub(crate) fn attach(self, response: Vec<u8>) -> Bytes {
+    pub(crate) fn attach_to_bytes(self, response: Vec<u8>) -> Bytes {
         if self.counted == 0 {
             return response.into();
         }
@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_large_is_counted_until_it_is_dropped() {
+    fn large_reservations_count_until_dropped() {
         let memory = MemoryBudget::new(4 * MAX_UNCOUNTED_BYTES);
         let mut body = memory.reservation();
         body.resize(MAX_UNCOUNTED_BYTES).unwrap();
@@ -196,12 +196,12 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_counted_for_as_long_as_a_part_of_it_is_held() {
+    fn response_slices_keep_reservation_alive() {
         let memory = MemoryBudget::new(4 * MAX_UNCOUNTED_BYTES);
         let response = vec![7; 2 * MAX_UNCOUNTED_BYTES];
         let mut reservation = memory.reservation();
         reservation.resize(response.len()).unwrap();
-        let bytes = reservation.attach(response);
+        let bytes = reservation.attach_to_bytes(response);
         // Keep a slice, as a connection's write queue would.
         let part = bytes.slice(2 * MAX_UNCOUNTED_BYTES - 1..);
         drop(bytes);

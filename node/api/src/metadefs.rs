@@ -36,31 +36,40 @@ use crate::{
 };
 
 /// `GET /v2/metadefs/resource_types`
-pub(crate) async fn resource_types(app: &ApiState, context: &Context) -> ApiResult {
+pub(crate) async fn list_resource_types(app: &ApiState, context: &Context) -> ApiResult {
     check_project(&app.policy, "list_metadef_resource_types", context)?;
     let types = app.registry.read().await?.resource_types()?;
-    let types: Value = types.iter().map(render::resource_type).collect();
+    let types: Value = types.iter().map(render::resource_type_json).collect();
     budgeted_value(app, &serde_json::json!({"resource_types": types}))
 }
 
 /// Looks up a namespace that is visible to the caller, and returns it with the registry view it was read from.
-async fn find(app: &ApiState, context: &Context, name: &str) -> ApiResult<(View, Namespace)> {
+async fn find_namespace(
+    app: &ApiState,
+    context: &Context,
+    name: &str,
+) -> ApiResult<(View, Namespace)> {
     let view = app.registry.read().await?;
     match view.namespace(name)? {
         Some(namespace) if metadef::is_visible(context, &namespace) => Ok((view, namespace)),
-        _ => Err(no_namespace(name)),
+        _ => Err(namespace_not_found(name)),
     }
 }
 
 /// Checks a policy rule against a namespace.
-fn check(app: &ApiState, rule: &str, context: &Context, namespace: &Namespace) -> ApiResult<()> {
+fn check_namespace_policy(
+    app: &ApiState,
+    rule: &str,
+    context: &Context,
+    namespace: &Namespace,
+) -> ApiResult<()> {
     metadef::check(&app.policy, rule, context, namespace).map_err(|denied| match denied {
-        Denied::NotFound => no_namespace(&namespace.attributes.name),
+        Denied::NotFound => namespace_not_found(&namespace.attributes.name),
         Denied::Forbidden(_) => denied.into(),
     })
 }
 
-fn no_namespace(name: &str) -> ApiError {
+fn namespace_not_found(name: &str) -> ApiError {
     ApiError::not_found(format!(
         "Metadata definition namespace={name} was not found."
     ))
@@ -69,7 +78,7 @@ fn no_namespace(name: &str) -> ApiError {
 /// Converts the registry's error for a change to a namespace or its contents.
 fn map_registry_error(error: RegistryError, namespace: &str) -> ApiError {
     match error {
-        Rejected(Rejection::NamespaceNotFound) => no_namespace(namespace),
+        Rejected(Rejection::NamespaceNotFound) => namespace_not_found(namespace),
         Rejected(Rejection::NamespaceProtected) => ApiError::forbidden(format!(
             "Metadata definition namespace {namespace} is protected: nothing in it can be deleted."
         )),
@@ -88,7 +97,12 @@ fn metadef_limits(app: &ApiState) -> MetadefBounds {
 }
 
 /// Builds a 200 response for a versioned record, or a 304 if the client's copy is current.
-fn record_response(app: &ApiState, headers: &HeaderMap, version: u64, value: &Value) -> ApiResult {
+fn conditional_response(
+    app: &ApiState,
+    headers: &HeaderMap,
+    version: u64,
+    value: &Value,
+) -> ApiResult {
     let render = || Ok(with_etag(budgeted_value(app, value)?, version));
     precondition::respond_if_modified(headers, version, render)
 }

@@ -116,7 +116,7 @@ struct Row {
     takes_body: bool,
 }
 
-fn rows() -> Vec<Row> {
+fn parse_operation_table() -> Vec<Row> {
     let lines = TABLE.lines().filter(|line| !line.is_empty());
     let rows = lines.map(|line| {
         let mut words = line.split_whitespace();
@@ -138,8 +138,8 @@ fn rows() -> Vec<Row> {
 }
 
 #[test]
-fn the_table_has_as_many_operations_as_the_reference() {
-    let rows = rows();
+fn table_lists_all_glance_operations() {
+    let rows = parse_operation_table();
     let listed: BTreeSet<_> = rows
         .iter()
         .map(|row| (row.template, row.method.as_str()))
@@ -149,13 +149,13 @@ fn the_table_has_as_many_operations_as_the_reference() {
 }
 
 #[test]
-fn every_row_is_routed_and_takes_a_body_or_refuses_it_as_it_says() {
-    for row in rows() {
+fn routes_have_same_body_rules_as_glance() {
+    for row in parse_operation_table() {
         if BEFORE_THE_ROUTER.contains(&row.template) {
             continue;
         }
         let what = format!("{} {}", row.method, row.template);
-        let Some(resource) = Resource::find(&row.path) else {
+        let Some(resource) = Resource::from_path(&row.path) else {
             panic!("{what} names nothing");
         };
         let rules = resource.method_rules(&row.method).expect(&what);
@@ -165,18 +165,18 @@ fn every_row_is_routed_and_takes_a_body_or_refuses_it_as_it_says() {
 
 /// Fails if the router allows a method that has no row in the table.
 #[test]
-fn every_operation_of_the_router_has_a_row() {
-    let listed: BTreeSet<_> = rows()
+fn router_has_no_unlisted_operations() {
+    let listed: BTreeSet<_> = parse_operation_table()
         .iter()
         .filter_map(|row| {
             Some((
-                Resource::find(&row.path)?.route.segments.join("/"),
+                Resource::from_path(&row.path)?.route.segments.join("/"),
                 row.method.to_string(),
             ))
         })
         .collect();
     let routed = PATHS.iter().flat_map(|&path| {
-        let route = Resource::find(path).unwrap().route;
+        let route = Resource::from_path(path).unwrap().route;
         let methods = route.allow.split(", ").map(str::to_owned);
         methods.map(move |method| (path.to_owned(), method))
     });

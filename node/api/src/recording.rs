@@ -17,5 +17,5 @@ pub(crate) fn record_request(app: &ApiState, route: &RouteMetrics, elapsed: Dura
 /// while.
 pub(crate) fn record_panic(metrics: &Metrics, panic: &(dyn Any + Send)) {
     tracing::error!(panic = panic_message(panic), "a handler panicked");
-    metrics.note_panic();
+    metrics.record_panic();
 }

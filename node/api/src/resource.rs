@@ -96,7 +96,7 @@ pub(crate) struct Resource<'p> {
 
 impl<'p> Resource<'p> {
     /// Matches a decoded path, without its version prefix, to a resource.
-    pub(crate) fn find(path: &'p str) -> Option<Self> {
+    pub(crate) fn from_path(path: &'p str) -> Option<Self> {
         let mut segments = [""; MAX_SEGMENTS];
         let mut count = 0;
         for segment in path.split('/') {
@@ -166,7 +166,10 @@ mod tests {
     use super::*;
 
     fn supports_method(path: &str, method: &Method) -> bool {
-        Resource::find(path).unwrap().method_rules(method).is_some()
+        Resource::from_path(path)
+            .unwrap()
+            .method_rules(method)
+            .is_some()
     }
 
     #[test]
@@ -192,7 +195,7 @@ mod tests {
                 "metadefs/namespaces/{namespace}/{part}/{name}",
             ),
         ] {
-            let resource = Resource::find(path).unwrap();
+            let resource = Resource::from_path(path).unwrap();
             assert_eq!(resource.route.label, format!("/v2/{label}"));
             assert_eq!(resource.segments().join("/"), path);
         }
@@ -201,7 +204,7 @@ mod tests {
     #[test]
     fn every_route_is_reachable() {
         for path in crate::routes::PATHS {
-            let route = Resource::find(path).unwrap().route;
+            let route = Resource::from_path(path).unwrap().route;
             assert_eq!(route.segments.join("/"), *path);
         }
     }
@@ -215,12 +218,12 @@ mod tests {
             ("tasks", None),
         ] {
             let path = format!("{prefix}/{id}");
-            assert_eq!(Resource::find(&path).unwrap().image_id(), expected);
+            assert_eq!(Resource::from_path(&path).unwrap().image_id(), expected);
         }
     }
 
     #[test]
-    fn a_trailing_slash_or_a_slash_in_a_parameter_names_nothing() {
+    fn malformed_paths_match_no_route() {
         for path in [
             "",
             "images/",
@@ -235,12 +238,12 @@ mod tests {
             "a/b/c/d/e/f/g",
             "info",
         ] {
-            assert!(Resource::find(path).is_none(), "{path}");
+            assert!(Resource::from_path(path).is_none(), "{path}");
         }
     }
 
     #[test]
-    fn head_is_on_file_only() {
+    fn head_is_not_implied_by_get() {
         assert!(supports_method("images/a/file", &Method::HEAD));
         for path in ["images", "images/a", "info/stores"] {
             assert!(!supports_method(path, &Method::HEAD));
@@ -248,12 +251,15 @@ mod tests {
     }
 
     #[test]
-    fn allow_is_a_list_of_whole_methods() {
+    fn partial_method_names_do_not_match() {
         assert!(supports_method("images/a", &Method::PATCH));
         for part in ["GE", "PATC", "ELETE"] {
             let part = Method::from_bytes(part.as_bytes()).unwrap();
             assert!(!supports_method("images/a", &part));
         }
-        assert_eq!(Resource::find("images").unwrap().route.allow, "GET, POST");
+        assert_eq!(
+            Resource::from_path("images").unwrap().route.allow,
+            "GET, POST"
+        );
     }
 }

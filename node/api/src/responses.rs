@@ -22,7 +22,7 @@ pub(crate) fn budgeted_json(mut reserved: MemoryReservation, mut out: Vec<u8>) -
         out.shrink_to_fit();
     }
     reserved.resize(out.len())?;
-    Ok(json(reserved.attach(out)))
+    Ok(json(reserved.attach_to_bytes(out)))
 }
 
 /// Serializes `value` into a response that counts against the memory budget.
@@ -32,11 +32,11 @@ pub(crate) fn budgeted_value(app: &ApiState, value: &Value) -> ApiResult {
 
 /// Builds a 200 JSON response outside the memory budget. The body must be small or shared between responses.
 pub(crate) fn json(body: impl Into<Body>) -> Response {
-    typed("application/json", body)
+    with_content_type("application/json", body)
 }
 
 /// Builds a 200 response with the given `Content-Type`.
-pub(crate) fn typed(media_type: &'static str, body: impl Into<Body>) -> Response {
+pub(crate) fn with_content_type(media_type: &'static str, body: impl Into<Body>) -> Response {
     let media_type = HeaderValue::from_static(media_type);
     with_header(Response::new(body.into()), header::CONTENT_TYPE, media_type)
 }
@@ -60,7 +60,7 @@ pub(crate) fn with_header(
 }
 
 /// Turns a response into a 201 with `url` as its `Location`. The header is omitted if `url` is not a valid value.
-pub(crate) fn created_at(mut response: Response, url: String) -> Response {
+pub(crate) fn created_with_location(mut response: Response, url: String) -> Response {
     if let Ok(url) = HeaderValue::try_from(url) {
         response.headers_mut().insert(header::LOCATION, url);
     }

@@ -33,16 +33,16 @@ pub(crate) async fn route_request(
     let app = &api.app;
     let method = request.method();
     let headers = request.headers();
-    let resource = resource.ok_or_else(|| unroutable(method))?;
+    let resource = resource.ok_or_else(|| unknown_path_error(method))?;
     let schema = resource.schema_name();
     if resource.is_disabled(&app.config)
         || schema.is_some_and(|name| api.schemas.get(name).is_none())
     {
-        return Err(unroutable(method));
+        return Err(unknown_path_error(method));
     }
     let rules = match resource.method_rules(method) {
         Some(rules) => rules,
-        None if resource.has_flag(Flag::HidesMethods) => return Err(unroutable(method)),
+        None if resource.has_flag(Flag::HidesMethods) => return Err(unknown_path_error(method)),
         None => return Err(ApiError::method_not_allowed(resource.route.allow)),
     };
     if resource.refuses_body(rules) && body::has_body(method, headers) {
@@ -68,7 +68,7 @@ pub(crate) async fn route_request(
     let write = shares::Write::from_request(app, context, resource, rules, &request);
     let (head, body) = request.into_parts();
     let relayed = (rules.effect == Some(Effect::CacheChange)).then(|| Box::new(head.clone()));
-    let handler = pin!(memory::on_behalf_of(
+    let handler = pin!(memory::charge_to_caller(
         Arc::clone(context),
         call_handler(
             api,
@@ -89,7 +89,7 @@ pub(crate) async fn route_request(
 }
 
 /// Returns the error for an unknown path: 404, or 501 if no resource supports the method.
-fn unroutable(method: &Method) -> ApiError {
+fn unknown_path_error(method: &Method) -> ApiError {
     match *method {
         Method::GET
         | Method::HEAD
@@ -108,12 +108,12 @@ mod tests {
     use glimpse_data::testing::{Fixture, user_context};
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn every_method_that_a_resource_lists_has_an_answer_and_no_other_has_one() {
+    async fn only_listed_methods_have_handlers() {
         let rig = Fixture::open();
         let api = Api::from_state(Arc::new(ApiState::new(Arc::clone(&rig.services))));
         for template in crate::routes::PATHS {
             let path = template.replace("{id}", "11111111-2222-3333-4444-555555555555");
-            let resource = Resource::find(&path).unwrap();
+            let resource = Resource::from_path(&path).unwrap();
             for method in ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE"] {
                 let method = Method::from_bytes(method.as_bytes()).unwrap();
                 let listed = resource.method_rules(&method).is_some();
@@ -135,9 +135,9 @@ mod tests {
 
     #[test]
     fn unknown_methods_on_unknown_paths_are_501() {
-        assert_eq!(unroutable(&Method::GET).status, 404);
+        assert_eq!(unknown_path_error(&Method::GET).status, 404);
         assert_eq!(
-            unroutable(&Method::from_bytes(b"BREW").unwrap()).status,
+            unknown_path_error(&Method::from_bytes(b"BREW").unwrap()).status,
             501
         );
     }

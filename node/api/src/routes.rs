@@ -110,13 +110,13 @@ routes! {
     |api, app, caller, request, query, headers, grant|
 
     images: Token {
-        GET: Allowed => images::list(app, Arc::clone(caller), query, headers),
-        POST: Allowed [Change] => images::create(app, caller, request),
+        GET: Allowed => images::list_images(app, Arc::clone(caller), query, headers),
+        POST: Allowed [Change] => images::handle_create_image(app, caller, request),
     }
     images/{id}: Token {
-        GET: Refused => images::show(app, caller, id, headers, grant),
-        PATCH: Allowed [Change] => images::update(app, caller, id, request),
-        DELETE: Refused => images::delete(app, caller, id, headers),
+        GET: Refused => images::show_image(app, caller, id, headers, grant),
+        PATCH: Allowed [Change] => images::update_image(app, caller, id, request),
+        DELETE: Refused => images::delete_image(app, caller, id, headers),
     }
     images/{id}/file: Token [ImageFile, Download, NeedsTrust] {
         GET | HEAD: Refused => image_data::download_with_grant(app, caller, id, request, grant),
@@ -147,12 +147,12 @@ routes! {
         GET: Refused => chunks::holds::chunks(app, &api.edges, id, &into_head(request)),
     }
     glimpse/v1/events: ByHandler [ChunkApi] { POST: Allowed => chunks::events(app, &api.edges, request) }
-    images/{id}/stage: Token { PUT: ImageData [Transfer] => image_data::stage(app, caller, id, request) }
-    images/{id}/import: Token { POST: Allowed [Transfer] => import::start(app, caller, id, request) }
+    images/{id}/stage: Token { PUT: ImageData [Transfer] => image_data::stage_image_data(app, caller, id, request) }
+    images/{id}/import: Token { POST: Allowed [Transfer] => import::start_import(app, caller, id, request) }
     images/{id}/tasks: Token { GET: Refused => tasks::list_for_image(app, caller, id) }
     images/{id}/locations: Token {
-        GET: Allowed => locations::list(app, caller, id),
-        POST: Allowed [Transfer] => locations::add(app, caller, id, request),
+        GET: Allowed => locations::list_locations(app, caller, id),
+        POST: Allowed [Transfer] => locations::add_location(app, caller, id, request),
     }
     images/{id}/actions/deactivate: Token {
         POST: Refused [Change] => actions::set_active(app, caller, id, headers, false),
@@ -160,98 +160,98 @@ routes! {
     images/{id}/actions/reactivate: Token {
         POST: Refused [Change] => actions::set_active(app, caller, id, headers, true),
     }
-    images/{id}/actions/restore: Token { POST: Refused => actions::restore(app, caller, id) }
-    deleted_images: Token { GET: Refused => deleted::list(app, caller, query) }
+    images/{id}/actions/restore: Token { POST: Refused => actions::restore_image(app, caller, id) }
+    deleted_images: Token { GET: Refused => deleted::list_deleted_images(app, caller, query) }
     images/{id}/tags/{tag}: Token {
-        PUT: Refused [Change] => tags::add(app, caller, id, tag, headers),
-        DELETE: Refused [Change] => tags::remove(app, caller, id, tag, headers),
+        PUT: Refused [Change] => tags::add_tag(app, caller, id, tag, headers),
+        DELETE: Refused [Change] => tags::remove_tag(app, caller, id, tag, headers),
     }
     images/{id}/members: Token {
-        GET: Refused => members::list(app, caller, id),
-        POST: Allowed [Change] => members::create(app, caller, id, request),
+        GET: Refused => members::list_members(app, caller, id),
+        POST: Allowed [Change] => members::add_member(app, caller, id, request),
     }
     images/{id}/members/{member}: Token {
-        GET: Refused => members::show(app, caller, id, member),
-        PUT: Allowed [Change] => members::update(app, caller, id, member, request),
-        DELETE: Refused [Change] => members::delete(app, caller, id, member, headers),
+        GET: Refused => members::show_member(app, caller, id, member),
+        PUT: Allowed [Change] => members::update_member(app, caller, id, member, request),
+        DELETE: Refused [Change] => members::delete_member(app, caller, id, member, headers),
     }
     stores/{store}/{id}: Token { DELETE: Refused => locations::remove_from_store(app, caller, store, id, headers) }
 
     schemas/metadefs/{name}: Token as SCHEMA { GET: Refused => ready(api.schemas.show(&format!("metadefs/{name}"))) }
     schemas/{name}: Token { GET: Refused => ready(api.schemas.show(name)) }
-    info/import: Token { GET: Refused => ready(Ok(info::import(app))) }
-    info/stores: Token { GET: Refused => ready(Ok(info::stores(app))) }
-    info/stores/detail: Token { GET: Refused => ready(info::stores_detail(app, caller)) }
-    info/usage: Token [HidesMethods] { GET: Allowed => info::usage(app, caller) }
+    info/import: Token { GET: Refused => ready(Ok(info::list_import_methods(app))) }
+    info/stores: Token { GET: Refused => ready(Ok(info::list_stores(app))) }
+    info/stores/detail: Token { GET: Refused => ready(info::list_store_details(app, caller)) }
+    info/usage: Token [HidesMethods] { GET: Allowed => info::show_usage(app, caller) }
 
     tasks: Token {
-        GET: Allowed => tasks::list(app, caller, query),
-        POST: Allowed [Transfer] => tasks::create(app, caller, request),
+        GET: Allowed => tasks::list_tasks(app, caller, query),
+        POST: Allowed [Transfer] => tasks::create_task(app, caller, request),
     }
     tasks/{id}: Token [TaskId] {
-        GET: Allowed => tasks::show(app, caller, id),
-        DELETE: Allowed => ready(tasks::delete(app, caller)),
+        GET: Allowed => tasks::show_task(app, caller, id),
+        DELETE: Allowed => ready(tasks::reject_deletion(app, caller)),
     }
-    tasks/{id}/actions/cancel: Token [TaskId] { POST: Refused => tasks::cancel(app, caller, id) }
+    tasks/{id}/actions/cancel: Token [TaskId] { POST: Refused => tasks::cancel_task(app, caller, id) }
 
     cache: Token {
-        GET: Refused => cache::list(app, caller, &into_head(request)),
-        DELETE: Allowed [CacheChange] => cache::clear(app, caller, headers),
+        GET: Refused => cache::list_contents(app, caller, &into_head(request)),
+        DELETE: Allowed [CacheChange] => cache::clear_cache_or_queue(app, caller, headers),
     }
-    cache/clean: Token { POST: Allowed [CacheChange] => cache::clean(app, caller) }
-    cache/prune: Token { POST: Allowed [CacheChange] => ready(cache::prune(app, caller)) }
+    cache/clean: Token { POST: Allowed [CacheChange] => cache::evict_deleted_images(app, caller) }
+    cache/prune: Token { POST: Allowed [CacheChange] => ready(cache::prune_cache(app, caller)) }
     cache/{id}: Token {
-        PUT: Allowed [CacheChange] => cache::queue(app, caller, id),
-        DELETE: Allowed [CacheChange] => cache::drop_image(app, caller, id),
+        PUT: Allowed [CacheChange] => cache::queue_image(app, caller, id),
+        DELETE: Allowed [CacheChange] => cache::evict_image(app, caller, id),
     }
-    cache/nodes/{id}: Token { GET: Refused => cache::nodes(app, caller, id, &into_head(request)) }
+    cache/nodes/{id}: Token { GET: Refused => cache::list_caching_nodes(app, caller, id, &into_head(request)) }
     cache/pins/{id}: Token {
-        PUT: Refused [CacheChange] => cache::pin(app, caller, id),
-        DELETE: Refused [CacheChange] => cache::unpin(app, caller, id),
+        PUT: Refused [CacheChange] => cache::pin_image(app, caller, id),
+        DELETE: Refused [CacheChange] => cache::unpin_image(app, caller, id),
     }
-    cache/explain/{id}: Token { GET: Refused => explain::explain(app, caller, id, &into_head(request)) }
+    cache/explain/{id}: Token { GET: Refused => explain::explain_chunks(app, caller, id, &into_head(request)) }
     cached_images: Token [LegacyCacheApi] {
-        GET: Allowed => legacy::cached(app, &into_head(request)),
+        GET: Allowed => legacy::list_cached(app, &into_head(request)),
         DELETE: Allowed [CacheChange] => legacy::clear_cached(app, &into_head(request)),
     }
     cached_images/{id}: Token [LegacyCacheApi] { DELETE: Allowed [CacheChange] => legacy::drop_cached(app, id) }
     queued_images: Token [LegacyCacheApi] {
-        GET: Allowed => legacy::queue(app, &into_head(request)),
+        GET: Allowed => legacy::list_queued(app, &into_head(request)),
         DELETE: Allowed [CacheChange] => legacy::clear_queue(app, &into_head(request)),
     }
     queued_images/{id}: Token [LegacyCacheApi] {
         PUT: Allowed [CacheChange] => legacy::enqueue_image(app, caller, id),
-        DELETE: Allowed [CacheChange] => legacy::dequeue(app, id),
+        DELETE: Allowed [CacheChange] => legacy::dequeue_image(app, id),
     }
 
     metadefs/namespaces: Token {
-        GET: Allowed => namespaces::list(app, caller, query),
-        POST: Allowed [Change] => namespaces::create(app, caller, request),
+        GET: Allowed => namespaces::list_namespaces(app, caller, query),
+        POST: Allowed [Change] => namespaces::create_namespace(app, caller, request),
     }
-    metadefs/resource_types: Token { GET: Refused => metadefs::resource_types(app, caller) }
+    metadefs/resource_types: Token { GET: Refused => metadefs::list_resource_types(app, caller) }
     metadefs/namespaces/{namespace}: Token {
-        GET: Refused => namespaces::show(app, caller, namespace, query, headers),
-        PUT: Allowed [Change] => namespaces::update(app, caller, namespace, request),
-        DELETE: Refused [Change] => namespaces::delete(app, caller, namespace, headers),
+        GET: Refused => namespaces::show_namespace(app, caller, namespace, query, headers),
+        PUT: Allowed [Change] => namespaces::update_namespace(app, caller, namespace, request),
+        DELETE: Refused [Change] => namespaces::delete_namespace(app, caller, namespace, headers),
     }
     metadefs/namespaces/{namespace}/resource_types: Token as DEFINITIONS {
-        GET: Refused => Definitions::new(app, caller, namespace, Kind::ResourceType).list(query),
-        POST: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::ResourceType).add(request),
+        GET: Refused => Definitions::new(app, caller, namespace, Kind::ResourceType).list_definitions(query),
+        POST: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::ResourceType).add_definition(request),
     }
     metadefs/namespaces/{namespace}/properties: Token as DEFINITIONS {
-        GET: Refused => Definitions::new(app, caller, namespace, Kind::Property).list(query),
-        POST: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Property).add(request),
-        DELETE: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Property).clear(),
+        GET: Refused => Definitions::new(app, caller, namespace, Kind::Property).list_definitions(query),
+        POST: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Property).add_definition(request),
+        DELETE: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Property).clear_definitions(),
     }
     metadefs/namespaces/{namespace}/objects: Token as DEFINITIONS {
-        GET: Refused => Definitions::new(app, caller, namespace, Kind::Object).list(query),
-        POST: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Object).add(request),
-        DELETE: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Object).clear(),
+        GET: Refused => Definitions::new(app, caller, namespace, Kind::Object).list_definitions(query),
+        POST: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Object).add_definition(request),
+        DELETE: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Object).clear_definitions(),
     }
     metadefs/namespaces/{namespace}/tags: Token as DEFINITIONS {
-        GET: Refused => Definitions::new(app, caller, namespace, Kind::Tag).list(query),
+        GET: Refused => Definitions::new(app, caller, namespace, Kind::Tag).list_definitions(query),
         POST: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Tag).add_tags(request),
-        DELETE: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Tag).clear(),
+        DELETE: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Tag).clear_definitions(),
     }
     metadefs/namespaces/{namespace}/resource_types/{name}: Token as DEFINITION {
         DELETE: Refused [Change] => Definitions::new(app, caller, namespace, Kind::ResourceType).remove(name, headers),

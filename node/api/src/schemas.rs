@@ -19,22 +19,25 @@ pub(crate) struct Schemas(Vec<(&'static str, Bytes)>);
 impl Schemas {
     /// Generates all schema documents.
     pub(crate) fn new(formats: &ImageFormatConfig) -> Self {
-        let image = image(formats);
-        let member = schema("member", member_properties());
-        let task = schema("task", task_properties());
+        let image = image_schema(formats);
+        let member = named_schema("member", member_properties());
+        let task = named_schema("task", task_properties());
         let mut stub = task_properties();
         if let Value::Object(fields) = &mut stub {
             fields.retain(|name, _| !matches!(name.as_str(), "input" | "result" | "message"));
         }
         let mut documents = vec![
-            ("images", collection("images", image.clone())),
+            ("images", paged_list_schema("images", image.clone())),
             ("image", image),
-            ("members", short_collection("members", member.clone())),
+            ("members", unpaged_list_schema("members", member.clone())),
             ("member", member),
-            ("tasks", short_collection("tasks", schema("task", stub))),
+            (
+                "tasks",
+                unpaged_list_schema("tasks", named_schema("task", stub)),
+            ),
             ("task", task),
         ];
-        documents.extend(metadefs::documents());
+        documents.extend(metadefs::schema_documents());
         let encode =
             |(name, document): (&'static str, Value)| (name, Bytes::from(document.to_string()));
         Self(documents.into_iter().map(encode).collect())
@@ -59,12 +62,12 @@ impl Schemas {
 }
 
 /// Builds a schema with only a name and properties.
-fn schema(name: &str, properties: Value) -> Value {
+fn named_schema(name: &str, properties: Value) -> Value {
     json!({"name": name, "properties": properties})
 }
 
 /// Builds the schema of a paginated list.
-fn collection(name: &str, item: Value) -> Value {
+fn paged_list_schema(name: &str, item: Value) -> Value {
     json!({
         "name": name,
         "properties": {
@@ -82,7 +85,7 @@ fn collection(name: &str, item: Value) -> Value {
 }
 
 /// Builds the schema of a list without pagination links.
-fn short_collection(name: &str, item: Value) -> Value {
+fn unpaged_list_schema(name: &str, item: Value) -> Value {
     json!({
         "name": name,
         "properties": {
@@ -93,11 +96,11 @@ fn short_collection(name: &str, item: Value) -> Value {
     })
 }
 
-fn field(kind: &str, description: &str) -> Value {
+fn typed_field(kind: &str, description: &str) -> Value {
     json!({"type": kind, "description": description})
 }
 
-fn nullable(kind: &str, description: &str) -> Value {
+fn nullable_field(kind: &str, description: &str) -> Value {
     json!({"type": ["null", kind], "description": description})
 }
 
@@ -105,7 +108,7 @@ fn nullable_text(max_length: u32, description: &str) -> Value {
     json!({"type": ["null", "string"], "description": description, "maxLength": max_length})
 }
 
-fn one_of(values: &[&str], description: &str) -> Value {
+fn enum_field(values: &[&str], description: &str) -> Value {
     json!({"type": "string", "description": description, "enum": values})
 }
 
@@ -115,14 +118,14 @@ fn read_only(mut field: Value) -> Value {
 }
 
 fn read_only_text(description: &str) -> Value {
-    read_only(field("string", description))
+    read_only(typed_field("string", description))
 }
 
-fn identifier(description: &str) -> Value {
+fn uuid_field(description: &str) -> Value {
     json!({"type": "string", "description": description, "pattern": UUID_PATTERN})
 }
 
-fn image(formats: &ImageFormatConfig) -> Value {
+fn image_schema(formats: &ImageFormatConfig) -> Value {
     let format = |names: &[String], description: &str| {
         let mut values = vec![Value::Null];
         values.extend(names.iter().map(|name| Value::from(name.as_str())));
@@ -153,7 +156,7 @@ fn image(formats: &ImageFormatConfig) -> Value {
 
 fn image_properties() -> Value {
     json!({
-        "id": identifier("An identifier for the image"),
+        "id": uuid_field("An identifier for the image"),
         "name": nullable_text(255, "Descriptive name for the image"),
         "status": {
             "type": "string",
@@ -164,9 +167,9 @@ fn image_properties() -> Value {
                 "pending_delete", "deactivated",
             ],
         },
-        "visibility": one_of(&["community", "public", "private", "shared"], "Scope of image accessibility"),
-        "protected": field("boolean", "If true, image will not be deletable."),
-        "os_hidden": field("boolean", "If true, image will not appear in default image list response."),
+        "visibility": enum_field(&["community", "public", "private", "shared"], "Scope of image accessibility"),
+        "protected": typed_field("boolean", "If true, image will not be deletable."),
+        "os_hidden": typed_field("boolean", "If true, image will not appear in default image list response."),
         "checksum": read_only(nullable_text(32, "md5 hash of image contents.")),
         "os_hash_algo": read_only(nullable_text(64, "Algorithm to calculate the os_hash_value")),
         "os_hash_value": read_only(nullable_text(
@@ -174,8 +177,8 @@ fn image_properties() -> Value {
             "Hexdigest of the image contents using the algorithm specified by the os_hash_algo",
         )),
         "owner": nullable_text(255, "Owner of the image"),
-        "size": read_only(nullable("integer", "Size of image file in bytes")),
-        "virtual_size": read_only(nullable("integer", "Virtual size of image in bytes")),
+        "size": read_only(nullable_field("integer", "Size of image file in bytes")),
+        "virtual_size": read_only(nullable_field("integer", "Virtual size of image in bytes")),
         "created_at": read_only_text("Date and time of image registration"),
         "updated_at": read_only_text("Date and time of the last image modification"),
         "tags": {
@@ -184,8 +187,8 @@ fn image_properties() -> Value {
             "items": {"type": "string", "maxLength": 255},
         },
         "direct_url": read_only_text("URL to access the image file kept in external store"),
-        "min_ram": field("integer", "Amount of ram (in MB) required to boot image."),
-        "min_disk": field("integer", "Amount of disk space (in GB) required to boot image."),
+        "min_ram": typed_field("integer", "Amount of ram (in MB) required to boot image."),
+        "min_disk": typed_field("integer", "Amount of disk space (in GB) required to boot image."),
         "self": read_only_text("An image self url"),
         "file": read_only_text("An image file url"),
         "stores": read_only_text(
@@ -193,11 +196,11 @@ fn image_properties() -> Value {
              multiple stores.  May be a comma-separated list of store identifiers.",
         ),
         "schema": read_only_text("An image schema url"),
-        "locations": locations(),
+        "locations": locations_schema(),
     })
 }
 
-fn locations() -> Value {
+fn locations_schema() -> Value {
     json!({
         "type": "array",
         "description": "A set of URLs to access the image file kept in external store",
@@ -228,37 +231,37 @@ fn locations() -> Value {
 
 fn member_properties() -> Value {
     json!({
-        "member_id": field("string", "An identifier for the image member (tenantId)"),
-        "image_id": identifier("An identifier for the image"),
-        "created_at": field("string", "Date and time of image member creation"),
-        "updated_at": field("string", "Date and time of last modification of image member"),
-        "status": one_of(&["pending", "accepted", "rejected"], "The status of this image member"),
+        "member_id": typed_field("string", "An identifier for the image member (tenantId)"),
+        "image_id": uuid_field("An identifier for the image"),
+        "created_at": typed_field("string", "Date and time of image member creation"),
+        "updated_at": typed_field("string", "Date and time of last modification of image member"),
+        "status": enum_field(&["pending", "accepted", "rejected"], "The status of this image member"),
         "schema": {"readOnly": true, "type": "string"},
     })
 }
 
 fn task_properties() -> Value {
     json!({
-        "id": identifier("An identifier for the task"),
-        "type": one_of(
+        "id": uuid_field("An identifier for the task"),
+        "type": enum_field(
             &["import", "api_image_import", "location_import"],
             "The type of task represented by this content",
         ),
-        "status": one_of(&["pending", "processing", "success", "failure"], "The current status of this task"),
-        "input": nullable("object", "The parameters required by task, JSON blob"),
-        "result": nullable("object", "The result of current task, JSON blob"),
-        "owner": field("string", "An identifier for the owner of this task"),
+        "status": enum_field(&["pending", "processing", "success", "failure"], "The current status of this task"),
+        "input": nullable_field("object", "The parameters required by task, JSON blob"),
+        "result": nullable_field("object", "The result of current task, JSON blob"),
+        "owner": typed_field("string", "An identifier for the owner of this task"),
         "message": {
             "description": "Human-readable informative message only included when appropriate \
                             (usually on failure)",
             "type": "string",
         },
-        "image_id": field("string", "Image associated with the task"),
-        "request_id": field("string", "Human-readable informative request-id"),
-        "user_id": field("string", "User associated with the task"),
-        "expires_at": nullable("string", "Datetime when this resource would be subject to removal"),
-        "created_at": field("string", "Datetime when this resource was created"),
-        "updated_at": field("string", "Datetime when this resource was updated"),
+        "image_id": typed_field("string", "Image associated with the task"),
+        "request_id": typed_field("string", "Human-readable informative request-id"),
+        "user_id": typed_field("string", "User associated with the task"),
+        "expires_at": nullable_field("string", "Datetime when this resource would be subject to removal"),
+        "created_at": typed_field("string", "Datetime when this resource was created"),
+        "updated_at": typed_field("string", "Datetime when this resource was updated"),
         "self": {"readOnly": true, "type": "string"},
         "schema": {"readOnly": true, "type": "string"},
     })
@@ -269,7 +272,7 @@ mod tests {
     use super::*;
     use glimpse_protocol::properties::Properties;
 
-    fn read(name: &str) -> Value {
+    fn read_schema(name: &str) -> Value {
         let formats = ImageFormatConfig {
             disk_formats: vec!["raw".into()],
             container_formats: vec!["bare".into()],
@@ -279,8 +282,8 @@ mod tests {
     }
 
     #[test]
-    fn the_image_schema_lists_the_configured_formats() {
-        let schema = read("image");
+    fn image_schema_lists_configured_formats() {
+        let schema = read_schema("image");
         assert_eq!(
             schema["properties"]["disk_format"]["enum"],
             json!([null, "raw"])
@@ -290,14 +293,14 @@ mod tests {
         assert_eq!(schema["properties"].as_object().unwrap().len(), 34);
         assert!(schema.get("required").is_none());
         assert_eq!(
-            read("images")["properties"]["images"]["items"],
+            read_schema("images")["properties"]["images"]["items"],
             schema,
             "the collection holds the item"
         );
     }
 
     #[test]
-    fn what_the_operator_defines_stands_in_both_image_schemas() {
+    fn custom_properties_appear_in_image_schemas() {
         let defined = json!({"properties": {"team": {}}, "required": ["team"]});
         let formats = ImageFormatConfig {
             properties: Properties::parse(defined).unwrap(),
@@ -313,16 +316,16 @@ mod tests {
     }
 
     #[test]
-    fn tasks_of_a_list_are_stubs() {
-        let items = &read("tasks")["properties"]["tasks"]["items"]["properties"];
+    fn task_list_schema_omits_details() {
+        let items = &read_schema("tasks")["properties"]["tasks"]["items"]["properties"];
         assert!(items.get("input").is_none() && items.get("id").is_some());
-        assert!(read("task")["properties"].get("input").is_some());
+        assert!(read_schema("task")["properties"].get("input").is_some());
     }
 
     #[test]
-    fn every_schema_of_the_api_is_there() {
+    fn all_api_schemas_exist() {
         for name in ["image", "images", "member", "members", "task", "tasks"] {
-            assert!(read(name)["name"].is_string(), "{name}");
+            assert!(read_schema(name)["name"].is_string(), "{name}");
         }
         for name in [
             "namespace",
@@ -336,7 +339,7 @@ mod tests {
             "tag",
             "tags",
         ] {
-            assert!(read(&format!("metadefs/{name}"))["name"].is_string());
+            assert!(read_schema(&format!("metadefs/{name}"))["name"].is_string());
         }
     }
 }

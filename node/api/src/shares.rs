@@ -70,7 +70,7 @@ impl Shares {
     /// Fails if the project's writes of today exceed the space that the registry's disk has left. So a project
     /// gets about half of the free space.
     async fn check_registry_space(&self, app: &ApiState, project: &str) -> ApiResult<()> {
-        let used = self.add_written(app, project, 0);
+        let used = self.add_written_bytes(app, project, 0);
         if used <= UNCHECKED_WRITE_BYTES || app.config.registry.kind != "replicated" {
             return Ok(());
         }
@@ -109,7 +109,8 @@ impl Shares {
         if write.adds_data {
             self.check_registry_space(app, project).await?;
         }
-        let response = limit_large_writes(self.large_writes.of(Some(project)), handler).await?;
+        let response =
+            limit_large_writes(self.large_writes.for_project(Some(project)), handler).await?;
         // A response repeats the JSON body, so its length stands in for a length that the client has not announced.
         let length = write.length.unwrap_or_else(|| {
             let length = response.body().size_hint().lower();
@@ -118,13 +119,13 @@ impl Shares {
         });
         if write.adds_data {
             // redb rounds the size of a large record up to a power of two.
-            self.add_written(app, project, 2 * length + WRITE_OVERHEAD_BYTES);
+            self.add_written_bytes(app, project, 2 * length + WRITE_OVERHEAD_BYTES);
         }
         Ok(response)
     }
 
     /// Adds `bytes` to the space that a project has used today, and returns the sum.
-    fn add_written(&self, app: &ApiState, project: &str, bytes: u64) -> u64 {
+    fn add_written_bytes(&self, app: &ApiState, project: &str, bytes: u64) -> u64 {
         let mut written = self.written.lock();
         let used = written.get_mut(project, app.registry.clock());
         *used = used.saturating_add(bytes);
@@ -196,16 +197,16 @@ pub(crate) fn staging_error(app: &ApiState, error: UploadError, id: &str) -> Api
             "The data exceeds this project's share of the staging area (three quarters of import.staging_size), or the store is full.",
         );
     }
-    ApiError::of_upload(error, id)
+    ApiError::from_upload(error, id)
 }
 
 /// Waits for a permit of the caller's project, or fails with 503 after `limits.queue_timeout`.
-pub(crate) async fn acquire(
+pub(crate) async fn acquire_project_permit(
     app: &ApiState,
     semaphores: &ProjectSemaphores,
     context: &Context,
 ) -> ApiResult<OwnedSemaphorePermit> {
-    let semaphore = semaphores.of(context.project_id.as_deref());
+    let semaphore = semaphores.for_project(context.project_id.as_deref());
     let permit = concurrency::acquire_with_timeout(app, semaphore.acquire_owned()).await?;
     permit.map_err(|_| ApiError::busy("requests of this project"))
 }
@@ -217,7 +218,7 @@ pub(crate) async fn check_url<T: Send + 'static>(
     context: &Context,
     check: impl Future<Output = T> + Send + 'static,
 ) -> ApiResult<T> {
-    let permit = acquire(app, &app.shares.lookups, context).await?;
+    let permit = acquire_project_permit(app, &app.shares.lookups, context).await?;
     let task = tokio::spawn(glimpse_trace::propagate(async move {
         let _permit = permit;
         check.await

@@ -49,9 +49,9 @@ struct TaskQuery {
 }
 
 /// `GET /v2/tasks`
-pub(crate) async fn list(app: &ApiState, context: &Context, query: &str) -> ApiResult {
-    check(app, context)?;
-    let query = parse(query)?;
+pub(crate) async fn list_tasks(app: &ApiState, context: &Context, query: &str) -> ApiResult {
+    check_tasks_access(app, context)?;
+    let query = parse_task_query(query)?;
     let limits = &app.config.limits;
     let limit = query.limit.unwrap_or(limits.limit_param_default);
     let limit = limit.min(limits.api_limit_max);
@@ -81,7 +81,7 @@ pub(crate) async fn list(app: &ApiState, context: &Context, query: &str) -> ApiR
     responses::budgeted_value(app, &page)
 }
 
-fn parse(query: &str) -> ApiResult<TaskQuery> {
+fn parse_task_query(query: &str) -> ApiResult<TaskQuery> {
     let mut parsed = TaskQuery::default();
     for (name, value) in list_query::decode(query)? {
         let refused = |name| BadQuery::Value {
@@ -115,11 +115,15 @@ fn parse(query: &str) -> ApiResult<TaskQuery> {
 
 /// `POST /v2/tasks` (deprecated in Glance): creates a task of type `import`, which creates an image and downloads its
 /// data.
-pub(crate) async fn create(app: &ApiState, context: &Context, request: Request<Body>) -> ApiResult {
+pub(crate) async fn create_task(
+    app: &ApiState,
+    context: &Context,
+    request: Request<Body>,
+) -> ApiResult {
     let base = app.base_url(request.headers());
-    check(app, context)?;
+    check_tasks_access(app, context)?;
     let headers = request.headers().clone();
-    let (body, _reserved) = body::json(request, app).await?;
+    let (body, _reserved) = body::read_json(request, app).await?;
     let bad = |text: &str| Err(ApiError::bad_request(text));
     for required in ["type", "input"] {
         if body.get(required).is_none() {
@@ -183,19 +187,19 @@ pub(crate) async fn create(app: &ApiState, context: &Context, request: Request<B
     };
     let response = responses::json(task_view::render_full(&task).to_string());
     let url = format!("{base}/v2/tasks/{}", task.id);
-    Ok(responses::created_at(response, url))
+    Ok(responses::created_with_location(response, url))
 }
 
 /// `GET /v2/tasks/{id}`
-pub(crate) async fn show(app: &ApiState, context: &Context, id: &str) -> ApiResult {
-    check(app, context)?;
-    let task = find(app, context, id).await?;
+pub(crate) async fn show_task(app: &ApiState, context: &Context, id: &str) -> ApiResult {
+    check_tasks_access(app, context)?;
+    let task = find_task(app, context, id).await?;
     Ok(responses::json(task_view::render_full(&task).to_string()))
 }
 
 /// `DELETE /v2/tasks/{id}`: always rejected, because tasks expire automatically.
-pub(crate) fn delete(app: &ApiState, context: &Context) -> ApiResult {
-    check(app, context)?;
+pub(crate) fn reject_deletion(app: &ApiState, context: &Context) -> ApiResult {
+    check_tasks_access(app, context)?;
     Err(ApiError::new(
         StatusCode::METHOD_NOT_ALLOWED,
         "This operation is not permitted on tasks: they are deleted after the time in their \
@@ -207,10 +211,11 @@ pub(crate) fn delete(app: &ApiState, context: &Context) -> ApiResult {
 /// `POST /v2/tasks/{id}/actions/cancel`, a Glimpse extension. Returns 204 once the cancellation is recorded. The task's
 /// work is then rolled back, except for what was already committed to the image. The caller must be allowed to modify
 /// the image or to use the tasks API.
-pub(crate) async fn cancel(app: &ApiState, context: &Context, id: &str) -> ApiResult {
-    let task = find(app, context, id).await?;
-    if check(app, context).is_err() {
-        authorize::find_allowed(app, context, &task.image.to_string(), "modify_image").await?;
+pub(crate) async fn cancel_task(app: &ApiState, context: &Context, id: &str) -> ApiResult {
+    let task = find_task(app, context, id).await?;
+    if check_tasks_access(app, context).is_err() {
+        authorize::find_allowed_image(app, context, &task.image.to_string(), "modify_image")
+            .await?;
     }
     app.registry.cancel_task(task.id).await?;
     app.data.jobs.end_task(task.id);
@@ -221,8 +226,8 @@ pub(crate) async fn cancel(app: &ApiState, context: &Context, id: &str) -> ApiRe
 /// `GET /v2/images/{id}/tasks`: lists the image's most recent tasks. A task is visible only to the task's project and
 /// to admins, because its input may contain secrets such as a download URL.
 pub(crate) async fn list_for_image(app: &ApiState, context: &Context, id: &str) -> ApiResult {
-    let image = authorize::find_current(app, context, id).await?;
-    if !authorize::allows(&app.policy, "get_image", context, &image) {
+    let image = authorize::find_current_image(app, context, id).await?;
+    if !authorize::policy_allows(&app.policy, "get_image", context, &image) {
         return Err(ApiError::no_image(id));
     }
     let limit = app.config.limits.api_limit_max;
@@ -233,7 +238,7 @@ pub(crate) async fn list_for_image(app: &ApiState, context: &Context, id: &str) 
 }
 
 /// Looks up a task. Fails with 404 unless it is visible to the caller.
-async fn find(app: &ApiState, context: &Context, id: &str) -> ApiResult<Task> {
+async fn find_task(app: &ApiState, context: &Context, id: &str) -> ApiResult<Task> {
     let none = || ApiError::not_found(format!("No task found with ID {id}"));
     let parsed = id.parse::<TaskId>().map_err(|_| none())?;
     let view = app.registry.read().await?;
@@ -249,6 +254,6 @@ fn may_see_task(context: &Context, task: &Task) -> bool {
     context.is_admin || context.project_id.is_some() && context.project_id == task.made.owner
 }
 
-fn check(app: &ApiState, context: &Context) -> ApiResult<()> {
+fn check_tasks_access(app: &ApiState, context: &Context) -> ApiResult<()> {
     Ok(check_project(&app.policy, "tasks_api_access", context)?)
 }

@@ -25,7 +25,7 @@ struct Node {
 }
 
 impl Node {
-    fn with(change: impl FnOnce(&mut Config)) -> Self {
+    fn with_config(change: impl FnOnce(&mut Config)) -> Self {
         let rig = Fixture::with(change);
         let api = Api::from_state(Arc::new(ApiState::new(Arc::clone(&rig.services))));
         Self { rig, api }
@@ -68,7 +68,7 @@ impl Node {
     }
 
     /// Creates an image with a property of `size` bytes.
-    async fn image(&self, size: usize) -> ImageId {
+    async fn create_image(&self, size: usize) -> ImageId {
         let id = ImageId::from_random(rand::random());
         let mut attributes = attributes("p", Visibility::Private);
         let text = "x".repeat(size);
@@ -84,17 +84,17 @@ fn assert_rejected(response: &Response) {
     assert!(response.headers().contains_key(header::RETRY_AFTER));
 }
 
-async fn value(response: Response) -> Value {
+async fn read_json(response: Response) -> Value {
     let bytes = response.into_body().collect().await.unwrap().to_bytes();
     serde_json::from_slice(&bytes).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_answers_that_are_not_taken_are_bounded_and_small_ones_go_on() {
+async fn unread_large_responses_respect_memory_budget() {
     const LARGE: usize = 100 << 10;
-    let node = Node::with(|config| config.limits.json_memory = LARGE + LARGE / 2);
-    let large = format!("/v2/images/{}", node.image(LARGE).await);
-    let small = format!("/v2/images/{}", node.image(10).await);
+    let node = Node::with_config(|config| config.limits.json_memory = LARGE + LARGE / 2);
+    let large = format!("/v2/images/{}", node.create_image(LARGE).await);
+    let small = format!("/v2/images/{}", node.create_image(10).await);
     let held = node.get(&large).await;
     assert_eq!(held.status(), 200);
     assert_rejected(&node.get(&large).await);
@@ -109,15 +109,15 @@ async fn large_answers_that_are_not_taken_are_bounded_and_small_ones_go_on() {
         assert_rejected(&node.send(Method::PATCH, &large, body).await);
     }
     drop(held);
-    assert_eq!(value(node.get(&large).await).await["name"], Value::Null);
+    assert_eq!(read_json(node.get(&large).await).await["name"], Value::Null);
     assert_eq!(node.get("/v2/images").await.status(), 200);
     assert_eq!(node.api.app.memory.held(), 0);
     assert_eq!(node.api.app.memory.refused(), 5);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_image_is_shown_in_more_bytes_than_its_writer_made_room_for() {
-    let node = Node::with(|_| {});
+async fn image_json_fits_reserved_size() {
+    let node = Node::with_config(|_| {});
     let mut attributes = attributes("p", Visibility::Private);
     for at in 0..128 {
         let text = "\u{1}".repeat(if at == 0 { 0 } else { 200 });
@@ -137,12 +137,12 @@ async fn no_image_is_shown_in_more_bytes_than_its_writer_made_room_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_does_not_get_its_turn_is_told_to_come_back() {
-    let node = Node::with(|config| {
+async fn queue_timeout_gives_503() {
+    let node = Node::with_config(|config| {
         config.limits.concurrent_pages = 1;
         config.limits.turn_timeout = Duration::from_millis(10);
     });
-    let id = node.image(10).await;
+    let id = node.create_image(10).await;
     let page = node.api.app.page_limiter.acquire().await.unwrap();
     assert_rejected(&node.get("/v2/images?sort_key=name").await);
     assert_eq!(node.get("/v2/images").await.status(), 200);
@@ -166,8 +166,8 @@ async fn who_does_not_get_its_turn_is_told_to_come_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn expensive_lists_and_name_lookups_are_shared() {
-    let node = Node::with(|config| {
+async fn expensive_requests_have_project_shares() {
+    let node = Node::with_config(|config| {
         config.auth.mode = glimpse_config::AuthMode::TrustedHeaders;
         config.limits.turn_timeout = Duration::from_millis(10);
     });
@@ -184,7 +184,7 @@ async fn expensive_lists_and_name_lookups_are_shared() {
         let created = node
             .send_as(project, roles, Method::POST, "/v2/images", formats)
             .await;
-        let image = value(created).await;
+        let image = read_json(created).await;
         let path = format!("/v2/images/{}/import", image["id"].as_str().unwrap());
         let listed = node
             .send_as(project, roles, Method::GET, "/v2/images?sort_key=name", "")
@@ -198,14 +198,15 @@ async fn expensive_lists_and_name_lookups_are_shared() {
 
 /// Takes the whole share of project "p".
 fn take_all_permits(semaphores: &ProjectSemaphores) -> OwnedSemaphorePermit {
-    let semaphore = semaphores.of(Some("p"));
+    let semaphore = semaphores.for_project(Some("p"));
     let permits = semaphore.available_permits() as u32;
     semaphore.try_acquire_many_owned(permits).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_registry_writes_are_shared() {
-    let node = Node::with(|config| config.auth.mode = glimpse_config::AuthMode::TrustedHeaders);
+async fn large_writes_have_project_shares() {
+    let node =
+        Node::with_config(|config| config.auth.mode = glimpse_config::AuthMode::TrustedHeaders);
     let all = take_all_permits(&node.api.app.shares.large_writes);
     let large = json!({"text": "x".repeat(20_000)}).to_string();
     let mut waiting = Box::pin(node.send(Method::POST, "/v2/images", &large));
@@ -226,8 +227,8 @@ async fn large_registry_writes_are_shared() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_list_ends_where_the_policy_hides_a_whole_page_and_names_nothing_hidden() {
-    let node = Node::with(|_| {});
+async fn pagination_reveals_no_hidden_images() {
+    let node = Node::with_config(|_| {});
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("policy.yaml");
     std::fs::write(&file, "get_image: project_id:%(project_id)s").unwrap();
@@ -236,7 +237,7 @@ async fn a_list_ends_where_the_policy_hides_a_whole_page_and_names_nothing_hidde
         ..Sources::none()
     };
     node.api.app.policy.replace(sources).unwrap();
-    let shown = node.image(10).await;
+    let shown = node.create_image(10).await;
     let mut hidden = Vec::new();
     for _ in 0..2 {
         // A public image matches everyone's query, but this policy shows it only to its owner.
@@ -246,10 +247,10 @@ async fn a_list_ends_where_the_policy_hides_a_whole_page_and_names_nothing_hidde
         registry.create_image(id, attributes).await.unwrap();
         hidden.push(id.to_string());
     }
-    let page = value(node.get("/v2/images?limit=2").await).await;
+    let page = read_json(node.get("/v2/images?limit=2").await).await;
     assert_eq!(page["images"], json!([]));
     assert!(page.get("next").is_none(), "{page}");
-    let page = value(node.get("/v2/images?limit=3").await).await;
+    let page = read_json(node.get("/v2/images?limit=3").await).await;
     assert_eq!(page["images"][0]["id"], shown.to_string());
     assert_eq!(
         page["next"],
@@ -261,8 +262,8 @@ async fn a_list_ends_where_the_policy_hides_a_whole_page_and_names_nothing_hidde
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_that_a_caller_calls_this_host_comes_back_but_the_name_of_a_host() {
-    let node = Node::with(|config| {
+async fn invalid_host_header_is_never_reflected() {
+    let node = Node::with_config(|config| {
         config.auth.keystone.auth_url = "https://identity.example.org/v3".to_owned();
     });
     let ask = async |host: &'static str, path: &str| -> (StatusCode, HeaderMap, String) {

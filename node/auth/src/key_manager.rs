@@ -103,7 +103,7 @@ impl KeyManager {
 
     /// Deletes a secret, and fails if it has consumers. Barbican itself checks that only from microversion 1.2 on.
     pub async fn delete(&self, id: Uuid, token: Option<&HeaderValue>) -> Result<(), Error> {
-        if !self.metadata(id, token).await?.consumers.is_empty() {
+        if !self.fetch_metadata(id, token).await?.consumers.is_empty() {
             return Err(Error::InUse);
         }
         let path = format!("/secrets/{id}");
@@ -122,10 +122,10 @@ impl KeyManager {
 
     /// Returns the ID of the user who created a secret.
     pub async fn creator(&self, id: Uuid, token: &HeaderValue) -> Result<Option<String>, Error> {
-        Ok(self.metadata(id, Some(token)).await?.creator_id)
+        Ok(self.fetch_metadata(id, Some(token)).await?.creator_id)
     }
 
-    async fn metadata(
+    async fn fetch_metadata(
         &self,
         id: Uuid,
         token: Option<&HeaderValue>,
@@ -154,7 +154,7 @@ impl KeyManager {
         token: Option<&HeaderValue>,
     ) -> Result<BufferedResponse, Error> {
         let exchange = async {
-            let path = format!("{}{path}", self.endpoint(token).await?);
+            let path = format!("{}{path}", self.resolve_endpoint(token).await?);
             let transport = self.transport()?;
             let response = transport.call(|| {
                 let request = transport
@@ -181,7 +181,7 @@ impl KeyManager {
     }
 
     /// Returns the base URL of the v1 API, from the configuration or from the caller's catalog.
-    async fn endpoint(&self, token: Option<&HeaderValue>) -> Result<String, Error> {
+    async fn resolve_endpoint(&self, token: Option<&HeaderValue>) -> Result<String, Error> {
         let config = &self.config;
         let base = match (config.endpoint.as_str(), &self.keystone, token) {
             ("", Some(keystone), Some(token)) => keystone

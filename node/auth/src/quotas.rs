@@ -70,7 +70,11 @@ impl Quotas {
 
     /// Returns the quotas of the project `owner`. The caller passes `limits.user_storage_quota` as `bytes`, which is
     /// the storage quota unless unified limits are on. Ownerless images have no quota.
-    pub async fn of(&self, owner: Option<&str>, bytes: Option<u64>) -> Result<OwnerQuota, Error> {
+    pub async fn for_owner(
+        &self,
+        owner: Option<&str>,
+        bytes: Option<u64>,
+    ) -> Result<OwnerQuota, Error> {
         let Some(owner) = owner else {
             return Ok(OwnerQuota::default());
         };
@@ -91,6 +95,12 @@ impl Quotas {
                 staged: bytes(STAGE_TOTAL),
             },
         })
+    }
+
+    /// The released name of [`Self::for_owner`].
+    #[deprecated = "use `for_owner`"]
+    pub async fn of(&self, owner: Option<&str>, bytes: Option<u64>) -> Result<OwnerQuota, Error> {
+        self.for_owner(owner, bytes).await
     }
 
     /// Returns a project's unified limits, or `None` if unified limits are off.

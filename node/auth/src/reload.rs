@@ -98,7 +98,7 @@ impl ReloadTargets<'_> {
         telemetry::parse_level(&next.log.level).map_err(ReloadError::Log)?;
         let (applied, restart): (Vec<_>, Vec<_>) =
             changed.into_iter().partition(|key| config.can_reload(key));
-        let sources = Sources::of(&next.auth);
+        let sources = Sources::from_config(&next.auth);
         if !applied.is_empty() {
             // Validate the policy before replacing the configuration, so that a bad policy changes nothing. The policy
             // itself is replaced last, because replacing the configuration can fail too.
@@ -117,7 +117,7 @@ impl ReloadTargets<'_> {
         telemetry::update_filter(&config.log);
         // An unusable certificate or key was already rejected by the validation above.
         if let Some(certificate) = self.certificate {
-            certificate.reload_and_say();
+            certificate.reload_and_log();
         }
         Ok(Reloaded {
             applied,

@@ -55,7 +55,7 @@ fn authenticate_headers(headers: &[(&str, &str)]) -> Result<Context, Unauthorize
 const CONFIRMED: (&str, &str) = ("X-Identity-Status", "Confirmed");
 
 #[test]
-fn without_auth_everyone_is_the_same_admin_whatever_the_headers() {
+fn auth_mode_none_makes_everyone_admin() {
     let mut headers = HeaderMap::new();
     let policy = Policy::defaults();
     let first = authenticate(config_with_mode(AuthMode::None), &headers, &policy).unwrap();
@@ -69,7 +69,7 @@ fn without_auth_everyone_is_the_same_admin_whatever_the_headers() {
 }
 
 #[test]
-fn only_a_confirmed_identity_counts() {
+fn unconfirmed_identity_is_rejected() {
     for headers in [
         &[][..],
         &[("X-Identity-Status", "Invalid"), ("X-Roles", "admin")],
@@ -86,7 +86,7 @@ fn only_a_confirmed_identity_counts() {
 }
 
 #[test]
-fn the_headers_of_the_proxy_fill_the_context() {
+fn proxy_headers_fill_context() {
     let context = authenticate_headers(&[
         CONFIRMED,
         ("X-User-Id", "u1"),
@@ -109,7 +109,7 @@ fn the_headers_of_the_proxy_fill_the_context() {
 }
 
 #[test]
-fn a_caller_is_in_the_admin_project_unless_the_proxy_denies_it() {
+fn admin_project_defaults_to_true() {
     assert!(
         !authenticate_headers(&[CONFIRMED])
             .unwrap()
@@ -122,7 +122,7 @@ fn a_caller_is_in_the_admin_project_unless_the_proxy_denies_it() {
 }
 
 #[test]
-fn the_old_name_of_the_project_counts_only_where_the_new_one_is_absent() {
+fn tenant_header_is_only_fallback() {
     let context =
         authenticate_headers(&[CONFIRMED, ("X-Tenant-Id", "p2"), ("X-Roles", "member")]).unwrap();
     assert_eq!(context.project_id.as_deref(), Some("p2"));
@@ -149,7 +149,7 @@ fn the_old_name_of_the_project_counts_only_where_the_new_one_is_absent() {
 
 /// A proxy does not strip headers that it never sets, so their values come from the client.
 #[test]
-fn names_that_only_a_client_sends_give_it_nothing() {
+fn legacy_identity_headers_are_ignored() {
     let context = authenticate_headers(&[
         CONFIRMED,
         ("X-Project-Id", ""),
@@ -163,7 +163,7 @@ fn names_that_only_a_client_sends_give_it_nothing() {
 }
 
 #[test]
-fn an_admin_is_whom_the_policy_says() {
+fn policy_decides_admin_status() {
     let admin = authenticate_headers(&[CONFIRMED, ("X-Roles", "aDmIn")]).unwrap();
     assert!(admin.is_admin);
     let policy = Policy::parse(
@@ -186,7 +186,7 @@ fn an_admin_is_whom_the_policy_says() {
 }
 
 #[test]
-fn a_token_of_the_system_or_a_domain_is_of_foreign_scope() {
+fn system_or_domain_scope_is_foreign() {
     assert!(
         authenticate_headers(&[CONFIRMED, ("OpenStack-System-Scope", "all")])
             .unwrap()
@@ -210,7 +210,7 @@ fn a_token_of_the_system_or_a_domain_is_of_foreign_scope() {
 }
 
 #[test]
-fn roles_of_an_unconfirmed_service_do_not_count() {
+fn unconfirmed_service_roles_are_ignored() {
     let headers = [
         CONFIRMED,
         ("X-Service-Roles", "service"),
@@ -225,7 +225,7 @@ fn roles_of_an_unconfirmed_service_do_not_count() {
 }
 
 #[test]
-fn a_header_given_twice_or_not_in_ascii_is_refused() {
+fn malformed_identity_header_is_rejected() {
     for (headers, name) in [
         (&[CONFIRMED, CONFIRMED][..], "x-identity-status"),
         (
@@ -246,7 +246,7 @@ fn a_header_given_twice_or_not_in_ascii_is_refused() {
 }
 
 #[test]
-fn who_proves_no_identity_may_read_where_that_is_allowed_and_the_proven_are_who_they_are() {
+fn anonymous_access_applies_only_without_identity() {
     let config = AuthConfig {
         allow_anonymous: true,
         ..config_with_mode(AuthMode::TrustedHeaders)

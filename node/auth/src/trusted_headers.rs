@@ -29,7 +29,7 @@ pub const NAMES: [&str; 12] = [
 ];
 
 /// Builds the caller's context from the identity headers. Empty values are treated as absent.
-pub(crate) fn context(headers: &HeaderMap, policy: &Policy) -> Result<Context, Unauthorized> {
+pub(crate) fn parse_context(headers: &HeaderMap, policy: &Policy) -> Result<Context, Unauthorized> {
     let identity = IdentityHeaders::read(headers)?;
     let header = |name: &str| identity.non_empty(name);
     if header("x-identity-status") != Some("Confirmed") {
@@ -42,8 +42,8 @@ pub(crate) fn context(headers: &HeaderMap, policy: &Policy) -> Result<Context, U
         user_domain_id: header("x-user-domain-id").map(String::from),
         project_id: identity.project()?.map(String::from),
         project_domain_id: header("x-project-domain-id").map(String::from),
-        roles: roles(header("x-roles")),
-        service_roles: roles(header("x-service-roles").filter(|_| service_confirmed)),
+        roles: parse_roles(header("x-roles")),
+        service_roles: parse_roles(header("x-service-roles").filter(|_| service_confirmed)),
         foreign_scope: header("openstack-system-scope").is_some()
             || header("x-domain-id").is_some(),
         outside_admin_project: header("x-is-admin-project")
@@ -74,13 +74,13 @@ impl<'h> IdentityHeaders<'h> {
     }
 
     /// Returns a header's value, even if it is empty.
-    fn raw(&self, name: &str) -> Option<&'h str> {
+    fn raw_value(&self, name: &str) -> Option<&'h str> {
         let mut values = NAMES.iter().zip(&self.0);
         *values.find(|(known, _)| **known == name)?.1
     }
 
     fn non_empty(&self, name: &str) -> Option<&'h str> {
-        self.raw(name).filter(|text| !text.is_empty())
+        self.raw_value(name).filter(|text| !text.is_empty())
     }
 
     /// Returns the project ID. The legacy `X-Tenant-Id` is used only if `X-Project-Id` is absent; an empty
@@ -89,7 +89,7 @@ impl<'h> IdentityHeaders<'h> {
     fn project(&self) -> Result<Option<&'h str>, Unauthorized> {
         let project = self.non_empty("x-project-id");
         let tenant = self.non_empty("x-tenant-id");
-        if self.raw("x-project-id").is_none() {
+        if self.raw_value("x-project-id").is_none() {
             return Ok(tenant);
         }
         match tenant {
@@ -99,7 +99,7 @@ impl<'h> IdentityHeaders<'h> {
     }
 }
 
-fn roles(list: Option<&str>) -> Vec<String> {
+fn parse_roles(list: Option<&str>) -> Vec<String> {
     list.into_iter()
         .flat_map(|list| list.split(','))
         .map(str::trim)

@@ -58,28 +58,28 @@ impl AdminOptions {
 
     /// Returns the listener that `--endpoint` or else the configuration names.
     pub(crate) fn listener(&self) -> Result<AdminListener, CommandError> {
-        self.select(ConfigFile::load)
+        self.select_listener(ConfigFile::load)
     }
 
     /// Returns the admin listener of an edge. Without `--endpoint` or `--config`, it is taken from the configuration
     /// file that `glimpse edge up` wrote.
     pub(crate) fn edge_listener(&self) -> Result<AdminListener, CommandError> {
-        self.select(ConfigFile::load_edge)
+        self.select_listener(ConfigFile::load_edge)
     }
 
-    fn select(
+    fn select_listener(
         &self,
         load: fn(&ConfigFile) -> Result<Config, ConfigError>,
     ) -> Result<AdminListener, CommandError> {
         let config = load(&self.config);
         let mut listener = match &self.endpoint {
             Some(endpoint) => {
-                let mut listener = AdminListener::at(endpoint)?;
+                let mut listener = AdminListener::from_url(endpoint)?;
                 // The configuration is optional here: it only adds a place to look for the token.
                 listener.token.data_dir = config.ok().map(|config| config.node.data_dir);
                 listener
             }
-            None => AdminListener::of(&config?),
+            None => AdminListener::from_config(&config?),
         };
         listener.token.file.clone_from(&self.token_file);
         Ok(listener)
@@ -100,7 +100,7 @@ pub struct AdminListener {
 
 impl AdminListener {
     /// Returns the listener of the node that `config` configures.
-    pub fn of(config: &Config) -> Self {
+    pub fn from_config(config: &Config) -> Self {
         let listen = &config.admin.listen;
         Self {
             address: listen.parse().ok(),
@@ -114,8 +114,14 @@ impl AdminListener {
         }
     }
 
+    /// The released name of [`Self::from_config`].
+    #[deprecated = "use `from_config`"]
+    pub fn of(config: &Config) -> Self {
+        Self::from_config(config)
+    }
+
     /// Returns the listener at a URL. Reads its status first, so that no command is sent to another kind of server.
-    fn at(endpoint: &str) -> Result<Self, CommandError> {
+    fn from_url(endpoint: &str) -> Result<Self, CommandError> {
         // The error omits the URL, which may contain credentials.
         let url = listener_url(endpoint).ok_or_else(|| {
             let message = "--endpoint must be the URL of an admin listener, such as http://127.0.0.1:9295: \
@@ -125,7 +131,7 @@ impl AdminListener {
         let name = url.origin().ascii_serialization();
         let (address, stream) =
             connect(&url, ADMIN_TIMEOUT).map_err(|cause| no_response(&name, &cause))?;
-        match send(stream, "GET /status", "", ADMIN_TIMEOUT).and_then(parse_body) {
+        match send_request(stream, "GET /status", "", ADMIN_TIMEOUT).and_then(parse_body) {
             Ok((200, status)) if status["not_ready"].is_array() => Ok(Self {
                 address: Some(address),
                 name,
@@ -166,7 +172,8 @@ impl AdminListener {
         let attempt = |header: String| -> io::Result<_> {
             let stream = TcpStream::connect_timeout(&address, ADMIN_TIMEOUT)?;
             let (local, peer) = (stream.local_addr()?, stream.peer_addr()?);
-            let (status, body) = send(stream, request, &header, timeout).and_then(parse_body)?;
+            let (status, body) =
+                send_request(stream, request, &header, timeout).and_then(parse_body)?;
             Ok((status, body, local, peer))
         };
         let failed = |cause: io::Error| no_response(&self.name, &cause);
@@ -176,7 +183,7 @@ impl AdminListener {
         if status != 401 {
             return Ok((status, body));
         }
-        let token = self.token.find(&Refusal {
+        let token = self.token.find_token(&Refusal {
             challenge: &challenge,
             body: &body,
             local,
@@ -212,7 +219,7 @@ pub(crate) fn is_admin_listener(endpoint: &str) -> bool {
     let base = endpoint.trim_end_matches('/').trim_end_matches("/v2");
     listener_url(base).is_some_and(|url| {
         connect(&url, PROBE_TIMEOUT)
-            .and_then(|(_, stream)| send(stream, "GET /live", "", PROBE_TIMEOUT))
+            .and_then(|(_, stream)| send_request(stream, "GET /live", "", PROBE_TIMEOUT))
             .is_ok_and(|(status, body)| status == 200 && body == "alive\n")
     })
 }
@@ -233,13 +240,13 @@ fn connect(url: &Url, timeout: Duration) -> io::Result<(SocketAddr, TcpStream)> 
 /// the read timeout.
 pub fn exchange(address: SocketAddr, request: &str, timeout: Duration) -> io::Result<(u16, Value)> {
     let stream = TcpStream::connect_timeout(&address, ADMIN_TIMEOUT)?;
-    send(stream, request, "", timeout).and_then(parse_body)
+    send_request(stream, request, "", timeout).and_then(parse_body)
 }
 
 /// Sends one request, and returns the status code and the body. Each line of `headers` ends with CRLF.
 ///
 /// It uses HTTP/1.0, where the response ends with the connection, so no HTTP client library is needed.
-fn send(
+fn send_request(
     mut stream: TcpStream,
     request: &str,
     headers: &str,
@@ -270,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_for_a_node_is_refused_on_an_edge_whatever_its_path() {
+    fn edge_rejects_node_requests() {
         let edge = AdminListener {
             address: None,
             name: String::new(),

@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::{
     client::ServerOptions,
     image::{find, id},
-    json::{count, items, text},
+    json::{items, text, u64_or_zero},
     output::{CommandError, CommandResult, Output, columns_with_header, print_message, run_each},
     progress,
 };
@@ -160,20 +160,22 @@ impl CacheClient<'_> {
 
     /// Queues an image for caching and, unless `no_wait` is set, waits for the fetch to finish.
     async fn fetch(&self, path: &str, image: &str, no_wait: bool) -> Result<(), CommandError> {
-        let image = self.change(Method::PUT, path, image).await?;
+        let image = self.send_image_request(Method::PUT, path, image).await?;
         if no_wait {
             Ok(())
         } else {
-            self.follow(&image).await
+            self.wait_for_fetch(&image).await
         }
     }
 
     async fn delete(&self, path: &str, image: &str) -> Result<(), CommandError> {
-        self.change(Method::DELETE, path, image).await.map(drop)
+        self.send_image_request(Method::DELETE, path, image)
+            .await
+            .map(drop)
     }
 
     /// Sends a cache request for an image given by name or ID, and returns the image's ID.
-    async fn change(
+    async fn send_image_request(
         &self,
         method: Method,
         path: &str,
@@ -206,7 +208,7 @@ impl CacheClient<'_> {
     }
 
     /// Shows the progress of a fetch until it finishes.
-    async fn follow(&self, image: &str) -> Result<(), CommandError> {
+    async fn wait_for_fetch(&self, image: &str) -> Result<(), CommandError> {
         let is_this_image = |row: &&Value| row["image_id"] == image;
         let followed = progress::poll_until_done(async |bar| {
             let path = format!("/v2/cache?detail=true&everywhere={}", !self.local_only);
@@ -248,7 +250,7 @@ fn format_explanation(report: &Value) -> String {
     }
     lines += "\n";
     let rows = Vec::from_iter(items(&report["chunks"]).map(|run| {
-        let first = count(&run["first"]);
+        let first = u64_or_zero(&run["first"]);
         let last = first + run["count"].as_u64().unwrap_or(1).saturating_sub(1);
         let chunks = if first == last {
             first.to_string()

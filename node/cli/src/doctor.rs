@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 
 use crate::{
     admin::{ADMIN_TIMEOUT, AdminListener, AdminOptions},
-    json::count,
+    json::u64_or_zero,
     output::{CommandError, CommandResult},
     progress,
-    worker::{cell, findings},
+    worker::{format_cell, format_findings},
 };
 
 /// The arguments of `glimpse doctor`.
@@ -79,7 +79,7 @@ fn run_checks<'a>(
 fn run_check(admin: &AdminListener, check: &str, timeout: Duration) -> Value {
     let error = match admin.call_node_or_edge(&format!("POST /doctor/{check}"), timeout) {
         Ok((200, result)) => return result,
-        Ok((_, refusal)) => cell(&refusal["error"]),
+        Ok((_, refusal)) => format_cell(&refusal["error"]),
         Err(cause) => cause.to_string(),
     };
     json!({"well": false, "error": error})
@@ -87,10 +87,10 @@ fn run_check(admin: &AdminListener, check: &str, timeout: Duration) -> Value {
 
 fn format_section(name: &str, result: &Value) -> String {
     let Some(shown) = result["findings"].as_array() else {
-        let error = escape_inline(&cell(&result["error"]));
+        let error = escape_inline(&format_cell(&result["error"]));
         return format!("{name}: NOT CHECKED: {error}\n");
     };
-    let found = count(&result["found"]);
+    let found = u64_or_zero(&result["found"]);
     let kind = match result["well"] == true {
         true if found == 0 => return format!("{name}: OK\n"),
         true => "warning",
@@ -98,7 +98,7 @@ fn format_section(name: &str, result: &Value) -> String {
     };
     let plural = if found == 1 { "" } else { "s" };
     let mut text = format!("{name}: {found} {kind}{plural}\n");
-    for line in findings(shown).lines() {
+    for line in format_findings(shown).lines() {
         text += &format!("  {line}\n");
     }
     if let more @ 1.. = found.saturating_sub(shown.len() as u64) {

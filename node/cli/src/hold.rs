@@ -69,14 +69,14 @@ pub fn run(command: &HoldCommand) -> CommandResult {
     let table = || match command.action {
         Action::List => columns_with_header(
             "IMAGE STATUS SIZE EXPIRES PROJECTS",
-            items(&response).map(row),
+            items(&response).map(format_hold_row),
         ),
         Action::End { .. } => String::new(),
     };
     Ok(command.common.output().print(&response, 0, table))
 }
 
-fn row(hold: &Value) -> Vec<String> {
+fn format_hold_row(hold: &Value) -> Vec<String> {
     vec![
         text(&hold["image"]).to_owned(),
         text(&hold["status"]).to_owned(),

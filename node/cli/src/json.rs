@@ -13,6 +13,6 @@ pub fn text(value: &Value) -> &str {
 }
 
 /// Returns an unsigned JSON integer, or 0 for any other value.
-pub(crate) fn count(value: &Value) -> u64 {
+pub(crate) fn u64_or_zero(value: &Value) -> u64 {
     value.as_u64().unwrap_or(0)
 }

@@ -101,17 +101,17 @@ pub fn run(command: &MetadefsCommand) -> CommandResult {
             server,
         } => server.with_client(async |client| {
             let lines = load::run(client, paths, existing).await?;
-            Ok(report(&lines, server.output()))
+            Ok(print_results(&lines, server.output()))
         }),
         MetadefsCommand::Export { path, server } => server.with_client(async |client| {
             let lines = export::run(client, path).await?;
-            Ok(report(&lines, server.output()))
+            Ok(print_results(&lines, server.output()))
         }),
     }
 }
 
 /// Builds the API path of a namespace, with the segments of `rest` appended.
-fn path(namespace: &str, rest: &[&str]) -> String {
+fn namespace_path(namespace: &str, rest: &[&str]) -> String {
     let mut path = NAMESPACES.to_owned();
     for part in std::iter::once(&namespace).chain(rest) {
         path.push('/');
@@ -120,7 +120,7 @@ fn path(namespace: &str, rest: &[&str]) -> String {
     path
 }
 
-fn report(lines: &[NamespaceResult], output: Output) -> ExitCode {
+fn print_results(lines: &[NamespaceResult], output: Output) -> ExitCode {
     let failed = lines.iter().any(|line| line.result == "failed");
     let row = |line: &NamespaceResult| {
         let name = match line.namespace.as_str() {

@@ -149,7 +149,7 @@ pub fn show(value: &Value, output: Output) -> ExitCode {
 /// Formats a JSON value as `key  value` lines, joining nested keys with dots.
 pub fn table(status: &Value) -> String {
     let mut rows = Vec::new();
-    flatten("", status, &mut rows);
+    flatten_json("", status, &mut rows);
     let rows = Vec::from_iter(
         rows.iter()
             .map(|(key, value)| (escape_inline(key), escape_inline(value))),
@@ -162,7 +162,7 @@ pub fn table(status: &Value) -> String {
         .collect()
 }
 
-fn flatten(prefix: &str, value: &Value, rows: &mut Vec<(String, String)>) {
+fn flatten_json(prefix: &str, value: &Value, rows: &mut Vec<(String, String)>) {
     match value {
         Value::Object(fields) => {
             for (key, value) in fields {
@@ -171,7 +171,7 @@ fn flatten(prefix: &str, value: &Value, rows: &mut Vec<(String, String)>) {
                 } else {
                     format!("{prefix}.{key}")
                 };
-                flatten(&name, value, rows);
+                flatten_json(&name, value, rows);
             }
         }
         Value::Array(items) => {
@@ -184,7 +184,7 @@ fn flatten(prefix: &str, value: &Value, rows: &mut Vec<(String, String)>) {
                     (Some(Value::String(key)), Some(Value::String(message))) => {
                         rows.push((prefix.to_owned(), format!("{key}: {message}")));
                     }
-                    _ => flatten(prefix, item, rows),
+                    _ => flatten_json(prefix, item, rows),
                 }
             }
         }
@@ -198,11 +198,11 @@ fn flatten(prefix: &str, value: &Value, rows: &mut Vec<(String, String)>) {
 /// Formats rows as aligned columns below `header`, which has the column names separated by spaces.
 pub fn columns_with_header(header: &str, rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let header: Vec<String> = header.split(' ').map(str::to_owned).collect();
-    columns(&Vec::from_iter([header].into_iter().chain(rows)))
+    format_columns(&Vec::from_iter([header].into_iter().chain(rows)))
 }
 
 /// Formats rows as aligned columns. Cells are escaped so that untrusted text cannot control the terminal.
-pub(crate) fn columns(rows: &[Vec<String>]) -> String {
+pub(crate) fn format_columns(rows: &[Vec<String>]) -> String {
     let rows: Vec<Vec<String>> = rows
         .iter()
         .map(|row| row.iter().map(|cell| escape_inline(cell)).collect())
@@ -228,7 +228,7 @@ pub(crate) fn columns(rows: &[Vec<String>]) -> String {
 
 /// Writes to standard output. Returns `code`, or exit code 1 if the write fails for a reason other than a broken pipe.
 pub fn print(text: &str, code: u8) -> ExitCode {
-    match write(&mut io::stdout().lock(), text) {
+    match write_escaped(&mut io::stdout().lock(), text) {
         Ok(()) => ExitCode::from(code),
         // A broken pipe is not a failure: the receiving program, such as `head`, has read all it wants.
         Err(cause) if cause.kind() == io::ErrorKind::BrokenPipe => ExitCode::from(code),
@@ -245,7 +245,7 @@ pub fn print_json(value: &impl Serialize, code: u8) -> ExitCode {
 }
 
 /// Escapes and writes text. All command output goes through here, so no command can forget to escape it.
-fn write(out: &mut impl Write, text: &str) -> io::Result<()> {
+fn write_escaped(out: &mut impl Write, text: &str) -> io::Result<()> {
     out.write_all(escape_output(text).as_bytes())?;
     out.flush()
 }
@@ -263,7 +263,7 @@ pub fn print_message(lines: &str) {
         text.push_str(&format!("glimpse: {line}\n"));
     }
     // If standard error is unwritable, there is nowhere to report that.
-    let _ = write(&mut io::stderr().lock(), &text);
+    let _ = write_escaped(&mut io::stderr().lock(), &text);
 }
 
 /// Warns on standard error about cloud settings that have no effect.

@@ -108,20 +108,27 @@ struct ExplainOutput<'a> {
 /// Runs `glimpse policy`.
 pub fn run(command: &PolicyCommand) -> CommandResult {
     match command {
-        PolicyCommand::List(common) => Ok(list(&rules(&common.config, None)?, common.output())),
-        PolicyCommand::Check { file, common } => {
-            Ok(check(rules(&common.config, file.as_ref()), common.output()))
-        }
-        PolicyCommand::Explain { rule, args, common } => {
-            explain(&rules(&common.config, None)?, rule, args, common.output())
-        }
+        PolicyCommand::List(common) => Ok(print_rules(
+            &load_rules(&common.config, None)?,
+            common.output(),
+        )),
+        PolicyCommand::Check { file, common } => Ok(print_check_result(
+            load_rules(&common.config, file.as_ref()),
+            common.output(),
+        )),
+        PolicyCommand::Explain { rule, args, common } => explain_rule(
+            &load_rules(&common.config, None)?,
+            rule,
+            args,
+            common.output(),
+        ),
     }
 }
 
 /// Loads the configured rules or, if `file` is given, the defaults overridden by that file alone.
-fn rules(config: &ConfigFile, file: Option<&PathBuf>) -> Result<Rules, CommandError> {
+fn load_rules(config: &ConfigFile, file: Option<&PathBuf>) -> Result<Rules, CommandError> {
     let config = config.load()?;
-    let mut sources = Sources::of(&config.auth);
+    let mut sources = Sources::from_config(&config.auth);
     if let Some(file) = file {
         sources.file = Some(file.clone());
         sources.dirs.clear();
@@ -134,7 +141,7 @@ fn rules(config: &ConfigFile, file: Option<&PathBuf>) -> Result<Rules, CommandEr
     rules.map_err(|cause| CommandError::Usage(escape_inline(&cause)))
 }
 
-fn list(rules: &Rules, output: Output) -> ExitCode {
+fn print_rules(rules: &Rules, output: Output) -> ExitCode {
     let rows: Vec<ListedRule<'_>> = rules
         .iter()
         .map(|rule| ListedRule {
@@ -150,7 +157,7 @@ fn list(rules: &Rules, output: Output) -> ExitCode {
     output.print(&rows, 0, || rows.iter().map(entry).collect())
 }
 
-fn check(rules: Result<Rules, CommandError>, output: Output) -> ExitCode {
+fn print_check_result(rules: Result<Rules, CommandError>, output: Output) -> ExitCode {
     let (problems, warnings) = match rules {
         Ok(rules) => (Vec::new(), rules.warnings().to_vec()),
         Err(error) => (
@@ -182,7 +189,7 @@ fn check(rules: Result<Rules, CommandError>, output: Output) -> ExitCode {
     })
 }
 
-fn explain(rules: &Rules, name: &str, args: &ExplainArgs, output: Output) -> CommandResult {
+fn explain_rule(rules: &Rules, name: &str, args: &ExplainArgs, output: Output) -> CommandResult {
     let lower = |roles: &[String]| roles.iter().map(|role| role.to_lowercase()).collect();
     let mut context = Context {
         user_id: args.user.clone(),

@@ -25,7 +25,7 @@ pub fn run(options: &AdminOptions) -> ExitCode {
     ) {
         (Output::Json, _) => print_json(&response, code),
         (Output::Table, Some(cause)) => fail(code, &cause),
-        (Output::Table, None) => print(&table(&response), code),
+        (Output::Table, None) => print(&format_changed_keys(&response), code),
     }
 }
 
@@ -52,7 +52,7 @@ fn request_reload(admin: &AdminListener) -> (u8, Value) {
     }
 }
 
-fn table(response: &Value) -> String {
+fn format_changed_keys(response: &Value) -> String {
     let keys = |list: &str| items(&response[list]).filter_map(Value::as_str);
     let applied = keys("applied").map(|key| format!("applied  {key}\n"));
     let restart =

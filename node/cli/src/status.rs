@@ -12,7 +12,7 @@ use crate::{
 /// Runs `glimpse status`.
 pub fn run(options: &AdminOptions) -> CommandResult {
     let status = options.listener().and_then(|admin| fetch_status(&admin));
-    show(status, options.output())
+    print_status(status, options.output())
 }
 
 /// Runs `glimpse edge status`.
@@ -25,11 +25,11 @@ pub fn run_for_edge(options: &AdminOptions) -> CommandResult {
             Err(format!("the node at {admin} is not an edge; use `glimpse status`").into())
         }
     });
-    show(status, options.output())
+    print_status(status, options.output())
 }
 
 /// Prints a status. The exit code is 1 if the node is not ready.
-fn show(status: Result<Value, CommandError>, output: Output) -> CommandResult {
+fn print_status(status: Result<Value, CommandError>, output: Output) -> CommandResult {
     let status = match status {
         Ok(status) => status,
         Err(error) if output == Output::Json => {
@@ -40,7 +40,7 @@ fn show(status: Result<Value, CommandError>, output: Output) -> CommandResult {
     };
     let text = || {
         if edge_status::is_edge_status(&status) {
-            edge_status::table(&status)
+            edge_status::format_status(&status)
         } else {
             table(&status)
         }

@@ -66,7 +66,7 @@ pub fn run(command: &TaskCommand) -> CommandResult {
             image,
             status,
             limit,
-        } => list(client, image.as_deref(), status.as_deref(), *limit, output).await,
+        } => list_tasks(client, image.as_deref(), status.as_deref(), *limit, output).await,
         TaskAction::Show { task } => {
             let path = format!("/v2/tasks/{}", escape(task));
             Ok(show(&client.get(&path).await?, output))
@@ -81,7 +81,7 @@ pub fn run(command: &TaskCommand) -> CommandResult {
     })
 }
 
-async fn list(
+async fn list_tasks(
     client: &Client,
     image: Option<&str>,
     status: Option<&str>,
@@ -122,7 +122,7 @@ pub(crate) async fn image_tasks(client: &Client, image: &str) -> Result<Vec<Valu
 }
 
 /// Polls an image's task until it ends, and returns its final state.
-pub(crate) async fn follow(
+pub(crate) async fn wait_for_task(
     client: &Client,
     image: &str,
     task: Value,

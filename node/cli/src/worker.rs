@@ -67,7 +67,7 @@ struct WorkerName {
 }
 
 impl Action {
-    fn request(&self) -> String {
+    fn request_line(&self) -> String {
         let encoded = |text: &String| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
         let (method, WorkerName { name }, suffix) = match self {
             Self::List => return "GET /workers".to_owned(),
@@ -92,46 +92,46 @@ pub fn run(command: &WorkerCommand) -> CommandResult {
     let notice = WaitNotice::start(format!(
         "the node at {admin}; in a cluster, a change needs a quorum"
     ));
-    let response = admin.call(&command.action.request(), timeout)?;
+    let response = admin.call(&command.action.request_line(), timeout)?;
     drop(notice);
     let workers = match response {
         (200, Value::Array(workers)) => workers,
-        (400 | 404, body) => return Err(CommandError::Usage(cell(&body["error"]))),
-        (_, body) => return Err(CommandError::Failed(cell(&body["error"]))),
+        (400 | 404, body) => return Err(CommandError::Usage(format_cell(&body["error"]))),
+        (_, body) => return Err(CommandError::Failed(format_cell(&body["error"]))),
     };
     let text = || {
         if matches!(command.action, Action::Show(_) | Action::Set { .. }) {
             Vec::from_iter(workers.iter().cloned().map(format_details)).join("\n")
         } else {
-            list(&workers)
+            format_workers(&workers)
         }
     };
     Ok(command.common.output().print(&workers, 0, text))
 }
 
 /// Formats a table with one row per worker.
-fn list(workers: &[Value]) -> String {
+fn format_workers(workers: &[Value]) -> String {
     let header = "NAME STORE STATE LAST_PASS NEXT_PASS FOUND REPAIRED BACKLOG RATE LAST_ERROR";
     let row = |worker: &Value| {
         let report = &worker["report"];
         vec![
-            cell(&worker["name"]),
-            cell(&worker["store"]),
-            state(worker),
-            cell(&report["last_pass"]),
-            cell(&report["next_pass"]),
-            cell(&report["found"]),
-            cell(&report["healed"]),
-            backlog(report),
-            rate(&worker["per_second"]),
-            cell(&worker["last_error"]),
+            format_cell(&worker["name"]),
+            format_cell(&worker["store"]),
+            format_state(worker),
+            format_cell(&report["last_pass"]),
+            format_cell(&report["next_pass"]),
+            format_cell(&report["found"]),
+            format_cell(&report["healed"]),
+            format_backlog(report),
+            format_rate(&worker["per_second"]),
+            format_cell(&worker["last_error"]),
         ]
     };
     columns_with_header(header, workers.iter().map(row))
 }
 
-fn state(worker: &Value) -> String {
-    let mut state = cell(&worker["activity"]);
+fn format_state(worker: &Value) -> String {
+    let mut state = format_cell(&worker["activity"]);
     if worker["paused"] == true && state != "paused" {
         state += ", pausing";
     }
@@ -141,15 +141,15 @@ fn state(worker: &Value) -> String {
     state
 }
 
-fn backlog(report: &Value) -> String {
-    let count = cell(&report["backlog"]);
+fn format_backlog(report: &Value) -> String {
+    let count = format_cell(&report["backlog"]);
     match report["backlog_age_seconds"].as_u64() {
         None | Some(0) => count,
         Some(age) => format!("{count} ({})", format_duration(Duration::from_secs(age))),
     }
 }
 
-fn rate(per_second: &Value) -> String {
+fn format_rate(per_second: &Value) -> String {
     match (per_second["bytes"].as_u64(), per_second["items"].as_u64()) {
         (Some(bytes @ 1..), _) => format!("{}/s", HumanBytes(bytes)),
         (_, Some(items @ 1..)) => format!("{items}/s"),
@@ -161,20 +161,20 @@ fn rate(per_second: &Value) -> String {
 fn format_details(mut worker: Value) -> String {
     let report = worker.get_mut("report").and_then(Value::as_object_mut);
     let findings = match report.and_then(|report| report.remove("findings")) {
-        Some(Value::Array(all)) if !all.is_empty() => findings(&all),
+        Some(Value::Array(all)) if !all.is_empty() => format_findings(&all),
         _ => "no findings\n".to_owned(),
     };
     format!("{}\n{findings}", table(&worker))
 }
 
 /// Formats a table of the problems that a worker or a doctor check found, each with its subject and remedy.
-pub(crate) fn findings(all: &[Value]) -> String {
+pub(crate) fn format_findings(all: &[Value]) -> String {
     let keys = ["subject", "wrong", "remedy"];
-    let row = |finding: &Value| keys.map(|key| cell(&finding[key])).to_vec();
+    let row = |finding: &Value| keys.map(|key| format_cell(&finding[key])).to_vec();
     columns_with_header("SUBJECT PROBLEM REMEDY", all.iter().map(row))
 }
 
-pub(crate) fn cell(value: &Value) -> String {
+pub(crate) fn format_cell(value: &Value) -> String {
     match value.as_str() {
         Some(text) => text.to_owned(),
         None if value.is_null() => "-".to_owned(),

@@ -61,10 +61,10 @@ impl Client {
                 (keystone.supplied_token, None, endpoint)
             }
             (Login::Keystone(keystone), endpoint) => {
-                let (token, catalog) = keystone.token().await?;
+                let (token, catalog) = keystone.fetch_token_and_catalog().await?;
                 let endpoint = match endpoint {
                     Some(endpoint) => endpoint,
-                    None => keystone.endpoint(&catalog)?,
+                    None => keystone.find_endpoint(&catalog)?,
                 };
                 (Some(token), Some(keystone), endpoint)
             }
@@ -109,7 +109,10 @@ impl Client {
             Some(keystone)
                 if response.status() == StatusCode::UNAUTHORIZED && keystone.can_renew() =>
             {
-                let (token, _) = keystone.token().await.map_err(|error| error.to_string())?;
+                let (token, _) = keystone
+                    .fetch_token_and_catalog()
+                    .await
+                    .map_err(|error| error.to_string())?;
                 *self.token.lock() = Some(token);
                 request().send().await.map_err(format_request_error)
             }
@@ -146,7 +149,7 @@ impl Client {
     /// Fetches a paginated list, starting at the path `first`. Returns at most `limit` items of the pages' `key`
     /// arrays.
     pub async fn list(&self, first: &str, key: &str, limit: usize) -> Result<Vec<Value>, String> {
-        let found = self.pages(first, key, limit).await;
+        let found = self.fetch_pages(first, key, limit).await;
         let mut found = found.map_err(TransferError::cause)?;
         found.truncate(limit);
         Ok(found)
@@ -154,7 +157,7 @@ impl Client {
 
     /// Fetches the pages of a list and returns their items without duplicates. Stops requesting pages once it has
     /// `limit` items, so it may return more than that.
-    pub(crate) async fn pages(
+    pub(crate) async fn fetch_pages(
         &self,
         first: &str,
         key: &str,

@@ -86,7 +86,10 @@ impl Login {
         match self {
             Self::Ready(token) => Ok(token),
             Self::Keystone(keystone) if keystone.can_renew() => {
-                let (token, _) = keystone.token().await.map_err(|error| error.to_string())?;
+                let (token, _) = keystone
+                    .fetch_token_and_catalog()
+                    .await
+                    .map_err(|error| error.to_string())?;
                 Ok(Some(token))
             }
             Self::Keystone(keystone) => Ok(keystone.supplied_token),
@@ -97,7 +100,9 @@ impl Login {
 impl Keystone {
     /// Logs in and returns the new token and the service catalog. If the settings supply a token that needs no login,
     /// returns that token and fetches only the catalog.
-    pub(crate) async fn token(&self) -> Result<(HeaderValue, Value), ClientSetupError> {
+    pub(crate) async fn fetch_token_and_catalog(
+        &self,
+    ) -> Result<(HeaderValue, Value), ClientSetupError> {
         let (method, path) = match &self.request {
             Some(_) => (Method::POST, "/auth/tokens"),
             None => (Method::GET, "/auth/catalog"),
@@ -145,7 +150,7 @@ impl Keystone {
     }
 
     /// Finds the Image API endpoint in the service catalog.
-    pub(crate) fn endpoint(&self, catalog: &Value) -> Result<String, ClientSetupError> {
+    pub(crate) fn find_endpoint(&self, catalog: &Value) -> Result<String, ClientSetupError> {
         let region = self.region.as_deref();
         let filter = EndpointFilter {
             service_type: &self.service,

@@ -212,7 +212,7 @@ pub(crate) async fn handle_admin_request(
             relayed: true,
         };
         let (tls, limit) = (cluster.tls_configs(), cluster.config.timeout);
-        let mut reply = exchange(&leader.name, &leader.address, tls, limit, wants).await;
+        let mut reply = send_request(&leader.name, &leader.address, tls, limit, wants).await;
         if let Ok(Reply::Status(status)) = &mut reply {
             add_health(status, cluster, registry, handler, &known);
         }
@@ -343,7 +343,7 @@ async fn request_peer(cluster: &Cluster, node: &Node, question: AdminRequest) ->
         relayed: true,
     };
     let tls = cluster.tls_configs();
-    exchange(&node.name, &node.address, tls, QUICK_REQUEST_TIMEOUT, wants).await
+    send_request(&node.name, &node.address, tls, QUICK_REQUEST_TIMEOUT, wants).await
 }
 
 /// Each node's fsync latency and round-trip time, by Raft id.
@@ -512,11 +512,11 @@ pub(crate) async fn request_node(
     {
         limit += COPY_CHECK_TIMEOUT;
     }
-    exchange(name, address, tls, limit, wants).await
+    send_request(name, address, tls, limit, wants).await
 }
 
 /// Connects to a node, sends one request and reads the reply. A rejection is returned as an error.
-async fn exchange(
+async fn send_request(
     name: &str,
     address: &str,
     tls: Option<TlsConfigs>,
@@ -565,7 +565,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_disk_and_a_slow_way_are_named() {
+    fn high_latencies_are_reported_as_slow() {
         let measured = |sync_ms, took_ms| {
             let measured = (DiskLatency { sync_ms }, Duration::from_millis(took_ms));
             slow_reasons(Some(&measured))

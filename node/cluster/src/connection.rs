@@ -56,7 +56,7 @@ pub(crate) async fn connect(
     let socket = SockRef::from(&stream);
     socket.set_tcp_user_timeout(Some(timeout))?;
     // Keepalive also detects a dead peer while this node is only waiting for data.
-    socket.set_tcp_keepalive(&keepalive(timeout))?;
+    socket.set_tcp_keepalive(&keepalive_settings(timeout))?;
     let mut stream: Box<dyn Io> = match tls {
         None => Box::new(stream),
         Some(tls) => {
@@ -74,7 +74,7 @@ pub(crate) async fn connect(
 }
 
 /// Returns TCP keepalive settings that start probing once the connection has been idle for the given time.
-fn keepalive(timeout: Duration) -> TcpKeepalive {
+fn keepalive_settings(timeout: Duration) -> TcpKeepalive {
     // The kernel counts in whole seconds and does not accept 0.
     let every = Duration::from_secs(1);
     TcpKeepalive::new()
@@ -100,7 +100,7 @@ pub(crate) async fn accept(
     // With Nagle's algorithm, the end of a chunk or a short message would wait for the peer's delayed acknowledgement.
     stream.set_nodelay(true)?;
     // A peer that disappears without closing the connection must not keep occupying a connection slot.
-    SockRef::from(&stream).set_tcp_keepalive(&keepalive(timeout))?;
+    SockRef::from(&stream).set_tcp_keepalive(&keepalive_settings(timeout))?;
     let Some(tls) = tls else {
         return Ok((Box::new(stream), PeerIdentity::Unauthenticated));
     };

@@ -49,9 +49,9 @@ impl ClusterCa {
             Err(cause) if cause.kind() == io::ErrorKind::PermissionDenied => {
                 let remedy = "run this command as the node's user, who owns the data directory, for example with \
                     `runuser -u glimpse --`";
-                Err(unusable(root, &format!("{cause}; {remedy}")))
+                Err(unusable_ca_error(root, &format!("{cause}; {remedy}")))
             }
-            Err(cause) => Err(unusable(root, &cause)),
+            Err(cause) => Err(unusable_ca_error(root, &cause)),
         }
     }
 
@@ -61,9 +61,9 @@ impl ClusterCa {
     }
 
     /// Parses the CA, which is from the data directory `root`.
-    pub(crate) fn authority(&self, root: &Path) -> Result<Authority, MembersError> {
+    pub(crate) fn parse_authority(&self, root: &Path) -> Result<Authority, MembersError> {
         Authority::from_pem(&self.0, &self.0).map_err(|cause| {
-            unusable(
+            unusable_ca_error(
                 root,
                 &format!("{cause}; copy this file from another member"),
             )
@@ -71,7 +71,7 @@ impl ClusterCa {
     }
 }
 
-fn unusable(root: &Path, cause: &dyn fmt::Display) -> MembersError {
+fn unusable_ca_error(root: &Path, cause: &dyn fmt::Display) -> MembersError {
     MembersError::ClusterCa {
         path: root.join(CLUSTER_CA),
         cause: cause.to_string(),
@@ -100,12 +100,14 @@ impl Credentials {
         let Some(ca) = ClusterCa::read(root)? else {
             return Ok(None);
         };
-        let authority = ca.authority(root)?;
-        let issued = Self::issue(config, ca, authority);
-        issued.map(Some).map_err(|cause| unusable(root, &cause))
+        let authority = ca.parse_authority(root)?;
+        let issued = Self::issue_certificate(config, ca, authority);
+        issued
+            .map(Some)
+            .map_err(|cause| unusable_ca_error(root, &cause))
     }
 
-    fn issue(config: &Config, ca: ClusterCa, authority: Authority) -> Result<Self> {
+    fn issue_certificate(config: &Config, ca: ClusterCa, authority: Authority) -> Result<Self> {
         let mut roots = RootCertStore::empty();
         roots.add(authority.certificate().clone())?;
         let roots = Arc::new(roots);

@@ -76,7 +76,7 @@ mod tests {
     use glimpse_host::clock::SystemClock;
 
     #[test]
-    fn the_first_known_node_gives_the_id_unless_an_earlier_release_founded_the_cluster() {
+    fn first_registered_founder_determines_cluster_id() {
         let id = |marks: &[&str]| {
             let node = |mark: &&str| Node {
                 disk: (*mark).to_owned(),
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_that_is_absent_can_be_made_known_after_another_has_come() {
+    async fn absent_founder_can_be_registered_later() {
         let dir = tempfile::tempdir().unwrap();
         let config =
             testing::single_node_config(dir.path().join("registry"), Duration::from_secs(300), 1);

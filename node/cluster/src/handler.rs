@@ -71,7 +71,7 @@ pub(crate) async fn serve(
             );
             StatusCode::SERVICE_UNAVAILABLE.into_response()
         } else if request.uri().path() == "/" {
-            probes::respond(registry)
+            probes::answer_probe(registry)
         } else if request.uri().path().starts_with("/snapshots/") {
             cluster.receive_snapshot(from, registry, request).await
         } else if let Some(handler) = served.get() {

@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_quorum_is_a_problem_only_if_failures_have_used_up_its_margin() {
+    fn exhausted_quorum_margin_is_reported() {
         for (voters, reachable, margin, is_problem) in [
             (1, 1, 0, false),
             (2, 2, 0, false),
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reachable_peer_is_a_problem_only_if_it_is_far_behind_or_serves_nothing() {
+    fn unhealthy_reachable_peer_is_reported() {
         let peer = |far_behind| PeerReport {
             reachable: true,
             error: None,

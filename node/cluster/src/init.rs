@@ -45,7 +45,7 @@ pub fn create_ca(config: &Config, replaces: bool) -> Result<(), String> {
 fn write_new_ca(config: &Config, replaces: bool) -> Result<()> {
     check_config(config)?;
     let root = &config.node.data_dir;
-    DataDir::look(root)?;
+    DataDir::inspect(root)?;
     if !replaces {
         if ClusterCa::read(root)?.is_some() {
             bail!("this node already has a cluster CA: run `glimpse cluster token` to add nodes");
@@ -76,7 +76,7 @@ fn issue_tokens(config: &Config, count: usize) -> Result<JoinTokens> {
             root.display()
         )
     })?;
-    let authority = ca.authority(root)?;
+    let authority = ca.parse_authority(root)?;
     let member = format!("{}@{}", config.node.name, config.cluster.advertised());
     let lifetime = config.cluster.token_lifetime.as_secs();
     let expires = UnixTime::now().as_secs().saturating_add(lifetime);

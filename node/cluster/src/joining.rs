@@ -181,7 +181,7 @@ pub async fn join_with_token(
 
 /// Sends a join request to the member that `token` names. The request, with the token's secret, is sent only after the
 /// member has proved that it belongs to the token's cluster.
-async fn redeem(
+async fn redeem_token(
     config: &Config,
     token: &JoinToken,
     (name, address): (&str, &str),
@@ -237,7 +237,7 @@ async fn join_through(
         );
     }
     let root = &config.node.data_dir;
-    let existing = DataDir::look(root)?;
+    let existing = DataDir::inspect(root)?;
     // A node that used a database backend keeps its data directory, including its cache, when the registry moves to
     // Raft.
     if existing.is_some() && !DataDir::is_database_at(root) {
@@ -271,7 +271,7 @@ async fn join_through(
         token: token.map(|token| token.secret.clone()),
     };
     let reply = match token {
-        Some(token) => redeem(config, token, (name, address), wants).await?,
+        Some(token) => redeem_token(config, token, (name, address), wants).await?,
         None => request_node(config, name, address, wants).await?,
     };
     let Reply::Joined {

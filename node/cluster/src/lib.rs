@@ -155,7 +155,7 @@ impl Cluster {
         let registry = self.registry.get_or_init(|| registry).clone();
         tokio::join!(
             listener.run(Arc::clone(&self), registry.clone(), served),
-            membership_controller::stay_fresh(registry.clone()),
+            membership_controller::confirm_periodically(registry.clone()),
             membership_controller::run(Arc::clone(&self), registry),
         );
     }
@@ -179,7 +179,7 @@ impl Cluster {
     /// Registers this node in the database backend, so that the other nodes can find it before it stores any data. If
     /// this fails, the membership controller retries and logs the error.
     pub async fn register_in_database(self: &Arc<Self>, registry: &Registry) {
-        drop(membership_controller::step(self, registry).await);
+        drop(membership_controller::reconcile_once(self, registry).await);
     }
 
     /// Refreshes the member list from the local registry. Blocks on disk I/O in the rare case that the list has
@@ -244,7 +244,7 @@ impl Cluster {
 
     /// Builds the handshake message with which this node identifies itself to the node with the Raft id `to`.
     fn greeting(&self, to: u64) -> Greeting {
-        self.members.greeting(to, self.status().applied)
+        self.members.build_greeting(to, self.status().applied)
     }
 
     /// Returns the Raft status, or the default status if the registry is not open yet.

@@ -93,7 +93,9 @@ impl Listener {
             let pending = Arc::new(());
             let unknown = Arc::downgrade(&pending);
             let connection = connections.spawn(async move {
-                if let Err(error) = receive(stream, pending, &cluster, &registry, &served).await {
+                if let Err(error) =
+                    serve_connection(stream, pending, &cluster, &registry, &served).await
+                {
                     tracing::debug!(%error, "a connection to the cluster port failed");
                 }
             });
@@ -116,7 +118,7 @@ struct UnidentifiedConnection {
 
 /// Serves one incoming connection. Dropping `pending` tells the accept loop that the peer has identified itself, by
 /// sending its `Hello` and, with TLS, a certificate or a valid join token.
-async fn receive(
+async fn serve_connection(
     stream: TcpStream,
     pending: Arc<()>,
     cluster: &Arc<Cluster>,
@@ -141,7 +143,7 @@ async fn receive(
     let (mut stream, identity, hello) = timeout(limit, greeted).await??;
     let ca = match joining::authenticate(cluster, &identity, &hello.wants) {
         Ok(ca) => ca,
-        Err(cause) => return timeout(limit, reply(stream, Err(anyhow!(cause)))).await?,
+        Err(cause) => return timeout(limit, send_final_reply(stream, Err(anyhow!(cause)))).await?,
     };
     drop(pending);
     // Only older versions are rejected. A newer peer knows how to talk to this node.
@@ -151,7 +153,7 @@ async fn receive(
              {VERSION}",
             hello.version
         );
-        return reply(stream, Err(anyhow!(cause))).await;
+        return send_final_reply(stream, Err(anyhow!(cause))).await;
     }
     let handler = served.get();
     let is_database = handler.is_some_and(|handler| handler.uses_database());
@@ -161,13 +163,13 @@ async fn receive(
         (ConnectionPurpose::Join { .. } | ConnectionPurpose::Ask { .. }, None) => {
             let cause =
                 "the contacted node is waiting for a quorum of the nodes in cluster.bootstrap";
-            return reply(stream, Err(anyhow!(cause))).await;
+            return send_final_reply(stream, Err(anyhow!(cause))).await;
         }
         // Refuse to join: with a database backend there is no Raft log, and the new node would wait forever for one.
         (ConnectionPurpose::Join { .. }, Some(_)) if is_database => {
             let cause = "the contacted node keeps its registry in a database: give this node the same [registry] and \
                 start it without joining. After an import, join the node that ran the import";
-            return reply(stream, Err(anyhow!(cause))).await;
+            return send_final_reply(stream, Err(anyhow!(cause))).await;
         }
         (
             ConnectionPurpose::Join {
@@ -182,14 +184,14 @@ async fn receive(
             let version = (version, features);
             let joined =
                 joining::handle_join(cluster, registry, &identity, ca, node, version, replaces);
-            return reply(stream, joined.await).await;
+            return send_final_reply(stream, joined.await).await;
         }
         (ConnectionPurpose::Ask { question, relayed }, Some(handler)) => {
             let handler = handler.as_ref();
             let handled = admin::handle_admin_request(
                 cluster, registry, handler, &identity, question, relayed,
             );
-            return reply(stream, handled.await).await;
+            return send_final_reply(stream, handled.await).await;
         }
     };
     let from = greeting.from.raft_id;
@@ -204,7 +206,9 @@ async fn receive(
     let status = registry.status();
     let is_new = cluster.members.may_be_new_member(&greeting, status.applied)
         && cluster.is_known_to_peers(from).await;
-    let checked = cluster.members.check(&greeting, &identity, &status, is_new);
+    let checked = cluster
+        .members
+        .verify_handshake(&greeting, &identity, &status, is_new);
     if let Err(error) = checked.await {
         let cause = error.to_string();
         // A node that waits to found a cluster belongs to none. It may be a member that has lost its own disk.
@@ -219,7 +223,7 @@ async fn receive(
                 "rejected a connection from a node"
             );
         }
-        return reply(stream, Err(anyhow!(cause))).await;
+        return send_final_reply(stream, Err(anyhow!(cause))).await;
     }
     let welcome = Reply::Welcome(cluster.greeting(from));
     wire::write_json_line(&mut stream, &welcome).await?;
@@ -234,7 +238,7 @@ async fn receive(
         return handler::serve(stream, from, cluster, registry, served).await;
     }
     let messages = async {
-        while let Some(body) = wire::read(&mut stream, cluster.config.max_message).await? {
+        while let Some(body) = wire::read_message(&mut stream, cluster.config.max_message).await? {
             registry.receive(Message {
                 from,
                 to: cluster.members.own_id,
@@ -254,13 +258,13 @@ async fn receive(
         && has_process_exited(&peer.address, limit).await
     {
         tracing::info!(peer.name, "a peer's process has exited");
-        registry.gone(from);
+        registry.report_peer_exit(from);
     }
     ended
 }
 
 /// Sends the last reply of a connection.
-async fn reply(mut stream: impl Io, result: Result<Reply>) -> io::Result<()> {
+async fn send_final_reply(mut stream: impl Io, result: Result<Reply>) -> io::Result<()> {
     let reply = result.unwrap_or_else(|cause| Reply::Refused(cause.to_string()));
     wire::write_json_line(&mut stream, &reply).await
 }

@@ -142,7 +142,7 @@ pub(crate) struct Members {
 }
 
 /// Derives a cluster id and the founding members from `cluster.bootstrap`. Every founding node gets the same result.
-fn founders(config: &ClusterConfig) -> (String, Vec<Member>) {
+fn derive_founders(config: &ClusterConfig) -> (String, Vec<Member>) {
     let mut list: Vec<_> = config.bootstrap.iter().filter_map(|e| parse(e)).collect();
     list.sort_unstable();
     let mut hasher = blake3::Hasher::new_derive_key("glimpse 2026-12 cluster.bootstrap");
@@ -174,7 +174,7 @@ pub fn founder(
     if alone || node.data_dir.join("FORMAT").exists() {
         return Ok(None);
     }
-    let (cluster_id, mut members) = founders(config);
+    let (cluster_id, mut members) = derive_founders(config);
     let raft_id = find_by_name(&mut members, &node.name)?.raft_id;
     Ok(Some(InitialIdentity {
         cluster_id,
@@ -220,7 +220,7 @@ impl Members {
                     let own = Member::new(identity.raft_id, &node.name, config.advertised());
                     (identity.cluster_id.clone(), vec![own])
                 } else {
-                    founders(config)
+                    derive_founders(config)
                 };
                 let own = find_by_name(&mut members, &node.name)?;
                 if (&cluster_id, own.raft_id) != (&identity.cluster_id, identity.raft_id) {
@@ -235,7 +235,7 @@ impl Members {
                     joins: false,
                     members,
                 };
-                DataDir::keep_members(data_dir.root(), &persisted)?;
+                DataDir::save_members(data_dir.root(), &persisted)?;
                 persisted
             }
         };
@@ -253,7 +253,7 @@ impl Members {
             features: Mutex::default(),
             changes: watch::Sender::default(),
         };
-        members.change::<MembersError>(|persisted| {
+        members.modify_members::<MembersError>(|persisted| {
             let own = find_by_id(persisted, identity.raft_id).ok_or(MembersError::OtherList)?;
             own.name.clone_from(&node.name);
             config.advertised().clone_into(&mut own.address);
@@ -317,7 +317,7 @@ impl Members {
     }
 
     /// Builds the handshake message with which this node identifies itself to the node with the Raft id `to`.
-    pub(crate) fn greeting(&self, to: u64, applied: u64) -> Greeting {
+    pub(crate) fn build_greeting(&self, to: u64, applied: u64) -> Greeting {
         let placeholder = || Member::new(self.own_id, "", "");
         Greeting {
             // Read this flag before the id. If another thread sets the id in between, the provisional id is still never
@@ -345,7 +345,7 @@ impl Members {
         let left: HashSet<u64> = left.map(|node| node.raft_id).collect();
         self.removed.lock().clone_from(&left);
         *self.features.lock() = known.features;
-        self.change(|members| {
+        self.modify_members(|members| {
             members
                 .retain(|member| member.raft_id == self.own_id || !left.contains(&member.raft_id));
             for node in &known.nodes {
@@ -382,7 +382,7 @@ impl Members {
 
     /// Verifies that a peer's handshake comes from a valid member. An error is a message for the operator. `status` is
     /// this node's Raft status. `is_new` allows a sender that joined without this node's knowledge.
-    pub(crate) async fn check(
+    pub(crate) async fn verify_handshake(
         self: &Arc<Self>,
         greeting: &Greeting,
         identity: &PeerIdentity,
@@ -425,7 +425,7 @@ impl Members {
     ) -> Result<()> {
         let has_log = |one: &Member| one.start.as_ref().is_some_and(|start| start.run > 0);
         let is_in_group = self.get(self.own_id).as_ref().is_some_and(has_log);
-        self.change(|members| {
+        self.modify_members(|members| {
             let Some(member) = find_by_id(members, from.raft_id) else {
                 if !is_new {
                     bail!("the node is not a member of the cluster; if it was removed, stop it");
@@ -465,7 +465,7 @@ impl Members {
     }
 
     /// Applies a change to the member list, and persists the list if it differs.
-    fn change<E: From<DataDirError>>(
+    fn modify_members<E: From<DataDirError>>(
         &self,
         change: impl FnOnce(&mut Vec<Member>) -> Result<(), E>,
     ) -> Result<(), E> {
@@ -473,7 +473,7 @@ impl Members {
         let mut changed = persisted.clone();
         change(&mut changed.members)?;
         if *persisted != changed {
-            DataDir::keep_members(&self.data_dir, &changed)?;
+            DataDir::save_members(&self.data_dir, &changed)?;
             *persisted = changed;
             self.changes.send_replace(());
         }

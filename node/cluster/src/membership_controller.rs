@@ -34,7 +34,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>, registry: Registry) {
         cluster.peers.sync_members(&cluster);
         interval.tick().await;
         leader_log.update(&cluster);
-        let result = step(&cluster, &registry).await;
+        let result = reconcile_once(&cluster, &registry).await;
         let failed = result.err().map(|error| error.to_string());
         // Log only when the error changes.
         if let Some(cause) = failed.as_ref().filter(|_| failed != last_error) {
@@ -46,7 +46,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>, registry: Registry) {
 
 /// Periodically confirms with the Raft group that the local registry is up to date. API reads that tolerate more
 /// staleness than `FRESHNESS_INTERVAL` then need no other node. Runs for as long as the future is polled.
-pub(crate) async fn stay_fresh(registry: Registry) {
+pub(crate) async fn confirm_periodically(registry: Registry) {
     let mut interval = tokio::time::interval(FRESHNESS_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -67,7 +67,7 @@ pub(crate) async fn sync_members(cluster: &Cluster, registry: &Registry) -> Resu
 }
 
 /// Updates the local member list once, registers this node if needed and, on the leader, adjusts the Raft group.
-pub(crate) async fn step(cluster: &Arc<Cluster>, registry: &Registry) -> Result<()> {
+pub(crate) async fn reconcile_once(cluster: &Arc<Cluster>, registry: &Registry) -> Result<()> {
     let known = sync_members(cluster, registry).await?;
     let myself = own_record(cluster);
     let reconciled = reconcile(registry, &known, myself, cluster.config.timeout).await;

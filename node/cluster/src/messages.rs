@@ -50,14 +50,14 @@ impl MessageReader {
     /// than `max_bytes` bytes.
     pub async fn next(&mut self, max_bytes: usize) -> io::Result<Option<Vec<Bytes>>> {
         loop {
-            let Some(length) = self.length().await? else {
+            let Some(length) = self.read_length().await? else {
                 return Ok(None);
             };
             if length > max_bytes {
                 return Err(io::ErrorKind::InvalidData.into());
             }
             if length > 0 {
-                return self.take(length).await.map(Some);
+                return self.read_exact(length).await.map(Some);
             }
         }
     }
@@ -67,20 +67,20 @@ impl MessageReader {
         self.next(0).await.map(drop)
     }
 
-    async fn length(&mut self) -> io::Result<Option<usize>> {
-        if !self.fill().await? {
+    async fn read_length(&mut self) -> io::Result<Option<usize>> {
+        if !self.fill_buffer().await? {
             return Ok(None);
         }
-        let prefix = self.take(size_of::<u32>()).await?.concat();
+        let prefix = self.read_exact(size_of::<u32>()).await?.concat();
         Ok(Some(prefix.as_slice().get_u32_le() as usize))
     }
 
     /// Reads exactly `length` bytes.
-    async fn take(&mut self, length: usize) -> io::Result<Vec<Bytes>> {
+    async fn read_exact(&mut self, length: usize) -> io::Result<Vec<Bytes>> {
         let mut pieces = Vec::new();
         let mut left = length;
         while left > 0 {
-            if !self.fill().await? {
+            if !self.fill_buffer().await? {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             let piece = self.rest.split_to(left.min(self.rest.len()));
@@ -91,7 +91,7 @@ impl MessageReader {
     }
 
     /// Waits until at least one byte is buffered. Returns false at the end of the body.
-    async fn fill(&mut self) -> io::Result<bool> {
+    async fn fill_buffer(&mut self) -> io::Result<bool> {
         while self.rest.is_empty() {
             match timeout(self.timeout, self.data.next()).await? {
                 Some(piece) => self.rest = piece.map_err(io::Error::other)?,
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_works_for_long_is_waited_for_and_who_is_silent_is_not() {
+    async fn keepalives_prevent_read_timeout() {
         let sent = stream::iter([&b"first"[..], b"second"]).then(|text| async move {
             sleep(60 * SECOND).await;
             Bytes::from(text)
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn messages_are_whole_however_they_were_cut() {
+    async fn fragmented_messages_are_reassembled() {
         let mut messages = reader_from(vec![b"\x03", b"\0\0", b"\0ab", b"c\0\0\0\0\x01\0\0\0d"]);
         assert_eq!(messages.next(3).await.unwrap().unwrap().concat(), b"abc");
         assert_eq!(messages.next(3).await.unwrap().unwrap().concat(), b"d");

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn each_node_has_its_share_and_who_comes_takes_only_its_own() {
+    fn new_node_takes_only_its_key_share() {
         let nodes = [3, 7, 1 << 40, 12, u64::MAX];
         let mut shares = HashMap::new();
         // Spread the keys over the whole range, like real hashes.
@@ -181,14 +181,14 @@ mod tests {
     }
 
     #[test]
-    fn who_is_late_again_is_no_news() {
+    fn slow_peer_is_recorded_once() {
         let slow = SlowPeers::default();
         assert!(!slow.contains(1) && slow.record(1) && slow.contains(1));
         assert!(!slow.record(1) && !slow.contains(2));
     }
 
     #[test]
-    fn one_at_a_time_looks_whether_a_node_answers_again() {
+    fn unresponsive_peer_gets_one_probe_per_interval() {
         let unresponsive = UnresponsivePeers::default();
         let interval = Duration::from_secs(600);
         assert_eq!(unresponsive.health(1, interval), PeerHealth::Responsive);

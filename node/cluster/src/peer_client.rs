@@ -200,7 +200,7 @@ impl Cluster {
 
     async fn connect(self: &Arc<Self>, node: u64) -> io::Result<SendRequest<Body>> {
         let peer = self.members.get(node).ok_or(io::ErrorKind::NotFound)?;
-        let stream = raft_sender::open(&peer, self, ConnectionPurpose::Call).await?;
+        let stream = raft_sender::connect_to_member(&peer, self, ConnectionPurpose::Call).await?;
         let (sender, connection) = http1::handshake(TokioIo::new(stream))
             .await
             .map_err(io::Error::other)?;

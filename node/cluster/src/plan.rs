@@ -130,7 +130,7 @@ mod tests {
         next_step(1, &cluster, &status, PEER_TIMEOUT)
     }
 
-    fn live(ids: std::ops::RangeInclusive<u64>) -> Vec<Node> {
+    fn live_nodes(ids: std::ops::RangeInclusive<u64>) -> Vec<Node> {
         ids.map(|id| node(id, false)).collect()
     }
 
@@ -142,9 +142,9 @@ mod tests {
     }
 
     #[test]
-    fn who_joins_learns_first_and_votes_with_another_where_that_keeps_the_number_odd() {
+    fn learners_are_promoted_in_pairs() {
         let one = peer(1, true, 5000, 0);
-        let joins = decide(&live(1..=2), vec![one.clone()]);
+        let joins = decide(&live_nodes(1..=2), vec![one.clone()]);
         let learners = MemberChange {
             learners: vec![2],
             ..MemberChange::default()
@@ -152,7 +152,7 @@ mod tests {
         assert_eq!(joins, MembershipStep::Change(learners));
         let second = peer(2, false, 4500, 0);
         assert_eq!(
-            decide(&live(1..=2), vec![one.clone(), second.clone()]),
+            decide(&live_nodes(1..=2), vec![one.clone(), second.clone()]),
             MembershipStep::Nothing
         );
         for (third, expected) in [
@@ -161,14 +161,14 @@ mod tests {
             (peer(3, false, 5000, 0), voters(&[2, 3])),
         ] {
             let members = vec![one.clone(), second.clone(), third];
-            assert_eq!(decide(&live(1..=3), members), expected);
+            assert_eq!(decide(&live_nodes(1..=3), members), expected);
         }
     }
 
     #[test]
-    fn who_has_nothing_has_not_caught_up_with_a_short_log_either() {
+    fn learner_with_empty_log_is_not_promoted() {
         let cluster = Cluster {
-            nodes: live(1..=3),
+            nodes: live_nodes(1..=3),
             duties: Vec::new(),
             features: 0,
         };
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn there_are_five_voters_at_most() {
+    fn voters_are_limited_to_five() {
         for (votes, learns, expected) in [
             (3, 2, voters(&[4, 5])),
             (4, 2, voters(&[5])),
@@ -198,14 +198,14 @@ mod tests {
         ] {
             let members = (1..=votes + learns).map(|id| peer(id, id <= votes, 5000, 0));
             assert_eq!(
-                decide(&live(1..=votes + learns), members.collect()),
+                decide(&live_nodes(1..=votes + learns), members.collect()),
                 expected
             );
         }
     }
 
     #[test]
-    fn who_was_removed_goes_once_the_others_can_do_without_it() {
+    fn voter_removal_waits_for_remaining_quorum() {
         let goes = MembershipStep::Change(MemberChange {
             removed: vec![3],
             ..MemberChange::default()

@@ -88,7 +88,7 @@ impl Probes {
 }
 
 /// Answers another node's probe.
-pub(crate) fn respond(registry: &Registry) -> Response {
+pub(crate) fn answer_probe(registry: &Registry) -> Response {
     let status = registry.status();
     let mut response = StatusCode::OK.into_response();
     // A node with a database backend has no log.
@@ -124,7 +124,7 @@ fn decode_reason(headers: &HeaderMap) -> Option<String> {
 }
 
 /// Probes a peer for as long as it is a member.
-pub(crate) async fn watch(raft_id: u64, cluster: Arc<Cluster>) {
+pub(crate) async fn probe_periodically(raft_id: u64, cluster: Arc<Cluster>) {
     while cluster.members.get(raft_id).is_some() {
         probe(&cluster, raft_id).await;
         sleep(INTERVAL).await;
@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_reason_reaches_the_peer_and_a_stop_takes_precedence() {
+    fn failure_reasons_survive_header_encoding() {
         let mut headers = HeaderMap::new();
         assert_eq!(decode_reason(&headers), None);
         headers.insert(UNAVAILABLE_HEADER, encode_reason("no\nroute").unwrap());
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stuck_peer_falls_behind_in_time_and_a_busy_one_does_not() {
+    fn only_stuck_peers_accumulate_lag_time() {
         let start = Instant::now();
         let seconds_behind = |positions: [(u64, u64); 3]| {
             let mut lag = None;

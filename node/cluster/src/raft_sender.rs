@@ -59,10 +59,14 @@ impl PeerQueues {
                 let (cluster, ended) = (Arc::clone(cluster), cluster.shutdown.clone());
                 tokio::spawn(ended.run_until_cancelled_owned(async move {
                     tokio::join!(
-                        deliver(raft_id, Arc::clone(&cluster), first),
-                        deliver(raft_id, Arc::clone(&cluster), waiting),
-                        snapshots::deliver(raft_id, Arc::clone(&cluster), snapshot_receiver),
-                        probes::watch(raft_id, Arc::clone(&cluster)),
+                        send_queued_messages(raft_id, Arc::clone(&cluster), first),
+                        send_queued_messages(raft_id, Arc::clone(&cluster), waiting),
+                        snapshots::send_queued_snapshots(
+                            raft_id,
+                            Arc::clone(&cluster),
+                            snapshot_receiver
+                        ),
+                        probes::probe_periodically(raft_id, Arc::clone(&cluster)),
                     )
                 }));
                 Queues {
@@ -93,13 +97,17 @@ impl Transport for PeerQueues {
 }
 
 /// Sends queued messages to a member, reconnecting with backoff, until the queue is closed.
-async fn deliver(raft_id: u64, cluster: Arc<Cluster>, mut queue: mpsc::Receiver<Message>) {
+async fn send_queued_messages(
+    raft_id: u64,
+    cluster: Arc<Cluster>,
+    mut queue: mpsc::Receiver<Message>,
+) {
     let mut delays = RECONNECT_BACKOFF.build();
     let mut last_error = String::new();
     while !queue.is_closed()
         && let Some(peer) = cluster.members.get(raft_id)
     {
-        let opening = open(&peer, &cluster, ConnectionPurpose::Send);
+        let opening = connect_to_member(&peer, &cluster, ConnectionPurpose::Send);
         let opened = timeout(cluster.config.timeout, opening).await;
         match opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(stream) => {
@@ -132,7 +140,7 @@ async fn deliver(raft_id: u64, cluster: Arc<Cluster>, mut queue: mpsc::Receiver<
 
 /// Connects to a peer and verifies its identity. The check matters because a node that has lost its disk could not make
 /// sense of what the leader sends it.
-pub(crate) async fn open(
+pub(crate) async fn connect_to_member(
     peer: &Member,
     cluster: &Arc<Cluster>,
     wants: fn(Greeting) -> ConnectionPurpose,
@@ -150,9 +158,10 @@ pub(crate) async fn open(
     };
     // The TLS handshake has already verified the peer's name, so the check below needs no certificate.
     let status = cluster.status();
-    let checked = cluster
-        .members
-        .check(&greeting, &PeerIdentity::Unauthenticated, &status, false);
+    let checked =
+        cluster
+            .members
+            .verify_handshake(&greeting, &PeerIdentity::Unauthenticated, &status, false);
     match checked.await {
         Ok(()) if greeting.from.raft_id == peer.raft_id => Ok(stream),
         Ok(()) => Err(io::Error::other(
@@ -176,7 +185,7 @@ async fn send_all(stream: Box<dyn Io>, queue: &mut mpsc::Receiver<Message>) -> i
             }
         };
         let Some(message) = message else { break };
-        wire::write(&mut out, &message.body).await?;
+        wire::write_message(&mut out, &message.body).await?;
         if queue.is_empty() {
             out.flush().await?;
         }
@@ -189,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_heartbeat_goes_out_however_much_else_waits() {
+    fn heartbeat_bypasses_full_queue() {
         let (urgent, mut first) = mpsc::channel(1);
         let (messages, mut waiting) = mpsc::channel(1);
         let (snapshots, _) = mpsc::channel(1);

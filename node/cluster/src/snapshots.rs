@@ -86,13 +86,17 @@ impl SnapshotReceiver {
 }
 
 /// Sends the snapshots that Raft queues for `node`, one after another.
-pub(crate) async fn deliver(node: u64, cluster: Arc<Cluster>, mut queue: mpsc::Receiver<Message>) {
+pub(crate) async fn send_queued_snapshots(
+    node: u64,
+    cluster: Arc<Cluster>,
+    mut queue: mpsc::Receiver<Message>,
+) {
     while let Some(message) = queue.recv().await {
         let id = format!("{:032x}", rand::random::<u128>());
         let begun = Instant::now();
         tracing::info!(peer.id = node, "sending a snapshot of the registry");
         for attempt in 1..=MAX_ATTEMPTS {
-            match send(node, &cluster, &id, &message).await {
+            match send_snapshot(node, &cluster, &id, &message).await {
                 Ok(()) => {
                     let took_ms = begun.elapsed().as_millis() as u64;
                     tracing::info!(peer.id = node, took_ms, "sent a snapshot of the registry");
@@ -107,7 +111,12 @@ pub(crate) async fn deliver(node: u64, cluster: Arc<Cluster>, mut queue: mpsc::R
     }
 }
 
-async fn send(node: u64, cluster: &Arc<Cluster>, id: &str, message: &Message) -> io::Result<()> {
+async fn send_snapshot(
+    node: u64,
+    cluster: &Arc<Cluster>,
+    id: &str,
+    message: &Message,
+) -> io::Result<()> {
     let path = format!("/snapshots/{id}");
     let request = |method, uri: &str, body| {
         let request = Request::builder().method(method).uri(uri).body(body);
@@ -121,7 +130,7 @@ async fn send(node: u64, cluster: &Arc<Cluster>, id: &str, message: &Message) ->
     let message = message.clone();
     let rate = cluster.config.snapshot_rate;
     spawn_blocking(move || {
-        if let Err(error) = read(&message, offset, rate, &pieces) {
+        if let Err(error) = read_payload(&message, offset, rate, &pieces) {
             // An error in the body aborts the request and closes the connection.
             drop(pieces.blocking_send(Err(error)));
         }
@@ -146,7 +155,7 @@ async fn send(node: u64, cluster: &Arc<Cluster>, id: &str, message: &Message) ->
 }
 
 /// Reads the payload from `offset` onward into `pieces`, at no more than `rate` bytes per second.
-fn read(
+fn read_payload(
     message: &Message,
     offset: u64,
     rate: u64,
@@ -400,7 +409,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_snapshot_of_who_leads_no_more_makes_room_for_the_next_at_once() {
+    async fn leader_change_aborts_snapshot_transfer() {
         let folder = tempfile::tempdir().unwrap();
         let incoming = SnapshotReceiver::new(folder.path());
         let mut partial = PartialSnapshot {
@@ -426,7 +435,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_snapshot_that_is_cut_goes_on_from_where_it_was() {
+    async fn interrupted_snapshot_transfer_resumes() {
         let folder = tempfile::tempdir().unwrap();
         let incoming = SnapshotReceiver::new(folder.path());
         let mut partial = PartialSnapshot {

@@ -45,7 +45,7 @@ impl JoinSecret {
     /// Checks that this cluster made the token for the node `raft_id`, and that it has not expired.
     pub(crate) fn verify(&self, authority: &Authority, raft_id: u64) -> Result<(), &'static str> {
         // Comparing a `blake3::Hash` takes constant time.
-        if mac(authority, raft_id, self.expires) != self.mac {
+        if compute_mac(authority, raft_id, self.expires) != self.mac {
             return Err("the token is not valid for this cluster");
         }
         if UnixTime::now().as_secs() <= self.expires {
@@ -56,7 +56,7 @@ impl JoinSecret {
     }
 }
 
-fn mac(authority: &Authority, raft_id: u64, expires: u64) -> blake3::Hash {
+fn compute_mac(authority: &Authority, raft_id: u64, expires: u64) -> blake3::Hash {
     let key = authority.derive_secret("glimpse 2026-12 join token");
     blake3::keyed_hash(
         &key,
@@ -79,7 +79,7 @@ impl JoinToken {
     /// Creates a token for joining through `member`. `expires` is in seconds since the Unix epoch.
     pub(crate) fn new(authority: &Authority, member: String, expires: u64) -> Self {
         let raft_id = new_raft_id();
-        let mac = mac(authority, raft_id, expires).into();
+        let mac = compute_mac(authority, raft_id, expires).into();
         Self {
             member,
             raft_id,
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_valid_only_for_its_cluster_its_node_and_its_expiry() {
+    fn altered_token_is_rejected() {
         let ours = authority();
         let later = UnixTime::now().as_secs() + 3600;
         let text = JoinToken::new(&ours, "one@[::1]:9393".to_owned(), later).encode();

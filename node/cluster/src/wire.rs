@@ -100,7 +100,7 @@ fn default_features() -> u32 {
     1
 }
 
-fn invalid(what: &str) -> io::Error {
+fn invalid_data_error(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
@@ -128,18 +128,22 @@ pub(crate) async fn read_json_line<T: DeserializeOwned>(
         }
     }
     serde_json::from_slice(&line)
-        .map_err(|_| invalid("received a message that is not in the cluster protocol"))
+        .map_err(|_| invalid_data_error("received a message that is not in the cluster protocol"))
 }
 
 /// Writes one length-prefixed message.
-pub(crate) async fn write(out: &mut (impl AsyncWrite + Unpin), message: &[u8]) -> io::Result<()> {
-    let length = u32::try_from(message.len()).map_err(|_| invalid("the message is too long"))?;
+pub(crate) async fn write_message(
+    out: &mut (impl AsyncWrite + Unpin),
+    message: &[u8],
+) -> io::Result<()> {
+    let length =
+        u32::try_from(message.len()).map_err(|_| invalid_data_error("the message is too long"))?;
     out.write_u32_le(length).await?;
     out.write_all(message).await
 }
 
 /// Reads one length-prefixed message of at most `max_bytes` bytes. Returns `None` if the connection has closed.
-pub(crate) async fn read(
+pub(crate) async fn read_message(
     from: &mut (impl AsyncRead + Unpin),
     max_bytes: usize,
 ) -> io::Result<Option<Vec<u8>>> {
@@ -149,7 +153,9 @@ pub(crate) async fn read(
         Err(error) => return Err(error),
     };
     if length > max_bytes {
-        return Err(invalid("the message is longer than cluster.max_message"));
+        return Err(invalid_data_error(
+            "the message is longer than cluster.max_message",
+        ));
     }
     // Allocate as data arrives instead of trusting the announced length.
     let mut message = Vec::new();
@@ -199,7 +205,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn messages_come_as_they_were_sent_and_within_the_bound() {
+    async fn messages_round_trip_within_size_limit() {
         let (mut near, mut far) = tokio::io::duplex(1 << 16);
         let hello = Hello {
             version: VERSION,
@@ -210,18 +216,21 @@ mod tests {
         };
         write_json_line(&mut near, &hello).await.unwrap();
         for message in [&b"first"[..], b"", b"last"] {
-            write(&mut near, message).await.unwrap();
+            write_message(&mut near, message).await.unwrap();
         }
         near.write_all(&[9, 0, 0, 0, 1]).await.unwrap();
         assert_eq!(read_json_line::<Hello>(&mut far).await.unwrap(), hello);
         for message in [&b"first"[..], b""] {
-            assert_eq!(read(&mut far, 5).await.unwrap().as_deref(), Some(message));
+            assert_eq!(
+                read_message(&mut far, 5).await.unwrap().as_deref(),
+                Some(message)
+            );
         }
-        assert!(read(&mut far, 3).await.is_err());
+        assert!(read_message(&mut far, 3).await.is_err());
         // A truncated message is an error.
         drop(near);
         let mut rest = &[9, 0, 0, 0, 1][..];
-        assert!(read(&mut rest, 9).await.is_err());
-        assert_eq!(read(&mut rest, 9).await.unwrap(), None);
+        assert!(read_message(&mut rest, 9).await.is_err());
+        assert_eq!(read_message(&mut rest, 9).await.unwrap(), None);
     }
 }

@@ -47,7 +47,7 @@ impl Cloud {
 
     /// Returns true if the boolean setting `name` is set to `value`.
     pub(crate) fn has_bool(&self, name: &str, value: bool) -> bool {
-        self.text(&[name]).and_then(settings::boolean) == Some(value)
+        self.text(&[name]).and_then(settings::parse_boolean) == Some(value)
     }
 
     /// Overrides a setting.
@@ -63,21 +63,23 @@ pub fn environment() -> Environment {
         .collect()
 }
 
-fn variable<'e>(environment: &'e Environment, name: &str) -> Option<&'e str> {
+fn nonempty_variable<'e>(environment: &'e Environment, name: &str) -> Option<&'e str> {
     let value = environment.get(name).map(String::as_str);
     value.filter(|value| !value.is_empty())
 }
 
 /// Loads the cloud `name` from the file at `path`, ignoring other files and the environment. Without a file, the cloud
 /// has no settings.
-pub(crate) fn in_file(path: Option<&Path>, name: &str) -> anyhow::Result<Cloud> {
+pub(crate) fn load_from_file(path: Option<&Path>, name: &str) -> anyhow::Result<Cloud> {
     let Some(path) = path else {
         return Ok(Cloud::default());
     };
-    let file = files::read(path).map_err(|cause| anyhow!("{}: {cause}", path.display()))?;
+    let file =
+        files::read_yaml_file(path).map_err(|cause| anyhow!("{}: {cause}", path.display()))?;
     let not_found = || anyhow!("{} has no cloud {name}", path.display());
     let entry = file["clouds"].get(name).ok_or_else(not_found)?;
-    resolve(entry, None, None).map_err(|cause| anyhow!("{}: cloud {name}: {cause}", path.display()))
+    resolve_with_profile(entry, None, None)
+        .map_err(|cause| anyhow!("{}: cloud {name}: {cause}", path.display()))
 }
 
 /// Selects a cloud, in this order:
@@ -92,16 +94,16 @@ pub fn find(
     has_endpoint: bool,
     environment: &Environment,
 ) -> Result<Cloud, String> {
-    let name = name.or(variable(environment, "OS_CLOUD"));
+    let name = name.or(nonempty_variable(environment, "OS_CLOUD"));
     let region = region.filter(|region| !region.is_empty());
     let mut warnings = Vec::new();
-    if variable(environment, "OS_PROFILE").is_some() {
+    if nonempty_variable(environment, "OS_PROFILE").is_some() {
         warnings.push("OS_PROFILE is not supported and has no effect".to_owned());
     }
     let from_variables =
-        settings::resolve(&entry_from_variables(environment), &Value::Null, region);
+        settings::resolve_cloud_settings(&entry_from_variables(environment), &Value::Null, region);
     let from_variables = from_variables.map_err(|cause| format!("OS_* variables: {cause}"))?;
-    let variables_name = variable(environment, "OS_CLOUD_NAME").unwrap_or("envvars");
+    let variables_name = nonempty_variable(environment, "OS_CLOUD_NAME").unwrap_or("envvars");
     let is_defined_by_variables = from_variables
         .text(&ADDRESSES)
         .or(from_variables.text(&["auth_type", "token"]))
@@ -156,11 +158,12 @@ fn find_in_files(
         },
     };
     let public = match settings::profile_name(entry) {
-        Some(_) => files::search("clouds-public", None, environment)?.map(|(_, file)| file),
+        Some(_) => files::read_first_existing_file("clouds-public", None, environment)?
+            .map(|(_, file)| file),
         None => None,
     };
-    let wanted = variable(environment, "OS_REGION_NAME").filter(|_| region.is_none());
-    let cloud = resolve(entry, public.as_ref(), region.or(wanted));
+    let wanted = nonempty_variable(environment, "OS_REGION_NAME").filter(|_| region.is_none());
+    let cloud = resolve_with_profile(entry, public.as_ref(), region.or(wanted));
     let mut cloud = cloud.map_err(|cause| anyhow!("cloud {name}: {cause}"))?;
     if let (Some(wanted), Some(regions)) = (wanted, entry["region_name"].as_str())
         && !regions.split(',').any(|region| region == wanted)
@@ -169,8 +172,8 @@ fn find_in_files(
             "OS_REGION_NAME={wanted} overrides region_name {regions} of cloud {name}"
         ));
     }
-    variables::fill(&mut cloud, from_variables);
-    let ignored = variables::ignored(&cloud, from_variables, environment).join(", ");
+    variables::fill_missing_settings(&mut cloud, from_variables);
+    let ignored = variables::list_ignored_variables(&cloud, from_variables, environment).join(", ");
     if !ignored.is_empty() {
         warnings.push(format!(
             "these variables differ from cloud {name} and are ignored: {ignored}"
@@ -188,7 +191,7 @@ fn find_in_files(
 /// this so that it does not send the credentials from the environment to both.
 pub fn find_without_variables(name: &str, environment: &Environment) -> Result<Cloud, String> {
     let mut environment = environment.clone();
-    if name != variable(&environment, "OS_CLOUD_NAME").unwrap_or("envvars") {
+    if name != nonempty_variable(&environment, "OS_CLOUD_NAME").unwrap_or("envvars") {
         environment.retain(|key, _| {
             !key.starts_with("OS_")
                 || key.starts_with("OS_CLIENT_")
@@ -217,8 +220,8 @@ fn read_clouds(
 ) -> anyhow::Result<(String, Map<String, Value>)> {
     let mut paths: Vec<String> = Vec::new();
     let mut read = |stem: &str, key: &str| -> anyhow::Result<Value> {
-        let first = variable(environment, key);
-        let found = files::search(stem, first, environment)?;
+        let first = nonempty_variable(environment, key);
+        let found = files::read_first_existing_file(stem, first, environment)?;
         if let Some(first) = first
             && found
                 .as_ref()
@@ -241,7 +244,7 @@ fn read_clouds(
     };
     let listed = read("clouds", "OS_CLIENT_CONFIG_FILE")?;
     let mut merged = listed.clone();
-    settings::merge(&mut merged, read("secure", "OS_CLIENT_SECURE_FILE")?);
+    settings::merge_yaml(&mut merged, read("secure", "OS_CLIENT_SECURE_FILE")?);
     let mut clouds = merged.as_object().cloned().unwrap_or_default();
     if !is_named && clouds.len() > 1 {
         clouds.retain(|name, _| {
@@ -259,10 +262,15 @@ fn read_clouds(
 
 /// Builds a cloud's settings from its `clouds.yaml` entry and the vendor profile that the entry names in `public` (the
 /// content of `clouds-public.yaml`). A missing profile is an error only if the entry has no API address itself.
-fn resolve(entry: &Value, public: Option<&Value>, region: Option<&str>) -> anyhow::Result<Cloud> {
+fn resolve_with_profile(
+    entry: &Value,
+    public: Option<&Value>,
+    region: Option<&str>,
+) -> anyhow::Result<Cloud> {
     let name = settings::profile_name(entry);
     let profile = name.and_then(|name| public?["public-clouds"].get(name));
-    let mut cloud = settings::resolve(entry, profile.unwrap_or(&Value::Null), region)?;
+    let mut cloud =
+        settings::resolve_cloud_settings(entry, profile.unwrap_or(&Value::Null), region)?;
     if let (Some(name), None) = (name, profile) {
         let message = format!(
             "no clouds-public.yaml has the profile {name}; openstacksdk's built-in and remote profiles are not supported"
@@ -306,7 +314,7 @@ clouds:
             .collect()
     }
 
-    fn folder(files: &[(&str, &str)]) -> tempfile::TempDir {
+    fn create_config_folder(files: &[(&str, &str)]) -> tempfile::TempDir {
         let folder = tempfile::tempdir().unwrap();
         std::fs::create_dir(folder.path().join("openstack")).unwrap();
         for (name, text) in files {
@@ -316,10 +324,10 @@ clouds:
     }
 
     #[test]
-    fn a_named_cloud_is_made_of_its_files_and_region() {
+    fn named_cloud_merges_files_with_region() {
         let public = "public-clouds: {big: {auth: {auth_url: http://big}, interface: admin}}";
         let secure = "clouds: {one: {auth: {password: right}}}";
-        let folder = folder(&[
+        let folder = create_config_folder(&[
             ("clouds.yaml", CLOUDS),
             ("secure.yml", secure),
             ("clouds-public.json", public),
@@ -362,8 +370,8 @@ clouds:
     }
 
     #[test]
-    fn without_a_name_it_is_that_of_the_variables_or_the_only_one() {
-        let several = folder(&[("clouds.yaml", CLOUDS)]);
+    fn unnamed_cloud_prefers_variables_over_files() {
+        let several = create_config_folder(&[("clouds.yaml", CLOUDS)]);
         let from_variables = [("OS_AUTH_URL", "http://own"), ("OS_CACERT", "ca.pem")];
         let set = environment(several.path(), &from_variables);
         let found = find(None, None, false, &set).unwrap();
@@ -373,20 +381,21 @@ clouds:
         let found = find(None, None, true, &set).unwrap();
         assert_eq!(found.text(&["cacert"]), Some("ca.pem"));
         assert_eq!(found.text(&["auth_url"]), None);
-        let single = folder(&[("clouds.yml", "clouds: {a: {auth: {auth_url: http://a}}}")]);
+        let single =
+            create_config_folder(&[("clouds.yml", "clouds: {a: {auth: {auth_url: http://a}}}")]);
         let found = find(None, None, false, &environment(single.path(), &[])).unwrap();
         assert_eq!(found.text(&["auth_url"]), Some("http://a"));
-        let empty = folder(&[]);
+        let empty = create_config_folder(&[]);
         let found = find(None, None, false, &environment(empty.path(), &[])).unwrap();
         assert_eq!(found.text(&["auth_url"]), None);
-        let broken = folder(&[("clouds.yaml", "clouds: [")]);
+        let broken = create_config_folder(&[("clouds.yaml", "clouds: [")]);
         assert!(find(None, None, false, &environment(broken.path(), &[])).is_err());
     }
 
     /// Finds the cloud `c` whose entry is `entry`.
     fn find_entry(entry: &str, variables: &[(&str, &str)]) -> anyhow::Result<Cloud> {
         let text = format!("\u{feff}clouds:\r\n  c: {entry}\r\n");
-        let folder = folder(&[("clouds.yaml", text.as_str())]);
+        let folder = create_config_folder(&[("clouds.yaml", text.as_str())]);
         find(
             Some("c"),
             None,
@@ -397,7 +406,7 @@ clouds:
     }
 
     #[test]
-    fn variables_supply_only_what_a_named_cloud_leaves_out() {
+    fn variables_only_fill_missing_cloud_settings() {
         let variables = [
             ("OS_PASSWORD", "words"),
             ("OS_INTERFACE", "internal"),
@@ -411,13 +420,13 @@ clouds:
         assert_eq!(cloud.text(&["region_name"]), Some("Other"));
         let cloud = find_entry("{auth: {password: own}}", &[("OS_TOKEN", "t")]).unwrap();
         assert_eq!(cloud.text(&["token"]), None);
-        let folder = folder(&[("secure.yaml", "clouds: {c: {auth: {username: u}}}")]);
+        let folder = create_config_folder(&[("secure.yaml", "clouds: {c: {auth: {username: u}}}")]);
         let cloud = find_without_variables("c", &environment(folder.path(), &variables)).unwrap();
         assert_eq!(cloud.text(&["password", "username"]), Some("u"));
     }
 
     #[test]
-    fn settings_have_the_precedence_and_the_forms_of_openstacksdk() {
+    fn setting_precedence_matches_openstacksdk() {
         for (entry, name, expected) in [
             ("{username: top, auth: {username: in}}", "username", "in"),
             (
@@ -455,7 +464,7 @@ clouds:
     }
 
     #[test]
-    fn what_cannot_be_used_is_named() {
+    fn unusable_cloud_settings_are_reported() {
         let long = format!(
             "{{a: {}, cacert: '{}'}}",
             "x".repeat(1000),
@@ -491,17 +500,17 @@ clouds:
     }
 
     #[test]
-    fn null_in_secure_yaml_leaves_a_mapping_alone() {
+    fn secure_yaml_null_keeps_mapping() {
         let clouds = "clouds: {c: {auth: {auth_url: http://a}}}";
         for secure in ["clouds:", "clouds: {c: ~}", "clouds: {c: {auth: ~}}"] {
-            let folder = folder(&[("clouds.yaml", clouds), ("secure.yaml", secure)]);
+            let folder = create_config_folder(&[("clouds.yaml", clouds), ("secure.yaml", secure)]);
             let cloud = find(Some("c"), None, false, &environment(folder.path(), &[])).unwrap();
             assert_eq!(cloud.text(&["auth_url"]), Some("http://a"), "{secure}");
         }
     }
 
     #[test]
-    fn variables_supply_only_the_secret_that_the_cloud_needs() {
+    fn variables_supply_only_required_secret() {
         let names = ["password", "token", "application_credential_secret"];
         let variables = [
             ("OS_AUTH_TYPE", "token"),
@@ -525,7 +534,7 @@ clouds:
     }
 
     #[test]
-    fn with_a_ca_file_only_false_turns_verification_off() {
+    fn ca_file_verification_stops_only_for_false() {
         for (verify, is_off) in [("false", true), ("no", true), ("0", false), ("'no'", false)] {
             let cloud = find_entry(&format!("{{verify: {verify}, cacert: /ca.pem}}"), &[]).unwrap();
             assert_eq!(cloud.has_bool("verify", false), is_off, "{verify}");
@@ -543,7 +552,7 @@ clouds:
     }
 
     #[test]
-    fn ignored_settings_and_variables_cause_warnings_without_secrets() {
+    fn ignored_settings_warn_without_leaking_secrets() {
         let entry = "{auth: {password: hunter1, project_name: p}, password: hunter2, insecure: maybe, \
                      region_name: North, image_region_name: East}";
         let variables = [
@@ -572,10 +581,10 @@ clouds:
     }
 
     #[test]
-    fn unused_parts_of_the_files_do_not_matter() {
+    fn unused_yaml_entries_are_ignored() {
         let clouds = "clouds: {c: {auth: {auth_url: http://a}}}\nother: !vault x\n---\n";
         let secure = "clouds: {old: {auth: {password: !vault x}}}";
-        let folder = folder(&[("clouds.yaml", clouds), ("secure.yaml", secure)]);
+        let folder = create_config_folder(&[("clouds.yaml", clouds), ("secure.yaml", secure)]);
         let set = environment(folder.path(), &[("OS_CACERT", "/x/{a}.pem")]);
         for name in [Some("c"), None] {
             let cloud = find(name, None, false, &set).unwrap();

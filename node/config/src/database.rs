@@ -48,7 +48,7 @@ impl RegistryConfig {
             (!self.read_url.is_empty()).then(|| target("registry.read_url", &self.read_url));
         Ok(Some(glimpse_sql::Config {
             replica: replica.transpose()?,
-            ..self.settings(target("registry.url", &self.url)?, None)?
+            ..self.build_database_config(target("registry.url", &self.url)?, None)?
         }))
     }
 
@@ -61,10 +61,10 @@ impl RegistryConfig {
         key: Option<&PathBuf>,
     ) -> Result<glimpse_sql::Config, Problem> {
         let target = Target::parse(url, read_secret("--password-file", password)?.as_deref());
-        self.settings(target.map_err(|message| Problem::new("URL", message))?, key)
+        self.build_database_config(target.map_err(|message| Problem::new("URL", message))?, key)
     }
 
-    fn settings(
+    fn build_database_config(
         &self,
         target: Target,
         key: Option<&PathBuf>,

@@ -20,7 +20,7 @@ const PREFIX: &str = "GLIMPSE_";
 
 /// Applies the variables to `table`. Returns the keys that they set, and the errors for unknown names, values of the
 /// wrong type and keys that are set under both their old and their new name.
-pub(crate) fn overlay<E>(
+pub(crate) fn apply_variables<E>(
     known: &Table,
     table: &mut Table,
     environment: E,
@@ -75,17 +75,17 @@ fn name_conflict(
 
 /// Builds the error message for an unknown variable, suggesting a similar valid name if there is one.
 fn unknown_variable_message(known: &Table, path: &str) -> String {
-    fn collect(known: &Table, section: &str, names: &mut Vec<String>) {
+    fn collect_variable_names(known: &Table, section: &str, names: &mut Vec<String>) {
         for (key, value) in known {
             let name = dotted(section, key);
             if let Value::Table(below) = value {
-                collect(below, &name, names);
+                collect_variable_names(below, &name, names);
             }
             names.push(name.replace('.', "__"));
         }
     }
     let mut names = Vec::new();
-    collect(known, "", &mut names);
+    collect_variable_names(known, "", &mut names);
     match schema::nearest_name(names.iter().map(String::as_str), path) {
         Some(name) => {
             let name = name.to_ascii_uppercase();
@@ -119,7 +119,7 @@ fn apply_variable(
         if parts.peek().is_none() {
             let mut given = Table::from_iter([(part.to_owned(), parse_typed(default, text)?)]);
             let mut problems = Vec::new();
-            let spellings = renamed::normalize(&mut given, &section, &mut problems);
+            let spellings = renamed::replace_old_names(&mut given, &section, &mut problems);
             problems.extend(match (default, given.get(current)) {
                 (Value::Table(known), Some(Value::Table(table))) => {
                     schema::unknown_keys(known, table)

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn references_from_before_stay_as_they_were_and_new_ones_see_the_change() {
+    fn reload_leaves_old_references_unchanged() {
         let live = LiveConfig::new(Config::default());
         let before: &Config = &live;
         let mut new = Config::default();

@@ -73,20 +73,20 @@ impl Config {
         E: IntoIterator<Item = (std::ffi::OsString, std::ffi::OsString)>,
     {
         let mut table = match file {
-            Some(path) => read(path)?,
+            Some(path) => read_toml_file(path)?,
             None => toml::Table::new(),
         };
         let known = schema::default_table();
         let mut problems = Vec::new();
-        let in_file = renamed::normalize(&mut table, "", &mut problems);
+        let in_file = renamed::replace_old_names(&mut table, "", &mut problems);
         problems.extend(schema::unknown_keys(&known, &table));
-        let (overrides, invalid) = environment::overlay(&known, &mut table, environment);
+        let (overrides, invalid) = environment::apply_variables(&known, &mut table, environment);
         problems.extend(invalid);
         if !problems.is_empty() {
             return Err(ConfigError::Invalid(problems));
         }
         let config = Self::from_table_ignoring(table, is_ignored).map_err(|problems| {
-            let annotate = |problem| with_source(problem, &overrides, &in_file);
+            let annotate = |problem| annotate_with_source(problem, &overrides, &in_file);
             ConfigError::Invalid(problems.into_iter().map(annotate).collect())
         })?;
         Ok(Self {
@@ -106,7 +106,7 @@ impl Config {
         is_ignored: fn(&Problem) -> bool,
     ) -> Result<Self, Vec<Problem>> {
         let mut misnamed = Vec::new();
-        renamed::normalize(&mut table, "", &mut misnamed);
+        renamed::replace_old_names(&mut table, "", &mut misnamed);
         misnamed.extend(schema::unknown_keys(&schema::default_table(), &table));
         if !misnamed.is_empty() {
             return Err(misnamed);
@@ -202,7 +202,11 @@ impl Config {
 
 /// If the problem's key was set by an environment variable or under its old name, says so in the message, so that the
 /// operator does not search the file for the key in vain.
-fn with_source(mut problem: Problem, overrides: &[Override], in_file: &[Spelling]) -> Problem {
+fn annotate_with_source(
+    mut problem: Problem,
+    overrides: &[Override],
+    in_file: &[Spelling],
+) -> Problem {
     let sets_key = |set: &&Override| {
         let below = problem.key.strip_prefix(&set.key);
         below.is_some_and(|below| below.is_empty() || below.starts_with(['.', '[']))
@@ -218,7 +222,7 @@ fn with_source(mut problem: Problem, overrides: &[Override], in_file: &[Spelling
     problem
 }
 
-fn read(path: &Path) -> Result<toml::Table, ConfigError> {
+fn read_toml_file(path: &Path) -> Result<toml::Table, ConfigError> {
     let text = glimpse_text::read(path).map_err(|cause| ConfigError::Unreadable {
         path: path.to_owned(),
         cause,

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn networks_hold_what_begins_like_them() {
+    fn network_contains_addresses_with_its_prefix() {
         let has = |network: &str, address: &str| {
             let network = Network::parse(network).unwrap();
             network.contains(address.parse().unwrap())

@@ -109,7 +109,7 @@ impl PeerTls {
     /// Returns when the certificate in the files expires, in seconds since the Unix epoch.
     pub fn expires(&self) -> Option<u64> {
         let (chain, _) = read_pair(&self.files.cert, &self.files.key).ok()?;
-        authority::expiry(chain.first()?)
+        authority::parse_expiry(chain.first()?)
     }
 }
 
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_said_weeks_before_a_certificate_ends() {
+    fn certificate_expiry_warns_weeks_ahead() {
         assert_eq!(expiry_warning(60), None);
         assert!(expiry_warning(10).unwrap().contains("will reject"));
     }

@@ -43,7 +43,7 @@ pub(crate) fn current_name<'a>(section: &str, name: &'a str) -> &'a str {
 
 /// Replaces the old names in `table`, which holds the keys of `section`, and in the tables below it. Returns the
 /// renamed keys that are set, and adds a problem for each key that is set under both names.
-pub(crate) fn normalize(
+pub(crate) fn replace_old_names(
     table: &mut Table,
     section: &str,
     problems: &mut Vec<Problem>,
@@ -64,11 +64,15 @@ pub(crate) fn normalize(
     for (name, value) in table.iter_mut() {
         let below = dotted(section, name);
         if let Value::Table(inner) = value {
-            spellings.extend(normalize(inner, &below, problems));
+            spellings.extend(replace_old_names(inner, &below, problems));
         } else if let Value::Array(items) = value {
             for (index, item) in items.iter_mut().enumerate() {
                 if let Value::Table(inner) = item {
-                    spellings.extend(normalize(inner, &format!("{below}[{index}]"), problems));
+                    spellings.extend(replace_old_names(
+                        inner,
+                        &format!("{below}[{index}]"),
+                        problems,
+                    ));
                 }
             }
         }

@@ -111,13 +111,13 @@ impl From<Window> for String {
 mod tests {
     use super::*;
 
-    fn at(time: &str) -> Timestamp {
+    fn parse_march_time(time: &str) -> Timestamp {
         let time: jiff::Timestamp = format!("2026-03-{time}Z").parse().unwrap();
         Timestamp(time.as_microsecond() as u64)
     }
 
     #[test]
-    fn a_schedule_names_the_next_moment_and_never_the_present_one() {
+    fn next_scheduled_time_is_strictly_later() {
         for (written, now, next) in [
             ("30 2 * * SUN", "02T00:00:00", Some("08T02:30:00")),
             ("30 2 * * *", "02T02:30:00", Some("03T02:30:00")),
@@ -126,12 +126,16 @@ mod tests {
             ("", "02T02:30:00", None),
         ] {
             let schedule = Schedule::try_from(written.to_owned()).unwrap();
-            assert_eq!(schedule.next_after(at(now)), next.map(at), "{written}");
+            assert_eq!(
+                schedule.next_after(parse_march_time(now)),
+                next.map(parse_march_time),
+                "{written}"
+            );
         }
     }
 
     #[test]
-    fn a_window_is_open_for_the_whole_of_each_minute_that_it_names() {
+    fn window_covers_whole_matching_minutes() {
         let night = Window::try_from("* 22-23,0-5 * * *".to_owned()).unwrap();
         for (now, opens) in [
             ("02T21:59:59.9", Some("02T22:00:00")),
@@ -139,14 +143,22 @@ mod tests {
             ("03T05:59:59.9", None),
             ("03T06:00:00", Some("03T22:00:00")),
         ] {
-            assert_eq!(night.is_open(at(now)), opens.is_none(), "{now}");
-            assert_eq!(night.opens(at(now)), opens.map(at), "{now}");
-            assert!(Window::default().is_open(at(now)));
+            assert_eq!(
+                night.is_open(parse_march_time(now)),
+                opens.is_none(),
+                "{now}"
+            );
+            assert_eq!(
+                night.opens(parse_march_time(now)),
+                opens.map(parse_march_time),
+                "{now}"
+            );
+            assert!(Window::default().is_open(parse_march_time(now)));
         }
     }
 
     #[test]
-    fn what_is_no_expression_or_never_comes_is_refused() {
+    fn invalid_cron_windows_are_rejected() {
         for written in ["at night", "* 24 * * *", "* * 30 2 *", "* * * * * *"] {
             assert!(Window::try_from(written.to_owned()).is_err(), "{written}");
         }

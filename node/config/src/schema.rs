@@ -25,18 +25,18 @@ pub(crate) fn default_table() -> Table {
 /// Returns a problem for each key of `table` that is not in `known`, by its dotted name.
 pub(crate) fn unknown_keys(known: &Table, table: &Table) -> Vec<Problem> {
     let mut found = Vec::new();
-    walk(known, table, "", &mut found);
+    collect_unknown_keys(known, table, "", &mut found);
     found
 }
 
 /// Returns the dotted names of the keys whose values differ. A list is compared as a whole.
 pub fn changed_keys(old: &Config, new: &Config) -> Vec<String> {
-    fn compare(old: &Table, new: &Table, section: &str, found: &mut Vec<String>) {
+    fn collect_changed_keys(old: &Table, new: &Table, section: &str, found: &mut Vec<String>) {
         for (key, value) in new {
             let name = dotted(section, key);
             match (old.get(key), value) {
                 (Some(Value::Table(old)), Value::Table(new)) => {
-                    compare(old, new, &name, found);
+                    collect_changed_keys(old, new, &name, found);
                 }
                 (Some(old), new) if old == new => {}
                 (Some(_) | None, _) => found.push(name),
@@ -45,7 +45,7 @@ pub fn changed_keys(old: &Config, new: &Config) -> Vec<String> {
     }
     let table = |config: &Config| Table::try_from(config).unwrap_or_default();
     let mut found = Vec::new();
-    compare(&table(old), &table(new), "", &mut found);
+    collect_changed_keys(&table(old), &table(new), "", &mut found);
     // Secrets are redacted when serialized, so compare them separately.
     let old_secrets = list_secrets(old);
     for secret in list_secrets(new) {
@@ -68,13 +68,13 @@ fn list_secrets(config: &Config) -> Vec<(String, Secret)> {
     secrets
 }
 
-fn walk(known: &Table, table: &Table, section: &str, found: &mut Vec<Problem>) {
+fn collect_unknown_keys(known: &Table, table: &Table, section: &str, found: &mut Vec<Problem>) {
     for (key, value) in table {
         let name = dotted(section, key);
         match (known.get(key), value) {
             (None, _) => found.push(Problem::new(&name, unknown_key_message(known, key))),
             (Some(Value::Table(known)), Value::Table(table)) => {
-                walk(known, table, &name, found);
+                collect_unknown_keys(known, table, &name, found);
             }
             (Some(Value::Array(known)), Value::Array(items)) => {
                 let Some(Value::Table(known)) = known.first() else {
@@ -82,7 +82,7 @@ fn walk(known: &Table, table: &Table, section: &str, found: &mut Vec<Problem>) {
                 };
                 for (index, item) in items.iter().enumerate() {
                     if let Value::Table(table) = item {
-                        walk(known, table, &format!("{name}[{index}]"), found);
+                        collect_unknown_keys(known, table, &format!("{name}[{index}]"), found);
                     }
                 }
             }

@@ -20,18 +20,18 @@ fn environment(pairs: &[(&str, &str)]) -> Vec<(OsString, OsString)> {
         .collect()
 }
 
-fn load_with(text: &str, pairs: &[(&str, &str)]) -> Result<Config, ConfigError> {
+fn load_with_variables(text: &str, pairs: &[(&str, &str)]) -> Result<Config, ConfigError> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("glimpse.toml");
     std::fs::write(&path, text).unwrap();
     Config::load(Some(&path), environment(pairs))
 }
 
-fn load(text: &str) -> Result<Config, ConfigError> {
-    load_with(text, &[])
+fn load_config(text: &str) -> Result<Config, ConfigError> {
+    load_with_variables(text, &[])
 }
 
-fn problems(result: Result<Config, ConfigError>) -> Vec<Problem> {
+fn expect_problems(result: Result<Config, ConfigError>) -> Vec<Problem> {
     match result {
         Err(ConfigError::Invalid(problems)) => {
             assert!(!problems.is_empty());
@@ -44,7 +44,7 @@ fn problems(result: Result<Config, ConfigError>) -> Vec<Problem> {
 /// Asserts that exactly one problem is reported, for `key` and with `words` in its message.
 #[track_caller]
 fn assert_rejected(result: Result<Config, ConfigError>, key: &str, words: &str) {
-    let problems = problems(result);
+    let problems = expect_problems(result);
     assert_eq!(problems.len(), 1, "{problems:?}");
     assert_eq!(problems[0].key, key, "{problems:?}");
     assert!(problems[0].message.contains(words), "{problems:?}");
@@ -84,21 +84,21 @@ fn declarations_cover_every_serialized_key() {
 /// Returns one line of the form `.section.key = value` for each key.
 fn sorted_assignments(table: &toml::Table) -> Vec<String> {
     let mut lines = Vec::new();
-    flatten("", &toml::Value::Table(table.clone()), &mut lines);
+    collect_assignments("", &toml::Value::Table(table.clone()), &mut lines);
     lines.sort();
     lines
 }
 
-fn flatten(prefix: &str, value: &toml::Value, lines: &mut Vec<String>) {
+fn collect_assignments(prefix: &str, value: &toml::Value, lines: &mut Vec<String>) {
     match value {
         toml::Value::Table(table) => {
             for (key, value) in table {
-                flatten(&format!("{prefix}.{key}"), value, lines);
+                collect_assignments(&format!("{prefix}.{key}"), value, lines);
             }
         }
         toml::Value::Array(items) if items.iter().any(toml::Value::is_table) => {
             for (index, item) in items.iter().enumerate() {
-                flatten(&format!("{prefix}[{index}]"), item, lines);
+                collect_assignments(&format!("{prefix}[{index}]"), item, lines);
             }
         }
         toml::Value::Array(_)
@@ -113,15 +113,15 @@ fn flatten(prefix: &str, value: &toml::Value, lines: &mut Vec<String>) {
 #[test]
 fn changed_database_password_is_detected() {
     let text = "[registry]\ntype = 'mysql'\nurl = 'mysql://u:old@h/d'";
-    let old = load(text).unwrap();
-    let new = load(&text.replace("old", "new")).unwrap();
+    let old = load_config(text).unwrap();
+    let new = load_config(&text.replace("old", "new")).unwrap();
     assert_eq!(schema::changed_keys(&old, &new), ["registry.url"]);
 }
 
 #[test]
 fn example_has_defaults_except_data_directory() {
     let text = reference::render_example().replace("/var/lib/glimpse/", "./");
-    let mut example = load(&text).unwrap();
+    let mut example = load_config(&text).unwrap();
     example.file = None;
     let none = Config::load(None, environment(&[])).unwrap();
     assert_eq!(format!("{example:?}"), format!("{none:?}"));
@@ -133,8 +133,8 @@ fn example_has_defaults_except_data_directory() {
 }
 
 #[test]
-fn the_documented_keys_of_all_versions_are_taken() {
-    let config = load(
+fn documented_keys_are_accepted() {
+    let config = load_config(
         r#"
         [node]
         name = "node-1"
@@ -182,8 +182,8 @@ fn the_documented_keys_of_all_versions_are_taken() {
 }
 
 #[test]
-fn unknown_keys_are_all_refused_by_name_at_once() {
-    let found = problems(load(
+fn unknown_keys_are_reported_together() {
+    let found = expect_problems(load_config(
         r#"
         wrong = 1
         [api]
@@ -216,13 +216,13 @@ fn unknown_keys_are_all_refused_by_name_at_once() {
 }
 
 #[test]
-fn a_transposition_counts_as_one_edit() {
+fn key_suggestion_tolerates_swapped_letters() {
     let nearest = crate::schema::nearest_name(["path", "size"].into_iter(), "szie");
     assert_eq!(nearest, Some("size"));
 }
 
 #[test]
-fn values_of_a_wrong_type_are_refused_by_key() {
+fn wrong_value_types_are_rejected() {
     for (text, key, words) in [
         ("[api]\nlisten = 1", "api.listen", "expected a string"),
         ("api = 1", "api", "expected struct"),
@@ -282,21 +282,21 @@ fn values_of_a_wrong_type_are_refused_by_key() {
             "not an authentication mode",
         ),
     ] {
-        assert_rejected(load(text), key, words);
+        assert_rejected(load_config(text), key, words);
     }
 }
 
 #[test]
-fn what_is_not_built_yet_is_refused_by_name() {
+fn disabling_cache_is_rejected() {
     assert_rejected(
-        load("[cache]\nenabled = false"),
+        load_config("[cache]\nenabled = false"),
         "cache.enabled",
         "cannot run without a cache",
     );
 }
 
 #[test]
-fn a_database_needs_a_url_of_its_type() {
+fn invalid_database_settings_are_rejected() {
     let mysql = "type = \"mysql\"\nurl = \"mysql://u@h/d\"\n";
     for (keys, key, words) in [
         ("type = \"oracle\"", "registry.type", "not a registry type"),
@@ -319,13 +319,13 @@ fn a_database_needs_a_url_of_its_type() {
             "a URL",
         ),
     ] {
-        assert_rejected(load(&format!("[registry]\n{keys}")), key, words);
+        assert_rejected(load_config(&format!("[registry]\n{keys}")), key, words);
     }
-    assert!(load(&format!("[registry]\n{mysql}")).is_ok());
+    assert!(load_config(&format!("[registry]\n{mysql}")).is_ok());
 }
 
 #[test]
-fn nodes_need_certificates_between_machines_and_addresses_that_lead_to_them() {
+fn invalid_cluster_settings_are_rejected() {
     let begin = "[cluster]\nlisten = \"127.0.0.1:1\"\n";
     for (text, key, words) in [
         (
@@ -379,12 +379,12 @@ fn nodes_need_certificates_between_machines_and_addresses_that_lead_to_them() {
             "must include this node",
         ),
     ] {
-        assert_rejected(load(text), key, words);
+        assert_rejected(load_config(text), key, words);
     }
 }
 
 #[test]
-fn options_of_import_plugins_that_cannot_be_are_refused_by_name() {
+fn invalid_import_settings_are_rejected() {
     for (table, line, words) in [
         ("import", "plugins = [\"noop\"]", "is not one of no_op,"),
         (
@@ -402,39 +402,43 @@ fn options_of_import_plugins_that_cannot_be_are_refused_by_name() {
     ] {
         let (name, _) = line.split_once(' ').unwrap();
         let text = format!("[{table}]\n{line}");
-        assert_rejected(load(&text), &format!("{table}.{name}"), words);
+        assert_rejected(load_config(&text), &format!("{table}.{name}"), words);
     }
 }
 
 #[test]
-fn a_certificate_and_its_key_go_together() {
+fn api_tls_needs_both_files() {
     for (text, key, words) in [
         ("cert = \"a\"", "api.tls.key", "together with api.tls.cert"),
         ("key = \"a\"", "api.tls.cert", "together with api.tls.key"),
         ("cert = \"/absent/a\", key = \"b\"", "api.tls", "/absent/a"),
     ] {
-        assert_rejected(load(&format!("[api]\ntls = {{ {text} }}")), key, words);
+        assert_rejected(
+            load_config(&format!("[api]\ntls = {{ {text} }}")),
+            key,
+            words,
+        );
     }
 }
 
 #[test]
-fn an_insecure_mode_is_refused_beyond_loopback_unless_allowed() {
+fn insecure_auth_requires_loopback_by_default() {
     for listen in ["0.0.0.0:9292", "192.0.2.1:9292", "[::]:9292"] {
         for mode in ["none", "trusted-headers"] {
             let text = format!("[api]\nlisten = {listen:?}\n[auth]\nmode = {mode:?}\n");
-            assert_rejected(load(&text), "auth.mode", "allow_insecure");
-            let config = load(&(text + "allow_insecure = true\n")).unwrap();
+            assert_rejected(load_config(&text), "auth.mode", "allow_insecure");
+            let config = load_config(&(text + "allow_insecure = true\n")).unwrap();
             let warned: Vec<String> = config.warnings().into_iter().map(|w| w.key).collect();
             assert_eq!(warned, ["auth.mode", "api.listen"]);
         }
     }
     for listen in ["127.0.0.1:9292", "127.8.8.8:0", "[::1]:9292"] {
-        load(&format!("[api]\nlisten = {listen:?}\n")).unwrap();
+        load_config(&format!("[api]\nlisten = {listen:?}\n")).unwrap();
     }
 }
 
 #[test]
-fn nonsense_is_refused_by_name() {
+fn invalid_values_are_rejected_by_key() {
     let twice = "[[stores]]\nname = \"a\"\npath = \"/a\"\ndefault = true\n[[stores]]\n";
     for (text, key, words) in [
         (
@@ -561,12 +565,12 @@ fn nonsense_is_refused_by_name() {
             "is not a log level",
         ),
     ] {
-        assert_rejected(load(&text), key, words);
+        assert_rejected(load_config(&text), key, words);
     }
 }
 
 #[test]
-fn what_was_most_likely_meant_otherwise_is_warned_of() {
+fn likely_mistakes_cause_warnings() {
     for (text, key, words) in [
         (
             "[image_format]\ndisk_formats = [\"raw\", \"qcow3\"]",
@@ -599,7 +603,7 @@ fn what_was_most_likely_meant_otherwise_is_warned_of() {
             "only 100 bytes",
         ),
     ] {
-        let found = load(text).unwrap().warnings();
+        let found = load_config(text).unwrap().warnings();
         let [_, warning] = found.as_slice() else {
             panic!("{text}: {found:?}");
         };
@@ -617,25 +621,25 @@ fn what_was_most_likely_meant_otherwise_is_warned_of() {
         "[limits]\nimage_tag_quota = -1",
         "[cache]\naudit_interval = \"0s\"\nresidency_interval = \"0s\"",
     ] {
-        let found = load(text).unwrap().warnings();
+        let found = load_config(text).unwrap().warnings();
         assert_eq!(found.len(), 1, "{text}: {found:?}");
     }
 }
 
 #[test]
-fn the_cache_may_verify_at_every_read() {
+fn cache_accepts_zero_audit_interval() {
     let text = "[cache]\naudit_interval = \"0s\"\nresidency_interval = \"0ms\"";
-    let config = load(text).unwrap();
+    let config = load_config(text).unwrap();
     assert_eq!(config.cache.audit_interval, Duration::ZERO);
     assert_eq!(config.cache.residency_interval, Duration::ZERO);
     assert_eq!(format_duration(Duration::ZERO), "0s");
 }
 
 #[test]
-fn a_file_that_is_not_there_or_not_toml_is_told_with_its_place() {
+fn unreadable_config_error_names_its_location() {
     let missing = Config::load(Some("/nowhere/glimpse.toml".as_ref()), environment(&[]));
     assert!(matches!(missing, Err(ConfigError::Unreadable { .. })));
-    let Err(error @ ConfigError::Syntax { .. }) = load("[api]\npassword = hunter2\n") else {
+    let Err(error @ ConfigError::Syntax { .. }) = load_config("[api]\npassword = hunter2\n") else {
         panic!("taken as TOML");
     };
     let text = error.to_string();
@@ -644,12 +648,12 @@ fn a_file_that_is_not_there_or_not_toml_is_told_with_its_place() {
 }
 
 #[test]
-fn secrets_come_from_files_and_are_never_shown() {
+fn loaded_secrets_are_redacted() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("password");
     std::fs::write(&file, "hunter2\n").unwrap();
     let text = format!("[auth.keystone]\npassword_file = {file:?}\n");
-    let config = load(&text).unwrap();
+    let config = load_config(&text).unwrap();
     assert_eq!(config.auth.keystone.password.reveal(), "hunter2");
     let shown = format!(
         "{config:?} {config:#?} {} {:?}",
@@ -659,13 +663,13 @@ fn secrets_come_from_files_and_are_never_shown() {
     assert!(!shown.contains("hunter2"), "{shown}");
     assert!(shown.contains("***"));
 
-    let inline = load("[auth.keystone]\npassword = \"hunter2\"\n").unwrap();
+    let inline = load_config("[auth.keystone]\npassword = \"hunter2\"\n").unwrap();
     assert_eq!(inline.auth.keystone.password, Secret::new("hunter2"));
     let url = format!(
         "{:?}",
-        load("[registry]\nurl = \"mysql://u:hunter2@h/d\"\n")
+        load_config("[registry]\nurl = \"mysql://u:hunter2@h/d\"\n")
     );
-    let number = format!("{:?}", load("[auth.keystone]\npassword = 4711\n"));
+    let number = format!("{:?}", load_config("[auth.keystone]\npassword = 4711\n"));
     assert!(
         !url.contains("hunter2") && !number.contains("4711"),
         "{url} {number}"
@@ -673,22 +677,26 @@ fn secrets_come_from_files_and_are_never_shown() {
 
     let both = format!("{text}password = \"x\"\n");
     assert_rejected(
-        load(&both),
+        load_config(&both),
         "auth.keystone.password_file",
         "together with password",
     );
     let gone = "[auth.keystone]\npassword_file = \"/nowhere/p\"\n";
-    assert_rejected(load(gone), "auth.keystone.password_file", "No such file");
+    assert_rejected(
+        load_config(gone),
+        "auth.keystone.password_file",
+        "No such file",
+    );
 }
 
 proptest::proptest! {
     #[test]
-    fn no_text_breaks_the_reader_of_the_file(text in "[\\[\\]{}=\",.a-z0-9_\n #-]{0,120}") {
-        let _ = load(&text);
+    fn arbitrary_config_text_never_panics(text in "[\\[\\]{}=\",.a-z0-9_\n #-]{0,120}") {
+        let _ = load_config(&text);
     }
 
     #[test]
-    fn no_variable_breaks_the_reader_of_the_environment(
+    fn arbitrary_variables_never_panic(
         name in "GLIMPSE_(API|STORES|LIMITS|IMPORT)?_{0,2}[A-Z_]{0,12}",
         value in "\\PC{0,40}",
     ) {
@@ -697,14 +705,18 @@ proptest::proptest! {
 }
 
 #[test]
-fn one_answer_always_fits_the_memory_for_answers() {
+fn json_memory_must_fit_largest_response() {
     let text = "[limits]\njson_memory = \"11MiB\"\n";
-    assert_rejected(load(text), "limits.json_memory", "must be at least 12MiB");
-    assert!(load("[limits]\njson_memory = \"12MiB\"\n").is_ok());
+    assert_rejected(
+        load_config(text),
+        "limits.json_memory",
+        "must be at least 12MiB",
+    );
+    assert!(load_config("[limits]\njson_memory = \"12MiB\"\n").is_ok());
 }
 
 #[test]
-fn what_a_401_names_is_a_url_that_a_header_can_hold() {
+fn auth_url_must_be_header_safe() {
     for url in [
         "",
         "identity.example.org",
@@ -712,15 +724,19 @@ fn what_a_401_names_is_a_url_that_a_header_can_hold() {
         "http://a\\\", x=\\\"b",
     ] {
         let text = format!("[auth.keystone]\nauth_url = \"{url}\"\n");
-        assert_rejected(load(&text), "auth.keystone.auth_url", "must be a URL");
+        assert_rejected(
+            load_config(&text),
+            "auth.keystone.auth_url",
+            "must be a URL",
+        );
     }
 }
 
 #[test]
-fn keystone_needs_an_account_and_may_be_served_beyond_loopback() {
+fn keystone_mode_validates_its_account() {
     let mode = "[api]\nlisten = \"0.0.0.0:0\"\n[auth]\nmode = \"keystone\"\n[auth.keystone]\n";
-    assert_rejected(load(mode), "auth.keystone.password", "must be set");
-    let config = load(&format!("{mode}password = \"x\"\n")).unwrap();
+    assert_rejected(load_config(mode), "auth.keystone.password", "must be set");
+    let config = load_config(&format!("{mode}password = \"x\"\n")).unwrap();
     let warned = |config: &Config| -> Vec<String> {
         let warnings = config.warnings().into_iter();
         warnings.map(|warning| warning.key).collect()
@@ -728,11 +744,11 @@ fn keystone_needs_an_account_and_may_be_served_beyond_loopback() {
     assert_eq!(warned(&config), ["api.listen"]);
     let credential = format!("{mode}application_credential_id = \"a\"\n");
     assert_rejected(
-        load(&credential),
+        load_config(&credential),
         "auth.keystone.application_credential_secret",
         "must be set",
     );
-    load(&format!(
+    load_config(&format!(
         "{credential}application_credential_secret = \"x\"\n"
     ))
     .unwrap();
@@ -758,26 +774,27 @@ fn keystone_needs_an_account_and_may_be_served_beyond_loopback() {
     ] {
         let key = format!("auth.keystone.{key}");
         assert_rejected(
-            load(&format!("{mode}password = \"x\"\n{text}\n")),
+            load_config(&format!("{mode}password = \"x\"\n{text}\n")),
             &key,
             words,
         );
     }
     let weak = "insecure = true\nservice_token_roles_required = false\n";
-    let config = load(&format!("{mode}password = \"x\"\n{weak}")).unwrap();
+    let config = load_config(&format!("{mode}password = \"x\"\n{weak}")).unwrap();
     assert_eq!(warned(&config).len(), 3);
     // Keystone settings produce a warning in a mode that ignores them.
-    let unread = load("[auth.keystone]\ninsecure = true\n").unwrap();
+    let unread = load_config("[auth.keystone]\ninsecure = true\n").unwrap();
     assert!(warned(&unread).contains(&"auth.keystone".to_owned()));
 }
 
 #[test]
-fn warnings_name_ignored_credentials_and_why_a_key_has_no_effect() {
+fn ineffective_settings_cause_warnings() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let clouds = "clouds: {far: {endpoint: 'http://127.0.0.1:1', api_timeout: 5}}";
     std::fs::write(&file, clouds).unwrap();
     let path = file.path().display();
-    let mut config = load(&format!("[[sites]]\nname = 'far'\ncredentials = '{path}'")).unwrap();
+    let mut config =
+        load_config(&format!("[[sites]]\nname = 'far'\ncredentials = '{path}'")).unwrap();
     config.registry.password_file = Some(file.path().to_owned());
     let warnings = Vec::from_iter(config.warnings().iter().map(Problem::to_string)).join("\n");
     for expected in [

@@ -54,7 +54,7 @@ fn parse(url: &str) -> Result<Vec<Broker>, &'static str> {
     if vhost.contains('@') {
         return Err("has an '@' after its first '/'; write '/' in a password as %2F");
     }
-    let vhost = decode(if vhost.is_empty() { "/" } else { vhost })?;
+    let vhost = percent_decode_part(if vhost.is_empty() { "/" } else { vhost })?;
     if vhost.len() > 255 {
         return Err("has a virtual host that is longer than 255 bytes");
     }
@@ -89,13 +89,13 @@ fn parse_broker(text: &str, vhost: &str) -> Result<Broker, &'static str> {
     Ok(Broker {
         host: host.to_owned(),
         port: port.ok_or("has a port that is not a number from 1 to 65535")?,
-        username: decode(username)?,
-        password: Secret::new(decode(password)?),
+        username: percent_decode_part(username)?,
+        password: Secret::new(percent_decode_part(password)?),
         vhost: vhost.to_owned(),
     })
 }
 
-fn decode(text: &str) -> Result<String, &'static str> {
+fn percent_decode_part(text: &str) -> Result<String, &'static str> {
     match percent_decode_str(text).decode_utf8() {
         Ok(decoded) => Ok(decoded.into_owned()),
         Err(_) => Err("has percent-encoded text that is not UTF-8"),
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_broker_has_its_own_login_and_port() {
+    fn brokers_have_separate_connection_settings() {
         let brokers =
             parse("rabbit://a:p%2Fw@x@one:5671,b%40c:q:r@[::1],d:@two/my%2Fhost").unwrap();
         let found = brokers.iter().map(|it| {
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_virtual_host_has_four_spellings() {
+    fn default_virtual_host_accepts_four_spellings() {
         for path in ["", "/", "//", "/%2F"] {
             let brokers = parse(&format!("rabbit://a:b@host{path}")).unwrap();
             assert_eq!(brokers[0].vhost, "/", "{path}");
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_url_is_rejected() {
+    fn invalid_transport_url_is_rejected() {
         for url in [
             "kafka://a:b@host",
             "rabbit://",

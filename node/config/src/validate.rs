@@ -40,7 +40,7 @@ impl Config {
         self.check_placement(&mut found);
         self.check_sites(&mut found);
         self.check_notifications(&mut found);
-        self.check_local_readers(&mut found);
+        self.check_socket_and_nbd(&mut found);
         self.check_nova(&mut found);
         self.check_formats(&mut found);
         self.check_import(&mut found);

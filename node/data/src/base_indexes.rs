@@ -57,7 +57,7 @@ impl DataPlane {
                 let image = Arc::clone(image);
                 let base = Arc::clone(base);
                 async move {
-                    let is_related = compare(&plane, &image, &base).await == Some(true);
+                    let is_related = share_enough_blocks(&plane, &image, &base).await == Some(true);
                     let is_usable = is_related && ensure_index(&plane, &base, key).await;
                     plane.data.bases.pairs.insert(pair, is_usable);
                 }
@@ -78,7 +78,7 @@ async fn ensure_index(plane: &Arc<DataPlane>, base: &Arc<Image>, key: Key) -> bo
         let base = Arc::clone(base);
         async move {
             let _permit = plane.data.bases.build_permits.acquire().await;
-            let Some(index) = build(&plane, &base).await else {
+            let Some(index) = build_block_index(&plane, &base).await else {
                 tracing::warn!(image.id = %base.id, "cannot index a base image; sending whole chunks");
                 return false;
             };
@@ -111,7 +111,11 @@ fn distinct_chunks(reader: &ImageReader) -> Vec<DataChunk> {
 ///
 /// The sample has every n-th chunk of the base image, and a few windows of n consecutive chunks of the new one. However
 /// far the data of a window has moved, one of the sampled base chunks lies in it. With 1,024 chunks, n is 18.
-async fn compare(plane: &Arc<DataPlane>, image: &Arc<Image>, base: &Arc<Image>) -> Option<bool> {
+async fn share_enough_blocks(
+    plane: &Arc<DataPlane>,
+    image: &Arc<Image>,
+    base: &Arc<Image>,
+) -> Option<bool> {
     let image = ImageReader::open(plane, image, Reader::BACKGROUND)
         .await
         .ok()?;
@@ -143,7 +147,7 @@ async fn compare(plane: &Arc<DataPlane>, image: &Arc<Image>, base: &Arc<Image>) 
     Some(new?.count_shared(&old?) * MIN_SHARE_DIVISOR >= if_all_shared.max(1))
 }
 
-async fn build(plane: &Arc<DataPlane>, base: &Arc<Image>) -> Option<BlockIndex> {
+async fn build_block_index(plane: &Arc<DataPlane>, base: &Arc<Image>) -> Option<BlockIndex> {
     let base = ImageReader::open(plane, base, Reader::BACKGROUND)
         .await
         .ok()?;

@@ -128,7 +128,7 @@ impl ChunkBody {
 
     /// Marks this body as a range request, so that read-ahead carries over between a client's consecutive ranges.
     pub fn of_part(mut self) -> Self {
-        let found = accounting::find_stream(&self.reader, &self.range);
+        let found = accounting::find_read_ahead_state(&self.reader, &self.range);
         if let Some((stream, is_sequential)) = found {
             (self.sequential_stream, self.is_sequential) = (stream.into(), is_sequential);
         }
@@ -148,7 +148,7 @@ impl ChunkBody {
             accounting::record_request(&self.chunks, self.sequential_stream.get());
             std::future::poll_fn(|cx| self.poll_front(cx))
                 .await
-                .inspect_err(|error| self.fail(error))?;
+                .inspect_err(|error| self.record_failure(error))?;
         }
         self.response_started = true;
         accounting::record_start(&self.reader.plane);
@@ -172,11 +172,11 @@ impl ChunkBody {
             self.queue.front(),
             Some(QueuedChunk::Fetching(_, Turn::Ahead))
         );
-        let mut result = self.poll_due(cx);
+        let mut result = self.poll_needed_chunk(cx);
         // The fetch began as a prefetch. Retry it once, as for a prefetch that failed before its chunk was needed.
         if ahead && matches!(result, Poll::Ready(Err(_))) {
             self.retry_front();
-            result = self.poll_due(cx);
+            result = self.poll_needed_chunk(cx);
         }
         for chunk in self.queue.iter_mut().skip(1) {
             poll_prefetch(chunk, cx, &mut self.cache_full);
@@ -229,7 +229,7 @@ impl ChunkBody {
         self.queue.push_front(again);
     }
 
-    fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
+    fn poll_needed_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
         match self.queue.front_mut() {
             Some(front) => poll_chunk(front, cx, &mut self.cache_full),
             None => Poll::Pending,
@@ -251,7 +251,7 @@ impl ChunkBody {
         let chunks = Arc::clone(&self.chunks);
         let stream = Arc::clone(self.sequential_stream());
         let began = Instant::now();
-        let run_end = self.run_end(index).unwrap_or(offset);
+        let run_end = self.multi_chunk_read_end(index).unwrap_or(offset);
         let fetch = async move {
             let chunk = reader.digests.chunk(index).await;
             let (found, from) = match chunk.map_err(|error| Error::Source(error.to_string()))? {
@@ -267,7 +267,7 @@ impl ChunkBody {
                     let source = Arc::new(reader.source(name, index).with_run_end(run_end));
                     let cache = &reader.plane.cache;
                     let fill = cache.chunk(name, len, Arc::clone(&source), turn);
-                    (fill.await?, source.gave())
+                    (fill.await?, source.supplier_name())
                 }
             };
             if found.cause > Cause::Shared {
@@ -286,7 +286,7 @@ impl ChunkBody {
     /// Returns the end offset of the consecutive chunks after `index` that this node must also read from the store, so
     /// that one request can cover them all. Faster clients get longer spans. Returns `None` if no such chunks are known
     /// or the store does not benefit from long ranges.
-    fn run_end(&self, index: u32) -> Option<u64> {
+    fn multi_chunk_read_end(&self, index: u32) -> Option<u64> {
         let first = self.reader.locations.iter().next()?;
         let (ChunkDigests::Known(known), true) =
             (&self.reader.digests, first.store.capabilities().long_ranges)
@@ -301,7 +301,7 @@ impl ChunkBody {
                 let is_own = cluster
                     .as_ref()
                     .is_none_or(|cluster| cluster.owners(&name.0).is_empty());
-                is_own && !cache.has_or_gets(name)
+                is_own && !cache.is_cached_or_filling(name)
             }
             ChunkRef::Data(_) | ChunkRef::Zero => false,
         };
@@ -338,7 +338,7 @@ impl ChunkBody {
         Ok(part)
     }
 
-    fn fail(&mut self, error: &Error) {
+    fn record_failure(&mut self, error: &Error) {
         self.failed = true;
         self.chunks.record_failure(error);
         self.queue.clear();
@@ -347,10 +347,10 @@ impl ChunkBody {
         let throttle = &self.reader.plane.data.said;
         if self.response_started {
             self.reader.plane.data.counters.downloads_broken.add(1);
-            if throttle.first(image, "broken off") {
+            if throttle.should_log(image, "broken off") {
                 tracing::error!(image.id = %image, offset, %error, "download aborted");
             }
-        } else if throttle.first(image, "not begun") {
+        } else if throttle.should_log(image, "not begun") {
             tracing::error!(
                 image.id = %image,
                 offset,
@@ -426,7 +426,7 @@ impl Body for ChunkBody {
         Poll::Ready(Some(match ready.and_then(|()| this.take_front()) {
             Ok(part) => Ok(Frame::data(part)),
             Err(error) => {
-                this.fail(&error);
+                this.record_failure(&error);
                 Err(error)
             }
         }))
@@ -444,7 +444,7 @@ impl Body for ChunkBody {
 impl Drop for ChunkBody {
     fn drop(&mut self) {
         if self.response_started && !self.failed && !self.range.is_empty() {
-            accounting::record_left(&self.reader.plane);
+            accounting::record_client_disconnect(&self.reader.plane);
         }
         let reader = &self.reader;
         let manifest = reader.digests.manifest();

@@ -50,16 +50,16 @@ impl ImportJobs {
     /// Counts the running jobs that share a concurrency limit with `kind`. Jobs in rollback are excluded, since they
     /// may be waiting for an unavailable store in order to remove their data.
     pub fn running(&self, kind: TaskKind) -> usize {
-        self.count(kind, |_| true)
+        self.count_running_jobs(kind, |_| true)
     }
 
     /// Counts the running jobs of project `owner` that share a concurrency limit with `kind`, excluding jobs in
     /// rollback.
     pub fn running_of(&self, kind: TaskKind, owner: Option<&str>) -> usize {
-        self.count(kind, |job| job.owner.as_deref() == owner)
+        self.count_running_jobs(kind, |job| job.owner.as_deref() == owner)
     }
 
-    fn count(&self, kind: TaskKind, wanted: impl Fn(&RunningImport) -> bool) -> usize {
+    fn count_running_jobs(&self, kind: TaskKind, wanted: impl Fn(&RunningImport) -> bool) -> usize {
         let live = self.running.lock();
         let shares_limit = |job: &&RunningImport| {
             !job.is_rolling_back && job.transfers_data == transfers_data(kind)

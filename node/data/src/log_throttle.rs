@@ -25,13 +25,19 @@ impl Default for LogThrottle {
 
 impl LogThrottle {
     /// Returns whether to log this event for the image, which is true at most once a minute.
-    pub fn first(&self, image: ImageId, event: &'static str) -> bool {
+    pub fn should_log(&self, image: ImageId, event: &'static str) -> bool {
         if self.0.contains_key(&(image, event)) {
             return false;
         }
         // Bring the entry count up to date.
         self.0.run_pending_tasks();
         self.0.entry_count() < MAX_ENTRIES && self.0.entry((image, event)).or_default().is_fresh()
+    }
+
+    /// The released name of [`Self::should_log`].
+    #[deprecated = "use `should_log`"]
+    pub fn first(&self, image: ImageId, event: &'static str) -> bool {
+        self.should_log(image, event)
     }
 }
 
@@ -40,16 +46,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_is_said_once_and_no_more_than_fits_is_remembered() {
+    fn repeated_events_are_suppressed() {
         let throttle = LogThrottle::default();
         let image = |number: u64| ImageId(u128::from(number).to_be_bytes());
-        assert!(throttle.first(image(1), "a"));
-        assert!(!throttle.first(image(1), "a"));
-        assert!(throttle.first(image(1), "b") && throttle.first(image(2), "a"));
+        assert!(throttle.should_log(image(1), "a"));
+        assert!(!throttle.should_log(image(1), "a"));
+        assert!(throttle.should_log(image(1), "b") && throttle.should_log(image(2), "a"));
         for number in 3..2 * MAX_ENTRIES {
-            throttle.first(image(number), "a");
+            throttle.should_log(image(number), "a");
         }
         assert_eq!(throttle.0.entry_count(), MAX_ENTRIES);
-        assert!(!throttle.first(image(2 * MAX_ENTRIES), "a"));
+        assert!(!throttle.should_log(image(2 * MAX_ENTRIES), "a"));
     }
 }

@@ -54,27 +54,27 @@ impl ManifestCache {
         reference: &ManifestRef,
         files: &Arc<Manifests>,
     ) -> Result<Arc<LoadedManifest>, ManifestError> {
-        if let Some(loaded) = self.in_memory(reference) {
+        if let Some(loaded) = self.get_from_memory(reference) {
             return loaded;
         }
         let name = ManifestName(reference.name);
         let loading = self
             .decoded
-            .get_or_fetch(&name, || load(name, Arc::clone(files)));
+            .get_or_fetch(&name, || load_from_disk(name, Arc::clone(files)));
         let entry = loading.await.map_err(|error| {
             let cause = error.downcast_ref::<ManifestError>().cloned();
             cause.unwrap_or_else(|| ManifestError::Task(error.to_string()))
         })?;
-        check(entry.value(), reference)
+        check_against_record(entry.value(), reference)
     }
 
     /// Returns a manifest if it is in memory.
-    pub(crate) fn in_memory(
+    pub(crate) fn get_from_memory(
         &self,
         reference: &ManifestRef,
     ) -> Option<Result<Arc<LoadedManifest>, ManifestError>> {
         let entry = self.decoded.get(&ManifestName(reference.name))?;
-        Some(check(entry.value(), reference))
+        Some(check_against_record(entry.value(), reference))
     }
 
     /// Caches a manifest that was just computed or loaded.
@@ -86,7 +86,7 @@ impl ManifestCache {
 }
 
 /// Reads and verifies a stored manifest on the blocking pool.
-async fn load(
+async fn load_from_disk(
     name: ManifestName,
     files: Arc<Manifests>,
 ) -> Result<Arc<LoadedManifest>, ManifestError> {
@@ -98,7 +98,7 @@ async fn load(
 }
 
 /// Returns the manifest if its length and chunk size agree with the image record. A correct digest is not enough.
-fn check(
+fn check_against_record(
     loaded: &Arc<LoadedManifest>,
     reference: &ManifestRef,
 ) -> Result<Arc<LoadedManifest>, ManifestError> {
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn the_memory_for_manifests_is_bounded_and_the_latest_is_always_held() {
+    fn manifest_cache_respects_memory_limit() {
         let config = CacheConfig {
             manifest_memory: 4000,
             ..CacheConfig::default()
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn concurrent_misses_share_one_load_and_a_failure_is_not_cached() {
+    async fn concurrent_misses_share_one_load() {
         let dir = tempfile::TempDir::new().unwrap();
         let bodies = Arc::new(Manifests::open(dir.path().join("manifests")).unwrap());
         let cache = ManifestCache::new(&CacheConfig::default());

@@ -53,7 +53,7 @@ impl DataPlane {
     /// Returns the quota limits of an owner.
     pub async fn allowed(&self, owner: Option<&str>) -> Result<OwnerQuota, keystone::Error> {
         let bytes = self.config.limits.user_storage_quota;
-        self.quotas.of(owner, bytes).await
+        self.quotas.for_owner(owner, bytes).await
     }
 
     /// Looks up the store that a location names, which is either a configured store or the staging area.

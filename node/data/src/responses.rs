@@ -74,7 +74,7 @@ mod tests {
     use glimpse_http::error::RETRY_AFTER_SECONDS;
 
     #[test]
-    fn every_503_says_when_to_come_back() {
+    fn every_503_has_retry_after() {
         let silent = || RegistryError::Unavailable(Unavailable::NoLeader);
         for error in [
             ApiError::busy("uploads"),
@@ -82,8 +82,8 @@ mod tests {
             ApiError::from(StoreError::Denied("x".into())),
             ApiError::from(TransferError::Store(StoreError::Unavailable("x".into()))),
             ApiError::from(TransferError::Registry(silent())),
-            ApiError::of_upload(UploadError::Begin(silent()), "id"),
-            ApiError::of_upload(UploadError::Unknown, "id"),
+            ApiError::from_upload(UploadError::Begin(silent()), "id"),
+            ApiError::from_upload(UploadError::Unknown, "id"),
         ] {
             assert_eq!(error.status, 503, "{error:?}");
             assert_eq!(error.retry_after, Some(RETRY_AFTER_SECONDS), "{error:?}");
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_has_one_status_on_whichever_way_it_comes() {
+    fn wrapped_errors_keep_their_status() {
         for rejection in [
             Rejection::FormatsUnset,
             Rejection::UploadLost,
@@ -100,10 +100,10 @@ mod tests {
             let refused = || RegistryError::Rejected(rejection.clone());
             let plain = ApiError::from(rejection.clone());
             assert_eq!(ApiError::from(TransferError::Registry(refused())), plain);
-            let begun = ApiError::of_upload(UploadError::Begin(refused()), "id");
+            let begun = ApiError::from_upload(UploadError::Begin(refused()), "id");
             assert_eq!(begun, plain);
         }
-        let stored = ApiError::of_upload(
+        let stored = ApiError::from_upload(
             UploadError::from(TransferError::Store(StoreError::Full)),
             "id",
         );

@@ -158,10 +158,16 @@ impl DataState {
 
     /// Waits up to `deadline` for all uploads to end, and returns whether they did. Called during graceful shutdown,
     /// after the server has closed its connections.
-    pub async fn settle(&self, deadline: Duration) -> bool {
+    pub async fn wait_for_uploads(&self, deadline: Duration) -> bool {
         self.tasks.close();
         tokio::time::timeout(deadline, self.tasks.wait())
             .await
             .is_ok()
+    }
+
+    /// The released name of [`Self::wait_for_uploads`].
+    #[deprecated = "use `wait_for_uploads`"]
+    pub async fn settle(&self, deadline: Duration) -> bool {
+        self.wait_for_uploads(deadline).await
     }
 }

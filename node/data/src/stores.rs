@@ -76,7 +76,7 @@ pub fn open(
             "file" => {
                 refuse_lost_directory(store, known).map_err(refused)?;
                 let known = roots.entry(store.name.clone()).or_default();
-                open_files(config, store, known, data_dir).map_err(refused)?
+                open_file_store(config, store, known, data_dir).map_err(refused)?
             }
             "http" => http::open(config, store),
             _ => {
@@ -102,8 +102,8 @@ pub fn open(
             .then(|| Health::new(store, cluster_id));
         let meter = Arc::<Meter>::default();
         let opened = traced(around(opened, Arc::clone(&meter)), &store.name);
-        let shares =
-            read_shares(store).map_err(|problem| refused(anyhow!("metadata_file {problem}")))?;
+        let shares = read_metadata_file(store)
+            .map_err(|problem| refused(anyhow!("metadata_file {problem}")))?;
         let is_remote = opened.capabilities().is_remote();
         let elsewhere = cluster.filter(|_| !is_remote).map(|cluster| {
             let own = Arc::clone(&opened);
@@ -133,7 +133,7 @@ pub fn open(
         };
         by_name.insert(store.name.clone(), named);
     }
-    warn_of_missing(config, known);
+    warn_about_unconfigured_stores(config, known);
     let default = config.stores.iter().find(|store| store.default);
     let stores = Stores {
         by_name,
@@ -144,14 +144,16 @@ pub fn open(
 
 /// Returns why a store's `metadata_file` is unusable, or `None` if it is valid or not configured.
 pub fn metadata_problem(store: &StoreConfig) -> Option<String> {
-    read_shares(store).err().map(|problem| problem.to_string())
+    read_metadata_file(store)
+        .err()
+        .map(|problem| problem.to_string())
 }
 
-fn read_shares(store: &StoreConfig) -> anyhow::Result<Shares> {
+fn read_metadata_file(store: &StoreConfig) -> anyhow::Result<Shares> {
     let Some(file) = &store.metadata_file else {
         return Ok(Shares::default());
     };
-    Shares::read(file, store.places().map(|(path, _)| path))
+    Shares::read(file, store.weighted_directories().map(|(path, _)| path))
         .map_err(|cause| anyhow!("{}: {cause}", file.display()))
 }
 
@@ -184,7 +186,7 @@ fn cache_tiers(store: &StoreConfig, is_remote: bool) -> Keep {
     match store.cache {
         StoreCache::None => Keep::Memory,
         StoreCache::Trust => Keep::Again,
-        StoreCache::Auto if !is_remote && store.places().all(near) => Keep::Again,
+        StoreCache::Auto if !is_remote && store.weighted_directories().all(near) => Keep::Again,
         StoreCache::Auto | StoreCache::Pool => Keep::Both,
     }
 }
@@ -196,7 +198,11 @@ fn refuse_lost_directory(store: &StoreConfig, known: &StoreRoots) -> anyhow::Res
         let was_used = |path: PathBuf| known.values().flatten().any(|root| *root == path);
         !path.exists() && absolute(path).is_ok_and(was_used)
     };
-    match store.places().map(|(path, _)| path).find(is_lost) {
+    match store
+        .weighted_directories()
+        .map(|(path, _)| path)
+        .find(is_lost)
+    {
         Some(path) if !known.contains_key(&store.name) => {
             let dir = path.to_owned();
             Err(NotOurs::Unmarked { dir }.into())
@@ -207,7 +213,7 @@ fn refuse_lost_directory(store: &StoreConfig, known: &StoreRoots) -> anyhow::Res
 
 /// Opens a file store and adds its directories to `roots`, the list of those it has ever used. An empty list means a
 /// new store.
-fn open_files(
+fn open_file_store(
     config: &Config,
     store: &StoreConfig,
     roots: &mut Vec<PathBuf>,
@@ -215,7 +221,7 @@ fn open_files(
 ) -> anyhow::Result<Arc<dyn Store>> {
     let before = roots.clone();
     let mut opened = Vec::new();
-    for (path, weight) in store.places() {
+    for (path, weight) in store.weighted_directories() {
         let directory = open_directory(config, store, path, &before, data_dir)?;
         for root in directory.roots() {
             if !roots.contains(root) {
@@ -275,7 +281,9 @@ pub fn file_config(
 ) -> file::Config {
     // `earlier_roots` lists the paths from which this directory may have moved. Leave out the store's other current
     // directories, because each of those serves its own files.
-    let others = store.places().filter(|(other, _)| *other != path);
+    let others = store
+        .weighted_directories()
+        .filter(|(other, _)| *other != path);
     let others: Vec<PathBuf> = others
         .flat_map(|(other, _)| [absolute(other), other.canonicalize()])
         .flatten()
@@ -320,7 +328,7 @@ fn is_renamed(config: &Config, owner: &Owner, other: &Owner) -> bool {
 }
 
 /// Warns about stores that are no longer configured, whose objects can be neither read nor deleted.
-fn warn_of_missing(config: &Config, known: &StoreRoots) {
+fn warn_about_unconfigured_stores(config: &Config, known: &StoreRoots) {
     for (name, roots) in known {
         if !config.stores.iter().any(|store| store.name == *name) {
             tracing::warn!(

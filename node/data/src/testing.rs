@@ -135,7 +135,7 @@ pub async fn set_locations(registry: &Registry, id: ImageId, locations: &[(&str,
     let data = ImageData {
         status: Status::Active,
         locations: locations.collect(),
-        ..ImageData::of(&image)
+        ..ImageData::from_image(&image)
     };
     let attributes = image.attributes.clone();
     registry

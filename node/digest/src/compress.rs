@@ -42,7 +42,7 @@ pub(crate) fn compress(
             for (half, sums) in halves.zip(sums[lane..].as_chunks::<{ ROUNDS / 2 * LANES }>().0) {
                 // `black_box` keeps the words in memory. A step can read a word from there at no extra cost, whereas
                 // extracting it from a vector costs more than the step itself.
-                let words = md5_steps::words(half);
+                let words = md5_steps::add_round_constants(half);
                 let (words, sums) = black_box((&words, sums));
                 let md5_before = md5;
                 macro_rules! rounds {
@@ -50,17 +50,17 @@ pub(crate) fn compress(
                     ($tens:literal: $($ones:literal)*) => {$(
                         let round = $tens + $ones;
                         for step in round * 8 / 5..(round + 1) * 8 / 5 {
-                            md5 = md5_steps::step(md5, words, step);
+                            md5 = md5_steps::run_step(md5, words, step);
                         }
-                        sha512.round(sums[round * LANES]);
+                        sha512.run_round(sums[round * LANES]);
                     )*};
                 }
                 rounds!(0 10 20 30);
                 for (word, before) in md5.iter_mut().zip(md5_before) {
-                    *word = md5_steps::pinned(word.wrapping_add(before));
+                    *word = md5_steps::optimization_barrier(word.wrapping_add(before));
                 }
             }
-            sha512.add(sha512_before);
+            sha512.add_previous_state(sha512_before);
         }
     }
     (*md5_state, *sha512_state) = (md5, sha512.state());

@@ -20,24 +20,24 @@ const ROTATIONS: [[u32; 4]; 4] = [
 
 /// Performs step `at` of a block's 64. Only `b` comes from the previous step, so it is used as late as possible.
 #[inline(always)]
-pub(crate) fn step([a, b, c, d]: [u32; 4], words: &Words, at: usize) -> [u32; 4] {
-    let a = pinned(a.wrapping_add(words[at / 16][word_index(at)]));
+pub(crate) fn run_step([a, b, c, d]: [u32; 4], words: &Words, at: usize) -> [u32; 4] {
+    let a = optimization_barrier(a.wrapping_add(words[at / 16][word_index(at)]));
     let sum = match at / 16 {
-        0 => a.wrapping_add(d ^ (b & pinned(c ^ d))),
+        0 => a.wrapping_add(d ^ (b & optimization_barrier(c ^ d))),
         // The two terms of `(c & !d) | (b & d)` have no bit in common, so they can be added separately.
-        1 => pinned(a.wrapping_add(c & !d)).wrapping_add(b & d),
-        2 => a.wrapping_add(b ^ pinned(c ^ d)),
+        1 => optimization_barrier(a.wrapping_add(c & !d)).wrapping_add(b & d),
+        2 => a.wrapping_add(b ^ optimization_barrier(c ^ d)),
         // Adding `c ^ (b | !d)` equals subtracting its complement and 1. The constant includes the 1.
         _ => a.wrapping_sub(c ^ (!b & d)),
     };
     let rotated = sum.rotate_left(ROTATIONS[at / 16][at % 4]);
-    [d, pinned(rotated.wrapping_add(b)), b, c]
+    [d, optimization_barrier(rotated.wrapping_add(b)), b, c]
 }
 
 /// Returns `value`, and makes the compiler compute it at this point of the program. The compiler would otherwise undo
 /// the interleaving of the two hashes, and reorder additions into longer dependency chains.
 #[inline(always)]
-pub(crate) fn pinned(mut value: u32) -> u32 {
+pub(crate) fn optimization_barrier(mut value: u32) -> u32 {
     // SAFETY: The assembly is only a comment, so it executes nothing.
     unsafe {
         asm!("/* {0:e} */", inout(reg) value, options(nomem, nostack, preserves_flags));
@@ -48,7 +48,7 @@ pub(crate) fn pinned(mut value: u32) -> u32 {
 /// Returns the words that the steps of `block` add.
 #[inline]
 #[target_feature(enable = "avx2")]
-pub(crate) fn words(block: &[u8; 64]) -> Words {
+pub(crate) fn add_round_constants(block: &[u8; 64]) -> Words {
     let [low, high]: [__m256i; 2] = cast(*block);
     macro_rules! words {
         ($($round:literal)*) => {[$({

@@ -59,7 +59,7 @@ impl Sha512 {
     /// Performs one round. `sum` is the round's schedule word plus its constant.
     #[inline]
     #[target_feature(enable = "avx512f,avx512vl,avx2")]
-    pub(crate) fn round(&mut self, sum: u64) {
+    pub(crate) fn run_round(&mut self, sum: u64) {
         let [ea, fb, gc, hd] = self.pairs;
         let sigmas = _mm_ternarylogic_epi64::<PARITY>(
             _mm_rorv_epi64(ea, _mm_set_epi64x(28, 14)),
@@ -71,9 +71,12 @@ impl Sha512 {
         let choices = _mm_ternarylogic_epi64::<CHOICE>(selector, fb, gc);
         let h_and_sum = _mm_maskz_add_epi64(self.low_lane, hd, _mm_set1_epi64x(sum.cast_signed()));
         // With `t` as the standard's (T1, T2), the next `(e, a)` is (T1 + d, T2 + T1).
-        let t = _mm_add_epi64(pinned(_mm_add_epi64(pinned(h_and_sum), choices)), sigmas);
+        let t = _mm_add_epi64(
+            optimization_barrier(_mm_add_epi64(optimization_barrier(h_and_sum), choices)),
+            sigmas,
+        );
         self.pairs = [
-            pinned(_mm_add_epi64(t, _mm_alignr_epi8::<8>(t, hd))),
+            optimization_barrier(_mm_add_epi64(t, _mm_alignr_epi8::<8>(t, hd))),
             ea,
             fb,
             gc,
@@ -83,7 +86,7 @@ impl Sha512 {
     /// Ends a block by adding the state from before it.
     #[inline]
     #[target_feature(enable = "avx2")]
-    pub(crate) fn add(&mut self, before: Self) {
+    pub(crate) fn add_previous_state(&mut self, before: Self) {
         for (pair, before) in self.pairs.iter_mut().zip(before.pairs) {
             *pair = _mm_add_epi64(*pair, before);
         }
@@ -93,7 +96,7 @@ impl Sha512 {
 /// Returns `value`, and makes the compiler compute it at this point of the program. The compiler would otherwise undo
 /// the interleaving of the two hashes, and reorder additions into longer dependency chains.
 #[inline(always)]
-fn pinned(mut value: __m128i) -> __m128i {
+fn optimization_barrier(mut value: __m128i) -> __m128i {
     // SAFETY: The assembly is only a comment, so it executes nothing.
     unsafe {
         asm!("/* {0} */", inout(xmm_reg) value, options(nomem, nostack, preserves_flags));
@@ -132,8 +135,8 @@ impl Schedule {
         for pair in 0..8 {
             let even = _mm256_shuffle_epi8(_mm256_set_m128i(load(2, pair), load(0, pair)), swap);
             let odd = _mm256_shuffle_epi8(_mm256_set_m128i(load(3, pair), load(1, pair)), swap);
-            self.set(2 * pair, _mm256_unpacklo_epi64(even, odd));
-            self.set(2 * pair + 1, _mm256_unpackhi_epi64(even, odd));
+            self.set_round_words(2 * pair, _mm256_unpacklo_epi64(even, odd));
+            self.set_round_words(2 * pair + 1, _mm256_unpackhi_epi64(even, odd));
         }
         // Schedule word `t` depends on word `t - 2`, so the two most recent words are kept in registers.
         let mut last = [self.words[14], self.words[15]];
@@ -152,7 +155,7 @@ impl Schedule {
                 );
                 let older = _mm256_add_epi64(self.words[round - 16], self.words[round - 7]);
                 *near = _mm256_add_epi64(_mm256_add_epi64(older, sigma0), sigma1);
-                self.set(round, *near);
+                self.set_round_words(round, *near);
             }
         }
         cast_slice(&self.sums)
@@ -160,7 +163,7 @@ impl Schedule {
 
     #[inline]
     #[target_feature(enable = "avx2")]
-    fn set(&mut self, round: usize, words: __m256i) {
+    fn set_round_words(&mut self, round: usize, words: __m256i) {
         let constant = CONSTANTS.as_flattened()[round].cast_signed();
         self.words[round] = words;
         self.sums[round] = _mm256_add_epi64(words, _mm256_set1_epi64x(constant));

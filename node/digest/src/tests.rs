@@ -9,7 +9,7 @@ use sha2::{Digest, Sha512};
 
 use super::{OnePass, Timings};
 
-fn in_one_pass(pieces: &[&[u8]]) -> Option<([u8; 16], [u8; 64])> {
+fn hash_in_one_pass(pieces: &[&[u8]]) -> Option<([u8; 16], [u8; 64])> {
     let mut both = OnePass::new()?;
     for piece in pieces {
         both.update(piece);
@@ -17,23 +17,23 @@ fn in_one_pass(pieces: &[&[u8]]) -> Option<([u8; 16], [u8; 64])> {
     Some(both.finish())
 }
 
-fn expected(data: &[u8]) -> ([u8; 16], [u8; 64]) {
+fn hash_with_libraries(data: &[u8]) -> ([u8; 16], [u8; 64]) {
     (Md5::digest(data).into(), Sha512::digest(data).into())
 }
 
 #[test]
-fn it_agrees_with_the_libraries_at_every_length_of_several_blocks() {
+fn hashes_match_libraries_at_every_length() {
     let data: Vec<u8> = (0..1000u32).map(|i| ((i * i) >> 3) as u8).collect();
     for length in 0..data.len() {
         let data = &data[..length];
-        if let Some(hashes) = in_one_pass(&[data]) {
-            assert_eq!(hashes, expected(data), "{length} bytes");
+        if let Some(hashes) = hash_in_one_pass(&[data]) {
+            assert_eq!(hashes, hash_with_libraries(data), "{length} bytes");
         }
     }
 }
 
 #[test]
-fn it_agrees_with_the_libraries_over_many_blocks() {
+fn hashes_match_libraries_over_many_blocks() {
     let mut state = 1u64;
     let data: Vec<u8> = std::iter::repeat_with(|| {
         state = state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
@@ -41,13 +41,13 @@ fn it_agrees_with_the_libraries_over_many_blocks() {
     })
     .take(5_000_003)
     .collect();
-    if let Some(hashes) = in_one_pass(&[&data]) {
-        assert_eq!(hashes, expected(&data));
+    if let Some(hashes) = hash_in_one_pass(&[&data]) {
+        assert_eq!(hashes, hash_with_libraries(&data));
     }
 }
 
 #[test]
-fn two_threads_are_preferred_only_if_they_are_clearly_faster_on_the_available_cores() {
+fn two_threads_are_chosen_only_if_faster() {
     for (one_pass, cores, expected) in [
         (90, 64, true),
         (105, 64, true),
@@ -72,7 +72,7 @@ fn two_threads_are_preferred_only_if_they_are_clearly_faster_on_the_available_co
 
 proptest! {
     #[test]
-    fn it_does_not_care_where_the_data_is_cut(
+    fn input_splits_do_not_change_hashes(
         data in vec(any::<u8>(), 0..5000),
         cuts in vec(any::<prop::sample::Index>(), 0..8),
     ) {
@@ -80,8 +80,8 @@ proptest! {
         cuts.extend([0, data.len()]);
         cuts.sort_unstable();
         let pieces: Vec<&[u8]> = cuts.windows(2).map(|pair| &data[pair[0]..pair[1]]).collect();
-        if let Some(hashes) = in_one_pass(&pieces) {
-            prop_assert_eq!(hashes, expected(&data));
+        if let Some(hashes) = hash_in_one_pass(&pieces) {
+            prop_assert_eq!(hashes, hash_with_libraries(&data));
         }
     }
 }

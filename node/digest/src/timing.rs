@@ -43,11 +43,11 @@ impl Timings {
             sha512: Duration::MAX,
         };
         for _ in 0..SAMPLES {
-            sample(&mut best.one_pass, || black_box(&mut both).update(&data));
-            sample(&mut best.md5, || {
+            record_best_time(&mut best.one_pass, || black_box(&mut both).update(&data));
+            record_best_time(&mut best.md5, || {
                 md5::block_api::compress(black_box(&mut md5), data.as_chunks().0)
             });
-            sample(&mut best.sha512, || black_box(&mut sha512).update(&data));
+            record_best_time(&mut best.sha512, || black_box(&mut sha512).update(&data));
         }
         Some(best)
     }
@@ -66,7 +66,7 @@ impl Timings {
 }
 
 /// Runs `work`, and lowers `best` to its duration if that is shorter.
-fn sample(best: &mut Duration, work: impl FnOnce()) {
+fn record_best_time(best: &mut Duration, work: impl FnOnce()) {
     let started = Instant::now();
     work();
     *best = started.elapsed().min(*best);

@@ -82,7 +82,7 @@ impl Account {
                 latest.insert((Instant::now(), headers)).clone()
             }
         };
-        let caller = self.plane.caller(&headers?, client);
+        let caller = self.plane.identify_caller(&headers?, client);
         Ok(Session { logged_in, caller })
     }
 

@@ -38,19 +38,19 @@ pub(crate) fn router(edge: Arc<Edge>, stopping: CancellationToken) -> Router {
         .route("/doctor/{check}", post(run_check))
         .route("/boot-sets", sets)
         .route("/boot-sets/learn", post(learn_boot_sets));
-    glimpse_http::admin::router(routes, get(ready), get(metrics), status)
+    glimpse_http::admin::router(routes, get(serve_ready), get(serve_metrics), status)
         .with_state(Arc::new(Admin { edge, stopping }))
 }
 
 /// Serves `/ready`. An offline edge is still ready, because serving while offline is its purpose.
-async fn ready(State(admin): State<Arc<Admin>>) -> Response {
+async fn serve_ready(State(admin): State<Arc<Admin>>) -> Response {
     match admin.not_ready_reason() {
         None => "ready\n".into_response(),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
     }
 }
 
-async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
+async fn serve_metrics(State(admin): State<Arc<Admin>>) -> Response {
     let directories = vec![admin.edge.config.node.data_dir.clone()];
     admin.edge.metrics.observe_disks(directories, 0).await;
     blocking(move || {
@@ -64,14 +64,14 @@ async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
         metrics
             .download_transfers
             .set(edge.downloads.running() as i64);
-        let peers = edge.site.iter().flat_map(|site| site.others());
+        let peers = edge.site.iter().flat_map(|site| site.other_peers());
         metrics
             .edge_peers
             .set(peers.filter(|(_, is_up)| *is_up).count() as i64);
         metrics.edge_offline.set(upstream.is_offline().into());
         metrics.edge_rights.set(edge.authorizations.count() as i64);
         let bound = if upstream.is_offline() {
-            edge.grace()
+            edge.max_authorization_age()
         } else {
             edge.config.edge.right_ttl
         };
@@ -104,7 +104,7 @@ async fn run_check(State(admin): State<Arc<Admin>>, Path(name): Path<String>) ->
 }
 
 async fn learn_boot_sets(State(admin): State<Arc<Admin>>) -> Response {
-    let learned = boots::learn(&admin.edge.plane, true).await;
+    let learned = boots::learn_from_recordings(&admin.edge.plane, true).await;
     blocking_json_response(admin, move |_| json!({ "learned": learned })).await
 }
 
@@ -126,7 +126,7 @@ impl Admin {
     }
 
     fn boot_sets(&self) -> Value {
-        let (sets, _): (Vec<_>, Vec<_>) = boots::list(&self.edge).into_iter().unzip();
+        let (sets, _): (Vec<_>, Vec<_>) = boots::list_boot_sets(&self.edge).into_iter().unzip();
         json!({ "boot_sets": sets })
     }
 
@@ -137,10 +137,10 @@ impl Admin {
             .endpoints
             .iter()
             .map(|endpoint| json!({"url": endpoint.url, "up": endpoint.is_up(), "cause": endpoint.down_reason()}));
-        let peers = self.edge.site.iter().flat_map(|site| site.others());
+        let peers = self.edge.site.iter().flat_map(|site| site.other_peers());
         let peers = peers.map(|(peer, up)| json!({"url": peer.endpoint.url, "up": up, "cause": peer.endpoint.down_reason()}));
         let images = self.edge.images.all();
-        let sets = boots::list(&self.edge);
+        let sets = boots::list_boot_sets(&self.edge);
         // The image table and the local `images` list each hold one reference. A third one means that the image is in
         // use.
         let transfers = images.iter().filter(|image| Arc::strong_count(image) > 2).map(|image| {

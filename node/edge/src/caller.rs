@@ -90,7 +90,7 @@ impl Caller {
 
     /// Builds a request with the client's credentials.
     pub(crate) fn request(&self, method: Method, path: &str) -> Request<Body> {
-        let mut request = anonymous(method, path);
+        let mut request = anonymous_request(method, path);
         request.headers_mut().extend(self.headers.iter().cloned());
         request
     }
@@ -102,7 +102,7 @@ impl Caller {
 }
 
 /// Builds a request from the edge itself, without credentials.
-pub(crate) fn anonymous(method: Method, path: &str) -> Request<Body> {
+pub(crate) fn anonymous_request(method: Method, path: &str) -> Request<Body> {
     let mut request = Request::new(Body::empty());
     *request.method_mut() = method;
     // Parsing cannot fail, because the paths consist of ids and numbers.

@@ -60,7 +60,7 @@ fn check_upstream(edge: &Edge) -> Vec<Finding> {
 
 fn check_site(edge: &Edge) -> Vec<Finding> {
     let remedy = "start that edge and check its certificate, or remove it from edge.site.peers";
-    let peers = edge.site.iter().flat_map(|site| site.others());
+    let peers = edge.site.iter().flat_map(|site| site.other_peers());
     let down = peers.filter(|(_, is_up)| !is_up);
     down.map(|(peer, _)| down_finding(&peer.endpoint, remedy))
         .collect()

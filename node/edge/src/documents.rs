@@ -73,7 +73,7 @@ impl Documents {
         }
     }
 
-    pub(crate) fn to_save(&self) -> Option<BTreeMap<String, String>> {
+    pub(crate) fn take_unsaved_state(&self) -> Option<BTreeMap<String, String>> {
         self.unsaved
             .swap(false, Ordering::Relaxed)
             .then(|| self.by_path.lock().clone())

@@ -44,7 +44,7 @@ const MAX_BOOT_READ_BYTES: u64 = 4 << 20;
 const MAX_INTERACTIVE_READ_BYTES: u64 = 64 << 20;
 
 /// Handles `GET` and `HEAD /v2/images/{id}/file`.
-pub(crate) async fn file(
+pub(crate) async fn serve_file(
     plane: &Arc<EdgePlane>,
     caller: &Arc<Caller>,
     granted: Authorization,
@@ -54,8 +54,8 @@ pub(crate) async fn file(
     let mut reader = Reader::new(plane, caller, granted.image, Priority::Bulk);
     reader.image.touch();
     match head.method {
-        Method::HEAD => reader.image.check()?,
-        _ => reader.ready().await?,
+        Method::HEAD => reader.image.check_not_corrupt()?,
+        _ => reader.wait_until_servable().await?,
     }
     let image = Arc::clone(&reader.image);
     let (verified_by, etag) = image.verified_by().unzip();
@@ -78,7 +78,7 @@ pub(crate) async fn file(
                 length if length <= MAX_INTERACTIVE_READ_BYTES => Priority::Interactive,
                 _ => Priority::Bulk,
             }
-            .lowered(headers);
+            .lower_if_requested(headers);
             // A request with `Glimpse-Ticket` is a downstream edge checking authorization, so do not record it as a
             // boot.
             if reader.priority == Priority::Boot && !headers.contains_key(TICKET) {
@@ -155,7 +155,7 @@ impl Reader {
 
     /// Takes a download slot without waiting. Each project may use only a share of the slots. A client whose project
     /// is unknown counts as a project of its own.
-    pub(crate) fn slot(&self) -> Result<Slot, EdgeError> {
+    pub(crate) fn acquire_download_slot(&self) -> Result<Slot, EdgeError> {
         let project = match self.caller.project.get() {
             Some(project) => project.to_string(),
             None => hex::encode(&self.caller.key[..8]),
@@ -173,7 +173,7 @@ async fn streaming_body(
     reader: Reader,
     part: Range<u64>,
 ) -> Result<(Body, &'static str), EdgeError> {
-    let slot = reader.slot()?;
+    let slot = reader.acquire_download_slot()?;
     let indexes = overlapping_chunks(&part);
     let cached = reader.count_cached(indexes.clone());
     let status = match cached {
@@ -270,14 +270,14 @@ impl http_body::Body for DownloadBody {
 }
 
 /// Handles `GET .../glimpse/v1/manifest`.
-pub(crate) fn manifest(granted: &Authorization) -> Result<Response, EdgeError> {
+pub(crate) fn serve_manifest(granted: &Authorization) -> Result<Response, EdgeError> {
     let known = granted.image.verified_by().zip(granted.image.manifest());
     let ((_, etag), body) = known.ok_or(EdgeError::Uncacheable("it has no manifest yet"))?;
     Ok(([(header::CONTENT_TYPE, OCTETS), (header::ETAG, etag)], body).into_response())
 }
 
 /// Handles `GET .../glimpse/v1/chunks`. The request decides the reader's priority.
-pub(crate) async fn chunks(mut reader: Reader, head: &Parts) -> Result<Response, EdgeError> {
+pub(crate) async fn serve_chunks(mut reader: Reader, head: &Parts) -> Result<Response, EdgeError> {
     // An edge sends no block deltas, so it declines a base image instead of making its upstream index it.
     if head.uri.query().is_some_and(delta_base::is_inquiry) {
         return Ok(StatusCode::NO_CONTENT.into_response());
@@ -293,10 +293,10 @@ pub(crate) async fn chunks(mut reader: Reader, head: &Parts) -> Result<Response,
         _ if head.headers.contains_key("priority") => Priority::Interactive,
         _ => Priority::Bulk,
     };
-    reader.priority = priority.lowered(&head.headers);
+    reader.priority = priority.lower_if_requested(&head.headers);
     reader.image.touch();
     let chunks = ChunkStream::new(reader.clone(), indexes);
-    let state = (reader.slot()?, chunks, reader);
+    let state = (reader.acquire_download_slot()?, chunks, reader);
     let frames = stream::try_unfold(state, |(slot, mut chunks, reader)| async move {
         let Some(chunk) = chunks.next_within(Duration::ZERO).await? else {
             return Ok(None);

@@ -47,7 +47,7 @@ impl EdgeError {
     }
 
     /// Returns true if asking the upstream again would give the same result.
-    pub(crate) fn is_lasting(&self) -> bool {
+    pub(crate) fn is_permanent(&self) -> bool {
         self.is_denial() || matches!(self, Self::Uncacheable(_))
     }
 

@@ -15,7 +15,7 @@ pub(crate) const OFFLINE: &str = "glimpse-offline";
 const PSEUDONYM: &str = "glimpse-";
 
 /// Generates a random name that identifies this edge process in `Via` headers.
-pub(crate) fn pseudonym() -> String {
+pub(crate) fn generate_pseudonym() -> String {
     format!("{PSEUDONYM}{:016x}", rand::random::<u64>())
 }
 

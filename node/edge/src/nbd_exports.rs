@@ -18,7 +18,7 @@ use crate::{
     caller::Caller,
     data::{Image, Reader},
     error::EdgeError,
-    nbd::{Counters, Disk, DiskError, Listener, Server, spans},
+    nbd::{Counters, Disk, DiskError, Listener, Server, chunk_spans},
     upstream::{self, Priority},
 };
 
@@ -94,7 +94,7 @@ impl CachedDisk {
         }
     }
 
-    async fn reader(&self, caller: Arc<Caller>) -> Result<Reader, EdgeError> {
+    async fn open_reader(&self, caller: Arc<Caller>) -> Result<Reader, EdgeError> {
         let plane = &self.exports.edge.plane;
         if self.authorize(&caller).await?.image.tag != self.image.tag {
             return Err(EdgeError::InvalidResponse(
@@ -102,7 +102,7 @@ impl CachedDisk {
             ));
         }
         let reader = Reader::new(plane, &caller, Arc::clone(&self.image), Priority::Boot);
-        reader.ready().await?;
+        reader.wait_until_servable().await?;
         Ok(reader)
     }
 
@@ -111,7 +111,7 @@ impl CachedDisk {
         caller: Arc<Caller>,
         range: Range<u64>,
     ) -> Result<Vec<Bytes>, EdgeError> {
-        let reader = &self.reader(caller).await?;
+        let reader = &self.open_reader(caller).await?;
         reader.image.touch();
         reader.record_boot_read(range.clone());
         let retry_timeout = reader.plane.config.edge.link.patience;
@@ -130,7 +130,7 @@ impl CachedDisk {
             reader.count_served(within.len(), was_cached);
             Ok::<_, EdgeError>(chunk.slice(within))
         };
-        try_join_all(spans(range).map(piece)).await
+        try_join_all(chunk_spans(range).map(piece)).await
     }
 }
 
@@ -156,7 +156,7 @@ impl Disk for CachedDisk {
     }
 
     async fn check(&self) -> Result<(), DiskError> {
-        let authorize = |caller| self.reader(caller);
+        let authorize = |caller| self.open_reader(caller);
         let account = &self.exports.account;
         account.with_session(&self.session, authorize).await?;
         Ok(())

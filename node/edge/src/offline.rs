@@ -62,11 +62,11 @@ pub(crate) async fn serve_offline(
         }
         ("/v2/images", _) => {
             let mut images = Vec::new();
-            for (granted, record) in records(edge, caller).await? {
+            for (granted, record) in authorized_records(edge, caller).await? {
                 let record = serde_json::from_slice(&record).ok();
-                if let Some(Value::Object(mut record)) = record
-                    .filter(|one| is_listed(one, head.uri.query(), edge.config.api.name_match))
-                    && let Some(held) = cache_coverage(edge, granted.image).await
+                if let Some(Value::Object(mut record)) = record.filter(|one| {
+                    matches_filters(one, head.uri.query(), edge.config.api.name_match)
+                }) && let Some(held) = cache_coverage(edge, granted.image).await
                 {
                     record.insert(CACHED_PROPERTY.to_owned(), held.into());
                     images.push(record);
@@ -89,7 +89,7 @@ pub(crate) async fn serve_offline(
         }
         _ => {
             let document = edge.documents.get(path)?;
-            records(edge, caller).await?;
+            authorized_records(edge, caller).await?;
             document
         }
     };
@@ -117,7 +117,10 @@ async fn cache_coverage(edge: &Edge, image: Arc<Image>) -> Option<&'static str> 
 
 /// Returns the authorization and record of every image that the client may download while the edge is offline. Fails
 /// with `Offline` if there are none.
-async fn records(edge: &Edge, caller: &Caller) -> Result<Vec<(Authorization, Bytes)>, EdgeError> {
+async fn authorized_records(
+    edge: &Edge,
+    caller: &Caller,
+) -> Result<Vec<(Authorization, Bytes)>, EdgeError> {
     // Check the token once up front. If Keystone is unreachable too, each image would otherwise wait for its own
     // timeout.
     let mut is_verified = false;
@@ -130,7 +133,8 @@ async fn records(edge: &Edge, caller: &Caller) -> Result<Vec<(Authorization, Byt
     let mut records = Vec::new();
     let grants = &edge.authorizations;
     for image in edge.images.all() {
-        let grant = grants.cached_grant(image.id, caller, edge.grace(), is_verified);
+        let grant =
+            grants.cached_grant(image.id, caller, edge.max_authorization_age(), is_verified);
         if grant.is_some()
             && let Ok((granted, Some(record))) =
                 edge.authorizer.authorize_offline(caller, image.id).await
@@ -145,7 +149,7 @@ async fn records(edge: &Edge, caller: &Caller) -> Result<Vec<(Authorization, Byt
 
 /// Returns true if a record matches the filters in a list query. Limits and sort parameters are ignored, so the list is
 /// a single unsorted page.
-fn is_listed(record: &Value, query: Option<&str>, name_match: NameMatch) -> bool {
+fn matches_filters(record: &Value, query: Option<&str>, name_match: NameMatch) -> bool {
     let pairs = query.unwrap_or_default().split('&');
     pairs
         .filter(|pair| pair.contains('='))

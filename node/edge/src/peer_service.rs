@@ -58,7 +58,8 @@ impl Service for PeerService {
                 }
                 MEMBERS_PATH => return site.member_list.load().text.clone().into_response(),
                 REVOCATIONS_PATH => {
-                    let list = revocation_sync::answer(&edge.plane, site, body).await;
+                    let list =
+                        revocation_sync::merge_peer_revocations(&edge.plane, site, body).await;
                     return list.into_response();
                 }
                 _ => {}
@@ -111,12 +112,12 @@ async fn serve_peer_chunk(edge: &Edge, head: &Parts) -> Option<Bytes> {
     if cache_control.is_some_and(|value| value == ONLY_IF_CACHED) {
         return None;
     }
-    let caller = edge.caller(&head.headers, head.extensions.get::<Client>()?.address());
+    let caller = edge.identify_caller(&head.headers, head.extensions.get::<Client>()?.address());
     let image = edge.authorizer.authorize(&caller, id).await.ok()?.image;
     if image.tag != tag || index >= image.chunk_count() {
         return None;
     }
-    let priority = Priority::Boot.lowered(&head.headers);
+    let priority = Priority::Boot.lower_if_requested(&head.headers);
     let mut reader = Reader::new(&edge.plane, &caller, image, priority);
     reader.for_peer = true;
     reader.try_with_digest(index, name).await.ok()

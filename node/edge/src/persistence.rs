@@ -87,14 +87,16 @@ impl StateSaver {
     /// Writes whatever has changed. Blocks on disk I/O.
     pub(crate) fn save(&self, plane: &EdgePlane) {
         let mut failing = self.failing.lock();
-        let authorizations = plane.authorizations.to_save(plane.grace());
+        let authorizations = plane
+            .authorizations
+            .take_unsaved_state(plane.max_authorization_age());
         let authorizations = self.write_if_changed(AUTHORIZATIONS_FILE, authorizations);
         if authorizations.is_err() {
             // The save failed, for example on a full disk. Delete the old file, or a restart would restore
             // authorizations that have since been revoked.
             drop(std::fs::remove_file(self.folder.join(AUTHORIZATIONS_FILE)));
         }
-        let documents = self.write_if_changed(DOCUMENTS, plane.documents.to_save());
+        let documents = self.write_if_changed(DOCUMENTS, plane.documents.take_unsaved_state());
         let saved = authorizations.and(documents).and(plane.images.save());
         if let (Err(cause), false) = (&saved, std::mem::replace(&mut *failing, saved.is_err())) {
             tracing::error!(

@@ -48,7 +48,7 @@ pub(crate) async fn serve_prefetch(reader: Reader, head: &Parts) -> Result<Respo
             }
         }
     }
-    let slot = reader.slot()?;
+    let slot = reader.acquire_download_slot()?;
     reader.request_continuation().await?;
     reader.image.touch();
     let indexes = if only_set {

@@ -65,7 +65,7 @@ impl RunningEdge {
     /// Starts serving, whether or not the upstream is reachable. The configuration must already have been validated.
     pub async fn start(config: Config) -> Result<Self, StartError> {
         let data_dir = DataDir::open(&config.node.data_dir, SystemClock::default().wall())?;
-        if data_dir.has_registry() || data_dir.is_of_database() {
+        if data_dir.has_registry() || data_dir.is_database_backed() {
             let dir = data_dir.root().display();
             return Err(StartError::Settings(format!(
                 "node.data_dir: {dir} belongs to a node with a registry; give the edge its own \
@@ -127,12 +127,12 @@ impl RunningEdge {
             glimpse_http::admin::spawn(server, admin::router(Arc::clone(&edge), stopping.clone()))
         });
         for endpoint in &edge.upstream.endpoints {
-            tasks.spawn(watch(Arc::clone(&edge), Arc::clone(endpoint)));
+            tasks.spawn(monitor_upstream(Arc::clone(&edge), Arc::clone(endpoint)));
         }
-        tasks.spawn(site::watch(Arc::clone(&edge.plane)));
+        tasks.spawn(site::monitor_peers(Arc::clone(&edge.plane)));
         tasks.spawn(authorization::revalidate_loop(Arc::clone(&edge.authorizer)));
-        tasks.spawn(authorization::listen(Arc::clone(&edge.plane)));
-        tasks.spawn(boots::watch(Arc::clone(&edge.plane)));
+        tasks.spawn(authorization::listen_for_changes(Arc::clone(&edge.plane)));
+        tasks.spawn(boots::learn_periodically(Arc::clone(&edge.plane)));
         tasks.spawn(Arc::clone(&state_saver).run(Arc::clone(&edge.plane)));
         tasks.spawn(audit::run(Arc::clone(&edge)));
         if let Some(nova) = &edge.nova {
@@ -216,7 +216,7 @@ fn build(
     site: Option<Site>,
     data_dir: &DataDir,
 ) -> Result<(Arc<Edge>, Arc<StateSaver>), StartError> {
-    let pseudonym = headers::pseudonym();
+    let pseudonym = headers::generate_pseudonym();
     let folder = persistence::open(data_dir.root(), &config.edge.upstream);
     let offline = match config.auth.mode {
         AuthMode::Keystone => Some(OfflineAuthorizer {
@@ -292,7 +292,7 @@ pub enum StartError {
 }
 
 /// Periodically checks the health of one upstream address, and caches the version list that it returns.
-async fn watch(edge: Arc<Edge>, endpoint: Arc<Endpoint>) {
+async fn monitor_upstream(edge: Arc<Edge>, endpoint: Arc<Endpoint>) {
     loop {
         if let Some(versions) = edge.upstream.check_health(&endpoint).await {
             edge.documents.insert("/", versions.body());

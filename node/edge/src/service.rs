@@ -157,7 +157,7 @@ async fn handle_request(
         edge.metrics.refuse_download("overload");
         return Err(ApiError::busy("requests"));
     }
-    let caller = edge.caller(&head.headers, address);
+    let caller = edge.identify_caller(&head.headers, address);
     match serve(edge, &caller, local, id, &head).await {
         Err(failure) if failure.should_proxy() && local != LocalRoute::Prefetch => {}
         served => return Ok(served?),
@@ -241,9 +241,9 @@ async fn serve(
     let (plane, granted) = (&edge.plane, edge.authorizer.authorize(caller, id).await?);
     let reader = |image| Reader::new(plane, caller, image, Priority::Prefetch);
     match local {
-        LocalRoute::File => download::file(plane, caller, granted, head).await,
-        LocalRoute::Manifest => download::manifest(&granted),
-        LocalRoute::Chunks => Box::pin(download::chunks(reader(granted.image), head)).await,
+        LocalRoute::File => download::serve_file(plane, caller, granted, head).await,
+        LocalRoute::Manifest => download::serve_manifest(&granted),
+        LocalRoute::Chunks => Box::pin(download::serve_chunks(reader(granted.image), head)).await,
         LocalRoute::Prefetch => {
             Box::pin(prefetch::serve_prefetch(reader(granted.image), head)).await
         }
@@ -258,7 +258,7 @@ async fn forward(
     body: Body,
     address: IpAddr,
 ) -> Result<Response, EdgeError> {
-    let caller = || edge.caller(&head.headers, address);
+    let caller = || edge.identify_caller(&head.headers, address);
     let upload = image_path(head)
         .filter(|(_, rest)| head.method == Method::PUT && matches!(*rest, "file" | "stage"));
     let tee = upload.and_then(|_| Tee::new(&edge.plane));
@@ -275,7 +275,7 @@ async fn forward(
     if let (Some(tee), Some((id, _))) = (tee, upload) {
         let caller = caller();
         let image = async { Some(edge.authorizer.authorize(&caller, id).await.ok()?.image) };
-        tee.adopt(&edge.plane, &caller, image).await;
+        tee.attach_to_image(&edge.plane, &caller, image).await;
     }
     Ok(response)
 }

@@ -65,14 +65,14 @@ fn parse(head: &[u8]) -> Option<Detection> {
     let has = |at: usize, magic: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(magic));
     let needs_no_table =
         has(KERNEL_MAGIC, b"HdrS") || FILE_SYSTEMS.iter().any(|row| has(row.0, row.1));
-    let checked = check(head)?;
+    let checked = check_partition_table(head)?;
     if checked.is_err() && needs_no_table {
         return None;
     }
     Some(Detection::from_stream_size(0).with_check(checked))
 }
 
-fn check(sector: &[u8]) -> Option<Result<(), Violation>> {
+fn check_partition_table(sector: &[u8]) -> Option<Result<(), Violation>> {
     let violation = |reason| Some(Err(Violation::new(MBR, reason)));
     let mut used = [false; 4];
     let mut protective = false;

@@ -340,9 +340,12 @@ impl Inspector {
         if let Some(length) = &self.length {
             let is_partitioned =
                 matches!(&*self.detections, [("gpt", found)] if found.violation.is_none());
-            length.finish(self.position, is_partitioned && !self.waives(gpt::MBR))?;
+            length.finish(
+                self.position,
+                is_partitioned && !self.waives_check(gpt::MBR),
+            )?;
         }
-        if let Some(refused) = self.violation() {
+        if let Some(refused) = self.find_violation() {
             return Err(refused);
         }
         // A partition table or an ISO at the start of a fixed VHD is the disk's content, not a second format.
@@ -366,17 +369,18 @@ impl Inspector {
 
     /// Fails if the data seen so far must be rejected. Later data never reverses such a rejection.
     fn validate(&mut self) -> Result<(), FormatError> {
-        let refused = self.violation().or_else(|| self.mismatch());
+        let refused = self.find_violation().or_else(|| self.find_mismatch());
         self.rejection.clone_from(&refused);
         refused.map_or(Ok(()), Err)
     }
 
     /// Returns the error for the first failed safety check that is not tolerated.
-    fn violation(&self) -> Option<FormatError> {
+    fn find_violation(&self) -> Option<FormatError> {
         let boot_sector_of_iso = self.is_bootable_iso() || self.may_become_bootable_iso();
         self.detections.iter().find_map(|(name, found)| {
             let violation = found.violation.as_ref()?;
-            let tolerated = *name == "gpt" && (boot_sector_of_iso || self.waives(violation.check));
+            let tolerated =
+                *name == "gpt" && (boot_sector_of_iso || self.waives_check(violation.check));
             (!tolerated).then(|| {
                 let Violation { check, reason } = violation;
                 let setting = waiver_hint(name);
@@ -388,14 +392,14 @@ impl Inspector {
     }
 
     /// Returns true if the partition table may fail `check`.
-    fn waives(&self, check: &str) -> bool {
+    fn waives_check(&self, check: &str) -> bool {
         let mut nonfatal = self.rules.gpt_nonfatal.iter();
         BOOT_FILES.contains(&&*self.rules.disk_format)
             || nonfatal.any(|name| name.eq_ignore_ascii_case(check))
     }
 
     /// Returns an error if the data is certain not to match the declared format.
-    fn mismatch(&self) -> Option<FormatError> {
+    fn find_mismatch(&self) -> Option<FormatError> {
         if !self.rules.require_match {
             return None;
         }

@@ -49,10 +49,10 @@ fn parse(header: &[u8]) -> Option<Detection> {
         return None;
     }
     let size = be64(header, SIZE)?;
-    Some(Detection::from_size(size).with_check(check(header)?))
+    Some(Detection::from_size(size).with_check(check_header(header)?))
 }
 
-fn check(header: &[u8]) -> Option<Result<(), Violation>> {
+fn check_header(header: &[u8]) -> Option<Result<(), Violation>> {
     let version = u32::from_be_bytes(bytes_at(header, MAGIC.len())?);
     let backing_file = be64(header, BACKING_FILE_OFFSET)?;
     let features = match version {

@@ -79,9 +79,9 @@ impl QemuImg<'_> {
             wall: self.timeout,
         };
         let input = format!("file:{}", file.display());
-        let format = qemu_name(format);
+        let format = qemu_format_name(format);
         let args = ["info", "--output=json", "-f", format, &input];
-        let json = qemu_img(self.program, self.folder, &limits, &args).await;
+        let json = run_qemu_img(self.program, self.folder, &limits, &args).await;
         let json = json.map_err(|error| error.to_string())?;
         let info: Value =
             serde_json::from_slice(&json).map_err(|_| "The image cannot be inspected.")?;
@@ -105,7 +105,7 @@ impl QemuImg<'_> {
             "qcow2",
             &image.input,
         ];
-        let json = qemu_img(self.program, self.folder, &self.limits(0), &args).await;
+        let json = run_qemu_img(self.program, self.folder, &self.limits(0), &args).await;
         let json = json.map_err(|error| error.to_string())?;
         let sizes: Value = serde_json::from_slice(&json).unwrap_or_default();
         let required = sizes["required"].as_u64();
@@ -130,7 +130,7 @@ impl QemuImg<'_> {
             &image.input,
             &output,
         ];
-        qemu_img(self.program, self.folder, &limits, &args)
+        run_qemu_img(self.program, self.folder, &limits, &args)
             .await
             .map(drop)
             .map_err(|error| error.to_string())
@@ -147,7 +147,7 @@ impl QemuImg<'_> {
 }
 
 /// Returns QEMU's name for a disk format. `-f` needs this name so that the format is never inferred from the data.
-fn qemu_name(format: &str) -> &str {
+fn qemu_format_name(format: &str) -> &str {
     match format {
         "vhd" => "vpc",
         other => other,
@@ -181,7 +181,7 @@ fn validate_info(info: &Value, source: &str, vmdk_allowed: &[String]) -> anyhow:
 }
 
 /// Runs `qemu-img` under the given resource limits and returns its standard output.
-async fn qemu_img(
+async fn run_qemu_img(
     program: &str,
     folder: &Path,
     limits: &ResourceLimits,
@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_names_another_file_is_not_converted() {
+    fn external_file_references_are_rejected() {
         let allowed = ["streamOptimized".to_owned()];
         let validate = |info: &Value, source| validate_info(info, source, &allowed);
         let good = json!({"format": "qcow2", "virtual-size": 7});

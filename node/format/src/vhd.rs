@@ -62,7 +62,7 @@ impl Detector for FixedVhd {
         let footer = self.footer.data().filter(|data| data.starts_with(MAGIC))?;
         let size = be64(footer, CURRENT_SIZE)?;
         let is_fixed = bytes_at(footer, DISK_TYPE) == Some(FIXED.to_be_bytes());
-        Some(match check(footer) {
+        Some(match check_disk_type(footer) {
             Ok(()) if !is_fixed => detection_from_footer(footer).with_check(Err(Violation::new(
                 "disk_type",
                 "it is dynamic but does not begin with a copy of its footer",
@@ -102,7 +102,7 @@ impl Detector for Vhd {
         // footer at the end must be checked too.
         if !was_complete
             && self.copy.is_complete()
-            && let Err(violation) = check(copy)
+            && let Err(violation) = check_disk_type(copy)
         {
             return Step::Match(detection_from_footer(copy).with_check(Err(violation)));
         }
@@ -119,7 +119,7 @@ impl Detector for Vhd {
         }
         let footer = self.footer.data().unwrap_or_default();
         let checked = if footer.starts_with(MAGIC) {
-            check(footer)
+            check_disk_type(footer)
         } else {
             // The last sector lacks the magic number, so no VHD reader would use it as a footer and it needs no check.
             Ok(())
@@ -136,7 +136,7 @@ fn detection_from_footer(copy: &[u8]) -> Detection {
     be64(copy, CURRENT_SIZE).map_or(Detection::unknown_size(), Detection::from_size)
 }
 
-fn check(footer: &[u8]) -> Result<(), Violation> {
+fn check_disk_type(footer: &[u8]) -> Result<(), Violation> {
     match bytes_at(footer, DISK_TYPE).map(u32::from_be_bytes) {
         Some(FIXED | DYNAMIC) => Ok(()),
         Some(DIFFERENCING) => Err(Violation::new("backing_file", "it has a parent disk")),

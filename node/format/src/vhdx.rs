@@ -66,9 +66,11 @@ impl Detector for Vhdx {
             let next = match self {
                 Self::Magic(magic) if magic.data() != MAGIC => return Step::NoMatch,
                 Self::Magic(_) => Ok(Self::RegionTable(Region::new(REGION_TABLE, TABLE_LENGTH))),
-                Self::RegionTable(table) => second_table(table.data()),
-                Self::SecondTable { start, table } => metadata(*start, table.data()),
-                Self::Metadata { start, table } => items(*start, table.data()),
+                Self::RegionTable(table) => parse_first_region_table(table.data()),
+                Self::SecondTable { start, table } => {
+                    check_second_region_table(*start, table.data())
+                }
+                Self::Metadata { start, table } => parse_metadata_table(*start, table.data()),
                 Self::Items { parameters, size } => {
                     Err(detection_from_items(parameters.data(), size.data()))
                 }
@@ -115,30 +117,30 @@ impl Vhdx {
     }
 }
 
-fn unreadable() -> Detection {
+fn reject_invalid_tables() -> Detection {
     Detection::rejected(Violation::new(
         "metadata",
         "its region or metadata tables are invalid",
     ))
 }
 
-fn has_parent() -> Detection {
+fn reject_parent_disk() -> Detection {
     Detection::rejected(Violation::new("backing_file", "it has a parent disk"))
 }
 
 /// Parses the first region table and returns the state that captures the second. `Err` holds the final result if the
 /// table is invalid.
-fn second_table(first: &[u8]) -> Result<Vhdx, Detection> {
-    let start = metadata_region(first).ok_or_else(unreadable)?;
+fn parse_first_region_table(first: &[u8]) -> Result<Vhdx, Detection> {
+    let start = metadata_region(first).ok_or_else(reject_invalid_tables)?;
     Ok(Vhdx::SecondTable {
         start,
         table: Region::new(REGION_TABLE_2, TABLE_LENGTH),
     })
 }
 
-fn metadata(start: u64, second: &[u8]) -> Result<Vhdx, Detection> {
+fn check_second_region_table(start: u64, second: &[u8]) -> Result<Vhdx, Detection> {
     if second.starts_with(REGION_MAGIC) && metadata_region(second) != Some(start) {
-        return Err(unreadable());
+        return Err(reject_invalid_tables());
     }
     Ok(Vhdx::Metadata {
         start,
@@ -152,31 +154,31 @@ fn metadata_region(table: &[u8]) -> Option<u64> {
         return None;
     }
     let count = usize::try_from(u32::from_le_bytes(bytes_at(table, 8)?)).ok()?;
-    let entry = entry(table, REGION_ENTRIES, count, METADATA_REGION)?;
+    let entry = find_entry(table, REGION_ENTRIES, count, METADATA_REGION)?;
     let start = le64(entry?, 16)?;
     // The metadata region must come after both region tables, because the stream cannot be rewound to read it.
     (start >= REGION_TABLE_2 + TABLE_LENGTH as u64).then_some(start)
 }
 
-fn items(start: u64, table: &[u8]) -> Result<Vhdx, Detection> {
-    let item = |guid| item(start, table, guid).ok_or_else(unreadable);
+fn parse_metadata_table(start: u64, table: &[u8]) -> Result<Vhdx, Detection> {
+    let item = |guid| locate_item(start, table, guid).ok_or_else(reject_invalid_tables);
     if item(PARENT_LOCATOR)?.is_some() {
-        return Err(has_parent());
+        return Err(reject_parent_disk());
     }
     match (item(FILE_PARAMETERS)?, item(VIRTUAL_DISK_SIZE)?) {
         (Some(parameters), Some(size)) => Ok(Vhdx::Items { parameters, size }),
-        _ => Err(unreadable()),
+        _ => Err(reject_invalid_tables()),
     }
 }
 
 /// Returns a region for the first eight bytes of a metadata item. Returns `None` if the table is invalid, and
 /// `Some(None)` if it has no such item.
-fn item(start: u64, table: &[u8], guid: [u8; 16]) -> Option<Option<Region>> {
+fn locate_item(start: u64, table: &[u8], guid: [u8; 16]) -> Option<Option<Region>> {
     if !table.starts_with(b"metadata") {
         return None;
     }
     let count = u16::from_le_bytes(bytes_at(table, 10)?);
-    let Some(entry) = entry(table, METADATA_ENTRIES, count.into(), guid)? else {
+    let Some(entry) = find_entry(table, METADATA_ENTRIES, count.into(), guid)? else {
         return Some(None);
     };
     let offset = u32::from_le_bytes(bytes_at(entry, 16)?);
@@ -190,15 +192,15 @@ fn item(start: u64, table: &[u8], guid: [u8; 16]) -> Option<Option<Region>> {
 fn detection_from_items(parameters: &[u8], size: &[u8]) -> Detection {
     let flags = bytes_at(parameters, 4).map(u32::from_le_bytes);
     match (flags, bytes_at(size, 0)) {
-        (Some(flags), _) if flags & HAS_PARENT != 0 => has_parent(),
+        (Some(flags), _) if flags & HAS_PARENT != 0 => reject_parent_disk(),
         (Some(_), Some(size)) => Detection::from_size(u64::from_le_bytes(size)),
-        _ => unreadable(),
+        _ => reject_invalid_tables(),
     }
 }
 
 /// Finds the table entry with this GUID, or returns `Some(None)` if there is none. Returns `None` if the entry count is
 /// too large, or if the GUID occurs twice, because a reader might use either entry.
-fn entry(table: &[u8], first: usize, count: usize, guid: [u8; 16]) -> Option<Option<&[u8]>> {
+fn find_entry(table: &[u8], first: usize, count: usize, guid: [u8; 16]) -> Option<Option<&[u8]>> {
     if count > MAX_ENTRIES {
         return None;
     }

@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn every_slot_is_visited_within_the_interval_whoever_comes_first_and_however_they_grow() {
+    fn every_slot_is_audited_within_interval() {
         let interval = Duration::from_secs(60);
         for busy in [false, true] {
             for late in [0, 100, 300, 449, 451, 1000] {
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn visits_are_spread_evenly_over_the_walk() {
+    fn slot_audits_are_evenly_paced() {
         let (_, largest_batch) = longest_wait(Duration::from_secs(60), |_| 4500, false);
         assert!(
             (10..=12).contains(&largest_batch),
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_walk_that_takes_too_long_shows_before_it_ends_and_until_one_does_not() {
+    fn slow_audit_is_reported_until_recovery() {
         let interval = Duration::from_secs(60);
         let begun = Instant::now();
         let mut walk = WalkSchedule::new(interval, begun);

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_clock_that_is_behind_the_log_lags() {
+    fn lag_is_zero_unless_clock_is_behind() {
         let minute = Timestamp(60_000_000);
         assert_eq!(lag(minute, Timestamp(0)), Duration::from_secs(60));
         assert_eq!(lag(minute, minute), Duration::ZERO);

@@ -41,8 +41,8 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use self::{
     error::path_error,
-    files::{if_exists, make_folder, read, remove, sync_folder, write},
-    identity::{formats, read_identity},
+    files::{make_folder, none_if_missing, read_toml, remove_durably, sync_folder, write_toml},
+    identity::{read_identity, supported_formats},
     lock::lock,
 };
 pub use self::{
@@ -147,7 +147,7 @@ impl DataDir {
         let identity = match read_identity(root)? {
             Some(identity) => identity,
             None => {
-                let created = create(root, now, initial)?;
+                let created = initialize_directory(root, now, initial)?;
                 tracing::warn!(data_dir = %root.display(), "created a new data directory");
                 created
             }
@@ -172,7 +172,7 @@ impl DataDir {
 
     /// Runs the checks of [`DataDir::open`] without locking or writing. Returns the identity and the recorded store
     /// directories, or `None` if the directory is not initialized yet.
-    pub fn look(root: &Path) -> Result<Option<(Identity, StoreRoots)>, DataDirError> {
+    pub fn inspect(root: &Path) -> Result<Option<(Identity, StoreRoots)>, DataDirError> {
         check_owner(root)?;
         let Some(identity) = read_identity(root)? else {
             check_no_foreign_files(root)?;
@@ -184,6 +184,12 @@ impl DataDir {
         Ok(Some((identity, read_store_roots(root)?)))
     }
 
+    /// The released name of [`Self::inspect`].
+    #[deprecated = "use `inspect`"]
+    pub fn look(root: &Path) -> Result<Option<(Identity, StoreRoots)>, DataDirError> {
+        Self::inspect(root)
+    }
+
     /// Returns the directory's cluster and node identity.
     pub fn identity(&self) -> &Identity {
         &self.identity
@@ -191,7 +197,7 @@ impl DataDir {
     /// Durably records the ID that the first members of a new cluster have agreed on.
     pub fn save_cluster_id(&mut self, cluster_id: String) -> Result<(), DataDirError> {
         (self.identity.cluster_id, self.identity.is_founding) = (cluster_id, false);
-        write(&self.root, "FORMAT", &self.identity)
+        write_toml(&self.root, "FORMAT", &self.identity)
     }
     /// Returns the path of the data directory.
     pub fn root(&self) -> &Path {
@@ -217,18 +223,30 @@ impl DataDir {
     }
 
     /// Durably records that a registry has been created. Call this before persisting anything else.
-    pub fn keep_registry(&self) -> Result<(), DataDirError> {
+    pub fn mark_registry_created(&self) -> Result<(), DataDirError> {
         if !self.root.join(REGISTRY_MARK).exists() {
             let text = "A registry was begun here: the folder `registry` must hold it.\n";
             replace(&self.root, REGISTRY_MARK, text)?;
         }
-        remove(&self.root, DATABASE_MARK)?;
-        remove(&self.root, JOINING_MARK)
+        remove_durably(&self.root, DATABASE_MARK)?;
+        remove_durably(&self.root, JOINING_MARK)
+    }
+
+    /// The released name of [`Self::mark_registry_created`].
+    #[deprecated = "use `mark_registry_created`"]
+    pub fn keep_registry(&self) -> Result<(), DataDirError> {
+        self.mark_registry_created()
     }
 
     /// Returns true if this node's registry is in a database.
-    pub fn is_of_database(&self) -> bool {
+    pub fn is_database_backed(&self) -> bool {
         Self::is_database_at(&self.root)
+    }
+
+    /// The released name of [`Self::is_database_backed`].
+    #[deprecated = "use `is_database_backed`"]
+    pub fn is_of_database(&self) -> bool {
+        self.is_database_backed()
     }
 
     /// Returns true if the registry of the data directory at `root` is in a database.
@@ -237,12 +255,18 @@ impl DataDir {
     }
 
     /// Durably records that the registry is in a database. Call this before persisting anything else.
-    pub fn keep_database(&self) -> Result<(), DataDirError> {
-        if self.is_of_database() {
+    pub fn mark_database_backed(&self) -> Result<(), DataDirError> {
+        if self.is_database_backed() {
             return Ok(());
         }
         let text = "The registry of this node is in a database.\n";
         replace(&self.root, DATABASE_MARK, text)
+    }
+
+    /// The released name of [`Self::mark_database_backed`].
+    #[deprecated = "use `mark_database_backed`"]
+    pub fn keep_database(&self) -> Result<(), DataDirError> {
+        self.mark_database_backed()
     }
 
     /// Returns true if a registry import into `root` has started and not finished.
@@ -252,28 +276,34 @@ impl DataDir {
 
     /// Reads the saved state of an unfinished registry import, if any.
     pub fn import<T: DeserializeOwned>(&self) -> Result<Option<T>, DataDirError> {
-        read(&self.root, IMPORT)
+        read_toml(&self.root, IMPORT)
     }
 
     /// Durably saves the state of a registry import. Call this before `root` is initialized as a data directory, or a
     /// node that starts meanwhile could create an empty registry there.
-    pub fn keep_import(root: &Path, state: &impl Serialize) -> Result<(), DataDirError> {
+    pub fn save_import(root: &Path, state: &impl Serialize) -> Result<(), DataDirError> {
         make_folder(root)?;
-        write(root, IMPORT, state)
+        write_toml(root, IMPORT, state)
+    }
+
+    /// The released name of [`Self::save_import`].
+    #[deprecated = "use `save_import`"]
+    pub fn keep_import(root: &Path, state: &impl Serialize) -> Result<(), DataDirError> {
+        Self::save_import(root, state)
     }
 
     /// Abandons `glimpse registry import`. The imported tables serve as the node's local copy of the database again.
     pub fn forget_import(&self) -> Result<(), DataDirError> {
-        remove(&self.root, IMPORT)
+        remove_durably(&self.root, IMPORT)
     }
 
     /// Completes `glimpse registry import`, so that the node starts as the first voter of a new Raft group. The
     /// imported registry must already be in this directory.
     pub fn end_import(self) -> Result<(), DataDirError> {
-        self.keep_registry()?;
+        self.mark_registry_created()?;
         // Release the lock first, so that a node waiting for the import to end can take it.
         drop(self._lock);
-        remove(&self.root, IMPORT)
+        remove_durably(&self.root, IMPORT)
     }
 
     /// Converts the directory of a database-backed node into that of a new member of a Raft group. Everything except
@@ -282,15 +312,15 @@ impl DataDir {
         let root = &self.root;
         let registry = self.registry();
         fs::remove_dir_all(&registry).map_err(path_error(&registry))?;
-        write(root, MEMBERS, members)?;
-        remove(root, IMPORT)?;
+        write_toml(root, MEMBERS, members)?;
+        remove_durably(root, IMPORT)?;
         fs::rename(root.join(DATABASE_MARK), root.join(JOINING_MARK)).map_err(path_error(root))?;
         sync_folder(root)
     }
 
     /// Reads the members of the cluster, or returns `None` if the node runs alone.
     pub fn members<T: DeserializeOwned>(&self) -> Result<Option<T>, DataDirError> {
-        read(&self.root, MEMBERS)
+        read_toml(&self.root, MEMBERS)
     }
 
     /// Creates the data directory of a cluster member. `MEMBERS` is written before `FORMAT`, so that the directory
@@ -303,7 +333,7 @@ impl DataDir {
     ) -> Result<(), DataDirError> {
         check_no_foreign_files(root)?;
         make_folder(root)?;
-        Self::keep_members(root, members)?;
+        Self::save_members(root, members)?;
         Self::create_or_open(root, now, Some(initial)).map(drop)
     }
 
@@ -314,8 +344,14 @@ impl DataDir {
     }
 
     /// Durably saves the list that [`DataDir::members`] returns. This process must have `root` open.
+    pub fn save_members(root: &Path, members: &impl Serialize) -> Result<(), DataDirError> {
+        write_toml(root, MEMBERS, members)
+    }
+
+    /// The released name of [`Self::save_members`].
+    #[deprecated = "use `save_members`"]
     pub fn keep_members(root: &Path, members: &impl Serialize) -> Result<(), DataDirError> {
-        write(root, MEMBERS, members)
+        Self::save_members(root, members)
     }
 
     /// Returns the directories that each store uses or has used, oldest first.
@@ -325,7 +361,7 @@ impl DataDir {
 
     /// Durably saves the map that [`DataDir::store_roots`] returns. Call this before writing to a store directory that
     /// is not recorded yet.
-    pub fn keep_store_roots(&self, roots: &StoreRoots) -> Result<(), DataDirError> {
+    pub fn save_store_roots(&self, roots: &StoreRoots) -> Result<(), DataDirError> {
         let text = toml::to_string(roots).map_err(|cause| DataDirError::Damaged {
             path: self.root.join("STORES"),
             // The likely cause is a path that is not valid Unicode.
@@ -333,11 +369,17 @@ impl DataDir {
         })?;
         replace(&self.root, "STORES", &checksum::prepend(&text))
     }
+
+    /// The released name of [`Self::save_store_roots`].
+    #[deprecated = "use `save_store_roots`"]
+    pub fn keep_store_roots(&self, roots: &StoreRoots) -> Result<(), DataDirError> {
+        self.save_store_roots(roots)
+    }
 }
 
 /// Reads the directories that each store uses or has used, without locking the data directory.
 pub fn read_store_roots(root: &Path) -> Result<StoreRoots, DataDirError> {
-    Ok(read(root, "STORES")?.unwrap_or_default())
+    Ok(read_toml(root, "STORES")?.unwrap_or_default())
 }
 
 /// Reads the cluster ID of a data directory, which may be in use. Returns `None` if it is not initialized.
@@ -347,7 +389,7 @@ pub fn read_cluster_id(root: &Path) -> Result<Option<String>, DataDirError> {
 
 /// Reads the members of the cluster, without locking the data directory.
 pub fn read_members<T: DeserializeOwned>(root: &Path) -> Result<Option<T>, DataDirError> {
-    read(root, MEMBERS)
+    read_toml(root, MEMBERS)
 }
 
 /// Returns true if a replicated registry was ever created here, judging by the `REGISTRY` marker file or by files that
@@ -360,7 +402,7 @@ fn has_registry(root: &Path) -> Result<bool, DataDirError> {
         return Ok(true);
     }
     let manifests = root.join("manifests");
-    let entries = if_exists(&manifests, fs::read_dir(&manifests))?;
+    let entries = none_if_missing(&manifests, fs::read_dir(&manifests))?;
     Ok(entries.is_some_and(|mut entries| entries.next().is_some()))
 }
 
@@ -377,7 +419,7 @@ fn check_registry_present(root: &Path) -> Result<(), DataDirError> {
 fn check_owner(root: &Path) -> Result<(), DataDirError> {
     let path = root.join("FORMAT");
     let ours = rustix::process::geteuid().as_raw();
-    match if_exists(&path, fs::metadata(&path))?.map(|found| found.uid()) {
+    match none_if_missing(&path, fs::metadata(&path))?.map(|found| found.uid()) {
         Some(owner) if owner != ours => Err(DataDirError::Owner { path, owner, ours }),
         Some(_) | None => Ok(()),
     }
@@ -400,7 +442,10 @@ fn creates_files_as(root: &Path, owner: u32) -> bool {
 /// Rejects a non-empty directory without `FORMAT`, which holds unrelated files or is a data directory that lost its
 /// identity. The standard subdirectories are allowed if empty, because an interrupted first start leaves them.
 fn check_no_foreign_files(root: &Path) -> Result<(), DataDirError> {
-    for entry in if_exists(root, fs::read_dir(root))?.into_iter().flatten() {
+    for entry in none_if_missing(root, fs::read_dir(root))?
+        .into_iter()
+        .flatten()
+    {
         let entry = entry.map_err(path_error(root))?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let is_empty_folder = FOLDERS.contains(&name.as_str())
@@ -416,7 +461,7 @@ fn check_no_foreign_files(root: &Path) -> Result<(), DataDirError> {
 }
 
 /// Initializes the data directory durably. `FORMAT` is written last, and atomically.
-fn create(
+fn initialize_directory(
     root: &Path,
     now: Duration,
     initial: Option<InitialIdentity>,
@@ -432,9 +477,9 @@ fn create(
         raft_id: initial.raft_id,
         created_at: now.as_secs(),
         requires_admin_token: true,
-        formats: formats(),
+        formats: supported_formats(),
     };
-    write(root, "FORMAT", &identity)?;
+    write_toml(root, "FORMAT", &identity)?;
     Ok(identity)
 }
 

@@ -199,12 +199,12 @@ mod tests {
 
     const MAX_DELAY: Duration = Duration::from_secs(1);
 
-    fn after(millis: u64) -> Duration {
+    fn detector_after_probes(millis: u64) -> Duration {
         Duration::from_millis(millis)
     }
 
     #[test]
-    fn only_clients_who_use_the_threads_crowd_workers_out() {
+    fn only_cpu_heavy_clients_throttle_workers() {
         for (transfers, busy, crowding) in [(0, 0.9, 0.0), (50, 0.01, 0.01), (1, 0.4, 0.4)] {
             let overload = OverloadDetector::default();
             overload.update_clients(transfers);
@@ -214,31 +214,34 @@ mod tests {
     }
 
     #[test]
-    fn work_that_piles_up_is_refused_until_a_look_is_in_time() {
+    fn overload_rejects_until_probe_is_timely() {
         let overload = OverloadDetector::default();
-        let refuses = |now: u64| overload.should_reject_at(after(now), MAX_DELAY);
+        let refuses = |now: u64| overload.should_reject_at(detector_after_probes(now), MAX_DELAY);
         assert!(!refuses(5000), "nobody looks yet");
-        assert_eq!(overload.record_probe(after(0), MAX_DELAY), after(100));
-        overload.record_probe(after(300), MAX_DELAY);
-        assert_eq!(overload.scheduling_delay(), after(200));
+        assert_eq!(
+            overload.record_probe(detector_after_probes(0), MAX_DELAY),
+            detector_after_probes(100)
+        );
+        overload.record_probe(detector_after_probes(300), MAX_DELAY);
+        assert_eq!(overload.scheduling_delay(), detector_after_probes(200));
         // The next probe is due at 400 ms.
         assert!(!refuses(1399));
         assert!(refuses(1400));
-        overload.record_probe(after(1500), MAX_DELAY);
+        overload.record_probe(detector_after_probes(1500), MAX_DELAY);
         assert!(refuses(1501), "what came meanwhile has waited as long");
-        overload.record_probe(after(1900), MAX_DELAY);
+        overload.record_probe(detector_after_probes(1900), MAX_DELAY);
         assert!(!refuses(1901));
-        overload.record_probe(after(9000), MAX_DELAY);
+        overload.record_probe(detector_after_probes(9000), MAX_DELAY);
         assert!(refuses(9001));
         overload.reset();
         assert!(!refuses(20_000));
-        assert!(!overload.should_reject_at(after(9000), Duration::ZERO));
+        assert!(!overload.should_reject_at(detector_after_probes(9000), Duration::ZERO));
     }
 
     #[test]
-    fn requests_and_transfers_are_load_until_they_are_forgotten() {
+    fn client_load_decays_over_time() {
         let overload = OverloadDetector::default();
-        (0..50).for_each(|_| overload.record_request(after(2)));
+        (0..50).for_each(|_| overload.record_request(detector_after_probes(2)));
         overload.update_clients(0);
         assert_eq!(overload.load(), 0.5);
         overload.update_clients(3);
@@ -248,12 +251,12 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_stood_still_refuses_nothing_by_that() {
+    fn machine_pause_is_not_overload() {
         let overload = OverloadDetector::default();
-        overload.record_probe(after(0), MAX_DELAY);
-        overload.record_probe(after(101), MAX_DELAY);
-        assert!(!overload.should_reject_at(after(3000), MAX_DELAY));
-        overload.record_probe(after(3000), MAX_DELAY);
-        assert!(!overload.should_reject_at(after(3001), MAX_DELAY));
+        overload.record_probe(detector_after_probes(0), MAX_DELAY);
+        overload.record_probe(detector_after_probes(101), MAX_DELAY);
+        assert!(!overload.should_reject_at(detector_after_probes(3000), MAX_DELAY));
+        overload.record_probe(detector_after_probes(3000), MAX_DELAY);
+        assert!(!overload.should_reject_at(detector_after_probes(3001), MAX_DELAY));
     }
 }

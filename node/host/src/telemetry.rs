@@ -87,7 +87,7 @@ pub fn start(config: &LogConfig) -> Result<FlushGuard, String> {
         LogFormat::Json => false,
         LogFormat::Auto => is_terminal,
     };
-    let filter = filter(config).map_err(|cause| format!("log.level: {cause}"))?;
+    let filter = build_filter(config).map_err(|cause| format!("log.level: {cause}"))?;
     let logs_access = filter.would_enable(ACCESS, &Level::INFO);
     let sink = open_sink(config).map_err(|error| error.to_string())?;
     let (writer, guard) = LogWriter::start(config.buffer, sink);
@@ -106,7 +106,7 @@ pub fn start(config: &LogConfig) -> Result<FlushGuard, String> {
     if set.is_err() {
         tracing::debug!("logging is already set up");
     } else {
-        access::set(shared, human, logs_access);
+        access::install(shared, human, logs_access);
         let _: Result<(), _> = FILTER.set(handle);
     }
     Ok(guard)
@@ -166,7 +166,7 @@ impl FailureReporter {
 }
 
 /// Builds the event filter from `log.level` and `log.access`.
-fn filter(config: &LogConfig) -> anyhow::Result<Targets> {
+fn build_filter(config: &LogConfig) -> anyhow::Result<Targets> {
     let filter = parse_level(&config.level).map_err(anyhow::Error::msg)?;
     Ok(if config.access {
         filter
@@ -180,7 +180,7 @@ static FILTER: OnceLock<reload::Handle<Targets, tracing_subscriber::Registry>> =
 
 /// Applies new values of `log.level` and `log.access`. Does nothing if they are invalid.
 pub fn update_filter(config: &LogConfig) {
-    if let (Ok(filter), Some(handle)) = (filter(config), FILTER.get()) {
+    if let (Ok(filter), Some(handle)) = (build_filter(config), FILTER.get()) {
         access_log().set_enabled(filter.would_enable(ACCESS, &Level::INFO));
         // This fails only if the subscriber is gone.
         let _ = handle.reload(filter);
@@ -250,7 +250,7 @@ impl LogWriter {
         let shared = Arc::new(SharedLog::new(capacity));
         let thread = std::thread::Builder::new().name("log".to_owned()).spawn({
             let shared = Arc::clone(&shared);
-            move || write_out(&shared, sink)
+            move || run_writer_thread(&shared, sink)
         });
         let guard = FlushGuard {
             shared: Arc::clone(&shared),
@@ -261,7 +261,7 @@ impl LogWriter {
     }
 }
 
-fn write_out(shared: &SharedLog, mut sink: impl Write) {
+fn run_writer_thread(shared: &SharedLog, mut sink: impl Write) {
     let mut lines = Vec::new();
     loop {
         let stopping = {
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_logged_is_written_before_the_guard_is_gone() {
+    fn dropping_guard_flushes_log() {
         let sink = Sink::default();
         let (writer, guard) = LogWriter::start(1 << 20, sink.clone());
         for number in 0..1000 {
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_is_stuck_costs_lines_and_no_memory() {
+    fn blocked_sink_drops_lines() {
         let sink = Sink::default();
         let (writer, guard) = LogWriter::start(1000, sink.clone());
         let before = dropped_lines();
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_find_no_reader_are_counted() {
+    fn unwritten_lines_are_counted() {
         for (taken, lost) in [(0, 3), (3, 2), (4, 2), (9, 0), (99, 0)] {
             assert_eq!(
                 write_counting_lost(&mut ClosingSink(taken), b"a1\nb2\nc3\n"),
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_are_words_and_misspelt_ones_are_refused() {
+    fn misspelled_levels_are_rejected() {
         for good in ["info", "warn,glimpse_registry=debug", "off", "TRACE"] {
             assert!(parse_level(good).is_ok(), "{good}");
         }

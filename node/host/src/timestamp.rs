@@ -22,38 +22,38 @@ pub fn write(out: &mut Vec<u8>, time: Timestamp) {
 /// accept in full.
 pub fn parse(text: &str) -> Option<i128> {
     let mut rest = Cursor(text.as_bytes());
-    let year = rest.digits(4, 4)?;
+    let year = rest.parse_digits(4, 4)?;
     let mut month = 1;
     let mut day = 1;
     if !rest.is_empty() {
-        let dashed = rest.take(b'-');
-        month = rest.digits(if dashed { 1 } else { 2 }, 2)?;
+        let dashed = rest.consume_byte(b'-');
+        month = rest.parse_digits(if dashed { 1 } else { 2 }, 2)?;
         if !dashed && rest.is_empty() {
             // Reject YYYYMM, which could be confused with YYMMDD.
             return None;
         }
     }
     if matches!(rest.peek(), Some(b'-' | b'0'..=b'9')) {
-        let dashed = rest.take(b'-');
-        day = rest.digits(if dashed { 1 } else { 2 }, 2)?;
+        let dashed = rest.consume_byte(b'-');
+        day = rest.parse_digits(if dashed { 1 } else { 2 }, 2)?;
     }
     let mut hour = 0;
     let mut minute = 0;
     let mut second = 0;
     let mut micros = 0;
     let mut offset_minutes = 0;
-    if rest.take(b'T') || rest.take(b' ') {
-        hour = rest.digits(2, 2)?;
-        if rest.take(b':') || rest.peek().is_some_and(|b| b.is_ascii_digit()) {
-            minute = rest.digits(2, 2)?;
+    if rest.consume_byte(b'T') || rest.consume_byte(b' ') {
+        hour = rest.parse_digits(2, 2)?;
+        if rest.consume_byte(b':') || rest.peek().is_some_and(|b| b.is_ascii_digit()) {
+            minute = rest.parse_digits(2, 2)?;
         }
-        if rest.take(b':') || rest.peek().is_some_and(|b| b.is_ascii_digit()) {
-            second = rest.digits(1, 2)?;
-            if rest.take(b'.') || rest.take(b',') {
-                micros = rest.fraction()?;
+        if rest.consume_byte(b':') || rest.peek().is_some_and(|b| b.is_ascii_digit()) {
+            second = rest.parse_digits(1, 2)?;
+            if rest.consume_byte(b'.') || rest.consume_byte(b',') {
+                micros = rest.parse_fraction()?;
             }
         }
-        offset_minutes = rest.zone()?;
+        offset_minutes = rest.parse_zone()?;
     }
     if !rest.is_empty() || year == 0 {
         return None;
@@ -78,24 +78,24 @@ impl Cursor<'_> {
         self.0.first().copied()
     }
 
-    fn take(&mut self, byte: u8) -> bool {
+    fn consume_byte(&mut self, byte: u8) -> bool {
         let rest = self.0.strip_prefix(&[byte]);
         self.0 = rest.unwrap_or(self.0);
         rest.is_some()
     }
 
-    fn digit(&mut self) -> Option<u8> {
+    fn parse_digit(&mut self) -> Option<u8> {
         let digit = self.peek().filter(u8::is_ascii_digit)?;
-        self.take(digit);
+        self.consume_byte(digit);
         Some(digit - b'0')
     }
 
     /// Parses a decimal number of `min` to `max` digits, where `max` is at most 4.
-    fn digits(&mut self, min: usize, max: usize) -> Option<i16> {
+    fn parse_digits(&mut self, min: usize, max: usize) -> Option<i16> {
         let mut value = 0;
         let mut count = 0;
         while count < max
-            && let Some(digit) = self.digit()
+            && let Some(digit) = self.parse_digit()
         {
             value = value * 10 + i16::from(digit);
             count += 1;
@@ -104,10 +104,10 @@ impl Cursor<'_> {
     }
 
     /// Parses the digits after a decimal point as microseconds, dropping any finer precision.
-    fn fraction(&mut self) -> Option<i64> {
+    fn parse_fraction(&mut self) -> Option<i64> {
         let mut unit = 100_000;
-        let mut value = i64::from(self.digit()?) * unit;
-        while let Some(digit) = self.digit() {
+        let mut value = i64::from(self.parse_digit()?) * unit;
+        while let Some(digit) = self.parse_digit() {
             unit /= 10;
             value += i64::from(digit) * unit;
         }
@@ -115,23 +115,23 @@ impl Cursor<'_> {
     }
 
     /// Parses a zone (`Z`, `+HH:MM`, `-HHMM`, `+HH` or nothing) into minutes east of UTC.
-    fn zone(&mut self) -> Option<i16> {
-        if self.is_empty() || self.take(b'Z') {
+    fn parse_zone(&mut self) -> Option<i16> {
+        if self.is_empty() || self.consume_byte(b'Z') {
             return Some(0);
         }
-        let sign = if self.take(b'+') {
+        let sign = if self.consume_byte(b'+') {
             1
-        } else if self.take(b'-') {
+        } else if self.consume_byte(b'-') {
             -1
         } else {
             return None;
         };
-        let hours = self.digits(2, 2)?;
-        self.take(b':');
+        let hours = self.parse_digits(2, 2)?;
+        self.consume_byte(b':');
         let minutes = if self.is_empty() {
             0
         } else {
-            self.digits(2, 2)?
+            self.parse_digits(2, 2)?
         };
         (hours < 24 && minutes < 60).then_some(sign * (hours * 60 + minutes))
     }
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_shown_in_whole_seconds() {
+    fn formatting_truncates_to_seconds() {
         assert_eq!(format_micros(0), "1970-01-01T00:00:00Z");
         assert_eq!(format_micros(951_782_399_999_999), "2000-02-28T23:59:59Z");
         assert_eq!(format_micros(951_782_400_000_000), "2000-02-29T00:00:00Z");
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn iso_8601_is_read_in_its_usual_forms() {
+    fn common_iso_8601_forms_parse() {
         let seconds = |text| parse(text).map(|micros| micros / 1_000_000);
         let base = Some(1_769_904_000);
         assert_eq!(seconds("2026-02-01"), base);
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_time_is_refused() {
+    fn invalid_timestamps_are_rejected() {
         for text in [
             "",
             "now",
@@ -208,7 +208,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_shown_is_read_back(seconds in 0_u64..253_402_300_800) {
+        fn formatted_timestamps_round_trip(seconds in 0_u64..253_402_300_800) {
             let read = parse(&format_micros(seconds * 1_000_000));
             prop_assert_eq!(read, Some(i128::from(seconds) * 1_000_000));
         }
@@ -219,7 +219,7 @@ mod tests {
         }
 
         #[test]
-        fn reading_what_looks_like_a_time_never_panics(text in "[0-9TZ:., +-]{0,40}") {
+        fn timestamp_like_text_never_panics(text in "[0-9TZ:., +-]{0,40}") {
             let _ = parse(&text);
         }
     }

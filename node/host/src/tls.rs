@@ -55,7 +55,10 @@ pub enum TlsError {
 
 /// Reads a certificate chain and its key, and verifies that they match. Returns a digest of both files and the listener
 /// configuration (TLS 1.2 and 1.3, HTTP/1.1).
-fn read(cert: &Path, key: &Path) -> (blake3::Hash, Result<Arc<ServerConfig>, TlsError>) {
+fn load_server_config(
+    cert: &Path,
+    key: &Path,
+) -> (blake3::Hash, Result<Arc<ServerConfig>, TlsError>) {
     let (chain, secret) = match read_files(cert, key) {
         Ok(files) => files,
         Err(error) => return (blake3::hash(b""), Err(error)),
@@ -63,7 +66,10 @@ fn read(cert: &Path, key: &Path) -> (blake3::Hash, Result<Arc<ServerConfig>, Tls
     let mut digest = blake3::Hasher::new();
     digest.update(blake3::hash(&chain).as_bytes());
     digest.update(blake3::hash(&secret).as_bytes());
-    (digest.finalize(), parse(cert, &chain, key, &secret))
+    (
+        digest.finalize(),
+        build_server_config(cert, &chain, key, &secret),
+    )
 }
 
 /// Reads a PEM file, which may have a byte-order mark or CRLF line ends.
@@ -109,7 +115,7 @@ fn parse_pair(
     Ok((chain, secret))
 }
 
-fn parse(
+fn build_server_config(
     cert: &Path,
     chain: &[u8],
     key: &Path,
@@ -145,7 +151,7 @@ fn listener_provider() -> CryptoProvider {
 
 /// Checks that a certificate chain and its key can be used by a listener.
 pub fn check(cert: &Path, key: &Path) -> Result<(), TlsError> {
-    read(cert, key).1.map(drop)
+    load_server_config(cert, key).1.map(drop)
 }
 
 /// A listener's certificate, which can be reloaded from its files.
@@ -164,7 +170,7 @@ struct LoadedCertificate {
 impl Certificate {
     /// Loads the certificate chain and its key from PEM files.
     pub fn open(cert: &Path, key: &Path) -> Result<Self, TlsError> {
-        let (digest, config) = read(cert, key);
+        let (digest, config) = load_server_config(cert, key);
         Ok(Self {
             cert: cert.to_owned(),
             key: key.to_owned(),
@@ -193,7 +199,7 @@ impl Certificate {
     /// Reloads the certificate for new connections. Returns `None` if the files have not changed since the last call.
     /// If they are unusable, returns the error once and keeps the old certificate. Does blocking I/O.
     pub fn reload(&self) -> Option<Result<(), TlsError>> {
-        let (digest, read) = read(&self.cert, &self.key);
+        let (digest, read) = load_server_config(&self.cert, &self.key);
         let mut current = self.current.lock();
         if current.digest == digest {
             return None;
@@ -203,7 +209,7 @@ impl Certificate {
     }
 
     /// Calls [`Certificate::reload`] and logs the result.
-    pub fn reload_and_say(&self) {
+    pub fn reload_and_log(&self) {
         let cert = self.cert.display();
         match self.reload() {
             None => {}
@@ -215,12 +221,18 @@ impl Certificate {
         }
     }
 
+    /// The released name of [`Self::reload_and_log`].
+    #[deprecated = "use `reload_and_log`"]
+    pub fn reload_and_say(&self) {
+        self.reload_and_log()
+    }
+
     /// Checks the files for changes every `interval`, until `stop` is cancelled.
     pub async fn watch(self: Arc<Self>, interval: Duration, stop: CancellationToken) {
         while let Some(()) = stop.run_until_cancelled(tokio::time::sleep(interval)).await {
             let this = Arc::clone(&self);
             // Ignore the join error, which occurs only while the process is exiting.
-            let _ = tokio::task::spawn_blocking(move || this.reload_and_say()).await;
+            let _ = tokio::task::spawn_blocking(move || this.reload_and_log()).await;
         }
     }
 }
@@ -230,7 +242,7 @@ mod tests {
     use super::*;
 
     /// Writes a new self-signed certificate and its key to `folder`.
-    fn write(folder: &Path) -> (PathBuf, PathBuf) {
+    fn write_certificate(folder: &Path) -> (PathBuf, PathBuf) {
         let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
         let (cert, key) = (folder.join("cert.pem"), folder.join("key.pem"));
         std::fs::write(&cert, made.cert.pem()).unwrap();
@@ -239,9 +251,9 @@ mod tests {
     }
 
     #[test]
-    fn a_new_pair_is_taken_and_a_broken_one_is_told_once_and_changes_nothing() {
+    fn reload_applies_only_valid_certificates() {
         let folder = tempfile::tempdir().unwrap();
-        let (cert, key) = write(folder.path());
+        let (cert, key) = write_certificate(folder.path());
         let certificate = Certificate::open(&cert, &key).unwrap();
         let first = certificate.config();
         assert!(certificate.reload().is_none());
@@ -253,7 +265,7 @@ mod tests {
         );
         assert!(certificate.reload().is_none());
         assert!(Arc::ptr_eq(&first, &certificate.config()));
-        write(folder.path());
+        write_certificate(folder.path());
         certificate.reload().unwrap().unwrap();
         assert!(!Arc::ptr_eq(&first, &certificate.config()));
         std::fs::remove_file(&cert).unwrap();
@@ -262,10 +274,10 @@ mod tests {
     }
 
     #[test]
-    fn a_key_of_another_certificate_is_refused() {
+    fn mismatched_key_is_rejected() {
         let one = tempfile::tempdir().unwrap();
         let two = tempfile::tempdir().unwrap();
-        let ((cert, _), (_, key)) = (write(one.path()), write(two.path()));
+        let ((cert, _), (_, key)) = (write_certificate(one.path()), write_certificate(two.path()));
         assert!(matches!(check(&cert, &key), Err(TlsError::Refused { .. })));
         assert!(matches!(check(&key, &key), Err(TlsError::NotPem { .. })));
         let absent = one.path().join("absent");

@@ -134,7 +134,7 @@ impl AccessLogEntry {
     /// Returns how the response ended, or else why it did not.
     fn final_outcome(&self) -> &'static str {
         self.outcome
-            .or(self.client.as_ref().map(Client::lost))
+            .or(self.client.as_ref().map(Client::disconnect_reason))
             .unwrap_or("left")
     }
 
@@ -153,7 +153,7 @@ impl AccessLogEntry {
         span.set_text("request.id", self.id.to_str().unwrap_or_default());
         span.set_text("outcome", outcome);
         if let Some(client) = &self.client {
-            span.set_text("client.address", client.shown());
+            span.set_text("client.address", client.address_text());
         }
         if let Some(project) = self.caller.as_ref().and_then(|caller| caller.project_id()) {
             span.set_text("project.id", project);
@@ -161,7 +161,11 @@ impl AccessLogEntry {
         if let Some(image) = self.image {
             span.set_text("image.id", image);
         }
-        if let Some((cache, _)) = self.chunks.as_ref().and_then(|chunks| chunks.seen()) {
+        if let Some((cache, _)) = self
+            .chunks
+            .as_ref()
+            .and_then(|chunks| chunks.worst_outcome())
+        {
             span.set_text("cache", cache);
         }
         if outcome == "broken" {
@@ -186,10 +190,13 @@ impl Drop for AccessLogEntry {
             bytes: self.bytes,
             duration: self.elapsed(),
             outcome: self.final_outcome(),
-            client: self.client.as_ref().map(Client::shown),
+            client: self.client.as_ref().map(Client::address_text),
             project: self.caller.as_ref().and_then(|caller| caller.project_id()),
             image: self.image,
-            cache: self.chunks.as_ref().and_then(|chunks| chunks.seen()),
+            cache: self
+                .chunks
+                .as_ref()
+                .and_then(|chunks| chunks.worst_outcome()),
             trace: self.span.trace_id(),
         });
     }
@@ -263,15 +270,15 @@ mod tests {
         (number("http.status"), number("http.bytes"), outcome)
     }
 
-    fn pieces(end: Result<&'static str, std::io::Error>) -> Response {
+    fn streamed_response(end: Result<&'static str, std::io::Error>) -> Response {
         let pieces = [Ok("12345"), Ok("678"), end];
         Response::new(Body::from_stream(stream::iter(pieces)))
     }
 
     #[tokio::test]
-    async fn a_body_is_logged_when_it_has_ended_with_its_true_length() {
+    async fn streamed_body_is_logged_with_final_length() {
         let (log, text) = AccessLog::capturing(false);
-        let mut response = new_entry(log, Method::GET).record_response(pieces(Ok("9")));
+        let mut response = new_entry(log, Method::GET).record_response(streamed_response(Ok("9")));
         for _ in 0..3 {
             response.body_mut().frame().await.unwrap().unwrap();
             assert_eq!(text(), "");
@@ -282,11 +289,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_body_that_fails_is_broken_and_one_that_is_dropped_was_left() {
+    async fn incomplete_bodies_log_their_outcome() {
         for frames in 1..=3 {
             let (log, text) = AccessLog::capturing(false);
             let lost = Err(std::io::Error::other("lost"));
-            let mut response = new_entry(log, Method::GET).record_response(pieces(lost));
+            let mut response = new_entry(log, Method::GET).record_response(streamed_response(lost));
             for _ in 0..frames {
                 let _ = response.body_mut().frame().await.unwrap();
             }
@@ -297,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_without_an_answer_was_left() {
+    fn unanswered_request_is_logged_as_disconnect() {
         let (log, text) = AccessLog::capturing(false);
         drop(new_entry(log, Method::PUT));
         assert_eq!(parse_logged(&text()), (0, 0, "left".to_owned()));
@@ -320,7 +327,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_line_says_who_called_of_what_and_why_the_connection_was_lost() {
+    async fn log_entry_includes_request_context() {
         let (log, text) = AccessLog::capturing(false);
         let mut line = new_entry(log, Method::GET);
         line.client = Some(crate::serve::client("[::ffff:192.0.2.7]:5"));
@@ -336,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn small_answers_are_logged_at_once_and_head_has_no_bytes() {
+    fn small_responses_are_logged_immediately() {
         for (method, bytes) in [(Method::GET, 5), (Method::HEAD, 0)] {
             let (log, text) = AccessLog::capturing(false);
             let _response =
@@ -346,7 +353,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_download_says_where_its_chunks_came_from() {
+    async fn download_logs_cache_outcome() {
         use glimpse_cache::Cause;
         for (causes, worst) in [
             (&[][..], "hit"),
@@ -380,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_download_that_was_left_before_its_chunks_came_says_so() {
+    fn abandoned_download_logs_cache_outcome() {
         let (log, text) = AccessLog::capturing(false);
         let chunks = Arc::new(ChunkUse::default());
         chunks.record_request();
@@ -393,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_download_says_nothing_of_chunks() {
+    fn refused_download_logs_no_cache_outcome() {
         let (log, text) = AccessLog::capturing(false);
         let mut line = new_entry(log, Method::GET);
         line.chunks = Some(Arc::default());

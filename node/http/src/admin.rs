@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_panic_in_a_handler_is_a_logged_500_and_other_routes_keep_working() {
+    async fn admin_handler_panic_gives_logged_500() {
         fn fail() -> Response {
             panic!("a bug")
         }

@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_follow_the_table() {
+    fn etag_preconditions_are_evaluated() {
         use Condition::{Failed, NotModified, Proceed};
         let im = header::IF_MATCH;
         let inm = header::IF_NONE_MATCH;
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn if_range_compares_strongly_and_never_matches_a_date() {
+    fn if_range_requires_strong_etag() {
         let ir = header::IF_RANGE;
         let table: &[(&[(header::HeaderName, &str)], bool)] = &[
             (&[], true),
@@ -212,7 +212,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_judged_without_a_panic(
+        fn arbitrary_conditions_never_panic(
             value in prop_oneof![
                 proptest::collection::vec(any::<u8>(), 0..30),
                 "(W/)?\"?[a-c]?\"?[, ]{0,3}(W/)?\"?[a-c]?\"?".prop_map(String::into_bytes),

@@ -91,7 +91,7 @@ pub fn cors_headers(
         granted.push((ACCESS_CONTROL_ALLOW_CREDENTIALS, value));
     }
     if *method == Method::OPTIONS {
-        preflight(config, request, &mut granted)?;
+        check_preflight(config, request, &mut granted)?;
     } else if !config.expose_headers.is_empty() {
         let names = HeaderValue::try_from(config.expose_headers.join(",")).ok()?;
         granted.push((ACCESS_CONTROL_EXPOSE_HEADERS, names));
@@ -101,7 +101,7 @@ pub fn cors_headers(
 
 /// Checks a preflight request and appends its response headers to `granted`. Returns `None` if the requested method or
 /// headers are not allowed.
-fn preflight(
+fn check_preflight(
     config: &CorsConfig,
     request: &HeaderMap,
     granted: &mut Vec<(HeaderName, HeaderValue)>,
@@ -164,14 +164,14 @@ mod tests {
     const PAGE: (&str, &str) = ("origin", "https://a");
 
     #[test]
-    fn nobody_gets_anything_where_no_origin_is_allowed() {
+    fn empty_origin_list_disables_cors() {
         assert_eq!(headers_for(&config(&[]), "GET", &[PAGE]), None);
         assert_eq!(headers_for(&config(&["https://b"]), "GET", &[PAGE]), None);
         assert_eq!(headers_for(&config(&["https://a"]), "GET", &[]), None);
     }
 
     #[test]
-    fn an_origin_is_allowed_by_name_before_it_is_by_the_star() {
+    fn named_origin_overrides_wildcard() {
         let mut config = config(&["*", "https://a"]);
         config.expose_headers.clear();
         let by_name = headers_for(&config, "GET", &[PAGE]).unwrap();
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_preflight_passes_with_allowed_method_and_headers_only() {
+    fn preflight_enforces_allow_lists() {
         let mut config = config(&["https://a"]);
         config.max_age = std::time::Duration::ZERO;
         let method = ("access-control-request-method", "PUT");

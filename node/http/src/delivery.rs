@@ -43,7 +43,7 @@ impl Delivery<'_> {
                 let wanted = range::requested_range(headers, self.length);
                 wanted
                     .map(Some)
-                    .map_err(|error| ApiError::of_range(error, self.length))
+                    .map_err(|error| ApiError::from_range(error, self.length))
             }
             Condition::Proceed => Ok(Some(RequestedRange::Whole)),
         }

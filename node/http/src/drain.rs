@@ -51,7 +51,7 @@ impl DrainLimits {
     /// Like [`Self::discard`], but within the share of `project`. Callers without a project have one share together.
     #[doc(hidden)]
     pub async fn discard_for_project(self, project: Option<String>, body: Body) {
-        let share = PROJECT_DRAINS.of(project.as_deref());
+        let share = PROJECT_DRAINS.for_project(project.as_deref());
         match share.try_acquire_owned() {
             Ok(_permit) => self.discard(body).await,
             Err(_) => self.read_to_end(body, false).await,

@@ -46,8 +46,14 @@ impl ApiError {
     }
 
     /// Converts the error of a failed upload to the image `id`.
-    pub fn of_upload(error: impl ImageError, id: &str) -> Self {
+    pub fn from_upload(error: impl ImageError, id: &str) -> Self {
         error.for_image(id)
+    }
+
+    /// The released name of [`Self::from_upload`].
+    #[deprecated = "use `from_upload`"]
+    pub fn of_upload(error: impl ImageError, id: &str) -> Self {
+        Self::from_upload(error, id)
     }
 
     /// Creates an error with a status and a message for the client.
@@ -127,7 +133,7 @@ impl ApiError {
 
     /// Converts a registry error. If the registry rejected a change of the image's status, the HTTP status is
     /// `refused`: callers pass 409 for an upload, 403 for deactivation or reactivation, and 400 for a delete.
-    pub fn moving(error: RegistryError, refused: StatusCode) -> Self {
+    pub fn from_status_change(error: RegistryError, refused: StatusCode) -> Self {
         let is_status_change = matches!(
             error,
             RegistryError::Rejected(Rejection::ForbiddenMove { .. })
@@ -139,8 +145,14 @@ impl ApiError {
         converted
     }
 
+    /// The released name of [`Self::from_status_change`].
+    #[deprecated = "use `from_status_change`"]
+    pub fn moving(error: RegistryError, refused: StatusCode) -> Self {
+        Self::from_status_change(error, refused)
+    }
+
     /// Converts an invalid range request for image data of `length` bytes.
-    pub fn of_range(error: RangeError, length: u64) -> Self {
+    pub fn from_range(error: RangeError, length: u64) -> Self {
         match error {
             RangeError::Several => Self::bad_request(error.to_string()),
             RangeError::Unsatisfiable => {
@@ -150,13 +162,19 @@ impl ApiError {
         }
     }
 
+    /// The released name of [`Self::from_range`].
+    #[deprecated = "use `from_range`"]
+    pub fn of_range(error: RangeError, length: u64) -> Self {
+        Self::from_range(error, length)
+    }
+
     /// Builds the response, choosing the body format from the request's `Accept` header.
     pub fn render(self, accept: Option<&HeaderValue>) -> Response {
         let (content_type, body) = match (&self.problem, preferred_format(accept)) {
             (Some(problem), _) => ("application/problem+json", problem.to_string()),
-            (None, ErrorFormat::Plain) => ("text/plain; charset=UTF-8", plain(&self)),
-            (None, ErrorFormat::Html) => ("text/html; charset=UTF-8", html(&self)),
-            (None, ErrorFormat::Json) => ("application/json", json(&self)),
+            (None, ErrorFormat::Plain) => ("text/plain; charset=UTF-8", render_plain(&self)),
+            (None, ErrorFormat::Html) => ("text/html; charset=UTF-8", render_html(&self)),
+            (None, ErrorFormat::Json) => ("application/json", render_json(&self)),
         };
         let mut response = Response::new(Body::from(body));
         *response.status_mut() = self.status;
@@ -305,8 +323,8 @@ pub fn preferred_format(accept: Option<&HeaderValue>) -> ErrorFormat {
     let Some(accept) = accept.and_then(|value| value.to_str().ok()) else {
         return ErrorFormat::Plain;
     };
-    let html = quality(accept, "text", "html");
-    let json = quality(accept, "application", "json");
+    let html = accept_quality(accept, "text", "html");
+    let json = accept_quality(accept, "application", "json");
     if html > 0 && html >= json {
         ErrorFormat::Html
     } else if json > 0 {
@@ -318,7 +336,7 @@ pub fn preferred_format(accept: Option<&HeaderValue>) -> ErrorFormat {
 
 /// Returns the quality that `accept` gives a media type, in thousandths. The most specific matching range applies (RFC
 /// 9110 12.5.1).
-fn quality(accept: &str, kind: &str, subtype: &str) -> u32 {
+fn accept_quality(accept: &str, kind: &str, subtype: &str) -> u32 {
     let mut best = (0, 0);
     for range in accept.split(',') {
         let mut parts = range.split(';');
@@ -342,10 +360,10 @@ fn quality(accept: &str, kind: &str, subtype: &str) -> u32 {
 
 /// Formats a status as, for example, `404 Not Found`.
 fn status_line(status: StatusCode) -> String {
-    format!("{} {}", status.as_u16(), title(status))
+    format!("{} {}", status.as_u16(), status_reason(status))
 }
 
-fn title(status: StatusCode) -> &'static str {
+fn status_reason(status: StatusCode) -> &'static str {
     status.canonical_reason().unwrap_or("Error")
 }
 
@@ -354,7 +372,7 @@ fn title(status: StatusCode) -> &'static str {
 const MAX_MESSAGE_CHARS: usize = 1024;
 
 /// Returns the error's message, truncated, or a default text for its status if the message is empty.
-fn explanation(error: &ApiError) -> &str {
+fn client_message(error: &ApiError) -> &str {
     let message = error.message.as_str();
     if !message.is_empty() {
         let end = message.char_indices().nth(MAX_MESSAGE_CHARS);
@@ -373,29 +391,29 @@ fn explanation(error: &ApiError) -> &str {
             "The server has either erred or is incapable of \
             performing the requested operation."
         }
-        status => title(status),
+        status => status_reason(status),
     }
 }
 
-fn plain(error: &ApiError) -> String {
+fn render_plain(error: &ApiError) -> String {
     let status = status_line(error.status);
-    format!("{status}\n\n{}\n\n   ", explanation(error))
+    format!("{status}\n\n{}\n\n   ", client_message(error))
 }
 
-fn html(error: &ApiError) -> String {
+fn render_html(error: &ApiError) -> String {
     let status = status_line(error.status);
     format!(
         "<html>\n <head>\n  <title>{status}</title>\n </head>\n <body>\n  <h1>{status}</h1>\n  \
          {}<br /><br />\n\n\n </body>\n</html>",
-        escape_html(explanation(error))
+        escape_html(client_message(error))
     )
 }
 
-fn json(error: &ApiError) -> String {
+fn render_json(error: &ApiError) -> String {
     serde_json::json!({
-        "message": explanation(error),
+        "message": client_message(error),
         "code": status_line(error.status),
-        "title": title(error.status),
+        "title": status_reason(error.status),
     })
     .to_string()
 }
@@ -419,50 +437,62 @@ fn escape_html(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn form(accept: &'static str) -> ErrorFormat {
+    fn format_for_accept(accept: &'static str) -> ErrorFormat {
         preferred_format(Some(&HeaderValue::from_static(accept)))
     }
 
     #[test]
-    fn the_body_form_follows_accept() {
+    fn error_format_follows_accept_header() {
         assert_eq!(preferred_format(None), ErrorFormat::Plain);
-        assert_eq!(form(""), ErrorFormat::Plain);
-        assert_eq!(form("*/*"), ErrorFormat::Html);
-        assert_eq!(form("text/html"), ErrorFormat::Html);
-        assert_eq!(form("text/*;q=0.5, application/json"), ErrorFormat::Json);
-        assert_eq!(form("application/json"), ErrorFormat::Json);
-        assert_eq!(form("application/json, */*"), ErrorFormat::Html);
-        assert_eq!(form("application/json, */*;q=0.8"), ErrorFormat::Json);
-        assert_eq!(form("text/plain"), ErrorFormat::Plain);
-        assert_eq!(form("text/html;q=0, */*"), ErrorFormat::Json);
-        assert_eq!(form("image/png;q=x, TEXT/HTML"), ErrorFormat::Html);
+        assert_eq!(format_for_accept(""), ErrorFormat::Plain);
+        assert_eq!(format_for_accept("*/*"), ErrorFormat::Html);
+        assert_eq!(format_for_accept("text/html"), ErrorFormat::Html);
+        assert_eq!(
+            format_for_accept("text/*;q=0.5, application/json"),
+            ErrorFormat::Json
+        );
+        assert_eq!(format_for_accept("application/json"), ErrorFormat::Json);
+        assert_eq!(
+            format_for_accept("application/json, */*"),
+            ErrorFormat::Html
+        );
+        assert_eq!(
+            format_for_accept("application/json, */*;q=0.8"),
+            ErrorFormat::Json
+        );
+        assert_eq!(format_for_accept("text/plain"), ErrorFormat::Plain);
+        assert_eq!(format_for_accept("text/html;q=0, */*"), ErrorFormat::Json);
+        assert_eq!(
+            format_for_accept("image/png;q=x, TEXT/HTML"),
+            ErrorFormat::Html
+        );
     }
 
     #[test]
-    fn html_bodies_escape_what_the_client_sent() {
+    fn html_errors_escape_client_input() {
         let error = ApiError::bad_request("<script>alert('x & \"y\"')</script>");
-        let body = html(&error);
+        let body = render_html(&error);
         assert!(!body.contains("<script>"), "{body}");
         assert!(body.contains("&lt;script&gt;alert(&#x27;x &amp; &quot;y&quot;&#x27;)"));
     }
 
     #[test]
-    fn what_an_error_repeats_of_a_request_has_a_bound() {
+    fn error_message_length_is_bounded() {
         let error = ApiError::bad_request("é".repeat(1 << 20));
-        assert_eq!(explanation(&error), "é".repeat(MAX_MESSAGE_CHARS));
+        assert_eq!(client_message(&error), "é".repeat(MAX_MESSAGE_CHARS));
     }
 
     #[test]
-    fn json_bodies_name_message_code_and_title() {
+    fn json_errors_have_standard_fields() {
         let error = ApiError::no_image("x\"y");
-        let value: serde_json::Value = serde_json::from_str(&json(&error)).unwrap();
+        let value: serde_json::Value = serde_json::from_str(&render_json(&error)).unwrap();
         assert_eq!(value["code"], "404 Not Found");
         assert_eq!(value["title"], "Not Found");
         assert_eq!(value["message"], "No image found with ID x\"y");
     }
 
     #[test]
-    fn a_405_lists_the_methods_and_a_503_says_when_to_come_back() {
+    fn errors_carry_status_specific_headers() {
         let response = ApiError::method_not_allowed("GET, POST").render(None);
         assert_eq!(response.status(), 405);
         assert_eq!(response.headers()[header::ALLOW], "GET, POST");
@@ -473,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_status_move_answers_as_its_caller_says() {
+    fn refused_transition_uses_given_http_status() {
         use glimpse_registry::status::Status;
         let refusal = || {
             RegistryError::Rejected(Rejection::ForbiddenMove {
@@ -483,10 +513,13 @@ mod tests {
         };
         assert_eq!(ApiError::from(refusal()).status, 409);
         assert_eq!(
-            ApiError::moving(refusal(), StatusCode::FORBIDDEN).status,
+            ApiError::from_status_change(refusal(), StatusCode::FORBIDDEN).status,
             403
         );
         let other = RegistryError::Rejected(Rejection::ImageNotFound);
-        assert_eq!(ApiError::moving(other, StatusCode::FORBIDDEN).status, 404);
+        assert_eq!(
+            ApiError::from_status_change(other, StatusCode::FORBIDDEN).status,
+            404
+        );
     }
 }

@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_names_one_host() {
+    fn exactly_one_host_header_is_required() {
         assert_eq!(status(Version::HTTP_11, &[("host", "a")]), 200);
         assert_eq!(status(Version::HTTP_11, &[("host", "")]), 200);
         assert_eq!(status(Version::HTTP_11, &[]), 400);
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_is_none_is_refused() {
+    fn invalid_host_is_rejected() {
         for host in [
             "images.example.org",
             "images_1.example.org:9292",
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn chunked_once_is_the_only_coding() {
+    fn only_single_chunked_encoding_is_accepted() {
         let coded = |codings: &[&'static str]| {
             let codings = codings.iter().map(|coding| ("transfer-encoding", *coding));
             let headers: Vec<_> = std::iter::once(("host", "a")).chain(codings).collect();

@@ -126,9 +126,9 @@ pub fn parse_range(value: &str, length: u64) -> Option<Range<u64>> {
     }
     let (first, last) = set.split_once('-')?;
     let range = match (first.trim(), last.trim()) {
-        ("", count) => length.saturating_sub(number(count)?)..length,
-        (first, "") => number(first)?..length,
-        (first, last) => number(first)?..number(last)?.saturating_add(1).min(length),
+        ("", count) => length.saturating_sub(parse_digits(count)?)..length,
+        (first, "") => parse_digits(first)?..length,
+        (first, last) => parse_digits(first)?..parse_digits(last)?.saturating_add(1).min(length),
     };
     (!range.is_empty()).then_some(range)
 }
@@ -141,17 +141,17 @@ fn parse_content_range(value: &str, length: u64) -> Option<Range<u64>> {
         return None;
     }
     let (range, complete) = rest.strip_prefix([' ', '='])?.split_once('/')?;
-    if complete.trim() != "*" && number(complete.trim())? != length {
+    if complete.trim() != "*" && parse_digits(complete.trim())? != length {
         return None;
     }
     let (first, last) = range.split_once('-')?;
-    let (first, last) = (number(first.trim())?, number(last.trim())?);
+    let (first, last) = (parse_digits(first.trim())?, parse_digits(last.trim())?);
     (first <= last && last < length).then_some(first..last.saturating_add(1))
 }
 
 /// Parses a number that consists only of decimal digits. A value that overflows is larger than any image, so it
 /// saturates.
-fn number(text: &str) -> Option<u64> {
+fn parse_digits(text: &str) -> Option<u64> {
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn single_ranges_follow_the_table() {
+    fn single_ranges_are_parsed() {
         let part = |range| Ok(RequestedRange::Part(range));
         let refused = Err(RangeError::Unsatisfiable);
         let several = Err(RangeError::Several);
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn the_legacy_request_form_follows_the_table() {
+    fn legacy_content_range_is_parsed() {
         let part = |range| Ok(RequestedRange::Part(range));
         let refused = Err(RangeError::Unsatisfiable);
         let table: &[(&str, u64, Result<RequestedRange, RangeError>)] = &[
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_range_header_all_is_wanted_and_two_headers_are_several() {
+    fn absent_or_repeated_range_headers_are_recognized() {
         assert_eq!(
             requested_range(&HeaderMap::new(), 10),
             Ok(RequestedRange::Whole)
@@ -258,14 +258,14 @@ mod tests {
     }
 
     #[test]
-    fn the_answer_headers_are_inclusive() {
+    fn content_range_end_is_inclusive() {
         assert_eq!(content_range(&(0..5), 10), "bytes 0-4/10");
         assert_eq!(unsatisfied_range(10), "bytes */10");
     }
 
     proptest! {
         #[test]
-        fn any_bytes_give_a_range_within_the_length_or_a_refusal(
+        fn parsed_ranges_never_exceed_length(
             value in prop_oneof![
                 proptest::collection::vec(any::<u8>(), 0..40),
                 "(bytes|Bytes|items)?[= ]?[0-9]{0,22}-?[0-9]{0,22}(/[0-9*]{0,5})?(,.*)?"
@@ -283,7 +283,7 @@ mod tests {
         }
 
         #[test]
-        fn a_range_that_lies_within_is_given_exactly(length in 1..u64::MAX, a: u64, b: u64) {
+        fn valid_range_is_returned_exactly(length in 1..u64::MAX, a: u64, b: u64) {
             let (a, b) = (a % length, b % length);
             let (first, last) = (a.min(b), a.max(b));
             let answer = range_for_header(header::RANGE, &format!("bytes={first}-{last}"), length);

@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn where_all_are_one_project_only_the_bound_on_all_counts() {
+    fn disabled_project_limit_leaves_total_limit() {
         for slots in [
             Slots::new(AuthMode::None, 4, 2),
             Slots::new(AuthMode::TrustedHeaders, 4, 0),

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_region_is_compared_with_its_own_member() {
+    fn region_variants_compare_their_own_field() {
         for (region, expected) in [
             (Region::IdIgnoringCase(""), Some("first")),
             (Region::IdIgnoringCase("NORTH"), Some("first")),
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_without_a_name_matches_every_name() {
+    fn unnamed_service_matches_any_name() {
         for (name, expected) in [("glance", "first"), ("other", "unnamed")] {
             assert_eq!(public_url(Some(name), Region::Name("")).unwrap(), expected);
         }

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_login_asks_for_the_given_scope() {
+    fn login_requests_given_scope() {
         for (scope, expected) in [
             (
                 LoginScope::Project(Reference::Name("p", Domain::Id("d"))),

@@ -124,7 +124,7 @@ impl Token {
             }
             Some(project) => Scope::Project(Project {
                 id: project.id,
-                domain_id: domain(project.domain),
+                domain_id: non_empty_domain_id(project.domain),
             }),
             None if foreign => Scope::Foreign,
             None => Scope::None,
@@ -134,7 +134,7 @@ impl Token {
             expires_at,
             user: User {
                 id: token.user.id,
-                domain_id: domain(token.user.domain),
+                domain_id: non_empty_domain_id(token.user.domain),
             },
             scope,
             roles: token.roles.into_iter().map(|role| role.name).collect(),
@@ -144,7 +144,7 @@ impl Token {
     }
 }
 
-fn domain(named: Option<RawId>) -> Option<String> {
+fn non_empty_domain_id(named: Option<RawId>) -> Option<String> {
     named?.id.filter(|id| !id.is_empty())
 }
 
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_has_its_user_scope_and_roles() {
+    fn valid_token_is_parsed() {
         let token = parse_with("roles", json!([{"name": "Member"}])).unwrap();
         let project = Project {
             id: "p".to_owned(),
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn an_incomplete_or_contradictory_token_is_rejected() {
+    fn incomplete_or_contradictory_token_is_rejected() {
         for (key, value) in [
             ("expires_at", json!("never")),
             ("user", Value::Null),
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_read_from_an_incomplete_response() {
+    fn incomplete_response_yields_available_fields() {
         let body = json!({"token": {"user": {"id": "u"}, "project": 1}});
         let fields = TokenFields::new(&body);
         assert_eq!((fields.user_id, fields.project_id), (Some("u"), None));

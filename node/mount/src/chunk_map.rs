@@ -104,7 +104,7 @@ impl ChunkMap {
     pub(crate) fn load(file: File) -> io::Result<Self> {
         let length = file.metadata()?.len();
         if length < HEADER_LEN {
-            return Err(invalid("the chunk map has no header"));
+            return Err(invalid_data_error("the chunk map has no header"));
         }
         let mut words = [[0; 8]; 2];
         file.read_exact_at(words.as_flattened_mut(), 0)?;
@@ -112,7 +112,7 @@ impl ChunkMap {
         if words[0] == *MAGIC && length == entry_offset(map.chunk_count) {
             Ok(map)
         } else {
-            Err(invalid(
+            Err(invalid_data_error(
                 "the chunk map is damaged or has an unknown version",
             ))
         }
@@ -123,7 +123,7 @@ impl ChunkMap {
         Ok(Self {
             file,
             size,
-            chunk_count: chunk_count.map_err(|_| invalid("the image is too large"))?,
+            chunk_count: chunk_count.map_err(|_| invalid_data_error("the image is too large"))?,
             boot_id: read_boot_id()?,
             was_current: AtomicBool::new(false),
         })
@@ -210,7 +210,7 @@ impl ChunkMap {
     /// Writes one entry. Call it only after the chunk is in the backing file.
     pub fn set(&self, index: u32, state: ChunkState) -> io::Result<()> {
         if index >= self.chunk_count {
-            return Err(invalid("the chunk is past the end of the image"));
+            return Err(invalid_data_error("the chunk is past the end of the image"));
         }
         self.file.write_all_at(&[state as u8], entry_offset(index))
     }
@@ -267,14 +267,14 @@ pub(crate) fn read_boot_id() -> io::Result<[u8; BOOT_ID_LEN]> {
     let text = fs::read("/proc/sys/kernel/random/boot_id")?;
     text.first_chunk()
         .copied()
-        .ok_or_else(|| invalid("the kernel has no boot ID"))
+        .ok_or_else(|| invalid_data_error("the kernel has no boot ID"))
 }
 
 fn entry_offset(index: u32) -> u64 {
     HEADER_LEN + u64::from(index)
 }
 
-fn invalid(message: &str) -> io::Error {
+fn invalid_data_error(message: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
@@ -288,7 +288,7 @@ mod tests {
             .unwrap()
     }
 
-    fn three_chunks() -> (tempfile::TempDir, Layout, ChunkMap) {
+    fn create_test_map() -> (tempfile::TempDir, Layout, ChunkMap) {
         let directory = tempfile::tempdir().unwrap();
         let layout = Layout::new(directory.path());
         fs::create_dir_all(layout.images()).unwrap();
@@ -297,8 +297,8 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_sees_entries_and_failure_at_once() {
-        let (_directory, layout, map) = three_chunks();
+    fn reader_sees_changes_immediately() {
+        let (_directory, layout, map) = create_test_map();
         let reader = ChunkMap::open_shared(&layout, name()).unwrap();
         map.set(0, Data).unwrap();
         map.set(2, Zero).unwrap();
@@ -314,8 +314,8 @@ mod tests {
     }
 
     #[test]
-    fn a_map_from_another_boot_is_empty_before_and_after_its_reset() {
-        let (_directory, _, map) = three_chunks();
+    fn map_from_another_boot_is_empty() {
+        let (_directory, _, map) = create_test_map();
         map.set(1, Data).unwrap();
         map.file.write_all_at(b"other", BOOT_ID_AT).unwrap();
         assert_eq!(
@@ -330,8 +330,8 @@ mod tests {
     }
 
     #[test]
-    fn an_image_is_open_while_a_mount_holds_its_map() {
-        let (_directory, layout, _map) = three_chunks();
+    fn locked_map_marks_image_open() {
+        let (_directory, layout, _map) = create_test_map();
         assert!(!is_open(&layout, name()).unwrap());
         let reader = ChunkMap::open_shared(&layout, name()).unwrap();
         assert!(is_open(&layout, name()).unwrap());
@@ -340,8 +340,8 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_map_is_invalid() {
-        let (_directory, layout, map) = three_chunks();
+    fn truncated_map_is_invalid() {
+        let (_directory, layout, map) = create_test_map();
         for length in [HEADER_LEN + 2, 10, 0] {
             map.file.set_len(length).unwrap();
             assert_eq!(

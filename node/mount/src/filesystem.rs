@@ -74,7 +74,7 @@ impl<I: OpenImage> OpenFile<I> {
     }
 
     /// Converts an error for the kernel. Only a file's first error is logged, because readers retry.
-    fn report(&self, error: io::Error) -> Errno {
+    fn log_and_convert_error(&self, error: io::Error) -> Errno {
         if error.kind() != io::ErrorKind::Interrupted
             && !self.has_logged.swap(true, Ordering::Relaxed)
         {
@@ -116,12 +116,15 @@ impl<S: Source> ImageFilesystem<S> {
     fn find(&self, parent: INodeNo, name: &OsStr) -> io::Result<FileAttr> {
         let name = name.to_str().ok_or(rustix::io::Errno::NOENT)?;
         let (node, attributes) = self.source.lookup(&self.node(parent)?, name)?;
-        Ok(file_attr(self.inodes.lock().remember(node), &attributes))
+        Ok(file_attr(
+            self.inodes.lock().record_lookup(node),
+            &attributes,
+        ))
     }
 
     /// Runs `work` in a task and passes its result to `reply`. The wait ends early only if the calling process is
     /// killed. Other signals must not end it, because QEMU does not retry an open that fails with `EINTR`.
-    fn defer<T: Send + 'static>(
+    fn reply_in_background<T: Send + 'static>(
         &self,
         request: &Request,
         work: impl Future<Output = io::Result<T>> + Send + 'static,
@@ -243,13 +246,13 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
         let file = OpenFile::new(Arc::clone(&image));
         let files = Arc::clone(&self.files);
         let source = Arc::clone(&self.source);
-        self.defer(request, confirmed, move |result| match result {
+        self.reply_in_background(request, confirmed, move |result| match result {
             Ok(()) => {
                 let handle = files.insert(file);
                 source.record_open(handle, inode, &image);
                 reply.opened(handle, FopenFlags::FOPEN_KEEP_CACHE);
             }
-            Err(error) => reply.error(file.report(error)),
+            Err(error) => reply.error(file.log_and_convert_error(error)),
         });
     }
 
@@ -286,12 +289,12 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
                         let result = timeout(HEADER_READ_AHEAD_TIMEOUT, read).await;
                         result.unwrap_or_else(|_| Err(io::ErrorKind::Interrupted.into()))
                     };
-                    self.defer(request, read, move |result| match result {
+                    self.reply_in_background(request, read, move |result| match result {
                         Ok(data) => reply.data(&data),
-                        Err(error) => reply.error(file.report(error)),
+                        Err(error) => reply.error(file.log_and_convert_error(error)),
                     });
                 }
-                Err(error) => reply.error(file.report(error)),
+                Err(error) => reply.error(file.log_and_convert_error(error)),
             }
         });
     }

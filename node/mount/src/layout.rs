@@ -174,7 +174,7 @@ mod tests {
     const NAME: &str = "0a1b2c3d-0000-4000-8000-00000000000f.00112233445566ff";
 
     #[test]
-    fn a_name_has_one_spelling() {
+    fn only_canonical_names_parse() {
         assert_eq!(NAME.parse::<ImageName>().unwrap().to_string(), NAME);
         let upper = NAME.to_uppercase();
         let map = format!("{NAME}.map");
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn only_links_into_the_view_are_recognized() {
+    fn only_view_links_are_recognized() {
         let name = NAME.parse().unwrap();
         assert_eq!(linked_image(&link_target(name)), Some(name));
         assert_eq!(linked_image(&Path::new("../other").join(NAME)), None);

@@ -75,7 +75,8 @@ impl MountPoint {
         let _lock = claim_directory(directory)?;
         let directory = directory.canonicalize()?;
         let filesystem = ImageFilesystem::new(source, Handle::current());
-        let session = Session::new(filesystem, &directory, &options.config()).map_err(explain)?;
+        let session =
+            Session::new(filesystem, &directory, &options.config()).map_err(add_mount_hint)?;
         let device = device_of(&directory)?;
         raise_read_ahead(device);
         Ok((session, Self { directory, device }))
@@ -207,7 +208,7 @@ fn detach_stale(directory: &Path) -> io::Result<()> {
 }
 
 /// Adds the likely remedy to an error from mounting.
-fn explain(error: io::Error) -> io::Error {
+fn add_mount_hint(error: io::Error) -> io::Error {
     io::Error::other(match File::options().read(true).write(true).open(DEVICE) {
         Err(cause) => format!(
             "cannot open {DEVICE}: {cause}; load the kernel module `fuse`, and give this user or container access to \

@@ -46,7 +46,7 @@ impl<N: Clone + Eq + Hash> Inodes<N> {
     }
 
     /// Counts one lookup of a node, and returns its inode number.
-    pub(crate) fn remember(&mut self, node: N) -> INodeNo {
+    pub(crate) fn record_lookup(&mut self, node: N) -> INodeNo {
         let inode = *self.numbers.entry(node.clone()).or_insert_with(|| {
             self.last += 1;
             INodeNo(self.last)
@@ -113,14 +113,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_inode_lives_until_its_last_lookup_is_forgotten_and_its_number_is_not_reused() {
+    fn inode_lives_until_last_forget() {
         let mut inodes = Inodes::new("root");
-        let first = inodes.remember("a");
-        assert_eq!(inodes.remember("a"), first);
+        let first = inodes.record_lookup("a");
+        assert_eq!(inodes.record_lookup("a"), first);
         inodes.forget(first, 1);
         assert_eq!(inodes.get(first).unwrap(), "a");
         inodes.forget(first, 1);
         assert!(inodes.get(first).is_err());
-        assert_ne!(inodes.remember("b"), first);
+        assert_ne!(inodes.record_lookup("b"), first);
     }
 }

@@ -64,14 +64,14 @@ impl Request {
     /// Encodes the request.
     pub fn encode(self) -> [u8; MESSAGE_LEN] {
         match self {
-            Self::Need(index) => join(1, index),
-            Self::WasRead(index) => join(2, index),
+            Self::Need(index) => encode_message(1, index),
+            Self::WasRead(index) => encode_message(2, index),
         }
     }
 
     /// Decodes a request. The caller must check that the index is within the image.
     pub fn decode(bytes: [u8; MESSAGE_LEN]) -> Result<Self, WireError> {
-        match split(bytes) {
+        match decode_message(bytes) {
             (1, index) => Ok(Self::Need(index)),
             (2, index) => Ok(Self::WasRead(index)),
             _ => Err(WireError::Invalid),
@@ -96,16 +96,16 @@ impl Answer {
     /// Encodes the answer.
     pub fn encode(self) -> [u8; MESSAGE_LEN] {
         match self {
-            Self::Opened => join(1, 0),
-            Self::Refused => join(2, 0),
-            Self::Ready(index) => join(3, index),
-            Self::Failed(index) => join(4, index),
+            Self::Opened => encode_message(1, 0),
+            Self::Refused => encode_message(2, 0),
+            Self::Ready(index) => encode_message(3, index),
+            Self::Failed(index) => encode_message(4, index),
         }
     }
 
     /// Decodes an answer.
     pub fn decode(bytes: [u8; MESSAGE_LEN]) -> Result<Self, WireError> {
-        match split(bytes) {
+        match decode_message(bytes) {
             (1, _) => Ok(Self::Opened),
             (2, _) => Ok(Self::Refused),
             (3, index) => Ok(Self::Ready(index)),
@@ -115,11 +115,11 @@ impl Answer {
     }
 }
 
-fn join(kind: u32, index: u32) -> [u8; MESSAGE_LEN] {
+fn encode_message(kind: u32, index: u32) -> [u8; MESSAGE_LEN] {
     ((u64::from(index) << 32) | u64::from(kind)).to_le_bytes()
 }
 
-fn split(bytes: [u8; MESSAGE_LEN]) -> (u32, u32) {
+fn decode_message(bytes: [u8; MESSAGE_LEN]) -> (u32, u32) {
     let both = u64::from_le_bytes(bytes);
     (both as u32, (both >> 32) as u32)
 }
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_decode_to_what_was_encoded() {
+    fn messages_round_trip() {
         for request in [Request::Need(0), Request::WasRead(u32::MAX)] {
             assert_eq!(Request::decode(request.encode()), Ok(request));
         }
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_message_needs_a_known_version_and_a_valid_name() {
+    fn invalid_open_messages_are_rejected() {
         let name = "0a1b2c3d-0000-4000-8000-00000000000f.00112233445566ff"
             .parse()
             .unwrap();

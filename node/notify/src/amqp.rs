@@ -55,7 +55,7 @@ impl Error {
 }
 
 /// Waits at most `limit` for an operation on a broker.
-async fn within<T, E>(
+async fn with_timeout<T, E>(
     limit: Duration,
     operation: impl Future<Output = Result<T, E>>,
 ) -> Result<T, Error>
@@ -130,7 +130,7 @@ impl AmqpPublisher {
             let broker = &brokers[self.next_broker];
             self.next_broker = (self.next_broker + 1) % brokers.len();
             let opening = Session::open(broker, tls.clone(), self.config.amqp.heartbeat_timeout);
-            match within(self.config.timeout, opening).await {
+            match with_timeout(self.config.timeout, opening).await {
                 Ok(session) => {
                     tracing::info!(%broker, "connected to a notification broker");
                     return Ok(session);

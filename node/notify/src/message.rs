@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_envelope_holds_the_message_as_a_string() {
+    fn envelope_holds_message_as_string() {
         let event = Event {
             sequence: 1,
             id: "0a1b2c3d-0000-4000-8000-00000000000f".parse().unwrap(),

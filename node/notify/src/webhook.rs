@@ -54,7 +54,7 @@ impl Webhook {
         let begun = Instant::now();
         for event in events {
             if self.config.wants(&event.event_type) {
-                self.post(event, &key, delivery).await?;
+                self.post_event(event, &key, delivery).await?;
             }
             delivery.position = event.sequence;
             if begun.elapsed() >= MAX_SEND_TIME {
@@ -64,7 +64,12 @@ impl Webhook {
         Ok(())
     }
 
-    async fn post(&self, event: &Event, key: &hmac::Key, delivery: &mut Delivery) -> Result<()> {
+    async fn post_event(
+        &self,
+        event: &Event,
+        key: &hmac::Key,
+        delivery: &mut Delivery,
+    ) -> Result<()> {
         let id = event.id.to_string();
         let body = format_message(event, &self.publisher_id, event.id);
         // The header has the time of this attempt, not of the event, because receivers reject old requests as replays.
@@ -108,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_signature_matches_the_example_of_standard_webhooks() {
+    fn signature_matches_standard_webhooks_example() {
         let secret = STANDARD.decode("MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw").unwrap();
         let key = hmac::Key::new(hmac::HMAC_SHA256, &secret);
         let id = "msg_p5jXN8AQM9LWM0D4loKWxJek";

@@ -154,27 +154,27 @@ pub fn set(
     formats: &ImageFormatConfig,
 ) -> Result<(), AttributeError> {
     if kind(name)? == AttributeKind::Custom {
-        let value = property(name, value, formats)?;
+        let value = parse_property(name, value, formats)?;
         attributes.properties.insert(name.to_owned(), value);
         return Ok(());
     }
     match name {
-        "name" => attributes.name = optional_text(name, value)?,
-        "owner" => attributes.owner = optional_text(name, value)?,
+        "name" => attributes.name = parse_optional_text(name, value)?,
+        "owner" => attributes.owner = parse_optional_text(name, value)?,
         "visibility" => {
             let reason = || format!("{value} is not one of community, public, private, shared");
             let parsed = value.as_str().and_then(Visibility::parse);
             attributes.visibility = parsed.ok_or_else(|| AttributeError::schema(name, reason()))?;
         }
-        "protected" => attributes.protected = boolean(name, value)?,
-        "os_hidden" => attributes.os_hidden = boolean(name, value)?,
-        "disk_format" => attributes.disk_format = format(name, value, &formats.disk_formats)?,
+        "protected" => attributes.protected = parse_boolean(name, value)?,
+        "os_hidden" => attributes.os_hidden = parse_boolean(name, value)?,
+        "disk_format" => attributes.disk_format = parse_format(name, value, &formats.disk_formats)?,
         "container_format" => {
-            attributes.container_format = format(name, value, &formats.container_formats)?;
+            attributes.container_format = parse_format(name, value, &formats.container_formats)?;
         }
-        "min_disk" => attributes.min_disk = integer(name, value)?,
-        "min_ram" => attributes.min_ram = integer(name, value)?,
-        "tags" => attributes.tags = tags(value)?,
+        "min_disk" => attributes.min_disk = parse_integer(name, value)?,
+        "min_ram" => attributes.min_ram = parse_integer(name, value)?,
+        "tags" => attributes.tags = parse_tags(value)?,
         other => return Err(AttributeError::ReadOnly(other.to_owned())),
     }
     Ok(())
@@ -305,29 +305,29 @@ fn check_length(name: &str, text: &str) -> Result<(), AttributeError> {
     Ok(())
 }
 
-fn text<'v>(name: &str, value: &'v Value) -> Result<&'v str, AttributeError> {
+fn parse_text<'v>(name: &str, value: &'v Value) -> Result<&'v str, AttributeError> {
     let text = value.as_str();
     let text = text.ok_or_else(|| bad_value(name, value, "is not a string"))?;
     reject_4_byte_chars(text)?;
     Ok(text)
 }
 
-fn optional_text(name: &str, value: &Value) -> Result<Option<String>, AttributeError> {
+fn parse_optional_text(name: &str, value: &Value) -> Result<Option<String>, AttributeError> {
     if value.is_null() {
         return Ok(None);
     }
-    let text = text(name, value)?;
+    let text = parse_text(name, value)?;
     check_length(name, text)?;
     Ok(Some(text.to_owned()))
 }
 
-fn boolean(name: &str, value: &Value) -> Result<bool, AttributeError> {
+fn parse_boolean(name: &str, value: &Value) -> Result<bool, AttributeError> {
     value
         .as_bool()
         .ok_or_else(|| bad_value(name, value, "is not a boolean"))
 }
 
-fn integer(name: &str, value: &Value) -> Result<u32, AttributeError> {
+fn parse_integer(name: &str, value: &Value) -> Result<u32, AttributeError> {
     // JSON Schema counts a number such as 1.0 as an integer.
     let is_valid =
         |number: f64| number.fract() == 0.0 && (0.0..=MAX_INTEGER as f64).contains(&number);
@@ -340,7 +340,11 @@ fn integer(name: &str, value: &Value) -> Result<u32, AttributeError> {
     }
 }
 
-fn format(name: &str, value: &Value, allowed: &[String]) -> Result<Option<String>, AttributeError> {
+fn parse_format(
+    name: &str,
+    value: &Value,
+    allowed: &[String],
+) -> Result<Option<String>, AttributeError> {
     if value.is_null() {
         return Ok(None);
     }
@@ -353,12 +357,12 @@ fn format(name: &str, value: &Value, allowed: &[String]) -> Result<Option<String
     }
 }
 
-fn tags(value: &Value) -> Result<BTreeSet<String>, AttributeError> {
+fn parse_tags(value: &Value) -> Result<BTreeSet<String>, AttributeError> {
     let list = value.as_array();
     let list = list.ok_or_else(|| bad_value("tags", value, "is not an array"))?;
     let mut tags = BTreeSet::new();
     for tag in list {
-        let tag = text("tags", tag)?;
+        let tag = parse_text("tags", tag)?;
         check_length("tags", tag)?;
         tags.insert(tag.to_owned());
     }
@@ -367,15 +371,15 @@ fn tags(value: &Value) -> Result<BTreeSet<String>, AttributeError> {
 
 /// Validates the value of a custom property. It must be a string, or null where that is allowed, and match the
 /// property's definition if there is one.
-fn property(
+fn parse_property(
     name: &str,
     value: &Value,
     formats: &ImageFormatConfig,
 ) -> Result<Option<String>, AttributeError> {
-    if value.is_null() && formats.properties.nullable(name) {
+    if value.is_null() && formats.properties.is_nullable(name) {
         return Ok(None);
     }
-    let text = text(name, value)?;
+    let text = parse_text(name, value)?;
     match formats.properties.check(name, text) {
         Ok(()) => Ok(Some(text.to_owned())),
         Err(problem) => Err(bad_value(name, value, &problem)),

@@ -99,7 +99,7 @@ impl Encoder {
 
     /// Encodes a chunk and returns the header and payload of its frame.
     pub async fn frame(&self, index: u32, chunk: Bytes) -> Result<[Bytes; 2], JoinError> {
-        self.run(move || Payload::from_chunk(&chunk).frame(index, chunk))
+        self.run_with_permit(move || Payload::from_chunk(&chunk).frame(index, chunk))
             .await
     }
 
@@ -124,7 +124,7 @@ impl Encoder {
             }
             payload.frame(index, chunk)
         };
-        self.run(encode).await
+        self.run_with_permit(encode).await
     }
 
     /// Encodes a chunk as a block delta against the offered chunks of the indexed base image, and returns the header
@@ -137,11 +137,11 @@ impl Encoder {
         offer: Arc<BaseOffer>,
     ) -> Option<[Bytes; 2]> {
         let encode = move || base.encode(&chunk, |source| offer.holds(source));
-        let delta = self.run(encode).await.ok()??;
+        let delta = self.run_with_permit(encode).await.ok()??;
         Some(with_header(index, DELTA, delta.into()))
     }
 
-    async fn run<T: Send + 'static>(
+    async fn run_with_permit<T: Send + 'static>(
         &self,
         encode: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, JoinError> {
@@ -170,7 +170,7 @@ impl Payload {
             return Self::Zeros;
         }
         // Convert to a boxed slice to free the `Vec`'s spare capacity, which the payload cache would not count.
-        compressed(chunk).map_or(Self::Plain, |bytes| {
+        compress_if_worthwhile(chunk).map_or(Self::Plain, |bytes| {
             Self::Zstd(bytes.into_boxed_slice().into())
         })
     }
@@ -194,7 +194,7 @@ fn with_header(index: u32, coding: u8, payload: Bytes) -> [Bytes; 2] {
     [head.freeze(), payload]
 }
 
-fn compressed(chunk: &[u8]) -> Option<Vec<u8>> {
+fn compress_if_worthwhile(chunk: &[u8]) -> Option<Vec<u8>> {
     let shrunk = |bytes: &[u8]| {
         let output = zstd::bulk::compress(bytes, LEVEL).ok()?;
         (output.len() < bytes.len() / 10 * 9).then_some(output)
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_second_request_is_not_compressed_again_unless_the_cache_is_disabled() {
+    async fn compressed_payloads_are_cached() {
         let text = Bytes::from("an image ".repeat(10_000));
         for (cache_bytes, is_reused) in [(1 << 20, true), (0, false)] {
             let encoder = Encoder::new(cache_bytes);
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_cache_holds_only_a_marker_for_an_incompressible_chunk() {
+    async fn incompressible_chunk_caches_only_marker() {
         let encoder = Encoder::new(1 << 20);
         let noise = Bytes::copy_from_slice(&glimpse_tests::random_bytes(100_000, 1));
         for index in 0..2 {
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_corrupt_chunk_is_not_sent_again_after_its_repair() {
+    async fn corrupt_chunk_payload_is_not_cached() {
         let encoder = Encoder::new(1 << 20);
         let intact = Bytes::from(vec![1; 100_000]);
         let corrupt = Bytes::from(vec![2; 100_000]);
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_is_compressed_where_that_pays_and_comes_back_as_it_was() {
+    fn chunks_round_trip_through_frames() {
         let noise = glimpse_tests::random_bytes(100_000, 1);
         let text = Bytes::from("an image ".repeat(10_000));
         for (chunk, coding) in [(noise, PLAIN), (text, ZSTD), (Cache::zeros(7), ZEROS)] {
@@ -358,13 +358,13 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_cannot_expand_beyond_its_chunk() {
+    fn frame_cannot_expand_beyond_chunk() {
         let frame = Bytes::from(encode(0, vec![1; 1 << 20].into()).concat());
         assert_eq!(decode(&frame, 0, 1000), Err(BadFrame));
     }
 
     #[test]
-    fn only_few_indexes_of_the_image_may_be_asked_for() {
+    fn requested_indexes_are_bounded() {
         assert_eq!(indexes(Some("x=1&at=3,0%2C4"), 5), Some(vec![3, 0, 4]));
         let many = format!("at={}0", "0,".repeat(MAX_CHUNKS_PER_REQUEST));
         for bad in ["at=5", "at=", "at=1,,2", "at=-1", "", &many] {

@@ -281,7 +281,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_chunk_is_rebuilt_from_held_chunks_and_a_damaged_delta_yields_no_other(
+        fn delta_rebuilds_only_original_chunk(
             pieces in vec((0..6_u8, 0..5000_usize, 1..6_usize), 0..48),
             tail in 0..BLOCK_BYTES,
             missing in 1..20_u32,
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shifted_chunk_takes_a_few_bytes_and_an_unrelated_one_has_no_delta() {
+    fn only_related_chunks_get_small_deltas() {
         let shifted = BASE.0.slice(3 * BLOCK_BYTES..CHUNK + 3 * BLOCK_BYTES);
         let delta = BASE.1.encode(&shifted, |_| true).unwrap();
         assert!(delta.len() < 32);

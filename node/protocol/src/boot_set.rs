@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_most_of_the_last_boots_read_is_the_set_in_their_order() {
+    fn boot_set_lists_commonly_read_chunks() {
         let mut set = BootSet::default();
         assert!(set.add(vec![7, 7, 8], 10));
         assert_eq!(set.chunks(), [7, 8]);

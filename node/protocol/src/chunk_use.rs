@@ -118,7 +118,10 @@ impl ChunkUse {
         let shared = cause == Cause::Hit;
         let cause = if shared { Cause::Shared } else { cause } as u8 + 1;
         self.worst.fetch_max(cause, Ordering::Relaxed);
-        self.origins.lock().misses.add(chunk, name(cause), from);
+        self.origins
+            .lock()
+            .misses
+            .add(chunk, cause_name(cause), from);
     }
 
     /// Records that a needed chunk could not be fetched.
@@ -135,16 +138,25 @@ impl ChunkUse {
     /// Returns whether the download was served without reading from a store.
     pub fn is_hit(&self) -> bool {
         // A cached chunk that only had to be verified still counts as a hit, but one that never arrived does not.
-        matches!(name(self.worst.load(Ordering::Relaxed)), "hit" | "check")
+        matches!(
+            cause_name(self.worst.load(Ordering::Relaxed)),
+            "hit" | "check"
+        )
     }
 
     /// Returns the worst outcome (one of `CAUSES`) and the number of misses, or `None` if no chunk was requested.
-    pub fn seen(&self) -> Option<(&'static str, u32)> {
+    pub fn worst_outcome(&self) -> Option<(&'static str, u32)> {
         if !self.requested.load(Ordering::Relaxed) {
             return None;
         }
         let missed = self.miss_count.load(Ordering::Relaxed);
-        Some((name(self.worst.load(Ordering::Relaxed)), missed))
+        Some((cause_name(self.worst.load(Ordering::Relaxed)), missed))
+    }
+
+    /// The released name of [`Self::worst_outcome`].
+    #[deprecated = "use `worst_outcome`"]
+    pub fn seen(&self) -> Option<(&'static str, u32)> {
+        self.worst_outcome()
     }
 
     /// Returns whether the download has this request ID.
@@ -154,8 +166,14 @@ impl ChunkUse {
     }
 
     /// Returns the number of cache hits.
-    pub fn held(&self) -> u32 {
+    pub fn hit_count(&self) -> u32 {
         self.origins.lock().hit_count
+    }
+
+    /// The released name of [`Self::hit_count`].
+    #[deprecated = "use `hit_count`"]
+    pub fn held(&self) -> u32 {
+        self.hit_count()
     }
 
     /// Returns how the download's chunks were obtained, in chunk order, merging neighbours obtained in the same way.
@@ -197,7 +215,7 @@ impl ChunkRuns {
     }
 }
 
-fn name(cause: u8) -> &'static str {
+fn cause_name(cause: u8) -> &'static str {
     CAUSES.get(usize::from(cause)).copied().unwrap_or_default()
 }
 
@@ -205,7 +223,7 @@ fn name(cause: u8) -> &'static str {
 mod tests {
     use super::*;
 
-    fn used(chunks: &[u32]) -> ChunkUse {
+    fn record_chunks(chunks: &[u32]) -> ChunkUse {
         let used = ChunkUse::default();
         for chunk in chunks {
             used.record_miss();
@@ -215,19 +233,19 @@ mod tests {
     }
 
     #[test]
-    fn chunks_that_came_out_of_order_are_one_run() {
-        let all = used(&[0, 2, 1, 3, 5, 4, 7]);
+    fn unordered_chunks_merge_into_one_run() {
+        let all = record_chunks(&[0, 2, 1, 3, 5, 4, 7]);
         all.record_miss_cause(6, Cause::Evicted, None);
         let runs: Vec<_> = all.runs().iter().map(|r| (r.first, r.count)).collect();
         assert_eq!(runs, [(0, 6), (6, 1), (7, 1)]);
-        assert_eq!(all.seen(), None);
+        assert_eq!(all.worst_outcome(), None);
         all.record_request();
-        assert_eq!(all.seen(), Some(("evicted", 7)));
+        assert_eq!(all.worst_outcome(), Some(("evicted", 7)));
     }
 
     #[test]
-    fn chunks_at_hand_are_told_among_the_others() {
-        let all = used(&[2]);
+    fn runs_include_cache_hits() {
+        let all = record_chunks(&[2]);
         all.record_hit(0, None);
         all.record_hit(1, Some(Whereabouts::Memory));
         all.record_hit(3, Some(Whereabouts::Memory));
@@ -240,11 +258,11 @@ mod tests {
             (3, "memory"),
             (4, "disk"),
         ];
-        assert_eq!((runs.as_slice(), all.held()), (&expected[..], 4));
+        assert_eq!((runs.as_slice(), all.hit_count()), (&expected[..], 4));
     }
 
     #[test]
-    fn a_download_that_ends_before_its_missing_chunk_arrives_is_not_a_hit() {
+    fn download_with_pending_miss_is_no_hit() {
         let download = ChunkUse::default();
         download.record_hit(0, Some(Whereabouts::Memory));
         assert!(download.is_hit());
@@ -252,14 +270,14 @@ mod tests {
         assert!(!download.is_hit());
         download.record_miss_cause(1, Cause::Check, None);
         assert!(download.is_hit());
-        assert!(!used(&[0]).is_hit());
+        assert!(!record_chunks(&[0]).is_hit());
     }
 
     #[test]
-    fn what_is_remembered_of_one_is_bounded() {
-        let all = used(&(0..1000).map(|number| number * 4).collect::<Vec<_>>());
+    fn recorded_runs_are_bounded() {
+        let all = record_chunks(&(0..1000).map(|number| number * 4).collect::<Vec<_>>());
         (0..1000).for_each(|number| all.record_hit(number * 4 + 2, None));
         assert_eq!(all.runs().len(), 2 * MAX_RUNS);
-        assert_eq!(all.held(), 1000);
+        assert_eq!(all.hit_count(), 1000);
     }
 }

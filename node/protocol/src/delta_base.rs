@@ -88,7 +88,7 @@ impl Lineage {
     ) -> Vec<ImageId> {
         let mut ranked = Vec::from_iter(others.filter_map(|(id, other)| {
             let is_named = self.base == Some(id);
-            let likeness = self.name_likeness(other);
+            let likeness = self.name_similarity(other);
             let rank = (
                 is_named,
                 self.owner == other.owner,
@@ -103,7 +103,7 @@ impl Lineage {
 
     /// Returns 2 for the same name, 1 if the other name contains this one (`debian-13 (old)`), and 0 if the names
     /// differ only in their digits (`debian-13-20260301`).
-    fn name_likeness(&self, other: &Self) -> Option<u8> {
+    fn name_similarity(&self, other: &Self) -> Option<u8> {
         let (own, other) = self.name.as_deref().zip(other.name.as_deref())?;
         let is_kept = |letter: &char| !letter.is_ascii_digit();
         if other.contains(own) {
@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_named_base_comes_first_and_another_owners_image_last() {
+    fn explicit_base_ranks_first() {
         let id = |number: u8| ImageId([number; 16]);
         let records = [
             json!({"name": "named"}),
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn an_offer_keeps_its_longest_ranges_and_survives_the_query_string() {
+    fn base_offer_round_trips_longest_ranges() {
         let held = Vec::from_iter((0..200).step_by(2).chain(300..310));
         let offer = BaseOffer::partial(ImageId([1; 16]), &held);
         assert!(offer.holds(0) && offer.holds(309) && !offer.holds(1) && !offer.holds(198));

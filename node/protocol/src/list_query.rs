@@ -99,14 +99,14 @@ pub fn parse(
             "marker" => marker = Some(value.clone()),
             "limit" => limit = parse_limit(value)?,
             "sort" => sorting.both = Some(value),
-            "sort_key" => sorting.keys.push(sort_key(value)?),
-            "sort_dir" => sorting.directions.push(direction(value)?),
+            "sort_key" => sorting.keys.push(parse_sort_key(value)?),
+            "sort_dir" => sorting.directions.push(parse_direction(value)?),
             "member_status" => {
                 member = match value.to_ascii_lowercase().as_str() {
                     "all" => MemberFilter::All,
                     other => MemberStatus::parse(other)
                         .map(MemberFilter::Only)
-                        .ok_or_else(|| unknown("member_status", value))?,
+                        .ok_or_else(|| invalid_value("member_status", value))?,
                 };
             }
             "visibility" => {
@@ -114,14 +114,14 @@ pub fn parse(
                     "all" => VisibilityFilter::All,
                     other => Visibility::parse(other)
                         .map(VisibilityFilter::Only)
-                        .ok_or_else(|| unknown("visibility", value))?,
+                        .ok_or_else(|| invalid_value("visibility", value))?,
                 };
             }
-            "os_hidden" => hidden = boolean("os_hidden", &value.to_ascii_lowercase())?,
+            "os_hidden" => hidden = parse_boolean("os_hidden", &value.to_ascii_lowercase())?,
             "changes-since" => return Err(BadQuery::ChangesSince),
             // Glance forces this to false, so deleted images are never listed.
             "deleted" => {}
-            "tag" => filters.tag(value.trim())?,
+            "tag" => filters.add_tag(value.trim())?,
             _ => filters.add(name, value)?,
         }
     }
@@ -244,20 +244,20 @@ pub fn decode(query: &str) -> Result<Vec<(String, String)>, BadQuery> {
         .collect())
 }
 
-fn unknown(name: &'static str, value: &str) -> BadQuery {
+fn invalid_value(name: &'static str, value: &str) -> BadQuery {
     BadQuery::Value {
         name,
         value: value.to_owned(),
     }
 }
 
-fn boolean(name: &'static str, value: &str) -> Result<bool, BadQuery> {
-    value.parse().map_err(|_| unknown(name, value))
+fn parse_boolean(name: &'static str, value: &str) -> Result<bool, BadQuery> {
+    value.parse().map_err(|_| invalid_value(name, value))
 }
 
 /// Parses the `limit` parameter, which must be a non-negative integer.
 pub fn parse_limit(value: &str) -> Result<usize, BadQuery> {
-    let limit = number(value).ok_or(BadQuery::Limit("an integer"))?;
+    let limit = parse_integer(value).ok_or(BadQuery::Limit("an integer"))?;
     if limit < 0 {
         return Err(BadQuery::Limit("positive"));
     }
@@ -265,7 +265,7 @@ pub fn parse_limit(value: &str) -> Result<usize, BadQuery> {
 }
 
 /// Parses an integer, saturating on overflow.
-fn number(value: &str) -> Option<i128> {
+fn parse_integer(value: &str) -> Option<i128> {
     use std::num::IntErrorKind::{NegOverflow, PosOverflow};
     match value.trim().parse::<i128>() {
         Ok(number) => Some(number),
@@ -297,10 +297,10 @@ impl Sorting<'_> {
             }
             for part in both.trim().split(',') {
                 let (key, dir) = part.split_once(':').unwrap_or((part, ""));
-                keys.push(sort_key(key)?);
+                keys.push(parse_sort_key(key)?);
                 directions.push(match dir {
                     "" => Direction::Descending,
-                    dir => direction(dir)?,
+                    dir => parse_direction(dir)?,
                 });
             }
         }
@@ -327,7 +327,7 @@ impl Sorting<'_> {
     }
 }
 
-fn sort_key(value: &str) -> Result<SortKey, BadQuery> {
+fn parse_sort_key(value: &str) -> Result<SortKey, BadQuery> {
     match value.trim() {
         "name" => Ok(SortKey::Name),
         "status" => Ok(SortKey::Status),
@@ -341,7 +341,7 @@ fn sort_key(value: &str) -> Result<SortKey, BadQuery> {
     }
 }
 
-fn direction(value: &str) -> Result<Direction, BadQuery> {
+fn parse_direction(value: &str) -> Result<Direction, BadQuery> {
     match value.trim() {
         "asc" => Ok(Direction::Ascending),
         "desc" => Ok(Direction::Descending),
@@ -362,23 +362,23 @@ struct Filters {
 
 impl Filters {
     fn add(&mut self, name: &str, value: &str) -> Result<(), BadQuery> {
-        let filter = filter(name, value)?;
+        let filter = parse_filter(name, value)?;
         match self.named.iter_mut().find(|(known, _)| known == name) {
             Some((_, earlier)) => *earlier = filter,
             None => {
                 self.named.push((name.to_owned(), filter));
-                self.check()?;
+                self.check_filter_count()?;
             }
         }
         Ok(())
     }
 
-    fn tag(&mut self, tag: &str) -> Result<(), BadQuery> {
+    fn add_tag(&mut self, tag: &str) -> Result<(), BadQuery> {
         self.all.push(Filter::Tag(tag.to_owned()));
-        self.check()
+        self.check_filter_count()
     }
 
-    fn check(&self) -> Result<(), BadQuery> {
+    fn check_filter_count(&self) -> Result<(), BadQuery> {
         if self.named.len() + self.all.len() > MAX_FILTERS {
             return Err(BadQuery::Filters);
         }
@@ -393,33 +393,38 @@ impl Filters {
 }
 
 /// Parses one filter. Returns `None` if it matches every image.
-fn filter(name: &str, value: &str) -> Result<Option<Filter>, BadQuery> {
+fn parse_filter(name: &str, value: &str) -> Result<Option<Filter>, BadQuery> {
     if let Some(column) = name.strip_suffix("_min") {
-        return range(column, number(value).ok_or(BadQuery::Range)?, i128::MAX).map(Some);
+        return range_filter(
+            column,
+            parse_integer(value).ok_or(BadQuery::Range)?,
+            i128::MAX,
+        )
+        .map(Some);
     }
     if let Some(column) = name.strip_suffix("_max") {
-        return range(column, 0, number(value).ok_or(BadQuery::Range)?).map(Some);
+        return range_filter(column, 0, parse_integer(value).ok_or(BadQuery::Range)?).map(Some);
     }
     let text = |column| case_insensitive_filter(column, vec![value.to_owned()]);
-    let equals = |column| match number(value).map(u64::try_from) {
+    let equals = |column| match parse_integer(value).map(u64::try_from) {
         Some(Ok(number)) => Filter::Number(column, number, number),
         _ => Filter::Nothing,
     };
     Ok(Some(match name {
         "name" if has_operator(value) => {
-            in_or_eq(value, |values| Filter::Text(TextColumn::Name, values))?
+            parse_in_or_eq_filter(value, |values| Filter::Text(TextColumn::Name, values))?
         }
         "name" => Filter::Text(TextColumn::Name, vec![value.to_owned()]),
-        "disk_format" => in_or_eq(value, |values| {
+        "disk_format" => parse_in_or_eq_filter(value, |values| {
             case_insensitive_filter(TextColumn::DiskFormat, values)
         })?,
-        "container_format" => in_or_eq(value, |values| {
+        "container_format" => parse_in_or_eq_filter(value, |values| {
             case_insensitive_filter(TextColumn::ContainerFormat, values)
         })?,
-        "id" => in_or_eq(value, |values| {
+        "id" => parse_in_or_eq_filter(value, |values| {
             Filter::Id(values.iter().filter_map(|id| id.parse().ok()).collect())
         })?,
-        "status" => in_or_eq(value, |values| {
+        "status" => parse_in_or_eq_filter(value, |values| {
             let parse = |status: &String| Status::parse(&status.to_ascii_lowercase());
             Filter::Status(values.iter().filter_map(parse).collect())
         })?,
@@ -431,9 +436,9 @@ fn filter(name: &str, value: &str) -> Result<Option<Filter>, BadQuery> {
         "virtual_size" => equals(NumberColumn::VirtualSize),
         "min_disk" => equals(NumberColumn::MinDisk),
         "min_ram" => equals(NumberColumn::MinRam),
-        "protected" => Filter::Protected(boolean("protected", value)?),
-        "created_at" => return time("created_at", TimeColumn::CreatedAt, value),
-        "updated_at" => return time("updated_at", TimeColumn::UpdatedAt, value),
+        "protected" => Filter::Protected(parse_boolean("protected", value)?),
+        "created_at" => return parse_time_filter("created_at", TimeColumn::CreatedAt, value),
+        "updated_at" => return parse_time_filter("updated_at", TimeColumn::UpdatedAt, value),
         "deleted_at" => Filter::Nothing,
         _ => Filter::Property(name.to_owned(), value.to_owned()),
     }))
@@ -461,7 +466,7 @@ fn has_operator(value: &str) -> bool {
 }
 
 /// Builds an `X_min=` or `X_max=` filter from inclusive bounds.
-fn range(column: &str, low: i128, high: i128) -> Result<Filter, BadQuery> {
+fn range_filter(column: &str, low: i128, high: i128) -> Result<Filter, BadQuery> {
     let column = match column {
         "size" => NumberColumn::Size,
         "virtual_size" => NumberColumn::VirtualSize,
@@ -478,7 +483,7 @@ fn range(column: &str, low: i128, high: i128) -> Result<Filter, BadQuery> {
 }
 
 /// Splits a value into operator and operand, defaulting to `eq`. A bare timestamp is not split at its own colons.
-fn operator(value: &str) -> (&str, &str) {
+fn split_operator(value: &str) -> (&str, &str) {
     match value.split_once(':') {
         Some(parts) if timestamp::parse(value).is_none() => parts,
         _ => ("eq", value),
@@ -486,8 +491,11 @@ fn operator(value: &str) -> (&str, &str) {
 }
 
 /// Parses `in:a,b`, `eq:a` or `a`. Returns [`Filter::Nothing`] if no value can match.
-fn in_or_eq(value: &str, make: impl FnOnce(Vec<String>) -> Filter) -> Result<Filter, BadQuery> {
-    let filter = match operator(value) {
+fn parse_in_or_eq_filter(
+    value: &str,
+    make: impl FnOnce(Vec<String>) -> Filter,
+) -> Result<Filter, BadQuery> {
+    let filter = match split_operator(value) {
         ("in", list) => make(split(list)?),
         ("eq", value) => make(vec![value.to_owned()]),
         (other, _) => return Err(BadQuery::Operator(other.to_owned())),
@@ -531,9 +539,13 @@ pub fn split(list: &str) -> Result<Vec<String>, BadQuery> {
 
 /// Parses a `created_at=` or `updated_at=` filter. Images store these times in whole seconds, so a fractional operand
 /// is rounded in the direction that preserves the comparison's result.
-fn time(name: &'static str, column: TimeColumn, value: &str) -> Result<Option<Filter>, BadQuery> {
+fn parse_time_filter(
+    name: &'static str,
+    column: TimeColumn,
+    value: &str,
+) -> Result<Option<Filter>, BadQuery> {
     const SECOND: i128 = 1_000_000;
-    let (operator, operand) = operator(value);
+    let (operator, operand) = split_operator(value);
     let comparison = match operator {
         "gt" => Comparison::Gt,
         "gte" => Comparison::Gte,

@@ -116,7 +116,7 @@ impl Properties {
     }
 
     /// Returns whether the property may be null.
-    pub(crate) fn nullable(&self, name: &str) -> bool {
+    pub(crate) fn is_nullable(&self, name: &str) -> bool {
         self.rules.get(name).is_some_and(Rule::allows_null)
     }
 
@@ -172,8 +172,8 @@ impl Rule {
                     rule.choices =
                         Some(choices.context("`enum` is not a list of strings")?.clone());
                 }
-                "minLength" => rule.min_length = Some(length(keyword, value)?),
-                "maxLength" => rule.max_length = Some(length(keyword, value)?),
+                "minLength" => rule.min_length = Some(parse_length(keyword, value)?),
+                "maxLength" => rule.max_length = Some(parse_length(keyword, value)?),
                 "pattern" => {
                     let text = value.as_str().context("`pattern` is not a string")?;
                     let pattern = regex::RegexBuilder::new(text)
@@ -197,7 +197,7 @@ impl Rule {
     }
 }
 
-fn length(keyword: &str, value: &Value) -> anyhow::Result<usize> {
+fn parse_length(keyword: &str, value: &Value) -> anyhow::Result<usize> {
     let number = value
         .as_u64()
         .and_then(|number| usize::try_from(number).ok());
@@ -269,15 +269,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_shipped_definitions_are_valid() {
+    fn default_definitions_are_valid() {
         let shipped = Properties::parse(default_definitions()).unwrap();
         assert_eq!(shipped.definitions.len(), 9);
-        assert!(shipped.nullable("kernel_id") && !shipped.nullable("os_distro"));
+        assert!(shipped.is_nullable("kernel_id") && !shipped.is_nullable("os_distro"));
         assert!(shipped.required.is_empty());
     }
 
     #[test]
-    fn both_forms_of_the_file_are_read() {
+    fn both_schema_file_forms_parse() {
         let flat = Properties::parse(json!({"team": {"type": "string"}})).unwrap();
         assert_eq!(
             Value::Object(flat.definitions),
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_held_against_their_definition() {
+    fn values_are_validated_against_definitions() {
         let properties = Properties::parse(json!({
             "a": {"enum": ["x", null], "type": ["string", "null"]},
             "b": {"minLength": 2, "maxLength": 3},
@@ -308,16 +308,16 @@ mod tests {
         ] {
             assert_eq!(properties.check(name, text).is_ok(), taken, "{name} {text}");
         }
-        assert!(properties.nullable("a"));
+        assert!(properties.is_nullable("a"));
         assert!(
             ["b", "d", "other"]
                 .iter()
-                .all(|name| !properties.nullable(name))
+                .all(|name| !properties.is_nullable(name))
         );
     }
 
     #[test]
-    fn a_file_that_cannot_be_enforced_is_refused() {
+    fn unenforceable_schema_is_rejected() {
         for (document, expected_text) in [
             (json!([]), "not a JSON object"),
             (json!({"properties": []}), "`properties`"),
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_has_a_bound_and_is_named() {
+    fn oversized_schema_error_names_file() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let padding = " ".repeat(MAX_FILE_BYTES as usize - 2);
         std::fs::write(&file, format!("{{}}{padding}")).unwrap();

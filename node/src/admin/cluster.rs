@@ -32,27 +32,27 @@ struct Membership {
 }
 
 /// Returns `None` on a standalone node.
-fn membership(services: &Services) -> Option<Membership> {
+fn read_membership(services: &Services) -> Option<Membership> {
     Some(Membership {
         health: services.cluster.as_ref()?.health(&services.registry),
         draining: roster::draining_nodes(&services.registry.read_local()).unwrap_or_default(),
     })
 }
 
-pub(super) fn report(services: &Services) -> ClusterReport {
+pub(super) fn build_cluster_report(services: &Services) -> ClusterReport {
     ClusterReport {
         feature_level: FEATURES,
         images: ImageCounts {
             copies: CopyCounts::from_metrics(&services.metrics),
             unavailable: services.metrics.images_unavailable.get(),
         },
-        cluster: membership(services),
+        cluster: read_membership(services),
     }
 }
 
 /// Copies the state of the peers and of the quorum into the metrics. The series of former peers disappear.
-pub(super) fn observe(services: &Services) {
-    let Some(Membership { health, draining }) = membership(services) else {
+pub(super) fn update_cluster_metrics(services: &Services) {
+    let Some(Membership { health, draining }) = read_membership(services) else {
         return;
     };
     let metrics = &services.metrics;
@@ -87,7 +87,7 @@ pub(super) fn observe(services: &Services) {
 }
 
 /// Probes the peers, and reports those that are unreachable or far behind, and a quorum without a margin.
-pub(super) async fn diagnose(services: &Services) -> Vec<Finding> {
+pub(super) async fn diagnose_cluster(services: &Services) -> Vec<Finding> {
     let Some(cluster) = &services.cluster else {
         return Vec::new();
     };

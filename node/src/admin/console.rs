@@ -18,22 +18,22 @@ use glimpse_registry::image::Timestamp;
 use http::StatusCode;
 use serde_json::Value;
 
-use super::{Admin, unavailable};
+use super::{Admin, unavailable_response};
 use crate::app::App;
 
 pub(super) fn router(app: &Arc<App>) -> Router<Arc<Admin>> {
     let public = Router::new()
-        .route("/console/api/summary", get(summary::node))
-        .route("/console/api/workers", get(summary::workers));
+        .route("/console/api/summary", get(summary::show_node_summary))
+        .route("/console/api/workers", get(summary::list_workers));
     let tenant_data = Router::new()
-        .route("/console/api/cache", get(cache::contents))
-        .route("/console/api/images", get(images::list))
-        .route("/console/api/image", get(images::show))
-        .route("/console/api/tasks", get(tasks::list));
-    console::router(public, tenant_data, History::start(app, totals))
+        .route("/console/api/cache", get(cache::list_cached_images))
+        .route("/console/api/images", get(images::list_images))
+        .route("/console/api/image", get(images::show_image))
+        .route("/console/api/tasks", get(tasks::list_tasks));
+    console::router(public, tenant_data, History::start(app, traffic_totals))
 }
 
-fn totals(app: &App) -> Totals {
+fn traffic_totals(app: &App) -> Totals {
     let cache = app.cache.stats();
     Totals {
         hits: cache.hits,
@@ -44,13 +44,13 @@ fn totals(app: &App) -> Totals {
 }
 
 /// Responds with the JSON, or with 503 if the registry could not be read.
-fn respond(result: glimpse_registry::Result<Value>) -> Response {
+fn json_or_unavailable(result: glimpse_registry::Result<Value>) -> Response {
     match result {
         Ok(body) => json(StatusCode::OK, &body),
-        Err(error) => unavailable(error),
+        Err(error) => unavailable_response(error),
     }
 }
 
-fn seconds(time: Timestamp) -> u64 {
+fn unix_seconds(time: Timestamp) -> u64 {
     time.0 / 1_000_000
 }

@@ -22,7 +22,7 @@ use glimpse_workers::{
 use http::StatusCode;
 use tokio::sync::Semaphore;
 
-use super::{Admin, NO_LEADER, unavailable, workers::is_operator};
+use super::{Admin, NO_LEADER, unavailable_response, workers::is_operator};
 use crate::readiness::Found;
 
 type CheckResult = Result<Vec<Finding>, StepError>;
@@ -35,7 +35,7 @@ const CHECKS: &[(&str, CheckFn)] = &[
     }),
     ("node", |admin| Box::pin(check_node(admin))),
     ("cluster", |admin| {
-        Box::pin(async { Ok(super::cluster::diagnose(&admin.app).await) })
+        Box::pin(async { Ok(super::cluster::diagnose_cluster(&admin.app).await) })
     }),
     ("workers", |admin| {
         Box::pin(async { Ok(check_workers(admin)) })
@@ -78,7 +78,7 @@ pub(crate) fn check_semaphore() -> Semaphore {
     Semaphore::new(2 * CHECKS.len())
 }
 
-pub(super) async fn list() -> Response {
+pub(super) async fn list_checks() -> Response {
     let names = Vec::from_iter(CHECKS.iter().map(|(name, _)| name));
     json(StatusCode::OK, &names)
 }
@@ -96,15 +96,15 @@ pub(super) async fn run_check(
         return error_response(StatusCode::NOT_FOUND, "there is no such check");
     };
     let Ok(_permit) = admin.examining.try_acquire() else {
-        return unavailable("too many checks are running");
+        return unavailable_response("too many checks are running");
     };
     match admin.stopping.run_until_cancelled(examine(&admin)).await {
         Some(Ok(findings)) => {
             let body = CheckReport::new(&name, findings, Report::MOST_FINDINGS);
             json(StatusCode::OK, &body)
         }
-        Some(Err(error)) => unavailable(error),
-        None => unavailable("the node is stopping"),
+        Some(Err(error)) => unavailable_response(error),
+        None => unavailable_response("the node is stopping"),
     }
 }
 
@@ -119,7 +119,7 @@ fn check_configuration(admin: &Admin) -> Vec<Finding> {
         "change the setting, unless it is intentional",
     );
     found.extend(problems_to_findings(
-        Vec::from_iter(super::holds::warning(&admin.app)),
+        Vec::from_iter(super::holds::held_images_warning(&admin.app)),
         "wait until the holds expire, or run `glimpse hold end IMAGE`",
     ));
     found
@@ -127,7 +127,7 @@ fn check_configuration(admin: &Admin) -> Vec<Finding> {
 
 /// Reports why the node is not ready, and which of its disks, stores and external services are unavailable.
 async fn check_node(admin: &Admin) -> CheckResult {
-    let Found { reasons, warnings } = admin.disks.look().await;
+    let Found { reasons, warnings } = admin.disks.check_directories().await;
     let not_ready = |why: String| {
         let remedy = if why.starts_with(NO_LEADER) {
             "a leader needs a quorum: start the stopped voters and check that they can reach each other; if they are \
@@ -139,7 +139,7 @@ async fn check_node(admin: &Admin) -> CheckResult {
     };
     let mut found = Vec::from_iter(admin.not_ready_reasons(reasons).into_iter().map(not_ready));
     found.extend(problems_to_findings(
-        admin.pool_problems(warnings),
+        admin.disk_cache_problems(warnings),
         "repair that disk, and restart the node",
     ));
     found.extend(problems_to_findings(

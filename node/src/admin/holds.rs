@@ -19,19 +19,19 @@ use http::StatusCode;
 use indicatif::HumanBytes;
 use serde_json::json;
 
-use super::{Admin, unavailable, workers::is_operator};
+use super::{Admin, unavailable_response, workers::is_operator};
 
 /// How many images a warning names.
 const MAX_NAMED_IMAGES: usize = 3;
 
-fn forbidden() -> Response {
+fn forbidden_response() -> Response {
     let message = "holds can be managed only from the node's own machine";
     error_response(StatusCode::FORBIDDEN, message)
 }
 
-pub(super) async fn list(State(admin): State<Arc<Admin>>, request: Request) -> Response {
+pub(super) async fn list_holds(State(admin): State<Arc<Admin>>, request: Request) -> Response {
     if !is_operator(&admin, &request) {
-        return forbidden();
+        return forbidden_response();
     }
     let registry = &admin.app.registry;
     let view = registry.read().await;
@@ -46,17 +46,17 @@ pub(super) async fn list(State(admin): State<Arc<Admin>>, request: Request) -> R
     };
     match view.and_then(|view| holds::held_images(&view, registry.clock())) {
         Ok(images) => json(StatusCode::OK, &Vec::from_iter(images.iter().map(describe))),
-        Err(error) => unavailable(error),
+        Err(error) => unavailable_response(error),
     }
 }
 
-pub(super) async fn end(
+pub(super) async fn end_holds(
     State(admin): State<Arc<Admin>>,
     Path(image): Path<String>,
     request: Request,
 ) -> Response {
     if !is_operator(&admin, &request) {
-        return forbidden();
+        return forbidden_response();
     }
     let Ok(id) = image.parse() else {
         return error_response(StatusCode::BAD_REQUEST, "the image must be given by its ID");
@@ -68,12 +68,12 @@ pub(super) async fn end(
             admin.app.data.reaper_wake.send_replace(());
             json(StatusCode::OK, &json!({"image": image, "ended": count}))
         }
-        Err(error) => unavailable(error),
+        Err(error) => unavailable_response(error),
     }
 }
 
 /// Returns a warning if holds still serve images that were deleted or deactivated.
-pub(crate) fn warning(plane: &DataPlane) -> Option<Problem> {
+pub(crate) fn held_images_warning(plane: &DataPlane) -> Option<Problem> {
     let registry = &plane.registry;
     // The readiness checks report a registry that cannot be read.
     let mut images = holds::held_images(&registry.read_local(), registry.clock()).ok()?;

@@ -63,7 +63,10 @@ impl MetricsSource for App {
         drop(view);
         let kinds = [TaskKind::Import, TaskKind::LocationImport];
         let running: usize = kinds.map(|kind| self.data.jobs.running(kind)).iter().sum();
-        let tokens = self.auth.tokens().map_or(0, TokenValidator::remembered);
+        let tokens = self
+            .auth
+            .tokens()
+            .map_or(0, TokenValidator::cached_token_count);
         let uploads = self.upload_slots.running();
         let downloads = self.download_slots.running();
         let torn_writes = self.torn_writes().map_or(0, |files| files.len() as u64);
@@ -103,7 +106,7 @@ impl MetricsSource for App {
         metrics.observe_cache(&self.cache);
         metrics.observe_process(&self.overload);
         observe_stores(metrics, &self.stores);
-        super::cluster::observe(self);
+        super::cluster::update_cluster_metrics(self);
         glimpse_workers::notifier::observe_backlog(self);
         let version = env!("CARGO_PKG_VERSION");
         let label = BuildLabel {

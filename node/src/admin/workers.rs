@@ -28,15 +28,18 @@ use http::StatusCode;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
-use super::{Admin, unavailable};
+use super::{Admin, unavailable_response};
 
-pub(super) async fn list(State(admin): State<Arc<Admin>>) -> Response {
+pub(super) async fn list_workers(State(admin): State<Arc<Admin>>) -> Response {
     status_response(&admin, &admin.workers)
 }
 
-pub(super) async fn show(State(admin): State<Arc<Admin>>, Path(name): Path<String>) -> Response {
+pub(super) async fn show_worker(
+    State(admin): State<Arc<Admin>>,
+    Path(name): Path<String>,
+) -> Response {
     match workers_named(&admin, &name).as_slice() {
-        [] => unknown_worker(&admin, &name),
+        [] => unknown_worker_response(&admin, &name),
         workers => status_response(&admin, workers),
     }
 }
@@ -52,7 +55,7 @@ pub(super) async fn run_command(
     }
     let workers = workers_named(&admin, &name);
     let Some(worker) = workers.first() else {
-        return unknown_worker(&admin, &name);
+        return unknown_worker_response(&admin, &name);
     };
     let registry = &admin.app.registry;
     let conflict = |message: &str| error_response(StatusCode::CONFLICT, message);
@@ -61,11 +64,11 @@ pub(super) async fn run_command(
             return conflict("the worker is paused: resume it first");
         }
         "run" => {
-            workers.iter().for_each(|worker| worker.hurry());
+            workers.iter().for_each(|worker| worker.request_run());
             Ok(())
         }
         "confirm" if name == Reaper::NAME && admin.app.data.worker_state.confirm_orphans() => {
-            workers.iter().for_each(|worker| worker.hurry());
+            workers.iter().for_each(|worker| worker.request_run());
             Ok(())
         }
         "confirm" => {
@@ -84,7 +87,7 @@ pub(super) async fn run_command(
             // Bring the local registry up to date first, so that a setting changed through another node is not
             // overwritten.
             if let Err(error) = registry.read().await {
-                return unavailable(error);
+                return unavailable_response(error);
             }
             match apply_settings_query(notes::settings(registry, &name), &query, worker) {
                 Ok(settings) => notes::set_settings(registry, &name, &settings).await,
@@ -104,7 +107,7 @@ pub(super) async fn run_command(
         Err(Error::Rejected(Rejection::NodeTooOld)) => {
             conflict("this command is available only after all nodes of the cluster are upgraded")
         }
-        Err(error) => unavailable(error),
+        Err(error) => unavailable_response(error),
     }
 }
 
@@ -180,7 +183,7 @@ fn workers_named(admin: &Admin, name: &str) -> Vec<Arc<WorkerControl>> {
     named.cloned().collect()
 }
 
-fn unknown_worker(admin: &Admin, name: &str) -> Response {
+fn unknown_worker_response(admin: &Admin, name: &str) -> Response {
     if name == snapshotter::NAME {
         let why = "scheduled snapshots are off on this node; set workers.snapshotter.schedule to turn them on";
         return error_response(StatusCode::NOT_FOUND, why);
@@ -195,11 +198,11 @@ fn unknown_worker(admin: &Admin, name: &str) -> Response {
 }
 
 fn status_response(admin: &Admin, workers: &[Arc<WorkerControl>]) -> Response {
-    json(StatusCode::OK, &describe(admin, workers))
+    json(StatusCode::OK, &describe_workers(admin, workers))
 }
 
 /// Returns the status and the settings of each worker.
-pub(super) fn describe(admin: &Admin, workers: &[Arc<WorkerControl>]) -> Vec<Value> {
+pub(super) fn describe_workers(admin: &Admin, workers: &[Arc<WorkerControl>]) -> Vec<Value> {
     let (registry, now) = (&admin.app.registry, admin.app.registry.clock());
     let entries = workers.iter().map(|worker| {
         let status = worker.status();
@@ -225,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_this_machine_is_near() {
+    fn only_own_addresses_are_local() {
         for (client, listen, expected) in [
             ("127.0.0.1", "0.0.0.0:1", true),
             ("::1", "[::]:1", true),

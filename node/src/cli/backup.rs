@@ -113,10 +113,12 @@ pub(super) fn run(command: &SnapshotCommand) -> CommandResult {
             if *salvage {
                 backup::salvage(&config, file, now).map_err(|error| error.to_string())?;
                 let text = || format!("saved the salvaged snapshot to {}\n", file.display());
-                return Ok(common.output().print(&saved_file(file), 0, text));
+                return Ok(common.output().print(&describe_saved_file(file), 0, text));
             }
-            save(&config, file)?;
-            Ok(common.output().print(&saved_file(file), 0, String::new))
+            save_snapshot(&config, file)?;
+            Ok(common
+                .output()
+                .print(&describe_saved_file(file), 0, String::new))
         }
         SnapshotCommand::Restore { file, common } => {
             let config = common.config.load_node()?;
@@ -132,7 +134,7 @@ pub(super) fn run(command: &SnapshotCommand) -> CommandResult {
 }
 
 /// Describes a saved snapshot for `-o json`.
-fn saved_file(file: &Path) -> Value {
+fn describe_saved_file(file: &Path) -> Value {
     let bytes = file.metadata().ok().map(|metadata| metadata.len());
     json!({"file": file.to_string_lossy(), "bytes": bytes})
 }
@@ -149,12 +151,12 @@ fn salvage_damaged(config: &Config, file: &Path, now: Duration, output: Output) 
     let images = Vec::from_iter(left_out.images.iter().map(ToString::to_string));
     let tables = left_out.tables.iter();
     let tables = Vec::from_iter(tables.map(|(name, rows)| json!({"table": name, "rows": rows})));
-    let mut report = saved_file(file);
+    let mut report = describe_saved_file(file);
     report["left_out"] = json!({"images": images, "tables": tables});
-    Ok(output.print(&report, 0, || describe(&left_out)))
+    Ok(output.print(&report, 0, || describe_salvage_losses(&left_out)))
 }
 
-fn describe(left_out: &RescueLosses) -> String {
+fn describe_salvage_losses(left_out: &RescueLosses) -> String {
     let tables = left_out.tables.iter().map(|(name, rows)| match rows {
         Some(rows) => format!("left out: {rows} rows of table {name}\n"),
         None => format!("left out: all of table {name}\n"),
@@ -173,7 +175,7 @@ fn describe(left_out: &RescueLosses) -> String {
 
 /// Asks the running node to write a backup to its data directory, where only the node's user can read it, and then
 /// moves the backup to `file`.
-fn save(config: &Config, file: &Path) -> Result<(), CommandError> {
+fn save_snapshot(config: &Config, file: &Path) -> Result<(), CommandError> {
     if file.exists() {
         return Err(format!("{} already exists", file.display()).into());
     }
@@ -183,7 +185,7 @@ fn save(config: &Config, file: &Path) -> Result<(), CommandError> {
     if let Some(folder) = folder.filter(|folder| !folder.is_dir()) {
         return Err(format!("{} is not a directory", folder.display()).into());
     }
-    let admin = AdminListener::of(config);
+    let admin = AdminListener::from_config(config);
     let _notice = glimpse_cli::progress::WaitNotice::start(format!(
         "the node at {admin} to write the snapshot, which in a cluster needs a quorum"
     ));

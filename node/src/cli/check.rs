@@ -37,14 +37,14 @@ pub(super) fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCo
     if let Some(config) = &config {
         warnings = config.warnings();
         // Policy problems show up only when the policy file is loaded.
-        match Policy::load(Sources::of(&config.auth)) {
+        match Policy::load(Sources::from_config(&config.auth)) {
             Ok(policy) => warnings.extend(policy.warnings()),
             Err(error) => {
                 problems.push(Problem::new(error.key(), escape_inline(&error.to_string())))
             }
         }
         warnings.extend(notifier::filter_warnings(&config.notifications));
-        warnings.extend(host_checks::warnings(config));
+        warnings.extend(host_checks::host_warnings(config));
         match dropped_stores::check(config) {
             Ok(found) => problems.extend(found),
             Err(error) => warnings.push(Problem::new(
@@ -61,10 +61,10 @@ pub(super) fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCo
         problems,
     };
     let code = if report.ok { 0 } else { EXIT_USAGE };
-    output.print(&report, code, || table(&report))
+    output.print(&report, code, || format_report(&report))
 }
 
-fn table(report: &CheckReport<'_>) -> String {
+fn format_report(report: &CheckReport<'_>) -> String {
     let mut text = String::new();
     for Override { key, variable } in report.overrides {
         text += &format!("note     {key}: overridden by {variable}\n");

@@ -126,27 +126,37 @@ pub(super) fn run(command: &ClusterCommand) -> CommandResult {
             backup::run(command)
         }
         ClusterCommand::Status(common) => block_on(show_status(common)),
-        ClusterCommand::Init { replace_ca, common } => setup::init(common, *replace_ca),
-        ClusterCommand::Token { count, common } => setup::token(common, *count),
+        ClusterCommand::Init { replace_ca, common } => setup::init_cluster(common, *replace_ca),
+        ClusterCommand::Token { count, common } => setup::print_new_tokens(common, *count),
         ClusterCommand::Join(join) => block_on(join.run()),
         ClusterCommand::Drain {
             node,
             cancel,
             no_wait,
             common,
-        } => block_on(drain(common, node, *cancel, !no_wait)),
+        } => block_on(drain_node(common, node, *cancel, !no_wait)),
         ClusterCommand::Remove {
             node,
             lose_data,
             common,
-        } => block_on(remove(common, node, *lose_data)),
+        } => block_on(remove_node(common, node, *lose_data)),
         ClusterCommand::Promote { node, common } => {
             let request = AdminRequest::Promote(node.clone());
-            block_on(change(common, request, Some(node.as_str()), "promoted"))
+            block_on(change_membership(
+                common,
+                request,
+                Some(node.as_str()),
+                "promoted",
+            ))
         }
         ClusterCommand::Transfer { node, common } => {
             let request = AdminRequest::Transfer(node.clone());
-            block_on(change(common, request, node.as_deref(), "transferred"))
+            block_on(change_membership(
+                common,
+                request,
+                node.as_deref(),
+                "transferred",
+            ))
         }
     }
 }
@@ -164,12 +174,12 @@ async fn show_status(common: &ConfigAndOutput) -> CommandResult {
     } else {
         ""
     };
-    let text = || table(&status) + health_lines(&status).as_str() + advice;
+    let text = || format_status_table(&status) + health_lines(&status).as_str() + advice;
     Ok(common.output().print(&status, code, text))
 }
 
 /// Sends a request that changes the role of `node`. Only `-o json` prints anything on success.
-async fn change(
+async fn change_membership(
     common: &ConfigAndOutput,
     request: AdminRequest,
     node: Option<&str>,
@@ -184,10 +194,10 @@ async fn change(
 }
 
 /// Removes a node. With `lose_data`, also says which images are lost with it.
-async fn remove(common: &ConfigAndOutput, node: &str, lose_data: bool) -> CommandResult {
+async fn remove_node(common: &ConfigAndOutput, node: &str, lose_data: bool) -> CommandResult {
     if !lose_data {
         let request = AdminRequest::Remove(node.to_owned());
-        return change(common, request, Some(node), "removed").await;
+        return change_membership(common, request, Some(node), "removed").await;
     }
     let config = common.config.load_node()?;
     let notice = WaitNotice::start(format!("the check of which images only {node} has"));
@@ -202,7 +212,7 @@ async fn remove(common: &ConfigAndOutput, node: &str, lose_data: bool) -> Comman
     };
     drop(notice);
     let request = AdminRequest::Abandon(node.to_owned());
-    let code = change(common, request, Some(node), "removed").await?;
+    let code = change_membership(common, request, Some(node), "removed").await?;
     if let Some(warning) = warning {
         eprintln!("glimpse: warning: {warning}");
     }
@@ -211,10 +221,15 @@ async fn remove(common: &ConfigAndOutput, node: &str, lose_data: bool) -> Comman
 
 /// Starts or cancels the drain of a node, and prints how much data the node still holds. If `waits` is set, polls until
 /// none is left and prints each change. With `-o json`, these lines go to standard error.
-async fn drain(common: &ConfigAndOutput, node: &str, cancel: bool, waits: bool) -> CommandResult {
+async fn drain_node(
+    common: &ConfigAndOutput,
+    node: &str,
+    cancel: bool,
+    waits: bool,
+) -> CommandResult {
     if cancel {
         let request = AdminRequest::Drain(node.to_owned(), false);
-        return change(common, request, Some(node), "cancelled").await;
+        return change_membership(common, request, Some(node), "cancelled").await;
     }
     let (config, output) = (common.config.load_node()?, common.output());
     let _notice = WaitNotice::start(format!("the cluster to drain {node}, which needs a quorum"));
@@ -279,7 +294,7 @@ fn health_lines(status: &ClusterStatus) -> String {
     quorum.into_iter().chain(images).collect()
 }
 
-fn table(status: &ClusterStatus) -> String {
+fn format_status_table(status: &ClusterStatus) -> String {
     let rows = status.nodes.iter().map(|node| {
         vec![
             node.name.clone(),

@@ -17,10 +17,10 @@ use socket2::{Domain, Socket, Type};
 
 /// Returns warnings about anything that would keep the node from starting here or from reaching its configured cache
 /// size.
-pub(super) fn warnings(config: &Config) -> Vec<Problem> {
+pub(super) fn host_warnings(config: &Config) -> Vec<Problem> {
     let mut found = Vec::new();
     let data_dir = &config.node.data_dir;
-    let data = DataDir::look(data_dir);
+    let data = DataDir::inspect(data_dir);
     if let Some(message) = check_directory(data_dir, false) {
         found.push(Problem::new("node.data_dir", message));
     } else if let Err(problem) = &data {
@@ -31,7 +31,7 @@ pub(super) fn warnings(config: &Config) -> Vec<Problem> {
             let key = format!("stores[{index}].metadata_file");
             found.push(Problem::new(key, message));
         }
-        for (path, _) in store.places() {
+        for (path, _) in store.weighted_directories() {
             let problem = check_directory(path, true);
             let message = problem.or_else(|| {
                 // Skip the ownership check if the data directory is invalid, because the cluster ID is then unknown.
@@ -61,7 +61,7 @@ pub(super) fn warnings(config: &Config) -> Vec<Problem> {
     ] {
         // An unparsable address is reported by configuration validation.
         if let Ok(address) = listen.parse()
-            && let Err(cause) = bind(address)
+            && let Err(cause) = try_bind(address)
         {
             found.push(Problem::new(key, format!("{address}: {cause}")));
         }
@@ -75,14 +75,14 @@ pub(super) fn check_directory(path: &Path, makes_parents: bool) -> Option<String
     let display_path = path.display();
     match path.metadata() {
         Ok(found) if !found.is_dir() => Some(format!("{display_path} is not a directory")),
-        Ok(_) => cannot_write(path),
+        Ok(_) => check_writable(path),
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => {
             let mut parent = parent_dir(path);
             while makes_parents && !parent.exists() && parent_dir(parent) != parent {
                 parent = parent_dir(parent);
             }
             match parent.metadata() {
-                Ok(_) => cannot_write(parent),
+                Ok(_) => check_writable(parent),
                 Err(cause) => {
                     let parent = parent.display();
                     Some(format!(
@@ -108,7 +108,7 @@ fn check_log_file(path: &Path) -> Option<String> {
     }
 }
 
-fn cannot_write(path: &Path) -> Option<String> {
+fn check_writable(path: &Path) -> Option<String> {
     let cause = access(path, Access::WRITE_OK | Access::EXEC_OK).err()?;
     Some(format!("{} cannot be written: {cause}", path.display()))
 }
@@ -154,7 +154,7 @@ pub(crate) fn check_memory(cache: u64) -> Option<String> {
 }
 
 /// Briefly binds the address as the node would, without listening on it.
-fn bind(address: SocketAddr) -> io::Result<()> {
+fn try_bind(address: SocketAddr) -> io::Result<()> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())
@@ -174,42 +174,42 @@ mod tests {
         config
     }
 
-    fn keys(config: &Config) -> Vec<String> {
-        warnings(config)
+    fn warning_keys(config: &Config) -> Vec<String> {
+        host_warnings(config)
             .into_iter()
             .map(|found| found.key)
             .collect()
     }
 
     #[test]
-    fn what_can_start_here_gives_no_warning_and_leaves_nothing() {
+    fn valid_host_setup_gives_no_warnings() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(dir.path());
-        assert_eq!(warnings(&config), []);
+        assert_eq!(host_warnings(&config), []);
         assert_eq!(dir.path().read_dir().unwrap().count(), 0);
         std::fs::create_dir(&config.node.data_dir).unwrap();
-        assert_eq!(warnings(&config), []);
+        assert_eq!(host_warnings(&config), []);
         config.admin.listen.clear();
-        assert_eq!(warnings(&config), []);
+        assert_eq!(host_warnings(&config), []);
         assert_eq!(config.node.data_dir.read_dir().unwrap().count(), 0);
     }
 
     #[test]
-    fn a_directory_whose_parent_is_missing_or_that_is_none_gives_a_warning() {
+    fn uncreatable_directory_causes_warning() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(dir.path());
         config.node.data_dir = dir.path().join("absent/data");
         config.stores[0].path = dir.path().join("absent/images");
-        assert_eq!(keys(&config), ["node.data_dir"]);
+        assert_eq!(warning_keys(&config), ["node.data_dir"]);
         std::fs::write(dir.path().join("absent"), "a file").unwrap();
-        assert_eq!(keys(&config), ["node.data_dir", "stores[0].path"]);
+        assert_eq!(warning_keys(&config), ["node.data_dir", "stores[0].path"]);
         config.node.data_dir = dir.path().join("absent");
         config.stores[0].path = dir.path().join("images");
-        assert_eq!(keys(&config), ["node.data_dir"]);
+        assert_eq!(warning_keys(&config), ["node.data_dir"]);
     }
 
     #[test]
-    fn a_directory_that_a_start_would_refuse_gives_a_warning_and_stays_as_it_is() {
+    fn foreign_store_directory_causes_warning() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(dir.path());
         config.stores[0].path = dir.path().join("images");
@@ -217,7 +217,7 @@ mod tests {
         std::fs::create_dir(&images).unwrap();
         std::fs::write(images.join("old"), "").unwrap();
         let refused = |text: &str| {
-            let found = warnings(&config);
+            let found = host_warnings(&config);
             assert_eq!(found.len(), 1, "{found:?}");
             assert_eq!(found[0].key, "stores[0].path");
             assert!(found[0].message.contains(text), "{found:?}");
@@ -225,7 +225,7 @@ mod tests {
         refused("is not empty");
         assert_eq!(images.read_dir().unwrap().count(), 1);
         std::fs::write(images.join(MARKER), "").unwrap();
-        assert_eq!(warnings(&config), []);
+        assert_eq!(host_warnings(&config), []);
         let others = "version = 1\ncluster = c\nstore = local\n";
         std::fs::write(images.join(MARKER), others).unwrap();
         refused("belongs to store");
@@ -240,18 +240,18 @@ mod tests {
             ours.replace("local", &config.stores[0].name),
         )
         .unwrap();
-        assert_eq!(warnings(&config), []);
+        assert_eq!(host_warnings(&config), []);
         drop(data);
         std::fs::write(config.node.data_dir.join("FORMAT"), "").unwrap();
-        assert_eq!(keys(&config), ["node.data_dir"]);
+        assert_eq!(warning_keys(&config), ["node.data_dir"]);
     }
 
     #[test]
-    fn a_directory_that_cannot_be_written_gives_a_warning() {
+    fn unwritable_directory_causes_warning() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path());
         std::fs::set_permissions(dir.path(), PermissionsExt::from_mode(0o500)).unwrap();
-        let found = keys(&config);
+        let found = warning_keys(&config);
         // Root ignores permissions, both in this check and at startup.
         if rustix::process::geteuid().is_root() {
             assert_eq!(found, [""; 0])
@@ -262,12 +262,12 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_larger_than_its_file_system_gives_a_warning() {
+    fn oversized_disk_cache_causes_warning() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(dir.path());
         config.cache.size = 1 << 60;
-        let found = warnings(&config);
-        assert_eq!(keys(&config), ["cache.size"]);
+        let found = host_warnings(&config);
+        assert_eq!(warning_keys(&config), ["cache.size"]);
         assert!(
             found[0].message.starts_with("1048576TiB is more"),
             "{found:?}"
@@ -275,17 +275,17 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_is_taken_or_not_of_this_host_gives_a_warning() {
+    fn unbindable_address_causes_warning() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(dir.path());
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         config.api.listen = taken.local_addr().unwrap().to_string();
         config.admin.listen = "192.0.2.1:1".to_owned();
-        let found = warnings(&config);
-        assert_eq!(keys(&config), ["api.listen", "admin.listen"]);
+        let found = host_warnings(&config);
+        assert_eq!(warning_keys(&config), ["api.listen", "admin.listen"]);
         assert!(found[0].message.contains("in use"), "{found:?}");
         drop(taken);
         config.admin.listen.clear();
-        assert_eq!(warnings(&config), []);
+        assert_eq!(host_warnings(&config), []);
     }
 }

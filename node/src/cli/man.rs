@@ -100,7 +100,7 @@ const SIGNALS: Section = (
 );
 
 /// Writes a page for every command into a directory, and returns the file names.
-pub(super) fn write(directory: &Path) -> io::Result<Vec<String>> {
+pub(super) fn write_manual_pages(directory: &Path) -> io::Result<Vec<String>> {
     let mut command = Cli::command().disable_help_subcommand(true);
     command.build();
     let mut all: Vec<&Command> = vec![&command];
@@ -113,14 +113,14 @@ pub(super) fn write(directory: &Path) -> io::Result<Vec<String>> {
     for command in all {
         let name = command.get_display_name().unwrap_or(command.get_name());
         let name = format!("{name}.1");
-        page(command, &mut File::create(directory.join(&name))?)?;
+        render_manual_page(command, &mut File::create(directory.join(&name))?)?;
         pages.push(name);
     }
     Ok(pages)
 }
 
-fn page(command: &Command, out: &mut impl io::Write) -> io::Result<()> {
-    let usage = synopsis(command);
+fn render_manual_page(command: &Command, out: &mut impl io::Write) -> io::Result<()> {
+    let usage = format_synopsis(command);
     // clap_mangen would reflow the examples into one paragraph, so they get their own section below.
     let without_examples = command.clone().after_help(None::<&'static str>);
     Man::new(without_examples.override_usage(usage))
@@ -151,7 +151,7 @@ fn page(command: &Command, out: &mut impl io::Write) -> io::Result<()> {
     let mut text = Roff::new();
     text.control("SH", ["EXAMPLES"]);
     text.control("nf", []);
-    for line in examples(command) {
+    for line in example_lines(command) {
         text.text([roman(line)]);
     }
     text.control("fi", []);
@@ -167,7 +167,7 @@ fn page(command: &Command, out: &mut impl io::Write) -> io::Result<()> {
 }
 
 /// Returns the lines of the examples at the end of a command's help, without their heading and indentation.
-pub(super) fn examples(command: &Command) -> Vec<String> {
+pub(super) fn example_lines(command: &Command) -> Vec<String> {
     let help = command.get_after_help().map(ToString::to_string);
     let help = help.unwrap_or_default();
     let lines = help.lines().map(str::trim);
@@ -178,7 +178,7 @@ pub(super) fn examples(command: &Command) -> Vec<String> {
 }
 
 /// Builds the synopsis line of a command, with its options and their value names.
-fn synopsis(command: &Command) -> String {
+fn format_synopsis(command: &Command) -> String {
     let mut usage = command
         .get_bin_name()
         .unwrap_or(command.get_name())

@@ -203,7 +203,7 @@ fn dispatch(command: &Command) -> CommandResult {
             clap_complete::generate(*shell, &mut Cli::command(), "glimpse", &mut text);
             Ok(print(&String::from_utf8_lossy(&text), 0))
         }
-        Command::Man { directory, output } => match man::write(directory) {
+        Command::Man { directory, output } => match man::write_manual_pages(directory) {
             Ok(pages) => {
                 let report = json!({"directory": directory.to_string_lossy(), "pages": pages});
                 Ok(output.output.print(&report, 0, String::new))

@@ -10,12 +10,12 @@ use serde_json::json;
 use super::{Cli, Command, man};
 
 #[test]
-fn the_definition_of_the_arguments_is_sound() {
+fn argument_definitions_are_consistent() {
     Cli::command().debug_assert();
 }
 
 #[test]
-fn without_a_command_it_serves_with_the_defaults() {
+fn missing_command_defaults_to_serve() {
     assert!(Cli::try_parse_from(["glimpse"]).unwrap().command.is_none());
 }
 
@@ -46,7 +46,7 @@ fn arguments_are_read_as_documented() {
 #[test]
 fn manual_pages_are_written_for_every_command() {
     let dir = tempfile::tempdir().unwrap();
-    man::write(dir.path()).unwrap();
+    man::write_manual_pages(dir.path()).unwrap();
     for page in [
         "glimpse.1",
         "glimpse-serve.1",
@@ -86,7 +86,7 @@ fn manual_pages_are_written_for_every_command() {
 }
 
 #[test]
-fn a_status_is_shown_as_one_line_per_value() {
+fn status_prints_one_line_per_value() {
     let status = json!({
         "name": "node-1",
         "registry": {"applied": 7},

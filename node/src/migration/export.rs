@@ -51,7 +51,7 @@ pub(crate) async fn run(
     until: ExportStage,
 ) -> Result<Exported> {
     let started = Instant::now();
-    node.follow()?;
+    node.start_recording_changes()?;
     let (cluster_id, copy) = node.snapshot(scratch)?;
     let source = copy.view();
     // Do not reword this text. It is stored in the registry as the reason for closing it, and a repeated export
@@ -66,7 +66,7 @@ pub(crate) async fn run(
             "{other}; see `glimpse registry reopen --help`"
         )));
     }
-    let readiness = Export::look(to, &cluster_id, &source).await?;
+    let readiness = Export::check_readiness(to, &cluster_id, &source).await?;
     let mut done = Exported {
         counts: glimpse_sql::counts(&source)?,
         is_cut_over: closed.is_some() && readiness == Readiness::Open,
@@ -140,9 +140,9 @@ pub(crate) async fn copy_and_verify(
 /// Copies changed records to the database until no changes are left.
 async fn catch_up(node: &mut Client, export: &mut Export) -> Result<()> {
     loop {
-        let records = node.changes()?;
+        let records = node.fetch_changes()?;
         let more = records.more;
-        export.carry(records).await?;
+        export.store_batch(records).await?;
         if !more {
             return fail_on_findings(export.refused(), REFUSED);
         }

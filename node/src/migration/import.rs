@@ -67,7 +67,7 @@ pub(crate) async fn run(
 ) -> Result<Imported> {
     let started = Instant::now();
     let mut done = Imported::default();
-    let (data_dir, mut state) = prepare(config, from).await?;
+    let (data_dir, mut state) = prepare_import(config, from).await?;
     // Use only two thirds of `registry.table_cache`, to leave memory for the buffer of unwritten changes. That buffer
     // is always full, because the disk never keeps up with an import.
     let name = state.name.to_string();
@@ -84,12 +84,12 @@ pub(crate) async fn run(
         // An earlier import closed the database but was interrupted in its final step, so finish that step.
         let imported = Mirror::open(&tables, memory)?;
         done.counts = glimpse_sql::counts(&imported.view())?;
-        imported.stand_alone(&tables, raft_id, rand::random())?;
+        imported.convert_to_replicated(&tables, raft_id, rand::random())?;
         data_dir.end_import()?;
         done.is_cut_over = true;
         return Ok(done);
     }
-    data_dir.keep_database()?;
+    data_dir.mark_database_backed()?;
     if tables.exists() {
         // Remove the stale tables, which must never be mistaken for the result of this import.
         fs::remove_file(&tables)?;
@@ -108,7 +108,7 @@ pub(crate) async fn run(
             "the imported copy differs from the database; nothing was closed",
         )?;
         state.is_compared = true;
-        DataDir::keep_import(data_dir.root(), &state)?;
+        DataDir::save_import(data_dir.root(), &state)?;
         import.catch_up().await?;
         done.flaws = flaws;
         done.times.push(("comparing", started.elapsed()));
@@ -140,7 +140,7 @@ pub(crate) async fn run(
     import.close(&why).await?;
     done.counts = import.counts()?;
     let imported = import.into_mirror();
-    imported.stand_alone(&mirror, raft_id, rand::random())?;
+    imported.convert_to_replicated(&mirror, raft_id, rand::random())?;
     data_dir.end_import()?;
     done.times.push(("cutting_over", started.elapsed()));
     done.is_cut_over = true;
@@ -163,7 +163,7 @@ pub(crate) fn unreachable_stores(config: &Config, view: &View) -> Result<Vec<Fin
             .stores
             .iter()
             .filter(is_candidate)
-            .flat_map(StoreConfig::places);
+            .flat_map(StoreConfig::weighted_directories);
         *is_found.entry(&location.store).or_insert(false) |=
             directories.any(|(directory, _)| directory.join(name).exists());
     }
@@ -177,7 +177,10 @@ pub(crate) fn unreachable_stores(config: &Config, view: &View) -> Result<Vec<Fin
 
 /// Installs Glimpse's triggers in the Glance database, and opens the data directory. The directory must be new or
 /// belong to a node that uses this database.
-async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir, ImportState)> {
+async fn prepare_import(
+    config: &Config,
+    from: &glimpse_sql::Config,
+) -> Result<(DataDir, ImportState)> {
     let root = &config.node.data_dir;
     let now = SystemClock::default().wall();
     let refused = |what| {
@@ -186,7 +189,7 @@ async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir
             root.display()
         ))
     };
-    let existing = DataDir::look(root)?
+    let existing = DataDir::inspect(root)?
         .map(|_| DataDir::open(root, now))
         .transpose()?;
     let state = existing.as_ref().map(DataDir::import::<ImportState>);
@@ -209,7 +212,7 @@ async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir
             cluster: cluster_id.clone(),
             store: store.name.clone(),
         };
-        for (directory, _) in store.places() {
+        for (directory, _) in store.weighted_directories() {
             owner.claimable(directory, false)?;
         }
     }
@@ -217,7 +220,7 @@ async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir
         name: rand::random(),
         is_compared: false,
     });
-    DataDir::keep_import(root, &state)?;
+    DataDir::save_import(root, &state)?;
     let data_dir = match existing {
         Some(data_dir) => data_dir,
         None => DataDir::open_as(root, now, Some(InitialIdentity::in_cluster(cluster_id)))?,

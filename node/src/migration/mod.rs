@@ -94,7 +94,7 @@ impl ScratchDir {
     }
 
     /// Creates an empty registry copy in the directory.
-    pub(crate) fn mirror(&self) -> Result<Mirror, OpenError> {
+    pub(crate) fn create_mirror(&self) -> Result<Mirror, OpenError> {
         let (path, memory) = self.allocate_path();
         Mirror::open(&path, memory)
     }

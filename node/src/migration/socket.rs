@@ -89,13 +89,13 @@ pub(crate) fn serve(app: Arc<App>, cluster_id: String) -> impl Future<Output = (
     let listener = listen();
     async move {
         match listener {
-            Ok(listener) => accept(listener, app, cluster_id).await,
+            Ok(listener) => accept_connections(listener, app, cluster_id).await,
             Err(cause) => tracing::warn!(%cause, "`glimpse registry` cannot reach this node"),
         }
     }
 }
 
-async fn accept(listener: tokio::net::UnixListener, app: Arc<App>, cluster_id: String) {
+async fn accept_connections(listener: tokio::net::UnixListener, app: Arc<App>, cluster_id: String) {
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
         let accepted = listener.accept().await;
@@ -235,7 +235,7 @@ impl Client {
     /// Returns the node's cluster ID and a copy of its registry that includes every write acknowledged before this
     /// call.
     pub(crate) fn snapshot(&mut self, scratch: &ScratchDir) -> Result<(String, Mirror)> {
-        let mut copy = scratch.mirror()?;
+        let mut copy = scratch.create_mirror()?;
         let cluster_id =
             String::from_utf8_lossy(&self.send_request(&SocketRequest::Snapshot)?).into_owned();
         copy.load(&mut self.0)?;
@@ -243,12 +243,12 @@ impl Client {
     }
 
     /// Asks the node to start recording registry changes, which `changes` then fetches.
-    pub(super) fn follow(&mut self) -> Result<()> {
+    pub(super) fn start_recording_changes(&mut self) -> Result<()> {
         self.send_request(&SocketRequest::Follow).map(drop)
     }
 
     /// Fetches the next batch of the registry changes that the node has recorded since `follow`.
-    pub(super) fn changes(&mut self) -> Result<Records> {
+    pub(super) fn fetch_changes(&mut self) -> Result<Records> {
         let bytes = self.send_request(&SocketRequest::Changes)?;
         Ok(Records::decode(&bytes)?)
     }

@@ -46,7 +46,10 @@ impl MetadataBackend {
     }
 
     /// Returns the IDs to give the data directory if it has to be created.
-    pub(super) fn founder(&self, config: &Config) -> Result<Option<InitialIdentity>, StartError> {
+    pub(super) fn initial_identity(
+        &self,
+        config: &Config,
+    ) -> Result<Option<InitialIdentity>, StartError> {
         Ok(match self {
             Self::Replicated => glimpse_cluster::founder(&config.cluster, &config.node)?,
             Self::Database(_, cluster_id) => Some(InitialIdentity::in_cluster(cluster_id.clone())),
@@ -58,7 +61,7 @@ impl MetadataBackend {
     pub(super) async fn check_data_dir(&self, data_dir: &DataDir) -> Result<(), StartError> {
         let mut advice = "restore the previous [registry] settings, or use a new node.data_dir";
         let other = match self {
-            Self::Replicated if data_dir.is_of_database() => {
+            Self::Replicated if data_dir.is_database_backed() => {
                 advice = "restore the previous [registry] settings or, if the database was imported, join this node \
                     to the new cluster (`glimpse cluster join`)";
                 "a database"
@@ -76,7 +79,7 @@ impl MetadataBackend {
                     }
                     // Mark the directory as using a database, even if it held a replicated registry that was exported
                     // there.
-                    return Ok(data_dir.keep_database()?);
+                    return Ok(data_dir.mark_database_backed()?);
                 }
             }
         };
@@ -99,7 +102,7 @@ impl MetadataBackend {
             (false, Some(cluster)) => cluster.start_mode(),
             (false, None) => Beginning::Group(vec![data_dir.identity().raft_id]),
         };
-        let settings = settings(config, data_dir, beginning);
+        let settings = build_registry_config(config, data_dir, beginning);
         let clock = Arc::new(clock);
         if let Self::Database(database, cluster_id) = self {
             let opened = glimpse_sql::open(database, cluster_id, &settings, clock);
@@ -115,12 +118,12 @@ impl MetadataBackend {
         })?;
         // Record that the directory has a registry before any write is acknowledged. A later start that finds no
         // registry then knows that data was lost.
-        data_dir.keep_registry()?;
+        data_dir.mark_registry_created()?;
         Ok(registry)
     }
 }
 
-pub(super) fn settings(
+pub(super) fn build_registry_config(
     config: &Config,
     data_dir: &DataDir,
     beginning: Beginning,

@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Fails if the node is about to found a cluster alone, while the members of another cluster call its address.
 pub(super) async fn refuse_former_member(config: &Config) -> Result<(), StartError> {
     let (root, listen) = (&config.node.data_dir, &config.cluster.listen);
-    let is_new = matches!(DataDir::look(root), Ok(None));
+    let is_new = matches!(DataDir::inspect(root), Ok(None));
     if is_new && !listen.is_empty() && glimpse_cluster::is_called_by_members(config).await {
         return Err(StartError::Home(format!(
             "{} has no registry, but the members of a cluster connect to {listen}: if this node has lost its disk, rejoin with \
@@ -41,7 +41,7 @@ pub(super) async fn refuse_former_member(config: &Config) -> Result<(), StartErr
 }
 
 /// Waits until a quorum of the founding members has agreed on the cluster ID, and returns it.
-pub(super) async fn cluster_id(
+pub(super) async fn wait_for_cluster_id(
     cluster: &Arc<Cluster>,
     registry: &Registry,
     api: &Server,

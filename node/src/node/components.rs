@@ -34,7 +34,7 @@ use crate::{app::App, dropped_stores};
 const SLOW_STEP_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// Opens the components whose startup blocks: the cache, the stores and, unless it is already `opened`, the registry.
-pub(super) fn build(
+pub(super) fn build_app(
     config: Config,
     metrics: Arc<Metrics>,
     clock: SystemClock,
@@ -54,7 +54,7 @@ pub(super) fn build(
     let manifests = Arc::new(glimpse_cache::Manifests::open(data_dir.manifests())?);
     let known_roots = data_dir.store_roots()?;
     let registry_slot = RegistrySlot::default();
-    let (stores, roots) = timed("the stores", || {
+    let (stores, roots) = log_if_slow("the stores", || {
         glimpse_data::stores::open(&config, &known_roots, data_dir, cluster, &registry_slot)
     })?;
     let staging = open_staging(&config, data_dir)?;
@@ -62,24 +62,25 @@ pub(super) fn build(
     // Open both in parallel: they are independent, and a large cache takes as long to open as a large registry.
     let (cache, registry) = std::thread::scope(|scope| {
         let cache = scope.spawn(|| {
-            timed("the cache and its index", || {
+            log_if_slow("the cache and its index", || {
                 glimpse_cache::Cache::open(pool)
             })
         });
-        let registry = timed("the registry: tables and replay of the log", || {
+        let registry = log_if_slow("the registry: tables and replay of the log", || {
             opened.map_or_else(|| backend.open(&config, data_dir, cluster, clock), Ok)
         });
         (cache.join(), registry)
     });
     let cache = cache.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
     let registry = registry?;
-    let dropped = dropped_stores::problems(&config, &known_roots, &registry.read_local());
+    let dropped =
+        dropped_stores::find_dropped_stores(&config, &known_roots, &registry.read_local());
     let dropped = dropped.map_err(|error| StartError::Home(error.to_string()))?;
     if let Some(problem) = dropped.first() {
         return Err(StartError::Home(problem.to_string()));
     }
     if roots != known_roots {
-        data_dir.keep_store_roots(&roots)?;
+        data_dir.save_store_roots(&roots)?;
     }
     stores.attach(&registry);
     if config.auth.has_project_shares() {
@@ -135,7 +136,7 @@ fn open_staging(config: &Config, data_dir: &DataDir) -> Result<Staging, StartErr
 }
 
 /// Runs a startup step, and logs its duration if it was slow.
-fn timed<T>(part: &'static str, work: impl FnOnce() -> T) -> T {
+fn log_if_slow<T>(part: &'static str, work: impl FnOnce() -> T) -> T {
     let started = Instant::now();
     let done = work();
     let took = started.elapsed();

@@ -65,7 +65,7 @@ impl Node {
         let deadline = Instant::now() + max_wait;
         let half = max_wait / 2;
         let (settled, workers) = tokio::join!(
-            self.app.data.settle(half),
+            self.app.data.wait_for_uploads(half),
             timeout(half, self.workers.stopped())
         );
         if !settled {

@@ -59,7 +59,7 @@ pub async fn serve(
         () = migration::import::wait_for_import(&config) => {}
         () = stop.cancelled() => return Ok(()),
     }
-    let node = match Node::start_unless(config, stop.cancelled()).await {
+    let node = match Node::start_unless_stopped(config, stop.cancelled()).await {
         Err(StartError::Stopped) => return Ok(()),
         started => {
             started.inspect_err(|cause| tracing::error!(%cause, "the node failed to start"))?

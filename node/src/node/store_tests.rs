@@ -69,7 +69,7 @@ async fn start_error(config: &Config) -> String {
     }
 }
 
-async fn image(api: SocketAddr) -> String {
+async fn create_image(api: SocketAddr) -> String {
     let image = r#"{"disk_format": "raw", "container_format": "bare"}"#;
     let made = call(api, "POST", "/v2/images", image).await;
     assert_status(&made, 201);
@@ -91,7 +91,7 @@ async fn wait_until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_whose_disk_is_not_mounted_is_closed_and_what_is_cached_is_served() {
+async fn unmounted_store_serves_only_cached_data() {
     let temp = tempfile::tempdir().unwrap();
     let mut config = config(temp.path());
     // Force caching, because otherwise a single download would not put a local image in the disk cache.
@@ -100,7 +100,7 @@ async fn a_store_whose_disk_is_not_mounted_is_closed_and_what_is_cached_is_serve
     let aside = temp.path().join("aside");
     let (kept, queued) = with_node(&config, async |api, admin| {
         assert_status(&call(admin, "GET", "/ready", "").await, 200);
-        let (kept, queued) = (image(api).await, image(api).await);
+        let (kept, queued) = (create_image(api).await, create_image(api).await);
         assert_status(&upload(api, &kept, "data").await, 204);
         let file = format!("/v2/images/{kept}/file");
         assert_status(&call(api, "GET", &file, "").await, 200);
@@ -137,7 +137,7 @@ async fn a_store_whose_disk_is_not_mounted_is_closed_and_what_is_cached_is_serve
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_operator_gives_a_store_another_directory_with_an_empty_marker() {
+async fn empty_marker_assigns_new_store_directory() {
     let temp = tempfile::tempdir().unwrap();
     let config = config(temp.path());
     let images = config.stores[0].path.clone();
@@ -147,14 +147,14 @@ async fn an_operator_gives_a_store_another_directory_with_an_empty_marker() {
     fs::write(images.join(MARKER), "").unwrap();
     with_node(&config, async |api, admin| {
         assert_status(&call(admin, "GET", "/ready", "").await, 200);
-        let id = image(api).await;
+        let id = create_image(api).await;
         assert_status(&upload(api, &id, "data").await, 204);
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_directory_of_another_cluster_or_store_is_refused_by_name() {
+async fn foreign_store_directory_is_rejected() {
     let temp = tempfile::tempdir().unwrap();
     let (mine, theirs) = (temp.path().join("mine"), temp.path().join("theirs"));
     fs::create_dir(&mine).unwrap();
@@ -183,7 +183,7 @@ async fn a_directory_of_another_cluster_or_store_is_refused_by_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn files_that_a_store_found_in_its_directory_are_never_removed_as_leftovers() {
+async fn preexisting_store_files_are_never_reaped() {
     let temp = tempfile::tempdir().unwrap();
     let mut config = config(temp.path());
     config.workers.reaper.interval = Duration::from_millis(5);
@@ -215,7 +215,7 @@ async fn files_that_a_store_found_in_its_directory_are_never_removed_as_leftover
         assert_status(&call(api, "DELETE", &path, "").await, 204);
         // The reaper does remove this cluster's own orphans. Waiting for two removals guarantees a full scan in
         // between.
-        let own = image(api).await;
+        let own = create_image(api).await;
         let path = format!("/v2/images/{own}");
         assert_status(&call(api, "DELETE", &path, "").await, 204);
         for _ in 0..2 {
@@ -238,11 +238,11 @@ fn uuid(number: u8) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_finds_its_data_under_another_name_and_again_under_its_own() {
+async fn renamed_store_keeps_its_data() {
     let temp = tempfile::tempdir().unwrap();
     let mut config = config(temp.path());
     let id = with_node(&config, async |api, _| {
-        let id = image(api).await;
+        let id = create_image(api).await;
         assert_status(&upload(api, &id, "data").await, 204);
         id
     })
@@ -261,19 +261,19 @@ async fn a_store_finds_its_data_under_another_name_and_again_under_its_own() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn missing_parents_are_made_for_a_new_store_and_never_again() {
+async fn store_parents_are_created_only_once() {
     let temp = tempfile::tempdir().unwrap();
     let mut config = config(temp.path());
     let disk = temp.path().join("disk");
     config.stores[0].path = disk.join("glance/images");
     with_node(&config, async |api, _| {
-        assert_status(&upload(api, &image(api).await, "data").await, 204);
+        assert_status(&upload(api, &create_image(api).await, "data").await, 204);
     })
     .await;
 
     fs::remove_dir_all(&disk).unwrap();
     with_node(&config, async |api, _| {
-        assert_status(&upload(api, &image(api).await, "data").await, 503);
+        assert_status(&upload(api, &create_image(api).await, "data").await, 503);
     })
     .await;
     config.stores[0].name = "renamed".to_owned();

@@ -35,7 +35,7 @@ async fn call(address: SocketAddr, method: &str, path: &str, kind: &str, body: &
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_starts_answers_and_stops_and_starts_again() {
+async fn node_serves_again_after_restart() {
     let temp = tempfile::tempdir().unwrap();
     let mut cluster = None;
     for _ in 0..2 {
@@ -81,7 +81,7 @@ async fn a_node_starts_answers_and_stops_and_starts_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_address_in_use_is_told_by_the_name_of_its_key() {
+async fn address_in_use_error_names_key() {
     let temp = tempfile::tempdir().unwrap();
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let mut config = Config::for_tests(temp.path());
@@ -129,7 +129,7 @@ async fn try_upload(api: SocketAddr, data: &str) -> (String, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_moved_data_directory_serves_and_deletes_what_it_held() {
+async fn moved_data_directory_keeps_working() {
     let temp = tempfile::tempdir().unwrap();
     let (old, new) = (temp.path().join("old"), temp.path().join("new"));
     std::fs::create_dir(&old).unwrap();
@@ -180,7 +180,7 @@ fn snapshot_files(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_on_a_directory_of_an_unknown_format_ends_and_has_touched_nothing() {
+async fn unknown_data_directory_format_prevents_start() {
     let temp = tempfile::tempdir().unwrap();
     let mut config = Config::for_tests(temp.path());
     config.registry.segment_size = 1 << 20;
@@ -251,7 +251,7 @@ async fn a_node_on_a_directory_of_an_unknown_format_ends_and_has_touched_nothing
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_registry_that_is_gone_with_its_mark_is_not_made_anew() {
+async fn lost_registry_is_not_recreated() {
     for kept in ["STORES", "manifests"] {
         let temp = tempfile::tempdir().unwrap();
         with_node(Config::for_tests(temp.path()), async |api| {
@@ -283,7 +283,7 @@ async fn a_registry_that_is_gone_with_its_mark_is_not_made_anew() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_key_of_a_store_reaches_its_driver() {
+async fn store_settings_reach_driver() {
     use std::os::unix::fs::PermissionsExt as _;
     let temp = tempfile::tempdir().unwrap();
     let mut config = Config::for_tests(temp.path());
@@ -295,7 +295,7 @@ async fn every_key_of_a_store_reaches_its_driver() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn uploads_leave_room_for_the_log_where_they_share_its_disk() {
+async fn uploads_leave_space_for_raft_log() {
     let temp = tempfile::tempdir().unwrap();
     let mut config = Config::for_tests(temp.path());
     config.node.keep_free = 1 << 60;
@@ -315,7 +315,7 @@ async fn uploads_leave_room_for_the_log_where_they_share_its_disk() {
 }
 
 /// Sends a raw request and reads the response until the connection closes.
-async fn raw(address: SocketAddr, request: &str) -> String {
+async fn send_raw_request(address: SocketAddr, request: &str) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut answer = String::new();
@@ -324,7 +324,7 @@ async fn raw(address: SocketAddr, request: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_page_of_large_images_ends_early_with_a_link_to_the_rest() {
+async fn oversized_image_page_ends_early() {
     let temp = tempfile::tempdir().unwrap();
     let mut config = Config::for_tests(temp.path());
     config.limits.page_bytes = 8 << 10;
@@ -361,7 +361,7 @@ async fn a_page_of_large_images_ends_early_with_a_link_to_the_rest() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_head_that_is_ambiguous_and_chunks_that_are_none_are_400() {
+async fn malformed_request_framing_returns_400() {
     let temp = tempfile::tempdir().unwrap();
     let json = "Host: a\r\nContent-Type: application/json\r\nConnection: close\r\n";
     with_node(Config::for_tests(temp.path()), async |api| {
@@ -403,7 +403,7 @@ async fn a_head_that_is_ambiguous_and_chunks_that_are_none_are_400() {
                 201,
             ),
         ] {
-            let answer = raw(api, &request).await;
+            let answer = send_raw_request(api, &request).await;
             let wanted = format!("HTTP/1.1 {status} ");
             assert!(answer.starts_with(&wanted), "{request}\n{answer}");
         }
@@ -425,7 +425,7 @@ impl glimpse_replication::Clock for FastClock {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn how_far_the_log_leads_the_clock_is_shown() {
+async fn clock_lag_behind_log_is_reported() {
     let temp = tempfile::tempdir().unwrap();
     let config = Config::for_tests(temp.path());
     let behind = async || {
@@ -440,7 +440,7 @@ async fn how_far_the_log_leads_the_clock_is_shown() {
     {
         let now = glimpse_replication::Clock::wall(&FastClock);
         let data_dir = glimpse_host::data_dir::DataDir::open(&config.node.data_dir, now).unwrap();
-        let settings = super::backend::settings(&config, &data_dir, Beginning::Over);
+        let settings = super::backend::build_registry_config(&config, &data_dir, Beginning::Over);
         let registry = glimpse_registry::Registry::open(settings, std::sync::Arc::new(FastClock));
         let registry = registry.unwrap();
         registry.data_reaped(Vec::new()).await.unwrap();
@@ -451,8 +451,8 @@ async fn how_far_the_log_leads_the_clock_is_shown() {
 }
 
 #[test]
-fn a_path_in_the_log_is_relative_to_nothing() {
-    let shown = super::absolute(Path::new("./glimpse-data"));
+fn logged_paths_are_absolute() {
+    let shown = super::format_absolute_path(Path::new("./glimpse-data"));
     assert!(
         shown.starts_with('/') && shown.ends_with("/glimpse-data"),
         "{shown}"

@@ -17,14 +17,14 @@ const EXTRA_SYSCALLS: [(&str, &str); 3] = [
 ];
 
 /// Returns all values of a key in the unit file, in order.
-fn values(key: &str) -> Vec<&'static str> {
+fn unit_values(key: &str) -> Vec<&'static str> {
     let assigned = |line: &'static str| line.strip_prefix(key)?.strip_prefix('=');
     UNIT.lines().filter_map(assigned).collect()
 }
 
 #[test]
-fn the_unit_allows_every_system_call_that_the_node_makes() {
-    let filters = values("SystemCallFilter");
+fn systemd_unit_allows_needed_system_calls() {
+    let filters = unit_values("SystemCallFilter");
     let [base, removed, added] = filters.as_slice() else {
         panic!("{filters:?}");
     };
@@ -40,8 +40,8 @@ fn the_unit_allows_every_system_call_that_the_node_makes() {
 }
 
 #[test]
-fn the_units_patience_is_longer_than_the_longest_stop() {
-    let values = values("TimeoutStopSec");
+fn systemd_stop_timeout_exceeds_shutdown_time() {
+    let values = unit_values("TimeoutStopSec");
     let seconds: u64 = values[0].strip_suffix('s').unwrap().parse().unwrap();
     // One drain timeout for transfers, one for the remaining steps, and a second each for the admin listener and as a
     // margin.
@@ -50,32 +50,32 @@ fn the_units_patience_is_longer_than_the_longest_stop() {
 }
 
 #[test]
-fn a_wrong_configuration_is_not_tried_again_and_nothing_overrides_the_file() {
+fn systemd_does_not_restart_on_invalid_config() {
     // The unit must have no `ExecStartPre=`, because `RestartPreventExitStatus=` does not apply to its exit status.
-    assert_eq!(values("RestartPreventExitStatus"), ["2"]);
-    assert!(values("ExecStartPre").is_empty());
-    assert!(values("Environment").is_empty());
+    assert_eq!(unit_values("RestartPreventExitStatus"), ["2"]);
+    assert!(unit_values("ExecStartPre").is_empty());
+    assert!(unit_values("Environment").is_empty());
 }
 
 #[test]
-fn a_denied_system_call_does_not_kill_qemu_img() {
-    assert_eq!(values("SystemCallErrorNumber"), ["EPERM"]);
+fn denied_system_call_spares_qemu_img() {
+    assert_eq!(unit_values("SystemCallErrorNumber"), ["EPERM"]);
 }
 
 #[test]
-fn the_group_can_read_image_files_but_not_the_data_directory() {
-    assert_eq!(values("UMask"), ["0027"]);
-    assert_eq!(values("StateDirectoryMode"), ["0700"]);
+fn service_group_reads_only_image_files() {
+    assert_eq!(unit_values("UMask"), ["0027"]);
+    assert_eq!(unit_values("StateDirectoryMode"), ["0700"]);
 }
 
 #[test]
-fn the_unit_waits_for_the_nodes_report_however_long_its_recovery_takes() {
-    assert_eq!(values("Type"), ["notify"]);
-    assert_eq!(values("TimeoutStartSec"), ["infinity"]);
+fn systemd_waits_indefinitely_for_readiness() {
+    assert_eq!(unit_values("Type"), ["notify"]);
+    assert_eq!(unit_values("TimeoutStartSec"), ["infinity"]);
 }
 
 #[test]
-fn the_edges_unit_differs_only_in_its_configuration_and_directories() {
+fn edge_unit_differs_only_in_paths() {
     let settings = |unit: &str| -> Vec<String> {
         let ignored = ["#", "Description=", "RuntimeDirectory="];
         unit.lines()

@@ -15,7 +15,7 @@ use glimpse_workers::{
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::harness::{MIB, TestNode, random};
+use super::harness::{MIB, TestNode, random_bytes};
 
 fn triggered_auditor(rig: &TestNode) -> StoreAuditor {
     let mut auditor = StoreAuditor::new(StorageContext::from_services(&rig.app));
@@ -31,10 +31,10 @@ async fn finish_pass(mut auditor: StoreAuditor) -> Value {
 }
 
 #[tokio::test]
-async fn what_is_deleted_while_it_is_read_is_no_defect() {
-    let rig = TestNode::with(|config| config.workers.store_auditor.slice = MIB as u64);
+async fn deletion_during_audit_is_no_defect() {
+    let rig = TestNode::with_config(|config| config.workers.store_auditor.slice = MIB as u64);
     let id = rig.image().await;
-    rig.put(id, random(1, 3 * MIB)).await.unwrap();
+    rig.put(id, random_bytes(1, 3 * MIB)).await.unwrap();
     let mut auditor = triggered_auditor(&rig);
     auditor.step().await.unwrap();
     assert_eq!(rig.app.metrics.audit_bytes.get(), MIB as u64);
@@ -44,7 +44,7 @@ async fn what_is_deleted_while_it_is_read_is_no_defect() {
 }
 
 #[tokio::test]
-async fn without_a_manifest_either_of_the_recorded_hashes_shows_rot() {
+async fn recorded_hashes_detect_corruption_without_manifest() {
     for has_os_hash in [true, false] {
         let rig = TestNode::new();
         let id = rig.image().await;
@@ -55,7 +55,7 @@ async fn without_a_manifest_either_of_the_recorded_hashes_shows_rot() {
             os_hash_algo: image.os_hash_algo.clone().filter(|_| has_os_hash),
             os_hash_value: image.os_hash_value.clone().filter(|_| has_os_hash),
             manifest: None,
-            ..ImageData::of(&image)
+            ..ImageData::from_image(&image)
         };
         let registry = &rig.app.registry;
         let attributes = image.attributes.clone();
@@ -65,7 +65,7 @@ async fn without_a_manifest_either_of_the_recorded_hashes_shows_rot() {
             .unwrap();
         assert_eq!(rig.record(id).manifest, None);
         assert_eq!(finish_pass(triggered_auditor(&rig)).await, json!([1, 0]));
-        std::fs::write(&rig.files()[0], "date").unwrap();
+        std::fs::write(&rig.store_files()[0], "date").unwrap();
         assert_eq!(finish_pass(triggered_auditor(&rig)).await, json!([0, 1]));
     }
 }
@@ -79,7 +79,7 @@ async fn recheck_finding(rig: &TestNode) {
 }
 
 /// Creates a node with two images, where reading the first one hits `fault`.
-async fn faulty(fault: Fault) -> (TestNode, Arc<Faults>) {
+async fn node_with_read_fault(fault: Fault) -> (TestNode, Arc<Faults>) {
     let faults = Arc::<Faults>::default();
     let rig = TestNode::with_wrapped_store(|store| around(store, Arc::clone(&faults)), |_| {});
     for _ in 0..2 {
@@ -90,8 +90,8 @@ async fn faulty(fault: Fault) -> (TestNode, Arc<Faults>) {
 }
 
 #[tokio::test]
-async fn a_stores_bad_moment_holds_up_no_pass_and_is_forgotten_at_the_second_look() {
-    let (rig, _) = faulty(Fault::Fails(StoreError::NotFound)).await;
+async fn transient_store_error_clears_on_recheck() {
+    let (rig, _) = node_with_read_fault(Fault::Fails(StoreError::NotFound)).await;
     assert_eq!(finish_pass(triggered_auditor(&rig)).await, json!([1, 1]));
     let metrics = &rig.app.metrics;
     let found = || (metrics.audit_suspected.get(), metrics.audit_defective.get());
@@ -101,11 +101,14 @@ async fn a_stores_bad_moment_holds_up_no_pass_and_is_forgotten_at_the_second_loo
 }
 
 #[tokio::test]
-async fn no_shutdown_waits_for_a_read_that_hangs() {
-    let (rig, faults) = faulty(Fault::Hangs).await;
+async fn hung_audit_read_does_not_block_shutdown() {
+    let (rig, faults) = node_with_read_fault(Fault::Hangs).await;
     let shutdown = CancellationToken::new();
     let workers = spawn_all(&rig.app, &shutdown);
-    workers.controls().iter().for_each(|worker| worker.hurry());
+    workers
+        .controls()
+        .iter()
+        .for_each(|worker| worker.request_run());
     rig.wait_until("it hangs", async || faults.remaining() == 0)
         .await;
     shutdown.cancel();
@@ -115,7 +118,7 @@ async fn no_shutdown_waits_for_a_read_that_hangs() {
 }
 
 #[tokio::test]
-async fn a_loss_takes_the_place_of_a_failed_read_and_is_marked_until_the_copy_is_found_sound() {
+async fn lost_copy_stays_marked_until_verified() {
     let faults = Arc::<Faults>::default();
     let rig = TestNode::with_wrapped_store(
         |store| around(store, Arc::clone(&faults)),

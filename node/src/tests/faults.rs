@@ -22,7 +22,7 @@ use glimpse_registry::{
 use glimpse_store::{Capabilities, Listed, Result, Stat, Store, StoreError, Stored, Write};
 use glimpse_workers::{Worker, reaper::Reaper};
 
-use super::harness::{MIB, TestNode, bytes, expect_error, member, random};
+use super::harness::{MIB, TestNode, expect_error, member_context, random_bytes, read_body};
 
 /// How many more times each kind of call fails.
 #[derive(Default)]
@@ -124,7 +124,7 @@ impl Write for FaultyWrite {
     }
 }
 
-fn faulty() -> (TestNode, Arc<Faults>) {
+fn node_with_faulty_store() -> (TestNode, Arc<Faults>) {
     let faults = Arc::<Faults>::default();
     let rig = TestNode::with_wrapped_store(
         |inner| {
@@ -139,10 +139,10 @@ fn faulty() -> (TestNode, Arc<Faults>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_fails_at_any_step_leaves_nothing_and_a_second_upload_works() {
-    let (rig, faults) = faulty();
+async fn store_failure_leaves_upload_retryable() {
+    let (rig, faults) = node_with_faulty_store();
     let id = rig.image().await;
-    let data = random(1, 2 * MIB + 3);
+    let data = random_bytes(1, 2 * MIB + 3);
     for (step, fault, expected) in [
         ("put", &faults.put, 503),
         ("write", &faults.write, 503),
@@ -163,12 +163,12 @@ async fn a_store_that_fails_at_any_step_leaves_nothing_and_a_second_upload_works
     assert_eq!(expect_error(rig.put(id, data.clone()).await).0, 503);
     rig.assert_untouched(id, "after failed removals").await;
     assert_eq!(rig.put(id, data.clone()).await.unwrap().status(), 204);
-    assert!(bytes(rig.get(id, &[]).await.unwrap()).await == data);
+    assert!(read_body(rig.get(id, &[]).await.unwrap()).await == data);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_object_under_the_key_is_not_removed() {
-    let (rig, _) = faulty();
+async fn conflicting_object_is_not_removed() {
+    let (rig, _) = node_with_faulty_store();
     let id = rig.image().await;
     let mut write = rig.store().put(&id.to_string(), None).await.unwrap();
     write.write(Bytes::from_static(b"another's")).await.unwrap();
@@ -182,19 +182,19 @@ async fn another_object_under_the_key_is_not_removed() {
         .unwrap()
         .unwrap();
     assert_eq!(rig.status(id).await, Some(Status::Queued));
-    let file = rig.files().pop().unwrap();
+    let file = rig.store_files().pop().unwrap();
     assert_eq!(std::fs::read(file).unwrap(), b"another's");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn data_that_cannot_be_removed_keeps_the_image_until_the_next_process_reaps_it() {
-    let (rig, faults) = faulty();
+async fn failed_cleanup_is_reaped_after_restart() {
+    let (rig, faults) = node_with_faulty_store();
     let id = rig.image().await;
     faults.finish_visible.store(1, Ordering::SeqCst);
     faults.delete.store(u32::MAX, Ordering::SeqCst);
     assert_eq!(expect_error(rig.put(id, "data").await).0, 503);
     assert_eq!(rig.status(id).await, Some(Status::Saving));
-    assert_eq!(rig.files().len(), 1);
+    assert_eq!(rig.store_files().len(), 1);
     // The upload's lease has not expired and its process is alive, so the reaper leaves the upload alone.
     let mut reaper = rig.reaper();
     reaper.step().await.unwrap();
@@ -209,8 +209,8 @@ async fn data_that_cannot_be_removed_keeps_the_image_until_the_next_process_reap
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn data_that_cannot_be_removed_is_once_the_store_is_back_and_holds_no_slot_meanwhile() {
-    let (rig, faults) = faulty();
+async fn failed_cleanup_resumes_when_store_recovers() {
+    let (rig, faults) = node_with_faulty_store();
     let id = rig.image().await;
     faults.finish_visible.store(1, Ordering::SeqCst);
     faults.delete.store(u32::MAX, Ordering::SeqCst);
@@ -228,8 +228,8 @@ async fn data_that_cannot_be_removed_is_once_the_store_is_back_and_holds_no_slot
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removal_that_fails_is_tried_again_and_survives_a_restart() {
-    let (rig, faults) = faulty();
+async fn failed_removal_is_retried_after_restart() {
+    let (rig, faults) = node_with_faulty_store();
     let id = rig.image().await;
     rig.put(id, "data").await.unwrap();
     rig.app.registry.delete_image(id, None).await.unwrap();
@@ -243,13 +243,13 @@ async fn a_removal_that_fails_is_tried_again_and_survives_a_restart() {
     for _ in 0..3 {
         reaper.step().await.unwrap();
     }
-    assert_eq!(rig.files().len(), 1);
+    assert_eq!(rig.store_files().len(), 1);
     let attempts = u32::MAX - faults.delete.load(Ordering::SeqCst);
     assert_eq!(attempts, 1, "there is a pause between attempts");
     drop(reaper);
     let rig = rig.restart().await;
     rig.reaper().step().await.unwrap();
-    assert_eq!(rig.files().len(), 0);
+    assert_eq!(rig.store_files().len(), 0);
     let view = rig.app.registry.read().await.unwrap();
     assert_eq!(view.pending_deletes(0, 10).unwrap(), []);
 }
@@ -262,8 +262,8 @@ async fn create_leftover(rig: &TestNode, id: ImageId) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_upload_whose_data_cannot_be_removed_keeps_no_other_one() {
-    let (rig, faults) = faulty();
+async fn unremovable_upload_does_not_block_others() {
+    let (rig, faults) = node_with_faulty_store();
     for number in 0..4 {
         let id = rig.image().await;
         let begin = Command::BeginUpload {
@@ -286,14 +286,14 @@ async fn a_dead_upload_whose_data_cannot_be_removed_keeps_no_other_one() {
     let mut reaper = rig.reaper();
     faults.delete.store(1, Ordering::SeqCst);
     reaper.step().await.unwrap_err();
-    assert_eq!((uploads(), rig.files().len()), (1, 1));
+    assert_eq!((uploads(), rig.store_files().len()), (1, 1));
     reaper.step().await.unwrap();
-    assert_eq!((uploads(), rig.files().len()), (0, 0));
+    assert_eq!((uploads(), rig.store_files().len()), (0, 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_does_not_list_keeps_no_other_from_being_searched() {
-    let rig = TestNode::with(|config| {
+async fn listing_failure_does_not_block_other_stores() {
+    let rig = TestNode::with_config(|config| {
         config.workers.reaper.orphan_grace = Duration::ZERO;
         config.workers.reaper.sweep_interval = Duration::ZERO;
     });
@@ -311,12 +311,12 @@ async fn a_store_that_does_not_list_keeps_no_other_from_being_searched() {
     for files in [1, 0] {
         reapers[0].step().await.unwrap_err();
         reapers[1].step().await.unwrap();
-        assert_eq!(rig.files().len(), files);
+        assert_eq!(rig.store_files().len(), files);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leftovers_are_remembered_while_the_registry_gives_no_answer() {
+async fn orphans_are_remembered_during_registry_outage() {
     let rig = TestNode::new();
     let ids = [rig.image().await, rig.image().await];
     for id in ids {
@@ -330,7 +330,7 @@ async fn leftovers_are_remembered_while_the_registry_gives_no_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upload_that_is_kept_out_by_what_is_no_file_ends_as_a_conflict_and_holds_nothing_up() {
+async fn upload_blocked_by_non_file_returns_conflict() {
     let rig = TestNode::new();
     let (id, other) = (rig.image().await, rig.image().await);
     let place = rig.dir.path().join("images").join(id.to_string());
@@ -347,13 +347,13 @@ async fn an_upload_that_is_kept_out_by_what_is_no_file_ends_as_a_conflict_and_ho
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upload_whose_lease_was_lost_is_abandoned() {
-    let (rig, _) = faulty();
+async fn lost_lease_aborts_upload() {
+    let (rig, _) = node_with_faulty_store();
     let id = rig.image().await;
     let (sender, body) = super::harness::channel_body();
-    let context = member("p");
+    let context = member_context("p");
     let feeding = async {
-        sender.send(random(1, MIB)).await.unwrap();
+        sender.send(random_bytes(1, MIB)).await.unwrap();
         rig.wait_until("saving", async || {
             rig.status(id).await == Some(Status::Saving)
         })
@@ -371,6 +371,6 @@ async fn an_upload_whose_lease_was_lost_is_abandoned() {
     let (result, ()) = tokio::join!(rig.put(id, body), feeding);
     let (status, text) = expect_error(result);
     assert_eq!(status, 409, "{text}");
-    assert_eq!(bytes(rig.get(id, &[]).await.unwrap()).await, "second");
-    assert_eq!(rig.files().len(), 1);
+    assert_eq!(read_body(rig.get(id, &[]).await.unwrap()).await, "second");
+    assert_eq!(rig.store_files().len(), 1);
 }

@@ -65,10 +65,10 @@ impl TestNode {
     }
 
     pub(crate) fn new() -> Self {
-        Self::with(|_| {})
+        Self::with_config(|_| {})
     }
 
-    pub(crate) fn with(change: impl FnOnce(&mut Config)) -> Self {
+    pub(crate) fn with_config(change: impl FnOnce(&mut Config)) -> Self {
         Self::with_wrapped_store(|store| store, change)
     }
 
@@ -96,7 +96,7 @@ impl TestNode {
     /// Stops the node and returns its directory.
     pub(super) async fn stop(self) -> TempDir {
         let Self { app, dir, jump: _ } = self;
-        assert!(app.data.settle(Duration::from_secs(30)).await);
+        assert!(app.data.wait_for_uploads(Duration::from_secs(30)).await);
         app.registry.stop().await.unwrap();
         dir
     }
@@ -106,11 +106,11 @@ impl TestNode {
         wrap: impl FnOnce(Arc<dyn Store>) -> Arc<dyn Store>,
         change: impl FnOnce(&mut Config),
     ) -> Self {
-        Self::named("local", dir, wrap, change)
+        Self::open_with_store_name("local", dir, wrap, change)
     }
 
     /// Opens a node in `dir` whose store has the given name.
-    pub(super) fn named(
+    pub(super) fn open_with_store_name(
         store: &str,
         dir: TempDir,
         wrap: impl FnOnce(Arc<dyn Store>) -> Arc<dyn Store>,
@@ -180,10 +180,10 @@ impl TestNode {
     }
 
     pub(crate) async fn image(&self) -> ImageId {
-        self.image_of("p", Visibility::Private).await
+        self.create_owned_image("p", Visibility::Private).await
     }
 
-    pub(super) async fn image_of(&self, owner: &str, visibility: Visibility) -> ImageId {
+    pub(super) async fn create_owned_image(&self, owner: &str, visibility: Visibility) -> ImageId {
         testing::create_image(&self.app.registry, owner, visibility).await
     }
 
@@ -192,7 +192,7 @@ impl TestNode {
         id: ImageId,
         body: impl Into<Body>,
     ) -> Result<Response, ApiError> {
-        self.put_as(&member("p"), id, &[], body).await
+        self.put_as(&member_context("p"), id, &[], body).await
     }
 
     pub(super) async fn put_as(
@@ -208,7 +208,7 @@ impl TestNode {
             header::CONTENT_TYPE,
             "application/octet-stream".parse().unwrap(),
         );
-        add(map, headers);
+        add_headers(map, headers);
         image_data::upload(&self.app, context, &id.to_string(), request).await
     }
 
@@ -217,7 +217,7 @@ impl TestNode {
         id: ImageId,
         headers: &[(&str, &str)],
     ) -> Result<Response, ApiError> {
-        self.read_as(&member("p"), Method::GET, id, "/", headers)
+        self.read_as(&member_context("p"), Method::GET, id, "/", headers)
             .await
     }
 
@@ -234,7 +234,7 @@ impl TestNode {
             .uri(uri)
             .body(Body::empty())
             .unwrap();
-        add(request.headers_mut(), headers);
+        add_headers(request.headers_mut(), headers);
         image_data::download(&self.app, context, &id.to_string(), request).await
     }
 
@@ -244,19 +244,19 @@ impl TestNode {
     }
 
     /// The files of the store, except quarantined objects.
-    pub(super) fn files(&self) -> Vec<PathBuf> {
-        self.files_that_are(false)
+    pub(super) fn store_files(&self) -> Vec<PathBuf> {
+        self.files_by_quarantine_state(false)
     }
 
     /// The contents of the quarantined objects.
-    pub(super) fn quarantined(&self) -> Vec<String> {
-        let files = self.files_that_are(true).into_iter();
+    pub(super) fn quarantined_contents(&self) -> Vec<String> {
+        let files = self.files_by_quarantine_state(true).into_iter();
         files
             .map(|file| std::fs::read_to_string(file).unwrap())
             .collect()
     }
 
-    fn files_that_are(&self, quarantined: bool) -> Vec<PathBuf> {
+    fn files_by_quarantine_state(&self, quarantined: bool) -> Vec<PathBuf> {
         let mut files: Vec<_> = std::fs::read_dir(self.dir.path().join("images"))
             .unwrap()
             .map(|entry| entry.unwrap().path())
@@ -268,7 +268,7 @@ impl TestNode {
 
     /// Asserts that an upload left no data, upload row or reservation, and that the image can take another upload.
     pub(super) async fn assert_untouched(&self, id: ImageId, what: &str) {
-        assert_eq!(self.files(), Vec::<PathBuf>::new(), "{what}");
+        assert_eq!(self.store_files(), Vec::<PathBuf>::new(), "{what}");
         let view = self.app.registry.read().await.unwrap();
         assert_eq!(view.uploads(None, 10).unwrap(), [], "{what}");
         assert_eq!(view.usage("p").unwrap(), (0, 0), "{what}");
@@ -305,18 +305,18 @@ impl TestNode {
     }
 }
 
-pub(super) fn add(map: &mut HeaderMap, headers: &[(&str, &str)]) {
+pub(super) fn add_headers(map: &mut HeaderMap, headers: &[(&str, &str)]) {
     for (name, value) in headers {
         let name: header::HeaderName = name.parse().unwrap();
         map.insert(name, value.parse().unwrap());
     }
 }
 
-pub(super) fn member(project: &str) -> Context {
+pub(super) fn member_context(project: &str) -> Context {
     user_context(project, &["member", "reader"], false)
 }
 
-pub(super) fn random(seed: u64, length: usize) -> Bytes {
+pub(super) fn random_bytes(seed: u64, length: usize) -> Bytes {
     let mut data = vec![0; length];
     StdRng::seed_from_u64(seed).fill(data.as_mut_slice());
     data.into()
@@ -346,7 +346,7 @@ pub(super) fn channel_body() -> (mpsc::Sender<Bytes>, Body) {
 }
 
 /// A body without a length.
-pub(super) fn chunked(data: &Bytes) -> Body {
+pub(super) fn chunked_body(data: &Bytes) -> Body {
     let pieces: Vec<_> = data
         .chunks(100_000)
         .map(|piece| Ok::<_, Infallible>(Bytes::copy_from_slice(piece)))
@@ -354,7 +354,7 @@ pub(super) fn chunked(data: &Bytes) -> Body {
     Body::from_stream(stream::iter(pieces))
 }
 
-pub(super) async fn bytes(response: Response) -> Bytes {
+pub(super) async fn read_body(response: Response) -> Bytes {
     response.into_body().collect().await.unwrap().to_bytes()
 }
 

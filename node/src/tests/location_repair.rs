@@ -12,24 +12,24 @@ use glimpse_store::{
 };
 use glimpse_workers::{Worker, reaper::Reaper};
 
-use super::harness::{TestNode, bytes};
+use super::harness::{TestNode, read_body};
 
 const VSPHERE: &str = "vsphere://root:1/hunter2@host/folder/x?dsName=a";
 
 /// Uploads an image and returns its ID and location URL.
-async fn uploaded(rig: &TestNode) -> (ImageId, String) {
+async fn upload_image(rig: &TestNode) -> (ImageId, String) {
     let id = rig.image().await;
     rig.put(id, "data").await.unwrap();
     (id, rig.record(id).locations[0].url.clone())
 }
 
-fn assert_at(rig: &TestNode, id: ImageId, expected: &[(&str, &str)]) {
+fn assert_locations(rig: &TestNode, id: ImageId, expected: &[(&str, &str)]) {
     let image = rig.record(id);
     let saved = image.locations.iter().map(|at| (&*at.store, &*at.url));
     assert_eq!(saved.collect::<Vec<_>>(), expected);
 }
 
-async fn reap(rig: &TestNode) {
+async fn run_reaper(rig: &TestNode) {
     for mut reaper in Reaper::all(&rig.app) {
         // Ignore errors: the scan for orphans fails for a store whose server does not exist.
         drop(reaper.step().await);
@@ -37,14 +37,14 @@ async fn reap(rig: &TestNode) {
 }
 
 #[tokio::test]
-async fn the_first_read_saves_the_store_that_a_url_leads_into_and_keeps_what_leads_nowhere() {
+async fn first_read_repairs_location_store_name() {
     let rig = TestNode::new();
     for name in ["", "before"] {
-        let (id, url) = uploaded(&rig).await;
+        let (id, url) = upload_image(&rig).await;
         let far = ("edge", &*format!("file:///elsewhere/{id}"));
         rig.locate(id, &[far, (name, &url)]).await;
-        assert_eq!(bytes(rig.get(id, &[]).await.unwrap()).await, "data");
-        assert_at(&rig, id, &[far, ("local", &url)]);
+        assert_eq!(read_body(rig.get(id, &[]).await.unwrap()).await, "data");
+        assert_locations(&rig, id, &[far, ("local", &url)]);
         let version = rig.record(id).version;
         rig.get(id, &[]).await.unwrap();
         assert_eq!((rig.record(id).version, rig.queued_deletes()), (version, 0));
@@ -52,10 +52,10 @@ async fn the_first_read_saves_the_store_that_a_url_leads_into_and_keeps_what_lea
 }
 
 #[tokio::test]
-async fn no_store_gets_a_second_location_or_one_that_may_be_another_clusters() {
+async fn location_repair_skips_ambiguous_stores() {
     let ceph = RbdStore::open(rbd::Config::default(), Settings::default());
     let rig = TestNode::new().add_store(named_store("ceph", Arc::new(ceph)));
-    let (id, url) = uploaded(&rig).await;
+    let (id, url) = upload_image(&rig).await;
     let all = [
         ("a", &*url),
         ("local", &url),
@@ -64,11 +64,11 @@ async fn no_store_gets_a_second_location_or_one_that_may_be_another_clusters() {
     ];
     rig.locate(id, &all).await;
     repair_and_save(&rig.app, rig.record(id)).await;
-    assert_at(&rig, id, &all);
+    assert_locations(&rig, id, &all);
 }
 
 #[tokio::test]
-async fn a_url_of_s3_loses_its_credentials_and_keeps_its_object() {
+async fn location_repair_strips_s3_credentials() {
     let config = s3::Config {
         endpoint: "http://127.0.0.1:1".to_owned(),
         bucket: "b".to_owned(),
@@ -87,51 +87,51 @@ async fn a_url_of_s3_loses_its_credentials_and_keeps_its_object() {
         rig.locate(id, &[(name, "s3://key:se/cret@127.0.0.1:1/b/x")])
             .await;
         repair_and_save(&rig.app, rig.record(id)).await;
-        assert_at(&rig, id, &[("s3", "s3://127.0.0.1:1/b/x")]);
+        assert_locations(&rig, id, &[("s3", "s3://127.0.0.1:1/b/x")]);
         // No server is listening, so a delete would fail and stay queued. An empty queue shows that none was requested.
-        reap(&rig).await;
+        run_reaper(&rig).await;
         assert_eq!(rig.queued_deletes(), 0);
     }
 }
 
 #[tokio::test]
-async fn locations_of_cinder_and_vmware_are_kept_skipped_and_forgotten_with_their_image() {
+async fn unsupported_locations_stay_until_image_deletion() {
     let rig = TestNode::new();
-    let (id, url) = uploaded(&rig).await;
+    let (id, url) = upload_image(&rig).await;
     let all = [
         ("volumes", "cinder://volumes/1"),
         ("", VSPHERE),
         ("local", &url),
     ];
     rig.locate(id, &all).await;
-    assert_eq!(bytes(rig.get(id, &[]).await.unwrap()).await, "data");
-    assert_at(&rig, id, &all);
+    assert_eq!(read_body(rig.get(id, &[]).await.unwrap()).await, "data");
+    assert_locations(&rig, id, &all);
     rig.app.registry.delete_image(id, None).await.unwrap();
-    reap(&rig).await;
-    assert_eq!((rig.files().len(), rig.queued_deletes()), (0, 0));
+    run_reaper(&rig).await;
+    assert_eq!((rig.store_files().len(), rig.queued_deletes()), (0, 0));
     assert_eq!(redact_url(VSPHERE), "vsphere://host/folder/x");
 }
 
 #[tokio::test]
-async fn a_delete_that_was_queued_under_an_old_name_waits_for_the_end_of_its_image() {
+async fn old_store_deletion_waits_for_image_deletion() {
     let rig = TestNode::new();
-    let (id, url) = uploaded(&rig).await;
+    let (id, url) = upload_image(&rig).await;
     rig.locate(id, &[("before", &url)]).await;
     rig.locate(id, &[("", VSPHERE)]).await;
-    reap(&rig).await;
-    assert_eq!((rig.files().len(), rig.queued_deletes()), (1, 1));
+    run_reaper(&rig).await;
+    assert_eq!((rig.store_files().len(), rig.queued_deletes()), (1, 1));
     rig.app.registry.delete_image(id, None).await.unwrap();
-    reap(&rig).await;
-    assert_eq!((rig.files().len(), rig.queued_deletes()), (0, 0));
+    run_reaper(&rig).await;
+    assert_eq!((rig.store_files().len(), rig.queued_deletes()), (0, 0));
 }
 
 #[tokio::test]
-async fn a_queued_delete_spares_what_its_image_has_again_under_another_name_of_the_store() {
+async fn queued_delete_spares_object_in_renamed_store() {
     let rig = TestNode::new();
-    let (id, url) = uploaded(&rig).await;
+    let (id, url) = upload_image(&rig).await;
     rig.locate(id, &[("", VSPHERE)]).await;
     rig.locate(id, &[("", VSPHERE), ("renamed", &url)]).await;
     assert_eq!(rig.queued_deletes(), 1);
-    reap(&rig).await;
-    assert_eq!((rig.files().len(), rig.queued_deletes()), (1, 0));
+    run_reaper(&rig).await;
+    assert_eq!((rig.store_files().len(), rig.queued_deletes()), (1, 0));
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use glimpse_cache::{CHUNK_SIZE, ChunkName, Source, Turn};
 use http_body_util::BodyExt as _;
 
-use super::harness::{MIB, TestNode, bytes, expect_error, random};
+use super::harness::{MIB, TestNode, expect_error, random_bytes, read_body};
 
 struct Given(Bytes);
 
@@ -18,7 +18,7 @@ impl Source for Given {
 }
 
 /// Reads a body without holding on to any of its chunks.
-async fn in_pieces(answer: Response) -> Vec<u8> {
+async fn read_without_retaining_chunks(answer: Response) -> Vec<u8> {
     let mut body = answer.into_body();
     let mut read = Vec::new();
     while let Some(frame) = body.frame().await {
@@ -28,19 +28,19 @@ async fn in_pieces(answer: Response) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn downloads_that_find_no_slot_share_a_bounded_memory_and_the_rest_are_503() {
-    let rig = TestNode::with(|config| {
+async fn full_overflow_memory_returns_503() {
+    let rig = TestNode::with_config(|config| {
         config.cache.memory = 0;
         config.cache.unpooled_memory = MIB as u64;
         config.cache.unpooled_wait = Duration::from_secs(3);
     });
     let id = rig.image().await;
-    let data = random(1, 5 * MIB + 7);
+    let data = random_bytes(1, 5 * MIB + 7);
     rig.put(id, data.clone()).await.unwrap();
     let mut pins = Vec::new();
     let slots = rig.app.cache.stats().slots;
     for seed in 0..slots {
-        let data = random(1000 + seed, MIB);
+        let data = random_bytes(1000 + seed, MIB);
         let name = ChunkName::of([&data]);
         let found = rig
             .app
@@ -57,22 +57,24 @@ async fn downloads_that_find_no_slot_share_a_bounded_memory_and_the_rest_are_503
     let refusals = rig.app.metrics.encode();
     let told = "download_refused_total{reason=\"cache\"} 1";
     assert!(refusals.contains(told), "{refusals}");
-    assert!(in_pieces(first).await == data);
+    assert!(read_without_retaining_chunks(first).await == data);
     // Once the cache has free slots, no extra memory is used.
     let outside = rig.app.cache.stats().unpooled;
     drop(pins);
-    assert!(bytes(rig.get(id, &[]).await.unwrap()).await == data);
+    assert!(read_body(rig.get(id, &[]).await.unwrap()).await == data);
     assert_eq!(rig.app.cache.stats().unpooled, outside);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn downloads_that_nobody_reads_keep_no_memory_for_what_was_fetched_ahead() {
-    let rig = TestNode::with(|config| {
+async fn stalled_downloads_hold_no_prefetch_memory() {
+    let rig = TestNode::with_config(|config| {
         config.cache.memory = 0;
         config.cache.unpooled_memory = 3 * MIB as u64;
         config.cache.unpooled_wait = Duration::from_secs(5);
     });
-    let data: Vec<_> = (0..3).map(|seed| random(10 + seed, 5 * MIB)).collect();
+    let data: Vec<_> = (0..3)
+        .map(|seed| random_bytes(10 + seed, 5 * MIB))
+        .collect();
     let mut images = Vec::new();
     for data in &data {
         let id = rig.image().await;
@@ -81,7 +83,7 @@ async fn downloads_that_nobody_reads_keep_no_memory_for_what_was_fetched_ahead()
     }
     let mut pins = Vec::new();
     for seed in 0..rig.app.cache.stats().slots {
-        let data = random(1000 + seed, MIB);
+        let data = random_bytes(1000 + seed, MIB);
         let name = ChunkName::of([&data]);
         let source = Arc::new(Given(data));
         let found = rig.app.cache.chunk(name, CHUNK_SIZE, source, Turn::Due);
@@ -94,17 +96,17 @@ async fn downloads_that_nobody_reads_keep_no_memory_for_what_was_fetched_ahead()
         .into_iter()
         .zip([&data[2], &data[0], &data[1]])
     {
-        assert!(in_pieces(answer).await == *data);
+        assert!(read_without_retaining_chunks(answer).await == *data);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_object_that_is_lost_or_cut_short_is_counted_and_503() {
+async fn missing_or_truncated_object_returns_503() {
     for left in [None, Some(MIB as u64)] {
         let rig = TestNode::new();
         let id = rig.image().await;
-        rig.put(id, random(2, 2 * MIB)).await.unwrap();
-        let object = rig.files().pop().unwrap();
+        rig.put(id, random_bytes(2, 2 * MIB)).await.unwrap();
+        let object = rig.store_files().pop().unwrap();
         match left {
             None => fs::remove_file(&object).unwrap(),
             Some(left) => fs::File::options()

@@ -21,7 +21,7 @@ use glimpse_workers::{
     updater::Updater,
 };
 
-use super::harness::{MIB, TestNode, bytes, random};
+use super::harness::{MIB, TestNode, random_bytes, read_body};
 
 const DAY: u64 = 86_400;
 
@@ -41,11 +41,15 @@ async fn set_dry_run(rig: &TestNode, worker: &str, dry_run: bool) {
 }
 
 /// Uploads an image with `data` and then applies `change` to its record.
-async fn stored(rig: &TestNode, data: &[u8], change: impl FnOnce(&mut ImageData)) -> ImageId {
-    stored_as(rig, "docker", data, change).await
+async fn upload_with_edited_record(
+    rig: &TestNode,
+    data: &[u8],
+    change: impl FnOnce(&mut ImageData),
+) -> ImageId {
+    upload_with_edited_record_as(rig, "docker", data, change).await
 }
 
-async fn stored_as(
+async fn upload_with_edited_record_as(
     rig: &TestNode,
     container: &str,
     data: &[u8],
@@ -61,19 +65,19 @@ async fn stored_as(
     rig.put(id, data.to_vec()).await.unwrap();
     let image = rig.record(id);
     let attributes = image.attributes.clone();
-    let mut data = ImageData::of(&image);
+    let mut data = ImageData::from_image(&image);
     change(&mut data);
     let set = registry.set_data(id, image.version, attributes, data, None);
     set.await.unwrap();
     id
 }
 
-fn bare(data: &mut ImageData) {
+fn clear_derived_fields(data: &mut ImageData) {
     (data.checksum, data.os_hash_algo, data.os_hash_value) = (None, None, None);
     data.manifest = None;
 }
 
-async fn miscount(rig: &TestNode, id: ImageId) {
+async fn corrupt_usage_count(rig: &TestNode, id: ImageId) {
     let owner = rig.record(id).attributes.owner.clone();
     let bytes = 7;
     let wrong = UpkeepCommand::Miscount { owner, bytes };
@@ -81,8 +85,8 @@ async fn miscount(rig: &TestNode, id: ImageId) {
 }
 
 #[tokio::test]
-async fn wrong_usage_metadata_dead_leases_and_notes_of_removed_nodes_are_repaired() {
-    let rig = TestNode::with(|config| {
+async fn registry_auditor_repairs_inconsistencies() {
+    let rig = TestNode::with_config(|config| {
         config.workers.duty_lease = Duration::from_millis(1);
         config.workers.registry_auditor.second_look = Duration::from_millis(1);
         config.workers.registry_auditor.slice = 3;
@@ -92,7 +96,11 @@ async fn wrong_usage_metadata_dead_leases_and_notes_of_removed_nodes_are_repaire
         let metadata = &mut data.locations[0].metadata;
         metadata.insert("store".to_owned(), "other".to_owned());
     };
-    miscount(&rig, stored(&rig, b"data", misnamed).await).await;
+    corrupt_usage_count(
+        &rig,
+        upload_with_edited_record(&rig, b"data", misnamed).await,
+    )
+    .await;
     for raft_id in [1, 2] {
         registry
             .put_node(cluster_node(raft_id), false)
@@ -130,12 +138,12 @@ async fn wrong_usage_metadata_dead_leases_and_notes_of_removed_nodes_are_repaire
 }
 
 #[tokio::test]
-async fn the_next_process_goes_on_with_a_look_and_knows_what_it_has_found() {
-    let rig = TestNode::with(|config| {
+async fn registry_audit_resumes_after_restart() {
+    let rig = TestNode::with_config(|config| {
         config.workers.registry_auditor.slice = 1;
         config.workers.registry_auditor.checkpoint_interval = Duration::ZERO;
     });
-    stored(&rig, b"data", |data| {
+    upload_with_edited_record(&rig, b"data", |data| {
         data.locations[0].store = "old".to_owned()
     })
     .await;
@@ -160,9 +168,9 @@ async fn the_next_process_goes_on_with_a_look_and_knows_what_it_has_found() {
 }
 
 #[tokio::test]
-async fn looks_that_follow_each_other_at_once_repair_nothing() {
+async fn immediate_recheck_repairs_nothing() {
     let rig = TestNode::new();
-    miscount(&rig, rig.image().await).await;
+    corrupt_usage_count(&rig, rig.image().await).await;
     let registry = &rig.app.registry;
     let mut suspects = InconsistencyTracker::new(&rig.app.config.workers);
     let applied = registry.read_local().applied_index();
@@ -175,13 +183,13 @@ async fn looks_that_follow_each_other_at_once_repair_nothing() {
 }
 
 #[tokio::test]
-async fn records_get_store_ids_and_when_they_are_old_hashes_and_manifests() {
-    let rig = TestNode::with(|config| config.workers.updater.slice = MIB as u64);
-    let data = random(1, 3 * MIB);
-    let whole = rig.record(stored(&rig, &data, |_| {}).await);
-    let undescribed = stored(&rig, &data, bare).await;
+async fn updater_completes_image_records() {
+    let rig = TestNode::with_config(|config| config.workers.updater.slice = MIB as u64);
+    let data = random_bytes(1, 3 * MIB);
+    let whole = rig.record(upload_with_edited_record(&rig, &data, |_| {}).await);
+    let undescribed = upload_with_edited_record(&rig, &data, clear_derived_fields).await;
     let renamed = |data: &mut ImageData| data.locations[0].store = "before".to_owned();
-    let renamed = stored(&rig, b"data", renamed).await;
+    let renamed = upload_with_edited_record(&rig, b"data", renamed).await;
     let mut updater = Updater::from_services(Arc::clone(&rig.app));
     assert_eq!(updater.step().await.unwrap(), Progress::Idle);
     assert_eq!(run(&mut updater).await.healed, 1);
@@ -196,26 +204,26 @@ async fn records_get_store_ids_and_when_they_are_old_hashes_and_manifests() {
     assert_eq!((report.healed, report.backlog), (2, 0));
     let expected = ImageData {
         locations: rig.record(undescribed).locations.clone(),
-        ..ImageData::of(&whole)
+        ..ImageData::from_image(&whole)
     };
-    assert_eq!(ImageData::of(&rig.record(undescribed)), expected);
-    assert!(bytes(rig.get(undescribed, &[]).await.unwrap()).await == data);
+    assert_eq!(ImageData::from_image(&rig.record(undescribed)), expected);
+    assert!(read_body(rig.get(undescribed, &[]).await.unwrap()).await == data);
 }
 
 #[tokio::test]
-async fn data_that_is_away_unsafe_or_not_the_images_is_told_and_holds_up_no_other() {
+async fn updater_continues_past_unusable_data() {
     let faults = Arc::<Faults>::default();
     let rig = TestNode::with_wrapped_store(|store| around(store, Arc::clone(&faults)), |_| {});
-    let away = stored(&rig, b"data", bare).await;
-    let other = stored(&rig, b"data", |data| data.manifest = None).await;
+    let away = upload_with_edited_record(&rig, b"data", clear_derived_fields).await;
+    let other = upload_with_edited_record(&rig, b"data", |data| data.manifest = None).await;
     let mut qcow2 = vec![0; 1024];
     qcow2[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
-    let hostile = stored_as(&rig, "bare", &qcow2, bare).await;
-    let sound = stored(&rig, b"data", bare).await;
+    let hostile = upload_with_edited_record_as(&rig, "bare", &qcow2, clear_derived_fields).await;
+    let sound = upload_with_edited_record(&rig, b"data", clear_derived_fields).await;
     // A backing file makes the image unsafe.
     qcow2[14] = 2;
     for (id, data) in [(other, &b"date"[..]), (hostile, &qcow2)] {
-        let mut files = rig.files().into_iter();
+        let mut files = rig.store_files().into_iter();
         let file = files.find(|file| file.ends_with(id.to_string()));
         std::fs::write(file.unwrap(), data).unwrap();
     }
@@ -237,10 +245,11 @@ async fn data_that_is_away_unsafe_or_not_the_images_is_told_and_holds_up_no_othe
 }
 
 #[tokio::test]
-async fn a_pass_comes_by_itself_and_the_next_process_goes_on_with_it() {
-    let rig = TestNode::with(|config| config.workers.updater.checkpoint_interval = Duration::ZERO);
-    stored(&rig, b"one", bare).await;
-    let second = stored(&rig, b"two", bare).await;
+async fn scheduled_pass_resumes_after_restart() {
+    let rig =
+        TestNode::with_config(|config| config.workers.updater.checkpoint_interval = Duration::ZERO);
+    upload_with_edited_record(&rig, b"one", clear_derived_fields).await;
+    let second = upload_with_edited_record(&rig, b"two", clear_derived_fields).await;
     rig.jump.store(2 * DAY, SeqCst);
     Updater::from_services(Arc::clone(&rig.app))
         .step()
@@ -255,14 +264,14 @@ async fn a_pass_comes_by_itself_and_the_next_process_goes_on_with_it() {
 }
 
 #[tokio::test]
-async fn ids_of_deleted_images_are_freed_only_by_choice_and_when_they_are_old() {
+async fn old_ids_are_purged_only_if_configured() {
     for keep in [0, 30] {
-        let rig = TestNode::with(|config| {
+        let rig = TestNode::with_config(|config| {
             config.workers.purger.keep_ids = Duration::from_secs(keep * DAY);
             config.workers.reaper.batch = 1;
         });
         let registry = &rig.app.registry;
-        let leaving = stored(&rig, b"data", |_| {}).await;
+        let leaving = upload_with_edited_record(&rig, b"data", |_| {}).await;
         let (old, young) = (rig.image().await, rig.image().await);
         for (id, day) in [(leaving, 0), (old, 0), (young, 2)] {
             rig.jump.store(day * DAY, SeqCst);
@@ -280,7 +289,7 @@ async fn ids_of_deleted_images_are_freed_only_by_choice_and_when_they_are_old() 
 }
 
 #[tokio::test]
-async fn a_purge_waits_until_no_node_has_a_program_that_would_keep_the_deleted_rows() {
+async fn purge_waits_for_all_nodes_to_upgrade() {
     use glimpse_registry::{Error, cluster, outcome::Rejection, upkeep::UpkeepCommand};
     let rig = TestNode::new();
     let registry = &rig.app.registry;

@@ -11,7 +11,7 @@ use glimpse_store::{Capabilities, Listed, Result, Stat, Store, Write};
 use glimpse_workers::{Worker, reaper::Reaper};
 use parking_lot::Mutex;
 
-use super::harness::{MIB, TestNode, bytes, expect_error, random};
+use super::harness::{MIB, TestNode, expect_error, random_bytes, read_body};
 
 /// Counts the reads of whole objects.
 struct CountingStore {
@@ -57,10 +57,10 @@ impl Store for CountingStore {
 const LENGTH: usize = 5 * MIB + 77;
 
 /// Restarts a node that has one image, with a counter of full reads of that image.
-async fn started() -> (TestNode, ImageId, Bytes, Arc<Mutex<u32>>) {
+async fn restart_with_read_counter() -> (TestNode, ImageId, Bytes, Arc<Mutex<u32>>) {
     let rig = TestNode::new();
     let id = rig.image().await;
-    let data = random(3, LENGTH);
+    let data = random_bytes(3, LENGTH);
     rig.put(id, data.clone()).await.unwrap();
     let whole = Arc::new(Mutex::new(0));
     let counted = Arc::clone(&whole);
@@ -93,7 +93,7 @@ fn manifest_path(rig: &TestNode) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_or_damaged_manifest_is_made_anew_from_the_data_once_for_all_readers() {
+async fn lost_manifest_is_rebuilt_once() {
     for damage in [
         "removed",
         "flipped",
@@ -102,7 +102,7 @@ async fn a_lost_or_damaged_manifest_is_made_anew_from_the_data_once_for_all_read
         "a folder",
         "a folder's place",
     ] {
-        let (rig, id, data, whole) = started().await;
+        let (rig, id, data, whole) = restart_with_read_counter().await;
         let path = manifest_path(&rig);
         let sound = std::fs::read(&path).unwrap();
         match damage {
@@ -128,7 +128,7 @@ async fn a_lost_or_damaged_manifest_is_made_anew_from_the_data_once_for_all_read
         for response in futures_util::future::join_all(reads).await {
             let response = response.unwrap_or_else(|error| panic!("{damage}: {error:?}"));
             assert_eq!(response.status(), 200, "{damage}");
-            assert!(bytes(response).await == data, "{damage}");
+            assert!(read_body(response).await == data, "{damage}");
         }
         assert_eq!(*whole.lock(), 1, "{damage}");
         if !damage.starts_with("a folder") {
@@ -138,22 +138,22 @@ async fn a_lost_or_damaged_manifest_is_made_anew_from_the_data_once_for_all_read
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_gets_no_slot_has_no_manifest_made() {
-    let (rig, id, data, whole) = started().await;
+async fn rejected_download_builds_no_manifest() {
+    let (rig, id, data, whole) = restart_with_read_counter().await;
     std::fs::remove_file(manifest_path(&rig)).unwrap();
     let take = |_| rig.app.download_slots.take(Some("q")).unwrap();
     let slots: Vec<_> = (0..8).map(take).collect();
     assert_eq!(expect_error(rig.get(id, &[]).await).0, 503);
     assert_eq!(*whole.lock(), 0);
     drop(slots);
-    assert!(bytes(rig.get(id, &[]).await.unwrap()).await == data);
+    assert!(read_body(rig.get(id, &[]).await.unwrap()).await == data);
     assert_eq!(*whole.lock(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_image_without_its_object_does_not_keep_equal_images_from_their_manifest() {
+async fn missing_object_spares_identical_images_manifest() {
     let rig = TestNode::new();
-    let data = random(4, LENGTH);
+    let data = random_bytes(4, LENGTH);
     let (lost, sound) = (rig.image().await, rig.image().await);
     for id in [lost, sound] {
         rig.put(id, data.clone()).await.unwrap();
@@ -164,11 +164,11 @@ async fn an_image_without_its_object_does_not_keep_equal_images_from_their_manif
     for _ in 0..2 {
         assert_eq!(expect_error(rig.get(lost, &[]).await).0, 503);
     }
-    assert!(bytes(rig.get(sound, &[]).await.unwrap()).await == data);
+    assert!(read_body(rig.get(sound, &[]).await.unwrap()).await == data);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_that_refuses_the_manifest_is_told_like_one_that_refuses_the_data() {
+async fn manifest_write_failure_matches_data_write_failure() {
     let rig = TestNode::new();
     let id = rig.image().await;
     let manifests = rig.dir.path().join("manifests");
@@ -182,10 +182,10 @@ async fn a_disk_that_refuses_the_manifest_is_told_like_one_that_refuses_the_data
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_manifest_is_made_from_data_that_is_not_the_images() {
-    let (rig, id, _, whole) = started().await;
+async fn corrupt_data_yields_no_manifest() {
+    let (rig, id, _, whole) = restart_with_read_counter().await;
     std::fs::remove_file(manifest_path(&rig)).unwrap();
-    let object = rig.files().pop().unwrap();
+    let object = rig.store_files().pop().unwrap();
     let mut content = std::fs::read(&object).unwrap();
     content[17] ^= 1;
     std::fs::write(&object, &content).unwrap();
@@ -199,7 +199,7 @@ async fn no_manifest_is_made_from_data_that_is_not_the_images() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_manifest_goes_when_the_last_image_that_names_it_is_gone_and_it_is_old() {
+async fn old_unreferenced_manifest_is_removed() {
     let rig = TestNode::new();
     // Two of the images share their data, and the reaper lists two manifests per page.
     let mut images = Vec::new();
@@ -237,6 +237,6 @@ async fn a_manifest_goes_when_the_last_image_that_names_it_is_gone_and_it_is_old
     assert_eq!(left_by(&mut eager).await, 2);
     assert_eq!(rig.app.data.counters.manifests_reaped.get(), 2);
     for (id, data) in [(images[3], "third"), (images[4], "fourth")] {
-        assert_eq!(bytes(rig.get(id, &[]).await.unwrap()).await, data);
+        assert_eq!(read_body(rig.get(id, &[]).await.unwrap()).await, data);
     }
 }

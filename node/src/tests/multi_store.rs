@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use super::harness::TestNode;
 
 /// Adds a store named `slow` whose first call of `operation` never returns.
-fn hanging(rig: TestNode, operation: Operation) -> (TestNode, Arc<Faults>) {
+fn add_hanging_store(rig: TestNode, operation: Operation) -> (TestNode, Arc<Faults>) {
     let files = FileStore::open(file::Config::new(rig.dir.path().join("slow"))).unwrap();
     let faults = Arc::<Faults>::default();
     faults.plan(operation, [Fault::Hangs]);
@@ -37,8 +37,8 @@ fn hanging(rig: TestNode, operation: Operation) -> (TestNode, Arc<Faults>) {
 }
 
 #[tokio::test]
-async fn a_store_that_hangs_keeps_nothing_of_another_from_being_reaped() {
-    let (rig, faults) = hanging(TestNode::new(), Operation::Delete);
+async fn hung_store_does_not_block_other_reapers() {
+    let (rig, faults) = add_hanging_store(TestNode::new(), Operation::Delete);
     let dead_upload = async |store: &str| {
         let (id, named) = (rig.image().await, rig.app.stores.get(store).unwrap());
         put(
@@ -72,16 +72,16 @@ async fn a_store_that_hangs_keeps_nothing_of_another_from_being_reaped() {
     rig.put(deleted, "data").await.unwrap();
     rig.app.registry.delete_image(deleted, None).await.unwrap();
     dead_upload("local").await;
-    rig.wait_until("both are gone", async || rig.files().is_empty())
+    rig.wait_until("both are gone", async || rig.store_files().is_empty())
         .await;
     assert_eq!(rig.status(stuck).await, Some(Status::Saving));
 }
 
 #[tokio::test]
-async fn a_damaged_copy_is_not_asked_beside_one_that_is_late() {
+async fn hedged_read_skips_damaged_copy() {
     let damaged = Arc::<Faults>::default();
     let rig = TestNode::with_wrapped_store(|store| around(store, Arc::clone(&damaged)), |_| {});
-    let (rig, late) = hanging(rig, Operation::Get);
+    let (rig, late) = add_hanging_store(rig, Operation::Get);
     let id = rig.image().await;
     rig.put(id, "evil").await.unwrap();
     let url = rig.record(id).locations[0].url.clone();
@@ -101,8 +101,8 @@ async fn a_damaged_copy_is_not_asked_beside_one_that_is_late() {
 }
 
 #[tokio::test]
-async fn a_store_whose_probe_has_failed_is_asked_last_also_by_downloads_that_have_begun() {
-    let (rig, faults) = hanging(TestNode::new(), Operation::Get);
+async fn unhealthy_store_is_read_last() {
+    let (rig, faults) = add_hanging_store(TestNode::new(), Operation::Get);
     let id = rig.image().await;
     rig.put(id, "data").await.unwrap();
     let url = rig.record(id).locations[0].url.clone();

@@ -39,7 +39,7 @@ impl Machine {
             log: SimDisk::default(),
             tables: SimDisk::default(),
             images: glimpse_store::testing::SimDisk::new(),
-            dir: Some(directory()),
+            dir: Some(create_temp_directory()),
             known: ImageModel::default(),
             reaped: Reaped::default(),
         }
@@ -54,7 +54,7 @@ impl Machine {
             .build()
             .unwrap();
         runtime.block_on(async {
-            let Some(life) = SimProcess::begin(self, &power) else {
+            let Some(life) = SimProcess::start_process(self, &power) else {
                 return;
             };
             {
@@ -67,9 +67,9 @@ impl Machine {
                     () = power.wait_for_cut() => {}
                 }
             }
-            life.end(self);
+            life.end_process(self);
         });
-        let changes = power.changes();
+        let changes = power.change_count();
         power.cut();
         // Dropping the runtime waits for work on its blocking threads.
         drop(runtime);
@@ -86,7 +86,7 @@ impl Machine {
 }
 
 /// Creates a temporary directory, in memory if possible, since manifest fsyncs are not under test.
-fn directory() -> TempDir {
+fn create_temp_directory() -> TempDir {
     TempDir::new_in("/dev/shm").unwrap_or_else(|_| TempDir::new().unwrap())
 }
 
@@ -139,7 +139,7 @@ fn cut_at_random(points: u64, seed: u64) -> Reaped {
 }
 
 #[test]
-fn a_power_cut_anywhere_loses_nothing_acknowledged_and_leaves_nothing_else() {
+fn power_cut_preserves_acknowledged_state() {
     let points = crash_points(60);
     let seed = seed();
     let begun = std::time::Instant::now();

@@ -20,7 +20,7 @@ use glimpse_workers::Worker as _;
 use super::harness::TestNode;
 
 /// Returns a queued image with an object under its id.
-async fn with_leftover(rig: &TestNode) -> ImageId {
+async fn queued_image_with_orphan(rig: &TestNode) -> ImageId {
     let id = rig.image().await;
     put(rig.store(), &id.to_string(), None, &"data".into(), 4)
         .await
@@ -29,17 +29,19 @@ async fn with_leftover(rig: &TestNode) -> ImageId {
 }
 
 #[tokio::test]
-async fn an_incomplete_copy_in_quarantine_does_not_count_as_saved() {
+async fn incomplete_quarantine_copy_is_not_trusted() {
     let rig = TestNode::new();
-    let id = with_leftover(&rig).await;
+    let id = queued_image_with_orphan(&rig).await;
     let named = rig.app.stores.get("local").unwrap();
     for _ in 0..2 {
         assert!(rig.app.quarantine(named, id).await.unwrap());
-        assert_eq!(rig.quarantined(), ["data"]);
+        assert_eq!(rig.quarantined_contents(), ["data"]);
     }
     let files = fs::read_dir(rig.dir.path().join("images")).unwrap();
     let mut paths = files.map(|entry| entry.unwrap().path());
-    let copy = paths.find(|path| !rig.files().contains(path)).unwrap();
+    let copy = paths
+        .find(|path| !rig.store_files().contains(path))
+        .unwrap();
     fs::remove_file(&copy).unwrap();
     fs::write(&copy, "da").unwrap();
     rig.app.quarantine(named, id).await.unwrap_err();
@@ -65,28 +67,28 @@ impl Layer for DeniesOnce {
 }
 
 #[tokio::test]
-async fn an_object_that_could_not_be_examined_is_not_released_for_deletion() {
+async fn unexamined_object_is_not_deleted() {
     let rig = TestNode::with_wrapped_store(
         |store| around(store, Arc::new(DeniesOnce::default())),
         |_| (),
     );
-    let id = with_leftover(&rig).await;
+    let id = queued_image_with_orphan(&rig).await;
     let named = rig.app.stores.get("local").unwrap();
     rig.app.quarantine(named, id).await.unwrap_err();
     assert!(rig.app.quarantine(named, id).await.unwrap());
-    assert_eq!(rig.quarantined(), ["data"]);
+    assert_eq!(rig.quarantined_contents(), ["data"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_search_for_orphans_spares_a_deleted_images_object_that_another_image_names() {
+async fn orphan_scan_spares_shared_object() {
     let rig = TestNode::new();
     let registry = &rig.app.registry;
-    let first = with_leftover(&rig).await;
+    let first = queued_image_with_orphan(&rig).await;
     let url = rig.store().urls(&first.to_string()).unwrap().remove(0);
     let second = rig.image().await;
     rig.put(second, "data").await.unwrap();
     let record = rig.record(second);
-    let mut data = ImageData::of(&record);
+    let mut data = ImageData::from_image(&record);
     data.locations
         .push(rig.app.stores.get("local").unwrap().location(url));
     let attributes = record.attributes.clone();
@@ -100,5 +102,5 @@ async fn the_search_for_orphans_spares_a_deleted_images_object_that_another_imag
     for _ in 0..3 {
         reaper.step().await.unwrap();
     }
-    assert_eq!(rig.files().len(), 2);
+    assert_eq!(rig.store_files().len(), 2);
 }

@@ -12,7 +12,7 @@ use glimpse_store::{Capabilities, Listed, Result, Stat, Store, Write};
 use http::{Request, header};
 use serde_json::Value;
 
-use super::harness::{TestNode, bytes, expect_error};
+use super::harness::{TestNode, expect_error, read_body};
 
 /// A read-only view of another store.
 struct ReadOnly(Arc<dyn Store>);
@@ -52,7 +52,7 @@ impl Store for ReadOnly {
 }
 
 #[tokio::test]
-async fn it_is_shown_as_read_only_and_an_upload_to_it_is_410() {
+async fn upload_to_read_only_store_returns_410() {
     let rig = TestNode::with_wrapped_store(|store| Arc::new(ReadOnly(store)), |_| {});
     for path in ["/v2/info/stores", "/v2/info/stores/detail"] {
         let request = Request::get(path)
@@ -65,7 +65,7 @@ async fn it_is_shown_as_read_only_and_an_upload_to_it_is_410() {
         let api = ImageApi::from_state(Arc::clone(&rig.app));
         let answer = api.answer(request).await;
         assert_eq!(answer.status(), 200, "{path}");
-        let shown: Value = serde_json::from_slice(&bytes(answer).await).unwrap();
+        let shown: Value = serde_json::from_slice(&read_body(answer).await).unwrap();
         assert_eq!(shown["stores"][0]["read-only"], "true", "{path}");
     }
     let id = rig.image().await;

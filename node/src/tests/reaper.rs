@@ -23,16 +23,16 @@ use glimpse_workers::{Worker, framework::notes, reaper::Reaper};
 use http::StatusCode;
 use tokio::sync::Barrier;
 
-use super::harness::{MIB, TestNode, bytes, channel_body, expect_error, random};
+use super::harness::{MIB, TestNode, channel_body, expect_error, random_bytes, read_body};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_reaper_removes_deleted_data_and_what_a_dead_process_left() {
+async fn reaper_removes_abandoned_data() {
     let rig = TestNode::new();
     let mut reaper = rig.reaper();
     let deleted = rig.image().await;
     rig.put(deleted, "data").await.unwrap();
     rig.app.registry.delete_image(deleted, None).await.unwrap();
-    assert_eq!(rig.files().len(), 1);
+    assert_eq!(rig.store_files().len(), 1);
 
     // Simulate a process that died after writing its object but before activating the image.
     let dead = rig.image().await;
@@ -53,19 +53,19 @@ async fn the_reaper_removes_deleted_data_and_what_a_dead_process_left() {
     assert_eq!(expect_error(rig.put(dead, "x").await).0, 409);
 
     reaper.step().await.unwrap();
-    assert_eq!(rig.files(), Vec::<PathBuf>::new());
-    assert_eq!(rig.quarantined(), ["left"]);
+    assert_eq!(rig.store_files(), Vec::<PathBuf>::new());
+    assert_eq!(rig.quarantined_contents(), ["left"]);
     let view = rig.app.registry.read().await.unwrap();
     assert_eq!(view.pending_deletes(0, 10).unwrap(), []);
     drop(view);
     rig.assert_untouched(dead, "after the reaper").await;
     assert_eq!(rig.put(dead, "x").await.unwrap().status(), 204);
     reaper.step().await.unwrap();
-    assert_eq!(bytes(rig.get(dead, &[]).await.unwrap()).await, "x");
+    assert_eq!(read_body(rig.get(dead, &[]).await.unwrap()).await, "x");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn boots_go_with_their_image_also_when_they_are_reported_late() {
+async fn boot_records_are_deleted_with_image() {
     let rig = TestNode::new();
     let (registry, id) = (&rig.app.registry, rig.image().await);
     let notes = || registry.read_local().notes_under("boots/", 10).unwrap();
@@ -82,7 +82,7 @@ async fn boots_go_with_their_image_also_when_they_are_reported_late() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_ends_also_where_nothing_else_happens() {
+async fn upload_lease_expires_on_idle_node() {
     let rig = TestNode::new();
     let mut reaper = rig.reaper();
     let id = rig.image().await;
@@ -112,14 +112,14 @@ async fn a_lease_ends_also_where_nothing_else_happens() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_reaper_leaves_a_running_upload_alone() {
+async fn reaper_spares_running_upload() {
     let rig = TestNode::new();
     let mut reaper = rig.reaper();
     let id = rig.image().await;
     let (sender, body) = channel_body();
     let feeding = async {
         for _ in 0..3 {
-            sender.send(random(1, MIB)).await.unwrap();
+            sender.send(random_bytes(1, MIB)).await.unwrap();
             reaper.step().await.unwrap();
         }
         drop(sender);
@@ -128,17 +128,20 @@ async fn the_reaper_leaves_a_running_upload_alone() {
     assert_eq!(result.unwrap().status(), StatusCode::NO_CONTENT);
     reaper.step().await.unwrap();
     reaper.step().await.unwrap();
-    assert_eq!(bytes(rig.get(id, &[]).await.unwrap()).await.len(), 3 * MIB);
+    assert_eq!(
+        read_body(rig.get(id, &[]).await.unwrap()).await.len(),
+        3 * MIB
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_clock_that_jumps_past_the_lease_kills_no_running_upload() {
+async fn clock_jump_spares_running_upload() {
     let rig = TestNode::new();
     let mut reaper = rig.reaper();
     let id = rig.image().await;
     let (sender, body) = channel_body();
     let feeding = async {
-        sender.send(random(1, MIB)).await.unwrap();
+        sender.send(random_bytes(1, MIB)).await.unwrap();
         rig.wait_until("saving", async || {
             rig.status(id).await == Some(Status::Saving)
         })
@@ -148,17 +151,20 @@ async fn a_clock_that_jumps_past_the_lease_kills_no_running_upload() {
         rig.image().await;
         reaper.step().await.unwrap();
         reaper.step().await.unwrap();
-        sender.send(random(2, MIB)).await.unwrap();
+        sender.send(random_bytes(2, MIB)).await.unwrap();
         drop(sender);
     };
     let (result, ()) = tokio::join!(rig.put(id, body), feeding);
     assert_eq!(result.unwrap().status(), StatusCode::NO_CONTENT);
     reaper.step().await.unwrap();
-    assert_eq!(bytes(rig.get(id, &[]).await.unwrap()).await.len(), 2 * MIB);
+    assert_eq!(
+        read_body(rig.get(id, &[]).await.unwrap()).await.len(),
+        2 * MIB
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_reaper_removes_orphans_it_knows_and_keeps_what_is_not_its_own() {
+async fn reaper_removes_only_own_orphans() {
     let rig = TestNode::new();
     let mut reaper = rig.reaper();
     let deleted = rig.image().await;
@@ -180,12 +186,12 @@ async fn the_reaper_removes_orphans_it_knows_and_keeps_what_is_not_its_own() {
         write.finish().await.unwrap();
     }
     std::fs::write(rig.dir.path().join("images/notes.txt"), "mine").unwrap();
-    assert_eq!(rig.files().len(), 6);
+    assert_eq!(rig.store_files().len(), 6);
     reaper.step().await.unwrap();
-    assert_eq!(rig.files().len(), 6, "seen once");
+    assert_eq!(rig.store_files().len(), 6, "seen once");
     reaper.step().await.unwrap();
     let left: BTreeSet<_> = rig
-        .files()
+        .store_files()
         .iter()
         .map(|path| path.file_name().unwrap().to_str().unwrap().to_owned())
         .collect();
@@ -195,16 +201,20 @@ async fn the_reaper_removes_orphans_it_knows_and_keeps_what_is_not_its_own() {
         "notes.txt".to_owned(),
     ];
     assert_eq!(left, expected.into());
-    assert_eq!(rig.quarantined().len(), 2, "not that of the deleted image");
+    assert_eq!(
+        rig.quarantined_contents().len(),
+        2,
+        "not that of the deleted image"
+    );
     assert_eq!(rig.put(queued, "x").await.unwrap().status(), 204);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn data_stays_when_its_store_was_moved_or_renamed() {
+async fn reaper_spares_moved_or_renamed_store() {
     let rig = TestNode::new();
     let id = rig.image().await;
     rig.put(id, "data").await.unwrap();
-    let before = rig.files();
+    let before = rig.store_files();
     let dir = rig.stop().await;
     // Simulate moving the data directory and renaming the store.
     let elsewhere = tempfile::tempdir().unwrap();
@@ -213,7 +223,7 @@ async fn data_stays_when_its_store_was_moved_or_renamed() {
         let to = elsewhere.path().join(folder);
         std::fs::rename(from, to).unwrap();
     }
-    let rig = TestNode::named("renamed", elsewhere, |store| store, |_| {});
+    let rig = TestNode::open_with_store_name("renamed", elsewhere, |store| store, |_| {});
     let mut reaper = rig.reaper();
     for _ in 0..3 {
         reaper.step().await.unwrap();
@@ -224,11 +234,11 @@ async fn data_stays_when_its_store_was_moved_or_renamed() {
             .map(|path| path.file_name().unwrap().to_owned())
             .collect()
     };
-    assert_eq!(names(&rig.files()), names(&before));
+    assert_eq!(names(&rig.store_files()), names(&before));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_be_removed_keeps_nothing_else_waiting() {
+async fn failed_deletion_does_not_block_queue() {
     let rig = TestNode::new();
     let mut images = Vec::new();
     for _ in 0..7 {
@@ -260,17 +270,17 @@ async fn what_cannot_be_removed_keeps_nothing_else_waiting() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_an_upload_failed_to_clean_up_goes_with_a_later_sweep() {
+async fn sweep_removes_failed_upload_data() {
     let rig = TestNode::new();
     let mut reaper = rig.reaper();
     reaper.step().await.unwrap();
     std::fs::write(rig.dir.path().join("images/.upload-k-1"), "left").unwrap();
     reaper.step().await.unwrap();
-    assert_eq!(rig.files(), Vec::<PathBuf>::new());
+    assert_eq!(rig.store_files(), Vec::<PathBuf>::new());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_failed_upload_left_keeps_no_later_one_out() {
+async fn leftover_data_does_not_block_new_upload() {
     let rig = TestNode::new();
     let id = rig.image().await;
     let mut write = rig.store().put(&id.to_string(), None).await.unwrap();
@@ -287,9 +297,9 @@ async fn what_a_failed_upload_left_keeps_no_later_one_out() {
     // An outdated report that a failed upload left an object must not delete what has since become the image's data.
     rig.app.data.report_leftover("local".to_owned(), id);
     reaper.step().await.unwrap();
-    assert_eq!(bytes(rig.get(id, &[]).await.unwrap()).await, "data");
-    assert_eq!(rig.files().len(), 1);
-    assert_eq!(rig.quarantined(), ["left"]);
+    assert_eq!(read_body(rig.get(id, &[]).await.unwrap()).await, "data");
+    assert_eq!(rig.store_files().len(), 1);
+    assert_eq!(rig.quarantined_contents(), ["left"]);
 }
 
 /// Makes each delete wait at a barrier twice, so that the test can act before it proceeds.
@@ -311,7 +321,7 @@ impl Layer for GatedStore {
 }
 
 #[tokio::test]
-async fn a_pause_saves_the_rest_of_a_queue_that_the_reaper_is_in() {
+async fn pause_stops_reaper_mid_queue() {
     let gate = Arc::new(GatedStore(Barrier::new(2)));
     let rig = TestNode::with_wrapped_store(|store| around(store, Arc::clone(&gate)), |_| {});
     for _ in 0..3 {
@@ -332,5 +342,5 @@ async fn a_pause_saves_the_rest_of_a_queue_that_the_reaper_is_in() {
         stepped = reaper.step() => assert!(stepped.is_ok()),
         () = pause => panic!("it went on"),
     }
-    assert_eq!((rig.files().len(), rig.queued_deletes()), (2, 2));
+    assert_eq!((rig.store_files().len(), rig.queued_deletes()), (2, 2));
 }

@@ -16,11 +16,12 @@ use http_body_util::BodyExt;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::harness::{
-    MIB, TestNode, breakable_body, bytes, channel_body, chunked, expect_error, member, random,
+    MIB, TestNode, breakable_body, channel_body, chunked_body, expect_error, member_context,
+    random_bytes, read_body,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_uploaded_is_downloaded_whole_and_by_range() {
+async fn downloads_return_uploaded_data() {
     use sha2::Digest;
     let rig = TestNode::new();
     let mut random_ranges = StdRng::seed_from_u64(1);
@@ -28,7 +29,7 @@ async fn what_is_uploaded_is_downloaded_whole_and_by_range() {
         .into_iter()
         .enumerate()
     {
-        let mut data = random(seed as u64, length).to_vec();
+        let mut data = random_bytes(seed as u64, length).to_vec();
         if length > 5 * MIB {
             // Two chunks of zeros.
             data[2 * MIB..4 * MIB].fill(0);
@@ -42,10 +43,15 @@ async fn what_is_uploaded_is_downloaded_whole_and_by_range() {
         let size = length.to_string();
         let body = match seed % 2 {
             0 => Body::from(data.clone()),
-            _ => chunked(&data),
+            _ => chunked_body(&data),
         };
         let put = rig
-            .put_as(&member("p"), id, &[("x-openstack-image-size", &size)], body)
+            .put_as(
+                &member_context("p"),
+                id,
+                &[("x-openstack-image-size", &size)],
+                body,
+            )
             .await
             .unwrap();
         assert_eq!(put.status(), StatusCode::NO_CONTENT);
@@ -71,11 +77,11 @@ async fn what_is_uploaded_is_downloaded_whole_and_by_range() {
         assert_eq!(headers["accept-ranges"], "bytes");
         let etag = headers["etag"].to_str().unwrap().to_owned();
         assert_eq!(etag.len(), 66);
-        assert!(bytes(whole).await == data, "{length}: other bytes");
+        assert!(read_body(whole).await == data, "{length}: other bytes");
 
         let mut head = rig
             .read_as(
-                &member("p"),
+                &member_context("p"),
                 Method::HEAD,
                 id,
                 "/",
@@ -87,7 +93,7 @@ async fn what_is_uploaded_is_downloaded_whole_and_by_range() {
         let had = head.headers_mut().remove("cache-status");
         assert_eq!(had.unwrap(), "glimpse; hit");
         assert_eq!(head.headers(), &headers);
-        assert!(bytes(head).await.is_empty());
+        assert!(read_body(head).await.is_empty());
 
         let same = rig.get(id, &[("if-none-match", &etag)]).await.unwrap();
         assert_eq!(same.status(), StatusCode::NOT_MODIFIED);
@@ -125,7 +131,7 @@ async fn what_is_uploaded_is_downloaded_whole_and_by_range() {
             assert_eq!(part.headers()["content-range"], content_range.as_str());
             assert_eq!(part.headers()["content-md5"], md5.as_str());
             assert!(
-                bytes(part).await == data[first..=last],
+                read_body(part).await == data[first..=last],
                 "{range} of {length}"
             );
             let other = rig
@@ -140,23 +146,23 @@ async fn what_is_uploaded_is_downloaded_whole_and_by_range() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn uploads_are_refused_in_the_order_of_the_inventory() {
-    let rig = TestNode::with(|config| config.limits.image_size_cap = 10);
+async fn upload_rejections_follow_fixed_order() {
+    let rig = TestNode::with_config(|config| config.limits.image_size_cap = 10);
     let id = rig.image().await;
-    let me = member("p");
+    let me = member_context("p");
     let plain = [("content-type", "text/plain")];
     assert_eq!(expect_error(rig.put_as(&me, id, &plain, "x").await).0, 415);
     let gone = ImageId([7; 16]);
     assert_eq!(expect_error(rig.put_as(&me, gone, &[], "x").await).0, 404);
     assert_eq!(
-        expect_error(rig.put_as(&member("q"), id, &[], "x").await).0,
+        expect_error(rig.put_as(&member_context("q"), id, &[], "x").await).0,
         404
     );
     let reader = user_context("p", &["reader"], false);
     assert_eq!(expect_error(rig.put_as(&reader, id, &[], "x").await).0, 403);
-    let public = rig.image_of("p", Visibility::Public).await;
+    let public = rig.create_owned_image("p", Visibility::Public).await;
     assert_eq!(
-        expect_error(rig.put_as(&member("q"), public, &[], "x").await).0,
+        expect_error(rig.put_as(&member_context("q"), public, &[], "x").await).0,
         403
     );
     for (name, value, status) in [
@@ -181,13 +187,16 @@ async fn uploads_are_refused_in_the_order_of_the_inventory() {
     let (status, text) = expect_error(rig.put(id, "x").await);
     assert_eq!(status, 409);
     assert!(text.contains("active") && text.contains("saving"), "{text}");
-    assert_eq!(bytes(rig.get(id, &[]).await.unwrap()).await, "ten bytes.");
+    assert_eq!(
+        read_body(rig.get(id, &[]).await.unwrap()).await,
+        "ten bytes."
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upload_cut_at_any_byte_leaves_nothing_and_a_second_one_works() {
+async fn interrupted_upload_can_be_retried() {
     let rig = TestNode::new();
-    let data = random(3, 3 * MIB + 7);
+    let data = random_bytes(3, 3 * MIB + 7);
     let id = rig.image().await;
     for cut_at in [0, 1, 4096, MIB, 2 * MIB + 5, data.len()] {
         let (sender, body) = breakable_body();
@@ -202,11 +211,11 @@ async fn an_upload_cut_at_any_byte_leaves_nothing_and_a_second_one_works() {
         rig.assert_untouched(id, &format!("cut at {cut_at}")).await;
     }
     assert_eq!(rig.put(id, data.clone()).await.unwrap().status(), 204);
-    assert!(bytes(rig.get(id, &[]).await.unwrap()).await == data);
+    assert!(read_body(rig.get(id, &[]).await.unwrap()).await == data);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upload_whose_handler_is_dropped_is_cleaned_up_all_the_same() {
+async fn dropped_upload_handler_still_cleans_up() {
     let rig = TestNode::new();
     let id = rig.image().await;
     let (sender, body) = breakable_body();
@@ -214,7 +223,7 @@ async fn an_upload_whose_handler_is_dropped_is_cleaned_up_all_the_same() {
         let upload = rig.put(id, body);
         let feeding = async {
             for _ in 0..3 {
-                sender.send(random(1, MIB)).await.unwrap();
+                sender.send(random_bytes(1, MIB)).await.unwrap();
             }
         };
         tokio::select! {
@@ -230,27 +239,27 @@ async fn an_upload_whose_handler_is_dropped_is_cleaned_up_all_the_same() {
     })
     .await;
     rig.assert_untouched(id, "after the drop").await;
-    assert!(rig.app.data.settle(Duration::from_secs(20)).await);
+    assert!(rig.app.data.wait_for_uploads(Duration::from_secs(20)).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_image_deleted_during_its_upload_leaves_nothing() {
+async fn deletion_during_upload_leaves_no_data() {
     let rig = TestNode::new();
     let id = rig.image().await;
     let (sender, body) = channel_body();
     let feeding = async {
-        sender.send(random(1, 2 * MIB)).await.unwrap();
+        sender.send(random_bytes(1, 2 * MIB)).await.unwrap();
         rig.wait_until("saving", async || {
             rig.status(id).await == Some(Status::Saving)
         })
         .await;
         rig.app.registry.delete_image(id, None).await.unwrap();
-        sender.send(random(2, MIB)).await.unwrap();
+        sender.send(random_bytes(2, MIB)).await.unwrap();
         drop(sender);
     };
     let (result, ()) = tokio::join!(rig.put(id, body), feeding);
     assert_eq!(expect_error(result).0, 410);
-    assert_eq!(rig.files(), Vec::<PathBuf>::new());
+    assert_eq!(rig.store_files(), Vec::<PathBuf>::new());
     let view = rig.app.registry.read().await.unwrap();
     assert_eq!(view.uploads(None, 10).unwrap(), []);
     assert_eq!(view.usage("p").unwrap(), (0, 0));
@@ -259,20 +268,20 @@ async fn an_image_deleted_during_its_upload_leaves_nothing() {
 
 /// Deletes the image as the `DELETE` handler does, while the uploading client is idle.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deletion_ends_the_upload_at_once() {
+async fn deletion_aborts_upload_immediately() {
     let rig = TestNode::new();
     let id = rig.image().await;
     let other = rig.image().await;
     let (sender, body) = channel_body();
     let (other_sender, other_body) = channel_body();
     let feeding = async {
-        sender.send(random(1, 2 * MIB)).await.unwrap();
-        other_sender.send(random(1, 2 * MIB)).await.unwrap();
-        rig.wait_until("written", async || rig.files().len() == 2)
+        sender.send(random_bytes(1, 2 * MIB)).await.unwrap();
+        other_sender.send(random_bytes(1, 2 * MIB)).await.unwrap();
+        rig.wait_until("written", async || rig.store_files().len() == 2)
             .await;
         rig.app.registry.delete_image(id, None).await.unwrap();
         rig.app.data.end_uploads(id);
-        rig.wait_until("one left", async || rig.files().len() == 1)
+        rig.wait_until("one left", async || rig.store_files().len() == 1)
             .await;
         rig.wait_until("the row is gone", async || {
             let view = rig.app.registry.read().await.unwrap();
@@ -296,9 +305,9 @@ async fn a_deletion_ends_the_upload_at_once() {
 
 /// The record that the handler read is stale by the time the upload begins.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_image_changed_just_before_its_upload_begins_is_judged_by_what_it_is() {
+async fn upload_checks_latest_image_record() {
     let quota = 10;
-    let rig = TestNode::with(|config| config.limits.user_storage_quota = Some(quota));
+    let rig = TestNode::with_config(|config| config.limits.user_storage_quota = Some(quota));
     // An empty partition table is refused in a bare image, but not in the container that the stale record has.
     let mut no_partitions = vec![0; 1024];
     no_partitions[510..512].copy_from_slice(&[0x55, 0xaa]);
@@ -337,26 +346,27 @@ async fn an_image_changed_just_before_its_upload_begins_is_judged_by_what_it_is(
             let error = upload::run(Arc::clone(&rig.app), job, slot)
                 .await
                 .unwrap_err();
-            let error = ApiError::of_upload(error, "id");
+            let error = ApiError::from_upload(error, "id");
             assert_eq!(error.status.as_u16(), status, "{owner:?}: {error:?}");
             assert_eq!(rig.status(id).await, Some(Status::Queued));
-            assert_eq!(rig.files(), Vec::<PathBuf>::new());
+            assert_eq!(rig.store_files(), Vec::<PathBuf>::new());
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_quota_holds_under_concurrent_uploads_of_unknown_size() {
+async fn quota_limits_concurrent_unsized_uploads() {
     let quota = 5 * MIB as u64;
-    let rig = TestNode::with(|config| config.limits.user_storage_quota = Some(quota));
+    let rig = TestNode::with_config(|config| config.limits.user_storage_quota = Some(quota));
     // Each upload is 1.5 MiB, so three fit in the quota.
-    let data = random(5, MIB + MIB / 2);
+    let data = random_bytes(5, MIB + MIB / 2);
     let mut ids = Vec::new();
     for _ in 0..6 {
         ids.push(rig.image().await);
     }
     let results =
-        futures_util::future::join_all(ids.iter().map(|id| rig.put(*id, chunked(&data)))).await;
+        futures_util::future::join_all(ids.iter().map(|id| rig.put(*id, chunked_body(&data))))
+            .await;
     let accepted = results.iter().filter(|result| result.is_ok()).count();
     for result in results {
         if let Err(error) = result {
@@ -375,30 +385,33 @@ async fn the_quota_holds_under_concurrent_uploads_of_unknown_size() {
         view.usage("p").unwrap()
     };
     assert_eq!(usage().await, ((accepted * data.len()) as u64, 0));
-    assert_eq!(rig.files().len(), accepted);
+    assert_eq!(rig.store_files().len(), accepted);
 
     // The last bytes of the quota are usable even though they are fewer than `limits.reserve_step`.
     let left = quota - usage().await.0;
     let id = rig.image().await;
-    let rest = random(6, usize::try_from(left).unwrap());
-    assert_eq!(rig.put(id, chunked(&rest)).await.unwrap().status(), 204);
+    let rest = random_bytes(6, usize::try_from(left).unwrap());
+    assert_eq!(
+        rig.put(id, chunked_body(&rest)).await.unwrap().status(),
+        204
+    );
     assert_eq!(usage().await, (quota, 0));
     let id = rig.image().await;
     assert_eq!(
-        expect_error(rig.put(id, chunked(&Bytes::from_static(b"x"))).await).0,
+        expect_error(rig.put(id, chunked_body(&Bytes::from_static(b"x"))).await).0,
         413
     );
     assert_eq!(usage().await, (quota, 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn uploads_of_unknown_size_side_by_side_leave_each_other_room_in_the_quota() {
-    let rig = Arc::new(TestNode::with(|config| {
+async fn concurrent_unsized_uploads_share_quota() {
+    let rig = Arc::new(TestNode::with_config(|config| {
         config.limits.user_storage_quota = Some(20 * MIB as u64);
         config.limits.reserve_step = 64 * MIB as u64;
         config.limits.concurrent_uploads = 10;
     }));
-    let data = random(7, MIB);
+    let data = random_bytes(7, MIB);
     let mut all = Vec::new();
     for _ in 0..10 {
         let id = rig.image().await;
@@ -420,7 +433,7 @@ async fn uploads_of_unknown_size_side_by_side_leave_each_other_room_in_the_quota
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn slots_bound_uploads_and_downloads() {
+async fn slots_limit_concurrent_transfers() {
     let rig = TestNode::new();
     let id = rig.image().await;
     let take = |_| rig.app.upload_slots.take(Some("p")).unwrap();
@@ -429,7 +442,7 @@ async fn slots_bound_uploads_and_downloads() {
     assert_eq!(error.status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(error.retry_after.is_some());
     drop(held);
-    rig.put(id, random(1, 2 * MIB)).await.unwrap();
+    rig.put(id, random_bytes(1, 2 * MIB)).await.unwrap();
     let mut open = Vec::new();
     for _ in 0..8 {
         open.push(rig.get(id, &[]).await.unwrap());
@@ -443,12 +456,12 @@ async fn slots_bound_uploads_and_downloads() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_project_cannot_take_every_slot() {
-    let rig = TestNode::with(|config| {
+    let rig = TestNode::with_config(|config| {
         config.limits.concurrent_uploads_per_project = 2;
         config.limits.concurrent_downloads_per_project = 2;
     });
     let id = rig.image().await;
-    let of_q = rig.image_of("q", Visibility::Private).await;
+    let of_q = rig.create_owned_image("q", Visibility::Private).await;
     let refused = |result: Result<axum::response::Response, ApiError>| {
         let error = result.unwrap_err();
         assert_eq!(error.status, StatusCode::SERVICE_UNAVAILABLE);
@@ -458,24 +471,32 @@ async fn one_project_cannot_take_every_slot() {
     let take = |_| rig.app.upload_slots.take(Some("p")).unwrap();
     let held: Vec<_> = (0..2).map(take).collect();
     refused(rig.put(id, "x").await);
-    let put = rig.put_as(&member("q"), of_q, &[], "x").await;
+    let put = rig.put_as(&member_context("q"), of_q, &[], "x").await;
     assert_eq!(put.unwrap().status(), 204);
     drop(held);
-    assert_eq!(rig.put(id, random(1, 2 * MIB)).await.unwrap().status(), 204);
+    assert_eq!(
+        rig.put(id, random_bytes(1, 2 * MIB))
+            .await
+            .unwrap()
+            .status(),
+        204
+    );
 
     let open = [
         rig.get(id, &[]).await.unwrap(),
         rig.get(id, &[]).await.unwrap(),
     ];
     refused(rig.get(id, &[]).await);
-    let read = rig.read_as(&member("q"), Method::GET, of_q, "/", &[]).await;
+    let read = rig
+        .read_as(&member_context("q"), Method::GET, of_q, "/", &[])
+        .await;
     assert_eq!(read.unwrap().status(), 200);
     drop(open);
     assert_eq!(rig.get(id, &[]).await.unwrap().status(), 200);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_may_download_follows_status_and_policy() {
+async fn downloads_enforce_access_rules() {
     let rig = TestNode::new();
     let id = rig.image().await;
     rig.put(id, "data").await.unwrap();
@@ -488,13 +509,13 @@ async fn who_may_download_follows_status_and_policy() {
     };
     let admin = user_context("a", &["admin", "member", "reader"], true);
     let reader = user_context("p", &["reader"], false);
-    assert_eq!(ask(&member("p"), "/").await, 200);
-    assert_eq!(ask(&member("q"), "/").await, 404);
+    assert_eq!(ask(&member_context("p"), "/").await, 200);
+    assert_eq!(ask(&member_context("q"), "/").await, 404);
     assert_eq!(ask(&reader, "/").await, 403);
     assert_eq!(ask(&admin, "/").await, 200);
-    assert_eq!(ask(&member("p"), "/?prefer=local").await, 200);
+    assert_eq!(ask(&member_context("p"), "/?prefer=local").await, 200);
     assert_eq!(
-        ask(&member("p"), "/?x=y&prefer=local,%20nowhere").await,
+        ask(&member_context("p"), "/?x=y&prefer=local,%20nowhere").await,
         400
     );
     rig.app
@@ -502,17 +523,17 @@ async fn who_may_download_follows_status_and_policy() {
         .set_status(id, Status::Deactivated)
         .await
         .unwrap();
-    assert_eq!(ask(&member("p"), "/").await, 403);
+    assert_eq!(ask(&member_context("p"), "/").await, 403);
     assert_eq!(ask(&admin, "/").await, 200);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flipped_byte_in_the_store_is_never_served() {
+async fn corrupt_store_data_is_never_served() {
     let rig = TestNode::new();
-    let data = random(9, 6 * MIB);
+    let data = random_bytes(9, 6 * MIB);
     let id = rig.image().await;
     rig.put(id, data.clone()).await.unwrap();
-    let file = rig.files().pop().unwrap();
+    let file = rig.store_files().pop().unwrap();
     let mut content = std::fs::read(&file).unwrap();
     assert!(content == data);
     content[5 * MIB + 17] ^= 1;
@@ -538,5 +559,5 @@ async fn a_flipped_byte_in_the_store_is_never_served() {
     assert_eq!(status, 503);
     // Intact ranges are still served.
     let part = rig.get(id, &[("range", "bytes=0-5242879")]).await.unwrap();
-    assert!(bytes(part).await == data[..5 * MIB]);
+    assert!(read_body(part).await == data[..5 * MIB]);
 }

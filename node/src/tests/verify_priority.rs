@@ -10,23 +10,23 @@ use glimpse_data::{
 };
 use tokio::time::timeout;
 
-use super::harness::{MIB, TestNode, bytes, random};
+use super::harness::{MIB, TestNode, random_bytes, read_body};
 
 /// Number of chunks that the full download is waiting for.
 const FULL_DOWNLOAD_CHUNKS: usize = 6;
 
 #[tokio::test]
-async fn a_range_is_verified_before_the_rest_of_a_copy_that_came_earlier() {
-    let rig = TestNode::with(|config| {
+async fn range_verification_precedes_full_download() {
+    let rig = TestNode::with_config(|config| {
         config.cache.memory = 0;
         config.cache.max_fills = 1;
         // Verify the chunk on every read.
         config.cache.audit_interval = Duration::ZERO;
     });
     let id = rig.image().await;
-    let data = random(1, (FULL_DOWNLOAD_CHUNKS + 1) * MIB);
+    let data = random_bytes(1, (FULL_DOWNLOAD_CHUNKS + 1) * MIB);
     rig.put(id, data.clone()).await.unwrap();
-    assert!(bytes(rig.get(id, &[]).await.unwrap()).await == data);
+    assert!(read_body(rig.get(id, &[]).await.unwrap()).await == data);
     let app = &rig.app;
     let (checks, filled) = (&app.data.checks, app.cache.stats().misses);
     let image = app.registry.read().await.unwrap().image(id).unwrap();
@@ -60,7 +60,7 @@ async fn a_range_is_verified_before_the_rest_of_a_copy_that_came_earlier() {
     let range = format!("bytes={}-", FULL_DOWNLOAD_CHUNKS * MIB);
     let boot = async {
         let range = rig.get(id, &[("range", &range)]).await.unwrap();
-        assert!(bytes(range).await == data[FULL_DOWNLOAD_CHUNKS * MIB..]);
+        assert!(read_body(range).await == data[FULL_DOWNLOAD_CHUNKS * MIB..]);
     };
     let go = async {
         rig.wait_until("the range waits", async || {

@@ -13,13 +13,13 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::harness::{MIB, TestNode, random};
+use super::harness::{MIB, TestNode, random_bytes};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Creates a node without authentication, since these clients send no identity.
-fn open_to_all() -> TestNode {
-    TestNode::with(|config| config.auth.mode = AuthMode::None)
+fn node_without_auth() -> TestNode {
+    TestNode::with_config(|config| config.auth.mode = AuthMode::None)
 }
 
 fn serve(rig: &TestNode) -> SocketAddr {
@@ -39,7 +39,7 @@ async fn connect(address: SocketAddr, head: &str) -> TcpStream {
     stream
 }
 
-fn head(id: ImageId, more: &str) -> String {
+fn request_head(id: ImageId, more: &str) -> String {
     format!(
         "PUT /v2/images/{id}/file HTTP/1.1\r\nHost: x\r\nContent-Type: application/octet-stream\r\n{more}\r\n"
     )
@@ -60,15 +60,15 @@ fn assert_starts_with(answer: &[u8], with: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_sends_all_before_it_reads_gets_to_see_the_refusal() {
-    let rig = open_to_all();
+async fn client_sees_rejection_after_sending_body() {
+    let rig = node_without_auth();
     let address = serve(&rig);
     let id = rig.image().await;
     rig.put(id, "data").await.unwrap();
-    let body = random(1, 6 * MIB);
+    let body = random_bytes(1, 6 * MIB);
     let mut stream = connect(
         address,
-        &head(id, &format!("Content-Length: {}\r\n", body.len())),
+        &request_head(id, &format!("Content-Length: {}\r\n", body.len())),
     )
     .await;
     stream.write_all(&body).await.unwrap();
@@ -80,18 +80,18 @@ async fn a_client_that_sends_all_before_it_reads_gets_to_see_the_refusal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_waits_for_continue_is_refused_without_one() {
-    let rig = open_to_all();
+async fn rejected_upload_gets_no_100_continue() {
+    let rig = node_without_auth();
     let address = serve(&rig);
     let unknown = ImageId([3; 16]);
     let more = "Content-Length: 1000\r\nExpect: 100-continue\r\n";
-    let mut stream = connect(address, &head(unknown, more)).await;
+    let mut stream = connect(address, &request_head(unknown, more)).await;
     let (answer, _) = read_until_close(&mut stream).await;
     assert_starts_with(&answer, "HTTP/1.1 404");
     // An acceptable request gets `100 Continue`.
     let id = rig.image().await;
     let more = "Content-Length: 4\r\nExpect: 100-continue\r\nConnection: close\r\n";
-    let mut stream = connect(address, &head(id, more)).await;
+    let mut stream = connect(address, &request_head(id, more)).await;
     let mut go_on = [0; 25];
     stream.read_exact(&mut go_on).await.unwrap();
     assert_starts_with(&go_on, "HTTP/1.1 100 Continue\r\n\r\n");
@@ -102,17 +102,17 @@ async fn a_client_that_waits_for_continue_is_refused_without_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_cut_within_a_body_leaves_nothing() {
-    let rig = open_to_all();
+async fn disconnect_during_upload_leaves_no_data() {
+    let rig = node_without_auth();
     let address = serve(&rig);
     let id = rig.image().await;
-    let data = random(2, 2 * MIB);
+    let data = random_bytes(2, 2 * MIB);
     for (more, prefix) in [
         ("Content-Length: 9999999\r\n", ""),
         // The connection drops between two HTTP chunks, so only the missing final chunk shows that the body is cut off.
         ("Transfer-Encoding: chunked\r\n", "200000\r\n"),
     ] {
-        let mut stream = connect(address, &head(id, more)).await;
+        let mut stream = connect(address, &request_head(id, more)).await;
         stream.write_all(prefix.as_bytes()).await.unwrap();
         stream.write_all(&data).await.unwrap();
         if !prefix.is_empty() {
@@ -133,8 +133,8 @@ async fn a_connection_cut_within_a_body_leaves_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deleted_image_ends_its_upload_while_the_client_is_silent() {
-    let rig = open_to_all();
+async fn deletion_aborts_idle_upload() {
+    let rig = node_without_auth();
     let address = serve(&rig);
     let id = rig.image().await;
     let mut upload = connect(
@@ -146,7 +146,7 @@ async fn a_deleted_image_ends_its_upload_while_the_client_is_silent() {
     )
     .await;
     rig.wait_until("saving", async || {
-        rig.status(id).await == Some(Status::Saving) && rig.files().len() == 1
+        rig.status(id).await == Some(Status::Saving) && rig.store_files().len() == 1
     })
     .await;
     let delete = format!("DELETE /v2/images/{id} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
@@ -156,20 +156,20 @@ async fn a_deleted_image_ends_its_upload_while_the_client_is_silent() {
     // The upload ends long before a lease renewal would notice the deletion.
     let (answer, _) = read_until_close(&mut upload).await;
     assert_starts_with(&answer, "HTTP/1.1 410");
-    assert_eq!(rig.files().len(), 0);
+    assert_eq!(rig.store_files().len(), 0);
     let view = rig.app.registry.read().await.unwrap();
     assert_eq!(view.uploads(None, 10).unwrap(), []);
     assert_eq!(view.usage("p").unwrap(), (0, 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_download_that_cannot_go_on_is_a_broken_transfer() {
-    let rig = open_to_all();
+async fn failed_download_aborts_connection() {
+    let rig = node_without_auth();
     let address = serve(&rig);
     let id = rig.image().await;
-    let data = random(4, 6 * MIB);
+    let data = random_bytes(4, 6 * MIB);
     rig.put(id, data.clone()).await.unwrap();
-    let file = rig.files().pop().unwrap();
+    let file = rig.store_files().pop().unwrap();
     let mut content = std::fs::read(&file).unwrap();
     content[4 * MIB] ^= 1;
     std::fs::write(&file, content).unwrap();
@@ -193,11 +193,11 @@ async fn a_download_that_cannot_go_on_is_a_broken_transfer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn head_has_the_length_and_no_body() {
-    let rig = open_to_all();
+async fn head_returns_length_without_body() {
+    let rig = node_without_auth();
     let address = serve(&rig);
     let id = rig.image().await;
-    rig.put(id, random(4, 12_345)).await.unwrap();
+    rig.put(id, random_bytes(4, 12_345)).await.unwrap();
     let request =
         format!("HEAD /v2/images/{id}/file HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
     let mut stream = connect(address, &request).await;

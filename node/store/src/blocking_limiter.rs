@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_call_that_hangs_fails_its_request_and_keeps_its_place() {
+    async fn timed_out_call_keeps_its_permit() {
         let calls = BlockingLimiter::new(1, Some(Duration::from_millis(20)));
         let (release, hung) = mpsc::channel::<()>();
         let first = calls.run(move || {

@@ -73,7 +73,7 @@ impl Block {
     }
 
     /// Returns the part of the block that is not filled yet. It may hold the data of an earlier use.
-    pub(crate) fn room(&mut self) -> &mut [u8] {
+    pub(crate) fn unfilled_mut(&mut self) -> &mut [u8] {
         if self.memory.is_empty() {
             self.memory = vec![0; self.size + DIRECT_ALIGNMENT];
             let start = self.memory.as_ptr().align_offset(DIRECT_ALIGNMENT);
@@ -86,7 +86,7 @@ impl Block {
 
     /// Moves as many bytes as fit from the front of `data` into the block.
     pub(crate) fn fill(&mut self, data: &mut Bytes) {
-        let unfilled = self.room();
+        let unfilled = self.unfilled_mut();
         let taken = unfilled.len().min(data.len());
         let (unfilled, _) = unfilled.split_at_mut(taken);
         data.copy_to_slice(unfilled);
@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_is_aligned_and_takes_no_more_than_fits() {
+    fn aligned_block_fills_only_to_capacity() {
         let mut block = Block::new(BLOCK);
         let mut data = Bytes::from(vec![7; BLOCK + 5]);
         block.fill(&mut data);
@@ -208,10 +208,10 @@ mod tests {
     }
 
     #[test]
-    fn a_block_for_a_read_is_aligned_and_yields_only_what_was_read_into_it() {
+    fn read_block_yields_only_bytes_read() {
         for (byte, filled) in [(1, BLOCK), (2, 10), (3, 0), (4, BLOCK)] {
             let mut block = Block::for_read(BLOCK);
-            let room = block.room();
+            let room = block.unfilled_mut();
             assert_eq!(room.len(), BLOCK);
             assert_eq!(room.as_ptr().addr() % DIRECT_ALIGNMENT, 0);
             room[..filled].fill(byte);
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_buffer_is_free_again_when_the_last_reader_drops_it() {
+    fn last_reader_returns_buffer_to_pool() {
         let mut buffers = Buffers::new(2, 8);
         let fill = |buffers: &mut Buffers, byte: u8| {
             let mut buffer = buffers.take().now_or_never()?;

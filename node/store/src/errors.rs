@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn system_errors_become_what_the_caller_will_do() {
+    fn io_errors_map_to_store_errors() {
         let of = |errno: Errno| StoreError::from_io(&io::Error::from(errno));
         for full in [Errno::NOSPC, Errno::DQUOT, Errno::FBIG] {
             assert!(matches!(of(full), StoreError::Full));

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_from_any_editor_gives_the_same_text() {
+    fn all_supported_encodings_decode_identically() {
         let saved = "\u{feff}a = \"é\"\r\nb\r\n";
         let utf16 =
             |bytes: fn(u16) -> [u8; 2]| Vec::from_iter(saved.encode_utf16().flat_map(bytes));
@@ -97,14 +97,14 @@ mod tests {
     }
 
     #[test]
-    fn other_encodings_are_refused_by_line() {
+    fn invalid_encoding_error_names_line() {
         let error = decode(b"a\nsecr\xe9t").unwrap_err().to_string();
         assert_eq!(error, "line 2 is not valid UTF-8: save the file as UTF-8");
         decode(b"\xff\xfea").unwrap_err();
     }
 
     #[test]
-    fn an_endless_file_is_refused() {
+    fn endless_file_is_rejected() {
         assert_eq!(
             read("/dev/zero").unwrap_err().kind(),
             ErrorKind::FileTooLarge

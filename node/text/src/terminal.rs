@@ -38,12 +38,12 @@ mod tests {
     const TEXT: &str = "é\u{1b}[2J\n\u{9b}\u{202e}";
 
     #[test]
-    fn a_cell_stays_one_line() {
+    fn inline_text_stays_one_line() {
         assert_eq!(escape_inline(TEXT), r"é\u{1b}[2J\n\u{9b}\u{202e}");
     }
 
     #[test]
-    fn escaped_json_has_the_same_value() {
+    fn escaping_preserves_json_value() {
         let escaped = escape_output(&serde_json::to_string(TEXT).unwrap());
         assert!(!escaped.contains(is_unsafe), "{escaped:?}");
         assert_eq!(serde_json::from_str::<String>(&escaped).unwrap(), TEXT);

@@ -81,15 +81,15 @@ pub fn read(text: &str) -> Result<Node, Error> {
     };
     let mut document = None;
     loop {
-        let event = reader.next()?;
+        let event = reader.next_event()?;
         if event == Event::StreamEnd {
             let line = 1;
             let kind = Kind::Null;
             return Ok(document.unwrap_or(Node { line, kind }));
         }
         if matches!(event, Event::DocumentStart(_)) {
-            let first = reader.next()?;
-            let node = reader.node(first, 0)?;
+            let first = reader.next_event()?;
+            let node = reader.read_node(first, 0)?;
             if document.is_none() {
                 document = Some(node);
             } else if !matches!(node.kind, Kind::Null) {
@@ -107,7 +107,7 @@ struct Reader<'t> {
 }
 
 impl<'t> Reader<'t> {
-    fn next(&mut self) -> Result<Event<'t>, Error> {
+    fn next_event(&mut self) -> Result<Event<'t>, Error> {
         match self.events.next_event() {
             None => Ok(Event::StreamEnd),
             Some(Ok((event, span))) => {
@@ -123,7 +123,7 @@ impl<'t> Reader<'t> {
     }
 
     /// Reads the node that begins with the event `first`.
-    fn node(&mut self, first: Event<'t>, depth: usize) -> Result<Node, Error> {
+    fn read_node(&mut self, first: Event<'t>, depth: usize) -> Result<Node, Error> {
         self.check_depth(depth)?;
         let line = self.line;
         let (anchor, tag, kind) = match first {
@@ -141,8 +141,12 @@ impl<'t> Reader<'t> {
                     (anchor, tag, resolve_unquoted(text.into_owned()))
                 }
             }
-            Event::SequenceStart(anchor, tag) => (anchor, tag, Kind::List(self.items(depth + 1)?)),
-            Event::MappingStart(anchor, tag) => (anchor, tag, Kind::Map(self.members(depth + 1)?)),
+            Event::SequenceStart(anchor, tag) => {
+                (anchor, tag, Kind::List(self.read_sequence(depth + 1)?))
+            }
+            Event::MappingStart(anchor, tag) => {
+                (anchor, tag, Kind::Map(self.read_mapping(depth + 1)?))
+            }
             Event::Nothing
             | Event::StreamStart
             | Event::StreamEnd
@@ -152,7 +156,7 @@ impl<'t> Reader<'t> {
             | Event::MappingEnd => return Err(self.error("a value is missing")),
         };
         let mut node = Node { line, kind };
-        if !is_supported(tag.as_deref()) {
+        if !is_supported_tag(tag.as_deref()) {
             node.kind = Kind::Tagged;
         }
         if anchor > 0 {
@@ -162,34 +166,34 @@ impl<'t> Reader<'t> {
         Ok(node)
     }
 
-    fn items(&mut self, depth: usize) -> Result<Vec<Node>, Error> {
+    fn read_sequence(&mut self, depth: usize) -> Result<Vec<Node>, Error> {
         let mut items = Vec::new();
         loop {
-            let event = self.next()?;
+            let event = self.next_event()?;
             if event == Event::SequenceEnd {
                 return Ok(items);
             }
-            items.push(self.node(event, depth)?);
+            items.push(self.read_node(event, depth)?);
         }
     }
 
     /// Reads a mapping. Its own keys override those that `<<` merges, and in `<<: [a, b]`, `a` overrides `b`.
-    fn members(&mut self, depth: usize) -> Result<Vec<Member>, Error> {
+    fn read_mapping(&mut self, depth: usize) -> Result<Vec<Member>, Error> {
         let mut own: Vec<Member> = Vec::new();
         let mut merged: Vec<Member> = Vec::new();
         loop {
-            let event = self.next()?;
+            let event = self.next_event()?;
             if event == Event::MappingEnd {
                 break;
             }
             let is_merge =
                 matches!(&event, Event::Scalar(key, ScalarStyle::Plain, ..) if key == "<<");
-            let Node { line, kind } = self.node(event, depth)?;
+            let Node { line, kind } = self.read_node(event, depth)?;
             let (Kind::Text(key) | Kind::Bool(_, key)) = kind else {
                 return Err(Error::new(line, "a key must be text"));
             };
-            let event = self.next()?;
-            let value = self.node(event, depth)?;
+            let event = self.next_event()?;
+            let value = self.read_node(event, depth)?;
             if !is_merge {
                 own.push(Member { line, key, value });
                 continue;
@@ -252,7 +256,7 @@ impl<'t> Reader<'t> {
     }
 }
 
-fn is_supported(tag: Option<&Tag>) -> bool {
+fn is_supported_tag(tag: Option<&Tag>) -> bool {
     const KNOWN: [&str; 7] = ["str", "int", "float", "bool", "null", "seq", "map"];
     tag.is_none_or(|tag| {
         if tag.is_yaml_core_schema() {
@@ -325,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_is_text_and_aliases_and_merges_are_followed() {
+    fn scalars_stay_text_through_aliases() {
         let text = "
             base: &base {auth_url: http://a, project_id: 0012}
             clouds:
@@ -352,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_yaml_or_would_fill_the_memory_is_refused_with_its_line() {
+    fn invalid_yaml_error_names_line() {
         assert!(read("a: 1\nb: [").unwrap_err().starts_with("line "));
         let mut bomb = "a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n".to_owned();
         for n in 1..12 {
@@ -369,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn aliases_cannot_exceed_the_limits_on_memory_and_depth() {
+    fn alias_expansion_is_bounded() {
         let long = format!(
             "a: &a {}\nb: [{}]",
             "x".repeat(100_000),
@@ -387,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn merges_repeated_keys_and_booleans_are_read_as_pyyaml_reads_them() {
+    fn edge_cases_parse_as_in_pyyaml() {
         let text =
             "{k: 0, <<: [{a: 1, k: 1}, {a: 2, b: 2}], c: 1, c: 2, '<<': x, insecure: On, d: On}";
         let expected = json!({"k": "0", "a": "1", "b": "2", "c": "2", "<<": "x", "insecure": "true", "d": "On"});
@@ -396,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_supported_is_refused() {
+    fn unsupported_yaml_is_rejected() {
         for (text, expected) in [
             ("a: b\npassword: !vault x", "line 2: this YAML tag"),
             ("<<: text", "`<<` needs a mapping"),

@@ -76,7 +76,7 @@ fn is_algorithm(identifier: &AlgorithmIdentifier, wanted: &[u8]) -> bool {
 }
 
 /// Checks that a trusted certificate is valid at `now` for a server of this name.
-pub(crate) fn check_use(
+pub(crate) fn check_server_certificate(
     certificate: &Certificate,
     der: &CertificateDer<'_>,
     name: &ServerName<'_>,

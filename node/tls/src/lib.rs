@@ -41,7 +41,7 @@ impl<'a> Trust<'a> {
         }
     }
 
-    fn certificates(self) -> Result<Vec<CertificateDer<'static>>, Error> {
+    fn load_certificates(self) -> Result<Vec<CertificateDer<'static>>, Error> {
         let (found, place) = match self {
             Self::Nothing | Self::Anything => return Ok(Vec::new()),
             Self::File(path) if !path.is_dir() => return read_certificates(path, Error::Trust),
@@ -83,7 +83,7 @@ pub fn client_config(
 ) -> Result<ClientConfig, Error> {
     let provider = Arc::new(ring::default_provider());
     let verifier = Verifier::new(
-        trust.certificates()?,
+        trust.load_certificates()?,
         matches!(trust, Trust::Anything),
         provider.signature_verification_algorithms,
     );
@@ -98,7 +98,7 @@ pub fn client_config(
     let chain = read_certificates(certificate, Error::Certificate)?;
     let key = read_key(key)?;
     let config = builder.with_client_auth_cert(chain, key);
-    config.map_err(|cause| Error::Certificate(in_file(certificate, cause)))
+    config.map_err(|cause| Error::Certificate(describe_file_error(certificate, cause)))
 }
 
 /// Builds a TLS client configuration with [`client_config`], for a client that may need only plain HTTP. If the system
@@ -118,19 +118,22 @@ fn read_certificates(
     path: &Path,
     error: fn(String) -> Error,
 ) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let text = glimpse_text::read_pem(path).map_err(|cause| error(in_file(path, cause)))?;
+    let text =
+        glimpse_text::read_pem(path).map_err(|cause| error(describe_file_error(path, cause)))?;
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     let found = found.ok().filter(|found| !found.is_empty());
     let cause = "the file contains no certificate in PEM format";
-    found.ok_or_else(|| error(in_file(path, cause)))
+    found.ok_or_else(|| error(describe_file_error(path, cause)))
 }
 
 fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
-    let text = glimpse_text::read_pem(path).map_err(|cause| Error::Key(in_file(path, cause)))?;
+    let text = glimpse_text::read_pem(path)
+        .map_err(|cause| Error::Key(describe_file_error(path, cause)))?;
     let cause = "the file contains no unencrypted private key in PEM format";
-    PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| Error::Key(in_file(path, cause)))
+    PrivateKeyDer::from_pem_slice(text.as_bytes())
+        .map_err(|_| Error::Key(describe_file_error(path, cause)))
 }
 
-fn in_file(path: &Path, cause: impl Display) -> String {
+fn describe_file_error(path: &Path, cause: impl Display) -> String {
     format!("{}: {cause}", path.display())
 }

@@ -81,7 +81,7 @@ impl Verifier {
                 )));
             }
         }
-        lenient::check_use(&certificate, der, name, now)
+        lenient::check_server_certificate(&certificate, der, name, now)
     }
 }
 

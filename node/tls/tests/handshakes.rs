@@ -129,7 +129,7 @@ fn trusting(trusted: &Pair, server: &Pair, host: &'static str) -> String {
 }
 
 #[test]
-fn a_certificate_in_the_ca_file_is_accepted_for_its_name_only() {
+fn trusted_certificate_must_match_host() {
     let authority = Pair::authority();
     for server in [
         Pair::new(None, |_| ()),
@@ -145,7 +145,7 @@ fn a_certificate_in_the_ca_file_is_accepted_for_its_name_only() {
 }
 
 #[test]
-fn what_openssl_signs_by_default_is_accepted_from_a_trusted_ca_only() {
+fn openssl_default_certificates_need_trusted_ca() {
     let (authority, impostor) = (Pair::authority(), Pair::authority());
     for (mut server, words) in [
         (Pair::version_1(&authority), "version 1"),
@@ -169,7 +169,7 @@ fn what_openssl_signs_by_default_is_accepted_from_a_trusted_ca_only() {
 }
 
 #[test]
-fn dates_purpose_and_critical_extensions_of_a_trusted_certificate_still_count() {
+fn trusted_certificate_is_still_validated() {
     let changes: [fn(&mut CertificateParams); 5] = [
         |params| params.not_after = date_time_ymd(2001, 1, 1),
         |params| params.not_before = date_time_ymd(4000, 1, 1),
@@ -195,7 +195,7 @@ fn dates_purpose_and_critical_extensions_of_a_trusted_certificate_still_count() 
 }
 
 #[test]
-fn name_constraints_of_a_ca_cannot_be_avoided() {
+fn ca_name_constraints_are_enforced() {
     let authority = Pair::new(None, |params| {
         mark_as_ca(params);
         params.name_constraints = Some(NameConstraints {
@@ -212,7 +212,7 @@ fn name_constraints_of_a_ca_cannot_be_avoided() {
 }
 
 #[test]
-fn a_wildcard_in_a_common_name_stands_for_one_label() {
+fn common_name_wildcard_matches_one_label() {
     for (common_name, host, is_accepted) in [
         ("*.Example.org", HOST, true),
         ("*.example.org", "a.s3.example.org", false),
@@ -231,7 +231,7 @@ fn a_wildcard_in_a_common_name_stands_for_one_label() {
 }
 
 #[test]
-fn a_directory_of_certificates_is_trusted_and_an_error_names_its_setting() {
+fn certificate_directory_is_trusted() {
     let directory = tempfile::tempdir().unwrap();
     let pair = Pair::new(None, mark_as_ca);
     let trust = Trust::File(directory.path());

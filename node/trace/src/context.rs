@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scoped_future_is_hardly_larger_than_the_future() {
+    fn scoped_future_adds_little_size() {
         let future = std::future::ready([0_u8; 4096]);
         let size = size_of_val(&future);
         assert!(size_of_val(&propagate(future)) <= size + 16);

@@ -78,15 +78,15 @@ pub fn inject(headers: &mut HeaderMap) {
         return;
     }
     if let Some(current) = TraceContext::current().0 {
-        write(&current, headers);
+        write_context(&current, headers);
     } else if let Some(mut forwarded) = TraceParent::from_headers(headers) {
         forwarded.is_sampled = false;
-        write(&forwarded.with_state(headers), headers);
+        write_context(&forwarded.with_state(headers), headers);
     }
 }
 
 /// Replaces the trace context in `headers`.
-fn write(context: &SpanContext, headers: &mut HeaderMap) {
+fn write_context(context: &SpanContext, headers: &mut HeaderMap) {
     let (trace_id, span_id) = (context.trace_id(), context.span_id());
     let parent = format!(
         "00-{trace_id}-{span_id}-0{}",
@@ -121,12 +121,12 @@ mod tests {
 
     fn rewritten(mut headers: HeaderMap) -> HeaderMap {
         let parent = TraceParent::from_headers(&headers).unwrap();
-        write(&parent.with_state(&headers), &mut headers);
+        write_context(&parent.with_state(&headers), &mut headers);
         headers
     }
 
     #[test]
-    fn a_valid_context_is_written_as_version_0_without_unknown_flags() {
+    fn valid_context_is_rewritten_as_version_0() {
         for (version, rest, flags) in [
             ("00", "01", "01"),
             ("00", "00", "00"),
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_malformed_or_repeated_traceparent_is_ignored() {
+    fn invalid_traceparent_is_ignored() {
         let valid = format!("00-{IDS}-01");
         for text in [
             String::new(),
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_malformed_or_long_tracestate_is_dropped_and_the_parent_is_kept() {
+    fn invalid_tracestate_is_dropped_alone() {
         let parent = format!("00-{IDS}-01");
         let long = format!("a={0},b={0},c={0}", "x".repeat(200));
         for state in ["no value", "A=1", "a=é", long.as_str()] {

@@ -15,12 +15,12 @@ impl Span {
     #[inline]
     pub fn api_server<B>(request: &Request<B>) -> Self {
         match TRACER.get() {
-            Some(tracer) => Self::sample(tracer, request),
+            Some(tracer) => Self::sample_request(tracer, request),
             None => Self::default(),
         }
     }
 
-    fn sample<B>(tracer: &Tracer, request: &Request<B>) -> Self {
+    fn sample_request<B>(tracer: &Tracer, request: &Request<B>) -> Self {
         let parent = match TraceContext::current().0 {
             // A peer has sampled the request and forwarded it.
             Some(current) => Some((*current).clone()),
@@ -66,19 +66,22 @@ impl Span {
 
     /// Starts the client span of a request to a peer, and writes its context into the request.
     pub fn peer_client<B>(request: &mut Request<B>) -> Self {
-        Self::client(request, peer_span_name)
+        Self::start_client_span(request, peer_span_name)
     }
 
     /// Starts the client span of an edge's request to its upstream, and writes its context into the request.
     pub fn upstream_client<B>(request: &mut Request<B>) -> Self {
         let name = |request: &Request<B>| format!("upstream {}", method_name(request.method()));
-        let mut span = Self::client(request, name);
+        let mut span = Self::start_client_span(request, name);
         span.set_text("url.path", request.uri().path());
         span
     }
 
     /// Starts a client span, which counts as failed until [`Span::set_status_code`] is called.
-    fn client<B>(request: &mut Request<B>, name: impl FnOnce(&Request<B>) -> String) -> Self {
+    fn start_client_span<B>(
+        request: &mut Request<B>,
+        name: impl FnOnce(&Request<B>) -> String,
+    ) -> Self {
         let mut span = match TraceContext::current().0 {
             Some(parent) => Self::start(name(request).into(), SpanKind::Client, Some(&*parent)),
             None => Self::default(),

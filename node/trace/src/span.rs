@@ -117,7 +117,8 @@ impl Span {
     /// Adds a text attribute. It must not contain a secret.
     pub fn set_text(&mut self, key: &'static str, value: impl Display) {
         if let Some(data) = &mut self.data {
-            data.attributes.push(KeyValue::new(key, truncated(&value)));
+            data.attributes
+                .push(KeyValue::new(key, truncate_text(&value)));
         }
     }
 
@@ -132,7 +133,7 @@ impl Span {
     /// Marks the span as failed. `cause` must not contain a secret.
     pub fn fail(&mut self, cause: impl Display) {
         if let Some(data) = &mut self.data {
-            data.status = Status::error(truncated(&cause));
+            data.status = Status::error(truncate_text(&cause));
         }
     }
 
@@ -155,7 +156,7 @@ impl Drop for Span {
     }
 }
 
-fn truncated(value: &dyn Display) -> String {
+fn truncate_text(value: &dyn Display) -> String {
     let mut text = value.to_string();
     text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));
     text.shrink_to(MAX_TEXT_BYTES);

@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ratio_is_the_share_of_requests_that_are_sampled() {
+    fn sampling_follows_configured_ratio() {
         // The range for 0.01 is more than nine standard deviations wide on each side.
         for (ratio, expected) in [(0.0, 0..=0), (0.01, 700..=1300), (1.0, 100_000..=100_000)] {
             let tracer = tracer(ratio);
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_get_only_a_limited_number_of_requests_sampled_each_second() {
+    fn client_requested_sampling_is_rate_limited() {
         let tracer = tracer(0.0);
         let start = Instant::now();
         for (millis, expected) in [(1000, 3), (1999, 0), (2000, 3)] {

@@ -24,7 +24,7 @@ impl ProjectSemaphores {
     }
 
     /// Returns the semaphore of a project. Callers without a project share one.
-    pub fn of(&self, project: Option<&str>) -> Arc<Semaphore> {
+    pub fn for_project(&self, project: Option<&str>) -> Arc<Semaphore> {
         let project = project.unwrap_or_default();
         let mut semaphores = self.semaphores.lock();
         let known = semaphores.get(project).and_then(Weak::upgrade);

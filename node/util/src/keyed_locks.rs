@@ -19,10 +19,10 @@ impl<K> Default for KeyedLocks<K> {
 impl<K: Ord> KeyedLocks<K> {
     /// Waits for the lock of `key`.
     pub async fn lock(&self, key: K) -> OwnedMutexGuard<()> {
-        self.mutex(key).lock_owned().await
+        self.get_or_create_mutex(key).lock_owned().await
     }
 
-    fn mutex(&self, key: K) -> Arc<Mutex<()>> {
+    fn get_or_create_mutex(&self, key: K) -> Arc<Mutex<()>> {
         let mut locks = self.0.lock();
         locks.retain(|_, lock| lock.strong_count() > 0);
         let lock = locks.get(&key).and_then(Weak::upgrade).unwrap_or_default();

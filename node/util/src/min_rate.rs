@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_brings_too_little_in_a_window_is_too_slow_whatever_came_before() {
+    fn slow_window_fails_despite_earlier_burst() {
         let window = Duration::from_secs(10);
         let wait = Duration::from_secs(6);
         let mut meter = MinRateMeter::default();

@@ -85,7 +85,7 @@ impl Worker for Cleaner {
             };
             self.totals.findings = evictions.into_iter().map(finding).collect();
         } else if count > 0 {
-            evict(services, evictions.into_keys().collect()).await?;
+            evict_from_cache(services, evictions.into_keys().collect()).await?;
             self.totals.healed += count;
         }
         self.totals.found += count;
@@ -112,7 +112,10 @@ impl Worker for Cleaner {
 }
 
 /// Evicts the images from the cache. First waits for any other scan of the cache to end, because scans are expensive.
-pub(crate) async fn evict(services: &Arc<Services>, images: Vec<ImageId>) -> Result<(), StepError> {
+pub(crate) async fn evict_from_cache(
+    services: &Arc<Services>,
+    images: Vec<ImageId>,
+) -> Result<(), StepError> {
     let services = Arc::clone(services);
     let limiter = Arc::clone(&services.data.cached.survey_limiter);
     let permit = limiter.acquire_owned().await;
@@ -137,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_nobody_has_read_fetched_or_asked_for_is_pruned() {
+    fn only_idle_unpinned_images_are_pruned() {
         for (accessed, modified, is_wanted, max_idle, expected) in [
             (40, 40, false, 60, true),
             (41, 40, false, 60, false),

@@ -60,7 +60,7 @@ impl Importer {
         }
     }
 
-    async fn start(&mut self) -> Result<(), StepError> {
+    async fn start_jobs(&mut self) -> Result<(), StepError> {
         while let Some(ended) = self.jobs.try_join_next() {
             if let Err(error) = ended {
                 tracing::error!(%error, "an import job ended unexpectedly");
@@ -86,7 +86,8 @@ impl Importer {
                 continue;
             }
             let node = self.services.registry.node();
-            if !may_claim(&task, node, view.time().0) || !has_data(&view, &task, node)? {
+            if !may_claim(&task, node, view.time().0) || !can_reach_staged_data(&view, &task, node)?
+            {
                 continue;
             }
             if let Some(job) = ImportJob::new(&self.services, &task) {
@@ -133,7 +134,7 @@ impl Importer {
         tasks
     }
 
-    async fn expire(&self) -> Result<(), StepError> {
+    async fn expire_tasks(&self) -> Result<(), StepError> {
         let registry = &self.services.registry;
         let expired = registry
             .read_local()
@@ -162,7 +163,7 @@ impl Importer {
         Ok(())
     }
 
-    async fn sweep(&mut self) -> Result<(), StepError> {
+    async fn sweep_staging(&mut self) -> Result<(), StepError> {
         if !self.schedule.is_interval_over() {
             return Ok(());
         }
@@ -204,7 +205,11 @@ fn may_claim(task: &Task, node: u64, now: u64) -> bool {
 
 /// Returns true unless the task's data is staged on another node. If that node has been removed from the cluster, also
 /// returns true, so that any node can claim the task and mark it as failed.
-fn has_data(view: &View, task: &Task, node: u64) -> Result<bool, glimpse_registry::Error> {
+fn can_reach_staged_data(
+    view: &View,
+    task: &Task,
+    node: u64,
+) -> Result<bool, glimpse_registry::Error> {
     let image = view.image(task.image)?;
     let import = image.as_ref().and_then(|image| image.import.as_ref());
     let staged = import.and_then(|import| import.staged.as_ref());
@@ -219,7 +224,11 @@ impl Worker for Importer {
     const NAME: &'static str = "importer";
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        let results = [self.sweep().await, self.start().await, self.expire().await];
+        let results = [
+            self.sweep_staging().await,
+            self.start_jobs().await,
+            self.expire_tasks().await,
+        ];
         results.into_iter().collect::<Result<(), _>>()?;
         Ok(Progress::Idle)
     }

@@ -78,7 +78,7 @@ impl Notifier {
     }
 
     /// Reads the destination's state from the registry, and logs the events that were dropped since the last step.
-    fn refresh(&mut self) -> Result<(), StepError> {
+    fn refresh_destination_status(&mut self) -> Result<(), StepError> {
         let name = self.destination.name();
         let queue = self.services.registry.read_local().event_queue()?;
         let stored = queue.destinations.into_iter().find(|it| it.name == name);
@@ -101,7 +101,7 @@ impl Notifier {
     }
 
     /// Sends events under the lease, and advances the position in memory.
-    async fn deliver(&mut self, events: &[Event]) -> Result<Progress, StepError> {
+    async fn deliver_events(&mut self, events: &[Event]) -> Result<Progress, StepError> {
         let mut delivery = Delivery::default();
         let sending = self.destination.send(events, &mut delivery);
         let result = self
@@ -153,7 +153,7 @@ impl Worker for Notifier {
         let services = Arc::clone(&self.services);
         let (registry, config) = (&services.registry, &services.config.notifications);
         let is_held = self.lease.acquire(registry).await?;
-        self.refresh()?;
+        self.refresh_destination_status()?;
         if !is_held {
             self.destination.disconnect();
             return Ok(Progress::Idle);
@@ -173,7 +173,7 @@ impl Worker for Notifier {
         let progress = if events.is_empty() {
             Ok(Progress::Idle)
         } else {
-            self.deliver(&events).await
+            self.deliver_events(&events).await
         };
         self.save_position().await?;
         if progress.is_ok() && (1..config.batch).contains(&events.len()) {

@@ -327,7 +327,7 @@ impl Worker for Prefetcher {
         }
         if self.schedule.is_due(self.services.registry.clock()) {
             match &mut self.would_pin {
-                Some(unpinned) => *unpinned = sets::unpinned(&self.services).await?,
+                Some(unpinned) => *unpinned = sets::find_unpinned_images(&self.services).await?,
                 None => sets::sync_pinned_sets(&self.services).await?,
             }
             self.schedule.record_pass(self.services.registry.clock());

@@ -206,7 +206,7 @@ impl Reaper {
             return Ok((Vec::new(), false));
         }
         drop(local);
-        let me = self.leader_id();
+        let me = self.own_id_if_leader();
         let view = self.services.registry.read().await?;
         let now = view.time();
         let clock = self.services.registry.clock();
@@ -254,7 +254,7 @@ impl Reaper {
 
     /// Returns this node's Raft ID if it is the leader. Only a leader treats the uploads of its earlier processes as
     /// dead at once; a follower waits for their leases to expire.
-    fn leader_id(&self) -> Option<u64> {
+    fn own_id_if_leader(&self) -> Option<u64> {
         let status = self.services.registry.status();
         status.leads.then_some(status.leader)
     }
@@ -266,7 +266,7 @@ impl Reaper {
         }
         self.staging_sweeps.start_pass();
         let staging = &self.services.staging.named;
-        let mut objects = quarantined::in_staging(staging).await?;
+        let mut objects = quarantined::list_in_staging(staging).await?;
         self.collector.delete_expired(staging, &mut objects).await
     }
 
@@ -319,14 +319,14 @@ impl Worker for Reaper {
                 self.sweep_staging().await,
             ]);
         }
-        results.push(self.collector.sweep(SweepScope::PerNode).await);
+        results.push(self.collector.sweep_orphans(SweepScope::PerNode).await);
         match self.collector.lease.acquire(&self.services.registry).await {
             Ok(false) => self.collector.failed.retain(|_| false),
             Ok(true) => results.extend([
                 self.purge_soft_deleted().await,
                 self.clean_up_uploads().await,
                 self.collector.process_deletes().await,
-                self.collector.sweep(SweepScope::Shared).await,
+                self.collector.sweep_orphans(SweepScope::Shared).await,
                 self.forget_expired_records().await,
             ]),
             Err(error) => results.push(Err(error)),

@@ -72,7 +72,7 @@ impl Sharer {
     }
 
     /// Recomputes the wanted permissions if the registry has changed.
-    async fn refresh_desired(&mut self) -> Result<(), Error> {
+    async fn refresh_desired_readers(&mut self) -> Result<(), Error> {
         let view = self.services.registry.read().await?;
         let services = Arc::clone(&self.services);
         let index = Some(view.applied_index());
@@ -81,7 +81,9 @@ impl Sharer {
             return Ok(());
         }
         // The blocking task can fail if the runtime is shutting down. Leave the permissions as they are then.
-        let Ok(all) = tokio::task::spawn_blocking(move || objects(&services, &view)).await else {
+        let Ok(all) =
+            tokio::task::spawn_blocking(move || collect_object_readers(&services, &view)).await
+        else {
             return Ok(());
         };
         let now = Some(self.services.registry.clock());
@@ -110,7 +112,10 @@ impl Sharer {
 
 /// Returns who may read each object in the stores with per-project accounts. Objects queued for deletion are included
 /// with nobody allowed to read them, because their removal may take a long time.
-fn objects(services: &Services, view: &View) -> Result<BTreeMap<SharedObject, Readers>, Error> {
+fn collect_object_readers(
+    services: &Services,
+    view: &View,
+) -> Result<BTreeMap<SharedObject, Readers>, Error> {
     let object = |image, location: &Location| {
         services.stores.get(&location.store)?.store.projects()?;
         let (store, url) = (location.store.clone(), location.url.clone());
@@ -128,7 +133,7 @@ fn objects(services: &Services, view: &View) -> Result<BTreeMap<SharedObject, Re
     for page in view.pages(PAGE) {
         for image in page? {
             for object in image.locations.iter().filter_map(|at| object(image.id, at)) {
-                all.insert(object, readers(view, &image)?);
+                all.insert(object, allowed_readers(view, &image)?);
             }
         }
     }
@@ -136,7 +141,7 @@ fn objects(services: &Services, view: &View) -> Result<BTreeMap<SharedObject, Re
 }
 
 /// Returns who may download the image besides its owner: everyone, or a list of projects.
-fn readers(view: &View, image: &Image) -> Result<Readers, Error> {
+fn allowed_readers(view: &View, image: &Image) -> Result<Readers, Error> {
     let members = match (image.status, image.attributes.visibility) {
         (Status::Active, Visibility::Public | Visibility::Community) => return Ok(Readers::All),
         (Status::Active, Visibility::Shared) => view.members(image.id)?,
@@ -149,7 +154,7 @@ fn readers(view: &View, image: &Image) -> Result<Readers, Error> {
 /// Sends an object's read permissions to its store and schedules the next update. If the store is unavailable, does
 /// nothing, so that the update stays due.
 async fn update_readers(services: &Services, object: &SharedObject, wanted: &mut DesiredReaders) {
-    let Some(projects) = reachable(services, object) else {
+    let Some(projects) = healthy_project_store(services, object) else {
         return;
     };
     let result = projects.share(&object.url, &wanted.readers).await;
@@ -187,7 +192,10 @@ fn next_delay(
     backoff(before, config.first_backoff, max_delay)
 }
 
-fn reachable<'a>(services: &'a Services, object: &SharedObject) -> Option<&'a dyn Projects> {
+fn healthy_project_store<'a>(
+    services: &'a Services,
+    object: &SharedObject,
+) -> Option<&'a dyn Projects> {
     let named = services.stores.get(&object.store)?;
     named.health.check().ok().and(named.store.projects())
 }
@@ -204,12 +212,12 @@ impl Worker for Sharer {
         if !self.lease.acquire(&self.services.registry).await? {
             return Ok(Progress::Idle);
         }
-        self.refresh_desired().await?;
+        self.refresh_desired_readers().await?;
         let services = &self.services;
         let began = Instant::now();
         let mut due = Vec::from_iter(&mut self.desired);
         due.retain(|(object, wanted)| {
-            wanted.due <= Some(began) && reachable(services, object).is_some()
+            wanted.due <= Some(began) && healthy_project_store(services, object).is_some()
         });
         due.sort_by_key(|(_, wanted)| wanted.due);
         for batch in due.chunks_mut(MAX_CONCURRENT_REQUESTS) {
@@ -250,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_has_failed_or_found_no_container_is_soon_told_again() {
+    fn failed_acl_updates_use_backoff() {
         let config = WorkersConfig::default();
         let mut failures = 0;
         let mut after = |outcome| next_delay(&config, &outcome, &mut failures);

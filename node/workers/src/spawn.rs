@@ -79,7 +79,7 @@ impl Spawner<'_> {
                 load: services.overload.load(),
             };
             let config = &services.config.workers;
-            runner::run(worker, config, &control, conditions, &throttle, &shutdown).await;
+            runner::run_worker(worker, config, &control, conditions, &throttle, &shutdown).await;
         });
     }
 }
@@ -96,7 +96,7 @@ pub(crate) async fn simulate<W: Worker>(worker: W, storage: Arc<storage_context:
     let span = tracing::info_span!("node", raft_id = storage.registry.node());
     let config = &storage.config;
     let throttle = CpuThrottle::disabled();
-    let running = runner::run(worker, config, &control, conditions, &throttle, &shutdown);
+    let running = runner::run_worker(worker, config, &control, conditions, &throttle, &shutdown);
     tracing::Instrument::instrument(running, span).await;
 }
 

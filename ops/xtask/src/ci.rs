@@ -35,7 +35,7 @@ pub(crate) fn run(workspace: &Workspace, time: Duration, gaps: &[String], dry_ru
     let start = Instant::now();
     let root = &workspace.root;
     let mut runner = Runner::new(workspace, Budget::Standard, gaps);
-    let base = git::base(root);
+    let base = git::guess_base_commit(root);
     match &base {
         Some(base) => println!("Stages that have not passed here are compared with commit {base}."),
         None => println!("The git history is too short to show which files have changed."),
@@ -57,7 +57,7 @@ pub(crate) fn run(workspace: &Workspace, time: Duration, gaps: &[String], dry_ru
         return true;
     }
     for candidate in candidates {
-        match candidate.deferral(time.saturating_sub(start.elapsed())) {
+        match candidate.deferral_reason(time.saturating_sub(start.elapsed())) {
             Some(reason) => runner.defer(candidate.stage, &reason),
             None => runner.run(candidate.stage),
         }
@@ -80,7 +80,10 @@ fn order_stages(
                 Priority::Required
             } else if record.failed {
                 Priority::FailedLastTime
-            } else if changes(&record).iter().any(|file| covers(stage, file)) {
+            } else if changes(&record)
+                .iter()
+                .any(|file| prefix_covers_file(stage, file))
+            {
                 Priority::Changed
             } else {
                 Priority::Rotation
@@ -99,7 +102,7 @@ fn order_stages(
 }
 
 /// A Markdown file counts only for a stage that names it in full.
-fn covers(stage: &Stage, file: &str) -> bool {
+fn prefix_covers_file(stage: &Stage, file: &str) -> bool {
     if file.ends_with(".md") {
         return stage.paths.contains(&file);
     }
@@ -119,7 +122,7 @@ impl Candidate {
     }
 
     /// Returns the reason to defer the stage when `left` remains, or `None` if it is to run.
-    fn deferral(&self, left: Duration) -> Option<String> {
+    fn deferral_reason(&self, left: Duration) -> Option<String> {
         let note = match self.priority {
             Priority::Required | Priority::FailedLastTime => return None,
             Priority::Changed => "; files that it covers have changed",
@@ -140,7 +143,7 @@ mod tests {
 
     use super::*;
 
-    fn names(candidates: &[Candidate], priority: Priority) -> Vec<&'static str> {
+    fn names_with_priority(candidates: &[Candidate], priority: Priority) -> Vec<&'static str> {
         let chosen = candidates.iter().filter(|it| it.priority == priority);
         chosen.map(|it| it.stage.name).collect()
     }
@@ -154,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn required_failed_and_changed_stages_come_before_those_that_waited_longest() {
+    fn stages_are_ordered_by_priority() {
         let record = |name: &str| match name {
             "soak" => Record {
                 failed: true,
@@ -168,35 +171,41 @@ mod tests {
         let changed = ["node/edge/src/run.rs", "cache/EVICTION.md"].map(str::to_owned);
         let order = order_stages(record, |_| changed.to_vec(), 0);
         assert!(order.is_sorted_by_key(|it| it.priority));
-        let required = names(&order, Priority::Required);
+        let required = names_with_priority(&order, Priority::Required);
         assert_eq!(required, ["lint-code", "lint-links", "released"]);
-        assert_eq!(names(&order, Priority::FailedLastTime), ["soak"]);
-        let changed = names(&order, Priority::Changed);
+        assert_eq!(
+            names_with_priority(&order, Priority::FailedLastTime),
+            ["soak"]
+        );
+        let changed = names_with_priority(&order, Priority::Changed);
         assert_eq!(
             changed,
             ["site", "lint-docs", "edge", "boot", "nova", "cloud"]
         );
-        assert_eq!(names(&order, Priority::Rotation)[..2], ["fuzz", "chaos"]);
+        assert_eq!(
+            names_with_priority(&order, Priority::Rotation)[..2],
+            ["fuzz", "chaos"]
+        );
     }
 
     #[test]
-    fn a_changed_page_gives_priority_to_the_stage_that_runs_it() {
+    fn changed_page_prioritizes_its_stage() {
         let order = order_stages(|_| passed_at(1), |_| vec!["docs/backup.md".to_owned()], 0);
-        assert_eq!(names(&order, Priority::Changed), ["manual"]);
+        assert_eq!(names_with_priority(&order, Priority::Changed), ["manual"]);
     }
 
     #[test]
-    fn without_a_history_every_stage_is_first_in_the_rotation_for_some_commit() {
+    fn commit_hash_rotates_stages_without_history() {
         let rotation = |seed| {
             let order = order_stages(|_| Record::default(), |_| Vec::new(), seed);
-            names(&order, Priority::Rotation)
+            names_with_priority(&order, Priority::Rotation)
         };
         let first: BTreeSet<_> = (0..STAGES.len()).map(|seed| rotation(seed)[0]).collect();
         assert_eq!(first, rotation(0).into_iter().collect());
     }
 
     #[test]
-    fn a_stage_that_does_not_fit_is_deferred_unless_it_is_required_or_has_failed() {
+    fn optional_stages_beyond_time_limit_are_deferred() {
         let stage = STAGES.iter().find(|it| it.name == "stores").unwrap();
         let runs = |priority, record: Record, left| {
             let candidate = Candidate {
@@ -204,7 +213,9 @@ mod tests {
                 priority,
                 record,
             };
-            candidate.deferral(Duration::from_secs(left)).is_none()
+            candidate
+                .deferral_reason(Duration::from_secs(left))
+                .is_none()
         };
         assert!(runs(Priority::Changed, passed_at(1), 120));
         assert!(!runs(Priority::Changed, passed_at(1), 119));

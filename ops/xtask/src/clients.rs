@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use crate::{
     command,
-    rust_tests::black_box,
+    rust_tests::black_box_command,
     stage::{Budget, Outcome},
     tools,
     workspace::Workspace,
@@ -16,24 +16,24 @@ use crate::{
 /// is reported as a gap.
 pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     workspace.build()?;
-    let programs = tools::clients(workspace)?;
+    let programs = tools::ensure_clients(workspace)?;
     let mut gaps = Vec::new();
-    let mut walks = black_box(workspace);
+    let mut walks = black_box_command(workspace);
     walks
         .args(["--test", "clients", "--", "--include-ignored"])
         .args(["--nocapture", "--skip", "qemu_"])
         .env("GLIMPSE_CLIENTS", programs)
         .env("GLIMPSE_CLIENT_SCRIPTS", workspace.path("tests/clients"));
     let mut at_least = 7;
-    if let Err(error) = tools::browser() {
+    if let Err(error) = tools::ensure_browser() {
         walks.args(["--skip", "browser::"]);
         at_least -= 1;
         gaps.push(("browser", format!("{error:#}")));
     }
     command::run_tests(&mut walks, at_least, &[])?;
 
-    match tools::qemu(workspace) {
-        Ok(path) => qemu(workspace, &path)?,
+    match tools::ensure_qemu(workspace) {
+        Ok(path) => run_qemu_tests(workspace, &path)?,
         Err(error) => gaps.push(("qemu", format!("{error:#}"))),
     }
     if gaps.is_empty() {
@@ -44,8 +44,8 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
 }
 
 /// Runs the tests that need QEMU's tools. `path` is a value for `PATH` that includes those tools.
-fn qemu(workspace: &Workspace, path: &OsStr) -> Result<()> {
-    let mut reads = black_box(workspace);
+fn run_qemu_tests(workspace: &Workspace, path: &OsStr) -> Result<()> {
+    let mut reads = black_box_command(workspace);
     reads
         .args(["--test", "clients", "qemu_", "--", "--include-ignored"])
         .env("PATH", path);

@@ -12,22 +12,25 @@ use crate::leaks;
 
 /// Runs the command to completion with its output on the terminal. A non-zero exit status is an error.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
-    println!("+ {}", line(command));
+    println!("+ {}", format_command_line(command));
     let status = leaks::mark(command)
         .stdin(Stdio::null())
         .status()
-        .with_context(|| format!("cannot start {}", name(command)))?;
+        .with_context(|| format!("cannot start {}", program_name(command)))?;
     if status.success() {
         Ok(())
     } else {
-        Err(anyhow!("{} ended with {status}", line(command)))
+        Err(anyhow!(
+            "{} ended with {status}",
+            format_command_line(command)
+        ))
     }
 }
 
 /// Runs a short command and captures its standard error. On failure that text is part of the error, so it appears in
 /// the final table.
 pub(crate) fn run_capturing_stderr(command: &mut Command) -> Result<()> {
-    println!("+ {}", line(command));
+    println!("+ {}", format_command_line(command));
     output(command.stdout(Stdio::inherit())).map(drop)
 }
 
@@ -38,12 +41,12 @@ const MAX_FAILURE_EXCERPT: (usize, usize) = (60, 300);
 /// Runs a `cargo test` command. Also fails if fewer than `at_least` tests passed, or if one of `parts` occurs in no
 /// test's name. Otherwise a name filter that matches nothing would pass unnoticed.
 pub(crate) fn run_tests(command: &mut Command, at_least: usize, parts: &[&str]) -> Result<()> {
-    println!("+ {}", line(command));
+    println!("+ {}", format_command_line(command));
     let mut child = leaks::mark(command)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()
-        .with_context(|| format!("cannot start {}", name(command)))?;
+        .with_context(|| format!("cannot start {}", program_name(command)))?;
     let mut passed = 0;
     let mut unseen = parts.to_vec();
     let mut failures: Option<Vec<String>> = None;
@@ -66,10 +69,13 @@ pub(crate) fn run_tests(command: &mut Command, at_least: usize, parts: &[&str]) 
             }
         }
     }
-    let status = child.wait().with_context(|| name(command))?;
+    let status = child.wait().with_context(|| program_name(command))?;
     if !status.success() {
         let words = failures.unwrap_or_default().join("\n");
-        bail!("{} ended with {status}\n{words}", line(command));
+        bail!(
+            "{} ended with {status}\n{words}",
+            format_command_line(command)
+        );
     }
     if passed < at_least {
         bail!("{passed} tests ran where at least {at_least} should");
@@ -109,14 +115,14 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
     let output = leaks::mark(command)
         .stdin(Stdio::null())
         .output()
-        .with_context(|| format!("cannot start {}", name(command)))?;
+        .with_context(|| format!("cannot start {}", program_name(command)))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     let words = String::from_utf8_lossy(&output.stderr);
     Err(anyhow!(
         "{} ended with {}: {}",
-        line(command),
+        format_command_line(command),
         output.status,
         words.trim()
     ))
@@ -132,12 +138,12 @@ pub(crate) fn succeeds(command: &mut Command) -> bool {
         .is_ok_and(|status| status.success())
 }
 
-fn name(command: &Command) -> String {
+fn program_name(command: &Command) -> String {
     command.get_program().to_string_lossy().into_owned()
 }
 
-fn line(command: &Command) -> String {
-    let mut line = name(command);
+fn format_command_line(command: &Command) -> String {
+    let mut line = program_name(command);
     for argument in command.get_args() {
         line.push(' ');
         line.push_str(&argument.to_string_lossy());
@@ -150,7 +156,7 @@ mod tests {
     use super::passed_count;
 
     #[test]
-    fn the_count_of_passed_tests_is_read_from_the_closing_line() {
+    fn passed_count_is_parsed_from_summary() {
         assert_eq!(
             passed_count("test result: ok. 57 passed; 0 failed; 2 ignored; 0 measured"),
             57

@@ -16,11 +16,11 @@ const LINTERS: [&str; 3] = ["typescript@5.9.3", "eslint@9.39.5", "@eslint/js@9.3
 
 /// Runs `tests/console` against three nodes and an edge. A missing browser is reported as a gap.
 pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
-    if let Err(error) = tools::browser() {
+    if let Err(error) = tools::ensure_browser() {
         return Ok(Outcome::gap("browser", &format!("{error:#}")));
     }
     workspace.build()?;
-    let mut checks = Command::new(tools::clients(workspace)?.join("python"));
+    let mut checks = Command::new(tools::ensure_clients(workspace)?.join("python"));
     checks.arg(workspace.path("tests/console/run.py"));
     checks.arg("--binary").arg(workspace.binary());
     checks.arg("--dir").arg(workspace.folder("console")?);

@@ -62,7 +62,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     let python = conda.join("bin/python3");
     let automation = tools::venv_from(workspace, &python, "venv-automation", AUTOMATION)?;
     let services = tools::venv_from(workspace, Path::new("python3"), SERVICES_VENV, SERVICES)?;
-    let keystone = tools::keystone(workspace)?;
+    let keystone = tools::ensure_keystone(workspace)?;
     let registries: &[&str] = match budget {
         Budget::Standard => &["mysql"],
         Budget::Full => &["mysql", "replicated"],

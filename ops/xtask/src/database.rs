@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use crate::{
     command,
-    rust_tests::{black_box, run_with_tools},
+    rust_tests::{black_box_command, run_with_tools},
     stage::{Budget, Outcome},
     stores::Servers,
     tools,
@@ -31,24 +31,24 @@ const GALERA_AREAS: &[&str] = &["etag::", "members::", "tags::"];
 /// API tests that depend on the log, tables or data directory of the replicated backend. They are skipped on SQL
 /// backends.
 const REPLICATED_ONLY_TESTS: &[&str] = &[
-    "backup::a_new_cluster_begins_with_what_a_backup_has_and_takes_the_stores",
-    "backup::a_new_cluster_removes_nothing_that_was_written_after_its_backup",
-    "a_byte_flipped_in_the_tables_is_never_served_as_a_record",
-    "what_keeps_a_node_from_starting_is_also_a_line_of_its_log",
-    "a_lost_registry_is_refused_and_costs_no_data",
+    "backup::restored_cluster_takes_over_stores",
+    "backup::restored_cluster_keeps_data_newer_than_backup",
+    "corrupt_registry_record_is_never_served",
+    "startup_failure_is_logged",
+    "lost_registry_prevents_startup_without_data_loss",
     // These tests join new nodes to a node that started standalone.
-    "a_node_that_began_alone_grows_to_three_and_they_go_on_without_it",
-    "what_a_node_had_alone_is_copied_to_who_joins_and_is_not_drained_below_the_rule",
-    "what_a_node_has_from_the_time_when_it_was_alone_counts_as_its_own",
+    "grown_cluster_survives_removal_of_founder",
+    "drain_preserves_required_copies_of_standalone_data",
+    "standalone_data_stays_attributed_to_its_node",
     // In a SQL database a location keeps its store's name, because Glance identifies the store by that name.
-    "a_store_under_another_name_is_told_and_loses_nothing",
+    "renamed_store_keeps_its_data",
 ];
 
 /// API tests that use names differing only in case. They are skipped on MySQL, whose keys treat such names as equal.
-const CASE_SENSITIVE_TESTS: &[&str] = &["tags_are_made_shown_renamed_and_removed_one_by_one"];
+const CASE_SENSITIVE_TESTS: &[&str] = &["tags_support_crud_operations"];
 
 /// Starts the given number of MariaDB servers. They run until the returned value is dropped.
-pub(crate) fn mariadb(workspace: &Workspace, servers: &str) -> Result<Servers> {
+pub(crate) fn start_mariadb(workspace: &Workspace, servers: &str) -> Result<Servers> {
     let settings = [("MARIADB_PORT", "10500"), ("MARIADB_NODES", servers)];
     Servers::start(workspace, &["tests/servers/mariadb.sh"], &settings)
 }
@@ -66,8 +66,8 @@ fn prepare_programs(workspace: &Workspace) -> Result<PathBuf> {
 }
 
 /// Returns a `cargo test` command that runs one test binary against `servers`.
-fn tests(workspace: &Workspace, servers: &Servers, program: &str, threads: &str) -> Command {
-    let mut tests = black_box(workspace);
+fn test_command(workspace: &Workspace, servers: &Servers, program: &str, threads: &str) -> Command {
+    let mut tests = black_box_command(workspace);
     tests
         .args(["--test", program, "--", "--test-threads", threads])
         .envs(servers.variables.clone());
@@ -75,7 +75,7 @@ fn tests(workspace: &Workspace, servers: &Servers, program: &str, threads: &str)
 }
 
 /// Runs these areas of the API tests on a metadata backend; with `--full`, all areas.
-fn api(
+fn run_api_tests(
     workspace: &Workspace,
     budget: Budget,
     servers: &Servers,
@@ -83,7 +83,7 @@ fn api(
     areas: &[&str],
 ) -> Result<()> {
     let on_backend = || {
-        let mut api = tests(workspace, servers, "api", "8");
+        let mut api = test_command(workspace, servers, "api", "8");
         api.env("GLIMPSE_TEST_REGISTRY", backend);
         api
     };
@@ -101,19 +101,19 @@ fn api(
     }
 }
 
-fn conformance(workspace: &Workspace, servers: &Servers) -> Result<()> {
-    let mut tests = tests(workspace, servers, "conformance", "3");
+fn run_conformance_tests(workspace: &Workspace, servers: &Servers) -> Result<()> {
+    let mut tests = test_command(workspace, servers, "conformance", "3");
     command::run_tests(tests.arg("--ignored"), 3, &["mysql"])
 }
 
-pub(crate) fn mariadb_and_sqlite(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
+pub(crate) fn run_mariadb_stage(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     if let Some(gap) = root_gap() {
         return Ok(gap);
     }
     let reference = prepare_programs(workspace)?;
-    let single = mariadb(workspace, "1")?;
-    conformance(workspace, &single)?;
-    let mut nodes = tests(workspace, &single, "database", "3");
+    let single = start_mariadb(workspace, "1")?;
+    run_conformance_tests(workspace, &single)?;
+    let mut nodes = test_command(workspace, &single, "database", "3");
     nodes
         .args(["--ignored", "--skip", "galera::"])
         .env("GLIMPSE_REFERENCE", &reference)
@@ -133,19 +133,19 @@ pub(crate) fn mariadb_and_sqlite(workspace: &Workspace, budget: Budget) -> Resul
             "migration_under_load",
         ],
     )?;
-    api(workspace, budget, &single, "sqlite", AREAS)?;
-    api(workspace, budget, &single, "mysql", AREAS)?;
+    run_api_tests(workspace, budget, &single, "sqlite", AREAS)?;
+    run_api_tests(workspace, budget, &single, "mysql", AREAS)?;
     Ok(Outcome::Passed)
 }
 
-pub(crate) fn galera(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
+pub(crate) fn run_galera_stage(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     if let Some(gap) = root_gap() {
         return Ok(gap);
     }
     let reference = prepare_programs(workspace)?;
-    let galera = mariadb(workspace, "3")?;
-    conformance(workspace, &galera)?;
-    let mut shared = tests(workspace, &galera, "database", "2");
+    let galera = start_mariadb(workspace, "3")?;
+    run_conformance_tests(workspace, &galera)?;
+    let mut shared = test_command(workspace, &galera, "database", "2");
     let names: &[&str] = budget.select((
         &[
             "nodes::",
@@ -164,8 +164,8 @@ pub(crate) fn galera(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
         .args(names)
         .env("GLIMPSE_REFERENCE", &reference);
     command::run_tests(&mut shared, 4, &["nodes", "migration", "soft_deleted"])?;
-    api(workspace, budget, &galera, "mysql", GALERA_AREAS)?;
-    let mut last = tests(workspace, &galera, "database", "1");
+    run_api_tests(workspace, budget, &galera, "mysql", GALERA_AREAS)?;
+    let mut last = test_command(workspace, &galera, "database", "1");
     command::run_tests(last.args(["--ignored", "galera::"]), 4, &[])?;
     Ok(Outcome::Passed)
 }

@@ -45,7 +45,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
             compare(Some(seed))?;
         }
     }
-    let mut replicate = rust_tests::black_box(workspace);
+    let mut replicate = rust_tests::black_box_command(workspace);
     replicate
         .args(["--test", "replicate", "--", "--include-ignored"])
         .env("GLIMPSE_REFERENCE", &venv);
@@ -53,7 +53,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
         replicate.env("GLIMPSE_IMAGES", "500");
     }
     command::run_tests(&mut replicate, 1, &[])?;
-    let mut libraries = rust_tests::black_box(workspace);
+    let mut libraries = rust_tests::black_box_command(workspace);
     libraries
         .args(["--test", "libraries", "--", "--include-ignored"])
         .env("GLIMPSE_REFERENCE", &venv);
@@ -62,7 +62,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     let mut load = Command::new("python3");
     load.arg(workspace.path("tests/differential/load.py"))
         .arg("--bench")
-        .arg(workspace.harness())
+        .arg(workspace.harness_binary())
         .arg("--venv")
         .arg(&venv)
         .arg("--work")
@@ -72,7 +72,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
 }
 
 /// Stage `authorization`: checks that a node never allows what Glance refuses (`tests/authorization`).
-pub(crate) fn authorization(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+pub(crate) fn run_authorization_stage(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     let mut script = Command::new("python3");
     script

@@ -22,8 +22,8 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
         .args(["--test", "edge", "--", "--include-ignored"])
         .args(["--test-threads", "4"])
         .env("GLIMPSE_REFERENCE", &reference)
-        .env("GLIMPSE_FAKETIME", tools::faketime()?)
-        .env("GLIMPSE_CLIENTS", tools::clients(workspace)?);
+        .env("GLIMPSE_FAKETIME", tools::ensure_faketime()?)
+        .env("GLIMPSE_CLIENTS", tools::ensure_clients(workspace)?);
     command::run_tests(
         &mut tests,
         22,
@@ -33,17 +33,17 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
         return Ok(Outcome::Passed);
     }
 
-    let path = match tools::qemu(workspace) {
+    let path = match tools::ensure_qemu(workspace) {
         Ok(path) => path,
         Err(error) => return Ok(Outcome::Gaps(vec![("qemu", format!("{error:#}"))])),
     };
-    let mut script = Command::new(tools::tempest(workspace)?);
+    let mut script = Command::new(tools::ensure_tempest(workspace)?);
     script
         .arg(workspace.path("tests/edge/tempest_through.py"))
         .arg("--node")
         .arg(workspace.binary())
         .arg("--keystone")
-        .arg(tools::keystone(workspace)?)
+        .arg(tools::ensure_keystone(workspace)?)
         .arg("--reference")
         .arg(reference)
         .arg("--work")

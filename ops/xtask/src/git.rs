@@ -18,7 +18,7 @@ pub(crate) fn command(folder: &Path) -> Command {
 
 /// The checked-out commit, or `None` outside a repository.
 pub(crate) fn head(root: &Path) -> Option<String> {
-    line(root, &["rev-parse", "HEAD"])
+    output_line(root, &["rev-parse", "HEAD"])
 }
 
 /// The checked-out commit, or `None` if a file differs from it or is new and not ignored.
@@ -36,25 +36,27 @@ pub(crate) fn has_commit(root: &Path, commit: &str) -> bool {
 
 /// Whether the clone lacks older commits.
 pub(crate) fn is_shallow(root: &Path) -> bool {
-    line(root, &["rev-parse", "--is-shallow-repository"]).is_some_and(|it| it == "true")
+    output_line(root, &["rev-parse", "--is-shallow-repository"]).is_some_and(|it| it == "true")
 }
 
 /// Guesses the commit that the change under test started from: where the branch left `origin/main`, or else the last commit
 /// before the recent ones. Returns `None` if the history does not reach that far.
-pub(crate) fn base(root: &Path) -> Option<String> {
-    let fork = line(root, &["merge-base", "HEAD", "origin/main"]);
+pub(crate) fn guess_base_commit(root: &Path) -> Option<String> {
+    let fork = output_line(root, &["merge-base", "HEAD", "origin/main"]);
     fork.filter(|fork| Some(fork) != head(root).as_ref())
         .or_else(|| {
-            let time: u64 = line(root, &["log", "-1", "--format=%ct"])?.parse().ok()?;
+            let time: u64 = output_line(root, &["log", "-1", "--format=%ct"])?
+                .parse()
+                .ok()?;
             let before = format!("--min-age={}", time.saturating_sub(RECENT_SECONDS));
-            line(root, &["rev-list", "-1", "--first-parent", &before, "HEAD"])
+            output_line(root, &["rev-list", "-1", "--first-parent", &before, "HEAD"])
         })
 }
 
 /// The files in which the work tree differs from `commit`, or `None` if the repository lacks that commit.
 pub(crate) fn changed_since(root: &Path, commit: &str) -> Option<Vec<String>> {
     let diff = ["diff", "-z", "--name-only", "--no-renames", commit, "--"];
-    paths(root, &diff).ok()
+    output_paths(root, &diff).ok()
 }
 
 /// The files that are tracked, or new and not ignored.
@@ -66,15 +68,15 @@ pub(crate) fn files(root: &Path) -> Result<Vec<String>> {
         "--others",
         "--exclude-standard",
     ];
-    paths(root, &list)
+    output_paths(root, &list)
 }
 
-fn paths(root: &Path, arguments: &[&str]) -> Result<Vec<String>> {
+fn output_paths(root: &Path, arguments: &[&str]) -> Result<Vec<String>> {
     let output = command::output(command(root).args(arguments))?;
     Ok(output.split_terminator('\0').map(str::to_owned).collect())
 }
 
-fn line(root: &Path, arguments: &[&str]) -> Option<String> {
+fn output_line(root: &Path, arguments: &[&str]) -> Option<String> {
     let output = command::output(command(root).args(arguments)).ok()?;
     output.lines().next().map(str::to_owned)
 }
@@ -103,10 +105,10 @@ mod tests {
 
     #[test]
     #[ignore = "needs git: cargo xtask test --stage tools"]
-    fn the_change_is_the_branch_or_else_the_recent_commits() {
+    fn changes_come_from_branch_or_recent_commits() {
         let folder = tempfile::tempdir().unwrap();
         let root = folder.path();
-        let change = || changed_since(root, &base(root)?);
+        let change = || changed_since(root, &guess_base_commit(root)?);
         git(root, 0, &["init"]);
         commit(root, 0, "old");
         assert_eq!(change(), None);

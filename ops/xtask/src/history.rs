@@ -39,7 +39,7 @@ pub(crate) struct CleanPass {
 
 impl Record {
     /// Returns the last run if it makes a run at `commit` with `budget` unnecessary.
-    pub(crate) fn passed(self, commit: &str, budget: Budget) -> Option<CleanPass> {
+    pub(crate) fn reusable_pass(self, commit: &str, budget: Budget) -> Option<CleanPass> {
         self.clean_pass
             .filter(|pass| pass.commit == commit && pass.budget >= budget)
     }
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn results_survive_a_reload_and_a_damaged_file_counts_as_no_history() {
+    fn history_reloads_unless_corrupt() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("stages.json");
         fs::write(&path, "{\"crash\": {\"fail").unwrap();

@@ -37,7 +37,7 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     std::fs::remove_dir_all(folder.join("build")).ok();
     installed?;
 
-    let mut tests = rust_tests::black_box(workspace);
+    let mut tests = rust_tests::black_box_command(workspace);
     tests
         .args(["--test", "api", "--"])
         .args(TESTS)

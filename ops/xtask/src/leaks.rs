@@ -28,10 +28,10 @@ pub(crate) fn mark(command: &mut Command) -> &mut Command {
 /// Kills the marked processes whose executable's name begins with `program`, and returns an error that names them.
 pub(crate) fn check(program: &str) -> Result<()> {
     let deadline = Instant::now() + EXIT_TIMEOUT;
-    let mut leaked = find(program);
+    let mut leaked = find_marked_processes(program);
     while !leaked.is_empty() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(50));
-        leaked = find(program);
+        leaked = find_marked_processes(program);
     }
     if leaked.is_empty() {
         return Ok(());
@@ -46,7 +46,7 @@ pub(crate) fn check(program: &str) -> Result<()> {
     Err(anyhow!(message))
 }
 
-fn find(program: &str) -> Vec<Pid> {
+fn find_marked_processes(program: &str) -> Vec<Pid> {
     let marker = format!("{MARKER}={}", std::process::id());
     let is_leaked = |process: &Path| {
         let executable = fs::read_link(process.join("exe")).unwrap_or_default();
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_marked_process_is_reported_and_killed_and_an_unmarked_one_is_left_alone() {
+    fn only_marked_processes_are_killed_as_leaks() {
         let shell = Path::new("/bin/sh").canonicalize().unwrap();
         let name = shell.file_name().unwrap().to_str().unwrap();
         let mut leaked = start(mark(&mut Command::new("/bin/sh")));

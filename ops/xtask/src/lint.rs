@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// Runs rustfmt, the linters for scripts, and clippy with warnings denied.
-pub(crate) fn code(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+pub(crate) fn check_code(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     command::run(workspace.cargo().args(["fmt", "--all", "--check"]))?;
     scripts::lint(workspace)?;
     console::lint(workspace)?;
@@ -39,7 +39,7 @@ pub(crate) fn code(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
 }
 
 /// Runs rustdoc with warnings denied.
-pub(crate) fn docs(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+pub(crate) fn check_docs(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     command::run(
         workspace
             .cargo()
@@ -56,7 +56,7 @@ pub(crate) fn docs(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
 
 /// Runs `cargo deny`. The advisory check needs a database that is fetched with git and is not reachable from every
 /// machine. The check is reported as a gap only if that fetch fails, and this gap is always allowed.
-pub(crate) fn deny(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+pub(crate) fn check_dependencies(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     let deny = tools::cargo_deny(workspace)?;
     let check = |what: &[&str]| {
         let mut command = std::process::Command::new(&deny);

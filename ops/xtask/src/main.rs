@@ -148,7 +148,7 @@ fn main() -> ExitCode {
             print_stages();
             Ok(true)
         }
-        Task::Test(options) => test(&options),
+        Task::Test(options) => run_stages(&options),
         Task::Ci {
             seconds,
             allow_gap,
@@ -167,7 +167,9 @@ fn main() -> ExitCode {
             healing,
             disk_loss,
         } => Workspace::find()
-            .and_then(|workspace| simulation::clusters(&workspace, seed, seeds, healing, disk_loss))
+            .and_then(|workspace| {
+                simulation::simulate_clusters(&workspace, seed, seeds, healing, disk_loss)
+            })
             .map(|()| true),
         Task::Bench(options) => bench(&options),
         Task::Package(options) => package::build(&options).map(|()| true),
@@ -196,7 +198,7 @@ fn print_stages() {
 }
 
 /// Runs the selected stages. Returns true if none failed.
-fn test(options: &Test) -> Result<bool> {
+fn run_stages(options: &Test) -> Result<bool> {
     let stages = selected_stages(options)?;
     let workspace = Workspace::find()?;
     let budget = if options.full {
@@ -268,7 +270,7 @@ fn bench(options: &Bench) -> Result<bool> {
 mod tests {
     use super::*;
 
-    fn selected(line: &str) -> Result<Vec<&'static str>> {
+    fn selected_stage_names(line: &str) -> Result<Vec<&'static str>> {
         let Task::Test(options) = Arguments::parse_from(line.split(' ')).task else {
             panic!("{line}");
         };
@@ -279,15 +281,18 @@ mod tests {
     }
 
     #[test]
-    fn options_select_the_core_stages_all_stages_or_a_group() {
-        assert_eq!(selected("xtask test").unwrap(), ["unit", "api"]);
-        assert_eq!(selected("xtask test --all").unwrap().len(), STAGES.len());
-        let servers = selected("xtask test --servers").unwrap();
+    fn options_select_stages() {
+        assert_eq!(selected_stage_names("xtask test").unwrap(), ["unit", "api"]);
+        assert_eq!(
+            selected_stage_names("xtask test --all").unwrap().len(),
+            STAGES.len()
+        );
+        let servers = selected_stage_names("xtask test --servers").unwrap();
         assert!(
             servers.contains(&"chaos") && servers.contains(&"stores") && !servers.contains(&"unit")
         );
-        let group = selected("xtask test --stage database").unwrap();
+        let group = selected_stage_names("xtask test --stage database").unwrap();
         assert_eq!(group, ["database-mariadb", "database-galera"]);
-        assert!(selected("xtask test --stage data").is_err());
+        assert!(selected_stage_names("xtask test --stage data").is_err());
     }
 }

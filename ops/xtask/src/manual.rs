@@ -30,22 +30,24 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
         tools::ensure_program(program, package)?;
     }
     workspace.build()?;
-    let mut scenarios = script(workspace, "run.py")?;
+    let mut scenarios = script_command(workspace, "run.py")?;
     scenarios.arg("--binary").arg(workspace.binary());
-    scenarios.arg("--clients").arg(tools::clients(workspace)?);
-    scenarios.arg("--faketime").arg(tools::faketime()?);
+    scenarios
+        .arg("--clients")
+        .arg(tools::ensure_clients(workspace)?);
+    scenarios.arg("--faketime").arg(tools::ensure_faketime()?);
     scenarios.arg("--dir").arg(workspace.folder("manual")?);
     command::run_capturing_stderr(&mut scenarios)?;
     Ok(Outcome::Passed)
 }
 
 /// Checks the relative links and anchors of all Markdown files.
-pub(crate) fn links(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
-    command::run_capturing_stderr(&mut script(workspace, "links.py")?)?;
+pub(crate) fn check_links(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+    command::run_capturing_stderr(&mut script_command(workspace, "links.py")?)?;
     Ok(Outcome::Passed)
 }
 
-fn script(workspace: &Workspace, name: &str) -> Result<Command> {
+fn script_command(workspace: &Workspace, name: &str) -> Result<Command> {
     tools::ensure_program("python3", "python3")?;
     let mut python = Command::new("python3");
     python.arg(workspace.path("tests/manual").join(name));

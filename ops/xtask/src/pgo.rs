@@ -45,7 +45,7 @@ pub(crate) fn build(options: &Pgo) -> Result<()> {
 
     let instrumented = folder.join("glimpse-instrumented");
     build_node("-Cprofile-generate", &instrumented)?;
-    let mut workload = Command::new(workspace.harness());
+    let mut workload = Command::new(workspace.harness_binary());
     workload.arg("train").arg("--glimpse").arg(&instrumented);
     workload.arg("--dir").arg(&folder);
     // With `%m`, every process adds its counts to the same file when it exits.
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_llvm_version_is_read_from_rustc_and_from_llvm_profdata() {
+    fn llvm_version_is_parsed() {
         for (text, expected) in [
             ("release: 1.95.0\nLLVM version: 22.1.2\n", Some(22)),
             ("Debian LLVM version 14.0.6\n  Optimized build.\n", Some(14)),
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_or_empty_profile_is_an_error() {
+    fn missing_or_empty_profile_is_error() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("1.profraw");
         assert!(raw_profiles(folder.path()).is_err());

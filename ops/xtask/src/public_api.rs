@@ -20,9 +20,9 @@ pub(crate) struct PublicApi {
 pub(crate) fn write(options: &PublicApi) -> Result<()> {
     let workspace = Workspace::find()?;
     let Some(release) = &options.release else {
-        return command::run(&mut generator(&workspace, "update")?);
+        return command::run(&mut prepare_generator(&workspace, "update")?);
     };
-    let mut record = generator(&workspace, "record")?;
+    let mut record = prepare_generator(&workspace, "record")?;
     let messages = command::output(cargo(&workspace, "check").arg("--message-format=json"))?;
     let artifacts = workspace.target.join("doc/artifacts.jsonl");
     fs::write(&artifacts, messages).with_context(|| artifacts.display().to_string())?;
@@ -32,11 +32,11 @@ pub(crate) fn write(options: &PublicApi) -> Result<()> {
 
 /// Fails if a public item was added, removed or changed without its list.
 pub(crate) fn check(workspace: &Workspace) -> Result<()> {
-    command::run_capturing_stderr(&mut generator(workspace, "check")?)
+    command::run_capturing_stderr(&mut prepare_generator(workspace, "check")?)
 }
 
 /// Writes rustdoc's JSON, and returns the command that runs `action` of the Python package on it.
-fn generator(workspace: &Workspace, action: &str) -> Result<Command> {
+fn prepare_generator(workspace: &Workspace, action: &str) -> Result<Command> {
     tools::ensure_program("python3", "python3")?;
     let mut doc = cargo(workspace, "doc");
     doc.args(["--no-deps", "--quiet"])

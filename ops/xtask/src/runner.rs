@@ -60,7 +60,7 @@ impl<'a> Runner<'a> {
     pub(crate) fn run_unless_passed(&mut self, stage: &'static Stage) {
         let commit = git::clean_head(&self.workspace.root);
         let record = self.history.get(stage.name);
-        match commit.and_then(|commit| record.passed(&commit, self.budget)) {
+        match commit.and_then(|commit| record.reusable_pass(&commit, self.budget)) {
             Some(pass) => self.rows.push(Row {
                 name: stage.name,
                 time: format_time(pass.time),
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs git: cargo xtask test --stage tools"]
-    fn resuming_skips_only_a_pass_on_the_same_files() {
+    fn resume_skips_only_passes_on_unchanged_checkout() {
         let root = tempfile::tempdir().unwrap();
         let target = tempfile::tempdir().unwrap();
         let workspace = Workspace {
@@ -260,22 +260,25 @@ mod tests {
         evaluate_outcome(outcome, &allowed).0
     }
 
-    fn gaps(names: &[&'static str]) -> Result<Outcome> {
+    fn outcome_with_gaps(names: &[&'static str]) -> Result<Outcome> {
         let reason = |name: &&'static str| (*name, "not installed".to_owned());
         Ok(Outcome::Gaps(names.iter().map(reason).collect()))
     }
 
     #[test]
-    fn what_did_not_run_fails_unless_its_gap_is_allowed() {
+    fn gap_fails_stage_unless_allowed() {
         assert_eq!(verdict(Ok(Outcome::Passed), &[]), Passed);
         assert_eq!(verdict(Err(anyhow!("no")), &["lint"]), Failed);
-        assert_eq!(verdict(gaps(&["qemu"]), &[]), Failed);
-        assert_eq!(verdict(gaps(&["qemu"]), &["root"]), Failed);
-        assert_eq!(verdict(gaps(&["qemu"]), &["root", "qemu"]), Incomplete);
-        let both = || gaps(&["qemu", "browser"]);
+        assert_eq!(verdict(outcome_with_gaps(&["qemu"]), &[]), Failed);
+        assert_eq!(verdict(outcome_with_gaps(&["qemu"]), &["root"]), Failed);
+        assert_eq!(
+            verdict(outcome_with_gaps(&["qemu"]), &["root", "qemu"]),
+            Incomplete
+        );
+        let both = || outcome_with_gaps(&["qemu", "browser"]);
         assert_eq!(verdict(both(), &["qemu"]), Failed);
         assert_eq!(verdict(both(), &["browser"]), Failed);
         assert_eq!(verdict(both(), &["browser", "qemu"]), Incomplete);
-        assert_eq!(verdict(gaps(&ALWAYS_ALLOWED), &[]), Incomplete);
+        assert_eq!(verdict(outcome_with_gaps(&ALWAYS_ALLOWED), &[]), Incomplete);
     }
 }

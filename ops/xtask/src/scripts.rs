@@ -21,7 +21,8 @@ pub(crate) fn lint(workspace: &Workspace) -> Result<()> {
     files.retain(|file| UNLINTED.lines().all(|exempt| exempt != file));
     let written_in = |wanted: Language| -> Vec<&str> {
         let matches = |file: &&str| {
-            first_line(&workspace.path(file)).and_then(|line| language(file, &line)) == Some(wanted)
+            first_line(&workspace.path(file)).and_then(|line| detect_language(file, &line))
+                == Some(wanted)
         };
         files.iter().map(String::as_str).filter(matches).collect()
     };
@@ -36,7 +37,7 @@ pub(crate) fn lint(workspace: &Workspace) -> Result<()> {
     };
 
     let python = written_in(Language::Python);
-    let linters = tools::linters(workspace)?;
+    let linters = tools::ensure_linters(workspace)?;
     let ruff = linters.join("ruff");
     check(&ruff, &["check", "--no-cache"], &python)?;
     check(&ruff, &["format", "--no-cache", "--check"], &python)?;
@@ -62,7 +63,7 @@ fn first_line(path: &Path) -> Option<String> {
 }
 
 /// Detects the language from the file's extension or its `#!` line.
-fn language(file: &str, first_line: &str) -> Option<Language> {
+fn detect_language(file: &str, first_line: &str) -> Option<Language> {
     let interpreter = first_line.strip_prefix("#!").unwrap_or_default();
     let mut words = interpreter.split(['/', ' ']);
     if file.ends_with(".py") || interpreter.contains("python") {
@@ -84,12 +85,18 @@ mod tests {
 
     #[test]
     fn scripts_are_found_by_extension_or_interpreter() {
-        assert_eq!(language("ops/tool.py", ""), Some(Python));
-        assert_eq!(language("ops/tool", "#!/usr/bin/env python3"), Some(Python));
-        assert_eq!(language("ops/lib.sh", "# a library"), Some(Shell));
-        assert_eq!(language("ops/postinst", "#!/bin/sh -e"), Some(Shell));
-        assert_eq!(language("ops/run", "#!/usr/bin/env bash"), Some(Shell));
-        assert_eq!(language("src/lib.rs", "#![allow(unused)]"), None);
+        assert_eq!(detect_language("ops/tool.py", ""), Some(Python));
+        assert_eq!(
+            detect_language("ops/tool", "#!/usr/bin/env python3"),
+            Some(Python)
+        );
+        assert_eq!(detect_language("ops/lib.sh", "# a library"), Some(Shell));
+        assert_eq!(detect_language("ops/postinst", "#!/bin/sh -e"), Some(Shell));
+        assert_eq!(
+            detect_language("ops/run", "#!/usr/bin/env bash"),
+            Some(Shell)
+        );
+        assert_eq!(detect_language("src/lib.rs", "#![allow(unused)]"), None);
         assert!(is_test("tests/released/record.py") && is_test("ops/test_tool.py"));
         assert!(!is_test("ops/latest.py"));
     }

@@ -10,14 +10,14 @@ use anyhow::Result;
 
 use crate::{
     command, consumers,
-    rust_tests::black_box,
+    rust_tests::black_box_command,
     stage::{Budget, Outcome},
     tools,
     workspace::Workspace,
 };
 
 /// Tests a node whose store and data directory are on a small, separate file system that fills up.
-pub(crate) fn full_disk(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
+pub(crate) fn run_full_disk_stage(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     if !tools::is_root() {
         return Ok(Outcome::gap(
             "full-disk",
@@ -25,7 +25,7 @@ pub(crate) fn full_disk(workspace: &Workspace, budget: Budget) -> Result<Outcome
         ));
     }
     workspace.build()?;
-    let mut full = black_box(workspace);
+    let mut full = black_box_command(workspace);
     full.args([
         "--test",
         "full_disk",
@@ -42,14 +42,14 @@ pub(crate) fn full_disk(workspace: &Workspace, budget: Budget) -> Result<Outcome
 const CHAOS_SECONDS: (u32, u32) = (120, 600);
 
 /// Tests a cluster of five nodes while they are killed, suspended, partitioned and out of disk space.
-pub(crate) fn chaos(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
+pub(crate) fn run_chaos_stage(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     if !tools::is_root() {
         return Ok(Outcome::gap("chaos", "cutting connections needs root"));
     }
     tools::ensure_program("nft", "nftables")?;
     workspace.build()?;
     let seconds = budget.select(CHAOS_SECONDS);
-    let mut test = black_box(workspace);
+    let mut test = black_box_command(workspace);
     test.args(["--test", "chaos", "--", "--include-ignored", "--nocapture"])
         .env("GLIMPSE_CHAOS_SECONDS", seconds.to_string());
     command::run_tests(&mut test, 1, &[])?;
@@ -58,13 +58,13 @@ pub(crate) fn chaos(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
 
 /// Runs ten edges in network namespaces with a small image. Only the benchmark rows whose pass criteria are byte counts
 /// are run.
-pub(crate) fn site(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
+pub(crate) fn run_site_stage(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     if !tools::is_root() {
         return Ok(Outcome::gap("site", "network namespaces need root"));
     }
     workspace.build()?;
     workspace.build_harness()?;
-    let mut bench = Command::new(workspace.harness());
+    let mut bench = Command::new(workspace.harness_binary());
     bench.args(["edge", "--quick", "--rounds", budget.select(("1", "9"))]);
     for row in ["site-storm", "site-cut", "site-kill"] {
         bench.args(["--row", row]);
@@ -75,7 +75,7 @@ pub(crate) fn site(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
 }
 
 /// Boots a real virtual machine through an edge, and tests real NBD clients.
-pub(crate) fn boot(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+pub(crate) fn run_boot_stage(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     if !tools::is_root() || std::env::consts::ARCH != "x86_64" {
         return Ok(Outcome::gap(
             "boot",
@@ -84,7 +84,7 @@ pub(crate) fn boot(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     }
     let folder = prepare_qemu(workspace)?;
     workspace.build()?;
-    let mut tests = black_box(workspace);
+    let mut tests = black_box_command(workspace);
     tests
         .args(["--test", "boot", "--", "--include-ignored", "--nocapture"])
         .env("GLIMPSE_BOOT", folder);
@@ -93,7 +93,7 @@ pub(crate) fn boot(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
 }
 
 /// Tests the FUSE mounts, and boots Debian from disks that Nova makes from the image cache that an edge has filled.
-pub(crate) fn nova(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
+pub(crate) fn run_nova_stage(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     if !tools::can_mount_fuse() || std::env::consts::ARCH != "x86_64" {
         return Ok(Outcome::gap("nova", "it needs root, FUSE and x86-64"));
     }
@@ -105,7 +105,7 @@ pub(crate) fn nova(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     let mut debian = Command::new(workspace.path("tests/nova/debian.sh"));
     command::run(debian.arg(&qemu).arg(&disks).arg("small"))?;
     workspace.build()?;
-    let mut tests = black_box(workspace);
+    let mut tests = black_box_command(workspace);
     tests
         .args(["--test", "nova", "--", "--include-ignored", "--nocapture"])
         .args(["--skip", "upgrade::"])
@@ -141,7 +141,7 @@ fn prepare_qemu(workspace: &Workspace) -> Result<PathBuf> {
 }
 
 /// Runs the tests that use a real Keystone.
-pub(crate) fn keystone(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+pub(crate) fn run_keystone_stage(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     let mut tests = tests_with_keystone(workspace)?;
     // Run one test at a time: they share a Keystone on SQLite, which allows only one writer.
     tests
@@ -155,7 +155,7 @@ pub(crate) fn keystone(workspace: &Workspace, _budget: Budget) -> Result<Outcome
 const SOAK_SECONDS: (u32, u32) = (75, 300);
 
 /// Runs a mixed load while tokens and the policy change and Keystone goes down and comes back.
-pub(crate) fn soak(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
+pub(crate) fn run_soak_stage(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     let seconds = budget.select(SOAK_SECONDS);
     let mut test = tests_with_keystone(workspace)?;
     test.args(["--test", "soak", "--", "--include-ignored", "--nocapture"])
@@ -168,9 +168,9 @@ pub(crate) fn soak(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
 /// from a copy of a directory prepared here, and stops when its tests end.
 pub(crate) fn tests_with_keystone(workspace: &Workspace) -> Result<Command> {
     workspace.build()?;
-    let python = tools::keystone(workspace)?;
+    let python = tools::ensure_keystone(workspace)?;
     let folder = prepare_keystone(workspace, &python)?;
-    let mut tests = black_box(workspace);
+    let mut tests = black_box_command(workspace);
     tests
         .env("GLIMPSE_KEYSTONE", python)
         .env("GLIMPSE_KEYSTONE_FOLDER", folder);

@@ -19,9 +19,9 @@ const REPAIR_BUDGET: ((u64, u64), (u64, u64)) = ((12, 500), (200, 10_000));
 /// disk of each node of an upload at each step.
 const DISK_LOSS_SEEDS: (u64, u64) = (105, 2_100);
 
-const CLUSTER_TEST: &str = "clusters_keep_their_promises_whatever_fails";
-const REPAIR_TEST: &str = "every_divergence_is_healed_in_time_and_nothing_healthy_is_deleted";
-const DISK_LOSS_TEST: &str = "no_acknowledged_image_is_lost_with_a_disk";
+const CLUSTER_TEST: &str = "cluster_invariants_hold_under_faults";
+const REPAIR_TEST: &str = "workers_repair_divergence_without_data_loss";
+const DISK_LOSS_TEST: &str = "acknowledged_images_survive_disk_loss";
 
 /// Number of thread interleavings that each `shuttle` test explores: by default, and with `--full`.
 const SCHEDULES: (&str, &str) = ("1000", "50000");
@@ -46,15 +46,15 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
         None,
     )?;
     let names = [
-        "every_planted_bug_is_found",
-        "every_planted_bug_of_the_copies_is_found",
-        "every_planted_bug_of_the_workers_is_found",
-        "the_same_seed_gives_the_same_disk_loss",
-        "the_same_seed_gives_the_same_healing",
-        "the_same_seed_gives_the_same_run",
+        "planted_cluster_bugs_are_found",
+        "planted_copy_bugs_are_found",
+        "planted_worker_bugs_are_found",
+        "same_seed_gives_same_disk_loss",
+        "same_seed_gives_same_repairs",
+        "same_seed_gives_same_run",
         "acknowledging_after_one_copy_loses_an_image",
     ];
-    let mut others = rust_tests::crates(workspace);
+    let mut others = rust_tests::crate_test_command(workspace);
     others.arg("--").args(names);
     others.args(["--include-ignored", "--nocapture"]);
     // Each detected bug causes a panic, so turn backtraces off.
@@ -66,7 +66,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
 /// Simulates one cluster for each of `seeds` consecutive seeds, starting at `first`. With `healing`, runs the
 /// simulation in which stores and image records become inconsistent and are repaired. With `disk_loss`, runs the one in
 /// which a disk is lost during an upload.
-pub(crate) fn clusters(
+pub(crate) fn simulate_clusters(
     workspace: &Workspace,
     first: u64,
     seeds: u64,
@@ -88,7 +88,7 @@ fn from_seeds(
     seeds: u64,
     divergences: Option<u64>,
 ) -> Result<()> {
-    let mut tests = rust_tests::crates(workspace);
+    let mut tests = rust_tests::crate_test_command(workspace);
     tests
         .args(["--", name, "--nocapture"])
         .env("GLIMPSE_SEED", first.to_string())

@@ -35,7 +35,7 @@ pub(crate) const STAGES: &[Stage] = &[
         seconds: 120,
         setup_seconds: 0,
         paths: &[],
-        run: rust_tests::unit,
+        run: rust_tests::run_unit_stage,
     },
     Stage {
         name: "api",
@@ -44,7 +44,7 @@ pub(crate) const STAGES: &[Stage] = &[
         seconds: 240,
         setup_seconds: 0,
         paths: &[],
-        run: rust_tests::api,
+        run: rust_tests::run_api_stage,
     },
     Stage {
         name: "lint-code",
@@ -53,7 +53,7 @@ pub(crate) const STAGES: &[Stage] = &[
         seconds: 120,
         setup_seconds: 180,
         paths: &[],
-        run: lint::code,
+        run: lint::check_code,
     },
     Stage {
         name: "lint-links",
@@ -62,7 +62,7 @@ pub(crate) const STAGES: &[Stage] = &[
         seconds: 2,
         setup_seconds: 0,
         paths: &[],
-        run: manual::links,
+        run: manual::check_links,
     },
     Stage {
         name: "released",
@@ -88,7 +88,7 @@ pub(crate) const STAGES: &[Stage] = &[
             "tests/src/",
             "ops/xtask/",
         ],
-        run: lint::docs,
+        run: lint::check_docs,
     },
     Stage {
         name: "lint-deny",
@@ -97,7 +97,7 @@ pub(crate) const STAGES: &[Stage] = &[
         seconds: 10,
         setup_seconds: 120,
         paths: &["Cargo.lock", "Cargo.toml", "deny.toml"],
-        run: lint::deny,
+        run: lint::check_dependencies,
     },
     Stage {
         name: "tools",
@@ -122,7 +122,7 @@ pub(crate) const STAGES: &[Stage] = &[
         seconds: 70,
         setup_seconds: 0,
         paths: &["bench/"],
-        run: rust_tests::harness,
+        run: rust_tests::run_harness_stage,
     },
     Stage {
         name: "crash",
@@ -142,7 +142,7 @@ pub(crate) const STAGES: &[Stage] = &[
             "node/store/src/file",
             "tests/tests/crash",
         ],
-        run: rust_tests::crash,
+        run: rust_tests::run_crash_stage,
     },
     Stage {
         name: "damage",
@@ -163,7 +163,7 @@ pub(crate) const STAGES: &[Stage] = &[
             "node/store/src/file",
             "tests/tests/damage",
         ],
-        run: rust_tests::damage,
+        run: rust_tests::run_damage_stage,
     },
     Stage {
         name: "simulation",
@@ -244,7 +244,7 @@ pub(crate) const STAGES: &[Stage] = &[
             "tests/tests/fuzz.rs",
             "node/digest/",
         ],
-        run: rust_tests::fuzz,
+        run: rust_tests::run_fuzz_stage,
     },
     Stage {
         name: "clients",
@@ -341,7 +341,7 @@ pub(crate) const STAGES: &[Stage] = &[
             "tests/authorization/",
             "ops/xtask/src/differential.rs",
         ],
-        run: differential::authorization,
+        run: differential::run_authorization_stage,
     },
     Stage {
         name: "full-disk",
@@ -360,7 +360,7 @@ pub(crate) const STAGES: &[Stage] = &[
             "tests/tests/full_disk.rs",
             "tests/tests/full_disk/",
         ],
-        run: servers::full_disk,
+        run: servers::run_full_disk_stage,
     },
     Stage {
         name: "chaos",
@@ -380,7 +380,7 @@ pub(crate) const STAGES: &[Stage] = &[
             "tests/tests/chaos",
             "ops/xtask/src/servers.rs",
         ],
-        run: servers::chaos,
+        run: servers::run_chaos_stage,
     },
     Stage {
         name: "site",
@@ -389,7 +389,7 @@ pub(crate) const STAGES: &[Stage] = &[
         seconds: 40,
         setup_seconds: 0,
         paths: &["node/edge/src/", "bench/src/rows/edge/"],
-        run: servers::site,
+        run: servers::run_site_stage,
     },
     Stage {
         name: "manual",
@@ -469,7 +469,7 @@ pub(crate) const STAGES: &[Stage] = &[
             "tests/tests/keystone",
             "ops/xtask/src/servers.rs",
         ],
-        run: servers::keystone,
+        run: servers::run_keystone_stage,
     },
     Stage {
         name: "soak",
@@ -478,7 +478,7 @@ pub(crate) const STAGES: &[Stage] = &[
         seconds: 100,
         setup_seconds: 90,
         paths: &["node/keystone/", "node/auth/src/", "tests/tests/soak"],
-        run: servers::soak,
+        run: servers::run_soak_stage,
     },
     Stage {
         name: "edge",
@@ -502,7 +502,7 @@ pub(crate) const STAGES: &[Stage] = &[
         seconds: 50,
         setup_seconds: 60,
         paths: &["node/edge/src/", "tests/boot/", "tests/tests/boot.rs"],
-        run: servers::boot,
+        run: servers::run_boot_stage,
     },
     Stage {
         name: "nova",
@@ -519,7 +519,7 @@ pub(crate) const STAGES: &[Stage] = &[
             "tests/nova/",
             "tests/tests/nova/",
         ],
-        run: servers::nova,
+        run: servers::run_nova_stage,
     },
     Stage {
         name: "cloud",
@@ -551,7 +551,7 @@ pub(crate) const STAGES: &[Stage] = &[
             "tests/tests/database/",
             "ops/xtask/src/database.rs",
         ],
-        run: database::mariadb_and_sqlite,
+        run: database::run_mariadb_stage,
     },
     Stage {
         name: "notifications",
@@ -583,7 +583,7 @@ pub(crate) const STAGES: &[Stage] = &[
             "tests/tests/database/",
             "ops/xtask/src/database.rs",
         ],
-        run: database::galera,
+        run: database::run_galera_stage,
     },
     Stage {
         name: "stores",
@@ -614,7 +614,7 @@ pub(crate) const STAGES: &[Stage] = &[
             "tests/tests/stores/glance_interop.rs",
             "ops/xtask/src/stores.rs",
         ],
-        run: stores::exchange,
+        run: stores::run_exchange_stage,
     },
     Stage {
         name: "tempest-strict",
@@ -635,7 +635,7 @@ pub(crate) const STAGES: &[Stage] = &[
             "tests/tempest/",
             "ops/xtask/src/tempest.rs",
         ],
-        run: tempest::strict,
+        run: tempest::run_strict_suite,
     },
     Stage {
         name: "tempest-lax",
@@ -654,7 +654,7 @@ pub(crate) const STAGES: &[Stage] = &[
             "tests/tempest/",
             "ops/xtask/src/tempest.rs",
         ],
-        run: tempest::lax,
+        run: tempest::run_lax_suite,
     },
     Stage {
         name: "tempest-formats",
@@ -668,7 +668,7 @@ pub(crate) const STAGES: &[Stage] = &[
             "tests/tempest/",
             "ops/xtask/src/tempest.rs",
         ],
-        run: tempest::formats,
+        run: tempest::run_formats_suite,
     },
     Stage {
         name: "consumers",
@@ -702,7 +702,7 @@ mod tests {
 
     /// A path that was renamed would silently stop selecting its stage.
     #[test]
-    fn every_path_of_a_stage_matches_a_file() {
+    fn every_path_of_stage_matches_file() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         for stage in STAGES {
             for (index, path) in stage.paths.iter().enumerate() {

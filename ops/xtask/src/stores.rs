@@ -23,15 +23,15 @@ const PORTS: [(&str, &str); 2] = [("CEPH_PORT", "10300"), ("SWIFT_PORT", "10400"
 pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     let servers = start(workspace)?;
-    let mut drivers = tests(workspace, &servers, "servers")?;
+    let mut drivers = test_command(workspace, &servers, "servers")?;
     if budget == Budget::Full {
         drivers.env("FULL_SIZE", "1");
     }
     command::run_tests(&mut drivers, 20, &["rbd", "s3", "swift"])?;
 
-    let mut node = tests(workspace, &servers, "stores")?;
+    let mut node = test_command(workspace, &servers, "stores")?;
     node.args(["--skip", "glance_interop::"]);
-    let outcome = match tools::qemu(workspace) {
+    let outcome = match tools::ensure_qemu(workspace) {
         Ok(path) => {
             node.env("PATH", path);
             Outcome::Passed
@@ -46,10 +46,10 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
 }
 
 /// Tests that the node and Glance can each serve and delete the images that the other has stored.
-pub(crate) fn exchange(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+pub(crate) fn run_exchange_stage(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     let servers = start(workspace)?;
-    let mut test = tests(workspace, &servers, "stores")?;
+    let mut test = test_command(workspace, &servers, "stores")?;
     test.arg("glance_interop::")
         .env("GLIMPSE_REFERENCE", tools::glance_venv(workspace)?);
     command::run_tests(&mut test, 1, &[])?;
@@ -57,7 +57,7 @@ pub(crate) fn exchange(workspace: &Workspace, _budget: Budget) -> Result<Outcome
 }
 
 /// Returns a `cargo test` command for one test binary, with access to Keystone, Ceph and Swift.
-fn tests(workspace: &Workspace, servers: &Servers, program: &str) -> Result<Command> {
+fn test_command(workspace: &Workspace, servers: &Servers, program: &str) -> Result<Command> {
     let mut tests = tests_with_keystone(workspace)?;
     // Use four threads, because these tests mostly wait for the servers.
     tests

@@ -12,15 +12,15 @@ use crate::{
     workspace::Workspace,
 };
 
-pub(crate) fn strict(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
+pub(crate) fn run_strict_suite(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     run_suite(workspace, budget, "tempest")
 }
 
-pub(crate) fn lax(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
+pub(crate) fn run_lax_suite(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     run_suite(workspace, budget, "tempest-lax")
 }
 
-pub(crate) fn formats(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
+pub(crate) fn run_formats_suite(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     run_suite(workspace, budget, "tempest-formats")
 }
 
@@ -28,14 +28,14 @@ pub(crate) fn formats(workspace: &Workspace, budget: Budget) -> Result<Outcome> 
 /// node, and spreads the strict suite over nodes and Glance on one MariaDB.
 fn run_suite(workspace: &Workspace, budget: Budget, suite: &str) -> Result<Outcome> {
     workspace.build()?;
-    let path = match tools::qemu(workspace) {
+    let path = match tools::ensure_qemu(workspace) {
         Ok(path) => path,
         Err(error) => return Ok(Outcome::Gaps(vec![("qemu", format!("{error:#}"))])),
     };
-    let tempest = tools::tempest(workspace)?;
-    let keystone = tools::keystone(workspace)?;
+    let tempest = tools::ensure_tempest(workspace)?;
+    let keystone = tools::ensure_keystone(workspace)?;
     let run = |servers: &str, options: &[&str]| {
-        let database = database::mariadb(workspace, servers)?;
+        let database = database::start_mariadb(workspace, servers)?;
         let stores = stores::start(workspace)?;
         let mut script = Command::new(&tempest);
         script

@@ -75,34 +75,34 @@ const GLANCE: &[&str] = &[
 const LINTERS: &[&str] = &["ruff==0.17.8", "mypy==2.5.0"];
 
 /// Installs `ruff` and `mypy` if necessary, and returns the directory that contains them.
-pub(crate) fn linters(workspace: &Workspace) -> Result<PathBuf> {
-    Ok(venv(workspace, "venv-linters", LINTERS)?.join("bin"))
+pub(crate) fn ensure_linters(workspace: &Workspace) -> Result<PathBuf> {
+    Ok(ensure_venv(workspace, "venv-linters", LINTERS)?.join("bin"))
 }
 
 /// PyPI packages: the validator and the fuzzer for the OpenAPI description.
 const OPENAPI: &[&str] = &["openapi-spec-validator==0.9.0", "schemathesis==4.32.5"];
 
 /// Installs the OpenAPI validator and fuzzer if necessary, and returns the directory that contains them.
-pub(crate) fn openapi(workspace: &Workspace) -> Result<PathBuf> {
-    Ok(venv(workspace, "venv-openapi", OPENAPI)?.join("bin"))
+pub(crate) fn ensure_openapi_tools(workspace: &Workspace) -> Result<PathBuf> {
+    Ok(ensure_venv(workspace, "venv-openapi", OPENAPI)?.join("bin"))
 }
 
 /// Returns the `bin` directory of a Python virtual environment with the real clients.
-pub(crate) fn clients(workspace: &Workspace) -> Result<PathBuf> {
-    Ok(venv(workspace, "venv", CLIENTS)?.join("bin"))
+pub(crate) fn ensure_clients(workspace: &Workspace) -> Result<PathBuf> {
+    Ok(ensure_venv(workspace, "venv", CLIENTS)?.join("bin"))
 }
 
 /// Returns the path of a Python virtual environment with Glance.
 pub(crate) fn glance_venv(workspace: &Workspace) -> Result<PathBuf> {
-    venv(workspace, "venv-reference", GLANCE)
+    ensure_venv(workspace, "venv-reference", GLANCE)
 }
 
 /// PyPI packages: Keystone, Barbican and a WSGI server for them.
 const KEYSTONE: &[&str] = &["keystone==30.0.0", "barbican==23.0.0", "waitress"];
 
 /// Returns the interpreter of a Python virtual environment with Keystone and Barbican.
-pub(crate) fn keystone(workspace: &Workspace) -> Result<PathBuf> {
-    Ok(venv(workspace, "venv-keystone", KEYSTONE)?
+pub(crate) fn ensure_keystone(workspace: &Workspace) -> Result<PathBuf> {
+    Ok(ensure_venv(workspace, "venv-keystone", KEYSTONE)?
         .join("bin")
         .join("python"))
 }
@@ -111,14 +111,14 @@ pub(crate) fn keystone(workspace: &Workspace) -> Result<PathBuf> {
 const TEMPEST: &[&str] = &["tempest==47.0.0", "python-subunit", "setuptools"];
 
 /// Returns the interpreter of a Python virtual environment with Tempest.
-pub(crate) fn tempest(workspace: &Workspace) -> Result<PathBuf> {
-    Ok(venv(workspace, "venv-tempest", TEMPEST)?
+pub(crate) fn ensure_tempest(workspace: &Workspace) -> Result<PathBuf> {
+    Ok(ensure_venv(workspace, "venv-tempest", TEMPEST)?
         .join("bin")
         .join("python"))
 }
 
 /// Creates a `python3` virtual environment with `packages` under the target directory, unless it already exists.
-fn venv(workspace: &Workspace, name: &str, packages: &[&str]) -> Result<PathBuf> {
+fn ensure_venv(workspace: &Workspace, name: &str, packages: &[&str]) -> Result<PathBuf> {
     venv_from(workspace, Path::new("python3"), name, packages)
 }
 
@@ -138,7 +138,7 @@ pub(crate) fn venv_from(
         return Ok(folder);
     }
     if !command::succeeds(Command::new(python).args(["-c", "import ensurepip, venv"])) {
-        apt(&["python3-venv"])?;
+        apt_install(&["python3-venv"])?;
     }
     command::run(Command::new(python).args(["-m", "venv"]).arg(&folder))?;
     command::run(
@@ -156,22 +156,22 @@ pub(crate) fn ensure_program(name: &str, package: &str) -> Result<()> {
     if std::env::split_paths(&path).any(|folder| folder.join(name).is_file()) {
         Ok(())
     } else {
-        apt(&[package])
+        apt_install(&[package])
     }
 }
 
 /// Installs libfaketime if necessary and returns its path. The library fakes the wall clock of a program.
-pub(crate) fn faketime() -> Result<PathBuf> {
+pub(crate) fn ensure_faketime() -> Result<PathBuf> {
     let folder = format!("/usr/lib/{}-linux-gnu/faketime", std::env::consts::ARCH);
     let library = Path::new(&folder).join("libfaketimeMT.so.1");
     if !library.exists() {
-        apt(&["libfaketime"])?;
+        apt_install(&["libfaketime"])?;
     }
     Ok(library)
 }
 
 /// Installs Chromium and ChromeDriver if they are missing.
-pub(crate) fn browser() -> Result<()> {
+pub(crate) fn ensure_browser() -> Result<()> {
     let start = || {
         ["chromium", "chromedriver"]
             .iter()
@@ -180,7 +180,7 @@ pub(crate) fn browser() -> Result<()> {
     if start() {
         return Ok(());
     }
-    apt(&["chromium", "chromium-driver"])?;
+    apt_install(&["chromium", "chromium-driver"])?;
     if start() {
         Ok(())
     } else {
@@ -193,11 +193,12 @@ pub(crate) fn browser() -> Result<()> {
 /// Debian ships the HTTP driver in a separate package, whose version must match the tools. If the tools are installed
 /// without the driver, they are left untouched, and a matching pair of packages is unpacked under the target directory.
 /// QEMU finds its drivers there relative to its executables.
-pub(crate) fn qemu(workspace: &Workspace) -> Result<OsString> {
+pub(crate) fn ensure_qemu(workspace: &Workspace) -> Result<OsString> {
     let installed = std::env::var_os("PATH").unwrap_or_default();
     if !command::succeeds(Command::new("qemu-img").arg("--version")) {
         // Without root this fails, and the packages are unpacked below instead.
-        apt(&["qemu-utils", "qemu-block-extra"]).unwrap_or_else(|error| println!("{error:#}"));
+        apt_install(&["qemu-utils", "qemu-block-extra"])
+            .unwrap_or_else(|error| println!("{error:#}"));
     }
     if reads_http(&installed) {
         return Ok(installed);
@@ -260,7 +261,7 @@ fn unpack_qemu(folder: &Path) -> Result<()> {
 }
 
 /// Installs Debian packages, which needs root.
-fn apt(packages: &[&str]) -> Result<()> {
+fn apt_install(packages: &[&str]) -> Result<()> {
     let wanted = packages.join(" ");
     if !is_root() {
         bail!("install {wanted} first: this user may not (root may)");

@@ -77,7 +77,7 @@ pub(crate) fn with_binary(
 
 /// Runs the tests of one test binary that `filters` select. Each filter must select a test.
 fn run_tests(workspace: &Workspace, before: &Path, program: &str, filters: &[&str]) -> Result<()> {
-    let mut tests = rust_tests::black_box(workspace);
+    let mut tests = rust_tests::black_box_command(workspace);
     tests
         .args(["--test", program, "--", "--ignored", "--show-output"])
         .args(filters)

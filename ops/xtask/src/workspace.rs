@@ -54,7 +54,7 @@ impl Workspace {
         Ok(Self {
             root: path("workspace_root")?,
             target: path("target_directory")?,
-            tests: tests(&metadata),
+            tests: test_targets(&metadata),
             product_crates: product_crates(&metadata),
         })
     }
@@ -78,11 +78,11 @@ impl Workspace {
     }
 
     /// Path of the load harness binary.
-    pub(crate) fn harness(&self) -> PathBuf {
+    pub(crate) fn harness_binary(&self) -> PathBuf {
         self.target.join("debug").join("glimpse-bench")
     }
 
-    /// Builds [`Workspace::harness`].
+    /// Builds [`Workspace::harness_binary`].
     pub(crate) fn build_harness(&self) -> Result<()> {
         self.build_debug("glimpse-bench")
     }
@@ -140,7 +140,7 @@ impl Workspace {
     }
 }
 
-fn tests(metadata: &serde_json::Value) -> Vec<String> {
+fn test_targets(metadata: &serde_json::Value) -> Vec<String> {
     let all = |value: &serde_json::Value| value.as_array().cloned().unwrap_or_default();
     let packages = all(&metadata["packages"]).into_iter();
     let targets = packages

@@ -181,7 +181,7 @@ pub fn open(
         shared,
         reader: reader.clone(),
     };
-    Ok(Registry::at_home(
+    Ok(Registry::from_backend(
         Arc::new(backend),
         reader,
         registry,
@@ -264,7 +264,7 @@ impl SqlBackend {
             .map_err(|_| stopped())
     }
 
-    async fn ended(&self) -> Result<(), Fault> {
+    async fn wait_until_stopped(&self) -> Result<(), Fault> {
         let mut ended = self.shared.ended.subscribe();
         let ended = ended.wait_for(Option::is_some).await;
         ended.ok().and_then(|ended| ended.clone()).unwrap_or(Ok(()))
@@ -348,11 +348,11 @@ impl glimpse_registry::home::Home for SqlBackend {
 
     async fn stop(&self) -> glimpse_registry::Result<()> {
         drop(self.shared.requests.send(SessionRequest::Stop).await);
-        Ok(self.ended().await?)
+        Ok(self.wait_until_stopped().await?)
     }
 
     async fn faulted(&self) -> String {
-        match self.ended().await {
+        match self.wait_until_stopped().await {
             Err(fault) => fault.to_string(),
             Ok(()) => std::future::pending().await,
         }

@@ -15,13 +15,13 @@ use parking_lot::Mutex;
 
 use crate::{
     Config, Finding, UnsupportedStores,
-    compare::{MAX_FINDINGS, RowScan, orphans},
+    compare::{MAX_FINDINGS, RowScan, find_orphaned_rows},
     connection::Connection,
     error::{Error, Result},
     glance::{RecordChange, cache},
     id_range::IdRange,
     ledger,
-    migrate::{connect, identify, retry_on_conflict, verify},
+    migrate::{connect, identify, retry_on_conflict, verify_schema},
     schema::{CACHE_TABLES, GLANCE_TABLES, GLIMPSE_TABLES, IMAGE, METADEFS, TASK},
     session::Session,
 };
@@ -74,7 +74,7 @@ impl Session {
         for _ in 0..self.config.retries {
             match self.check_once().await {
                 Err(error @ (Error::Lost(_) | Error::Conflict(_))) => {
-                    self.recover(&error).await;
+                    self.roll_back_after_error(&error).await;
                     tokio::time::sleep(self.config.retry_interval).await;
                 }
                 done => return done,
@@ -108,9 +108,9 @@ impl Session {
     /// the session's connection, and the session gets a new one.
     async fn start_snapshot(&mut self) -> Result<CheckSnapshot> {
         self.db.begin_snapshot().await?;
-        let head = ledger::head(&mut self.db, false).await?;
+        let head = ledger::read_head(&mut self.db, false).await?;
         self.sync_mirror(&head).await?;
-        let waiting = ledger::inbox(&mut self.db, usize::MAX >> 1).await?;
+        let waiting = ledger::read_inbox(&mut self.db, usize::MAX >> 1).await?;
         let waiting = (waiting.into_iter()).map(|it| (it.kind, it.subject.to_ascii_lowercase()));
         let another = Connection::new(&self.config.target, &self.config);
         Ok(CheckSnapshot {
@@ -145,7 +145,7 @@ impl CheckSnapshot {
         };
         scan.scan_range(range, &mut self.db, &self.view, on_change)
             .await?;
-        let flaws = orphans(&mut self.db, range).await?;
+        let flaws = find_orphaned_rows(&mut self.db, range).await?;
         self.db.close().await;
         Ok(CheckReport {
             stale_records: stale,
@@ -157,7 +157,8 @@ impl CheckSnapshot {
 /// Returns the row count of each table, preceded by the current version of the records under the name `changes`.
 pub async fn stats(config: &Config) -> Result<Vec<(&'static str, u64)>> {
     let mut db = connect(config).await?;
-    let head = retry_on_conflict(&mut db, config, async |db| verify(db, config).await).await?;
+    let head =
+        retry_on_conflict(&mut db, config, async |db| verify_schema(db, config).await).await?;
     let mut counts = vec![("changes", head.mark.version)];
     let has_cache_tables = cache::has_tables(&mut db).await?;
     db.begin_snapshot().await?;

@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_glance_has_encrypted_is_read_under_keys_of_each_length() {
+    fn glance_ciphertexts_decrypt_with_every_key_length() {
         for (length, value) in [
             (16, "okpBSgNM9DLAJKeCtUcCnl5ez5tM_nk1ooLnxcNZ-pg="),
             (24, "N6-RwfV9SbfePPdafMVnyeCSLhgr8bpqAZdgdecMDSI="),

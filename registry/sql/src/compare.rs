@@ -26,12 +26,12 @@ use crate::{
     glance::{
         LoadedRows, RecordChange, Subjects,
         cache::{self, CACHE_NOTE_PREFIX, CacheNotes},
-        soft_deleted::missing_rows,
+        soft_deleted::find_missing_rows,
     },
     id_range::IdRange,
-    id_scan::{IdScan, ScanOrder, without_rows},
+    id_scan::{IdScan, ScanOrder, retain_ids_without_rows},
     ledger,
-    migrate::{check_head, check_key, connect, verify_glance},
+    migrate::{check_encryption_key, check_head, connect, verify_glance},
     schema::{GLANCE_TABLES, IMAGE, METADEFS, TASK},
     soft_deleted::{self, ScanPosition, SoftDeletedTracker},
 };
@@ -106,7 +106,7 @@ impl<'c> RowScan<'c> {
         let mut keys = view.keys().peekable();
         let mut is_last = false;
         while !is_last {
-            let page = scan.next(db).await?;
+            let page = scan.next_page(db).await?;
             let mut compared = BTreeSet::new();
             is_last = page.is_none();
             if let Some((kind, ids)) = page {
@@ -142,7 +142,7 @@ impl<'c> RowScan<'c> {
                     }
                 }
                 for (kind, table, ids) in [(IMAGE, "images", images), (TASK, "tasks", tasks)] {
-                    let ids = without_rows(db, table, ids).await?;
+                    let ids = retain_ids_without_rows(db, table, ids).await?;
                     if !ids.is_empty() {
                         compare_rows(db, Subjects::from_ids(kind, &ids)).await?;
                     }
@@ -168,7 +168,7 @@ fn lowercase_key(kind: &str, id: &str) -> Option<Key> {
 /// Returns the records that would change if `rows` were applied to `view`.
 fn dry_run_changes(rows: &LoadedRows, view: &View, now: Timestamp) -> Result<Vec<RecordChange>> {
     let mut draft = Draft::over(view)?;
-    let mut keys = Vec::from_iter(rows.adopt(&mut draft, now)?.into_keys());
+    let mut keys = Vec::from_iter(rows.apply_to_draft(&mut draft, now)?.into_keys());
     keys.extend(rows.tasks_with_mismatched_status(&draft.view())?);
     let change = |key| {
         Ok(RecordChange {
@@ -182,16 +182,16 @@ fn dry_run_changes(rows: &LoadedRows, view: &View, now: Timestamp) -> Result<Vec
 
 /// Connects to a Glance database and starts a snapshot transaction. Also returns whether the database has Glimpse's own
 /// tables.
-async fn snapshot(config: &Config) -> Result<(Connection, bool)> {
+async fn open_snapshot(config: &Config) -> Result<(Connection, bool)> {
     let mut db = connect(config).await?;
     let tables = db.schema_object_names("table").await?;
     verify_glance(&mut db, &tables).await?;
     db.begin_snapshot().await?;
     let is_migrated = tables.contains("glimpse_head");
     if is_migrated {
-        check_head(&ledger::head(&mut db, false).await?, config)?
+        check_head(&ledger::read_head(&mut db, false).await?, config)?
     } else {
-        check_key(&mut db).await?
+        check_encryption_key(&mut db).await?
     }
     Ok((db, is_migrated))
 }
@@ -199,7 +199,7 @@ async fn snapshot(config: &Config) -> Result<(Connection, bool)> {
 /// Fills an empty mirror (a local copy of the registry) from one snapshot of a database, without modifying the
 /// database. Returns the inconsistent rows. Does blocking I/O on the mirror's file.
 pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Result<Vec<Finding>> {
-    let (mut db, is_migrated) = snapshot(config).await?;
+    let (mut db, is_migrated) = open_snapshot(config).await?;
     let mut order = ScanOrder::OldestFirst;
     if is_migrated {
         let mut cursor = (0, String::new());
@@ -208,7 +208,7 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
             let mut draft = mirror.draft()?;
             has_more = ledger::read_page(&mut db, &mut draft, &mut cursor, config.page).await?;
             if !has_more {
-                draft.reach(ledger::head(&mut db, false).await?.mark)?;
+                draft.advance_to(ledger::read_head(&mut db, false).await?.mark)?;
             }
             mirror.publish(draft)?;
             (config.progress)("images read", mirror.view().image_count());
@@ -221,14 +221,14 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
     while let Some((kind, ids)) = page {
         let mut draft = mirror.draft()?;
         let rows = LoadedRows::load(&mut db, Subjects::from_ids(kind, &ids), false).await?;
-        rows.adopt(&mut draft, now)?;
+        rows.apply_to_draft(&mut draft, now)?;
         mirror.publish(draft)?;
         seen += ids.len() as u64;
         (config.progress)("images and tasks checked", seen);
-        page = scan.next(&mut db).await?;
+        page = scan.next_page(&mut db).await?;
     }
     let mut draft = mirror.draft()?;
-    for (key, note) in cache_changes(&mirror.view(), &cache::load(&mut db).await?)? {
+    for (key, note) in diff_cache_rows(&mirror.view(), &cache::load(&mut db).await?)? {
         draft.adopt(&key, note, now)?;
     }
     mirror.publish(draft)?;
@@ -237,7 +237,7 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
     while let Some(at) = next {
         next = tracker.scan_page(&mut db, mirror, &at, config.page).await?;
     }
-    let mut findings = orphans(&mut db, &IdRange::ALL).await?;
+    let mut findings = find_orphaned_rows(&mut db, &IdRange::ALL).await?;
     findings.extend(recorded_inconsistencies(&mirror.view())?);
     db.close().await;
     Ok(findings)
@@ -245,7 +245,10 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
 
 /// Finds property, tag, member and location rows whose image has no row, as can happen if foreign keys are not
 /// enforced.
-pub(crate) async fn orphans(db: &mut Connection, range: &IdRange) -> Result<Vec<Finding>> {
+pub(crate) async fn find_orphaned_rows(
+    db: &mut Connection,
+    range: &IdRange,
+) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     let children = GLANCE_TABLES
         .iter()
@@ -273,14 +276,17 @@ pub(crate) fn recorded_inconsistencies(view: &View) -> Result<Vec<Finding>> {
     Ok(notes.map(|(row, wrong)| Finding::new(row, wrong)).collect())
 }
 
-pub(crate) fn cache_notes(view: &View) -> Result<CacheNotes> {
+pub(crate) fn saved_cache_rows(view: &View) -> Result<CacheNotes> {
     let notes = view.notes_under(CACHE_NOTE_PREFIX, usize::MAX)?;
     Ok(notes.into_iter().collect())
 }
 
 /// Returns the record changes that make the registry's saved copy of Glance's cache tables equal to `rows`.
-pub(crate) fn cache_changes(view: &View, rows: &CacheNotes) -> Result<Vec<(Key, Option<Record>)>> {
-    let known = cache_notes(view)?;
+pub(crate) fn diff_cache_rows(
+    view: &View,
+    rows: &CacheNotes,
+) -> Result<Vec<(Key, Option<Record>)>> {
+    let known = saved_cache_rows(view)?;
     let gone = known.keys().filter(|key| !rows.contains_key(*key));
     let changed = rows.keys().filter(|key| known.get(*key) != rows.get(*key));
     let record = |key| {
@@ -298,7 +304,7 @@ pub async fn compare(
     names: [&str; 2],
     now: Timestamp,
 ) -> Result<Vec<Finding>> {
-    let (mut db, _) = snapshot(config).await?;
+    let (mut db, _) = open_snapshot(config).await?;
     let mut findings = Vec::new();
     let mut flaws = BTreeMap::from_iter(view.notes_under(FLAW, MAX_FINDINGS)?);
     let on_change = |change: RecordChange| {
@@ -312,23 +318,23 @@ pub async fn compare(
     for (row, wrong) in flaws {
         findings.push(Finding::new(row, format!("is invalid: {wrong}")));
     }
-    for (key, after) in cache_changes(view, &cache::load(&mut db).await?)? {
+    for (key, after) in diff_cache_rows(view, &cache::load(&mut db).await?)? {
         let before = view.record_of(&key)?;
         RecordChange { key, before, after }.report_difference(names, &mut findings);
     }
     // Report only the soft-deleted rows that the database lacks. Extra ones are normal, because a database keeps rows
     // for things of which a registry keeps nothing after a delete.
-    let mut page = soft_deleted::page(view, None, config.page)?;
+    let mut page = soft_deleted::read_saved_page(view, None, config.page)?;
     while let Some((last, _)) = page.last() {
         let remaining = MAX_FINDINGS.saturating_sub(findings.len());
-        let missing = missing_rows(&mut db, &page).await?;
+        let missing = find_missing_rows(&mut db, &page).await?;
         findings.extend(
             missing
                 .iter()
                 .take(remaining)
-                .map(|it| it.finding(names[1])),
+                .map(|it| it.to_finding(names[1])),
         );
-        page = soft_deleted::page(view, Some(last), config.page)?;
+        page = soft_deleted::read_saved_page(view, Some(last), config.page)?;
     }
     db.close().await;
     Ok(findings)

@@ -190,10 +190,12 @@ impl Connection {
         };
         self.open = Some(with_timeout(self.timeout, connecting).await?);
         (self.is_galera, self.has_rollback_guard) = (false, false);
-        self.set_up().await.inspect_err(|_| self.open = None)
+        self.configure_session()
+            .await
+            .inspect_err(|_| self.open = None)
     }
 
-    async fn set_up(&mut self) -> Result<()> {
+    async fn configure_session(&mut self) -> Result<()> {
         if self.dialect() == Dialect::Sqlite {
             return Ok(());
         }
@@ -358,7 +360,7 @@ impl Connection {
         let rows = async {
             with_raw!(open, it => {
                 // Decode each row as it arrives, while the server produces the next.
-                let rows = bound!(sql, values).try_map(|row| cells_of(&row));
+                let rows = bound!(sql, values).try_map(|row| decode_row(&row));
                 rows.fetch_all(it).await
             })
         };
@@ -453,7 +455,7 @@ impl Connection {
     }
 }
 
-fn cells_of<R: sqlx::Row>(row: &R) -> sqlx::Result<Row>
+fn decode_row<R: sqlx::Row>(row: &R) -> sqlx::Result<Row>
 where
     usize: ColumnIndex<R>,
     for<'r> i64: Decode<'r, R::Database>,
@@ -464,7 +466,7 @@ where
         let value = row.try_get_raw(column)?;
         let cell = if value.is_null() {
             Ok(Cell::Null)
-        } else if is_number(value.type_info().name()) {
+        } else if is_integer_type(value.type_info().name()) {
             Decode::decode(value).map(Cell::Int)
         } else {
             Decode::decode(value).map(Cell::Bytes)
@@ -474,7 +476,7 @@ where
     Ok(Row(cells.into_iter()))
 }
 
-fn is_number(kind: &str) -> bool {
+fn is_integer_type(kind: &str) -> bool {
     matches!(kind, "INTEGER" | "BOOLEAN") || kind.ends_with("INT") || kind.ends_with("INT UNSIGNED")
 }
 

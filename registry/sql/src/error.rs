@@ -177,7 +177,7 @@ impl Error {
     }
 
     /// Converts this error into the one that a read returns.
-    pub(crate) fn unavailable(&self) -> Unavailable {
+    pub(crate) fn to_read_error(&self) -> Unavailable {
         if matches!(self, Self::Full(_)) {
             Unavailable::Full
         } else {
@@ -200,7 +200,7 @@ impl Error {
             | Self::Forgotten
             | Self::Busy
             | Self::InTheWay(_)
-            | Self::Refused(_) => self.unavailable().into(),
+            | Self::Refused(_) => self.to_read_error().into(),
         }
     }
 }

@@ -21,7 +21,7 @@ use glimpse_replication::Clock;
 use crate::{
     Config, Finding,
     backend::{Checkpoints, open_session, recreate_mirror},
-    compare::{MAX_FINDINGS, RowScan, cache_notes},
+    compare::{MAX_FINDINGS, RowScan, saved_cache_rows},
     connection::Isolation,
     error::{Error, Result},
     fence,
@@ -32,7 +32,7 @@ use crate::{
     migrate::{
         connect, key_fingerprint, migrate, retry_on_conflict, verify_glance, with_connection,
     },
-    put::{Put, note},
+    put::{Put, note_record},
     session::Session,
     soft_deleted,
     target::Address,
@@ -74,15 +74,19 @@ impl Export {
     ///
     /// # Errors
     /// [`Error::InTheWay`] if the database holds another registry.
-    pub async fn look(config: &Config, cluster_id: &str, source: &View) -> Result<Readiness> {
+    pub async fn check_readiness(
+        config: &Config,
+        cluster_id: &str,
+        source: &View,
+    ) -> Result<Readiness> {
         if matches!(&config.target.0, Address::File(path) if !path.exists()) {
             return Ok(Readiness::Empty);
         }
         let mut db = connect(config).await?;
         // Check the trigger privilege early: the cut-over drops a trigger after the source has been closed.
-        retry_on_conflict(&mut db, config, fence::probe).await?;
+        retry_on_conflict(&mut db, config, fence::check_trigger_privilege).await?;
         let tables = db.schema_object_names("table").await?;
-        let head = ledger::head_if_any(&mut db, &tables).await?;
+        let head = ledger::read_head_if_present(&mut db, &tables).await?;
         let readiness = match head.filter(|head| head.mark.version > 0) {
             Some(head) if head.cluster_id == cluster_id => {
                 let is_closed = ledger::read_note(&mut db, CLOSED).await?.is_some();
@@ -119,6 +123,12 @@ impl Export {
         readiness.map_err(unusable_target_error)
     }
 
+    /// The released name of [`Self::check_readiness`].
+    #[deprecated = "use `check_readiness`"]
+    pub async fn look(config: &Config, cluster_id: &str, source: &View) -> Result<Readiness> {
+        Self::check_readiness(config, cluster_id, source).await
+    }
+
     /// Prepares the database to receive `source`, and closes it.
     ///
     /// `scratch` is a path where a temporary mirror may be created, and `memory` is that mirror's memory budget. This
@@ -130,7 +140,7 @@ impl Export {
         (scratch, memory): (&Path, usize),
         clock: Arc<dyn Clock>,
     ) -> Result<Self> {
-        let readiness = Self::look(config, cluster_id, source).await?;
+        let readiness = Self::check_readiness(config, cluster_id, source).await?;
         if readiness == Readiness::Open {
             return Err(unusable_target_error(
                 "the database is in use, and changes written to it would be lost",
@@ -158,11 +168,11 @@ impl Export {
             is_unchanged.then_some(()).ok_or_else(already_claimed_error)
         };
         let notes = [
-            note(CLOSED, Some(&reason)),
-            note(IMPORTED_BY, importer.as_deref()),
+            note_record(CLOSED, Some(&reason)),
+            note_record(IMPORTED_BY, importer.as_deref()),
         ];
         session.put(&notes, source.mark(), &guard).await?;
-        session.fence().await?;
+        session.block_glance_writes().await?;
         session.catch_up().await?;
         Ok(Self {
             session,
@@ -210,7 +220,7 @@ impl Export {
         let metadefs = [metadef_keys(&target), metadef_keys(source)]
             .into_iter()
             .flatten();
-        self.carry(source.records(metadefs.collect::<Result<_, _>>()?)?)
+        self.store_batch(source.records(metadefs.collect::<Result<_, _>>()?)?)
             .await?;
         let is_gone = |key: &Result<Key, _>| {
             key.as_ref()
@@ -225,11 +235,11 @@ impl Export {
         while keys.peek().is_some() {
             let batch: BTreeSet<Key> = keys.by_ref().take(page).collect::<Result<_, _>>()?;
             seen += batch.len() as u64;
-            self.carry(source.records(batch)?).await?;
+            self.store_batch(source.records(batch)?).await?;
             (self.session.config.progress)("records copied", seen);
         }
         self.copy_soft_deleted(source).await?;
-        let notes = cache_notes(source)?;
+        let notes = saved_cache_rows(source)?;
         let store = async |session: &mut Session| {
             session.db.begin(Isolation::ReadCommitted).await?;
             cache::store(&mut session.db, &notes).await?;
@@ -240,16 +250,16 @@ impl Export {
 
     async fn copy_soft_deleted(&mut self, source: &View) -> Result<()> {
         let session = &mut self.session;
-        let guard = closed_by_guard(&self.close_reason);
+        let guard = require_close_reason(&self.close_reason);
         let mut seen = 0;
-        let mut page = soft_deleted::page(source, None, session.page_size)?;
+        let mut page = soft_deleted::read_saved_page(source, None, session.page_size)?;
         while let Some((last, _)) = page.last() {
             let rejected = session.put_soft_deleted(&page, &guard).await?;
-            (self.left_out).extend(rejected.iter().map(|it| it.finding("the database")));
+            (self.left_out).extend(rejected.iter().map(|it| it.to_finding("the database")));
             self.left_out.truncate(MAX_FINDINGS);
             seen += page.len() as u64;
             (session.config.progress)("images and tasks with soft-deleted rows copied", seen);
-            page = soft_deleted::page(source, Some(last), session.page_size)?;
+            page = soft_deleted::read_saved_page(source, Some(last), session.page_size)?;
         }
         Ok(())
     }
@@ -272,7 +282,7 @@ impl Export {
     }
 
     /// Stores a batch of the source's records in the database, replacing the existing ones.
-    pub async fn carry(&mut self, batch: Records) -> Result<()> {
+    pub async fn store_batch(&mut self, batch: Records) -> Result<()> {
         self.source = batch.mark;
         let mut records = batch.records;
         let is_local =
@@ -293,19 +303,25 @@ impl Export {
         }
         // Delete namespaces before the resource types that they refer to.
         deletions.reverse();
-        self.put(&deletions).await?;
-        self.put(&records).await
+        self.put_isolating_rejected(&deletions).await?;
+        self.put_isolating_rejected(&records).await
     }
 
-    async fn put(&mut self, records: &[Put]) -> Result<()> {
+    /// The released name of [`Self::store_batch`].
+    #[deprecated = "use `store_batch`"]
+    pub async fn carry(&mut self, batch: Records) -> Result<()> {
+        self.store_batch(batch).await
+    }
+
+    async fn put_isolating_rejected(&mut self, records: &[Put]) -> Result<()> {
         let mut batches = vec![records];
         while let Some(batch) = batches.pop().filter(|batch| !batch.is_empty()) {
-            let guard = closed_by_guard(&self.close_reason);
+            let guard = require_close_reason(&self.close_reason);
             match (self.session.put(batch, self.source, &guard).await, batch) {
                 (Ok(written), _) => self.written += written as u64,
                 (Err(error), _) if !error.is_caused_by_values() => return Err(error),
                 (Err(error), [(key, _)]) => {
-                    drop(self.refused.insert(key.clone(), error.to_string()))
+                    self.refused.insert(key.clone(), error.to_string());
                 }
                 // Split the batch, so that one rejected record does not fail the others.
                 (Err(_), _) => batches.extend(batch.chunks(batch.len().div_ceil(2)).rev()),
@@ -317,13 +333,13 @@ impl Export {
     /// Returns true if the database is reachable and still closed by this export.
     pub async fn is_still_held(&mut self) -> bool {
         self.session.catch_up().await.is_ok()
-            && closed_by_guard(&self.close_reason)(&self.session.mirror.view()).is_ok()
+            && require_close_reason(&self.close_reason)(&self.session.mirror.view()).is_ok()
     }
 
     /// Opens the database to nodes and to Glance. The source must be closed, and all of its records must have been
     /// stored.
     pub async fn open(mut self) -> Result<()> {
-        let guard = closed_by_guard(&self.close_reason);
+        let guard = require_close_reason(&self.close_reason);
         self.session.reopen(self.source, &guard).await?;
         self.session.db.close().await;
         Ok(())
@@ -335,7 +351,7 @@ async fn claim_database(config: &Config, cluster_id: &str, source: &View) -> Res
     let mut db = connect(config).await?;
     retry_on_conflict(&mut db, config, fence::create_fence).await?;
     // Check again that the database is empty, because Glance could write until the fence trigger was created.
-    if let Err(error) = Export::look(config, cluster_id, source).await {
+    if let Err(error) = Export::check_readiness(config, cluster_id, source).await {
         retry_on_conflict(&mut db, config, fence::drop_fence).await?;
         return Err(error);
     }
@@ -346,7 +362,7 @@ async fn claim_database(config: &Config, cluster_id: &str, source: &View) -> Res
     Ok(())
 }
 
-fn closed_by_guard(reason: &str) -> impl Fn(&View) -> Result<()> {
+fn require_close_reason(reason: &str) -> impl Fn(&View) -> Result<()> {
     move |view| {
         (view.note(CLOSED)?.as_deref() == Some(reason))
             .then_some(())

@@ -40,7 +40,7 @@ pub(crate) async fn drop_fence(db: &mut Connection) -> Result<()> {
 ///
 /// It tries to create a trigger on a table that does not exist. The server checks privileges first and then reports the
 /// missing table, so nothing is changed or locked.
-pub(crate) async fn probe(db: &mut Connection) -> Result<()> {
+pub(crate) async fn check_trigger_privilege(db: &mut Connection) -> Result<()> {
     if db.dialect() == Dialect::Sqlite {
         return Ok(());
     }

@@ -53,15 +53,15 @@ impl IdScan {
     }
 
     /// Returns the next page of IDs with their kind (`image` or `task`), or `None` at the end.
-    pub(crate) async fn next(
+    pub(crate) async fn next_page(
         &mut self,
         db: &mut Connection,
     ) -> Result<Option<(&'static str, Vec<String>)>> {
         while let Some((kind, table, reads_records)) = PHASES.get(self.phase) {
             let ids = match reads_records {
-                false => self.rows(db, table).await?,
+                false => self.next_row_ids(db, table).await?,
                 true if self.order == ScanOrder::WithRecords => {
-                    self.records(db, kind, table).await?
+                    self.next_ids_without_rows(db, kind, table).await?
                 }
                 true => None,
             };
@@ -74,7 +74,11 @@ impl IdScan {
         Ok(None)
     }
 
-    async fn rows(&mut self, db: &mut Connection, table: &str) -> Result<Option<Vec<String>>> {
+    async fn next_row_ids(
+        &mut self,
+        db: &mut Connection,
+        table: &str,
+    ) -> Result<Option<Vec<String>>> {
         let (time, id) = self.after.clone();
         let limit = self.page_size as u64;
         let is_text = db.non_blob_id_condition();
@@ -110,7 +114,7 @@ impl IdScan {
         Ok((self.after != (time, id)).then_some(ids))
     }
 
-    async fn records(
+    async fn next_ids_without_rows(
         &mut self,
         db: &mut Connection,
         kind: &str,
@@ -128,12 +132,12 @@ impl IdScan {
             return Ok(None);
         };
         self.after.1.clone_from(last);
-        without_rows(db, table, ids).await.map(Some)
+        retain_ids_without_rows(db, table, ids).await.map(Some)
     }
 }
 
 /// Returns those of `ids` that have no row in `table`.
-pub(crate) async fn without_rows(
+pub(crate) async fn retain_ids_without_rows(
     db: &mut Connection,
     table: &str,
     mut ids: Vec<String>,

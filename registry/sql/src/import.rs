@@ -19,13 +19,13 @@ use tokio::time::Instant;
 use crate::{
     Config, Finding,
     backend::{Checkpoints, open_session},
-    compare::{cache_changes, recorded_inconsistencies},
+    compare::{diff_cache_rows, recorded_inconsistencies},
     error::{Error, Result},
     export::EXPORT_IN_PROGRESS,
     glance::cache,
     ledger,
     migrate::{connect, identify, require_trigger_privilege},
-    put::note,
+    put::note_record,
     session::{Batch, Session},
     soft_deleted::{COUNT_LABEL, ScanPosition, SoftDeletedTracker},
     target::Dialect,
@@ -97,7 +97,7 @@ impl Import {
         let reason = ledger::read_note(&mut db, CLOSED).await?;
         let importer = ledger::read_note(&mut db, IMPORTED_BY).await?;
         db.close().await;
-        is_own(reason, importer, name)
+        is_closed_by_import(reason, importer, name)
     }
 
     /// Returns a view of the records imported so far.
@@ -130,14 +130,14 @@ impl Import {
         let guard = |view: &View| check_can_close(view, &self.name);
         session.catch_up().await?;
         let rows = cache::load(&mut session.db).await?;
-        let changes = cache_changes(&session.mirror.view(), &rows)?;
+        let changes = diff_cache_rows(&session.mirror.view(), &rows)?;
         for page in changes.chunks(session.config.page) {
             session.put(page, Mark::default(), &guard).await?;
         }
         for _ in 0..MAX_CATCH_UP_ROUNDS {
             let begun = Instant::now();
-            self.follow().await?;
-            self.record_followed(Some(self.soft_deleted.cursor.0))?;
+            self.fetch_changes().await?;
+            self.save_soft_deleted_cursor(Some(self.soft_deleted.cursor.0))?;
             self.session.mirror.checkpoint()?;
             if begun.elapsed() < CAUGHT_UP_THRESHOLD {
                 break;
@@ -147,13 +147,13 @@ impl Import {
     }
 
     /// Fetches new records and their soft-deleted rows once.
-    async fn follow(&mut self) -> Result<()> {
+    async fn fetch_changes(&mut self) -> Result<()> {
         self.session.catch_up().await?;
         let tracker = &mut self.soft_deleted;
         let follow = async |session: &mut Session| {
             session.db.connect().await?;
             tracker
-                .follow(&mut session.db, &mut session.mirror, session.page_size)
+                .copy_changed_rows(&mut session.db, &mut session.mirror, session.page_size)
                 .await
         };
         retry_transaction(&mut self.session, None, follow).await
@@ -163,7 +163,7 @@ impl Import {
     async fn scan_soft_deleted(&mut self) -> Result<()> {
         let mut next = ScanPosition::START;
         while let Some(at) = next {
-            self.follow().await?;
+            self.fetch_changes().await?;
             let tracker = &mut self.soft_deleted;
             let page = async |session: &mut Session| {
                 session.db.connect().await?;
@@ -177,7 +177,7 @@ impl Import {
         Ok(())
     }
 
-    fn record_followed(&mut self, version: Option<u64>) -> Result<()> {
+    fn save_soft_deleted_cursor(&mut self, version: Option<u64>) -> Result<()> {
         let note = (FOLLOWED.to_owned(), version.map(|it| it.to_string()));
         Ok(self.session.mirror.put_own_notes([note])?)
     }
@@ -223,17 +223,17 @@ impl Import {
         if session.db.dialect() == Dialect::MySql {
             // Block Glance's writes first. Its last changes must be applied to the records before the database is
             // closed.
-            session.fence().await?;
+            session.block_glance_writes().await?;
             session.catch_up().await?;
         }
         let notes = [
-            note(CLOSED, Some(reason)),
-            note(IMPORTED_BY, Some(&self.name)),
+            note_record(CLOSED, Some(reason)),
+            note_record(IMPORTED_BY, Some(&self.name)),
         ];
         session.put(&notes, Mark::default(), &guard).await?;
-        self.follow().await?;
+        self.fetch_changes().await?;
         self.session.db.close().await;
-        self.record_followed(None)
+        self.save_soft_deleted_cursor(None)
     }
 
     /// Returns the mirror. It holds the complete registry once this import has closed the database.
@@ -243,10 +243,14 @@ impl Import {
 }
 
 fn check_can_close(view: &View, name: &str) -> Result<()> {
-    is_own(view.note(CLOSED)?, view.note(IMPORTED_BY)?, name).map(drop)
+    is_closed_by_import(view.note(CLOSED)?, view.note(IMPORTED_BY)?, name).map(drop)
 }
 
-fn is_own(closed: Option<String>, importer: Option<String>, name: &str) -> Result<bool> {
+fn is_closed_by_import(
+    closed: Option<String>,
+    importer: Option<String>,
+    name: &str,
+) -> Result<bool> {
     match closed {
         Some(reason) if importer.as_deref() != Some(name) => Err(Error::InTheWay(format!(
             "the database was closed by a different operation: {reason}"

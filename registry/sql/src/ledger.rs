@@ -52,7 +52,7 @@ async fn query_head(db: &mut Connection, sql: &str) -> Result<Row> {
 }
 
 /// Reads the row of `glimpse_head`. With `locked`, locks it until the transaction ends.
-pub(crate) async fn head(db: &mut Connection, locked: bool) -> Result<Head> {
+pub(crate) async fn read_head(db: &mut Connection, locked: bool) -> Result<Head> {
     let sql = format!(
         "SELECT revision, cluster_id, key_print, forgotten, version, stamp, clock, newest, next_row, last_sequence \
          FROM glimpse_head WHERE id = 1{}",
@@ -76,13 +76,13 @@ pub(crate) async fn head(db: &mut Connection, locked: bool) -> Result<Head> {
 }
 
 /// Reads the head row if it exists. `tables` are the names of the database's tables.
-pub(crate) async fn head_if_any(
+pub(crate) async fn read_head_if_present(
     db: &mut Connection,
     tables: &BTreeSet<String>,
 ) -> Result<Option<Head>> {
     let sql = "SELECT 1 FROM glimpse_head";
     if tables.contains("glimpse_head") && db.has_row(sql, &[]).await? {
-        head(db, false).await.map(Some)
+        read_head(db, false).await.map(Some)
     } else {
         Ok(None)
     }
@@ -124,8 +124,8 @@ pub(crate) async fn history_contains(db: &mut Connection, mark: Mark) -> Result<
 }
 
 /// Returns up to `limit` inbox entries, lowest ID first.
-pub(crate) async fn inbox(db: &mut Connection, limit: usize) -> Result<Vec<InboxEntry>> {
-    inbox_after(db, i64::MIN, limit).await
+pub(crate) async fn read_inbox(db: &mut Connection, limit: usize) -> Result<Vec<InboxEntry>> {
+    read_inbox_after(db, i64::MIN, limit).await
 }
 
 /// Returns up to `limit` inbox entries. If they are fewer than `limit`, the inbox has no others.
@@ -138,18 +138,22 @@ pub(crate) async fn next_inbox_entries(
     limit: usize,
 ) -> Result<Vec<InboxEntry>> {
     if let Some(after) = last_applied {
-        let entries = inbox_after(db, after, limit).await?;
+        let entries = read_inbox_after(db, after, limit).await?;
         if entries.len() == limit {
             return Ok(entries);
         }
     }
     // An entry with a lower ID may have been committed meanwhile. Without it, readers would see later changes but not
     // this one.
-    inbox(db, limit).await
+    read_inbox(db, limit).await
 }
 
 /// Returns up to `limit` inbox entries whose ID is greater than `after`, lowest ID first.
-async fn inbox_after(db: &mut Connection, after: i64, limit: usize) -> Result<Vec<InboxEntry>> {
+async fn read_inbox_after(
+    db: &mut Connection,
+    after: i64,
+    limit: usize,
+) -> Result<Vec<InboxEntry>> {
     let sql = "SELECT id, kind, subject FROM glimpse_inbox WHERE id > ? ORDER BY id LIMIT ?";
     let rows = db.query(sql, &cells![after, limit as u64]).await?;
     let entry = |mut row: Row| InboxEntry {
@@ -211,7 +215,7 @@ pub(crate) async fn read_page(
     cursor: &mut RecordCursor,
     limit: usize,
 ) -> Result<bool> {
-    let rows = rows_after(db, "name, version, record", cursor, limit).await?;
+    let rows = query_records_after(db, "name, version, record", cursor, limit).await?;
     let is_full = rows.len() == limit;
     for row in rows {
         let (key, version, record) = parse_record_row(row, db.cipher())?;
@@ -228,14 +232,14 @@ pub(crate) async fn changed_keys(
     limit: usize,
 ) -> Result<Vec<Key>> {
     let mut keys = Vec::new();
-    for mut row in rows_after(db, "version, name", cursor, limit).await? {
+    for mut row in query_records_after(db, "version, name", cursor, limit).await? {
         *cursor = (row.number(), row.text_or_empty());
         keys.push(cursor.1.parse()?);
     }
     Ok(keys)
 }
 
-async fn rows_after(
+async fn query_records_after(
     db: &mut Connection,
     columns: &str,
     (version, name): &RecordCursor,

@@ -42,7 +42,7 @@ pub struct Migrated {
 
 /// Verifies that a node can use the database, and returns the ID of the cluster that it belongs to.
 pub async fn identify(config: &Config) -> Result<String> {
-    let head = with_connection(config, async |db| verify(db, config).await).await?;
+    let head = with_connection(config, async |db| verify_schema(db, config).await).await?;
     Ok(head.cluster_id)
 }
 
@@ -59,7 +59,7 @@ pub async fn require_glance(config: &Config) -> Result<()> {
 /// Verifies that the database user may create and drop triggers, which a migration and a cut-over require. Changes
 /// nothing.
 pub async fn require_trigger_privilege(config: &Config) -> Result<()> {
-    with_connection(config, fence::probe).await
+    with_connection(config, fence::check_trigger_privilege).await
 }
 
 /// Returns the reason why the registry in the database is closed, or `None` if it is open.
@@ -109,7 +109,7 @@ pub(crate) async fn connect(config: &Config) -> Result<Connection> {
     Ok(db)
 }
 
-pub(crate) async fn verify(db: &mut Connection, config: &Config) -> Result<Head> {
+pub(crate) async fn verify_schema(db: &mut Connection, config: &Config) -> Result<Head> {
     let tables = db.schema_object_names("table").await?;
     if !tables.contains("images") {
         return Err(needs_migration("the database has no images table"));
@@ -121,7 +121,7 @@ pub(crate) async fn verify(db: &mut Connection, config: &Config) -> Result<Head>
             table.name
         )));
     }
-    let head = ledger::head(db, false).await?;
+    let head = ledger::read_head(db, false).await?;
     check_head(&head, config)?;
     match missing_triggers(db).await?.first() {
         Some((name, _)) => Err(needs_migration(&format!(
@@ -229,12 +229,12 @@ pub async fn migrate(config: &Config, all: bool) -> Result<Migrated> {
             return Err(Error::Refused(cause.to_string()));
         }
     }
-    with_connection(config, async |db| migrate_on(db, config, all).await).await
+    with_connection(config, async |db| run_migration(db, config, all).await).await
 }
 
-async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<Migrated> {
+async fn run_migration(db: &mut Connection, config: &Config, all: bool) -> Result<Migrated> {
     let (tables, dialect) = (db.schema_object_names("table").await?, db.dialect());
-    let head = ledger::head_if_any(db, &tables).await?;
+    let head = ledger::read_head_if_present(db, &tables).await?;
     // A migration creates Glimpse's tables before Glance's. If Glance's schema is incomplete, the head row therefore
     // shows that this function began it and may complete it. One that another tool left behind is rejected.
     let is_unfinished = head.as_ref().is_none_or(|head| head.revision == 0);
@@ -247,12 +247,12 @@ async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<M
     }
     match &head {
         Some(head) => check_compatible(head, config)?,
-        None if !made_schema => check_key(db).await?,
+        None if !made_schema => check_encryption_key(db).await?,
         None => {}
     }
     let missing = missing_triggers(db).await?;
     if !missing.is_empty() {
-        fence::probe(db).await?;
+        fence::check_trigger_privilege(db).await?;
     }
     if dialect == Dialect::Sqlite {
         // Without WAL, readers and the writer block each other, and a commit takes three syncs.
@@ -296,7 +296,7 @@ async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<M
 
 /// Verifies the configured `metadata_encryption_key`: the newest active location must decrypt to a URL. Without a key,
 /// it must already be a URL.
-pub(crate) async fn check_key(db: &mut Connection) -> Result<()> {
+pub(crate) async fn check_encryption_key(db: &mut Connection) -> Result<()> {
     let sql = "SELECT id, value FROM image_locations WHERE deleted = 0 AND status = 'active' ORDER BY id DESC LIMIT 1";
     let Some(mut row) = db.query_row(sql, &[]).await? else {
         return Ok(());
@@ -324,7 +324,7 @@ async fn enqueue_all_rows(db: &mut Connection, config: &Config) -> Result<u64> {
     db.insert(HEAD, [cells![id, METADEFS, ""]], "").await?;
     let mut scan = IdScan::new(ScanOrder::WithRecords, config.page);
     let mut count = 0;
-    while let Some((kind, subjects)) = scan.next(db).await? {
+    while let Some((kind, subjects)) = scan.next_page(db).await? {
         count += subjects.len() as u64;
         let entry = |subject: String| {
             id += 1;

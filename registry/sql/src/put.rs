@@ -31,7 +31,7 @@ pub(crate) type Put = (Key, Option<Record>);
 pub(crate) type Guard<'g> = &'g dyn Fn(&View) -> Result<()>;
 
 /// Builds the [`Put`] that sets an internal key-value record, or deletes it if `text` is `None`.
-pub(crate) fn note(key: &str, text: Option<&str>) -> Put {
+pub(crate) fn note_record(key: &str, text: Option<&str>) -> Put {
     let record = text.map(str::to_owned).map(Record::Note);
     (Key::Note(key.to_owned()), record)
 }
@@ -54,7 +54,7 @@ impl Session {
     }
 
     async fn try_put(&mut self, records: &[Put], source: Mark, guard: Guard<'_>) -> Result<usize> {
-        let head = self.lock().await?;
+        let head = self.begin_locked_transaction().await?;
         let mut draft = self.mirror.draft()?;
         let mut changes = Vec::new();
         for (key, after) in records {
@@ -102,7 +102,7 @@ impl Session {
         guard: Guard<'_>,
     ) -> Result<Vec<MissingRow<'r>>> {
         let put = async |session: &mut Self| {
-            session.lock().await?;
+            session.begin_locked_transaction().await?;
             let view = session.mirror.view();
             guard(&view)?;
             let last_inbox_id = session.bypass_fence().await?;
@@ -134,14 +134,15 @@ impl Session {
 
     /// Blocks Glance's writes. After this returns, everything that Glance has committed is either in the inbox or
     /// already in the records.
-    pub(crate) async fn fence(&mut self) -> Result<()> {
+    pub(crate) async fn block_glance_writes(&mut self) -> Result<()> {
         self.db.connect().await?;
         retry_on_conflict(&mut self.db, &self.config, fence::create_fence).await
     }
 
     /// Reopens the database, first to the nodes and then to Glance.
     pub(crate) async fn reopen(&mut self, source: Mark, guard: Guard<'_>) -> Result<()> {
-        self.put(&[note(CLOSED, None)], source, guard).await?;
+        self.put(&[note_record(CLOSED, None)], source, guard)
+            .await?;
         retry_on_conflict(&mut self.db, &self.config, fence::drop_fence).await
     }
 

@@ -95,7 +95,7 @@ impl Session {
     }
 
     /// Rolls back a failed transaction. After a lost connection, also reduces the page size.
-    pub(crate) async fn recover(&mut self, error: &Error) {
+    pub(crate) async fn roll_back_after_error(&mut self, error: &Error) {
         self.db.roll_back().await;
         if matches!(error, Error::Lost(_)) {
             self.page_size = self.page_size.div_ceil(4);
@@ -108,8 +108,8 @@ impl Session {
         // Reconnect if this connection leads to a demoted primary.
         ledger::poll_head(&mut self.db, false).await?;
         self.db.begin_snapshot().await?;
-        let head = ledger::head(&mut self.db, false).await?;
-        let has_inbox = !ledger::inbox(&mut self.db, 1).await?.is_empty();
+        let head = ledger::read_head(&mut self.db, false).await?;
+        let has_inbox = !ledger::read_inbox(&mut self.db, 1).await?.is_empty();
         self.sync_mirror(&head).await?;
         self.db.commit().await?;
         if has_inbox {
@@ -127,7 +127,7 @@ impl Session {
         loop {
             self.db.begin(Isolation::RepeatableRead).await?;
             // The snapshot starts at the first read after this lock is taken.
-            let head = ledger::head(&mut self.db, true).await?;
+            let head = ledger::read_head(&mut self.db, true).await?;
             self.sync_mirror(&head).await?;
             // Keep one commit within `registry.history` changes, or the other nodes would have to rebuild their
             // mirrors.
@@ -163,7 +163,7 @@ impl Session {
             let now = self.now();
             let (mut draft, mut changed) = adopting.join().await?;
             adopting = BackgroundWork::spawn(move || {
-                changed.extend(rows.adopt(&mut draft, now)?);
+                changed.extend(rows.apply_to_draft(&mut draft, now)?);
                 Ok((draft, changed))
             });
             ledger::delete_inbox_entries(&mut self.db, page).await?;
@@ -177,13 +177,13 @@ impl Session {
         batch: &mut Batch<'_>,
         until: Option<Instant>,
     ) -> Result<Vec<Outcome>> {
-        let mut head = self.lock().await?;
+        let mut head = self.begin_locked_transaction().await?;
         let mut last_inbox_id = ledger::last_inbox_id(&mut self.db).await?;
         // Apply the inbox only once. Entries that arrive later are concurrent with this write, which need not see them.
         if last_inbox_id.is_some() && !batch.may_have_committed() {
             self.db.roll_back().await;
             self.apply_inbox(until).await?;
-            head = self.lock().await?;
+            head = self.begin_locked_transaction().await?;
             last_inbox_id = ledger::last_inbox_id(&mut self.db).await?;
         }
         for (mark, outcomes) in &mut batch.uncertain_commits {
@@ -195,7 +195,9 @@ impl Session {
         }
         let mut draft = self.mirror.draft()?;
         let mut changed = BTreeSet::new();
-        let outcomes = self.evaluate(batch, &mut draft, &mut changed).await?;
+        let outcomes = self
+            .evaluate_commands(batch, &mut draft, &mut changed)
+            .await?;
         if !changed.is_empty() {
             ledger::delete_own_inbox_entries(&mut self.db, last_inbox_id).await?;
         }
@@ -221,9 +223,9 @@ impl Session {
 
     /// Begins a write transaction, locks the head row so that no other node can write, and brings the mirror up to
     /// date.
-    pub(crate) async fn lock(&mut self) -> Result<Head> {
+    pub(crate) async fn begin_locked_transaction(&mut self) -> Result<Head> {
         self.db.begin(Isolation::ReadCommitted).await?;
-        let head = ledger::head(&mut self.db, true).await?;
+        let head = ledger::read_head(&mut self.db, true).await?;
         self.sync_mirror(&head).await?;
         Ok(head)
     }
@@ -247,7 +249,7 @@ impl Session {
 
     /// Runs the commands through the state machine, locks the affected rows, and writes the changes to Glance's tables.
     /// Starts over if the locked rows differ from the records.
-    async fn evaluate(
+    async fn evaluate_commands(
         &mut self,
         batch: &Batch<'_>,
         draft: &mut Draft,
@@ -274,7 +276,7 @@ impl Session {
             let rows = LoadedRows::load(&mut self.db, subjects, true).await?;
             // Another writer may have changed these rows since the inbox was read. If so, take its changes and start
             // over.
-            let newer = rows.adopt(draft, self.now())?;
+            let newer = rows.apply_to_draft(draft, self.now())?;
             if !newer.is_empty() {
                 changed.extend(newer.into_keys());
                 continue;
@@ -367,7 +369,7 @@ impl Session {
     }
 
     pub(crate) fn publish(&mut self, mut draft: Draft, mark: Mark) -> Result<()> {
-        draft.reach(mark)?;
+        draft.advance_to(mark)?;
         self.mirror.publish(draft)?;
         *self.mark.lock() = mark;
         self.grow_page_size();

@@ -31,15 +31,15 @@ const PAGE_BYTES: usize = 4 << 20;
 /// Returns the registry's object counts by kind, plus the number of preserved soft-deleted rows. Reads all of those
 /// rows.
 pub fn counts(view: &View) -> Result<Vec<(&'static str, u64)>> {
-    Ok([view.counts()?, vec![(COUNT_LABEL, count(view)?)]].concat())
+    Ok([view.counts()?, vec![(COUNT_LABEL, count_saved_rows(view)?)]].concat())
 }
 
-fn count(view: &View) -> Result<u64> {
+fn count_saved_rows(view: &View) -> Result<u64> {
     let notes = view.notes(REMAINS, "")?;
-    notes.map(|it| Ok(rows_in(&decode(&it?.1)?))).sum()
+    notes.map(|it| Ok(count_rows(&decode(&it?.1)?))).sum()
 }
 
-fn rows_in(remains: &SoftDeletedRows) -> u64 {
+fn count_rows(remains: &SoftDeletedRows) -> u64 {
     remains.values().map(|rows| rows.len() as u64).sum()
 }
 
@@ -55,7 +55,7 @@ fn decode(note: &str) -> Result<SoftDeletedRows, Fault> {
 
 /// Returns the preserved soft-deleted rows of up to `limit` images or tasks after the key `after`. The result is empty
 /// at the end.
-pub(crate) fn page(
+pub(crate) fn read_saved_page(
     view: &View,
     after: Option<&Key>,
     limit: usize,
@@ -110,7 +110,7 @@ impl SoftDeletedTracker {
         Ok(Self {
             progress: config.progress.clone(),
             cursor: (mirror.applied() + 1, String::new()),
-            rows: count(&mirror.view())?,
+            rows: count_saved_rows(&mirror.view())?,
             seen: 0,
         })
     }
@@ -119,7 +119,7 @@ impl SoftDeletedTracker {
     ///
     /// This finds everything that nodes delete. Glance can also purge rows, or create and delete a row between two
     /// reads of the inbox. Only a full scan finds those changes.
-    pub(crate) async fn follow(
+    pub(crate) async fn copy_changed_rows(
         &mut self,
         db: &mut Connection,
         mirror: &mut Mirror,
@@ -150,7 +150,7 @@ impl SoftDeletedTracker {
         let mut owners = Vec::new();
         let next = match at.clone() {
             ScanPosition::Notes(after) => {
-                let preserved = page(&view, after.as_ref(), limit)?;
+                let preserved = read_saved_page(&view, after.as_ref(), limit)?;
                 owners.extend(preserved.into_iter().map(|(owner, _)| owner));
                 match owners.last() {
                     Some(last) => ScanPosition::Notes(Some(Key::clone(last))),
@@ -161,7 +161,7 @@ impl SoftDeletedTracker {
                 let Some(table) = TABLES.get(number) else {
                     return Ok(None);
                 };
-                let Some(found) = table.owners(db, &mut after, limit).await? else {
+                let Some(found) = table.scan_parent_keys(db, &mut after, limit).await? else {
                     return Ok(Some(ScanPosition::at_table(number + 1)));
                 };
                 for owner in BTreeSet::from_iter(found) {
@@ -192,8 +192,8 @@ impl SoftDeletedTracker {
             let after = found.get(owner);
             let before = view.note(&key)?.as_deref().map(decode).transpose()?;
             if before.as_ref() != after {
-                self.rows += after.map_or(0, rows_in);
-                self.rows -= before.as_ref().map_or(0, rows_in);
+                self.rows += after.map_or(0, count_rows);
+                self.rows -= before.as_ref().map_or(0, count_rows);
                 notes.push((key, after.map(|it| serde_json::json!(it).to_string())));
             }
         }
@@ -207,21 +207,21 @@ pub(crate) async fn restore<'r>(
     db: &mut Connection,
     saved: &'r [(Key, SoftDeletedRows)],
 ) -> Result<Vec<MissingRow<'r>>> {
-    let missing = soft_deleted::missing_rows(db, saved).await?;
+    let missing = soft_deleted::find_missing_rows(db, saved).await?;
     if missing.is_empty() {
         return Ok(missing);
     }
     if !try_store(db, &missing).await? {
         // If a task's row is rejected, skip its `task_info` row, which depends on it.
         let mut refused_tasks = BTreeSet::<&Key>::new();
-        for row in soft_deleted::missing_rows(db, saved).await? {
+        for row in soft_deleted::find_missing_rows(db, saved).await? {
             let owner = row.owner;
             if !refused_tasks.contains(owner) && !try_store(db, &[row]).await? {
                 refused_tasks.extend(matches!(owner, Key::Task(_)).then_some(owner));
             }
         }
     }
-    soft_deleted::missing_rows(db, saved).await
+    soft_deleted::find_missing_rows(db, saved).await
 }
 
 async fn try_store(db: &mut Connection, rows: &[MissingRow<'_>]) -> Result<bool> {
@@ -233,7 +233,7 @@ async fn try_store(db: &mut Connection, rows: &[MissingRow<'_>]) -> Result<bool>
 
 impl MissingRow<'_> {
     /// Describes the missing row for the operator. `database` is the label of the database that lacks it.
-    pub(crate) fn finding(&self, database: &str) -> Finding {
+    pub(crate) fn to_finding(&self, database: &str) -> Finding {
         let wrong = format!(
             "a deleted row of {} is missing or differs in {database}",
             self.table.name

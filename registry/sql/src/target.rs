@@ -72,7 +72,7 @@ impl Target {
         if let Some(password) = password.map(str::to_owned).or(url.password().map(text)) {
             options = options.password(&password);
         }
-        let options = parameters(options, &url).map_err(|error| error.to_string())?;
+        let options = apply_url_parameters(options, &url).map_err(|error| error.to_string())?;
         Ok(Self(Address::Server(Box::new(options))))
     }
 
@@ -114,21 +114,24 @@ fn split_login(url: &str) -> Option<(&str, &str, &str)> {
     Some((scheme, login, rest))
 }
 
-fn parameters(mut options: MySqlConnectOptions, url: &Url) -> Result<MySqlConnectOptions> {
+fn apply_url_parameters(
+    mut options: MySqlConnectOptions,
+    url: &Url,
+) -> Result<MySqlConnectOptions> {
     let mut mode = None;
     let mut names_tls = false;
     for (key, value) in url.query_pairs() {
         names_tls |= key.starts_with("ssl");
         options = match &*key.replace('-', "_") {
-            "ssl_ca" => match cleaned_pem(&value)? {
+            "ssl_ca" => match read_pem_with_bom(&value)? {
                 Some(pem) => options.ssl_ca_from_pem(pem),
                 None => options.ssl_ca(&*value),
             },
-            "ssl_cert" => match cleaned_pem(&value)? {
+            "ssl_cert" => match read_pem_with_bom(&value)? {
                 Some(pem) => options.ssl_client_cert_from_pem(pem),
                 None => options.ssl_client_cert(&*value),
             },
-            "ssl_key" => match cleaned_pem(&value)? {
+            "ssl_key" => match read_pem_with_bom(&value)? {
                 Some(pem) => options.ssl_client_key_from_pem(pem),
                 None => options.ssl_client_key(&*value),
             },
@@ -166,7 +169,7 @@ fn parameters(mut options: MySqlConnectOptions, url: &Url) -> Result<MySqlConnec
 
 /// Returns the decoded text of a PEM file that has a byte-order mark, which sqlx cannot read. Returns `None` for any
 /// other file, which sqlx then reads at each connect, so it sees a renewed certificate and reports a missing file.
-fn cleaned_pem(path: &str) -> Result<Option<Vec<u8>>> {
+fn read_pem_with_bom(path: &str) -> Result<Option<Vec<u8>>> {
     let text = match glimpse_text::read_pem(path) {
         Ok(text) => text,
         Err(cause) if cause.raw_os_error().is_some() => return Ok(None),
@@ -196,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_of_glance_are_read_and_shown_without_their_passwords() {
+    fn displayed_url_omits_password() {
         for (url, shown) in [
             ("sqlite:////var/g.db?timeout=30", "sqlite:////var/g.db"),
             ("sqlite:///g.db", "sqlite:///g.db"),
@@ -210,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_be_a_wish_for_tls_is_followed_or_refused() {
+    fn tls_parameters_are_never_ignored() {
         let mode = |query: &str| {
             let target = Target::parse(&format!("mysql://u:secret@db/g?{query}"), None)?;
             let Address::Server(options) = target.0 else {
@@ -229,17 +232,17 @@ mod tests {
     }
 
     #[test]
-    fn a_pem_file_is_passed_by_its_path_unless_it_has_a_byte_order_mark() {
+    fn pem_is_inlined_only_with_bom() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let path = file.path().to_str().unwrap();
         std::fs::write(path, b"M\xfcller\r\npem\r\n").unwrap();
-        assert_eq!(cleaned_pem(path).unwrap(), None);
+        assert_eq!(read_pem_with_bom(path).unwrap(), None);
         std::fs::write(path, "\u{feff}pem\r\n").unwrap();
-        assert_eq!(cleaned_pem(path).unwrap(), Some(b"pem\n".to_vec()));
+        assert_eq!(read_pem_with_bom(path).unwrap(), Some(b"pem\n".to_vec()));
     }
 
     #[test]
-    fn passwords_end_where_sqlalchemy_ends_them_and_are_never_shown() {
+    fn passwords_are_parsed_like_sqlalchemy() {
         for (password, encoded) in [
             ("p#a/ss?x", "p%23a%2Fss%3Fx"),
             ("12/Secret?a=b", "12%2FSecret%3Fa=b"),

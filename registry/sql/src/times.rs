@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fraction_is_cut_for_mysql_and_kept_for_sqlite() {
+    fn only_sqlite_keeps_fractional_seconds() {
         let time = Timestamp(86_400 * SECOND + 999_000);
         assert_eq!(format_time(time, Dialect::MySql), "1970-01-02 00:00:00");
         assert_eq!(

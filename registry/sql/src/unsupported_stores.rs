@@ -62,7 +62,7 @@ impl UnsupportedStores {
         for page in view.pages(PAGE_IMAGES) {
             for image in page?.iter().filter(|image| !image.is_deleted()) {
                 let urls = image.locations.iter().map(|location| location.url.as_str());
-                found.add(&image.id, urls);
+                found.count_image(&image.id, urls);
             }
         }
         Ok(found)
@@ -109,12 +109,12 @@ impl UnsupportedStores {
                 return Ok(found);
             }
             for (id, urls) in &urls {
-                found.add(id, urls.iter().map(String::as_str));
+                found.count_image(id, urls.iter().map(String::as_str));
             }
         }
     }
 
-    fn add<'a>(&mut self, id: &impl ToString, urls: impl Iterator<Item = &'a str>) {
+    fn count_image<'a>(&mut self, id: &impl ToString, urls: impl Iterator<Item = &'a str>) {
         // One location in a supported store makes this `None`.
         let kinds: Option<BTreeSet<_>> = urls.map(unsupported_type).collect();
         for kind in kinds.unwrap_or_default() {

@@ -72,7 +72,7 @@ pub(crate) async fn run(
             let until = reads.iter().map(|read| read.deadline).max();
             let fresh = retry_transaction(session, until, async |it| it.refresh(until).await).await;
             if let Err(error) = shared.record_health(fresh, true)? {
-                respond_to_all(std::mem::take(&mut reads), &Err(error.unavailable()));
+                respond_to_all(std::mem::take(&mut reads), &Err(error.to_read_error()));
             }
         }
         let version = session.mark.lock().version;
@@ -162,7 +162,7 @@ pub(crate) async fn retry_transaction<T>(
             Ok(done) => return Ok(done),
             Err(error) => error,
         };
-        session.recover(&error).await;
+        session.roll_back_after_error(&error).await;
         // Startup has no deadline, and keeps retrying as long as the mirror makes progress.
         if until.is_none() && session.mirror.applied() > applied_before {
             tries = 0;

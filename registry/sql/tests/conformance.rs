@@ -59,11 +59,11 @@ macro_rules! on_every_backend {
 }
 
 on_every_backend!(
-    outcomes_match_the_state_machine_across_restarts,
-    concurrent_commands_apply_once_and_one_wins_a_version,
-    it_refuses_a_command_that_is_too_large_and_all_after_its_stop,
-    while_it_is_closed_it_applies_nothing_and_confirms_no_read,
-    events_survive_a_restart_and_are_removed_once_acknowledged,
+    outcomes_match_state_machine_across_restarts,
+    concurrent_commands_are_serialized,
+    oversized_or_late_commands_are_refused,
+    closed_registry_refuses_requests,
+    events_persist_until_acknowledged,
 );
 
 /// A clock whose time the test sets, in microseconds.
@@ -227,7 +227,7 @@ fn dump_view(view: &View) -> Vec<String> {
         view.uploads(None, 1000),
         view.resource_types()
     ));
-    all.extend(PROJECTS.map(|project| format!("{:?}", view.owned(project))));
+    all.extend(PROJECTS.map(|project| format!("{:?}", view.usage_counters(project))));
     for id in (0..IDS).map(image_id) {
         all.push(format!(
             "{:?} {:?} {:?}",
@@ -258,7 +258,7 @@ fn dump_view(view: &View) -> Vec<String> {
     all
 }
 
-fn seeded() -> StdRng {
+fn seeded_rng() -> StdRng {
     let seed = std::env::var("GLIMPSE_MODEL_SEED")
         .map_or_else(|_| rand::random(), |it| it.parse().unwrap());
     println!("GLIMPSE_MODEL_SEED={seed}");
@@ -285,7 +285,7 @@ fn event_settings() -> EventSettings {
     }
 }
 
-async fn events_survive_a_restart_and_are_removed_once_acknowledged(storage: TestStorage) {
+async fn events_persist_until_acknowledged(storage: TestStorage) {
     let events = |view: View| view.events(0, 100, usize::MAX).unwrap();
     let registry = storage.open("first").await;
     registry.require_event_settings(event_settings());
@@ -314,7 +314,7 @@ async fn events_survive_a_restart_and_are_removed_once_acknowledged(storage: Tes
 }
 
 #[tokio::test]
-async fn a_batch_of_downloads_takes_many_versions_of_the_history() {
+async fn download_batch_advances_many_history_versions() {
     let storage = TestStorage::sqlite().await;
     let registry = storage.open("first").await;
     registry.require_event_settings(event_settings());
@@ -334,7 +334,7 @@ async fn a_batch_of_downloads_takes_many_versions_of_the_history() {
 }
 
 #[tokio::test]
-async fn a_change_that_glance_makes_in_the_database_has_no_event() {
+async fn glance_changes_produce_no_events() {
     use sqlx::Connection as _;
     let storage = TestStorage::sqlite().await;
     let registry = storage.open("first").await;
@@ -354,9 +354,9 @@ async fn a_change_that_glance_makes_in_the_database_has_no_event() {
     registry.stop().await.unwrap();
 }
 
-async fn outcomes_match_the_state_machine_across_restarts(storage: TestStorage) {
+async fn outcomes_match_state_machine_across_restarts(storage: TestStorage) {
     let machine = Mirror::open(&storage.folder.path().join("machine"), 1 << 20).unwrap();
-    let mut random = seeded();
+    let mut random = seeded_rng();
     let mut machine = machine.draft().unwrap();
     let mut follower = None;
     if storage.database.is_some() {
@@ -408,7 +408,7 @@ async fn outcomes_match_the_state_machine_across_restarts(storage: TestStorage) 
     }
 }
 
-async fn concurrent_commands_apply_once_and_one_wins_a_version(storage: TestStorage) {
+async fn concurrent_commands_are_serialized(storage: TestStorage) {
     let registry = storage.open("first").await;
     let id = image_id(1);
     let version = registry
@@ -456,7 +456,7 @@ async fn concurrent_commands_apply_once_and_one_wins_a_version(storage: TestStor
     }
 }
 
-async fn it_refuses_a_command_that_is_too_large_and_all_after_its_stop(storage: TestStorage) {
+async fn oversized_or_late_commands_are_refused(storage: TestStorage) {
     let registry = storage.open("first").await;
     let refused = registry.put_note("large", Some("n".repeat(1 << 16))).await;
     assert!(matches!(
@@ -483,7 +483,7 @@ async fn it_refuses_a_command_that_is_too_large_and_all_after_its_stop(storage: 
     );
 }
 
-async fn while_it_is_closed_it_applies_nothing_and_confirms_no_read(storage: TestStorage) {
+async fn closed_registry_refuses_requests(storage: TestStorage) {
     let mut registry = storage.open("first").await;
     registry.set_closed(Some("moved".to_owned())).await.unwrap();
     for _ in 0..2 {
@@ -519,7 +519,7 @@ async fn any_replicated_state_can_be_exported(storage: TestStorage) {
     let from = TestStorage::new(None).await;
     let database = storage.database.as_ref().unwrap();
     let source = from.open("source").await;
-    let mut random = seeded();
+    let mut random = seeded_rng();
     let mut change = async |commands| {
         for _ in 0..commands {
             let now = from.clock.0.fetch_add(400_000, Ordering::Relaxed) + 400_000;
@@ -549,9 +549,12 @@ async fn any_replicated_state_can_be_exported(storage: TestStorage) {
         assert_eq!(export.compare(&view).await.unwrap(), []);
         for _ in 0..4 {
             change(40).await;
-            export.carry(follower.next(3).unwrap()).await.unwrap();
+            export.store_batch(follower.next(3).unwrap()).await.unwrap();
         }
-        export.carry(follower.next(1000).unwrap()).await.unwrap();
+        export
+            .store_batch(follower.next(1000).unwrap())
+            .await
+            .unwrap();
         assert_eq!(export.refused(), []);
         assert_eq!(export.compare(&source.read_local()).await.unwrap(), []);
         if round == 2 {
@@ -568,18 +571,18 @@ async fn any_replicated_state_can_be_exported(storage: TestStorage) {
 }
 
 #[tokio::test]
-async fn whatever_a_replicated_one_comes_to_is_exported_to_sqlite() {
+async fn any_replicated_state_exports_to_sqlite() {
     any_replicated_state_can_be_exported(TestStorage::sqlite().await).await;
 }
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn whatever_a_replicated_one_comes_to_is_exported_to_mysql() {
+async fn any_replicated_state_exports_to_mysql() {
     any_replicated_state_can_be_exported(TestStorage::mysql().await).await;
 }
 
 #[tokio::test]
-async fn an_export_that_another_has_overtaken_writes_nothing() {
+async fn superseded_export_writes_nothing() {
     let storage = TestStorage::sqlite().await;
     let from = TestStorage::new(None).await;
     let source = from.open("source").await;
@@ -613,7 +616,7 @@ async fn an_export_that_another_has_overtaken_writes_nothing() {
 }
 
 #[tokio::test]
-async fn the_rows_of_a_kept_image_follow_a_copy_that_has_moved() {
+async fn pending_delete_rows_follow_moved_copy() {
     use sqlx::Connection as _;
     let storage = TestStorage::sqlite().await;
     let registry = storage.open("first").await;

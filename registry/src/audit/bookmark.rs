@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Audit, Flaw, STAGES, first_stage_of};
+use super::{Audit, Flaw, STAGES, first_stage_named};
 use crate::changes::Key;
 
 /// The position of an unfinished audit and the inconsistencies it has found so far.
@@ -46,8 +46,8 @@ impl Audit {
 
     /// Makes a new audit resume from `bookmark`. If this release has no audit stage with the saved name, the audit
     /// starts from the beginning.
-    pub fn go_on_at(&mut self, bookmark: Bookmark) {
-        let Some(stage) = first_stage_of(&bookmark.part) else {
+    pub fn resume_from(&mut self, bookmark: Bookmark) {
+        let Some(stage) = first_stage_named(&bookmark.part) else {
             return;
         };
         (self.stage, self.after) = (stage, bookmark.after.map(Key::from_vec));
@@ -55,5 +55,11 @@ impl Audit {
         for flaw in bookmark.flaws {
             self.report(&flaw.subject, flaw.wrong, flaw.remedy);
         }
+    }
+
+    /// The released name of [`Self::resume_from`].
+    #[deprecated = "use `resume_from`"]
+    pub fn go_on_at(&mut self, bookmark: Bookmark) {
+        self.resume_from(bookmark)
     }
 }

@@ -22,7 +22,7 @@ pub(super) fn repair_remedy(table: TableSpec, key: &[u8]) -> Remedy {
 impl Audit {
     /// Returns true if `index` provably has no extra entries. Each row of `table` needs `per_row` index entries, and
     /// earlier stages have looked them all up. If none was missing and the totals match, there can be no others.
-    pub(super) fn has_no_surplus(
+    pub(super) fn has_no_extra_entries(
         &self,
         index: TableSpec,
         table: TableSpec,
@@ -32,7 +32,7 @@ impl Audit {
             && self.state.count(index)? == self.state.count(table)? * per_row)
     }
 
-    pub(super) fn lacks_entry(
+    pub(super) fn report_missing_entry(
         &mut self,
         subject: &str,
         table: TableSpec,
@@ -43,7 +43,7 @@ impl Audit {
 
     pub(super) fn check_id_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let id = ImageId(key.try_into().map_err(fault(tables::IDS.read_context))?);
-        let record = recount::record(&self.state, tables::decode_id_entry(value)?)?;
+        let record = recount::read_image_uncached(&self.state, tables::decode_id_entry(value)?)?;
         if record.is_none_or(|image| image.id != id)
             && !self.report_if_orphaned(tables::IDS, key, value)?
         {

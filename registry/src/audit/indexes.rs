@@ -15,7 +15,7 @@ use crate::{
     encoding::decode,
     image::{Image, Member},
     indexing,
-    postings::{Posting, chunk_of},
+    postings::{Posting, chunk_number},
     query::Direction,
     recount, tables,
     upkeep::UpkeepCommand,
@@ -46,20 +46,23 @@ impl Indexes {
         }
     }
 
-    fn expect_in(&mut self, posting: Posting, row: u32) {
-        let rows = self.expected.entry((posting, chunk_of(row))).or_default();
+    fn expect_row_in_bitmap(&mut self, posting: Posting, row: u32) {
+        let rows = self
+            .expected
+            .entry((posting, chunk_number(row)))
+            .or_default();
         // Two long values of one image may be truncated to the same index key, so avoid adding the row twice.
         if rows.last() != Some(&row) {
             rows.push(row);
         }
     }
 
-    pub(super) fn is_balanced(&self) -> bool {
+    pub(super) fn has_no_extra_entries(&self) -> bool {
         self.surplus.iter().all(|surplus| *surplus == 0)
     }
 
     /// Adds `delta` to a row's count of extra entries and returns the new count.
-    fn count(&mut self, row: u32, delta: i32) -> i32 {
+    fn adjust_surplus(&mut self, row: u32, delta: i32) -> i32 {
         let index = row as usize % self.surplus.len();
         self.surplus[index] = self.surplus[index].wrapping_add(delta);
         self.surplus[index]
@@ -67,22 +70,27 @@ impl Indexes {
 }
 
 impl Audit {
-    pub(super) fn expect_image(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
+    pub(super) fn collect_image_postings(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
         let image: Image = decode(tables::RECORDS.read_context, value)?;
         for posting in indexing::all_postings(&image) {
-            self.indexes.expect_in(posting, image.row);
+            self.indexes.expect_row_in_bitmap(posting, image.row);
         }
         Ok(())
     }
 
-    pub(super) fn expect_member(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+    pub(super) fn collect_member_postings(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<(), Fault> {
         let member: Member = decode(tables::MEMBERS.read_context, value)?;
         let posting = Posting::member(&member.member_id, member.status);
-        self.indexes.expect_in(posting, tables::member_row(key)?);
+        self.indexes
+            .expect_row_in_bitmap(posting, tables::member_row(key)?);
         Ok(())
     }
 
-    pub(super) fn look_up_expected(&mut self) {
+    pub(super) fn check_expected_postings(&mut self) {
         for ((posting, chunk), rows) in std::mem::take(&mut self.indexes.expected) {
             // An unreadable bitmap is reported later, when the bitmaps are scanned.
             let Ok(set) = self
@@ -94,7 +102,7 @@ impl Audit {
             };
             for row in rows {
                 if set.contains(row) {
-                    self.indexes.count(row, -1);
+                    self.indexes.adjust_surplus(row, -1);
                 } else {
                     self.report_misindexed(row, "it is missing from an index", None);
                 }
@@ -129,19 +137,26 @@ impl Audit {
 
     pub(super) fn count_bitmap(&mut self, _: &[u8], rows: &RoaringBitmap) -> Result<(), Fault> {
         for row in rows {
-            self.indexes.count(row, 1);
+            self.indexes.adjust_surplus(row, 1);
         }
         Ok(())
     }
 
-    pub(super) fn find_stale(&mut self, key: &[u8], rows: &RoaringBitmap) -> Result<(), Fault> {
+    pub(super) fn report_stale_entries(
+        &mut self,
+        key: &[u8],
+        rows: &RoaringBitmap,
+    ) -> Result<(), Fault> {
         for row in rows {
-            if self.indexes.count(row, 0) == 0 {
+            if self.indexes.adjust_surplus(row, 0) == 0 {
                 continue;
             }
-            let has_key = |posting: &Posting| *posting.chunk_key(chunk_of(row)) == *key;
-            if !recount::postings(&self.state, row)?.iter().any(has_key) {
-                self.indexes.count(row, -1);
+            let has_key = |posting: &Posting| *posting.chunk_key(chunk_number(row)) == *key;
+            if !recount::expected_postings(&self.state, row)?
+                .iter()
+                .any(has_key)
+            {
+                self.indexes.adjust_surplus(row, -1);
                 self.report_misindexed(
                     row,
                     "an index has a stale entry for it",

@@ -63,8 +63,14 @@ pub struct Flaw {
 impl Flaw {
     /// Returns true if `self` and `other` are the same problem. Their descriptions are ignored, because the numbers in
     /// them may change between audits.
-    pub fn is(&self, other: &Self) -> bool {
+    pub fn is_same_problem(&self, other: &Self) -> bool {
         self.subject == other.subject && self.remedy == other.remedy
+    }
+
+    /// The released name of [`Self::is_same_problem`].
+    #[deprecated = "use `is_same_problem`"]
+    pub fn is(&self, other: &Self) -> bool {
+        self.is_same_problem(other)
     }
 }
 
@@ -127,20 +133,20 @@ const STAGES: [(&str, Stage); 19] = [
     ("ids", Stage::Entries(tables::IDS, tables::RECORDS, 1, Audit::check_id_entry)),
     ("task index", Stage::Entries(tables::TASK_INDEX, tables::TASKS, 3, Audit::check_task_entry)),
     ("delete index", Stage::Entries(tables::DELETES_BY_IMAGE, tables::PENDING_DELETES, 1, Audit::check_delete_entry)),
-    ("indexes", Stage::Rows(tables::RECORDS, Audit::expect_image)),
-    ("indexes", Stage::Rows(tables::MEMBERS, Audit::expect_member)),
+    ("indexes", Stage::Rows(tables::RECORDS, Audit::collect_image_postings)),
+    ("indexes", Stage::Rows(tables::MEMBERS, Audit::collect_member_postings)),
     ("indexes", Stage::CountBitmaps),
     ("indexes", Stage::FindStaleEntries),
     ("counters", Stage::Totals),
-    ("usage", Stage::Rows(tables::RECORDS, Audit::charge_image)),
-    ("usage", Stage::Rows(tables::UPLOADS, Audit::charge_upload)),
-    ("usage", Stage::Rows(tables::TASKS, Audit::charge_task)),
-    ("usage", Stage::Rows(tables::USAGE, Audit::counted_usage)),
+    ("usage", Stage::Rows(tables::RECORDS, Audit::add_image_usage)),
+    ("usage", Stage::Rows(tables::UPLOADS, Audit::add_upload_usage)),
+    ("usage", Stage::Rows(tables::TASKS, Audit::add_task_usage)),
+    ("usage", Stage::Rows(tables::USAGE, Audit::load_stored_usage)),
     ("usage", Stage::NextOwners),
 ];
 
 /// Returns the position in `STAGES` of the first stage with this name.
-fn first_stage_of(part: &str) -> Option<usize> {
+fn first_stage_named(part: &str) -> Option<usize> {
     STAGES.iter().position(|(name, _)| *name == part)
 }
 
@@ -184,7 +190,7 @@ impl Audit {
             };
             self.after = match *stage {
                 Stage::Entries(index, table, each, _)
-                    if after.is_none() && self.has_no_surplus(index, table, each)? =>
+                    if after.is_none() && self.has_no_extra_entries(index, table, each)? =>
                 {
                     None
                 }
@@ -192,8 +198,10 @@ impl Audit {
                     self.check_rows(table, check, from, &mut left)?
                 }
                 Stage::CountBitmaps => self.check_bitmaps(Self::count_bitmap, from, &mut left)?,
-                Stage::FindStaleEntries if self.indexes.is_balanced() => None,
-                Stage::FindStaleEntries => self.check_bitmaps(Self::find_stale, from, &mut left)?,
+                Stage::FindStaleEntries if self.indexes.has_no_extra_entries() => None,
+                Stage::FindStaleEntries => {
+                    self.check_bitmaps(Self::report_stale_entries, from, &mut left)?
+                }
                 Stage::Totals => {
                     self.check_totals().unwrap_or_else(|fault| {
                         self.report_damage("the counters", fault.to_string())
@@ -201,8 +209,8 @@ impl Audit {
                     None
                 }
                 Stage::NextOwners => {
-                    if self.compare_owners() {
-                        next = first_stage_of(part).unwrap_or(next);
+                    if self.report_usage_mismatches() {
+                        next = first_stage_named(part).unwrap_or(next);
                     }
                     None
                 }
@@ -236,13 +244,13 @@ impl Audit {
                 break;
             }
         }
-        self.look_up_expected();
+        self.check_expected_postings();
         Ok(stopped)
     }
 
     fn check_totals(&mut self) -> Result<(), Fault> {
         let stored = self.state.meta.counters;
-        let expected = recount::totals(&self.state)?;
+        let expected = recount::recompute_counters(&self.state)?;
         if stored != expected {
             let remedy = Remedy::Command(UpkeepCommand::RecountTotals);
             self.report(
@@ -265,7 +273,12 @@ impl Audit {
             wrong: wrong.into(),
             remedy,
         };
-        if *count < self.terms.max_flaws && !self.findings.iter().any(|known| known.is(&flaw)) {
+        if *count < self.terms.max_flaws
+            && !self
+                .findings
+                .iter()
+                .any(|known| known.is_same_problem(&flaw))
+        {
             *count += 1;
             self.findings.push(flaw);
         }

@@ -42,7 +42,7 @@ impl Audit {
         }
     }
 
-    pub(super) fn charge_image(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
+    pub(super) fn add_image_usage(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
         let image: Image = decode(tables::RECORDS.read_context, value)?;
         self.update_sums(&image.attributes.owner, |sums| {
             sums.actual.add_image(&image)
@@ -50,13 +50,13 @@ impl Audit {
         Ok(())
     }
 
-    pub(super) fn charge_upload(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
+    pub(super) fn add_upload_usage(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
         let state: UploadState = decode(tables::UPLOADS.read_context, value)?;
         self.update_sums(&state.owner, |sums| sums.actual.add_upload(&state.upload));
         Ok(())
     }
 
-    pub(super) fn charge_task(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
+    pub(super) fn add_task_usage(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
         let task: Task = decode(tables::TASKS.read_context, value)?;
         if task.is_ours_to_do() {
             self.update_sums(&task.run.owner, |sums| sums.actual.add_task(&task));
@@ -64,7 +64,7 @@ impl Audit {
         Ok(())
     }
 
-    pub(super) fn counted_usage(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+    pub(super) fn load_stored_usage(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let counted = decode(tables::USAGE.read_context, value)?;
         let name = key.get(1..).map(String::from_utf8_lossy);
         self.update_sums(&name.map(String::from), |sums| sums.counted = counted);
@@ -73,7 +73,7 @@ impl Audit {
 
     /// Reports each owner in the current batch whose stored usage counters differ from the recomputed ones. Returns
     /// true if more owners remain.
-    pub(super) fn compare_owners(&mut self) -> bool {
+    pub(super) fn report_usage_mismatches(&mut self) -> bool {
         let Owners { until, sums, .. } = std::mem::take(&mut self.owners);
         let most = self.terms.max_recount;
         for (owner, Sums { counted, actual }) in sums {

@@ -51,8 +51,10 @@ impl Audit {
         let id = image.id;
         let subject = format!("image {}", image.id);
         if repair::missing_id_entry(&self.state, key, &image)?.is_some() {
-            self.lacks_entry(&subject, tables::RECORDS, key)?;
-        } else if self.row_of(id)? != Some(image.row) || key != tables::row_key(image.row) {
+            self.report_missing_entry(&subject, tables::RECORDS, key)?;
+        } else if self.find_row_uncached(id)? != Some(image.row)
+            || key != tables::row_key(image.row)
+        {
             self.report_damage(&subject, "the ID index does not point to its record");
         }
         if tables::has_tombstone(&self.state, id)? {
@@ -105,7 +107,7 @@ impl Audit {
             // Removing the member is safe even in a cluster: the state machine never reads the members of a deleted
             // image, so they cannot have made this node diverge.
             repair_remedy(tables::MEMBERS, key)
-        } else if self.row_of(member.image_id)? != Some(tables::member_row(key)?) {
+        } else if self.find_row_uncached(member.image_id)? != Some(tables::member_row(key)?) {
             Remedy::OtherTables
         } else {
             return Ok(());
@@ -125,14 +127,14 @@ impl Audit {
         let task: Task = decode(tables::TASKS.read_context, value)?;
         let subject = format!("task {}", task.id);
         if !repair::missing_index_entries(&self.state, tables::TASKS, key, value)?.is_empty() {
-            self.lacks_entry(&subject, tables::TASKS, key)?;
+            self.report_missing_entry(&subject, tables::TASKS, key)?;
         }
         if task.is_foreign() {
             return Ok(());
         }
         if task.is_open()
-            && let Some(row) = self.row_of(task.image)?
-            && recount::record(&self.state, row)?
+            && let Some(row) = self.find_row_uncached(task.image)?
+            && recount::read_image_uncached(&self.state, row)?
                 .is_some_and(|it| it.lock_holder() != Some(task.id))
         {
             let wrong = "it is unfinished but does not hold the lock on its image";
@@ -146,7 +148,7 @@ impl Audit {
         let id = pending.image_id;
         let table = tables::PENDING_DELETES;
         if !repair::missing_index_entries(&self.state, table, key, value)?.is_empty() {
-            self.lacks_entry(&format!("pending delete of image {id}"), table, key)?;
+            self.report_missing_entry(&format!("pending delete of image {id}"), table, key)?;
         }
         self.check_record_or_tombstone(id, "a pending delete")
     }
@@ -188,7 +190,7 @@ impl Audit {
     /// Reports damage if the image has neither a record nor a tombstone. Uploads, tasks and pending deletes may outlive
     /// an image, but never its tombstone.
     fn check_record_or_tombstone(&mut self, id: ImageId, dependent: &str) -> Result<(), Fault> {
-        if self.row_of(id)?.is_none() && !tables::has_tombstone(&self.state, id)? {
+        if self.find_row_uncached(id)?.is_none() && !tables::has_tombstone(&self.state, id)? {
             let wrong = format!("it has {dependent} but neither a record nor a tombstone");
             self.report_damage(&format!("image {id}"), wrong);
         }
@@ -196,7 +198,7 @@ impl Audit {
     }
 
     /// Looks up an image's row directly in the table, because the cache could hide damage there.
-    fn row_of(&self, id: ImageId) -> Result<Option<u32>, Fault> {
+    fn find_row_uncached(&self, id: ImageId) -> Result<Option<u32>, Fault> {
         let row = self.state.row(tables::IDS, &id.0)?;
         row.map(|row| tables::decode_id_entry(&row)).transpose()
     }

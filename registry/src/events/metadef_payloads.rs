@@ -29,7 +29,7 @@ const SCHEMA_FIELDS: [&str; 16] = [
 ];
 
 /// Returns the fields of a namespace that was called `old_name` before the change.
-pub(crate) fn namespace(namespace: &Namespace, old_name: &str, now: Timestamp) -> Value {
+pub(crate) fn namespace_payload(namespace: &Namespace, old_name: &str, now: Timestamp) -> Value {
     let attributes = &namespace.attributes;
     json!({
         "namespace": attributes.name,
@@ -39,13 +39,13 @@ pub(crate) fn namespace(namespace: &Namespace, old_name: &str, now: Timestamp) -
         "visibility": attributes.visibility(),
         "owner": attributes.owner,
         "description": attributes.description,
-        "created_at": time(namespace.created_at, now),
-        "updated_at": time(namespace.updated_at, now),
+        "created_at": format_time(namespace.created_at, now),
+        "updated_at": format_time(namespace.updated_at, now),
     })
 }
 
 /// Returns the fields of a definition that was called `old_name` before the change.
-pub(crate) fn definition(
+pub(crate) fn definition_payload(
     namespace: &str,
     kind: Kind,
     definition: &Definition,
@@ -74,8 +74,8 @@ pub(crate) fn definition(
         put("properties", properties.collect());
     }
     if kind != Kind::Property {
-        put("created_at", time(definition.created_at, now));
-        put("updated_at", time(definition.updated_at, now));
+        put("created_at", format_time(definition.created_at, now));
+        put("updated_at", format_time(definition.updated_at, now));
     }
     fields
 }
@@ -100,7 +100,7 @@ fn object_property(name: &str, schema: &Value) -> Value {
 }
 
 /// Formats a time. As in Glance, a time that is null in the database shows as `now`.
-fn time(time: Timestamp, now: Timestamp) -> Value {
+fn format_time(time: Timestamp, now: Timestamp) -> Value {
     let time = if time == Timestamp::NEVER { now } else { time };
     json!(IsoTime(time))
 }

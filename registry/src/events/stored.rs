@@ -57,7 +57,7 @@ pub(crate) struct Queue {
 
 impl Queue {
     /// Returns the index up to which no destination needs the events of a log.
-    pub(crate) fn delivered(&self, log: usize, span: Span) -> u64 {
+    pub(crate) fn delivered_index(&self, log: usize, span: Span) -> u64 {
         let acknowledged = self.positions.values().map(|it| it.acknowledged[log]);
         acknowledged.min().unwrap_or(span.last)
     }
@@ -73,7 +73,7 @@ pub(crate) struct Position {
 
 impl Position {
     /// Returns the position after the events that were removed without an acknowledgement, and counts those as dropped.
-    pub(crate) fn past_drops(mut self, spans: [Span; 2]) -> Self {
+    pub(crate) fn skip_dropped_events(mut self, spans: [Span; 2]) -> Self {
         for (index, span) in self.acknowledged.iter_mut().zip(spans) {
             let missed = span.removed.saturating_sub(*index);
             self.dropped = self.dropped.saturating_add(missed);
@@ -92,7 +92,7 @@ pub(crate) struct Span {
 }
 
 impl Span {
-    pub(crate) const fn events(self) -> u64 {
+    pub(crate) const fn event_count(self) -> u64 {
         self.last.saturating_sub(self.removed)
     }
 
@@ -131,7 +131,7 @@ impl Outbox {
     }
 
     /// Returns the sequence number of the newest event.
-    pub(crate) fn last(&self) -> u64 {
+    pub(crate) fn last_sequence(&self) -> u64 {
         self.spans.iter().map(|span| span.last).sum()
     }
 
@@ -141,12 +141,12 @@ impl Outbox {
             return false;
         };
         let mut logs = self.spans.into_iter().enumerate();
-        logs.any(|(log, span)| span.removed < queue.delivered(log, span))
+        logs.any(|(log, span)| span.removed < queue.delivered_index(log, span))
     }
 
     /// Returns the last index in a log whose event is removed or has at most the sequence number `sequence`. `note`
     /// reads an internal key-value record.
-    pub(crate) fn index_at<E>(
+    pub(crate) fn index_for_sequence<E>(
         &self,
         log: usize,
         sequence: u64,
@@ -154,7 +154,7 @@ impl Outbox {
     ) -> Result<u64, E> {
         let mut low = self.spans[log].removed;
         let mut high = self.spans[log].last;
-        if sequence >= self.last() {
+        if sequence >= self.last_sequence() {
             return Ok(high);
         }
         while low < high {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use glimpse_replication::planted::is_planted;
 
-use super::{Change, CommandContext, Decision, StateView, charged_bytes, check_version};
+use super::{Change, CommandContext, Decision, StateView, check_version, quota_bytes};
 use crate::{
     command::CopyCommand,
     image::Image,
@@ -25,7 +25,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 discarded,
             } => {
                 let before = if is_planted("copies change whatever the version") {
-                    self.image(*id)?
+                    self.require_image(*id)?
                 } else {
                     self.image_at_version(*id, *expected)?
                 };
@@ -48,7 +48,7 @@ impl<V: StateView> CommandContext<'_, V> {
                     ..Image::clone(&before)
                 };
                 let owner = before.attributes.owner.as_deref();
-                self.recharge(&before, owner, charged_bytes(&after))?;
+                self.update_storage_usage(&before, owner, quota_bytes(&after))?;
                 for copy in discarded {
                     self.queue_delete(*id, copy)?;
                 }

@@ -9,7 +9,8 @@
 //! - Data that no location refers to any more is queued for deletion.
 
 use super::{
-    Change, CommandContext, Decision, StateView, charged_bytes, image_outcome, tasks::staged_charge,
+    Change, CommandContext, Decision, StateView, image_outcome, quota_bytes,
+    tasks::staged_quota_bytes,
 };
 use crate::{
     command::ImageData,
@@ -73,12 +74,12 @@ impl<V: StateView> CommandContext<'_, V> {
         if after.is_lost() && !before.is_lost() {
             return Err(Rejection::LastLocation.into());
         }
-        let bytes = charged_bytes(&after);
-        let added = bytes.saturating_sub(charged_bytes(&before));
+        let bytes = quota_bytes(&after);
+        let added = bytes.saturating_sub(quota_bytes(&before));
         if added > 0 {
             self.check_storage(attributes.owner.as_deref(), 0, added, quota)?;
         }
-        self.recharge(&before, attributes.owner.as_deref(), bytes)?;
+        self.update_storage_usage(&before, attributes.owner.as_deref(), bytes)?;
         for location in &before.locations {
             if !after.locations.iter().any(|kept| kept.url == location.url) {
                 self.queue_delete(id, location)?;
@@ -91,17 +92,17 @@ impl<V: StateView> CommandContext<'_, V> {
 
     /// Updates the storage usage so that the image counts as `bytes` for `owner`, instead of what `before` counted. If
     /// the owner has changed, the image's quota reservations move to the new owner too.
-    pub(super) fn recharge(
+    pub(super) fn update_storage_usage(
         &mut self,
         before: &Image,
         owner: Option<&str>,
         bytes: u64,
     ) -> Decision<()> {
         let old_owner = before.attributes.owner.as_deref();
-        let old_bytes = charged_bytes(before);
+        let old_bytes = quota_bytes(before);
         if old_owner == owner {
             if old_bytes != bytes {
-                self.put_usage(owner, |usage| {
+                self.update_usage(owner, |usage| {
                     usage.live = usage.live.saturating_sub(old_bytes).saturating_add(bytes);
                 })?;
             }
@@ -111,13 +112,13 @@ impl<V: StateView> CommandContext<'_, V> {
         let reserved = upload.as_ref().map_or(0, |state| state.upload.reserved);
         let staging = upload.as_ref().filter(|it| it.upload.store == STAGING);
         let staged = staging.map_or(0, |state| state.upload.reserved);
-        let reserved = reserved.saturating_add(staged_charge(before));
-        self.put_usage(old_owner, |usage| {
+        let reserved = reserved.saturating_add(staged_quota_bytes(before));
+        self.update_usage(old_owner, |usage| {
             usage.live = usage.live.saturating_sub(old_bytes);
             usage.reserved = usage.reserved.saturating_sub(reserved);
             usage.staged = usage.staged.saturating_sub(staged);
         })?;
-        self.put_usage(owner, |usage| {
+        self.update_usage(owner, |usage| {
             usage.live = usage.live.saturating_add(bytes);
             usage.reserved = usage.reserved.saturating_add(reserved);
             usage.staged = usage.staged.saturating_add(staged);

@@ -86,9 +86,13 @@ fn add_events(
                 Some(_) => "image.member.update",
                 None => "image.member.create",
             };
-            events.add(event_type, Some(after.image_id), payloads::member(after))?;
+            events.add(
+                event_type,
+                Some(after.image_id),
+                payloads::member_payload(after),
+            )?;
         } else if let Change::RemoveMember { member, .. } = change {
-            let payload = payloads::member(member);
+            let payload = payloads::member_payload(member);
             events.add("image.member.delete", Some(member.image_id), payload)?;
         } else if let Change::RemoveTask(task) = change {
             add_task_event(events, "task.delete", task)?;
@@ -217,6 +221,6 @@ fn add_task(events: &mut EventBatch<'_>, before: Option<&Task>, after: &Task) ->
 }
 
 fn add_task_event(events: &mut EventBatch<'_>, event_type: &str, task: &Task) -> Result<(), Fault> {
-    let payload = payloads::task(task, events.now);
+    let payload = payloads::task_payload(task, events.now);
     events.add(event_type, Some(task.image), payload)
 }

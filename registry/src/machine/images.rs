@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::{
-    Change, CommandContext, Decision, StateView, charged_bytes, check_limit, check_version,
-    image_outcome, tasks::staged_charge,
+    Change, CommandContext, Decision, StateView, check_limit, check_version, image_outcome,
+    quota_bytes, tasks::staged_quota_bytes,
 };
 use crate::{
     encoding::fault,
@@ -41,7 +41,7 @@ impl<V: StateView> CommandContext<'_, V> {
             upload: None,
             import: None,
         };
-        self.recount(None, Some(&image))?;
+        self.update_image_usage(None, Some(&image))?;
         let image = Arc::new(image);
         self.changes.push(Change::PutImage {
             before: None,
@@ -58,7 +58,7 @@ impl<V: StateView> CommandContext<'_, V> {
     ) -> Decision {
         let before = self.image_at_version(id, expected)?;
         check_formats(&before, attributes)?;
-        self.recharge(&before, attributes.owner.as_deref(), charged_bytes(&before))?;
+        self.update_storage_usage(&before, attributes.owner.as_deref(), quota_bytes(&before))?;
         let upload = if before.status.has_upload() {
             self.view.upload(id)?
         } else {
@@ -71,7 +71,7 @@ impl<V: StateView> CommandContext<'_, V> {
 
     /// Returns the image, or rejects the command if the image is not at version `expected`.
     pub(super) fn image_at_version(&self, id: ImageId, expected: Version) -> Decision<Arc<Image>> {
-        let image = self.image(id)?;
+        let image = self.require_image(id)?;
         check_version(Some(expected), image.version)?;
         Ok(image)
     }
@@ -89,14 +89,14 @@ impl<V: StateView> CommandContext<'_, V> {
         for location in &image.locations {
             self.queue_delete(id, location)?;
         }
-        self.recount(Some(&image), None)?;
+        self.update_image_usage(Some(&image), None)?;
         if let Some(staged) = image.import.as_ref().and_then(|i| i.staged.as_ref()) {
             self.queue_delete(id, &staged.location)?;
         }
-        let live = charged_bytes(&image);
-        let reserved = staged_charge(&image);
+        let live = quota_bytes(&image);
+        let reserved = staged_quota_bytes(&image);
         if live > 0 || reserved > 0 {
-            self.put_usage(image.attributes.owner.as_deref(), |usage| {
+            self.update_usage(image.attributes.owner.as_deref(), |usage| {
                 usage.live = usage.live.saturating_sub(live);
                 usage.reserved = usage.reserved.saturating_sub(reserved);
             })?;
@@ -111,7 +111,7 @@ impl<V: StateView> CommandContext<'_, V> {
 
     /// Returns the image if it is not protected and is at the expected version, if one is given.
     fn deletable_image(&self, id: ImageId, expected: Option<Version>) -> Decision<Arc<Image>> {
-        let image = self.image(id)?;
+        let image = self.require_image(id)?;
         check_version(expected, image.version)?;
         if image.attributes.protected {
             Err(Rejection::Protected.into())
@@ -146,12 +146,12 @@ impl<V: StateView> CommandContext<'_, V> {
             ..Image::clone(&before)
         };
         let owner = before.attributes.owner.as_deref();
-        self.recharge(&before, owner, charged_bytes(&after))?;
+        self.update_storage_usage(&before, owner, quota_bytes(&after))?;
         self.put_image(before, after)
     }
 
     pub(super) fn set_status(&mut self, id: ImageId, to: Status) -> Decision {
-        let before = self.image(id)?;
+        let before = self.require_image(id)?;
         let from = before.status;
         let has_data = |status| matches!(status, Status::Active | Status::Deactivated);
         if !has_data(from) || !has_data(to) {
@@ -164,7 +164,7 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     pub(super) fn add_tag(&mut self, id: ImageId, tag: &str, quota: Option<u64>) -> Decision {
-        let before = self.image(id)?;
+        let before = self.require_image(id)?;
         if before.attributes.tags.contains(tag) {
             return Ok(Outcome::Done);
         }
@@ -177,7 +177,7 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     pub(super) fn remove_tag(&mut self, id: ImageId, tag: &str) -> Decision {
-        let before = self.image(id)?;
+        let before = self.require_image(id)?;
         let mut after = Image::clone(&before);
         if !after.attributes.tags.remove(tag) {
             return Err(Rejection::TagNotFound.into());

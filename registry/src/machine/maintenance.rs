@@ -1,8 +1,8 @@
 //! Applies the repair and purge commands, and defines how images, uploads and tasks count toward an owner's usage.
 
 use super::{
-    Change, CommandContext, Counters, Decision, StateView, Usage, charged_bytes, is_being_copied,
-    staged_bytes, tasks::staged_charge,
+    Change, CommandContext, Counters, Decision, StateView, Usage, is_being_copied, quota_bytes,
+    staged_bytes, tasks::staged_quota_bytes,
 };
 use crate::{
     image::{Image, Upload},
@@ -53,7 +53,7 @@ impl<V: StateView> CommandContext<'_, V> {
             }
             #[cfg(any(test, feature = "testing"))]
             UpkeepCommand::Miscount { owner, bytes } => {
-                self.put_usage(owner.as_deref(), |usage| {
+                self.update_usage(owner.as_deref(), |usage| {
                     usage.live = usage.live.saturating_add(*bytes);
                 })?;
             }
@@ -64,8 +64,8 @@ impl<V: StateView> CommandContext<'_, V> {
 
 impl Usage {
     pub(crate) fn add_image(&mut self, image: &Image) {
-        self.live = self.live.saturating_add(charged_bytes(image));
-        self.reserved = self.reserved.saturating_add(staged_charge(image));
+        self.live = self.live.saturating_add(quota_bytes(image));
+        self.reserved = self.reserved.saturating_add(staged_quota_bytes(image));
         if !image.is_deleted() {
             self.images += 1;
             self.transfers += u64::from(image.status.transfers() || is_being_copied(image));

@@ -8,7 +8,7 @@ use crate::{
 
 impl<V: StateView> CommandContext<'_, V> {
     pub(super) fn add_member(&mut self, id: ImageId, member: &str, quota: Option<u64>) -> Decision {
-        let image = self.image(id)?;
+        let image = self.require_image(id)?;
         if image.attributes.visibility != Visibility::Shared {
             return Err(Rejection::NotShared.into());
         }
@@ -40,7 +40,7 @@ impl<V: StateView> CommandContext<'_, V> {
         member: &str,
         status: MemberStatus,
     ) -> Decision {
-        let (row, before) = self.member(id, member)?;
+        let (row, before) = self.require_member(id, member)?;
         let after = Member {
             status,
             updated_at: self.now,
@@ -55,13 +55,13 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     pub(super) fn remove_member(&mut self, id: ImageId, member: &str) -> Decision {
-        let (row, member) = self.member(id, member)?;
+        let (row, member) = self.require_member(id, member)?;
         self.changes.push(Change::RemoveMember { row, member });
         Ok(Outcome::Done)
     }
 
-    fn member(&self, id: ImageId, member: &str) -> Decision<(u32, Member)> {
-        let image = self.image(id)?;
+    fn require_member(&self, id: ImageId, member: &str) -> Decision<(u32, Member)> {
+        let image = self.require_image(id)?;
         let member = self.view.member(image.row, member)?;
         Ok((image.row, member.ok_or(Rejection::MemberNotFound)?))
     }

@@ -75,10 +75,10 @@ impl<V: StateView> CommandContext<'_, V> {
                 attributes,
             } => self.update_namespace(*id, *expected, attributes),
             MetadefCommand::DeleteNamespace { id, expected } => {
-                let namespace = self.namespace(*id)?;
+                let namespace = self.require_namespace(*id)?;
                 check_version(*expected, namespace.version)?;
                 check_unprotected(&namespace)?;
-                self.change(MetadefChange::RemoveNamespace(Box::new(namespace)));
+                self.push_metadef_change(MetadefChange::RemoveNamespace(Box::new(namespace)));
                 Ok(Outcome::Done)
             }
             MetadefCommand::AddDefinition {
@@ -86,7 +86,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 definition,
                 bounds,
             } => {
-                let mut namespace = self.namespace(*id)?;
+                let mut namespace = self.require_namespace(*id)?;
                 let added = std::slice::from_ref(definition);
                 self.add_definitions(&mut namespace, None, added, bounds)?;
                 self.bump_version(namespace);
@@ -99,9 +99,9 @@ impl<V: StateView> CommandContext<'_, V> {
                 definitions,
                 bounds,
             } => {
-                let mut namespace = self.namespace(*id)?;
+                let mut namespace = self.require_namespace(*id)?;
                 if let Some(kind) = *replace {
-                    self.remove_all(&mut namespace, kind)?;
+                    self.remove_definitions(&mut namespace, kind)?;
                 }
                 self.add_definitions(&mut namespace, *replace, definitions, bounds)?;
                 self.bump_version(namespace);
@@ -120,8 +120,8 @@ impl<V: StateView> CommandContext<'_, V> {
                 name,
                 expected,
             } => {
-                let mut namespace = self.namespace(*id)?;
-                let definition = self.definition(*id, *kind, name)?;
+                let mut namespace = self.require_namespace(*id)?;
+                let definition = self.require_definition(*id, *kind, name)?;
                 check_version(*expected, definition.version)?;
                 check_unprotected(&namespace)?;
                 self.remove_definition(&mut namespace, *kind, definition);
@@ -129,9 +129,9 @@ impl<V: StateView> CommandContext<'_, V> {
                 Ok(Outcome::Done)
             }
             MetadefCommand::ClearDefinitions { id, kind } => {
-                let mut namespace = self.namespace(*id)?;
+                let mut namespace = self.require_namespace(*id)?;
                 check_unprotected(&namespace)?;
-                self.remove_all(&mut namespace, *kind)?;
+                self.remove_definitions(&mut namespace, *kind)?;
                 self.bump_version(namespace);
                 Ok(Outcome::Done)
             }
@@ -173,7 +173,7 @@ impl<V: StateView> CommandContext<'_, V> {
         expected: Option<Version>,
         attributes: &NamespaceAttributes,
     ) -> Decision {
-        let namespace = self.namespace(id)?;
+        let namespace = self.require_namespace(id)?;
         check_version(expected, namespace.version)?;
         let renamed =
             (namespace.attributes.name != attributes.name).then_some(namespace.attributes.name);
@@ -198,10 +198,10 @@ impl<V: StateView> CommandContext<'_, V> {
         new: &NewDefinition,
         bounds: &MetadefBounds,
     ) -> Decision {
-        let mut namespace = self.namespace(id)?;
-        let before = self.definition(id, new.kind, name)?;
+        let mut namespace = self.require_namespace(id)?;
+        let before = self.require_definition(id, new.kind, name)?;
         check_version(expected, before.version)?;
-        if new.name != name && self.exists(id, new.kind, &new.name)? {
+        if new.name != name && self.definition_exists(id, new.kind, &new.name)? {
             let name = new.name.clone();
             return Err(Rejection::DefinitionExists { name }.into());
         }
@@ -228,8 +228,8 @@ impl<V: StateView> CommandContext<'_, V> {
         let mut added = BTreeSet::new();
         let mut types = self.view.metadefs().resource_type_count()?;
         for (new, position) in definitions.iter().zip(0..) {
-            let known =
-                removed != Some(new.kind) && self.exists(namespace.id, new.kind, &new.name)?;
+            let known = removed != Some(new.kind)
+                && self.definition_exists(namespace.id, new.kind, &new.name)?;
             if known || !added.insert((new.kind, new.name.as_str())) {
                 let name = new.name.clone();
                 return Err(Rejection::DefinitionExists { name }.into());
@@ -243,7 +243,7 @@ impl<V: StateView> CommandContext<'_, V> {
                     types,
                     Some(bounds.resource_types),
                 )?;
-                self.change(MetadefChange::PutResourceType(ResourceType {
+                self.push_metadef_change(MetadefChange::PutResourceType(ResourceType {
                     name: new.name.clone(),
                     created_at: self.now,
                     updated_at: self.now,
@@ -263,22 +263,22 @@ impl<V: StateView> CommandContext<'_, V> {
         bounds: &MetadefBounds,
     ) -> Decision<()> {
         namespace.definitions += 1;
-        namespace.bytes = namespace.bytes.saturating_add(size(&definition));
+        namespace.bytes = namespace.bytes.saturating_add(definition_size(&definition));
         let (count, bytes) = (namespace.definitions, namespace.bytes);
         check_limit(CountedThing::Definition, count, Some(bounds.definitions))?;
         check_limit(CountedThing::DefinitionByte, bytes, Some(bounds.bytes))?;
-        self.change(MetadefChange::PutDefinition(namespace.id, kind, definition));
+        self.push_metadef_change(MetadefChange::PutDefinition(namespace.id, kind, definition));
         Ok(())
     }
 
     fn remove_definition(&mut self, namespace: &mut Namespace, kind: Kind, definition: Definition) {
         namespace.definitions = namespace.definitions.saturating_sub(1);
-        namespace.bytes = namespace.bytes.saturating_sub(size(&definition));
+        namespace.bytes = namespace.bytes.saturating_sub(definition_size(&definition));
         let removed = MetadefChange::RemoveDefinition(namespace.id, kind, definition.name);
-        self.change(removed);
+        self.push_metadef_change(removed);
     }
 
-    fn remove_all(&mut self, namespace: &mut Namespace, kind: Kind) -> Decision<()> {
+    fn remove_definitions(&mut self, namespace: &mut Namespace, kind: Kind) -> Decision<()> {
         for definition in self.view.metadefs().definitions(namespace.id, kind)? {
             self.remove_definition(namespace, kind, definition);
         }
@@ -298,7 +298,7 @@ impl<V: StateView> CommandContext<'_, V> {
 
     /// Gives a namespace a new version after its contents have changed.
     fn bump_version(&mut self, namespace: Namespace) {
-        self.change(MetadefChange::PutNamespace {
+        self.push_metadef_change(MetadefChange::PutNamespace {
             renamed: None,
             after: Box::new(Namespace {
                 version: self.index,
@@ -309,35 +309,35 @@ impl<V: StateView> CommandContext<'_, V> {
 
     fn put_namespace(&mut self, renamed: Option<String>, after: Namespace) -> Decision {
         let after = Box::new(after);
-        self.change(MetadefChange::PutNamespace {
+        self.push_metadef_change(MetadefChange::PutNamespace {
             renamed,
             after: after.clone(),
         });
         Ok(Outcome::Namespace(after))
     }
 
-    fn change(&mut self, change: MetadefChange) {
+    fn push_metadef_change(&mut self, change: MetadefChange) {
         self.changes.push(Change::Metadef(change));
     }
 
-    fn namespace(&self, id: NamespaceId) -> Decision<Namespace> {
+    fn require_namespace(&self, id: NamespaceId) -> Decision<Namespace> {
         let found = self.view.metadefs().namespace(id)?;
         Ok(found.ok_or(Rejection::NamespaceNotFound)?)
     }
 
-    fn definition(&self, id: NamespaceId, kind: Kind, name: &str) -> Decision<Definition> {
+    fn require_definition(&self, id: NamespaceId, kind: Kind, name: &str) -> Decision<Definition> {
         let found = self.view.metadefs().definition(id, kind, name)?;
         Ok(found.ok_or(Rejection::DefinitionNotFound)?)
     }
 
-    fn exists(&self, id: NamespaceId, kind: Kind, name: &str) -> Decision<bool> {
+    fn definition_exists(&self, id: NamespaceId, kind: Kind, name: &str) -> Decision<bool> {
         let found = self.view.metadefs().definition(id, kind, name)?;
         Ok(found.is_some())
     }
 }
 
 /// Returns the bytes that a definition counts toward its namespace's size limit.
-fn size(definition: &Definition) -> u64 {
+fn definition_size(definition: &Definition) -> u64 {
     (definition.name.len() + definition.body.len()) as u64
 }
 

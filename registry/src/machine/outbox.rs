@@ -46,9 +46,10 @@ impl<V: StateView> CommandContext<'_, V> {
                     let Some(position) = queue.positions.get_mut(name) else {
                         continue;
                     };
-                    *position = position.past_drops(outbox.spans);
+                    *position = position.skip_dropped_events(outbox.spans);
                     for (log, index) in position.acknowledged.iter_mut().enumerate() {
-                        let reached = outbox.index_at(log, *sequence, |key| view.note(key))?;
+                        let reached =
+                            outbox.index_for_sequence(log, *sequence, |key| view.note(key))?;
                         *index = reached.max(*index);
                     }
                 }
@@ -78,7 +79,7 @@ impl<V: StateView> CommandContext<'_, V> {
             }
         }
         let spans = self.append_events(&queue, &outbox, events)?;
-        let has_events = spans.iter().any(|span| span.events() > 0);
+        let has_events = spans.iter().any(|span| span.event_count() > 0);
         // Without destinations, the record stays until the last event is gone, to show that some remain to be removed.
         let after = (!queue.positions.is_empty() || has_events).then_some(&queue);
         if after != before {
@@ -98,7 +99,8 @@ impl<V: StateView> CommandContext<'_, V> {
         events: impl IntoIterator<Item = (usize, String)>,
     ) -> Result<[Span; 2], Fault> {
         let mut new = LOGS.map(|_| VecDeque::<String>::new());
-        for (sequence, (log, mut text)) in (before.last().saturating_add(1)..).zip(events) {
+        for (sequence, (log, mut text)) in (before.last_sequence().saturating_add(1)..).zip(events)
+        {
             text.insert_str(0, &format!("{sequence} "));
             new[log].push_back(text);
         }
@@ -122,10 +124,11 @@ impl<V: StateView> CommandContext<'_, V> {
         span.last = span.last.saturating_add(new.len() as u64);
         let added: usize = new.iter().map(String::len).sum();
         span.bytes = span.bytes.saturating_add(added as u64);
-        let (delivered, settings) = (queue.delivered(log, span), &queue.settings);
+        let (delivered, settings) = (queue.delivered_index(log, span), &queue.settings);
         for _ in 0..MAX_REMOVALS + new.len() {
-            let is_over = span.events() > settings.max_events || span.bytes > settings.max_bytes;
-            if span.events() == 0 || (span.removed >= delivered && !is_over) {
+            let is_over =
+                span.event_count() > settings.max_events || span.bytes > settings.max_bytes;
+            if span.event_count() == 0 || (span.removed >= delivered && !is_over) {
                 break;
             }
             span.removed += 1;
@@ -141,7 +144,7 @@ impl<V: StateView> CommandContext<'_, V> {
             span.bytes = span.bytes.saturating_sub(size as u64);
         }
         // An event that was lost with a damaged table was never subtracted.
-        if span.events() == 0 {
+        if span.event_count() == 0 {
             span.bytes = 0;
         }
         let first = before.last.max(span.removed).saturating_add(1);

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::{Change, CommandContext, Decision, StateView, charged_bytes};
+use super::{Change, CommandContext, Decision, StateView, quota_bytes};
 use crate::{
     command::UploadedData,
     image::{Attributes, Image, ImageId, Timestamp},
@@ -49,7 +49,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 message,
             } => self.end_task(id, *incarnation, *success, message),
             TaskCommand::Cancel => {
-                let before = self.open_task(id)?;
+                let before = self.require_open_task(id)?;
                 let mut after = before.clone();
                 after.run.cancelled = true;
                 Ok(self.put_task(Some(before), after))
@@ -73,7 +73,7 @@ impl<V: StateView> CommandContext<'_, V> {
         quota: Option<u64>,
         steal_after: u64,
     ) -> Decision {
-        let before = self.image(image)?;
+        let before = self.require_image(image)?;
         if self.view.task(id)?.is_some() {
             return Err(Rejection::IdTaken.into());
         }
@@ -115,7 +115,7 @@ impl<V: StateView> CommandContext<'_, V> {
         let owner = attributes.owner.clone();
         let stores = u64::try_from(plan.stores.len()).unwrap_or(u64::MAX);
         let reserved = size.saturating_mul(stores);
-        let freed = staged_charge(&before).saturating_add(match &stolen {
+        let freed = staged_quota_bytes(&before).saturating_add(match &stolen {
             Some(old) if old.owner == owner => old.reserved,
             Some(_) | None => 0,
         });
@@ -185,7 +185,7 @@ impl<V: StateView> CommandContext<'_, V> {
         incarnation: u128,
         lease_until: Timestamp,
     ) -> Decision {
-        let before = self.open_task(id)?;
+        let before = self.require_open_task(id)?;
         let run = &before.run;
         let is_on_other_node = run.incarnation != 0 && run.node != node;
         if is_on_other_node && self.now <= run.lease_until {
@@ -207,11 +207,11 @@ impl<V: StateView> CommandContext<'_, V> {
         lease_until: Timestamp,
         step: &Step,
     ) -> Decision {
-        let before = self.own_task(id, incarnation)?;
+        let before = self.require_claimed_task(id, incarnation)?;
         if before.run.cancelled {
             return Err(Rejection::TaskCancelled.into());
         }
-        let image = self.image(before.image)?;
+        let image = self.require_image(before.image)?;
         let mut after = before.clone();
         after.updated_at = self.now;
         after.run.lease_until = after.run.lease_until.max(lease_until);
@@ -227,7 +227,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 self.record_staged(&mut after, image, staged.as_ref(), change, *quota)?;
             }
             Step::Sized { size, quota } => {
-                self.reserve_for(&mut after, *size, *quota)?;
+                self.reserve_task_quota(&mut after, *size, *quota)?;
                 let mut sized = Image::clone(&image);
                 sized.size = Some(*size);
                 self.put_image(image, sized)?;
@@ -263,7 +263,7 @@ impl<V: StateView> CommandContext<'_, V> {
         let mut after = Image::clone(&before);
         if let Some(staged) = staged {
             let size = staged.manifest.length;
-            self.reserve_for(task, size, quota)?;
+            self.reserve_task_quota(task, size, quota)?;
             import_mut(&mut after).staged = Some(staged.clone());
             if after.status == Status::Importing {
                 after.size = Some(size);
@@ -289,7 +289,12 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Replaces the task's reservation with `size` bytes for each remaining store.
-    fn reserve_for(&mut self, task: &mut Task, size: u64, quota: Option<u64>) -> Decision<()> {
+    fn reserve_task_quota(
+        &mut self,
+        task: &mut Task,
+        size: u64,
+        quota: Option<u64>,
+    ) -> Decision<()> {
         let stores = u64::try_from(task.remaining().count()).unwrap_or(u64::MAX);
         let old = task.run.reserved;
         let reserved = size.saturating_mul(stores);
@@ -319,11 +324,11 @@ impl<V: StateView> CommandContext<'_, V> {
             task.run.held.push(data.clone());
         } else {
             add_data(&mut after, data);
-            let added = charged_bytes(&after).saturating_sub(charged_bytes(&before));
+            let added = quota_bytes(&after).saturating_sub(quota_bytes(&before));
             let freed = added.min(task.run.reserved);
             task.run.reserved -= freed;
             self.change_reserved(task.run.owner.as_deref(), freed, 0)?;
-            self.put_usage(after.attributes.owner.as_deref(), |usage| {
+            self.update_usage(after.attributes.owner.as_deref(), |usage| {
                 usage.live = usage.live.saturating_add(added);
             })?;
         }
@@ -338,7 +343,7 @@ impl<V: StateView> CommandContext<'_, V> {
         success: bool,
         message: &str,
     ) -> Decision {
-        let before = self.own_task(id, incarnation)?;
+        let before = self.require_claimed_task(id, incarnation)?;
         if success && before.run.cancelled {
             return Err(Rejection::TaskCancelled.into());
         }
@@ -388,7 +393,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 // if a node could delete its object, which belongs to someone else and would be deleted with the image.
                 changed
                     .locations
-                    .retain(|location| !is_on_server(&location.url));
+                    .retain(|location| !is_remote_store_url(&location.url));
                 changed = Image {
                     status: Status::Queued,
                     size: None,
@@ -404,7 +409,7 @@ impl<V: StateView> CommandContext<'_, V> {
         }
         self.change_reserved(before.run.owner.as_deref(), reserved, 0)?;
         let owner = changed.attributes.owner.as_deref();
-        self.recharge(&image, owner, charged_bytes(&changed))?;
+        self.update_storage_usage(&image, owner, quota_bytes(&changed))?;
         self.put_image(image, changed)?;
         Ok(self.put_task(Some(before), after))
     }
@@ -421,7 +426,7 @@ impl<V: StateView> CommandContext<'_, V> {
         task.expires_at = Some(Timestamp(self.now.0.saturating_add(task.made.plan.keep)));
     }
 
-    fn open_task(&self, id: TaskId) -> Decision<Task> {
+    fn require_open_task(&self, id: TaskId) -> Decision<Task> {
         match self.view.task(id)? {
             Some(task) if task.is_open() => Ok(task),
             Some(_) => Err(Rejection::TaskEnded.into()),
@@ -430,7 +435,7 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Returns the task if it is open and claimed by this process.
-    fn own_task(&self, id: TaskId, incarnation: u128) -> Decision<Task> {
+    fn require_claimed_task(&self, id: TaskId, incarnation: u128) -> Decision<Task> {
         match self.view.task(id)? {
             Some(task) if task.is_open() && task.run.incarnation == incarnation => Ok(task),
             Some(_) | None => Err(Rejection::TaskLost.into()),
@@ -556,7 +561,7 @@ fn progress_mut(image: &mut Image) -> &mut Progress {
 
 /// Returns the bytes that an image's staged data reserves in its owner's storage quota. This is zero once a task has
 /// locked the image, because the task's own reservation covers the data.
-pub(super) fn staged_charge(image: &Image) -> u64 {
+pub(super) fn staged_quota_bytes(image: &Image) -> u64 {
     match image.import.as_deref() {
         Some(Import {
             task: None,
@@ -569,6 +574,6 @@ pub(super) fn staged_charge(image: &Image) -> u64 {
 
 /// Returns true if the URL points to an RBD, S3 or Swift object, which a client may have supplied and a node is able to
 /// delete.
-fn is_on_server(url: &str) -> bool {
+fn is_remote_store_url(url: &str) -> bool {
     matches!(url.split([':', '+']).next(), Some("rbd" | "s3" | "swift"))
 }

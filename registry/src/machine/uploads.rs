@@ -38,7 +38,7 @@ impl<V: StateView> CommandContext<'_, V> {
         upload: Upload,
         quota: Option<u64>,
     ) -> Decision {
-        let before = self.image(id)?;
+        let before = self.require_image(id)?;
         let staging = upload.store == STAGING;
         let to = if staging {
             Status::Uploading
@@ -58,14 +58,14 @@ impl<V: StateView> CommandContext<'_, V> {
         }
         let owner = attributes.owner.clone();
         self.check_storage(owner.as_deref(), 0, upload.reserved, quota)?;
-        self.reserve(owner.as_deref(), &upload, 0, upload.reserved)?;
+        self.change_upload_reservation(owner.as_deref(), &upload, 0, upload.reserved)?;
         let state = UploadState {
             upload: upload.clone(),
             owner,
         };
         self.changes.push(Change::PutUpload(id, state));
         // Drop the location that a failed request to add a location may have left, and release its quota.
-        self.recharge(&before, before.attributes.owner.as_deref(), 0)?;
+        self.update_storage_usage(&before, before.attributes.owner.as_deref(), 0)?;
         let after = Image {
             status: to,
             locations: Vec::new(),
@@ -85,7 +85,7 @@ impl<V: StateView> CommandContext<'_, V> {
         quota: Option<u64>,
         lease_until: Timestamp,
     ) -> Decision {
-        let mut state = self.own_upload(id, upload)?;
+        let mut state = self.require_upload(id, upload)?;
         if state.upload.is_revoked() || self.view.image(id)?.is_none() {
             return Err(Rejection::UploadLost.into());
         }
@@ -95,7 +95,7 @@ impl<V: StateView> CommandContext<'_, V> {
         if reserved > previous {
             self.check_storage(state.owner.as_deref(), previous, reserved, quota)?;
         }
-        self.reserve(state.owner.as_deref(), &state.upload, previous, reserved)?;
+        self.change_upload_reservation(state.owner.as_deref(), &state.upload, previous, reserved)?;
         state.upload.reserved = reserved;
         state.upload.lease_until = state.upload.lease_until.max(lease_until);
         self.changes.push(Change::PutUpload(id, state));
@@ -109,7 +109,7 @@ impl<V: StateView> CommandContext<'_, V> {
         data: &UploadedData,
         quota: Option<u64>,
     ) -> Decision {
-        let state = self.own_upload(id, upload)?;
+        let state = self.require_upload(id, upload)?;
         if self.now > state.upload.lease_until {
             return Err(Rejection::UploadLost.into());
         }
@@ -120,7 +120,7 @@ impl<V: StateView> CommandContext<'_, V> {
         self.check_transition(before.status, Status::Active)?;
         let reserved = state.upload.reserved;
         self.check_storage(state.owner.as_deref(), reserved, data.size, quota)?;
-        self.put_usage(state.owner.as_deref(), |usage| {
+        self.update_usage(state.owner.as_deref(), |usage| {
             usage.reserved = usage.reserved.saturating_sub(reserved);
             usage.live = usage.live.saturating_add(data.size);
         })?;
@@ -143,7 +143,7 @@ impl<V: StateView> CommandContext<'_, V> {
         let (reserved, owner) = (state.upload.reserved, state.owner.as_deref());
         self.check_storage(owner, reserved, data.size, quota)?;
         self.change_reserved(owner, reserved, data.size)?;
-        self.put_usage(owner, |usage| {
+        self.update_usage(owner, |usage| {
             // Stop counting the upload's reservation as staged: from now on, the image's size is counted instead.
             usage.staged = usage.staged.saturating_sub(reserved);
         })?;
@@ -166,7 +166,7 @@ impl<V: StateView> CommandContext<'_, V> {
         upload: UploadId,
         seen: Timestamp,
     ) -> Decision {
-        let mut state = self.own_upload(id, upload)?;
+        let mut state = self.require_upload(id, upload)?;
         if !state.upload.is_revoked() {
             if state.upload.lease_until > seen {
                 return Err(Rejection::UploadAlive.into());
@@ -178,9 +178,9 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     pub(super) fn abort_upload(&mut self, id: ImageId, upload: UploadId) -> Decision {
-        let state = self.own_upload(id, upload)?;
+        let state = self.require_upload(id, upload)?;
         let reserved = state.upload.reserved;
-        self.reserve(state.owner.as_deref(), &state.upload, reserved, 0)?;
+        self.change_upload_reservation(state.owner.as_deref(), &state.upload, reserved, 0)?;
         self.changes.push(Change::RemoveUpload(id));
         if let Some(before) = self.view.image(id)? {
             self.check_transition(before.status, Status::Queued)?;
@@ -196,14 +196,14 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Changes an upload's reservation in its owner's usage. For an upload to staging, the bytes also count as staged.
-    fn reserve(
+    fn change_upload_reservation(
         &mut self,
         owner: Option<&str>,
         upload: &Upload,
         from: u64,
         to: u64,
     ) -> Decision<()> {
-        self.put_usage(owner, |usage| {
+        self.update_usage(owner, |usage| {
             let moved = |bytes: u64| bytes.saturating_sub(from).saturating_add(to);
             usage.reserved = moved(usage.reserved);
             if upload.store == STAGING {
@@ -213,7 +213,7 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Returns the image's upload if it has the given upload id.
-    fn own_upload(&self, id: ImageId, upload: UploadId) -> Decision<UploadState> {
+    fn require_upload(&self, id: ImageId, upload: UploadId) -> Decision<UploadState> {
         match self.view.upload(id)? {
             Some(state) if state.upload.id == upload => Ok(state),
             Some(_) | None => Err(Rejection::UploadLost.into()),

@@ -13,7 +13,7 @@ use crate::{
     machine::{Change, decide},
     member_counts::MemberCounts,
     outcome::Outcome,
-    postings::seconds,
+    postings::whole_seconds,
     record::{ImageRecord, Key, Record},
     state::State,
     tables::{Counters, HALFWAY_KEY, MARK_KEY, META},
@@ -157,7 +157,8 @@ impl Draft {
             return Ok(());
         };
         if let Some(known) = before.and_then(|before| before.image.as_ref()) {
-            after.out_of_order |= seconds(known.created_at) != seconds(image.created_at);
+            after.out_of_order |=
+                whole_seconds(known.created_at) != whole_seconds(image.created_at);
             if known != image {
                 image.version = version;
             }
@@ -168,7 +169,7 @@ impl Draft {
         let next_row = image.row.checked_add(1);
         counters.next_row =
             next_row.ok_or_else(|| fault("loading an image from the database")("out of rows"))?;
-        after.out_of_order = seconds(image.created_at) < seconds(self.newest)
+        after.out_of_order = whole_seconds(image.created_at) < whole_seconds(self.newest)
             || image.created_at > now.plus(MAX_CLOCK_SKEW);
         if !after.out_of_order {
             self.newest = self.newest.max(image.created_at);
@@ -193,7 +194,7 @@ impl Draft {
     }
 
     /// Records that the draft has all records of the database state `mark`.
-    pub fn reach(&mut self, mark: Mark) -> Result<(), Fault> {
+    pub fn advance_to(&mut self, mark: Mark) -> Result<(), Fault> {
         let meta = &mut self.state.meta;
         meta.applied = mark.version;
         meta.counters = Counters {
@@ -208,5 +209,11 @@ impl Draft {
         }
         self.state.put(META, MARK_KEY, Some(encode(&mark)?));
         Ok(())
+    }
+
+    /// The released name of [`Self::advance_to`].
+    #[deprecated = "use `advance_to`"]
+    pub fn reach(&mut self, mark: Mark) -> Result<(), Fault> {
+        self.advance_to(mark)
     }
 }

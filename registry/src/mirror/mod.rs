@@ -78,7 +78,12 @@ impl Mirror {
     ///
     /// `from` is the mirror's file, and the log is created next to it. `id` is the log's id and may be any random
     /// number. An interrupted conversion can be repeated with the [`crate::TABLES`] file.
-    pub fn stand_alone(mut self, from: &Path, raft_id: u64, id: u64) -> Result<(), OpenError> {
+    pub fn convert_to_replicated(
+        mut self,
+        from: &Path,
+        raft_id: u64,
+        id: u64,
+    ) -> Result<(), OpenError> {
         let failed = OpenError::io(from);
         self.checkpoint().map_err(OpenError::tables)?;
         // Rename the file first, because it is no longer a valid mirror once it has been changed.
@@ -95,6 +100,12 @@ impl Mirror {
         let log = Arc::new(RealDisk::new(log).map_err(failed)?);
         glimpse_replication::begin_at(log, raft_id, self.durable(), id)?;
         Ok(())
+    }
+
+    /// The released name of [`Self::convert_to_replicated`].
+    #[deprecated = "use `convert_to_replicated`"]
+    pub fn stand_alone(self, from: &Path, raft_id: u64, id: u64) -> Result<(), OpenError> {
+        self.convert_to_replicated(from, raft_id, id)
     }
 
     /// Returns a view of the published state.
@@ -192,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_checkpoint_writes_notes_that_took_no_version() {
+    fn checkpoint_persists_unversioned_notes() {
         let folder = tempfile::tempdir().unwrap();
         let open = || Mirror::open(&folder.path().join("mirror"), 1 << 20).unwrap();
         let mut mirror = open();

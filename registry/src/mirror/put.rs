@@ -144,24 +144,24 @@ impl Draft {
         if let Some(image) = stored.and_then(|it| it.image.as_ref()) {
             let images = &mut self.state.meta.counters.images;
             *images = op(*images, 1);
-            self.charge(image.attributes.owner.as_deref(), op, |it| {
+            self.update_owner_usage(image.attributes.owner.as_deref(), op, |it| {
                 it.add_image(image)
             })?;
         }
         if let Some(state) = stored.and_then(|it| it.upload.as_ref()) {
-            self.charge(state.owner.as_deref(), op, |it| {
+            self.update_owner_usage(state.owner.as_deref(), op, |it| {
                 it.add_upload(&state.upload)
             })?;
         }
         if let Some(task) = record.task().filter(|task| task.is_ours_to_do()) {
             let open = &mut self.state.meta.counters.open_tasks;
             *open = op(*open, 1);
-            self.charge(task.run.owner.as_deref(), op, |it| it.add_task(task))?;
+            self.update_owner_usage(task.run.owner.as_deref(), op, |it| it.add_task(task))?;
         }
         Ok(())
     }
 
-    fn charge(
+    fn update_owner_usage(
         &mut self,
         owner: Option<&str>,
         op: fn(u64, u64) -> u64,

@@ -50,13 +50,13 @@ impl Registry {
         let mut shares = self.unwritten.shares.lock();
         let own = &mut shares.get_mut(project, now)[log];
         // Delivered events no longer count.
-        *own = (own.0.min(span.events()), own.1.min(span.bytes));
+        *own = (own.0.min(span.event_count()), own.1.min(span.bytes));
         let is_over = |own: u64, total: u64, limit: u64| {
             let half = limit.div_ceil(2);
             total >= half && own.saturating_mul(nodes()) >= half
         };
         let limits = &queue.settings;
-        if is_over(own.0, span.events(), limits.max_events)
+        if is_over(own.0, span.event_count(), limits.max_events)
             || is_over(own.1, span.bytes, limits.max_bytes)
         {
             return false;

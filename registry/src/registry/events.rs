@@ -23,7 +23,7 @@ impl Registry {
         if self.event_settings().as_ref() == wanted {
             return Ok(());
         }
-        self.require_level(LEVEL_EVENTS).await?;
+        self.require_feature_level(LEVEL_EVENTS).await?;
         self.propose_events(EventCommand::Configure(settings)).await
     }
 
@@ -47,7 +47,7 @@ impl Registry {
     pub async fn wait_for_event(&self, after: u64) {
         loop {
             let changed = self.reader.event_signals().changed();
-            if self.reader.outbox().last() > after {
+            if self.reader.outbox().last_sequence() > after {
                 return;
             }
             changed.await;
@@ -74,7 +74,7 @@ impl View {
         let outbox = &self.state().outbox;
         let mut indexes = [0; 2];
         for (log, index) in indexes.iter_mut().enumerate() {
-            *index = outbox.index_at(log, after, |key| self.note(key))?;
+            *index = outbox.index_for_sequence(log, after, |key| self.note(key))?;
         }
         self.events_after(indexes, limit, max_bytes)
     }
@@ -124,10 +124,10 @@ impl View {
     pub fn event_queue(&self) -> Result<QueueStatus> {
         let outbox = &self.state().outbox;
         let spans = outbox.spans;
-        let last = outbox.last();
+        let last = outbox.last_sequence();
         let mut destinations = Vec::new();
         for (name, position) in outbox.queue.iter().flat_map(|queue| &queue.positions) {
-            let position = position.past_drops(spans);
+            let position = position.skip_dropped_events(spans);
             let next = self.events_after(position.acknowledged, 1, 0)?.pop();
             destinations.push(DestinationStatus {
                 name: name.clone(),
@@ -141,7 +141,7 @@ impl View {
         }
         Ok(QueueStatus {
             last,
-            events: spans.iter().map(|span| span.events()).sum(),
+            events: spans.iter().map(|span| span.event_count()).sum(),
             bytes: spans.iter().map(|span| span.bytes).sum(),
             destinations,
         })

@@ -51,7 +51,7 @@ impl Registry {
         let tables = config.dir.join(crate::TABLES);
         glimpse_replication::release_spare_segment(&disk);
         let store = Store::open(&tables, config.table_cache_bytes, Remember::STANDARD)?;
-        store.watch_disk(config.replication.segment_bytes);
+        store.enable_disk_budget(config.replication.segment_bytes);
         let seams = Seams {
             clock,
             // The incarnation is random and differs on every start, so it can serve as the seed.
@@ -116,12 +116,12 @@ impl Registry {
         };
         Self {
             group: Some(group),
-            ..Self::at_home(Arc::new(backend), reader, config, clock)
+            ..Self::from_backend(Arc::new(backend), reader, config, clock)
         }
     }
 
     /// Creates a registry on the given metadata backend. `reader` must read that backend's tables.
-    pub fn at_home(
+    pub fn from_backend(
         backend: Arc<dyn Home>,
         reader: Reader,
         config: &Config,
@@ -146,5 +146,16 @@ impl Registry {
             lease: config.upload_lease,
             election_timeout: config.replication.election(),
         }
+    }
+
+    /// The released name of [`Self::from_backend`].
+    #[deprecated = "use `from_backend`"]
+    pub fn at_home(
+        backend: Arc<dyn Home>,
+        reader: Reader,
+        config: &Config,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        Self::from_backend(backend, reader, config, clock)
     }
 }

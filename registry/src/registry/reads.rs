@@ -42,7 +42,7 @@ impl Registry {
 
     /// Returns a view at least as new as the confirmed position `now`.
     pub fn read_at(&self, now: Confirmed) -> Result<View> {
-        let view = self.read_up_to(now.index);
+        let view = self.view_if_applied(now.index);
         Ok(view.ok_or_else(|| fault("reading")("a committed entry has not been applied"))?)
     }
 
@@ -59,7 +59,7 @@ impl Registry {
         let confirmed = *self.confirmed.lock();
         if let Some(last) = confirmed
             && last.requested_at.elapsed() <= max_age
-            && let Some(view) = self.read_up_to(last.index)
+            && let Some(view) = self.view_if_applied(last.index)
         {
             return Ok((view, last.requested_at));
         }
@@ -68,7 +68,7 @@ impl Registry {
     }
 
     /// Returns a view that includes the entry at `index`, if this node has applied it.
-    fn read_up_to(&self, index: LogIndex) -> Option<View> {
+    fn view_if_applied(&self, index: LogIndex) -> Option<View> {
         Some(self.reader.view()).filter(|view| view.applied_index() >= index)
     }
 

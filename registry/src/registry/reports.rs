@@ -75,7 +75,7 @@ impl Registry {
     /// before it serves, even without a quorum.
     pub fn require_event_settings(&self, settings: EventSettings) {
         *self.unwritten.settings.lock() = Some(settings);
-        self.reader.event_signals().require();
+        self.reader.event_signals().mark_required();
         self.unwritten.wake.notify_one();
     }
 

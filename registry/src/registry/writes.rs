@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{Registry, micros};
+use super::{Registry, saturating_micros};
 use crate::{
     Error, Result,
     cluster::{
@@ -63,20 +63,20 @@ impl Registry {
 
     /// Deletes an image.
     pub async fn delete_image(&self, id: ImageId, expected: Option<Version>) -> Result<()> {
-        self.propose_for_done(Command::DeleteImage { id, expected })
+        self.propose_for_unit(Command::DeleteImage { id, expected })
             .await
     }
 
     /// Hides an active image from clients as if deleted, but keeps its data until `delete_image` is called with the
     /// image's new version. Any other image is deleted immediately.
     pub async fn delay_delete(&self, id: ImageId, expected: Option<Version>) -> Result<()> {
-        self.propose_for_done(Command::DelayDelete { id, expected })
+        self.propose_for_unit(Command::DelayDelete { id, expected })
             .await
     }
 
     /// Restores an image that is in `pending_delete`.
     pub async fn restore_image(&self, id: ImageId) -> Result<()> {
-        self.propose_for_done(Command::RestoreImage { id }).await
+        self.propose_for_unit(Command::RestoreImage { id }).await
     }
 
     /// Deactivates or reactivates an image.
@@ -86,13 +86,13 @@ impl Registry {
 
     /// Adds a tag to an image.
     pub async fn add_tag(&self, id: ImageId, tag: String, quota: Option<u64>) -> Result<()> {
-        self.propose_for_done(Command::AddTag { id, tag, quota })
+        self.propose_for_unit(Command::AddTag { id, tag, quota })
             .await
     }
 
     /// Removes a tag from an image.
     pub async fn remove_tag(&self, id: ImageId, tag: String) -> Result<()> {
-        self.propose_for_done(Command::RemoveTag { id, tag }).await
+        self.propose_for_unit(Command::RemoveTag { id, tag }).await
     }
 
     /// Shares an image with a project.
@@ -119,7 +119,7 @@ impl Registry {
 
     /// Stops sharing an image with a project.
     pub async fn remove_member(&self, id: ImageId, member: String) -> Result<()> {
-        self.propose_for_done(Command::RemoveMember { id, member })
+        self.propose_for_unit(Command::RemoveMember { id, member })
             .await
     }
 
@@ -156,7 +156,7 @@ impl Registry {
         reserve: u64,
         quota: Option<u64>,
     ) -> Result<()> {
-        self.propose_for_done(Command::ExtendUpload {
+        self.propose_for_unit(Command::ExtendUpload {
             id,
             upload,
             reserve,
@@ -191,7 +191,7 @@ impl Registry {
         upload: UploadId,
         lease_seen: Timestamp,
     ) -> Result<()> {
-        self.propose_for_done(Command::CondemnUpload {
+        self.propose_for_unit(Command::CondemnUpload {
             id,
             upload,
             lease_seen,
@@ -201,13 +201,13 @@ impl Registry {
 
     /// Aborts an upload and returns the image to `queued`. Also ends the upload of a deleted image.
     pub async fn abort_upload(&self, id: ImageId, upload: UploadId) -> Result<()> {
-        self.propose_for_done(Command::AbortUpload { id, upload })
+        self.propose_for_unit(Command::AbortUpload { id, upload })
             .await
     }
 
     /// Removes pending deletes from the queue after the reaper has deleted their data.
     pub async fn data_reaped(&self, sequences: Vec<u64>) -> Result<()> {
-        self.propose_for_done(Command::DataReaped { sequences })
+        self.propose_for_unit(Command::DataReaped { sequences })
             .await
     }
 
@@ -215,7 +215,7 @@ impl Registry {
     pub async fn change_namespace(&self, command: MetadefCommand) -> Result<Namespace> {
         let outcome = self.propose(Command::Metadef(command)).await?;
         let Outcome::Namespace(namespace) = outcome else {
-            return Err(missing_record(&outcome, Rejection::NamespaceNotFound));
+            return Err(missing_record_error(&outcome, Rejection::NamespaceNotFound));
         };
         Ok(*namespace)
     }
@@ -224,14 +224,17 @@ impl Registry {
     pub async fn change_definition(&self, command: MetadefCommand) -> Result<Definition> {
         let outcome = self.propose(Command::Metadef(command)).await?;
         let Outcome::Definition(_, _, definition) = outcome else {
-            return Err(missing_record(&outcome, Rejection::DefinitionNotFound));
+            return Err(missing_record_error(
+                &outcome,
+                Rejection::DefinitionNotFound,
+            ));
         };
         Ok(*definition)
     }
 
     /// Proposes a metadata definition command that returns no record.
     pub async fn change_metadefs(&self, command: MetadefCommand) -> Result<()> {
-        self.propose_for_done(Command::Metadef(command)).await
+        self.propose_for_unit(Command::Metadef(command)).await
     }
 
     /// Creates a task and locks its image. See [`TaskCommand::Begin`].
@@ -248,7 +251,7 @@ impl Registry {
             image,
             task: Box::new(task),
             quota,
-            steal_after: micros(steal_after),
+            steal_after: saturating_micros(steal_after),
             most,
         };
         self.propose_task(id, begin).await
@@ -293,7 +296,7 @@ impl Registry {
     /// Removes a task's record if it has expired.
     pub async fn expire_task(&self, id: TaskId) -> Result<()> {
         let command = TaskCommand::Expire;
-        self.propose_for_done(Command::Task { id, command }).await
+        self.propose_for_unit(Command::Task { id, command }).await
     }
 
     /// Registers a cluster node or updates its details. If `replaces` is true, the node replaces any other node with
@@ -342,7 +345,7 @@ impl Registry {
     /// Stores an internal key-value record for a worker, or removes it if `note` is `None`. Fails with `NodeTooOld`
     /// while any node cannot decode the command.
     pub async fn put_note(&self, key: &str, note: Option<String>) -> Result<()> {
-        self.require_level(LEVEL_NOTES).await?;
+        self.require_feature_level(LEVEL_NOTES).await?;
         let key = key.to_owned();
         self.propose_cluster(ClusterCommand::PutNote { key, note })
             .await
@@ -357,12 +360,12 @@ impl Registry {
         } else {
             LEVEL_MAINTENANCE
         };
-        self.require_level(level).await?;
+        self.require_feature_level(level).await?;
         self.propose(Command::Upkeep(command)).await.map(drop)
     }
 
     /// Fails with `NodeTooOld` unless all nodes support this feature level.
-    pub(crate) async fn require_level(&self, features: u32) -> Result<()> {
+    pub(crate) async fn require_feature_level(&self, features: u32) -> Result<()> {
         if self.all_nodes_support(features, &self.read().await?.cluster()?) {
             Ok(())
         } else {
@@ -376,13 +379,13 @@ impl Registry {
     }
 
     async fn propose_cluster(&self, command: ClusterCommand) -> Result<()> {
-        self.propose_for_done(Command::Cluster(command)).await
+        self.propose_for_unit(Command::Cluster(command)).await
     }
 
     async fn propose_for_image(&self, command: Command) -> Result<Image> {
         let outcome = self.propose(command).await?;
         let Outcome::Image(image) = outcome else {
-            return Err(missing_record(&outcome, Rejection::ImageNotFound));
+            return Err(missing_record_error(&outcome, Rejection::ImageNotFound));
         };
         // There is normally no other reference, so this does not clone.
         Ok(Arc::unwrap_or_clone(image))
@@ -391,12 +394,12 @@ impl Registry {
     async fn propose_for_member(&self, command: Command) -> Result<Member> {
         let outcome = self.propose(command).await?;
         let Outcome::Member(member) = outcome else {
-            return Err(missing_record(&outcome, Rejection::MemberNotFound));
+            return Err(missing_record_error(&outcome, Rejection::MemberNotFound));
         };
         Ok(member)
     }
 
-    async fn propose_for_done(&self, command: Command) -> Result<()> {
+    async fn propose_for_unit(&self, command: Command) -> Result<()> {
         let outcome = self.propose(command).await?;
         let Outcome::Done = outcome else {
             return Err(unexpected_outcome(&outcome));
@@ -407,7 +410,7 @@ impl Registry {
     async fn propose_task(&self, id: TaskId, command: TaskCommand) -> Result<Task> {
         let outcome = self.propose(Command::Task { id, command }).await?;
         let Outcome::Task(task) = outcome else {
-            return Err(missing_record(&outcome, Rejection::TaskNotFound));
+            return Err(missing_record_error(&outcome, Rejection::TaskNotFound));
         };
         Ok(*task)
     }
@@ -421,7 +424,7 @@ impl Registry {
 
 /// Returns the error for an outcome that lacks the expected record. [`Outcome::Done`] means that an earlier attempt
 /// succeeded and the record was deleted before the retry.
-fn missing_record(outcome: &Outcome, not_found: Rejection) -> Error {
+fn missing_record_error(outcome: &Outcome, not_found: Rejection) -> Error {
     if matches!(outcome, Outcome::Done) {
         not_found.into()
     } else {

@@ -31,11 +31,11 @@ pub(super) const VISIBILITIES: [Visibility; 4] = [
     Visibility::Private,
 ];
 
-pub(super) fn long(text: &str) -> String {
+pub(super) fn long_text(text: &str) -> String {
     text.repeat(300)
 }
 
-fn maybe(rng: &mut StdRng, all: &[&str]) -> Option<String> {
+fn pick_optional(rng: &mut StdRng, all: &[&str]) -> Option<String> {
     rng.random_bool(0.8).then(|| (*pick(rng, all)).to_owned())
 }
 
@@ -109,7 +109,7 @@ pub fn random_attributes(rng: &mut StdRng) -> Attributes {
         if rng.random_bool(0.5) {
             let value = pick(rng, &["x", "y", "x\0", "z"]);
             let value = if rng.random_bool(0.1) {
-                long(value)
+                long_text(value)
             } else {
                 (*value).to_owned()
             };
@@ -117,13 +117,13 @@ pub fn random_attributes(rng: &mut StdRng) -> Attributes {
         }
     }
     Attributes {
-        name: maybe(rng, &NAMES),
+        name: pick_optional(rng, &NAMES),
         visibility: *pick(rng, &VISIBILITIES),
         protected: rng.random_bool(0.1),
         os_hidden: rng.random_bool(0.1),
-        owner: maybe(rng, &PROJECTS),
-        disk_format: maybe(rng, &["raw", "qcow2", "vmdk"]),
-        container_format: maybe(rng, &["bare", "ovf"]),
+        owner: pick_optional(rng, &PROJECTS),
+        disk_format: pick_optional(rng, &["raw", "qcow2", "vmdk"]),
+        container_format: pick_optional(rng, &["bare", "ovf"]),
         min_disk: rng.random_range(0..4),
         min_ram: if rng.random_bool(0.5) {
             0

@@ -27,16 +27,16 @@ impl Oracle<'_> {
             .images
             .iter()
             .copied()
-            .filter(|image| self.listed(image, query))
+            .filter(|image| self.is_listed(image, query))
             .collect();
         if let Some(id) = query.marker {
             let marker = self.images.iter().copied().find(|image| image.id == id)?;
             if !self.visible(marker, &query.scope) {
                 return None;
             }
-            images.retain(|image| order(query, image, marker).is_gt());
+            images.retain(|image| compare_images(query, image, marker).is_gt());
         }
-        images.sort_by(|a, b| order(query, a, b));
+        images.sort_by(|a, b| compare_images(query, a, b));
         images.truncate(query.limit);
         Some(images.into_iter().map(|image| image.id).collect())
     }
@@ -59,7 +59,7 @@ impl Oracle<'_> {
         }
     }
 
-    fn listed(&self, image: &Image, query: &ListQuery) -> bool {
+    fn is_listed(&self, image: &Image, query: &ListQuery) -> bool {
         let a = &image.attributes;
         let project = match &query.scope {
             Scope::Admin { project } => project.as_ref(),
@@ -147,7 +147,7 @@ fn matches_filter(image: &Image, filter: &Filter) -> bool {
     }
 }
 
-fn order(query: &ListQuery, a: &Image, b: &Image) -> Ordering {
+fn compare_images(query: &ListQuery, a: &Image, b: &Image) -> Ordering {
     for (key, direction) in &query.sort {
         let order = match key {
             SortKey::Name => a.attributes.name.cmp(&b.attributes.name),

@@ -4,7 +4,7 @@ use rand::{RngExt as _, rngs::StdRng};
 
 use super::{
     SECOND,
-    commands::{NAMES, PROJECTS, STATUSES, VISIBILITIES, long},
+    commands::{NAMES, PROJECTS, STATUSES, VISIBILITIES, long_text},
     image_id, pick,
 };
 use crate::{
@@ -128,7 +128,7 @@ fn random_filter(rng: &mut StdRng, ids: u128, now: u64) -> Filter {
         _ => Filter::Property(
             (*pick(rng, &["os", "arch", "a\0", "a"])).to_owned(),
             match *pick(rng, &["x", "y", "x\0", "long"]) {
-                "long" => long("x"),
+                "long" => long_text("x"),
                 value => value.to_owned(),
             },
         ),

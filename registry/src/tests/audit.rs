@@ -3,7 +3,7 @@
 
 use glimpse_replication::StateMachine as _;
 
-use super::fixture::{Node, SECOND, assert_same_state, attributes, image_id, state};
+use super::fixture::{Node, SECOND, assert_same_state, attributes, image_id, snapshot_bytes};
 use crate::{
     audit::Remedy,
     cluster::{ClusterCommand, Duty},
@@ -52,7 +52,7 @@ fn populated_node() -> Node {
     node
 }
 
-fn rewrite(state: &mut State, row: u32, change: impl FnOnce(&mut Image)) {
+fn rewrite_image(state: &mut State, row: u32, change: impl FnOnce(&mut Image)) {
     let before = tables::record(state, row).unwrap();
     let mut after = Image::clone(&before);
     change(&mut after);
@@ -64,7 +64,7 @@ fn rewrite(state: &mut State, row: u32, change: impl FnOnce(&mut Image)) {
 }
 
 #[test]
-fn repairs_mend_the_one_node_that_is_damaged_and_leave_the_others_as_they_are() {
+fn repairs_change_only_damaged_node() {
     let damages: [Damage; 8] = [
         |state| {
             let owner = Posting::owner(Some("c"));
@@ -101,7 +101,7 @@ fn repairs_mend_the_one_node_that_is_damaged_and_leave_the_others_as_they_are() 
         let [mut damaged, mut sound, mut untouched] =
             [populated_node(), populated_node(), populated_node()];
         damaged.store.checkpoint().unwrap();
-        damaged.store.damage(damage);
+        damaged.store.modify_state_directly(damage);
         damaged.store.checkpoint().unwrap();
         let flaws = damaged.audit_findings();
         assert!(!flaws.is_empty(), "{case}");
@@ -122,9 +122,9 @@ fn repairs_mend_the_one_node_that_is_damaged_and_leave_the_others_as_they_are() 
             delete(node, 2);
         }
         assert_eq!(damaged.audit_findings(), [], "{case}");
-        let expected = state(&mut untouched.store);
-        assert_same_state(&state(&mut damaged.store), &expected);
-        assert_same_state(&state(&mut sound.store), &expected);
+        let expected = snapshot_bytes(&mut untouched.store);
+        assert_same_state(&snapshot_bytes(&mut damaged.store), &expected);
+        assert_same_state(&snapshot_bytes(&mut sound.store), &expected);
     }
 }
 
@@ -186,7 +186,7 @@ fn leave_member_of_deleted_image(state: &mut State) {
 }
 
 #[test]
-fn entries_are_made_and_dead_ones_removed_unless_the_node_may_have_gone_its_own_way() {
+fn index_repair_requires_node_without_peers() {
     fn key(sequence: u64) -> Vec<u8> {
         tables::delete_key(image_id(4), sequence)
     }
@@ -205,7 +205,7 @@ fn entries_are_made_and_dead_ones_removed_unless_the_node_may_have_gone_its_own_
             [node_with_task(1), node_with_task(1), node_with_task(3)];
         for node in [&mut damaged, &mut member] {
             node.store.checkpoint().unwrap();
-            node.store.damage(damage);
+            node.store.modify_state_directly(damage);
             node.store.checkpoint().unwrap();
         }
         let is_lost = |flaw: &crate::audit::Flaw| flaw.remedy == Remedy::OtherTables;
@@ -228,15 +228,18 @@ fn entries_are_made_and_dead_ones_removed_unless_the_node_may_have_gone_its_own_
             (vec![], vec![]),
             "{case}"
         );
-        assert_same_state(&state(&mut damaged.store), &state(&mut sound.store));
+        assert_same_state(
+            &snapshot_bytes(&mut damaged.store),
+            &snapshot_bytes(&mut sound.store),
+        );
     }
 }
 
 #[test]
-fn a_look_that_is_broken_off_anywhere_goes_on_after_writes_and_finds_the_same() {
+fn resumed_audit_reports_same_findings() {
     let mut node = node_with_task(1);
-    node.store.damage(|state| {
-        rewrite(state, 1, |it| it.locations[0].store = "old".to_owned());
+    node.store.modify_state_directly(|state| {
+        rewrite_image(state, 1, |it| it.locations[0].store = "old".to_owned());
         leave_member_of_deleted_image(state);
         state.put(tables::IDS, &image_id(4).0, id_entry(4));
         state
@@ -255,7 +258,7 @@ fn a_look_that_is_broken_off_anywhere_goes_on_after_writes_and_finds_the_same() 
         node.create(id, owned_by("b"));
         delete(&mut node, id);
         let mut next = node.audit();
-        next.go_on_at(first.bookmark());
+        next.resume_from(first.bookmark());
         assert_eq!(next.bookmark(), first.bookmark());
         assert_eq!(next.advance(usize::MAX).unwrap().as_ref(), Some(&whole));
         bookmarks.push(first.bookmark().to_string());
@@ -269,7 +272,7 @@ fn a_look_that_is_broken_off_anywhere_goes_on_after_writes_and_finds_the_same() 
 }
 
 #[test]
-fn what_no_command_repairs_is_told() {
+fn unrepairable_damage_is_reported() {
     let cases: [(Damage, &str); 12] = [
         (
             |s| s.put(tables::IDS, &image_id(1).0, id_entry(2)),
@@ -306,33 +309,33 @@ fn what_no_command_repairs_is_told() {
             "does not point to its record",
         ),
         (
-            |s| rewrite(s, 1, |it| it.status = Status::Importing),
+            |s| rewrite_image(s, 1, |it| it.status = Status::Importing),
             "importing without a task",
         ),
         (
             |s| {
                 let task = Some(crate::task::TaskId([1; 16]));
-                rewrite(s, 1, |it| it.import.get_or_insert_default().task = task);
+                rewrite_image(s, 1, |it| it.import.get_or_insert_default().task = task);
             },
             "which has ended or does not exist",
         ),
         (
-            |s| rewrite(s, 1, |it| it.locations.clear()),
+            |s| rewrite_image(s, 1, |it| it.locations.clear()),
             "active without a location",
         ),
         (
-            |s| rewrite(s, 1, |it| it.locations.push(it.locations[0].clone())),
+            |s| rewrite_image(s, 1, |it| it.locations.push(it.locations[0].clone())),
             "duplicate location",
         ),
         (
-            |s| rewrite(s, 1, |it| it.locations[0].store = "old".to_owned()),
+            |s| rewrite_image(s, 1, |it| it.locations[0].store = "old".to_owned()),
             "not configured",
         ),
     ];
     assert_eq!(populated_node().audit_findings(), []);
     for (damage, words) in cases {
         let mut node = populated_node();
-        node.store.damage(damage);
+        node.store.modify_state_directly(damage);
         let flaws = node.audit_findings();
         let finding = flaws.iter().find(|flaw| flaw.wrong.contains(words));
         let finding = finding.unwrap_or_else(|| panic!("{words}: {flaws:?}"));
@@ -341,7 +344,7 @@ fn what_no_command_repairs_is_told() {
 }
 
 #[test]
-fn an_owner_with_too_many_images_is_not_counted_while_writes_wait() {
+fn large_owners_are_not_recounted() {
     let mut node = populated_node();
     let owner = Some("c".to_owned());
     let bytes = 5;
@@ -357,7 +360,7 @@ fn an_owner_with_too_many_images_is_not_counted_while_writes_wait() {
 }
 
 #[test]
-fn a_lease_that_is_over_is_dropped_unless_it_was_renewed_since() {
+fn expired_lease_is_dropped_unless_renewed() {
     let mut node = Node::new();
     let mut take = |until| {
         let duty = Duty {
@@ -384,7 +387,7 @@ fn a_lease_that_is_over_is_dropped_unless_it_was_renewed_since() {
 }
 
 #[test]
-fn an_id_is_freed_only_when_it_is_old_enough_and_nothing_of_its_image_is_left() {
+fn purge_frees_only_old_unreferenced_ids() {
     let mut node = populated_node();
     delete(&mut node, 3);
     let purge = |node: &mut Node, before| {

@@ -19,20 +19,20 @@ fn make_image(store: &mut Store, index: u64) {
     store.apply(&[entry(index, index, time, command)]).unwrap();
 }
 
-fn has(store: &Store, index: u64) -> bool {
+fn has_image(store: &Store, index: u64) -> bool {
     let image = store.reader().view().image(image_id(index.into()));
     image.unwrap().is_some()
 }
 
 #[test]
-fn nobody_waits_for_a_checkpoint_and_it_counts_once_it_is_on_the_disk() {
+fn background_checkpoint_counts_only_when_durable() {
     let disk = Disk::new();
     let mut store = open(&disk);
     make_image(&mut store, 1);
     let gate = disk.block_syncs();
     store.begin_checkpoint().unwrap();
     make_image(&mut store, 2);
-    assert!(has(&store, 1) && has(&store, 2));
+    assert!(has_image(&store, 1) && has_image(&store, 2));
     store.begin_checkpoint().unwrap();
     assert_eq!(store.durable_index(), 0);
     drop(gate);
@@ -40,7 +40,7 @@ fn nobody_waits_for_a_checkpoint_and_it_counts_once_it_is_on_the_disk() {
 }
 
 #[test]
-fn a_checkpoint_whose_sync_fails_does_not_count_and_is_the_last_one() {
+fn failed_sync_stops_further_checkpoints() {
     let mut failed = 0;
     for good in 0.. {
         let disk = Disk::new();
@@ -55,13 +55,13 @@ fn a_checkpoint_whose_sync_fails_does_not_count_and_is_the_last_one() {
         assert!(store.begin_checkpoint().is_err());
         assert!(store.checkpoint().is_err());
         assert_eq!(store.durable_index(), 0);
-        assert!(has(&store, 1));
+        assert!(has_image(&store, 1));
     }
     assert!(failed > 1, "a durable commit syncs twice");
 }
 
 #[test]
-fn changes_are_written_once_they_take_much_memory() {
+fn memory_threshold_triggers_checkpoint() {
     let disk = Disk::new();
     let mut store = open(&disk);
     let gate = disk.block_syncs();
@@ -81,5 +81,5 @@ fn changes_are_written_once_they_take_much_memory() {
     let last = grow(&mut store, CACHE / 8 * 5);
     assert!(store.durable_index() >= first);
     assert_eq!(store.checkpoint().unwrap(), last);
-    assert!((1..=last).all(|index| has(&store, index)));
+    assert!((1..=last).all(|index| has_image(&store, index)));
 }

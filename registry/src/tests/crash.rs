@@ -8,7 +8,8 @@ use rand::{RngExt as _, rngs::StdRng};
 use redb::StorageBackend;
 
 use super::fixture::{
-    CACHE, SECOND, assert_same_state, dedup_limits, entry, random_command, seeded, state,
+    CACHE, SECOND, assert_same_state, dedup_limits, entry, random_command, seeded_rng,
+    snapshot_bytes,
 };
 use crate::{image::ImageId, store::Store};
 
@@ -121,7 +122,7 @@ struct Run {
     state: Vec<u8>,
 }
 
-fn run(rng: &mut StdRng) -> Run {
+fn run_workload(rng: &mut StdRng) -> Run {
     let waits = rng.random_bool(0.5);
     let file = TracedFile {
         slow: Duration::from_micros(if waits { 0 } else { rng.random_range(0..2_000) }),
@@ -157,7 +158,7 @@ fn run(rng: &mut StdRng) -> Run {
         let index = store.durable_index();
         promised.push((file.steps.lock().len(), index));
     }
-    let state = state(&mut store);
+    let state = snapshot_bytes(&mut store);
     let steps = file.steps.lock().clone();
     Run {
         log,
@@ -172,12 +173,12 @@ fn crash_point_count() -> usize {
 }
 
 #[test]
-fn no_power_cut_loses_an_acknowledged_write() {
-    let mut rng = seeded();
+fn power_cut_keeps_acknowledged_writes() {
+    let mut rng = seeded_rng();
     let mut left = crash_point_count();
     let mut replays = 0;
     while left > 0 {
-        let run = run(&mut rng);
+        let run = run_workload(&mut rng);
         let per_run = left.min(25);
         left -= per_run;
         // A power cut before anything was reported durable interrupts the creation of the tables.
@@ -228,15 +229,15 @@ fn replay(mut store: Store, run: &Run) -> bool {
     for group in missing.chunks(7) {
         store.apply(group).unwrap();
     }
-    assert_same_state(&state(&mut store), &run.state);
+    assert_same_state(&snapshot_bytes(&mut store), &run.state);
     !missing.is_empty()
 }
 
 #[test]
-fn a_kill_without_a_power_cut_loses_nothing_either() {
-    let mut rng = seeded();
+fn process_kill_keeps_acknowledged_writes() {
+    let mut rng = seeded_rng();
     for _ in 0..5 {
-        let run = run(&mut rng);
+        let run = run_workload(&mut rng);
         let mut file = Vec::new();
         for step in &run.steps {
             match step {

@@ -42,7 +42,7 @@ pub(super) const fn dedup_limits(entries: u64) -> Remember {
 
 /// Returns a generator seeded from `GLIMPSE_SEED`, or randomly. The seed is printed so that a failure can be
 /// reproduced.
-pub(super) fn seeded() -> StdRng {
+pub(super) fn seeded_rng() -> StdRng {
     let seed = std::env::var("GLIMPSE_SEED")
         .ok()
         .map_or_else(|| rand::rng().next_u64(), |seed| seed.parse().unwrap());
@@ -202,19 +202,19 @@ impl Node {
 }
 
 /// Returns the complete contents of the tables as a snapshot.
-pub(super) fn state(store: &mut Store) -> Vec<u8> {
+pub(super) fn snapshot_bytes(store: &mut Store) -> Vec<u8> {
     bytes(store.snapshot().unwrap().as_ref())
 }
 
 pub(super) fn entry(index: u64, id: u64, time: u64, command: Command) -> Committed {
     Committed {
         index,
-        command: encoded(id, time, command),
+        command: encode_test_command(id, time, command),
     }
 }
 
 /// Encodes a command as a log entry.
-pub(super) fn encoded(id: u64, time: u64, command: Command) -> Bytes {
+pub(super) fn encode_test_command(id: u64, time: u64, command: Command) -> Bytes {
     let envelope = Envelope {
         id: CommandId {
             client: 7,

@@ -511,22 +511,22 @@ fn rejections() -> Vec<Rejection> {
 struct Golden(String);
 
 impl Golden {
-    fn line(&mut self, name: &str, bytes: &[u8]) {
+    fn add_line(&mut self, name: &str, bytes: &[u8]) {
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         writeln!(self.0, "{name} {hex}").unwrap();
     }
 
-    fn value<T: Serialize + DeserializeOwned + PartialEq + Debug>(
+    fn add_value<T: Serialize + DeserializeOwned + PartialEq + Debug>(
         &mut self,
         name: &str,
         value: &T,
     ) {
         let bytes = encode(value).unwrap();
         assert_eq!(&decode::<T>("a sample", &bytes).unwrap(), value);
-        self.line(name, &bytes);
+        self.add_line(name, &bytes);
     }
 
-    fn command(&mut self, command: Command) {
+    fn add_command(&mut self, command: Command) {
         let name = format!("{command:?}");
         let name = name.split([' ', '(']).next().unwrap_or_default().to_owned();
         let envelope = Envelope {
@@ -546,23 +546,23 @@ impl Golden {
         };
         let bytes = encode_command(&envelope).unwrap();
         assert_eq!(decode_envelope(&bytes).unwrap(), envelope);
-        self.line(&name, &bytes);
+        self.add_line(&name, &bytes);
     }
 }
 
 #[test]
-fn what_logs_and_tables_hold_is_encoded_as_ever() {
+fn stored_encodings_are_stable() {
     let mut golden = Golden::default();
     for command in commands() {
-        golden.command(command);
+        golden.add_command(command);
     }
     for command in metadef_commands() {
-        golden.command(Command::Metadef(command));
+        golden.add_command(Command::Metadef(command));
     }
     for command in task_commands() {
-        golden.command(Command::Task { id: TASK, command });
+        golden.add_command(Command::Task { id: TASK, command });
     }
-    golden.value(
+    golden.add_value(
         "image",
         &Image {
             id: ID,
@@ -591,15 +591,15 @@ fn what_logs_and_tables_hold_is_encoded_as_ever() {
             })),
         },
     );
-    golden.value("task", &task());
+    golden.add_value("task", &task());
     let mut locating = task();
     locating.made.kind = TaskKind::LocationImport;
     locating.made.plan.source = Source::Location {
         location: location(),
         hash: Some(("algo".to_owned(), "hash".to_owned())),
     };
-    golden.value("task-location", &locating);
-    golden.value(
+    golden.add_value("task-location", &locating);
+    golden.add_value(
         "member",
         &Member {
             image_id: ID,
@@ -609,14 +609,14 @@ fn what_logs_and_tables_hold_is_encoded_as_ever() {
             updated_at: Timestamp(43),
         },
     );
-    golden.value(
+    golden.add_value(
         "upload",
         &UploadState {
             upload: upload(),
             owner: Some("owner".to_owned()),
         },
     );
-    golden.value(
+    golden.add_value(
         "pending-delete",
         &PendingDelete {
             sequence: 44,
@@ -625,7 +625,7 @@ fn what_logs_and_tables_hold_is_encoded_as_ever() {
             queued_at: Timestamp(45),
         },
     );
-    golden.value(
+    golden.add_value(
         "usage",
         &Usage {
             live: 46,
@@ -635,7 +635,7 @@ fn what_logs_and_tables_hold_is_encoded_as_ever() {
             staged: 56,
         },
     );
-    golden.value(
+    golden.add_value(
         "state",
         &Meta {
             applied: 48,
@@ -650,7 +650,7 @@ fn what_logs_and_tables_hold_is_encoded_as_ever() {
             remembered_bytes: 54,
         },
     );
-    golden.value(
+    golden.add_value(
         "namespace",
         &Namespace {
             id: NAMESPACE,
@@ -662,7 +662,7 @@ fn what_logs_and_tables_hold_is_encoded_as_ever() {
             bytes: 74,
         },
     );
-    golden.value(
+    golden.add_value(
         "definition",
         &Definition {
             name: "name".to_owned(),
@@ -673,7 +673,7 @@ fn what_logs_and_tables_hold_is_encoded_as_ever() {
             updated_at: Timestamp(78),
         },
     );
-    golden.value(
+    golden.add_value(
         "resource-type",
         &ResourceType {
             name: "name".to_owned(),
@@ -681,30 +681,30 @@ fn what_logs_and_tables_hold_is_encoded_as_ever() {
             updated_at: Timestamp(80),
         },
     );
-    golden.value("remembered-namespace", &Remembered::Namespace(NAMESPACE));
-    golden.value(
+    golden.add_value("remembered-namespace", &Remembered::Namespace(NAMESPACE));
+    golden.add_value(
         "remembered-definition",
         &Remembered::Definition(NAMESPACE, Kind::Tag, "name".to_owned()),
     );
-    golden.value("remembered-image", &Remembered::Image(ID));
-    golden.value(
+    golden.add_value("remembered-image", &Remembered::Image(ID));
+    golden.add_value(
         "remembered-member",
         &Remembered::Member(ID, "member".to_owned()),
     );
-    golden.value("remembered-done", &Remembered::Done);
-    golden.value("remembered-task", &Remembered::Task(TASK));
+    golden.add_value("remembered-done", &Remembered::Done);
+    golden.add_value("remembered-task", &Remembered::Task(TASK));
     let id = CommandId {
         client: 88,
         sequence: 89,
     };
-    golden.value("remembered-commands", &vec![(id, Remembered::Done)]);
+    golden.add_value("remembered-commands", &vec![(id, Remembered::Done)]);
     for rejection in rejections() {
-        golden.value("remembered-rejection", &Remembered::Rejected(rejection));
+        golden.add_value("remembered-rejection", &Remembered::Rejected(rejection));
     }
     for command in cluster_commands() {
-        golden.command(Command::Cluster(command));
+        golden.add_command(Command::Cluster(command));
     }
-    golden.value(
+    golden.add_value(
         "cluster",
         &Cluster {
             nodes: vec![node()],
@@ -712,7 +712,7 @@ fn what_logs_and_tables_hold_is_encoded_as_ever() {
             features: 87,
         },
     );
-    golden.command(Command::Cluster(ClusterCommand::PutNote {
+    golden.add_command(Command::Cluster(ClusterCommand::PutNote {
         key: "key".to_owned(),
         note: Some("note".to_owned()),
     }));
@@ -732,29 +732,29 @@ fn what_logs_and_tables_hold_is_encoded_as_ever() {
             before: Timestamp(91),
         },
     ] {
-        golden.command(Command::Upkeep(command));
+        golden.add_command(Command::Upkeep(command));
     }
     let location = Location {
         url: "url".to_owned(),
         store: "store".to_owned(),
         metadata: BTreeMap::new(),
     };
-    golden.command(Command::Copies(CopyCommand::Set {
+    golden.add_command(Command::Copies(CopyCommand::Set {
         id: ImageId([90; 16]),
         expected: 91,
         locations: vec![location.clone().with_defect(Some("missing"))],
         discarded: vec![location.clone().exact()],
     }));
-    golden.command(Command::Copies(CopyCommand::Reaped {
+    golden.add_command(Command::Copies(CopyCommand::Reaped {
         duty: "duty".to_owned(),
         incarnation: 92,
         sequences: vec![93],
     }));
-    golden.command(Command::Upkeep(UpkeepCommand::Mend {
+    golden.add_command(Command::Upkeep(UpkeepCommand::Mend {
         table: 94,
         key: vec![95],
     }));
-    golden.command(Command::Copies(CopyCommand::SetKept {
+    golden.add_command(Command::Copies(CopyCommand::SetKept {
         id: ImageId([96; 16]),
         expected: 97,
         locations: vec![location.clone()],
@@ -781,7 +781,7 @@ fn what_logs_and_tables_hold_is_encoded_as_ever() {
             lost: 103,
         },
     ] {
-        golden.command(Command::Events(command));
+        golden.add_command(Command::Events(command));
     }
     if std::env::var("GLIMPSE_GOLDEN").as_deref() == Ok("write") {
         std::fs::write(FILE, &golden.0).unwrap();
@@ -794,7 +794,7 @@ fn what_logs_and_tables_hold_is_encoded_as_ever() {
 }
 
 #[test]
-fn what_was_written_before_fields_were_appended_is_read_without_them() {
+fn values_without_appended_fields_still_decode() {
     let bytes = |hex: &str| -> Vec<u8> {
         let digits = hex.as_bytes().chunks(2);
         let pairs = digits.map(|pair| std::str::from_utf8(pair).unwrap());
@@ -814,7 +814,7 @@ fn what_was_written_before_fields_were_appended_is_read_without_them() {
 }
 
 #[test]
-fn a_value_of_which_one_bit_has_changed_is_a_fault() {
+fn flipped_bit_fails_decoding() {
     let bytes = encode(&attributes()).unwrap();
     for bit in 0..bytes.len() * 8 {
         let mut changed = bytes.clone();

@@ -25,7 +25,7 @@ pub(super) fn settings(dir: &std::path::Path, incarnation: u128) -> Config {
 }
 
 #[tokio::test]
-async fn a_node_finds_everything_again_after_a_stop() {
+async fn records_survive_restart() {
     let dir = tempfile::tempdir().unwrap();
     let clock = Arc::new(HostClock::default());
     let registry = Registry::open(settings(dir.path(), 1), clock.clone()).unwrap();
@@ -70,7 +70,7 @@ async fn a_node_finds_everything_again_after_a_stop() {
 }
 
 #[tokio::test]
-async fn many_who_write_at_once_all_get_their_own_answer() {
+async fn concurrent_writers_get_own_outcomes() {
     let dir = tempfile::tempdir().unwrap();
     let clock = Arc::new(HostClock::default());
     let registry = Registry::open(settings(dir.path(), 1), clock).unwrap();
@@ -96,7 +96,7 @@ async fn many_who_write_at_once_all_get_their_own_answer() {
 }
 
 #[tokio::test]
-async fn on_a_full_disk_images_are_read_and_deleted_and_none_are_made() {
+async fn full_disk_rejects_only_growing_writes() {
     let disk = SimDisk::default();
     let tables = SimDisk::default();
     let open = |incarnation| {

@@ -7,7 +7,7 @@ use rand::RngExt as _;
 
 use super::fixture::{
     Node, SECOND, attributes, begin, entry, finish, image_id, newest_first, pick, query,
-    random_attributes, random_query, seeded,
+    random_attributes, random_query, seeded_rng,
 };
 use crate::{
     collation::names_equal,
@@ -24,7 +24,10 @@ const IMAGES: u128 = 20_000;
 /// Number of rows skipped after each batch, so that the images span several chunks.
 const GAP: u32 = 800;
 
-fn fill(node: &mut Node, rng: &mut rand::rngs::StdRng) -> HashMap<(ImageId, String), Member> {
+fn populate_images(
+    node: &mut Node,
+    rng: &mut rand::rngs::StdRng,
+) -> HashMap<(ImageId, String), Member> {
     let mut members = HashMap::new();
     let mut next = 0;
     while next < IMAGES {
@@ -75,10 +78,10 @@ fn fill(node: &mut Node, rng: &mut rand::rngs::StdRng) -> HashMap<(ImageId, Stri
 }
 
 #[test]
-fn every_page_is_what_a_look_at_every_image_gives() {
-    let mut rng = seeded();
+fn listing_pages_match_full_scan() {
+    let mut rng = seeded_rng();
     let mut node = Node::new();
-    let members = fill(&mut node, &mut rng);
+    let members = populate_images(&mut node, &mut rng);
     let view = node.view();
     let images = view.images_from(0, usize::MAX).unwrap();
     assert_eq!(images.len() as u128, IMAGES);
@@ -122,10 +125,10 @@ fn list_all_pages(node: &Node, mut query: ListQuery) -> Vec<ImageId> {
 }
 
 #[test]
-fn pages_from_marker_to_marker_give_every_image_once_in_every_order() {
-    let mut rng = seeded();
+fn pagination_returns_each_image_once() {
+    let mut rng = seeded_rng();
     let mut node = Node::new();
-    fill(&mut node, &mut rng);
+    populate_images(&mut node, &mut rng);
     let by_id: BTreeMap<_, _> = node
         .view()
         .images_from(0, usize::MAX)
@@ -175,7 +178,7 @@ fn pages_from_marker_to_marker_give_every_image_once_in_every_order() {
 }
 
 #[test]
-fn locations_count_towards_the_size_of_a_page() {
+fn locations_count_towards_page_size() {
     let small = Node::new().create_active(1, attributes(), 1);
     let (mut long_url, mut large_metadata) = (small.clone(), small.clone());
     long_url.locations[0].url.push_str(&"a".repeat(4096));
@@ -191,14 +194,14 @@ fn locations_count_towards_the_size_of_a_page() {
 }
 
 #[test]
-fn equal_names_are_searched_for_once() {
+fn equal_names_are_searched_once() {
     let names = ["café", "CAFE  ", "café", "tea"].map(str::to_owned);
-    let distinct = Vec::from_iter(crate::collation::distinct(&names));
+    let distinct = Vec::from_iter(crate::collation::distinct_names(&names));
     assert_eq!(distinct, ["CAFE", "TEA"]);
 }
 
 #[test]
-fn the_collation_ignores_case_accents_and_trailing_spaces() {
+fn collation_treats_spelling_variants_as_equal() {
     for (a, b) in [
         ("Ubuntu", "uBUNTU  "),
         ("Café", "CAFE"),
@@ -221,9 +224,9 @@ fn the_collation_ignores_case_accents_and_trailing_spaces() {
 }
 
 #[test]
-fn the_skip_scan_finds_every_name_that_is_equal_under_the_collation() {
+fn skip_scan_finds_all_equal_names() {
     const CHARACTERS: [char; 10] = ['a', 'A', 'ä', 's', 'ß', ' ', '\0', '-', 'Ω', '語'];
-    let mut rng = seeded();
+    let mut rng = seeded_rng();
     let mut random_name = || -> String {
         let length = rng.random_range(0..5);
         (0..length).map(|_| *pick(&mut rng, &CHARACTERS)).collect()
@@ -258,9 +261,9 @@ fn the_skip_scan_finds_every_name_that_is_equal_under_the_collation() {
 }
 
 #[test]
-fn only_the_latest_deletions_are_remembered_as_markers() {
+fn only_recent_deletions_remain_valid_markers() {
     let mut node = Node::new();
-    let image = node.create(1, random_attributes(&mut seeded()));
+    let image = node.create(1, random_attributes(&mut seeded_rng()));
     let markers = DeletedMarkers::default();
     // Image 0 is deleted twice, and its first entry expires before its second.
     for number in (0..8_000).chain([0]).chain(8_000..16_000) {
@@ -279,11 +282,11 @@ fn only_the_latest_deletions_are_remembered_as_markers() {
 }
 
 #[test]
-fn a_mirror_continues_after_a_marker_that_another_writer_deleted() {
+fn mirror_accepts_externally_deleted_marker() {
     let mut node = Node::new();
     let attributes = Attributes {
         os_hidden: false,
-        ..random_attributes(&mut seeded())
+        ..random_attributes(&mut seeded_rng())
     };
     let [older, id, _] = [1, 2, 3].map(|number| node.create(number, attributes.clone()).id);
     let mut draft = Draft::over(&node.view()).unwrap();

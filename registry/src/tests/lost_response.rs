@@ -34,7 +34,7 @@ impl Gate {
         self.moved.notify_all();
     }
 
-    fn pass(&self) {
+    fn block_while_closed(&self) {
         let mut state = self.state.lock();
         state.1 += 1;
         self.moved.notify_all();
@@ -107,7 +107,7 @@ impl File for StallingFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.1.pass();
+        self.1.block_while_closed();
         self.0.sync_data()
     }
 }
@@ -135,7 +135,7 @@ fn start(gate: &Arc<Gate>) -> Registry {
 }
 
 /// Blocks until `applied` log entries have been applied. The paused Tokio clock does not advance in the meantime.
-fn wait_for(registry: &Registry, applied: u64) {
+fn wait_until_applied(registry: &Registry, applied: u64) {
     let deadline = std::time::Instant::now() + Duration::from_secs(60);
     while registry.status().applied < applied {
         assert!(std::time::Instant::now() < deadline, "nothing is applied");
@@ -144,7 +144,7 @@ fn wait_for(registry: &Registry, applied: u64) {
 }
 
 #[tokio::test]
-async fn a_write_whose_answer_comes_too_late_is_asked_for_again_and_applied_once() {
+async fn retried_write_is_applied_once() {
     let gate = Arc::new(Gate::default());
     let registry = start(&gate);
     let made = registry
@@ -170,7 +170,7 @@ async fn a_write_whose_answer_comes_too_late_is_asked_for_again_and_applied_once
     tokio::time::sleep(TIMEOUT / 2).await;
     gate.open();
     // Both attempts are in the log.
-    wait_for(&registry, before + 2);
+    wait_until_applied(&registry, before + 2);
     tokio::time::resume();
     // If the attempts had different ids, the second would be rejected with a version conflict.
     let updated = update.await.unwrap().unwrap();

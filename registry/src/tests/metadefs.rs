@@ -167,7 +167,7 @@ impl Model {
     }
 
     /// Asserts that all metadata definitions in `view` match the model.
-    pub(super) fn compare(&self, view: &View) {
+    pub(super) fn assert_matches_view(&self, view: &View) {
         let mut shown = view.namespaces().unwrap();
         shown.sort_by_key(|namespace| namespace.id);
         assert!(shown.iter().eq(self.namespaces.values()));

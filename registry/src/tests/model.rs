@@ -10,7 +10,7 @@ use serde_json::json;
 use super::{
     fixture::{
         CACHE, DEDUP_LIMITS, Disk, Node, PROJECTS, SECOND, entry, image_id, random_command,
-        random_query, seeded,
+        random_query, seeded_rng,
     },
     metadefs,
 };
@@ -56,7 +56,7 @@ impl Model {
         }
     }
 
-    fn used(&self, owner: Option<&str>) -> (u64, u64) {
+    fn storage_usage(&self, owner: Option<&str>) -> (u64, u64) {
         let live = self
             .images
             .values()
@@ -76,7 +76,7 @@ impl Model {
         requested: u64,
         quota: Option<u64>,
     ) -> Result<(), Rejection> {
-        let (live, reserved) = self.used(owner);
+        let (live, reserved) = self.storage_usage(owner);
         let used = live + reserved - mine;
         match quota {
             Some(limit) if used + requested > limit => Err(Rejection::StorageQuota {
@@ -409,7 +409,7 @@ impl Model {
                 quota,
                 lease_until,
             } => {
-                let (known, owner) = self.own_upload(*id, *upload)?;
+                let (known, owner) = self.require_upload(*id, *upload)?;
                 if known.lease_until.0 == 0 || !self.images.contains_key(id) {
                     return Err(Rejection::UploadLost);
                 }
@@ -447,7 +447,7 @@ impl Model {
                 upload,
                 lease_seen,
             } => {
-                let (known, _) = self.own_upload(*id, *upload)?;
+                let (known, _) = self.require_upload(*id, *upload)?;
                 if known.lease_until > *lease_seen {
                     return Err(Rejection::UploadAlive);
                 }
@@ -455,7 +455,7 @@ impl Model {
                 Ok(Outcome::Done)
             }
             Command::AbortUpload { id, upload } => {
-                self.own_upload(*id, *upload)?;
+                self.require_upload(*id, *upload)?;
                 self.uploads.remove(id);
                 if self.images.contains_key(id) {
                     self.bump_version(*id, index, now).status = Status::Queued;
@@ -478,7 +478,7 @@ impl Model {
         }
     }
 
-    fn own_upload(
+    fn require_upload(
         &self,
         id: ImageId,
         upload: crate::image::UploadId,
@@ -495,7 +495,7 @@ impl Model {
         upload: crate::image::UploadId,
         now: Timestamp,
     ) -> Result<(Upload, Option<String>), Rejection> {
-        let (known, owner) = self.own_upload(id, upload)?;
+        let (known, owner) = self.require_upload(id, upload)?;
         if now <= known.lease_until && self.images.contains_key(&id) {
             Ok((known, owner))
         } else {
@@ -504,10 +504,10 @@ impl Model {
     }
 
     /// Asserts that everything in `view` except listings matches the model.
-    fn compare(&self, view: &View) {
+    fn assert_matches_view(&self, view: &View) {
         assert_eq!(view.time().0, self.time);
         assert_eq!(view.image_count(), self.images.len() as u64);
-        self.metadefs.compare(view);
+        self.metadefs.assert_matches_view(view);
         for number in 0..IDS {
             let id = image_id(number);
             let shown = self.images.get(&id).map(|_| match self.image_outcome(id) {
@@ -527,7 +527,7 @@ impl Model {
         for owner in PROJECTS {
             assert_eq!(
                 view.usage(owner).unwrap(),
-                self.used(Some(owner)),
+                self.storage_usage(Some(owner)),
                 "{owner:?}"
             );
         }
@@ -547,7 +547,7 @@ impl Model {
                 .collect();
             let transfers = own.iter().filter(|image| image.status.transfers()).count();
             let counts = (own.len() as u64, transfers as u64);
-            let has = view.owned(owner).unwrap();
+            let has = view.usage_counters(owner).unwrap();
             assert_eq!((has.images, has.transfers), counts, "{owner:?}");
         }
         assert!(by_row.is_sorted_by_key(|image| image.row));
@@ -607,8 +607,8 @@ impl Model {
 }
 
 #[test]
-fn the_machine_and_the_lists_answer_as_the_model_does() {
-    let mut rng = seeded();
+fn state_machine_matches_model() {
+    let mut rng = seeded_rng();
     for has_events in [false, true].repeat(3) {
         let disk = Disk::new();
         let store = Store::open_with(disk.clone(), CACHE, DEDUP_LIMITS, false).unwrap();
@@ -657,7 +657,7 @@ fn the_machine_and_the_lists_answer_as_the_model_does() {
             for (outcome, (answer, command)) in outcomes.iter().zip(&answers) {
                 assert_eq!(outcome, answer, "{command:?}");
             }
-            model.compare(&node.view());
+            model.assert_matches_view(&node.view());
             if has_events {
                 model.compare_events(&node.view());
             }

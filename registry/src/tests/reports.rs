@@ -33,13 +33,13 @@ fn open(dir: &tempfile::TempDir) -> Registry {
     Registry::open(config, Arc::new(HostClock::default())).unwrap()
 }
 
-fn types(registry: &Registry) -> String {
+fn event_types(registry: &Registry) -> String {
     let events = registry.read_local().events(0, 99, usize::MAX).unwrap();
     Vec::from_iter(events.into_iter().map(|event| event.event_type)).join(" ")
 }
 
 #[tokio::test]
-async fn the_first_write_is_recorded_and_a_download_precedes_the_next_change() {
+async fn download_event_precedes_next_change() {
     let dir = tempfile::tempdir().unwrap();
     let registry = open(&dir);
     let id = image_id(1);
@@ -47,21 +47,24 @@ async fn the_first_write_is_recorded_and_a_download_precedes_the_next_change() {
     registry.require_event_settings(settings());
     let image = registry.create_image(id, attributes()).await.unwrap();
     registry.report(Report::download(&image, Some("q"), None, 4, true));
-    assert_eq!(types(&registry), "image.create");
+    assert_eq!(event_types(&registry), "image.create");
 
-    let guarded = registry.while_at(id, image.version);
+    let guarded = registry.with_expected_version(id, image.version);
     guarded.delete_image(id, None).await.unwrap();
-    assert_eq!(types(&registry), "image.create image.send image.delete");
+    assert_eq!(
+        event_types(&registry),
+        "image.create image.send image.delete"
+    );
 
     let off = registry.configure_events(EventSettings::default());
     off.await.unwrap();
     assert_eq!(registry.event_settings(), None);
-    assert_eq!(types(&registry), "");
+    assert_eq!(event_types(&registry), "");
     registry.stop().await.unwrap();
 }
 
 #[tokio::test]
-async fn reports_are_written_in_batches_and_an_overflow_is_counted() {
+async fn report_overflow_counts_as_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let registry = open(&dir);
     registry.require_event_settings(settings());
@@ -82,17 +85,17 @@ async fn reports_are_written_in_batches_and_an_overflow_is_counted() {
 }
 
 #[tokio::test]
-async fn a_stop_writes_the_remaining_reports() {
+async fn shutdown_flushes_remaining_reports() {
     let dir = tempfile::tempdir().unwrap();
     let registry = open(&dir);
     registry.configure_events(settings()).await.unwrap();
     registry.report(Report::failed_upload(image_id(1), "why"));
     registry.stop().await.unwrap();
-    assert_eq!(types(&registry), "image.upload");
+    assert_eq!(event_types(&registry), "image.upload");
 }
 
 #[tokio::test]
-async fn writes_go_on_without_events_until_the_last_node_is_upgraded() {
+async fn events_start_after_last_node_upgrades() {
     let dir = tempfile::tempdir().unwrap();
     let registry = open(&dir);
     let old = Node {
@@ -110,6 +113,6 @@ async fn writes_go_on_without_events_until_the_last_node_is_upgraded() {
     registry.create_image(id, attributes()).await.unwrap();
     registry.put_node(cluster_node(1), false).await.unwrap();
     registry.delete_image(id, None).await.unwrap();
-    assert_eq!(types(&registry), "image.delete");
+    assert_eq!(event_types(&registry), "image.delete");
     registry.stop().await.unwrap();
 }

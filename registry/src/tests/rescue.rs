@@ -4,11 +4,11 @@ use std::{fs, path::Path};
 
 use glimpse_replication::StateMachine as _;
 
-use super::fixture::{Node, assert_same_state, attributes, image_id, state};
+use super::fixture::{Node, assert_same_state, attributes, image_id, snapshot_bytes};
 use crate::{
     command::Command,
     recount,
-    rescue::{RescueLosses, release_ids, rescue},
+    rescue::{RescueLosses, copy_intact_rows, release_ids},
     store::{Remember, Store},
 };
 
@@ -39,17 +39,17 @@ fn populated_tables() -> (Vec<u8>, Vec<u8>) {
     node.create(1000, attributes());
     node.begin(1000, 1000, 50);
     node.store.checkpoint().unwrap();
-    let snapshot = state(&mut node.store);
+    let snapshot = snapshot_bytes(&mut node.store);
     drop(node);
     (snapshot, fs::read(path).unwrap())
 }
 
-fn rescued(file: &[u8]) -> Option<(Node, RescueLosses)> {
+fn rescue_from_bytes(file: &[u8]) -> Option<(Node, RescueLosses)> {
     let folder = tempfile::tempdir().unwrap();
     let damaged = folder.path().join("damaged");
     fs::write(&damaged, file).unwrap();
     let mut store = open(&folder.path().join("new"));
-    let left_out = rescue(&damaged, &mut store).ok()?;
+    let left_out = copy_intact_rows(&damaged, &mut store).ok()?;
     release_ids(&mut store, &left_out);
     Some((Node::from_store(store), left_out))
 }
@@ -57,16 +57,16 @@ fn rescued(file: &[u8]) -> Option<(Node, RescueLosses)> {
 #[test]
 fn intact_tables_are_copied_unchanged() {
     let (snapshot, file) = populated_tables();
-    let (mut node, left_out) = rescued(&file).unwrap();
+    let (mut node, left_out) = rescue_from_bytes(&file).unwrap();
     assert!(
         left_out.images.is_empty() && left_out.tables.is_empty(),
         "{left_out:?}"
     );
-    assert_same_state(&state(&mut node.store), &snapshot);
+    assert_same_state(&snapshot_bytes(&mut node.store), &snapshot);
 }
 
 #[test]
-fn a_damaged_key_hides_no_intact_record() {
+fn damaged_key_hides_no_intact_record() {
     let (_, file) = populated_tables();
     let last_rows = [198_u32, 199].map(u32::to_be_bytes).concat();
     let tombstone = image_id(IMAGES).0;
@@ -78,7 +78,7 @@ fn a_damaged_key_hides_no_intact_record() {
             damaged[at + key.len() - 1] = wrong;
             hits += 1;
         }
-        let (node, left_out) = rescued(&damaged).unwrap();
+        let (node, left_out) = rescue_from_bytes(&damaged).unwrap();
         assert_eq!(left_out.images, []);
         for id in [198, 199] {
             assert_eq!(node.image(id).id, image_id(id));
@@ -92,14 +92,14 @@ fn a_damaged_key_hides_no_intact_record() {
 }
 
 #[test]
-fn an_overwritten_page_loses_only_records_that_are_reported() {
+fn rescue_reports_every_lost_record() {
     let (_, file) = populated_tables();
     let is_used = |at: &usize| file[*at..*at + PAGE_BYTES].iter().any(|byte| *byte != 0);
     let mut partial = 0;
     for at in (0..file.len()).step_by(PAGE_BYTES).filter(is_used) {
         let mut damaged = file.clone();
         damaged[at..at + PAGE_BYTES].fill(0xa5);
-        let Some((node, left_out)) = rescued(&damaged) else {
+        let Some((node, left_out)) = rescue_from_bytes(&damaged) else {
             continue;
         };
         let view = node.view();

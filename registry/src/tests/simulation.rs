@@ -11,8 +11,8 @@ use glimpse_replication::{
 use rand::{Rng as _, RngExt as _, rngs::StdRng};
 
 use super::fixture::{
-    CACHE, DEDUP_LIMITS, SECOND, assert_same_state, bytes, encoded, image_id, random_command,
-    seeded,
+    CACHE, DEDUP_LIMITS, SECOND, assert_same_state, bytes, encode_test_command, image_id,
+    random_command, seeded_rng,
 };
 use crate::{
     command::Command,
@@ -111,11 +111,11 @@ impl Run {
         } else {
             random_command(&mut self.rng, 60, self.clock, known, &pending)
         };
-        let bytes = encoded(self.sequence, self.clock, command);
-        self.offer(id, bytes);
+        let bytes = encode_test_command(self.sequence, self.clock, command);
+        self.propose_bytes(id, bytes);
     }
 
-    fn offer(&mut self, id: u64, bytes: Bytes) {
+    fn propose_bytes(&mut self, id: u64, bytes: Bytes) {
         if let Some(answered) = self.cluster.propose(id, bytes.clone()) {
             self.waiting.push((bytes, answered));
         }
@@ -170,18 +170,21 @@ impl Run {
                     && run.acknowledged.is_empty()
                     && let Some(leader) = run.cluster.leader()
                 {
-                    run.offer(leader, bytes.clone());
+                    run.propose_bytes(leader, bytes.clone());
                 }
                 !run.acknowledged.is_empty()
             });
             let (_, again) = self.acknowledged.remove(0);
-            assert!(is_later(&outcome, &again), "{outcome:?}, then {again:?}");
+            assert!(
+                is_same_or_newer_outcome(&outcome, &again),
+                "{outcome:?}, then {again:?}"
+            );
         }
     }
 }
 
 /// Returns true if the outcome `again` shows the same item as `first`, in the same or a later state.
-fn is_later(first: &Outcome, again: &Outcome) -> bool {
+fn is_same_or_newer_outcome(first: &Outcome, again: &Outcome) -> bool {
     match (first, again) {
         (Outcome::Image(first), Outcome::Image(again)) => {
             first.id == again.id && first.version <= again.version
@@ -208,7 +211,7 @@ fn is_later(first: &Outcome, again: &Outcome) -> bool {
 }
 
 fn simulate(size: u64, steps: usize) {
-    let mut run = Run::new(seeded(), size);
+    let mut run = Run::new(seeded_rng(), size);
     run.cluster.max_delay = if size > 1 { 3 } else { 1 };
     for _ in 0..steps {
         for _ in 0..run.rng.random_range(0..8) {
@@ -248,11 +251,11 @@ fn simulate(size: u64, steps: usize) {
 }
 
 #[test]
-fn one_node_keeps_what_it_acknowledged_through_power_cuts() {
+fn single_node_keeps_writes_through_power_cuts() {
     simulate(1, 400);
 }
 
 #[test]
-fn three_nodes_keep_what_they_acknowledged_and_agree() {
+fn three_nodes_agree_on_acknowledged_writes() {
     simulate(3, 400);
 }

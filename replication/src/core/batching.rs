@@ -70,7 +70,7 @@ impl<M: StateMachine> Core<M> {
             }
         }
         let mut max_bytes = self.config.max_batch_bytes;
-        if let Some(capacity) = self.room_for_commands() {
+        if let Some(capacity) = self.remaining_command_bytes() {
             let capacity = usize::try_from(capacity).unwrap_or(usize::MAX);
             if capacity <= self.config.max_command_bytes {
                 self.proposals.fail_queued(&Unavailable::Full);

@@ -1,14 +1,14 @@
 //! Limits the disk space that the log uses: schedules checkpoints of the state machine, and compacts the log after
 //! them.
 
-use super::{Core, disk_space::Space, ticks};
+use super::{Core, disk_space::Space, duration_to_ticks};
 use crate::{Fault, StateMachine, planted::is_planted};
 
 impl<M: StateMachine> Core<M> {
     pub(super) fn maybe_checkpoint(&mut self) -> Result<(), Fault> {
-        let is_due = self.raw.store().written() >= self.checkpoint.next;
+        let is_due = self.raw.store().bytes_written() >= self.checkpoint.next;
         let age = self.now - self.checkpoint.tick;
-        let interval = ticks(self.config.checkpoint_interval, self.config.tick);
+        let interval = duration_to_ticks(self.config.checkpoint_interval, self.config.tick);
         let has_new_entries = self.machine.applied_index() > self.checkpoint.durable;
         if has_new_entries && (is_due || age >= interval) {
             if self.is_disk_low() {
@@ -34,17 +34,17 @@ impl<M: StateMachine> Core<M> {
         self.record_checkpoint()?;
         self.machine.checkpoint()?;
         self.compact_log()?;
-        self.raw.mut_store().remove_old(usize::MAX)
+        self.raw.mut_store().remove_obsolete_segments(usize::MAX)
     }
 
     /// Records that a checkpoint is starting, and schedules the next one.
     fn record_checkpoint(&mut self) -> Result<(), Fault> {
         if self.disk.own == Space::Full {
             // Delete the log's preallocated segment to make room for the checkpoint. The log allocates it again later.
-            self.raw.mut_store().release_spare()?;
+            self.raw.mut_store().delete_spare_segment()?;
         }
         self.checkpoint.tick = self.now;
-        let written = self.raw.store().written();
+        let written = self.raw.store().bytes_written();
         self.checkpoint.next = written.saturating_add(self.config.checkpoint_bytes);
         Ok(())
     }

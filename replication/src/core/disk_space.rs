@@ -43,7 +43,7 @@ pub(super) struct DiskWatch {
     accepted_bytes: u64,
 }
 
-fn reports_space(message: &Message) -> bool {
+fn carries_space_report(message: &Message) -> bool {
     matches!(
         message.get_msg_type(),
         MessageType::MsgAppend
@@ -59,7 +59,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Returns true if the group should accept only commands that free space.
-    pub(super) fn is_group_low(&self) -> bool {
+    pub(super) fn is_group_low_on_space(&self) -> bool {
         if self.is_disk_low() || !self.is_leader() {
             return self.is_disk_low() || self.disk.peers.contains_key(&self.leader());
         }
@@ -88,9 +88,9 @@ impl<M: StateMachine> Core<M> {
 
     /// Adds this member's report to an outgoing message.
     pub(crate) fn report_space(&self, message: &mut Message) {
-        if reports_space(message) {
+        if carries_space_report(message) {
             message.priority = if self.is_leader() {
-                self.is_group_low().into()
+                self.is_group_low_on_space().into()
             } else {
                 self.disk.own as i64
             };
@@ -99,7 +99,7 @@ impl<M: StateMachine> Core<M> {
 
     /// Notes the sender's report. Returns false if the log has no room for the message, which must then be dropped.
     pub(super) fn admit_message(&mut self, message: &Message, bytes: usize) -> bool {
-        if reports_space(message) {
+        if carries_space_report(message) {
             match message.priority {
                 0 => self.disk.peers.remove(&message.from),
                 1 => self.disk.peers.insert(message.from, Space::Low),
@@ -110,7 +110,7 @@ impl<M: StateMachine> Core<M> {
             return self.disk.own != Space::Full;
         }
         let has_commands = message.entries.iter().any(|entry| !entry.data.is_empty());
-        let Some(capacity) = self.room_for_commands().filter(|_| has_commands) else {
+        let Some(capacity) = self.remaining_command_bytes().filter(|_| has_commands) else {
             return true;
         };
         let fits = self.disk.accepted_bytes + bytes as u64 <= capacity;
@@ -119,7 +119,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Returns how many bytes of commands the log can still take, or `None` if it has another segment.
-    pub(super) fn room_for_commands(&self) -> Option<u64> {
+    pub(super) fn remaining_command_bytes(&self) -> Option<u64> {
         let remaining = self
             .raw
             .store()
@@ -144,7 +144,7 @@ impl<M: StateMachine> Core<M> {
         self.disk.checked_need = needed;
         let log = self.raw.mut_store();
         log.prepare_next_segment()?;
-        let available = log.available()?;
+        let available = log.free_disk_bytes()?;
         let headroom = available.saturating_sub(reserve.saturating_add(self.machine.margin()));
         let before = self.disk.own;
         self.disk.own = if self.raw.store().remaining_bytes().is_some() || available < reserve {

@@ -34,7 +34,7 @@ impl<M: StateMachine> Core<M> {
 
     /// Reports that a peer's process has exited. If it was the leader, the remaining voters start an election without
     /// waiting for the timeout. They campaign in order of Raft ID to avoid a split vote.
-    pub fn gone(&mut self, peer: u64) {
+    pub fn report_peer_exit(&mut self, peer: u64) {
         let own = self.config.raft_id;
         if peer == own || peer == 0 || self.leader() != peer || !self.is_voter(own) {
             return;
@@ -45,6 +45,12 @@ impl<M: StateMachine> Core<M> {
         others.sort_unstable();
         let rank = others.iter().position(|id| *id == own).unwrap_or(0);
         self.timeouts.campaign_soon(&mut self.raw.raft, rank);
+    }
+
+    /// The released name of [`Self::report_peer_exit`].
+    #[deprecated = "use `report_peer_exit`"]
+    pub fn gone(&mut self, peer: u64) {
+        self.report_peer_exit(peer)
     }
 
     fn is_voter(&self, raft_id: u64) -> bool {
@@ -72,7 +78,7 @@ impl<M: StateMachine> Core<M> {
                 raft_id: *id,
                 votes: votes(id),
                 matched: if own {
-                    self.raw.store().state().last().index
+                    self.raw.store().state().last_position().index
                 } else {
                     progress.matched
                 },

@@ -17,7 +17,7 @@ const SNAPSHOT_TTL_ELECTIONS: u64 = 3;
 impl<M: StateMachine> Core<M> {
     /// Creates a snapshot if Raft has asked for one. Raft gets it when it asks again.
     pub(super) fn make_snapshot(&mut self) -> Result<(), Fault> {
-        if !self.raw.store().snapshot_slot().take_wanted() {
+        if !self.raw.store().snapshot_slot().take_request() {
             return Ok(());
         }
         let data = self.machine.snapshot()?;
@@ -46,7 +46,10 @@ impl<M: StateMachine> Core<M> {
         let attached = data.map(|(_, data, _)| Attached::new(Arc::clone(data)));
         let sent = SentSnapshot {
             index,
-            transfer: attached.as_ref().map(Attached::watch).unwrap_or_default(),
+            transfer: attached
+                .as_ref()
+                .map(Attached::transfer_watcher)
+                .unwrap_or_default(),
             last_active_tick: self.now,
         };
         self.snapshots_sent.insert(message.to, sent);

@@ -83,7 +83,7 @@ impl Log {
     }
 
     /// Bytes written since the log was opened.
-    pub(crate) fn written(&self) -> u64 {
+    pub(crate) fn bytes_written(&self) -> u64 {
         self.written
     }
 
@@ -193,16 +193,16 @@ impl Log {
         if self.poisoned.is_some() {
             return Ok(());
         }
-        self.remove_old(1)?;
+        self.remove_obsolete_segments(1)?;
         if self.spare.is_none() {
             self.spare = self
-                .make_spare()
+                .allocate_spare_segment()
                 .map_err(|error| self.poison("preallocating a segment of the log", &error))?;
         }
         Ok(())
     }
 
-    fn make_spare(&self) -> std::io::Result<Option<Box<dyn File>>> {
+    fn allocate_spare_segment(&self) -> std::io::Result<Option<Box<dyn File>>> {
         let file = match self.disk.open(format::SPARE_SEGMENT, true) {
             Err(error) if is_disk_full(&error) => return Ok(None),
             file => file?,
@@ -222,7 +222,7 @@ impl Log {
     }
 
     /// Deletes the preallocated next segment to free its space.
-    pub(crate) fn release_spare(&mut self) -> Result<(), Fault> {
+    pub(crate) fn delete_spare_segment(&mut self) -> Result<(), Fault> {
         if self.spare.take().is_none() {
             return Ok(());
         }
@@ -243,7 +243,7 @@ impl Log {
     }
 
     /// Returns the free space on the disk in bytes.
-    pub(crate) fn available(&self) -> Result<u64, Fault> {
+    pub(crate) fn free_disk_bytes(&self) -> Result<u64, Fault> {
         self.disk
             .available()
             .map_err(|error| Fault::new("checking the free space on the log's disk", error))
@@ -267,7 +267,7 @@ impl Log {
     }
 
     /// Removes up to `limit` obsolete segments, oldest first.
-    pub(crate) fn remove_old(&mut self, limit: usize) -> Result<(), Fault> {
+    pub(crate) fn remove_obsolete_segments(&mut self, limit: usize) -> Result<(), Fault> {
         for _ in 0..limit {
             let [oldest, _, ..] = self.segments.as_slice() else {
                 break;

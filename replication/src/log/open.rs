@@ -53,7 +53,10 @@ impl Log {
             return Self::create(disk, options, founders);
         };
         let unfinished = scanned.state.unfinished_install(applied);
-        let (base, last) = (scanned.state.base.index, scanned.state.last().index);
+        let (base, last) = (
+            scanned.state.base.index,
+            scanned.state.last_position().index,
+        );
         if unfinished.is_none() && !(base..=last).contains(&applied) {
             return Err(StartError::Damaged(format!(
                 "the log covers entries {base} to {last}, but the tables have applied entries up to {applied}"
@@ -128,7 +131,7 @@ impl Log {
         options: &Options<'_>,
         founders: &[u64],
     ) -> Result<Self, StartError> {
-        let mut log = Self::empty(disk, options.segment_bytes, options.id)?;
+        let mut log = Self::create_empty(disk, options.segment_bytes, options.id)?;
         let mut records = vec![Record::Membership(0, Default::default())];
         for (voter, index) in founders.iter().zip(1..) {
             records.push(Record::Entry(add_voter_entry(*voter, index)));
@@ -144,7 +147,7 @@ impl Log {
     }
 
     /// Removes any old log files and returns a log without frames.
-    fn empty(disk: Arc<dyn Disk>, segment_bytes: u64, id: u64) -> Result<Self, StartError> {
+    fn create_empty(disk: Arc<dyn Disk>, segment_bytes: u64, id: u64) -> Result<Self, StartError> {
         for number in scan::segment_numbers(disk.as_ref())? {
             disk.remove(&format::segment_name(number))?;
         }
@@ -186,7 +189,7 @@ pub fn begin_at(
     index: LogIndex,
     id: u64,
 ) -> Result<(), StartError> {
-    let mut log = Log::empty(disk, 1, id)?;
+    let mut log = Log::create_empty(disk, 1, id)?;
     let at = Position {
         index,
         term: FIRST_TERM,

@@ -85,7 +85,7 @@ impl<'a> SegmentReader<'a> {
     }
 
     /// Returns `size` bytes from offset `at`, or fewer at the end of the file.
-    fn bytes(&mut self, at: u64, size: usize) -> io::Result<&[u8]> {
+    fn read_bytes(&mut self, at: u64, size: usize) -> io::Result<&[u8]> {
         let left = usize::try_from(self.remaining(at)).unwrap_or(usize::MAX);
         let size = size.min(left);
         let buffered = at
@@ -110,7 +110,7 @@ fn read_frame(
     reader: &mut SegmentReader<'_>,
     at: u64,
 ) -> Result<Option<(Header, Bytes)>, StartError> {
-    let Some(header) = Header::decode(reader.bytes(at, HEADER_BYTES)?) else {
+    let Some(header) = Header::decode(reader.read_bytes(at, HEADER_BYTES)?) else {
         return Ok(None);
     };
     if header.version != LOG_FORMAT {
@@ -123,7 +123,7 @@ fn read_frame(
     if u64::from(header.length) > reader.remaining(at) {
         return Ok(None);
     }
-    let payload = reader.bytes(at, header.length as usize)?;
+    let payload = reader.read_bytes(at, header.length as usize)?;
     if crc32fast::hash(payload) != header.payload_crc {
         return Ok(None);
     }
@@ -282,7 +282,7 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
         let last = segments.last().map_or(first, |segment| segment.number);
         // If the state machine has applied entries that the log has lost, the node cannot start from what is left of
         // the log, so report it as damaged. Otherwise only the end of the log is lost.
-        let error = if applied > state.last().index {
+        let error = if applied > state.last_position().index {
             StartError::Damaged
         } else {
             StartError::LostWrites
@@ -294,7 +294,7 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
             segment_name(last.saturating_add(1)),
         )));
     }
-    state.check().map_err(damage_error)?;
+    state.check_after_replay().map_err(damage_error)?;
     Ok(Some(Scanned {
         state,
         log,

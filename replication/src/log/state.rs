@@ -35,7 +35,7 @@ fn offset(from: u64, to: u64) -> Option<usize> {
 }
 
 impl State {
-    pub(crate) fn last(&self) -> Position {
+    pub(crate) fn last_position(&self) -> Position {
         match self.entries.back() {
             Some(entry) => Position {
                 index: entry.index,
@@ -107,7 +107,7 @@ impl State {
 
     fn append(&mut self, entry: Entry) -> Result<()> {
         let next = self
-            .last()
+            .last_position()
             .index
             .checked_add(1)
             .context("the log is full")?;
@@ -145,7 +145,7 @@ impl State {
             count <= self.entries.len() || self.entries.is_empty(),
             "compacted up to {}, beyond the last entry {}",
             at.index,
-            self.last().index
+            self.last_position().index
         );
         self.entries.drain(..count.min(self.entries.len()));
         self.base = at;
@@ -158,7 +158,7 @@ impl State {
 
     /// Verifies, at the end of a replay, that all missing entries were compacted and that the commit index is within
     /// the log.
-    pub(crate) fn check(&self) -> Result<()> {
+    pub(crate) fn check_after_replay(&self) -> Result<()> {
         ensure!(
             self.missing_up_to <= self.compacted,
             "entries up to {} are missing, but only those up to {} were compacted",
@@ -166,10 +166,10 @@ impl State {
             self.compacted
         );
         ensure!(
-            self.hard.commit <= self.last().index,
+            self.hard.commit <= self.last_position().index,
             "entries up to {} are committed, but the log ends at {}",
             self.hard.commit,
-            self.last().index
+            self.last_position().index
         );
         Ok(())
     }

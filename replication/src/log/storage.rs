@@ -20,7 +20,7 @@ pub(crate) struct SnapshotSlot {
 
 impl SnapshotSlot {
     /// Returns true if Raft has asked for a snapshot since the last call.
-    pub(crate) fn take_wanted(&self) -> bool {
+    pub(crate) fn take_request(&self) -> bool {
         self.wanted.take()
     }
 
@@ -43,7 +43,7 @@ impl SnapshotSlot {
     }
 }
 
-fn bytes(entry: &Entry) -> u64 {
+fn entry_size(entry: &Entry) -> u64 {
     /// Approximate encoded size in bytes of an entry's fields other than data and context.
     const FIELDS: usize = 24;
     (entry.data.len() + entry.context.len() + FIELDS) as u64
@@ -69,14 +69,14 @@ impl Storage for Log {
         if low <= self.state.base.index {
             return Err(StorageError::Compacted.into());
         }
-        if high > self.state.last().index + 1 {
+        if high > self.state.last_position().index + 1 {
             return Err(StorageError::Unavailable.into());
         }
         let mut size = 0;
         let mut entries = Vec::new();
         for index in low..high {
             let entry = self.state.entry(index).ok_or(StorageError::Unavailable)?;
-            size += bytes(entry);
+            size += entry_size(entry);
             // Always return at least one entry, however large.
             if size > limit && !entries.is_empty() {
                 break;
@@ -100,7 +100,7 @@ impl Storage for Log {
     }
 
     fn last_index(&self) -> raft::Result<u64> {
-        Ok(self.state.last().index)
+        Ok(self.state.last_position().index)
     }
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {

@@ -34,12 +34,12 @@ impl Change {
     }
 
     /// Returns the random parts of this change that survive a power failure.
-    fn torn(&self, random: &mut Random) -> Vec<Self> {
+    fn surviving_parts(&self, random: &mut Random) -> Vec<Self> {
         match self {
             Self::Len(_) if random.below(2) == 0 => Vec::new(),
             Self::Len(len) => vec![Self::Len(*len)],
             Self::Data(offset, bytes) => {
-                let sectors = Self::sectors(*offset, bytes);
+                let sectors = Self::split_into_sectors(*offset, bytes);
                 let kept = random.below(sectors.len() as u64 + 1);
                 match random.below(4) {
                     0 => Vec::new(),
@@ -55,7 +55,7 @@ impl Change {
         }
     }
 
-    fn sectors(mut offset: usize, mut bytes: &[u8]) -> Vec<Self> {
+    fn split_into_sectors(mut offset: usize, mut bytes: &[u8]) -> Vec<Self> {
         let mut sectors = Vec::new();
         while !bytes.is_empty() {
             let sector_remainder = SECTOR - offset % SECTOR;
@@ -170,7 +170,7 @@ impl State {
         named.map(|inode| inode.visible.len()).sum()
     }
 
-    fn grow(&self, inode: u64, len: usize) -> io::Result<()> {
+    fn check_capacity(&self, inode: u64, len: usize) -> io::Result<()> {
         let before = self
             .inodes
             .get(&inode)
@@ -198,7 +198,7 @@ impl State {
             Change::Data(offset, bytes) => offset + bytes.len(),
             Change::Len(len) => *len,
         };
-        self.grow(inode, len)?;
+        self.check_capacity(inode, len)?;
         match self.next_result()? {
             OperationResult::Succeeds => {
                 self.inode(inode, generation)?.change(change);
@@ -270,7 +270,7 @@ impl SimDisk {
         let state = &mut *state;
         for inode in state.inodes.values_mut() {
             for change in mem::take(&mut inode.unsynced) {
-                for part in change.torn(random) {
+                for part in change.surviving_parts(random) {
                     part.apply(&mut inode.durable);
                 }
             }
@@ -404,7 +404,7 @@ struct SimFile {
     generation: u64,
 }
 
-fn index(offset: u64) -> io::Result<usize> {
+fn offset_to_index(offset: u64) -> io::Result<usize> {
     usize::try_from(offset).map_err(io::Error::other)
 }
 
@@ -417,7 +417,7 @@ impl File for SimFile {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let mut state = self.disk.lock();
         state.largest_read = state.largest_read.max(buffer.len());
-        let offset = index(offset)?;
+        let offset = offset_to_index(offset)?;
         let seen = &state.inode(self.inode, self.generation)?.visible;
         let content = offset
             .checked_add(buffer.len())
@@ -428,7 +428,7 @@ impl File for SimFile {
     }
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let change = Change::Data(index(offset)?, data.to_vec());
+        let change = Change::Data(offset_to_index(offset)?, data.to_vec());
         self.disk.lock().change(self.inode, self.generation, change)
     }
 
@@ -440,7 +440,7 @@ impl File for SimFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let change = Change::Len(index(len)?);
+        let change = Change::Len(offset_to_index(len)?);
         self.disk.lock().change(self.inode, self.generation, change)
     }
 

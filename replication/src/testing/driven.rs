@@ -6,7 +6,7 @@ use crate::{
     Config, Fault, Handle, Seams, StartError, StateMachine,
     core::Core,
     driver::Driver,
-    handle::{Shared, assemble},
+    handle::{Shared, create_group},
 };
 
 /// A group that the test drives. Dropping it simulates the end of its process: pending requests never complete
@@ -23,7 +23,7 @@ impl<M: StateMachine> DrivenGroup<M> {
         seams: Seams,
         machine: M,
     ) -> Result<(Handle<M::Outcome>, Self), StartError> {
-        let (handle, driver) = assemble(config, seams, machine)?;
+        let (handle, driver) = create_group(config, seams, machine)?;
         let shared = Arc::clone(handle.shared());
         Ok((handle, Self { driver, shared }))
     }
@@ -34,7 +34,9 @@ impl<M: StateMachine> DrivenGroup<M> {
         if self.shared.inbox.is_empty() && !self.driver.time_until_tick().is_zero() {
             return Ok(false);
         }
-        self.driver.turn(&self.shared, Duration::ZERO).map(|_| true)
+        self.driver
+            .run_iteration(&self.shared, Duration::ZERO)
+            .map(|_| true)
     }
 
     /// Returns the core for inspection.
@@ -45,7 +47,7 @@ impl<M: StateMachine> DrivenGroup<M> {
 
 impl<M: StateMachine> Drop for DrivenGroup<M> {
     fn drop(&mut self) {
-        self.shared.end(Err(Fault {
+        self.shared.mark_stopped(Err(Fault {
             what: "the process",
             cause: "is gone".to_owned(),
         }));

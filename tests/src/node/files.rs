@@ -10,35 +10,35 @@ pub const MARKER: &str = ".glimpse-store";
 
 impl Node {
     /// Returns the default store's directory.
-    pub fn images(&self) -> PathBuf {
+    pub fn store_dir(&self) -> PathBuf {
         self.folder().join("images")
     }
 
     /// The data directory.
-    pub fn data(&self) -> PathBuf {
+    pub fn data_dir(&self) -> PathBuf {
         self.folder().join("data")
     }
 
     /// Lists the files in the default store recursively, excluding quarantined objects.
     pub fn stored_files(&self) -> Vec<PathBuf> {
-        files_below(&self.images(), false)
+        files_below(&self.store_dir(), false)
     }
 
     /// The quarantined objects in the default store and in staging.
     pub fn quarantined_files(&self) -> Vec<PathBuf> {
-        [self.images(), self.data().join("staging")]
+        [self.store_dir(), self.data_dir().join("staging")]
             .map(|folder| files_below(&folder, true))
             .concat()
     }
 
     /// Lists the files of a store that was added with [`Setup::add_file_store`](crate::Setup::add_file_store).
-    pub fn files_of(&self, store: &str) -> Vec<PathBuf> {
+    pub fn files_in_store(&self, store: &str) -> Vec<PathBuf> {
         files_below(&self.folder().join(store), false)
     }
 
     /// Lists the files in staging, excluding the progress records of resumable uploads.
     pub fn staged_files(&self) -> Vec<PathBuf> {
-        let mut files = files_below(&self.data().join("staging"), false);
+        let mut files = files_below(&self.data_dir().join("staging"), false);
         files.retain(|file| file.extension().is_none_or(|kind| kind != "json"));
         files
     }

@@ -41,7 +41,7 @@ impl Node {
                 "GET /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\n\r\n"
             ))
             .await;
-        let head = connection.head().await.unwrap_or_default();
+        let head = connection.read_head().await.unwrap_or_default();
         assert!(head.starts_with("HTTP/1.1 200"), "{head}");
         connection
     }

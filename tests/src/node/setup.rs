@@ -120,7 +120,7 @@ impl Setup {
     }
 
     /// Sets a key of the first store.
-    pub fn store(mut self, key: &str, value: impl Into<Value>) -> Self {
+    pub fn set_store_key(mut self, key: &str, value: impl Into<Value>) -> Self {
         self.put_store(key, value.into());
         self
     }

@@ -160,11 +160,11 @@ impl State {
         };
         let path = self.folder.join(name);
         if name.starts_with('/') || name.contains("..") || !path.is_file() {
-            return empty(out, "404 Not Found", "");
+            return send_empty_response(out, "404 Not Found", "");
         }
         let is_get = request.method == "GET";
         if !is_get && (request.method != "HEAD" || fault == "nohead") {
-            return empty(out, "405 Method Not Allowed", "");
+            return send_empty_response(out, "405 Method Not Allowed", "");
         }
         let attempt = || {
             let attempts = &mut self.counters.lock().attempts;
@@ -174,7 +174,7 @@ impl State {
         };
         let redirect = |to: &str| {
             let status = format!("{} Moved", n.unwrap_or(302));
-            empty(out, &status, &format!("Location: {to}\r\n"))
+            send_empty_response(out, &status, &format!("Location: {to}\r\n"))
         };
         match fault {
             "redirect" => return redirect(&format!("/ok/{name}")),
@@ -192,7 +192,7 @@ impl State {
         let part = match range.and_then(|range| parse_range(range, size)) {
             Some(part) if part.is_empty() => {
                 let header = format!("Content-Range: bytes */{size}\r\n");
-                return empty(out, "416 Range Not Satisfiable", &header);
+                return send_empty_response(out, "416 Range Not Satisfiable", &header);
             }
             Some(part) if fault == "wrongrange" => Some(match part.start {
                 0 => 1..(part.end + 1).min(size),
@@ -202,15 +202,15 @@ impl State {
         };
         let mut etag = (metadata.mtime() * 1_000_000_000 + metadata.mtime_nsec()) as u64;
 
-        let unavailable = || empty(out, "503 Service Unavailable", "");
+        let unavailable = || send_empty_response(out, "503 Service Unavailable", "");
         match fault {
             "flaky" if attempt() <= n.unwrap_or(1) => return unavailable(),
             "status" | "once" if attempt() == 1 || fault == "status" => {
                 let status = format!("{} Refused", n.expect("a status"));
-                return empty(out, &status, "Retry-After: 1\r\n");
+                return send_empty_response(out, &status, "Retry-After: 1\r\n");
             }
             "changing" => (fault, etag) = ("close", attempt() as u64),
-            "expiring" if attempt() > 1 => return empty(out, "401 Unauthorized", ""),
+            "expiring" if attempt() > 1 => return send_empty_response(out, "401 Unauthorized", ""),
             "expiring" => fault = "close",
             "mixed" if is_get => match attempt() % 4 {
                 1 => return unavailable(),
@@ -369,7 +369,7 @@ fn parse_range(header: &str, size: usize) -> Option<Range<usize>> {
 }
 
 /// Sends a response without a body. Each line of `headers` ends with CRLF.
-fn empty(mut out: &TcpStream, status: &str, headers: &str) -> io::Result<KeepAlive> {
+fn send_empty_response(mut out: &TcpStream, status: &str, headers: &str) -> io::Result<KeepAlive> {
     let head = format!("HTTP/1.1 {status}\r\n{headers}Content-Length: 0\r\n\r\n");
     out.write_all(head.as_bytes())?;
     Ok(true)

@@ -55,12 +55,12 @@ impl Origin {
     pub fn url(&self, name: &str) -> String {
         match &self.nginx {
             Some((_, port)) => format!("http://127.0.0.1:{port}/{name}"),
-            None => self.faulty("ok", name),
+            None => self.faulty_url("ok", name),
         }
     }
 
     /// The file's URL at the faulty server. `faulty.rs` lists the faults.
-    pub fn faulty(&self, fault: &str, name: &str) -> String {
+    pub fn faulty_url(&self, fault: &str, name: &str) -> String {
         format!("http://127.0.0.1:{}/{fault}/{name}", self.faulty.port)
     }
 

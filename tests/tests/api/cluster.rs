@@ -53,13 +53,13 @@ pub(crate) async fn start_members(count: usize, setup: impl Fn() -> Setup) -> Ve
 pub(crate) async fn wait_for_announcements(nodes: &[Node]) {
     for node in nodes {
         let has_announced = |status: &Value| status["report"]["details"]["announced"] == true;
-        node.worker("presence", has_announced).await;
+        node.wait_for_worker("presence", has_announced).await;
     }
 }
 
 pub(crate) fn setup(shared: &Path) -> Setup {
     let images = shared.join("images").to_string_lossy().into_owned();
-    with_long_election_timeout(Setup::new().store("path", images))
+    with_long_election_timeout(Setup::new().set_store_key("path", images))
 }
 
 /// Lengthens the election timeout, so that a busy machine is not mistaken for a lost leader.
@@ -68,7 +68,7 @@ pub(crate) fn with_long_election_timeout(setup: Setup) -> Setup {
 }
 
 /// Waits for a leader and returns its index in `nodes`.
-pub(crate) async fn leader(nodes: &[Node]) -> usize {
+pub(crate) async fn wait_for_leader(nodes: &[Node]) -> usize {
     eventually("a leader", async || {
         for (number, node) in nodes.iter().enumerate() {
             let status = node.admin().get("/status").await.expect(200).json();
@@ -82,7 +82,7 @@ pub(crate) async fn leader(nodes: &[Node]) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_one_node_acknowledges_all_show_also_when_the_leader_was_killed() {
+async fn acknowledged_writes_survive_leader_kill() {
     let (_shared, mut nodes) = start(3).await;
     let mut known = Vec::new();
     for node in &nodes {
@@ -102,7 +102,7 @@ async fn what_one_node_acknowledges_all_show_also_when_the_leader_was_killed() {
     let direct = json!({"method": {"name": "glance-direct"}});
     nodes[1].client().import(&id, direct).await.expect(202);
     nodes[2].client().wait_for_status(&id, "active").await;
-    let lost = leader(&nodes).await;
+    let lost = wait_for_leader(&nodes).await;
     nodes[lost].kill();
     let left: Vec<&Node> = (0..3).filter(|n| *n != lost).map(|n| &nodes[n]).collect();
     let id = eventually("a write without the old leader", async || {
@@ -123,7 +123,7 @@ async fn what_one_node_acknowledges_all_show_also_when_the_leader_was_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_caller_has_lost_no_node_gives_though_its_cache_has_it() {
+async fn revoked_access_applies_on_every_node() {
     let shared = tempfile::tempdir().unwrap();
     let trusting = || setup(shared.path()).set("auth.mode", "trusted-headers");
     let nodes = start_each(3, trusting).await;
@@ -159,7 +159,7 @@ async fn what_a_caller_has_lost_no_node_gives_though_its_cache_has_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_takes_an_old_answer_gets_one_where_no_majority_is_left() {
+async fn stale_reads_work_without_quorum() {
     let (_shared, mut nodes) = start(3).await;
     let id = nodes[0].client().create_queued(json!({})).await;
     let data = random_bytes(MIB, 1);
@@ -197,14 +197,14 @@ async fn empty_cluster_serves_while_wiped_member_waits() {
     // A member rejects the new disk only if it has seen the old one.
     for node in &nodes {
         eventually("all disks are known", async || {
-            let members = std::fs::read_to_string(node.data().join("MEMBERS")).ok()?;
+            let members = std::fs::read_to_string(node.data_dir().join("MEMBERS")).ok()?;
             (members.matches("founder-").count() == 3).then_some(())
         })
         .await;
     }
-    let lost = (leader(&nodes).await + 1) % 3;
+    let lost = (wait_for_leader(&nodes).await + 1) % 3;
     nodes[lost].kill();
-    std::fs::remove_dir_all(nodes[lost].data()).unwrap();
+    std::fs::remove_dir_all(nodes[lost].data_dir()).unwrap();
     nodes[lost].restart_until(503).await;
     for kept in [&nodes[(lost + 1) % 3], &nodes[(lost + 2) % 3]] {
         eventually("the wiped node is rejected", async || {
@@ -219,12 +219,12 @@ async fn empty_cluster_serves_while_wiped_member_waits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_lost_its_disk_is_not_let_in_and_two_go_on() {
+async fn node_with_erased_disk_cannot_rejoin() {
     let (_shared, mut nodes) = start(3).await;
     let id = nodes[0].client().create_queued(json!({})).await;
-    let lost = (leader(&nodes).await + 1) % 3;
+    let lost = (wait_for_leader(&nodes).await + 1) % 3;
     nodes[lost].kill();
-    std::fs::remove_dir_all(nodes[lost].data()).unwrap();
+    std::fs::remove_dir_all(nodes[lost].data_dir()).unwrap();
     nodes[lost].restart_until(503).await;
     let kept = &nodes[(lost + 1) % 3];
     eventually("a word about it", async || {

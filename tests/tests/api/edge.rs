@@ -66,7 +66,7 @@ impl UpstreamNode {
         Self { node, link }
     }
 
-    fn edge(&self) -> Setup {
+    fn edge_setup(&self) -> Setup {
         edge_setup(&self.link.url())
     }
 
@@ -75,10 +75,10 @@ impl UpstreamNode {
     }
 
     /// Uploads an image of `length` random bytes in the project `owner`.
-    async fn image(&self, length: usize, seed: u64) -> (String, Bytes) {
+    async fn upload_image(&self, length: usize, seed: u64) -> (String, Bytes) {
         let data = random_bytes(length, seed);
         (
-            owner(&self.node)
+            owner_client(&self.node)
                 .create_active(json!({}), data.clone())
                 .await,
             data,
@@ -96,7 +96,7 @@ impl UpstreamNode {
     }
 }
 
-fn owner(node: &Node) -> Client {
+fn owner_client(node: &Node) -> Client {
     node.client_of(&Persona::member("owner"))
 }
 

@@ -38,7 +38,7 @@ async fn start_clients_with(setup: Setup) -> MetadefClients {
         member: node.client_of(&Persona::member("alpha")),
         reader: node.client_of(&Persona::reader("alpha")),
         other: node.client_of(&Persona::member("beta")),
-        nobody: node.client_of(&Persona::nobody("alpha")),
+        nobody: node.client_of(&Persona::without_access("alpha")),
         node,
     }
 }
@@ -84,7 +84,7 @@ fn full_namespace(name: &str) -> Value {
 
 /// Removes all timestamps from a JSON value, so that it can be compared.
 fn without_timestamps(mut value: Value) -> Value {
-    fn strip(value: &mut Value) {
+    fn strip_timestamps(value: &mut Value) {
         match value {
             Value::Object(members) => {
                 members.remove("created_at");
@@ -95,7 +95,7 @@ fn without_timestamps(mut value: Value) -> Value {
             _ => {}
         }
     }
-    strip(&mut value);
+    strip_timestamps(&mut value);
     value
 }
 

@@ -24,7 +24,7 @@ fn setup() -> Setup {
         .set("workers.store_auditor.checkpoint_interval", "50ms")
 }
 
-fn file(node: &Node, id: &str) -> PathBuf {
+fn stored_file(node: &Node, id: &str) -> PathBuf {
     let mut files = node.stored_files().into_iter();
     files.find(|file| file.ends_with(id)).unwrap()
 }
@@ -35,12 +35,12 @@ async fn worker_command(node: &Node, order: &str, worker: &str) {
 }
 
 async fn wait_until_paused(node: &Node, worker: &str) {
-    node.worker(worker, |status| status["activity"] == "paused")
+    node.wait_for_worker(worker, |status| status["activity"] == "paused")
         .await;
 }
 
 #[tokio::test]
-async fn what_is_lost_cut_or_rotten_is_found_though_the_cache_has_it_and_after_a_kill() {
+async fn audit_finds_store_defects_despite_cache() {
     let mut node = setup().start().await;
     worker_command(&node, "pause", "replicator").await;
     let client = node.client();
@@ -54,18 +54,18 @@ async fn what_is_lost_cut_or_rotten_is_found_though_the_cache_has_it_and_after_a
 
     let mut changed = data.to_vec();
     changed[2 * MIB] ^= 1;
-    fs::remove_file(file(&node, &lost)).unwrap();
-    fs::write(file(&node, &cut), &data[..MIB]).unwrap();
-    fs::write(file(&node, &corrupt), changed).unwrap();
+    fs::remove_file(stored_file(&node, &lost)).unwrap();
+    fs::write(stored_file(&node, &cut), &data[..MIB]).unwrap();
+    fs::write(stored_file(&node, &corrupt), changed).unwrap();
     let expected = json!({&lost: "missing", &cut: "wrong_size", &corrupt: "corrupt"});
     assert_eq!(node.audit().await, expected);
     assert_eq!(node.stored_files().len(), 4);
 
     // After two more steps, the findings have been saved in the registry.
-    let steps = node.worker(AUDITOR, |_| true).await["steps"]
+    let steps = node.wait_for_worker(AUDITOR, |_| true).await["steps"]
         .as_u64()
         .unwrap();
-    node.worker(AUDITOR, |status| status["steps"].as_u64() > Some(steps + 1))
+    node.wait_for_worker(AUDITOR, |status| status["steps"].as_u64() > Some(steps + 1))
         .await;
     worker_command(&node, "pause", AUDITOR).await;
     node.kill();
@@ -78,13 +78,13 @@ async fn what_is_lost_cut_or_rotten_is_found_though_the_cache_has_it_and_after_a
     );
 
     worker_command(&node, "resume", AUDITOR).await;
-    fs::write(file(&node, &corrupt), &data).unwrap();
+    fs::write(stored_file(&node, &corrupt), &data).unwrap();
     node.client().remove(&lost).await.expect(204);
     assert_eq!(node.audit().await, json!({&cut: "wrong_size"}));
 }
 
 #[tokio::test]
-async fn passes_come_by_themselves_and_confirm_nothing_too_soon_nor_remember_too_much() {
+async fn scheduled_audits_recheck_suspects_in_bounded_batches() {
     let setup = setup()
         .set("workers.store_auditor.interval", "100ms")
         .set("workers.store_auditor.second_look", "1h")
@@ -92,12 +92,12 @@ async fn passes_come_by_themselves_and_confirm_nothing_too_soon_nor_remember_too
     let node = setup.start().await;
     for _ in 0..2 {
         let id = node.client().create_active(json!({}), "data").await;
-        fs::remove_file(file(&node, &id)).unwrap();
+        fs::remove_file(stored_file(&node, &id)).unwrap();
     }
     let passes = |status: &Value| status["report"]["passes"].as_u64().unwrap();
-    let before = passes(&node.worker(AUDITOR, |_| true).await);
+    let before = passes(&node.wait_for_worker(AUDITOR, |_| true).await);
     let status = node
-        .worker(AUDITOR, |status| passes(status) > before + 2)
+        .wait_for_worker(AUDITOR, |status| passes(status) > before + 2)
         .await;
     assert_eq!(status["report"]["details"]["last_pass"]["defective"], 2);
     assert_eq!(node.metric("audit_suspected_copies").await, 2.0);
@@ -106,18 +106,20 @@ async fn passes_come_by_themselves_and_confirm_nothing_too_soon_nor_remember_too
     // With this many suspected copies, the pass pauses until they have been rechecked, so that none is dropped.
     for _ in 0..2 {
         let id = node.client().create_active(json!({}), "data").await;
-        fs::remove_file(file(&node, &id)).unwrap();
+        fs::remove_file(stored_file(&node, &id)).unwrap();
     }
     let findings = |status: &Value| status["report"]["findings"].as_array().unwrap().len();
-    let full = node.worker(AUDITOR, |status| findings(status) == 3).await;
+    let full = node
+        .wait_for_worker(AUDITOR, |status| findings(status) == 3)
+        .await;
     let later =
         |status: &Value| status["steps"].as_u64() > full["steps"].as_u64().map(|steps| steps + 10);
-    let status = node.worker(AUDITOR, later).await;
+    let status = node.wait_for_worker(AUDITOR, later).await;
     assert_eq!((findings(&status), passes(&status)), (3, passes(&full)));
 }
 
 #[tokio::test]
-async fn a_pass_goes_on_after_a_kill_where_it_was() {
+async fn audit_pass_resumes_after_kill() {
     let slow = setup()
         .set("workers.store_auditor.rate", "1MiB")
         .set("workers.store_auditor.checkpoint_interval", "1ms");
@@ -135,14 +137,14 @@ async fn a_pass_goes_on_after_a_kill_where_it_was() {
     node.configure("workers.store_auditor.rate", "1GiB");
     node.restart().await;
     let status = node
-        .worker(AUDITOR, |status| status["report"]["passes"] == 1)
+        .wait_for_worker(AUDITOR, |status| status["report"]["passes"] == 1)
         .await;
     assert_eq!(status["report"]["details"]["last_pass"]["sound"], 2);
     assert_eq!(node.metric("audit_bytes_total").await as usize, 30 * MIB);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_node_audits_what_lies_on_its_own_disk() {
+async fn each_node_audits_its_own_disk() {
     let nodes = start_each(3, || with_one_copy(setup())).await;
     // The copies of a node that is not registered yet are assigned by hash, not to their holder. A founding node has
     // a version once it is registered.
@@ -157,18 +159,18 @@ async fn each_node_audits_what_lies_on_its_own_disk() {
     for node in &nodes {
         node.client().create_active(json!({}), "sound").await;
         let id = node.client().create_active(json!({}), "data").await;
-        fs::write(file(node, &id), "date").unwrap();
+        fs::write(stored_file(node, &id), "date").unwrap();
         ids.push(id);
     }
     for (node, id) in nodes.iter().zip(ids) {
         assert_eq!(node.audit().await, json!({id: "corrupt"}));
-        let status = node.worker(AUDITOR, |_| true).await;
+        let status = node.wait_for_worker(AUDITOR, |_| true).await;
         assert_eq!(status["report"]["details"]["last_pass"]["sound"], 1);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_paused_reaper_removes_nothing_on_any_node_nor_after_a_kill() {
+async fn reaper_pause_persists_across_cluster() {
     for count in [1, 3] {
         let mut nodes = match count {
             1 => vec![setup().start().await],
@@ -203,13 +205,13 @@ async fn a_paused_reaper_removes_nothing_on_any_node_nor_after_a_kill() {
 }
 
 #[tokio::test]
-async fn the_reaper_searches_for_orphans_when_it_is_told_to() {
+async fn orphan_scan_runs_on_request() {
     let node = setup()
         .set("workers.reaper.orphan_grace", "1ms")
         .start()
         .await;
     let id = node.client().create_active(json!({}), "data").await;
-    let place = file(&node, &id);
+    let place = stored_file(&node, &id);
     let aside = node.folder().join("aside");
     fs::hard_link(&place, &aside).unwrap();
     node.client().remove(&id).await.expect(204);
@@ -223,7 +225,7 @@ async fn the_reaper_searches_for_orphans_when_it_is_told_to() {
 }
 
 #[tokio::test]
-async fn workers_are_listed_and_a_wrong_order_is_told_why() {
+async fn invalid_worker_commands_are_explained() {
     let node = setup().add_file_store("second").start().await;
     let listed = node.command(&["worker", "list", "-o", "json"]).await;
     let listed: Vec<Value> = serde_json::from_str(&listed.stdout).unwrap();
@@ -252,7 +254,7 @@ async fn workers_are_listed_and_a_wrong_order_is_told_why() {
 }
 
 #[tokio::test]
-async fn what_is_set_holds_at_once_and_after_a_kill_until_it_is_taken_back() {
+async fn worker_overrides_persist_until_reset() {
     let mut node = setup().start().await;
     node.client()
         .create_active(json!({}), vec![1; 3 * MIB])
@@ -285,16 +287,19 @@ async fn what_is_set_holds_at_once_and_after_a_kill_until_it_is_taken_back() {
     node.kill();
     node.restart().await;
     let waits = |status: &Value| status["activity"] == "outside_window";
-    let status = node.worker(AUDITOR, waits).await;
+    let status = node.wait_for_worker(AUDITOR, waits).await;
     assert_eq!(status["pace"]["rate"], 1);
     assert!(status["window_opens"].is_string());
 
     worker_command(&node, "run", AUDITOR).await;
     let has_read = |status: &Value| status["done"]["bytes"] != 0;
-    node.worker(AUDITOR, has_read).await;
-    assert_eq!(node.worker(AUDITOR, has_read).await["report"]["passes"], 0);
+    node.wait_for_worker(AUDITOR, has_read).await;
+    assert_eq!(
+        node.wait_for_worker(AUDITOR, has_read).await["report"]["passes"],
+        0
+    );
     assert_eq!(set(&node, &[AUDITOR, "rate="]).await.0, Some(0));
-    let status = node.worker(AUDITOR, waits).await;
+    let status = node.wait_for_worker(AUDITOR, waits).await;
     assert_eq!(status["report"]["passes"], 1);
     let metrics = node.admin().get("/metrics").await.text();
     let line = r#"worker_passes_total{worker="store-auditor",store=""} 1"#;

@@ -77,7 +77,7 @@ impl Caller {
         };
         let id = made.expect(201).field("id");
         let data = self.random.bytes(UPLOAD);
-        let call = self.client.file(&id).body(data.clone());
+        let call = self.client.upload_request(&id).body(data.clone());
         let stored = try_request(call).await;
         if let Some(answer) = stored
             && answer.status == 204

@@ -10,7 +10,7 @@ use glimpse_tests::{Node, Random, Signal, SmallDisk};
 use tokio::time::sleep;
 
 /// Returns the Unix group ID by which firewall rules identify a node's packets.
-pub fn group(number: usize) -> usize {
+pub fn node_group_id(number: usize) -> usize {
     61_000 + number
 }
 
@@ -36,8 +36,8 @@ impl Network {
     }
 
     /// Drops packets from one node to another: all of them, or only those above the rate limit in `over`.
-    fn rule(&self, from: usize, to: usize, over: &str) {
-        let group = group(from);
+    fn drop_packets(&self, from: usize, to: usize, over: &str) {
+        let group = node_group_id(from);
         let port = self.ports[to];
         let rule = format!("meta skgid {group} tcp dport {port} {over}drop");
         run("nft", &format!("add rule {TABLE} sent {rule}"));
@@ -94,19 +94,19 @@ impl Faults {
                 }
                 3 => {
                     for other in others {
-                        self.network.rule(node, other, "");
-                        self.network.rule(other, node, "");
+                        self.network.drop_packets(node, other, "");
+                        self.network.drop_packets(other, node, "");
                     }
                     "cut off"
                 }
                 4 => {
-                    self.network.rule(node, other, "");
+                    self.network.drop_packets(node, other, "");
                     "cut one way"
                 }
                 5 => {
                     for other in others {
                         self.network
-                            .rule(node, other, "limit rate over 50 kbytes/second ");
+                            .drop_packets(node, other, "limit rate over 50 kbytes/second ");
                     }
                     "slowed down"
                 }

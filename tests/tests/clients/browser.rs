@@ -2,12 +2,12 @@
 
 use glimpse_tests::{Setup, WebPage, WebServer, random_bytes, sha512_hex};
 
-use super::{folder, script};
+use super::{path_from_env, run_script};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium: cargo xtask test --stage clients"]
-async fn a_browser_uploads_a_file_from_a_page_of_an_allowed_origin_and_of_no_other() {
-    let html = std::fs::read(folder("GLIMPSE_CLIENT_SCRIPTS").join("upload.html")).unwrap();
+async fn browser_uploads_only_from_allowed_origin() {
+    let html = std::fs::read(path_from_env("GLIMPSE_CLIENT_SCRIPTS").join("upload.html")).unwrap();
     let allowed = WebServer::serve(WebPage::new(html.clone())).await;
     let other = WebServer::serve(WebPage::new(html)).await;
     let data = random_bytes((5 << 20) + 7, 1);
@@ -17,7 +17,7 @@ async fn a_browser_uploads_a_file_from_a_page_of_an_allowed_origin_and_of_no_oth
             .set("api.cors.allowed_origin", vec![origin])
             .start()
             .await;
-        script(&node, "browser.py", &[&page, wanted], &data).await;
+        run_script(&node, "browser.py", &[&page, wanted], &data).await;
         let images = node.client().list("").await.expect(200).json();
         let images = images["images"].as_array().unwrap();
         if wanted == "refused" {

@@ -28,7 +28,7 @@ use RequestBody::{File, Json, Nothing, Patch};
 type Row<'a> = (&'a Client, &'static str, String, RequestBody, u16, Value);
 
 /// Returns a client that sends the same headers as gophercloud.
-fn provider(node: &Node, project: &str) -> Client {
+fn provider_client(node: &Node, project: &str) -> Client {
     let agent = "HashiCorp Terraform/1.9.8 (+https://www.terraform.io) gophercloud/v2.8.0";
     node.client_of(&Persona::member(project))
         .with_header("user-agent", agent)
@@ -95,7 +95,7 @@ async fn wait_until_active(client: &Client, id: &str) -> TestResponse {
     }
 }
 
-async fn node() -> Node {
+async fn start_node() -> Node {
     Setup::trusted()
         .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
         .set("import.uri_filter.allowed_ports", Vec::<i64>::new())
@@ -106,9 +106,12 @@ async fn node() -> Node {
 }
 
 #[tokio::test]
-async fn terraform_creates_reads_updates_shares_and_deletes_an_image() {
-    let node = node().await;
-    let (owner, friend) = (provider(&node, "alpha"), provider(&node, "beta"));
+async fn terraform_manages_image_lifecycle() {
+    let node = start_node().await;
+    let (owner, friend) = (
+        provider_client(&node, "alpha"),
+        provider_client(&node, "beta"),
+    );
     let id = "5a9f1c1e-0b3f-4e4b-9d0a-3d1b8f7a2c11";
     let image = format!("/v2/images/{id}");
     let data = glimpse_tests::random_bytes(100_000, 7);
@@ -190,9 +193,9 @@ async fn terraform_creates_reads_updates_shares_and_deletes_an_image() {
 }
 
 #[tokio::test]
-async fn terraform_has_an_image_downloaded_and_its_data_source_finds_it_page_by_page() {
-    let node = node().await;
-    let owner = provider(&node, "alpha");
+async fn terraform_data_source_finds_imported_image() {
+    let node = start_node().await;
+    let owner = provider_client(&node, "alpha");
     let data = glimpse_tests::random_bytes(3 << 20, 8);
     let web = WebServer::serve(WebPage::new(data.clone())).await;
     let mut made = Vec::new();

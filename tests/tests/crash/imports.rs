@@ -28,7 +28,7 @@ enum ImportKind {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn imports_that_are_killed_go_on_or_are_undone() {
+async fn killed_imports_resume_or_roll_back() {
     let mut random = Random::from_env("GLIMPSE_CRASH_SEED");
     // Run one round per twenty kills of the main crash test, because a round here takes about twenty times as long.
     let kills = std::env::var("GLIMPSE_KILL_ROUNDS").ok();
@@ -86,7 +86,7 @@ async fn imports_that_are_killed_go_on_or_are_undone() {
             (open_tasks(&client).await == 0).then_some(())
         })
         .await;
-        check(&node, &client, &data, round).await;
+        verify_images(&node, &client, &data, round).await;
         drop(sources);
     }
     assert!(resumed > 0, "no task was ever under way");
@@ -148,7 +148,7 @@ async fn open_tasks(client: &Client) -> usize {
     open
 }
 
-async fn check(node: &Node, client: &Client, data: &BTreeMap<String, Bytes>, round: usize) {
+async fn verify_images(node: &Node, client: &Client, data: &BTreeMap<String, Bytes>, round: usize) {
     let list = client.list("limit=1000").await.expect(200).json();
     let images = list["images"].as_array().expect("images").clone();
     let mut wanted = [0, 0];
@@ -167,7 +167,7 @@ async fn check(node: &Node, client: &Client, data: &BTreeMap<String, Bytes>, rou
                 let stores = image["stores"].as_str().expect("stores");
                 for store in stores.split(',') {
                     let (place, count) = match store {
-                        "local" => (node.images(), 0),
+                        "local" => (node.store_dir(), 0),
                         other => (node.folder().join(other), 1),
                     };
                     wanted[count] += 1;
@@ -187,7 +187,7 @@ async fn check(node: &Node, client: &Client, data: &BTreeMap<String, Bytes>, rou
         }
     }
     eventually("nothing that no image owns", async || {
-        let found = [node.stored_files().len(), node.files_of("b").len()];
+        let found = [node.stored_files().len(), node.files_in_store("b").len()];
         (found == wanted && node.staged_files().is_empty()).then_some(())
     })
     .await;

@@ -29,11 +29,11 @@ impl Sender {
     }
 
     /// Sends parts until the upload is complete. Returns false if the node died first.
-    async fn work(&mut self, client: &Client) -> bool {
-        self.attempt(client).await.is_some()
+    async fn send_remaining_parts(&mut self, client: &Client) -> bool {
+        self.try_send_parts(client).await.is_some()
     }
 
-    async fn attempt(&mut self, client: &Client) -> Option<()> {
+    async fn try_send_parts(&mut self, client: &Client) -> Option<()> {
         loop {
             let head = client.call("HEAD", &self.path()).try_send().await.ok()?;
             if head.status == 404 {
@@ -42,7 +42,9 @@ impl Sender {
                     "{}: what was told is gone",
                     self.id
                 );
-                let first = client.file(&self.id).header("upload-complete", "?0");
+                let first = client
+                    .upload_request(&self.id)
+                    .header("upload-complete", "?0");
                 let first = first.header("upload-length", &self.data.len().to_string());
                 // A 409 means that an earlier request to create the upload, whose response was lost, is still being
                 // resolved.
@@ -78,7 +80,7 @@ impl Sender {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn uploads_in_parts_are_gone_on_with_after_every_kill() {
+async fn resumable_uploads_continue_after_kills() {
     let mut random = Random::from_env("GLIMPSE_CRASH_SEED");
     let kills = std::env::var("GLIMPSE_KILL_ROUNDS").ok();
     let kills = kills.and_then(|kills| kills.parse().ok()).unwrap_or(200);
@@ -109,7 +111,7 @@ async fn uploads_in_parts_are_gone_on_with_after_every_kill() {
             let work = senders.into_iter().map(|mut sender| {
                 let client = client.clone();
                 tokio::spawn(async move {
-                    let done = sender.work(&client).await;
+                    let done = sender.send_remaining_parts(&client).await;
                     (sender, done)
                 })
             });
@@ -130,12 +132,12 @@ async fn uploads_in_parts_are_gone_on_with_after_every_kill() {
                 node.restart().await;
             }
         }
-        check(&node, &senders).await;
+        verify_uploads(&node, &senders).await;
     }
     assert!(cut > 0, "no upload was ever cut");
 }
 
-async fn check(node: &Node, senders: &[Sender]) {
+async fn verify_uploads(node: &Node, senders: &[Sender]) {
     let client = node.client();
     for sender in senders {
         let data = client.download(&sender.id).await.expect(200);

@@ -74,7 +74,7 @@ pub struct Files {
 }
 
 /// Returns the path with each long hexadecimal name, such as an id or a segment number, replaced by `*`.
-fn kind_of(path: &Path) -> PathBuf {
+fn file_kind(path: &Path) -> PathBuf {
     let general = |part: &std::ffi::OsStr| {
         let part = part.to_str().unwrap();
         let (stem, _) = part.split_once('.').unwrap_or((part, ""));
@@ -125,7 +125,7 @@ impl Files {
 
     pub fn kinds(&self) -> Vec<PathBuf> {
         Vec::from_iter(BTreeSet::from_iter(
-            self.contents.keys().map(|path| kind_of(path)),
+            self.contents.keys().map(|path| file_kind(path)),
         ))
     }
 
@@ -135,7 +135,7 @@ impl Files {
         let of_kind = Vec::from_iter(
             self.contents
                 .iter()
-                .filter(|(path, _)| kind_of(path) == kind),
+                .filter(|(path, _)| file_kind(path) == kind),
         );
         let (file, content) = *random.pick(&of_kind);
         let mut offset = random.below(content.len().max(1));
@@ -157,7 +157,7 @@ impl Files {
         const HEADER_BYTES: usize = 40;
         let mut files = self.contents.iter();
         let (path, content) = files
-            .rfind(|(path, _)| kind_of(path) == Path::new("data/registry/log/*.log"))
+            .rfind(|(path, _)| file_kind(path) == Path::new("data/registry/log/*.log"))
             .unwrap();
         let mut frame = 0..0;
         let mut at = 0;

@@ -73,7 +73,7 @@ fn setup(nodes: usize) -> Setup {
         .set("workers.reaper.orphan_grace", "1ms")
 }
 
-fn fields(record: &Value) -> Value {
+fn compared_fields(record: &Value) -> Value {
     Value::from_iter(FIELDS.map(|name| (name, record[name].clone())))
 }
 
@@ -84,16 +84,16 @@ async fn is_placement_settled(nodes: &[Node]) -> bool {
     let passes = |status: &Value| status["report"]["passes"].as_u64();
     for node in nodes {
         let has_announced = |status: &Value| status["report"]["details"]["announced"] == true;
-        node.worker("presence", has_announced).await;
+        node.wait_for_worker("presence", has_announced).await;
     }
     let before = files();
     // The first pass may have begun before the last upload.
     for node in nodes.iter().chain(nodes) {
-        let done = passes(&node.worker("replicator", |_| true).await);
+        let done = passes(&node.wait_for_worker("replicator", |_| true).await);
         let run = node.admin().call("POST", "/workers/replicator/run");
         run.send().await.expect(200);
         let is_idle = |status: &Value| passes(status) > done && status["report"]["backlog"] == 0;
-        node.worker("replicator", is_idle).await;
+        node.wait_for_worker("replicator", is_idle).await;
     }
     files() == before
 }
@@ -101,7 +101,7 @@ async fn is_placement_settled(nodes: &[Node]) -> bool {
 impl Service {
     /// Starts the nodes, writes through the first one, and stops or kills them. Half of the images are written before a
     /// restart, so that a killed node has records both in its tables and only in its log.
-    pub async fn fill(count: usize, is_killed: bool) -> Self {
+    pub async fn populate(count: usize, is_killed: bool) -> Self {
         let ports = Vec::from_iter((0..count).map(|_| free_port()));
         let start = |number| match count {
             1 => setup(count).start(),
@@ -136,7 +136,9 @@ impl Service {
         );
         client.stage(&staged.0, staged.1.clone()).await.expect(204);
         let resumable = (client.create_queued(json!({})).await, random_bytes(5000, 8));
-        let first = client.file(&resumable.0).header("upload-complete", "?0");
+        let first = client
+            .upload_request(&resumable.0)
+            .header("upload-complete", "?0");
         let first = first
             .body(resumable.1.slice(..FIRST_PART))
             .send()
@@ -281,8 +283,8 @@ impl Service {
             let name = record["name"].as_str().unwrap();
             let shown = client.show(id).await;
             assert_eq!(
-                (shown.status, fields(&shown.json())),
-                (200, fields(record)),
+                (shown.status, compared_fields(&shown.json())),
+                (200, compared_fields(record)),
                 "{context}"
             );
             assert_eq!(
@@ -340,7 +342,7 @@ impl Service {
             }
         }
         // Wait for the second orphan scan, which is the one that would remove an object.
-        node.worker("reaper", |status| {
+        node.wait_for_worker("reaper", |status| {
             status["report"]["passes"].as_u64() > Some(2)
         })
         .await;

@@ -62,8 +62,8 @@ impl Glance {
     /// Returns the configuration for a node that shares Glance's first store and its encryption key.
     pub(crate) fn setup(&self) -> Setup {
         Setup::trusted()
-            .store("name", "store1")
-            .store("path", self.folder.join("store1").to_str().unwrap())
+            .set_store_key("name", "store1")
+            .set_store_key("path", self.folder.join("store1").to_str().unwrap())
             .set("api.show_image_direct_url", true)
             .set("api.show_multiple_locations", true)
             .set("registry.timeout", "60s")
@@ -95,7 +95,7 @@ impl Glance {
 
 /// Makes one random change to an image through Glance or the node. Both respond alike, so the possible rejections are
 /// known.
-async fn change(client: &Client, id: &str, random: &mut StdRng) -> TestResponse {
+async fn apply_random_change(client: &Client, id: &str, random: &mut StdRng) -> TestResponse {
     let word = ["a", "b", "\u{e4}"][random.random_range(0..3)];
     let path = format!("/v2/images/{id}");
     let plain = ["a", "b"][random.random_range(0..2)];
@@ -144,7 +144,8 @@ async fn run_mixed_changes(both: &[Client; 2], seed: u64, until: Instant) -> (Ve
             .create_queued(json!({"a": "0"}))
             .await;
         for _ in 0..8 {
-            let response = change(&both[random.random_range(0..2)], &id, &mut random).await;
+            let response =
+                apply_random_change(&both[random.random_range(0..2)], &id, &mut random).await;
             assert!(
                 matches!(response.status, 200 | 204 | 403 | 404 | 409),
                 "{}",
@@ -165,18 +166,20 @@ async fn run_mixed_changes(both: &[Client; 2], seed: u64, until: Instant) -> (Ve
 }
 
 /// Normalizes a JSON value for comparison by sorting its arrays and removing property defaults.
-fn sorted(mut value: Value) -> Value {
+fn normalize_json(mut value: Value) -> Value {
     match &mut value {
         Value::Array(items) => {
             items
                 .iter_mut()
-                .for_each(|item| *item = sorted(item.take()));
+                .for_each(|item| *item = normalize_json(item.take()));
             items.sort_by_key(Value::to_string);
         }
         Value::Object(members) => {
             // Glance converts defaults to strings, whatever their type in the file.
             members.remove("default");
-            members.values_mut().for_each(|it| *it = sorted(it.take()));
+            members
+                .values_mut()
+                .for_each(|it| *it = normalize_json(it.take()));
         }
         _ => {}
     }
@@ -188,7 +191,7 @@ async fn assert_same(both: &[Client; 2], path: &str) -> Value {
     for client in both {
         let response = client.get(path).await;
         seen.push(if response.status == 200 {
-            sorted(response.json())
+            normalize_json(response.json())
         } else {
             json!(response.status)
         });
@@ -204,7 +207,7 @@ async fn assert_same_image(both: &[Client; 2], id: &str) -> Value {
 
 #[tokio::test]
 #[ignore = "needs MariaDB and the reference: cargo xtask test --servers --stage database"]
-async fn whatever_is_changed_through_either_is_the_same_through_both() {
+async fn glance_sees_same_data_as_node() {
     let database = Database::mysql();
     let folder = tempfile::tempdir().unwrap();
     let reference = Glance::start(folder.path(), &database).await;
@@ -241,9 +244,9 @@ async fn whatever_is_changed_through_either_is_the_same_through_both() {
         "0"
     );
 
-    imports(&both).await;
-    staging(&reference, &both, &database).await;
-    definitions(&reference, &both).await;
+    check_imports(&both).await;
+    check_staging(&reference, &both, &database).await;
+    check_metadefs(&reference, &both).await;
     assert_consistent(&node).await;
 
     both[1].remove(&old).await.expect(204);
@@ -281,7 +284,7 @@ async fn whatever_is_changed_through_either_is_the_same_through_both() {
 /// the file since the transaction began.
 #[tokio::test]
 #[ignore = "needs the reference: cargo xtask test --servers --stage database"]
-async fn on_sqlite_they_take_turns() {
+async fn glance_alternates_with_node_on_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     let database = Database::sqlite();
     let reference = Glance::start(folder.path(), &database).await;
@@ -304,7 +307,7 @@ async fn on_sqlite_they_take_turns() {
 }
 
 /// Imports an image through each service and checks that both show the same task.
-async fn imports(both: &[Client; 2]) {
+async fn check_imports(both: &[Client; 2]) {
     for client in both {
         let id = client.create_queued(json!({})).await;
         client.stage(&id, "imported").await.expect(204);
@@ -330,7 +333,7 @@ async fn imports(both: &[Client; 2]) {
 
 /// Checks that a node forwards requests about data that Glance has staged, and records itself as the host of its own
 /// staged data. Forwarding by Glance needs a token, so Tempest covers that direction.
-async fn staging(reference: &Glance, [theirs, ours]: &[Client; 2], database: &Database) {
+async fn check_staging(reference: &Glance, [theirs, ours]: &[Client; 2], database: &Database) {
     let staged = async |client: &Client| {
         let id = client.create_queued(json!({})).await;
         client.stage(&id, "staged").await.expect(204);
@@ -366,7 +369,7 @@ async fn staging(reference: &Glance, [theirs, ours]: &[Client; 2], database: &Da
     ours.remove(&lost).await.expect(204);
 }
 
-async fn definitions(reference: &Glance, both: &[Client; 2]) {
+async fn check_metadefs(reference: &Glance, both: &[Client; 2]) {
     const NAMESPACES: &str = "/v2/metadefs/namespaces";
     let stock = venv().join("etc/glance/metadefs");
     reference

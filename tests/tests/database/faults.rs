@@ -7,7 +7,8 @@ use glimpse_tests::{Database, MariaDb, Setup, SmallDisk, TestAuthority, eventual
 use serde_json::json;
 
 use crate::{
-    assert_consistent, id, migrate_and_start, new_image, readiness, sql_fault_proxy::SqlFaultProxy,
+    assert_consistent, id, migrate_and_start, new_image, sql_fault_proxy::SqlFaultProxy,
+    wait_for_readiness,
 };
 
 /// Returns the configuration for a node with a short database timeout.
@@ -19,7 +20,7 @@ fn with_short_timeout(database: &Database) -> Setup {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn wherever_the_connection_is_cut_each_call_is_done_once_and_answered() {
+async fn writes_apply_once_despite_connection_loss() {
     let database = Database::mysql().migrated();
     let proxy = SqlFaultProxy::start(database.ports()[0]).await;
     let setup = Setup::new()
@@ -65,7 +66,7 @@ async fn wherever_the_connection_is_cut_each_call_is_done_once_and_answered() {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn a_write_that_loses_a_deadlock_is_done_again_and_only_so_often() {
+async fn deadlocked_write_has_bounded_retries() {
     let database = Arc::new(Database::mysql().migrated());
     let setup = Setup::new()
         .with_database(&database)
@@ -106,7 +107,7 @@ async fn a_write_that_loses_a_deadlock_is_done_again_and_only_so_often() {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn a_trigger_that_the_server_has_misread_is_read_again_for_everybody() {
+async fn misparsed_trigger_is_reloaded() {
     let (node, database) = migrate_and_start(Database::mysql()).await;
     // The trigger is so long that the statement timeout fires while the server is parsing it.
     database.sql(&format!(
@@ -134,7 +135,7 @@ async fn a_trigger_that_the_server_has_misread_is_read_again_for_everybody() {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn a_show_and_a_page_take_one_statement_each_and_a_node_two_connections() {
+async fn each_read_uses_one_sql_statement() {
     let database = Database::mysql().migrated();
     let proxy = SqlFaultProxy::start(database.ports()[0]).await;
     let node = Setup::new()
@@ -156,9 +157,9 @@ async fn a_show_and_a_page_take_one_statement_each_and_a_node_two_connections() 
     for path in ["/v2/images?limit=25", &show] {
         let mut counts = Vec::new();
         for _ in 0..21 {
-            let before = proxy.messages();
+            let before = proxy.message_count();
             client.get(path).await.expect(200);
-            counts.push(proxy.messages() - before);
+            counts.push(proxy.message_count() - before);
         }
         // Take the median, because workers also send queries occasionally.
         counts.sort_unstable();
@@ -168,7 +169,7 @@ async fn a_show_and_a_page_take_one_statement_each_and_a_node_two_connections() 
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn without_its_server_a_node_says_so_and_serves_only_what_may_be_old() {
+async fn database_outage_allows_only_stale_reads() {
     let database = Database::mysql().migrated();
     let proxy = SqlFaultProxy::start(database.ports()[0]).await;
     let node = with_short_timeout(&database)
@@ -188,19 +189,19 @@ async fn without_its_server_a_node_says_so_and_serves_only_what_may_be_old() {
     let lenient = client.with_header("cache-control", "max-stale=60");
     assert_eq!(lenient.download(&id).await.expect(200).text(), "data");
     assert!(
-        readiness(&node, 503)
+        wait_for_readiness(&node, 503)
             .await
             .contains("the database is unreachable")
     );
 
     proxy.set_down(false);
-    readiness(&node, 200).await;
+    wait_for_readiness(&node, 200).await;
     assert_eq!(client.list_all("").await, [id]);
 }
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn a_database_that_lacks_commits_is_not_used_until_it_has_them_even_if_it_has_others() {
+async fn database_missing_commits_is_not_used() {
     let database = Database::mysql().migrated();
     let proxy = SqlFaultProxy::start(database.ports()[0]).await;
     let node = with_short_timeout(&database)
@@ -213,7 +214,7 @@ async fn a_database_that_lacks_commits_is_not_used_until_it_has_them_even_if_it_
     // Simulate a failover: the same address leads to a server with different contents.
     let fail_over = async |to: &str| {
         proxy.set_down(true);
-        readiness(&node, 503).await;
+        wait_for_readiness(&node, 503).await;
         let left = database.dump();
         database.sql(to);
         proxy.set_down(false);
@@ -233,19 +234,19 @@ async fn a_database_that_lacks_commits_is_not_used_until_it_has_them_even_if_it_
     client.create(json!({})).await.expect(503);
 
     fail_over(&whole).await;
-    readiness(&node, 200).await;
+    wait_for_readiness(&node, 200).await;
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
 }
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn after_a_failover_to_a_replica_that_lags_a_node_waits_until_it_has_caught_up() {
+async fn node_waits_for_lagging_replica_after_failover() {
     const POSITION: &str = "SELECT @@gtid_binlog_pos";
     let servers = [
         MariaDb::start("log-bin = changes\nlog-bin-trust-function-creators = ON"),
         MariaDb::start("server-id = 2"),
     ];
-    let primary = servers[0].database();
+    let primary = servers[0].create_database();
     let replica = servers[1].database_named_like(&primary);
     replica.sql(&format!(
         "SET GLOBAL gtid_slave_pos = '{}'; CHANGE MASTER TO MASTER_HOST = '127.0.0.1', MASTER_PORT = {}, \
@@ -273,7 +274,7 @@ async fn after_a_failover_to_a_replica_that_lags_a_node_waits_until_it_has_caugh
 
     proxy.redirect_to(replica.ports()[0]);
     proxy.set_down(true);
-    readiness(&node, 503).await;
+    wait_for_readiness(&node, 503).await;
     proxy.set_down(false);
 
     node.wait_for_log("the database is missing committed changes")
@@ -282,7 +283,7 @@ async fn after_a_failover_to_a_replica_that_lags_a_node_waits_until_it_has_caugh
     client.create(json!({})).await.expect(503);
     replica.sql("START SLAVE");
     catches_up();
-    readiness(&node, 200).await;
+    wait_for_readiness(&node, 200).await;
     assert_eq!(client.download(&late).await.expect(200).text(), "data");
     client.show(&id(1)).await.expect(200);
     client.create_queued(json!({})).await;
@@ -292,7 +293,7 @@ async fn after_a_failover_to_a_replica_that_lags_a_node_waits_until_it_has_caugh
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn reads_ask_the_replica_and_never_lack_what_their_node_has_written() {
+async fn replica_reads_include_own_writes() {
     let database = Database::mysql().migrated();
     let replica = Database::mysql();
     let proxy = SqlFaultProxy::start(database.ports()[0]).await;
@@ -312,11 +313,11 @@ async fn reads_ask_the_replica_and_never_lack_what_their_node_has_written() {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn a_server_that_is_read_only_has_small_packets_or_a_wrong_clock_serves_what_it_can() {
+async fn node_tolerates_unusual_server_settings() {
     let server = MariaDb::start(
         "max-allowed-packet = 256K\ndefault-time-zone = +09:00\ninit-connect = 'SET timestamp = 86400'",
     );
-    let (node, database) = migrate_and_start(server.database()).await;
+    let (node, database) = migrate_and_start(server.create_database()).await;
     let client = node.client();
     let id = client.create_active(json!({}), "data").await;
     let created_at = database
@@ -399,18 +400,18 @@ async fn write_until_full(database: Database, disk: &SmallDisk, server: Option<&
 
 #[tokio::test]
 #[ignore = "needs root and MariaDB: cargo xtask test --servers --stage database"]
-async fn a_full_disk_refuses_writes_and_loses_nothing() {
+async fn full_database_disk_loses_no_data() {
     let folder = tempfile::tempdir().unwrap();
     let place = folder.path().join("disk");
     let disk = SmallDisk::mount(place.clone(), "128m");
     write_until_full(Database::sqlite_in(&place), &disk, None).await;
     let server = MariaDb::start_in(&place, "");
-    write_until_full(server.database(), &disk, Some(&server)).await;
+    write_until_full(server.create_database(), &disk, Some(&server)).await;
 }
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn the_server_is_proved_by_tls_and_the_password_comes_from_its_file() {
+async fn database_login_uses_tls_with_password_file() {
     let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [files, others] = folders
         .each_ref()
@@ -419,7 +420,7 @@ async fn the_server_is_proved_by_tls_and_the_password_comes_from_its_file() {
         "ssl-cert = {}\nssl-key = {}",
         files["cert"], files["key"]
     ));
-    let database = server.database().migrated();
+    let database = server.create_database().migrated();
     let password = folders[0].path().join("password");
     database.sql("ALTER USER 'image'@'127.0.0.1' REQUIRE SSL");
     let setup = |authority: &toml::Table, secret: &str| {
@@ -455,7 +456,7 @@ async fn the_server_is_proved_by_tls_and_the_password_comes_from_its_file() {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn a_new_node_reads_all_though_its_connection_is_cut_again_and_again() {
+async fn mirror_rebuild_survives_repeated_disconnects() {
     let database = Database::mysql().migrated();
     let setup = || {
         Setup::new()
@@ -482,7 +483,7 @@ async fn a_new_node_reads_all_though_its_connection_is_cut_again_and_again() {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn a_primary_that_is_demoted_is_left_for_the_one_that_its_address_leads_to() {
+async fn node_reconnects_after_primary_demotion() {
     let old = MariaDb::start("");
     let new = Database::mysql();
     let was = old.database_named_like(&new).migrated();
@@ -512,7 +513,7 @@ async fn a_primary_that_is_demoted_is_left_for_the_one_that_its_address_leads_to
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn while_much_is_to_be_taken_over_no_answer_lacks_any_of_it() {
+async fn reads_stay_complete_during_large_catch_up() {
     let database = Database::mysql().migrated();
     let setup = Setup::new()
         .with_database(&database)
@@ -530,5 +531,5 @@ async fn while_much_is_to_be_taken_over_no_answer_lacks_any_of_it() {
     })
     .await;
     assert_eq!(page.json()["images"][0]["min_ram"], 4000);
-    readiness(&node, 200).await;
+    wait_for_readiness(&node, 200).await;
 }

@@ -17,7 +17,7 @@ fn setup_for_server(database: &Database, port: u16) -> Setup {
 
 #[tokio::test]
 #[ignore = "needs Galera: cargo xtask test --servers --stage database"]
-async fn a_node_without_causal_reads_may_read_late_and_loses_no_update() {
+async fn no_update_is_lost_without_causal_reads() {
     let database = Database::mysql().migrated();
     let start = |port: &u16| {
         setup_for_server(&database, *port)
@@ -57,7 +57,7 @@ async fn a_node_without_causal_reads_may_read_late_and_loses_no_update() {
 
 #[tokio::test]
 #[ignore = "needs Galera: cargo xtask test --servers --stage database"]
-async fn a_write_that_fails_its_certification_is_done_again() {
+async fn certification_failure_is_retried() {
     let database = Database::mysql().migrated();
     let nodes = join_all(
         database.ports()[..2]
@@ -94,7 +94,7 @@ async fn a_write_that_fails_its_certification_is_done_again() {
 
 #[tokio::test]
 #[ignore = "needs Galera: cargo xtask test --servers --stage database"]
-async fn a_transaction_that_is_rolled_back_without_a_word_is_done_again_whole() {
+async fn silently_rolled_back_transaction_is_retried() {
     let database = Database::mysql().migrated();
     let proxy = SqlFaultProxy::start(database.ports()[0]).await;
     let node = setup_for_server(&database, proxy.port).start().await;
@@ -121,7 +121,7 @@ async fn a_transaction_that_is_rolled_back_without_a_word_is_done_again_whole() 
 
 #[tokio::test]
 #[ignore = "needs Galera: cargo xtask test --servers --stage database"]
-async fn when_a_server_is_killed_each_write_is_done_once_at_another() {
+async fn writes_apply_once_across_server_failover() {
     let database = Database::mysql().migrated();
     let [first, second, third] = database.ports().try_into().expect("three servers");
     let proxy = SqlFaultProxy::start(third).await;

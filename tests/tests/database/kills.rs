@@ -21,7 +21,7 @@ struct AcknowledgedImage {
 
 /// Creates and changes images until told to stop. Each change sets a column, a property and a tag to the same number,
 /// so that a partial write is detectable.
-async fn write(
+async fn write_until_stopped(
     client: Client,
     continues: &Cell<bool>,
     responses: &Cell<u64>,
@@ -87,7 +87,7 @@ async fn assert_survives_kills(database: &Database, server: Option<&MariaDb>) {
     let responses = Cell::new(0);
     let writers = join_all(
         (0..4)
-            .map(|_| write(node.client(), &continues, &responses))
+            .map(|_| write_until_stopped(node.client(), &continues, &responses))
             .collect::<Vec<_>>(),
     );
     let killer = async {
@@ -142,13 +142,13 @@ async fn check_acknowledged(node: &Node, reported: Vec<AcknowledgedImage>) {
 
 #[tokio::test]
 #[ignore = "cargo xtask test --servers --stage database"]
-async fn no_acknowledged_write_is_lost_and_none_is_half_on_sqlite() {
+async fn writes_survive_kills_on_sqlite() {
     assert_survives_kills(&Database::sqlite().migrated(), None).await;
 }
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn no_acknowledged_write_is_lost_and_none_is_half_on_mariadb() {
+async fn writes_survive_kills_on_mariadb() {
     let server = MariaDb::start("");
-    assert_survives_kills(&server.database().migrated(), Some(&server)).await;
+    assert_survives_kills(&server.create_database().migrated(), Some(&server)).await;
 }

@@ -50,7 +50,7 @@ async fn migrate_and_start(database: Database) -> (Node, Database) {
 }
 
 /// Waits until `/ready` returns the given status, and returns the response body.
-async fn readiness(node: &Node, status: u16) -> String {
+async fn wait_for_readiness(node: &Node, status: u16) -> String {
     eventually("another answer of /ready", async || {
         let response = node.admin().call("GET", "/ready").try_send().await.ok()?;
         (response.status == status).then(|| response.text())
@@ -59,7 +59,7 @@ async fn readiness(node: &Node, status: u16) -> String {
 }
 
 /// Runs `glimpse registry check` and returns its output.
-async fn findings(node: &Node) -> String {
+async fn run_registry_check(node: &Node) -> String {
     let output = node.command(&["registry", "check"]).await;
     let is_healthy = output.stdout == "0 findings\n";
     assert_eq!(output.code, Some(i32::from(!is_healthy)), "{output:?}");
@@ -69,7 +69,7 @@ async fn findings(node: &Node) -> String {
 
 /// Asserts that the node's records match the table rows and that the rows satisfy all invariants.
 async fn assert_consistent(node: &Node) {
-    assert_eq!(findings(node).await, "0 findings\n");
+    assert_eq!(run_registry_check(node).await, "0 findings\n");
 }
 
 /// Returns an easily recognizable image ID.

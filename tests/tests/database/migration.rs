@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
 use crate::{
-    assert_consistent, findings, id, migrate_and_start, new_image, on_both, readiness,
-    sql_fault_proxy::SqlFaultProxy,
+    assert_consistent, id, migrate_and_start, new_image, on_both, run_registry_check,
+    sql_fault_proxy::SqlFaultProxy, wait_for_readiness,
 };
 
 on_both!(
@@ -25,7 +25,7 @@ on_both!(
 const NAMESPACES: &str = "/v2/metadefs/namespaces";
 
 /// Runs a `glimpse registry` command that must succeed, and returns its JSON output.
-pub(crate) async fn registry(node: &Node, args: &[&str]) -> Value {
+pub(crate) async fn run_registry_command(node: &Node, args: &[&str]) -> Value {
     let output = node
         .command(&[&["registry", "-o", "json"], args].concat())
         .await;
@@ -45,14 +45,14 @@ async fn assert_command_fails(node: &Node, args: &[&str], expected_text: &str) -
 
 pub(crate) async fn assert_equal(node: &Node, a: &str, b: &str) {
     assert_eq!(
-        registry(node, &["compare", a, b]).await,
+        run_registry_command(node, &["compare", a, b]).await,
         json!({"differences": []})
     );
 }
 
 /// Returns the configuration for a node that shares the store of `node`.
 fn sharing_store_of(node: &Node) -> Setup {
-    Setup::new().store("path", node.images().to_str().unwrap())
+    Setup::new().set_store_key("path", node.store_dir().to_str().unwrap())
 }
 
 async fn assert_closed(node: &Node, expected_text: &str) {
@@ -131,7 +131,7 @@ async fn round_trip_migration_preserves_all_records(database: Database) {
     let mut new = sharing_store_of(&old).prepare();
     let url = database.url();
 
-    let seen = registry(&new, &["import", "--from", &url, "--dry-run"]).await;
+    let seen = run_registry_command(&new, &["import", "--from", &url, "--dry-run"]).await;
     assert_eq!(
         [
             &seen["carried"]["images"],
@@ -139,20 +139,20 @@ async fn round_trip_migration_preserves_all_records(database: Database) {
         ],
         [2, 1]
     );
-    assert!(!new.data().exists());
-    let copied = registry(&new, &["import", "--from", &url]).await;
+    assert!(!new.data_dir().exists());
+    let copied = run_registry_command(&new, &["import", "--from", &url]).await;
     assert!(copied["next"].as_str().unwrap().contains("STOP GLANCE NOW"));
     new.spawn();
     new.wait_for_log("waiting for").await;
     old.client().tag(&kept, "late").await.expect(204);
     database.sql(&new_image(&id(1), "queued", "2020-01-01 00:00:00"));
     let before = readable_state(&old.client()).await;
-    registry(&new, &["import", "--from", &url, "--cut-over"]).await;
-    readiness(&new, 200).await;
+    run_registry_command(&new, &["import", "--from", &url, "--cut-over"]).await;
+    wait_for_readiness(&new, 200).await;
 
     assert_closed(&old, "has moved").await;
     assert_command_fails(&old, &["backup", "stale"], "has moved").await;
-    assert!(findings(&old).await.contains("it is closed"));
+    assert!(run_registry_check(&old).await.contains("it is closed"));
     assert_fenced(&database);
     assert_equal(&new, "this", &url).await;
     assert_consistent(&new).await;
@@ -178,10 +178,10 @@ async fn round_trip_migration_preserves_all_records(database: Database) {
         database.sql("SELECT id, status FROM images ORDER BY 1; SELECT version FROM glimpse_head")
     };
     let untouched = rows();
-    registry(&new, &["export", "--to", &url, "--dry-run"]).await;
+    run_registry_command(&new, &["export", "--to", &url, "--dry-run"]).await;
     assert_eq!(rows(), untouched);
     assert_eq!(
-        registry(&new, &["export", "--to", &url]).await["cut_over"],
+        run_registry_command(&new, &["export", "--to", &url]).await["cut_over"],
         false
     );
     assert_ne!(rows(), untouched);
@@ -192,14 +192,14 @@ async fn round_trip_migration_preserves_all_records(database: Database) {
     let before = readable_state(&client).await;
     for _ in 0..2 {
         assert_eq!(
-            registry(&new, &["export", "--to", &url, "--cut-over"]).await["cut_over"],
+            run_registry_command(&new, &["export", "--to", &url, "--cut-over"]).await["cut_over"],
             true
         );
     }
 
     assert_closed(&new, "has moved").await;
     assert_command_fails(&new, &["backup", "stale"], "has moved").await;
-    assert!(findings(&new).await.contains("it is closed"));
+    assert!(run_registry_check(&new).await.contains("it is closed"));
     assert_equal(&new, &url, "this").await;
     assert_eq!(readable_state(&old.client()).await, before);
     assert_eq!(
@@ -216,14 +216,14 @@ async fn round_trip_migration_preserves_all_records(database: Database) {
     // Act as if the move back had been a mistake.
     old.stop().await;
     database.sql(&new_image(&id(9), "queued", "2020-01-01 00:00:00"));
-    registry(&new, &["reopen", "--yes"]).await;
+    run_registry_command(&new, &["reopen", "--yes"]).await;
     assert_command_fails(&new, &["export", "--to", &url], "the database is in use").await;
     let empty = if database.kind() == "mysql" {
         Database::mysql()
     } else {
         elsewhere
     };
-    registry(&new, &["export", "--to", &empty.url(), "--cut-over"]).await;
+    run_registry_command(&new, &["export", "--to", &empty.url(), "--cut-over"]).await;
     assert_eq!(empty.sql(CACHED), format!("{kept}|7|4|http://worker"));
     assert_equal(&new, "this", &empty.url()).await;
     new.stop().await;
@@ -240,7 +240,7 @@ async fn closed_database_can_be_reopened(database: Database) {
     let kept = old.client().create_queued(json!({})).await;
     old.client().upload(&kept, "data").await.expect(204);
     let import = ["import", "--from", &database.url(), "--cut-over"];
-    let foreseen = registry(
+    let foreseen = run_registry_command(
         &Setup::new().prepare(),
         &[&import[..3], &["--dry-run"]].concat(),
     )
@@ -258,7 +258,7 @@ async fn closed_database_can_be_reopened(database: Database) {
         "{elsewhere:?}"
     );
     let mut new = sharing_store_of(&old).prepare();
-    registry(&new, &import).await;
+    run_registry_command(&new, &import).await;
     assert_closed(&old, "has moved").await;
     assert_command_fails(
         &new,
@@ -274,12 +274,12 @@ async fn closed_database_can_be_reopened(database: Database) {
     new.wait_for_log("data directory of a replicated registry")
         .await;
 
-    registry(&old, &["reopen", "--yes"]).await;
+    run_registry_command(&old, &["reopen", "--yes"]).await;
 
     old.client().tag(&kept, "again").await.expect(204);
     database.sql(&new_image(&id(1), "queued", "2020-01-01 00:00:00"));
     assert_eq!(old.client().list_all("").await.len(), 2);
-    readiness(&old, 200).await;
+    wait_for_readiness(&old, 200).await;
 }
 
 async fn one_concurrent_import_wins(database: Database) {
@@ -287,7 +287,7 @@ async fn one_concurrent_import_wins(database: Database) {
     let nodes = [Setup::new().prepare(), Setup::new().prepare()];
     let url = database.url();
     for node in &nodes {
-        registry(node, &["import", "--from", &url]).await;
+        run_registry_command(node, &["import", "--from", &url]).await;
     }
     let args = ["registry", "import", "--from", &url, "--cut-over"];
 
@@ -304,15 +304,18 @@ async fn backups_restore_across_backends(database: Database) {
     let before = readable_state(&first.client()).await;
     let file = first.folder().join("one");
     let file = file.to_str().unwrap();
-    assert_eq!(registry(&first, &["backup", file]).await["images"], 2);
+    assert_eq!(
+        run_registry_command(&first, &["backup", file]).await["images"],
+        2
+    );
     assert_command_fails(&first, &["backup", file], "already exists").await;
-    assert_eq!(registry(&first, &["stats"]).await["tasks"], 1);
+    assert_eq!(run_registry_command(&first, &["stats"]).await["tasks"], 1);
     assert_equal(&first, "this", file).await;
     first.stop().await;
     assert_command_fails(&first, &["check"], "no node is running").await;
 
     let mut second = sharing_store_of(&first).with_database(&database).prepare();
-    registry(&second, &["restore", file]).await;
+    run_registry_command(&second, &["restore", file]).await;
     assert_equal(&second, file, "this").await;
     assert_command_fails(
         &Setup::new().with_database(&database).prepare(),
@@ -332,10 +335,10 @@ async fn backups_restore_across_backends(database: Database) {
         "UPDATE images SET name = 'theirs' WHERE id = '{kept}'"
     ));
     let file = format!("{file}.2");
-    registry(&second, &["backup", &file]).await;
+    run_registry_command(&second, &["backup", &file]).await;
 
     let mut third = sharing_store_of(&first).prepare();
-    registry(&third, &["restore", &file]).await;
+    run_registry_command(&third, &["restore", &file]).await;
     third.restart().await;
     assert_equal(&third, "this", &database.url()).await;
     assert_eq!(third.client().show(&kept).await.json()["name"], "theirs");
@@ -349,13 +352,13 @@ async fn backups_restore_across_backends(database: Database) {
 async fn compare_reports_differences_without_values(database: Database) {
     let (node, database) = migrate_and_start(database).await;
     let [kept, gone] = populate_registry(&node.client(), "A").await;
-    registry(&node, &["backup", "before"]).await;
+    run_registry_command(&node, &["backup", "before"]).await;
     database.sql(&format!(
         "UPDATE image_properties SET value = 'secret' WHERE name = 'os'; UPDATE image_members SET status = 'accepted'; \
          DELETE FROM images WHERE id = '{gone}'; UPDATE tasks SET status = 'failure'; DELETE FROM metadef_tags; {}",
         new_image(&id(1), "queued", "2020-01-01 00:00:00")
     ));
-    registry(&node, &["backup", "after"]).await;
+    run_registry_command(&node, &["backup", "after"]).await;
     let expected = [
         format!("image/{kept}: differs in members, properties"),
         format!("image/{gone}: only in A"),
@@ -397,7 +400,7 @@ async fn compare_skips_no_row_at_page_boundaries(database: Database) {
             .await;
         expected.push(format!("image/{id}: differs in tags, properties"));
     }
-    registry(&node, &["backup", "before"]).await;
+    run_registry_command(&node, &["backup", "before"]).await;
 
     database.sql("UPDATE image_properties SET value = 'b'; UPDATE image_tags SET value = 'u'");
     database.sql(&new_image("", "queued", "2020-01-01 00:00:00"));
@@ -421,13 +424,13 @@ async fn invalid_rows_block_cutover_until_accepted(database: Database) {
     let url = database.url();
     assert_command_fails(&node, &["import", "--from", &url], "the database").await;
     let database = database.migrated();
-    registry(
+    run_registry_command(
         &Setup::new().with_database(&database).prepare(),
         &["unmigrate", "--yes"],
     )
     .await;
     database.sql(&new_image(&id(1), "odd", "2020-01-01 00:00:00"));
-    let seen = registry(&node, &["import", "--from", &url, "--dry-run"]).await;
+    let seen = run_registry_command(&node, &["import", "--from", &url, "--dry-run"]).await;
     assert!(
         seen["flaws"][0].as_str().unwrap().contains(&id(1)),
         "{seen}"
@@ -442,14 +445,14 @@ async fn invalid_rows_block_cutover_until_accepted(database: Database) {
     .await;
     assert!(output.stdout.contains(&id(1)), "{output:?}");
     database.sql(&new_image(&id(2), "queued", "2020-01-01 00:00:00"));
-    registry(
+    run_registry_command(
         &node,
         &["import", "--from", &url, "--cut-over", "--accept-flaws"],
     )
     .await;
 
     node.restart().await;
-    assert_eq!(registry(&node, &["stats"]).await["images"], 2);
+    assert_eq!(run_registry_command(&node, &["stats"]).await["images"], 2);
     let compared = node.command(&["registry", "compare", "this", &url]).await;
     assert!(compared.stdout.contains("is invalid: "), "{compared:?}");
     assert_consistent(&node).await;
@@ -463,7 +466,7 @@ async fn export_rejects_database_of_another_registry(database: Database) {
 
     assert_command_fails(&node, &export, "another cluster").await;
     other.stop().await;
-    registry(&other, &["unmigrate", "--yes"]).await;
+    run_registry_command(&other, &["unmigrate", "--yes"]).await;
     assert_command_fails(&node, &export, "was not imported from it").await;
 
     assert_eq!(database.sql("SELECT id FROM images"), theirs);
@@ -473,7 +476,7 @@ async fn export_rejects_database_of_another_registry(database: Database) {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn what_the_database_does_not_take_is_named_and_the_registry_goes_on() {
+async fn export_reports_records_rejected_by_database() {
     let node = Node::start().await;
     let database = Database::mysql();
     let client = node.client();
@@ -484,7 +487,7 @@ async fn what_the_database_does_not_take_is_named_and_the_registry_goes_on() {
 
     let output = assert_command_fails(&node, &export, "rejected these records").await;
 
-    registry(&node, &["backup", "twins"]).await;
+    run_registry_command(&node, &["backup", "twins"]).await;
     let file = node.folder().join("twins");
     let other = Database::mysql();
     let restore = ["restore", file.to_str().unwrap()];
@@ -509,7 +512,10 @@ async fn what_the_database_does_not_take_is_named_and_the_registry_goes_on() {
         .patch(&twins, json!([{"op": "remove", "path": "/KEY"}]))
         .await)
         .expect(200);
-    assert_eq!(registry(&node, &export).await["records_written"], 1);
+    assert_eq!(
+        run_registry_command(&node, &export).await["records_written"],
+        1
+    );
     assert_eq!(database.sql("SELECT COUNT(*) FROM images"), "3");
 }
 
@@ -525,7 +531,7 @@ async fn compare_finds_missing_rows_at_page_boundaries(database: Database) {
         ids.push(node.client().create_queued(json!({})).await);
     }
     ids.sort();
-    registry(&node, &["backup", "before"]).await;
+    run_registry_command(&node, &["backup", "before"]).await;
 
     // Delete the first row, a row in the middle of a page, a run of rows longer than a page, and the last row.
     let removed = [0, 2, 4, 5, 6, 11];
@@ -543,8 +549,7 @@ async fn compare_finds_missing_rows_at_page_boundaries(database: Database) {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn an_import_takes_its_secrets_from_files_tells_its_progress_and_goes_on_where_it_was_killed()
-{
+async fn killed_registry_import_resumes() {
     let database = Database::mysql();
     let secrets = tempfile::tempdir().unwrap();
     let [key, password] = ["a key of 16 byte", "imagepass"].map(|secret| {
@@ -556,7 +561,7 @@ async fn an_import_takes_its_secrets_from_files_tells_its_progress_and_goes_on_w
         .with_database(&database)
         .set("registry.encryption_key_file", &*key)
         .prepare();
-    registry(&old, &["migrate"]).await;
+    run_registry_command(&old, &["migrate"]).await;
     old.restart().await;
     let kept = old.client().create_active(json!({}), "data").await;
     old.stop().await;
@@ -578,9 +583,9 @@ async fn an_import_takes_its_secrets_from_files_tells_its_progress_and_goes_on_w
     let mut new = sharing_store_of(&old).set("registry.page", 1).prepare();
     assert_command_fails(&new, &import[..3], "--password-file").await;
     assert_command_fails(&new, &import[..5], "a different key").await;
-    let mut messages = proxy.messages();
+    let mut messages = proxy.message_count();
     let mut more_messages =
-        || proxy.messages() - std::mem::replace(&mut messages, proxy.messages());
+        || proxy.message_count() - std::mem::replace(&mut messages, proxy.message_count());
 
     let args = [&["registry", "--config", "glimpse.toml"], &import[..]].concat();
     database.sql("CREATE TRIGGER slowly AFTER DELETE ON glimpse_inbox FOR EACH ROW DO SLEEP(0.03)");
@@ -599,9 +604,9 @@ async fn an_import_takes_its_secrets_from_files_tells_its_progress_and_goes_on_w
     let before = taken_over();
     assert!((2..301).contains(&before.lines().count()), "{before}");
     database.sql("DROP TRIGGER slowly");
-    registry(&new, &import).await;
+    run_registry_command(&new, &import).await;
     let whole = more_messages();
-    registry(&new, &[&import[..], &["--cut-over"]].concat()).await;
+    run_registry_command(&new, &[&import[..], &["--cut-over"]].concat()).await;
 
     let after = taken_over();
     let rest = more_messages();
@@ -621,7 +626,7 @@ async fn an_import_takes_its_secrets_from_files_tells_its_progress_and_goes_on_w
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn three_nodes_follow_their_registry_with_what_lies_on_their_disks() {
+async fn local_data_stays_reachable_after_cluster_migration() {
     let database = Database::mysql().migrated();
     let ports = [(); 3].map(|()| free_port());
     let mut nodes = Vec::new();
@@ -673,7 +678,7 @@ async fn three_nodes_follow_their_registry_with_what_lies_on_their_disks() {
         .set("cluster.copies", 1)
         .set("cluster.listen", &*member)
         .prepare();
-    registry(&new, &import).await;
+    run_registry_command(&new, &import).await;
     new.restart().await;
     // The data is reachable even before the other nodes have joined.
     for id in &ids {
@@ -701,7 +706,7 @@ async fn three_nodes_follow_their_registry_with_what_lies_on_their_disks() {
     nodes[2].kill();
     nodes[2].restart().await;
 
-    registry(&nodes[1], &["export", "--to", &url, "--cut-over"]).await;
+    run_registry_command(&nodes[1], &["export", "--to", &url, "--cut-over"]).await;
     for node in &nodes {
         assert_closed(node, "has moved").await;
     }
@@ -714,7 +719,7 @@ async fn three_nodes_follow_their_registry_with_what_lies_on_their_disks() {
 
     // Repeat the migration, with one of the existing nodes as the first member.
     rehome(&mut nodes[0], "replicated", "").await;
-    registry(&nodes[0], &import).await;
+    run_registry_command(&nodes[0], &import).await;
     nodes[0].restart().await;
     for node in &mut nodes[1..] {
         join(node, &format!("node-0@127.0.0.1:{}", ports[0])).await;

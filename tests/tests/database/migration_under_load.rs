@@ -13,14 +13,14 @@ use serde_json::json;
 use crate::{
     alongside_glance::Glance,
     assert_consistent,
-    migration::{assert_equal, registry},
+    migration::{assert_equal, run_registry_command},
 };
 
 /// The acknowledged writes, as pairs of an image ID and the lowest `min_ram` that the image may have.
 type Acknowledged = RefCell<Vec<(String, u64)>>;
 
 /// Creates and changes images through whichever service responds, until the future is dropped.
-async fn write(sides: &[&Client], acknowledged: &Acknowledged) {
+async fn write_continuously(sides: &[&Client], acknowledged: &Acknowledged) {
     let ask = async |method: &str, path: &str, kind: &str, body: serde_json::Value| loop {
         for side in sides {
             let request = side
@@ -127,7 +127,7 @@ fn deleted_rows(database: &Database) -> u64 {
 
 #[tokio::test]
 #[ignore = "needs MariaDB and the reference: cargo xtask test --servers --stage database"]
-async fn no_acknowledged_write_is_lost_on_the_way_there_and_back() {
+async fn round_trip_migration_loses_no_write() {
     let number = |name| {
         std::env::var(name)
             .ok()
@@ -159,14 +159,14 @@ async fn no_acknowledged_write_is_lost_on_the_way_there_and_back() {
 
     let import = ["import", "--from", &url];
     // Do not write to the new node yet, so that the two registries can be compared afterwards.
-    while_writing(write(&nodes[..1], &acknowledged), async {
+    while_writing(write_continuously(&nodes[..1], &acknowledged), async {
         let kills = while_writing(
-            write(&theirs, &acknowledged),
+            write_continuously(&theirs, &acknowledged),
             run_with_kills(&new, &import, &mut random, || false),
         )
         .await;
         new.spawn();
-        let has_ended = || !new.data().join("IMPORT").exists();
+        let has_ended = || !new.data_dir().join("IMPORT").exists();
         let more = run_with_kills(
             &new,
             &[&import[..], &["--cut-over"]].concat(),
@@ -190,20 +190,23 @@ async fn no_acknowledged_write_is_lost_on_the_way_there_and_back() {
 
     assert_equal(&new, "this", &url).await;
     let deleted = deleted_rows(&database);
-    assert_eq!(registry(&new, &["stats"]).await["deleted_rows"], deleted);
+    assert_eq!(
+        run_registry_command(&new, &["stats"]).await["deleted_rows"],
+        deleted
+    );
     assert!(reference.client.create(json!({})).await.status >= 500);
     assert_kept(&ours[1], &acknowledged, 1).await;
     assert_consistent(&new).await;
 
     let export = ["export", "--to", &url];
     let kills = while_writing(
-        write(&nodes[1..], &acknowledged),
+        write_continuously(&nodes[1..], &acknowledged),
         run_with_kills(&new, &export, &mut random, || false),
     )
     .await;
     let cut_over = [&export[..], &["--cut-over"]].concat();
     let more = while_writing(
-        write(&nodes[1..], &acknowledged),
+        write_continuously(&nodes[1..], &acknowledged),
         run_with_kills(&new, &cut_over, &mut random, || false),
     )
     .await;
@@ -214,7 +217,10 @@ async fn no_acknowledged_write_is_lost_on_the_way_there_and_back() {
 
     assert!(kills > 0 && more > 0);
     assert_equal(&new, "this", &url).await;
-    assert_eq!(registry(&old, &["check"]).await, json!({"findings": []}));
+    assert_eq!(
+        run_registry_command(&old, &["check"]).await,
+        json!({"findings": []})
+    );
     assert_kept(&ours[0], &acknowledged, 1).await;
     let serves_all = async |every| {
         assert_kept(&reference.client, &acknowledged, every).await;
@@ -226,9 +232,9 @@ async fn no_acknowledged_write_is_lost_on_the_way_there_and_back() {
 
     // Export again into an empty database, and then replace Glance's tables with the result.
     old.stop().await;
-    registry(&new, &["reopen", "--yes"]).await;
+    run_registry_command(&new, &["reopen", "--yes"]).await;
     let empty = Database::mysql();
-    registry(&new, &["export", "--to", &empty.url(), "--cut-over"]).await;
+    run_registry_command(&new, &["export", "--to", &empty.url(), "--cut-over"]).await;
     assert_eq!(deleted_rows(&empty), deleted);
     database.sql(&empty.dump());
     reference.client.show(&late).await.expect(404);

@@ -19,7 +19,7 @@ async fn start_three_nodes(database: &Database, setup: impl Fn(usize) -> Setup) 
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn each_reads_what_another_has_written_and_no_update_is_lost() {
+async fn nodes_sharing_database_lose_no_update() {
     let database = Database::mysql().migrated();
     let nodes = start_three_nodes(&database, |_| Setup::new().set("registry.timeout", "60s")).await;
     let id = nodes[0].client().create_queued(json!({})).await;
@@ -60,7 +60,7 @@ async fn each_reads_what_another_has_written_and_no_update_is_lost() {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn they_find_each_other_there_and_serve_what_lies_on_the_disk_of_another() {
+async fn nodes_discover_peers_through_database() {
     let database = Database::mysql().migrated();
     let member = |number| {
         let setup = Setup::new().set("node.name", format!("node-{number}"));
@@ -89,7 +89,7 @@ async fn they_find_each_other_there_and_serve_what_lies_on_the_disk_of_another()
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn a_replicated_node_cannot_join_them_and_is_told_what_to_do() {
+async fn replicated_node_cannot_join_database_nodes() {
     let [theirs, own] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
     let member = |name, at: &str| {
         Setup::new()
@@ -118,12 +118,12 @@ async fn a_replicated_node_cannot_join_them_and_is_told_what_to_do() {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn an_upload_is_left_to_its_node_while_that_lives_and_cleared_up_by_another_after() {
+async fn peer_cleans_up_upload_of_dead_node() {
     let database = Database::mysql().migrated();
     let store = tempfile::tempdir().unwrap();
     let setup = |_| {
         Setup::new()
-            .store("path", store.path().to_str().unwrap())
+            .set_store_key("path", store.path().to_str().unwrap())
             .set("limits.upload_lease", "12s")
             .set("workers.duty_lease", "4s")
     };

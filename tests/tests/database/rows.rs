@@ -3,7 +3,7 @@
 use glimpse_tests::{Database, Setup, eventually};
 use serde_json::json;
 
-use crate::{assert_consistent, findings, id, migrate_and_start, new_image, on_both};
+use crate::{assert_consistent, id, migrate_and_start, new_image, on_both, run_registry_check};
 
 on_both!(
     soft_deletion_matches_glance,
@@ -251,7 +251,7 @@ async fn invalid_rows_are_reported_without_changes(database: Database) {
          SELECT hex(value) FROM image_properties WHERE id = 8; SELECT COUNT(*) FROM image_tags JOIN images ON images.id = image_id"
     ));
     assert_eq!(kept, "melting\n{oops\n610062\n4");
-    let found = findings(&node).await;
+    let found = run_registry_check(&node).await;
     assert!(wanted.iter().all(|line| found.contains(line)), "{found}");
     assert_eq!(found.lines().count(), wanted.len() + 1, "{found}");
     node.wait_for_log("melting").await;
@@ -259,7 +259,7 @@ async fn invalid_rows_are_reported_without_changes(database: Database) {
 
     database.sql("UPDATE images SET status = 'queued' WHERE status = 'melting'");
     assert_eq!(client.list_all("").await.len(), 4);
-    assert!(!findings(&node).await.contains("melting"));
+    assert!(!run_registry_check(&node).await.contains("melting"));
 }
 
 async fn placeholder_rows_stay_hidden(database: Database) {
@@ -302,7 +302,7 @@ async fn change_bypassing_triggers_is_not_overwritten(database: Database) {
     node.stop().await;
     database.sql("UPDATE images SET protected = 1; DELETE FROM glimpse_inbox");
     node.restart().await;
-    let found = findings(&node).await;
+    let found = run_registry_check(&node).await;
     assert!(
         found.contains(&format!(
             "image/{second}: its rows were changed without firing the triggers"
@@ -336,10 +336,10 @@ async fn operations_of_other_services_are_left_running(database: Database) {
     ].concat());
     client.show(&saving).await.expect(200);
     for id in [&saving, &deleted] {
-        std::fs::write(node.images().join(id), "data").unwrap();
+        std::fs::write(node.store_dir().join(id), "data").unwrap();
     }
 
-    let is_reaped = async || (!node.images().join(&deleted).exists()).then_some(());
+    let is_reaped = async || (!node.store_dir().join(&deleted).exists()).then_some(());
     eventually("the orphan goes", is_reaped).await;
     let own = client.create_queued(json!({})).await;
     client.stage(&own, "data").await.expect(204);
@@ -349,7 +349,7 @@ async fn operations_of_other_services_are_left_running(database: Database) {
         .expect(202);
     client.wait_for_status(&own, "active").await;
 
-    assert!(node.images().join(&saving).exists());
+    assert!(node.store_dir().join(&saving).exists());
     assert_eq!(
         client
             .get(&format!("/v2/tasks/{task}"))
@@ -363,7 +363,7 @@ async fn operations_of_other_services_are_left_running(database: Database) {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn what_the_collation_or_a_column_does_not_take_is_refused_and_nothing_else_with_it() {
+async fn values_unfit_for_database_are_rejected_individually() {
     let (node, database) = migrate_and_start(Database::mysql()).await;
     let client = node.client();
     let id = client
@@ -453,7 +453,7 @@ async fn glance_store_name_is_preserved(database: Database) {
 
 #[tokio::test]
 #[ignore = "needs sqlite3: cargo xtask test --servers --stage database"]
-async fn an_id_in_another_case_takes_no_image_over() {
+async fn id_case_variant_cannot_hijack_image() {
     let (node, database) = migrate_and_start(Database::sqlite()).await;
     let client = node.client();
     let id = id(1);
@@ -471,6 +471,6 @@ async fn an_id_in_another_case_takes_no_image_over() {
             .get(&format!("/v2/images/{id}/members/thief"))
             .await
             .expect(404);
-        assert!(findings(&node).await.contains(&twin));
+        assert!(run_registry_check(&node).await.contains(&twin));
     }
 }

@@ -3,7 +3,9 @@
 use glimpse_tests::{Database, MariaDb, Node, Setup};
 use serde_json::json;
 
-use crate::{assert_consistent, id, migrate_and_start, migration::registry, new_image, on_both};
+use crate::{
+    assert_consistent, id, migrate_and_start, migration::run_registry_command, new_image, on_both,
+};
 
 on_both!(
     doctor_finds_missing_trigger,
@@ -157,7 +159,7 @@ async fn lost_or_stale_mirror_is_rebuilt(database: Database) {
     assert_eq!(client.list_all("").await, theirs.list_all("").await);
 
     away.stop().await;
-    std::fs::write(away.data().join("registry/mirror.redb"), "rubbish").unwrap();
+    std::fs::write(away.data_dir().join("registry/mirror.redb"), "rubbish").unwrap();
     away.restart().await;
     assert_eq!(client.list_all("").await, theirs.list_all("").await);
     assert_eq!(etag().await, before);
@@ -190,7 +192,7 @@ async fn database_snapshot_restores_as_replicated_registry(database: Database) {
     assert_eq!(node.wait_for_exit().await.code(), Some(1));
     node.wait_for_log("is the data directory of a database")
         .await;
-    std::fs::remove_dir_all(node.data()).unwrap();
+    std::fs::remove_dir_all(node.data_dir()).unwrap();
     let restored = node
         .command(&["cluster", "snapshot", "restore", "all"])
         .await;
@@ -204,7 +206,7 @@ async fn database_snapshot_restores_as_replicated_registry(database: Database) {
 
 #[tokio::test]
 #[ignore = "cargo xtask test --servers --stage database"]
-async fn the_data_directory_of_another_registry_is_refused() {
+async fn data_directory_of_another_registry_is_refused() {
     let (mut on_database, _first) = migrate_and_start(Database::sqlite()).await;
     let mut replicated = Node::start().await;
     let second = Database::sqlite().migrated();
@@ -237,23 +239,23 @@ async fn doctor_finds_missing_trigger(database: Database) {
 async fn earlier_glance_schemas_are_supported(database: Database) {
     let database = database.migrated();
     let mut node = Setup::new().with_database(&database).prepare();
-    registry(&node, &["unmigrate", "--yes"]).await;
+    run_registry_command(&node, &["unmigrate", "--yes"]).await;
     database.sql("DROP TABLE cached_images; DROP TABLE node_reference");
     database.sql(&new_image(&id(1), "queued", "2020-01-01 00:00:00"));
     for release in ["wallaby", "zed", "2023_1"] {
         database.sql(&format!(
             "UPDATE alembic_version SET version_num = '{release}_contract01'"
         ));
-        registry(&node, &["migrate"]).await;
+        run_registry_command(&node, &["migrate"]).await;
     }
     node.restart().await;
     node.client().show(&id(1)).await.expect(200);
     assert_consistent(&node).await;
-    registry(&node, &["stats"]).await;
+    run_registry_command(&node, &["stats"]).await;
 
     let successor = Setup::new().prepare();
     let url = database.url();
-    let imported = registry(&successor, &["import", "--from", &url]).await;
+    let imported = run_registry_command(&successor, &["import", "--from", &url]).await;
     assert_eq!(imported["carried"]["images"], 1, "{imported}");
     // Glance's own `db sync` creates the cache tables later, and would fail if they existed.
     database.sql_error("SELECT 1 FROM cached_images");
@@ -261,9 +263,9 @@ async fn earlier_glance_schemas_are_supported(database: Database) {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn a_missing_privilege_for_triggers_is_found_before_anything_is_changed() {
+async fn missing_trigger_privilege_is_detected_early() {
     let server = MariaDb::start("log-bin = binlog\nserver-id = 1");
-    let (database, empty) = (server.database(), server.database());
+    let (database, empty) = (server.create_database(), server.create_database());
     let trust = |value: &str| {
         database.sql(&format!(
             "SET GLOBAL log_bin_trust_function_creators = {value}"
@@ -278,12 +280,12 @@ async fn a_missing_privilege_for_triggers_is_found_before_anything_is_changed() 
     assert_refused(&node, &["migrate"]).await;
     assert_eq!(database.sql("SHOW TABLES"), "");
     trust("ON");
-    registry(&node, &["migrate"]).await;
+    run_registry_command(&node, &["migrate"]).await;
 
     trust("OFF");
     let successor = Setup::new().prepare();
     let url = database.url();
-    let dry_run = registry(&successor, &["import", "--from", &url, "--dry-run"]).await;
+    let dry_run = run_registry_command(&successor, &["import", "--from", &url, "--dry-run"]).await;
     assert!(
         dry_run["flaws"].to_string().contains("triggers"),
         "{dry_run}"
@@ -293,13 +295,14 @@ async fn a_missing_privilege_for_triggers_is_found_before_anything_is_changed() 
     assert_refused(&replicated, &["export", "--to", &empty.url(), "--dry-run"]).await;
 
     trust("ON");
-    let imported = registry(&successor, &["import", "--from", &url, "--cut-over"]).await;
+    let imported =
+        run_registry_command(&successor, &["import", "--from", &url, "--cut-over"]).await;
     assert_eq!(imported["cut_over"], true);
 }
 
 #[tokio::test]
 #[ignore = "needs MariaDB and openssl: cargo xtask test --servers --stage database"]
-async fn a_version_1_certificate_is_refused_with_a_way_out_that_works() {
+async fn x509_v1_error_suggests_working_remedy() {
     let folder = tempfile::tempdir().unwrap();
     // Since OpenSSL 3.2, `openssl x509 -req` creates version 3 certificates, and `req -x509v1` is needed for
     // version 1.
@@ -314,7 +317,7 @@ async fn a_version_1_certificate_is_refused_with_a_way_out_that_works() {
         "ssl-cert = {path}/cert.pem\nssl-key = {path}/key.pem"
     ));
 
-    let database = server.database();
+    let database = server.create_database();
     let output = Setup::new()
         .with_database(&database)
         .start_expecting_failure()
@@ -327,7 +330,7 @@ async fn a_version_1_certificate_is_refused_with_a_way_out_that_works() {
         .with_database(&database)
         .set("registry.url", url);
     let mut node = setup.prepare();
-    registry(&node, &["migrate"]).await;
+    run_registry_command(&node, &["migrate"]).await;
     node.restart().await;
     node.client().create_queued(json!({})).await;
 }

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::{
     assert_consistent, id,
-    migration::{assert_equal, registry},
+    migration::{assert_equal, run_registry_command},
     new_image, on_both,
 };
 
@@ -68,34 +68,37 @@ fn soft_deleted_rows(database: &Database) -> Vec<String> {
 
 /// Prepares a node with a replicated registry and a small page size. Its retention period keeps image 3 pending
 /// deletion.
-fn replicated() -> Node {
+fn prepare_replicated_node() -> Node {
     let setup = Setup::new().set("workers.reaper.keep_deleted", "36500d");
     setup.set("registry.page", 2).prepare()
 }
 
 /// Imports the database with a cut-over, starts the node, and returns the number of soft-deleted rows imported.
 async fn import(node: &mut Node, from: &Database) -> usize {
-    let output = registry(node, &["import", "--from", &from.url(), "--cut-over"]).await;
+    let output = run_registry_command(node, &["import", "--from", &from.url(), "--cut-over"]).await;
     node.restart().await;
     let count = &output["carried"]["deleted_rows"];
-    assert_eq!(registry(node, &["stats"]).await["deleted_rows"], *count);
+    assert_eq!(
+        run_registry_command(node, &["stats"]).await["deleted_rows"],
+        *count
+    );
     count.as_u64().unwrap() as usize
 }
 
 async fn export(node: &Node, to: &Database) {
-    let output = registry(node, &["export", "--to", &to.url()]).await;
+    let output = run_registry_command(node, &["export", "--to", &to.url()]).await;
     assert_eq!(output["left_out"], json!([]));
     assert_equal(node, "this", &to.url()).await;
 }
 
 async fn deleted_rows_export_with_every_column(database: Database) {
     let database = with_soft_deleted_rows(database);
-    let mut node = replicated();
+    let mut node = prepare_replicated_node();
     let before = soft_deleted_rows(&database);
     let old = Setup::new().with_database(&database).prepare();
     assert_eq!(before.len(), ROWS);
     assert_eq!(
-        registry(&old, &["backup", "all"]).await["deleted_rows"],
+        run_registry_command(&old, &["backup", "all"]).await["deleted_rows"],
         ROWS
     );
     assert_eq!(import(&mut node, &database).await, ROWS);
@@ -112,14 +115,14 @@ async fn deleted_rows_export_with_every_column(database: Database) {
     let restored = Database::sqlite();
     let file = old.folder().join("all");
     let other = Setup::new().with_database(&restored).prepare();
-    registry(&other, &["restore", file.to_str().unwrap()]).await;
+    run_registry_command(&other, &["restore", file.to_str().unwrap()]).await;
     assert_eq!(soft_deleted_rows(&restored), before);
     assert_consistent(&other).await;
 }
 
 async fn export_to_original_database_duplicates_no_rows(database: Database) {
     let database = with_soft_deleted_rows(database);
-    let mut node = replicated();
+    let mut node = prepare_replicated_node();
     let living = id(2);
     import(&mut node, &database).await;
     let revival = json!([{"op": "add", "path": "/os", "value": "again"}]);
@@ -139,11 +142,11 @@ async fn export_to_original_database_duplicates_no_rows(database: Database) {
 
 async fn rows_purged_before_cutover_are_not_migrated(database: Database) {
     let database = with_soft_deleted_rows(database);
-    let mut node = replicated();
-    registry(&node, &["import", "--from", &database.url()]).await;
+    let mut node = prepare_replicated_node();
+    run_registry_command(&node, &["import", "--from", &database.url()]).await;
     database.sql("DELETE FROM image_members; DELETE FROM task_info; DELETE FROM tasks");
     assert_eq!(import(&mut node, &database).await, ROWS - 5);
-    registry(&node, &["export", "--to", &database.url(), "--cut-over"]).await;
+    run_registry_command(&node, &["export", "--to", &database.url(), "--cut-over"]).await;
     assert_eq!(soft_deleted_rows(&database).len(), ROWS - 5);
 
     let [gone, living] = [1, 2].map(id);
@@ -162,7 +165,7 @@ async fn rows_purged_before_cutover_are_not_migrated(database: Database) {
 
 #[tokio::test]
 #[ignore = "needs sqlite3: cargo xtask test --servers --stage database"]
-async fn what_is_deleted_at_the_last_moment_of_the_cut_over_comes_along() {
+async fn delete_during_cutover_is_migrated() {
     let database = with_soft_deleted_rows(Database::sqlite());
     database.sql(&format!(
         "CREATE TRIGGER last AFTER INSERT ON glimpse_records WHEN NEW.name = 'note/closed' BEGIN \
@@ -171,12 +174,15 @@ async fn what_is_deleted_at_the_last_moment_of_the_cut_over_comes_along() {
         living = id(2)
     ));
 
-    assert_eq!(import(&mut replicated(), &database).await, ROWS + 1);
+    assert_eq!(
+        import(&mut prepare_replicated_node(), &database).await,
+        ROWS + 1
+    );
 }
 
 #[tokio::test]
 #[ignore = "needs sqlite3: cargo xtask test --servers --stage database"]
-async fn rows_under_another_spelling_of_an_id_do_not_become_that_images() {
+async fn rows_of_id_variants_stay_separate() {
     let database = with_soft_deleted_rows(Database::sqlite());
     database.sql(&new_image(
         &id(1).to_uppercase(),
@@ -184,8 +190,8 @@ async fn rows_under_another_spelling_of_an_id_do_not_become_that_images() {
         "2022-01-01 00:00:00",
     ));
 
-    let output = registry(
-        &replicated(),
+    let output = run_registry_command(
+        &prepare_replicated_node(),
         &["import", "--from", &database.url(), "--dry-run"],
     )
     .await;
@@ -195,17 +201,17 @@ async fn rows_under_another_spelling_of_an_id_do_not_become_that_images() {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn deleted_rows_that_a_database_does_not_take_are_named_and_stop_nothing() {
+async fn rejected_deleted_rows_do_not_stop_export() {
     let from = with_soft_deleted_rows(Database::sqlite());
     let to = Database::mysql();
-    let mut node = replicated();
+    let mut node = prepare_replicated_node();
     let [gone, task] = [1, 4].map(id);
     from.sql(&format!(
         "UPDATE tasks SET owner = '\u{1f600}'; INSERT INTO image_properties (image_id, name, {TIMES}) VALUES ('{gone}', 'OS', {GONE})"
     ));
     import(&mut node, &from).await;
 
-    let output = registry(&node, &["export", "--to", &to.url(), "--cut-over"]).await;
+    let output = run_registry_command(&node, &["export", "--to", &to.url(), "--cut-over"]).await;
 
     let expected = [
         format!(
@@ -221,10 +227,10 @@ async fn deleted_rows_that_a_database_does_not_take_are_named_and_stop_nothing()
 
 #[tokio::test]
 #[ignore = "needs sqlite3: cargo xtask test --servers --stage database"]
-async fn deleted_locations_are_encrypted_where_the_database_has_a_key() {
+async fn deleted_locations_are_encrypted_where_database_has_key() {
     let from = with_soft_deleted_rows(Database::sqlite());
     let to = Database::sqlite();
-    let mut node = replicated();
+    let mut node = prepare_replicated_node();
     let url = to.url();
     let earlier = "under an earlier key";
     from.sql(&format!(
@@ -234,7 +240,10 @@ async fn deleted_locations_are_encrypted_where_the_database_has_a_key() {
     std::fs::write(node.folder().join("key"), "a key of 16 byte").unwrap();
 
     let args = ["export", "--to", &url, "--encryption-key-file", "key"];
-    assert_eq!(registry(&node, &args).await["left_out"], json!([]));
+    assert_eq!(
+        run_registry_command(&node, &args).await["left_out"],
+        json!([])
+    );
 
     let stored = to.sql("SELECT value FROM image_locations");
     assert_eq!(stored.lines().count(), 3);
@@ -244,15 +253,18 @@ async fn deleted_locations_are_encrypted_where_the_database_has_a_key() {
     );
     // With the key, the encrypted locations compare equal to the plain ones.
     let args = ["compare", "this", &url, "--encryption-key-file", "key"];
-    assert_eq!(registry(&node, &args).await, json!({"differences": []}));
+    assert_eq!(
+        run_registry_command(&node, &args).await,
+        json!({"differences": []})
+    );
 }
 
 #[tokio::test]
 #[ignore = "needs sqlite3: cargo xtask test --servers --stage database"]
-async fn the_rows_of_an_image_go_when_its_id_is_freed() {
+async fn freeing_image_id_purges_its_rows() {
     let from = with_soft_deleted_rows(Database::sqlite());
     let to = Database::sqlite();
-    let mut node = replicated();
+    let mut node = prepare_replicated_node();
     import(&mut node, &from).await;
     node.stop().await;
     node.configure("workers.purger.keep_ids", "30d");

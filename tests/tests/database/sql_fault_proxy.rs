@@ -89,7 +89,7 @@ impl SqlFaultProxy {
     }
 
     /// Returns the number of client messages received so far.
-    pub fn messages(&self) -> usize {
+    pub fn message_count(&self) -> usize {
         self.state.lock().messages
     }
 }

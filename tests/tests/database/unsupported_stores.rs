@@ -3,7 +3,7 @@
 use glimpse_tests::{Database, Node, Setup, glimpse};
 use serde_json::{Value, json};
 
-use crate::{findings, id, migration::registry, new_image, on_both};
+use crate::{id, migration::run_registry_command, new_image, on_both, run_registry_check};
 
 on_both!(only_images_without_another_copy_count_as_lost);
 
@@ -18,7 +18,7 @@ fn add_location(database: &Database, image: u32, url: &str) {
 }
 
 /// Converts a configuration that enables the Cinder store, and returns the report's `lost` entries.
-async fn losses(node: &Node, database: &Database, flags: &[&str]) -> Value {
+async fn reported_losses(node: &Node, database: &Database, flags: &[&str]) -> Value {
     let text = format!(
         "[DEFAULT]\nbind_host = 127.0.0.1\nenabled_backends = file:file, cinder:cinder\n\
          [glance_store]\ndefault_backend = file\n[cinder]\ncinder_store_project_name = service\n\
@@ -49,14 +49,14 @@ async fn only_images_without_another_copy_count_as_lost(database: Database) {
     let node = Setup::new().with_database(&database).start().await;
 
     let importer = Setup::new().prepare();
-    let dry_run = registry(
+    let dry_run = run_registry_command(
         &importer,
         &["import", "--from", &database.url(), "--dry-run"],
     )
     .await;
-    let lost = losses(&node, &database, &["--with-database"]).await;
+    let lost = reported_losses(&node, &database, &["--with-database"]).await;
     for report in [
-        findings(&node).await,
+        run_registry_check(&node).await,
         dry_run["flaws"].to_string(),
         lost.to_string(),
     ] {
@@ -69,7 +69,7 @@ async fn only_images_without_another_copy_count_as_lost(database: Database) {
             assert!(report.contains(expected_text), "{expected_text}: {report}");
         }
     }
-    let lost = losses(&node, &database, &[]).await.to_string();
+    let lost = reported_losses(&node, &database, &[]).await.to_string();
     assert!(lost.contains("not counted: add --with-database"), "{lost}");
 
     for image in [1, 2] {
@@ -77,13 +77,13 @@ async fn only_images_without_another_copy_count_as_lost(database: Database) {
         node.client().show(&id(image)).await.expect(200);
     }
     assert_eq!(
-        losses(&node, &database, &["--with-database"]).await,
+        reported_losses(&node, &database, &["--with-database"]).await,
         json!([])
     );
-    assert!(!findings(&node).await.contains("only copy"));
+    assert!(!run_registry_check(&node).await.contains("only copy"));
 
     add_location(&database, 1, "encrypted");
-    let lost = losses(&node, &database, &["--with-database"])
+    let lost = reported_losses(&node, &database, &["--with-database"])
         .await
         .to_string();
     assert!(lost.contains("not counted: a location"), "{lost}");

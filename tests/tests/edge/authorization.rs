@@ -7,19 +7,19 @@ use serde_json::json;
 
 use crate::{
     assert_downloads,
-    cloud::{COLLEAGUE, Cloud, OUTSIDER, OWNER, READER, Upstream, keystone, token},
+    cloud::{COLLEAGUE, Cloud, OUTSIDER, OWNER, READER, Upstream, shared_keystone, token},
     fresh_data, is_hit, warm_cache,
 };
 
 const AUTH_TTL: Duration = Duration::from_secs(1);
 
 /// Returns the configuration for an edge with `auth.mode = "none"`.
-fn plain(_: &Keystone) -> Setup {
+fn unauthenticated_edge_setup(_: &Keystone) -> Setup {
     Setup::new().set("edge.right_ttl", format!("{}s", AUTH_TTL.as_secs()))
 }
 
 /// Returns the configuration for an edge that validates tokens with Keystone itself and does not cache the results.
-fn verifying(keystone: &Keystone) -> Setup {
+fn keystone_edge_setup(keystone: &Keystone) -> Setup {
     keystone.setup().set("auth.keystone.token_cache_time", "0s")
 }
 
@@ -31,9 +31,9 @@ async fn assert_refused(client: &Client, id: &str, status: u16) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
-async fn the_private_image_of_another_project_is_404_cold_and_warm() {
-    Cloud::for_each_upstream(plain, async |cloud| {
-        let (id, data) = cloud.image("private").await;
+async fn foreign_private_image_returns_404() {
+    Cloud::for_each_upstream(unauthenticated_edge_setup, async |cloud| {
+        let (id, data) = cloud.upload_image("private").await;
         let (owner, stranger) = (cloud.login(OWNER).await, cloud.login(OUTSIDER).await);
         assert_refused(&stranger, &id, 404).await;
 
@@ -59,9 +59,9 @@ async fn the_private_image_of_another_project_is_404_cold_and_warm() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
-async fn a_reader_sees_the_record_and_cannot_download_cold_or_warm() {
-    Cloud::for_each_upstream(plain, async |cloud| {
-        let (id, data) = cloud.image("private").await;
+async fn reader_can_show_but_not_download() {
+    Cloud::for_each_upstream(unauthenticated_edge_setup, async |cloud| {
+        let (id, data) = cloud.upload_image("private").await;
         let reader = cloud.login(READER).await;
         assert_refused(&reader, &id, 403).await;
         warm_cache(&cloud.login(OWNER).await, &id, &data).await;
@@ -75,8 +75,8 @@ async fn a_reader_sees_the_record_and_cannot_download_cold_or_warm() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
-async fn an_image_without_data_or_deactivated_is_answered_as_by_the_upstream() {
-    Cloud::for_each_upstream(plain, async |cloud| {
+async fn unavailable_image_gets_same_status_as_upstream() {
+    Cloud::for_each_upstream(unauthenticated_edge_setup, async |cloud| {
         let owner = cloud.login(OWNER).await;
         let empty = owner.create_queued(json!({})).await;
         owner.download(&empty).await.expect(204);
@@ -85,7 +85,7 @@ async fn an_image_without_data_or_deactivated_is_answered_as_by_the_upstream() {
         let status = directly.download(&empty).await.status;
         assert_eq!(owner.download(&empty).await.expect(status).text(), "");
 
-        let (id, data) = cloud.image("private").await;
+        let (id, data) = cloud.upload_image("private").await;
         warm_cache(&owner, &id, &data).await;
         directly.post_action(&id, "deactivate").await.expect(204);
         tokio::time::sleep(AUTH_TTL).await;
@@ -98,13 +98,13 @@ async fn an_image_without_data_or_deactivated_is_answered_as_by_the_upstream() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
-async fn a_revoked_token_stops_within_right_ttl_and_does_not_come_back_with_a_cut() {
-    Cloud::for_each_upstream(plain, async |cloud| {
-        let (id, data) = cloud.image("private").await;
+async fn revoked_token_fails_within_authorization_ttl() {
+    Cloud::for_each_upstream(unauthenticated_edge_setup, async |cloud| {
+        let (id, data) = cloud.upload_image("private").await;
         let token = token(OWNER).await;
         let (revoked, other) = (cloud.with_token(&token), cloud.login(OWNER).await);
         warm_cache(&revoked, &id, &data).await;
-        keystone().await.revoke(&token).await;
+        shared_keystone().await.revoke(&token).await;
         // Test the exact limit: the very first request after the TTL must be refused.
         tokio::time::sleep(AUTH_TTL).await;
         assert_refused(&revoked, &id, 401).await;
@@ -119,16 +119,16 @@ async fn a_revoked_token_stops_within_right_ttl_and_does_not_come_back_with_a_cu
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
-async fn a_token_that_is_revoked_during_a_cut_stops_with_the_return_of_the_link() {
+async fn offline_revocation_applies_when_link_returns() {
     // Use a long TTL, so that the cached authorization cannot simply expire.
     let patient = |_: &Keystone| Setup::new().set("edge.right_ttl", "30m");
     Cloud::for_each_upstream(patient, async |cloud| {
-        let (id, data) = cloud.image("private").await;
+        let (id, data) = cloud.upload_image("private").await;
         let token = token(OWNER).await;
         let client = cloud.with_token(&token);
         warm_cache(&client, &id, &data).await;
         cloud.cut_link().await;
-        keystone().await.revoke(&token).await;
+        shared_keystone().await.revoke(&token).await;
         assert_downloads(&client, &id, &data).await;
         cloud.restore_link().await;
         assert_refused(&client, &id, 401).await;
@@ -138,10 +138,13 @@ async fn a_token_that_is_revoked_during_a_cut_stops_with_the_return_of_the_link(
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
-async fn cut_off_without_keystone_a_confirmed_token_reads_and_no_new_one_does() {
-    Cloud::for_each_upstream(plain, async |cloud| {
+async fn offline_without_keystone_only_known_tokens_work() {
+    Cloud::for_each_upstream(unauthenticated_edge_setup, async |cloud| {
         let owner = cloud.login(OWNER).await;
-        let images = [cloud.image("private").await, cloud.image("public").await];
+        let images = [
+            cloud.upload_image("private").await,
+            cloud.upload_image("public").await,
+        ];
         for (id, data) in &images {
             warm_cache(&owner, id, data).await;
         }
@@ -164,10 +167,13 @@ async fn cut_off_without_keystone_a_confirmed_token_reads_and_no_new_one_does() 
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
-async fn cut_off_with_keystone_a_new_token_reads_what_its_project_owns_and_what_is_public() {
-    Cloud::for_each_upstream(verifying, async |cloud| {
-        let (private, public) = (cloud.image("private").await, cloud.image("public").await);
-        let (unseen, _) = cloud.image("public").await;
+async fn offline_with_keystone_new_tokens_work() {
+    Cloud::for_each_upstream(keystone_edge_setup, async |cloud| {
+        let (private, public) = (
+            cloud.upload_image("private").await,
+            cloud.upload_image("public").await,
+        );
+        let (unseen, _) = cloud.upload_image("public").await;
         for (id, data) in [&private, &public] {
             warm_cache(&cloud.login(OWNER).await, id, data).await;
         }
@@ -189,9 +195,9 @@ async fn cut_off_with_keystone_a_new_token_reads_what_its_project_owns_and_what_
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
-async fn cut_off_with_keystone_another_project_a_reader_and_a_revoked_token_read_nothing() {
-    Cloud::for_each_upstream(verifying, async |cloud| {
-        let (id, data) = cloud.image("private").await;
+async fn offline_with_keystone_unauthorized_tokens_fail() {
+    Cloud::for_each_upstream(keystone_edge_setup, async |cloud| {
+        let (id, data) = cloud.upload_image("private").await;
         warm_cache(&cloud.login(OWNER).await, &id, &data).await;
         cloud.cut_link().await;
         let stranger = cloud.login(OUTSIDER).await;
@@ -204,7 +210,7 @@ async fn cut_off_with_keystone_another_project_a_reader_and_a_revoked_token_read
 
         let token = token(OWNER).await;
         assert_downloads(&cloud.with_token(&token), &id, &data).await;
-        keystone().await.revoke(&token).await;
+        shared_keystone().await.revoke(&token).await;
         assert_refused(&cloud.with_token(&token), &id, 503).await;
     })
     .await;
@@ -212,10 +218,10 @@ async fn cut_off_with_keystone_another_project_a_reader_and_a_revoked_token_read
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
-async fn no_token_is_in_the_log_or_the_data_directory_of_an_edge() {
-    let talkative = |keystone: &Keystone| verifying(keystone).set("log.level", "trace");
+async fn edge_never_persists_tokens() {
+    let talkative = |keystone: &Keystone| keystone_edge_setup(keystone).set("log.level", "trace");
     Cloud::for_each_upstream(talkative, async |mut cloud| {
-        let (id, data) = cloud.image("private").await;
+        let (id, data) = cloud.upload_image("private").await;
         let mut tokens = Vec::new();
         for user in [OWNER, COLLEAGUE, OUTSIDER, OWNER] {
             tokens.push(token(user).await);

@@ -10,8 +10,8 @@ use tokio::{process::Command, sync::Mutex};
 
 use crate::{
     SIZE, assert_downloads,
-    cloud::{Cloud, OWNER, keystone, token},
-    fresh_data, variable, warm_cache,
+    cloud::{Cloud, OWNER, shared_keystone, token},
+    fresh_data, path_from_env, warm_cache,
 };
 
 /// A client's upload and download command lines, with `ID` and `FILE` as placeholders for the image ID and the file.
@@ -34,18 +34,18 @@ const SDK: Program = Program {
 };
 
 /// Returns a region name that is unique to this edge.
-fn region(cloud: &Cloud) -> String {
+fn unique_region(cloud: &Cloud) -> String {
     cloud.edge.address().replace([':', '.'], "-")
 }
 
-async fn publish(cloud: &Cloud) {
+async fn register_in_catalog(cloud: &Cloud) {
     // Serialize the calls, because the first one creates the service in the catalog.
     static CATALOG: Mutex<()> = Mutex::const_new(());
     let _turn = CATALOG.lock().await;
     let url = format!("http://{}", cloud.edge.address());
-    (keystone()
+    (shared_keystone()
         .await
-        .add_image_endpoint("public", &region(cloud), &url))
+        .add_image_endpoint("public", &unique_region(cloud), &url))
     .await;
 }
 
@@ -62,10 +62,10 @@ async fn run(cloud: &Cloud, line: &str, id: &str) {
         .args(args)
         .current_dir(cloud.edge.folder())
         .env_clear()
-        .env("PATH", variable("GLIMPSE_CLIENTS"))
+        .env("PATH", path_from_env("GLIMPSE_CLIENTS"))
         .env("HOME", cloud.edge.folder())
-        .env("OS_AUTH_URL", keystone().await.url())
-        .env("OS_REGION_NAME", region(cloud))
+        .env("OS_AUTH_URL", shared_keystone().await.url())
+        .env("OS_REGION_NAME", unique_region(cloud))
         .envs([
             ("OS_USERNAME", OWNER.name),
             ("OS_PASSWORD", PASSWORD),
@@ -90,14 +90,14 @@ impl Program {
     }
 
     async fn check_client(&self, cloud: Cloud) {
-        publish(&cloud).await;
+        register_in_catalog(&cloud).await;
         let uploaded = uuid::Uuid::new_v4().to_string();
         let own = fresh_data();
         std::fs::write(cloud.edge.folder().join("FILE"), &own).unwrap();
         run(&cloud, self.upload, &uploaded).await;
         assert_downloads(&cloud.upstream_client(&token(OWNER).await), &uploaded, &own).await;
 
-        let (id, data) = cloud.image("private").await;
+        let (id, data) = cloud.upload_image("private").await;
         let cold = self.check_download(&cloud, &id, &data).await;
         assert!((SIZE..SIZE + SIZE / 10).contains(&cold), "{cold} bytes");
         let warm = self.check_download(&cloud, &id, &data).await;
@@ -111,7 +111,7 @@ impl Program {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the clients and their cloud: cargo xtask test --stage edge"]
-async fn the_openstack_command_uploads_and_downloads_cold_warm_and_cut_off() {
+async fn openstack_cli_works_through_edge() {
     Cloud::for_each_upstream(Keystone::setup, async |cloud| {
         OPENSTACK.check_client(cloud).await
     })
@@ -120,7 +120,7 @@ async fn the_openstack_command_uploads_and_downloads_cold_warm_and_cut_off() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the clients and their cloud: cargo xtask test --stage edge"]
-async fn the_glance_command_uploads_and_downloads_cold_warm_and_cut_off() {
+async fn glance_cli_works_through_edge() {
     Cloud::for_each_upstream(Keystone::setup, async |cloud| {
         GLANCE.check_client(cloud).await
     })
@@ -129,16 +129,16 @@ async fn the_glance_command_uploads_and_downloads_cold_warm_and_cut_off() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the clients and their cloud: cargo xtask test --stage edge"]
-async fn openstacksdk_uploads_and_downloads_cold_warm_and_cut_off() {
+async fn openstacksdk_works_through_edge() {
     Cloud::for_each_upstream(Keystone::setup, async |cloud| SDK.check_client(cloud).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the clients and their cloud: cargo xtask test --stage edge"]
-async fn clients_that_first_come_during_a_cut_get_what_the_edge_holds() {
+async fn new_clients_read_cached_images_offline() {
     Cloud::for_each_upstream(Keystone::setup, async |cloud| {
-        publish(&cloud).await;
-        let (id, data) = cloud.image("private").await;
+        register_in_catalog(&cloud).await;
+        let (id, data) = cloud.upload_image("private").await;
         warm_cache(&cloud.login(OWNER).await, &id, &data).await;
         cloud.cut_link().await;
         for program in [OPENSTACK, SDK, GLANCE] {
@@ -150,7 +150,7 @@ async fn clients_that_first_come_during_a_cut_get_what_the_edge_holds() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
-async fn version_discovery_and_new_images_point_at_the_edge_whatever_the_upstream_calls_itself() {
+async fn response_urls_point_at_edge() {
     Cloud::for_each_upstream(Keystone::setup, async |cloud| {
         let base = format!("http://{}", cloud.edge.address());
         let discovers = async || {

@@ -8,7 +8,7 @@ use std::{
 use glimpse_tests::{Fault, FaultProxy, Node, Setup, eventually};
 use serde_json::json;
 
-use crate::{assert_downloads, edge_setup, fresh_data, status, variable};
+use crate::{assert_downloads, edge_setup, fresh_data, path_from_env, status};
 
 /// Sets the clock offset. The file is replaced atomically, because libfaketime reads it on every clock access.
 fn set_clock_offset(clock: &Path, offset: &str) {
@@ -22,7 +22,10 @@ async fn edge_with_clock(setup: Setup, url: &str) -> (Node, PathBuf) {
     let clock = setup.folder().join("clock");
     set_clock_offset(&clock, "+0");
     let edge = edge_setup(setup, url)
-        .env("LD_PRELOAD", variable("GLIMPSE_FAKETIME").to_str().unwrap())
+        .env(
+            "LD_PRELOAD",
+            path_from_env("GLIMPSE_FAKETIME").to_str().unwrap(),
+        )
         .env("FAKETIME_TIMESTAMP_FILE", clock.to_str().unwrap())
         .env("FAKETIME_NO_CACHE", "1")
         .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
@@ -30,7 +33,7 @@ async fn edge_with_clock(setup: Setup, url: &str) -> (Node, PathBuf) {
 }
 
 /// Returns the years of the first and last timestamps in the edge's log.
-fn years(edge: &Node) -> [i32; 2] {
+fn logged_years(edge: &Node) -> [i32; 2] {
     let log = edge.log();
     let stamps = log
         .split(['"', ' ', '\n'])
@@ -51,7 +54,7 @@ async fn cut_link(line: &FaultProxy, edge: &Node) {
 
 #[tokio::test]
 #[ignore = "needs libfaketime: cargo xtask test --stage edge"]
-async fn a_clock_that_jumps_ahead_ends_no_right() {
+async fn forward_clock_jump_expires_no_authorization() {
     let origin = Node::start().await;
     let data = fresh_data();
     let id = origin.client().create_active(json!({}), data.clone()).await;
@@ -64,13 +67,13 @@ async fn a_clock_that_jumps_ahead_ends_no_right() {
     for seconds in ["age", "glimpse-offline"] {
         assert!(response.header(seconds).unwrap().parse::<u32>().unwrap() < 3600);
     }
-    let [first, last] = years(&edge);
+    let [first, last] = logged_years(&edge);
     assert!(last - first > 15, "the clock has not jumped");
 }
 
 #[tokio::test]
 #[ignore = "needs libfaketime: cargo xtask test --stage edge"]
-async fn a_clock_that_jumps_back_makes_no_right_last_longer() {
+async fn backward_clock_jump_extends_no_authorization() {
     let origin = Setup::new().set("api.chunks", false).start().await;
     let data = fresh_data();
     let proxy = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
@@ -95,6 +98,6 @@ async fn a_clock_that_jumps_back_makes_no_right_last_longer() {
     comes_to(&ids[0], 404).await;
     cut_link(&proxy, &edge).await;
     comes_to(&ids[1], 503).await;
-    let [first, last] = years(&edge);
+    let [first, last] = logged_years(&edge);
     assert!(first - last > 15, "the clock has not jumped");
 }

@@ -7,7 +7,7 @@ use glimpse_tests::{Client, Fault, FaultProxy, Keystone, Node, Script, Setup, ev
 use serde_json::json;
 use tokio::sync::OnceCell;
 
-use crate::{edge_setup, fresh_data, status, variable};
+use crate::{edge_setup, fresh_data, path_from_env, status};
 
 /// A Keystone user that has a single role in one project.
 #[derive(Clone, Copy)]
@@ -34,13 +34,15 @@ pub const OUTSIDER: User = user("stranger", "strangers", "member");
 const PUBLIC_ENDPOINT: &str = "http://127.0.0.1:1";
 
 /// Returns the Keystone that all tests share, because it takes seconds to start. It stops when this process exits.
-pub async fn keystone() -> &'static Keystone {
+pub async fn shared_keystone() -> &'static Keystone {
     static SHARED: OnceCell<Keystone> = OnceCell::const_new();
     SHARED
         .get_or_init(async || {
             let keystone = Keystone::start().await;
             for user in [OWNER, COLLEAGUE, READER, OUTSIDER] {
-                keystone.user(user.name, user.project, &[user.role]).await;
+                keystone
+                    .create_user(user.name, user.project, &[user.role])
+                    .await;
             }
             // Glance looks up the identity endpoint in the catalog.
             let url = keystone.url();
@@ -52,7 +54,7 @@ pub async fn keystone() -> &'static Keystone {
 
 /// Returns a newly issued token for the user.
 pub async fn token(user: User) -> String {
-    keystone().await.token(user.name, user.project).await
+    shared_keystone().await.token(user.name, user.project).await
 }
 
 /// Returns the `host:port` of the Glance service that all tests share.
@@ -60,12 +62,12 @@ async fn glance_address() -> String {
     static SHARED: OnceCell<(Script, String)> = OnceCell::const_new();
     let start = async || {
         let configuration = include_str!("../../edge/reference.conf")
-            .replace("{keystone}", &keystone().await.url())
+            .replace("{keystone}", &shared_keystone().await.url())
             + &format!("token_cache_time = -1\n[DEFAULT]\npublic_endpoint = {PUBLIC_ENDPOINT}\n");
         let mut serve = Command::new("python3");
         serve
             .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("differential/serve.py"))
-            .arg(variable("GLIMPSE_REFERENCE"))
+            .arg(path_from_env("GLIMPSE_REFERENCE"))
             .arg(Path::new(env!("CARGO_TARGET_TMPDIR")).join("edge"))
             .arg(configuration);
         Script::start(&mut serve).await
@@ -93,7 +95,7 @@ impl Cloud {
     pub async fn for_each_upstream(setup: impl Fn(&Keystone) -> Setup, test: impl AsyncFn(Self)) {
         for upstream in [Upstream::Glimpse, Upstream::Reference] {
             println!("upstream: {upstream:?}");
-            test(Self::start(upstream, setup(keystone().await)).await).await;
+            test(Self::start(upstream, setup(shared_keystone().await)).await).await;
         }
     }
 
@@ -101,7 +103,7 @@ impl Cloud {
         let (address, node) = match upstream {
             Upstream::Reference => (glance_address().await, None),
             Upstream::Glimpse => {
-                let node = (keystone().await.setup())
+                let node = (shared_keystone().await.setup())
                     .set("auth.keystone.token_cache_time", "0s")
                     .set("api.public_endpoint", PUBLIC_ENDPOINT);
                 let node = node.start().await;
@@ -134,11 +136,11 @@ impl Cloud {
     }
 
     /// Creates an image owned by [`OWNER`] directly at the upstream, and returns its ID and data.
-    pub async fn image(&self, visibility: &str) -> (String, Bytes) {
+    pub async fn upload_image(&self, visibility: &str) -> (String, Bytes) {
         let owner = self.upstream_client(&token(OWNER).await);
         let data = fresh_data();
         let id = owner.create_active(json!({}), data.clone()).await;
-        let admin = self.upstream_client(&keystone().await.admin_token().await);
+        let admin = self.upstream_client(&shared_keystone().await.admin_token().await);
         let changed = admin.replace(&id, "visibility", visibility.into()).await;
         changed.expect(200);
         (id, data)

@@ -106,7 +106,7 @@ impl Nginx {
     /// Reads a range of the uncached image through the edge, then downloads the whole image until it is a cache hit
     /// verified by its hash.
     async fn assert_read_through(&self, edge: &Node) {
-        let client = caller(edge);
+        let client = client_with_token(edge);
         let part = client.range(ID, "bytes=3145000-3146999").await.expect(206);
         assert!(part.body == self.data[3_145_000..3_147_000] && !is_hit(&part));
         assert_eq!(warm_cache(&client, ID, &self.data).await, "hash");
@@ -135,13 +135,13 @@ impl Drop for Nginx {
     }
 }
 
-fn caller(edge: &Node) -> Client {
+fn client_with_token(edge: &Node) -> Client {
     edge.client().with_header("x-auth-token", "any")
 }
 
 #[tokio::test]
 #[ignore = "needs nginx: cargo xtask test --stage edge"]
-async fn a_file_at_the_url_of_an_image_is_fetched_once_also_below_a_path_prefix() {
+async fn static_upstream_file_is_fetched_once() {
     for prefix in ["", "/cloud/image"] {
         let options = Options {
             prefix,
@@ -155,7 +155,7 @@ async fn a_file_at_the_url_of_an_image_is_fetched_once_also_below_a_path_prefix(
 
 #[tokio::test]
 #[ignore = "needs nginx: cargo xtask test --stage edge"]
-async fn with_tls_of_a_private_authority_http2_is_spoken_where_it_is_offered() {
+async fn http2_is_negotiated_with_private_ca() {
     for (listen, protocol) in [("ssl http2", "HTTP/2.0"), ("ssl", "HTTP/1.1")] {
         let options = Options {
             listen,
@@ -170,7 +170,7 @@ async fn with_tls_of_a_private_authority_http2_is_spoken_where_it_is_offered() {
 
 #[tokio::test]
 #[ignore = "needs nginx: cargo xtask test --stage edge"]
-async fn http2_without_tls_is_spoken_on_wish() {
+async fn cleartext_http2_can_be_enabled() {
     let options = Options {
         listen: "http2",
         ..Options::default()
@@ -182,7 +182,7 @@ async fn http2_without_tls_is_spoken_on_wish() {
 
 #[tokio::test]
 #[ignore = "needs nginx: cargo xtask test --stage edge"]
-async fn with_http2_clients_that_take_nothing_hold_up_no_other() {
+async fn stalled_http2_streams_block_no_others() {
     let options = Options {
         listen: "http2",
         ..Options::default()
@@ -194,17 +194,17 @@ async fn with_http2_clients_that_take_nothing_hold_up_no_other() {
     let path = format!("/v2/images/{ID}/file?passed");
     let mut standing = Vec::new();
     for _ in 0..32 {
-        let download = caller(&edge).call("GET", &path).open().await;
+        let download = client_with_token(&edge).call("GET", &path).open().await;
         assert_eq!(download.status(), 200);
         standing.push(download);
     }
-    assert!(caller(&edge).get(&path).await.expect(200).body == nginx.data);
+    assert!(client_with_token(&edge).get(&path).await.expect(200).body == nginx.data);
     nginx.assert_read_through(&edge).await;
 }
 
 #[tokio::test]
 #[ignore = "needs nginx: cargo xtask test --stage edge"]
-async fn an_upstream_without_ranges_gives_ranges_at_the_edge() {
+async fn edge_serves_ranges_without_upstream_support() {
     let options = Options {
         server: "max_ranges 0;",
         ..Options::default()
@@ -220,7 +220,7 @@ async fn an_upstream_without_ranges_gives_ranges_at_the_edge() {
 
 #[tokio::test]
 #[ignore = "needs nginx: cargo xtask test --stage edge"]
-async fn no_request_goes_to_a_certificate_of_an_unknown_authority_or_for_another_name() {
+async fn untrusted_upstream_certificate_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let [_, _, another] = certificates(folder.path(), "127.0.0.1");
     for (name, trusted) in [
@@ -244,8 +244,8 @@ async fn no_request_goes_to_a_certificate_of_an_unknown_authority_or_for_another
         })
         .await;
         assert!(cause.contains("certificate"), "{cause}");
-        caller(&edge).download(ID).await.expect(503);
-        caller(&edge).list("").await;
+        client_with_token(&edge).download(ID).await.expect(503);
+        client_with_token(&edge).list("").await;
         assert_eq!(nginx.logged_responses(), []);
     }
 }

@@ -11,7 +11,7 @@ async fn start_with_cached_image() -> (Node, SmallDisk) {
     let disk = SmallDisk::mount(setup.folder().join("data"), "96m");
     let images = setup.folder().join("data/images");
     let node = setup
-        .store("path", images.to_str().unwrap())
+        .set_store_key("path", images.to_str().unwrap())
         .set("node.keep_free", "16MiB")
         .set("cache.keep_free", "16MiB")
         .set("cache.size", "32MiB")
@@ -19,12 +19,12 @@ async fn start_with_cached_image() -> (Node, SmallDisk) {
         .set("registry.segment_size", "4MiB")
         .start()
         .await;
-    cache_an_image(&node).await;
+    cache_image(&node).await;
     (node, disk)
 }
 
 /// Uploads an image of 24 MiB, and downloads it until it is in the disk cache.
-async fn cache_an_image(node: &Node) {
+async fn cache_image(node: &Node) {
     let id = node
         .client()
         .create_active(json!({}), random_bytes(24 * MIB, 1))
@@ -38,7 +38,7 @@ async fn cache_an_image(node: &Node) {
 
 fn cache_bytes(node: &Node) -> usize {
     use std::os::unix::fs::MetadataExt as _;
-    let segments = node.data().join("cache/segments").read_dir().unwrap();
+    let segments = node.data_dir().join("cache/segments").read_dir().unwrap();
     segments
         .map(|file| file.unwrap().metadata().unwrap().blocks() as usize * 512)
         .sum()
@@ -46,7 +46,7 @@ fn cache_bytes(node: &Node) -> usize {
 
 #[tokio::test]
 #[ignore = "needs root: cargo xtask test --servers"]
-async fn the_cache_makes_room_for_an_upload_and_for_staging() {
+async fn cache_frees_space_for_incoming_data() {
     for route in ["file", "stage"] {
         let (node, _disk) = start_with_cached_image().await;
         let client = node.client();
@@ -64,7 +64,7 @@ async fn the_cache_makes_room_for_an_upload_and_for_staging() {
 
 #[tokio::test]
 #[ignore = "needs root: cargo xtask test --servers"]
-async fn data_that_is_only_announced_takes_no_space_from_the_cache() {
+async fn declared_size_alone_evicts_nothing() {
     let (node, _disk) = start_with_cached_image().await;
     let id = node.client().create_queued(json!({})).await;
     let _stalled = node.stalled_upload(&id, 36 * MIB).await;
@@ -75,7 +75,7 @@ async fn data_that_is_only_announced_takes_no_space_from_the_cache() {
 
 #[tokio::test]
 #[ignore = "needs root: cargo xtask test --servers"]
-async fn clearing_the_cache_frees_the_disk() {
+async fn clearing_cache_frees_disk() {
     let (node, _disk) = start_with_cached_image().await;
     node.client().delete("/v2/cache").await.expect(204);
     eventually("an empty cache", async || {
@@ -100,7 +100,7 @@ async fn start_without_reserve(place: impl FnOnce(Setup, &str) -> Setup) -> (Nod
         .set("cache.memory", "0")
         .start()
         .await;
-    cache_an_image(&node).await;
+    cache_image(&node).await;
     (node, disk)
 }
 
@@ -108,7 +108,8 @@ async fn start_without_reserve(place: impl FnOnce(Setup, &str) -> Setup) -> (Nod
 #[ignore = "needs root: cargo xtask test --servers"]
 async fn upload_reclaims_cache_space_without_reserve() {
     for is_size_declared in [false, true] {
-        let (node, _disk) = start_without_reserve(|setup, path| setup.store("path", path)).await;
+        let (node, _disk) =
+            start_without_reserve(|setup, path| setup.set_store_key("path", path)).await;
         let client = node.client();
         let id = client.create_queued(json!({})).await;
         let data = random_bytes(20 * MIB, 2);
@@ -126,13 +127,13 @@ async fn upload_reclaims_cache_space_without_reserve() {
 
 #[tokio::test]
 #[ignore = "needs root: cargo xtask test --servers"]
-async fn the_cache_makes_room_for_a_resumable_upload_without_keep_free() {
+async fn cache_frees_space_for_resumable_upload() {
     let (node, _disk) =
         start_without_reserve(|setup, path| setup.set("import.staging_dir", path)).await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
     client
-        .file(&id)
+        .upload_request(&id)
         .header("upload-complete", "?0")
         .header("upload-length", &(48 * MIB).to_string())
         .body(random_bytes(44 * MIB, 2))

@@ -130,7 +130,7 @@ async fn three_nodes_survive_random_writes_that_fill_their_disks() {
 
 #[tokio::test]
 #[ignore = "needs root: cargo xtask test --servers"]
-async fn a_node_starts_on_a_disk_that_another_program_has_filled() {
+async fn node_starts_on_full_disk() {
     let (setup, disk) = on_small_disk(Setup::new());
     let mut node = setup.start().await;
     let client = node.client();
@@ -151,7 +151,7 @@ async fn a_node_starts_on_a_disk_that_another_program_has_filled() {
 
 #[tokio::test]
 #[ignore = "needs root: cargo xtask test --servers"]
-async fn registry_space_is_shared() {
+async fn one_project_cannot_exhaust_registry_space() {
     let (setup, _disk) = on_small_disk(Setup::trusted());
     let node = setup.start().await;
     let greedy = node.client_of(&Persona::member("greedy"));
@@ -173,7 +173,7 @@ async fn registry_space_is_shared() {
 
 #[tokio::test]
 #[ignore = "needs root: cargo xtask test --servers"]
-async fn a_snapshot_that_does_not_fit_is_refused_until_there_is_room() {
+async fn snapshot_install_waits_for_disk_space() {
     let port = free_port();
     let setup = Setup::new().set("registry.checkpoint_size", "1MiB");
     let mut first = setup.member(&[port], 0).start().await;
@@ -196,7 +196,7 @@ async fn a_snapshot_that_does_not_fit_is_refused_until_there_is_room() {
     let joined = second.command(&["cluster", "join", &member]).await;
     assert_eq!(joined.code, Some(0), "{joined:?}");
     // This leaves room for the log and for receiving 6 MB, but not for installing them.
-    let filler = second.data().join("filler");
+    let filler = second.data_dir().join("filler");
     std::fs::write(&filler, vec![1_u8; 42 * crate::MIB]).unwrap();
     second.spawn();
     second.wait_for_log("installing the snapshot needs").await;

@@ -10,12 +10,12 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{shared, with_token};
+use super::{shared_keystone, with_token};
 
 const MIB: usize = 1 << 20;
 
 /// Creates an operator's working directory with a `clouds.yaml` that contains the given clouds.
-fn folder(clouds: &Value) -> TempDir {
+fn folder_with_clouds_yaml(clouds: &Value) -> TempDir {
     let folder = tempfile::tempdir().unwrap();
     let text = json!({"clouds": clouds}).to_string();
     fs::write(folder.path().join("clouds.yaml"), text).unwrap();
@@ -52,9 +52,11 @@ async fn register_endpoint(keystone: &Keystone, node: &Node, region: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn commands_log_in_by_every_way_and_find_the_node_in_the_catalog() {
-    let keystone = shared().await;
-    let (user, project) = keystone.user("operator", "office", &["member"]).await;
+async fn commands_support_every_login_method() {
+    let keystone = shared_keystone().await;
+    let (user, project) = keystone
+        .create_user("operator", "office", &["member"])
+        .await;
     let node = keystone.setup().start().await;
     register_endpoint(keystone, &node, "Here").await;
     let token = keystone.token("operator", "office").await;
@@ -64,7 +66,7 @@ async fn commands_log_in_by_every_way_and_find_the_node_in_the_catalog() {
     let created = &created["application_credential"];
     let url = keystone.url();
     let auth = json!({"auth_url": url, "username": "operator", "project_name": "office"});
-    let folder = folder(&json!({
+    let folder = folder_with_clouds_yaml(&json!({
         "password": {"auth": auth, "region_name": "Here"},
         "regions": {"auth": auth, "regions": ["Away", "Here"]},
         "credential": {
@@ -145,16 +147,18 @@ async fn commands_log_in_by_every_way_and_find_the_node_in_the_catalog() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn a_member_follows_an_import_past_its_token_and_cancels_it() {
+async fn import_command_outlives_its_token() {
     let keystone = Keystone::with_token_lifetime(8).await;
-    keystone.user("operator", "office", &["member"]).await;
+    keystone
+        .create_user("operator", "office", &["member"])
+        .await;
     let node = keystone.setup().http_store("web").start().await;
     register_endpoint(&keystone, &node, "RegionOne").await;
     let url = keystone.url();
     let auth = json!({
         "auth_url": url, "username": "operator", "project_name": "office", "password": PASSWORD,
     });
-    let folder = folder(&json!({"only": {"auth": auth}}));
+    let folder = folder_with_clouds_yaml(&json!({"only": {"auth": auth}}));
     let web = WebServer::serve(WebPage::new(random_bytes(4 * MIB, 1))).await;
     let address = format!("127.0.0.1:{}", web.port);
     let proxy = FaultProxy::start(address, Fault::Stall, MIB as u64, 1).await;
@@ -193,9 +197,11 @@ async fn a_member_follows_an_import_past_its_token_and_cancels_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn a_node_with_a_certificate_of_its_own_is_trusted_by_cacert_only() {
-    let keystone = shared().await;
-    keystone.user("operator", "office", &["member"]).await;
+async fn private_certificate_requires_cacert() {
+    let keystone = shared_keystone().await;
+    keystone
+        .create_user("operator", "office", &["member"])
+        .await;
     let setup = keystone.setup();
     let (cert, key) = TestCertificate::generate().write(setup.folder());
     let text = |path: &std::path::Path| path.to_string_lossy().into_owned();
@@ -210,7 +216,7 @@ async fn a_node_with_a_certificate_of_its_own_is_trusted_by_cacert_only() {
         "auth_url": keystone.url(), "username": "operator", "project_name": "office",
         "password": PASSWORD,
     });
-    let folder = folder(&json!({
+    let folder = folder_with_clouds_yaml(&json!({
         "plain": {"auth": auth, "region_name": "Secure"},
         "trusting": {"auth": auth, "region_name": "Secure", "cacert": text(&cert)},
         "careless": {"auth": auth, "region_name": "Secure", "verify": false},
@@ -237,13 +243,14 @@ async fn a_node_with_a_certificate_of_its_own_is_trusted_by_cacert_only() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn an_edge_is_set_up_from_the_catalog_and_filled_by_a_login() {
-    let keystone = shared().await;
-    keystone.user("placer", "branch", &["member"]).await;
+async fn edge_commands_use_keystone_login() {
+    let keystone = shared_keystone().await;
+    keystone.create_user("placer", "branch", &["member"]).await;
     let node = keystone.setup().start().await;
     register_endpoint(keystone, &node, "Centre").await;
     let auth = json!({"auth_url": keystone.url(), "username": "placer", "password": PASSWORD, "project_name": "branch"});
-    let folder = folder(&json!({"centre": {"auth": auth, "region_name": "Centre"}}));
+    let folder =
+        folder_with_clouds_yaml(&json!({"centre": {"auth": auth, "region_name": "Centre"}}));
     let [listen, admin] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
     let mut args = vec!["edge", "up", "--os-cloud", "centre", "--no-start"];
     args.extend(["--listen", &listen, "--admin-listen", &admin]);

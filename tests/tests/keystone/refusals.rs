@@ -8,10 +8,10 @@ use super::with_token;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn only_a_refusal_of_the_nodes_account_is_an_outage() {
+async fn only_service_account_rejection_counts_as_outage() {
     let keystone = Keystone::start().await;
-    let (trustor, project) = keystone.user("demo", "demo", &["member"]).await;
-    let (trustee, _) = keystone.user("other", "other", &["member"]).await;
+    let (trustor, project) = keystone.create_user("demo", "demo", &["member"]).await;
+    let (trustee, _) = keystone.create_user("other", "other", &["member"]).await;
     let trust = json!({"trust": {
         "trustor_user_id": trustor, "trustee_user_id": trustee, "project_id": project,
         "impersonation": false, "roles": [{"name": "member"}],

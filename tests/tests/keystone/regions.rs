@@ -10,10 +10,12 @@ const STAGE: &str = "image_stage_total";
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn limits_without_a_region_apply_only_if_the_region_has_none() {
+async fn regionless_limits_apply_as_fallback() {
     let keystone = Keystone::start().await;
-    let (_, project) = keystone.user("demo", "demo", &["member"]).await;
-    let (service, _) = keystone.user("glance", "service", &["service"]).await;
+    let (_, project) = keystone.create_user("demo", "demo", &["member"]).await;
+    let (service, _) = keystone
+        .create_user("glance", "service", &["service"])
+        .await;
     keystone.grant("/system", &service, &["reader"]).await;
     let regional = [(COUNT, 10), (SIZE, 20)];
     keystone

@@ -9,17 +9,17 @@ use glimpse_tests::{
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::{shared, with_token};
+use super::{shared_keystone, with_token};
 
 const MIB: usize = 1 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn command_and_worker_log_in_to_each_site_by_itself_and_again_when_their_tokens_end() {
-    let keystone = shared().await;
-    let (reader, _) = keystone.user("fetcher", "sites", &["admin"]).await;
-    let (writer, _) = keystone.user("bringer", "sites", &["admin"]).await;
-    keystone.user("watcher", "sites", &["admin"]).await;
+async fn replication_renews_tokens_for_each_site() {
+    let keystone = shared_keystone().await;
+    let (reader, _) = keystone.create_user("fetcher", "sites", &["admin"]).await;
+    let (writer, _) = keystone.create_user("bringer", "sites", &["admin"]).await;
+    keystone.create_user("watcher", "sites", &["admin"]).await;
     let path = format!("/users/{writer}/application_credentials");
     let body = json!({"application_credential": {"name": "sites"}});
     let token = keystone.token("bringer", "sites").await;
@@ -56,7 +56,7 @@ async fn command_and_worker_log_in_to_each_site_by_itself_and_again_when_their_t
     keystone.add_image_endpoint("public", "Near", &plain).await;
     let watcher = keystone.token("watcher", "sites").await;
     let here = with_token(&local, &watcher);
-    let there = Client::secure(&format!("https://{}", remote.address()), &certificate, None);
+    let there = Client::with_tls(&format!("https://{}", remote.address()), &certificate, None);
     let (anybody, there) = (there.clone(), there.with_header("x-auth-token", &watcher));
 
     let kept = here

@@ -26,7 +26,7 @@ impl Model {
         }
         for id in self.ids() {
             let shown = client.show(&id).await;
-            let Some(image) = self.visible(caller, &id) else {
+            let Some(image) = self.visible_image(caller, &id) else {
                 assert_eq!(shown.status, 404, "{} {id}", caller.user);
                 continue;
             };

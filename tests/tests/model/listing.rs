@@ -12,14 +12,14 @@ use crate::step::Listing;
 
 impl Model {
     pub(super) fn list(&self, caller: &Persona, listing: &Listing) -> Expected {
-        let mut rows = self.rows(caller, listing);
+        let mut rows = self.matching_images(caller, listing);
         if let Some(marker) = &listing.marker {
             let marker = self.images.get(marker).or(self.deleted.get(marker));
             let Some(marker) = marker.filter(|image| lookup_finds(caller, image)) else {
                 return expect_error(&[400]);
             };
             // The marker defines the position even if the filters exclude the marker image.
-            rows.retain(|image| self.order_of(listing, image, marker).is_gt());
+            rows.retain(|image| self.compare_by_sort_key(listing, image, marker).is_gt());
         }
         let limit = listing.limit.min(PAGE);
         let full = limit > 0 && rows.len() >= limit;
@@ -40,7 +40,7 @@ impl Model {
 
     /// Returns the IDs that a client gets by following all pages of a listing.
     pub(crate) fn all_pages(&self, caller: &Persona, listing: &Listing) -> Vec<String> {
-        let rows = self.rows(caller, listing);
+        let rows = self.matching_images(caller, listing);
         let mut ids = Vec::new();
         let mut at = 0;
         loop {
@@ -55,7 +55,7 @@ impl Model {
     }
 
     /// Returns the images that the listing's query finds, in sort order, before the policy is applied.
-    fn rows(&self, caller: &Persona, listing: &Listing) -> Vec<&Image> {
+    fn matching_images(&self, caller: &Persona, listing: &Listing) -> Vec<&Image> {
         let member_status = listing.filter_value("member_status").unwrap_or("accepted");
         let visibility = listing.filter_value("visibility").unwrap_or_default();
         let hidden = listing.filter_value("os_hidden") == Some("true");
@@ -80,12 +80,12 @@ impl Model {
                 && filters.all(|(key, value)| matches(image, key, value))
         });
         let mut images: Vec<&Image> = listed.collect();
-        images.sort_by(|one, other| self.order_of(listing, one, other));
+        images.sort_by(|one, other| self.compare_by_sort_key(listing, one, other));
         images
     }
 
     /// Compares two images by the listing's sort key. Ties are broken by creation order, in the same direction.
-    fn order_of(&self, listing: &Listing, one: &Image, other: &Image) -> Ordering {
+    fn compare_by_sort_key(&self, listing: &Listing, one: &Image, other: &Image) -> Ordering {
         let row = |image: &Image| self.order.iter().position(|id| *id == image.id);
         let (key, ascending) = listing.sort.unwrap_or(("created_at", false));
         let order = match key {
@@ -105,7 +105,7 @@ impl Model {
 }
 
 /// Returns whether `value` matches a filter of the form `a`, `eq:a` or `in:a,b`.
-fn any_of(filter: &str, value: &str) -> bool {
+fn matches_filter_value(filter: &str, value: &str) -> bool {
     match filter.split_once(':') {
         Some(("in", list)) => list.split(',').any(|one| one == value),
         Some((_, one)) => one == value,
@@ -116,7 +116,10 @@ fn any_of(filter: &str, value: &str) -> bool {
 fn matches(image: &Image, key: &str, value: &str) -> bool {
     match key {
         "visibility" | "os_hidden" | "member_status" => true,
-        "name" => image.name.as_str().is_some_and(|name| any_of(value, name)),
+        "name" => image
+            .name
+            .as_str()
+            .is_some_and(|name| matches_filter_value(value, name)),
         "created_at" => {
             let (operator, time) = match value.split_once(':') {
                 Some((operator, time)) if !operator.contains('-') => (operator, time),
@@ -134,7 +137,7 @@ fn matches(image: &Image, key: &str, value: &str) -> bool {
             }
         }
         "tag" => image.tags.contains(value),
-        "status" => any_of(value, image.status),
+        "status" => matches_filter_value(value, image.status),
         "owner" => image.owner.as_deref() == Some(value),
         "protected" => image.protected.to_string() == value,
         "size_min" => {

@@ -185,7 +185,7 @@ impl Model {
     }
 
     /// Returns the image if it is visible to the caller.
-    pub(crate) fn visible(&self, caller: &Persona, id: &str) -> Option<&Image> {
+    pub(crate) fn visible_image(&self, caller: &Persona, id: &str) -> Option<&Image> {
         self.images.get(id).filter(|image| can_see(caller, image))
     }
 
@@ -283,11 +283,11 @@ impl Model {
 
     /// Returns the expected response to a step for this caller, and prepares the step's change.
     pub(crate) fn apply(&mut self, caller: &Persona, step: &Step) -> Expected {
-        let mut wanted = self.unconditional(caller, step);
+        let mut wanted = self.apply_without_precondition(caller, step);
         let (Step::Patch { id, tag, .. } | Step::Delete { id, tag }) = step else {
             return wanted;
         };
-        let (Some(tag), Some(_)) = (tag, self.visible(caller, id)) else {
+        let (Some(tag), Some(_)) = (tag, self.visible_image(caller, id)) else {
             return wanted;
         };
         let last = self.etags_seen(id).last() == Some(tag);
@@ -310,7 +310,7 @@ impl Model {
         wanted
     }
 
-    fn unconditional(&mut self, caller: &Persona, step: &Step) -> Expected {
+    fn apply_without_precondition(&mut self, caller: &Persona, step: &Step) -> Expected {
         self.pending = None;
         match step {
             Step::Create { body } => self.create(caller, body),
@@ -327,7 +327,7 @@ impl Model {
             | Step::Decide { id, .. }
             | Step::Members { id }
             | Step::Deactivate { id }
-            | Step::Reactivate { id } => match self.visible(caller, id).cloned() {
+            | Step::Reactivate { id } => match self.visible_image(caller, id).cloned() {
                 Some(image) => self.on_image(caller, step, image),
                 None => match step {
                     Step::Patch { id, operations, .. } => {

@@ -106,7 +106,7 @@ impl Step {
     pub(crate) fn random(random: &mut Random, rules: &Model) -> Self {
         let known = rules.ids();
         let id = if known.is_empty() || random.one_in(30) {
-            any_id(random)
+            random_id(random)
         } else {
             // Prefer the newest images, so that sequences of steps act on the same image.
             let from = known.len().saturating_sub(8);
@@ -132,7 +132,7 @@ impl Step {
                 } else {
                     (*random.pick(&read)).clone()
                 };
-                let tag = tag(random, rules, &id);
+                let tag = random_if_match(random, rules, &id);
                 // A rename is rarely rejected for other reasons, so the `ETag` decides the outcome.
                 let name = |random: &mut Random| Operation {
                     op: "replace",
@@ -143,7 +143,9 @@ impl Step {
                     vec![name(random)]
                 } else {
                     let count = 1 + random.below(3);
-                    (0..count).map(|_| operation(random, rules)).collect()
+                    (0..count)
+                        .map(|_| random_operation(random, rules))
+                        .collect()
                 };
                 Self::Patch {
                     id,
@@ -152,7 +154,7 @@ impl Step {
                 }
             }
             11..=12 => Self::Delete {
-                tag: tag(random, rules, &id),
+                tag: random_if_match(random, rules, &id),
                 id,
             },
             13..=15 => {
@@ -184,7 +186,7 @@ impl Step {
             24 => Self::Members { id },
             25 => Self::Deactivate { id },
             26 => Self::Reactivate { id },
-            _ => Self::List(listing(random, rules, id)),
+            _ => Self::List(random_listing(random, rules, id)),
         }
     }
 
@@ -261,7 +263,7 @@ fn if_match(client: &Client, tag: Option<&String>) -> Client {
 }
 
 /// Picks an `If-Match` value: none, or an `ETag` seen for this image, usually the latest.
-fn tag(random: &mut Random, rules: &Model, id: &str) -> Option<String> {
+fn random_if_match(random: &mut Random, rules: &Model, id: &str) -> Option<String> {
     let seen = rules.etags_seen(id);
     if seen.is_empty() || random.one_in(4) {
         return None;
@@ -274,7 +276,7 @@ fn tag(random: &mut Random, rules: &Model, id: &str) -> Option<String> {
 }
 
 /// Returns a random, unused image ID.
-fn any_id(random: &mut Random) -> String {
+fn random_id(random: &mut Random) -> String {
     let bytes = random.bytes(16);
     uuid::Uuid::from_slice(&bytes)
         .expect("16 bytes")
@@ -287,7 +289,7 @@ fn new_image(random: &mut Random, rules: &Model, known: &[String]) -> Value {
         let id = if random.one_in(2) && !known.is_empty() {
             random.pick(known).clone()
         } else {
-            any_id(random)
+            random_id(random)
         };
         body["id"] = json!(id);
     }
@@ -308,7 +310,7 @@ fn new_image(random: &mut Random, rules: &Model, known: &[String]) -> Value {
         body["os_hidden"] = json!(true);
     }
     if random.one_in(8) {
-        body["owner"] = owner(random, rules);
+        body["owner"] = random_owner(random, rules);
     }
     for _ in 0..random.below(6) {
         body[*random.pick(&KEYS)] = json!(random.pick(&WORDS));
@@ -321,7 +323,7 @@ fn new_image(random: &mut Random, rules: &Model, known: &[String]) -> Value {
 }
 
 /// Returns a random project, or null for no owner.
-fn owner(random: &mut Random, rules: &Model) -> Value {
+fn random_owner(random: &mut Random, rules: &Model) -> Value {
     if random.one_in(3) {
         Value::Null
     } else {
@@ -329,14 +331,14 @@ fn owner(random: &mut Random, rules: &Model) -> Value {
     }
 }
 
-fn operation(random: &mut Random, rules: &Model) -> Operation {
+fn random_operation(random: &mut Random, rules: &Model) -> Operation {
     let (key, value) = match random.below(12) {
         0 => ("name", json!(random.pick(&WORDS))),
         1 | 2 => ("visibility", json!(random.pick(&VISIBILITIES))),
         3 => ("protected", json!(random.one_in(2))),
         4 => ("os_hidden", json!(random.one_in(2))),
         5 => ("min_ram", json!(random.below(4))),
-        6 => ("owner", owner(random, rules)),
+        6 => ("owner", random_owner(random, rules)),
         7 => {
             let tags: Vec<&str> = (0..random.below(8)).map(|_| *random.pick(&WORDS)).collect();
             ("tags", json!(tags))
@@ -352,11 +354,11 @@ fn operation(random: &mut Random, rules: &Model) -> Operation {
     }
 }
 
-fn listing(random: &mut Random, rules: &Model, id: String) -> Listing {
+fn random_listing(random: &mut Random, rules: &Model, id: String) -> Listing {
     let keys = ["id", "name", "status", "size", "disk_format", "created_at"];
     let mut filters: Vec<(String, String)> = Vec::new();
     for _ in 0..random.below(4) {
-        let (key, value) = filter(random, rules, &id);
+        let (key, value) = random_filter(random, rules, &id);
         // Use each filter key only once, except `tag`.
         if key == "tag" || filters.iter().all(|(known, _)| *known != key) {
             filters.push((key, value));
@@ -376,7 +378,7 @@ fn listing(random: &mut Random, rules: &Model, id: String) -> Listing {
     }
 }
 
-fn filter(random: &mut Random, rules: &Model, id: &str) -> (String, String) {
+fn random_filter(random: &mut Random, rules: &Model, id: &str) -> (String, String) {
     let word = (*random.pick(&WORDS)).to_owned();
     let (key, value) = match random.below(15) {
         0 => ("name", word),

@@ -9,16 +9,18 @@ use crate::{
     compute::{Compute, InstanceDisk},
     guest::Guest,
     host::{Host, MIB},
-    prepared,
+    path_from_env,
     qcow2::to_qcow2,
 };
 
 /// Returns the Debian disk as an image of this format.
-fn debian(format: &str) -> Bytes {
+fn debian_image(format: &str) -> Bytes {
     let image = NamedTempFile::new().unwrap();
     let mut convert = Command::new("qemu-img");
     convert.args(["convert", "-f", "raw", "-O", format]);
-    convert.arg(prepared("GLIMPSE_DEBIAN")).arg(image.path());
+    convert
+        .arg(path_from_env("GLIMPSE_DEBIAN"))
+        .arg(image.path());
     assert!(convert.status().unwrap().success());
     fs::read(image.path()).unwrap().into()
 }
@@ -43,7 +45,9 @@ async fn make_disk_like_stock_nova(host: &Host, id: &str, force_raw_images: bool
 
 async fn boot_seeded(format: &str, force_raw_images: bool, backing_format: &str) {
     let mut host = Host::start(force_raw_images).await;
-    let id = host.offer("seeded", format, &debian(format)).await;
+    let id = host
+        .upload_to_nova_cache("seeded", format, &debian_image(format))
+        .await;
     // A seeded image needs no edge.
     host.edge.kill();
     let disk = make_disk_like_stock_nova(&host, &id, force_raw_images).await;
@@ -53,10 +57,10 @@ async fn boot_seeded(format: &str, force_raw_images: bool, backing_format: &str)
 
 async fn boot_lazy(format: &str, force_raw_images: bool, kind: &str) {
     let mut host = Host::start(force_raw_images).await;
-    let data = debian(format);
+    let data = debian_image(format);
     // That is enough for Nova's inspection, and far less than a boot reads.
     host.link.pause_after(8 * MIB as u64);
-    let id = host.offer("lazy", format, &data).await;
+    let id = host.upload_to_nova_cache("lazy", format, &data).await;
     assert!(
         host.link.bytes_forwarded() < MIB as u64,
         "the offer fetched image data"
@@ -79,7 +83,7 @@ async fn boot_before_completion(
     let mut has_waited = false;
     while guest.is_running() {
         has_waited = has_waited || host.awaited_chunk(&guest, &image).is_some();
-        host.feed(&guest).await;
+        host.release_some_data(&guest).await;
     }
     guest.finish().await;
     assert!(has_waited, "the guest never waited for a missing chunk");
@@ -88,41 +92,43 @@ async fn boot_before_completion(
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Nova, QEMU and FUSE: cargo xtask test --stage nova"]
-async fn debian_boots_from_a_seeded_raw_image() {
+async fn debian_boots_from_seeded_raw_image() {
     boot_seeded("raw", true, "raw").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Nova, QEMU and FUSE: cargo xtask test --stage nova"]
-async fn debian_boots_from_a_seeded_qcow2_image() {
+async fn debian_boots_from_seeded_qcow2_image() {
     boot_seeded("qcow2", false, "qcow2").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Nova, QEMU and FUSE: cargo xtask test --stage nova"]
-async fn debian_boots_from_a_qcow2_image_that_was_seeded_as_raw() {
+async fn debian_boots_from_qcow2_seeded_as_raw() {
     boot_seeded("qcow2", true, "raw").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Nova, QEMU and FUSE: cargo xtask test --stage nova"]
-async fn debian_boots_with_systemd_before_its_raw_image_has_arrived() {
+async fn debian_boots_from_lazy_raw_image() {
     boot_lazy("raw", true, "systemd").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Nova, QEMU and FUSE: cargo xtask test --stage nova"]
-async fn debian_boots_before_its_qcow2_image_has_arrived() {
+async fn debian_boots_from_lazy_qcow2_image() {
     boot_lazy("qcow2", false, "minimal").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Nova, QEMU and FUSE: cargo xtask test --stage nova"]
-async fn debian_boots_from_a_compressed_qcow2_image_that_is_shown_as_raw() {
+async fn debian_boots_from_lazily_converted_qcow2() {
     let mut host = Host::start(true).await;
-    let data = debian("raw");
+    let data = debian_image("raw");
     host.link.pause_after(8 * MIB as u64);
-    let id = host.offer("lazy", "qcow2", &to_qcow2(&data, "-c")).await;
+    let id = host
+        .upload_to_nova_cache("lazy", "qcow2", &to_qcow2(&data, "-c"))
+        .await;
     let disk = make_disk_like_stock_nova(&host, &id, true).await;
     assert_eq!(disk.backing_format, "raw");
     boot_before_completion(&mut host, &id, &disk, &data, "minimal").await;

@@ -51,17 +51,17 @@ fn own_files(host: &Host, id: &str) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Nova and FUSE: cargo xtask test --stage nova"]
-async fn the_manager_keeps_offered_and_used_images_and_ages_withdrawn_ones() {
+async fn cache_manager_expires_only_unused_withdrawn_images() {
     let mut host = Host::start(true).await;
     let data = random_bytes(2 * MIB, 1);
     let mut offered = BTreeSet::new();
     let mut withdrawn = BTreeSet::new();
     let mut instances = Vec::new();
     for name in ["lazy", "seeded"] {
-        let unused = host.offer(name, "raw", &data).await;
+        let unused = host.upload_to_nova_cache(name, "raw", &data).await;
         offered.insert(host.nova.entry(&unused));
 
-        let used = host.offer(name, "raw", &data).await;
+        let used = host.upload_to_nova_cache(name, "raw", &data).await;
         let disk = host.nova.make_disk(&host.upstream, &used).await;
         assert!(!disk.was_downloaded);
         host.complete(&used, &data).await;
@@ -106,19 +106,19 @@ async fn the_manager_keeps_offered_and_used_images_and_ages_withdrawn_ones() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Nova and FUSE: cargo xtask test --stage nova"]
-async fn nova_downloads_and_ages_an_image_that_is_not_offered() {
+async fn nova_manages_unselected_images_itself() {
     let host = Host::start(true).await;
     let data = random_bytes(2 * MIB, 2);
     let id = host.upload("other", "raw", &data).await;
     // Once a later image is offered, the edge has seen this one too.
-    host.offer("lazy", "raw", &data).await;
+    host.upload_to_nova_cache("lazy", "raw", &data).await;
     let disk = host.nova.make_disk(&host.edge, &id).await;
     assert!(disk.was_downloaded);
     assert!(fs::read(&disk.backing_file).unwrap() == data);
 
     disk.delete_instance();
     backdate([&disk.backing_file]);
-    host.offer("seeded", "raw", &data).await;
+    host.upload_to_nova_cache("seeded", "raw", &data).await;
     assert_eq!(
         host.nova.manage_cache().await,
         BTreeSet::from([disk.backing_file])

@@ -14,7 +14,7 @@ use sha1::{Digest as _, Sha1};
 use tempfile::TempDir;
 use tokio::{process::Command, time::timeout};
 
-use crate::{prepared, script};
+use crate::{path_from_env, script_path};
 
 /// The timeout for one run of Nova. It is generous because only failing tests reach it.
 const NOVA_TIMEOUT: Duration = Duration::from_secs(180);
@@ -88,8 +88,8 @@ impl Compute {
     }
 
     async fn run(&self, arguments: &[&str]) -> Value {
-        let mut nova = Command::new(prepared("GLIMPSE_NOVA_PYTHON"));
-        nova.arg(script("spawn.py"))
+        let mut nova = Command::new(path_from_env("GLIMPSE_NOVA_PYTHON"));
+        nova.arg(script_path("spawn.py"))
             .args(arguments)
             .arg("--instances")
             .arg(self.instances())

@@ -93,7 +93,7 @@ fn sparse_disk() -> Vec<u8> {
 
 #[tokio::test]
 #[ignore = "needs qemu-img: stage nova"]
-async fn a_qcow2_image_is_seeded_as_a_sparse_raw_file() {
+async fn qcow2_image_is_seeded_as_sparse_raw_file() {
     let host = Host::start(&sparse_disk(), true).await;
     host.wait_for_state("seeded").await;
     assert!(fs::read(&host.entry).unwrap() == sparse_disk());
@@ -104,7 +104,7 @@ async fn a_qcow2_image_is_seeded_as_a_sparse_raw_file() {
 
 #[tokio::test]
 #[ignore = "needs qemu-img: stage nova"]
-async fn the_format_under_a_name_changes_only_after_the_last_disk_is_gone() {
+async fn entry_format_changes_only_when_unused() {
     let mut host = Host::start(&sparse_disk(), false).await;
     host.wait_for_state("seeded").await;
     assert!(fs::read(&host.entry).unwrap() == host.qcow2);
@@ -126,7 +126,7 @@ async fn the_format_under_a_name_changes_only_after_the_last_disk_is_gone() {
 
 #[tokio::test]
 #[ignore = "needs qemu-img: stage nova"]
-async fn a_disk_that_is_itself_an_image_with_a_backing_file_is_refused() {
+async fn nested_image_with_backing_file_is_rejected() {
     let host = Host::start(&samples::qcow2_with_backing_file(), true).await;
     let image = host.wait_for_state("failed").await;
     assert!(

@@ -12,7 +12,7 @@ use std::{
 use tempfile::NamedTempFile;
 use tokio::process::{Child, Command};
 
-use crate::{compute::InstanceDisk, prepared, script};
+use crate::{compute::InstanceDisk, path_from_env, script_path};
 
 /// How long a guest may run. It is generous because only failing tests reach it.
 const GUEST_TIMEOUT: Duration = Duration::from_secs(600);
@@ -35,8 +35,8 @@ impl Guest {
     /// Starts QEMU. `how` is the kind of boot and its arguments, as `boot.sh` takes them.
     pub(crate) fn boot(disk: &InstanceDisk, how: &[&str]) -> Self {
         let console = NamedTempFile::new().unwrap();
-        let qemu = Command::new(script("boot.sh"))
-            .arg(prepared("GLIMPSE_BOOT"))
+        let qemu = Command::new(script_path("boot.sh"))
+            .arg(path_from_env("GLIMPSE_BOOT"))
             .arg(&disk.path)
             .args(how)
             .stdin(Stdio::null())

@@ -18,7 +18,7 @@ use crate::{compute::Compute, guest::Guest};
 
 pub(crate) const MIB: usize = 1 << 20;
 
-/// The bytes that may cross the link in one step of [`Host::feed`].
+/// The bytes that may cross the link in one step of [`Host::release_some_data`].
 const STEP_BYTES: u64 = 128 << 10;
 
 /// The time between two steps while the guest waits for data, and while it does not.
@@ -150,7 +150,12 @@ impl Host {
     }
 
     /// Uploads an image with the name "lazy" or "seeded", and returns its ID once it is in Nova's cache.
-    pub(crate) async fn offer(&self, name: &str, format: &str, data: &Bytes) -> String {
+    pub(crate) async fn upload_to_nova_cache(
+        &self,
+        name: &str,
+        format: &str,
+        data: &Bytes,
+    ) -> String {
         let id = self.upload(name, format, data).await;
         let entry = self.nova.entry(&id);
         eventually("the image is offered", async || {
@@ -175,7 +180,7 @@ impl Host {
 
     /// Lets a little data cross the link, and then pauses it. Called in a loop, it makes the link fast while the guest
     /// waits for the view and very slow otherwise, so the edge cannot run far ahead of a guest on any machine.
-    pub(crate) async fn feed(&mut self, guest: &Guest) {
+    pub(crate) async fn release_some_data(&mut self, guest: &Guest) {
         let is_waiting = !guest
             .blocked_reads(&self.own_directory("images"))
             .is_empty();

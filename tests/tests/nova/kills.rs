@@ -12,7 +12,7 @@ use rustix::process::Pid;
 use crate::{
     guest::Guest,
     host::{Host, LazyImage, MIB},
-    prepared,
+    path_from_env,
     standby::kill_mount,
 };
 
@@ -34,7 +34,7 @@ struct Comparison {
 
 impl Comparison {
     /// Feeds the guest until `check` returns a value.
-    async fn feed_until<T>(&mut self, check: impl Fn(&Self) -> Option<T>) -> T {
+    async fn release_data_until<T>(&mut self, check: impl Fn(&Self) -> Option<T>) -> T {
         loop {
             if let Some(value) = check(self) {
                 return value;
@@ -44,7 +44,7 @@ impl Comparison {
                 "the guest ended before the last kill"
             );
             assert!(self.host.edge.is_running(), "the edge has exited");
-            self.host.feed(&self.guest).await;
+            self.host.release_some_data(&self.guest).await;
         }
     }
 
@@ -59,12 +59,12 @@ impl Comparison {
             this.awaited_chunk()
                 .filter(|_| this.host.link.bytes_forwarded() >= total)
         };
-        let chunk = self.feed_until(awaited).await;
+        let chunk = self.release_data_until(awaited).await;
         self.host.edge.kill();
         self.mount = kill_mount(self.mount).await;
         let was_hit = !self.image.has_chunk(chunk) && self.awaited_chunk().is_some();
         self.host.edge.spawn();
-        self.feed_until(|this| this.image.has_chunk(chunk).then_some(()))
+        self.release_data_until(|this| this.image.has_chunk(chunk).then_some(()))
             .await;
         was_hit
     }
@@ -72,9 +72,9 @@ impl Comparison {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Nova, QEMU and FUSE: cargo xtask test --stage nova"]
-async fn a_guest_survives_50_kills_of_the_edge_and_of_the_mount() {
+async fn guest_survives_edge_or_mount_kills() {
     let mut random = Random::from_env("GLIMPSE_NOVA_SEED");
-    let mut data = fs::read(prepared("GLIMPSE_DEBIAN")).unwrap();
+    let mut data = fs::read(path_from_env("GLIMPSE_DEBIAN")).unwrap();
     data.extend_from_slice(&random.bytes(EXTRA_BYTES));
     let data = Bytes::from(data);
     let host = Host::start(true).await;
@@ -82,7 +82,7 @@ async fn a_guest_survives_50_kills_of_the_edge_and_of_the_mount() {
     fs::write(&original, &data).unwrap();
 
     host.link.pause_after(8 * MIB as u64);
-    let id = host.offer("lazy", "raw", &data).await;
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let image = host.lazy_image(&id, &data);
     let disk = host.nova.make_disk(&host.upstream, &id).await;
     assert!(!disk.was_downloaded);
@@ -94,7 +94,7 @@ async fn a_guest_survives_50_kills_of_the_edge_and_of_the_mount() {
         host,
         mount,
     };
-    run.feed_until(|run| {
+    run.release_data_until(|run| {
         run.guest
             .console()
             .contains("guest is comparing")

@@ -19,7 +19,7 @@ use crate::host::{Host, MIB};
 pub(crate) const BOOT_ID_OFFSET: u64 = 16;
 
 /// Returns 8 chunks of data, 8 of zeros, 8 of data and a short one.
-fn disk() -> Bytes {
+fn sparse_disk_data() -> Bytes {
     let parts = [
         random_bytes(8 * MIB, 1),
         Bytes::from(vec![0_u8; 8 * MIB]),
@@ -131,12 +131,14 @@ pub(crate) async fn assert_not_offered(host: &Host, id: &str) {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn an_offer_costs_no_image_data_and_no_disk_space() {
+async fn unread_lazy_image_fetches_no_data() {
     let host = Host::start(true).await;
-    let id = host.offer("lazy", "raw", &disk()).await;
+    let id = host
+        .upload_to_nova_cache("lazy", "raw", &sparse_disk_data())
+        .await;
     assert_eq!(
         fs::metadata(host.nova.entry(&id)).unwrap().len(),
-        disk().len() as u64
+        sparse_disk_data().len() as u64
     );
     assert_eq!(chunks_fetched(&host).await, 0);
     assert!(fs::metadata(backing_file(&host, &id)).unwrap().blocks() < 64);
@@ -144,11 +146,11 @@ async fn an_offer_costs_no_image_data_and_no_disk_space() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn the_first_read_needs_one_chunk_and_a_sparse_file_then_replaces_the_link() {
+async fn lazy_image_becomes_sparse_file_after_reading() {
     let mut host = Host::start(true).await;
-    let data = disk();
+    let data = sparse_disk_data();
     reconfigure_edge(&mut host, "edge.link.prefetch_window", "0 0 29 2 *").await;
-    let id = host.offer("lazy", "raw", &data).await;
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let backing = backing_file(&host, &id);
     let file = begin_boot(&host, &id, &data).await;
     assert_block(&file, &data, 12 * MIB).await;
@@ -171,11 +173,11 @@ async fn the_first_read_needs_one_chunk_and_a_sparse_file_then_replaces_the_link
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn the_rest_is_fetched_only_after_the_completion_delay_or_a_restart() {
+async fn background_fill_waits_for_completion_delay() {
     let mut host = Host::start(true).await;
-    let data = disk();
+    let data = sparse_disk_data();
     reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
-    let id = host.offer("lazy", "raw", &data).await;
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let file = open(host.nova.entry(&id)).await.unwrap();
     assert_block(&file, &data, 20 * MIB).await;
     let before = host.edge.metric("edge_nova_updates_total").await;
@@ -192,11 +194,11 @@ async fn the_rest_is_fetched_only_after_the_completion_delay_or_a_restart() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn sequential_reads_fetch_the_next_chunks_but_no_distant_ones() {
+async fn sequential_reads_prefetch_only_nearby_chunks() {
     let mut host = Host::start(true).await;
     let data = random_bytes(32 * MIB, 3);
     reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
-    let id = host.offer("lazy", "raw", &data).await;
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let image = host.lazy_image(&id, &data);
     let file = open(host.nova.entry(&id)).await.unwrap();
     // Only the start of each chunk is read, so the kernel's own read-ahead does not reach the next one.
@@ -217,13 +219,13 @@ async fn sequential_reads_fetch_the_next_chunks_but_no_distant_ones() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn the_status_shows_the_time_and_bytes_that_each_boot_waited_for() {
+async fn status_shows_read_waits_per_boot() {
     let mut host = Host::start(true).await;
     reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
     let mut newest_first = Vec::new();
     for (seed, chunks) in [(3, &[0_usize][..]), (4, &[0, 4][..])] {
         let data = random_bytes(8 * MIB, seed);
-        let id = host.offer("lazy", "raw", &data).await;
+        let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
         let file = open(host.nova.entry(&id)).await.unwrap();
         for chunk in chunks {
             assert_block(&file, &data, chunk * MIB).await;
@@ -253,10 +255,10 @@ async fn the_status_shows_the_time_and_bytes_that_each_boot_waited_for() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn a_read_waits_while_the_edge_is_killed_and_the_upstream_is_down() {
+async fn lazy_read_waits_through_outages() {
     let mut host = Host::start(true).await;
-    let data = disk();
-    let id = host.offer("lazy", "raw", &data).await;
+    let data = sparse_disk_data();
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let file = begin_boot(&host, &id, &data).await;
     let reading = read(&file, 0, data.len());
     eventually("the second chunk is on its way", async || {
@@ -281,12 +283,11 @@ async fn a_read_waits_while_the_edge_is_killed_and_the_upstream_is_down() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn a_deleted_image_is_withdrawn_and_its_guest_reads_all_of_it_also_after_a_kill_of_the_edge()
-{
+async fn guest_keeps_reading_deleted_image() {
     let mut host = Host::start(true).await;
-    let data = disk();
+    let data = sparse_disk_data();
     reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
-    let id = host.offer("lazy", "raw", &data).await;
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let file = open(host.nova.entry(&id)).await.unwrap();
     host.upstream.client().remove(&id).await.expect(204);
     assert_not_offered(&host, &id).await;
@@ -301,7 +302,7 @@ async fn a_deleted_image_is_withdrawn_and_its_guest_reads_all_of_it_also_after_a
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn a_deactivated_or_private_image_is_withdrawn_and_its_guest_reads_all_of_it() {
+async fn guest_keeps_reading_after_access_is_revoked() {
     let mut host = Host::start(true).await;
     // Without authentication the edge is an admin. This rule refuses it like any other login.
     let policy = host.upstream.folder().join("policy.yaml");
@@ -311,7 +312,7 @@ async fn a_deactivated_or_private_image_is_withdrawn_and_its_guest_reads_all_of_
     reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
     for (seed, is_deactivated) in [(3, true), (4, false)] {
         let data = random_bytes(8 * MIB, seed);
-        let id = host.offer("lazy", "raw", &data).await;
+        let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
         let file = open(host.nova.entry(&id)).await.unwrap();
         wait_for_reason(&host, &id, "the upstream holds it for 35").await;
         let client = host.upstream.client();
@@ -331,12 +332,12 @@ async fn a_deactivated_or_private_image_is_withdrawn_and_its_guest_reads_all_of_
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn the_hold_is_renewed_for_as_long_as_the_copy_is_incomplete() {
+async fn hold_is_renewed_until_copy_completes() {
     let mut host = Host::start(true).await;
-    let data = disk();
+    let data = sparse_disk_data();
     reconfigure_upstream(&mut host, "api.hold_ttl", "1s").await;
     reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
-    let id = host.offer("lazy", "raw", &data).await;
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let file = open(host.nova.entry(&id)).await.unwrap();
     let state = format!("{}.state", backing_file(&host, &id).display());
     let saved = || fs::read(&state).unwrap();
@@ -362,10 +363,10 @@ async fn the_hold_is_renewed_for_as_long_as_the_copy_is_incomplete() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn without_a_hold_a_deleted_image_keeps_its_present_chunks_until_the_last_close() {
+async fn deleted_image_keeps_fetched_chunks_without_hold() {
     let host = host_without_holds().await;
-    let data = disk();
-    let id = host.offer("lazy", "raw", &data).await;
+    let data = sparse_disk_data();
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let file = begin_boot(&host, &id, &data).await;
     host.edge.wait_for_log("does not hold a lazy image").await;
     wait_for_reason(&host, &id, "the upstream does not hold it").await;
@@ -385,10 +386,10 @@ async fn without_a_hold_a_deleted_image_keeps_its_present_chunks_until_the_last_
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn without_a_hold_a_deleted_image_is_still_read_from_the_chunk_cache() {
+async fn deleted_image_uses_chunk_cache_without_hold() {
     let host = host_without_holds().await;
-    let data = disk();
-    let id = host.offer("lazy", "raw", &data).await;
+    let data = sparse_disk_data();
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let last = 22 * MIB;
     let range = format!("bytes={last}-{last}");
     host.edge.client().range(&id, &range).await.expect(206);
@@ -401,10 +402,10 @@ async fn without_a_hold_a_deleted_image_is_still_read_from_the_chunk_cache() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn a_qcow2_that_is_declared_as_raw_is_refused_and_withdrawn() {
+async fn mislabeled_lazy_qcow2_is_withdrawn() {
     let host = Host::start(true).await;
     let id = host
-        .offer("lazy", "raw", &Bytes::from(samples::qcow2(1 << 30)))
+        .upload_to_nova_cache("lazy", "raw", &Bytes::from(samples::qcow2(1 << 30)))
         .await;
     assert!(open(host.nova.entry(&id)).await.is_err());
     host.edge.wait_for_log("its data is qcow2").await;
@@ -413,28 +414,29 @@ async fn a_qcow2_that_is_declared_as_raw_is_refused_and_withdrawn() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn an_image_is_offered_only_if_its_data_fits_into_the_budget() {
+async fn lazy_image_must_fit_disk_budget() {
     let mut host = Host::start(true).await;
     reconfigure_edge(&mut host, "edge.nova.budget", "10MiB").await;
-    let too_large = host.upload("lazy", "raw", &disk()).await;
-    host.offer("lazy", "raw", &disk().slice(..16 * MIB)).await;
+    let too_large = host.upload("lazy", "raw", &sparse_disk_data()).await;
+    host.upload_to_nova_cache("lazy", "raw", &sparse_disk_data().slice(..16 * MIB))
+        .await;
     assert_not_offered(&host, &too_large).await;
     assert_eq!(chunks_fetched(&host).await, 0);
 }
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn an_unused_complete_image_turns_back_into_a_link_when_another_needs_the_budget() {
+async fn unused_complete_image_is_evicted_for_budget() {
     let mut host = Host::start(true).await;
     reconfigure_edge(&mut host, "edge.nova.budget", "20MiB").await;
-    let old_data = disk();
+    let old_data = sparse_disk_data();
     let new_data = random_bytes(16 * MIB, 4);
-    let old = host.offer("lazy", "raw", &old_data).await;
+    let old = host.upload_to_nova_cache("lazy", "raw", &old_data).await;
     let file = begin_boot(&host, &old, &old_data).await;
     host.complete(&old, &old_data).await;
     drop(file);
 
-    let new = host.offer("lazy", "raw", &new_data).await;
+    let new = host.upload_to_nova_cache("lazy", "raw", &new_data).await;
     let entry = host.nova.entry(&old);
     let is_file = |path: &Path| path.symlink_metadata().is_ok_and(|found| found.is_file());
     assert!(is_file(&entry), "an offer alone evicts nothing");
@@ -457,11 +459,11 @@ async fn an_unused_complete_image_turns_back_into_a_link_when_another_needs_the_
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn a_second_host_prefetches_the_boot_set_that_the_first_learned_through_the_view() {
+async fn second_host_prefetches_learned_boot_set() {
     const BOOT_CHUNKS: [usize; 3] = [46, 40, 43];
     let first = Host::start(true).await;
     let data = random_bytes(48 * MIB, 5);
-    let id = first.offer("lazy", "raw", &data).await;
+    let id = first.upload_to_nova_cache("lazy", "raw", &data).await;
     let file = begin_boot(&first, &id, &data).await;
     // The test lets little data through to the edge, so these chunks are still missing when they are read. The edge
     // records each read for the boot set before it answers.
@@ -507,10 +509,10 @@ async fn a_second_host_prefetches_the_boot_set_that_the_first_learned_through_th
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn after_a_reboot_intact_chunks_are_kept_and_wrong_bytes_are_replaced() {
+async fn reboot_replaces_only_corrupt_chunks() {
     let mut host = Host::start(true).await;
-    let data = disk();
-    let id = host.offer("lazy", "raw", &data).await;
+    let data = sparse_disk_data();
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let backing = backing_file(&host, &id);
     drop(begin_boot(&host, &id, &data).await);
     host.edge.kill();
@@ -530,10 +532,10 @@ async fn after_a_reboot_intact_chunks_are_kept_and_wrong_bytes_are_replaced() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn an_image_without_a_manifest_is_completed_although_it_is_larger_than_the_cache() {
+async fn large_image_completes_without_manifest() {
     let mut host = host_without_manifests().await;
     let data = random_bytes(40 * MIB, 3);
-    let id = host.offer("lazy", "raw", &data).await;
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let _file = begin_boot(&host, &id, &data).await;
     host.complete(&id, &data).await;
     assert_eq!(chunks_fetched(&host).await, 40);
@@ -541,11 +543,11 @@ async fn an_image_without_a_manifest_is_completed_although_it_is_larger_than_the
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn a_file_that_does_not_match_the_hash_fails_its_reads_and_is_withdrawn() {
+async fn hash_mismatch_withdraws_lazy_image() {
     // The image is too large to be verified in the cache, from which the edge could otherwise repair the file.
     let host = host_without_manifests().await;
     let data = random_bytes(40 * MIB, 3);
-    let id = host.offer("lazy", "raw", &data).await;
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let file = begin_boot(&host, &id, &data).await;
     overwrite(&backing_file(&host, &id), 4096, b"wrong bytes");
     host.link.pause_after(u64::MAX);
@@ -555,10 +557,10 @@ async fn a_file_that_does_not_match_the_hash_fails_its_reads_and_is_withdrawn() 
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn a_guest_gets_no_wrong_bytes_from_a_backing_file_that_was_deleted() {
+async fn deleted_backing_file_yields_no_wrong_data() {
     let mut host = Host::start(true).await;
-    let data = disk();
-    let id = host.offer("lazy", "raw", &data).await;
+    let data = sparse_disk_data();
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let file = begin_boot(&host, &id, &data).await;
     host.edge.kill();
     fs::remove_file(backing_file(&host, &id)).unwrap();

@@ -20,7 +20,7 @@ mod upgrade;
 use std::path::{Path, PathBuf};
 
 /// Returns the path in an environment variable that the stage sets.
-fn prepared(variable: &str) -> PathBuf {
+fn path_from_env(variable: &str) -> PathBuf {
     let Some(path) = std::env::var_os(variable) else {
         panic!("{variable} is not set: run `cargo xtask test --stage nova`");
     };
@@ -28,7 +28,7 @@ fn prepared(variable: &str) -> PathBuf {
 }
 
 /// Returns the path of a script in `tests/nova`.
-fn script(name: &str) -> PathBuf {
+fn script_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("nova")
         .join(name)

@@ -43,7 +43,7 @@ impl Site {
         Self { node, edge }
     }
 
-    async fn image(&self, name: &str, data: &Bytes) -> String {
+    async fn upload_image(&self, name: &str, data: &Bytes) -> String {
         self.node
             .client()
             .create_active(json!({"name": name}), data.clone())
@@ -147,7 +147,7 @@ async fn wait_for_end<T>(task: JoinHandle<T>) -> T {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
-async fn an_image_is_a_read_only_file_with_holes_and_locks() {
+async fn image_mounts_as_read_only_sparse_file() {
     let site = Site::start().await;
     let data = [
         random_bytes(MIB, 1),
@@ -155,7 +155,7 @@ async fn an_image_is_a_read_only_file_with_holes_and_locks() {
         random_bytes(MIB + 7, 2),
     ];
     let data = Bytes::from(data.concat());
-    let id = site.image("disk", &data).await;
+    let id = site.upload_image("disk", &data).await;
     site.edge.client().download(&id).await.expect(200);
     let mount = site.mount().await;
     let path = mount.by_id(&id);
@@ -185,7 +185,7 @@ async fn an_image_is_a_read_only_file_with_holes_and_locks() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
-async fn odd_and_duplicate_names_get_entries_of_their_own() {
+async fn unusual_or_duplicate_names_get_distinct_entries() {
     let site = Site::start().await;
     let long = "é".repeat(200);
     let mut ids = Vec::new();
@@ -197,7 +197,10 @@ async fn odd_and_duplicate_names_get_entries_of_their_own() {
         "red\u{1b}[31m",
         long.as_str(),
     ] {
-        ids.push(site.image(name, &random_bytes(100, ids.len() as u64)).await);
+        ids.push(
+            site.upload_image(name, &random_bytes(100, ids.len() as u64))
+                .await,
+        );
     }
     site.node
         .client()
@@ -238,10 +241,10 @@ async fn odd_and_duplicate_names_get_entries_of_their_own() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
-async fn reads_wait_for_a_killed_edge_and_block_nothing_else() {
+async fn waiting_reads_do_not_block_mount() {
     let mut site = Site::start().await;
     let data = random_bytes(24 * MIB, 3);
-    let id = site.image("disk", &data).await;
+    let id = site.upload_image("disk", &data).await;
     let mount = site.mount().await;
     let mut cached = File::open(mount.by_id(&id)).unwrap();
     let file = open_direct(&mount.by_id(&id));
@@ -272,9 +275,9 @@ async fn reads_wait_for_a_killed_edge_and_block_nothing_else() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
-async fn a_process_that_waits_for_the_edge_can_be_killed() {
+async fn process_that_waits_for_edge_can_be_killed() {
     let mut site = Site::start().await;
-    let id = site.image("disk", &random_bytes(MIB, 4)).await;
+    let id = site.upload_image("disk", &random_bytes(MIB, 4)).await;
     let mount = site.mount().await;
     site.edge.kill();
     let mut reader = tokio::process::Command::new("cat");
@@ -293,7 +296,7 @@ async fn a_process_that_waits_for_the_edge_can_be_killed() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
-async fn a_signal_that_the_process_handles_does_not_end_its_wait() {
+async fn handled_signal_does_not_interrupt_read() {
     // It calls libc directly, because Python's own functions retry after EINTR.
     const READER: &str = "
 import ctypes, mmap, os, signal, sys
@@ -301,7 +304,7 @@ signal.signal(signal.SIGUSR1, lambda *_: None)
 libc, buffer = ctypes.CDLL(None), (ctypes.c_char * 4096).from_buffer(mmap.mmap(-1, 4096))
 sys.exit(libc.read(libc.open(sys.argv[1].encode(), os.O_DIRECT), buffer, 4096) != 4096)";
     let mut site = Site::start().await;
-    let id = site.image("disk", &random_bytes(MIB, 4)).await;
+    let id = site.upload_image("disk", &random_bytes(MIB, 4)).await;
     let mount = site.mount().await;
     site.edge.kill();
     let mut reader = tokio::process::Command::new("python3");
@@ -319,10 +322,10 @@ sys.exit(libc.read(libc.open(sys.argv[1].encode(), os.O_DIRECT), buffer, 4096) !
 
 #[tokio::test]
 #[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
-async fn the_listing_follows_the_catalog_and_a_deleted_image_fails() {
+async fn directory_listing_follows_catalog() {
     let site = Site::start().await;
     let mount = site.mount().await;
-    let id = site.image("disk", &random_bytes(2 * MIB, 5)).await;
+    let id = site.upload_image("disk", &random_bytes(2 * MIB, 5)).await;
     let path = mount.by_id(&id);
     eventually("the image appears", || async {
         path.exists().then_some(())
@@ -340,10 +343,10 @@ async fn the_listing_follows_the_catalog_and_a_deleted_image_fails() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
-async fn after_sigterm_open_files_keep_working_and_a_new_process_can_mount() {
+async fn open_files_survive_mount_sigterm() {
     let site = Site::start().await;
     let data = random_bytes(MIB, 6);
-    let id = site.image("disk", &data).await;
+    let id = site.upload_image("disk", &data).await;
     let mut old = site.mount().await;
     let file = open_direct(&old.by_id(&id));
     old.signal(Signal::TERM);
@@ -360,7 +363,7 @@ async fn after_sigterm_open_files_keep_working_and_a_new_process_can_mount() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
-async fn a_dead_mount_is_replaced_but_a_live_one_or_a_used_directory_is_refused() {
+async fn only_dead_mount_is_replaced() {
     let site = Site::start().await;
     let mut dead = site.mount().await;
     dead.process.kill().await.unwrap();
@@ -410,7 +413,7 @@ async fn run_without_devices(folder: &Path, args: &[&str]) -> std::process::Outp
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn without_fuse_the_mount_names_the_device_and_the_edge_says_so_and_still_seeds() {
+async fn edge_still_seeds_without_fuse() {
     let node = Node::start().await;
     let nova = Compute::new(true);
     let client = node.client();

@@ -15,12 +15,16 @@ use crate::{
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn a_killed_edge_leaves_nova_only_the_images_in_use() {
+async fn killed_edge_hides_unused_lazy_images() {
     let mut host = Host::start(true).await;
     reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
     let data = random_bytes(8 * MIB, 1);
-    let used = host.nova.entry(&host.offer("lazy", "raw", &data).await);
-    let unused = host.nova.entry(&host.offer("lazy", "raw", &data).await);
+    let used = host
+        .nova
+        .entry(&host.upload_to_nova_cache("lazy", "raw", &data).await);
+    let unused = host
+        .nova
+        .entry(&host.upload_to_nova_cache("lazy", "raw", &data).await);
     assert_block(&open(used.clone()).await.unwrap(), &data, 0).await;
     host.edge.kill();
     eventually("the unused image is hidden", async || {
@@ -35,12 +39,12 @@ async fn a_killed_edge_leaves_nova_only_the_images_in_use() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn a_first_open_fails_if_the_edge_is_frozen_or_its_link_is_silent() {
+async fn first_open_fails_when_edge_is_unresponsive() {
     let check = async |is_frozen: bool| {
         let host = Host::start(true).await;
         let data = random_bytes(4 * MIB, 2);
-        let first = host.offer("lazy", "raw", &data).await;
-        let second = host.offer("lazy", "raw", &data).await;
+        let first = host.upload_to_nova_cache("lazy", "raw", &data).await;
+        let second = host.upload_to_nova_cache("lazy", "raw", &data).await;
         if is_frozen {
             host.edge.signal(Signal::STOP);
         } else {
@@ -61,10 +65,10 @@ async fn a_first_open_fails_if_the_edge_is_frozen_or_its_link_is_silent() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn a_first_open_waits_for_a_slow_link() {
+async fn first_open_waits_for_slow_link() {
     let host = Host::start(true).await;
     let data = random_bytes(4 * MIB, 3);
-    let id = host.offer("lazy", "raw", &data).await;
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     host.link.pause_after(0);
     let opening = tokio::spawn(open(host.nova.entry(&id)));
     // At this rate the first chunk takes twice as long as a silent link may.
@@ -78,11 +82,11 @@ async fn a_first_open_waits_for_a_slow_link() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn reading_the_first_chunk_does_not_wait_for_the_second() {
+async fn reading_first_chunk_does_not_wait_for_second() {
     let mut host = Host::start(true).await;
     reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
     let data = random_bytes(8 * MIB, 4);
-    let id = host.offer("lazy", "raw", &data).await;
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let file = open(host.nova.entry(&id)).await.unwrap();
     host.edge.kill();
     // With its start in the page cache, the kernel's read-ahead is not aligned to chunks.
@@ -100,11 +104,11 @@ async fn reading_the_first_chunk_does_not_wait_for_the_second() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn a_waiting_read_shows_in_a_metric_also_after_a_restart() {
+async fn waiting_read_appears_in_metric() {
     let mut host = Host::start(true).await;
     reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
     let data = random_bytes(8 * MIB, 5);
-    let id = host.offer("lazy", "raw", &data).await;
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let file = open(host.nova.entry(&id)).await.unwrap();
     let wait_for = async |host: &Host, is_waiting: bool| {
         eventually("the metric follows", async || {
@@ -129,10 +133,10 @@ async fn a_waiting_read_shows_in_a_metric_also_after_a_restart() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn touching_a_lazy_image_fills_it() {
+async fn touching_lazy_image_fills_it() {
     let mut host = Host::start(true).await;
     let data = random_bytes(4 * MIB, 6);
-    let id = host.offer("lazy", "raw", &data).await;
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     fs::metadata(host.nova.entry(&id)).unwrap();
     assert_eq!(chunks_fetched(&host).await, 0);
     // As Nova does for `openstack aggregate cache image`, this sets the time without opening the file.
@@ -149,7 +153,9 @@ async fn touching_a_lazy_image_fills_it() {
 #[ignore = "needs FUSE and root"]
 async fn image_held_for_verification_gets_no_link() {
     let mut host = host_without_manifests().await;
-    let earlier = host.offer("lazy", "raw", &random_bytes(MIB, 7)).await;
+    let earlier = host
+        .upload_to_nova_cache("lazy", "raw", &random_bytes(MIB, 7))
+        .await;
     reconfigure_edge(&mut host, "edge.unverified", "hold").await;
     let later = host.upload("lazy", "raw", &random_bytes(MIB, 8)).await;
     for id in [earlier, later] {

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Returns data that compresses to about half its size.
-fn compressible(length: usize, seed: u64) -> Vec<u8> {
+fn compressible_data(length: usize, seed: u64) -> Vec<u8> {
     let mut data = random_bytes(length, seed).to_vec();
     data.chunks_mut(512)
         .for_each(|sector| sector[256..].fill(0));
@@ -25,12 +25,12 @@ fn compressible(length: usize, seed: u64) -> Vec<u8> {
 }
 
 /// Returns 8 chunks of compressible data, 8 of zeros, one of random data, 7 more compressible ones and a short one.
-fn disk() -> Bytes {
+fn mixed_disk_data() -> Bytes {
     let parts = [
-        compressible(8 * MIB, 1),
+        compressible_data(8 * MIB, 1),
         vec![0; 8 * MIB],
         random_bytes(MIB, 2).to_vec(),
-        compressible(7 * MIB + 512, 3),
+        compressible_data(7 * MIB + 512, 3),
     ];
     parts.concat().into()
 }
@@ -69,16 +69,18 @@ async fn status(host: &Host) -> Value {
 
 #[tokio::test]
 #[ignore = "needs qemu-img, FUSE and root"]
-async fn every_encoding_reads_as_the_raw_disk_and_becomes_a_sparse_file() {
+async fn every_qcow2_encoding_reads_as_raw() {
     let mut host = Host::start(true).await;
-    let data = disk();
+    let data = mixed_disk_data();
     for options in [
         "-c",
         "-c -o compat=0.10,cluster_size=4k",
         "-c -o compression_type=zstd,cluster_size=1M",
         "-o preallocation=metadata",
     ] {
-        let id = host.offer("lazy", "qcow2", &to_qcow2(&data, options)).await;
+        let id = host
+            .upload_to_nova_cache("lazy", "qcow2", &to_qcow2(&data, options))
+            .await;
         let file = open(host.nova.entry(&id)).await.unwrap();
         assert!(
             read(&file, 0, data.len()).await.unwrap().unwrap() == data,
@@ -92,10 +94,12 @@ async fn every_encoding_reads_as_the_raw_disk_and_becomes_a_sparse_file() {
 
 #[tokio::test]
 #[ignore = "needs qemu-img, FUSE and root"]
-async fn only_the_tables_and_the_clusters_that_are_read_cross_the_link() {
+async fn only_needed_qcow2_clusters_are_fetched() {
     let host = host_without_completion().await;
-    let data = disk();
-    let id = host.offer("lazy", "qcow2", &to_qcow2(&data, "-c")).await;
+    let data = mixed_disk_data();
+    let id = host
+        .upload_to_nova_cache("lazy", "qcow2", &to_qcow2(&data, "-c"))
+        .await;
     assert!(fs::metadata(backing_file(&host, &id)).unwrap().blocks() < 64);
     let file = open(host.nova.entry(&id)).await.unwrap();
     assert_block(&file, &data, 0).await;
@@ -107,16 +111,18 @@ async fn only_the_tables_and_the_clusters_that_are_read_cross_the_link() {
 
 #[tokio::test]
 #[ignore = "needs qemu-img, FUSE and root"]
-async fn the_budget_counts_the_mapped_size_and_the_copy_of_the_tables() {
+async fn budget_counts_mapped_size_plus_tables() {
     let mut host = host_without_completion().await;
     reconfigure_edge(&mut host, "edge.nova.budget", "12MiB").await;
-    let image = to_qcow2(&disk(), "-c");
+    let image = to_qcow2(&mixed_disk_data(), "-c");
     assert!(image.len() < 11 * MIB);
     let too_large = host.upload("lazy", "qcow2", &image).await;
     wait_for_reason(&host, &too_large, "does not fit").await;
 
-    let data = disk().slice(..16 * MIB);
-    let id = host.offer("lazy", "qcow2", &to_qcow2(&data, "-c")).await;
+    let data = mixed_disk_data().slice(..16 * MIB);
+    let id = host
+        .upload_to_nova_cache("lazy", "qcow2", &to_qcow2(&data, "-c"))
+        .await;
     let _file = open(host.nova.entry(&id)).await.unwrap();
     wait_for_disk_usage(&host, 9).await;
     host.edge.stop().await;
@@ -137,7 +143,7 @@ async fn wait_for_disk_usage(host: &Host, mib: usize) {
 #[ignore = "needs qemu-img, FUSE and root"]
 async fn unsuitable_images_are_left_to_nova() {
     let host = Host::start(true).await;
-    let data = compressible(4 * MIB, 1);
+    let data = compressible_data(4 * MIB, 1);
     let mut bad_table = to_qcow2(&data, "-c").to_vec();
     let entry = l2_entry(&bad_table, 3 * MIB);
     // The offset is not aligned to a cluster. One past the end of the file would already fail the upload.
@@ -160,12 +166,14 @@ async fn unsuitable_images_are_left_to_nova() {
 
 #[tokio::test]
 #[ignore = "needs qemu-img, FUSE and root"]
-async fn a_damaged_compressed_cluster_fails_its_read_and_withdraws_the_image() {
+async fn corrupt_compressed_cluster_withdraws_image() {
     let host = host_without_completion().await;
-    let mut image = to_qcow2(&disk(), "-c").to_vec();
+    let mut image = to_qcow2(&mixed_disk_data(), "-c").to_vec();
     let stream = number_at(&image, l2_entry(&image, 20 * MIB)) as u32;
     image[stream as usize] = 0xff;
-    let id = host.offer("lazy", "qcow2", &Bytes::from(image)).await;
+    let id = host
+        .upload_to_nova_cache("lazy", "qcow2", &Bytes::from(image))
+        .await;
     let file = open(host.nova.entry(&id)).await.unwrap();
     assert!(read(&file, 20 * MIB, 4096).await.unwrap().is_err());
     host.edge.wait_for_log("invalid compressed cluster").await;
@@ -174,10 +182,12 @@ async fn a_damaged_compressed_cluster_fails_its_read_and_withdraws_the_image() {
 
 #[tokio::test]
 #[ignore = "needs qemu-img, FUSE and root"]
-async fn a_deleted_image_is_read_through_its_hold_after_a_kill_of_the_edge() {
+async fn hold_on_deleted_qcow2_survives_edge_kill() {
     let mut host = host_without_completion().await;
-    let data = disk();
-    let id = host.offer("lazy", "qcow2", &to_qcow2(&data, "-c")).await;
+    let data = mixed_disk_data();
+    let id = host
+        .upload_to_nova_cache("lazy", "qcow2", &to_qcow2(&data, "-c"))
+        .await;
     let file = open(host.nova.entry(&id)).await.unwrap();
     host.upstream.client().remove(&id).await.expect(204);
     assert_not_offered(&host, &id).await;
@@ -197,10 +207,12 @@ async fn a_deleted_image_is_read_through_its_hold_after_a_kill_of_the_edge() {
 
 #[tokio::test]
 #[ignore = "needs qemu-img, FUSE and root"]
-async fn after_a_reboot_intact_chunks_need_no_upstream_and_wrong_bytes_are_replaced() {
+async fn reboot_replaces_only_corrupt_chunks() {
     let mut host = host_without_completion().await;
-    let data = disk();
-    let id = host.offer("lazy", "qcow2", &to_qcow2(&data, "-c")).await;
+    let data = mixed_disk_data();
+    let id = host
+        .upload_to_nova_cache("lazy", "qcow2", &to_qcow2(&data, "-c"))
+        .await;
     let backing = backing_file(&host, &id);
     let file = open(host.nova.entry(&id)).await.unwrap();
     for chunk in [4, 20] {
@@ -233,11 +245,11 @@ async fn after_a_reboot_intact_chunks_need_no_upstream_and_wrong_bytes_are_repla
 
 #[tokio::test]
 #[ignore = "needs qemu-img, FUSE and root"]
-async fn an_image_without_a_manifest_is_hashed_without_a_second_download() {
+async fn hashing_without_manifest_needs_one_download() {
     let mut host = host_without_manifests().await;
-    let data = Bytes::from(compressible(80 * MIB, 4));
+    let data = Bytes::from(compressible_data(80 * MIB, 4));
     let image = to_qcow2(&data, "-c -o compression_type=zstd");
-    let id = host.offer("lazy", "qcow2", &image).await;
+    let id = host.upload_to_nova_cache("lazy", "qcow2", &image).await;
     let _file = open(host.nova.entry(&id)).await.unwrap();
     host.complete(&id, &data).await;
     host.edge.wait_for_log("verified an image").await;
@@ -246,11 +258,13 @@ async fn an_image_without_a_manifest_is_hashed_without_a_second_download() {
 
 #[tokio::test]
 #[ignore = "needs qemu-img, FUSE and root"]
-async fn an_image_without_a_manifest_is_repaired_and_completed_after_a_kill() {
+async fn image_without_manifest_recovers_after_kill() {
     let mut host = host_without_manifests().await;
     reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
-    let data = disk();
-    let id = host.offer("lazy", "qcow2", &to_qcow2(&data, "-c")).await;
+    let data = mixed_disk_data();
+    let id = host
+        .upload_to_nova_cache("lazy", "qcow2", &to_qcow2(&data, "-c"))
+        .await;
     let file = open(host.nova.entry(&id)).await.unwrap();
     assert_block(&file, &data, 20 * MIB).await;
     host.edge.kill();
@@ -261,11 +275,11 @@ async fn an_image_without_a_manifest_is_repaired_and_completed_after_a_kill() {
 
 #[tokio::test]
 #[ignore = "needs qemu-img, FUSE and root"]
-async fn a_boot_set_lists_chunks_of_the_qcow2_file() {
+async fn boot_set_lists_chunks_of_qcow2_file() {
     let host = host_without_completion().await;
-    let data = disk();
+    let data = mixed_disk_data();
     let image = to_qcow2(&data, "-c");
-    let id = host.offer("lazy", "qcow2", &image).await;
+    let id = host.upload_to_nova_cache("lazy", "qcow2", &image).await;
     let file = open(host.nova.entry(&id)).await.unwrap();
     for chunk in [0, 4, 22, 18] {
         assert_block(&file, &data, chunk * MIB).await;
@@ -285,10 +299,12 @@ async fn a_boot_set_lists_chunks_of_the_qcow2_file() {
 
 #[tokio::test]
 #[ignore = "needs qemu-img, FUSE and root"]
-async fn the_raw_disk_and_the_qcow2_file_never_share_a_backing_file() {
+async fn each_format_has_separate_backing_file() {
     let mut host = Host::start(false).await;
-    let data = disk();
-    let id = host.offer("lazy", "qcow2", &to_qcow2(&data, "-c")).await;
+    let data = mixed_disk_data();
+    let id = host
+        .upload_to_nova_cache("lazy", "qcow2", &to_qcow2(&data, "-c"))
+        .await;
     let entry = host.nova.entry(&id);
     let before = fs::read_link(&entry).unwrap();
     host.edge.stop().await;

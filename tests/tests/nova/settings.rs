@@ -38,10 +38,14 @@ async fn wait_for_updates(host: &Host) {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn unused_links_are_absent_during_a_shutdown_an_outage_and_a_rejected_login() {
+async fn unused_links_are_removed_while_unservable() {
     let mut host = Host::start(true).await;
-    let unused = host.offer("lazy", "raw", &random_bytes(MIB, 1)).await;
-    let used = host.offer("lazy", "raw", &random_bytes(MIB, 2)).await;
+    let unused = host
+        .upload_to_nova_cache("lazy", "raw", &random_bytes(MIB, 1))
+        .await;
+    let used = host
+        .upload_to_nova_cache("lazy", "raw", &random_bytes(MIB, 2))
+        .await;
     copy_link(&host, &used);
 
     assert!(host.edge.stop().await.success());
@@ -68,10 +72,10 @@ async fn unused_links_are_absent_during_a_shutdown_an_outage_and_a_rejected_logi
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn a_copied_link_keeps_its_data_after_the_image_is_deleted_and_its_entry_replaced() {
+async fn copied_link_survives_image_deletion() {
     let mut host = Host::start(true).await;
     let data = random_bytes(MIB, 1);
-    let id = host.offer("lazy", "raw", &data).await;
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let copy = copy_link(&host, &id);
     let read = async || {
         let path = copy.clone();
@@ -101,7 +105,7 @@ async fn a_copied_link_keeps_its_data_after_the_image_is_deleted_and_its_entry_r
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn doctor_reports_that_selinux_keeps_qemu_from_the_mount() {
+async fn doctor_reports_that_selinux_keeps_qemu_from_mount() {
     let upstream = Node::start().await;
     for (enforce, boolean, is_reported) in [(1, 0, true), (1, 1, false), (0, 0, false)] {
         // The edge sees these files in a mount namespace of its own.
@@ -125,7 +129,9 @@ async fn doctor_reports_that_selinux_keeps_qemu_from_the_mount() {
 #[ignore = "needs FUSE and root"]
 async fn one_failed_listing_keeps_unused_links() {
     let mut host = Host::start(true).await;
-    let id = host.offer("lazy", "raw", &random_bytes(MIB, 1)).await;
+    let id = host
+        .upload_to_nova_cache("lazy", "raw", &random_bytes(MIB, 1))
+        .await;
     host.edge.kill();
     host.edge.configure("edge.nova.poll_interval", "1h");
     host.upstream.stop().await;

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Waits until a mount has a standby that is waiting for its messages.
-async fn standby_of(mount: Pid) -> Pid {
+async fn wait_for_standby(mount: Pid) -> Pid {
     let parent = format!("(glimpse-standby) S {mount} ");
     eventually("the mount has a standby", async || {
         fs::read_dir("/proc")
@@ -44,19 +44,19 @@ async fn wait_for_exit(pid: Pid) {
 
 /// Kills a mount's process, and returns the one that takes over.
 pub(crate) async fn kill_mount(mount: Pid) -> Pid {
-    let standby = standby_of(mount).await;
+    let standby = wait_for_standby(mount).await;
     kill_process(mount, Signal::KILL).unwrap();
-    standby_of(standby).await;
+    wait_for_standby(standby).await;
     standby
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs FUSE, Linux 6.9 and root"]
-async fn busy_readers_survive_kills_of_the_mount_and_of_its_standby() {
+async fn readers_survive_mount_or_standby_kills() {
     let mut random = Random::from_env("GLIMPSE_NOVA_SEED");
     let mut host = Host::start(true).await;
     let data = random_bytes(16 * MIB, 1);
-    let id = host.offer("lazy", "raw", &data).await;
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let file = open_direct(&host.nova.entry(&id));
     let reads = Arc::new(AtomicUsize::new(0));
     let readers = [4096, MIB].map(|length| {
@@ -83,7 +83,7 @@ async fn busy_readers_survive_kills_of_the_mount_and_of_its_standby() {
         })
         .await;
         if random.below(4) == 0 {
-            let standby = standby_of(mount).await;
+            let standby = wait_for_standby(mount).await;
             kill_process(standby, Signal::KILL).unwrap();
             wait_for_exit(standby).await;
         }
@@ -97,8 +97,8 @@ async fn busy_readers_survive_kills_of_the_mount_and_of_its_standby() {
 
     // A new mount serves new boots, and the old one ends with its last file.
     host.start_mount().await;
-    let id = host.offer("lazy", "raw", &data).await;
-    let standby = standby_of(mount).await;
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
+    let standby = wait_for_standby(mount).await;
     drop(file);
     wait_for_exit(mount).await;
     wait_for_exit(standby).await;
@@ -107,11 +107,11 @@ async fn busy_readers_survive_kills_of_the_mount_and_of_its_standby() {
 
 #[tokio::test]
 #[ignore = "needs FUSE, Linux 6.9 and root"]
-async fn a_deleted_image_keeps_its_files_through_a_kill_of_the_mount() {
+async fn deleted_image_survives_mount_kill() {
     let mut host = Host::start(true).await;
     reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
     let data = random_bytes(16 * MIB, 2);
-    let id = host.offer("lazy", "raw", &data).await;
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     let file = open(host.nova.entry(&id)).await.unwrap();
     host.upstream.client().remove(&id).await.expect(204);
     assert_not_offered(&host, &id).await;
@@ -128,9 +128,10 @@ async fn a_deleted_image_keeps_its_files_through_a_kill_of_the_mount() {
 
 #[tokio::test]
 #[ignore = "needs FUSE, Linux 6.9 and root"]
-async fn doctor_accepts_a_mount_with_a_standby() {
+async fn doctor_accepts_mount_with_standby() {
     let host = Host::start(true).await;
-    host.offer("lazy", "raw", &random_bytes(MIB, 3)).await;
+    host.upload_to_nova_cache("lazy", "raw", &random_bytes(MIB, 3))
+        .await;
     let output = host.edge.command(&["doctor"]).await;
     assert_eq!(output.code, Some(0), "{output:?}");
 }

@@ -11,7 +11,9 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use glimpse_tests::{Node, Setup, command_of, earlier_binary, eventually, free_port, random_bytes};
+use glimpse_tests::{
+    Node, Setup, command_with_binary, earlier_binary, eventually, free_port, random_bytes,
+};
 use serde_json::json;
 use tokio::{process::Child, task::spawn_blocking};
 
@@ -30,7 +32,7 @@ struct OldMount {
 impl OldMount {
     async fn start(edge: &Node, directory: PathBuf, arguments: &[&str]) -> Self {
         let log = tempfile::NamedTempFile::new().unwrap();
-        let process = command_of(&earlier_binary(), edge.folder(), arguments, &[])
+        let process = command_with_binary(&earlier_binary(), edge.folder(), arguments, &[])
             .stdout(log.as_file().try_clone().unwrap())
             .stderr(log.as_file().try_clone().unwrap())
             .spawn()
@@ -96,7 +98,7 @@ async fn upgrade(node: &mut Node) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs FUSE and an earlier binary: cargo xtask test --stage upgrade"]
-async fn old_mounts_serve_open_disks_through_an_upgrade() {
+async fn old_mounts_serve_open_disks_through_upgrade() {
     let before = earlier_binary();
     let setup = |setup: Setup| setup.binary(&before).set("limits.max_lateness", "0s");
     let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();

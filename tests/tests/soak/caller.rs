@@ -46,7 +46,7 @@ pub(crate) struct Counts {
 }
 
 impl Counts {
-    pub(crate) fn all(&self) -> [(&'static str, &AtomicU64); 8] {
+    pub(crate) fn named_counters(&self) -> [(&'static str, &AtomicU64); 8] {
         [
             ("calls", &self.calls),
             ("bytes moved", &self.bytes_moved),
@@ -63,7 +63,7 @@ impl Counts {
 impl fmt::Display for Counts {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let each = self
-            .all()
+            .named_counters()
             .map(|(name, count)| format!("{name}: {}", count.load(Relaxed)));
         out.write_str(&each.join(", "))
     }
@@ -82,7 +82,7 @@ impl SoakState {
     }
 
     /// Starts the timer for the run.
-    pub(crate) fn begin(&self, lasts: Duration) {
+    pub(crate) fn start_timer(&self, lasts: Duration) {
         self.end.set(Instant::now() + lasts).expect("begun once");
     }
 
@@ -123,7 +123,7 @@ impl<'w> Caller<'w> {
         roles: &[&str],
     ) -> Self {
         let keystone = world.keystone.read().await;
-        let (_, id) = keystone.user(user, project, roles).await;
+        let (_, id) = keystone.create_user(user, project, roles).await;
         Self {
             world,
             project: id,

@@ -31,21 +31,21 @@ impl<'w> Faults<'w> {
 
     pub(crate) async fn run(&mut self) {
         while self.world.is_running() {
-            self.policy().await;
-            self.keystone().await;
+            self.inject_policy_faults().await;
+            self.inject_keystone_outage().await;
             sleep(Duration::from_millis(500)).await;
         }
     }
 
     /// Installs a policy that denies the probe, then a broken policy that must not allow it, and then a policy that
     /// allows it.
-    async fn policy(&mut self) {
+    async fn inject_policy_faults(&mut self) {
         let client = self.caller.client().await;
         let rules: String = (0..100)
             .map(|number| format!("of_{number}: role:r{number} or rule:of_100\n"))
             .collect();
         let closed = format!("get_metadef_namespaces: '!'\n{rules}of_100: '!'\n");
-        self.write(&closed);
+        self.write_policy(&closed);
         self.wait_for_probe_status(&client, 403).await;
         // Three kinds of broken policy: a half-written file, a syntax error in a rule, and a reference to an undefined
         // rule.
@@ -55,7 +55,7 @@ impl<'w> Faults<'w> {
             "modify_image: rule:nowhere",
         ];
         let broken = *self.random.pick(broken);
-        self.write(broken);
+        self.write_policy(broken);
         let stale = async |wanted: f64| {
             let found = self.world.node.metric("policy_stale").await;
             (found == wanted).then_some(())
@@ -65,13 +65,13 @@ impl<'w> Faults<'w> {
         })
         .await;
         client.get(PROBE).await.expect(403);
-        self.write("{}\n");
+        self.write_policy("{}\n");
         self.wait_for_probe_status(&client, 200).await;
         eventually("the policy is the new one", async || stale(0.0).await).await;
         self.world.counts.policies.fetch_add(3, Relaxed);
     }
 
-    fn write(&self, text: &str) {
+    fn write_policy(&self, text: &str) {
         let folder = self.world.node.folder();
         // Replace the file atomically. An in-place write would briefly leave it empty, and an empty policy is valid.
         std::fs::write(folder.join("new.yaml"), text).expect("a file");
@@ -89,7 +89,7 @@ impl<'w> Faults<'w> {
     }
 
     /// Kills and restarts Keystone. Cached tokens keep working during the outage, and all others get a 503.
-    async fn keystone(&mut self) {
+    async fn inject_keystone_outage(&mut self) {
         let mut keystone = self.world.keystone.write().await;
         let node = &self.world.node;
         let with = |token: &str| node.client().with_header("x-auth-token", token);

@@ -6,13 +6,13 @@ use serde_json::{Value, json};
 
 use crate::{
     backend::TestBackend,
-    helpers::{MIB, large, setup, uploading_to, wait_for_store_state},
+    helpers::{MIB, multipart_data, setup, uploading_to, wait_for_store_state},
 };
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn each_copy_on_a_server_is_audited_by_one_node_and_every_defect_is_found() {
-    let backends = TestBackend::all().await;
+async fn cluster_audit_finds_every_remote_defect() {
+    let backends = TestBackend::create_all().await;
     let ports = [free_port(), free_port()];
     let start = |number| {
         setup(&backends)
@@ -37,7 +37,7 @@ async fn each_copy_on_a_server_is_audited_by_one_node_and_every_defect_is_found(
     };
     let fill = async |backend: &TestBackend| {
         let client = uploading_to(&nodes[1].client(), backend.kind);
-        client.create_active(json!({}), large()).await;
+        client.create_active(json!({}), multipart_data()).await;
         client.create_active(json!({}), "").await;
         let methods = [
             ("missing", None),
@@ -54,7 +54,7 @@ async fn each_copy_on_a_server_is_audited_by_one_node_and_every_defect_is_found(
         // A read makes sure that the node has caught up on all images.
         node.client().get("/v2/images").await.expect(200);
         found.extend(node.audit().await.as_object().unwrap().clone());
-        let status = node.worker("store-auditor", |_| true).await;
+        let status = node.wait_for_worker("store-auditor", |_| true).await;
         sound += status["report"]["details"]["last_pass"]["sound"]
             .as_u64()
             .unwrap();
@@ -65,7 +65,7 @@ async fn each_copy_on_a_server_is_audited_by_one_node_and_every_defect_is_found(
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn a_pass_waits_for_a_store_that_is_away_but_not_for_ever() {
+async fn audit_wait_for_unavailable_store_is_bounded() {
     for (timeout, unchecked) in [("1h", 0), ("0s", 1)] {
         let backend = TestBackend::s3().await.with_setting("probe_interval", "1s");
         let node = setup([&backend])
@@ -79,13 +79,13 @@ async fn a_pass_waits_for_a_store_that_is_away_but_not_for_ever() {
         backend.proxy().fail_after(Fault::Cut, 0);
         wait_for_store_state(&node, "s3", false).await;
         node.command(&["worker", "run", "store-auditor"]).await;
-        node.worker("store-auditor", |status| {
+        node.wait_for_worker("store-auditor", |status| {
             status["report"]["details"]["pass"].is_object() || status["report"]["passes"] == 1
         })
         .await;
         backend.proxy().end_outage();
         let status = node
-            .worker("store-auditor", |status| status["report"]["passes"] == 1)
+            .wait_for_worker("store-auditor", |status| status["report"]["passes"] == 1)
             .await;
         let pass = &status["report"]["details"]["last_pass"];
         assert_eq!(pass["unchecked"], unchecked);

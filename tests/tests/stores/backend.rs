@@ -11,7 +11,7 @@ use tempfile::NamedTempFile;
 use tokio::process::Command;
 
 /// Returns one of the environment variables that the scripts in `tests/servers` print.
-pub fn variable(name: &str) -> String {
+pub fn server_variable(name: &str) -> String {
     let missing =
         |_| panic!("{name} is not set: run `cargo xtask test --stage stores --stage exchange`");
     std::env::var(name).unwrap_or_else(missing)
@@ -22,7 +22,7 @@ pub async fn run(program: &str, args: &[&str]) -> String {
     let mut command = Command::new(program);
     command
         .args(args)
-        .env("CEPH_CONF", variable("CEPH_ADMIN_CONF"));
+        .env("CEPH_CONF", server_variable("CEPH_ADMIN_CONF"));
     let output = command.output().await.expect(program);
     let message = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{program} {args:?}: {message}");
@@ -30,17 +30,17 @@ pub async fn run(program: &str, args: &[&str]) -> String {
 }
 
 /// Runs a command line that must succeed and returns its output. The line is split at spaces.
-pub async fn tool(line: &str) -> String {
+pub async fn run_tool(line: &str) -> String {
     let args: Vec<_> = line.split(' ').collect();
     run(args[0], &args[1..]).await
 }
 
 /// Sends an S3 request signed by curl.
 async fn s3_request(args: &str, path: &str) -> String {
-    let [url, user, key] =
-        ["ENDPOINT", "ACCESS_KEY", "SECRET_KEY"].map(|name| variable(&format!("RGW_S3_{name}")));
+    let [url, user, key] = ["ENDPOINT", "ACCESS_KEY", "SECRET_KEY"]
+        .map(|name| server_variable(&format!("RGW_S3_{name}")));
     let signed = "--aws-sigv4 aws:amz:us-east-1:s3 -H x-amz-content-sha256:UNSIGNED-PAYLOAD";
-    tool(&format!(
+    run_tool(&format!(
         "curl -fsS {signed} -u {user}:{key} {args} {url}/{path}"
     ))
     .await
@@ -98,33 +98,33 @@ impl TestBackend {
     }
 
     /// Creates an RBD pool, an S3 bucket and a Swift container.
-    pub async fn all() -> [Self; 3] {
+    pub async fn create_all() -> [Self; 3] {
         tokio::join!(Self::rbd(), Self::s3(), Self::swift()).into()
     }
 
     pub async fn rbd() -> Self {
         let name = new_name();
-        tool(&format!("ceph osd pool create {name} 1")).await;
-        tool(&format!("rbd pool init {name}")).await;
+        run_tool(&format!("ceph osd pool create {name} 1")).await;
+        run_tool(&format!("rbd pool init {name}")).await;
         let keys = json!({
-            "ceph_conf": variable("RBD_STORE_CEPH_CONF"), "user": variable("RBD_STORE_USER"), "pool": name,
+            "ceph_conf": server_variable("RBD_STORE_CEPH_CONF"), "user": server_variable("RBD_STORE_USER"), "pool": name,
         });
         Self::new(Server::Rbd, name, keys, None)
     }
 
     pub async fn s3() -> Self {
         let name = new_name();
-        let line = proxy_to(&variable("RGW_S3_ENDPOINT")).await;
+        let line = proxy_to(&server_variable("RGW_S3_ENDPOINT")).await;
         s3_request("-X PUT", &name).await;
         let keys = json!({
             "endpoint": line.url(), "bucket": name,
-            "access_key": variable("RGW_S3_ACCESS_KEY"), "secret_key": variable("RGW_S3_SECRET_KEY"),
+            "access_key": server_variable("RGW_S3_ACCESS_KEY"), "secret_key": server_variable("RGW_S3_SECRET_KEY"),
         });
         Self::new(Server::S3, name, keys, Some(line))
     }
 
     pub async fn swift() -> Self {
-        let [url, user, key] = ["SWIFT_AUTH_URL", "SWIFT_USER", "SWIFT_KEY"].map(variable);
+        let [url, user, key] = ["SWIFT_AUTH_URL", "SWIFT_USER", "SWIFT_KEY"].map(server_variable);
         let login = Client::new(&url).with_header("x-auth-user", &user);
         let login = login
             .with_header("x-auth-key", &key)
@@ -136,13 +136,13 @@ impl TestBackend {
             .with_header("x-auth-token", reported("x-auth-token"));
         let proxy = proxy_to(&url).await;
         let keys = json!({"auth_url": proxy.url() + "/auth/v1.0", "auth_version": 1, "user": user, "key": key});
-        let mut backend = Self::container(account, keys).await;
+        let mut backend = Self::create_container(account, keys).await;
         backend.line = Some(proxy);
         backend
     }
 
     /// Creates a container in the given Swift account. `keys` holds the login settings for the node.
-    pub async fn container(account: Client, mut keys: Value) -> Self {
+    pub async fn create_container(account: Client, mut keys: Value) -> Self {
         let name = new_name();
         let make = account.call("PUT", &format!("/{name}"));
         make.send().await.expect(201);
@@ -178,7 +178,9 @@ impl TestBackend {
         let quoted = |key| utf8_percent_encode(self.key(key), NON_ALPHANUMERIC);
         let path = format!("{}/{object}", self.name);
         let (scheme, user, key, host) = match self.server {
-            Server::Rbd => return format!("rbd://{}/{path}/snap", tool("ceph-conf fsid").await),
+            Server::Rbd => {
+                return format!("rbd://{}/{path}/snap", run_tool("ceph-conf fsid").await);
+            }
             Server::S3 => ("s3", "access_key", "secret_key", "endpoint"),
             Server::Swift(_) => ("swift+http", "user", "key", "auth_url"),
         };
@@ -198,7 +200,7 @@ impl TestBackend {
         let path = format!("{}/{object}", self.name);
         match &self.server {
             Server::Rbd => {
-                tool(&format!("rbd import {source} {path}")).await;
+                run_tool(&format!("rbd import {source} {path}")).await;
                 self.create_protected_snapshot(object).await;
             }
             Server::S3 => drop(s3_request(&format!("-T {source}"), &path).await),
@@ -214,7 +216,7 @@ impl TestBackend {
         let [source, path] = [from, to].map(|object| format!("{}/{object}", self.name));
         match &self.server {
             Server::Rbd => {
-                tool(&format!("rbd cp {source} {path}")).await;
+                run_tool(&format!("rbd cp {source} {path}")).await;
                 self.create_protected_snapshot(to).await;
             }
             Server::S3 => {
@@ -234,9 +236,9 @@ impl TestBackend {
         match &self.server {
             Server::Rbd => {
                 for step in ["unprotect", "rm"] {
-                    tool(&format!("rbd snap {step} {path}@snap")).await;
+                    run_tool(&format!("rbd snap {step} {path}@snap")).await;
                 }
-                tool(&format!("rbd rm {path}")).await;
+                run_tool(&format!("rbd rm {path}")).await;
             }
             Server::S3 => drop(s3_request("-X DELETE", &path).await),
             Server::Swift(account) => drop(account.delete(&format!("/{path}")).await.expect(204)),
@@ -246,7 +248,7 @@ impl TestBackend {
     /// Creates and protects the snapshot that an RBD image's location refers to.
     pub async fn create_protected_snapshot(&self, image: &str) {
         for step in ["create", "protect"] {
-            tool(&format!("rbd snap {step} {}/{image}@snap", self.name)).await;
+            run_tool(&format!("rbd snap {step} {}/{image}@snap", self.name)).await;
         }
     }
 
@@ -256,7 +258,7 @@ impl TestBackend {
         let name = &self.name;
         let mut names: Vec<String> = match &self.server {
             Server::Rbd => {
-                let all = tool(&format!("rados -p {name} ls")).await;
+                let all = run_tool(&format!("rados -p {name} ls")).await;
                 // Objects without a dot in their name are the pool's own metadata.
                 let of_images = all.lines().filter(|object| object.contains('.'));
                 of_images.map(str::to_owned).collect()
@@ -309,7 +311,7 @@ impl Drop for TestBackend {
             let removed = std::process::Command::new("ceph")
                 .args(["osd", "pool", "rm", &self.name, &self.name])
                 .arg("--yes-i-really-really-mean-it")
-                .env("CEPH_CONF", variable("CEPH_ADMIN_CONF"))
+                .env("CEPH_CONF", server_variable("CEPH_ADMIN_CONF"))
                 .stderr(Stdio::null())
                 .status();
             removed.ok();

@@ -4,17 +4,17 @@ use glimpse_tests::Output;
 use tempfile::NamedTempFile;
 
 use crate::{
-    backend::{Server, TestBackend, run, tool, variable},
+    backend::{Server, TestBackend, run, run_tool, server_variable},
     helpers::{setup, wait_for_store_state},
 };
 
-async fn check(backend: &TestBackend) -> Output {
+async fn run_store_check(backend: &TestBackend) -> Output {
     let node = setup([backend]).prepare();
     node.command(&["store", "check", backend.kind]).await
 }
 
 /// Switches the store to read-only credentials. `file` is used where the credentials need a file.
-async fn restrict(backend: &mut TestBackend, file: &str) {
+async fn use_read_only_credentials(backend: &mut TestBackend, file: &str) {
     let name = backend.name.clone();
     match &backend.server {
         Server::Rbd => {
@@ -40,11 +40,11 @@ async fn restrict(backend: &mut TestBackend, file: &str) {
                 backend.key("secret_key")
             );
             let user = format!("--uid=image --subuser={name} --access=read");
-            tool(&format!("radosgw-admin subuser create {user} {keys}")).await;
+            run_tool(&format!("radosgw-admin subuser create {user} {keys}")).await;
             backend.set_key("access_key", &name);
         }
         Server::Swift(account) => {
-            let guest = variable("SWIFT_GUEST");
+            let guest = server_variable("SWIFT_GUEST");
             let allow = account.call("POST", &format!("/{name}"));
             allow
                 .header("x-container-read", &guest)
@@ -58,20 +58,20 @@ async fn restrict(backend: &mut TestBackend, file: &str) {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn a_check_leaves_nothing_and_names_the_permission_that_is_missing() {
+async fn store_check_names_missing_permission() {
     let file = NamedTempFile::new().unwrap();
     let needed = [
         "osd 'profile rbd pool=",
         "s3:PutObject",
         "X-Container-Write",
     ];
-    for (mut backend, needed) in TestBackend::all().await.into_iter().zip(needed) {
-        let output = check(&backend).await;
+    for (mut backend, needed) in TestBackend::create_all().await.into_iter().zip(needed) {
+        let output = run_store_check(&backend).await;
         assert_eq!(output.code, Some(0), "{output:?}");
         backend.wait_until_empty().await;
 
-        restrict(&mut backend, file.path().to_str().unwrap()).await;
-        let output = check(&backend).await;
+        use_read_only_credentials(&mut backend, file.path().to_str().unwrap()).await;
+        let output = run_store_check(&backend).await;
         assert_eq!(output.code, Some(1), "{output:?}");
         assert!(output.stdout.contains(needed), "{output:?}");
     }
@@ -79,7 +79,7 @@ async fn a_check_leaves_nothing_and_names_the_permission_that_is_missing() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn a_store_without_its_bucket_or_container_is_not_up() {
+async fn missing_bucket_makes_store_unavailable() {
     let (mut s3, mut swift) = tokio::join!(TestBackend::s3(), TestBackend::swift());
     s3.set_key("bucket", "misspelled");
     swift.set_key("container", "misspelled");

@@ -6,8 +6,8 @@ use serde_json::json;
 use crate::{
     backend::TestBackend,
     helpers::{
-        assert_read_once, assert_serves, import, import_to_all_stores, large,
-        restart_with_cold_cache, setup, small,
+        assert_read_once, assert_serves, import, import_to_all_stores, multipart_data,
+        restart_with_cold_cache, setup, small_data,
     },
 };
 
@@ -20,15 +20,15 @@ async fn stores_of(client: &Client, id: &str) -> Vec<String> {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn an_import_fills_all_stores_and_the_preferred_or_heaviest_one_is_read() {
-    let [rbd, s3, swift] = TestBackend::all().await;
+async fn download_uses_preferred_or_highest_weight_store() {
+    let [rbd, s3, swift] = TestBackend::create_all().await;
     let backends = [
         rbd.with_setting("weight", 1),
         s3.with_setting("weight", 3),
         swift.with_setting("weight", 2),
     ];
     let mut node = setup(&backends).start().await;
-    let data = large();
+    let data = multipart_data();
     let id = import_to_all_stores(&node.client(), &data).await;
     for (query, store) in [
         ("", "s3"),
@@ -49,10 +49,10 @@ async fn an_import_fills_all_stores_and_the_preferred_or_heaviest_one_is_read() 
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn an_image_moves_through_all_stores_by_copying_and_removing() {
-    let backends = TestBackend::all().await;
+async fn image_moves_through_all_stores() {
+    let backends = TestBackend::create_all().await;
     let mut node = setup(&backends).start().await;
-    let data = large();
+    let data = multipart_data();
     let id = node.client().create_active(json!({}), data.clone()).await;
     for (from, into) in [
         ("local", "rbd"),
@@ -77,11 +77,11 @@ async fn an_image_moves_through_all_stores_by_copying_and_removing() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn a_store_that_fails_undoes_an_import_only_where_all_must_succeed() {
-    let backends = TestBackend::all().await;
+async fn store_failure_rolls_back_only_strict_import() {
+    let backends = TestBackend::create_all().await;
     let [rbd, s3, swift] = &backends;
     let node = setup(&backends).start().await;
-    let data = small();
+    let data = small_data();
     let client = node.client();
     swift.proxy().fail_after(Fault::Cut, 0);
 

@@ -7,32 +7,38 @@ use serde_json::json;
 use crate::{
     backend::TestBackend,
     helpers::{
-        add, assert_serves, large, post, restart_with_cold_cache, setup, small, uploading_to,
-        wait_for_store_state,
+        add_location, assert_serves, multipart_data, post_location, restart_with_cold_cache, setup,
+        small_data, uploading_to, wait_for_store_state,
     },
 };
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn an_object_is_refused_to_a_second_image_and_while_its_delete_is_queued() {
-    let backends = TestBackend::all().await;
+async fn used_object_cannot_join_second_image() {
+    let backends = TestBackend::create_all().await;
     let node = setup(&backends).start().await;
     let client = node.client();
     for backend in &backends {
         let first = client.create_queued(json!({})).await;
         let second = client.create_queued(json!({})).await;
-        backend.put("golden", &small()).await;
+        backend.put("golden", &small_data()).await;
         let url = backend.url("golden").await;
-        add(&client, &first, backend.kind, &url).await.expect(200);
-        add(&client, &second, backend.kind, &url).await.expect(409);
-        post(&client, &second, &url).await.expect(409);
+        add_location(&client, &first, backend.kind, &url)
+            .await
+            .expect(200);
+        add_location(&client, &second, backend.kind, &url)
+            .await
+            .expect(409);
+        post_location(&client, &second, &url).await.expect(409);
 
         assert_eq!(
             node.command(&["worker", "pause", "reaper"]).await.code,
             Some(0)
         );
         client.remove(&first).await.expect(204);
-        add(&client, &second, backend.kind, &url).await.expect(409);
+        add_location(&client, &second, backend.kind, &url)
+            .await
+            .expect(409);
         assert_eq!(
             node.command(&["worker", "resume", "reaper"]).await.code,
             Some(0)
@@ -43,22 +49,26 @@ async fn an_object_is_refused_to_a_second_image_and_while_its_delete_is_queued()
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn an_object_that_two_images_have_stays_until_the_last_of_them_is_deleted() {
-    let backends = TestBackend::all().await;
+async fn shared_object_stays_until_last_image_deletion() {
+    let backends = TestBackend::create_all().await;
     let mut node = setup(&backends).start().await;
     for backend in &backends {
         for first_deleted in 0..2 {
             // An image may always refer to the object named after its ID, even if, as here, another image already
             // refers to that object.
             let client = node.client();
-            let data = small();
+            let data = small_data();
             let id = uuid::Uuid::new_v4().to_string();
             backend.put(&id, &data).await;
             let url = backend.url(&id).await;
             let other = client.create_queued(json!({})).await;
-            add(&client, &other, backend.kind, &url).await.expect(200);
+            add_location(&client, &other, backend.kind, &url)
+                .await
+                .expect(200);
             client.create_queued(json!({"id": id})).await;
-            add(&client, &id, backend.kind, &url).await.expect(200);
+            add_location(&client, &id, backend.kind, &url)
+                .await
+                .expect(200);
 
             let ids = [id, other];
             client.remove(&ids[first_deleted]).await.expect(204);
@@ -76,9 +86,9 @@ async fn an_object_that_two_images_have_stays_until_the_last_of_them_is_deleted(
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn after_a_restore_no_earlier_cluster_can_write_or_delete() {
-    let backends = TestBackend::all().await;
-    let data = small();
+async fn restore_fences_earlier_clusters() {
+    let backends = TestBackend::create_all().await;
+    let data = small_data();
     let mut old = setup(&backends).start().await;
     let mut ids = Vec::new();
     for backend in &backends {
@@ -100,8 +110,8 @@ async fn after_a_restore_no_earlier_cluster_can_write_or_delete() {
     // The second restore also fences the cluster that the first restore created.
     for _ in 0..2 {
         let mut new = setup(&backends).prepare();
-        std::fs::create_dir(new.images()).unwrap();
-        std::fs::write(new.images().join(glimpse_tests::MARKER), "").unwrap();
+        std::fs::create_dir(new.store_dir()).unwrap();
+        std::fs::write(new.store_dir().join(glimpse_tests::MARKER), "").unwrap();
         let restored = new
             .command(&["cluster", "snapshot", "restore", &file])
             .await;
@@ -143,9 +153,9 @@ async fn after_a_restore_no_earlier_cluster_can_write_or_delete() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn an_object_that_an_older_registry_does_not_know_is_quarantined_and_can_be_fetched() {
-    let backends = TestBackend::all().await;
-    let data = large();
+async fn unrecorded_object_is_quarantined() {
+    let backends = TestBackend::create_all().await;
+    let data = multipart_data();
     let mut node = setup(&backends)
         .set("workers.reaper.orphan_quarantine", "1d")
         .set("workers.reaper.sweep_interval", "1s")
@@ -157,8 +167,11 @@ async fn an_object_that_an_older_registry_does_not_know_is_quarantined_and_can_b
         ids.push(node.client().create_queued(json!({})).await);
     }
     node.stop().await;
-    let [registry, older] = [node.data().join("registry"), node.folder().join("older")]
-        .map(|path| path.display().to_string());
+    let [registry, older] = [
+        node.data_dir().join("registry"),
+        node.folder().join("older"),
+    ]
+    .map(|path| path.display().to_string());
     crate::backend::run("cp", &["-a", &registry, &older]).await;
     node.restart().await;
     for (backend, id) in backends.iter().zip(&ids) {

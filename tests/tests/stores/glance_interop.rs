@@ -11,13 +11,15 @@ use glimpse_tests::{Client, Persona, Script};
 use serde_json::json;
 
 use crate::{
-    backend::{TestBackend, variable},
-    helpers::{MIB, add, assert_serves, large, location, setup, small, uploading_to},
-    keystone::{Tenant, shared},
-    tenants::{User, segmented},
+    backend::{TestBackend, server_variable},
+    helpers::{
+        MIB, add_location, assert_serves, location, multipart_data, setup, small_data, uploading_to,
+    },
+    keystone::{Tenant, shared_swift},
+    tenants::{User, two_segment_data},
 };
 
-/// Starts Glance with stores of the same names as the node's, configured so that [`large`] data spans several parts
+/// Starts Glance with stores of the same names as the node's, configured so that [`multipart_data`] data spans several parts
 /// there too.
 async fn start_glance(folder: &Path, [rbd, s3, swift]: &[TestBackend; 3]) -> (Script, Client) {
     let [url, user, key, container] =
@@ -52,15 +54,15 @@ swift_store_large_object_size = 5
 swift_store_large_object_chunk_size = 5
 "
     );
-    serve(folder, &stores).await
+    start_glance_with_stores(folder, &stores).await
 }
 
 /// Starts Glance with `stores` appended to its configuration.
-async fn serve(folder: &Path, stores: &str) -> (Script, Client) {
+async fn start_glance_with_stores(folder: &Path, stores: &str) -> (Script, Client) {
     let mut serve = Command::new("python3");
     serve
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("differential/serve.py"))
-        .arg(variable("GLIMPSE_REFERENCE"))
+        .arg(server_variable("GLIMPSE_REFERENCE"))
         .arg(folder)
         .arg(stores);
     let (script, url) = Script::start(&mut serve).await;
@@ -68,7 +70,7 @@ async fn serve(folder: &Path, stores: &str) -> (Script, Client) {
 }
 
 /// Splits data into small pieces, because Glance's HTTP server does not accept large chunks.
-fn pieces(data: &Bytes) -> Vec<Bytes> {
+fn split_body(data: &Bytes) -> Vec<Bytes> {
     data.chunks(64 << 10).map(Bytes::copy_from_slice).collect()
 }
 
@@ -76,7 +78,9 @@ async fn upload(writer: &Client, id: &str, kind: &str, data: &Bytes) {
     // Use a chunked upload here. When Glance knows the size, it declares the last Swift segment as full-sized, however
     // short that segment is.
     let response = if kind == "swift" && data.len() > MIB {
-        writer.upload_chunked(id, stream::iter(pieces(data))).await
+        writer
+            .upload_chunked(id, stream::iter(split_body(data)))
+            .await
     } else {
         writer.upload(id, data.clone()).await
     };
@@ -102,17 +106,19 @@ async fn hand_over(
         _ => location(&writer, &id).await,
     };
     reader.create_queued(json!({"id": id})).await;
-    let image = add(reader, &id, backend.kind, &url).await.expect(200);
+    let image = add_location(reader, &id, backend.kind, &url)
+        .await
+        .expect(200);
     assert_eq!(image.json()["size"], data.len(), "{url}");
     id
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph, Swift and the reference: cargo xtask test --stage exchange"]
-async fn each_serves_and_deletes_what_the_other_has_written() {
+async fn store_objects_are_interchangeable_with_glance() {
     // Glance can log in to Swift only through Keystone.
     let swift = async {
-        Tenant::new(shared().await, "exchange")
+        Tenant::new(shared_swift().await, "exchange")
             .await
             .create_container()
             .await
@@ -124,7 +130,7 @@ async fn each_serves_and_deletes_what_the_other_has_written() {
     let ours = node.client();
     let theirs = theirs.as_persona(&Persona::admin());
     let both_ways = async |backend| {
-        for make in [small, large] {
+        for make in [small_data, multipart_data] {
             let data = make();
             let id = hand_over(&theirs, &ours, backend, &data).await;
             let spelling = location(&theirs, &id).await;
@@ -147,7 +153,7 @@ async fn each_serves_and_deletes_what_the_other_has_written() {
     let [.., mut swift] = backends;
     swift.store["swift"]["max_manifest_segments"] = json!(2);
     let nesting = setup([&swift]).start().await;
-    let data = large();
+    let data = multipart_data();
     let id = hand_over(&nesting.client(), &theirs, &swift, &data).await;
     swift.wait_for_objects_of("-90002", true).await;
     assert!(theirs.download(&id).await.expect(200).body == data);
@@ -157,7 +163,7 @@ async fn each_serves_and_deletes_what_the_other_has_written() {
 
 #[tokio::test]
 #[ignore = "needs Ceph, Swift and the reference: cargo xtask test --stage exchange"]
-async fn so_they_do_in_the_account_of_a_project() {
+async fn multi_tenant_swift_is_interchangeable_with_glance() {
     let service = User::new("exchanger", &["member"]).await;
     let owner = User::new("exchanging", &["admin"]).await;
     let node = service.setup(json!({})).await.start().await;
@@ -172,7 +178,7 @@ swift_store_create_container_on_put = true
 swift_store_large_object_size = 1
 swift_store_large_object_chunk_size = 1
 ";
-    let (_script, theirs) = serve(node.folder(), stores).await;
+    let (_script, theirs) = start_glance_with_stores(node.folder(), stores).await;
     let catalog = json!([{"type": "object-store", "endpoints": [{"publicURL": owner.url}]}]);
     let theirs = uploading_to(&theirs, "swift")
         .as_persona(&Persona::new(
@@ -183,7 +189,7 @@ swift_store_large_object_chunk_size = 1
         .with_header("x-service-catalog", &catalog.to_string());
     let ours = owner.client_for(&node);
     for (writer, reader, has_ranges) in [(&ours, &theirs, false), (&theirs, &ours, true)] {
-        for data in [small(), segmented()] {
+        for data in [small_data(), two_segment_data()] {
             let id = writer
                 .create_queued(json!({"visibility": "community"}))
                 .await;
@@ -192,7 +198,7 @@ swift_store_large_object_chunk_size = 1
             let url = location(writer, &id).await;
             assert_eq!(url, owner.location(&id));
             reader.create_queued(json!({"id": id})).await;
-            add(reader, &id, "swift", &url).await.expect(200);
+            add_location(reader, &id, "swift", &url).await.expect(200);
             if has_ranges {
                 assert_serves(reader, &id, &data).await
             } else {

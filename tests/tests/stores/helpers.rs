@@ -12,12 +12,12 @@ pub const MIB: usize = 1 << 20;
 pub const FIRST_PART_BYTES: usize = 8 * MIB;
 
 /// Returns new random data that is small enough to be a single object in every store.
-pub fn small() -> Bytes {
+pub fn small_data() -> Bytes {
     random_bytes(70_001, rand::random())
 }
 
 /// Returns new random data that spans three parts.
-pub fn large() -> Bytes {
+pub fn multipart_data() -> Bytes {
     random_bytes(11 * MIB + 7, rand::random())
 }
 
@@ -43,7 +43,7 @@ pub fn setup<'a>(backends: impl IntoIterator<Item = &'a TestBackend>) -> Setup {
 /// Restarts the node with an empty cache. Also asserts that it exits cleanly, which Ceph's threads must not prevent.
 pub async fn restart_with_cold_cache(node: &mut Node) -> Client {
     assert_eq!(node.stop().await.code(), Some(0));
-    std::fs::remove_dir_all(node.data().join("cache")).unwrap();
+    std::fs::remove_dir_all(node.data_dir().join("cache")).unwrap();
     node.restart().await;
     node.client()
 }
@@ -54,7 +54,12 @@ pub fn uploading_to(client: &Client, store: &str) -> Client {
 }
 
 /// Creates an image and starts an upload that stalls after `sent` bytes of `data`.
-pub async fn begin(node: &Node, store: &str, data: &[u8], sent: usize) -> (String, RawConnection) {
+pub async fn start_stalled_upload(
+    node: &Node,
+    store: &str,
+    data: &[u8],
+    sent: usize,
+) -> (String, RawConnection) {
     let client = node.client();
     let id = client.create_queued(json!({})).await;
     let mut upload = RawConnection::connect(&node.address()).await;
@@ -66,15 +71,15 @@ pub async fn begin(node: &Node, store: &str, data: &[u8], sent: usize) -> (Strin
     let is_sent = upload.send(head).await && upload.send(&data[..sent]).await;
     tokio::select! {
         () = client.wait_for_status(&id, "saving"), if is_sent => {}
-        answer = upload.head() => panic!("the upload of {id} to {store} has ended early: {answer:?}"),
+        answer = upload.read_head() => panic!("the upload of {id} to {store} has ended early: {answer:?}"),
     }
     (id, upload)
 }
 
 /// Sends the rest of a stalled upload and asserts the response status.
-pub async fn finish(mut upload: RawConnection, rest: &[u8], status: u16) {
+pub async fn finish_upload(mut upload: RawConnection, rest: &[u8], status: u16) {
     upload.send(rest).await;
-    let head = upload.head().await.unwrap();
+    let head = upload.read_head().await.unwrap();
     assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{head}");
 }
 
@@ -98,14 +103,14 @@ pub async fn import_to_all_stores(client: &Client, data: &Bytes) -> String {
 }
 
 /// Adds a location with `PATCH`.
-pub async fn add(client: &Client, id: &str, store: &str, url: &str) -> TestResponse {
+pub async fn add_location(client: &Client, id: &str, store: &str, url: &str) -> TestResponse {
     let value = json!({"url": url, "metadata": {"store": store}});
     let operation = json!([{"op": "add", "path": "/locations/-", "value": value}]);
     client.patch(id, operation).await
 }
 
 /// Adds a location with `POST`, which starts a task.
-pub async fn post(client: &Client, id: &str, url: &str) -> TestResponse {
+pub async fn post_location(client: &Client, id: &str, url: &str) -> TestResponse {
     let path = format!("/v2/images/{id}/locations");
     client.post(&path, json!({"url": url})).await
 }
@@ -116,7 +121,7 @@ pub async fn location(client: &Client, id: &str) -> String {
     image["locations"][0]["url"].as_str().unwrap().to_owned()
 }
 
-/// Asserts that the image serves `data`, both in full and for a range that crosses a part boundary of [`large`].
+/// Asserts that the image serves `data`, both in full and for a range that crosses a part boundary of [`multipart_data`].
 pub async fn assert_serves(client: &Client, id: &str, data: &Bytes) {
     let (first, last) = (data.len() / 3, data.len() / 2);
     let range = client.range(id, &format!("bytes={first}-{last}")).await;

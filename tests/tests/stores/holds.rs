@@ -10,8 +10,8 @@ use crate::{
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn a_hold_keeps_a_deleted_image_in_each_store_until_it_is_ended() {
-    for backend in TestBackend::all().await {
+async fn hold_keeps_deleted_data_in_every_store() {
+    for backend in TestBackend::create_all().await {
         let mut node = setup([&backend]).start().await;
         let client = uploading_to(&node.client(), backend.kind);
         let data = random_bytes(MIB, 1);

@@ -8,14 +8,14 @@ use tokio::sync::OnceCell;
 use crate::{
     backend::TestBackend,
     helpers::{
-        MIB, assert_serves, begin, finish, large, restart_with_cold_cache, setup, small,
-        uploading_to, wait_for_store_state,
+        MIB, assert_serves, finish_upload, multipart_data, restart_with_cold_cache, setup,
+        small_data, start_stalled_upload, uploading_to, wait_for_store_state,
     },
 };
 
 /// Returns the Swift shared by tests that do not disrupt it, because starting one takes seconds. It stops when this
 /// process exits.
-pub async fn shared() -> &'static Swift {
+pub async fn shared_swift() -> &'static Swift {
     static SHARED: OnceCell<Swift> = OnceCell::const_new();
     SHARED
         .get_or_init(async || Swift::start_with_keystone(Keystone::start().await).await)
@@ -32,7 +32,7 @@ pub struct Tenant<'a> {
 
 impl<'a> Tenant<'a> {
     pub async fn new(swift: &'a Swift, name: &'a str) -> Self {
-        let (user, project) = swift.keystone.user(name, name, &["member"]).await;
+        let (user, project) = swift.keystone.create_user(name, name, &["member"]).await;
         Self {
             swift,
             name,
@@ -46,7 +46,7 @@ impl<'a> Tenant<'a> {
         let url = self.swift.keystone.url();
         let user = format!("{0}:{0}", self.name);
         let keys = json!({"auth_url": url, "user": user, "key": PASSWORD});
-        TestBackend::container(self.login().await, keys).await
+        TestBackend::create_container(self.login().await, keys).await
     }
 
     /// Returns a client for the tenant's account with a new token.
@@ -62,7 +62,7 @@ async fn is_refused(account: &Client) -> bool {
 
 async fn assert_stores_image(backend: &TestBackend) {
     let mut node = setup([backend]).start().await;
-    let data = small();
+    let data = small_data();
     let id = uploading_to(&node.client(), "swift")
         .create_active(json!({}), data.clone())
         .await;
@@ -81,8 +81,8 @@ async fn readiness_with_broken_store(backend: &TestBackend) -> String {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn the_node_logs_in_by_password_or_application_credential() {
-    let tenant = Tenant::new(shared().await, "logins").await;
+async fn node_logs_in_by_password_or_application_credential() {
+    let tenant = Tenant::new(shared_swift().await, "logins").await;
     let mut backend = tenant.create_container().await;
     assert_stores_image(&backend).await;
     backend.set_key("key", "a secret");
@@ -101,8 +101,8 @@ async fn the_node_logs_in_by_password_or_application_credential() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn the_account_is_that_of_one_service_region_and_interface_of_the_catalog() {
-    let swift = shared().await;
+async fn swift_endpoint_is_selected_from_catalog() {
+    let swift = shared_swift().await;
     let tenant = Tenant::new(swift, "regions").await;
     for (interface, region, project) in [
         ("internal", "RegionOne", "wrong"),
@@ -130,8 +130,8 @@ async fn the_account_is_that_of_one_service_region_and_interface_of_the_catalog(
 /// Runs an upload that stores one segment before `meanwhile` and two segments after it.
 async fn upload_across(tenant: &Tenant<'_>, backend: &TestBackend, meanwhile: impl AsyncFnOnce()) {
     let mut node = setup([backend]).start().await;
-    let data = large();
-    let (id, upload) = begin(&node, "swift", &data, 8 * MIB).await;
+    let data = multipart_data();
+    let (id, upload) = start_stalled_upload(&node, "swift", &data, 8 * MIB).await;
     backend.wait_for_objects_of(&id, true).await;
     // This token is newer than the node's, so once it is rejected, the node's is too.
     let witness = tenant.login().await;
@@ -143,14 +143,14 @@ async fn upload_across(tenant: &Tenant<'_>, backend: &TestBackend, meanwhile: im
         (is_refused(&witness).await && !is_refused(&tenant.login().await).await).then_some(())
     })
     .await;
-    finish(upload, &data[8 * MIB..], 204).await;
+    finish_upload(upload, &data[8 * MIB..], 204).await;
     assert_serves(&restart_with_cold_cache(&mut node).await, &id, &data).await;
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn an_upload_outlasts_the_revocation_of_its_token() {
-    let tenant = Tenant::new(shared().await, "revoked").await;
+async fn upload_outlasts_revocation_of_its_token() {
+    let tenant = Tenant::new(shared_swift().await, "revoked").await;
     // Setting a password revokes all of the user's tokens.
     upload_across(&tenant, &tenant.create_container().await, async || {
         let keystone = &tenant.swift.keystone;
@@ -164,7 +164,7 @@ async fn an_upload_outlasts_the_revocation_of_its_token() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn an_upload_outlasts_the_time_of_its_token() {
+async fn upload_survives_store_token_expiry() {
     let mut swift = Swift::start_with_keystone(Keystone::start().await).await;
     let tenant = Tenant::new(&swift, "expired").await;
     let backend = tenant.create_container().await;

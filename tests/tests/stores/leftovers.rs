@@ -8,8 +8,8 @@ use serde_json::json;
 use crate::{
     backend::TestBackend,
     helpers::{
-        FIRST_PART_BYTES, assert_serves, begin, finish, large, restart_with_cold_cache, setup,
-        small, uploading_to,
+        FIRST_PART_BYTES, assert_serves, finish_upload, multipart_data, restart_with_cold_cache,
+        setup, small_data, start_stalled_upload, uploading_to,
     },
 };
 
@@ -24,31 +24,32 @@ async fn start_with_fast_orphan_scan(backends: &[TestBackend]) -> Node {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn an_upload_whose_client_goes_away_leaves_nothing() {
-    let backends = TestBackend::all().await;
+async fn client_disconnect_leaves_no_objects() {
+    let backends = TestBackend::create_all().await;
     let node = setup(&backends).start().await;
     for backend in &backends {
-        let (id, upload) = begin(&node, backend.kind, &large(), FIRST_PART_BYTES).await;
+        let (id, upload) =
+            start_stalled_upload(&node, backend.kind, &multipart_data(), FIRST_PART_BYTES).await;
         backend.wait_for_objects_of(&id, true).await;
         drop(upload);
         node.client().wait_for_status(&id, "queued").await;
         backend.wait_until_empty().await;
         let client = uploading_to(&node.client(), backend.kind);
-        client.upload(&id, small()).await.expect(204);
+        client.upload(&id, small_data()).await.expect(204);
     }
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn an_upload_whose_server_goes_away_leaves_nothing_once_that_is_back() {
+async fn store_outage_during_upload_leaves_no_objects() {
     let backends = [TestBackend::s3().await, TestBackend::swift().await];
     let node = start_with_fast_orphan_scan(&backends).await;
-    let data = large();
+    let data = multipart_data();
     for backend in &backends {
-        let (id, upload) = begin(&node, backend.kind, &data, FIRST_PART_BYTES).await;
+        let (id, upload) = start_stalled_upload(&node, backend.kind, &data, FIRST_PART_BYTES).await;
         backend.wait_for_objects_of(&id, true).await;
         backend.proxy().fail_after(Fault::Cut, 0);
-        finish(upload, &data[FIRST_PART_BYTES..], 503).await;
+        finish_upload(upload, &data[FIRST_PART_BYTES..], 503).await;
         backend.proxy().end_outage();
         node.client().wait_for_status(&id, "queued").await;
         backend.wait_until_empty().await;
@@ -58,10 +59,11 @@ async fn an_upload_whose_server_goes_away_leaves_nothing_once_that_is_back() {
 /// Kills a node during uploads at three stages: just started, after the first stored part, and while finishing.
 async fn kill_within_uploads(backend: &TestBackend) {
     let mut node = start_with_fast_orphan_scan(std::slice::from_ref(backend)).await;
-    let data = large();
+    let data = multipart_data();
     let last = data.len() - 1;
     let points = [3, FIRST_PART_BYTES, last, last, last];
-    let mut uploads = join_all(points.map(|sent| begin(&node, backend.kind, &data, sent))).await;
+    let mut uploads =
+        join_all(points.map(|sent| start_stalled_upload(&node, backend.kind, &data, sent))).await;
     backend.wait_for_objects_of(&uploads[1].0, true).await;
     for (_, upload) in &mut uploads[2..] {
         upload.send(&data[last..]).await;
@@ -69,7 +71,7 @@ async fn kill_within_uploads(backend: &TestBackend) {
     // When the first upload completes, the others are at arbitrary points in their final steps.
     let responses = uploads
         .iter_mut()
-        .map(|(_, upload)| Box::pin(upload.head()));
+        .map(|(_, upload)| Box::pin(upload.read_head()));
     let (response, through, _) = select_all(responses).await;
     node.kill();
     let response = response.unwrap();
@@ -91,9 +93,9 @@ async fn kill_within_uploads(backend: &TestBackend) {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn a_node_that_is_killed_within_uploads_leaves_whole_images_or_nothing() {
+async fn kill_during_uploads_leaves_no_partial_objects() {
     // Allow more retries, because the servers may briefly reject some of these concurrent uploads.
-    let backends = TestBackend::all()
+    let backends = TestBackend::create_all()
         .await
         .map(|backend| backend.with_setting("retries", 8));
     join_all(backends.iter().map(kill_within_uploads)).await;
@@ -101,13 +103,13 @@ async fn a_node_that_is_killed_within_uploads_leaves_whole_images_or_nothing() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn what_another_service_has_put_under_the_id_of_an_image_is_never_removed() {
-    let backends = TestBackend::all().await;
+async fn foreign_object_is_never_removed() {
+    let backends = TestBackend::create_all().await;
     let node = start_with_fast_orphan_scan(&backends).await;
     let stays = async |backend: &TestBackend| {
         let client = uploading_to(&node.client(), backend.kind);
         let id = client.create_queued(json!({})).await;
-        backend.put(&id, &small()).await;
+        backend.put(&id, &small_data()).await;
         let before = backend.stored_objects().await;
         client.upload(&id, "data").await.expect(409);
         wait_for_two_scans(&node, backend.kind).await;

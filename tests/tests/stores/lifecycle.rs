@@ -5,10 +5,10 @@ use glimpse_tests::{Origin, md5_hex, random_bytes};
 use serde_json::json;
 
 use crate::{
-    backend::{TestBackend, run, tool},
+    backend::{TestBackend, run, run_tool},
     helpers::{
-        MIB, add, assert_read_once, assert_serves, bytes_read_from, large, restart_with_cold_cache,
-        setup, small, uploading_to,
+        MIB, add_location, assert_read_once, assert_serves, bytes_read_from, multipart_data,
+        restart_with_cold_cache, setup, small_data, uploading_to,
     },
 };
 
@@ -16,7 +16,7 @@ async fn check_lifecycle(backend: TestBackend) {
     let mut node = setup([&backend]).start().await;
     let client = uploading_to(&node.client(), backend.kind);
     let mut images = Vec::new();
-    for make in [small, large] {
+    for make in [small_data, multipart_data] {
         let (sized, chunked) = (make(), make());
         images.push((client.create_active(json!({}), sized.clone()).await, sized));
         let id = client.create_queued(json!({})).await;
@@ -46,26 +46,26 @@ async fn check_lifecycle(backend: TestBackend) {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn an_image_in_rbd_is_served_cold_and_deleted_without_a_rest() {
+async fn image_lifecycle_works_on_rbd() {
     check_lifecycle(TestBackend::rbd().await).await;
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn an_image_in_s3_is_served_cold_and_deleted_without_a_rest() {
+async fn image_lifecycle_works_on_s3() {
     check_lifecycle(TestBackend::s3().await).await;
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn an_image_in_swift_is_served_cold_and_deleted_without_a_rest() {
+async fn image_lifecycle_works_on_swift() {
     check_lifecycle(TestBackend::swift().await).await;
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn qemu_reads_a_cold_image_from_each_store() {
-    let backends = TestBackend::all().await;
+async fn qemu_reads_cold_image_from_each_store() {
+    let backends = TestBackend::create_all().await;
     let mut node = setup(&backends).http_store("web").start().await;
     let [raw, qcow2] = ["raw", "qcow2"].map(|name| node.folder().join(name).display().to_string());
     std::fs::write(&raw, random_bytes(6 * MIB, 1)).unwrap();
@@ -77,7 +77,7 @@ async fn qemu_reads_a_cold_image_from_each_store() {
         let client = uploading_to(&node.client(), kind);
         let id = client.create_queued(json!({"disk_format": "qcow2"})).await;
         match kind {
-            "web" => add(&client, &id, kind, &origin.url("image"))
+            "web" => add_location(&client, &id, kind, &origin.url("image"))
                 .await
                 .expect(200),
             _ => client.upload(&id, data.clone()).await.expect(204),
@@ -91,20 +91,20 @@ async fn qemu_reads_a_cold_image_from_each_store() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn the_details_of_the_stores_say_where_they_are() {
-    let backends = TestBackend::all().await;
+async fn store_details_identify_backends() {
+    let backends = TestBackend::create_all().await;
     let [rbd, _, swift] = &backends;
     let node = setup(&backends).start().await;
     // The node learns the Ceph cluster's ID only after it has connected.
     uploading_to(&node.client(), "rbd")
-        .create_active(json!({}), small())
+        .create_active(json!({}), small_data())
         .await;
     let all = node.client().get("/v2/info/stores/detail").await.json();
     let of = |kind: &str| {
         let mut stores = all["stores"].as_array().unwrap().iter();
         &stores.find(|store| store["type"] == kind).unwrap()["properties"]
     };
-    assert_eq!(of("rbd")["fsid"], tool("ceph-conf fsid").await);
+    assert_eq!(of("rbd")["fsid"], run_tool("ceph-conf fsid").await);
     assert_eq!(of("rbd")["pool"], rbd.name);
     assert_eq!(of("rbd")["chunk_size"], 4 * MIB);
     assert_eq!(of("s3")["s3_store_large_object_chunk_size"], 5 * MIB);

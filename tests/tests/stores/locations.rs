@@ -6,16 +6,16 @@ use glimpse_tests::{Persona, free_port, random_bytes, sha512_hex};
 use serde_json::{Value, json};
 
 use crate::{
-    backend::{TestBackend, tool},
+    backend::{TestBackend, run_tool},
     helpers::{
-        MIB, add, assert_serves, bytes_read_from, import_to_all_stores, location, post,
-        restart_with_cold_cache, setup, small, uploading_to,
+        MIB, add_location, assert_serves, bytes_read_from, import_to_all_stores, location,
+        post_location, restart_with_cold_cache, setup, small_data, uploading_to,
     },
 };
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn a_clone_keeps_its_image_from_being_deleted_and_becomes_an_image_itself() {
+async fn rbd_clone_blocks_parent_deletion() {
     let (rbd, vms) = tokio::join!(TestBackend::rbd(), TestBackend::rbd());
     let mut node = setup([&rbd]).start().await;
     let data = random_bytes(5 * MIB, 1);
@@ -29,7 +29,7 @@ async fn a_clone_keeps_its_image_from_being_deleted_and_becomes_an_image_itself(
         json!([found["store"], found["size"], found["clones"]])
     };
     assert_eq!(stat().await, json!(["rbd", data.len(), false]));
-    tool(&format!("rbd clone {pool}/{base}@snap {}/disk", vms.name)).await;
+    run_tool(&format!("rbd clone {pool}/{base}@snap {}/disk", vms.name)).await;
     assert_eq!(stat().await, json!(["rbd", data.len(), true]));
     client.remove(&base).await.expect(409);
     let copy = format!("/v2/stores/rbd/{base}");
@@ -37,13 +37,15 @@ async fn a_clone_keeps_its_image_from_being_deleted_and_becomes_an_image_itself(
     assert_serves(&client, &base, &data).await;
 
     let snapshot = client.create_queued(json!({})).await;
-    tool(&format!("rbd clone {pool}/{base}@snap {pool}/{snapshot}")).await;
-    tool(&format!("rbd rm {}/disk", vms.name)).await;
+    run_tool(&format!("rbd clone {pool}/{base}@snap {pool}/{snapshot}")).await;
+    run_tool(&format!("rbd rm {}/disk", vms.name)).await;
     client.remove(&base).await.expect(409);
-    tool(&format!("rbd flatten {pool}/{snapshot}")).await;
+    run_tool(&format!("rbd flatten {pool}/{snapshot}")).await;
     rbd.create_protected_snapshot(&snapshot).await;
     let url = rbd.url(&snapshot).await;
-    add(&client, &snapshot, "rbd", &url).await.expect(200);
+    add_location(&client, &snapshot, "rbd", &url)
+        .await
+        .expect(200);
     client.remove(&base).await.expect(204);
     rbd.wait_for_objects_of(&base, false).await;
     let client = restart_with_cold_cache(&mut node).await;
@@ -54,8 +56,8 @@ async fn a_clone_keeps_its_image_from_being_deleted_and_becomes_an_image_itself(
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn a_service_names_an_object_on_a_server_and_a_member_does_not() {
-    let backends = TestBackend::all().await;
+async fn adding_store_location_requires_service_role() {
+    let backends = TestBackend::create_all().await;
     let node = setup(&backends)
         .set("auth.mode", "trusted-headers")
         .start()
@@ -64,13 +66,15 @@ async fn a_service_names_an_object_on_a_server_and_a_member_does_not() {
     let service = node.client_of(&Persona::new("alpha", &["service", "member", "reader"]));
     for backend in &backends {
         let id = member.create_queued(json!({})).await;
-        let data = small();
+        let data = small_data();
         backend.put(&id, &data).await;
         let url = backend.url(&id).await;
-        post(&member, &id, &url).await.expect(403);
-        add(&member, &id, backend.kind, &url).await.expect(400);
+        post_location(&member, &id, &url).await.expect(403);
+        add_location(&member, &id, backend.kind, &url)
+            .await
+            .expect(400);
 
-        post(&service, &id, &url).await.expect(202);
+        post_location(&service, &id, &url).await.expect(202);
         let task = member.wait_for_task(&id).await;
         assert_eq!(task["status"], "success", "{task}");
         let image = member.show(&id).await;
@@ -84,26 +88,30 @@ async fn a_service_names_an_object_on_a_server_and_a_member_does_not() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn not_even_an_admin_names_the_object_of_another_image_or_the_login_of_the_node() {
-    let backends = TestBackend::all().await;
+async fn admin_cannot_add_unsafe_store_locations() {
+    let backends = TestBackend::create_all().await;
     let node = setup(&backends).start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
     for backend in &backends {
         let other = uploading_to(&client, backend.kind)
-            .create_active(json!({}), small())
+            .create_active(json!({}), small_data())
             .await;
         let url = backend.url(&other).await;
-        add(&client, &id, backend.kind, &url).await.expect(400);
-        post(&client, &id, &url).await.expect(403);
+        add_location(&client, &id, backend.kind, &url)
+            .await
+            .expect(400);
+        post_location(&client, &id, &url).await.expect(403);
     }
     let [.., swift] = &backends;
-    swift.put(&id, &small()).await;
+    swift.put(&id, &small_data()).await;
     let by_reference = format!("swift+config://ref1/{}/{id}", swift.name);
-    add(&client, &id, "swift", &by_reference).await.expect(400);
-    post(&client, &id, &by_reference).await.expect(403);
+    add_location(&client, &id, "swift", &by_reference)
+        .await
+        .expect(400);
+    post_location(&client, &id, &by_reference).await.expect(403);
     // The object is accepted under its plain URL, which shows that only the form of the URL was rejected.
-    add(&client, &id, "swift", &swift.url(&id).await)
+    add_location(&client, &id, "swift", &swift.url(&id).await)
         .await
         .expect(200);
     assert_eq!(location(&client, &id).await, by_reference);
@@ -111,7 +119,7 @@ async fn not_even_an_admin_names_the_object_of_another_image_or_the_login_of_the
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn a_cluster_reads_an_object_that_was_named_once() {
+async fn cluster_reads_added_location_once() {
     let s3 = TestBackend::s3().await;
     let ports = [free_port(), free_port(), free_port()];
     let nodes = join_all((0..ports.len()).map(|number| {
@@ -126,7 +134,7 @@ async fn a_cluster_reads_an_object_that_was_named_once() {
     let data = random_bytes(4 * MIB + 7, 2);
     let id = client.create_queued(json!({})).await;
     s3.put(&id, &data).await;
-    add(&client, &id, "s3", &s3.url(&id).await)
+    add_location(&client, &id, "s3", &s3.url(&id).await)
         .await
         .expect(200);
     for node in &nodes {
@@ -140,7 +148,7 @@ async fn a_cluster_reads_an_object_that_was_named_once() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn format_2_clones_do_not_prevent_deleting_an_image_or_its_copy() {
+async fn format_2_clones_allow_parent_deletion() {
     let (rbd, vms) = tokio::join!(TestBackend::rbd(), TestBackend::rbd());
     let node = setup([&rbd]).start().await;
     let client = node.client();
@@ -149,7 +157,7 @@ async fn format_2_clones_do_not_prevent_deleting_an_image_or_its_copy() {
         let id = import_to_all_stores(&client, &data).await;
         let disk = format!("{}/{id}", vms.name);
         let snapshot = format!("{}/{id}@snap", rbd.name);
-        tool(&format!(
+        run_tool(&format!(
             "rbd clone {snapshot} {disk} --rbd-default-clone-format 2"
         ))
         .await;
@@ -159,7 +167,7 @@ async fn format_2_clones_do_not_prevent_deleting_an_image_or_its_copy() {
             .expect(204);
         rbd.wait_for_objects_of(&id, false).await;
         let file = node.folder().join(&id);
-        tool(&format!("rbd export {disk} {}", file.display())).await;
+        run_tool(&format!("rbd export {disk} {}", file.display())).await;
         assert!(std::fs::read(file).unwrap() == data);
     }
 }

@@ -5,10 +5,10 @@ use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
 use crate::{
-    backend::{TestBackend, tool, variable},
+    backend::{TestBackend, run_tool, server_variable},
     helpers::{
-        MIB, assert_serves, bytes_read_from, import_to_all_stores, large, restart_with_cold_cache,
-        setup, small, uploading_to, wait_for_store_state,
+        MIB, assert_serves, bytes_read_from, import_to_all_stores, multipart_data,
+        restart_with_cold_cache, setup, small_data, uploading_to, wait_for_store_state,
     },
 };
 
@@ -20,7 +20,7 @@ async fn fail_over(first: TestBackend, second: TestBackend, fault: Fault) -> f64
     // Fetch one chunk at a time, so that some chunks are complete before the fault.
     let setup = setup([&first, &second]).set("cache.max_fills", 1);
     let mut node = setup.start().await;
-    let data = large();
+    let data = multipart_data();
     let id = import_to_all_stores(&node.client(), &data).await;
     let client = restart_with_cold_cache(&mut node).await;
     first.proxy().fail_after(fault, 7 * MIB as u64 / 2);
@@ -34,7 +34,7 @@ async fn fail_over(first: TestBackend, second: TestBackend, fault: Fault) -> f64
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn a_download_goes_on_from_the_next_copy_when_its_store_is_cut_off() {
+async fn download_fails_over_to_next_copy() {
     assert!(
         fail_over(
             TestBackend::s3().await,
@@ -57,7 +57,7 @@ async fn a_download_goes_on_from_the_next_copy_when_its_store_is_cut_off() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn a_download_does_not_wait_until_a_store_that_hangs_has_failed() {
+async fn download_hedges_against_hung_store() {
     let first = TestBackend::s3().await.with_setting("hedge_after", "3s");
     let failures = fail_over(first, TestBackend::swift().await, Fault::Stall).await;
     assert_eq!(failures, 0.0);
@@ -65,21 +65,24 @@ async fn a_download_does_not_wait_until_a_store_that_hangs_has_failed() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn a_pool_that_hangs_holds_up_neither_downloads_nor_the_end_of_the_node() {
+async fn hung_pool_blocks_neither_downloads_nor_shutdown() {
     let rbd = TestBackend::rbd()
         .await
         .with_setting("weight", 1)
         .with_setting("hedge_after", "100ms");
     let mut node = setup([&rbd]).start().await;
-    let data = large();
+    let data = multipart_data();
     let id = import_to_all_stores(&node.client(), &data).await;
     let client = restart_with_cold_cache(&mut node).await;
     // Make the pool hang: it requires a second replica, which the single OSD cannot provide.
     for key in ["size", "min_size"] {
-        tool(&format!("ceph osd pool set {} {key} 2", rbd.name)).await;
+        run_tool(&format!("ceph osd pool set {} {key} 2", rbd.name)).await;
     }
     let ask = async |args: &str, field: &str| {
-        let reported: Value = tool(&format!("ceph {args} -f json")).await.parse().unwrap();
+        let reported: Value = run_tool(&format!("ceph {args} -f json"))
+            .await
+            .parse()
+            .unwrap();
         reported[field].as_str().unwrap().to_owned()
     };
     let group = ask(&format!("osd map {} any", rbd.name), "pgid").await;
@@ -96,12 +99,12 @@ async fn a_pool_that_hangs_holds_up_neither_downloads_nor_the_end_of_the_node() 
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn a_node_starts_without_its_servers_and_takes_each_up_when_it_is_back() {
-    let mut backends = TestBackend::all()
+async fn node_starts_with_unavailable_stores() {
+    let mut backends = TestBackend::create_all()
         .await
         .map(|backend| backend.with_setting("probe_interval", "300ms"));
     let ceph_conf = NamedTempFile::new().unwrap();
-    let real = std::fs::read_to_string(variable("RBD_STORE_CEPH_CONF")).unwrap();
+    let real = std::fs::read_to_string(server_variable("RBD_STORE_CEPH_CONF")).unwrap();
     std::fs::write(&ceph_conf, real.replace("127.0.0.1", "127.0.0.2")).unwrap();
     let [rbd, s3, swift] = &mut backends;
     rbd.set_key("ceph_conf", ceph_conf.path().to_str().unwrap());
@@ -111,7 +114,7 @@ async fn a_node_starts_without_its_servers_and_takes_each_up_when_it_is_back() {
     swift.proxy().fail_after(Fault::Cut, 0);
 
     let node = setup(&backends).start().await;
-    node.client().create_active(json!({}), small()).await;
+    node.client().create_active(json!({}), small_data()).await;
     for backend in &backends {
         wait_for_store_state(&node, backend.kind, false).await;
         let client = uploading_to(&node.client(), backend.kind);
@@ -135,7 +138,7 @@ async fn a_node_starts_without_its_servers_and_takes_each_up_when_it_is_back() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn a_node_starts_without_cephs_library_and_says_so() {
+async fn node_starts_without_ceph_library() {
     let rbd = TestBackend::rbd().await;
     let folder = tempfile::tempdir().unwrap();
     // The loader finds this empty library first and does not search further.
@@ -145,20 +148,20 @@ async fn a_node_starts_without_cephs_library_and_says_so() {
     wait_for_store_state(&node, "rbd", false).await;
     node.wait_for_log("librbd.so.1 of Ceph 15 or later is not installed")
         .await;
-    node.client().create_active(json!({}), small()).await;
+    node.client().create_active(json!({}), small_data()).await;
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn what_a_store_could_not_serve_or_delete_while_it_was_away_it_does_afterwards() {
+async fn store_operations_recover_after_outage() {
     let s3 = TestBackend::s3()
         .await
         .with_setting("probe_interval", "100ms");
     let mut node = setup([&s3]).start().await;
-    let data = small();
+    let data = small_data();
     let client = uploading_to(&node.client(), "s3");
     let kept = client.create_active(json!({}), data.clone()).await;
-    let deleted = client.create_active(json!({}), small()).await;
+    let deleted = client.create_active(json!({}), small_data()).await;
     let client = restart_with_cold_cache(&mut node).await;
 
     s3.proxy().fail_after(Fault::Cut, 0);

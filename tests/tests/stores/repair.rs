@@ -8,9 +8,10 @@ use glimpse_tests::{Node, eventually, free_port, random_bytes};
 use serde_json::{Value, json};
 
 use crate::{
-    backend::{TestBackend, tool, variable},
+    backend::{TestBackend, run_tool, server_variable},
     helpers::{
-        FIRST_PART_BYTES, MIB, begin, import_to_all_stores, large, setup, small, uploading_to,
+        FIRST_PART_BYTES, MIB, import_to_all_stores, multipart_data, setup, small_data,
+        start_stalled_upload, uploading_to,
     },
 };
 
@@ -19,14 +20,14 @@ async fn audit_is_clean(nodes: &[Node], copies: u64) -> bool {
     let mut intact = 0;
     for node in nodes {
         let passes = |status: &Value| status["report"]["passes"].as_u64();
-        let before = passes(&node.worker("store-auditor", |_| true).await);
+        let before = passes(&node.wait_for_worker("store-auditor", |_| true).await);
         node.admin()
             .call("POST", "/workers/store-auditor/run")
             .send()
             .await
             .expect(200);
         let status = node
-            .worker("store-auditor", |status| passes(status) > before)
+            .wait_for_worker("store-auditor", |status| passes(status) > before)
             .await;
         let pass = &status["report"]["details"]["last_pass"];
         let doctor = node.admin().call("POST", "/doctor/copies").send().await;
@@ -53,7 +54,7 @@ async fn kill_at_random(nodes: &mut [Node], times: usize) {
 async fn wait_until_repaired(nodes: &[Node], copies: u64) {
     // Wait for each step separately, so that each gets a full timeout. The storage servers share this machine.
     for node in nodes {
-        node.worker("replicator", |status| status["report"]["backlog"] == 0)
+        node.wait_for_worker("replicator", |status| status["report"]["backlog"] == 0)
             .await;
     }
     eventually("all copies are sound", async || {
@@ -74,9 +75,9 @@ async fn plant_orphans(node: &mut Node, backends: &[TestBackend], id: &str) -> V
     )
     .await;
     node.command(&["worker", "pause", "reaper"]).await;
-    let data = large();
+    let data = multipart_data();
     let uploads = join_all(backends.iter().map(async |backend| {
-        let upload = begin(node, backend.kind, &data, FIRST_PART_BYTES).await;
+        let upload = start_stalled_upload(node, backend.kind, &data, FIRST_PART_BYTES).await;
         backend.wait_for_objects_of(&upload.0, true).await;
         backend.copy("aside", id).await;
         backend.remove("aside").await;
@@ -90,8 +91,8 @@ async fn plant_orphans(node: &mut Node, backends: &[TestBackend], id: &str) -> V
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
-    let backends = TestBackend::all().await;
+async fn remote_copies_are_repaired_despite_node_kills() {
+    let backends = TestBackend::create_all().await;
     let ports = [free_port(), free_port(), free_port()];
     let stores = backends.iter().map(|backend| backend.kind).chain(["local"]);
     let rules = Value::from_iter(stores.map(|store| json!({"store": store})));
@@ -117,10 +118,10 @@ async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
     let mut nodes = join_all([0, 1, 2].map(start)).await;
     let mut images = Vec::new();
     for data in [
-        large(),
-        small(),
+        multipart_data(),
+        small_data(),
         random_bytes(MIB + 1, 1),
-        small(),
+        small_data(),
         Bytes::new(),
     ] {
         images.push((
@@ -131,7 +132,10 @@ async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
             data,
         ));
     }
-    let deleted = nodes[0].client().create_active(json!({}), small()).await;
+    let deleted = nodes[0]
+        .client()
+        .create_active(json!({}), small_data())
+        .await;
     kill_at_random(&mut nodes, 2).await;
     wait_until_repaired(&nodes, 4 * 6).await;
     let mut leftovers = plant_orphans(&mut nodes[0], &backends, &deleted).await;
@@ -159,15 +163,15 @@ async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
                 }
             }
         }
-        let mut files = nodes.iter().map(|node| node.images().join(id));
+        let mut files = nodes.iter().map(|node| node.store_dir().join(id));
         let file = files.find(|file| file.exists()).unwrap();
         match spoiled(number, 3) {
             Some(left) => fs::write(file, left).unwrap(),
             None => fs::remove_file(file).unwrap(),
         }
     }
-    let orphan = nodes[1].images().join(&deleted);
-    let staged = nodes[2].data().join("staging").join(&images[0].0);
+    let orphan = nodes[1].store_dir().join(&deleted);
+    let staged = nodes[2].data_dir().join("staging").join(&images[0].0);
     for file in [&orphan, &staged] {
         fs::write(file, "left").unwrap();
     }
@@ -205,11 +209,11 @@ async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn one_bucket_under_two_names_is_not_taken_for_two_copies() {
+async fn aliased_bucket_counts_as_one_copy() {
     let backend = TestBackend::s3().await;
     let mut alias = backend.store.clone();
     alias["name"] = json!("alias");
-    alias["s3"]["endpoint"] = json!(variable("RGW_S3_ENDPOINT"));
+    alias["s3"]["endpoint"] = json!(server_variable("RGW_S3_ENDPOINT"));
     let node = setup([&backend])
         .with_store(toml::Table::try_from(alias).unwrap())
         .set(
@@ -219,7 +223,7 @@ async fn one_bucket_under_two_names_is_not_taken_for_two_copies() {
         .start()
         .await;
     let id = uploading_to(&node.client(), "s3")
-        .create_active(json!({}), small())
+        .create_active(json!({}), small_data())
         .await;
     node.wait_for_log("already exists under the image's key")
         .await;
@@ -228,7 +232,7 @@ async fn one_bucket_under_two_names_is_not_taken_for_two_copies() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn a_defective_image_in_ceph_is_not_given_up_while_it_has_clones() {
+async fn defective_rbd_image_with_clones_is_kept() {
     let backend = TestBackend::rbd().await;
     let node = setup([&backend])
         .set("workers.quarantine", "1s")
@@ -237,23 +241,23 @@ async fn a_defective_image_in_ceph_is_not_given_up_while_it_has_clones() {
         .set("workers.store_auditor.checkpoint_interval", "100ms")
         .start()
         .await;
-    let data = small();
+    let data = small_data();
     let pool = &backend.name;
     let id = import_to_all_stores(&node.client(), &data).await;
     node.command(&["worker", "pause", "replicator"]).await;
     backend.remove(&id).await;
-    backend.put(&id, &small()).await;
-    tool(&format!("rbd clone {pool}/{id}@snap {pool}/disk")).await;
+    backend.put(&id, &small_data()).await;
+    run_tool(&format!("rbd clone {pool}/{id}@snap {pool}/disk")).await;
     assert_eq!(node.audit().await, json!({&id: "corrupt"}));
 
     node.command(&["worker", "resume", "replicator"]).await;
     let is_held_up = |status: &Value| status["report"].to_string().contains("the data is in use");
-    node.worker("replicator", is_held_up).await;
+    node.wait_for_worker("replicator", is_held_up).await;
     // No deletion may be queued. The driver would refuse it, but the copy would stay marked for deletion permanently.
     assert_eq!(node.metric("reaper_pending_deletes").await, 0.0);
 
-    tool(&format!("rbd rm {pool}/disk")).await;
-    node.worker("replicator", |status| status["report"]["healed"] == 1)
+    run_tool(&format!("rbd rm {pool}/disk")).await;
+    node.wait_for_worker("replicator", |status| status["report"]["healed"] == 1)
         .await;
     assert_eq!(node.audit().await, json!({}));
 }

@@ -5,17 +5,17 @@ use serde_json::json;
 use tempfile::NamedTempFile;
 
 use crate::{
-    backend::{TestBackend, tool},
+    backend::{TestBackend, run_tool},
     helpers::{
-        add, import, import_to_all_stores, post, restart_with_cold_cache, setup, small,
-        uploading_to, wait_for_store_state,
+        add_location, import, import_to_all_stores, post_location, restart_with_cold_cache, setup,
+        small_data, uploading_to, wait_for_store_state,
     },
 };
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn no_secret_is_in_the_log_an_answer_a_task_or_a_metric() {
-    let mut backends = TestBackend::all()
+async fn store_secrets_never_appear_in_output() {
+    let mut backends = TestBackend::create_all()
         .await
         .map(|backend| backend.with_setting("probe_interval", "300ms"));
     let ceph_conf = NamedTempFile::new().unwrap();
@@ -27,9 +27,9 @@ async fn no_secret_is_in_the_log_an_answer_a_task_or_a_metric() {
     let mut node = setup.set("log.level", "trace").start().await;
     let client = node.client();
     let mut answers = Vec::new();
-    import_to_all_stores(&client, &small()).await;
+    import_to_all_stores(&client, &small_data()).await;
     let in_rbd = uploading_to(&client, "rbd")
-        .create_active(json!({}), small())
+        .create_active(json!({}), small_data())
         .await;
 
     // Legacy location URLs contain credentials. Add them with both `PATCH` and `POST`, for existing and missing
@@ -39,11 +39,11 @@ async fn no_secret_is_in_the_log_an_answer_a_task_or_a_metric() {
         let patched = client.create_queued(json!({})).await;
         let posted = client.create_queued(json!({})).await;
         if is_there {
-            backend.put(&patched, &small()).await;
-            backend.put(&posted, &small()).await;
+            backend.put(&patched, &small_data()).await;
+            backend.put(&posted, &small_data()).await;
             located.push(posted.clone());
         }
-        let response = add(
+        let response = add_location(
             &client,
             &patched,
             backend.kind,
@@ -51,14 +51,14 @@ async fn no_secret_is_in_the_log_an_answer_a_task_or_a_metric() {
         )
         .await;
         answers.push(response.expect(if is_there { 200 } else { 400 }));
-        post(&client, &posted, &backend.url(&posted).await)
+        post_location(&client, &posted, &backend.url(&posted).await)
             .await
             .expect(202);
         let task = client.wait_for_task(&posted).await;
         assert_eq!(task["status"] == "success", is_there, "{task}");
     }
 
-    let wrong_cephx = tool("ceph-authtool --gen-print-key").await;
+    let wrong_cephx = run_tool("ceph-authtool --gen-print-key").await;
     std::fs::write(&ceph_conf, format!("{usual}key = {wrong_cephx}\n")).unwrap();
     let client = restart_with_cold_cache(&mut node).await;
     s3.proxy().fail_after(Fault::Cut, 0);
@@ -72,7 +72,10 @@ async fn no_secret_is_in_the_log_an_answer_a_task_or_a_metric() {
         );
         answers.push(client.upload(&id, "data").await.expect(503));
     }
-    assert_eq!(import(&client, &small(), true).await.1["status"], "failure");
+    assert_eq!(
+        import(&client, &small_data(), true).await.1["status"],
+        "failure"
+    );
 
     let ids = client.list_all("").await;
     let tasks = ids.iter().map(|id| format!("images/{id}/tasks"));
@@ -90,7 +93,7 @@ async fn no_secret_is_in_the_log_an_answer_a_task_or_a_metric() {
     node.stop().await;
     reported.push(node.log());
 
-    let cephx = tool(&format!("ceph auth get-key client.{}", rbd.key("user"))).await;
+    let cephx = run_tool(&format!("ceph auth get-key client.{}", rbd.key("user"))).await;
     // `AUTH_tk` is the prefix of Swift's tokens.
     for secret in [
         cephx.as_str(),

@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 
 use crate::{
     helpers::{
-        MIB, add, assert_serves, import_to_all_stores, location, restart_with_cold_cache, small,
-        uploading_to, wait_for_store_state,
+        MIB, add_location, assert_serves, import_to_all_stores, location, restart_with_cold_cache,
+        small_data, uploading_to, wait_for_store_state,
     },
-    keystone::shared,
+    keystone::shared_swift,
 };
 
 /// A user who has logged in to a project.
@@ -34,8 +34,8 @@ impl User {
     }
 
     async fn login(project: &str, name: &str, roles: &[&str]) -> Self {
-        let swift = shared().await;
-        let (id, project_id) = swift.keystone.user(name, project, roles).await;
+        let swift = shared_swift().await;
+        let (id, project_id) = swift.keystone.create_user(name, project, roles).await;
         let token = swift.keystone.token(name, project).await;
         Self {
             id,
@@ -50,7 +50,7 @@ impl User {
     /// Returns the configuration for a node whose `swift` store logs in as this user. `keys` holds extra driver
     /// settings.
     pub async fn setup(&self, mut keys: Value) -> Setup {
-        let keystone = &shared().await.keystone;
+        let keystone = &shared_swift().await.keystone;
         keys["auth_url"] = json!(keystone.url());
         keys["user"] = json!(format!("{0}:{0}", self.name));
         keys["key"] = json!(PASSWORD);
@@ -103,12 +103,12 @@ impl User {
     }
 
     async fn keystone_request(&self, method: Method, path: &str, body: Value) -> Value {
-        let keystone = &shared().await.keystone;
+        let keystone = &shared_swift().await.keystone;
         keystone.call(&self.token, method, path, &[], body).await.1
     }
 
     /// Returns the Keystone path of the only trust that this user has created.
-    async fn trust(&self) -> String {
+    async fn trust_path(&self) -> String {
         let path = format!("/OS-TRUST/trusts?trustor_user_id={}", self.id);
         let all = &self.keystone_request(Method::GET, &path, Value::Null).await["trusts"];
         assert_eq!(all.as_array().unwrap().len(), 1);
@@ -117,26 +117,26 @@ impl User {
 }
 
 /// Returns data that spans two segments, whose boundary lies within the range that [`assert_serves`] requests.
-pub fn segmented() -> Bytes {
+pub fn two_segment_data() -> Bytes {
     random_bytes(2 * MIB, rand::random())
 }
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn images_lie_with_their_owner_and_are_reached_by_any_trust_that_is_left() {
+async fn tenant_images_are_reachable_through_any_trust() {
     let service = User::new("trustee", &["member"]).await;
     let first = User::login("team", "first", &["admin"]).await;
     let second = User::login("team", "second", &["member"]).await;
     let setup = service.setup(json!({})).await.set("log.level", "trace");
     let mut node = setup.start().await;
-    let data = segmented();
+    let data = two_segment_data();
 
     // An application credential cannot create a trust, so it depends on trusts that other users have created.
     let path = format!("/users/{}/application_credentials", second.id);
     let body = json!({"application_credential": {"name": "robot", "secret": "s"}});
     let created = second.keystone_request(Method::POST, &path, body).await;
     let credential = created["application_credential"]["id"].as_str().unwrap();
-    let token = (shared().await.keystone)
+    let token = (shared_swift().await.keystone)
         .token_of_credential(credential, "s")
         .await;
     let robot =
@@ -146,7 +146,7 @@ async fn images_lie_with_their_owner_and_are_reached_by_any_trust_that_is_left()
     robot(&node).wait_for_status(&id, "queued").await;
     let imported = import_to_all_stores(
         &node.client().with_header("x-auth-token", &first.token),
-        &small(),
+        &small_data(),
     )
     .await;
     robot(&node).upload(&id, data.clone()).await.expect(204);
@@ -158,7 +158,7 @@ async fn images_lie_with_their_owner_and_are_reached_by_any_trust_that_is_left()
     restart_with_cold_cache(&mut node).await;
     assert_serves(&robot(&node), &id, &data).await;
     first.client_for(&node).tag(&id, "again").await.expect(204);
-    let trust = first.trust().await;
+    let trust = first.trust_path().await;
     let given = first
         .keystone_request(Method::GET, &trust, Value::Null)
         .await;
@@ -186,7 +186,7 @@ async fn images_lie_with_their_owner_and_are_reached_by_any_trust_that_is_left()
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn ossn_0025_acls_follow_the_image_across_outages_and_the_public_one_can_be_turned_off() {
+async fn ossn_0025_acls_follow_image_visibility() {
     let service = User::new("sharer", &["member"]).await;
     let owner = User::new("sharing", &["admin"]).await;
     let address = service.url.split('/').nth(2).unwrap();
@@ -195,7 +195,7 @@ async fn ossn_0025_acls_follow_the_image_across_outages_and_the_public_one_can_b
     let keys = json!({"endpoint": endpoint, "admin_tenants": ["a", "b"]});
     let mut node = service.setup(keys).await.start().await;
     let client = owner.client_for(&node);
-    let id = client.create_active(json!({}), small()).await;
+    let id = client.create_active(json!({}), small_data()).await;
     owner.wait_for_acl(&id, "write", "a:*,b:*").await;
     let member = Client::new(&owner.url).with_header("x-auth-token", &service.token);
     let object = format!("/glance_{id}/{id}");
@@ -230,7 +230,10 @@ async fn ossn_0025_acls_follow_the_image_across_outages_and_the_public_one_can_b
     let setup = service.setup(keys).await.member(&[free_port()], 0);
     let node = setup.start().await;
     let public = json!({"visibility": "public"});
-    let id = owner.client_for(&node).create_active(public, small()).await;
+    let id = owner
+        .client_for(&node)
+        .create_active(public, small_data())
+        .await;
     // One request sets both ACLs, so once the write ACL is there, the read ACL is final.
     owner.wait_for_acl(&id, "write", "a:*").await;
     owner.wait_for_acl(&id, "read", "").await;
@@ -238,7 +241,7 @@ async fn ossn_0025_acls_follow_the_image_across_outages_and_the_public_one_can_b
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn a_killed_upload_leaves_no_container_even_where_its_image_is_deleted() {
+async fn killed_upload_leaves_no_container() {
     let service = User::new("sweeper", &["member"]).await;
     let owner = User::new("swept", &["member"]).await;
     let setup = service.setup(json!({})).await;
@@ -268,7 +271,7 @@ async fn a_killed_upload_leaves_no_container_even_where_its_image_is_deleted() {
     // recorded.
     let empty = client.create_queued(json!({})).await;
     let orphan = client.create_queued(json!({})).await;
-    let kept = client.create_active(json!({}), small()).await;
+    let kept = client.create_active(json!({}), small_data()).await;
     let object = format!("/glance_{kept}/{kept}");
     let head = owner.account.get(&object).await;
     let note = "x-object-meta-glimpse-put";
@@ -314,7 +317,7 @@ async fn a_killed_upload_leaves_no_container_even_where_its_image_is_deleted() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn no_link_or_manifest_of_a_user_leads_the_rights_of_a_reseller_out_of_the_container() {
+async fn user_links_cannot_escape_swift_container() {
     let service = User::new("reseller", &["admin", "ResellerAdmin"]).await;
     let thief = User::new("thief", &["member"]).await;
     let node = service
@@ -331,7 +334,7 @@ async fn no_link_or_manifest_of_a_user_leads_the_rights_of_a_reseller_out_of_the
         user.put("/private/secret", &[], "secret").await;
     }
     let own = admin
-        .create_active(json!({"owner": thief.project}), small())
+        .create_active(json!({"owner": thief.project}), small_data())
         .await;
     assert_eq!(location(&admin, &own).await, thief.location(&own));
 
@@ -341,10 +344,10 @@ async fn no_link_or_manifest_of_a_user_leads_the_rights_of_a_reseller_out_of_the
         let object = format!("/glance_{id}/{id}");
         thief.put(&format!("/glance_{id}"), &[], "").await;
         thief.put(&object, &[], "honest").await;
-        add(&client, &id, "swift", &thief.location(&id))
+        add_location(&client, &id, "swift", &thief.location(&id))
             .await
             .expect(400);
-        add(&admin, &id, "swift", &thief.location(&id))
+        add_location(&admin, &id, "swift", &thief.location(&id))
             .await
             .expect(200);
         (id, object)

@@ -19,7 +19,10 @@ use crate::{
 const CONNECTIONS: usize = 8;
 
 pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
-    let (show, cold) = (options.wants("auth-show"), options.wants("auth-cold"));
+    let (show, cold) = (
+        options.is_row_selected("auth-show"),
+        options.is_row_selected("auth-cold"),
+    );
     if !show && !cold {
         return Ok(());
     }
@@ -28,7 +31,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     let node = Glimpse::start_with(options, &data, &keystone.glimpse_settings())?;
     let ours = keystone.with_admin_token(node.api)?;
     if cold {
-        new_tokens(options, &keystone, ours, rows)?;
+        measure_new_tokens(options, &keystone, ours, rows)?;
     }
     if show {
         let reference = options.start_peer("Glance", || {
@@ -38,7 +41,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         if let Some(peer) = &reference {
             sides.push((peer.process.pid(), with_token(peer.api, &keystone.token()?)));
         }
-        known_token(options, &sides, rows)?;
+        measure_cached_token(options, &sides, rows)?;
     }
     Ok(())
 }
@@ -48,24 +51,28 @@ fn with_token(api: Api, token: &str) -> Api {
 }
 
 /// Measures the rate of repeated requests for one image with the same token.
-fn known_token(options: &Options, sides: &[(u32, Api)], rows: &mut Vec<Row>) -> Result<()> {
+fn measure_cached_token(
+    options: &Options,
+    sides: &[(u32, Api)],
+    rows: &mut Vec<Row>,
+) -> Result<()> {
     let mut paths = Vec::new();
     for &(_, api) in sides {
         paths.push(format!("/v2/images/{}", api.create("shown")?));
     }
-    process::pin(std::process::id(), super::super::PINNED_CPU)?;
+    process::pin_to_cpu(std::process::id(), super::super::PINNED_CPU)?;
     for &(pid, _) in sides {
-        process::pin(pid, super::super::PINNED_CPU)?;
+        process::pin_to_cpu(pid, super::super::PINNED_CPU)?;
     }
     let mut rates = [Vec::new(), Vec::new()];
     for _ in options.each_round() {
         for ((&(pid, api), path), rate) in sides.iter().zip(&paths).zip(&mut rates) {
             let ask = RequestPattern::Same(path.clone());
-            let figures = load::load(pid, api, CONNECTIONS, options.seconds(), &ask)?;
+            let figures = load::run_load(pid, api, CONNECTIONS, options.seconds(), &ask)?;
             rate.push(figures.requests_per_second());
         }
     }
-    process::pin(std::process::id(), None)?;
+    process::pin_to_cpu(std::process::id(), None)?;
     let [ours, peer] = rates;
     rows.push(Row::new(
         "auth-show",
@@ -80,7 +87,7 @@ fn known_token(options: &Options, sides: &[(u32, Api)], rows: &mut Vec<Row>) -> 
 
 /// Measures the first request with each of many new tokens, alternating with direct Keystone validations of other new
 /// tokens.
-fn new_tokens(
+fn measure_new_tokens(
     options: &Options,
     keystone: &Keystone,
     ours: Api,

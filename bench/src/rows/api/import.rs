@@ -17,23 +17,23 @@ use crate::{
 };
 
 pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
-    if !options.wants("import") && !options.wants("convert") {
+    if !options.is_row_selected("import") && !options.is_row_selected("convert") {
         return Ok(());
     }
     let object = super::super::object_file(options)?;
     let nginx = HttpServer::nginx(&options.dir, &options.dir.join("www"))?;
     let keystone = Keystone::start(options)?;
     let peers = (&nginx, &keystone);
-    if options.wants("import") {
+    if options.is_row_selected("import") {
         let what = "web-download to active, reference";
-        row(options, peers, "import", what, "object", 3.0, rows)?;
+        measure_import(options, peers, "import", what, "object", 3.0, rows)?;
     }
-    if options.wants("convert") {
+    if options.is_row_selected("convert") {
         process::install("qemu-img", &["qemu-utils"])?;
         let qcow2 = object.with_extension("qcow2");
         convert(&object, &qcow2)?;
         let what = "import of qcow2 converted to raw, reference";
-        row(options, peers, "convert", what, "object.qcow2", 1.2, rows)?;
+        measure_import(options, peers, "convert", what, "object.qcow2", 1.2, rows)?;
     }
     Ok(())
 }
@@ -47,7 +47,7 @@ fn convert(from: &Path, to: &Path) -> Result<()> {
     )
 }
 
-fn row(
+fn measure_import(
     options: &Options,
     (nginx, keystone): (&HttpServer, &Keystone),
     id: &'static str,

@@ -16,13 +16,13 @@ const OWNED_IMAGES: usize = 1000;
 const CONNECTIONS: usize = 4;
 
 pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
-    if !options.wants("list-auth") {
+    if !options.is_row_selected("list-auth") {
         return Ok(());
     }
     let many = options.large_image_count();
     let few = glimpse::named_filled_dir(options, "glimpse-projects", OWNED_IMAGES, 1)?;
     let data = glimpse::named_filled_dir(options, "glimpse-projects", many, many / OWNED_IMAGES)?;
-    process::pin(std::process::id(), super::super::PINNED_CPU)?;
+    process::pin_to_cpu(std::process::id(), super::super::PINNED_CPU)?;
     let settings = "[auth]\nmode = \"trusted-headers\"\n";
     let few = Glimpse::start_with(options, &few, settings)?;
     let data = Glimpse::start_with(options, &data, settings)?;
@@ -34,7 +34,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     for _ in options.each_round() {
         for (node, rate) in [(&data, &mut ours), (&few, &mut peer)] {
             let api = node.api.with_headers(member.to_owned());
-            let figures = load::load(
+            let figures = load::run_load(
                 node.process.pid(),
                 api,
                 CONNECTIONS,
@@ -44,7 +44,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
             rate.push(figures.requests_per_second());
         }
     }
-    process::pin(std::process::id(), None)?;
+    process::pin_to_cpu(std::process::id(), None)?;
     rows.push(Row::new(
         "list-auth",
         format!("page of a project with {OWNED_IMAGES} of {many} images, of {OWNED_IMAGES} in all"),

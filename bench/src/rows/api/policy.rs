@@ -18,13 +18,13 @@ const RULES: usize = 100;
 const CONNECTIONS: usize = 8;
 
 pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
-    if !options.wants("policy") {
+    if !options.is_row_selected("policy") {
         return Ok(());
     }
     let file = options.dir.join("policy-bench.yaml");
-    std::fs::write(&file, policy())?;
+    std::fs::write(&file, generate_policy())?;
     let settings = format!("[auth]\nmode = \"trusted-headers\"\npolicy_file = {file:?}\n");
-    process::pin(std::process::id(), super::super::PINNED_CPU)?;
+    process::pin_to_cpu(std::process::id(), super::super::PINNED_CPU)?;
     let data = super::super::fresh_data_dir(options, "glimpse-policy")?;
     let with = Glimpse::start_with(options, &data, &settings)?;
     let data = super::super::fresh_data_dir(options, "glimpse-none")?;
@@ -46,11 +46,11 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         let sides = [(with.0, with.1), (without.0, without.1)];
         for (((pid, api), path), rate) in sides.into_iter().zip(&paths).zip(&mut rates) {
             let ask = RequestPattern::Same(path.clone());
-            let figures = load::load(pid, api, CONNECTIONS, options.seconds(), &ask)?;
+            let figures = load::run_load(pid, api, CONNECTIONS, options.seconds(), &ask)?;
             rate.push(figures.requests_per_second());
         }
     }
-    process::pin(std::process::id(), None)?;
+    process::pin_to_cpu(std::process::id(), None)?;
     let [ours, none] = rates;
     rows.push(Row::new(
         "policy",
@@ -65,7 +65,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
 
 /// Generates a policy file in which `get_image` and `add_image` depend on chains of rules. Each rule evaluates its own
 /// checks before it refers to the next.
-fn policy() -> String {
+fn generate_policy() -> String {
     let mut file = String::new();
     for rule in 0..RULES - 2 {
         let next = match rule + 1 {

@@ -24,7 +24,7 @@ pub(super) struct ComputeHost {
 
 impl ComputeHost {
     /// Starts an edge and its mount, and waits until Nova's image cache has a link for `image`.
-    pub(super) fn lazy(
+    pub(super) fn start_lazy(
         options: &Options,
         host: Host,
         upstream: &Node,
@@ -34,20 +34,24 @@ impl ComputeHost {
         let command = glimpse::command(options, &["mount", "--nova"], &compute.edge.config_file());
         compute._mount = Some(compute.instances.mount(command, ".glimpse/view")?);
         wait_until("the link in _base", || {
-            Ok(compute.base().is_ok_and(|path| path.is_symlink()))
+            Ok(compute
+                .base_image_path()
+                .is_ok_and(|path| path.is_symlink()))
         })?;
         Ok(compute)
     }
 
     /// Starts an edge, and waits until Nova's image cache has all of `image`.
-    pub(super) fn seeded(
+    pub(super) fn start_seeded(
         options: &Options,
         host: Host,
         upstream: &Node,
         image: &FileImage,
     ) -> Result<Self> {
         let compute = Self::start_edge(options, host, upstream, image, "seed")?;
-        wait_until("the file in _base", || Ok(compute.base().is_ok()))?;
+        wait_until("the file in _base", || {
+            Ok(compute.base_image_path().is_ok())
+        })?;
         Ok(compute)
     }
 
@@ -68,13 +72,13 @@ impl ComputeHost {
         );
         Ok(Self {
             _mount: None,
-            edge: Node::edge(options, "nova", host, upstream.address(), &settings)?,
+            edge: Node::start_edge(options, "nova", host, upstream.address(), &settings)?,
             instances,
         })
     }
 
     /// Returns the path of the image in Nova's image cache. Fails if it is not there yet.
-    pub(super) fn base(&self) -> Result<PathBuf> {
+    pub(super) fn base_image_path(&self) -> Result<PathBuf> {
         let mut entries = fs::read_dir(self.instances.path.join("_base"))?.flatten();
         let entry = entries.find(|entry| entry.file_name().len() == BASE_NAME_LENGTH);
         Ok(entry.context("the image is not in _base")?.path())

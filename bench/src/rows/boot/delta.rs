@@ -35,7 +35,7 @@ struct ImagePair<'a> {
     new: FileImage,
 }
 
-pub(super) fn rebuilt(options: &Options) -> Result<Vec<Row>> {
+pub(super) fn measure_rebuilt_image(options: &Options) -> Result<Vec<Row>> {
     let [old, new] = tools::rebuilt_pair(options)?;
     let pair = ImagePair::upload(options, &old, &new)?;
     let link = SLOW_LINK;
@@ -64,7 +64,7 @@ pub(super) fn rebuilt(options: &Options) -> Result<Vec<Row>> {
     ])
 }
 
-pub(super) fn unrelated(options: &Options) -> Result<Vec<Row>> {
+pub(super) fn measure_unrelated_image(options: &Options) -> Result<Vec<Row>> {
     let [old, new] = tools::rebuilt_pair(options)?;
     let dir = ScratchDir::new(options, "unrelated")?;
     let new = scramble(&new, &dir)?;
@@ -105,7 +105,7 @@ fn scramble(disk: &Path, dir: &ScratchDir) -> Result<PathBuf> {
 impl<'a> ImagePair<'a> {
     fn upload(options: &'a Options, old: &Path, new: &Path) -> Result<Self> {
         let network = Network::new()?;
-        let upstream = Node::upstream(options, network.host()?, ALL_ADMINS)?;
+        let upstream = Node::start_upstream(options, network.add_host()?, ALL_ADMINS)?;
         let upload = |file: &Path| FileImage::upload(&upstream.host, upstream.api, "debian", file);
         let (old, new) = (upload(old)?, upload(new)?);
         Ok(Self {
@@ -119,19 +119,19 @@ impl<'a> ImagePair<'a> {
 
     /// Downloads both images through a new edge, and returns the transfer of the newer one.
     fn measure(&self, link: Link, uses_deltas: bool) -> Result<Transfer> {
-        let site = link.site(self.options, &self.network)?;
+        let site = link.add_site(self.options, &self.network)?;
         let settings = format!("[edge.link]\ndelta = {uses_deltas}\n");
-        let edge = Node::edge(
+        let edge = Node::start_edge(
             self.options,
             "delta",
-            site.host(None)?,
+            site.add_host(None)?,
             self.upstream.address(),
             &settings,
         )?;
         self.old.download(&edge)?;
-        let before = site.transferred()?;
+        let before = site.bytes_transferred()?;
         let seconds = self.new.download(&edge)?;
-        let mib = (site.transferred()? - before) as f64 / MIB as f64;
+        let mib = (site.bytes_transferred()? - before) as f64 / MIB as f64;
         println!("{link}, delta = {uses_deltas}: {mib:.1} MiB in {seconds:.2} s");
         Ok(Transfer { seconds, mib })
     }

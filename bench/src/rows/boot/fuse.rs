@@ -56,7 +56,7 @@ const RANDOM: ReadPattern = ReadPattern {
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let nbd_tools = tools::qemu_and_nbd(options)?;
-    let upstream = Node::upstream(options, Host::LOCAL, ALL_ADMINS)?;
+    let upstream = Node::start_upstream(options, Host::LOCAL, ALL_ADMINS)?;
     // The data is random, so no side can answer a read from a hole.
     let image = FileImage::upload(
         &upstream.host,
@@ -64,7 +64,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         "random",
         &object_file(options)?,
     )?;
-    let compute = ComputeHost::lazy(options, Host::LOCAL, &upstream, &image)?;
+    let compute = ComputeHost::start_lazy(options, Host::LOCAL, &upstream, &image)?;
 
     let ours = ScratchDir::new(options, "mount")?;
     let mut command = Command::new(&options.glimpse);
@@ -81,7 +81,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
 
     // Like a running guest, the benchmark keeps its FUSE file open when a plain file replaces the link in `_base`.
     let files = [
-        open_direct(&compute.base()?)?,
+        open_direct(&compute.base_image_path()?)?,
         open_direct(&by_id)?,
         open_direct(&theirs.path.join("view/nbd"))?,
     ];
@@ -91,7 +91,9 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         }
     }
     wait_until("the edge to complete the image", || {
-        Ok(compute.base().is_ok_and(|path| !path.is_symlink()))
+        Ok(compute
+            .base_image_path()
+            .is_ok_and(|path| !path.is_symlink()))
     })?;
 
     let time = Duration::from_secs_f64(options.seconds());

@@ -48,10 +48,10 @@ pub(crate) fn boot(options: &Options) -> Result<Vec<Row>> {
         }),
         (&["fuse-read"], fuse::run),
         (&["delta"], |options| {
-            delta::rebuilt(&with_fewer_rounds(options))
+            delta::measure_rebuilt_image(&with_fewer_rounds(options))
         }),
         (&["delta-none"], |options| {
-            delta::unrelated(&with_fewer_rounds(options))
+            delta::measure_unrelated_image(&with_fewer_rounds(options))
         }),
     ];
     run_selected(options, &all)
@@ -67,12 +67,12 @@ fn with_fewer_rounds(options: &Options) -> Options {
 
 impl Link {
     /// Adds a site behind a new link of this kind.
-    fn site<'a>(self, options: &Options, network: &'a Network) -> Result<Site<'a>> {
+    fn add_site<'a>(self, options: &Options, network: &'a Network) -> Result<Site<'a>> {
         if self.round_trip.is_zero() {
-            return network.site(self.megabits);
+            return network.add_site(self.megabits);
         }
         let log = options.dir.join("boot-delay-line.log");
-        network.distant_site(self.megabits, self.round_trip, &log)
+        network.add_distant_site(self.megabits, self.round_trip, &log)
     }
 }
 

@@ -62,10 +62,10 @@ struct Cloud<'a> {
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let cloud = Cloud::start(options)?;
     let mut rows = Vec::new();
-    if options.wants("nova-cold") {
+    if options.is_row_selected("nova-cold") {
         rows.extend(cloud.cold_rows()?);
     }
-    if options.wants("nova-seeded") {
+    if options.is_row_selected("nova-seeded") {
         rows.extend(cloud.seeded_rows()?);
     }
     Ok(rows)
@@ -96,14 +96,14 @@ impl<'a> Cloud<'a> {
         let dir = &options.dir;
         Glance::install(dir)?;
         let network = Network::new()?;
-        let glance_host = network.host()?;
+        let glance_host = network.add_host()?;
         let glance = glance_host.enter(|| {
             Glance::start_on_address(dir, Ipv4Addr::UNSPECIFIED, "", glance::ALL_ADMINS)
         })?;
         Ok(Self {
             options,
             launcher,
-            upstream: Node::upstream(options, network.host()?, ALL_ADMINS)?,
+            upstream: Node::start_upstream(options, network.add_host()?, ALL_ADMINS)?,
             glance_image: FileImage::upload(&glance_host, glance.api, "debian", &disk)?,
             disk,
             glance,
@@ -140,9 +140,9 @@ impl<'a> Cloud<'a> {
                         self.boot_lazily(link, &known[1], INITS[1])?,
                     ],
                     ColdSource::Glance => {
-                        let site = link.site(self.options, &self.network)?;
+                        let site = link.add_site(self.options, &self.network)?;
                         self.boot_from_glance(
-                            &site.host(None)?,
+                            &site.add_host(None)?,
                             &ScratchDir::new(self.options, "glance")?,
                         )?
                     }
@@ -164,8 +164,12 @@ impl<'a> Cloud<'a> {
     /// Uploads the disk and boots it on another compute host, whose edge shares the boot set with the upstream.
     fn upload_with_boot_set(&self, init: &'static str) -> Result<FileImage> {
         let image = self.upload(init)?;
-        let compute =
-            ComputeHost::lazy(self.options, self.network.host()?, &self.upstream, &image)?;
+        let compute = ComputeHost::start_lazy(
+            self.options,
+            self.network.add_host()?,
+            &self.upstream,
+            &image,
+        )?;
         self.boot_cached(&compute.placement(), &image, init)?;
         compute.edge.share_boot_set(&self.upstream, &image.id)?;
         Ok(image)
@@ -187,22 +191,23 @@ impl<'a> Cloud<'a> {
 
     /// Boots `image` on a new compute host behind `link`.
     fn boot_lazily(&self, link: Link, image: &FileImage, init: &str) -> Result<BootTime> {
-        let site = link.site(self.options, &self.network)?;
-        let compute = ComputeHost::lazy(self.options, site.host(None)?, &self.upstream, image)?;
-        let before = site.transferred()?;
+        let site = link.add_site(self.options, &self.network)?;
+        let compute =
+            ComputeHost::start_lazy(self.options, site.add_host(None)?, &self.upstream, image)?;
+        let before = site.bytes_transferred()?;
         ensure!(
             before < MIB,
             "{before} bytes crossed the link before the boot"
         );
         let time = self.boot_cached(&compute.placement(), image, init)?;
         let seconds = time.total();
-        let mib = site.transferred()? / MIB;
+        let mib = site.bytes_transferred()? / MIB;
         println!(
             "{link}, image {}, {init}: {seconds:.1} s, {mib} MiB on the link",
             image.name
         );
         site.set_rate(VERIFICATION_MBITS)?;
-        image.verify(File::open(compute.base()?)?)?;
+        image.verify(File::open(compute.base_image_path()?)?)?;
         Ok(time)
     }
 
@@ -245,9 +250,10 @@ impl<'a> Cloud<'a> {
 
     fn seeded_rows(&self) -> Result<Vec<Row>> {
         let image = self.upload("seeded")?;
-        let host = self.network.host()?;
-        let compute = ComputeHost::seeded(self.options, host.clone(), &self.upstream, &image)?;
-        image.verify(File::open(compute.base()?)?)?;
+        let host = self.network.add_host()?;
+        let compute =
+            ComputeHost::start_seeded(self.options, host.clone(), &self.upstream, &image)?;
+        image.verify(File::open(compute.base_image_path()?)?)?;
         let instances = ScratchDir::new(self.options, "glance")?;
         let warm = self.glance_placement(&host, &instances);
         let (disk, _) = self.launcher.boot(&warm, &self.glance_image, INITS[0])?;

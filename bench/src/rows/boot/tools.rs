@@ -29,7 +29,7 @@ pub(super) fn qemu_and_nbd(options: &Options) -> Result<PathBuf> {
 /// Installs Nova and returns the interpreter of its virtual environment.
 pub(super) fn nova_python(options: &Options) -> Result<PathBuf> {
     process::install("qemu-img", &["qemu-utils"])?;
-    let venv = process::venv(&options.dir, "venv-nova", "nova-manage", &NOVA_PACKAGES)?;
+    let venv = process::ensure_venv(&options.dir, "venv-nova", "nova-manage", &NOVA_PACKAGES)?;
     Ok(venv.join("bin/python"))
 }
 

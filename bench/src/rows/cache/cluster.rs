@@ -23,16 +23,16 @@ const DEADLINE: Duration = Duration::from_secs(300);
 const MIB: u64 = 1 << 20;
 
 pub(super) fn run(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -> Result<()> {
-    if options.wants("cluster-storm") {
-        storm(options, origin, rows)?;
+    if options.is_row_selected("cluster-storm") {
+        measure_cold_burst(options, origin, rows)?;
     }
-    if options.wants("dedup") || options.wants("sparse") {
+    if options.is_row_selected("dedup") || options.is_row_selected("sparse") {
         let nodes = start(options, 3, "")?;
-        if options.wants("dedup") {
-            dedup(options, origin, &nodes, rows)?;
+        if options.is_row_selected("dedup") {
+            measure_deduplication(options, origin, &nodes, rows)?;
         }
-        if options.wants("sparse") {
-            sparse(options, origin, &nodes, rows)?;
+        if options.is_row_selected("sparse") {
+            measure_sparse_image(options, origin, &nodes, rows)?;
         }
     }
     Ok(())
@@ -46,7 +46,7 @@ fn start(options: &Options, count: usize, more: &str) -> Result<Nodes> {
 }
 
 /// Measures clients on all nodes downloading an uncached image from an origin that is slower than they are.
-fn storm(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -> Result<()> {
+fn measure_cold_burst(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -> Result<()> {
     let mut alone = Vec::new();
     for count in [1, 3, 5] {
         // The single node is only the reference for the clusters, and a comparison of two builds needs no reference.
@@ -153,7 +153,12 @@ fn build_manifests(nodes: &Nodes, origin: &HttpServer, paths: &[String]) -> Resu
 
 /// Measures deduplication across ten versions of an image. Each differs from the previous version in one chunk out
 /// of 20.
-fn dedup(options: &Options, origin: &HttpServer, nodes: &Nodes, rows: &mut Vec<Row>) -> Result<()> {
+fn measure_deduplication(
+    options: &Options,
+    origin: &HttpServer,
+    nodes: &Nodes,
+    rows: &mut Vec<Row>,
+) -> Result<()> {
     const VERSIONS: u64 = 10;
     const CHUNKS: u64 = 200;
     let www = options.dir.join("www");
@@ -193,7 +198,7 @@ fn dedup(options: &Options, origin: &HttpServer, nodes: &Nodes, rows: &mut Vec<R
 }
 
 /// Measures a sparse image: one eighth is data, in pieces spread over the whole image, and the rest is zeros.
-fn sparse(
+fn measure_sparse_image(
     options: &Options,
     origin: &HttpServer,
     nodes: &Nodes,

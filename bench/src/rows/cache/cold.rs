@@ -25,12 +25,12 @@ struct Rounds {
 }
 
 impl Rounds {
-    fn all(&self, figure: impl Fn(&FanIn) -> f64) -> Vec<f64> {
+    fn values_per_round(&self, figure: impl Fn(&FanIn) -> f64) -> Vec<f64> {
         self.all.iter().map(figure).collect()
     }
 
     fn median(&self, figure: impl Fn(&FanIn) -> f64) -> f64 {
-        median(&self.all(figure)).unwrap_or(0.0)
+        median(&self.values_per_round(figure)).unwrap_or(0.0)
     }
 
     fn run(
@@ -54,7 +54,7 @@ impl Rounds {
 
 pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) -> Result<()> {
     let kinds = [("cold-storm", CLIENTS), ("fill", 1), ("first", 1)];
-    if !kinds.iter().any(|(id, _)| options.wants(id)) {
+    if !kinds.iter().any(|(id, _)| options.is_row_selected(id)) {
         return Ok(());
     }
     let dir = &options.dir;
@@ -72,14 +72,17 @@ pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) 
     let mut last = stage.id.clone();
     let gib = options.object_bytes() as f64 / f64::from(1u32 << 30);
     let gigabytes = options.object_bytes() as f64 / 1e9;
-    for (id, clients) in kinds.into_iter().filter(|(id, _)| options.wants(id)) {
+    for (id, clients) in kinds
+        .into_iter()
+        .filter(|(id, _)| options.is_row_selected(id))
+    {
         let names = ["glimpse", "nginx, slices", "Varnish"];
         let [mut ours, mut nginx, mut other] = [(); 3].map(|()| Rounds::default());
         for round in options.each_round() {
             // Give each server something uncached: an evicted or new image for Glimpse, and a new URL for the others.
             stage.evict(&last)?;
             if id == "first" {
-                last = stage.image()?;
+                last = stage.create_unread_image()?;
             }
             let image = last.clone();
             ours.run(options, stage, &stage.glimpse_side(&image), clients)?;
@@ -115,8 +118,8 @@ pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) 
             PassCriterion::AtMost(1.001),
         ));
         if clients == 1 {
-            let rate = |rounds: &Rounds| rounds.all(|r| gigabytes / r.last);
-            let cpu = |rounds: &Rounds| rounds.all(|r| r.server_cpu / gib);
+            let rate = |rounds: &Rounds| rounds.values_per_round(|r| gigabytes / r.last);
+            let cpu = |rounds: &Rounds| rounds.values_per_round(|r| r.server_cpu / gib);
             let bars = match id {
                 "fill" => (PassCriterion::AtLeast(1.0), PassCriterion::AtMost(1.0)),
                 _ => (PassCriterion::Informational, PassCriterion::Informational),
@@ -156,8 +159,8 @@ pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) 
                 (names[2], &other)
             };
             let what = format!("{clients} clients, cold: {what}, {name}");
-            let we = ours.all(figure);
-            let they = best.all(figure);
+            let we = ours.values_per_round(figure);
+            let they = best.values_per_round(figure);
             rows.push(Row::new(
                 id,
                 what,

@@ -5,7 +5,10 @@ use std::path::Path;
 use anyhow::Result;
 
 use crate::{
-    replay::{POLICIES, RULES, Trace, WORKLOADS, belady_optimal, draw, fetched_images, traffic},
+    replay::{
+        POLICIES, RULES, Trace, WORKLOADS, belady_optimal, draw, fetched_images,
+        simulate_cache_traffic,
+    },
     row::{PassCriterion, Row},
 };
 
@@ -43,7 +46,7 @@ pub(super) fn run(dir: &Path, rows: &mut Vec<Row>) -> Result<()> {
         }
         println!(" {:>6.2} %", mean(missed) * 100.0);
     }
-    admission(&traces);
+    compare_admission_rules(&traces);
     let ours = mean(&missed[0]);
     for (at, bar) in [
         (1, PassCriterion::AtMost(0.7)),
@@ -87,13 +90,13 @@ pub(super) fn run(dir: &Path, rows: &mut Vec<Row>) -> Result<()> {
 }
 
 /// Prints, for each admission rule, the reads from a local store and the reads and writes of the disk cache.
-fn admission(traces: &[Trace]) {
+fn compare_admission_rules(traces: &[Trace]) {
     println!("of 100 chunks of a local store: read there, read from the pool, written to the pool");
     for (name, rule) in RULES {
         print!("{name:<20}");
         let mut sums = [0.0; 3];
         for trace in traces {
-            let found = traffic(trace, rule);
+            let found = simulate_cache_traffic(trace, rule);
             let counts = [found.store, found.pool, found.written];
             let parts = counts.map(|count| count as f64 * 100.0 / trace.reads.len() as f64);
             print!(" {:>5.1} {:>5.1} {:>5.1} |", parts[0], parts[1], parts[2]);

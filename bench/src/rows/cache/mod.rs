@@ -42,7 +42,7 @@ pub(crate) fn cache(options: &Options) -> Result<Vec<Row>> {
     ])?;
     let mut rows = Vec::new();
     let mut failed = Vec::new();
-    if options.wants("eviction") {
+    if options.is_row_selected("eviction") {
         if is_measured_in_process(options, "eviction") {
             eviction::run(&options.dir, &mut rows)?;
         }
@@ -54,7 +54,7 @@ pub(crate) fn cache(options: &Options) -> Result<Vec<Row>> {
     let mut record = |id, result| super::record_failure(&mut failed, id, result);
     record("warm", warm::run(options, &stage, &mut rows));
     record("cold", cold::run(options, &stage, &mut rows));
-    process::pin(std::process::id(), None)?;
+    process::pin_to_cpu(std::process::id(), None)?;
     let origin = stage.origin;
     drop(stage.node);
     record("held", overhead::run(options, &origin, &mut rows));
@@ -103,9 +103,9 @@ impl CacheFixture {
     fn start(options: &Options) -> Result<Self> {
         super::object_file(options)?;
         // Child processes inherit the CPU affinity of their parent.
-        process::pin(std::process::id(), ORIGIN_CPU)?;
+        process::pin_to_cpu(std::process::id(), ORIGIN_CPU)?;
         let origin = HttpServer::origin(&options.dir, &options.dir.join("www"))?;
-        process::pin(std::process::id(), super::PINNED_CPU)?;
+        process::pin_to_cpu(std::process::id(), super::PINNED_CPU)?;
         let data = super::fresh_data_dir(options, "glimpse-cache")?;
         let node = Glimpse::start_with(options, &data, &settings(&data.join("images")))?;
         let mut stage = Self {
@@ -113,12 +113,12 @@ impl CacheFixture {
             node,
             id: String::new(),
         };
-        stage.id = stage.image()?;
+        stage.id = stage.create_unread_image()?;
         Ok(stage)
     }
 
     /// Creates a new, unread image that points to the same object.
-    fn image(&self) -> Result<String> {
+    fn create_unread_image(&self) -> Result<String> {
         create_remote_image(self.node.api, &self.origin, "object")
     }
 

@@ -24,7 +24,7 @@ const DEADLINE: Duration = Duration::from_secs(60);
 const ENTRIES: u64 = 100_000;
 
 pub(super) fn run(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -> Result<()> {
-    if options.wants("verify") || options.wants("idle-readers") {
+    if options.is_row_selected("verify") || options.is_row_selected("idle-readers") {
         let data = fresh_data_dir(options, "glimpse-held")?;
         let settings = settings(&data.join("images"));
         let audited = format!("{settings}[cache]\naudit_interval = \"{AUDIT_INTERVAL:?}\"\n");
@@ -40,7 +40,7 @@ pub(super) fn run(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -
             pass()?;
             sleep(Duration::from_secs(1));
         }
-        if options.wants("verify") {
+        if options.is_row_selected("verify") {
             let gib = options.object_bytes() as f64 / f64::from(1u32 << 30);
             let mut costs = Vec::new();
             let mut last_pass = Instant::now();
@@ -70,7 +70,7 @@ pub(super) fn run(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -
                 PassCriterion::AtMost(1.0),
             ));
         }
-        if options.wants("idle-readers") {
+        if options.is_row_selected("idle-readers") {
             let memory = || process::rss_anon(node.process.pid()) as f64 / f64::from(1 << 20);
             let idle = memory();
             let stalled = load::with_stalled_clients(node.api, SLOW_READERS, &path, || {
@@ -89,7 +89,7 @@ pub(super) fn run(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -
             ));
         }
     }
-    if options.wants("memory") && is_measured_in_process(options, "memory") {
+    if options.is_row_selected("memory") && is_measured_in_process(options, "memory") {
         // Measure this process, because the cache runs inside it.
         let own = || process::rss_anon(std::process::id()) as f64;
         let before = own();

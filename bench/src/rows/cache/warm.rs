@@ -8,19 +8,19 @@ use crate::{
     Options,
     load::LoadStats,
     row::{PassCriterion, Row},
-    rows::side::{ServerRounds, best, measure},
+    rows::side::{ServerRounds, best_server, measure},
     web::HttpServer,
 };
 
 const RANGE_CONNECTIONS: usize = 32;
 
 pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) -> Result<()> {
-    if options.wants("warm-local") {
-        local(options, stage, rows)?;
+    if options.is_row_selected("warm-local") {
+        measure_local_store(options, stage, rows)?;
     }
     let whole = [("warm-1", 1), ("warm-8", 8), ("warm-64", 64)];
     let ranges = [("ranges-64k", 64 << 10), ("ranges-1m", 1 << 20)];
-    let wants = |id: &str| options.wants(id);
+    let wants = |id: &str| options.is_row_selected(id);
     if !whole.iter().any(|(id, _)| wants(id)) && !ranges.iter().any(|(id, _)| wants(id)) {
         return Ok(());
     }
@@ -71,7 +71,7 @@ pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) 
     }
     for (id, len) in ranges.into_iter().filter(|(id, _)| wants(id)) {
         let (ours, peers) = measure(options, &sides, id, |side| {
-            side.ranges(len, options, RANGE_CONNECTIONS)
+            side.measure_ranges(len, options, RANGE_CONNECTIONS)
         })?;
         let rate = |figures: &LoadStats| figures.requests_per_second();
         if peers.is_empty() {
@@ -85,10 +85,10 @@ pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) 
         };
         let nginx = peers.get(..1).unwrap_or_default();
         for (peers, bar) in [(peers.as_slice(), bars.0), (nginx, bars.1)] {
-            if let Some(best) = best(peers, |peer| peer.median(rate)) {
+            if let Some(best) = best_server(peers, |peer| peer.median(rate)) {
                 let what = format!("warm random ranges, 32 connections, {}", best.name);
-                let we = ours.all(rate);
-                let they = best.all(rate);
+                let we = ours.values_per_round(rate);
+                let they = best.values_per_round(rate);
                 rows.push(Row::new(
                     id,
                     what,
@@ -104,7 +104,7 @@ pub(super) fn run(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) 
 }
 
 /// Compares the CPU cost of serving a cached image from a local store with that of one from a remote store.
-fn local(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) -> Result<()> {
+fn measure_local_store(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) -> Result<()> {
     let id = stage.node.api.create("near")?;
     let file = super::super::random_file(options, "near")?;
     stage.node.api.upload(&id, &file)?;
@@ -121,14 +121,17 @@ fn local(options: &Options, stage: &CacheFixture, rows: &mut Vec<Row>) -> Result
         side.download_whole(1, options.seconds())
     })?;
     let cpu = LoadStats::cpu_per_gib;
-    let far = far.first().map(|far| far.all(cpu)).unwrap_or_default();
+    let far = far
+        .first()
+        .map(|far| far.values_per_round(cpu))
+        .unwrap_or_default();
     let what = "warm 1 GiB of a local store, server CPU, of a remote one";
     let bar = PassCriterion::AtMost(1.1);
     rows.push(Row::new(
         "warm-local",
         what,
         "s/GiB",
-        &near.all(cpu),
+        &near.values_per_round(cpu),
         &far,
         bar,
     ));
@@ -145,10 +148,10 @@ fn single_connection_rows(
 ) {
     let cpu = LoadStats::cpu_per_gib;
     let rate = LoadStats::gigabytes_per_second;
-    if let Some(peer) = best(peers, |peer| -peer.median(cpu)) {
+    if let Some(peer) = best_server(peers, |peer| -peer.median(cpu)) {
         let what = format!("warm 1 GiB, one connection, server CPU, {}", peer.name);
-        let we = ours.all(cpu);
-        let they = peer.all(cpu);
+        let we = ours.values_per_round(cpu);
+        let they = peer.values_per_round(cpu);
         rows.push(Row::new(
             id,
             what,
@@ -158,10 +161,10 @@ fn single_connection_rows(
             PassCriterion::AtMost(1.05),
         ));
     }
-    if let Some(peer) = best(peers, |peer| peer.median(rate)) {
+    if let Some(peer) = best_server(peers, |peer| peer.median(rate)) {
         let what = format!("warm 1 GiB, one connection, {}", peer.name);
-        let we = ours.all(rate);
-        let they = peer.all(rate);
+        let we = ours.values_per_round(rate);
+        let they = peer.values_per_round(rate);
         rows.push(Row::new(
             id,
             what,
@@ -187,7 +190,7 @@ fn many_connections_row(
         let by_cpu = ours.median(cpu) / peer.median(cpu);
         by_cpu.min(peer.median(rate) / ours.median(rate))
     };
-    if let Some(peer) = best(peers, lead) {
+    if let Some(peer) = best_server(peers, lead) {
         let what = format!("how far {} leads in CPU and GB/s both", peer.name);
         rows.push(Row::new(
             id,

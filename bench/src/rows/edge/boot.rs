@@ -66,13 +66,16 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let network = Network::new()?;
     let stage = BootFixture {
         options,
-        upstream: Node::upstream(options, network.host()?, ALL_ADMINS)?,
+        upstream: Node::start_upstream(options, network.add_host()?, ALL_ADMINS)?,
         network,
         trace: BootTrace::from_size(size),
     };
     // Use two images, because once the upstream knows an image's boot set (the chunks read at boot), every edge gets
     // it.
-    let (unknown, known) = (stage.upstream.image(size)?, stage.upstream.image(size)?);
+    let (unknown, known) = (
+        stage.upstream.upload_image(size)?,
+        stage.upstream.upload_image(size)?,
+    );
     stage.record_boot_set(&known)?;
     let sides = [
         ("edge", BootCache::Edge("cold"), &unknown),
@@ -86,13 +89,14 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     ];
     let mut boots = [const { Vec::new() }; 4];
     let (download, varnish) = scope(|threads| {
-        let host = stage.network.site(LINK_MBITS)?.host(None)?;
+        let host = stage.network.add_site(LINK_MBITS)?.add_host(None)?;
         let client = host.enter(|| VerifyingClient::connect(stage.upstream.address(), ""))?;
         let download = threads.spawn(|| client.download(&unknown));
-        let varnish = threads.spawn(|| stage.cold(BootCache::Varnish, &unknown));
+        let varnish = threads.spawn(|| stage.measure_cold_boot(BootCache::Varnish, &unknown));
         for _ in 0..options.rounds {
             let stage = &stage;
-            let round = sides.map(|(_, by, image)| threads.spawn(move || stage.cold(by, image)));
+            let round = sides
+                .map(|(_, by, image)| threads.spawn(move || stage.measure_cold_boot(by, image)));
             for (boot, all) in round.into_iter().zip(&mut boots) {
                 all.push(join_thread(boot)?);
             }
@@ -110,7 +114,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let [cold, set, nginx, small] = boots.map(|all| per_round(&all, |boot| boot.seconds));
     let [held, served, cached, direct] = stage.measure_local_boots(&known)?;
     let first = [download + median(&cached).unwrap_or_default()];
-    let (large_slices, small_slices) = (slices(SLICE), slices(SMALL_SLICE));
+    let (large_slices, small_slices) = (nginx_slices_label(SLICE), nginx_slices_label(SMALL_SLICE));
     let rows: [(_, _, &[f64], &[f64], _); _] = [
         (
             "cold-boot",
@@ -169,7 +173,9 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
             PassCriterion::Informational,
         ),
     ];
-    let rows = rows.into_iter().filter(|row| options.wants(row.0));
+    let rows = rows
+        .into_iter()
+        .filter(|row| options.is_row_selected(row.0));
     let row = |(id, peer, ours, theirs, bar)| {
         let what = format!("boot of {} MiB, {LINK_MBITS} Mbit/s, {peer}", size / MIB);
         Row::new(id, what, "s", ours, theirs, bar)
@@ -177,40 +183,42 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     Ok(rows.map(row).collect())
 }
 
-fn slices(size: &str) -> String {
+fn nginx_slices_label(size: &str) -> String {
     format!("nginx, slices of {size}")
 }
 
 impl BootFixture<'_> {
-    fn edge(&self, name: &str, host: Host) -> Result<Node> {
-        Node::edge(self.options, name, host, self.upstream.address(), "")
+    fn start_edge(&self, name: &str, host: Host) -> Result<Node> {
+        Node::start_edge(self.options, name, host, self.upstream.address(), "")
     }
 
     fn boot(&self, mut client: VerifyingClient, image: &EdgeImage) -> Result<f64> {
-        let read = |offset, into: &mut [u8]| client.range(image, offset, into).map(drop);
+        let read = |offset, into: &mut [u8]| client.read_range(image, offset, into).map(drop);
         self.trace.replay(image, read)
     }
 
     /// Measures the first boot through an empty cache at a new site.
-    fn cold(&self, cache: BootCache, image: &EdgeImage) -> Result<BootResult> {
-        let site = self.network.site(LINK_MBITS)?;
-        let host = site.host(None)?;
+    fn measure_cold_boot(&self, cache: BootCache, image: &EdgeImage) -> Result<BootResult> {
+        let site = self.network.add_site(LINK_MBITS)?;
+        let host = site.add_host(None)?;
         let dir = &self.options.dir;
         let upstream = self.upstream.address();
         let by_peer = |peer: HttpServer| self.boot(VerifyingClient::from_api(peer.api)?, image);
         let seconds = host.enter(|| match cache {
-            BootCache::Edge(name) => self.boot(self.edge(name, host.clone())?.client()?, image),
+            BootCache::Edge(name) => {
+                self.boot(self.start_edge(name, host.clone())?.client()?, image)
+            }
             BootCache::Nginx(slice) => by_peer(HttpServer::nginx_slices(dir, upstream, slice)?),
             BootCache::Varnish => by_peer(HttpServer::varnish(dir, upstream)?),
         })?;
-        let bytes = site.received()?;
+        let bytes = site.bytes_received()?;
         Ok(BootResult { seconds, bytes })
     }
 
     /// Boots once through an edge in the core network, and waits until that edge has shared the boot set with the
     /// upstream.
     fn record_boot_set(&self, image: &EdgeImage) -> Result<()> {
-        let edge = self.edge("teacher", self.network.host()?)?;
+        let edge = self.start_edge("teacher", self.network.add_host()?)?;
         self.boot(edge.client()?, image)?;
         edge.share_boot_set(&self.upstream, &image.id)
     }
@@ -218,7 +226,7 @@ impl BootFixture<'_> {
     /// Measures boots from four local sources: an edge that has prefetched the boot set, a file served by nginx, the
     /// same file in the page cache, and the same file read with direct I/O, as hypervisors do with `cache=none`.
     fn measure_local_boots(&self, image: &EdgeImage) -> Result<[Vec<f64>; 4]> {
-        let edge = self.edge("held", self.network.host()?)?;
+        let edge = self.start_edge("held", self.network.add_host()?)?;
         let fetch = format!("/v2/images/{}/glimpse/v1/prefetch?only=bootset", image.id);
         edge.host
             .enter(|| edge.api.exchange("POST", &fetch, "", b""))?;
@@ -242,9 +250,9 @@ impl BootFixture<'_> {
         let times = measure_interleaved(self.options, &sides, |disk| {
             self.trace.replay(image, |offset, into| match disk {
                 LocalSource::File(file) => Ok(file.read_exact_at(into, offset)?),
-                LocalSource::Nginx => theirs.range(image, offset, into).map(drop),
+                LocalSource::Nginx => theirs.read_range(image, offset, into).map(drop),
                 LocalSource::Edge => {
-                    let head = ours.range(image, offset, into)?;
+                    let head = ours.read_range(image, offset, into)?;
                     ensure!(head.contains("edge; hit"), "the set is not held: {head}");
                     Ok(())
                 }

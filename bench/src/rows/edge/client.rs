@@ -125,7 +125,7 @@ impl VerifyingClient {
     }
 
     /// Reads a range into `into` and returns the response headers in lower case. The caller must verify the data.
-    pub(super) fn range(
+    pub(super) fn read_range(
         &mut self,
         image: &EdgeImage,
         offset: u64,

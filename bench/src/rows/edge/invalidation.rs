@@ -20,8 +20,8 @@ use crate::{
 const LONG_AUTH_TTL: &str = "right_ttl = \"10m\"\n";
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
-    let upstream = Node::upstream(options, Host::LOCAL, ALL_ADMINS)?;
-    let edge = Node::edge(
+    let upstream = Node::start_upstream(options, Host::LOCAL, ALL_ADMINS)?;
+    let edge = Node::start_edge(
         options,
         "told",
         Host::LOCAL,
@@ -30,14 +30,14 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     )?;
     let mut slowest = 0.0_f64;
     for round in 0..4 * options.rounds as u64 {
-        let image = upstream.image(MIB)?;
+        let image = upstream.upload_image(MIB)?;
         edge.client()?.download(&image)?;
         // Vary the delay, so that deletions fall before, during and after the edge's renewal of its event subscription.
         std::thread::sleep(Duration::from_millis(round * 70 % 500));
         upstream.api.delete(&image.id)?;
         let begun = Instant::now();
         wait_until("the refusal", || {
-            Ok(edge.client()?.range(&image, 0, &mut [0; 1]).is_err())
+            Ok(edge.client()?.read_range(&image, 0, &mut [0; 1]).is_err())
         })?;
         slowest = slowest.max(begun.elapsed().as_secs_f64());
     }

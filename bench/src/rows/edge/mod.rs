@@ -44,10 +44,10 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Runs the `edge` suite and returns its rows.
 pub(crate) fn edge(options: &Options) -> Result<Vec<Row>> {
     let all: [Benchmark; _] = [
-        (&["site-storm"], site::storm),
-        (&["site-narrow"], site::narrow),
-        (&["site-cut"], site::cut),
-        (&["site-kill"], site::kill),
+        (&["site-storm"], site::measure_healthy_site),
+        (&["site-narrow"], site::measure_slow_ports),
+        (&["site-cut"], site::measure_link_outage),
+        (&["site-kill"], site::measure_edge_kill),
         (&["cold-boot", "set-boot"], boot::run),
         (&["warm"], warm::run_cached),
         (&["pass"], warm::run_proxied),

@@ -48,8 +48,8 @@ const TYPE_OFFSET_DATA: u16 = 1;
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     process::install("qemu-nbd", &["qemu-utils"])?;
-    let upstream = Node::upstream(options, Host::LOCAL, ALL_ADMINS)?;
-    let image = upstream.image(if options.quick { 64 * MIB } else { 1024 * MIB })?;
+    let upstream = Node::start_upstream(options, Host::LOCAL, ALL_ADMINS)?;
+    let image = upstream.upload_image(if options.quick { 64 * MIB } else { 1024 * MIB })?;
     let file = options.dir.join("edge-nbd.raw");
     image.save(&file)?;
     let [ours, threads] = process::free_ports()?;
@@ -60,7 +60,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
             "[[edge.nbd]]\nlisten = \"127.0.0.1:{ours}\"\nimage = {:?}\n",
             image.id
         );
-        let edge = Node::edge(options, "nbd", Host::LOCAL, upstream.address(), &export)?;
+        let edge = Node::start_edge(options, "nbd", Host::LOCAL, upstream.address(), &export)?;
         let qemu = |port: u16, aio| {
             let mut command = Command::new("qemu-nbd");
             command.args(["--read-only", "--persistent", "--shared=0", "--format=raw"]);
@@ -84,7 +84,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         }
         let mut rows = Vec::new();
         for (connections, depth) in LOADS {
-            let load = |port: &u16| load(*port, &image, connections, depth, time);
+            let load = |port: &u16| run_read_load(*port, &image, connections, depth, time);
             let [ours, threads, ring] = measure_interleaved(options, &ports, load)?;
             for (peer, theirs, bar) in [
                 ("qemu-nbd", threads, PassCriterion::AtLeast(0.9)),
@@ -102,7 +102,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
 }
 
 /// Reads from the server on `port` for `time` and returns the number of reads per second.
-fn load(
+fn run_read_load(
     port: u16,
     image: &EdgeImage,
     connections: usize,
@@ -129,25 +129,25 @@ impl NbdClient {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         let mut client = Self(BufReader::with_capacity(128 << 10, stream));
-        let greeting: [u8; 18] = client.take()?;
+        let greeting: [u8; 18] = client.read_array()?;
         ensure!(
             greeting.starts_with(b"NBDMAGICIHAVEOPT"),
             "no server of NBD"
         );
         client.send(&[&FIXED_NEWSTYLE_NO_ZEROES.to_be_bytes()])?;
-        client.option(OPT_STRUCTURED_REPLY, &[])?;
+        client.send_option(OPT_STRUCTURED_REPLY, &[])?;
         let length = (export.len() as u32).to_be_bytes();
-        client.option(OPT_GO, &[&length, export.as_bytes(), &[0, 0]].concat())?;
+        client.send_option(OPT_GO, &[&length, export.as_bytes(), &[0, 0]].concat())?;
         Ok(client)
     }
 
-    fn option(&mut self, option: u32, data: &[u8]) -> Result<()> {
+    fn send_option(&mut self, option: u32, data: &[u8]) -> Result<()> {
         let length = (data.len() as u32).to_be_bytes();
         self.send(&[b"IHAVEOPT", &option.to_be_bytes(), &length, data])?;
         loop {
-            self.take::<12>()?;
-            let reply = u32::from_be_bytes(self.take()?);
-            let length = u32::from_be_bytes(self.take()?);
+            self.read_array::<12>()?;
+            let reply = u32::from_be_bytes(self.read_array()?);
+            let length = u32::from_be_bytes(self.read_array()?);
             let mut told = Vec::new();
             (&mut self.0).take(length.into()).read_to_end(&mut told)?;
             match reply {
@@ -176,16 +176,19 @@ impl NbdClient {
                 ensure!(bytes == answered * BLOCK, "reads were answered in part");
                 return Ok(answered as u64);
             }
-            let magic = u32::from_be_bytes(self.take()?);
+            let magic = u32::from_be_bytes(self.read_array()?);
             ensure!(magic == STRUCTURED_REPLY_MAGIC, "no structured reply");
-            let flags = self.take()?;
-            let kind = u16::from_be_bytes(self.take()?);
-            let cookie = u64::from_be_bytes(self.take()?);
-            match (kind, u32::from_be_bytes(self.take()?) as usize) {
+            let flags = self.read_array()?;
+            let kind = u16::from_be_bytes(self.read_array()?);
+            let cookie = u64::from_be_bytes(self.read_array()?);
+            match (kind, u32::from_be_bytes(self.read_array()?) as usize) {
                 (TYPE_NONE, 0) => {}
                 (TYPE_OFFSET_DATA, length) if length == 8 + BLOCK => {
-                    ensure!(u64::from_be_bytes(self.take()?) == cookie, "another offset");
-                    image.check(cookie, &self.take::<BLOCK>()?)?;
+                    ensure!(
+                        u64::from_be_bytes(self.read_array()?) == cookie,
+                        "another offset"
+                    );
+                    image.check(cookie, &self.read_array::<BLOCK>()?)?;
                     bytes += BLOCK;
                 }
                 (_, length) => bail!("a reply of type {kind} with {length} bytes"),
@@ -201,7 +204,7 @@ impl NbdClient {
         Ok(self.0.get_mut().write_all(&parts.concat())?)
     }
 
-    fn take<const N: usize>(&mut self) -> Result<[u8; N]> {
+    fn read_array<const N: usize>(&mut self) -> Result<[u8; N]> {
         let mut bytes = [0; N];
         self.0.read_exact(&mut bytes)?;
         Ok(bytes)

@@ -67,7 +67,7 @@ impl Host {
 }
 
 /// Creates a network namespace. A child process does this, because a thread would need `unsafe`.
-fn namespace() -> Result<Arc<File>> {
+fn create_namespace() -> Result<Arc<File>> {
     let mut child = Command::new("unshare");
     let child = child.args(["--net", "cat"]).stdin(Stdio::piped());
     let mut child = child.stdout(Stdio::piped()).spawn()?;
@@ -100,7 +100,7 @@ impl Network {
     pub(crate) fn new() -> Result<Self> {
         process::install("ip", &["iproute2"])?;
         let wires = Host {
-            namespace: Some(namespace()?),
+            namespace: Some(create_namespace()?),
             address: Ipv4Addr::UNSPECIFIED,
         };
         wires.run(&format!("ip link add name {CORE} up type bridge"))?;
@@ -111,12 +111,12 @@ impl Network {
     }
 
     /// Adds a host to the core network.
-    pub(crate) fn host(&self) -> Result<Host> {
+    pub(crate) fn add_host(&self) -> Result<Host> {
         self.host_at(CORE, None)
     }
 
     /// Adds an empty site whose link to the core carries `megabits` Mbit/s in each direction.
-    pub(crate) fn site(&self, megabits: u32) -> Result<Site<'_>> {
+    pub(crate) fn add_site(&self, megabits: u32) -> Result<Site<'_>> {
         self.site_with(megabits, |n| {
             let pair = format!("ip link add name down{n} type veth peer name up{n}");
             self.bridge_host.run(&pair).map(|_| None)
@@ -125,7 +125,7 @@ impl Network {
 
     /// Adds an empty site whose link carries `megabits` Mbit/s, and adds half of `round_trip` in each direction. The
     /// delay line writes its errors to `log`.
-    pub(crate) fn distant_site(
+    pub(crate) fn add_distant_site(
         &self,
         megabits: u32,
         round_trip: Duration,
@@ -175,7 +175,7 @@ ip link set dev up{n} master site{n} up"
 
     fn host_at(&self, bridge: &str, megabits: Option<u32>) -> Result<Host> {
         let n = self.next_number.fetch_add(1, Ordering::Relaxed);
-        let namespace = namespace()?;
+        let namespace = create_namespace()?;
         let path = format!("/proc/{}/fd/{}", std::process::id(), namespace.as_raw_fd());
         let [high, low] = n.to_be_bytes();
         let port = format!("port{n}");
@@ -207,20 +207,20 @@ pub(crate) struct Site<'a> {
 
 impl Site<'_> {
     /// Adds a host to the site. Its port is limited to `megabits` Mbit/s, or unlimited if that is `None`.
-    pub(crate) fn host(&self, megabits: Option<u32>) -> Result<Host> {
+    pub(crate) fn add_host(&self, megabits: Option<u32>) -> Result<Host> {
         let bridge = format!("site{}", self.number);
         self.network.host_at(&bridge, megabits)
     }
 
     /// Returns the bytes that the site has received over its link, including Ethernet, IP and TCP headers and
     /// retransmissions.
-    pub(super) fn received(&self) -> Result<u64> {
+    pub(super) fn bytes_received(&self) -> Result<u64> {
         self.bytes_through("down")
     }
 
-    /// Returns the bytes that have crossed the link in both directions, counted as in [`Self::received`].
-    pub(crate) fn transferred(&self) -> Result<u64> {
-        Ok(self.received()? + self.bytes_through("up")?)
+    /// Returns the bytes that have crossed the link in both directions, counted as in [`Self::bytes_received`].
+    pub(crate) fn bytes_transferred(&self) -> Result<u64> {
+        Ok(self.bytes_received()? + self.bytes_through("up")?)
     }
 
     fn bytes_through(&self, direction: &str) -> Result<u64> {

@@ -33,7 +33,7 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    pub(crate) fn upstream(options: &Options, host: Host, settings: &str) -> Result<Self> {
+    pub(crate) fn start_upstream(options: &Options, host: Host, settings: &str) -> Result<Self> {
         let listen = if host.address.is_loopback() {
             host.address
         } else {
@@ -43,7 +43,7 @@ impl Node {
     }
 
     /// Starts an edge. `settings` is appended to its configuration, starting inside the `[edge]` section.
-    pub(crate) fn edge(
+    pub(crate) fn start_edge(
         options: &Options,
         name: &str,
         host: Host,
@@ -94,14 +94,14 @@ impl Node {
     }
 
     /// Creates an image of `size` bytes and uploads its data.
-    pub(super) fn image(&self, size: u64) -> Result<EdgeImage> {
+    pub(super) fn upload_image(&self, size: u64) -> Result<EdgeImage> {
         let image = self.host.enter(|| EdgeImage::create(self.api, size))?;
         self.client()?.upload(&image)?;
         Ok(image)
     }
 
     /// Sends a request to the admin endpoint and returns the JSON response.
-    pub(super) fn admin(&self, method: &str, path: &str) -> Result<Value> {
+    pub(super) fn admin_request(&self, method: &str, path: &str) -> Result<Value> {
         let ask = || self.glimpse.admin.exchange(method, path, "", b"");
         Ok(serde_json::from_slice(&self.host.enter(ask)?.1).unwrap_or_default())
     }
@@ -115,7 +115,7 @@ impl Node {
 
     /// Ends this edge's recordings of boots, and waits until `upstream` has a boot set for the image.
     pub(crate) fn share_boot_set(&self, upstream: &Self, id: &str) -> Result<()> {
-        self.admin("POST", "/boot-sets/learn")?;
+        self.admin_request("POST", "/boot-sets/learn")?;
         wait_until(
             "the set to be shared",
             || Ok(upstream.boots_shared(id)? > 0),
@@ -123,7 +123,7 @@ impl Node {
     }
 
     pub(super) fn is_offline(&self) -> Result<bool> {
-        Ok(self.admin("GET", "/status")?["edge"]["offline_seconds"].is_number())
+        Ok(self.admin_request("GET", "/status")?["edge"]["offline_seconds"].is_number())
     }
 }
 

@@ -37,16 +37,16 @@ const SHORT_AUTH_TTL: &str = "right_ttl = \"2s\"\n";
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let size = if options.quick { 16 * MIB } else { 64 * MIB };
     let network = Network::new()?;
-    let upstream = Node::upstream(options, network.host()?, ALL_ADMINS)?;
-    let (image, origin) = (upstream.image(size)?, upstream.address());
-    let (near, far) = (network.site(LINK_MBITS)?, network.site(LINK_MBITS)?);
+    let upstream = Node::start_upstream(options, network.add_host()?, ALL_ADMINS)?;
+    let (image, origin) = (upstream.upload_image(size)?, upstream.address());
+    let (near, far) = (network.add_site(LINK_MBITS)?, network.add_site(LINK_MBITS)?);
     let start = |name, host, settings| {
         on_cpu(MEASURED_CPU, || {
-            Node::edge(options, name, host, origin, settings)
+            Node::start_edge(options, name, host, origin, settings)
         })
     };
-    let connected = start("connected", near.host(None)?, "")?;
-    let cut_off = start("cut-off", far.host(None)?, SHORT_AUTH_TTL)?;
+    let connected = start("connected", near.add_host(None)?, "")?;
+    let cut_off = start("cut-off", far.add_host(None)?, SHORT_AUTH_TTL)?;
     let check = |edge: &Node| edge.client()?.download(&image);
     check(&cut_off)?;
     far.cut_link()?;
@@ -59,7 +59,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     };
     let _awake = IdlePollGuard::new()?;
     let peak = |edge: &Node| {
-        let load = || load::load(edge.pid(), edge.api, CONNECTIONS, 1.0, &ask);
+        let load = || load::run_load(edge.pid(), edge.api, CONNECTIONS, 1.0, &ask);
         anyhow::Ok(on_cpu(BACKGROUND_CPU, || edge.host.enter(load))?.requests_per_second())
     };
     // Give both edges the same load. Take the best of several tries, because the host may steal CPU time during any of
@@ -73,7 +73,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let run = || {
         let mut took = [const { Vec::new() }; 3];
         for (edge, is_cut_off) in sides {
-            let head = edge.client()?.range(&image, 0, &mut [0; 1])?;
+            let head = edge.client()?.read_range(&image, 0, &mut [0; 1])?;
             let says_so = head.contains("\nglimpse-offline:");
             ensure!(says_so == is_cut_off, "an edge errs about its link: {head}");
         }

@@ -60,16 +60,16 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;
     setrlimit(Resource::Nofile, files)?;
-    let upstream = Node::upstream(options, Host::LOCAL, ALL_ADMINS)?;
-    let (image, origin) = (upstream.image(SIZE)?, upstream.address());
-    let start = || Node::edge(options, "overload", Host::LOCAL, origin, NO_SENDFILE);
+    let upstream = Node::start_upstream(options, Host::LOCAL, ALL_ADMINS)?;
+    let (image, origin) = (upstream.upload_image(SIZE)?, upstream.address());
+    let start = || Node::start_edge(options, "overload", Host::LOCAL, origin, NO_SENDFILE);
     let edge = on_cpu(MEASURED_CPU, start)?;
     let time = Duration::from_secs_f64(options.seconds());
     let mut all = Vec::new();
     edge.client()?.download(&image)?;
     for _ in 0..options.rounds {
         all.push(on_cpu(BACKGROUND_CPU, || {
-            round(edge.pid(), edge.api.address(), &image, time)
+            measure_round(edge.pid(), edge.api.address(), &image, time)
         })?);
         // Probe with a whole download, because an overloaded edge still serves small ranges.
         wait_until("the edge to recover", || {
@@ -94,7 +94,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn round(
+async fn measure_round(
     server: u32,
     address: SocketAddr,
     image: &EdgeImage,

@@ -46,19 +46,19 @@ struct Transfer {
     seconds: f64,
 }
 
-pub(super) fn storm(options: &Options) -> Result<Vec<Row>> {
+pub(super) fn measure_healthy_site(options: &Options) -> Result<Vec<Row>> {
     run(options, "site-storm", "all well", SiteFault::None)
 }
 
-pub(super) fn narrow(options: &Options) -> Result<Vec<Row>> {
+pub(super) fn measure_slow_ports(options: &Options) -> Result<Vec<Row>> {
     run(options, "site-narrow", "slow ports", SiteFault::Narrow)
 }
 
-pub(super) fn cut(options: &Options) -> Result<Vec<Row>> {
+pub(super) fn measure_link_outage(options: &Options) -> Result<Vec<Row>> {
     run(options, "site-cut", "link cut", SiteFault::Cut)
 }
 
-pub(super) fn kill(options: &Options) -> Result<Vec<Row>> {
+pub(super) fn measure_edge_kill(options: &Options) -> Result<Vec<Row>> {
     run(options, "site-kill", "one killed", SiteFault::Kill)
 }
 
@@ -74,20 +74,20 @@ fn run(options: &Options, id: &'static str, how: &str, trouble: SiteFault) -> Re
         SiteFault::Cut | SiteFault::Kill => 1.0 + (32 * MIB) as f64 / size as f64,
     };
     let network = Network::new()?;
-    let upstream = Node::upstream(options, network.host()?, ALL_ADMINS)?;
-    let image = upstream.image(size)?;
+    let upstream = Node::start_upstream(options, network.add_host()?, ALL_ADMINS)?;
+    let image = upstream.upload_image(size)?;
     let mut ours = Vec::new();
     let mut plain = Vec::new();
     for _ in 0..options.rounds {
-        let (site, beside) = (network.site(LINK_MBITS)?, network.site(LINK_MBITS)?);
-        let edges = edges(options, &site, &upstream, trouble)?;
-        let host = beside.host(None)?;
+        let (site, beside) = (network.add_site(LINK_MBITS)?, network.add_site(LINK_MBITS)?);
+        let edges = start_edges(options, &site, &upstream, trouble)?;
+        let host = beside.add_host(None)?;
         scope(|threads| {
             let client = host.enter(|| VerifyingClient::connect(upstream.address(), ""))?;
             let download = threads.spawn(|| client.download(&image));
             ours.push(download_on_all(&site, edges, &image, trouble)?);
             let seconds = join_thread(download)?;
-            let bytes = beside.received()?;
+            let bytes = beside.bytes_received()?;
             plain.push(Transfer { bytes, seconds });
             anyhow::Ok(())
         })?;
@@ -129,20 +129,20 @@ fn download_on_all(
     let clients = clients.collect::<Result<Vec<_>>>()?;
     // Keep each host's network namespace alive even if its edge is killed.
     let _hosts = Vec::from_iter(edges.iter().map(|edge| edge.host.clone()));
-    let before = site.received()?;
+    let before = site.bytes_received()?;
     scope(|threads| {
         let download = |client: VerifyingClient| threads.spawn(|| client.download(image));
         let mut downloads = Vec::from_iter(clients.into_iter().map(download));
         if matches!(trouble, SiteFault::Cut | SiteFault::Kill) {
             wait_until("half of the image", || {
                 let is_over = downloads.iter().all(|download| download.is_finished());
-                Ok(is_over || site.received()? - before >= image.size / 2)
+                Ok(is_over || site.bytes_received()? - before >= image.size / 2)
             })?;
         }
         if trouble == SiteFault::Cut {
             site.cut_link()?;
             ensure!(
-                site.received()? - before < image.size,
+                site.bytes_received()? - before < image.size,
                 "the cut came too late"
             );
             for edge in &edges {
@@ -161,20 +161,25 @@ fn download_on_all(
         let all = downloads.into_iter().map(join_thread);
         let seconds = all.collect::<Result<Vec<_>>>()?;
         Ok(Transfer {
-            bytes: site.received()? - before,
+            bytes: site.bytes_received()? - before,
             seconds: seconds.into_iter().fold(0.0, f64::max),
         })
     })
 }
 
 /// Starts the edges of a site and waits until each has found all the others.
-fn edges(options: &Options, site: &Site, upstream: &Node, trouble: SiteFault) -> Result<Vec<Node>> {
+fn start_edges(
+    options: &Options,
+    site: &Site,
+    upstream: &Node,
+    trouble: SiteFault,
+) -> Result<Vec<Node>> {
     let port = (trouble == SiteFault::Narrow).then_some(LINK_MBITS);
-    let hosts = (0..EDGES).map(|_| site.host(port));
+    let hosts = (0..EDGES).map(|_| site.add_host(port));
     let hosts = hosts.collect::<Result<Vec<_>>>()?;
     let listen = |host: &Host| format!("{}:{SITE_PORT}", host.address);
     let peers = Vec::from_iter(hosts.iter().map(listen));
-    let tls = tls(&options.dir)?;
+    let tls = create_tls_settings(&options.dir)?;
     let health = if options.quick && trouble == SiteFault::Cut {
         "health_interval = \"500ms\"\nhealth_timeout = \"2s\"\n"
     } else {
@@ -187,13 +192,13 @@ fn edges(options: &Options, site: &Site, upstream: &Node, trouble: SiteFault) ->
             listen(&host)
         );
         let name = format!("site-{number}");
-        Node::edge(options, &name, host, upstream.address(), &settings)
+        Node::start_edge(options, &name, host, upstream.address(), &settings)
     };
     let edges = hosts.into_iter().enumerate().map(start);
     let edges = edges.collect::<Result<Vec<_>>>()?;
     for edge in &edges {
         wait_until("an edge to find the others", || {
-            let status = edge.admin("GET", "/status")?;
+            let status = edge.admin_request("GET", "/status")?;
             let peers = status["edge"]["site"]["peers"].as_array();
             let is_up = |peer: &serde_json::Value| peer["up"] == true;
             Ok(peers.is_some_and(|all| all.len() >= EDGES - 1 && all.iter().all(is_up)))
@@ -203,7 +208,7 @@ fn edges(options: &Options, site: &Site, upstream: &Node, trouble: SiteFault) ->
 }
 
 /// Creates a CA and one certificate for all edges, and returns the settings that refer to them.
-pub(super) fn tls(dir: &Path) -> Result<String> {
+pub(super) fn create_tls_settings(dir: &Path) -> Result<String> {
     let mut authority = CertificateParams::new(Vec::new())?;
     let signer = KeyPair::generate()?;
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

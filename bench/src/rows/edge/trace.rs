@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_boot_is_what_its_rows_say() {
+    fn boot_trace_matches_its_description() {
         let trace = BootTrace::from_size(FULL_SIZE);
         assert_eq!(trace.chunks(), 179);
         assert!((BYTES..BYTES + MAX_READ_BYTES).contains(&trace.bytes()));

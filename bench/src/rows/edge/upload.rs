@@ -23,10 +23,16 @@ const LINK_MBITS: u32 = 400;
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let size = if options.quick { 64 * MIB } else { 1024 * MIB };
     let network = Network::new()?;
-    let upstream = Node::upstream(options, network.host()?, ALL_ADMINS)?;
-    let site = network.site(LINK_MBITS)?;
-    let beside = network.site(LINK_MBITS)?.host(None)?;
-    let edge = Node::edge(options, "upload", site.host(None)?, upstream.address(), "")?;
+    let upstream = Node::start_upstream(options, network.add_host()?, ALL_ADMINS)?;
+    let site = network.add_site(LINK_MBITS)?;
+    let beside = network.add_site(LINK_MBITS)?.add_host(None)?;
+    let edge = Node::start_edge(
+        options,
+        "upload",
+        site.add_host(None)?,
+        upstream.address(),
+        "",
+    )?;
     let mut rates = [Vec::new(), Vec::new()];
     for _ in 0..options.rounds {
         let create = || {
@@ -44,9 +50,9 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         for (rates, seconds) in rates.iter_mut().zip(seconds) {
             rates.push(size as f64 * 8e-6 / seconds);
         }
-        let before = site.received()?;
+        let before = site.bytes_received()?;
         edge.client()?.download(&images[0])?;
-        let again = (site.received()? - before) / MIB;
+        let again = (site.bytes_received()? - before) / MIB;
         println!("to read the upload at the edge, {again} MiB came over the link");
         for image in &images {
             upstream.client()?.download(image)?;

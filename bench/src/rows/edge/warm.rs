@@ -30,16 +30,17 @@ const RANGE: u64 = 64 << 10;
 pub(super) fn run_cached(options: &Options) -> Result<Vec<Row>> {
     let (_keystone, upstream) = on_cpu(BACKGROUND_CPU, || {
         let keystone = Keystone::start(options)?;
-        let mut upstream = Node::upstream(options, Host::LOCAL, &keystone.glimpse_settings())?;
+        let mut upstream =
+            Node::start_upstream(options, Host::LOCAL, &keystone.glimpse_settings())?;
         upstream.api = keystone.with_admin_token(upstream.api)?;
         Ok((keystone, upstream))
     })?;
-    let image = upstream.image(options.object_bytes())?;
+    let image = upstream.upload_image(options.object_bytes())?;
     let dir = &options.dir;
     let origin = upstream.address();
     let path = image.path();
     on_cpu(MEASURED_CPU, || {
-        let edge = Node::edge(options, "warm", Host::LOCAL, origin, "")?;
+        let edge = Node::start_edge(options, "warm", Host::LOCAL, origin, "")?;
         let peers = [
             (
                 "nginx proxy_cache",
@@ -55,7 +56,7 @@ pub(super) fn run_cached(options: &Options) -> Result<Vec<Row>> {
             Side::from_process(name, &peer.process, peer.api, &path)
         };
         let [whole, sliced, varnish] = peers.each_ref().map(peer);
-        let mut sides = [side(&edge, &path), whole, sliced, varnish];
+        let mut sides = [edge_under_test(&edge, &path), whole, sliced, varnish];
         for side in &mut sides {
             side.api.headers = upstream.api.headers;
         }
@@ -78,7 +79,7 @@ pub(super) fn run_cached(options: &Options) -> Result<Vec<Row>> {
             side.download_whole(1, options.seconds())
         })?;
         let ranges = measure_interleaved(options, &sides, |side| {
-            side.ranges(RANGE, options, CONNECTIONS)
+            side.measure_ranges(RANGE, options, CONNECTIONS)
         })?;
         check()?;
         let cpu = LoadStats::cpu_per_gib;
@@ -129,8 +130,8 @@ pub(super) fn run_cached(options: &Options) -> Result<Vec<Row>> {
 /// because a slower upstream would hide the cost of the proxies.
 pub(super) fn run_proxied(options: &Options) -> Result<Vec<Row>> {
     let (path, record) = {
-        let node = Node::upstream(options, Host::LOCAL, ALL_ADMINS)?;
-        let path = format!("/v2/images/{}", node.image(RANGE)?.id);
+        let node = Node::start_upstream(options, Host::LOCAL, ALL_ADMINS)?;
+        let path = format!("/v2/images/{}", node.upload_image(RANGE)?.id);
         let record = node.api.get_bytes(&path)?;
         (path, record)
     };
@@ -139,10 +140,10 @@ pub(super) fn run_proxied(options: &Options) -> Result<Vec<Row>> {
     fs::write(root.join(path.trim_start_matches('/')), &record)?;
     let origin = on_cpu(BACKGROUND_CPU, || HttpServer::nginx(&options.dir, &root))?;
     let [ours, theirs] = on_cpu(MEASURED_CPU, || {
-        let edge = Node::edge(options, "pass", Host::LOCAL, origin.api.address(), "")?;
+        let edge = Node::start_edge(options, "pass", Host::LOCAL, origin.api.address(), "")?;
         let nginx = HttpServer::nginx_proxy(&options.dir, origin.api.address())?;
         let sides = [
-            side(&edge, &path),
+            edge_under_test(&edge, &path),
             Side::from_process("nginx", &nginx.process, nginx.api, &path),
         ];
         measure_interleaved(options, &sides, |side| {
@@ -170,7 +171,7 @@ pub(super) fn run_proxied(options: &Options) -> Result<Vec<Row>> {
     ])
 }
 
-fn side(edge: &Node, path: &str) -> Side {
+fn edge_under_test(edge: &Node, path: &str) -> Side {
     Side {
         name: "edge",
         pid: edge.pid(),

@@ -31,9 +31,9 @@ const ROWS: [(&str, bool); 2] = [("reconnect", false), ("keep-alive", true)];
 
 pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     for (id, keeps_alive) in ROWS {
-        if options.wants(id) {
+        if options.is_row_selected(id) {
             let row = measure_row(options, id, keeps_alive);
-            process::pin(std::process::id(), None)?;
+            process::pin_to_cpu(std::process::id(), None)?;
             rows.push(row?);
         }
     }
@@ -100,7 +100,7 @@ fn measure_rates(target: &Arc<Target>, load: Load) -> Result<[f64; 3]> {
 /// Starts a node with default settings and one cached image, and moves this process to another CPU.
 fn start_node(options: &Options) -> Result<(Glimpse, Arc<Target>)> {
     // Pin before starting the node, so that it sizes its thread pools for one CPU.
-    process::pin(std::process::id(), super::PINNED_CPU)?;
+    process::pin_to_cpu(std::process::id(), super::PINNED_CPU)?;
     let data = super::fresh_data_dir(options, "glimpse-reconnect")?;
     let node = Glimpse::start(options, &data)?;
     let file = data.with_extension("image");
@@ -114,8 +114,8 @@ fn start_node(options: &Options) -> Result<(Glimpse, Arc<Target>)> {
         node.api.get_bytes(&path)?;
     }
     // This also pins the node, which is a child process, so move the node back afterwards.
-    process::pin(std::process::id(), CLIENT_CPU)?;
-    process::pin(node.process.pid(), super::PINNED_CPU)?;
+    process::pin_to_cpu(std::process::id(), CLIENT_CPU)?;
+    process::pin_to_cpu(node.process.pid(), super::PINNED_CPU)?;
     let target = Target {
         address: node.api.address(),
         path,

@@ -14,19 +14,27 @@ use crate::{
     rows::side::Side,
 };
 
-pub(super) fn rate(stage: &StoreFixture, id: &'static str, store: Store) -> Result<Vec<Row>> {
+pub(super) fn measure_throughput(
+    stage: &StoreFixture,
+    id: &'static str,
+    store: Store,
+) -> Result<Vec<Row>> {
     let size = stage.options.object_bytes();
     let image = stage.image(stage.node.api, store)?;
     let words = ["download", &image.object, &size.to_string()];
     let mut rounds = TransferRounds::new(id, size);
     for _ in 0..stage.options.rounds {
         measure_both(stage, store, &mut rounds)?;
-        rounds.add_clients(stage.containers.client(store, &words)?);
+        rounds.add_clients(stage.containers.run_native_client(store, &words)?);
     }
-    rounds.rates("cold download")
+    rounds.throughput_rows("cold download")
 }
 
-pub(super) fn cpu(stage: &StoreFixture, id: &'static str, store: Store) -> Result<Vec<Row>> {
+pub(super) fn measure_cpu(
+    stage: &StoreFixture,
+    id: &'static str,
+    store: Store,
+) -> Result<Vec<Row>> {
     let StoreFixture { options, node, .. } = stage;
     let ours = Side::from_process(
         "glimpse, warm",
@@ -52,8 +60,8 @@ pub(super) fn cpu(stage: &StoreFixture, id: &'static str, store: Store) -> Resul
         );
         warm.push(got.cpu_per_gib());
     }
-    let [cold, they] =
-        [GLIMPSE, GLANCE].map(|side| rounds.all(side, |cost| rounds.cpu_per_gib(cost)));
+    let [cold, they] = [GLIMPSE, GLANCE]
+        .map(|side| rounds.values_per_round(side, |cost| rounds.cpu_per_gib(cost)));
     let row = |how, we, bar| {
         let what = format!("server CPU, {how}, reference without a cache");
         Row::new(id, what, "s/GiB", we, &they, PassCriterion::AtMost(bar))

@@ -38,9 +38,10 @@ impl StoreContainers {
         let mut servers = Servers::new(dir);
         process::install("curl", &["curl"])?;
         // Share Glance's virtual environment, because its drivers need the same libraries as the native clients.
-        let venv = process::venv(dir, glance::VENV, "swift", &["boto3", "python-swiftclient"])?;
+        let venv =
+            process::ensure_venv(dir, glance::VENV, "swift", &["boto3", "python-swiftclient"])?;
         if has("rbd") || has("s3") {
-            servers.ceph(has("s3"))?;
+            servers.start_ceph(has("s3"))?;
             // Ceph's Python bindings are not on PyPI; they are installed with its command-line tools.
             process::install("rbd", &["ceph-common"])?;
             let link =
@@ -51,7 +52,7 @@ impl StoreContainers {
             process::run(Command::new(venv.join("bin/pip")).args(["install", "-q", "blake3"]))?;
         }
         if has("swift") {
-            servers.swift(options)?;
+            servers.start_swift(options)?;
         }
         let origin = has("http").then(|| HttpServer::nginx(dir, &dir.join("www")));
         let containers = Self {
@@ -61,8 +62,8 @@ impl StoreContainers {
             servers,
         };
         for &store in &containers.stores {
-            containers.client::<()>(store, &["clear"])?;
-            containers.client::<()>(store, &["make"])?;
+            containers.run_native_client::<()>(store, &["clear"])?;
+            containers.run_native_client::<()>(store, &["make"])?;
         }
         Ok(containers)
     }
@@ -72,7 +73,11 @@ impl StoreContainers {
     }
 
     /// Runs a subcommand of `clients.py` against a store and parses its JSON output.
-    pub(super) fn client<T: DeserializeOwned>(&self, store: Store, words: &[&str]) -> Result<T> {
+    pub(super) fn run_native_client<T: DeserializeOwned>(
+        &self,
+        store: Store,
+        words: &[&str],
+    ) -> Result<T> {
         let target = if store == Store::Http {
             format!("http://127.0.0.1:{}", self.origin()?.api.port)
         } else {
@@ -89,7 +94,7 @@ impl StoreContainers {
 impl Drop for StoreContainers {
     fn drop(&mut self) {
         for &store in &self.stores {
-            if let Err(error) = self.client::<()>(store, &["clear"]) {
+            if let Err(error) = self.run_native_client::<()>(store, &["clear"]) {
                 eprintln!("{} is left: {error:#}", store.container_name());
             }
         }

@@ -25,35 +25,68 @@ type Measure = fn(&StoreFixture, &'static str, Store) -> Result<Vec<Row>>;
 /// For each benchmark: its ID, its function, the stores that it needs (starting with the one under test), and whether
 /// it needs Glance.
 const ROWS: [(&str, Measure, &[Store], bool); 24] = [
-    ("up-swift", upload::whole, &[Swift], true),
-    ("down-swift", download::rate, &[Swift], true),
-    ("cpu-swift", download::cpu, &[Swift], true),
-    ("range-swift", ranges::rate, &[Swift], false),
-    ("first-byte-swift", ranges::first_byte, &[Swift], false),
-    ("up-rbd", upload::whole, &[Rbd], true),
-    ("down-rbd", download::rate, &[Rbd], true),
-    ("cpu-rbd", download::cpu, &[Rbd], true),
-    ("range-rbd", ranges::rate, &[Rbd], false),
-    ("range-64k-rbd", ranges::small_rate, &[Rbd], false),
-    ("first-byte-rbd", ranges::first_byte, &[Rbd], false),
-    ("up-s3", upload::whole, &[S3], true),
-    ("down-s3", download::rate, &[S3], true),
-    ("cpu-s3", download::cpu, &[S3], true),
-    ("range-s3", ranges::rate, &[S3], false),
-    ("range-64k-s3", ranges::small_rate, &[S3], false),
-    ("first-byte-s3", ranges::first_byte, &[S3], false),
-    ("down-http", download::rate, &[Http], true),
-    ("cpu-http", download::cpu, &[Http], true),
-    ("range-http", ranges::rate, &[Http], false),
-    ("range-64k-http", ranges::small_rate, &[Http], false),
-    ("first-byte-http", ranges::first_byte, &[Http], false),
-    ("thin-rbd", upload::thin, &[Thin], true),
-    ("isolate", ranges::isolate, &[S3, Http], false),
+    ("up-swift", upload::measure_full_upload, &[Swift], true),
+    ("down-swift", download::measure_throughput, &[Swift], true),
+    ("cpu-swift", download::measure_cpu, &[Swift], true),
+    ("range-swift", ranges::measure_range_rate, &[Swift], false),
+    (
+        "first-byte-swift",
+        ranges::measure_first_byte,
+        &[Swift],
+        false,
+    ),
+    ("up-rbd", upload::measure_full_upload, &[Rbd], true),
+    ("down-rbd", download::measure_throughput, &[Rbd], true),
+    ("cpu-rbd", download::measure_cpu, &[Rbd], true),
+    ("range-rbd", ranges::measure_range_rate, &[Rbd], false),
+    (
+        "range-64k-rbd",
+        ranges::measure_small_range_rate,
+        &[Rbd],
+        false,
+    ),
+    ("first-byte-rbd", ranges::measure_first_byte, &[Rbd], false),
+    ("up-s3", upload::measure_full_upload, &[S3], true),
+    ("down-s3", download::measure_throughput, &[S3], true),
+    ("cpu-s3", download::measure_cpu, &[S3], true),
+    ("range-s3", ranges::measure_range_rate, &[S3], false),
+    (
+        "range-64k-s3",
+        ranges::measure_small_range_rate,
+        &[S3],
+        false,
+    ),
+    ("first-byte-s3", ranges::measure_first_byte, &[S3], false),
+    ("down-http", download::measure_throughput, &[Http], true),
+    ("cpu-http", download::measure_cpu, &[Http], true),
+    ("range-http", ranges::measure_range_rate, &[Http], false),
+    (
+        "range-64k-http",
+        ranges::measure_small_range_rate,
+        &[Http],
+        false,
+    ),
+    (
+        "first-byte-http",
+        ranges::measure_first_byte,
+        &[Http],
+        false,
+    ),
+    ("thin-rbd", upload::measure_thin_upload, &[Thin], true),
+    (
+        "isolate",
+        ranges::measure_store_isolation,
+        &[S3, Http],
+        false,
+    ),
 ];
 
 pub(crate) fn stores(options: &Options) -> Result<Vec<Row>> {
     options.check_rows(&ROWS.map(|(id, ..)| id))?;
-    let wanted = || ROWS.into_iter().filter(|(id, ..)| options.wants(id));
+    let wanted = || {
+        ROWS.into_iter()
+            .filter(|(id, ..)| options.is_row_selected(id))
+    };
     let stores = wanted()
         .flat_map(|(_, _, stores, _)| stores)
         .copied()

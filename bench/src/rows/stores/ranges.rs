@@ -28,9 +28,13 @@ const SMALL_RANGE: RangeRead = RangeRead::Discard(64 << 10);
 /// The share of a peer's rate that the node must reach with small ranges.
 const SMALL_RANGE_GOAL: f64 = 0.8;
 
-pub(super) fn rate(stage: &StoreFixture, id: &'static str, store: Store) -> Result<Vec<Row>> {
+pub(super) fn measure_range_rate(
+    stage: &StoreFixture,
+    id: &'static str,
+    store: Store,
+) -> Result<Vec<Row>> {
     // Read only half of the chunks. If all were read, needless read-ahead would turn into cache hits and look useful.
-    let count = chunks(stage) / 2;
+    let count = chunk_count(stage) / 2;
     let mut rounds = TransferRounds::new(id, count * RANGE);
     for _ in 0..stage.options.rounds {
         let starts = chunk_offsets(stage, count);
@@ -43,8 +47,8 @@ pub(super) fn rate(stage: &StoreFixture, id: &'static str, store: Store) -> Resu
             read_directly(stage, store, &starts, WHOLE_CHUNK, CLIENTS)?.1,
         );
     }
-    let [we, they] =
-        [GLIMPSE, NATIVE_CLIENT].map(|side| rounds.all(side, |cost| count as f64 / cost.seconds));
+    let [we, they] = [GLIMPSE, NATIVE_CLIENT]
+        .map(|side| rounds.values_per_round(side, |cost| count as f64 / cost.seconds));
     let what = format!("cold ranges of 1 MiB, {CLIENTS} at once, {NATIVE_CLIENT}");
     Ok(vec![Row::new(
         id,
@@ -58,12 +62,16 @@ pub(super) fn rate(stage: &StoreFixture, id: &'static str, store: Store) -> Resu
 
 /// Measures cold ranges of 64 KiB. The node has to read and hash the whole chunk for each, so the native client is
 /// also measured doing just that. If even it then misses the goal, only the comparison with that rate is judged.
-pub(super) fn small_rate(stage: &StoreFixture, id: &'static str, store: Store) -> Result<Vec<Row>> {
+pub(super) fn measure_small_range_rate(
+    stage: &StoreFixture,
+    id: &'static str,
+    store: Store,
+) -> Result<Vec<Row>> {
     let mut we = Vec::new();
     let mut they = Vec::new();
     let mut hashing = Vec::new();
     for _ in 0..stage.options.rounds {
-        let starts = chunk_offsets(stage, chunks(stage) / 2);
+        let starts = chunk_offsets(stage, chunk_count(stage) / 2);
         let costs = [
             read_via_node(stage, store, &starts, SMALL_RANGE, CLIENTS, None)?.1,
             read_directly(stage, store, &starts, SMALL_RANGE, CLIENTS)?.1,
@@ -92,11 +100,15 @@ pub(super) fn small_rate(stage: &StoreFixture, id: &'static str, store: Store) -
     ])
 }
 
-pub(super) fn first_byte(stage: &StoreFixture, id: &'static str, store: Store) -> Result<Vec<Row>> {
+pub(super) fn measure_first_byte(
+    stage: &StoreFixture,
+    id: &'static str,
+    store: Store,
+) -> Result<Vec<Row>> {
     let mut we = Vec::new();
     let mut they = Vec::new();
     for _ in 0..stage.options.rounds {
-        let starts = chunk_offsets(stage, chunks(stage) / 8);
+        let starts = chunk_offsets(stage, chunk_count(stage) / 8);
         let first = percentile(
             &mut read_via_node(stage, store, &starts, WHOLE_CHUNK, 1, None)?
                 .0
@@ -124,10 +136,14 @@ pub(super) fn first_byte(stage: &StoreFixture, id: &'static str, store: Store) -
 
 /// Measures the read latency of one store while another, the HTTP origin, hangs. The baseline measurement does not read
 /// from the origin at all, because those reads would take CPU time away from the measured ones.
-pub(super) fn isolate(stage: &StoreFixture, id: &'static str, store: Store) -> Result<Vec<Row>> {
+pub(super) fn measure_store_isolation(
+    stage: &StoreFixture,
+    id: &'static str,
+    store: Store,
+) -> Result<Vec<Row>> {
     let (api, origin) = (stage.node.api, &stage.containers.origin()?.process);
     let (healthy, other) = (stage.image(api, store)?, stage.image(api, Store::Http)?);
-    let starts = chunk_offsets(stage, chunks(stage));
+    let starts = chunk_offsets(stage, chunk_count(stage));
     let peak = starts.len() as f64
         / read_via_node(stage, store, &starts, WHOLE_CHUNK, CLIENTS, None)?
             .1
@@ -186,13 +202,13 @@ pub(super) fn isolate(stage: &StoreFixture, id: &'static str, store: Store) -> R
     )])
 }
 
-fn chunks(stage: &StoreFixture) -> u64 {
+fn chunk_count(stage: &StoreFixture) -> u64 {
     stage.options.object_bytes() / RANGE
 }
 
 /// Returns the offsets of `count` distinct chunks, in random order.
 fn chunk_offsets(stage: &StoreFixture, count: u64) -> Vec<u64> {
-    let mut all: Vec<_> = (0..chunks(stage)).map(|chunk| chunk * RANGE).collect();
+    let mut all: Vec<_> = (0..chunk_count(stage)).map(|chunk| chunk * RANGE).collect();
     all.sort_by_cached_key(|_| uuid::Uuid::new_v4());
     all.truncate(count as usize);
     all
@@ -234,9 +250,11 @@ fn read_directly(
             &serde_json::to_string(starts)?,
             &how.length().to_string(),
         ];
-        return stage.containers.client(store, &words);
+        return stage.containers.run_native_client(store, &words);
     }
-    let (url, headers): (String, String) = stage.containers.client(store, &["address", &object])?;
+    let (url, headers): (String, String) = stage
+        .containers
+        .run_native_client(store, &["address", &object])?;
     let parsed = Url::parse(&url)?;
     let api = Api::from_port(parsed.port().context("no port")?).with_headers(headers);
     let path = url.trim_start_matches(&parsed.origin().ascii_serialization());

@@ -74,7 +74,7 @@ impl TransferRounds {
         }
     }
 
-    pub(super) fn all(&self, side: &str, figure: impl Fn(&Cost) -> f64) -> Vec<f64> {
+    pub(super) fn values_per_round(&self, side: &str, figure: impl Fn(&Cost) -> f64) -> Vec<f64> {
         self.sides
             .get(side)
             .into_iter()
@@ -92,8 +92,8 @@ impl TransferRounds {
     }
 
     /// Returns rows that compare Glimpse's throughput with that of the fastest native client and of Glance.
-    pub(super) fn rates(&self, what: &str) -> Result<Vec<Row>> {
-        let rates = |side: &str| self.all(side, |cost| self.rate(cost));
+    pub(super) fn throughput_rows(&self, what: &str) -> Result<Vec<Row>> {
+        let rates = |side: &str| self.values_per_round(side, |cost| self.rate(cost));
         let middle = |side: &str| median(&rates(side)).unwrap_or(0.0);
         let sides = self.sides.keys().map(String::as_str);
         let clients = sides.filter(|side| ![GLIMPSE, GLANCE].contains(side));

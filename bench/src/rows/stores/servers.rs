@@ -34,7 +34,7 @@ impl Servers {
     }
 
     /// Starts Ceph, unless the environment already points to a cluster with the variables from `ceph.sh env`.
-    pub(super) fn ceph(&mut self, gateway: bool) -> Result<()> {
+    pub(super) fn start_ceph(&mut self, gateway: bool) -> Result<()> {
         if self.get("CEPH_ADMIN_CONF").is_ok() {
             return Ok(());
         }
@@ -44,7 +44,7 @@ impl Servers {
 
     /// Starts Swift, regardless of the environment. It runs behind a Keystone, because Glance's driver supports no
     /// other authentication.
-    pub(super) fn swift(&mut self, options: &Options) -> Result<()> {
+    pub(super) fn start_swift(&mut self, options: &Options) -> Result<()> {
         let keystone = Keystone::start(options)?;
         let url = format!("http://127.0.0.1:{}/v3", keystone.api.port);
         self.set("SWIFT_KEYSTONE_URL", url);
@@ -80,9 +80,9 @@ impl Servers {
         println!("starting {server}");
         self.started.push(server);
         // Remove anything left by a run that was killed.
-        self.script(server, "clean")?;
-        self.script(server, "up")?;
-        for line in self.script(server, "env")?.lines() {
+        self.run_script(server, "clean")?;
+        self.run_script(server, "up")?;
+        for line in self.run_script(server, "env")?.lines() {
             if let Some((name, value)) = line.trim_start_matches("export ").split_once('=') {
                 self.set(name, value.trim_matches('\''));
             }
@@ -90,7 +90,7 @@ impl Servers {
         Ok(())
     }
 
-    fn script(&self, server: &str, verb: &str) -> Result<String> {
+    fn run_script(&self, server: &str, verb: &str) -> Result<String> {
         let script = format!(
             "{}/../tests/servers/{server}.sh",
             env!("CARGO_MANIFEST_DIR")
@@ -102,7 +102,7 @@ impl Servers {
 impl Drop for Servers {
     fn drop(&mut self) {
         for server in &self.started {
-            if let Err(error) = self.script(server, "clean") {
+            if let Err(error) = self.run_script(server, "clean") {
                 eprintln!("{server} may still run: {error:#}");
             }
         }

@@ -18,7 +18,11 @@ use crate::{
 const SPARSE_RATIO: usize = 8;
 const DATA_RUN_BYTES: usize = 16 << 20;
 
-pub(super) fn whole(stage: &StoreFixture, id: &'static str, store: Store) -> Result<Vec<Row>> {
+pub(super) fn measure_full_upload(
+    stage: &StoreFixture,
+    id: &'static str,
+    store: Store,
+) -> Result<Vec<Row>> {
     let file = object_file(stage.options)?;
     let mut rounds = TransferRounds::new(id, stage.options.object_bytes());
     for _ in 0..stage.options.rounds {
@@ -26,13 +30,17 @@ pub(super) fn whole(stage: &StoreFixture, id: &'static str, store: Store) -> Res
         rounds.add_clients(
             stage
                 .containers
-                .client(store, &["upload", &file.to_string_lossy()])?,
+                .run_native_client(store, &["upload", &file.to_string_lossy()])?,
         );
     }
-    rounds.rates("upload with MD5 and SHA-512")
+    rounds.throughput_rows("upload with MD5 and SHA-512")
 }
 
-pub(super) fn thin(stage: &StoreFixture, id: &'static str, store: Store) -> Result<Vec<Row>> {
+pub(super) fn measure_thin_upload(
+    stage: &StoreFixture,
+    id: &'static str,
+    store: Store,
+) -> Result<Vec<Row>> {
     let data = stage.options.object_bytes();
     let path = stage.options.dir.join("sparse");
     let size = data * SPARSE_RATIO as u64;
@@ -51,7 +59,9 @@ pub(super) fn thin(stage: &StoreFixture, id: &'static str, store: Store) -> Resu
     let mut written = Vec::new();
     for _ in 0..stage.options.rounds {
         measure_both(stage, store, &path, &mut rounds, |side, image| {
-            let bytes: u64 = stage.containers.client(store, &["written", image])?;
+            let bytes: u64 = stage
+                .containers
+                .run_native_client(store, &["written", image])?;
             println!("{id:<16} {side:<16} {:>7} MiB written", bytes >> 20);
             ensure!(bytes >= data, "less was written than there is data");
             written.extend((side == GLIMPSE).then_some(bytes as f64 / GIB));
@@ -59,7 +69,8 @@ pub(super) fn thin(stage: &StoreFixture, id: &'static str, store: Store) -> Resu
         })?;
     }
     std::fs::remove_file(path)?;
-    let [we, they] = [GLIMPSE, GLANCE].map(|side| rounds.all(side, |cost| cost.seconds));
+    let [we, they] =
+        [GLIMPSE, GLANCE].map(|side| rounds.values_per_round(side, |cost| cost.seconds));
     let what = |peer| format!("upload of {} GiB, sparse: {peer}", size >> 30);
     Ok(vec![
         Row::new(
@@ -100,14 +111,18 @@ fn measure_both(
             store.with_store_header(api).upload(&image, file)
         })?;
         rounds.add(side, cost);
-        let stored: u64 = stage.containers.client(store, &["size", &image])?;
+        let stored: u64 = stage
+            .containers
+            .run_native_client(store, &["size", &image])?;
         ensure!(
             stored == file.metadata()?.len(),
             "{side} stored {stored} bytes"
         );
         look(side, &image)?;
         api.delete(&image)?;
-        stage.containers.client::<()>(store, &["gone", &image])?;
+        stage
+            .containers
+            .run_native_client::<()>(store, &["gone", &image])?;
         stage.wait_until_idle()?;
     }
     Ok(())

@@ -60,7 +60,7 @@ fn lose_copies(options: &Options, nodes: &Nodes, count: usize) -> Result<(Vec<St
         Ok(replicator.send_command("set?rate=0").is_ok())
     })?;
     let ids = upload(options, nodes, count)?;
-    let is_whole = || ids.iter().all(|id| copies(nodes, id).len() == 2);
+    let is_whole = || ids.iter().all(|id| copy_paths(nodes, id).len() == 2);
     wait_until("the second copies", || {
         Ok(is_whole() && sum(REPLICATOR, "/report/backlog")? == 0)
     })?;
@@ -68,7 +68,7 @@ fn lose_copies(options: &Options, nodes: &Nodes, count: usize) -> Result<(Vec<St
     replicator.send_command(&format!("set?rate={}", RATE / NODES))?;
     for (number, id) in ids.iter().enumerate() {
         fs::remove_file(
-            copies(nodes, id)
+            copy_paths(nodes, id)
                 .get(number % 2)
                 .context("a copy is gone")?,
         )?;
@@ -79,7 +79,7 @@ fn lose_copies(options: &Options, nodes: &Nodes, count: usize) -> Result<(Vec<St
         Ok(sum(REPLICATOR, "/report/healed")? >= before + count as u64 && is_whole())
     })?;
     for id in &ids {
-        let both = copies(nodes, id).into_iter().map(fs::read);
+        let both = copy_paths(nodes, id).into_iter().map(fs::read);
         let both = both.collect::<Result<Vec<_>, _>>()?;
         ensure!(both.first() == both.last(), "the copies of {id} differ");
     }
@@ -136,7 +136,7 @@ fn upload(options: &Options, nodes: &Nodes, count: usize) -> Result<Vec<String>>
     (0..count).map(image).collect()
 }
 
-fn copies(nodes: &Nodes, id: &str) -> Vec<PathBuf> {
+fn copy_paths(nodes: &Nodes, id: &str) -> Vec<PathBuf> {
     let files = nodes.data_dirs.iter().map(|data| stored_path(data, id));
     files.filter(|file| file.exists()).collect()
 }

@@ -27,7 +27,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         .dir
         .join(format!("glimpse-objects-{count}-{TABLE_FORMAT}"));
     if !data.with_extension("filled").exists() {
-        fill(options, &data, count)?;
+        populate_store(options, &data, count)?;
         fs::write(data.with_extension("filled"), b"")?;
     }
     // Plant one orphan, to verify that the reaper really searches the store.
@@ -75,7 +75,7 @@ fn measure(node: &Glimpse, count: usize) -> Result<Vec<Row>> {
 }
 
 /// Uploads one empty image, then creates the rest as copies of it directly in the registry and the store.
-fn fill(options: &Options, data: &Path, count: usize) -> Result<()> {
+fn populate_store(options: &Options, data: &Path, count: usize) -> Result<()> {
     println!("filling a registry and a store with {count} images");
     let _ = fs::remove_dir_all(data);
     let mut node = Glimpse::start(options, data)?;
@@ -86,7 +86,7 @@ fn fill(options: &Options, data: &Path, count: usize) -> Result<()> {
         WorkerHandle(&node, &name).send_command("pause")?;
     }
     node.process.stop();
-    glimpse::fill(data, count - 1, |registry: Registry, id, _| {
+    glimpse::populate_registry(data, count - 1, |registry: Registry, id, _| {
         let file = stored_path(data, &id.to_string());
         async move {
             let model = registry

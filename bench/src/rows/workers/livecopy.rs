@@ -32,10 +32,10 @@ const IMAGE: u64 = 64 * MIB;
 pub(super) fn between_nodes(options: &Options) -> Result<Vec<Row>> {
     let source = Glimpse::start(options, &fresh_data_dir(options, "livecopy-source")?)?;
     let target = Glimpse::start(options, &fresh_data_dir(options, "livecopy-target")?)?;
-    let ids = fill(options, source.api)?;
+    let ids = upload_similar_images(options, source.api)?;
     let from = CountingProxy::start(source.api)?;
     let to = CountingProxy::start(target.api)?;
-    livecopy(options, from.api, to.api, ids.len())?;
+    run_livecopy(options, from.api, to.api, ids.len())?;
     let all = [(ids.len() as u64 * IMAGE / MIB) as f64];
     let row = |(line, which): (CountingProxy, &str)| {
         let what = format!(
@@ -61,9 +61,9 @@ pub(super) fn between_nodes(options: &Options) -> Result<Vec<Row>> {
 /// Copies images from Glance to an empty node, in rounds that alternate between `livecopy` and the `openstack` client.
 pub(super) fn from_glance(options: &Options) -> Result<Vec<Row>> {
     let packages = ["python-openstackclient==10.5.0"];
-    let clients = process::venv(&options.dir, "venv-openstack", "openstack", &packages)?;
+    let clients = process::ensure_venv(&options.dir, "venv-openstack", "openstack", &packages)?;
     let reference = Glance::start(&options.dir)?;
-    let ids = fill(options, reference.api)?;
+    let ids = upload_similar_images(options, reference.api)?;
     let rate = |copy: &dyn Fn(Api) -> Result<()>| -> Result<f64> {
         let target = Glimpse::start(options, &fresh_data_dir(options, "livecopy-target")?)?;
         let begun = Instant::now();
@@ -73,10 +73,12 @@ pub(super) fn from_glance(options: &Options) -> Result<Vec<Row>> {
     let mut ours = Vec::new();
     let mut peer = Vec::new();
     for _ in 0..options.rounds {
-        ours.push(rate(&|to| livecopy(options, reference.api, to, ids.len()))?);
+        ours.push(rate(&|to| {
+            run_livecopy(options, reference.api, to, ids.len())
+        })?);
         let each = |to| {
             ids.iter()
-                .try_for_each(|id| pipe(&clients, reference.api, to, id))
+                .try_for_each(|id| copy_through_cli_pipe(&clients, reference.api, to, id))
         };
         peer.push(rate(&each)?);
     }
@@ -96,7 +98,7 @@ pub(super) fn from_glance(options: &Options) -> Result<Vec<Row>> {
 }
 
 /// Uploads images that share most of their data. On average, a tenth of each image's chunks are unique.
-fn fill(options: &Options, api: Api) -> Result<Vec<String>> {
+fn upload_similar_images(options: &Options, api: Api) -> Result<Vec<String>> {
     let path = options.dir.join("livecopy-image");
     let mut file = File::create(&path)?;
     let mut renew = |from: u64| {
@@ -122,7 +124,7 @@ fn url(api: Api) -> String {
     format!("http://127.0.0.1:{}", api.port)
 }
 
-fn livecopy(options: &Options, from: Api, to: Api, images: usize) -> Result<()> {
+fn run_livecopy(options: &Options, from: Api, to: Api, images: usize) -> Result<()> {
     let mut command = Command::new(&options.glimpse);
     command.args(["replicate", "livecopy", &url(from), &url(to), "-o", "json"]);
     let report: serde_json::Value = serde_json::from_str(&process::output(&mut command)?)?;
@@ -133,7 +135,7 @@ fn livecopy(options: &Options, from: Api, to: Api, images: usize) -> Result<()> 
     Ok(())
 }
 
-fn pipe(clients: &Path, from: Api, to: Api, id: &str) -> Result<()> {
+fn copy_through_cli_pipe(clients: &Path, from: Api, to: Api, id: &str) -> Result<()> {
     let script = r#"set -o pipefail
         "$0" --os-auth-type none --os-endpoint "$1" image save "$3" |
         "$0" --os-auth-type none --os-endpoint "$2" image create --id "$3" --disk-format raw "$3""#;

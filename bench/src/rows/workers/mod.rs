@@ -36,7 +36,10 @@ pub(crate) fn workers(options: &Options) -> Result<Vec<Row>> {
     options.check_rows(&all.map(|(id, _)| id))?;
     let mut rows = Vec::new();
     let mut failed = Vec::new();
-    for (id, run) in all.into_iter().filter(|(id, _)| options.wants(id)) {
+    for (id, run) in all
+        .into_iter()
+        .filter(|(id, _)| options.is_row_selected(id))
+    {
         super::record_failure(&mut failed, id, run(options).map(|more| rows.extend(more)));
     }
     rows.extend(failed.into_iter().map(Row::from_error));

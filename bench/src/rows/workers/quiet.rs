@@ -48,7 +48,7 @@ struct QuietRound {
 }
 
 /// Returns the average audit rate and copy rate, in MB/s.
-fn speeds(runs: &[QuietRound]) -> [f64; 2] {
+fn average_worker_rates(runs: &[QuietRound]) -> [f64; 2] {
     let bytes = |worker: usize| runs.iter().map(|run| run.bytes[worker]).sum::<u64>();
     [0, 1].map(|worker| bytes(worker) as f64 / 1e6 / SECONDS / runs.len() as f64)
 }
@@ -147,19 +147,19 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         }
         let [paused, busy, control] = runs;
         ensure!(
-            speeds(&busy).iter().all(|speed| *speed > 0.0),
+            average_worker_rates(&busy).iter().all(|speed| *speed > 0.0),
             "busy workers have not worked"
         );
         // Tolerate a little work by paused workers: a step that began before the pause may finish after the warm-up.
         ensure!(
-            speeds(&paused).iter().sum::<f64>() < 0.5,
+            average_worker_rates(&paused).iter().sum::<f64>() < 0.5,
             "paused workers have worked"
         );
         for (how, busy, bar) in [
             ("busy", busy, PassCriterion::AtMost(1.15)),
             ("paused", control, PassCriterion::Informational),
         ] {
-            let [read, copied] = speeds(&busy);
+            let [read, copied] = average_worker_rates(&busy);
             let both = Vec::from_iter(busy.iter().chain(&paused).map(|run| 100.0 * run.stolen));
             let stolen = median(&both).unwrap_or_default();
             let what = format!(

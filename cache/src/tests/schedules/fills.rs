@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Simulates a reader's timeout: randomly completes after a few yields, or never.
-async fn patience() {
+async fn random_timeout() {
     match any(8) {
         0..4 => std::future::pending().await,
         turns => {
@@ -27,7 +27,7 @@ async fn patience() {
 }
 
 /// Randomly chooses between an urgent read and a prefetch.
-fn any_turn() -> Turn {
+fn random_urgency() -> Turn {
     match any(2) {
         0 => Turn::Ahead,
         _ => Turn::Due,
@@ -97,7 +97,7 @@ impl Work {
 }
 
 #[test]
-fn who_joins_a_fill_gets_its_outcome_whoever_else_leaves_and_there_is_one_at_a_time() {
+fn fill_waiters_get_outcome_despite_cancellations() {
     explore(|| {
         let work = Arc::new(Work::default());
         let readers: Vec<_> = (0..4).map(|_| spawn(Arc::clone(&work).read())).collect();
@@ -124,7 +124,7 @@ fn cache(memory: u64) -> (tempfile::TempDir, Arc<Cache>) {
 }
 
 /// Waits until all background tasks of the cache have finished.
-fn end_of_work(cache: &Arc<Cache>) {
+fn wait_for_background_work(cache: &Arc<Cache>) {
     while Arc::strong_count(cache) > 1 {
         thread::yield_now();
     }
@@ -157,7 +157,7 @@ impl Source for Alone {
 }
 
 #[test]
-fn every_reader_of_a_missing_chunk_gets_it_or_is_told_why_not_whatever_others_hold() {
+fn every_miss_yields_chunk_or_error() {
     explore(|| {
         let (_dir, cache) = cache(any(2).into());
         // In some schedules, other readers hold every slot.
@@ -205,7 +205,7 @@ fn every_reader_of_a_missing_chunk_gets_it_or_is_told_why_not_whatever_others_ho
 }
 
 #[test]
-fn what_is_forgotten_while_it_is_written_behind_does_not_come_back() {
+fn write_behind_never_restores_dropped_chunk() {
     explore(|| {
         let (_dir, cache) = cache(1);
         let source = |number| CountingSource::new(short(number).1);

@@ -23,7 +23,7 @@ fn read(memory: &Memory, number: u8) -> Option<Bytes> {
 }
 
 /// Asserts that no slot was leaked: each is occupied or free, and exactly the configured number can be held at once.
-fn none_is_lost(memory: &Memory) {
+fn assert_no_slot_leaked(memory: &Memory) {
     let names = memory.slot_table.names();
     for number in (50..50 + SLOTS).skip(names.len()) {
         assert!(read(memory, number).is_some());
@@ -41,7 +41,7 @@ fn none_is_lost(memory: &Memory) {
 }
 
 #[test]
-fn a_slot_is_not_filled_anew_while_its_bytes_are_read_and_none_is_lost() {
+fn slot_is_not_reused_while_read() {
     explore(|| {
         let memory = memory();
         let threads = (0..3).map(|_| {
@@ -75,7 +75,7 @@ fn a_slot_is_not_filled_anew_while_its_bytes_are_read_and_none_is_lost() {
 }
 
 #[test]
-fn a_damaged_slot_is_dropped_once_whoever_finds_it_and_is_not_lost() {
+fn corrupt_slot_is_freed_exactly_once() {
     explore(|| {
         let memory = memory();
         drop(read(&memory, 0));

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_that_one_node_has_whole_is_cached_and_its_hits_are_those_of_all() {
+    fn merged_contents_sum_hits_of_cached_image() {
         let mut all = node_contents("partial_images", "a", 1, 2, "n1");
         all.merge(node_contents("cached_images", "a", 5, 4, "n2"));
         all.merge(node_contents("cached_images", "a", 3, 4, "n3"));

@@ -12,7 +12,7 @@ use glimpse_registry::image::ImageId;
 use http::{Method, request::Parts};
 use serde::{Deserialize, Serialize};
 
-use super::{check, contents::epoch_seconds, fan_out::PeerResponses, path_with_id};
+use super::{check_cache_access, contents::epoch_seconds, fan_out::PeerResponses, path_with_id};
 use crate::{ApiResult, authorize, concurrency, state::ApiState};
 
 #[derive(Default, Serialize, Deserialize)]
@@ -40,7 +40,7 @@ struct Explanation {
     chunks: Vec<ChunkStateRun>,
 }
 
-fn download_run(run: ChunkRun) -> ChunkStateRun {
+fn to_chunk_state_run(run: ChunkRun) -> ChunkStateRun {
     ChunkStateRun {
         first: run.first,
         count: run.count,
@@ -49,13 +49,13 @@ fn download_run(run: ChunkRun) -> ChunkStateRun {
     }
 }
 
-pub(crate) async fn explain(
+pub(crate) async fn explain_chunks(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
     request: &Parts,
 ) -> ApiResult {
-    check(app, context, "cache_list")?;
+    check_cache_access(app, context, "cache_list")?;
     let explained = match id.parse::<ImageId>() {
         Ok(_) => vec![explain_image(app, context, id).await?],
         Err(_) => explain_downloads(app, context, id).await?,
@@ -77,7 +77,7 @@ pub(crate) async fn explain(
             peers.missed_nodes_message()
         )));
     }
-    peers.json(app, &all)
+    peers.json_response(app, &all)
 }
 
 /// Reports the recent downloads with this request ID, for images that the caller can see.
@@ -88,23 +88,29 @@ async fn explain_downloads(
 ) -> ApiResult<Vec<Explanation>> {
     let view = app.registry.read().await?;
     let recents = app.data.recents.of(request).into_iter();
-    let visible =
-        recents.filter(|recent| authorize::find(&view, context, &recent.image.to_string()).is_ok());
+    let visible = recents.filter(|recent| {
+        authorize::find_visible_image(&view, context, &recent.image.to_string()).is_ok()
+    });
     let explanations = visible.map(|recent| Explanation {
         node: app.config.node.name.clone(),
         image_id: recent.image.to_string(),
         ended_at: Some(epoch_seconds(recent.at.0)),
-        held: Some(recent.chunks.held()),
-        missed: recent.chunks.seen().map(|(_, missed)| missed),
+        held: Some(recent.chunks.hit_count()),
+        missed: recent.chunks.worst_outcome().map(|(_, missed)| missed),
         error: recent.chunks.failure(),
-        chunks: recent.chunks.runs().into_iter().map(download_run).collect(),
+        chunks: recent
+            .chunks
+            .runs()
+            .into_iter()
+            .map(to_chunk_state_run)
+            .collect(),
     });
     Ok(explanations.collect())
 }
 
 /// Reports where each chunk of an image is on this node.
 async fn explain_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult<Explanation> {
-    let image = authorize::find_current(app, context, id).await?;
+    let image = authorize::find_current_image(app, context, id).await?;
     let app = Arc::clone(app);
     concurrency::run_blocking(move || {
         let runs = chunk_runs(&app, &image);

@@ -58,14 +58,14 @@ impl PeerResponses {
     ) -> Self {
         let query = request.uri.query().unwrap_or_default();
         if query.split('&').any(|pair| pair == "everywhere=true") {
-            Self::relay(app, request, method, path).await
+            Self::relay_to_all_peers(app, request, method, path).await
         } else {
             Self::default()
         }
     }
 
     /// Sends `method` and `path` to all peers on the caller's behalf, unless the request was itself relayed by a peer.
-    pub(super) async fn relay(
+    pub(super) async fn relay_to_all_peers(
         app: &ApiState,
         request: &Parts,
         method: &Method,
@@ -117,7 +117,7 @@ impl PeerResponses {
     }
 
     /// Builds a 200 response with `found` as JSON. A header names any nodes that did not carry out the request.
-    pub(super) fn json(&self, app: &ApiState, found: &impl Serialize) -> ApiResult {
+    pub(super) fn json_response(&self, app: &ApiState, found: &impl Serialize) -> ApiResult {
         let text = serde_json::to_vec(found);
         let text = text.map_err(|error| ApiError::unavailable(error.to_string()))?;
         Ok(self.with_missed_header(responses::budgeted_json(app.memory.reservation(), text)?))

@@ -11,9 +11,9 @@ use serde_json::json;
 use super::{
     check_active, clear_pool,
     contents::{self, CacheContents},
-    enqueue, evict_images,
+    enqueue_prefetch, evict_images,
     fan_out::PeerResponses,
-    save,
+    save_cache_state,
 };
 use crate::{ApiResult, authorize, responses, state::ApiState};
 
@@ -21,16 +21,16 @@ use crate::{ApiResult, authorize, responses, state::ApiState};
 pub(crate) const RULE: &str = "manage_image_cache";
 
 /// `GET /v2/cached_images`
-pub(crate) async fn cached(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
-    let (contents, peers) = cached_everywhere(app, request).await?;
-    peers.json(app, &json!({ "cached_images": contents.cached_images }))
+pub(crate) async fn list_cached(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
+    let (contents, peers) = collect_cached_images(app, request).await?;
+    peers.json_response(app, &json!({ "cached_images": contents.cached_images }))
 }
 
 /// `DELETE /v2/cached_images`
 pub(crate) async fn clear_cached(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
-    let (contents, _) = cached_everywhere(app, request).await?;
+    let (contents, _) = collect_cached_images(app, request).await?;
     clear_pool(app).await?;
-    save(app).await?;
+    save_cache_state(app).await?;
     Ok(deleted_count_response(contents.cached_images.len()))
 }
 
@@ -42,44 +42,44 @@ pub(crate) async fn drop_cached(app: &Arc<ApiState>, id: &str) -> ApiResult {
         evict_images(app, vec![id]).await?;
         if was_queued {
             app.data.cached.enqueue(id);
-            save(app).await?;
+            save_cache_state(app).await?;
         }
     }
     Ok(responses::json("null"))
 }
 
 /// `GET /v2/queued_images`
-pub(crate) async fn queue(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
-    let (contents, peers) = queued_everywhere(app, request).await;
-    peers.json(app, &json!({ "queued_images": contents.queued_images }))
+pub(crate) async fn list_queued(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
+    let (contents, peers) = collect_queued_images(app, request).await;
+    peers.json_response(app, &json!({ "queued_images": contents.queued_images }))
 }
 
 /// `DELETE /v2/queued_images`
 pub(crate) async fn clear_queue(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
-    let (contents, _) = queued_everywhere(app, request).await;
+    let (contents, _) = collect_queued_images(app, request).await;
     app.data.cached.clear_queue();
-    save(app).await?;
+    save_cache_state(app).await?;
     Ok(deleted_count_response(contents.queued_images.len()))
 }
 
 /// `PUT /v2/queued_images/{id}`
 pub(crate) async fn enqueue_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
-    let image = authorize::find_current(app, context, id).await?;
+    let image = authorize::find_current_image(app, context, id).await?;
     check_active(&image)?;
-    enqueue(app, &image).await?;
+    enqueue_prefetch(app, &image).await?;
     Ok(responses::json("null"))
 }
 
 /// `DELETE /v2/queued_images/{id}`
-pub(crate) async fn dequeue(app: &Arc<ApiState>, id: &str) -> ApiResult {
+pub(crate) async fn dequeue_image(app: &Arc<ApiState>, id: &str) -> ApiResult {
     if let Ok(id) = id.parse() {
         app.data.cached.dequeue(id);
-        save(app).await?;
+        save_cache_state(app).await?;
     }
     Ok(responses::json("null"))
 }
 
-async fn cached_everywhere(
+async fn collect_cached_images(
     app: &Arc<ApiState>,
     request: &Parts,
 ) -> ApiResult<(CacheContents, PeerResponses)> {
@@ -87,7 +87,7 @@ async fn cached_everywhere(
     Ok(contents::merge_peers(own, app, request, "/v2/cached_images").await)
 }
 
-async fn queued_everywhere(app: &ApiState, request: &Parts) -> (CacheContents, PeerResponses) {
+async fn collect_queued_images(app: &ApiState, request: &Parts) -> (CacheContents, PeerResponses) {
     let own = contents::local_queue(app);
     contents::merge_peers(own, app, request, "/v2/queued_images").await
 }

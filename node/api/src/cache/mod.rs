@@ -78,28 +78,32 @@ fn path_with_id(template: &str, id: &str) -> String {
 }
 
 /// `GET /v2/cache`. With `detail=true`, the response includes lists that Glance does not have.
-pub(crate) async fn list(app: &Arc<ApiState>, context: &Context, request: &Parts) -> ApiResult {
-    check(app, context, "cache_list")?;
+pub(crate) async fn list_contents(
+    app: &Arc<ApiState>,
+    context: &Context,
+    request: &Parts,
+) -> ApiResult {
+    check_cache_access(app, context, "cache_list")?;
     let own = contents::local_contents(app).await?;
     let (contents, peers) = contents::merge_peers(own, app, request, LIST_PATH).await;
     let query = request.uri.query().unwrap_or_default();
     if query.split('&').any(|pair| pair == "detail=true") {
-        return peers.json(app, &contents);
+        return peers.json_response(app, &contents);
     }
     let glance_lists = json!({
         "cached_images": contents.cached_images,
         "queued_images": contents.queued_images,
     });
-    peers.json(app, &glance_lists)
+    peers.json_response(app, &glance_lists)
 }
 
 /// `DELETE /v2/cache`
-pub(crate) async fn clear(
+pub(crate) async fn clear_cache_or_queue(
     app: &Arc<ApiState>,
     context: &Context,
     headers: &HeaderMap,
 ) -> ApiResult {
-    check(app, context, "cache_delete")?;
+    check_cache_access(app, context, "cache_delete")?;
     let target = headers.get(CLEAR_TARGET_HEADER).map(HeaderValue::as_bytes);
     let target = target.unwrap_or_default().to_ascii_lowercase();
     let (pool, queue) = match target.as_slice() {
@@ -118,26 +122,26 @@ pub(crate) async fn clear(
     if pool {
         clear_pool(app).await?;
     }
-    save(app).await?;
+    save_cache_state(app).await?;
     Ok(responses::no_content())
 }
 
 /// `PUT /v2/cache/{id}`
-pub(crate) async fn queue(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
+pub(crate) async fn queue_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
     let image = find_cacheable(app, context, id).await?;
-    enqueue(app, &image).await?;
+    enqueue_prefetch(app, &image).await?;
     Ok(StatusCode::ACCEPTED.into_response())
 }
 
 /// `DELETE /v2/cache/{id}`
-pub(crate) async fn drop_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
+pub(crate) async fn evict_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
     let id = find_evictable(app, context, id).await?;
     evict_images(app, vec![id]).await?;
     Ok(responses::no_content())
 }
 
 /// `PUT /v2/cache/pins/{id}`: queues the image for fetching and protects it from eviction.
-pub(crate) async fn pin(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
+pub(crate) async fn pin_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
     let image = find_cacheable(app, context, id).await?;
     if Locations::of(&image, &app.stores, &[]).keep() == Keep::Memory {
         return Err(ApiError::conflict(
@@ -151,34 +155,34 @@ pub(crate) async fn pin(app: &Arc<ApiState>, context: &Context, id: &str) -> Api
     }
     apply_pins(app).await?;
     if !app.data.cached.pins().contains(&image.id) {
-        let max_bytes = app.config.cache.most_pinned();
+        let max_bytes = app.config.cache.max_pinned_bytes();
         return Err(ApiError::conflict(format!(
             "Pinned images would take more than {max_bytes} bytes of the cache. Unpin an image, \
              or raise cache.pinned_size (capped at three quarters of cache.size)."
         )));
     }
-    enqueue(app, &image).await?;
+    enqueue_prefetch(app, &image).await?;
     Ok(StatusCode::ACCEPTED.into_response())
 }
 
 /// `DELETE /v2/cache/pins/{id}`: makes the image evictable again.
-pub(crate) async fn unpin(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
+pub(crate) async fn unpin_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
     let id = find_evictable(app, context, id).await?;
     app.data.cached.pin(id, false);
     apply_pins(app).await?;
-    save(app).await?;
+    save_cache_state(app).await?;
     Ok(responses::no_content())
 }
 
 /// `GET /v2/cache/nodes/{id}`: lists the URLs of the nodes that have the image fully cached.
-pub(crate) async fn nodes(
+pub(crate) async fn list_caching_nodes(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
     request: &Parts,
 ) -> ApiResult {
-    check(app, context, "list_cached_nodes")?;
-    let image = authorize::find_current(app, context, id).await?;
+    check_cache_access(app, context, "list_cached_nodes")?;
+    let image = authorize::find_current_image(app, context, id).await?;
     let image = image.id.to_string();
     let own = contents::local_contents(app).await?.cached_images;
     let mut nodes: Vec<String> = Vec::new();
@@ -186,17 +190,17 @@ pub(crate) async fn nodes(
         nodes.push(app.node_base_url(&request.headers));
     }
     let path = path_with_id("/v2/cache/nodes/{id}", &image);
-    let peers = PeerResponses::relay(app, request, &Method::GET, &path).await;
+    let peers = PeerResponses::relay_to_all_peers(app, request, &Method::GET, &path).await;
     for response in &peers.bodies {
         nodes.extend(serde_json::from_slice::<Vec<String>>(response).unwrap_or_default());
     }
-    peers.json(app, &nodes)
+    peers.json_response(app, &nodes)
 }
 
 /// `POST /v2/cache/clean`: drops the cache's records of deleted images. Incomplete or corrupt data needs no cleanup,
 /// because chunks are independent and each is verified before it is served.
-pub(crate) async fn clean(app: &Arc<ApiState>, context: &Context) -> ApiResult {
-    check(app, context, "cache_clean")?;
+pub(crate) async fn evict_deleted_images(app: &Arc<ApiState>, context: &Context) -> ApiResult {
+    check_cache_access(app, context, "cache_clean")?;
     let known = app.data.cached.known();
     let view = app.registry.read().await?;
     let gone = cached::unreadable_images(&view, known)?;
@@ -206,15 +210,15 @@ pub(crate) async fn clean(app: &Arc<ApiState>, context: &Context) -> ApiResult {
 
 /// `POST /v2/cache/prune`: does nothing. Pruning would shrink the cache to `cache.size`, but that is a hard limit that
 /// the cache never exceeds.
-pub(crate) fn prune(app: &ApiState, context: &Context) -> ApiResult {
-    check(app, context, "cache_prune")?;
+pub(crate) fn prune_cache(app: &ApiState, context: &Context) -> ApiResult {
+    check_cache_access(app, context, "cache_prune")?;
     Ok(responses::json(
         "{\"total_files_pruned\":0,\"total_bytes_pruned\":0}",
     ))
 }
 
 /// Fails with 403 if the policy denies `rule`, or otherwise with 404 if the cache API is disabled.
-fn check(app: &ApiState, context: &Context, rule: &str) -> ApiResult<()> {
+fn check_cache_access(app: &ApiState, context: &Context, rule: &str) -> ApiResult<()> {
     check_project(&app.policy, rule, context)?;
     check_api_enabled(app, context, rule)
 }
@@ -233,7 +237,7 @@ fn check_api_enabled(app: &ApiState, context: &Context, rule: &str) -> ApiResult
 /// Looks up an active image that the caller is allowed to cache.
 async fn find_cacheable(app: &ApiState, context: &Context, id: &str) -> ApiResult<Arc<Image>> {
     check_api_enabled(app, context, "cache_image")?;
-    let image = authorize::find_allowed(app, context, id, "cache_image").await?;
+    let image = authorize::find_allowed_image(app, context, id, "cache_image").await?;
     check_active(&image)?;
     Ok(image)
 }
@@ -251,9 +255,9 @@ fn check_active(image: &Image) -> ApiResult<()> {
 async fn find_evictable(app: &ApiState, context: &Context, id: &str) -> ApiResult<ImageId> {
     check_api_enabled(app, context, "cache_delete")?;
     let view = app.registry.read().await?;
-    let found = authorize::find(&view, context, id);
+    let found = authorize::find_visible_image(&view, context, id);
     match &found {
-        Ok(image) => authorize::check(&app.policy, "cache_delete", context, image)?,
+        Ok(image) => authorize::check_policy(&app.policy, "cache_delete", context, image)?,
         // The cache may still track a deleted image. Reveal that only to callers who may manage the cache.
         Err(_) => check_project(&app.policy, "cache_delete", context)?,
     }
@@ -263,11 +267,11 @@ async fn find_evictable(app: &ApiState, context: &Context, id: &str) -> ApiResul
         .or_else(|error| tracked.ok_or(error))
 }
 
-async fn enqueue(app: &Arc<ApiState>, image: &Image) -> ApiResult<()> {
+async fn enqueue_prefetch(app: &Arc<ApiState>, image: &Image) -> ApiResult<()> {
     if !app.data.cached.enqueue(image.id) {
         return Err(ApiError::busy("cache prefetches"));
     }
-    save(app).await
+    save_cache_state(app).await
 }
 
 /// Runs `scan` on a blocking thread, with a permit to scan the whole cache.
@@ -290,7 +294,7 @@ async fn evict_images(app: &Arc<ApiState>, images: Vec<ImageId>) -> ApiResult<()
     drop(app.registry.read().await?);
     scan_cache(app, move |app| cached::evict_images(app, &images)).await??;
     apply_pins(app).await?;
-    save(app).await
+    save_cache_state(app).await
 }
 
 async fn clear_pool(app: &Arc<ApiState>) -> ApiResult<()> {
@@ -310,7 +314,7 @@ async fn apply_pins(app: &Arc<ApiState>) -> ApiResult<()> {
 }
 
 /// Saves the list of cached, queued and pinned images to disk. A handler that changes it must do so before responding.
-async fn save(app: &Arc<ApiState>) -> ApiResult<()> {
+async fn save_cache_state(app: &Arc<ApiState>) -> ApiResult<()> {
     let app = Arc::clone(app);
     let saved = concurrency::run_blocking(move || app.data.cached.save()).await?;
     saved.map_err(|cause| {

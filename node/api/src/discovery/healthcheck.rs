@@ -13,7 +13,7 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
 use crate::{
     ApiResult,
-    responses::{typed, with_status},
+    responses::{with_content_type, with_status},
 };
 
 /// Headers that mark a request as having come through a proxy.
@@ -98,7 +98,7 @@ pub(crate) async fn handle_request(
         return Err(ApiError::not_found("The resource could not be found."));
     }
     let unavailable = StatusCode::SERVICE_UNAVAILABLE;
-    let (reason, get, head) = match failure_reason(config).await.or(failure) {
+    let (reason, get, head) = match marker_file_failure(config).await.or(failure) {
         Some(reason) => (reason, unavailable, unavailable),
         None => ("OK", StatusCode::OK, StatusCode::NO_CONTENT),
     };
@@ -110,7 +110,7 @@ pub(crate) async fn handle_request(
                     "application/json",
                     format!("{{\"detailed\":false,\"reasons\":[\"{reason}\"]}}"),
                 ),
-                ErrorFormat::Html if explicit_html(accept) => (
+                ErrorFormat::Html if accepts_html_explicitly(accept) => (
                     "text/html; charset=UTF-8",
                     format!(
                         "<!DOCTYPE html>\n<html><head><title>Healthcheck Status</title></head>\n\
@@ -121,7 +121,7 @@ pub(crate) async fn handle_request(
                     ("text/plain; charset=UTF-8", reason.to_owned())
                 }
             };
-            Ok(with_status(typed(content_type, body), get))
+            Ok(with_status(with_content_type(content_type, body), get))
         }
         _ => Err(ApiError::method_not_allowed("GET, HEAD")),
     }
@@ -129,7 +129,7 @@ pub(crate) async fn handle_request(
 
 /// Returns why the health check must fail, if the configured disable file exists or an enable file is missing. As in
 /// Glance, a file that cannot be accessed counts as missing.
-async fn failure_reason(config: &ApiConfig) -> Option<&'static str> {
+async fn marker_file_failure(config: &ApiConfig) -> Option<&'static str> {
     let exists = async |path| tokio::fs::try_exists(path).await.unwrap_or(false);
     if let Some(path) = &config.healthcheck_disable_file
         && exists(path).await
@@ -146,7 +146,7 @@ async fn failure_reason(config: &ApiConfig) -> Option<&'static str> {
 
 /// Returns whether `Accept` names HTML explicitly. Probes send `*/*` and expect a plain `OK`, so a wildcard must not
 /// select HTML.
-fn explicit_html(accept: Option<&HeaderValue>) -> bool {
+fn accepts_html_explicitly(accept: Option<&HeaderValue>) -> bool {
     accept
         .and_then(|value| value.to_str().ok())
         .is_some_and(|accept| accept.contains("html"))
@@ -159,7 +159,10 @@ mod tests {
 
     use super::*;
 
-    async fn probe(method: Method, accept: Option<&'static str>) -> Result<Response, ApiError> {
+    async fn send_healthcheck(
+        method: Method,
+        accept: Option<&'static str>,
+    ) -> Result<Response, ApiError> {
         let mut headers = HeaderMap::new();
         if let Some(accept) = accept {
             headers.insert(header::ACCEPT, HeaderValue::from_static(accept));
@@ -167,28 +170,28 @@ mod tests {
         handle_request(&method, &headers, None, &ApiConfig::default(), None).await
     }
 
-    async fn body(accept: Option<&'static str>) -> String {
-        let response = probe(Method::GET, accept).await.unwrap();
+    async fn read_body(accept: Option<&'static str>) -> String {
+        let response = send_healthcheck(Method::GET, accept).await.unwrap();
         let bytes = response.into_body().collect().await.unwrap().to_bytes();
         String::from_utf8(bytes.to_vec()).unwrap()
     }
 
     #[tokio::test]
-    async fn the_form_follows_accept() {
-        assert_eq!(body(None).await, "OK");
-        assert_eq!(body(Some("*/*")).await, "OK");
+    async fn response_format_follows_accept_header() {
+        assert_eq!(read_body(None).await, "OK");
+        assert_eq!(read_body(Some("*/*")).await, "OK");
         assert_eq!(
-            body(Some("application/json")).await,
+            read_body(Some("application/json")).await,
             "{\"detailed\":false,\"reasons\":[\"OK\"]}"
         );
-        assert!(body(Some("text/html")).await.contains("<html>"));
+        assert!(read_body(Some("text/html")).await.contains("<html>"));
     }
 
     #[tokio::test]
-    async fn head_is_204_and_post_405() {
-        let head = probe(Method::HEAD, None).await.unwrap();
+    async fn healthcheck_status_depends_on_method() {
+        let head = send_healthcheck(Method::HEAD, None).await.unwrap();
         assert_eq!(head.status(), 204);
-        let post = probe(Method::POST, None).await.unwrap_err();
+        let post = send_healthcheck(Method::POST, None).await.unwrap_err();
         assert_eq!(post.status, 405);
     }
 }

@@ -12,7 +12,7 @@ use crate::{ApiResult, responses, state::ApiState};
 const FILE_CHUNK_BYTES: u64 = 1 << 20;
 
 /// `GET /v2/info/import`
-pub(crate) fn import(app: &ApiState) -> Response {
+pub(crate) fn list_import_methods(app: &ApiState) -> Response {
     let methods = json!({
         "import-methods": {
             "description": "Import methods available.",
@@ -24,14 +24,14 @@ pub(crate) fn import(app: &ApiState) -> Response {
 }
 
 /// `GET /v2/info/usage`: the usage and limits of the caller's project. Empty unless unified limits are enabled.
-pub(crate) async fn usage(app: &ApiState, context: &Context) -> ApiResult {
+pub(crate) async fn show_usage(app: &ApiState, context: &Context) -> ApiResult {
     let project = context.project_id.as_deref();
     let mut rendered = Map::new();
     if let Some(project) = project.filter(|project| !project.is_empty())
         && let Some(limits) = app.quotas.limits(project).await?
     {
         let view = app.registry.read().await?;
-        let owned = view.owned(project)?;
+        let owned = view.usage_counters(project)?;
         for (name, usage) in [
             (quotas::SIZE_TOTAL, owned.used() >> 20),
             (quotas::STAGE_TOTAL, owned.staged >> 20),
@@ -46,18 +46,18 @@ pub(crate) async fn usage(app: &ApiState, context: &Context) -> ApiResult {
 }
 
 /// `GET /v2/info/stores`
-pub(crate) fn stores(app: &ApiState) -> Response {
+pub(crate) fn list_stores(app: &ApiState) -> Response {
     stores_response(configured_stores(app).map(|store| store_summary(app, store)))
 }
 
 /// `GET /v2/info/stores/detail`
-pub(crate) fn stores_detail(app: &ApiState, context: &Context) -> ApiResult {
+pub(crate) fn list_store_details(app: &ApiState, context: &Context) -> ApiResult {
     check_project(&app.policy, "stores_info_detail", context)?;
     Ok(stores_response(configured_stores(app).map(|store| {
         let mut rendered = store_summary(app, store);
         rendered.insert("type".into(), store.store.kind().into());
         rendered.insert("weight".into(), store.weight.into());
-        rendered.insert("properties".into(), properties(app, store));
+        rendered.insert("properties".into(), store_properties(app, store));
         rendered
     })))
 }
@@ -91,7 +91,7 @@ fn store_summary(app: &ApiState, store: &NamedStore) -> Map<String, Value> {
 }
 
 /// Returns a store's driver options, excluding secrets.
-fn properties(app: &ApiState, store: &NamedStore) -> Value {
+fn store_properties(app: &ApiState, store: &NamedStore) -> Value {
     let mut configured = app.config.stores.iter();
     let Some(config) = configured.find(|config| config.name == store.name) else {
         return json!({});

@@ -33,7 +33,7 @@ impl OfferedVersions {
     }
 
     /// Returns whether `version` is `v2` or an offered version.
-    fn supports(self, version: &str) -> bool {
+    fn supports_version(self, version: &str) -> bool {
         version == "v2" || self.versions().any(|listed| listed == version)
     }
 }
@@ -50,7 +50,7 @@ pub(crate) enum Negotiated<'p> {
 }
 
 /// Takes the API version from `Accept` if it names one, and otherwise from the start of the decoded path.
-pub(crate) fn negotiate<'p>(
+pub(crate) fn negotiate_version<'p>(
     path: &'p str,
     headers: &HeaderMap,
     offer: OfferedVersions,
@@ -68,13 +68,13 @@ pub(crate) fn negotiate<'p>(
         .and_then(|value| value.to_str().ok())
         .and_then(|accept| accept.strip_prefix(MEDIA_TYPE));
     if let Some(version) = by_accept {
-        return if offer.supports(version) {
+        return if offer.supports_version(version) {
             Negotiated::Resource(path.strip_prefix('/').unwrap_or(path))
         } else {
             Negotiated::Versions(StatusCode::MULTIPLE_CHOICES)
         };
     }
-    match (offer.supports(first), rest) {
+    match (offer.supports_version(first), rest) {
         (false, _) => Negotiated::Versions(StatusCode::MULTIPLE_CHOICES),
         (true, None) => Negotiated::Root,
         (true, Some(rest)) => Negotiated::Resource(rest),
@@ -82,7 +82,11 @@ pub(crate) fn negotiate<'p>(
 }
 
 /// Builds the version discovery response, with links based on `base`.
-pub(crate) fn document(status: StatusCode, base: &str, offer: OfferedVersions) -> Response {
+pub(crate) fn versions_response(
+    status: StatusCode,
+    base: &str,
+    offer: OfferedVersions,
+) -> Response {
     let href = format!("{base}/v2/");
     let row = |(at, id): (usize, &str)| {
         serde_json::json!({
@@ -107,11 +111,11 @@ mod tests {
     const PLAIN: OfferedVersions = OfferedVersions { cache_api: false };
 
     fn negotiate_path(path: &str) -> Negotiated<'_> {
-        negotiate(path, &HeaderMap::new(), PLAIN)
+        negotiate_version(path, &HeaderMap::new(), PLAIN)
     }
 
     #[test]
-    fn every_version_leads_to_the_same_resource() {
+    fn all_versions_route_to_same_resource() {
         for version in PLAIN.versions() {
             let path = format!("/{version}/images/x");
             assert_eq!(negotiate_path(&path), Negotiated::Resource("images/x"));
@@ -133,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_answered_with_the_choices() {
+    fn unknown_versions_get_300() {
         for path in [
             "",
             "/",
@@ -169,14 +173,14 @@ mod tests {
     }
 
     #[test]
-    fn accept_may_name_the_version_instead() {
+    fn accept_header_can_select_version() {
         let headers = |accept: &'static str| {
             let mut headers = HeaderMap::new();
             headers.insert(header::ACCEPT, HeaderValue::from_static(accept));
             headers
         };
         assert_eq!(
-            negotiate(
+            negotiate_version(
                 "/images",
                 &headers("application/vnd.openstack.images-v2.1"),
                 ALL
@@ -184,7 +188,7 @@ mod tests {
             Negotiated::Resource("images")
         );
         assert_eq!(
-            negotiate(
+            negotiate_version(
                 "/v2/images",
                 &headers("application/vnd.openstack.images-v9"),
                 ALL
@@ -192,15 +196,15 @@ mod tests {
             Negotiated::Versions(StatusCode::MULTIPLE_CHOICES)
         );
         assert_eq!(
-            negotiate("/v2/images", &headers("application/json"), ALL),
+            negotiate_version("/v2/images", &headers("application/json"), ALL),
             Negotiated::Resource("images")
         );
     }
 
     #[tokio::test]
-    async fn the_document_has_one_current_version() {
+    async fn exactly_one_version_is_current() {
         for (offer, newest, count) in [(ALL, "v2.18", 19), (PLAIN, "v2.17", 16)] {
-            let response = document(StatusCode::MULTIPLE_CHOICES, "http://h:1", offer);
+            let response = versions_response(StatusCode::MULTIPLE_CHOICES, "http://h:1", offer);
             assert_eq!(response.status(), 300);
             let bytes = response.into_body().collect().await.unwrap().to_bytes();
             let value: serde_json::Value = serde_json::from_slice(&bytes).unwrap();

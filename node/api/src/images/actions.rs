@@ -8,7 +8,7 @@ use http::{HeaderMap, StatusCode};
 use crate::{ApiResult, authorize, request::precondition, responses, state::ApiState};
 
 /// Restores a deleted image whose data is still retained. Non-admins get 404.
-pub(crate) async fn restore(app: &ApiState, context: &Context, id: &str) -> ApiResult {
+pub(crate) async fn restore_image(app: &ApiState, context: &Context, id: &str) -> ApiResult {
     let key = id.parse::<ImageId>().ok().filter(|_| context.is_admin);
     let key = key.ok_or_else(|| ApiError::no_image(id))?;
     match app.registry.restore_image(key).await {
@@ -32,7 +32,7 @@ pub(crate) async fn set_active(
     } else {
         ("deactivate", Status::Deactivated)
     };
-    let image = authorize::find_allowed(app, context, id, action).await?;
+    let image = authorize::find_allowed_image(app, context, id, action).await?;
     // Check the status here too. The registry allows `queued` → `active` for uploads, so it would let a client
     // reactivate an image that has no data.
     if !matches!(image.status, Status::Active | Status::Deactivated) {
@@ -44,6 +44,6 @@ pub(crate) async fn set_active(
     precondition::guarded_registry(&app.registry, headers, &image)?
         .set_status(image.id, to)
         .await
-        .map_err(|error| ApiError::moving(error, StatusCode::FORBIDDEN))?;
+        .map_err(|error| ApiError::from_status_change(error, StatusCode::FORBIDDEN))?;
     Ok(responses::no_content())
 }

@@ -12,7 +12,11 @@ use crate::{ApiResult, responses, state::ApiState};
 
 /// Returns one page of restorable images. The pagination marker is the registry's row number, not an image ID, because
 /// an ID would no longer identify a position once its image is purged.
-pub(crate) async fn list(app: &ApiState, context: &Context, query: &str) -> ApiResult {
+pub(crate) async fn list_deleted_images(
+    app: &ApiState,
+    context: &Context,
+    query: &str,
+) -> ApiResult {
     if !context.is_admin {
         return Err(ApiError::forbidden("Only admins may list deleted images."));
     }

@@ -37,7 +37,7 @@ pub(crate) fn max_json_bytes(attributes: &Attributes) -> usize {
 }
 
 /// Appends the image as JSON, omitting what the caller may not see.
-pub(crate) fn write(out: &mut Vec<u8>, app: &ApiState, context: &Context, image: &Image) {
+pub(crate) fn write_image(out: &mut Vec<u8>, app: &ApiState, context: &Context, image: &Image) {
     let attributes = &image.attributes;
     let mut id = [0; uuid::fmt::Hyphenated::LENGTH];
     let id = uuid::Uuid::from_bytes(image.id.0)
@@ -167,7 +167,7 @@ fn write_locations(out: &mut Vec<u8>, app: &ApiState, context: &Context, image: 
         &[]
     } else if image
         .locations
-        .is_sorted_by_key(|location| rank(app, location))
+        .is_sorted_by_key(|location| location_sort_key(app, location))
     {
         &image.locations
     } else {
@@ -202,12 +202,12 @@ fn write_locations(out: &mut Vec<u8>, app: &ApiState, context: &Context, image: 
 
 /// Sorts locations as clients see them: highest store weight first, equal weights in stored order.
 pub(crate) fn sort_by_weight(app: &ApiState, mut locations: Vec<Location>) -> Vec<Location> {
-    locations.sort_by_key(|location| rank(app, location));
+    locations.sort_by_key(|location| location_sort_key(app, location));
     locations
 }
 
 /// Returns a location's sort key. A store that is not configured has weight 0.
-fn rank(app: &ApiState, location: &Location) -> Reverse<i64> {
+fn location_sort_key(app: &ApiState, location: &Location) -> Reverse<i64> {
     let store = app.stores.get(&location.store);
     Reverse(store.map_or(0, |store| store.weight))
 }
@@ -301,7 +301,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn strings_read_back_as_they_were(text in any::<String>()) {
+        fn json_strings_round_trip(text in any::<String>()) {
             let mut out = Vec::new();
             write_string(&mut out, &text);
             let read: String = serde_json::from_slice(&out).unwrap();
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_location_names_its_store_once() {
+    fn location_json_has_one_store_key() {
         let mut out = Vec::new();
         let metadata = [("store", "other"), ("k", "v")]
             .map(|(k, v)| (k.to_owned(), v.to_owned()))
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn no_location_is_shown_with_the_credentials_of_a_store() {
+    fn location_json_omits_credentials() {
         for scheme in ["s3", "swift+https", "vsphere"] {
             let old = Location {
                 url: format!("{scheme}://user:se/cr@et@host/a/b"),

@@ -43,25 +43,25 @@ pub(crate) struct ImportRequest {
 }
 
 /// `POST .../import`
-pub(crate) async fn start(
+pub(crate) async fn start_import(
     app: &ApiState,
     context: &Context,
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
     let headers = request.headers().clone();
-    let (body, _reserved) = body::json(request, app).await?;
-    let import = parse(app, &body)?;
-    let image = authorize::find_current(app, context, id).await?;
-    check_limit(app, &image).await?;
-    check_state(&image, &import.source)?;
+    let (body, _reserved) = body::read_json(request, app).await?;
+    let import = parse_import_request(app, &body)?;
+    let image = authorize::find_current_image(app, context, id).await?;
+    check_storage_limit(app, &image).await?;
+    check_image_status(&image, &import.source)?;
     let rule = if import.source == Source::Store {
         "copy_image"
     } else {
         "modify_image"
     };
-    authorize::check(&app.policy, rule, context, &image)?;
-    check_lock(app, &image)?;
+    authorize::check_policy(&app.policy, rule, context, &image)?;
+    check_import_lock(app, &image)?;
     let Some(stores) = target_stores(app, &image, &import, &headers)? else {
         return Ok(StatusCode::ACCEPTED.into_response());
     };
@@ -97,7 +97,7 @@ pub(crate) async fn start(
 
 /// Fails with 413 if the image's owner already exceeds its unified storage limit in Keystone. As in Glance, this comes
 /// before the other checks on the image.
-async fn check_limit(app: &ApiState, image: &Image) -> ApiResult<()> {
+async fn check_storage_limit(app: &ApiState, image: &Image) -> ApiResult<()> {
     let owner = image.attributes.owner.as_deref();
     let (Some(owner), true) = (owner, app.config.limits.unified) else {
         return Ok(());
@@ -105,7 +105,7 @@ async fn check_limit(app: &ApiState, image: &Image) -> ApiResult<()> {
     let Some(limit) = app.allowed(Some(owner)).await?.bytes else {
         return Ok(());
     };
-    let used = app.registry.read_local().owned(owner)?.used();
+    let used = app.registry.read_local().usage_counters(owner)?.used();
     if used <= limit {
         return Ok(());
     }
@@ -183,7 +183,7 @@ pub(crate) async fn create_task(
     let registry = precondition::guarded_registry(&app.registry, headers, image)?;
     let region = matches!(task.plan.origin(), Source::Region { .. });
     let allowed = app.allowed(image.attributes.owner.as_deref()).await?;
-    let _permit = shares::acquire(app, &app.shares.task_creations, context).await?;
+    let _permit = shares::acquire_project_permit(app, &app.shares.task_creations, context).await?;
     let max_jobs = max_open_tasks(app, context)?;
     if let Some(token) = glimpse_auth::token(headers).filter(|_| region) {
         let caller = Caller {
@@ -231,7 +231,7 @@ fn max_open_tasks(app: &ApiState, context: &Context) -> ApiResult<u64> {
 }
 
 /// Parses an import request. Unknown keys are ignored and not stored.
-fn parse(app: &ApiState, body: &Value) -> ApiResult<ImportRequest> {
+fn parse_import_request(app: &ApiState, body: &Value) -> ApiResult<ImportRequest> {
     let bad = |text: &str| Err(ApiError::bad_request(text));
     let Some(method) = body.get("method") else {
         return bad("Import request requires a 'method' field.");
@@ -269,7 +269,7 @@ fn parse(app: &ApiState, body: &Value) -> ApiResult<ImportRequest> {
     let mut rendered = Map::new();
     for key in ["method", "stores", "all_stores", "all_stores_must_succeed"] {
         let value = match (key, body.get(key)) {
-            ("method", _) => known_keys(method)?,
+            ("method", _) => extract_method_fields(method)?,
             ("stores", Some(_)) => stores.clone().into(),
             (_, Some(value)) => value.clone(),
             (_, None) => continue,
@@ -334,7 +334,7 @@ fn parse_store_names(value: &Value) -> ApiResult<Vec<String>> {
 }
 
 /// Returns the recognized keys of the `method` object, checking that each is a string within the size limit.
-fn known_keys(method: &Value) -> ApiResult<Value> {
+fn extract_method_fields(method: &Value) -> ApiResult<Value> {
     const KEYS: [&str; 5] = [
         "name",
         "uri",
@@ -360,7 +360,7 @@ fn known_keys(method: &Value) -> ApiResult<Value> {
 }
 
 /// Fails with 409 if the image's status does not suit the import method, or if its formats are not set.
-fn check_state(image: &Image, source: &Source) -> ApiResult<()> {
+fn check_image_status(image: &Image, source: &Source) -> ApiResult<()> {
     let (status, refusal) = match source {
         Source::Store => (
             Status::Active,
@@ -401,7 +401,7 @@ fn check_state(image: &Image, source: &Source) -> ApiResult<()> {
 
 /// Fails with 409 if another task holds an unexpired import lock on the image. The registry makes the final decision
 /// when the task is created.
-fn check_lock(app: &ApiState, image: &Image) -> ApiResult<()> {
+fn check_import_lock(app: &ApiState, image: &Image) -> ApiResult<()> {
     let Some(holder) = image.import.as_ref().and_then(|import| import.task) else {
         return Ok(());
     };

@@ -97,7 +97,7 @@ mod tests {
     use glimpse_data::testing::{Fixture, user_context};
 
     #[tokio::test]
-    async fn not_even_an_admin_names_a_snapshot_or_one_of_its_segments() {
+    async fn snapshot_objects_are_rejected_as_locations() {
         let rig = Fixture::open();
         let admin = user_context("p", &["admin"], true);
         let image = rig.record(rig.image().await);
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_object_is_named_while_its_delete_is_queued() {
+    async fn objects_pending_deletion_are_rejected() {
         let rig = Fixture::open();
         let admin = user_context("p", &["admin"], true);
         let (id, registry) = (rig.image().await, &rig.services.registry);

@@ -113,7 +113,7 @@ impl LocationChange {
     /// Parses an `add` at `position`, or a `replace` if there is no position.
     pub(crate) fn parse_write(position: Option<&str>, value: &Value) -> Result<Self, BadLocation> {
         if let Some(position) = position {
-            let at = index(position)?;
+            let at = parse_index(position)?;
             return Ok(Self::Add(at, RequestedLocation::parse(value)?));
         }
         let values = value
@@ -128,7 +128,7 @@ impl LocationChange {
 
     /// Parses a `remove` at `position`.
     pub(crate) fn parse_remove(position: Option<&str>) -> Result<Self, BadLocation> {
-        Ok(Self::Remove(index(position.unwrap_or_default())?))
+        Ok(Self::Remove(parse_index(position.unwrap_or_default())?))
     }
 
     /// Returns the number of locations after this change, given that there are `now` before it.
@@ -141,7 +141,7 @@ impl LocationChange {
     }
 }
 
-fn index(position: &str) -> Result<Option<usize>, BadLocation> {
+fn parse_index(position: &str) -> Result<Option<usize>, BadLocation> {
     match position {
         "-" => Ok(None),
         // An index that overflows is simply past the end of the list.
@@ -154,7 +154,7 @@ fn index(position: &str) -> Result<Option<usize>, BadLocation> {
 
 impl RequestedLocation {
     /// Returns the metadata to record for this location in `store`. Clients cannot set internal keys.
-    fn metadata_in(&self, store: &str) -> BTreeMap<String, String> {
+    fn metadata_for_store(&self, store: &str) -> BTreeMap<String, String> {
         let mut metadata = self.metadata.clone();
         metadata.insert("store".to_owned(), store.to_owned());
         metadata.retain(|key, _| !is_internal(key));
@@ -173,11 +173,12 @@ impl RequestedLocation {
         }
         let metadata = members.get("metadata").and_then(Value::as_object);
         let metadata = metadata.ok_or(bad("'metadata' must be an object"))?;
-        let metadata = string_map(metadata).ok_or(bad("values of 'metadata' must be strings"))?;
+        let metadata =
+            parse_string_map(metadata).ok_or(bad("values of 'metadata' must be strings"))?;
         let validation = match members.get("validation_data") {
             None => BTreeMap::new(),
             Some(value) => {
-                let data = value.as_object().and_then(string_map);
+                let data = value.as_object().and_then(parse_string_map);
                 let data = data.ok_or(bad("'validation_data' must be an object of strings"))?;
                 // `checksum` is optional. The map yields its keys in sorted order.
                 let keys = data.keys().map(String::as_str);
@@ -197,7 +198,7 @@ impl RequestedLocation {
     }
 }
 
-fn string_map(members: &Map<String, Value>) -> Option<BTreeMap<String, String>> {
+fn parse_string_map(members: &Map<String, Value>) -> Option<BTreeMap<String, String>> {
     let text = |(key, value): (&String, &Value)| {
         attribute::reject_4_byte_chars(key).ok()?;
         let value = value
@@ -225,7 +226,7 @@ impl<'a> LocationPatcher<'a> {
 
     /// Adds, replaces or removes locations in `data`, which is the request's working copy of the image's locations,
     /// size, hashes and status.
-    pub(crate) async fn apply(
+    pub(crate) async fn apply_change(
         &mut self,
         app: &ApiState,
         authorizer: LocationAuthorizer<'_>,
@@ -267,7 +268,9 @@ impl<'a> LocationPatcher<'a> {
             }
             LocationChange::Add(at, wanted) => {
                 apply_validation_data(data, std::slice::from_ref(wanted), algorithm)?;
-                let location = self.validate_new(app, authorizer, wanted, data).await?;
+                let location = self
+                    .validate_new_location(app, authorizer, wanted, data)
+                    .await?;
                 let end = data.locations.len();
                 data.locations
                     .insert(at.map_or(end, |at| at.min(end)), location);
@@ -276,7 +279,9 @@ impl<'a> LocationPatcher<'a> {
                 apply_validation_data(data, wanted, algorithm)?;
                 if data.locations.is_empty() {
                     for wanted in wanted {
-                        let location = self.validate_new(app, authorizer, wanted, data).await?;
+                        let location = self
+                            .validate_new_location(app, authorizer, wanted, data)
+                            .await?;
                         data.locations.push(location);
                     }
                 } else {
@@ -326,7 +331,7 @@ impl<'a> LocationPatcher<'a> {
     }
 
     /// Validates a new location. It must not be a duplicate or in use, and its data must match the image's size.
-    async fn validate_new(
+    async fn validate_new_location(
         &mut self,
         app: &ApiState,
         authorizer: LocationAuthorizer<'_>,
@@ -363,7 +368,7 @@ impl<'a> LocationPatcher<'a> {
         Ok(Location {
             url: url.clone(),
             store: store.name.clone(),
-            metadata: wanted.metadata_in(&store.name),
+            metadata: wanted.metadata_for_store(&store.name),
         })
     }
 }
@@ -386,7 +391,7 @@ fn replace_metadata(
         let has_url =
             |at: &&Location| at.url == wanted.url || without_credentials(&at.url) == wanted.url;
         let location = left.swap_remove(left.iter().position(has_url)?);
-        let mut metadata = wanted.metadata_in(&location.store);
+        let mut metadata = wanted.metadata_for_store(&location.store);
         let own = location.metadata.clone().into_iter();
         metadata.extend(own.filter(|(key, _)| is_internal(key)));
         Some(Location {

@@ -35,8 +35,8 @@ use crate::{
 };
 
 /// `GET /v2/images/{id}/locations`
-pub(crate) async fn list(app: &ApiState, context: &Context, id: &str) -> ApiResult {
-    let image = authorize::find_allowed(app, context, id, "fetch_image_location").await?;
+pub(crate) async fn list_locations(app: &ApiState, context: &Context, id: &str) -> ApiResult {
+    let image = authorize::find_allowed_image(app, context, id, "fetch_image_location").await?;
     let withheld = image.status == Status::Deactivated && !context.is_admin;
     let locations = image_view::sort_by_weight(app, image.locations.clone());
     let visible = locations.iter().filter(|_| !withheld);
@@ -48,25 +48,25 @@ pub(crate) async fn list(app: &ApiState, context: &Context, id: &str) -> ApiResu
 }
 
 /// `POST /v2/images/{id}/locations`: creates a task that adds the location.
-pub(crate) async fn add(
+pub(crate) async fn add_location(
     app: &ApiState,
     context: &Context,
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
     let headers = request.headers().clone();
-    let (Value::Object(members), _reserved) = body::json(request, app).await? else {
+    let (Value::Object(members), _reserved) = body::read_json(request, app).await? else {
         return Err(ApiError::bad_request("A location must be a JSON object."));
     };
     let (url, hash) = parse_location(&members)?;
-    let image = authorize::find_current(app, context, id).await?;
+    let image = authorize::find_current_image(app, context, id).await?;
     if image.status != Status::Queued {
         return Err(ApiError::conflict(format!(
             "It's not allowed to add locations if image status is {}.",
             image.status.as_str()
         )));
     }
-    authorize::check(&app.policy, "add_image_location", context, &image)?;
+    authorize::check_policy(&app.policy, "add_image_location", context, &image)?;
     let authorizer = LocationAuthorizer::new(context, &image);
     let found = authorizer.find_store(app, url, None);
     if !authorizer.is_service() && found.is_none() {
@@ -170,8 +170,8 @@ pub(crate) async fn remove_from_store(
         )));
     }
     for _ in 0..images::MAX_ATTEMPTS {
-        let image = authorize::find_allowed(app, context, id, "get_image_location").await?;
-        authorize::check(&app.policy, "delete_image_location", context, &image)?;
+        let image = authorize::find_allowed_image(app, context, id, "get_image_location").await?;
+        authorize::check_policy(&app.policy, "delete_image_location", context, &image)?;
         precondition::guarded_registry(&app.registry, headers, &image)?;
         if image.status != Status::Active {
             return Err(ApiError::conflict(
@@ -189,7 +189,7 @@ pub(crate) async fn remove_from_store(
                 "Image {id} is not stored in store {store}."
             )));
         };
-        let mut data = ImageData::of(&image);
+        let mut data = ImageData::from_image(&image);
         let removed = [data.locations.remove(position)];
         objects::refuse_cloned(app, &removed).await?;
         proof::prove_before_removal(&app.stores, data.size, &data.locations, &removed[0])
@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_location_has_a_url_and_both_hash_fields_or_none() {
+    fn malformed_location_bodies_are_rejected() {
         let check = |body: Value| parse_location(body.as_object().unwrap()).is_ok();
         let md5 = "d41d8cd98f00b204e9800998ecf8427e";
         assert!(check(json!({"url": "http://x/y"})));

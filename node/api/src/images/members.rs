@@ -28,24 +28,24 @@ use crate::{
 const MAX_MEMBER_LENGTH: usize = 255;
 
 /// `GET .../members`
-pub(crate) async fn list(app: &ApiState, context: &Context, id: &str) -> ApiResult {
+pub(crate) async fn list_members(app: &ApiState, context: &Context, id: &str) -> ApiResult {
     let view = app.registry.read().await?;
-    let image = authorize::find(&view, context, id)?;
+    let image = authorize::find_visible_image(&view, context, id)?;
     check_shared(app, context, &image)?;
-    authorize::check(&app.policy, "get_members", context, &image)?;
+    authorize::check_policy(&app.policy, "get_members", context, &image)?;
     let members = view.members(image.id)?;
     let mut out = Vec::with_capacity(64 + members.len() * 256);
     out.extend_from_slice(b"{\"members\":[");
     let visible = members
         .iter()
         .filter(|member| may_see_member(app, context, &image, &member.member_id));
-    write_separated(&mut out, visible, write);
+    write_separated(&mut out, visible, write_member);
     out.extend_from_slice(b"],\"schema\":\"/v2/schemas/members\"}");
     responses::budgeted_json(app.memory.reservation(), out)
 }
 
 /// `POST .../members`
-pub(crate) async fn create(
+pub(crate) async fn add_member(
     app: &ApiState,
     context: &Context,
     id: &str,
@@ -63,9 +63,9 @@ pub(crate) async fn create(
         )));
     }
     attribute::reject_4_byte_chars(&member)?;
-    let image = authorize::find_current(app, context, id).await?;
+    let image = authorize::find_current_image(app, context, id).await?;
     check_shared(app, context, &image)?;
-    authorize::check(&app.policy, "add_member", context, &image)?;
+    authorize::check_policy(&app.policy, "add_member", context, &image)?;
     let quota = app.config.limits.image_member_quota;
     let added = precondition::guarded_registry(&app.registry, &headers, &image)?
         .add_member(image.id, member.clone(), quota)
@@ -79,17 +79,22 @@ pub(crate) async fn create(
         })) => Err(ApiError::too_large(format!(
             "Image member limit exceeded for image {id}: attempted: {attempted}, maximum: {limit}."
         ))),
-        result => Ok(render(&result?)),
+        result => Ok(member_response(&result?)),
     }
 }
 
 /// `GET .../members/{member}`. A denial is reported as 404 rather than 403.
-pub(crate) async fn show(app: &ApiState, context: &Context, id: &str, member: &str) -> ApiResult {
+pub(crate) async fn show_member(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+    member: &str,
+) -> ApiResult {
     let view = app.registry.read().await?;
-    let image = authorize::find(&view, context, id)?;
+    let image = authorize::find_visible_image(&view, context, id)?;
     check_shared(app, context, &image)
-        .and_then(|()| look_up(app, context, &view, &image, member))
-        .map(|found| render(&found))
+        .and_then(|()| find_visible_member(app, context, &view, &image, member))
+        .map(|found| member_response(&found))
         .map_err(|error| match error.status {
             StatusCode::FORBIDDEN => ApiError::not_found(error.message),
             _ => error,
@@ -97,7 +102,7 @@ pub(crate) async fn show(app: &ApiState, context: &Context, id: &str, member: &s
 }
 
 /// `PUT .../members/{member}`
-pub(crate) async fn update(
+pub(crate) async fn update_member(
     app: &ApiState,
     context: &Context,
     id: &str,
@@ -117,11 +122,11 @@ pub(crate) async fn update(
     let updated = precondition::guarded_registry(&app.registry, &headers, &image)?
         .set_member_status(image.id, member.to_owned(), status)
         .await?;
-    Ok(render(&updated))
+    Ok(member_response(&updated))
 }
 
 /// `DELETE .../members/{member}`
-pub(crate) async fn delete(
+pub(crate) async fn delete_member(
     app: &ApiState,
     context: &Context,
     id: &str,
@@ -144,15 +149,15 @@ async fn find_with_member(
     member: &str,
 ) -> ApiResult<Arc<Image>> {
     let view = app.registry.read().await?;
-    let image = authorize::find(&view, context, id)?;
+    let image = authorize::find_visible_image(&view, context, id)?;
     check_shared(app, context, &image)?;
     // Like Glance, return 403 before looking up the member, so that the response does not reveal whether it exists.
-    authorize::check(&app.policy, "get_member", context, &image)?;
-    look_up(app, context, &view, &image, member)?;
+    authorize::check_policy(&app.policy, "get_member", context, &image)?;
+    find_visible_member(app, context, &view, &image, member)?;
     Ok(image)
 }
 
-fn look_up(
+fn find_visible_member(
     app: &ApiState,
     context: &Context,
     view: &View,
@@ -181,7 +186,7 @@ fn may_see_member(app: &ApiState, context: &Context, image: &Image, member: &str
 /// Fails with 403 unless the image is shared. `get_image` is checked first, so that the error reveals nothing about an
 /// image that the caller may not see.
 fn check_shared(app: &ApiState, context: &Context, image: &Image) -> ApiResult<()> {
-    authorize::check(&app.policy, "get_image", context, image)?;
+    authorize::check_policy(&app.policy, "get_image", context, image)?;
     if image.attributes.visibility == Visibility::Shared {
         Ok(())
     } else {
@@ -196,7 +201,7 @@ async fn read_string_field(
     name: &str,
     expected: &str,
 ) -> ApiResult<String> {
-    let (Value::Object(mut members), _) = body::json(request, app).await? else {
+    let (Value::Object(mut members), _) = body::read_json(request, app).await? else {
         return Err(ApiError::bad_request(expected));
     };
     match members.remove(name) {
@@ -206,13 +211,13 @@ async fn read_string_field(
     }
 }
 
-fn render(member: &Member) -> Response {
+fn member_response(member: &Member) -> Response {
     let mut out = Vec::with_capacity(256);
-    write(&mut out, member);
+    write_member(&mut out, member);
     responses::json(out)
 }
 
-fn write(out: &mut Vec<u8>, member: &Member) {
+fn write_member(out: &mut Vec<u8>, member: &Member) {
     out.extend_from_slice(b"{\"member_id\":");
     write_string(out, &member.member_id);
     out.extend_from_slice(b",\"image_id\":\"");

@@ -20,7 +20,7 @@ pub(crate) struct NewImage {
 }
 
 /// Parses the request body. A read-only or reserved name (403) takes precedence over a schema violation (400).
-pub(crate) fn parse(
+pub(crate) fn parse_new_image(
     body: &Map<String, Value>,
     project: Option<&str>,
     formats: &ImageFormatConfig,
@@ -77,7 +77,7 @@ mod tests {
         }
     }
 
-    fn create(body: &Value) -> Result<NewImage, u16> {
+    fn parse_test_body(body: &Value) -> Result<NewImage, u16> {
         let limits = Limits {
             image_property_quota: Some(2),
             image_tag_quota: Some(2),
@@ -85,13 +85,13 @@ mod tests {
             image_properties_bytes: 1000,
             ..Limits::default()
         };
-        parse(body.as_object().unwrap(), Some("p"), &formats(), &limits)
+        parse_new_image(body.as_object().unwrap(), Some("p"), &formats(), &limits)
             .map_err(|invalid| ApiError::from(invalid).status.as_u16())
     }
 
     #[test]
-    fn an_empty_object_makes_a_shared_image_of_the_callers_project() {
-        let image = create(&json!({})).unwrap();
+    fn empty_body_gives_default_attributes() {
+        let image = parse_test_body(&json!({})).unwrap();
         assert_eq!(image.id, None);
         assert_eq!(image.visibility, None);
         assert_eq!(image.attributes.visibility, Visibility::Shared);
@@ -100,8 +100,8 @@ mod tests {
     }
 
     #[test]
-    fn every_attribute_is_taken() {
-        let image = create(&json!({
+    fn all_attributes_are_parsed() {
+        let image = parse_test_body(&json!({
             "id": "71C675AB-D94F-49CD-A114-E12490B328D9",
             "name": "n", "visibility": "private", "protected": true, "os_hidden": true,
             "owner": "q", "disk_format": "raw", "container_format": "bare",
@@ -127,15 +127,18 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_of_null_is_no_owner() {
+    fn null_owner_means_no_owner() {
         assert_eq!(
-            create(&json!({"owner": null})).unwrap().attributes.owner,
+            parse_test_body(&json!({"owner": null}))
+                .unwrap()
+                .attributes
+                .owner,
             None
         );
     }
 
     #[test]
-    fn refusals_are_of_their_class() {
+    fn invalid_attributes_give_specific_errors() {
         let long = "x".repeat(256);
         for (body, status) in [
             (json!({"id": "x"}), 400),
@@ -187,19 +190,19 @@ mod tests {
             (json!({"p": "x".repeat(601)}), 413),
             (json!({"a": "x".repeat(600), "b": "x".repeat(399)}), 413),
         ] {
-            assert_eq!(create(&body), Err(status), "{body}");
+            assert_eq!(parse_test_body(&body), Err(status), "{body}");
         }
     }
 
     #[test]
-    fn what_is_required_must_be_there_after_what_is_not_allowed_is_refused() {
+    fn forbidden_attributes_are_reported_before_missing_ones() {
         let defined = json!({"properties": {"team": {}}, "required": ["team"]});
         let formats = ImageFormatConfig {
             properties: Properties::parse(defined).unwrap(),
             ..formats()
         };
         let create = |body: Value| {
-            parse(
+            parse_new_image(
                 body.as_object().unwrap(),
                 None,
                 &formats,
@@ -216,12 +219,18 @@ mod tests {
     }
 
     #[test]
-    fn lengths_of_properties_count_bytes_and_only_where_they_change() {
+    fn byte_limits_apply_to_changed_properties() {
         let fits = json!({"p": "0123456789", "bc": "0123456"});
-        assert!(create(&json!({"a": "x".repeat(600), "b": "x".repeat(398)})).is_ok());
-        let attributes = create(&fits).unwrap().attributes;
-        assert_eq!(create(&json!({"p": "é".repeat(300)})).map(drop), Ok(()));
-        assert_eq!(create(&json!({"p": "é".repeat(301)})).map(drop), Err(413));
+        assert!(parse_test_body(&json!({"a": "x".repeat(600), "b": "x".repeat(398)})).is_ok());
+        let attributes = parse_test_body(&fits).unwrap().attributes;
+        assert_eq!(
+            parse_test_body(&json!({"p": "é".repeat(300)})).map(drop),
+            Ok(())
+        );
+        assert_eq!(
+            parse_test_body(&json!({"p": "é".repeat(301)})).map(drop),
+            Err(413)
+        );
         // Existing properties are kept even if they exceed a lowered limit.
         let tight = Limits {
             image_property_bytes: 5,
@@ -246,14 +255,14 @@ mod tests {
     #[test]
     fn lengths_count_characters() {
         let name = "é".repeat(255);
-        assert!(create(&json!({"name": name, "tags": [name]})).is_ok());
-        assert!(create(&json!({name: ""})).is_ok());
+        assert!(parse_test_body(&json!({"name": name, "tags": [name]})).is_ok());
+        assert!(parse_test_body(&json!({name: ""})).is_ok());
     }
 
     #[test]
     fn whole_floats_are_integers() {
         assert_eq!(
-            create(&json!({"min_disk": 3.0}))
+            parse_test_body(&json!({"min_disk": 3.0}))
                 .unwrap()
                 .attributes
                 .min_disk,
@@ -263,7 +272,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_body_makes_it_panic(
+        fn arbitrary_bodies_never_panic(
             names in proptest::collection::vec("(name|tags|min_disk|id|visibility|\\PC{0,4})", 0..6),
             text in "\\PC{0,8}",
             number in any::<f64>(),
@@ -271,7 +280,7 @@ mod tests {
             let values = [json!(text), json!(number), json!(null), json!([text]), json!({"a": text})];
             let body: Map<String, Value> =
                 names.into_iter().zip(values.into_iter().cycle()).collect();
-            let _ = create(&Value::Object(body));
+            let _ = parse_test_body(&Value::Object(body));
         }
     }
 }

@@ -33,7 +33,7 @@ pub enum BadPatch {
     Invalid(#[from] AttributeError),
 }
 
-fn malformed(message: impl Into<String>) -> BadPatch {
+fn malformed_error(message: impl Into<String>) -> BadPatch {
     BadPatch::Malformed(message.into())
 }
 
@@ -113,13 +113,13 @@ const OPERATIONS: [(&str, Operation); 3] = [
 ];
 
 /// Parses a patch and runs all checks that do not need the image: syntax, names and values.
-pub(crate) fn parse(
+pub(crate) fn parse_patch(
     media: MediaType,
     document: Value,
     formats: &ImageFormatConfig,
 ) -> Result<Vec<Change>, BadPatch> {
     let Value::Array(operations) = document else {
-        return Err(malformed(
+        return Err(malformed_error(
             "Request body must be a JSON array of operation objects.",
         ));
     };
@@ -138,24 +138,24 @@ fn parse_operation(
     formats: &ImageFormatConfig,
 ) -> Result<Change, BadPatch> {
     let Value::Object(mut members) = operation else {
-        return Err(malformed("Operations must be JSON objects."));
+        return Err(malformed_error("Operations must be JSON objects."));
     };
     let (kind, pointer) = match media {
         MediaType::V21 => {
             let name = match members.get("op") {
                 Some(Value::String(name)) => name.as_str(),
                 Some(_) => "",
-                None => return Err(malformed("Unable to find 'op' in the operation.")),
+                None => return Err(malformed_error("Unable to find 'op' in the operation.")),
             };
             let Some(&(_, kind)) = OPERATIONS.iter().find(|(known, _)| *known == name) else {
-                return Err(malformed(format!(
+                return Err(malformed_error(format!(
                     "Invalid operation: `{name:.32}`. It must be one of the following: \
                      add, remove, replace."
                 )));
             };
             let pointer = members
                 .get("path")
-                .ok_or_else(|| malformed("Unable to find 'path' in the operation."))?;
+                .ok_or_else(|| malformed_error("Unable to find 'path' in the operation."))?;
             (kind, pointer)
         }
         MediaType::V20 => {
@@ -165,7 +165,7 @@ fn parse_operation(
             match (named.next(), named.next()) {
                 (Some(one), None) => one,
                 _ => {
-                    return Err(malformed(
+                    return Err(malformed_error(
                         "Operation objects must contain exactly one member named \"add\", \
                          \"remove\", or \"replace\".",
                     ));
@@ -175,7 +175,7 @@ fn parse_operation(
     };
     let pointer = pointer
         .as_str()
-        .ok_or_else(|| malformed("The path of an operation must be a string."))?;
+        .ok_or_else(|| malformed_error("The path of an operation must be a string."))?;
     let path = decode_pointer(pointer)?;
     let (name, position) = match (path.as_slice(), kind) {
         ([root], Operation::Replace) if root == "locations" => (root.clone(), None),
@@ -184,7 +184,7 @@ fn parse_operation(
         }
         ([root], _) if root != "locations" => (root.clone(), None),
         _ => {
-            return Err(malformed(format!(
+            return Err(malformed_error(format!(
                 "Invalid JSON pointer for this resource: '/{:.64}'",
                 path.join("/")
             )));
@@ -196,9 +196,9 @@ fn parse_operation(
         }
         Operation::Remove => Change::Remove { name },
         Operation::Add | Operation::Replace => {
-            let value = members
-                .remove("value")
-                .ok_or_else(|| malformed("The operation requires a member named \"value\"."))?;
+            let value = members.remove("value").ok_or_else(|| {
+                malformed_error("The operation requires a member named \"value\".")
+            })?;
             if name == "locations" {
                 Change::Locations(LocationChange::parse_write(position, &value)?)
             } else if kind == Operation::Add {
@@ -220,7 +220,11 @@ fn parse_operation(
 
 /// Splits a JSON pointer into unescaped tokens. Whitespace around a token is trimmed, and empty tokens are rejected.
 fn decode_pointer(pointer: &str) -> Result<Vec<String>, BadPatch> {
-    let invalid = |problem: &str| Err(malformed(format!("Pointer `{pointer:.64}` {problem}.")));
+    let invalid = |problem: &str| {
+        Err(malformed_error(format!(
+            "Pointer `{pointer:.64}` {problem}."
+        )))
+    };
     let Some(path) = pointer.strip_prefix('/') else {
         return invalid("does not start with \"/\"");
     };
@@ -240,7 +244,7 @@ fn decode_pointer(pointer: &str) -> Result<Vec<String>, BadPatch> {
 }
 
 /// Applies one operation to the attributes of an image whose status is `status`.
-pub(crate) fn apply(
+pub(crate) fn apply_change(
     change: &Change,
     attributes: &mut Attributes,
     status: Status,

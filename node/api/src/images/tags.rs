@@ -9,7 +9,7 @@ use http::HeaderMap;
 use crate::{ApiResult, authorize, request::precondition, responses, state::ApiState};
 
 /// `PUT`: adds the tag. Also returns 204 if the image already has it.
-pub(crate) async fn add(
+pub(crate) async fn add_tag(
     app: &ApiState,
     context: &Context,
     id: &str,
@@ -17,7 +17,7 @@ pub(crate) async fn add(
     headers: &HeaderMap,
 ) -> ApiResult {
     attribute::check_tag(tag)?;
-    let image = authorize::find_allowed(app, context, id, "modify_image").await?;
+    let image = authorize::find_allowed_image(app, context, id, "modify_image").await?;
     let registry = precondition::guarded_registry(&app.registry, headers, &image)?;
     let quota = app.config.limits.image_tag_quota;
     match registry.add_tag(image.id, tag.to_owned(), quota).await {
@@ -32,14 +32,14 @@ pub(crate) async fn add(
 }
 
 /// `DELETE`: removes the tag, or fails with 404 if the image does not have it.
-pub(crate) async fn remove(
+pub(crate) async fn remove_tag(
     app: &ApiState,
     context: &Context,
     id: &str,
     tag: &str,
     headers: &HeaderMap,
 ) -> ApiResult {
-    let image = authorize::find_allowed(app, context, id, "modify_image").await?;
+    let image = authorize::find_allowed_image(app, context, id, "modify_image").await?;
     let registry = precondition::guarded_registry(&app.registry, headers, &image)?;
     registry.remove_tag(image.id, tag.to_owned()).await?;
     Ok(responses::no_content())

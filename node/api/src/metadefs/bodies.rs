@@ -42,14 +42,15 @@ pub(super) struct NewNamespace {
 }
 
 /// Parses a namespace from the request body.
-pub(super) async fn namespace(
+pub(super) async fn parse_namespace(
     app: &ApiState,
     request: Request<Body>,
     project: Option<&str>,
 ) -> ApiResult<NewNamespace> {
-    let (mut children, reserved) = read(app, request, &READ_ONLY, &SCHEMAS.namespace).await?;
-    let attributes = attributes(&mut children, project)?;
-    let definitions = definitions(&mut children)?;
+    let (mut children, reserved) =
+        read_validated_object(app, request, &READ_ONLY, &SCHEMAS.namespace).await?;
+    let attributes = take_attributes(&mut children, project)?;
+    let definitions = extract_definitions(&mut children)?;
     Ok(NewNamespace {
         attributes,
         definitions,
@@ -59,7 +60,7 @@ pub(super) async fn namespace(
 }
 
 /// Parses one definition of the given kind from the request body. A tag has only a name.
-pub(super) async fn definition(
+pub(super) async fn parse_definition(
     app: &ApiState,
     request: Request<Body>,
     kind: Kind,
@@ -70,18 +71,22 @@ pub(super) async fn definition(
         Kind::Tag => (&READ_ONLY_TIMES, &SCHEMAS.tag),
         Kind::ResourceType => (&READ_ONLY_TIMES, &SCHEMAS.resource_type),
     };
-    let (members, _reserved) = read(app, request, read_only, schema).await?;
+    let (members, _reserved) = read_validated_object(app, request, read_only, schema).await?;
     to_definition(kind, members)
 }
 
 /// Parses a request body of the form `{"tags": [{"name": ...}]}`.
-pub(super) async fn tags(app: &ApiState, request: Request<Body>) -> ApiResult<Vec<NewDefinition>> {
-    let (members, _reserved) = read(app, request, &READ_ONLY_TIMES, &SCHEMAS.tags).await?;
+pub(super) async fn parse_tags(
+    app: &ApiState,
+    request: Request<Body>,
+) -> ApiResult<Vec<NewDefinition>> {
+    let (members, _reserved) =
+        read_validated_object(app, request, &READ_ONLY_TIMES, &SCHEMAS.tags).await?;
     to_definitions(Kind::Tag, members.get("tags"))
 }
 
 /// Builds a tag definition, or fails with 400 if the name is invalid.
-pub(super) fn tag(name: &str) -> ApiResult<NewDefinition> {
+pub(super) fn tag_definition(name: &str) -> ApiResult<NewDefinition> {
     check_name(name)?;
     Ok(NewDefinition {
         kind: Kind::Tag,
@@ -91,19 +96,19 @@ pub(super) fn tag(name: &str) -> ApiResult<NewDefinition> {
 }
 
 /// Reads a JSON object. Fails with 403 if it sets a `read_only` field, and with 400 if it does not match `schema`.
-async fn read(
+async fn read_validated_object(
     app: &ApiState,
     request: Request<Body>,
     read_only: &[&str],
     schema: &Value,
 ) -> ApiResult<(Map<String, Value>, MemoryReservation)> {
-    let (value, reserved) = body::json(request, app).await?;
+    let (value, reserved) = body::read_json(request, app).await?;
     if let Some(name) = read_only.iter().find(|name| value.get(**name).is_some()) {
         return Err(ApiError::forbidden(format!(
             "Attribute '{name}' is read-only."
         )));
     }
-    schema_check::check(schema, &value)?;
+    schema_check::validate_body(schema, &value)?;
     let Value::Object(members) = value else {
         return Err(ApiError::bad_request("The body must be a JSON object."));
     };
@@ -111,7 +116,7 @@ async fn read(
 }
 
 /// Removes the namespace's own attributes from the JSON object and returns them.
-fn attributes(
+fn take_attributes(
     members: &mut Map<String, Value>,
     project: Option<&str>,
 ) -> ApiResult<NamespaceAttributes> {
@@ -132,7 +137,7 @@ fn attributes(
 }
 
 /// Returns the definitions nested in a namespace body, in creation order.
-fn definitions(members: &mut Map<String, Value>) -> ApiResult<Vec<NewDefinition>> {
+fn extract_definitions(members: &mut Map<String, Value>) -> ApiResult<Vec<NewDefinition>> {
     let mut found = Vec::new();
     for (key, kind) in [
         ("resource_type_associations", Kind::ResourceType),

@@ -15,8 +15,8 @@ use http::{HeaderMap, Request, StatusCode};
 use serde_json::{Value, json};
 
 use super::{
-    bodies, check, expected_version, find, list::Listing, map_registry_error, metadef_limits,
-    record_response, render,
+    bodies, check_namespace_policy, conditional_response, expected_version, find_namespace,
+    list::Listing, map_registry_error, metadef_limits, render,
 };
 use crate::{
     ApiResult,
@@ -97,7 +97,7 @@ impl<'a> Definitions<'a> {
     }
 
     /// `GET .../{part}`
-    pub(crate) async fn list(&self, query: &str) -> ApiResult {
+    pub(crate) async fn list_definitions(&self, query: &str) -> ApiResult {
         let kind = self.kind;
         let rules = kind_rules(self.kind);
         let listing = match kind {
@@ -108,45 +108,47 @@ impl<'a> Definitions<'a> {
             }
             Kind::Object | Kind::Property | Kind::ResourceType => None,
         };
-        let (view, namespace) = self.find_allowed(rules.list).await?;
+        let (view, namespace) = self.find_allowed_namespace(rules.list).await?;
         let mut found = view.definitions(namespace.id, kind)?;
         if let Some(listing) = listing {
             let marker = listing.marker.as_deref();
             let marker = marker.map(|name| find_definition(&view, &namespace, kind, name));
-            listing.page(&mut found, marker.transpose()?.as_ref());
+            listing.select_page(&mut found, marker.transpose()?.as_ref());
         }
         // Lists of objects and of associations show only the items that the `get` rule allows. That rule is evaluated
         // against the namespace, so one check decides for all items.
         let hides = matches!(kind, Kind::Object | Kind::ResourceType);
-        if hides && check(self.app, rules.get, self.context, &namespace).is_err() {
+        if hides && check_namespace_policy(self.app, rules.get, self.context, &namespace).is_err() {
             found.clear();
         }
         budgeted_value(self.app, &render_list(&namespace, kind, &found))
     }
 
     /// `POST .../{part}` for every kind except tags.
-    pub(crate) async fn add(&self, request: Request<Body>) -> ApiResult {
-        let definition = bodies::definition(self.app, request, self.kind).await?;
-        let (_, namespace) = self.find_allowed(kind_rules(self.kind).add).await?;
-        self.create(&namespace, "", definition).await
+    pub(crate) async fn add_definition(&self, request: Request<Body>) -> ApiResult {
+        let definition = bodies::parse_definition(self.app, request, self.kind).await?;
+        let (_, namespace) = self
+            .find_allowed_namespace(kind_rules(self.kind).add)
+            .await?;
+        self.create_definition(&namespace, "", definition).await
     }
 
     /// `POST .../tags/{tag}`
     pub(crate) async fn add_tag(&self, tag: &str) -> ApiResult {
-        let (_, namespace) = find(self.app, self.context, self.namespace).await?;
-        let definition = bodies::tag(tag)?;
-        check(self.app, "add_metadef_tag", self.context, &namespace)?;
-        self.create(&namespace, tag, definition).await
+        let (_, namespace) = find_namespace(self.app, self.context, self.namespace).await?;
+        let definition = bodies::tag_definition(tag)?;
+        check_namespace_policy(self.app, "add_metadef_tag", self.context, &namespace)?;
+        self.create_definition(&namespace, tag, definition).await
     }
 
     /// `POST .../tags`: replaces all tags, or appends to them if `X-Openstack-Append` is true. As in Glance, an empty
     /// list changes nothing.
     pub(crate) async fn add_tags(&self, request: Request<Body>) -> ApiResult {
         let append = header_text(request.headers(), "x-openstack-append").is_some_and(is_true);
-        let definitions = bodies::tags(self.app, request).await?;
-        let (_, namespace) = self.find_allowed("add_metadef_tags").await?;
+        let definitions = bodies::parse_tags(self.app, request).await?;
+        let (_, namespace) = self.find_allowed_namespace("add_metadef_tags").await?;
         let names = definitions.iter().map(|tag| tag.name.as_str());
-        let rendered = json!({"tags": render::tags(names)});
+        let rendered = json!({"tags": render::tags_json(names)});
         if !definitions.is_empty() {
             let command = MetadefCommand::AddDefinitions {
                 id: namespace.id,
@@ -169,12 +171,13 @@ impl<'a> Definitions<'a> {
         let resource_type = query.iter().rev().find(|(name, value)| {
             kind == Kind::Property && name == "resource_type" && !value.is_empty()
         });
-        let (view, namespace) = self.find_allowed(kind_rules(kind).get).await?;
+        let (view, namespace) = self.find_allowed_namespace(kind_rules(kind).get).await?;
         let mut wanted = item;
         if let Some((_, name)) = resource_type {
-            check(app, "get_metadef_resource_type", self.context, &namespace)?;
+            check_namespace_policy(app, "get_metadef_resource_type", self.context, &namespace)?;
             let association = find_definition(&view, &namespace, Kind::ResourceType, name)?;
-            let prefix = render::prefix(&association).filter(|prefix| !prefix.is_empty());
+            let prefix =
+                render::association_prefix(&association).filter(|prefix| !prefix.is_empty());
             let prefix = prefix.as_deref();
             let unprefixed = prefix.and_then(|prefix| item.strip_prefix(prefix));
             wanted = unprefixed.ok_or_else(|| {
@@ -187,14 +190,16 @@ impl<'a> Definitions<'a> {
         }
         let found = find_definition(&view, &namespace, kind, wanted)?;
         let rendered = render_definition(&namespace, kind, &found);
-        record_response(app, headers, found.version, &rendered)
+        conditional_response(app, headers, found.version, &rendered)
     }
 
     /// `PUT .../{part}/{name}`
     pub(crate) async fn update(&self, item: &str, request: Request<Body>) -> ApiResult {
         let headers = request.headers().clone();
-        let definition = bodies::definition(self.app, request, self.kind).await?;
-        let (view, namespace) = self.find_allowed(kind_rules(self.kind).modify).await?;
+        let definition = bodies::parse_definition(self.app, request, self.kind).await?;
+        let (view, namespace) = self
+            .find_allowed_namespace(kind_rules(self.kind).modify)
+            .await?;
         let found = find_definition(&view, &namespace, self.kind, item)?;
         let command = MetadefCommand::UpdateDefinition {
             id: namespace.id,
@@ -203,12 +208,14 @@ impl<'a> Definitions<'a> {
             definition,
             bounds: metadef_limits(self.app),
         };
-        self.change(&namespace, item, command).await
+        self.commit_change(&namespace, item, command).await
     }
 
     /// `DELETE .../{part}/{name}`
     pub(crate) async fn remove(&self, item: &str, headers: &HeaderMap) -> ApiResult {
-        let (view, namespace) = self.find_allowed(kind_rules(self.kind).remove).await?;
+        let (view, namespace) = self
+            .find_allowed_namespace(kind_rules(self.kind).remove)
+            .await?;
         let found = find_definition(&view, &namespace, self.kind, item)?;
         let command = MetadefCommand::RemoveDefinition {
             id: namespace.id,
@@ -222,12 +229,14 @@ impl<'a> Definitions<'a> {
     }
 
     /// `DELETE .../{part}`
-    pub(crate) async fn clear(&self) -> ApiResult {
-        let (_, namespace) = self.find_allowed("delete_metadef_namespace").await?;
+    pub(crate) async fn clear_definitions(&self) -> ApiResult {
+        let (_, namespace) = self
+            .find_allowed_namespace("delete_metadef_namespace")
+            .await?;
         let id = namespace.id;
         let kind = self.kind;
         if kind == Kind::Tag {
-            check(self.app, "delete_metadef_tags", self.context, &namespace)?;
+            check_namespace_policy(self.app, "delete_metadef_tags", self.context, &namespace)?;
         }
         let command = MetadefCommand::ClearDefinitions { id, kind };
         let cleared = self.app.registry.change_metadefs(command).await;
@@ -236,24 +245,29 @@ impl<'a> Definitions<'a> {
     }
 
     /// Looks up the namespace and checks a policy rule against it.
-    async fn find_allowed(&self, rule: &str) -> ApiResult<(View, Namespace)> {
-        let (view, namespace) = find(self.app, self.context, self.namespace).await?;
-        check(self.app, rule, self.context, &namespace)?;
+    async fn find_allowed_namespace(&self, rule: &str) -> ApiResult<(View, Namespace)> {
+        let (view, namespace) = find_namespace(self.app, self.context, self.namespace).await?;
+        check_namespace_policy(self.app, rule, self.context, &namespace)?;
         Ok((view, namespace))
     }
 
-    async fn create(&self, namespace: &Namespace, item: &str, new: NewDefinition) -> ApiResult {
+    async fn create_definition(
+        &self,
+        namespace: &Namespace,
+        item: &str,
+        new: NewDefinition,
+    ) -> ApiResult {
         let command = MetadefCommand::AddDefinition {
             id: namespace.id,
             definition: new,
             bounds: metadef_limits(self.app),
         };
-        let response = self.change(namespace, item, command).await?;
+        let response = self.commit_change(namespace, item, command).await?;
         Ok(with_status(response, StatusCode::CREATED))
     }
 
     /// Proposes a change to one definition and responds with the resulting definition.
-    async fn change(
+    async fn commit_change(
         &self,
         namespace: &Namespace,
         item: &str,
@@ -262,7 +276,7 @@ impl<'a> Definitions<'a> {
         let changed = self.app.registry.change_definition(command).await;
         let changed = changed.map_err(|error| self.change_error(error, namespace, item))?;
         let rendered = if self.kind == Kind::Object {
-            render::changed_object(namespace, &changed)
+            render::changed_object_json(namespace, &changed)
         } else {
             render_definition(namespace, self.kind, &changed)
         };
@@ -304,18 +318,18 @@ fn is_true(text: &str) -> bool {
 fn render_list(namespace: &Namespace, kind: Kind, found: &[Definition]) -> Value {
     match kind {
         Kind::Object => {
-            let show = |object: &Definition| render::object(namespace, object, "");
+            let show = |object: &Definition| render::object_json(namespace, object, "");
             let objects: Value = found.iter().map(show).collect();
             // Clients expect this link without a leading slash.
             json!({"objects": objects, "schema": "v2/schemas/metadefs/objects"})
         }
-        Kind::Property => json!({"properties": render::properties(found, "")}),
+        Kind::Property => json!({"properties": render::properties_json(found, "")}),
         Kind::Tag => {
             let names = found.iter().map(|tag| tag.name.as_str());
-            json!({"tags": render::tags(names)})
+            json!({"tags": render::tags_json(names)})
         }
         Kind::ResourceType => {
-            let found: Value = found.iter().map(render::association).collect();
+            let found: Value = found.iter().map(render::association_json).collect();
             json!({"resource_type_associations": found})
         }
     }
@@ -323,10 +337,10 @@ fn render_list(namespace: &Namespace, kind: Kind, found: &[Definition]) -> Value
 
 fn render_definition(namespace: &Namespace, kind: Kind, definition: &Definition) -> Value {
     match kind {
-        Kind::Object => render::object(namespace, definition, ""),
-        Kind::Property => render::property(definition),
-        Kind::Tag => render::tag(definition),
-        Kind::ResourceType => render::association(definition),
+        Kind::Object => render::object_json(namespace, definition, ""),
+        Kind::Property => render::property_json(definition),
+        Kind::Tag => render::tag_json(definition),
+        Kind::ResourceType => render::association_json(definition),
     }
 }
 

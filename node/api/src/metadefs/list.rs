@@ -200,15 +200,15 @@ impl Listing {
     }
 
     /// Sorts `found` and reduces it to the page after `marker`.
-    pub(super) fn page<T: ListItem>(&self, found: &mut Vec<T>, marker: Option<&T>) {
+    pub(super) fn select_page<T: ListItem>(&self, found: &mut Vec<T>, marker: Option<&T>) {
         if let Some(marker) = marker {
-            found.retain(|one| self.order(one, marker).is_gt());
+            found.retain(|one| self.compare_items(one, marker).is_gt());
         }
-        found.sort_by(|a, b| self.order(a, b));
+        found.sort_by(|a, b| self.compare_items(a, b));
         found.truncate(self.limit);
     }
 
-    fn order<T: ListItem>(&self, a: &T, b: &T) -> Ordering {
+    fn compare_items<T: ListItem>(&self, a: &T, b: &T) -> Ordering {
         let ascending = (a.sort_value(&self.key), a.creation_order())
             .cmp(&(b.sort_value(&self.key), b.creation_order()));
         if self.descending {
@@ -219,7 +219,7 @@ impl Listing {
     }
 
     /// Builds the link to the first page, or to the page after `marker`.
-    pub(super) fn link(&self, path: &str, marker: Option<&str>) -> String {
+    pub(super) fn link_to_page(&self, path: &str, marker: Option<&str>) -> String {
         page_link(path, &self.parameters, marker.map(str::to_owned))
     }
 }
@@ -229,25 +229,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_keep_every_parameter_but_the_marker() {
+    fn page_links_keep_parameters_except_marker() {
         let limits = Limits::default();
         let query = "limit=2&foo=b%C3%A9+r&marker=x&resource_types=A::B,C&foo=2";
         let listing = Listing::for_namespaces(query, &limits).unwrap();
         let first = "/p?limit=2&foo=b%C3%A9+r&resource_types=A%3A%3AB%2CC&foo=2";
-        assert_eq!(listing.link("/p", None), first);
+        assert_eq!(listing.link_to_page("/p", None), first);
         assert_eq!(
-            listing.link("/p", Some("a/b")),
+            listing.link_to_page("/p", Some("a/b")),
             format!("{first}&marker=a%2Fb")
         );
         let plain = Listing::for_namespaces("", &limits).unwrap();
-        assert_eq!(plain.link("/p", None), "/p");
+        assert_eq!(plain.link_to_page("/p", None), "/p");
         assert_eq!(plain.limit, limits.limit_param_default);
         let twice = Listing::for_namespaces("marker=a&marker=b&limit=1&limit=x", &limits).unwrap();
         assert_eq!((twice.marker.as_deref(), twice.limit), (Some("a"), 1));
     }
 
     #[test]
-    fn limits_are_capped_and_bad_words_refused() {
+    fn list_parameters_are_validated() {
         let limits = Limits::default();
         let of = |query: &str| Listing::for_namespaces(query, &limits);
         assert_eq!(of("limit=100000").unwrap().limit, limits.api_limit_max);

@@ -18,8 +18,8 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Map, Value, json};
 
 use super::{
-    bodies, check, expected_version, find, list::Listing, map_registry_error, metadef_limits,
-    no_namespace, record_response, render,
+    bodies, check_namespace_policy, conditional_response, expected_version, find_namespace,
+    list::Listing, map_registry_error, metadef_limits, namespace_not_found, render,
 };
 use crate::{
     ApiResult,
@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// `GET /v2/metadefs/namespaces`
-pub(crate) async fn list(app: &ApiState, context: &Context, query: &str) -> ApiResult {
+pub(crate) async fn list_namespaces(app: &ApiState, context: &Context, query: &str) -> ApiResult {
     let listing = Listing::for_namespaces(query, &app.config.limits)?;
     check_project(&app.policy, "get_metadef_namespaces", context)?;
     check_project(&app.policy, "list_metadef_resource_types", context)?;
@@ -38,11 +38,11 @@ pub(crate) async fn list(app: &ApiState, context: &Context, query: &str) -> ApiR
     found.retain(|namespace| metadef::is_visible(context, namespace));
     let marker = listing.marker.as_deref().map(|name| {
         let marker = found.iter().find(|it| it.attributes.name == name);
-        marker.cloned().ok_or_else(|| no_namespace(name))
+        marker.cloned().ok_or_else(|| namespace_not_found(name))
     });
     let marker = marker.transpose()?;
     listing.filter_namespaces(&view, &mut found)?;
-    listing.page(&mut found, marker.as_ref());
+    listing.select_page(&mut found, marker.as_ref());
     let mut full = !found.is_empty() && found.len() == listing.limit;
     found.retain(|namespace| metadef::is_listed(&app.policy, context, namespace));
     let mut rendered = Vec::new();
@@ -54,7 +54,7 @@ pub(crate) async fn list(app: &ApiState, context: &Context, query: &str) -> ApiR
             full = true;
             break;
         }
-        let mut item = render::namespace(namespace);
+        let mut item = render::namespace_json(namespace);
         add_associations(&view, namespace, &mut item)?;
         let item = Value::Object(item);
         bytes += item.to_string().len();
@@ -63,20 +63,26 @@ pub(crate) async fn list(app: &ApiState, context: &Context, query: &str) -> ApiR
     }
     let mut page = json!({
         "namespaces": rendered,
-        "first": listing.link("/v2/metadefs/namespaces", None),
+        "first": listing.link_to_page("/v2/metadefs/namespaces", None),
         "schema": "/v2/schemas/metadefs/namespaces",
     });
     if let Some(last) = last.filter(|_| full) {
         let marker = Some(last.attributes.name.as_str());
-        page["next"] = listing.link("/v2/metadefs/namespaces", marker).into();
+        page["next"] = listing
+            .link_to_page("/v2/metadefs/namespaces", marker)
+            .into();
     }
     budgeted_value(app, &page)
 }
 
 /// `POST /v2/metadefs/namespaces`: atomically creates a namespace and its definitions.
-pub(crate) async fn create(app: &ApiState, context: &Context, request: Request<Body>) -> ApiResult {
+pub(crate) async fn create_namespace(
+    app: &ApiState,
+    context: &Context,
+    request: Request<Body>,
+) -> ApiResult {
     let base = app.base_url(request.headers());
-    let new = bodies::namespace(app, request, context.project_id.as_deref()).await?;
+    let new = bodies::parse_namespace(app, request, context.project_id.as_deref()).await?;
     check_project(&app.policy, "add_metadef_namespace", context)?;
     for (kind, rule) in [
         (Kind::ResourceType, "add_metadef_resource_type_association"),
@@ -96,7 +102,7 @@ pub(crate) async fn create(app: &ApiState, context: &Context, request: Request<B
         bounds: metadef_limits(app),
     };
     let created = match app.registry.change_namespace(command).await {
-        Err(Rejected(Rejection::NamespaceExists)) => return Err(already_exists(&name)),
+        Err(Rejected(Rejection::NamespaceExists)) => return Err(namespace_exists_error(&name)),
         Err(Rejected(Rejection::DefinitionExists { name: duplicate })) => {
             return Err(ApiError::conflict(format!(
                 "A metadata definition with name={duplicate} already exists in namespace={name}."
@@ -104,16 +110,17 @@ pub(crate) async fn create(app: &ApiState, context: &Context, request: Request<B
         }
         result => result?,
     };
-    let mut rendered = render::namespace(&created);
+    let mut rendered = render::namespace_json(&created);
     rendered.extend(new.children);
     let name = utf8_percent_encode(&name, NON_ALPHANUMERIC);
     let url = format!("{base}/v2/metadefs/namespaces/{name}");
-    let response = responses::created_at(budgeted_value(app, &Value::Object(rendered))?, url);
+    let response =
+        responses::created_with_location(budgeted_value(app, &Value::Object(rendered))?, url);
     Ok(with_etag(response, created.version))
 }
 
 /// `GET /v2/metadefs/namespaces/{namespace}`: returns the namespace and all its definitions.
-pub(crate) async fn show(
+pub(crate) async fn show_namespace(
     app: &ApiState,
     context: &Context,
     name: &str,
@@ -132,7 +139,7 @@ pub(crate) async fn show(
             "Invalid visibility value: {other}"
         )));
     }
-    let (view, namespace) = find(app, context, name).await?;
+    let (view, namespace) = find_namespace(app, context, name).await?;
     for rule in [
         "get_metadef_namespace",
         "list_metadef_resource_types",
@@ -140,38 +147,38 @@ pub(crate) async fn show(
         "get_metadef_properties",
         "get_metadef_tags",
     ] {
-        check(app, rule, context, &namespace)?;
+        check_namespace_policy(app, rule, context, &namespace)?;
     }
     let prefix = match value_of("resource_type").filter(|name| !name.is_empty()) {
         Some(name) => {
             let association = view.definition(namespace.id, Kind::ResourceType, name)?;
-            association.and_then(|found| render::prefix(&found))
+            association.and_then(|found| render::association_prefix(&found))
         }
         None => None,
     };
     let rendered = render_full(&view, &namespace, &prefix.unwrap_or_default())?;
-    record_response(app, headers, namespace.version, &Value::Object(rendered))
+    conditional_response(app, headers, namespace.version, &Value::Object(rendered))
 }
 
 /// Renders a namespace with all its definitions, prepending `prefix` to property names.
 fn render_full(view: &View, namespace: &Namespace, prefix: &str) -> ApiResult<Map<String, Value>> {
-    let mut rendered = render::namespace(namespace);
+    let mut rendered = render::namespace_json(namespace);
     let id = namespace.id;
     let objects = view.definitions(id, Kind::Object)?;
     let properties = view.definitions(id, Kind::Property)?;
     let tags = view.definitions(id, Kind::Tag)?;
     if !objects.is_empty() {
         let objects = objects.iter();
-        let objects = objects.map(|object| render::object(namespace, object, prefix));
+        let objects = objects.map(|object| render::object_json(namespace, object, prefix));
         rendered.insert("objects".to_owned(), objects.collect());
     }
     if !properties.is_empty() {
-        let properties = render::properties(&properties, prefix);
+        let properties = render::properties_json(&properties, prefix);
         rendered.insert("properties".to_owned(), properties);
     }
     if !tags.is_empty() {
         let names = tags.iter().rev().map(|tag| tag.name.as_str());
-        rendered.insert("tags".to_owned(), render::tags(names));
+        rendered.insert("tags".to_owned(), render::tags_json(names));
     }
     add_associations(view, namespace, &mut rendered)?;
     Ok(rendered)
@@ -184,7 +191,7 @@ fn add_associations(
 ) -> ApiResult<()> {
     let found = view.definitions(namespace.id, Kind::ResourceType)?;
     if !found.is_empty() {
-        let found = found.iter().map(render::association).collect();
+        let found = found.iter().map(render::association_json).collect();
         rendered.insert("resource_type_associations".to_owned(), found);
     }
     Ok(())
@@ -192,16 +199,16 @@ fn add_associations(
 
 /// `PUT /v2/metadefs/namespaces/{namespace}`: updates the namespace's own attributes. As in Glance, the rest of the
 /// body is validated but ignored.
-pub(crate) async fn update(
+pub(crate) async fn update_namespace(
     app: &ApiState,
     context: &Context,
     name: &str,
     request: Request<Body>,
 ) -> ApiResult {
     let headers = request.headers().clone();
-    let new = bodies::namespace(app, request, context.project_id.as_deref()).await?;
-    let (_, namespace) = find(app, context, name).await?;
-    check(app, "modify_metadef_namespace", context, &namespace)?;
+    let new = bodies::parse_namespace(app, request, context.project_id.as_deref()).await?;
+    let (_, namespace) = find_namespace(app, context, name).await?;
+    check_namespace_policy(app, "modify_metadef_namespace", context, &namespace)?;
     let wanted = new.attributes.name.clone();
     let command = MetadefCommand::UpdateNamespace {
         id: namespace.id,
@@ -209,22 +216,22 @@ pub(crate) async fn update(
         attributes: new.attributes,
     };
     let updated = match app.registry.change_namespace(command).await {
-        Err(Rejected(Rejection::NamespaceExists)) => return Err(already_exists(&wanted)),
+        Err(Rejected(Rejection::NamespaceExists)) => return Err(namespace_exists_error(&wanted)),
         result => result.map_err(|error| map_registry_error(error, name))?,
     };
-    let rendered = Value::Object(render::namespace(&updated));
+    let rendered = Value::Object(render::namespace_json(&updated));
     Ok(with_etag(budgeted_value(app, &rendered)?, updated.version))
 }
 
 /// `DELETE /v2/metadefs/namespaces/{namespace}`: deletes the namespace and all its definitions.
-pub(crate) async fn delete(
+pub(crate) async fn delete_namespace(
     app: &ApiState,
     context: &Context,
     name: &str,
     headers: &HeaderMap,
 ) -> ApiResult {
-    let (_, namespace) = find(app, context, name).await?;
-    check(app, "delete_metadef_namespace", context, &namespace)?;
+    let (_, namespace) = find_namespace(app, context, name).await?;
+    check_namespace_policy(app, "delete_metadef_namespace", context, &namespace)?;
     let command = MetadefCommand::DeleteNamespace {
         id: namespace.id,
         expected: expected_version(headers, namespace.version)?,
@@ -234,7 +241,7 @@ pub(crate) async fn delete(
     Ok(responses::no_content())
 }
 
-fn already_exists(name: &str) -> ApiError {
+fn namespace_exists_error(name: &str) -> ApiError {
     ApiError::conflict(format!(
         "The metadata definition namespace={name} already exists."
     ))

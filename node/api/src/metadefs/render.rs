@@ -9,7 +9,7 @@ use glimpse_registry::{
 use serde_json::{Map, Value, json};
 
 /// Renders a namespace without its definitions.
-pub(super) fn namespace(namespace: &Namespace) -> Map<String, Value> {
+pub(super) fn namespace_json(namespace: &Namespace) -> Map<String, Value> {
     let attributes = &namespace.attributes;
     let mut rendered = Map::new();
     let mut put = |name: &str, value: Value| rendered.insert(name.to_owned(), value);
@@ -25,26 +25,26 @@ pub(super) fn namespace(namespace: &Namespace) -> Map<String, Value> {
     }
     put("visibility", attributes.visibility().into());
     put("protected", attributes.protected.into());
-    put("created_at", time(namespace.created_at));
-    put("self", path(namespace).into());
+    put("created_at", timestamp_json(namespace.created_at));
+    put("self", namespace_path(namespace).into());
     put("schema", "/v2/schemas/metadefs/namespace".into());
-    rendered.extend(updated(namespace.updated_at));
+    rendered.extend(updated_at_field(namespace.updated_at));
     rendered
 }
 
 /// Returns the link to a namespace. As in Glance, the name is not escaped.
-fn path(namespace: &Namespace) -> String {
+fn namespace_path(namespace: &Namespace) -> String {
     format!("/v2/metadefs/namespaces/{}", namespace.attributes.name)
 }
 
 /// Renders an object for the response to a create or update, omitting the fields that the client did not send.
-pub(super) fn changed_object(parent: &Namespace, definition: &Definition) -> Value {
-    full_object(parent, definition, body(definition))
+pub(super) fn changed_object_json(parent: &Namespace, definition: &Definition) -> Value {
+    add_object_metadata(parent, definition, parse_stored_body(definition))
 }
 
 /// Renders an object, prepending `prefix` to its property names.
-pub(super) fn object(parent: &Namespace, definition: &Definition, prefix: &str) -> Value {
-    let mut rendered = body(definition);
+pub(super) fn object_json(parent: &Namespace, definition: &Definition, prefix: &str) -> Value {
+    let mut rendered = parse_stored_body(definition);
     let mut required = rendered.remove("required").unwrap_or_else(|| json!([]));
     for name in required.as_array_mut().into_iter().flatten() {
         if let Value::String(name) = name {
@@ -60,82 +60,93 @@ pub(super) fn object(parent: &Namespace, definition: &Definition, prefix: &str) 
         .map(|(name, property)| (format!("{prefix}{name}"), property));
     rendered.insert("required".to_owned(), required);
     rendered.insert("properties".to_owned(), properties.collect());
-    full_object(parent, definition, rendered)
+    add_object_metadata(parent, definition, rendered)
 }
 
-fn full_object(
+fn add_object_metadata(
     parent: &Namespace,
     definition: &Definition,
     mut rendered: Map<String, Value>,
 ) -> Value {
-    name_and_times(&mut rendered, definition);
-    let link = format!("{}/objects/{}", path(parent), definition.name);
+    insert_name_and_times(&mut rendered, definition);
+    let link = format!("{}/objects/{}", namespace_path(parent), definition.name);
     rendered.insert("self".to_owned(), link.into());
     rendered.insert("schema".to_owned(), "/v2/schemas/metadefs/object".into());
     Value::Object(rendered)
 }
 
-pub(super) fn property(definition: &Definition) -> Value {
-    let mut rendered = body(definition);
+pub(super) fn property_json(definition: &Definition) -> Value {
+    let mut rendered = parse_stored_body(definition);
     rendered.insert("name".to_owned(), definition.name.as_str().into());
     Value::Object(rendered)
 }
 
 /// Renders properties as a map keyed by name, prepending `prefix` to each name.
-pub(super) fn properties(definitions: &[Definition], prefix: &str) -> Value {
-    let entry = |item: &Definition| (format!("{prefix}{}", item.name), Value::Object(body(item)));
+pub(super) fn properties_json(definitions: &[Definition], prefix: &str) -> Value {
+    let entry = |item: &Definition| {
+        (
+            format!("{prefix}{}", item.name),
+            Value::Object(parse_stored_body(item)),
+        )
+    };
     definitions.iter().map(entry).collect()
 }
 
-pub(super) fn tag(definition: &Definition) -> Value {
+pub(super) fn tag_json(definition: &Definition) -> Value {
     let mut rendered = Map::new();
-    name_and_times(&mut rendered, definition);
+    insert_name_and_times(&mut rendered, definition);
     Value::Object(rendered)
 }
 
 /// Renders a list of tags, with names only.
-pub(super) fn tags<'n>(names: impl Iterator<Item = &'n str>) -> Value {
+pub(super) fn tags_json<'n>(names: impl Iterator<Item = &'n str>) -> Value {
     names.map(|name| json!({"name": name})).collect()
 }
 
 /// Renders a resource type association.
-pub(super) fn association(definition: &Definition) -> Value {
-    let mut rendered = body(definition);
-    name_and_times(&mut rendered, definition);
+pub(super) fn association_json(definition: &Definition) -> Value {
+    let mut rendered = parse_stored_body(definition);
+    insert_name_and_times(&mut rendered, definition);
     Value::Object(rendered)
 }
 
 /// Returns the property name prefix of a resource type association.
-pub(super) fn prefix(association: &Definition) -> Option<String> {
-    match body(association).remove("prefix") {
+pub(super) fn association_prefix(association: &Definition) -> Option<String> {
+    match parse_stored_body(association).remove("prefix") {
         Some(Value::String(prefix)) => Some(prefix),
         _ => None,
     }
 }
 
-pub(super) fn resource_type(resource_type: &ResourceType) -> Value {
-    let mut rendered = Map::from_iter(updated(resource_type.updated_at));
+pub(super) fn resource_type_json(resource_type: &ResourceType) -> Value {
+    let mut rendered = Map::from_iter(updated_at_field(resource_type.updated_at));
     rendered.insert("name".to_owned(), resource_type.name.as_str().into());
-    rendered.insert("created_at".to_owned(), time(resource_type.created_at));
+    rendered.insert(
+        "created_at".to_owned(),
+        timestamp_json(resource_type.created_at),
+    );
     Value::Object(rendered)
 }
 
 /// Returns the `updated_at` field, or `None` for a record that `glance-manage` loaded and that has never been updated.
-fn updated(at: Timestamp) -> Option<(String, Value)> {
-    (at != Timestamp::NEVER).then(|| ("updated_at".to_owned(), time(at)))
+fn updated_at_field(at: Timestamp) -> Option<(String, Value)> {
+    (at != Timestamp::NEVER).then(|| ("updated_at".to_owned(), timestamp_json(at)))
 }
 
-fn name_and_times(rendered: &mut Map<String, Value>, definition: &Definition) {
+fn insert_name_and_times(rendered: &mut Map<String, Value>, definition: &Definition) {
     rendered.insert("name".to_owned(), definition.name.as_str().into());
-    rendered.insert("created_at".to_owned(), time(definition.created_at));
-    rendered.extend(updated(definition.updated_at));
+    rendered.insert(
+        "created_at".to_owned(),
+        timestamp_json(definition.created_at),
+    );
+    rendered.extend(updated_at_field(definition.updated_at));
 }
 
 /// Parses the JSON stored with a definition. Only JSON objects are ever stored, so the empty fallback is never used.
-fn body(definition: &Definition) -> Map<String, Value> {
+fn parse_stored_body(definition: &Definition) -> Map<String, Value> {
     serde_json::from_str(&definition.body).unwrap_or_default()
 }
 
-fn time(time: Timestamp) -> Value {
+fn timestamp_json(time: Timestamp) -> Value {
     timestamp::text(time).into()
 }

@@ -24,15 +24,15 @@ pub(crate) const PATH: &str = "/openapi.json";
 const COMMON_ERROR_STATUSES: [u16; 2] = [401, 503];
 
 /// Generates the OpenAPI document for a node with this configuration.
-pub(crate) fn document(config: &Config, schemas: &Schemas) -> Bytes {
+pub(crate) fn build_document(config: &Config, schemas: &Schemas) -> Bytes {
     let mut paths = Map::new();
     for path in PATHS {
-        if Resource::find(path).is_some_and(|resource| resource.is_disabled(config)) {
+        if Resource::from_path(path).is_some_and(|resource| resource.is_disabled(config)) {
             continue;
         }
-        let described = operations::all().filter(|op| op.path == *path);
+        let described = operations::all_operations().filter(|op| op.path == *path);
         let mut item: Map<String, Value> = described
-            .map(|op| (op.method.to_ascii_lowercase(), operation(op)))
+            .map(|op| (op.method.to_ascii_lowercase(), describe_operation(op)))
             .collect();
         item.insert("parameters".into(), path_parameters(path));
         paths.insert(format!("/v2/{path}"), item.into());
@@ -50,7 +50,7 @@ pub(crate) fn document(config: &Config, schemas: &Schemas) -> Bytes {
         "security": [{"token": []}, {}],
         "paths": paths,
         "components": {
-            "schemas": schemas::components(schemas),
+            "schemas": schemas::component_schemas(schemas),
             "securitySchemes": {
                 "token": {"type": "apiKey", "in": "header", "name": "X-Auth-Token"},
             },
@@ -59,11 +59,11 @@ pub(crate) fn document(config: &Config, schemas: &Schemas) -> Bytes {
     document.to_string().into()
 }
 
-fn operation(op: &Operation) -> Value {
+fn describe_operation(op: &Operation) -> Value {
     let mut responses = Map::new();
     for (status, body) in op.responses.iter().filter(|(status, _)| *status != 0) {
-        let mut response = json!({"description": title(*status)});
-        if let Some(content) = content(*body) {
+        let mut response = json!({"description": status_reason(*status)});
+        if let Some(content) = describe_body(*body) {
             response["content"] = content;
         }
         responses.insert(status.to_string(), response);
@@ -71,7 +71,7 @@ fn operation(op: &Operation) -> Value {
     for status in op.error_statuses.iter().chain(&COMMON_ERROR_STATUSES) {
         responses.insert(status.to_string(), error_response(*status));
     }
-    let parameters: Vec<Value> = op.parameters.iter().map(parameter).collect();
+    let parameters: Vec<Value> = op.parameters.iter().map(describe_parameter).collect();
     let mut rendered = json!({
         "operationId": format!("{} {}", op.method.to_ascii_lowercase(), op.path),
         "summary": op.summary,
@@ -83,19 +83,19 @@ fn operation(op: &Operation) -> Value {
     if !parameters.is_empty() {
         rendered["parameters"] = parameters.into();
     }
-    if let Some(content) = content(op.body) {
+    if let Some(content) = describe_body(op.body) {
         rendered["requestBody"] = json!({"required": true, "content": content});
     }
     rendered
 }
 
-fn content(body: Body) -> Option<Value> {
+fn describe_body(body: Body) -> Option<Value> {
     let (media, schema) = match body {
         Body::Nothing => return None,
-        Body::Json(name) => ("application/json", reference(name)),
+        Body::Json(name) => ("application/json", schema_reference(name)),
         Body::Patch => (
             "application/openstack-images-v2.1-json-patch",
-            reference("patch"),
+            schema_reference("patch"),
         ),
         Body::Data => ("application/octet-stream", json!({})),
         Body::Lines => ("text/plain", json!({"type": "string"})),
@@ -104,30 +104,30 @@ fn content(body: Body) -> Option<Value> {
     Some(json!({ media: {"schema": schema} }))
 }
 
-fn reference(name: &str) -> Value {
+fn schema_reference(name: &str) -> Value {
     json!({"$ref": format!("#/components/schemas/{name}")})
 }
 
 /// Describes an error response in each format that `Accept` can select.
 fn error_response(status: u16) -> Value {
     json!({
-        "description": title(status),
+        "description": status_reason(status),
         "content": {
-            "application/json": {"schema": reference("error")},
+            "application/json": {"schema": schema_reference("error")},
             "text/plain": {"schema": {"type": "string"}},
             "text/html": {"schema": {"type": "string"}},
         },
     })
 }
 
-fn title(status: u16) -> &'static str {
+fn status_reason(status: u16) -> &'static str {
     let known = StatusCode::from_u16(status).ok();
     known
         .and_then(|status| status.canonical_reason())
         .unwrap_or("")
 }
 
-fn parameter(parameter: &Parameter) -> Value {
+fn describe_parameter(parameter: &Parameter) -> Value {
     let (location, name, description, schema) = match parameter {
         Parameter::Query(name, text) => ("query", name, text, json!({"type": "string"})),
         Parameter::Integer(name, text) => {
@@ -158,7 +158,7 @@ fn path_parameters(path: &str) -> Value {
 fn add_unversioned_paths(paths: &mut Map<String, Value>) {
     let json_response = |status: u16, schema: Value| {
         json!({
-            "description": title(status),
+            "description": status_reason(status),
             "content": {"application/json": {"schema": schema}},
         })
     };
@@ -167,7 +167,8 @@ fn add_unversioned_paths(paths: &mut Map<String, Value>) {
         paths.insert(path.to_owned(), json!({"get": get}));
     };
     for (path, status) in [("/", 300_u16), ("/versions", 200)] {
-        let responses = json!({status.to_string(): json_response(status, reference("versions"))});
+        let responses =
+            json!({status.to_string(): json_response(status, schema_reference("versions"))});
         add(path, "List the versions of the API", responses);
     }
     add(
@@ -187,33 +188,33 @@ mod tests {
     use glimpse_protocol::image_format::ImageFormatConfig;
 
     #[test]
-    fn every_method_of_every_route_is_described_and_nothing_else_is() {
+    fn described_operations_match_route_table() {
         let routed: BTreeSet<(String, &str)> = PATHS
             .iter()
             .flat_map(|path| {
-                let methods = Resource::find(path).unwrap().route.allow.split(", ");
+                let methods = Resource::from_path(path).unwrap().route.allow.split(", ");
                 methods.map(|method| (method.to_owned(), *path))
             })
             .collect();
-        let described: BTreeSet<(String, &str)> = operations::all()
+        let described: BTreeSet<(String, &str)> = operations::all_operations()
             .map(|op| (op.method.to_owned(), op.path))
             .collect();
         assert_eq!(described, routed);
         assert_eq!(
-            operations::all().count(),
+            operations::all_operations().count(),
             routed.len(),
             "one is described twice"
         );
     }
 
     #[test]
-    fn every_rule_is_one_of_the_policy_and_every_reference_leads_somewhere() {
-        for op in operations::all().filter(|op| !op.rule.is_empty()) {
+    fn openapi_references_resolve() {
+        for op in operations::all_operations().filter(|op| !op.rule.is_empty()) {
             let mut rules = glimpse_auth::policy::defaults::RULES.iter();
             assert!(rules.any(|rule| rule.name == op.rule), "{}", op.rule);
         }
         let schemas = Schemas::new(&ImageFormatConfig::default());
-        let document = document(&Config::default(), &schemas);
+        let document = build_document(&Config::default(), &schemas);
         let document: Value = serde_json::from_slice(&document).unwrap();
         let mut pending = vec![&document];
         while let Some(value) = pending.pop() {

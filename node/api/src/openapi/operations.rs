@@ -29,7 +29,7 @@ const MAX_STALE: Parameter = Header(
 /// The query parameter that applies a cache request to all nodes.
 const EVERYWHERE: Parameter = Query("everywhere", "true: apply to the caches of all nodes");
 
-pub(super) fn all() -> impl Iterator<Item = &'static Operation> {
+pub(super) fn all_operations() -> impl Iterator<Item = &'static Operation> {
     OPERATIONS.iter().chain(metadefs::OPERATIONS)
 }
 

@@ -3,11 +3,11 @@
 
 use serde_json::{Map, Value, json};
 
-use super::reference;
+use super::schema_reference;
 use crate::schemas::Schemas;
 
 /// Returns all component schemas by name. Slashes become dots, so `metadefs/tag` is `metadefs.tag`.
-pub(super) fn components(schemas: &Schemas) -> Value {
+pub(super) fn component_schemas(schemas: &Schemas) -> Value {
     let mut all = Map::new();
     for (name, document) in schemas.iter() {
         let name = name.replace('/', ".");
@@ -32,16 +32,16 @@ pub(super) fn components(schemas: &Schemas) -> Value {
 }
 
 /// Builds the schema of an object that has at least the `required` properties.
-fn object(required: &[&str], properties: Value) -> Value {
+fn object_schema(required: &[&str], properties: Value) -> Value {
     json!({"type": "object", "required": required, "properties": properties})
 }
 
 /// Builds the schema of an object with one property, which is required.
-fn wrapper(name: &str, property: Value) -> Value {
-    object(&[name], json!({name: property}))
+fn wrapper_schema(name: &str, property: Value) -> Value {
+    object_schema(&[name], json!({name: property}))
 }
 
-fn list(item: Value) -> Value {
+fn array_schema(item: Value) -> Value {
     json!({"type": "array", "items": item})
 }
 
@@ -49,13 +49,13 @@ fn edge_schemas() -> Value {
     let index = json!({"type": "integer", "minimum": 0});
     let chunks = json!({"type": "array", "items": index, "minItems": 1});
     json!({
-        "boot": wrapper("chunks", chunks.clone()),
-        "boot_set": wrapper("boots", list(chunks.clone())),
-        "hold": object(&["token", "expires_in"], json!({
+        "boot": wrapper_schema("chunks", chunks.clone()),
+        "boot_set": wrapper_schema("boots", array_schema(chunks.clone())),
+        "hold": object_schema(&["token", "expires_in"], json!({
             "token": {"type": "string"},
             "expires_in": {"type": "integer", "minimum": 0},
         })),
-        "tickets": wrapper("tickets", json!({
+        "tickets": wrapper_schema("tickets", json!({
             "type": "object",
             "maxProperties": 1024,
             "propertyNames": {"type": "string", "format": "uuid"},
@@ -65,10 +65,10 @@ fn edge_schemas() -> Value {
 }
 
 fn cache_schemas() -> Value {
-    let ids = list(json!({"type": "string", "format": "uuid"}));
-    let images = list(reference("cached_image"));
+    let ids = array_schema(json!({"type": "string", "format": "uuid"}));
+    let images = array_schema(schema_reference("cached_image"));
     json!({
-        "cached_image": object(&["image_id", "hits", "last_accessed", "last_modified", "size"], json!({
+        "cached_image": object_schema(&["image_id", "hits", "last_accessed", "last_modified", "size"], json!({
             "image_id": {"type": "string", "format": "uuid"},
             "hits": {"type": "integer"},
             "last_accessed": {"type": "number"},
@@ -78,37 +78,37 @@ fn cache_schemas() -> Value {
             "chunks": {"type": "integer"},
             "chunks_cached": {"type": "integer"},
             "pinned": {"type": "boolean"},
-            "nodes": list(json!({"type": "string"})),
+            "nodes": array_schema(json!({"type": "string"})),
         })),
-        "cache": object(&["cached_images", "queued_images"], json!({
+        "cache": object_schema(&["cached_images", "queued_images"], json!({
             "cached_images": images,
             "queued_images": ids,
             "partial_images": images,
-            "failed_images": list(json!({"type": "object"})),
+            "failed_images": array_schema(json!({"type": "object"})),
             "images_left_out": {"type": "integer"},
         })),
-        "cached_images": wrapper("cached_images", images.clone()),
-        "queued_images": wrapper("queued_images", ids.clone()),
-        "nodes": list(json!({"type": "string"})),
-        "explained": wrapper("explained", list(object(&["node", "image_id", "chunks"], json!({
+        "cached_images": wrapper_schema("cached_images", images.clone()),
+        "queued_images": wrapper_schema("queued_images", ids.clone()),
+        "nodes": array_schema(json!({"type": "string"})),
+        "explained": wrapper_schema("explained", array_schema(object_schema(&["node", "image_id", "chunks"], json!({
             "node": {"type": "string"},
             "image_id": {"type": "string"},
             "ended_at": {"type": "number"},
             "held": {"type": "integer"},
             "missed": {"type": "integer"},
             "error": {"type": "string"},
-            "chunks": list(object(&["first", "count", "state"], json!({
+            "chunks": array_schema(object_schema(&["first", "count", "state"], json!({
                 "first": {"type": "integer"},
                 "count": {"type": "integer"},
                 "state": {"type": "string"},
                 "from": {"type": "string"},
             }))),
         })))),
-        "pruned": object(&["total_files_pruned", "total_bytes_pruned"], json!({
+        "pruned": object_schema(&["total_files_pruned", "total_bytes_pruned"], json!({
             "total_files_pruned": {"type": "integer"},
             "total_bytes_pruned": {"type": "integer"},
         })),
-        "deleted": wrapper("num_deleted", json!({"type": "integer"})),
+        "deleted": wrapper_schema("num_deleted", json!({"type": "integer"})),
     })
 }
 
@@ -117,35 +117,35 @@ fn other_schemas() -> Value {
         "any": {},
         "null": {"type": "null"},
         "schema": {"type": "object"},
-        "error": object(&["message", "code", "title"], json!({
+        "error": object_schema(&["message", "code", "title"], json!({
             "message": {"type": "string"},
             "code": {"type": "string"},
             "title": {"type": "string"},
         })),
-        "versions": wrapper("versions", list(object(&["id", "status", "links"], json!({
+        "versions": wrapper_schema("versions", array_schema(object_schema(&["id", "status", "links"], json!({
             "id": {"type": "string"},
             "status": {"enum": ["CURRENT", "SUPPORTED"]},
             "links": {"type": "array"},
         })))),
-        "patch": list(object(&["op", "path"], json!({
+        "patch": array_schema(object_schema(&["op", "path"], json!({
             "op": {"enum": ["add", "remove", "replace"]},
             "path": {"type": "string"},
             "value": {},
         }))),
-        "import": object(&["method"], json!({
-            "method": object(&["name"], json!({
+        "import": object_schema(&["method"], json!({
+            "method": object_schema(&["name"], json!({
                 "name": {"type": "string"},
                 "uri": {"type": "string"},
                 "glance_region": {"type": "string"},
                 "glance_image_id": {"type": "string"},
                 "glance_service_interface": {"type": "string"},
             })),
-            "stores": list(json!({"type": "string"})),
+            "stores": array_schema(json!({"type": "string"})),
             "all_stores": {"type": "boolean"},
             "all_stores_must_succeed": {"type": "boolean"},
         })),
-        "image_tasks": wrapper("tasks", list(json!({"type": "object"}))),
-        "location": object(&["url"], json!({
+        "image_tasks": wrapper_schema("tasks", array_schema(json!({"type": "object"}))),
+        "location": object_schema(&["url"], json!({
             "url": {"type": "string"},
             "validation_data": {
                 "type": "object",
@@ -155,14 +155,14 @@ fn other_schemas() -> Value {
                 },
             },
         })),
-        "locations": list(object(&["url", "metadata"], json!({
+        "locations": array_schema(object_schema(&["url", "metadata"], json!({
             "url": {"type": "string"},
             "metadata": {"type": "object"},
         }))),
-        "new_member": wrapper("member", json!({"type": "string"})),
-        "member_status": wrapper("status", json!({"enum": ["accepted", "rejected", "pending"]})),
-        "import_methods": wrapper("import-methods", json!({"type": "object"})),
-        "stores": wrapper("stores", list(object(&["id"], json!({
+        "new_member": wrapper_schema("member", json!({"type": "string"})),
+        "member_status": wrapper_schema("status", json!({"enum": ["accepted", "rejected", "pending"]})),
+        "import_methods": wrapper_schema("import-methods", json!({"type": "object"})),
+        "stores": wrapper_schema("stores", array_schema(object_schema(&["id"], json!({
             "id": {"type": "string"},
             "description": {"type": "string"},
             "default": {"const": "true"},
@@ -171,18 +171,18 @@ fn other_schemas() -> Value {
             "weight": {"type": "integer"},
             "properties": {"type": "object"},
         })))),
-        "usage": wrapper("usage", json!({"type": "object"})),
-        "new_task": object(&["type", "input"], json!({
+        "usage": wrapper_schema("usage", json!({"type": "object"})),
+        "new_task": object_schema(&["type", "input"], json!({
             "type": {"type": "string"},
             "input": {"type": "object"},
         })),
-        "deleted_images": object(&["images"], json!({
-            "images": list(json!({
+        "deleted_images": object_schema(&["images"], json!({
+            "images": array_schema(json!({
                 "type": "object",
                 "required": ["id", "name", "owner", "size", "deleted_at", "kept_until"],
             })),
             "next": {"type": "string"},
         })),
-        "metadef_tags": wrapper("tags", list(wrapper("name", json!({"type": "string"})))),
+        "metadef_tags": wrapper_schema("tags", array_schema(wrapper_schema("name", json!({"type": "string"})))),
     })
 }

@@ -47,7 +47,7 @@ impl Decision {
         let applied = Some(app.registry.applied_index());
         if is_unchanged && self.checked_at != applied {
             let ReadGrant { image, recheck } = &self.grant;
-            let current = authorize::find_at(app, &self.context, &image.id.to_string(), now);
+            let current = authorize::find_image_at(app, &self.context, &image.id.to_string(), now);
             if current.is_ok_and(|current| current == *image) && recheck(app, &self.context, image)
             {
                 self.checked_at = applied;

@@ -56,7 +56,11 @@ pub(crate) struct Candidate {
 
 impl Candidate {
     /// Returns `None` unless the connection is repeating a show or a range request that could be prepared.
-    pub(crate) fn of(api: &Api, client: &Client, request: &Request<Body>) -> Option<Box<Self>> {
+    pub(crate) fn from_request(
+        api: &Api,
+        client: &Client,
+        request: &Request<Body>,
+    ) -> Option<Box<Self>> {
         if !client.count_repetition(request) {
             return None;
         }
@@ -86,15 +90,20 @@ impl Candidate {
     }
 
     /// Offers the connection a prepared read, if the finished response can be repeated.
-    pub(crate) fn offer(self, api: &Api, entry: &AccessLogEntry, response: Response) -> Response {
+    pub(crate) fn offer_prepared_read(
+        self,
+        api: &Api,
+        entry: &AccessLogEntry,
+        response: Response,
+    ) -> Response {
         let request = self.request.clone();
-        match (&entry.client, self.prepare(api, entry, &response)) {
+        match (&entry.client, self.prepare_read(api, entry, &response)) {
             (Some(client), Some(reads)) => client.offer(Box::new(reads), &request, response),
             _ => response,
         }
     }
 
-    fn prepare(
+    fn prepare_read(
         self,
         api: &Api,
         entry: &AccessLogEntry,
@@ -138,7 +147,7 @@ impl Candidate {
                 return None;
             }
             let mut json = Vec::with_capacity(length as usize);
-            image_view::write(&mut json, app, &context, image);
+            image_view::write_image(&mut json, app, &context, image);
             (json.len() as u64 == length).then(|| Content::Record(json.into()))?
         };
         let headers = self.request.headers();

@@ -44,7 +44,7 @@ impl PreparedRead for PreparedImageRead {
     ) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
             let served = {
-                let serving = pin!(self.serve_all(connection));
+                let serving = pin!(self.serve_repetitions(connection));
                 // Unwinding is safe, because the connection is closed afterwards.
                 AssertUnwindSafe(serving).catch_unwind().await
             };
@@ -58,7 +58,10 @@ impl PreparedRead for PreparedImageRead {
 
 impl PreparedImageRead {
     /// Responds to requests until one needs the usual handlers. Nothing is recorded of that one.
-    async fn serve_all(&mut self, mut connection: PreparedConnection<'_>) -> io::Result<()> {
+    async fn serve_repetitions(
+        &mut self,
+        mut connection: PreparedConnection<'_>,
+    ) -> io::Result<()> {
         let app = &*self.app;
         let empty = Bytes::new();
         while let Some(request) = connection.next_request().await? {

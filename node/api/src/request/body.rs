@@ -38,7 +38,7 @@ const DRAIN_LIMIT_FACTOR: usize = 8;
 /// # Errors
 /// 400 if the body is missing or not JSON, 413 if it is too large, 503 if the memory budget is exhausted, 408 if it is
 /// truncated or too slow.
-pub(crate) async fn json(
+pub(crate) async fn read_json(
     request: Request<Body>,
     app: &ApiState,
 ) -> ApiResult<(Value, MemoryReservation)> {
@@ -54,7 +54,7 @@ async fn read_bounded(
         return Err(ApiError::bad_request("Body expected in request."));
     }
     let mut reserved = memory.reservation();
-    let read = read(request.into_body(), limits.json_body_bytes, &mut reserved);
+    let read = read_bytes(request.into_body(), limits.json_body_bytes, &mut reserved);
     let timed_out = |_| incomplete_body_error("The request body did not arrive in time.");
     let read = timeout(limits.json_timeout, read).await;
     let bytes = read.map_err(timed_out)??;
@@ -69,7 +69,7 @@ async fn read_bounded(
     }
 }
 
-async fn read(
+async fn read_bytes(
     mut body: Body,
     limit: usize,
     reserved: &mut MemoryReservation,
@@ -86,7 +86,7 @@ async fn read(
         };
         length = length.saturating_add(data.len());
         if refused.is_none() {
-            refused = append(&mut bytes, &data, announced, limit, reserved).err();
+            refused = append_within_budget(&mut bytes, &data, announced, limit, reserved).err();
         }
         if refused.is_some() {
             // The body is rejected, so free the buffer and its memory reservation while the rest is discarded.
@@ -102,7 +102,7 @@ async fn read(
 
 /// Appends `data`, reserving memory from the budget before allocating it. A large body of known length is allocated in
 /// one step, because the budget does not account for buffers left behind by reallocation.
-fn append(
+fn append_within_budget(
     bytes: &mut Vec<u8>,
     data: &[u8],
     announced: Option<usize>,
@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     /// Reads a JSON body with an ample memory budget.
-    async fn json(request: Request<Body>, limits: &Limits) -> Result<Value, ApiError> {
+    async fn read_with_limits(request: Request<Body>, limits: &Limits) -> Result<Value, ApiError> {
         let read = read_bounded(request, limits, &MemoryBudget::new(64 << 20)).await;
         read.map(|(value, _)| value)
     }
@@ -170,33 +170,33 @@ mod tests {
         }
     }
 
-    async fn read(body: &'static str, limit: usize) -> Result<Value, u16> {
+    async fn read_test_body(body: &'static str, limit: usize) -> Result<Value, u16> {
         let request = Request::post("/")
             .header(header::CONTENT_LENGTH, body.len())
             .body(Body::from(body))
             .unwrap();
-        json(request, &limits(limit))
+        read_with_limits(request, &limits(limit))
             .await
             .map_err(|error| error.status.as_u16())
     }
 
     #[tokio::test]
-    async fn only_objects_and_arrays_are_taken() {
-        assert_eq!(read("{}", 10).await, Ok(serde_json::json!({})));
-        assert_eq!(read("[]", 10).await, Ok(serde_json::json!([])));
+    async fn scalar_json_bodies_are_rejected() {
+        assert_eq!(read_test_body("{}", 10).await, Ok(serde_json::json!({})));
+        assert_eq!(read_test_body("[]", 10).await, Ok(serde_json::json!([])));
         for text in ["", "1", "\"x\"", "null", "{", "{} x", "\u{0}"] {
-            assert_eq!(read(text, 10).await, Err(400), "{text}");
+            assert_eq!(read_test_body(text, 10).await, Err(400), "{text}");
         }
     }
 
     #[tokio::test]
-    async fn a_body_above_the_limit_is_413() {
-        assert!(read("[1,2,3,4,5]", 11).await.is_ok());
-        assert_eq!(read("[1,2,3,4,5]", 10).await, Err(413));
+    async fn oversized_body_gets_413() {
+        assert!(read_test_body("[1,2,3,4,5]", 11).await.is_ok());
+        assert_eq!(read_test_body("[1,2,3,4,5]", 10).await, Err(413));
     }
 
     #[tokio::test]
-    async fn a_body_in_many_pieces_is_put_together_and_bounded() {
+    async fn chunked_body_is_assembled_within_limit() {
         let pieces = |count: usize| {
             let pieces =
                 (0..count).map(|at| Ok::<_, std::io::Error>(if at == 0 { "[1" } else { ",1" }));
@@ -206,11 +206,17 @@ mod tests {
                 .body(Body::from_stream(stream::iter(pieces.chain(end))))
                 .unwrap()
         };
-        let read = json(pieces(5), &limits(11)).await.unwrap();
+        let read = read_with_limits(pieces(5), &limits(11)).await.unwrap();
         assert_eq!(read, serde_json::json!([1, 1, 1, 1, 1]));
-        assert_eq!(json(pieces(6), &limits(11)).await.unwrap_err().status, 413);
         assert_eq!(
-            json(pieces(1_000_000), &limits(11))
+            read_with_limits(pieces(6), &limits(11))
+                .await
+                .unwrap_err()
+                .status,
+            413
+        );
+        assert_eq!(
+            read_with_limits(pieces(1_000_000), &limits(11))
                 .await
                 .unwrap_err()
                 .status,
@@ -219,7 +225,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bodies_hold_no_more_memory_than_they_may() {
+    async fn bodies_respect_memory_budget() {
         let memory = MemoryBudget::new(4 * MAX_UNCOUNTED_BYTES);
         let limits = limits(4 * MAX_UNCOUNTED_BYTES);
         let piece = || Ok::<_, io::Error>(vec![b' '; 2 * MAX_UNCOUNTED_BYTES - 1]);
@@ -257,17 +263,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_body_that_breaks_off_is_408() {
+    async fn truncated_body_gets_408() {
         let cut = stream::iter([Ok("["), Err(std::io::Error::other("reset by peer"))]);
         let request = Request::post("/")
             .header(header::TRANSFER_ENCODING, "chunked")
             .body(Body::from_stream(cut))
             .unwrap();
-        assert_eq!(json(request, &limits(11)).await.unwrap_err().status, 408);
+        assert_eq!(
+            read_with_limits(request, &limits(11))
+                .await
+                .unwrap_err()
+                .status,
+            408
+        );
     }
 
     #[tokio::test]
-    async fn chunks_that_are_none_are_400() {
+    async fn malformed_chunks_get_400() {
         for (kind, status) in [
             (io::ErrorKind::InvalidInput, 400),
             (io::ErrorKind::InvalidData, 400),
@@ -279,12 +291,18 @@ mod tests {
                 .header(header::TRANSFER_ENCODING, "chunked")
                 .body(Body::from_stream(bad))
                 .unwrap();
-            assert_eq!(json(request, &limits(11)).await.unwrap_err().status, status);
+            assert_eq!(
+                read_with_limits(request, &limits(11))
+                    .await
+                    .unwrap_err()
+                    .status,
+                status
+            );
         }
     }
 
     #[tokio::test]
-    async fn a_body_that_does_not_come_is_408_and_closes() {
+    async fn stalled_body_gets_408() {
         let slow = stream::pending::<Result<&str, std::io::Error>>();
         let request = Request::post("/")
             .header(header::TRANSFER_ENCODING, "chunked")
@@ -294,7 +312,7 @@ mod tests {
             json_timeout: Duration::from_millis(10),
             ..limits(11)
         };
-        let error = json(request, &limits).await.unwrap_err();
+        let error = read_with_limits(request, &limits).await.unwrap_err();
         assert_eq!(error.status, 408);
         assert_eq!(
             error.headers,
@@ -303,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transfer_coding_counts_only_where_the_method_takes_a_body() {
+    fn body_detection_depends_on_method() {
         let mut headers = HeaderMap::new();
         assert!(!has_body(&Method::POST, &headers));
         headers.insert(header::TRANSFER_ENCODING, "chunked".parse().unwrap());

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_proxy_forwards_is_taken_only_if_a_link_can_be_made_of_it() {
+    fn invalid_forwarded_values_are_ignored() {
         let of = |sent: &[(&'static str, &'static str)]| {
             let mut headers = HeaderMap::new();
             for (name, value) in sent {

@@ -21,7 +21,7 @@ pub struct PreconditionFailed;
 /// Formats a record version as an `ETag`.
 fn etag(version: Version) -> HeaderValue {
     // The fallback is never used, because digits and quotes always form a valid header value.
-    HeaderValue::try_from(quoted(version)).unwrap_or(HeaderValue::from_static("\"0\""))
+    HeaderValue::try_from(quote_version(version)).unwrap_or(HeaderValue::from_static("\"0\""))
 }
 
 /// Sets the `ETag` of a response to a record version.
@@ -65,7 +65,7 @@ pub(crate) fn guarded_registry(
 ) -> Result<Registry, PreconditionFailed> {
     check_subresource_write(headers, image)?;
     Ok(match headers.get(header::IF_MATCH) {
-        Some(tags) if tags != "*" => registry.while_at(image.id, image.version),
+        Some(tags) if tags != "*" => registry.with_expected_version(image.id, image.version),
         Some(_) | None => registry.clone(),
     })
 }
@@ -76,7 +76,7 @@ pub(crate) fn check_subresource_write(
     headers: &HeaderMap,
     image: &Image,
 ) -> Result<(), PreconditionFailed> {
-    if conditional::if_match_holds(headers, Some(&quoted(image.version))) {
+    if conditional::if_match_holds(headers, Some(&quote_version(image.version))) {
         Ok(())
     } else {
         Err(PreconditionFailed)
@@ -87,10 +87,10 @@ fn evaluate_conditions(method: &Method, headers: &HeaderMap, version: Version) -
     if !is_conditional(headers) {
         return Condition::Proceed;
     }
-    conditional::evaluate(method, headers, Some(&quoted(version)))
+    conditional::evaluate(method, headers, Some(&quote_version(version)))
 }
 
-fn quoted(version: Version) -> String {
+fn quote_version(version: Version) -> String {
     format!("\"{version}\"")
 }
 
@@ -121,14 +121,14 @@ mod tests {
     }
 
     #[test]
-    fn the_etag_is_the_quoted_version() {
+    fn etag_is_quoted_version() {
         assert_eq!(etag(0), "\"0\"");
         assert_eq!(etag(1024), "\"1024\"");
         assert_eq!(etag(u64::MAX), "\"18446744073709551615\"");
     }
 
     #[test]
-    fn if_match_holds_for_the_version_and_for_any() {
+    fn if_match_accepts_version_or_wildcard() {
         for (value, holds) in [
             ("\"7\"", true),
             ("*", true),
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn if_none_match_is_304_for_reads_and_412_for_writes() {
+    fn if_none_match_status_depends_on_method() {
         for (value, matches) in [
             ("\"7\"", true),
             ("W/\"7\"", true),
@@ -161,13 +161,13 @@ mod tests {
     }
 
     #[test]
-    fn tags_are_found_over_several_lines() {
+    fn etags_match_across_header_lines() {
         let both = headers(&[(header::IF_MATCH, "\"1\""), (header::IF_MATCH, "\"7\"")]);
         assert_eq!(check_write(&both, 7), Ok(()));
     }
 
     #[test]
-    fn if_match_is_looked_at_first() {
+    fn if_match_is_evaluated_first() {
         let both = headers(&[
             (header::IF_MATCH, "\"8\""),
             (header::IF_NONE_MATCH, "\"7\""),

@@ -30,7 +30,7 @@ impl Age {
 
 /// Returns a registry view that includes every write acknowledged by any node, or a slightly stale view if the request
 /// allows it.
-pub(crate) async fn read(app: &ApiState, headers: &HeaderMap) -> ApiResult<(View, Age)> {
+pub(crate) async fn read_view(app: &ApiState, headers: &HeaderMap) -> ApiResult<(View, Age)> {
     match allowed_staleness(headers, app.config.limits.max_staleness) {
         None => Ok((app.registry.read().await?, Age::default())),
         Some(max_age) => read_within(&app.registry, max_age).await,
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_number_of_seconds_lets_an_answer_be_old() {
+    fn max_stale_requires_positive_seconds() {
         for (value, expected) in [
             ("max-stale=5", Some(5)),
             ("no-transform, Max-Stale = \"10\"", Some(10)),

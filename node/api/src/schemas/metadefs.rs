@@ -2,21 +2,25 @@
 
 use serde_json::{Value, json};
 
-use super::{collection, field, one_of};
+use super::{enum_field, paged_list_schema, typed_field};
 
 /// Returns all metadefs schema documents with their paths below `/v2/schemas/`.
-pub(super) fn documents() -> [(&'static str, Value); 10] {
-    let namespace = closed_schema("namespace", &["namespace"], namespace());
-    let object = closed_schema("object", &["name"], object());
-    let property = closed_schema("property", &["type", "title", "name"], property());
-    let unnamed = closed_schema("property", &["type", "title"], self::property());
-    let tag = closed_schema("tag", &["name"], tag());
-    let resource_type = closed_schema("resource_type_association", &["name"], resource_type());
-    let mut properties = collection("properties", Value::Null);
+pub(super) fn schema_documents() -> [(&'static str, Value); 10] {
+    let namespace = closed_schema("namespace", &["namespace"], namespace_fields());
+    let object = closed_schema("object", &["name"], object_fields());
+    let property = closed_schema("property", &["type", "title", "name"], property_fields());
+    let unnamed = closed_schema("property", &["type", "title"], self::property_fields());
+    let tag = closed_schema("tag", &["name"], tag_fields());
+    let resource_type = closed_schema(
+        "resource_type_association",
+        &["name"],
+        resource_type_fields(),
+    );
+    let mut properties = paged_list_schema("properties", Value::Null);
     properties["properties"]["properties"] =
         json!({"type": "object", "additionalProperties": unnamed});
-    let namespaces = collection("namespaces", namespace.clone());
-    let objects = collection("objects", object.clone());
+    let namespaces = paged_list_schema("namespaces", namespace.clone());
+    let objects = paged_list_schema("objects", object.clone());
     let with_objects = |schema| with_definitions(schema, object_definitions());
     let with_properties = |schema| with_definitions(schema, property_definitions());
     [
@@ -26,11 +30,11 @@ pub(super) fn documents() -> [(&'static str, Value); 10] {
         ("metadefs/object", with_objects(object)),
         ("metadefs/properties", with_properties(properties)),
         ("metadefs/property", with_properties(property)),
-        ("metadefs/tags", collection("tags", tag.clone())),
+        ("metadefs/tags", paged_list_schema("tags", tag.clone())),
         ("metadefs/tag", tag),
         (
             "metadefs/resource_types",
-            collection("resource_type_associations", resource_type.clone()),
+            paged_list_schema("resource_type_associations", resource_type.clone()),
         ),
         ("metadefs/resource_type", resource_type),
     ]
@@ -59,18 +63,18 @@ pub(crate) fn bodies() -> MetadefBodies {
             "required": ["name"],
         })
     };
-    let mut definition = property();
+    let mut definition = property_fields();
     definition["confidential"] = json!({"type": "boolean"});
     definition["items"]["additionalProperties"] = json!(false);
     let mut definitions = object_definitions();
     let properties = &mut definitions["property"]["additionalProperties"];
     properties["properties"] = definition.clone();
     properties["additionalProperties"] = json!(false);
-    let mut whole = namespace();
+    let mut whole = namespace_fields();
     for (part, properties) in [
-        ("objects", object()),
-        ("tags", tag()),
-        ("resource_type_associations", resource_type()),
+        ("objects", object_fields()),
+        ("tags", tag_fields()),
+        ("resource_type_associations", resource_type_fields()),
     ] {
         whole[part]["items"] = item(properties);
     }
@@ -80,18 +84,25 @@ pub(crate) fn bodies() -> MetadefBodies {
             closed_schema("namespace", &["namespace"], whole),
             definitions.clone(),
         ),
-        object: with_definitions(closed_schema("object", &["name"], object()), definitions),
+        object: with_definitions(
+            closed_schema("object", &["name"], object_fields()),
+            definitions,
+        ),
         property: with_definitions(
             closed_schema("property", &["type", "title", "name"], definition),
             property_definitions(),
         ),
-        tag: closed_schema("tag", &["name"], tag()),
+        tag: closed_schema("tag", &["name"], tag_fields()),
         tags: closed_schema(
             "tags",
             &["tags"],
             json!({"tags": {"type": "array", "items": tags}}),
         ),
-        resource_type: closed_schema("resource_type_association", &["name"], resource_type()),
+        resource_type: closed_schema(
+            "resource_type_association",
+            &["name"],
+            resource_type_fields(),
+        ),
     }
 }
 
@@ -110,11 +121,11 @@ fn with_definitions(mut schema: Value, definitions: Value) -> Value {
     schema
 }
 
-fn text(max_length: u32, description: &str) -> Value {
+fn text_field(max_length: u32, description: &str) -> Value {
     json!({"type": "string", "description": description, "maxLength": max_length})
 }
 
-fn time(description: &str) -> Value {
+fn timestamp_field(description: &str) -> Value {
     json!({
         "type": "string",
         "readOnly": true,
@@ -123,22 +134,22 @@ fn time(description: &str) -> Value {
     })
 }
 
-fn types() -> Value {
+fn json_type_names() -> Value {
     json!([
         "array", "boolean", "integer", "number", "object", "string", null
     ])
 }
 
-fn namespace() -> Value {
+fn namespace_fields() -> Value {
     json!({
-        "namespace": text(80, "The unique namespace text."),
-        "display_name": text(80, "The user friendly name for the namespace. Used by UI if available."),
-        "description": text(500, "Provides a user friendly description of the namespace."),
-        "visibility": one_of(&["public", "private"], "Scope of namespace accessibility."),
-        "protected": field("boolean", "If true, namespace will not be deletable."),
-        "owner": text(255, "Owner of the namespace."),
-        "created_at": time("Date and time of namespace creation"),
-        "updated_at": time("Date and time of the last namespace modification"),
+        "namespace": text_field(80, "The unique namespace text."),
+        "display_name": text_field(80, "The user friendly name for the namespace. Used by UI if available."),
+        "description": text_field(500, "Provides a user friendly description of the namespace."),
+        "visibility": enum_field(&["public", "private"], "Scope of namespace accessibility."),
+        "protected": typed_field("boolean", "If true, namespace will not be deletable."),
+        "owner": text_field(255, "Owner of the namespace."),
+        "created_at": timestamp_field("Date and time of namespace creation"),
+        "updated_at": timestamp_field("Date and time of the last namespace modification"),
         "schema": {"readOnly": true, "type": "string"},
         "self": {"readOnly": true, "type": "string"},
         "resource_type_associations": {
@@ -172,7 +183,7 @@ fn namespace() -> Value {
     })
 }
 
-fn object() -> Value {
+fn object_fields() -> Value {
     json!({
         "name": {"type": "string", "maxLength": 80},
         "description": {"type": "string"},
@@ -180,18 +191,18 @@ fn object() -> Value {
         "properties": {"$ref": "#/definitions/property"},
         "schema": {"readOnly": true, "type": "string"},
         "self": {"readOnly": true, "type": "string"},
-        "created_at": time("Date and time of object creation"),
-        "updated_at": time("Date and time of the last object modification"),
+        "created_at": timestamp_field("Date and time of object creation"),
+        "updated_at": timestamp_field("Date and time of the last object modification"),
     })
 }
 
-fn property() -> Value {
+fn property_fields() -> Value {
     json!({
         "name": {"type": "string", "maxLength": 80},
         "title": {"type": "string"},
         "description": {"type": "string"},
         "operators": {"type": "array", "items": {"type": "string"}},
-        "type": {"type": "string", "enum": types()},
+        "type": {"type": "string", "enum": json_type_names()},
         "required": {"$ref": "#/definitions/stringArray"},
         "minimum": {"type": "number"},
         "maximum": {"type": "number"},
@@ -204,7 +215,7 @@ fn property() -> Value {
         "items": {
             "type": "object",
             "properties": {
-                "type": {"type": "string", "enum": types()},
+                "type": {"type": "string", "enum": json_type_names()},
                 "enum": {"type": "array"},
             },
         },
@@ -215,15 +226,15 @@ fn property() -> Value {
     })
 }
 
-fn tag() -> Value {
+fn tag_fields() -> Value {
     json!({
         "name": {"type": "string", "maxLength": 80},
-        "created_at": time("Date and time of tag creation"),
-        "updated_at": time("Date and time of the last tag modification"),
+        "created_at": timestamp_field("Date and time of tag creation"),
+        "updated_at": timestamp_field("Date and time of the last tag modification"),
     })
 }
 
-fn resource_type() -> Value {
+fn resource_type_fields() -> Value {
     json!({
         "name": {
             "type": "string",
@@ -249,14 +260,14 @@ fn resource_type() -> Value {
                             remove the ambiguity.",
             "maxLength": 80,
         },
-        "created_at": time("Date and time of resource type association"),
-        "updated_at": time("Date and time of the last resource type association modification"),
+        "created_at": timestamp_field("Date and time of resource type association"),
+        "updated_at": timestamp_field("Date and time of the last resource type association modification"),
     })
 }
 
 /// Returns the `definitions` section for schemas that embed property definitions, namely namespaces and objects.
 fn object_definitions() -> Value {
-    let mut definitions = numbers();
+    let mut definitions = integer_definitions();
     definitions["stringArray"] =
         json!({"type": "array", "items": {"type": "string"}, "uniqueItems": true});
     definitions["property"] = json!({
@@ -264,7 +275,7 @@ fn object_definitions() -> Value {
         "additionalProperties": {
             "type": "object",
             "required": ["title", "type"],
-            "properties": property(),
+            "properties": property_fields(),
         },
     });
     definitions
@@ -272,7 +283,7 @@ fn object_definitions() -> Value {
 
 /// Returns the `definitions` section for the schema of a single property.
 fn property_definitions() -> Value {
-    let mut definitions = numbers();
+    let mut definitions = integer_definitions();
     definitions["stringArray"] = json!({
         "type": "array",
         "items": {"type": "string"},
@@ -282,7 +293,7 @@ fn property_definitions() -> Value {
     definitions
 }
 
-fn numbers() -> Value {
+fn integer_definitions() -> Value {
     json!({
         "positiveInteger": {"type": "integer", "minimum": 0},
         "positiveIntegerDefault0": {

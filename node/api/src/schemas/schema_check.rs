@@ -8,8 +8,8 @@ use serde_json::{Map, Value};
 use crate::ApiResult;
 
 /// Validates `value` against `schema`, or fails with 400. References are resolved against the schema's `definitions`.
-pub(crate) fn check(schema: &Value, value: &Value) -> ApiResult<()> {
-    RootSchema(schema).check(schema, value, "")
+pub(crate) fn validate_body(schema: &Value, value: &Value) -> ApiResult<()> {
+    RootSchema(schema).check_value(schema, value, "")
 }
 
 struct RootSchema<'s>(&'s Value);
@@ -17,25 +17,25 @@ struct RootSchema<'s>(&'s Value);
 impl RootSchema<'_> {
     /// Fails with a message that says where and how the body violates the schema.
     fn reject_body(&self, cause: String) -> ApiResult<()> {
-        let name = text(self.0, "name");
+        let name = string_field(self.0, "name");
         let message = format!("Provided object does not match schema '{name}': {cause}");
         Err(ApiError::bad_request(message))
     }
 
-    fn check(&self, schema: &Value, value: &Value, at: &str) -> ApiResult<()> {
-        if let Some(name) = text(schema, "$ref").strip_prefix("#/definitions/") {
+    fn check_value(&self, schema: &Value, value: &Value, at: &str) -> ApiResult<()> {
+        if let Some(name) = string_field(schema, "$ref").strip_prefix("#/definitions/") {
             let definition = self.0["definitions"].get(name);
-            return definition.map_or(Ok(()), |schema| self.check(schema, value, at));
+            return definition.map_or(Ok(()), |schema| self.check_value(schema, value, at));
         }
-        for part in list(schema, "allOf") {
-            self.check(part, value, at)?;
+        for part in array_field(schema, "allOf") {
+            self.check_value(part, value, at)?;
         }
         let mismatch = |problem: &str| format!("{at}{} {problem}", quote_value(value));
-        let kind = text(schema, "type");
+        let kind = string_field(schema, "type");
         if !kind.is_empty() && !has_type(kind, value) {
             return self.reject_body(mismatch(&format!("is not of type '{kind}'")));
         }
-        let allowed = list(schema, "enum");
+        let allowed = array_field(schema, "enum");
         if !allowed.is_empty() && !allowed.contains(value) {
             let allowed = Value::from(allowed.to_vec());
             return self.reject_body(mismatch(&format!("is not one of {allowed}")));
@@ -81,7 +81,11 @@ impl RootSchema<'_> {
             return Ok(());
         };
         for (index, value) in items.iter().enumerate() {
-            self.check(item, value, &format!("{}[{index}]: ", trimmed(at)))?;
+            self.check_value(
+                item,
+                value,
+                &format!("{}[{index}]: ", strip_trailing_colon(at)),
+            )?;
         }
         Ok(())
     }
@@ -92,7 +96,10 @@ impl RootSchema<'_> {
         members: &Map<String, Value>,
         at: &str,
     ) -> ApiResult<()> {
-        for name in list(schema, "required").iter().filter_map(Value::as_str) {
+        for name in array_field(schema, "required")
+            .iter()
+            .filter_map(Value::as_str)
+        {
             if !members.contains_key(name) {
                 return self.reject_body(format!("{at}'{name}' is a required property"));
             }
@@ -109,14 +116,18 @@ impl RootSchema<'_> {
                 (None, Some(additional)) => additional,
                 (None, None) => continue,
             };
-            self.check(schema, value, &format!("{}.{name}: ", trimmed(at)))?;
+            self.check_value(
+                schema,
+                value,
+                &format!("{}.{name}: ", strip_trailing_colon(at)),
+            )?;
         }
         Ok(())
     }
 }
 
 /// Strips the trailing colon from `at`, the prefix of an error message that says which part of the body is wrong.
-fn trimmed(at: &str) -> &str {
+fn strip_trailing_colon(at: &str) -> &str {
     at.strip_suffix(": ").unwrap_or(at)
 }
 
@@ -141,11 +152,11 @@ fn quote_value(value: &Value) -> String {
     value.to_string().chars().take(MAX_QUOTED_CHARS).collect()
 }
 
-fn text<'v>(value: &'v Value, name: &str) -> &'v str {
+fn string_field<'v>(value: &'v Value, name: &str) -> &'v str {
     value.get(name).and_then(Value::as_str).unwrap_or_default()
 }
 
-fn list<'v>(value: &'v Value, name: &str) -> &'v [Value] {
+fn array_field<'v>(value: &'v Value, name: &str) -> &'v [Value] {
     match value.get(name) {
         Some(Value::Array(items)) => items,
         _ => &[],
@@ -178,13 +189,13 @@ mod tests {
     }
 
     #[test]
-    fn what_a_schema_says_is_held_to() {
+    fn schema_keywords_are_enforced() {
         for good in [
             json!({"name": "ééé"}),
             json!({"name": "", "kind": "a", "count": 0, "any": [{}]}),
             json!({"name": "n", "count": 2.0, "list": ["a", "b"], "map": {"k": {"x": 1}}}),
         ] {
-            assert_eq!(check(&schema(), &good), Ok(()), "{good}");
+            assert_eq!(validate_body(&schema(), &good), Ok(()), "{good}");
         }
         for (bad, cause) in [
             (json!({}), "'name' is a required property"),
@@ -203,7 +214,7 @@ mod tests {
             (json!({"name": "n", "list": [1]}), ".list[0]: 1 is not"),
             (json!({"name": "n", "map": {"k": {}}}), ".map.k: 'x' is a"),
         ] {
-            let refused = check(&schema(), &bad).unwrap_err().message;
+            let refused = validate_body(&schema(), &bad).unwrap_err().message;
             assert!(refused.contains(cause), "{bad}: {refused}");
             assert!(refused.starts_with("Provided object does not match schema 'thing': "));
         }

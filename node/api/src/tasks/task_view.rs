@@ -29,8 +29,8 @@ pub(crate) fn render_summary(task: &Task) -> Map<String, Value> {
 pub(crate) fn render_full(task: &Task) -> Value {
     let mut rendered = render_summary(task);
     let mut put = |key: &str, value: Value| rendered.insert(key.to_owned(), value);
-    put("input", input(task));
-    put("result", result(task));
+    put("input", render_input(task));
+    put("result", render_result(task));
     put("message", task.message.as_str().into());
     put("image_id", task.image.to_string().into());
     if let Some(request) = &task.made.request {
@@ -49,32 +49,32 @@ pub(crate) fn render_row(task: &Task) -> Value {
         "type": task.made.kind.as_str(),
         "status": task.status.as_str(),
         "owner": task.made.owner,
-        "expires_at": task.expires_at.map(micros),
-        "created_at": micros(task.created_at),
-        "updated_at": micros(task.updated_at),
+        "expires_at": task.expires_at.map(format_with_micros),
+        "created_at": format_with_micros(task.created_at),
+        "updated_at": format_with_micros(task.updated_at),
         "deleted_at": null,
         "deleted": false,
         "image_id": task.image.to_string(),
         "request_id": task.made.request,
         "user_id": task.made.user,
-        "input": input(task),
-        "result": result(task),
+        "input": render_input(task),
+        "result": render_result(task),
         "message": task.message,
     })
 }
 
-fn input(task: &Task) -> Value {
+fn render_input(task: &Task) -> Value {
     serde_json::from_str(&task.made.input).unwrap_or_default()
 }
 
-fn result(task: &Task) -> Value {
+fn render_result(task: &Task) -> Value {
     match task.status {
         TaskStatus::Success => json!({"image_id": task.image.to_string()}),
         TaskStatus::Pending | TaskStatus::Processing | TaskStatus::Failure => Value::Null,
     }
 }
 
-fn micros(time: Timestamp) -> String {
+fn format_with_micros(time: Timestamp) -> String {
     let seconds = timestamp::text(time);
     format!(
         "{}.{:06}",

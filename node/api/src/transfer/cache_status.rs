@@ -43,7 +43,7 @@ pub(crate) fn header_value(
         }
         ChunkDigests::Coming(_) => return Some(HeaderValue::from_static("glimpse; fwd=miss")),
     };
-    let held = if locations.are_near() {
+    let held = if locations.is_first_local() {
         wanted.len()
     } else {
         app.cache.count_held(&wanted)

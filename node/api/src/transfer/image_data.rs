@@ -54,7 +54,7 @@ pub(crate) async fn start_upload(
     request: Request<Body>,
 ) -> ApiResult {
     if resumable::is_requested(request.headers()) {
-        return Box::pin(resumable::create(app, context, id, request)).await;
+        return Box::pin(resumable::create_upload(app, context, id, request)).await;
     }
     upload(app, context, id, request).await
 }
@@ -66,17 +66,17 @@ pub async fn upload(
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
-    receive(app, context, id, request, UploadTarget::Store).await
+    receive_upload(app, context, id, request, UploadTarget::Store).await
 }
 
 /// `PUT /v2/images/{id}/stage`: uploads data to the staging area for a later import.
-pub(crate) async fn stage(
+pub(crate) async fn stage_image_data(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
-    receive(app, context, id, request, UploadTarget::Staging).await
+    receive_upload(app, context, id, request, UploadTarget::Staging).await
 }
 
 /// The destination of an upload.
@@ -86,7 +86,7 @@ pub(crate) enum UploadTarget {
     Staging,
 }
 
-async fn receive(
+async fn receive_upload(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
@@ -126,7 +126,7 @@ pub(crate) async fn store_upload(
     match upload::run(Arc::clone(app), job, accepted.slot).await {
         Ok(()) => Ok(StatusCode::NO_CONTENT.into_response()),
         Err(error) if is_staged => Err(with_connection_close(staging_error(app, error, id))),
-        Err(error) => Err(with_connection_close(ApiError::of_upload(error, id))),
+        Err(error) => Err(with_connection_close(ApiError::from_upload(error, id))),
     }
 }
 
@@ -166,7 +166,7 @@ pub(crate) async fn accept_upload(
         UploadTarget::Store => ("upload_image", Status::Saving),
         UploadTarget::Staging => ("modify_image", Status::Uploading),
     };
-    let image = authorize::find_allowed(app, context, id, rule).await?;
+    let image = authorize::find_allowed_image(app, context, id, rule).await?;
     let registry = precondition::guarded_registry(&app.registry, headers, &image)?;
     let store = match target {
         UploadTarget::Store => target_store(app, headers)?,
@@ -193,7 +193,7 @@ pub(crate) async fn accept_upload(
         // The signature of staged data is verified during import.
         UploadTarget::Staging => None,
     };
-    let slot = upload_permit(app, context)?;
+    let slot = take_upload_permit(app, context)?;
     let stores = std::slice::from_ref(&store.name);
     ensure_trust(app, context, headers, &image, stores).await;
     Ok(AcceptedUpload {
@@ -207,7 +207,7 @@ pub(crate) async fn accept_upload(
 }
 
 /// Takes an upload permit, or fails with 503 if the node or the project is at its limit.
-pub(crate) fn upload_permit(app: &ApiState, context: &Context) -> ApiResult<Slot> {
+pub(crate) fn take_upload_permit(app: &ApiState, context: &Context) -> ApiResult<Slot> {
     let slot = app.upload_slots.take(context.project_id.as_deref());
     slot.map_err(|exhausted| {
         app.metrics.refuse_upload("slots");
@@ -296,8 +296,8 @@ async fn authorize_download(
     prefer: &[String],
     grant: &mut Option<ReadGrant>,
 ) -> ApiResult<(Arc<Image>, staleness::Age, HeaderMap)> {
-    let (view, age) = staleness::read(app, headers).await?;
-    let image = authorize::find(&view, context, id)?;
+    let (view, age) = staleness::read_view(app, headers).await?;
+    let image = authorize::find_visible_image(&view, context, id)?;
     let issuer = tickets::is_requested(app, headers).then(|| TicketIssuer::new(app, view));
     check_download_access(app, context, &image, prefer)?;
     let wants_continuation = continuation::is_requested(app, headers);
@@ -337,13 +337,13 @@ fn check_download_access(
     image: &Image,
     prefer: &[String],
 ) -> ApiResult<()> {
-    authorize::check(&app.policy, "download_image", context, image)?;
+    authorize::check_policy(&app.policy, "download_image", context, image)?;
     if !prefer.is_empty() {
-        authorize::check(&app.policy, "download_from_store", context, image)?;
+        authorize::check_policy(&app.policy, "download_from_store", context, image)?;
     }
     check_not_deactivated(context, image)?;
     let unknown = prefer.iter().find(|name| app.stores.get(name).is_none());
-    unknown.map_or(Ok(()), |name| Err(unknown_store(name)))
+    unknown.map_or(Ok(()), |name| Err(unknown_store_error(name)))
 }
 
 /// Fails with 403 if the image is deactivated and the caller is not an admin.
@@ -378,7 +378,10 @@ fn target_store(app: &ApiState, headers: &HeaderMap) -> ApiResult<NamedStore> {
         Some(value) => String::from_utf8_lossy(value.as_bytes()).into_owned(),
         None => app.stores.default.clone(),
     };
-    let store = app.stores.get(&name).ok_or_else(|| unknown_store(&name))?;
+    let store = app
+        .stores
+        .get(&name)
+        .ok_or_else(|| unknown_store_error(&name))?;
     if !store.store.capabilities().writable {
         return Err(ApiError::new(
             StatusCode::GONE,
@@ -388,14 +391,14 @@ fn target_store(app: &ApiState, headers: &HeaderMap) -> ApiResult<NamedStore> {
     Ok(store.clone())
 }
 
-fn unknown_store(name: &str) -> ApiError {
+fn unknown_store_error(name: &str) -> ApiError {
     ApiError::bad_request(format!("store {name:?} is not configured"))
 }
 
 /// Returns the upload size declared by `x-openstack-image-size` or `Content-Length`. If both are present, they must
 /// agree.
 fn declared_size(headers: &HeaderMap) -> ApiResult<Option<u64>> {
-    let read = |name| byte_count(headers, name);
+    let read = |name| parse_byte_count(headers, name);
     match (read("x-openstack-image-size")?, read("content-length")?) {
         (Some(declared), Some(length)) if declared != length => {
             Err(ApiError::bad_request(format!(
@@ -407,7 +410,7 @@ fn declared_size(headers: &HeaderMap) -> ApiResult<Option<u64>> {
 }
 
 /// Parses a header's value as a byte count.
-pub(crate) fn byte_count(headers: &HeaderMap, name: &str) -> ApiResult<Option<u64>> {
+pub(crate) fn parse_byte_count(headers: &HeaderMap, name: &str) -> ApiResult<Option<u64>> {
     let Some(value) = headers.get(name) else {
         return Ok(None);
     };

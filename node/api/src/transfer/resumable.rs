@@ -66,7 +66,7 @@ fn is_supported_version(headers: &HeaderMap) -> bool {
 }
 
 /// `PUT /v2/images/{id}/file` with `Upload-Complete`.
-pub(crate) async fn create(
+pub(crate) async fn create_upload(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
@@ -75,13 +75,13 @@ pub(crate) async fn create(
     let base = app.base_url(request.headers());
     let (head, body) = request.into_parts();
     let part = PartHeaders::parse(&head, 0);
-    let (upload, signature, slot) = match begin(app, context, id, &head, &part).await {
+    let (upload, signature, slot) = match begin_upload(app, context, id, &head, &part).await {
         Ok(begun) => begun,
         Err(error) => return reject_unread_body(app, context, error, body, part.expects_continue),
     };
     let url = upload_url(&base, upload.image, upload.upload);
     send_interim_response(&app.config, &head, &url).await;
-    let append = part.append(0, signature);
+    let append = part.into_append_request(0, signature);
     let outcome = resumable::append(Arc::clone(app), upload, append, body, slot).await;
     let outcome = outcome.map_err(|error| with_connection_close(staging_error(app, error, id)))?;
     append_response(&app.config, outcome, 0, Some(&url))
@@ -102,7 +102,7 @@ async fn send_interim_response(config: &Config, head: &Parts, url: &str) {
         let limits = new_upload_limits(config);
         let limits = limits.to_str().unwrap_or_default();
         client
-            .interim(format!(
+            .send_interim(format!(
                 "HTTP/1.1 104 Upload Resumption Supported\r\nLocation: {url}\r\n\
                  Upload-Limit: {limits}\r\nUpload-Draft-Interop-Version: {INTEROP_VERSION}\r\n\r\n"
             ))
@@ -111,7 +111,7 @@ async fn send_interim_response(config: &Config, head: &Parts, url: &str) {
 }
 
 /// Runs all checks needed before a resumable upload starts, and then starts it.
-async fn begin(
+async fn begin_upload(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
@@ -127,7 +127,7 @@ async fn begin(
     let accepted =
         image_data::accept_upload(app, context, id, &head.headers, length, UploadTarget::Store)
             .await?;
-    part.check(&app.config)?;
+    part.validate_part(&app.config)?;
     // Resumable uploads stay open for a long time, so one owner may use only about three quarters of the node's limit.
     let (parts, limit) = (&app.staging.parts, app.config.limits.resumable_uploads);
     let owner = accepted.image.attributes.owner.as_deref();
@@ -156,15 +156,15 @@ pub(crate) async fn handle_request(
         // Rewrite the path to start with `/v2/`, because the client may have selected the API version in another way.
         let path = format!("/v2/images/{id}/uploads/{name}");
         let mut request = request;
-        *request.uri_mut() = path.parse().map_err(|_| no_upload())?;
+        *request.uri_mut() = path.parse().map_err(|_| upload_not_found())?;
         return cluster.relay(node, request).await.map_err(|error| {
             tracing::warn!(image.id = id, peer.id = node, %error, "cannot forward a request to the upload's node");
             with_connection_close(ApiError::unavailable("The node that has this upload is unreachable. Retry later."))
         });
     }
     match *request.method() {
-        Method::PATCH => append(app, context, id, name, request).await,
-        Method::DELETE => cancel(app, context, id, name, request.headers()).await,
+        Method::PATCH => append_part(app, context, id, name, request).await,
+        Method::DELETE => cancel_upload(app, context, id, name, request.headers()).await,
         _ => upload_status(app, context, id, name).await,
     }
 }
@@ -180,7 +180,7 @@ async fn owning_node(app: &ApiState, id: &str, name: &str) -> ApiResult<Option<u
 }
 
 /// `PATCH`: appends a part to an upload.
-async fn append(
+async fn append_part(
     app: &Arc<ApiState>,
     context: &Arc<Context>,
     id: &str,
@@ -208,12 +208,12 @@ async fn append(
         if fields::boolean(&head.headers, &COMPLETE).is_none() {
             return Err(ApiError::bad_request("Upload-Complete must be ?0 or ?1"));
         }
-        let (image, found) = find(app, context, id, name).await?;
+        let (image, found) = find_upload(app, context, id, name).await?;
         precondition::check_subresource_write(&head.headers, &image)?;
         if part.length.clone()?.is_none() && part.is_delta {
             return Err(ApiError::bad_request("A delta requires Upload-Length."));
         }
-        part.check(&app.config)?;
+        part.validate_part(&app.config)?;
         // An image's signature covers all its data, so fetch the certificate only for the last part, with its token.
         let signature = match &found {
             FoundUpload::Open(_) if part.complete => {
@@ -222,7 +222,7 @@ async fn append(
             }
             FoundUpload::Open(_) | FoundUpload::Ended(_) => None,
         };
-        let slot = image_data::upload_permit(app, context)?;
+        let slot = image_data::take_upload_permit(app, context)?;
         let signature = signature.map(|(_, signature)| signature);
         Ok((offset, found, signature, slot))
     };
@@ -230,7 +230,7 @@ async fn append(
         Ok(accepted) => accepted,
         Err(error) => return reject_unread_body(app, context, error, body, part.expects_continue),
     };
-    let append = part.append(offset, signature);
+    let append = part.into_append_request(offset, signature);
     let outcome = match found {
         FoundUpload::Open(part) if append.is_delta => {
             let rest = offset..append.length.unwrap_or_default();
@@ -263,7 +263,7 @@ async fn append(
 
 /// `GET` and `HEAD`: reports an upload's offset and whether it is complete.
 async fn upload_status(app: &ApiState, context: &Context, id: &str, name: &str) -> ApiResult {
-    let (image, found) = find(app, context, id, name).await?;
+    let (image, found) = find_upload(app, context, id, name).await?;
     let state = match &found {
         FoundUpload::Open(part) => resumable::current_state(part).await,
         FoundUpload::Ended(state) => state.clone(),
@@ -286,20 +286,20 @@ async fn upload_status(app: &ApiState, context: &Context, id: &str, name: &str) 
 }
 
 /// `DELETE`: cancels an upload.
-async fn cancel(
+async fn cancel_upload(
     app: &ApiState,
     context: &Context,
     id: &str,
     name: &str,
     headers: &HeaderMap,
 ) -> ApiResult {
-    let (image, found) = find(app, context, id, name).await?;
+    let (image, found) = find_upload(app, context, id, name).await?;
     precondition::check_subresource_write(headers, &image)?;
     let cancelled = match found {
         FoundUpload::Open(part) => resumable::cancel(app, &part).await,
         FoundUpload::Ended(_) => Ok(false),
     };
-    if cancelled.map_err(|error| ApiError::of_upload(error, id))? {
+    if cancelled.map_err(|error| ApiError::from_upload(error, id))? {
         Ok(responses::no_content())
     } else {
         Err(ApiError::conflict("The upload has already ended.")
@@ -313,23 +313,23 @@ pub(crate) fn new_upload_limits(config: &Config) -> HeaderValue {
 }
 
 /// Looks up the upload named in the path, checking that the caller may upload to the image.
-async fn find(
+async fn find_upload(
     app: &ApiState,
     context: &Context,
     id: &str,
     name: &str,
 ) -> ApiResult<(Arc<Image>, FoundUpload)> {
-    let image = authorize::find_allowed(app, context, id, "upload_image").await?;
+    let image = authorize::find_allowed_image(app, context, id, "upload_image").await?;
     let wanted = match name {
         CURRENT => None,
-        name => Some(parse_upload_id(name).ok_or_else(no_upload)?),
+        name => Some(parse_upload_id(name).ok_or_else(upload_not_found)?),
     };
     let found = resumable::find(app, &image, wanted).await;
-    let found = found.map_err(|error| ApiError::of_upload(error, id))?;
-    Ok((image, found.ok_or_else(no_upload)?))
+    let found = found.map_err(|error| ApiError::from_upload(error, id))?;
+    Ok((image, found.ok_or_else(upload_not_found)?))
 }
 
-fn no_upload() -> ApiError {
+fn upload_not_found() -> ApiError {
     ApiError::not_found("The image has no such upload.")
 }
 
@@ -398,7 +398,7 @@ impl PartHeaders {
     }
 
     /// Checks that `x-glimpse-hashes`, if sent, is well-formed, and that this part is neither too large nor too small.
-    fn check(&self, config: &Config) -> ApiResult<()> {
+    fn validate_part(&self, config: &Config) -> ApiResult<()> {
         if self.expected == Some(None) {
             return Err(ApiError::bad_request(format!(
                 "{} must be md5=HEX, optionally followed by other hashes, separated by commas",
@@ -420,7 +420,7 @@ impl PartHeaders {
         Ok(())
     }
 
-    fn append(self, offset: u64, signature: Option<Arc<Signature>>) -> AppendRequest {
+    fn into_append_request(self, offset: u64, signature: Option<Arc<Signature>>) -> AppendRequest {
         AppendRequest {
             expects_continue: self.expects_continue,
             offset,
@@ -430,7 +430,7 @@ impl PartHeaders {
             signature,
             expected: self.expected.flatten(),
             is_delta: self.is_delta,
-            tell: |error| to_failure(ApiError::of_upload(error, "of the upload")),
+            tell: |error| to_failure(ApiError::from_upload(error, "of the upload")),
         }
     }
 }
@@ -490,7 +490,7 @@ fn append_response(
             (ApiError::bad_request(text), false)
         }
         AppendOutcome::Over => (ApiError::conflict("The upload is complete."), false),
-        AppendOutcome::Gone => (no_upload(), true),
+        AppendOutcome::Gone => (upload_not_found(), true),
     };
     let mut error = with_connection_close(error).with_header(COMPLETE, complete_header(complete));
     if let Some(url) = location.filter(|_| !complete) {

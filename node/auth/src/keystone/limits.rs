@@ -74,7 +74,7 @@ impl Keystone {
     /// Returns a project's limits, falling back to the registered defaults. The service user needs a system-scoped role
     /// to read them.
     pub async fn limits(&self, project: &str) -> Result<Limits, Error> {
-        self.track_health(self.project_limits(project).await)
+        self.track_health(self.fetch_project_limits(project).await)
     }
 
     /// Returns this service's ID in Keystone and the region whose limits apply. An empty region means any.
@@ -82,18 +82,20 @@ impl Keystone {
         let kind = &self.service_type;
         let services = match self.limits_endpoint.as_deref() {
             None => {
-                let found: Catalog = self.read(&self.project_token, "/auth/catalog").await?;
+                let found: Catalog = self
+                    .fetch_json(&self.project_token, "/auth/catalog")
+                    .await?;
                 found.catalog
             }
             // Search `/services`, because Keystone returns no catalog at `/auth/catalog` for a system-scoped token.
             Some("") => {
                 let path = format!("/services?type={}", url_encode(kind));
-                let found: Services = self.read(&self.system_token, &path).await?;
+                let found: Services = self.fetch_json(&self.system_token, &path).await?;
                 found.services
             }
             Some(id) => {
                 let path = format!("/endpoints/{}", url_encode(id));
-                let EndpointBody { endpoint } = self.read(&self.system_token, &path).await?;
+                let EndpointBody { endpoint } = self.fetch_json(&self.system_token, &path).await?;
                 return Ok((endpoint.service_id, endpoint.region_id.unwrap_or_default()));
             }
         };
@@ -107,7 +109,7 @@ impl Keystone {
         }
         if self.limits_endpoint.is_some() {
             let path = format!("/endpoints?service_id={}", url_encode(&service.id));
-            let found: Result<Endpoints, _> = self.read(&self.system_token, &path).await;
+            let found: Result<Endpoints, _> = self.fetch_json(&self.system_token, &path).await;
             // An account that may not list endpoints gets the limits of all regions.
             if !matches!(found, Err(Error::Refused(_))) {
                 service.endpoints = found?.endpoints;
@@ -117,14 +119,14 @@ impl Keystone {
         Ok((service.id, region))
     }
 
-    async fn project_limits(&self, project: &str) -> Result<Limits, Error> {
+    async fn fetch_project_limits(&self, project: &str) -> Result<Limits, Error> {
         let (service_id, own_region) = self.find_service().await?;
         let (service, project) = (url_encode(&service_id), url_encode(project));
         let registered = format!("/registered_limits?service_id={service}");
         let overrides = format!("/limits?service_id={service}&project_id={project}");
         let (RegisteredLimits { registered_limits }, ProjectLimits { limits }) = tokio::try_join!(
-            self.read(&self.system_token, &registered),
-            self.read(&self.system_token, &overrides)
+            self.fetch_json(&self.system_token, &registered),
+            self.fetch_json(&self.system_token, &overrides)
         )?;
         // Like oslo.limit, ignore limits without a region, unless that would leave every project with no quota at all.
         let region = registered_limits
@@ -143,8 +145,12 @@ impl Keystone {
 
     /// Fetches and parses a resource using `account`. The catalog needs a project-scoped token, and the limits of all
     /// projects need a system-scoped one.
-    async fn read<T: DeserializeOwned>(&self, account: &OwnToken, path: &str) -> Result<T, Error> {
-        let response = self.get(account, path, &[]).await?;
+    async fn fetch_json<T: DeserializeOwned>(
+        &self,
+        account: &OwnToken,
+        path: &str,
+    ) -> Result<T, Error> {
+        let response = self.get_as_account(account, path, &[]).await?;
         if response.status == StatusCode::FORBIDDEN {
             return Err(Error::Refused(response.status));
         }

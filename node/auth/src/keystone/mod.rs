@@ -184,7 +184,9 @@ impl Keystone {
             (SUBJECT_TOKEN, token.clone()),
             (ACCESS_RULES, HeaderValue::from_static("1")),
         ];
-        let response = self.get(&self.project_token, path, &headers).await?;
+        let response = self
+            .get_as_account(&self.project_token, path, &headers)
+            .await?;
         match response.status {
             StatusCode::OK => {
                 let token = parse_token(&response.body)?;
@@ -202,13 +204,17 @@ impl Keystone {
 
     /// Returns the node's own token, for calling another service.
     pub async fn own_token(&self) -> Result<HeaderValue, Error> {
-        let token = timeout(self.timeout, self.project_token.get(&self.transport, None)).await;
+        let token = timeout(
+            self.timeout,
+            self.project_token.get_or_renew(&self.transport, None),
+        )
+        .await;
         Ok(token.map_err(|_| Error::Late)??.value.clone())
     }
 
     /// Sends a GET for `path` below `/v3` with the token of `account`, within the client's total timeout. On a 401,
     /// renews the token and retries once.
-    async fn get(
+    async fn get_as_account(
         &self,
         account: &OwnToken,
         path: &str,
@@ -217,7 +223,9 @@ impl Keystone {
         let attempts = async {
             let mut refused = None;
             loop {
-                let token = account.get(&self.transport, refused.as_ref()).await?;
+                let token = account
+                    .get_or_renew(&self.transport, refused.as_ref())
+                    .await?;
                 let response = self.send_get(&token.value, path, headers).await?;
                 match response.status {
                     StatusCode::UNAUTHORIZED if refused.is_none() => refused = Some(token),

@@ -29,7 +29,7 @@ pub(super) struct IssuedToken {
 }
 
 impl IssuedToken {
-    fn remaining(&self, now: SystemTime) -> Duration {
+    fn remaining_lifetime(&self, now: SystemTime) -> Duration {
         self.expires.duration_since(now).unwrap_or_default()
     }
 
@@ -42,12 +42,12 @@ impl IssuedToken {
     fn is_usable(&self, now: SystemTime) -> bool {
         // Distrust the token if the clock was set back, which would make it look newer than it is.
         now >= self.issued_at
-            && self.remaining(now)
+            && self.remaining_lifetime(now)
                 > (self.lifetime() / EXPIRY_MARGIN_DIVISOR).min(MAX_EXPIRY_MARGIN)
     }
 
     fn needs_renewal(&self, now: SystemTime) -> bool {
-        self.remaining(now) < self.lifetime() / RENEWAL_DIVISOR
+        self.remaining_lifetime(now) < self.lifetime() / RENEWAL_DIVISOR
     }
 }
 
@@ -81,7 +81,7 @@ fn id_or_name<'a>(
     }
 }
 
-fn user(config: &KeystoneConfig) -> Reference<'_> {
+fn user_reference(config: &KeystoneConfig) -> Reference<'_> {
     id_or_name(
         &config.user_id,
         &config.username,
@@ -96,7 +96,7 @@ impl OwnToken {
             let name = &config.application_credential_name;
             let secret = config.application_credential_secret.reveal();
             let identity = match config.application_credential_id.as_str() {
-                "" => Identity::NamedCredential(user(config), name, secret),
+                "" => Identity::NamedCredential(user_reference(config), name, secret),
                 id => Identity::Credential(id, secret),
             };
             return Self::from_login(identity, None);
@@ -107,14 +107,14 @@ impl OwnToken {
             &config.project_domain_id,
             &config.project_domain_name,
         );
-        let identity = Identity::Password(user(config), config.password.reveal());
+        let identity = Identity::Password(user_reference(config), config.password.reveal());
         Self::from_login(identity, Some(LoginScope::Project(project)))
     }
 
     /// Creates a token cache with system scope instead of project scope, for data that a project-scoped token cannot
     /// read.
     pub(super) fn system_scoped(config: &KeystoneConfig) -> Self {
-        let identity = Identity::Password(user(config), config.password.reveal());
+        let identity = Identity::Password(user_reference(config), config.password.reveal());
         Self::from_login(identity, Some(LoginScope::System))
     }
 
@@ -128,7 +128,7 @@ impl OwnToken {
 
     /// Returns a valid token for the service account, but never `refused`, a token that Keystone has just rejected.
     /// When the current token is due for renewal, one caller renews it while the others keep using it.
-    pub(super) async fn get(
+    pub(super) async fn get_or_renew(
         &self,
         transport: &Transport,
         refused: Option<&Arc<IssuedToken>>,

@@ -133,7 +133,7 @@ impl Transport {
         let _permit = permit.map_err(|error| TransportError::Unreachable(error.to_string()))?;
         let mut backoff = INITIAL_BACKOFF;
         for _ in 0..self.retries {
-            match self.attempt(build()).await {
+            match self.send_once(build()).await {
                 Err(TransportError::Unreachable(_)) => {}
                 Ok(response) if is_transient(response.status) => {}
                 result => return result,
@@ -141,10 +141,10 @@ impl Transport {
             tokio::time::sleep(backoff).await;
             backoff = backoff.saturating_mul(2);
         }
-        self.attempt(build()).await
+        self.send_once(build()).await
     }
 
-    async fn attempt(&self, request: RequestBuilder) -> Result<BufferedResponse, TransportError> {
+    async fn send_once(&self, request: RequestBuilder) -> Result<BufferedResponse, TransportError> {
         let mut response = request.send().await.map_err(to_transport_error)?;
         let mut body = BytesMut::new();
         while let Some(chunk) = response.chunk().await.map_err(to_transport_error)? {

@@ -103,8 +103,8 @@ impl CallerAttribute {
             Self::UserDomainId => id_equals(context.user_domain_id.as_deref()),
             Self::ProjectId => id_equals(context.project_id.as_deref()),
             Self::ProjectDomainId => id_equals(context.project_domain_id.as_deref()),
-            Self::Roles => any_role(&context.roles, template, target),
-            Self::ServiceRoles => any_role(&context.service_roles, template, target),
+            Self::Roles => has_matching_role(&context.roles, template, target),
+            Self::ServiceRoles => has_matching_role(&context.service_roles, template, target),
             Self::IsAdmin => equals(python_bool(context.is_admin)),
             Self::IsAdminProject => equals(python_bool(!context.outside_admin_project)),
             Self::Scope(_) => !context.foreign_scope && template.is_none_literal(),
@@ -243,7 +243,7 @@ fn target_has_owner(rule: &str) -> bool {
 }
 
 impl Template {
-    fn names_owner(&self) -> bool {
+    fn refers_to_owner(&self) -> bool {
         self.0.contains(&Part::Attribute(Attribute::Owner))
     }
 
@@ -259,7 +259,7 @@ impl Template {
 
     /// Expands the template as a URL, percent-encoding the values so that they cannot change its structure. Returns
     /// `None` if an attribute is missing or is a dot segment.
-    fn url(&self, target: &Target<'_>) -> Option<String> {
+    fn expand_url(&self, target: &Target<'_>) -> Option<String> {
         let mut url = String::new();
         for part in &self.0 {
             match part {
@@ -343,9 +343,11 @@ impl Check {
             Self::And(all) => !any_evaluates_to(all, eval, false)?,
             Self::Or(any) => return any_evaluates_to(any, eval, true),
             Self::Rule(index) => return eval.rules.rule(*index)?.check.evaluate(eval),
-            Self::Role(name) => any_role(&context.roles, name, target),
-            Self::Remote(url) => return eval.remote?.evaluate(&url.url(target)?, eval),
-            Self::Equal(_, matched) if matched.names_owner() && !target_has_owner(eval.rule) => {
+            Self::Role(name) => has_matching_role(&context.roles, name, target),
+            Self::Remote(url) => return eval.remote?.evaluate(&url.expand_url(target)?, eval),
+            Self::Equal(_, matched)
+                if matched.refers_to_owner() && !target_has_owner(eval.rule) =>
+            {
                 false
             }
             Self::Equal(Subject::Literal(text), matched) => {
@@ -431,7 +433,7 @@ impl fmt::Display for Template {
     }
 }
 
-fn any_role(roles: &[String], name: &Template, target: &Target<'_>) -> bool {
+fn has_matching_role(roles: &[String], name: &Template, target: &Target<'_>) -> bool {
     roles
         .iter()
         .any(|role| name.expands_to(role, target, eq_ignore_case))

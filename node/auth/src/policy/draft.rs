@@ -48,7 +48,7 @@ impl RulesBuilder {
     }
 
     /// Returns the index of a rule in `rules`, and adds the rule if its name is new.
-    fn intern(&mut self, name: &str, referrer: Option<usize>) -> usize {
+    fn intern_rule_name(&mut self, name: &str, referrer: Option<usize>) -> usize {
         let index = *self.by_name.entry(name.into()).or_insert(self.rules.len());
         match self.rules.get_mut(index) {
             Some(rule) => rule.referrer = rule.referrer.or(referrer),
@@ -62,15 +62,15 @@ impl RulesBuilder {
     }
 
     /// Parses and defines a rule, and returns its index.
-    pub(super) fn define(
+    pub(super) fn define_rule(
         &mut self,
         name: &str,
         text: &RuleText,
         place: &str,
     ) -> Result<usize, PolicyError> {
-        let index = self.intern(name, None);
+        let index = self.intern_rule_name(name, None);
         let extra_text = defaults::legacy_ownership_check(name).filter(|_| self.legacy_defaults);
-        let mut intern = |reference: &str| self.intern(reference, Some(index));
+        let mut intern = |reference: &str| self.intern_rule_name(reference, Some(index));
         let check = match text {
             RuleText::Text(text) => language::parse(text, &mut intern),
             RuleText::List(list) => language::parse_list(list, &mut intern),

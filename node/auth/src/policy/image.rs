@@ -78,7 +78,11 @@ pub fn is_visible(context: &Context, image: &Image, is_member: bool) -> bool {
 /// allocate.
 pub fn is_listed(policy: &Policy, context: &Context, image: &Image, is_member: bool) -> bool {
     is_visible(context, image, is_member)
-        && policy.allows(VISIBILITY_RULE, context, &target(context, image, is_member))
+        && policy.allows(
+            VISIBILITY_RULE,
+            context,
+            &image_target(context, image, is_member),
+        )
 }
 
 /// Evaluates a rule on an image that is already known to be visible to the caller.
@@ -89,7 +93,7 @@ pub fn allows(
     image: &Image,
     is_member: bool,
 ) -> bool {
-    policy.allows(rule, context, &target(context, image, is_member))
+    policy.allows(rule, context, &image_target(context, image, is_member))
 }
 
 /// Enforces a rule on an image, such as `get_image`, `modify_image`, `download_image` or `add_member`. Rules about a
@@ -187,7 +191,7 @@ pub fn check_member(
     member_id: &str,
 ) -> Result<(), Denied> {
     check(policy, VISIBILITY_RULE, context, image, is_member)?;
-    let target = target(context, image, is_member);
+    let target = image_target(context, image, is_member);
     let project = context.project_id.as_deref();
     let is_involved = project == Some(member_id) || (project.is_some() && project == target.owner);
     if !((context.is_admin || is_involved) && policy.allows("get_member", context, &target)) {
@@ -231,7 +235,7 @@ const fn visibility_rule(visibility: Visibility) -> Option<&'static str> {
 
 /// Builds the policy target for an image. `%(member_id)s` is the caller's project if another project shares the
 /// image with it. An ownerless image has no `%(project_id)s`, so ownership checks never hold for it.
-fn target<'a>(context: &'a Context, image: &'a Image, is_member: bool) -> Target<'a> {
+fn image_target<'a>(context: &'a Context, image: &'a Image, is_member: bool) -> Target<'a> {
     let attributes = &image.attributes;
     let member = (is_member || context.is_admin)
         && attributes.visibility == Visibility::Shared

@@ -181,7 +181,7 @@ impl Parser<'_, '_, '_> {
         self.tokens.get(self.next).copied()
     }
 
-    fn take(&mut self, token: RuleToken<'_>) -> bool {
+    fn consume_token(&mut self, token: RuleToken<'_>) -> bool {
         let found = self.peek() == Some(token);
         self.next += usize::from(found);
         found
@@ -189,7 +189,7 @@ impl Parser<'_, '_, '_> {
 
     fn parse_or(&mut self, depth: usize) -> Result<Check, SyntaxError> {
         let mut any = vec![self.parse_and(depth)?];
-        while self.take(RuleToken::Or) {
+        while self.consume_token(RuleToken::Or) {
             any.push(self.parse_and(depth)?);
         }
         Ok(join_checks(any, Check::Or))
@@ -197,7 +197,7 @@ impl Parser<'_, '_, '_> {
 
     fn parse_and(&mut self, depth: usize) -> Result<Check, SyntaxError> {
         let mut all = vec![self.parse_not(depth)?];
-        while self.take(RuleToken::And) {
+        while self.consume_token(RuleToken::And) {
             all.push(self.parse_not(depth)?);
         }
         Ok(join_checks(all, Check::And))
@@ -207,12 +207,12 @@ impl Parser<'_, '_, '_> {
         if depth >= MAX_DEPTH {
             return Err(SyntaxError::TooDeep);
         }
-        if self.take(RuleToken::Not) {
+        if self.consume_token(RuleToken::Not) {
             return Ok(Check::Not(Box::new(self.parse_not(depth + 1)?)));
         }
-        if self.take(RuleToken::Open) {
+        if self.consume_token(RuleToken::Open) {
             let check = self.parse_or(depth + 1)?;
-            if self.take(RuleToken::Close) {
+            if self.consume_token(RuleToken::Close) {
                 return Ok(check);
             }
             return Err(match self.peek() {

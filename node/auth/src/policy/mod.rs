@@ -75,7 +75,7 @@ impl WatchedFiles {
     fn load(sources: Sources) -> Result<(Rules, Self), PolicyError> {
         // Record the files' metadata before reading them, so that a change during the read triggers another reload.
         let watched = Self {
-            stamps: sources.stamps(),
+            stamps: sources.file_stamps(),
             sources,
             load_error: None,
         };
@@ -111,8 +111,8 @@ impl Policy {
         let failures = metrics.policy_remote_failures.clone();
         let remote =
             RemoteChecker::new(&config.remote, failures).map_err(PolicySetupError::Remote)?;
-        let policy = Self::load(Sources::of(config)).map_err(PolicySetupError::File)?;
-        Ok(policy.asking(remote))
+        let policy = Self::load(Sources::from_config(config)).map_err(PolicySetupError::File)?;
+        Ok(policy.with_remote_checker(remote))
     }
 
     /// Returns true if the property protections let the caller add the property `name`, or overwrite it if it `exists`.
@@ -153,11 +153,17 @@ impl Policy {
     }
 
     /// Sets the client for remote checks.
-    pub fn asking(self, remote: RemoteChecker) -> Self {
+    pub fn with_remote_checker(self, remote: RemoteChecker) -> Self {
         Self {
             remote: Some(remote),
             ..self
         }
+    }
+
+    /// The released name of [`Self::with_remote_checker`].
+    #[deprecated = "use `with_remote_checker`"]
+    pub fn asking(self, remote: RemoteChecker) -> Self {
+        self.with_remote_checker(remote)
     }
 
     /// Builds a policy from the text of one file. `path` is used only in errors.
@@ -219,7 +225,7 @@ impl Policy {
     /// Reloads the files if they have changed. Blocks on disk I/O.
     pub fn reread(&self) -> ReloadOutcome {
         let mut watched = self.watched.lock();
-        let stamps = watched.sources.stamps();
+        let stamps = watched.sources.file_stamps();
         let changed = stamps != watched.stamps;
         // After a failed load, retry even if the files look unchanged: the fix may not have touched their metadata.
         if !changed && watched.load_error.is_none() {

@@ -14,10 +14,13 @@ impl Rules {
     /// file has caused that. The warning begins with the place of the first of them.
     #[doc(hidden)]
     pub fn open_rules_warning(&self) -> Option<(&str, String)> {
-        let open: Vec<_> = self.iter().filter(|rule| self.is_open(rule)).collect();
+        let open: Vec<_> = self
+            .iter()
+            .filter(|rule| self.allows_everyone(rule))
+            .collect();
         let sources = open
             .iter()
-            .filter_map(|&rule| Some((rule, self.overridden(rule)?)));
+            .filter_map(|&rule| Some((rule, self.find_overridden_rule(rule)?)));
         let (open, sources): (Vec<_>, Vec<_>) = sources.unzip();
         let place = &sources.first()?.place;
         let names: Vec<_> = open.iter().map(|rule| format!("`{}`", rule.name)).collect();
@@ -29,7 +32,7 @@ impl Rules {
         Some((place, warning))
     }
 
-    fn is_open(&self, rule: &Rule) -> bool {
+    fn allows_everyone(&self, rule: &Rule) -> bool {
         let name = &*rule.name;
         let is_operation = defaults::find(name).is_some_and(|it| it.project_scoped)
             && !READ_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
@@ -44,11 +47,11 @@ impl Rules {
             ..Target::default()
         };
         (is_operation || name == "context_is_admin")
-            && self.decide(name, &rule.check, &stranger, &target, None)
+            && self.evaluate_check(name, &rule.check, &stranger, &target, None)
     }
 
     /// Returns the first rule from a policy file among `rule` and the rules that it refers to.
-    fn overridden<'a>(&'a self, rule: &'a Rule) -> Option<&'a Rule> {
+    fn find_overridden_rule<'a>(&'a self, rule: &'a Rule) -> Option<&'a Rule> {
         if !rule.is_default() {
             return Some(rule);
         }
@@ -56,7 +59,7 @@ impl Rules {
             let Check::Rule(index) = check else {
                 return None;
             };
-            self.overridden(self.rule(*index)?)
+            self.find_overridden_rule(self.rule(*index)?)
         })
     }
 }

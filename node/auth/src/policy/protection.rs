@@ -89,7 +89,7 @@ impl Protections {
             message,
         };
         let mut sections = vec![ProtectionSection {
-            pattern: compile(RESERVED_PREFIX, place(0))?,
+            pattern: compile_pattern(RESERVED_PREFIX, place(0))?,
             permissions: std::array::from_fn(|_| Permission::Everybody),
         }];
         for section in read_sections(&text, invalid)? {
@@ -116,8 +116,11 @@ impl Protections {
                     _ if names.contains(&"@") => Permission::Everybody,
                     [rule] if *format == RuleFormat::Policies => {
                         let text = RuleText::Text(format!("rule:{rule}"));
-                        let index =
-                            builder.define(&format!("{name}:{action}"), &text, &place(line))?;
+                        let index = builder.define_rule(
+                            &format!("{name}:{action}"),
+                            &text,
+                            &place(line),
+                        )?;
                         builder.mark_used(index);
                         Permission::Rule(index)
                     }
@@ -125,7 +128,7 @@ impl Protections {
                 };
             }
             sections.push(ProtectionSection {
-                pattern: compile(name, place(section.line))?,
+                pattern: compile_pattern(name, place(section.line))?,
                 permissions,
             });
         }
@@ -187,7 +190,7 @@ fn split_names(value: &str, format: RuleFormat) -> Result<Vec<&str>, &'static st
     Ok(names)
 }
 
-fn compile(pattern: &str, place: String) -> Result<Regex, PolicyError> {
+fn compile_pattern(pattern: &str, place: String) -> Result<Regex, PolicyError> {
     RegexBuilder::new(pattern)
         .size_limit(MAX_PATTERN_BYTES)
         .build()
@@ -226,7 +229,7 @@ impl Rules {
             }
             Some(Permission::Rule(index)) => self.rule(*index).is_some_and(|rule| {
                 let target = Target::default();
-                self.decide(&rule.name, &rule.check, context, &target, remote)
+                self.evaluate_check(&rule.name, &rule.check, context, &target, remote)
             }),
         }
     }

@@ -65,7 +65,7 @@ impl RemoteChecker {
 
     /// Returns whether the server responds with `True`, or `None` if the call fails or times out.
     pub(super) fn evaluate(&self, url: &str, eval: &EvalContext<'_>) -> Option<bool> {
-        let result = self.attempt(url, eval);
+        let result = self.query_server(url, eval);
         if let Err(cause) = &result {
             self.failures.inc();
             tracing::warn!(
@@ -77,7 +77,7 @@ impl RemoteChecker {
         result.ok()
     }
 
-    fn attempt(&self, url: &str, eval: &EvalContext<'_>) -> anyhow::Result<bool> {
+    fn query_server(&self, url: &str, eval: &EvalContext<'_>) -> anyhow::Result<bool> {
         let url = Url::parse(url)?;
         let host = format!(
             "{}:{}",
@@ -91,7 +91,7 @@ impl RemoteChecker {
         if handle.runtime_flavor() == RuntimeFlavor::CurrentThread {
             bail!("remote checks need a multi-threaded runtime");
         }
-        let exchange = timeout(self.config.timeout, self.exchange(url, eval));
+        let exchange = timeout(self.config.timeout, self.post_request(url, eval));
         let Ok(text) = tokio::task::block_in_place(|| handle.block_on(exchange)) else {
             self.timed_out.insert(host.clone(), ());
             bail!("{host}: the request timed out (auth.remote.timeout)");
@@ -99,7 +99,7 @@ impl RemoteChecker {
         Ok(text?.trim_matches('"') == "True")
     }
 
-    async fn exchange(&self, url: Url, eval: &EvalContext<'_>) -> anyhow::Result<String> {
+    async fn post_request(&self, url: Url, eval: &EvalContext<'_>) -> anyhow::Result<String> {
         let hide_url = reqwest::Error::without_url;
         // The wait for a permit counts towards the timeout.
         let _permit = self.permits.acquire().await?;
@@ -125,8 +125,8 @@ impl RemoteChecker {
     fn request_body(&self, eval: &EvalContext<'_>) -> (&'static str, String) {
         let parts = [
             ("rule", Value::from(eval.rule)),
-            ("target", target(eval)),
-            ("credentials", credentials(eval)),
+            ("target", target_json(eval)),
+            ("credentials", credentials_json(eval)),
         ];
         match self.config.content_type {
             RemoteContent::Json => ("application/json", Value::from_iter(parts).to_string()),
@@ -139,7 +139,7 @@ impl RemoteChecker {
     }
 }
 
-fn credentials(eval: &EvalContext<'_>) -> Value {
+fn credentials_json(eval: &EvalContext<'_>) -> Value {
     let context = eval.context;
     json!({
         "user_id": context.user_id,
@@ -153,7 +153,7 @@ fn credentials(eval: &EvalContext<'_>) -> Value {
     })
 }
 
-fn target(eval: &EvalContext<'_>) -> Value {
+fn target_json(eval: &EvalContext<'_>) -> Value {
     let target = eval.target;
     let id = target.id.map(|id| id.to_string());
     let mut all = Map::from_iter([

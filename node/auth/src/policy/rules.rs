@@ -61,7 +61,7 @@ impl Rules {
     /// See [`PolicyError`].
     pub fn load(sources: &Sources) -> Result<Self, PolicyError> {
         let mut warnings = Vec::new();
-        let mut rules = Self::from_entries(&sources.entries(&mut warnings)?, sources)?;
+        let mut rules = Self::from_entries(&sources.read_rules(&mut warnings)?, sources)?;
         let open_rules = rules.open_rules_warning();
         warnings.extend(open_rules.map(|(place, warning)| format!("{place}: {warning}")));
         rules.warnings.append(&mut warnings);
@@ -85,10 +85,10 @@ impl Rules {
                 }
                 _ => (default.check.to_owned(), DEFAULTS),
             };
-            builder.define(default.name, &RuleText::Text(text), place)?;
+            builder.define_rule(default.name, &RuleText::Text(text), place)?;
         }
         for entry in entries {
-            builder.define(&entry.name, &entry.rule, &entry.origin)?;
+            builder.define_rule(&entry.name, &entry.rule, &entry.origin)?;
         }
         Ok(Self {
             protections: Protections::load(sources, &mut builder)?,
@@ -122,7 +122,7 @@ impl Rules {
         remote: Option<&RemoteChecker>,
     ) -> bool {
         self.named(rule).is_some_and(|rule| {
-            let holds = |check| self.decide(&rule.name, check, context, target, remote);
+            let holds = |check| self.evaluate_check(&rule.name, check, context, target, remote);
             !(rule.project_scoped && context.foreign_scope)
                 && rule.extra_check.as_ref().is_none_or(holds)
                 && holds(&rule.check)
@@ -131,7 +131,7 @@ impl Rules {
 
     /// Evaluates a check locally, and repeats it with remote calls only if it is undecided. Most rules have no remote
     /// checks, and many of the others are decided locally.
-    pub(super) fn decide(
+    pub(super) fn evaluate_check(
         &self,
         rule: &str,
         check: &Check,

@@ -43,7 +43,7 @@ pub(super) type FileStamp = (PathBuf, Option<(u64, u64, i64, i64)>);
 
 impl Sources {
     /// Takes the sources from the `[auth]` configuration.
-    pub fn of(config: &AuthConfig) -> Self {
+    pub fn from_config(config: &AuthConfig) -> Self {
         Self {
             file: config.policy_file.clone(),
             dirs: config.policy_dirs.clone(),
@@ -55,9 +55,15 @@ impl Sources {
         }
     }
 
+    /// The released name of [`Self::from_config`].
+    #[deprecated = "use `from_config`"]
+    pub fn of(config: &AuthConfig) -> Self {
+        Self::from_config(config)
+    }
+
     /// Returns sources with no files, which yield only the default rules.
     pub fn none() -> Self {
-        Self::of(&AuthConfig::default())
+        Self::from_config(&AuthConfig::default())
     }
 
     /// Returns the policy files in reading order.
@@ -70,7 +76,7 @@ impl Sources {
     }
 
     /// Returns the rules of all files; a later file overrides an earlier one. Adds likely mistakes to `warnings`.
-    pub(super) fn entries(
+    pub(super) fn read_rules(
         &self,
         warnings: &mut Vec<String>,
     ) -> Result<Vec<SourcedRule>, PolicyError> {
@@ -91,16 +97,16 @@ impl Sources {
     }
 
     /// Returns the current metadata of all source files and directories, without reading the files.
-    pub(super) fn stamps(&self) -> Vec<FileStamp> {
+    pub(super) fn file_stamps(&self) -> Vec<FileStamp> {
         // Ignore a listing error: the directory's own metadata is still recorded below, and loading reports the error.
         let files = self.files().unwrap_or_default();
         let protection = self.protection.iter().map(|(path, _)| path);
         let named = self.file.iter().chain(protection).chain(&self.dirs);
-        named.cloned().chain(files).map(stamp).collect()
+        named.cloned().chain(files).map(file_stamp).collect()
     }
 }
 
-fn stamp(path: PathBuf) -> FileStamp {
+fn file_stamp(path: PathBuf) -> FileStamp {
     let data = path.metadata().ok();
     let stamp = data.map(|data| (data.ino(), data.len(), data.ctime(), data.ctime_nsec()));
     (path, stamp)

@@ -94,7 +94,7 @@ impl VerificationKey {
                 Some(Self::Rsa(Box::new(key)))
             }
             KeyType::Dsa if oid == DSA => {
-                let key = dsa_key(parameters?.value(), bytes)?;
+                let key = parse_dsa_key(parameters?.value(), bytes)?;
                 Some(Self::Dsa(Box::new(key)))
             }
             KeyType::P384 if is_on(P384) => {
@@ -110,13 +110,18 @@ impl VerificationKey {
     }
 
     /// Returns true if `signature` is valid for data with this hash.
-    pub(super) fn verifies(&self, method: Algorithm, hash: &[u8], signature: &[u8]) -> bool {
+    pub(super) fn is_valid_signature(
+        &self,
+        method: Algorithm,
+        hash: &[u8],
+        signature: &[u8],
+    ) -> bool {
         match self {
             Self::Rsa(key) => match method {
-                Algorithm::Sha224 => verifies_pss::<Sha224>(key, hash, signature),
-                Algorithm::Sha256 => verifies_pss::<Sha256>(key, hash, signature),
-                Algorithm::Sha384 => verifies_pss::<Sha384>(key, hash, signature),
-                Algorithm::Sha512 => verifies_pss::<Sha512>(key, hash, signature),
+                Algorithm::Sha224 => is_valid_pss_signature::<Sha224>(key, hash, signature),
+                Algorithm::Sha256 => is_valid_pss_signature::<Sha256>(key, hash, signature),
+                Algorithm::Sha384 => is_valid_pss_signature::<Sha384>(key, hash, signature),
+                Algorithm::Sha512 => is_valid_pss_signature::<Sha512>(key, hash, signature),
                 // `method` is never one of these, because parsing accepts only the four above.
                 Algorithm::Md5
                 | Algorithm::Sha1
@@ -140,7 +145,7 @@ impl VerificationKey {
 }
 
 /// Verifies an RSA-PSS signature with the maximum salt length, which is what image signers use.
-fn verifies_pss<D>(key: &rsa::PublicKey, hash: &[u8], signature: &[u8]) -> bool
+fn is_valid_pss_signature<D>(key: &rsa::PublicKey, hash: &[u8], signature: &[u8]) -> bool
 where
     D: Digest + FixedOutputReset,
 {
@@ -155,7 +160,7 @@ where
 }
 
 /// Parses a DSA key. The integers are decoded here because the library assumes that all of them are as wide as `p`.
-fn dsa_key(parameters: &[u8], y: &[u8]) -> Option<dsa::VerifyingKey> {
+fn parse_dsa_key(parameters: &[u8], y: &[u8]) -> Option<dsa::VerifyingKey> {
     let mut reader = SliceReader::new(parameters).ok()?;
     let mut next = || UintRef::decode(&mut reader).ok();
     let (p, q, g) = (next()?, next()?, next()?);

@@ -110,8 +110,14 @@ impl Signature {
     }
 
     /// Returns true if the signature is valid for data with this hash. Takes milliseconds of CPU time.
+    pub fn matches_hash(&self, hash: &[u8]) -> bool {
+        self.key.is_valid_signature(self.method, hash, &self.value)
+    }
+
+    /// The released name of [`Self::matches_hash`].
+    #[deprecated = "use `matches_hash`"]
     pub fn fits(&self, hash: &[u8]) -> bool {
-        self.key.verifies(self.method, hash, &self.value)
+        self.matches_hash(hash)
     }
 }
 

@@ -36,7 +36,7 @@ fn hash(method: &str, data: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn signatures_fit_the_data_that_was_signed_and_no_other() {
+fn signature_matches_only_signed_data() {
     let vectors = vectors();
     let data = vectors["data"].as_str().unwrap().as_bytes();
     let mut seen = 0;
@@ -45,12 +45,15 @@ fn signatures_fit_the_data_that_was_signed_and_no_other() {
             let signed = signed(vector, method, der(vector));
             let signature = Signature::new(&signed).unwrap();
             let what = format!("{} {method}", signed.key_type);
-            assert!(signature.fits(&hash(method, data)), "{what}");
-            assert!(!signature.fits(&hash(method, &data[1..])), "{what}");
+            assert!(signature.matches_hash(&hash(method, data)), "{what}");
+            assert!(!signature.matches_hash(&hash(method, &data[1..])), "{what}");
             for at in [0, signature.value.len() / 2, signature.value.len() - 1] {
                 let mut other = Signature::new(&signed).unwrap();
                 other.value[at] ^= 1;
-                assert!(!other.fits(&hash(method, data)), "{what}, byte {at}");
+                assert!(
+                    !other.matches_hash(&hash(method, data)),
+                    "{what}, byte {at}"
+                );
             }
             seen += 1;
         }
@@ -59,7 +62,7 @@ fn signatures_fit_the_data_that_was_signed_and_no_other() {
 }
 
 #[test]
-fn a_certificate_counts_for_its_own_kind_of_key_only() {
+fn certificate_must_match_key_type() {
     let vectors = vectors();
     let good = vectors["good"].as_array().unwrap();
     for of in good {
@@ -75,7 +78,7 @@ fn a_certificate_counts_for_its_own_kind_of_key_only() {
 }
 
 #[test]
-fn damaged_certificates_are_refused_or_fit_nothing() {
+fn damaged_certificates_never_verify() {
     let vectors = vectors();
     let data = vectors["data"].as_str().unwrap().as_bytes();
     for vector in vectors["good"].as_array().unwrap() {
@@ -89,7 +92,7 @@ fn damaged_certificates_are_refused_or_fit_nothing() {
                 if let Ok(signature) = Signature::new(&signed(vector, "SHA-256", damaged))
                     && format!("{:?}", signature.key) != format!("{:?}", key.key)
                 {
-                    assert!(!signature.fits(&hash("SHA-256", data)), "byte {at}");
+                    assert!(!signature.matches_hash(&hash("SHA-256", data)), "byte {at}");
                 }
             }
             assert!(Signature::new(&signed(vector, "SHA-256", whole[..at].to_vec())).is_err());
@@ -98,7 +101,7 @@ fn damaged_certificates_are_refused_or_fit_nothing() {
 }
 
 #[test]
-fn a_secret_is_named_by_its_id_or_its_url() {
+fn secret_id_accepts_uuid_or_url() {
     let id = "d152fa13-2b41-42ca-a934-6c21566c0f40";
     let parsed = Uuid::try_parse(id).unwrap();
     let url = format!("http://keys.example.org:9311/v1/secrets/{id}");

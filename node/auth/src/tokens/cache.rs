@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_known_until_its_time_and_no_longer() {
+    fn entries_expire_on_time() {
         let cache = TtlCache::new(64);
         let now = Instant::now();
         let until = now + Duration::from_secs(60);
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_are_held_than_there_is_room_for_and_the_newest_is_among_them() {
+    fn cache_size_is_bounded() {
         let cache = TtlCache::new(64);
         let until = Instant::now() + Duration::from_secs(60);
         for number in 0..1000 {
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_cache_evicts_the_least_recently_used_entry() {
+    fn full_cache_evicts_least_recently_used() {
         let cache = TtlCache::new(2);
         let now = Instant::now();
         let until = now + Duration::from_secs(60);

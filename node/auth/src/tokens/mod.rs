@@ -82,8 +82,14 @@ impl TokenValidator {
     }
 
     /// Returns the number of cached valid tokens.
-    pub fn remembered(&self) -> usize {
+    pub fn cached_token_count(&self) -> usize {
         self.0.valid.len()
+    }
+
+    /// The released name of [`Self::cached_token_count`].
+    #[deprecated = "use `cached_token_count`"]
+    pub fn remembered(&self) -> usize {
+        self.cached_token_count()
     }
 
     /// Authenticates a request from its user token and optional service token.
@@ -105,7 +111,7 @@ impl TokenValidator {
         // user's own calls, not those that the service needs to make.
         if let Some(rules) = &validated.access_rules
             && !is_service
-            && !rules::allow(rules, &self.0.config.service_type, call.method, call.path)
+            && !rules::allows_request(rules, &self.0.config.service_type, call.method, call.path)
         {
             return Err(Unauthorized::AccessRules.into());
         }
@@ -127,8 +133,8 @@ impl TokenValidator {
 
     /// Returns a token's details from the cache, or validates the token with Keystone on a miss.
     async fn get_or_validate(&self, token: &HeaderValue, allow_expired: bool) -> ValidationResult {
-        let key = self.key(token, allow_expired);
-        let cached = || self.0.cached(&key, allow_expired).map(Ok);
+        let key = self.cache_key(token, allow_expired);
+        let cached = || self.0.get_cached(&key, allow_expired).map(Ok);
         if let Some(result) = cached() {
             self.0.metrics.auth_cache_hits.inc();
             return result;
@@ -140,7 +146,7 @@ impl TokenValidator {
         self.0.flights.run(key, cached, validate).await?
     }
 
-    fn key(&self, token: &HeaderValue, allow_expired: bool) -> CacheKey {
+    fn cache_key(&self, token: &HeaderValue, allow_expired: bool) -> CacheKey {
         let mut hasher = blake3::Hasher::new_keyed(&self.0.secret);
         hasher.update(&[u8::from(allow_expired)]);
         hasher.update(token.as_bytes());
@@ -149,7 +155,11 @@ impl TokenValidator {
 }
 
 impl ValidatorState {
-    fn cached(&self, key: &CacheKey, allow_expired: bool) -> Option<Option<Arc<ValidatedToken>>> {
+    fn get_cached(
+        &self,
+        key: &CacheKey,
+        allow_expired: bool,
+    ) -> Option<Option<Arc<ValidatedToken>>> {
         let now = Instant::now();
         if let Some(validated) = self.valid.get(key, now) {
             // Use the wall clock, because the monotonic clock stops while the machine is suspended.

@@ -6,11 +6,16 @@ use crate::keystone::AccessRule;
 
 /// Returns true if any rule allows the call. `path` must be the decoded path that is used for routing, so that the
 /// rules are checked against the operation that is actually performed.
-pub(super) fn allow(rules: &[AccessRule], service: &str, method: &Method, path: &str) -> bool {
+pub(super) fn allows_request(
+    rules: &[AccessRule],
+    service: &str,
+    method: &Method,
+    path: &str,
+) -> bool {
     rules.iter().any(|rule| {
         rule.service == service
             && rule.method == method.as_str()
-            && matches(rule.path.as_bytes(), path.as_bytes())
+            && matches_path_template(rule.path.as_bytes(), path.as_bytes())
     })
 }
 
@@ -43,7 +48,7 @@ fn split_element(template: &[u8]) -> Option<(TemplateElement, &[u8])> {
 
 /// Returns true if the whole path matches an access rule's path template. After each element of the template, it
 /// records how far into the path a match can reach, so it takes O(template length × path length) time.
-fn matches(mut template: &[u8], path: &[u8]) -> bool {
+fn matches_path_template(mut template: &[u8], path: &[u8]) -> bool {
     let mut ends = vec![false; path.len() + 1];
     ends[0] = true;
     while let Some((element, rest)) = split_element(template) {
@@ -76,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn templates_match_as_the_identity_service_describes_them() {
+    fn path_templates_match_as_in_keystone() {
         for (template, path, wanted) in [
             ("/v2/images", "/v2/images", true),
             ("/v2/images", "/v2/images/", false),
@@ -100,28 +105,32 @@ mod tests {
             ("/{open", "/{open", true),
             ("/{open", "/x", false),
         ] {
-            let found = matches(template.as_bytes(), path.as_bytes());
+            let found = matches_path_template(template.as_bytes(), path.as_bytes());
             assert_eq!(found, wanted, "{template} {path}");
         }
     }
 
     #[test]
-    fn a_rule_allows_its_own_service_and_method_only() {
+    fn access_rule_allows_only_matching_calls() {
         let rule = |service: &str, method: &str| AccessRule {
             service: service.to_owned(),
             method: method.to_owned(),
             path: "/v2/images".to_owned(),
         };
-        let asked = |rules: &[AccessRule]| allow(rules, "image", &Method::GET, "/v2/images");
+        let asked =
+            |rules: &[AccessRule]| allows_request(rules, "image", &Method::GET, "/v2/images");
         assert!(asked(&[rule("image", "POST"), rule("image", "GET")]));
         assert!(!asked(&[rule("image", "POST"), rule("compute", "GET")]));
         assert!(!asked(&[]));
     }
 
     #[test]
-    fn a_hostile_template_takes_no_longer_than_its_length() {
+    fn hostile_template_matches_quickly() {
         let template = "**a*".repeat(500);
         let path = "a".repeat(2000);
-        assert!(!matches(format!("{template}b").as_bytes(), path.as_bytes()));
+        assert!(!matches_path_template(
+            format!("{template}b").as_bytes(),
+            path.as_bytes()
+        ));
     }
 }

@@ -38,7 +38,7 @@ pub(super) struct Refusal<'a> {
 
 impl TokenSource {
     /// Returns the token with which to repeat the refused request, or a message that says why there is none.
-    pub(super) fn find(&self, refusal: &Refusal<'_>) -> Result<AdminToken, CommandError> {
+    pub(super) fn find_token(&self, refusal: &Refusal<'_>) -> Result<AdminToken, CommandError> {
         // The user chose both the file and the listener, which may be behind a tunnel and unable to prove its address.
         if let Some(path) = &self.file {
             let token = File::open(path).and_then(AdminToken::read);
@@ -50,7 +50,7 @@ impl TokenSource {
         let mut failure = None;
         for path in named.into_iter().chain(configured.as_deref()) {
             match AdminToken::read_regular_file(path) {
-                Ok(token) if refusal.proves(&token) => return Ok(token),
+                Ok(token) if refusal.proves_token(&token) => return Ok(token),
                 Ok(_) => {
                     failure.get_or_insert_with(|| {
                         format!(
@@ -77,19 +77,19 @@ impl TokenSource {
 }
 
 impl Refusal<'_> {
-    fn proves(&self, token: &AdminToken) -> bool {
+    fn proves_token(&self, token: &AdminToken) -> bool {
         let listen = self.body["listen"]
             .as_str()
             .and_then(|text| text.parse::<SocketAddr>().ok());
         listen.is_some_and(|listen| {
-            reaches(self.local, self.peer, listen)
+            connection_reaches_listener(self.local, self.peer, listen)
                 && self.body["proof"] == token.proof(self.challenge.as_bytes(), listen)
         })
     }
 }
 
 /// Returns true if a connection from `local` to `peer` ends at the socket that is bound to `listen`.
-fn reaches(local: SocketAddr, peer: SocketAddr, listen: SocketAddr) -> bool {
+fn connection_reaches_listener(local: SocketAddr, peer: SocketAddr, listen: SocketAddr) -> bool {
     let is_this_machine = peer.ip().is_loopback() || peer.ip() == local.ip();
     // `[::]` also accepts IPv4 connections, but `0.0.0.0` leaves the IPv6 port to other processes.
     let is_wildcard = listen.ip().is_unspecified() && (listen.is_ipv6() || peer.is_ipv4());
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proof_counts_only_for_the_socket_that_the_command_is_connected_to() {
+    fn proof_requires_connected_socket() {
         for (local, peer, listen, expected) in [
             ("127.0.0.1:9", "127.0.0.1:1", "127.0.0.1:1", true),
             ("127.0.0.1:9", "127.0.0.1:2", "127.0.0.1:1", false),
@@ -114,7 +114,11 @@ mod tests {
         ] {
             let [local, peer, listen] =
                 [local, peer, listen].map(|text| text.parse::<SocketAddr>().unwrap());
-            assert_eq!(reaches(local, peer, listen), expected, "{peer} {listen}");
+            assert_eq!(
+                connection_reaches_listener(local, peer, listen),
+                expected,
+                "{peer} {listen}"
+            );
         }
     }
 }

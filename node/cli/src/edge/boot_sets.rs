@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::prefetch::{Prefetch, PrefetchScope};
 use crate::{
     admin::{ADMIN_TIMEOUT, AdminListener, AdminOptions},
-    json::{count, items, text},
+    json::{items, text, u64_or_zero},
     output::{CommandError, CommandResult, columns_with_header},
     progress::WaitNotice,
 };
@@ -71,7 +71,7 @@ fn format_sets(sets: &[&Value], with_chunks: bool) -> String {
     let rows = sets.iter().map(|set| {
         vec![
             text(&set["image"]).to_owned(),
-            count(&set["boots"]).to_string(),
+            u64_or_zero(&set["boots"]).to_string(),
             items(&set["chunks"]).count().to_string(),
             set["held"].to_string(),
             set["pinned"].to_string(),
@@ -79,7 +79,7 @@ fn format_sets(sets: &[&Value], with_chunks: bool) -> String {
     });
     let mut table = columns_with_header("IMAGE BOOTS CHUNKS CACHED PINNED", rows);
     if let Some(set) = sets.first().filter(|_| with_chunks) {
-        let chunks = items(&set["chunks"]).map(|index| count(index).to_string());
+        let chunks = items(&set["chunks"]).map(|index| u64_or_zero(index).to_string());
         table.push_str(&format!("\n{}\n", Vec::from_iter(chunks).join(" ")));
     }
     table

@@ -23,7 +23,7 @@ use super::selection::ImageSelection;
 use crate::{
     client::{ServerOptions, block_on},
     image::id,
-    json::{count, text},
+    json::{text, u64_or_zero},
     output::{
         CommandError, CommandResult, Output, columns_with_header, print, print_json, print_message,
         with_cause,
@@ -123,7 +123,7 @@ impl Prefetch {
                 .map(|edge| self.run_at_edge(*edge, part, &bars));
             let outcomes: Result<Vec<_>, _> = join_all(runs).await.into_iter().collect();
             let outcomes: Vec<_> = outcomes?.into_iter().flatten().collect();
-            Ok(report(&outcomes, self.server.output()))
+            Ok(print_outcomes(&outcomes, self.server.output()))
         });
         self.server.explain_wrong_listener(&self.edges, result)
     }
@@ -151,7 +151,7 @@ impl Prefetch {
             };
             outcomes.retain(|outcome| outcome.result != NO_BOOT_SET);
             if !outcomes.is_empty() {
-                bars.suspend(|| report(&outcomes, self.server.output()));
+                bars.suspend(|| print_outcomes(&outcomes, self.server.output()));
             }
             sleep(interval).await;
         }
@@ -166,7 +166,7 @@ impl Prefetch {
         done: &mut HashSet<String>,
         bars: &MultiProgress,
     ) -> Vec<PrefetchOutcome> {
-        let (images, failed_lookups) = self.choice.images(client).await;
+        let (images, failed_lookups) = self.choice.find_images(client).await;
         let edge = client.base();
         let failed_lookups = failed_lookups
             .into_iter()
@@ -178,16 +178,17 @@ impl Prefetch {
             if done.contains(&id) {
                 continue;
             }
-            let bar = bars.add(progress::bytes_bar(Some(count(&image["size"]))));
+            let bar = bars.add(progress::bytes_bar(Some(u64_or_zero(&image["size"]))));
             bar.set_message(escape_inline(&format!("{name} at {edge}")));
-            let (result, bytes, cause) = match fetch(client, &self.path(&id, part), &bar).await {
-                Ok(0) if part == PrefetchScope::BootSet => (NO_BOOT_SET, 0, String::new()),
-                Ok(bytes) => {
-                    done.insert(id.clone());
-                    (HELD, bytes, String::new())
-                }
-                Err(cause) => (FAILED, bar.position(), cause.to_string()),
-            };
+            let (result, bytes, cause) =
+                match prefetch_image(client, &self.prefetch_path(&id, part), &bar).await {
+                    Ok(0) if part == PrefetchScope::BootSet => (NO_BOOT_SET, 0, String::new()),
+                    Ok(bytes) => {
+                        done.insert(id.clone());
+                        (HELD, bytes, String::new())
+                    }
+                    Err(cause) => (FAILED, bar.position(), cause.to_string()),
+                };
             bar.finish_and_clear();
             bars.remove(&bar);
             outcomes.push(PrefetchOutcome {
@@ -202,7 +203,7 @@ impl Prefetch {
         outcomes
     }
 
-    fn path(&self, id: &str, part: PrefetchScope) -> String {
+    fn prefetch_path(&self, id: &str, part: PrefetchScope) -> String {
         let mut query = form_urlencoded::Serializer::new(String::new());
         if part == PrefetchScope::BootSet {
             query.append_pair("only", "bootset");
@@ -216,7 +217,11 @@ impl Prefetch {
 }
 
 /// Starts a prefetch, reads its progress lines until it ends, and returns the total number of bytes.
-async fn fetch(client: &Client, path: &str, bar: &ProgressBar) -> Result<u64, CommandError> {
+async fn prefetch_image(
+    client: &Client,
+    path: &str,
+    bar: &ProgressBar,
+) -> Result<u64, CommandError> {
     let mut response = client.open(Method::POST, path, |request| request).await?;
     if response.status() != StatusCode::OK {
         let buffered = read_response(response).await?;
@@ -247,7 +252,7 @@ async fn fetch(client: &Client, path: &str, bar: &ProgressBar) -> Result<u64, Co
                 return Err(cause.into());
             }
             if line["end"] == "ok" {
-                return Ok(count(&line["total"]));
+                return Ok(u64_or_zero(&line["total"]));
             }
         }
     }
@@ -255,7 +260,7 @@ async fn fetch(client: &Client, path: &str, bar: &ProgressBar) -> Result<u64, Co
 }
 
 /// Prints the results, and returns exit code 1 if any prefetch failed.
-fn report(outcomes: &[PrefetchOutcome], output: Output) -> ExitCode {
+fn print_outcomes(outcomes: &[PrefetchOutcome], output: Output) -> ExitCode {
     let code = u8::from(outcomes.iter().any(|outcome| outcome.result == FAILED));
     if output == Output::Json {
         return print_json(&outcomes, code);
@@ -304,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_of_day_is_the_next_one_and_a_date_needs_its_offset() {
+    fn start_time_accepts_clock_time_or_timestamp() {
         let now = "2031-05-17T12:00Z".parse().unwrap();
         for (text, expected) in [
             ("13:30", Some("2031-05-17T13:30:00Z")),

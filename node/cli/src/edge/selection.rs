@@ -42,7 +42,7 @@ pub(crate) struct FailedLookup {
 impl ImageSelection {
     /// Returns the current records of the selected images, without duplicates, and the lookups that failed. A failed
     /// lookup does not affect the others.
-    pub(crate) async fn images(&self, client: &Client) -> (Vec<Value>, Vec<FailedLookup>) {
+    pub(crate) async fn find_images(&self, client: &Client) -> (Vec<Value>, Vec<FailedLookup>) {
         let mut found = Vec::new();
         let mut failed_lookups = Vec::new();
         for name_or_id in &self.images {
@@ -55,7 +55,7 @@ impl ImageSelection {
             }
         }
         if self.all || self.visibility.is_some() || !self.properties.is_empty() {
-            match self.matching(client).await {
+            match self.list_matching_images(client).await {
                 Ok(images) => found.extend(images),
                 Err(cause) => failed_lookups.push(FailedLookup {
                     name_or_id: String::new(),
@@ -68,7 +68,7 @@ impl ImageSelection {
         (found, failed_lookups)
     }
 
-    async fn matching(&self, client: &Client) -> Result<Vec<Value>, CommandError> {
+    async fn list_matching_images(&self, client: &Client) -> Result<Vec<Value>, CommandError> {
         // Fail if the edge is offline. It would list only the images it has cached, so none would seem to need
         // fetching.
         let probe = format!("{ACTIVE}&limit=1");

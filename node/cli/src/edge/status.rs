@@ -6,8 +6,8 @@ use indicatif::{BinaryBytes, HumanDuration};
 use serde_json::Value;
 
 use crate::{
-    json::{count, items, text},
-    output::{columns, with_cause},
+    json::{items, text, u64_or_zero},
+    output::{format_columns, with_cause},
 };
 
 pub(crate) fn is_edge_status(status: &Value) -> bool {
@@ -18,12 +18,15 @@ pub(crate) fn is_edge_status(status: &Value) -> bool {
 /// been served.
 pub(crate) fn add_hit_ratio(status: &mut Value) {
     if let Some(edge) = status.get_mut("edge").filter(|edge| edge.is_object()) {
-        let (hit, served) = (count(&edge["hit_bytes"]), count(&edge["served_bytes"]));
+        let (hit, served) = (
+            u64_or_zero(&edge["hit_bytes"]),
+            u64_or_zero(&edge["served_bytes"]),
+        );
         edge["hit_ratio"] = (served > 0).then(|| hit as f64 / served as f64).into();
     }
 }
 
-pub(crate) fn table(status: &Value) -> String {
+pub(crate) fn format_status(status: &Value) -> String {
     let edge = &status["edge"];
     let (link, site) = (&edge["link"], &edge["site"]);
     let mut rows = Vec::new();
@@ -45,12 +48,13 @@ pub(crate) fn table(status: &Value) -> String {
         row("upstream", format_health(upstream));
     }
     row("offline", format_offline(&edge["offline_seconds"]));
-    let limit = match count(&link["rate"]) {
+    let limit = match u64_or_zero(&link["rate"]) {
         0 => "no rate limit".to_owned(),
         rate => format!("at most {}/s", BinaryBytes(rate)),
     };
-    let [now, max, waiting] = ["in_flight", "parallel", "waiting"].map(|key| count(&link[key]));
-    let received = bytes(&link["bytes"]);
+    let [now, max, waiting] =
+        ["in_flight", "parallel", "waiting"].map(|key| u64_or_zero(&link[key]));
+    let received = byte_size(&link["bytes"]);
     row(
         "link",
         format!("{received} received, {limit}; {now} of {max} chunks in flight, {waiting} waiting"),
@@ -59,25 +63,34 @@ pub(crate) fn table(status: &Value) -> String {
         row("peer", format_health(peer));
     }
     if items(&site["peers"]).next().is_some() {
-        let (received, sent) = (bytes(&site["received_bytes"]), bytes(&site["sent_bytes"]));
+        let (received, sent) = (
+            byte_size(&site["received_bytes"]),
+            byte_size(&site["sent_bytes"]),
+        );
         row("site", format!("{received} received, {sent} sent"));
     }
-    row("served", bytes(&edge["served_bytes"]).to_string());
+    row("served", byte_size(&edge["served_bytes"]).to_string());
     let percent = |ratio: f64| format!("{:.1} % of bytes", ratio * 100.0);
     let hit_ratio = edge["hit_ratio"].as_f64();
     row("hit ratio", hit_ratio.map_or("-".to_owned(), percent));
-    row("saved", bytes(&edge["saved_bytes"]).to_string());
-    row("images", count(&edge["images"]).to_string());
-    row("authorizations", count(&edge["rights"]).to_string());
-    let (held, known) = (count(&edge["boot_sets_held"]), count(&edge["boot_sets"]));
+    row("saved", byte_size(&edge["saved_bytes"]).to_string());
+    row("images", u64_or_zero(&edge["images"]).to_string());
+    row("authorizations", u64_or_zero(&edge["rights"]).to_string());
+    let (held, known) = (
+        u64_or_zero(&edge["boot_sets_held"]),
+        u64_or_zero(&edge["boot_sets"]),
+    );
     row("boot sets", format!("{held} of {known} cached"));
     row("cache audit", format_audit(&edge["cache_audit"]));
     row(
         "corrupt chunks",
-        format!("{} dropped", count(&edge["corrupt_chunks"])),
+        format!("{} dropped", u64_or_zero(&edge["corrupt_chunks"])),
     );
     for transfer in items(&edge["transfers"]) {
-        let (held, size) = (bytes(&transfer["held_bytes"]), bytes(&transfer["size"]));
+        let (held, size) = (
+            byte_size(&transfer["held_bytes"]),
+            byte_size(&transfer["size"]),
+        );
         let image = text(&transfer["image"]);
         row("transfer", format!("{image}: {held} of {size}"));
     }
@@ -88,7 +101,7 @@ pub(crate) fn table(status: &Value) -> String {
         let (key, message) = (text(&warning["key"]), text(&warning["message"]));
         row("warning", format!("{key}: {message}"));
     }
-    columns(&rows)
+    format_columns(&rows)
 }
 
 /// Returns the rows for `[edge.nova]`, or none if it is off.
@@ -96,7 +109,10 @@ fn nova_rows(nova: &Value) -> Vec<(&'static str, String)> {
     if !nova.is_object() {
         return Vec::new();
     }
-    let (used, budget) = (bytes(&nova["disk_bytes"]), bytes(&nova["budget_bytes"]));
+    let (used, budget) = (
+        byte_size(&nova["disk_bytes"]),
+        byte_size(&nova["budget_bytes"]),
+    );
     let mount = if nova["mounted"] == true {
         "mounted"
     } else {
@@ -115,14 +131,17 @@ fn nova_rows(nova: &Value) -> Vec<(&'static str, String)> {
         } else {
             format!("{id} ({name})")
         };
-        let line = format!("{title} {state}, {} on disk", bytes(&image["disk_bytes"]));
+        let line = format!(
+            "{title} {state}, {} on disk",
+            byte_size(&image["disk_bytes"])
+        );
         rows.push(("nova image", with_cause(&line, reason)));
     }
     for boot in items(&nova["boots"]) {
-        let started = jiff::Timestamp::from_second(count(&boot["started_at"]).cast_signed())
+        let started = jiff::Timestamp::from_second(u64_or_zero(&boot["started_at"]).cast_signed())
             .unwrap_or_default();
         let seconds = boot["waited_seconds"].as_f64().unwrap_or(0.0);
-        let waited = bytes(&boot["waited_bytes"]);
+        let waited = byte_size(&boot["waited_bytes"]);
         let image = text(&boot["image"]);
         rows.push((
             "nova boot",
@@ -146,7 +165,7 @@ fn format_audit(audit: &Value) -> String {
         return "off".to_owned();
     }
     let keys = ["next_slot", "slots", "verified_chunks", "passes"];
-    let [slot, slots, chunks, passes] = keys.map(|key| count(&audit[key]));
+    let [slot, slots, chunks, passes] = keys.map(|key| u64_or_zero(&audit[key]));
     let mut line = format!(
         "slot {slot} of {slots} in pass {}, {chunks} chunks verified",
         passes.saturating_add(1)
@@ -168,6 +187,6 @@ fn format_offline(seconds: &Value) -> String {
     format!("since {since:.0} ({})", HumanDuration(time))
 }
 
-fn bytes(value: &Value) -> BinaryBytes {
-    BinaryBytes(count(value))
+fn byte_size(value: &Value) -> BinaryBytes {
+    BinaryBytes(u64_or_zero(value))
 }

@@ -20,9 +20,9 @@ pub(super) const LOGIN_OPTIONS: &str = "auth_section auth_url username user_id p
     application_credential_secret";
 
 /// Returns the names of the option groups to which the two service accounts' `auth_section` options point.
-pub(super) fn sections(options: &Options) -> Vec<String> {
+pub(super) fn auth_section_groups(options: &Options) -> Vec<String> {
     let groups = [AUTHTOKEN_GROUP, LIMITS_GROUP].into_iter();
-    let named = groups.filter_map(|group| options.non_empty(group, "auth_section"));
+    let named = groups.filter_map(|group| options.get_non_empty(group, "auth_section"));
     let named = named.map(|group| normalize_group(&group));
     named
         .filter(|group| !super::table::has_group(group))
@@ -30,35 +30,35 @@ pub(super) fn sections(options: &Options) -> Vec<String> {
 }
 
 /// Fills `[auth.keystone]` with the credentials of the account that validates tokens.
-pub(super) fn add_tokens(options: &Options, draft: &mut Draft) {
+pub(super) fn convert_authtoken_account(options: &Options, draft: &mut Draft) {
     let group = options.get_or(AUTHTOKEN_GROUP, "auth_section", AUTHTOKEN_GROUP);
     add_login(options, &group, "auth.keystone", true, draft);
-    if options.non_empty(&group, "system_scope").is_some() {
+    if options.get_non_empty(&group, "system_scope").is_some() {
         let why = "the node validates tokens with a project-scoped token";
-        draft.lost(option_label(&group, "system_scope"), why);
+        draft.report_lost(option_label(&group, "system_scope"), why);
     }
 }
 
 /// Fills `[limits.keystone]` if unified limits are on, and reports the rest of `[oslo_limit]`.
-pub(super) fn add_limits(options: &Options, draft: &mut Draft) {
+pub(super) fn convert_limits_account(options: &Options, draft: &mut Draft) {
     let group = options.get_or(LIMITS_GROUP, "auth_section", LIMITS_GROUP);
     let is_on = options.is_true(DEFAULT, "use_keystone_limits");
-    let has_account = is_on && options.non_empty(&group, "auth_url").is_some();
+    let has_account = is_on && options.get_non_empty(&group, "auth_url").is_some();
     if has_account {
-        let has_project = options.non_empty(&group, "system_scope").is_none();
+        let has_project = options.get_non_empty(&group, "system_scope").is_none();
         add_login(options, &group, "limits.keystone", has_project, draft);
     }
     for name in options.names(LIMITS_GROUP) {
-        let Some(value) = options.non_empty(LIMITS_GROUP, &name) else {
+        let Some(value) = options.get_non_empty(LIMITS_GROUP, &name) else {
             continue;
         };
         let source = option_label(LIMITS_GROUP, &name);
         match name.as_str() {
-            _ if !is_on => draft.dropped(source, "use_keystone_limits is off"),
+            _ if !is_on => draft.report_dropped(source, "use_keystone_limits is off"),
             "endpoint_service_type" if value == "image" => {}
             "endpoint_service_type" => {
                 let why = "the node reads the limits of auth.keystone.service_type";
-                draft.lost(source, why);
+                draft.report_lost(source, why);
             }
             "endpoint_region_name" if has_account => {
                 draft.set("limits.keystone.region_name", value, &source);
@@ -66,11 +66,11 @@ pub(super) fn add_limits(options: &Options, draft: &mut Draft) {
             "endpoint_region_name" => draft.set("auth.keystone.region_name", value, &source),
             "endpoint_id" if !has_account => {
                 let why = "limits of all regions count: set auth.keystone.region_name to the endpoint's region";
-                draft.lost(source, why);
+                draft.report_lost(source, why);
             }
             _ if !has_account => {
                 let why = "without auth_url, the account of [keystone_authtoken] reads the limits";
-                draft.dropped(source, why);
+                draft.report_dropped(source, why);
             }
             "endpoint_id" | "cafile" | "certfile" | "keyfile" => {
                 draft.set(&format!("limits.keystone.{name}"), value, &source);
@@ -80,7 +80,7 @@ pub(super) fn add_limits(options: &Options, draft: &mut Draft) {
             _ => {
                 let why =
                     "the node calls Keystone at auth_url, with the timeouts of [auth.keystone]";
-                draft.dropped(source, why);
+                draft.report_dropped(source, why);
             }
         }
     }
@@ -93,7 +93,7 @@ pub(super) fn is_login_option(name: &str) -> bool {
 
 /// Copies the Keystone credentials in Glance's option group `group` to the Glimpse configuration section `table`.
 fn add_login(options: &Options, group: &str, table: &str, has_project: bool, draft: &mut Draft) {
-    let get = |name: &str| options.non_empty(group, name);
+    let get = |name: &str| options.get_non_empty(group, name);
     let mut names = vec!["auth_url", "username", "user_id"];
     match get("auth_type").as_deref().unwrap_or("password") {
         "password" | "v3password" if has_project => {
@@ -107,7 +107,7 @@ fn add_login(options: &Options, group: &str, table: &str, has_project: bool, dra
         ]),
         _ => {
             let why = "only password and v3applicationcredential are supported";
-            draft.lost(option_label(group, "auth_type"), why);
+            draft.report_lost(option_label(group, "auth_type"), why);
         }
     }
     for name in names {
@@ -128,7 +128,7 @@ fn add_login(options: &Options, group: &str, table: &str, has_project: bool, dra
     for name in ["domain_id", "domain_name", "trust_id"] {
         if get(name).is_some() {
             let why = "tokens scoped to a domain or a trust are not supported";
-            draft.lost(option_label(group, name), why);
+            draft.report_lost(option_label(group, name), why);
         }
     }
 }

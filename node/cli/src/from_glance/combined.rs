@@ -21,7 +21,12 @@ use super::{
 const DEFAULT_DISABLE_FILE: &str = "/etc/glance/healthcheck_disable";
 
 /// Converts all settings that depend on several Glance options, and adds them to the draft configuration.
-pub(super) fn add(options: &Options, files: &FileLocator, pipeline: Pipeline, draft: &mut Draft) {
+pub(super) fn convert_combined_options(
+    options: &Options,
+    files: &FileLocator,
+    pipeline: Pipeline,
+    draft: &mut Draft,
+) {
     let address = convert_listen(options, draft);
     convert_auth(options, pipeline, address, draft);
     convert_cache(options, pipeline, draft);
@@ -45,7 +50,7 @@ fn convert_listen(options: &Options, draft: &mut Draft) -> Option<SocketAddr> {
         "localhost" => "127.0.0.1",
         host => host.trim_start_matches('[').trim_end_matches(']'),
     };
-    let port = types::integer(&port).and_then(|port| u16::try_from(port).ok());
+    let port = types::parse_integer(&port).and_then(|port| u16::try_from(port).ok());
     match (host.parse::<IpAddr>(), port) {
         (Ok(host), Some(port)) => {
             let address = SocketAddr::new(host, port);
@@ -53,11 +58,11 @@ fn convert_listen(options: &Options, draft: &mut Draft) -> Option<SocketAddr> {
             Some(address)
         }
         (Err(_), _) => {
-            draft.lost(source, "must be an IP address");
+            draft.report_lost(source, "must be an IP address");
             None
         }
         (_, None) => {
-            draft.lost(option_label(DEFAULT, "bind_port"), "must be a port number");
+            draft.report_lost(option_label(DEFAULT, "bind_port"), "must be a port number");
             None
         }
     }
@@ -76,19 +81,19 @@ fn convert_auth(
         if !listen.is_some_and(|address| address.ip().is_loopback()) {
             draft.set("auth.allow_insecure", true, &source);
             let why = "requires no token, so every client that can reach the node is an admin";
-            draft.note(source, why);
+            draft.report_note(source, why);
         }
         return;
     }
     draft.set("auth.mode", "keystone", &source);
-    account::add_tokens(options, draft);
+    account::convert_authtoken_account(options, draft);
 }
 
 /// Converts the cache options. Glance offers the cache API whenever `image_cache_dir` is set, whatever its paste
 /// flavor. Glimpse always has a cache, so only `cache.api`, `cache.legacy_api` and `cache.size` are set.
 fn convert_cache(options: &Options, pipeline: Pipeline, draft: &mut Draft) {
     let source = option_label(DEFAULT, "image_cache_dir");
-    let is_enabled = options.non_empty(DEFAULT, "image_cache_dir").is_some();
+    let is_enabled = options.get_non_empty(DEFAULT, "image_cache_dir").is_some();
     draft.set("cache.api", is_enabled, &source);
     let has_legacy_api = is_enabled && pipeline.manages_cache;
     draft.set("cache.legacy_api", has_legacy_api, &source);
@@ -96,7 +101,7 @@ fn convert_cache(options: &Options, pipeline: Pipeline, draft: &mut Draft) {
         return;
     }
     let why = "the cache is always `cache` in node.data_dir; mount a cache disk there";
-    draft.dropped(source, why);
+    draft.report_dropped(source, why);
     let source = option_label(DEFAULT, "image_cache_max_size");
     let size = options.get_or(DEFAULT, "image_cache_max_size", "10737418240");
     draft.set_converted("cache.size", converters::bytes(&size), &source);
@@ -107,9 +112,9 @@ fn convert_cache(options: &Options, pipeline: Pipeline, draft: &mut Draft) {
 fn convert_staging(options: &Options, draft: &mut Draft) {
     let group = "os_glance_staging_store";
     let name = "filesystem_store_datadir";
-    if let Some(path) = options.non_empty(group, name) {
+    if let Some(path) = options.get_non_empty(group, name) {
         draft.set("import.staging_dir", path, &option_label(group, name));
-    } else if let Some(uri) = options.non_empty(DEFAULT, "node_staging_uri") {
+    } else if let Some(uri) = options.get_non_empty(DEFAULT, "node_staging_uri") {
         let source = option_label(DEFAULT, "node_staging_uri");
         draft.set_converted("import.staging_dir", converters::file_uri(&uri), &source);
     }
@@ -120,7 +125,7 @@ fn convert_delayed_delete(options: &Options, draft: &mut Draft) {
     if !options.is_true(DEFAULT, "delayed_delete") {
         return;
     }
-    let set = ["scrub_time", "wakeup_time"].map(|name| options.non_empty(DEFAULT, name));
+    let set = ["scrub_time", "wakeup_time"].map(|name| options.get_non_empty(DEFAULT, name));
     let seconds = set.into_iter().flatten().find(|seconds| seconds != "0");
     let source = option_label(DEFAULT, "scrub_time");
     let keep = converters::seconds(seconds.as_deref().unwrap_or("300"));
@@ -138,14 +143,15 @@ fn convert_logging(options: &Options, draft: &mut Draft) {
     if uses_journal {
         draft.set("log.journal", true, &option_label(DEFAULT, "use_journal"));
     }
-    let [directory, file] = ["log_dir", "log_file"].map(|name| options.non_empty(DEFAULT, name));
+    let [directory, file] =
+        ["log_dir", "log_file"].map(|name| options.get_non_empty(DEFAULT, name));
     let source = match (&directory, &file) {
         (None, None) => return,
         (Some(_), None) => option_label(DEFAULT, "log_dir"),
         (_, Some(_)) => option_label(DEFAULT, "log_file"),
     };
     if uses_journal {
-        draft.dropped(
+        draft.report_dropped(
             source,
             "Glimpse logs to one destination, and use_journal is set",
         );
@@ -154,14 +160,14 @@ fn convert_logging(options: &Options, draft: &mut Draft) {
     let path = PathBuf::from(directory.unwrap_or_default())
         .join(file.as_deref().unwrap_or("glance-api.log"));
     draft.set("log.file", path.display().to_string(), &source);
-    draft.note(source, "the node must be able to write this file; under systemd, add its directory to ReadWritePaths=");
+    draft.report_note(source, "the node must be able to write this file; under systemd, add its directory to ReadWritePaths=");
 }
 
 /// Converts the policy and property protection files, which are looked up next to the main file. As in Glance, a
 /// missing policy file contributes no rules.
 fn convert_policy(options: &Options, files: &FileLocator, draft: &mut Draft) {
     let group = "oslo_policy";
-    let file = options.non_empty(group, "policy_file");
+    let file = options.get_non_empty(group, "policy_file");
     let found = files.find(file.as_deref().unwrap_or("policy.yaml"));
     match &found {
         Some(path) => {
@@ -170,21 +176,21 @@ fn convert_policy(options: &Options, files: &FileLocator, draft: &mut Draft) {
         }
         None if file.is_some() => {
             let why = "the file was not found, so the default rules apply";
-            draft.note(option_label(group, "policy_file"), why);
+            draft.report_note(option_label(group, "policy_file"), why);
         }
         None => {
             // Report an old `policy.json` but do not use it: such files often have empty rules, which allow everyone.
             if files.find("policy.json").is_some() {
                 let why = "older releases of Glance read this file by default and Glance 33 does not; to keep its rules, \
                            set [oslo_policy] policy_file = policy.json";
-                draft.lost("policy.json", why);
+                draft.report_lost("policy.json", why);
             }
         }
     }
     let mut folders = options.values(group, "policy_dirs");
     if folders.iter().any(|folder| files.find(folder).is_none()) {
         let why = "a directory was not found, so its rules do not apply";
-        draft.note(option_label(group, "policy_dirs"), why);
+        draft.report_note(option_label(group, "policy_dirs"), why);
     }
     if folders.is_empty() {
         folders.push("policy.d".to_owned());
@@ -201,9 +207,9 @@ fn convert_policy(options: &Options, files: &FileLocator, draft: &mut Draft) {
     };
     // Policy files that cannot be loaded are left to `glimpse check`.
     if let Ok(rules) = Rules::load(&sources) {
-        note_location_rule(options, &rules, draft);
+        warn_about_location_rule(options, &rules, draft);
         if let Some((place, warning)) = rules.open_rules_warning() {
-            draft.note(place.to_owned(), warning);
+            draft.report_note(place.to_owned(), warning);
         }
     }
     if !folders.is_empty() {
@@ -211,7 +217,7 @@ fn convert_policy(options: &Options, files: &FileLocator, draft: &mut Draft) {
         draft.set("auth.policy_dirs", folders, &source);
     }
     let name = "property_protection_file";
-    if let Some(file) = options.non_empty(DEFAULT, name) {
+    if let Some(file) = options.get_non_empty(DEFAULT, name) {
         let path = files.find(&file);
         let path = path.map_or(file, |path| path.to_string_lossy().into_owned());
         let source = option_label(DEFAULT, name);
@@ -221,7 +227,7 @@ fn convert_policy(options: &Options, files: &FileLocator, draft: &mut Draft) {
 
 /// Warns in the conversion report if the API shows image locations and the policy files override `get_image_location`,
 /// because Glimpse applies that rule where Glance does not.
-fn note_location_rule(options: &Options, rules: &Rules, draft: &mut Draft) {
+fn warn_about_location_rule(options: &Options, rules: &Rules, draft: &mut Draft) {
     const RULE: &str = "get_image_location";
     let switches = ["show_image_direct_url", "show_multiple_locations"];
     if switches.iter().any(|name| options.is_true(DEFAULT, name))
@@ -231,7 +237,7 @@ fn note_location_rule(options: &Options, rules: &Rules, draft: &mut Draft) {
             "Glimpse applies {RULE} when it shows or lists images, and Glance 33 does not; remove the rule if Nova \
              or Cinder must see the locations of other projects' images (docs/auth.md)"
         );
-        draft.note(rule.place.to_string(), why);
+        draft.report_note(rule.place.to_string(), why);
     }
 }
 
@@ -239,8 +245,8 @@ fn note_location_rule(options: &Options, rules: &Rules, draft: &mut Draft) {
 fn convert_cors(options: &Options, draft: &mut Draft) {
     let group = "cors";
     let name = "allow_credentials";
-    if options.non_empty(group, "allowed_origin").is_some() {
-        let allowed = options.non_empty(group, name).is_none() || options.is_true(group, name);
+    if options.get_non_empty(group, "allowed_origin").is_some() {
+        let allowed = options.get_non_empty(group, name).is_none() || options.is_true(group, name);
         let source = option_label(group, name);
         draft.set("api.cors.allow_credentials", allowed, &source);
     }
@@ -248,7 +254,7 @@ fn convert_cors(options: &Options, draft: &mut Draft) {
 
 /// Caps the default page size at the maximum page size.
 fn convert_page_sizes(options: &Options, draft: &mut Draft) {
-    let number = |name| types::integer(&options.get(DEFAULT, name)?);
+    let number = |name| types::parse_integer(&options.get(DEFAULT, name)?);
     let max_page_size = number("api_limit_max").unwrap_or(1000);
     if max_page_size < number("limit_param_default").unwrap_or(25) {
         let source = option_label(DEFAULT, "api_limit_max");
@@ -270,10 +276,10 @@ fn convert_schema(files: &FileLocator, draft: &mut Draft) {
 fn check_key_manager(options: &Options, draft: &mut Draft) {
     let group = "key_manager";
     for name in ["backend", "api_class"] {
-        let backend = options.non_empty(group, name);
+        let backend = options.get_non_empty(group, name);
         if backend.is_some_and(|name| name != "barbican" && !name.ends_with("BarbicanKeyManager")) {
             let why = "Barbican is the only supported key manager";
-            draft.lost(option_label(group, name), why);
+            draft.report_lost(option_label(group, name), why);
         }
     }
 }
@@ -289,15 +295,15 @@ fn convert_healthcheck(
     let group = "healthcheck";
     let source = |name: &str| option_label(group, name);
     let shipped = |value: &str| (!pipeline.is_from_file).then(|| value.to_owned());
-    let list = |name: &str| types::list(&options.get(group, name).unwrap_or_default());
+    let list = |name: &str| types::parse_list(&options.get(group, name).unwrap_or_default());
     let backends = options
         .get(group, "backends")
         .or_else(|| shipped("disable_by_file"));
-    for backend in types::list(&backends.unwrap_or_default()) {
+    for backend in types::parse_list(&backends.unwrap_or_default()) {
         match backend.as_str() {
             "disable_by_file" => {
                 let name = "disable_by_file_path";
-                let path = options.non_empty(group, name);
+                let path = options.get_non_empty(group, name);
                 if let Some(path) = path.or_else(|| shipped(DEFAULT_DISABLE_FILE)) {
                     draft.set("api.healthcheck_disable_file", path, &source(name));
                 }
@@ -307,7 +313,7 @@ fn convert_healthcheck(
                 let port = listen.map(|address| i64::from(address.port()));
                 for item in list(name) {
                     if let Some((item_port, path)) = item.split_once(':')
-                        && types::integer(item_port) == port
+                        && types::parse_integer(item_port) == port
                     {
                         draft.set("api.healthcheck_disable_file", path, &source(name));
                     }
@@ -319,7 +325,7 @@ fn convert_healthcheck(
             }
             _ => {
                 let why = "only disable_by_file, disable_by_files_ports and enable_by_files are supported";
-                draft.lost(source("backends"), why);
+                draft.report_lost(source("backends"), why);
             }
         }
     }

@@ -28,13 +28,13 @@ impl Sections {
     }
 
     /// Returns the names of all sections except `[DEFAULT]`.
-    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn section_names(&self) -> impl Iterator<Item = &str> {
         let names = self.0.keys().map(String::as_str);
         names.filter(|name| *name != DEFAULT)
     }
 
     /// Whether the file has this section.
-    pub(super) fn has(&self, section: &str) -> bool {
+    pub(super) fn has_section(&self, section: &str) -> bool {
         self.0.contains_key(section)
     }
 
@@ -44,14 +44,14 @@ impl Sections {
         keys.map(|(key, _)| key.as_str()).collect()
     }
 
-    fn raw(&self, section: &str, key: &str) -> Option<&String> {
+    fn raw_value(&self, section: &str, key: &str) -> Option<&String> {
         let get = |section: &str| self.0.get(section)?.get(key);
         get(section).or_else(|| get(DEFAULT))
     }
 
     /// Returns a value from the section, falling back to `[DEFAULT]`. Expands `%%` and one level of `%(name)s`.
     pub(super) fn get(&self, section: &str, key: &str) -> Option<String> {
-        let mut rest = self.raw(section, key)?.as_str();
+        let mut rest = self.raw_value(section, key)?.as_str();
         let mut text = String::new();
         while let Some((before, after)) = rest.split_once('%')
             && text.len() < MAX_VALUE_BYTES
@@ -59,7 +59,7 @@ impl Sections {
             text.push_str(before);
             let reference = after.strip_prefix('(').and_then(|inside| {
                 let (name, tail) = inside.split_at(inside.find([')', '%'])?);
-                let value = self.raw(section, &name.to_lowercase())?;
+                let value = self.raw_value(section, &name.to_lowercase())?;
                 Some((value.as_str(), tail.strip_prefix(")s")?))
             });
             let plain = ("%", after.strip_prefix('%').unwrap_or(after));

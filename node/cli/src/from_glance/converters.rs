@@ -15,11 +15,11 @@ pub(super) fn text(value: &str) -> Result<Value, ValueError> {
 }
 
 pub(super) fn integer(value: &str) -> Result<Value, ValueError> {
-    number(value).map(Value::from)
+    parse_integer(value).map(Value::from)
 }
 
-fn number(value: &str) -> Result<i64, ValueError> {
-    types::integer(value).ok_or(ValueError::Expected("an integer"))
+fn parse_integer(value: &str) -> Result<i64, ValueError> {
+    types::parse_integer(value).ok_or(ValueError::Expected("an integer"))
 }
 
 pub(super) fn boolean(value: &str) -> Result<Value, ValueError> {
@@ -33,43 +33,43 @@ pub(super) fn negated_boolean(value: &str) -> Result<Value, ValueError> {
 
 /// Converts a comma-separated list of strings.
 pub(super) fn list(value: &str) -> Result<Value, ValueError> {
-    Ok(types::list(value).into())
+    Ok(types::parse_list(value).into())
 }
 
 /// Converts a list of strings that Glance requires to be in square brackets.
 pub(super) fn bracketed(value: &str) -> Result<Value, ValueError> {
-    Ok(types::bracketed_list(value)?.into())
+    Ok(types::parse_bracketed_list(value)?.into())
 }
 
 /// Converts a bracketed list of port numbers.
 pub(super) fn ports(value: &str) -> Result<Value, ValueError> {
-    let ports = types::bracketed_list(value)?;
+    let ports = types::parse_bracketed_list(value)?;
     let ports: Result<Vec<Value>, ValueError> = ports.iter().map(|port| integer(port)).collect();
     ports.map(Value::Array)
 }
 
 /// Converts a dictionary into a list of `name=value` strings.
 pub(super) fn assignments(value: &str) -> Result<Value, ValueError> {
-    let pairs = types::dictionary(value)?.into_iter();
+    let pairs = types::parse_dictionary(value)?.into_iter();
     let pairs = pairs.map(|(key, value)| Value::from(format!("{key}={value}")));
     Ok(Value::Array(pairs.collect()))
 }
 
 /// Converts a count quota. Any negative number means unlimited and becomes -1.
 pub(super) fn quota(value: &str) -> Result<Value, ValueError> {
-    Ok(number(value)?.max(-1).into())
+    Ok(parse_integer(value)?.max(-1).into())
 }
 
 /// Converts a number of bytes into a size with a unit.
 pub(super) fn bytes(value: &str) -> Result<Value, ValueError> {
-    let bytes = number(value)?.try_into();
+    let bytes = parse_integer(value)?.try_into();
     let bytes = bytes.map_err(|_| ValueError::Invalid("its value must not be negative"))?;
     Ok(format_size(bytes).into())
 }
 
 /// Converts a size in MiB, which Glance calls MB.
 pub(super) fn mebibytes(value: &str) -> Result<Value, ValueError> {
-    Ok(format!("{}MiB", number(value)?).into())
+    Ok(format!("{}MiB", parse_integer(value)?).into())
 }
 
 /// Converts a size with an optional unit. Glance's units are powers of 1024.
@@ -84,17 +84,17 @@ pub(super) fn storage_quota(value: &str) -> Result<Value, ValueError> {
         "TB" => "TiB",
         _ => return Err(ValueError::Invalid("its unit must be B, KB, MB, GB or TB")),
     };
-    Ok(format!("{}{unit}", number(digits)?).into())
+    Ok(format!("{}{unit}", parse_integer(digits)?).into())
 }
 
 /// Converts a number of seconds into a duration. Negative numbers become zero.
 pub(super) fn seconds(value: &str) -> Result<Value, ValueError> {
-    Ok(format!("{}s", number(value)?.max(0)).into())
+    Ok(format!("{}s", parse_integer(value)?.max(0)).into())
 }
 
 /// Converts a timeout in seconds, where zero or less means no timeout.
 pub(super) fn seconds_or_never(value: &str) -> Result<Value, ValueError> {
-    match number(value)? {
+    match parse_integer(value)? {
         ..=0 => Ok("".into()),
         seconds => Ok(format!("{seconds}s").into()),
     }
@@ -102,7 +102,7 @@ pub(super) fn seconds_or_never(value: &str) -> Result<Value, ValueError> {
 
 /// Converts a number of hours into a duration.
 pub(super) fn hours(value: &str) -> Result<Value, ValueError> {
-    Ok(format!("{}h", number(value)?).into())
+    Ok(format!("{}h", parse_integer(value)?).into())
 }
 
 /// Converts an octal file mode, where 0 means that the umask applies.
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_written_in_our_units() {
+    fn values_convert_to_glimpse_units() {
         for (convert, value, written) in [
             (storage_quota as ValueConverter, "10 GB", "10GiB"),
             (storage_quota, "7", "7B"),
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_told_without_the_value() {
+    fn errors_omit_option_value() {
         for convert in [
             integer as ValueConverter,
             boolean,

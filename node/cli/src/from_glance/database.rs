@@ -18,26 +18,30 @@ use super::{
 };
 
 /// Fills `[registry]` with the settings that the flags enable, and reports those left out.
-pub(super) fn add(options: &Options, arguments: &Arguments, draft: &mut Draft) {
-    if let Some(url) = options.non_empty("database", "connection") {
+pub(super) fn convert_database_options(
+    options: &Options,
+    arguments: &Arguments,
+    draft: &mut Draft,
+) {
+    if let Some(url) = options.get_non_empty("database", "connection") {
         add_connection(&url, arguments.with_database, draft);
     } else if arguments.with_database {
         let why = "is not set, so --with-database has no effect";
-        draft.lost(option_label("database", "connection"), why);
+        draft.report_lost(option_label("database", "connection"), why);
     }
     let name = "metadata_encryption_key";
     let source = option_label(DEFAULT, name);
-    let key = options.non_empty(DEFAULT, name);
+    let key = options.get_non_empty(DEFAULT, name);
     match (key, &arguments.encryption_key_file) {
         (Some(key), Some(path)) => match write_key(&key, path) {
             Ok(path) => draft.set("registry.encryption_key_file", path, &source),
-            Err(cause) => draft.lost(source, format!("{}: {cause}", path.display())),
+            Err(cause) => draft.report_lost(source, format!("{}: {cause}", path.display())),
         },
         (Some(_), None) => {
             let why = "locations in Glance's database cannot be read without it: add --encryption-key-file";
-            draft.lost(source, why);
+            draft.report_lost(source, why);
         }
-        (None, Some(_)) => draft.note(source, "is not set, so no key file is written"),
+        (None, Some(_)) => draft.report_note(source, "is not set, so no key file is written"),
         (None, None) => {}
     }
 }
@@ -50,18 +54,18 @@ fn add_connection(url: &str, is_wanted: bool, draft: &mut Draft) {
     }
     if !is_wanted {
         let why = "the node starts without Glance's images: add --with-database to serve them (docs/database.md)";
-        return draft.lost(source, why);
+        return draft.report_lost(source, why);
     }
     let url = remove_option_file(&Target::encode_login(url), &source, draft);
     let kind = match Target::parse(&url, None).map(|target| target.dialect()) {
         Ok(Dialect::MySql) => "mysql",
         Ok(Dialect::Sqlite) => "sqlite",
-        Err(why) => return draft.lost(source, why),
+        Err(why) => return draft.report_lost(source, why),
     };
     draft.set("registry.type", kind, &source);
     draft.set("registry.url", url, &source);
     let why = "run `glimpse registry migrate` before the first start (docs/database.md)";
-    draft.note(source, why);
+    draft.report_note(source, why);
 }
 
 /// Removes and reports the parameters that make PyMySQL read a MySQL option file.
@@ -77,7 +81,7 @@ fn remove_option_file(url: &str, source: &str, draft: &mut Draft) -> String {
                     "{name} is left out, because the node reads no MySQL option file: add that file's TLS settings to \
                      registry.url"
                 );
-                draft.lost(source, why);
+                draft.report_lost(source, why);
             }
             _ => kept.push(parameter),
         }

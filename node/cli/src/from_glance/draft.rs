@@ -75,7 +75,7 @@ impl Draft {
     }
 
     /// Returns the value of a key that has been set to a string.
-    pub(super) fn string(&self, key: &str) -> Option<&str> {
+    pub(super) fn get_string(&self, key: &str) -> Option<&str> {
         self.keys.get(key)?.0.as_str()
     }
 
@@ -104,24 +104,24 @@ impl Draft {
     ) {
         match value {
             Ok(value) => self.set(key, value, option),
-            Err(why) => self.lost(option, why),
+            Err(why) => self.report_lost(option, why),
         }
     }
 
     /// Reports a Glance option that is not converted, and whose absence makes the node behave differently from Glance.
-    pub(super) fn lost(&mut self, option: impl Into<String>, why: impl ToString) {
+    pub(super) fn report_lost(&mut self, option: impl Into<String>, why: impl ToString) {
         self.report
             .insert((Severity::Lost, option.into(), why.to_string()));
     }
 
     /// Reports a Glance option that is not converted, and whose absence clients will not notice.
-    pub(super) fn dropped(&mut self, option: impl Into<String>, why: impl ToString) {
+    pub(super) fn report_dropped(&mut self, option: impl Into<String>, why: impl ToString) {
         self.report
             .insert((Severity::Dropped, option.into(), why.to_string()));
     }
 
     /// Adds an informational note about an option to the report.
-    pub(super) fn note(&mut self, option: impl Into<String>, why: impl ToString) {
+    pub(super) fn report_note(&mut self, option: impl Into<String>, why: impl ToString) {
         self.report
             .insert((Severity::Note, option.into(), why.to_string()));
     }
@@ -129,10 +129,10 @@ impl Draft {
     /// Removes unknown or unsupported settings until the configuration passes validation, and reports each removal.
     /// Problems that no removal fixes are reported too.
     pub(super) fn remove_invalid_settings(&mut self) {
-        while let Err(problems) = Config::from_table(self.table()) {
+        while let Err(problems) = Config::from_table(self.to_table()) {
             if !problems.iter().any(|problem| self.remove_setting(problem)) {
                 for Problem { key, message } in problems {
-                    self.lost(key, message);
+                    self.report_lost(key, message);
                 }
                 return;
             }
@@ -148,7 +148,7 @@ impl Draft {
                 format!("{key}: {message}")
             }
         };
-        if let Some((index, below)) = store_key(key)
+        if let Some((index, below)) = split_store_key(key)
             && let Some(store) = self.stores.get_mut(index)
         {
             let why = why(&format!("stores.{below}"));
@@ -157,10 +157,10 @@ impl Draft {
             let is_vital =
                 matches!(below, "name" | "type" | "path" | "directories") || below.contains('.');
             match store.keys.remove(below) {
-                Some((_, option)) if !is_vital => self.lost(option, why),
+                Some((_, option)) if !is_vital => self.report_lost(option, why),
                 _ => {
                     let group = self.stores.remove(index).group;
-                    self.lost(group, format!("the store is left out: {why}"));
+                    self.report_lost(group, format!("the store is left out: {why}"));
                 }
             }
             return true;
@@ -180,7 +180,7 @@ impl Draft {
                     "store {:?} is the default instead",
                     name.unwrap_or_default()
                 );
-                self.lost(source, why);
+                self.report_lost(source, why);
             }
             return previous.is_none();
         }
@@ -194,7 +194,7 @@ impl Draft {
             items.retain(|item| !is_rejected(item));
             if items.len() < before {
                 let option = option.clone();
-                self.lost(option, format!("{key}: {message}"));
+                self.report_lost(option, format!("{key}: {message}"));
                 return true;
             }
         }
@@ -208,14 +208,14 @@ impl Draft {
         let found = Vec::from_iter(self.keys.keys().filter(|set| overlaps(set)).cloned());
         for key in &found {
             if let Some((_, option)) = self.keys.remove(key) {
-                self.lost(option, why(key));
+                self.report_lost(option, why(key));
             }
         }
         !found.is_empty()
     }
 
     /// Builds the configuration as a TOML table.
-    fn table(&self) -> Table {
+    fn to_table(&self) -> Table {
         let mut table = nest_keys(&self.keys);
         let stores = self.stores.iter().map(|store| nest_keys(&store.keys));
         let stores: Vec<Value> = stores.map(Value::Table).collect();
@@ -226,15 +226,15 @@ impl Draft {
     }
 
     /// Renders the configuration as TOML text.
-    pub(super) fn text(&self) -> Result<String, toml::ser::Error> {
-        let table = self.table();
+    pub(super) fn to_toml(&self) -> Result<String, toml::ser::Error> {
+        let table = self.to_table();
         let text = toml::to_string_pretty(&table)?;
         // Printing escapes some characters with a backslash, which TOML does not interpret in single-quoted strings. If
         // the text has such characters, use double quotes throughout so that the values survive.
         Ok(if escape_output(&text) == text {
             text
         } else {
-            assignments(&table).join("\n") + "\n"
+            format_assignments(&table).join("\n") + "\n"
         })
     }
 
@@ -249,13 +249,13 @@ impl Draft {
     /// Returns the entries of the report by category.
     pub(super) fn report(&self) -> Report<'_> {
         Report {
-            lost: self.entries(Severity::Lost),
-            dropped: self.entries(Severity::Dropped),
-            note: self.entries(Severity::Note),
+            lost: self.report_entries(Severity::Lost),
+            dropped: self.report_entries(Severity::Dropped),
+            note: self.report_entries(Severity::Note),
         }
     }
 
-    fn entries(&self, wanted: Severity) -> Vec<ReportEntry<'_>> {
+    fn report_entries(&self, wanted: Severity) -> Vec<ReportEntry<'_>> {
         self.report
             .iter()
             .filter(|(severity, ..)| *severity == wanted)
@@ -280,26 +280,26 @@ impl StoreDraft {
 }
 
 /// Splits a key of the form `stores[N].name` into the store's index and the rest.
-fn store_key(key: &str) -> Option<(usize, &str)> {
+fn split_store_key(key: &str) -> Option<(usize, &str)> {
     let (index, below) = key.strip_prefix("stores[")?.split_once(']')?;
     Some((index.parse().ok()?, below.strip_prefix('.').unwrap_or("")))
 }
 
 /// Formats each entry of a TOML table as `key = value`.
-fn assignments(table: &Table) -> Vec<String> {
-    let assignment = |(key, value): (&String, &Value)| format!("{key} = {}", inline(value));
+fn format_assignments(table: &Table) -> Vec<String> {
+    let assignment = |(key, value): (&String, &Value)| format!("{key} = {}", format_inline(value));
     table.iter().map(assignment).collect()
 }
 
 /// Formats a TOML value on one line, with every string in double quotes.
-fn inline(value: &Value) -> String {
+fn format_inline(value: &Value) -> String {
     match value {
         Value::String(text) => serde_json::Value::from(text.as_str()).to_string(),
         Value::Array(items) => {
             let items: Vec<String> = items.iter().map(inline).collect();
             format!("[{}]", items.join(", "))
         }
-        Value::Table(table) => format!("{{ {} }}", assignments(table).join(", ")),
+        Value::Table(table) => format!("{{ {} }}", format_assignments(table).join(", ")),
         Value::Integer(_) | Value::Float(_) | Value::Boolean(_) | Value::Datetime(_) => {
             value.to_string()
         }
@@ -310,12 +310,12 @@ fn inline(value: &Value) -> String {
 fn nest_keys(keys: &Keys) -> Table {
     let mut table = Table::new();
     for (key, (value, _)) in keys {
-        put(&mut table, key, value.clone());
+        insert_nested(&mut table, key, value.clone());
     }
     table
 }
 
-fn put(table: &mut Table, key: &str, value: Value) {
+fn insert_nested(table: &mut Table, key: &str, value: Value) {
     match key.split_once('.') {
         None => {
             table.insert(key.to_owned(), value);
@@ -325,7 +325,7 @@ fn put(table: &mut Table, key: &str, value: Value) {
                 .entry(first)
                 .or_insert_with(|| Value::Table(Table::new()));
             if let Value::Table(below) = below {
-                put(below, rest, value);
+                insert_nested(below, rest, value);
             }
         }
     }

@@ -62,14 +62,14 @@ impl FileLocator {
         let used = self.used.borrow();
         for path in self.others.iter().filter(|path| !used.contains(*path)) {
             let why = "no option refers to this file, so it is not used";
-            draft.note(path.display().to_string(), why);
+            draft.report_note(path.display().to_string(), why);
         }
     }
 }
 
 /// Reads the files and directories given on the command line, plus those that Glance reads implicitly next to
 /// `glance-api.conf`.
-pub(super) fn read(
+pub(super) fn read_config_files(
     arguments: &[PathBuf],
     draft: &mut Draft,
 ) -> anyhow::Result<(Options, FileLocator)> {
@@ -127,10 +127,10 @@ fn reading_order(arguments: &[PathBuf], draft: &mut Draft) -> anyhow::Result<Vec
             paths.push(path);
             continue;
         }
-        let found = list(&path)?;
+        let found = list_directory(&path)?;
         if found.is_empty() {
             let why = "the directory has no *.conf file";
-            draft.note(path.display().to_string(), why);
+            draft.report_note(path.display().to_string(), why);
         }
         paths.extend(found);
     }
@@ -140,7 +140,7 @@ fn reading_order(arguments: &[PathBuf], draft: &mut Draft) -> anyhow::Result<Vec
     let mut drop_ins: Vec<PathBuf> = Vec::new();
     for folder in DROP_INS.map(|name| main.with_file_name(name)) {
         if folder.is_dir() {
-            drop_ins.extend(list(&folder)?);
+            drop_ins.extend(list_directory(&folder)?);
         }
     }
     let has_import = paths.iter().any(|path| file_name(path) == IMPORT);
@@ -148,7 +148,7 @@ fn reading_order(arguments: &[PathBuf], draft: &mut Draft) -> anyhow::Result<Vec
     for path in import.iter().chain(&drop_ins) {
         if !paths.contains(path) {
             let why = "is read too, because Glance reads it";
-            draft.note(path.display().to_string(), why);
+            draft.report_note(path.display().to_string(), why);
         }
     }
     // A drop-in file that follows `glance-api.conf` on the command line keeps that position, as with `--config-dir`.
@@ -183,14 +183,14 @@ fn report_unread(paths: &[PathBuf], draft: &mut Draft) {
             let path = folder.join(name);
             if path.exists() && !paths.contains(&path) {
                 let why = "is not read; add it to the arguments if your Glance reads it";
-                draft.note(path.display().to_string(), why);
+                draft.report_note(path.display().to_string(), why);
             }
         }
     }
 }
 
 /// Lists the `*.conf` files in a directory, sorted by name. Stops early once the file limit is exceeded.
-fn list(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
+fn list_directory(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
     ini::list_conf_files(folder, MAX_FILES + 1).with_context(|| folder.display().to_string())
 }
 
@@ -207,8 +207,8 @@ fn referred_files(text: &str) -> Vec<PathBuf> {
                 "swift_store_config_file" | "property_protection_file" | "policy_file"
             )
     };
-    let found = options.all().filter(names_a_file);
-    let values = found.filter_map(|(group, name)| options.non_empty(group, name));
+    let found = options.iter_names().filter(names_a_file);
+    let values = found.filter_map(|(group, name)| options.get_non_empty(group, name));
     values.map(PathBuf::from).collect()
 }
 

@@ -87,11 +87,11 @@ struct JsonOutput<'a> {
 /// Reads the files and the environment, and prints the configuration.
 pub fn run(arguments: &Arguments) -> CommandResult {
     let mut draft = Draft::default();
-    let read = files::read(&arguments.files, &mut draft);
+    let read = files::read_config_files(&arguments.files, &mut draft);
     let (mut options, files) = read.map_err(|error| CommandError::Usage(format!("{error:#}")))?;
-    environment::apply(&mut options, std::env::vars_os(), &mut draft);
+    environment::apply_overrides(&mut options, std::env::vars_os(), &mut draft);
     convert(&mut options, &files, arguments, &mut draft);
-    let text = draft.text().map_err(|cause| cause.to_string())?;
+    let text = draft.to_toml().map_err(|cause| cause.to_string())?;
     let text = format!(
         "# Written by `glimpse config from-glance`. It may contain passwords, so make it readable\n\
          # only by the node (chmod 0600).\n\n{text}"
@@ -113,18 +113,18 @@ pub fn run(arguments: &Arguments) -> CommandResult {
 }
 
 fn convert(options: &mut Options, files: &FileLocator, arguments: &Arguments, draft: &mut Draft) {
-    let pipeline = paste::read(options, files, draft);
+    let pipeline = paste::read_pipeline(options, files, draft);
     stores::adopt_old_options(options, draft);
-    let stores = stores::list(options).unwrap_or_else(|why| {
-        draft.lost(option_label(ini::DEFAULT, "enabled_backends"), why);
+    let stores = stores::list_stores(options).unwrap_or_else(|why| {
+        draft.report_lost(option_label(ini::DEFAULT, "enabled_backends"), why);
         Vec::new()
     });
-    notifications::add(options, draft);
+    notifications::convert_notifications(options, draft);
     add_single_options(options, &stores, draft);
-    combined::add(options, files, pipeline, draft);
-    account::add_limits(options, draft);
-    database::add(options, arguments, draft);
-    stores::add(options, &stores, files, draft);
+    combined::convert_combined_options(options, files, pipeline, draft);
+    account::convert_limits_account(options, draft);
+    database::convert_database_options(options, arguments, draft);
+    stores::convert_stores(options, &stores, files, draft);
     unsupported_stores::report(options, &stores, draft);
     files.report_unused(draft);
     draft.remove_invalid_settings();
@@ -132,8 +132,8 @@ fn convert(options: &mut Options, files: &FileLocator, arguments: &Arguments, dr
 
 /// Converts or reports each option that does not depend on other options.
 fn add_single_options(options: &Options, stores: &[stores::GlanceStore], draft: &mut Draft) {
-    let logins = account::sections(options);
-    for (group, name) in options.all() {
+    let logins = account::auth_section_groups(options);
+    for (group, name) in options.iter_names() {
         let source = option_label(group, name);
         let is_read_elsewhere = stores.iter().any(|store| store.uses_option(group, name))
             || account::is_login_option(name) && logins.iter().any(|login| login == group);
@@ -145,7 +145,7 @@ fn add_single_options(options: &Options, stores: &[stores::GlanceStore], draft: 
             && let Some(cause) = options.reference_error(group, name)
         {
             let why = format!("{cause}; the value is used literally");
-            draft.lost(&source, why);
+            draft.report_lost(&source, why);
         }
         if is_read_elsewhere {
             continue;
@@ -155,7 +155,7 @@ fn add_single_options(options: &Options, stores: &[stores::GlanceStore], draft: 
             continue;
         };
         let value = options.get(group, name).unwrap_or_default();
-        if let Some((key, value)) = row.apply(&value, &source, draft) {
+        if let Some((key, value)) = row.convert_value(&value, &source, draft) {
             draft.set(key, value, &source);
         }
     }
@@ -164,10 +164,10 @@ fn add_single_options(options: &Options, stores: &[stores::GlanceStore], draft: 
 fn report_unknown(group: &str, name: &str, draft: &mut Draft) {
     let source = option_label(group, name);
     if group.starts_with("cors.") {
-        draft.lost(source, "all origins share the settings of [api.cors]");
+        draft.report_lost(source, "all origins share the settings of [api.cors]");
     } else if store_table::find(name).is_some() {
-        draft.dropped(source, "no enabled store reads it in this group");
+        draft.report_dropped(source, "no enabled store reads it in this group");
     } else {
-        draft.dropped(source, "is not a Glance option in this group");
+        draft.report_dropped(source, "is not a Glance option in this group");
     }
 }

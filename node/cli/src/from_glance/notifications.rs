@@ -12,21 +12,21 @@ const URL: &str = "transport_url";
 
 /// Sets the broker if Glance sends notifications to one. Must run before the single options are converted, because the
 /// query of the transport URL overrides those of `[oslo_messaging_rabbit]`.
-pub(super) fn add(options: &mut Options, draft: &mut Draft) {
+pub(super) fn convert_notifications(options: &mut Options, draft: &mut Draft) {
     let driver = choose_driver(options, draft);
     let mut urls = [GROUP, DEFAULT]
         .into_iter()
-        .filter_map(|group| Some((option_label(group, URL), options.non_empty(group, URL)?)));
+        .filter_map(|group| Some((option_label(group, URL), options.get_non_empty(group, URL)?)));
     let used = driver.and_then(|_| urls.next());
     for (source, _) in urls {
-        draft.dropped(source, "Glance sends no notifications to this broker");
+        draft.report_dropped(source, "Glance sends no notifications to this broker");
     }
     let Some(driver) = driver else {
         return;
     };
     let Some((source, url)) = used else {
         let why = "no transport_url names a broker; set notifications.amqp.transport_url";
-        return draft.lost(option_label(GROUP, "driver"), why);
+        return draft.report_lost(option_label(GROUP, "driver"), why);
     };
     let (url, query) = url.split_once('?').unwrap_or((url.as_str(), ""));
     // A '?' before the '@' is part of a password, which must not be reported as the name of an option.
@@ -39,11 +39,11 @@ pub(super) fn add(options: &mut Options, draft: &mut Draft) {
         driver,
         &option_label(GROUP, "driver"),
     );
-    if options.is_true(RABBIT, "ssl") && options.non_empty(RABBIT, "ssl_ca_file").is_none() {
+    if options.is_true(RABBIT, "ssl") && options.get_non_empty(RABBIT, "ssl_ca_file").is_none() {
         let source = option_label(RABBIT, "ssl");
         draft.set("notifications.amqp.insecure", true, &source);
         let why = "without ssl_ca_file the broker's certificate is not verified, as in Glance";
-        draft.note(source, why);
+        draft.report_note(source, why);
     }
 }
 
@@ -56,7 +56,7 @@ fn choose_driver(options: &Options, draft: &mut Draft) -> Option<&'static str> {
     let is_lost = |driver: &str| !matches!(driver, "" | "noop") && Some(driver) != chosen;
     if drivers.iter().any(|driver| is_lost(driver.trim())) {
         let why = "only one driver is supported, either messagingv2 or messaging";
-        draft.lost(option_label(GROUP, "driver"), why);
+        draft.report_lost(option_label(GROUP, "driver"), why);
     }
     chosen
 }

@@ -89,9 +89,14 @@ impl Options {
 
     /// Copies the options of group `from` that `wanted` accepts to `group`, unless `group` already sets them. `$name`
     /// references in their values are resolved in `from`.
-    pub(super) fn inherit(&mut self, group: &str, from: &str, wanted: impl Fn(&str) -> bool) {
+    pub(super) fn inherit_from_group(
+        &mut self,
+        group: &str,
+        from: &str,
+        wanted: impl Fn(&str) -> bool,
+    ) {
         for name in self.names(from) {
-            if wanted(&name) && !self.has(group, &name) {
+            if wanted(&name) && !self.is_set(group, &name) {
                 let values = self.values(from, &name);
                 self.set_literal(group, &name, values);
             }
@@ -99,7 +104,7 @@ impl Options {
     }
 
     /// Returns the group and name of every option that is set.
-    pub(super) fn all(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub(super) fn iter_names(&self) -> impl Iterator<Item = (&str, &str)> {
         self.groups.iter().flat_map(|(group, names)| {
             let names = names.keys().map(String::as_str);
             names.map(move |name| (group.as_str(), name))
@@ -113,30 +118,30 @@ impl Options {
     }
 
     /// Whether an option is set, even if to an empty value.
-    pub(super) fn has(&self, group: &str, name: &str) -> bool {
+    pub(super) fn is_set(&self, group: &str, name: &str) -> bool {
         self.find(group, name).is_some()
     }
 
     /// Returns an option's last value without expanding references, and whether `$` is an ordinary character in it.
-    pub(super) fn raw(&self, group: &str, name: &str) -> Option<(&str, bool)> {
+    pub(super) fn raw_value(&self, group: &str, name: &str) -> Option<(&str, bool)> {
         let entry = self.find(group, name)?;
         Some((entry.values.last()?.as_str(), entry.is_literal))
     }
 
     /// Returns an option's last value with its references expanded.
     pub(super) fn get(&self, group: &str, name: &str) -> Option<String> {
-        let (value, is_literal) = self.raw(group, name)?;
+        let (value, is_literal) = self.raw_value(group, name)?;
         Some(self.expand(group, value, is_literal))
     }
 
     /// Returns an option's last value, unless that is empty.
-    pub(super) fn non_empty(&self, group: &str, name: &str) -> Option<String> {
+    pub(super) fn get_non_empty(&self, group: &str, name: &str) -> Option<String> {
         self.get(group, name).filter(|value| !value.is_empty())
     }
 
     /// Returns an option's last value, or `default` if that is empty or not set.
     pub(super) fn get_or(&self, group: &str, name: &str, default: &str) -> String {
-        let value = self.non_empty(group, name);
+        let value = self.get_non_empty(group, name);
         value.unwrap_or_else(|| default.to_owned())
     }
 

@@ -83,9 +83,13 @@ pub(super) struct Pipeline {
 }
 
 /// Reads the paste file, if there is one, and applies its settings to `options`.
-pub(super) fn read(options: &mut Options, files: &FileLocator, draft: &mut Draft) -> Pipeline {
+pub(super) fn read_pipeline(
+    options: &mut Options,
+    files: &FileLocator,
+    draft: &mut Draft,
+) -> Pipeline {
     let flavor = options.get(GROUP, "flavor").unwrap_or_default();
-    let name = options.non_empty(GROUP, "config_file");
+    let name = options.get_non_empty(GROUP, "config_file");
     let wanted = name.as_deref().unwrap_or(FILE);
     let base_name = file_name(Path::new(wanted));
     let mut assumed = Pipeline {
@@ -96,7 +100,7 @@ pub(super) fn read(options: &mut Options, files: &FileLocator, draft: &mut Draft
     let mut give_up = |source: String, why: &str, draft: &mut Draft| {
         assumed.needs_tokens = true;
         let why = format!("{why}, so the pipeline is not converted and tokens are required");
-        draft.lost(source, why);
+        draft.report_lost(source, why);
     };
     if let Some(path) = files.find(wanted).or_else(|| files.find(base_name)) {
         let found = Sections::read(&path).and_then(|file| {
@@ -104,7 +108,7 @@ pub(super) fn read(options: &mut Options, files: &FileLocator, draft: &mut Draft
             Ok((file, sections))
         });
         match found {
-            Ok((file, sections)) => return apply(&file, &sections, options, draft),
+            Ok((file, sections)) => return apply_pipeline(&file, &sections, options, draft),
             Err(why) => give_up(path.display().to_string(), &why.to_string(), draft),
         }
     } else if !FLAVORS.contains(&flavor.as_str()) {
@@ -115,7 +119,7 @@ pub(super) fn read(options: &mut Options, files: &FileLocator, draft: &mut Draft
         give_up(option_label(GROUP, "config_file"), why, draft);
     } else if name.is_some() {
         let why = "the file was not found, so the pipeline that Glance ships is assumed";
-        draft.note(option_label(GROUP, "config_file"), why);
+        draft.report_note(option_label(GROUP, "config_file"), why);
     }
     assumed
 }
@@ -137,13 +141,13 @@ fn reachable_sections(
     let mut reached = Vec::new();
     while let Some((kinds, name)) = pending.pop() {
         let mut candidates = kinds.iter().map(|kind| format!("{kind}:{name}"));
-        let section = candidates.find(|section| file.has(section));
+        let section = candidates.find(|section| file.has_section(section));
         let section = section.with_context(|| format!("the file has no section for {name:?}"))?;
         if !seen.insert(section.clone()) {
             continue;
         }
         pending.extend(file.get(&section, "filter-with").map(|name| (FILTER, name)));
-        let factory = factory(file, &section);
+        let factory = factory_name(file, &section);
         let is_pipeline = section.starts_with("pipeline:");
         if is_pipeline || factory == "glance.api:pipelinefactory" {
             let key = if is_pipeline {
@@ -163,7 +167,7 @@ fn reachable_sections(
                 pending.extend(file.get(&section, path).map(|name| (APP, name)));
                 if !matches!(path, "/" | "/v1" | "/v2" | "/healthcheck") {
                     let why = "the node does not serve this path";
-                    draft.lost(option_label(&section, path), why);
+                    draft.report_lost(option_label(&section, path), why);
                 }
             }
         } else {
@@ -178,7 +182,7 @@ fn is_factory_key(key: &str) -> bool {
 }
 
 /// Returns the name of the Python factory that a paste section uses, in lower case and without underscores.
-fn factory(file: &Sections, section: &str) -> String {
+fn factory_name(file: &Sections, section: &str) -> String {
     let keys = file.keys(section);
     let key = keys.iter().find(|key| is_factory_key(key));
     let name = key.and_then(|key| file.get(section, key));
@@ -187,14 +191,14 @@ fn factory(file: &Sections, section: &str) -> String {
     name.to_lowercase().replace('_', "")
 }
 
-fn role(file: &Sections, section: &str) -> Option<Role> {
-    let factory = factory(file, section);
+fn section_role(file: &Sections, section: &str) -> Option<Role> {
+    let factory = factory_name(file, section);
     let is_known = PACKAGES.iter().any(|package| factory.starts_with(package));
     let found = ROLES.iter().find(|(part, _)| factory.contains(part));
     found.filter(|_| is_known).map(|(_, role)| *role)
 }
 
-fn apply(
+fn apply_pipeline(
     file: &Sections,
     sections: &[String],
     options: &mut Options,
@@ -202,14 +206,14 @@ fn apply(
 ) -> Pipeline {
     let mut roles = Vec::new();
     for section in sections {
-        let role = role(file, section);
+        let role = section_role(file, section);
         match role {
             Some(Role::Configured(group)) => copy_settings(file, section, group, options, draft),
             Some(Role::Gzip) => draft.set("api.gzip", true, &format!("[{section}]")),
             Some(Role::NoTokens | Role::CacheManagement | Role::BuiltIn) => {}
             None => {
                 let why = "the node cannot run this part of the pipeline, and requires tokens";
-                draft.lost(format!("[{section}]"), why);
+                draft.report_lost(format!("[{section}]"), why);
             }
         }
         roles.push(role);
@@ -220,14 +224,14 @@ fn apply(
             for name in options.names(group) {
                 options.remove(group, &name);
                 let why = "no middleware in the pipeline reads it";
-                draft.dropped(option_label(group, &name), why);
+                draft.report_dropped(option_label(group, &name), why);
             }
         }
     }
     let checks_tokens = has(Role::Configured(AUTHTOKEN_GROUP));
     if !checks_tokens && !has(Role::NoTokens) {
         let why = "the pipeline has neither authtoken nor unauthenticated-context, so tokens are required";
-        draft.lost(option_label(GROUP, "flavor"), why);
+        draft.report_lost(option_label(GROUP, "flavor"), why);
     }
     Pipeline {
         needs_tokens: checks_tokens || !has(Role::NoTokens) || roles.contains(&None),
@@ -254,13 +258,13 @@ fn copy_settings(
         let value = file.get(section, key).unwrap_or_default();
         if key == "oslo_config_file" || key.contains(' ') || value.contains("%(") {
             let why = "oslo_config_file, set, get and nested or unknown %(name)s are not supported";
-            draft.lost(option_label(section, key), why);
+            draft.report_lost(option_label(section, key), why);
             continue;
         }
         let (_, group, name) = table::current_name(group, key);
         if options.get(group, name).is_some_and(|old| old != value) {
             let why = format!("[{section}] of the paste file overrides it");
-            draft.note(option_label(group, name), why);
+            draft.report_note(option_label(group, name), why);
         }
         options.set_literal(group, name, vec![value]);
     }

@@ -52,7 +52,7 @@ impl GlanceStore {
         self.group != STORE_GROUP
     }
 
-    fn row(&self, name: &str) -> Option<&'static OptionRow> {
+    fn option_row(&self, name: &str) -> Option<&'static OptionRow> {
         let row = store_table::find(name);
         row.filter(|row| row.group == self.kind || row.group == "store")
     }
@@ -61,23 +61,23 @@ impl GlanceStore {
     pub(super) fn uses_option(&self, group: &str, name: &str) -> bool {
         match group {
             BACKEND_DEFAULTS_GROUP => self.is_backend() && table::find(&self.kind, name).is_some(),
-            _ => group == self.group && self.row(name).is_some(),
+            _ => group == self.group && self.option_row(name).is_some(),
         }
     }
 }
 
 /// Returns the stores of `enabled_backends`, or else those of `[glance_store] stores` and `default_store`.
-pub(super) fn list(options: &Options) -> Result<Vec<GlanceStore>, ValueError> {
+pub(super) fn list_stores(options: &Options) -> Result<Vec<GlanceStore>, ValueError> {
     let backends = options.get(DEFAULT, "enabled_backends");
-    let mut pairs = types::dictionary(&backends.unwrap_or_default())?;
+    let mut pairs = types::parse_dictionary(&backends.unwrap_or_default())?;
     let has_backends = !pairs.is_empty();
     let mut default = options.get_or(STORE_GROUP, "default_backend", "");
     if !has_backends {
-        let named = options.non_empty(STORE_GROUP, "default_store");
+        let named = options.get_non_empty(STORE_GROUP, "default_store");
         default = store_type(named.as_deref().unwrap_or("file")).to_owned();
         let kinds = options.get(STORE_GROUP, "stores");
         // Old releases loaded the default store even if `stores` did not list it.
-        let kinds = types::list(kinds.as_deref().unwrap_or("file,http"));
+        let kinds = types::parse_list(kinds.as_deref().unwrap_or("file,http"));
         for kind in kinds.iter().chain(&named) {
             let pair = (store_type(kind).to_owned(), store_type(kind).to_owned());
             if pairs.len() <= MAX_STORES && !pairs.contains(&pair) {
@@ -114,7 +114,7 @@ fn store_type(name: &str) -> &str {
 /// Moves store options from `[DEFAULT]`, where old Glance releases had them, to `[glance_store]`. If `[glance_store]`
 /// is not empty, they go to the conversion report instead. Does nothing if `enabled_backends` is set.
 pub(super) fn adopt_old_options(options: &mut Options, draft: &mut Draft) {
-    if options.non_empty(DEFAULT, "enabled_backends").is_some() {
+    if options.get_non_empty(DEFAULT, "enabled_backends").is_some() {
         return;
     }
     let is_modern = !options.names(STORE_GROUP).is_empty();
@@ -129,17 +129,17 @@ pub(super) fn adopt_old_options(options: &mut Options, draft: &mut Draft) {
             options.remove(DEFAULT, &old);
             let why =
                 "Glance 33 ignores it in this group; move it to [glance_store] if it should apply";
-            draft.lost(option_label(DEFAULT, &old), why);
-        } else if !options.has(STORE_GROUP, name) {
+            draft.report_lost(option_label(DEFAULT, &old), why);
+        } else if !options.is_set(STORE_GROUP, name) {
             options.rename((DEFAULT, &old), (STORE_GROUP, name));
             let why = "is read as in old releases of Glance; Glance 33 ignores it in this group";
-            draft.note(option_label(DEFAULT, &old), why);
+            draft.report_note(option_label(DEFAULT, &old), why);
         }
     }
 }
 
 /// Adds the stores to the draft.
-pub(super) fn add(
+pub(super) fn convert_stores(
     options: &mut Options,
     stores: &[GlanceStore],
     files: &FileLocator,
@@ -157,10 +157,10 @@ pub(super) fn add(
                 "stores of type {:?} are not supported ({source})",
                 store.kind
             );
-            draft.lost(format!("[{}]", store.group), why);
+            draft.report_lost(format!("[{}]", store.group), why);
             continue;
         }
-        options.inherit(&store.group, BACKEND_DEFAULTS_GROUP, |name| {
+        options.inherit_from_group(&store.group, BACKEND_DEFAULTS_GROUP, |name| {
             store.uses_option(BACKEND_DEFAULTS_GROUP, name)
         });
         draft.add_store(&store.group);
@@ -172,8 +172,8 @@ pub(super) fn add(
         match store.kind.as_str() {
             "file" => add_directories(options, &store.group, draft),
             "http" => add_http_settings(options, &store.group, draft),
-            "s3" => add_host(options, &store.group, draft),
-            "swift" => accounts.add(options, files, &store.group, draft),
+            "s3" => add_s3_endpoint(options, &store.group, draft),
+            "swift" => accounts.add_account(options, files, &store.group, draft),
             _ => {}
         }
         add_options(options, store, draft);
@@ -183,19 +183,19 @@ pub(super) fn add(
 
 /// Converts `s3_store_host`. An AWS host name also implies the region; an explicit region option is applied later and
 /// overrides it.
-fn add_host(options: &Options, group: &str, draft: &mut Draft) {
+fn add_s3_endpoint(options: &Options, group: &str, draft: &mut Draft) {
     let name = "s3_store_host";
-    let Some(host) = options.non_empty(group, name) else {
+    let Some(host) = options.get_non_empty(group, name) else {
         return;
     };
     let endpoint = with_scheme("http", &host);
-    if let Some(region) = region_of(&endpoint) {
+    if let Some(region) = aws_region(&endpoint) {
         draft.set_store_key("s3.region", region, &option_label(group, name));
     }
     draft.set_store_key("s3.endpoint", endpoint, &option_label(group, name));
 }
 
-fn region_of(endpoint: &str) -> Option<&str> {
+fn aws_region(endpoint: &str) -> Option<&str> {
     let (_, host) = endpoint.split_once("://s3")?;
     let host = host.strip_prefix(['-', '.'])?;
     let (before, _) = host.split_once(".amazonaws.com")?;
@@ -214,7 +214,7 @@ fn add_directories(options: &Options, group: &str, draft: &mut Draft) {
                 Some((path, priority)) => (path.trim(), priority.trim().parse().unwrap_or(0)),
                 None => (each.trim(), 0),
             };
-            note_files(Path::new(path), group, draft);
+            warn_if_not_empty(Path::new(path), group, draft);
             let directory = [("path", path.into()), ("weight", Value::Integer(weight))];
             let directory = directory.map(|(key, value)| (key.to_owned(), value));
             Value::Table(directory.into_iter().collect())
@@ -226,7 +226,7 @@ fn add_directories(options: &Options, group: &str, draft: &mut Draft) {
     let name = "filesystem_store_datadir";
     let path = options.get(group, name);
     let path = path.unwrap_or_else(|| DATADIR.to_owned());
-    note_files(Path::new(&path), group, draft);
+    warn_if_not_empty(Path::new(&path), group, draft);
     draft.set_store_key("path", path, &option_label(group, name));
 }
 
@@ -236,41 +236,42 @@ fn add_http_settings(options: &Options, group: &str, draft: &mut Draft) {
     let name = "https_insecure";
     if options.get(group, name).is_none() {
         let why = "is not set, so Glimpse verifies server certificates, unlike Glance";
-        draft.note(option_label(group, name), why);
+        draft.report_note(option_label(group, name), why);
     }
     let name = "http_proxy_information";
     let source = option_label(group, name);
-    let proxies = match types::dictionary(&options.get_or(group, name, "")) {
+    let proxies = match types::parse_dictionary(&options.get_or(group, name, "")) {
         Ok(proxies) => proxies,
-        Err(why) => return draft.lost(source, why),
+        Err(why) => return draft.report_lost(source, why),
     };
     for (scheme, proxy) in proxies {
         if matches!(scheme.as_str(), "http" | "https") {
             let key = format!("outbound.{scheme}_proxy");
             draft.set(&key, with_scheme("http", &proxy), &source);
         } else {
-            draft.lost(&source, "only http and https proxies are supported");
+            draft.report_lost(&source, "only http and https proxies are supported");
         }
     }
 }
 
 /// Adds a note if a store directory already contains files, presumably Glance's, and has no marker file.
-fn note_files(path: &Path, group: &str, draft: &mut Draft) {
+fn warn_if_not_empty(path: &Path, group: &str, draft: &mut Draft) {
     let has_files = std::fs::read_dir(path).is_ok_and(|mut files| files.next().is_some());
     if has_files && !path.join(MARKER).exists() {
         let why = format!(
             "the store's directory already contains files; create an empty file {MARKER} in it so that the node \
              can use it"
         );
-        draft.note(format!("[{group}]"), why);
+        draft.report_note(format!("[{group}]"), why);
     }
 }
 
 fn add_options(options: &Options, store: &GlanceStore, draft: &mut Draft) {
     for name in options.names(&store.group) {
         let source = option_label(&store.group, &name);
-        if let (Some(row), Some(value)) = (store.row(&name), options.get(&store.group, &name))
-            && let Some((key, value)) = row.apply(&value, &source, draft)
+        if let (Some(row), Some(value)) =
+            (store.option_row(&name), options.get(&store.group, &name))
+            && let Some((key, value)) = row.convert_value(&value, &source, draft)
         {
             draft.set_store_key(key, value, &source);
         }

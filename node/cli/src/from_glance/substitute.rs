@@ -64,10 +64,10 @@ struct Expansion<'a> {
 
 impl Expansion<'_> {
     fn expand(&mut self, group: &str, value: &str) -> Result<String, Error> {
-        expand_references(value, |key| self.resolve(group, key).map(Some))
+        expand_references(value, |key| self.resolve_reference(group, key).map(Some))
     }
 
-    fn resolve(&mut self, group: &str, key: &str) -> Result<String, Error> {
+    fn resolve_reference(&mut self, group: &str, key: &str) -> Result<String, Error> {
         let options = self.options;
         let (groups, name) = match key.split_once('.') {
             // oslo.config does not accept `${DEFAULT.name}`, so reject it too.
@@ -77,14 +77,16 @@ impl Expansion<'_> {
         };
         let found = groups
             .into_iter()
-            .find_map(|group| Some((group, definition(options, group, name)?)));
+            .find_map(|group| Some((group, find_definition(options, group, name)?)));
         let (group, row) = found.ok_or(Error::Unknown)?;
         if is_collection(row) {
             return Err(Error::Collection);
         }
         let default = default_value(row);
         let unset = default.filter(|_| table::has_group(group));
-        let raw = options.raw(group, name).or(unset.map(|text| (text, true)));
+        let raw = options
+            .raw_value(group, name)
+            .or(unset.map(|text| (text, true)));
         let (raw, is_literal) = raw.ok_or(Error::UnknownDefault)?;
         self.references += 1;
         self.bytes += raw.len();
@@ -102,7 +104,7 @@ impl Expansion<'_> {
 
 /// Returns the conversion table's row for an option, or `None` if Glance does not define the option in this group. An
 /// option that Glance has removed, or that matches only a wildcard row, counts as defined only if it is set.
-fn definition(options: &Options, group: &str, name: &str) -> Option<&'static OptionRow> {
+fn find_definition(options: &Options, group: &str, name: &str) -> Option<&'static OptionRow> {
     let row = match group {
         stores::STORE_GROUP => table::find(group, name).or_else(|| store_table::find(name)),
         _ if table::has_group(group) => table::find(group, name),
@@ -110,7 +112,7 @@ fn definition(options: &Options, group: &str, name: &str) -> Option<&'static Opt
         _ => store_table::find(name).or_else(|| table::find(AUTHTOKEN_GROUP, name)),
     }?;
     let is_current = row.name == name && !matches!(row.conversion, Conversion::Removed);
-    (is_current || options.has(group, name)).then_some(row)
+    (is_current || options.is_set(group, name)).then_some(row)
 }
 
 fn is_collection(row: &OptionRow) -> bool {
@@ -146,11 +148,11 @@ fn format_as_python(name: &str, default: &str, value: String) -> Option<String> 
         return Some(text.to_owned());
     }
     let is_text = matches!(name, "user_storage_quota" | "swift_store_auth_version");
-    if is_text || types::integer(default).is_none() {
+    if is_text || types::parse_integer(default).is_none() {
         return Some(value);
     }
     match types::strip(&value) {
         "" => Some(String::new()),
-        _ => types::integer(&value).map(|number| number.to_string()),
+        _ => types::parse_integer(&value).map(|number| number.to_string()),
     }
 }

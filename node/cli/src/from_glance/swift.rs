@@ -27,7 +27,7 @@ pub(super) struct Accounts {
 
 impl Accounts {
     /// Adds the Swift account that the options in `group` select to the store that was last added to the draft.
-    pub(super) fn add(
+    pub(super) fn add_account(
         &mut self,
         options: &Options,
         files: &FileLocator,
@@ -37,20 +37,20 @@ impl Accounts {
         let reference = options.get_or(group, REFERENCE, "ref1");
         let source = option_label(group, REFERENCE);
         draft.set_store_key("swift.reference", &*reference, &source);
-        let single = |name: &str| options.non_empty(group, &format!("swift_store_{name}"));
-        let Some(file) = options.non_empty(group, FILE) else {
+        let single = |name: &str| options.get_non_empty(group, &format!("swift_store_{name}"));
+        let Some(file) = options.get_non_empty(group, FILE) else {
             return add_login(single, group, draft);
         };
-        let references = match self.read(files, &file, &reference) {
+        let references = match self.read_references(files, &file, &reference) {
             Ok(references) => references,
-            Err(why) => return draft.lost(option_label(group, FILE), why),
+            Err(why) => return draft.report_lost(option_label(group, FILE), why),
         };
         let singles = ["auth_address", "user", "key"]
             .into_iter()
             .chain(APPLICATION);
         for name in singles.filter(|name| single(name).is_some()) {
             let option = option_label(group, &format!("swift_store_{name}"));
-            draft.dropped(option, format!("the account in {FILE} is used instead"));
+            draft.report_dropped(option, format!("the account in {FILE} is used instead"));
         }
         let lookup = |name: &str| match references.get(&reference, name) {
             Some(value) if !value.is_empty() => {
@@ -62,7 +62,7 @@ impl Accounts {
     }
 
     /// Reads a Swift references file, and fails if it has no section for the account named `reference`.
-    fn read(
+    fn read_references(
         &mut self,
         files: &FileLocator,
         file: &str,
@@ -72,7 +72,7 @@ impl Accounts {
             .find(file)
             .context("the file was not found; pass a copy of it as an argument")?;
         let references = Sections::read(&path)?;
-        let names = references.names();
+        let names = references.section_names();
         self.found
             .extend(names.map(|name| (path.clone(), name.to_owned())));
         let wanted = (path, reference.to_owned());
@@ -88,7 +88,7 @@ impl Accounts {
     pub(super) fn report_unused(&self, draft: &mut Draft) {
         for (_, name) in self.found.difference(&self.used) {
             let why = "no store uses this account; add a store for it to serve its images";
-            draft.lost(format!("[{name}] of {FILE}"), why);
+            draft.report_lost(format!("[{name}] of {FILE}"), why);
         }
     }
 }

@@ -54,7 +54,7 @@ impl OptionRow {
 
     /// Converts an option's value into a Glimpse key and value, or reports why it is left out. A default value is
     /// skipped silently.
-    pub(super) fn apply(
+    pub(super) fn convert_value(
         &self,
         value: &str,
         source: &str,
@@ -66,11 +66,11 @@ impl OptionRow {
         match self.conversion {
             Combined if is_boolean => {
                 if let Err(why) = boolean(value) {
-                    draft.lost(source, why);
+                    draft.report_lost(source, why);
                 }
             }
             Combined => {}
-            Removed => draft.dropped(source, REMOVED),
+            Removed => draft.report_dropped(source, REMOVED),
             Key(..) | Dropped(_) | Lost(_) if is_default => {}
             Key(key, convert) => match convert(value) {
                 Ok(value) if convert(self.default).is_ok_and(|default| default == value) => {}
@@ -84,13 +84,13 @@ impl OptionRow {
                     } else {
                         why.to_string()
                     };
-                    draft.lost(source, why);
+                    draft.report_lost(source, why);
                     return list.ok().map(|list| (key, list));
                 }
-                Err(why) => draft.lost(source, why),
+                Err(why) => draft.report_lost(source, why),
             },
-            Dropped(why) => draft.dropped(source, why),
-            Lost(why) => draft.lost(source, why),
+            Dropped(why) => draft.report_dropped(source, why),
+            Lost(why) => draft.report_lost(source, why),
         }
         None
     }
@@ -118,13 +118,13 @@ pub(super) const fn row(
 }
 
 /// Iterates over all rows, including those for per-store options.
-pub(super) fn all() -> impl Iterator<Item = &'static OptionRow> {
+pub(super) fn all_rows() -> impl Iterator<Item = &'static OptionRow> {
     ROWS.iter().chain(store_table::TABLE)
 }
 
 /// Returns the row for an option, preferring an exact match to a wildcard.
 pub(super) fn find(group: &str, name: &str) -> Option<&'static OptionRow> {
-    let of_group = || all().filter(|row| row.group == group);
+    let of_group = || all_rows().filter(|row| row.group == group);
     let exact = of_group().find(|row| row.name == name);
     exact.or_else(|| of_group().find(|row| row.matches(name)))
 }

@@ -52,7 +52,7 @@ const INVENTORY: &[(&str, &str, &str)] = &[
 ];
 
 #[test]
-fn every_option_of_the_inventory_has_a_row() {
+fn every_glance_option_has_row() {
     let mut lacking = Vec::new();
     for (section, group, names) in INVENTORY {
         for name in names.split_whitespace() {
@@ -65,7 +65,7 @@ fn every_option_of_the_inventory_has_a_row() {
 }
 
 #[test]
-fn the_destination_of_the_log_is_carried() {
+fn log_destination_is_converted() {
     for (text, file, has_journal) in [
         ("log_dir = /logs", Some("/logs/glance-api.log"), false),
         (
@@ -77,15 +77,15 @@ fn the_destination_of_the_log_is_carried() {
         ("log_file = /a.log\nuse_journal = true", None, true),
     ] {
         let (table, ..) = run_conversion(text);
-        let carried = value(&table, "log.file").and_then(toml::Value::as_str);
+        let carried = config_value(&table, "log.file").and_then(toml::Value::as_str);
         assert_eq!(carried, file, "{text}");
-        assert_eq!(value(&table, "log.journal").is_some(), has_journal);
+        assert_eq!(config_value(&table, "log.journal").is_some(), has_journal);
     }
 }
 
 #[test]
 fn no_option_has_two_rows() {
-    let mut names: Vec<_> = table::all().map(|row| (row.group, row.name)).collect();
+    let mut names: Vec<_> = table::all_rows().map(|row| (row.group, row.name)).collect();
     let all = names.len();
     names.sort_unstable();
     names.dedup();
@@ -103,27 +103,32 @@ fn run_conversion(text: &str) -> (toml::Table, Vec<String>, bool) {
         &Arguments::default(),
         &mut draft,
     );
-    let table = draft.text().unwrap().parse().unwrap();
+    let table = draft.to_toml().unwrap().parse().unwrap();
     (table, draft.report_lines(), draft.has_lost())
 }
 
-fn value<'a>(table: &'a toml::Table, key: &str) -> Option<&'a toml::Value> {
+fn config_value<'a>(table: &'a toml::Table, key: &str) -> Option<&'a toml::Value> {
     match key.split_once('.') {
         None => table.get(key),
-        Some((first, rest)) => value(table.get(first)?.as_table()?, rest),
+        Some((first, rest)) => config_value(table.get(first)?.as_table()?, rest),
     }
 }
 
 #[test]
-fn a_file_without_words_means_all_addresses_and_no_tokens() {
+fn empty_file_listens_everywhere_without_auth() {
     let (table, messages, _) = run_conversion("");
     assert_eq!(
-        value(&table, "api.listen").unwrap().as_str(),
+        config_value(&table, "api.listen").unwrap().as_str(),
         Some("0.0.0.0:9292")
     );
-    assert_eq!(value(&table, "auth.mode").unwrap().as_str(), Some("none"));
     assert_eq!(
-        value(&table, "auth.allow_insecure").unwrap().as_bool(),
+        config_value(&table, "auth.mode").unwrap().as_str(),
+        Some("none")
+    );
+    assert_eq!(
+        config_value(&table, "auth.allow_insecure")
+            .unwrap()
+            .as_bool(),
         Some(true)
     );
     assert!(
@@ -137,18 +142,18 @@ fn a_file_without_words_means_all_addresses_and_no_tokens() {
 }
 
 #[test]
-fn what_says_the_default_is_neither_carried_nor_told() {
+fn default_values_are_skipped_silently() {
     let (table, messages, lost) = run_conversion(
         "[glance_store]\nstores = file\n[DEFAULT]\nimage_tag_quota = 128\nscrub_time = 0\n\
          delayed_delete = False\n[import_filtering_opts]\nallowed_ports = [80, 443]\n",
     );
-    assert!(value(&table, "limits").is_none() && value(&table, "import").is_none());
+    assert!(config_value(&table, "limits").is_none() && config_value(&table, "import").is_none());
     assert_eq!(messages.len(), 1, "{messages:?}");
     assert!(!lost);
 }
 
 #[test]
-fn deleted_data_is_kept_until_the_scrubber_would_come() {
+fn scrub_time_sets_retention() {
     for (text, keep) in [
         ("delayed_delete = true", "300s"),
         ("delayed_delete = true\nscrub_time = 86400", "86400s"),
@@ -160,13 +165,13 @@ fn deleted_data_is_kept_until_the_scrubber_would_come() {
         let (table, ..) = run_conversion(&format!(
             "[glance_store]\nstores = file\n[DEFAULT]\n{text}\n"
         ));
-        let kept = value(&table, "workers.reaper.keep_deleted").unwrap();
+        let kept = config_value(&table, "workers.reaper.keep_deleted").unwrap();
         assert_eq!(kept.as_str(), Some(keep), "{text}");
     }
 }
 
 #[test]
-fn what_changes_something_is_told_before_what_does_not() {
+fn report_lists_lost_options_first() {
     let (_, messages, lost) = run_conversion(
         "[glance_store]\nstores = file\n[DEFAULT]\nca_file = /secret/path\nlog_config_append = /secret/path\n\
          workers = 4\nno_such_option = 1\nimage_tag_quota = hunter2\n",
@@ -188,7 +193,7 @@ fn what_changes_something_is_told_before_what_does_not() {
 }
 
 #[test]
-fn what_this_version_does_not_know_is_taken_out_by_name() {
+fn unsupported_settings_are_removed() {
     let mut draft = Draft::default();
     draft.set("limits.no_such_key", 1, "[DEFAULT] no_such_option");
     draft.set("limits.image_tag_quota", 7, "[DEFAULT] image_tag_quota");
@@ -208,16 +213,16 @@ fn what_this_version_does_not_know_is_taken_out_by_name() {
     draft.set_store_key("path", "/srv/second", "f");
     draft.set_store_key("no_such_key", 1, "[second] no_such_option");
     draft.remove_invalid_settings();
-    let table: toml::Table = draft.text().unwrap().parse().unwrap();
+    let table: toml::Table = draft.to_toml().unwrap().parse().unwrap();
     assert_eq!(
-        value(&table, "limits.image_tag_quota")
+        config_value(&table, "limits.image_tag_quota")
             .unwrap()
             .as_integer(),
         Some(7)
     );
-    assert!(value(&table, "limits.no_such_key").is_none());
-    assert!(value(&table, "log").is_none());
-    let methods = value(&table, "import.methods").unwrap();
+    assert!(config_value(&table, "limits.no_such_key").is_none());
+    assert!(config_value(&table, "log").is_none());
+    let methods = config_value(&table, "import.methods").unwrap();
     assert_eq!(*methods, toml::Value::from(vec!["glance-direct"]));
     let stores = table["stores"].as_array().unwrap();
     assert_eq!(stores.len(), 1);
@@ -238,7 +243,7 @@ fn what_this_version_does_not_know_is_taken_out_by_name() {
 }
 
 #[test]
-fn import_and_policy_are_carried_with_their_options() {
+fn import_options_convert_with_policy() {
     let (table, messages, lost) = run_conversion(
         "[glance_store]\nstores = file\n[DEFAULT]\nbind_host = 127.0.0.1\n\
          enabled_import_methods = ['web-download', 'copy-image']\n\
@@ -255,12 +260,16 @@ fn import_and_policy_are_carried_with_their_options() {
         ("import.task_time_to_live", "\"2h\""),
         ("auth.remote.timeout", "\"7s\""),
     ] {
-        assert_eq!(value(&table, key).unwrap().to_string(), expected, "{key}");
+        assert_eq!(
+            config_value(&table, key).unwrap().to_string(),
+            expected,
+            "{key}"
+        );
     }
 }
 
 #[test]
-fn the_key_manager_is_carried_if_it_is_barbican() {
+fn only_barbican_key_manager_is_converted() {
     let begin = "[glance_store]\nstores = file\n[DEFAULT]\nbind_host = 127.0.0.1\n";
     let barbican = "[key_manager]\n\
          backend = castellan.key_manager.barbican_key_manager.BarbicanKeyManager\n\
@@ -273,7 +282,11 @@ fn the_key_manager_is_carried_if_it_is_barbican() {
         ("key_manager.insecure", "true"),
         ("key_manager.interface", "\"internal\""),
     ] {
-        assert_eq!(value(&table, key).unwrap().to_string(), expected, "{key}");
+        assert_eq!(
+            config_value(&table, key).unwrap().to_string(),
+            expected,
+            "{key}"
+        );
     }
     let (_, messages, lost) = run_conversion(&format!("{begin}[key_manager]\nbackend = vault\n"));
     assert!(
@@ -283,7 +296,7 @@ fn the_key_manager_is_carried_if_it_is_barbican() {
 }
 
 #[test]
-fn several_directories_and_proxies_are_carried() {
+fn multi_valued_store_options_are_converted() {
     let (table, _, lost) = run_conversion(
         "[DEFAULT]\nbind_host = 127.0.0.1\nenabled_backends = disks:file, web:http\n\
          [glance_store]\ndefault_backend = disks\n[disks]\n\
@@ -311,13 +324,13 @@ fn several_directories_and_proxies_are_carried() {
 }
 
 #[test]
-fn the_service_user_is_carried_however_it_is_told() {
+fn service_account_converts_in_every_form() {
     let begin = "[glance_store]\nstores = file\n[DEFAULT]\nbind_host = 127.0.0.1\n\
                  [paste_deploy]\nflavor = keystone\n[keystone_authtoken]\n";
     let convert_account = |options: &str| {
         let (table, messages, lost) = run_conversion(&format!("{begin}{options}"));
         assert!(messages.is_empty() && !lost, "{messages:?}");
-        let keystone = value(&table, "auth.keystone").unwrap().clone();
+        let keystone = config_value(&table, "auth.keystone").unwrap().clone();
         move |key: &str| keystone.get(key).map(|value| value.to_string())
     };
     let by_ids = convert_account(
@@ -356,7 +369,7 @@ fn the_service_user_is_carried_however_it_is_told() {
 }
 
 #[test]
-fn the_environment_is_laid_over_the_files() {
+fn environment_overrides_files() {
     let mut options = Options::default();
     options
         .read("[DEFAULT]\nbind_port = 1\n[Store1]\nweight = 1\n")
@@ -369,7 +382,7 @@ fn the_environment_is_laid_over_the_files() {
         ("OS_AUTH_URL", "x"),
     ];
     let variables = variables.map(|(name, value)| (name.into(), value.into()));
-    environment::apply(&mut options, variables, &mut draft);
+    environment::apply_overrides(&mut options, variables, &mut draft);
     assert_eq!(options.get("DEFAULT", "bind_port").unwrap(), "2");
     assert_eq!(options.get("Store1", "weight").unwrap(), "3");
     assert_eq!(options.get("cors", "max_age").unwrap(), "5");
@@ -377,13 +390,13 @@ fn the_environment_is_laid_over_the_files() {
 }
 
 #[test]
-fn a_pipeline_of_ones_own_opens_no_door() {
+fn custom_pipeline_requires_tokens() {
     let tokens = "[keystone_authtoken]\nauth_url = http://k\nusername = u\npassword = p\n";
     for own in ["flavor = custom", "config_file = /etc/glance/mine.ini"] {
         let (table, messages, lost) = run_conversion(&format!("[paste_deploy]\n{own}\n{tokens}"));
-        let mode = value(&table, "auth.mode").unwrap();
+        let mode = config_value(&table, "auth.mode").unwrap();
         assert_eq!(mode.as_str(), Some("keystone"), "{own}");
-        assert_eq!(value(&table, "auth.allow_insecure"), None, "{own}");
+        assert_eq!(config_value(&table, "auth.allow_insecure"), None, "{own}");
         assert!(
             lost && messages[0].contains("[paste_deploy]"),
             "{messages:?}"
@@ -392,17 +405,21 @@ fn a_pipeline_of_ones_own_opens_no_door() {
 }
 
 #[test]
-fn what_a_file_makes_empty_is_not_taken_for_unsaid() {
+fn empty_values_override_defaults() {
     let (table, ..) = run_conversion(
         "[DEFAULT]\nenabled_import_methods = []\n[image_format]\nvmdk_allowed_types =\n",
     );
     for key in ["import.methods", "image_format.vmdk_allowed_types"] {
-        assert_eq!(value(&table, key).unwrap().to_string(), "[]", "{key}");
+        assert_eq!(
+            config_value(&table, key).unwrap().to_string(),
+            "[]",
+            "{key}"
+        );
     }
 }
 
 #[test]
-fn what_the_reference_does_without_a_word_is_said_here() {
+fn implicit_glance_defaults_become_explicit() {
     let (table, messages, lost) = run_conversion(
         "[DEFAULT]\nbind_host = 127.0.0.1\napi_limit_max = 10\nenabled_backends = Fast:file\n\
          [glance_store]\ndefault_backend = Fast\n[fast]\nfilesystem_store_datadir = /srv/img\n\
@@ -417,14 +434,18 @@ fn what_the_reference_does_without_a_word_is_said_here() {
             "\"/etc/glance/healthcheck_disable\"",
         ),
     ] {
-        assert_eq!(value(&table, key).unwrap().to_string(), expected, "{key}");
+        assert_eq!(
+            config_value(&table, key).unwrap().to_string(),
+            expected,
+            "{key}"
+        );
     }
     assert_eq!(table["stores"][0]["path"].as_str(), Some("/srv/img"));
     assert_eq!(table["stores"][0]["name"].as_str(), Some("Fast"));
 }
 
 #[test]
-fn stores_in_the_default_group_of_an_old_file_are_carried() {
+fn legacy_default_group_stores_are_converted() {
     for text in [
         "default_store = rbd\nrbd_store_pool = old",
         "default_store = rbd\nknown_stores = glance.store.rbd.Store\nrbd_store_pool = old",
@@ -462,7 +483,7 @@ fn store_options_that_glance_ignores_are_reported() {
 }
 
 #[test]
-fn the_account_of_unified_limits_is_carried_without_keystone_auth() {
+fn limits_account_converts_without_keystone_auth() {
     let account = "[oslo_limit]\nauth_url = http://127.0.0.1:1\nauth_type = password\nuser_name = limits\n\
                    password = p\nuser_domain_id = d\nsystem_scope = all\nendpoint_id = e\nendpoint_region_name = r\n";
     let (table, messages, lost) = run_conversion(&format!("use_keystone_limits = true\n{account}"));
@@ -478,12 +499,12 @@ fn the_account_of_unified_limits_is_carried_without_keystone_auth() {
     assert_eq!(table["limits"]["keystone"].as_table(), Some(&expected));
     assert_eq!(table["limits"]["unified"].as_bool(), Some(true));
     let (table, messages, _) = run_conversion(account);
-    assert!(value(&table, "limits").is_none());
+    assert!(config_value(&table, "limits").is_none());
     assert!(messages.concat().contains("dropped  [oslo_limit] password"));
 }
 
 #[test]
-fn unsupported_options_and_invalid_values_are_reported_as_lost() {
+fn unconvertible_options_are_reported_lost() {
     for (text, option) in [
         ("config_source = vault", "[DEFAULT] config_source"),
         ("delayed_delete = maybe", "[DEFAULT] delayed_delete"),
@@ -508,7 +529,7 @@ fn unsupported_options_and_invalid_values_are_reported_as_lost() {
 }
 
 #[test]
-fn stale_store_options_in_the_default_group_are_reported_and_not_used() {
+fn stale_store_options_are_only_reported() {
     let (table, messages, _) = run_conversion(
         "default_store = rbd\nfilesystem_store_datadir = /srv/stale\n[glance_store]\nstores = file",
     );
@@ -521,7 +542,7 @@ fn stale_store_options_in_the_default_group_are_reported_and_not_used() {
 }
 
 #[test]
-fn lists_without_brackets_are_reported_and_carried() {
+fn unbracketed_lists_convert_with_warning() {
     let (table, messages, _) = run_conversion(
         "enabled_import_methods = web-download\n[import_filtering_opts]\nallowed_hosts = 127.0.0.1\nallowed_ports = 81, 82",
     );
@@ -530,7 +551,7 @@ fn lists_without_brackets_are_reported_and_carried() {
         ("import.uri_filter.allowed_hosts", vec!["127.0.0.1"].into()),
         ("import.uri_filter.allowed_ports", vec![81, 82].into()),
     ] {
-        assert_eq!(value(&table, key), Some(&list), "{messages:?}");
+        assert_eq!(config_value(&table, key), Some(&list), "{messages:?}");
     }
     assert_eq!(messages.concat().matches("as if it had them").count(), 3);
 }

@@ -16,7 +16,7 @@ pub(super) enum ValueError {
 }
 
 /// Parses an `IntOpt`. Python allows single underscores between digits.
-pub(super) fn integer(value: &str) -> Option<i64> {
+pub(super) fn parse_integer(value: &str) -> Option<i64> {
     let value = value.trim();
     let digits = value.strip_prefix(['+', '-']).unwrap_or(value);
     if digits.split('_').any(str::is_empty) {
@@ -26,13 +26,13 @@ pub(super) fn integer(value: &str) -> Option<i64> {
 }
 
 /// Parses a plain `ListOpt`, in which quotes and brackets are ordinary characters. Empty items are left out.
-pub(super) fn list(value: &str) -> Vec<String> {
+pub(super) fn parse_list(value: &str) -> Vec<String> {
     let items = value.split(',').map(strip).filter(|item| !item.is_empty());
     items.map(str::to_owned).collect()
 }
 
 /// Parses a `ListOpt` with `bounds` whose items may be quoted. Empty items are left out.
-pub(super) fn bracketed_list(value: &str) -> Result<Vec<String>, ValueError> {
+pub(super) fn parse_bracketed_list(value: &str) -> Result<Vec<String>, ValueError> {
     let inside = strip(value).trim_end_matches(',').strip_prefix('[');
     let inside = inside.and_then(|rest| rest.strip_suffix(']'));
     let inside = inside.ok_or(ValueError::NoBrackets)?;
@@ -59,7 +59,7 @@ pub(super) fn bracketed_list(value: &str) -> Result<Vec<String>, ValueError> {
 }
 
 /// Parses a `DictOpt`. Text without a colon becomes part of the next key.
-pub(super) fn dictionary(value: &str) -> Result<Vec<(String, String)>, ValueError> {
+pub(super) fn parse_dictionary(value: &str) -> Result<Vec<(String, String)>, ValueError> {
     let mut pairs = Vec::new();
     let mut keys = BTreeSet::new();
     let mut rest = Some(strip(value)).filter(|text| !text.is_empty());

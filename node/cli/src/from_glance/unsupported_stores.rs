@@ -13,19 +13,19 @@ pub(super) fn report(options: &Options, stores: &[GlanceStore], draft: &mut Draf
         let source = format!("[{}]", store.group);
         let why = format!("stores of type {:?} are not supported", store.kind);
         if store.is_default {
-            draft.lost(
+            draft.report_lost(
                 &source,
                 "is the default store, so uploads go to another one",
             );
         }
         let images = counted.get_or_insert_with(|| count_images(options, draft));
         match images.as_ref().map(|images| images.describe(&store.kind)) {
-            Ok(None) => draft.dropped(
+            Ok(None) => draft.report_dropped(
                 source,
                 format!("{why}, and no image has its only copy in one"),
             ),
-            Ok(Some(advice)) => draft.lost(source, format!("{why}; {advice}")),
-            Err(cause) => draft.lost(
+            Ok(Some(advice)) => draft.report_lost(source, format!("{why}; {advice}")),
+            Err(cause) => draft.report_lost(
                 source,
                 format!("{why}, and their images were not counted: {cause}"),
             ),
@@ -34,14 +34,14 @@ pub(super) fn report(options: &Options, stores: &[GlanceStore], draft: &mut Draf
 }
 
 fn count_images(options: &Options, draft: &Draft) -> Result<UnsupportedStores, CommandError> {
-    let Some(url) = draft.string("registry.url") else {
+    let Some(url) = draft.get_string("registry.url") else {
         let advice =
             "add --with-database, or run `glimpse registry import --dry-run` (docs/migrate.md)";
         return Err(CommandError::Usage(advice.to_owned()));
     };
     let database = RegistryConfig::default().database_at(url, None, None);
     let mut database = database.map_err(|problem| problem.to_string())?;
-    let key = options.non_empty(DEFAULT, "metadata_encryption_key");
+    let key = options.get_non_empty(DEFAULT, "metadata_encryption_key");
     database.cipher = key.and_then(|key| Cipher::new(key.as_bytes()));
     block_on(async {
         let counted = UnsupportedStores::from_database(&database).await;

@@ -43,7 +43,7 @@ pub(super) fn stdio_file(stream: impl AsFd) -> std::io::Result<File> {
 }
 
 /// Checks the transferred data against the hashes in the image record. Only warns if the record has no hash.
-pub(super) async fn verify(hashes: Hashes, image: &Value) -> Result<(), CommandError> {
+pub(super) async fn verify_hashes(hashes: Hashes, image: &Value) -> Result<(), CommandError> {
     if !hashes.verify(image).await? {
         print_message("the image record has no hash, so the data was not verified");
     }

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 
 use super::{
-    data::{RetryArgs, stdio_file, verify, wait_for_retry},
+    data::{RetryArgs, stdio_file, verify_hashes, wait_for_retry},
     find::{find, id},
 };
 use crate::{
@@ -48,17 +48,20 @@ impl Download {
             let mut hashes = Hashes::start(&image)?;
             let out = stdio_file(std::io::stdout());
             let mut out = out.map_err(|cause| format!("stdout: {cause}"))?;
-            self.fetch(client, &image, &mut out, &mut hashes).await?;
-            verify(hashes, &image).await?;
+            self.fetch_with_retries(client, &image, &mut out, &mut hashes)
+                .await?;
+            verify_hashes(hashes, &image).await?;
             return Ok(ExitCode::SUCCESS);
         }
         self.check_target()?;
         let image = find(client, &self.image).await?;
         let part = partial_path(&self.file, id(&image));
         let partial_file_error = |cause: std::io::Error| format!("{}: {cause}", part.display());
-        let mut file = tokio::fs::File::from_std(open(&part)?);
+        let mut file = tokio::fs::File::from_std(open_partial_file(&part)?);
         let mut hashes = Hashes::from_file(&image, &mut file, &part).await?;
-        let fetched = self.fetch(client, &image, &mut file, &mut hashes).await;
+        let fetched = self
+            .fetch_with_retries(client, &image, &mut file, &mut hashes)
+            .await;
         if let Err(cause) = fetched {
             if hashes.offset == 0 {
                 drop(std::fs::remove_file(&part));
@@ -69,7 +72,7 @@ impl Download {
                 format!("the partial download is in {part}; run the command again to resume");
             return Err(format!("{cause} ({hint})").into());
         }
-        if let Err(cause) = verify(hashes, &image).await {
+        if let Err(cause) = verify_hashes(hashes, &image).await {
             drop(std::fs::remove_file(&part));
             return Err(cause);
         }
@@ -98,7 +101,7 @@ impl Download {
     }
 
     /// Downloads the data from the offset that `hashes` has reached, and retries after interruptions.
-    async fn fetch(
+    async fn fetch_with_retries(
         &self,
         client: &Client,
         image: &Value,
@@ -132,7 +135,7 @@ fn partial_path(file: &Path, id: &str) -> PathBuf {
 }
 
 /// Opens the partial file and locks it against other commands.
-fn open(part: &Path) -> Result<File, CommandError> {
+fn open_partial_file(part: &Path) -> Result<File, CommandError> {
     let mut options = File::options();
     let file = options.read(true).write(true).create(true).truncate(false);
     let file = file.open(part);

@@ -66,7 +66,7 @@ impl Import {
             upload::stage(client, &image, file).await?;
         }
         let known = task::image_tasks(client, id(&image)).await?;
-        let body = self.request(&image);
+        let body = self.request_body(&image);
         let import = format!("{path}/import");
         client.change(Method::POST, &import, Some(&body)).await?;
         let tasks = task::image_tasks(client, id(&image)).await?;
@@ -77,7 +77,7 @@ impl Import {
             .find(|task| !known.iter().any(|old| old["id"] == task["id"]));
         match new {
             Some(new) if self.wait => {
-                let task = task::follow(client, id(&image), new).await?;
+                let task = task::wait_for_task(client, id(&image), new).await?;
                 if task["status"] == "failure" {
                     let why = task["message"].as_str().unwrap_or("the import failed");
                     return Err(CommandError::Failed(why.to_owned()));
@@ -89,7 +89,7 @@ impl Import {
         Ok(show(&client.get(&path).await?, output))
     }
 
-    fn request(&self, image: &Value) -> Value {
+    fn request_body(&self, image: &Value) -> Value {
         let has_data = matches!(image["status"].as_str(), Some("active" | "deactivated"));
         let method = match &self.method {
             Some(method) => method,

@@ -58,7 +58,7 @@ pub(crate) fn parse_pair(text: &str) -> anyhow::Result<(String, String)> {
 }
 
 impl ListFilter {
-    fn path(&self, limit: usize) -> String {
+    fn request_path(&self, limit: usize) -> String {
         let page = limit.min(PAGE_SIZE);
         let mut query = form_urlencoded::Serializer::new(String::new());
         query.append_pair("limit", &page.to_string());
@@ -88,31 +88,33 @@ impl ListFilter {
 pub(super) async fn run(client: &Client, filter: &ListFilter, output: Output) -> CommandResult {
     let limit = filter.limit.unwrap_or(usize::MAX);
     if filter.mislabeled {
-        let path = filter.path(usize::MAX);
+        let path = filter.request_path(usize::MAX);
         let images = client.list(&path, "images", usize::MAX).await?;
         let found = mislabeled::search(client, images, limit).await;
         let keys = ["id", "name", "owner", "size", "detected_format"];
-        let code = show(&found.images, &keys, output);
+        let code = print_images(&found.images, &keys, output);
         return Ok(if found.is_incomplete {
             ExitCode::FAILURE
         } else {
             code
         });
     }
-    let images = client.list(&filter.path(limit), "images", limit).await?;
+    let images = client
+        .list(&filter.request_path(limit), "images", limit)
+        .await?;
     let keys = ["id", "name", "status", "visibility", "size"];
-    Ok(show(&images, &keys, output))
+    Ok(print_images(&images, &keys, output))
 }
 
 pub(super) async fn list_deleted(client: &Client, output: Output) -> CommandResult {
     let path = format!("/v2/deleted_images?limit={PAGE_SIZE}");
     let images = client.list(&path, "images", usize::MAX).await?;
     let keys = ["id", "name", "owner", "size", "deleted_at", "kept_until"];
-    Ok(show(&images, &keys, output))
+    Ok(print_images(&images, &keys, output))
 }
 
 /// Prints images as JSON, or as a table with one column per key.
-fn show(images: &[Value], keys: &[&str], output: Output) -> ExitCode {
+fn print_images(images: &[Value], keys: &[&str], output: Output) -> ExitCode {
     let rows = images.iter().map(|image| {
         let cell = |key: &&str| match image[*key].as_u64() {
             Some(size) => BinaryBytes(size).to_string(),

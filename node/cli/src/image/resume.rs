@@ -55,7 +55,7 @@ impl ResumableSender<'_> {
     /// Sends the remaining data, up to the server's limit per request. Returns true if the upload is complete.
     async fn append_part(&mut self, source: &mut UploadSource) -> Result<bool, TransferError> {
         let offset = self.resume_or_begin().await?;
-        source.hash_to(offset).await?;
+        source.hash_up_to(offset).await?;
         source.bar.set_position(offset);
         self.attempts.record_offset(offset);
         let end = self.size.min(offset.saturating_add(self.max_request_bytes));

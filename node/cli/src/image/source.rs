@@ -77,7 +77,7 @@ impl UploadSource {
         let mut response = std::pin::pin!(request.body(Body::wrap_stream(body)).send());
         let bar = self.bar.clone();
         let stop = CancellationToken::new();
-        let mut pump = std::pin::pin!(self.pump(range, pieces, &stop));
+        let mut pump = std::pin::pin!(self.feed_request_body(range, pieces, &stop));
         let mut pumping = true;
         let response = loop {
             let before = bar.position();
@@ -105,7 +105,7 @@ impl UploadSource {
 
     /// Feeds a byte range of the input into the request body, until the range ends or the body's receiver closes.
     /// Hashes any bytes that are not hashed yet.
-    async fn pump(
+    async fn feed_request_body(
         &mut self,
         range: Range<u64>,
         pieces: mpsc::Sender<std::io::Result<Bytes>>,
@@ -134,7 +134,7 @@ impl UploadSource {
     }
 
     /// Advances the hashes to offset `to` by reading the input.
-    pub(super) async fn hash_to(&mut self, to: u64) -> Result<(), TransferError> {
+    pub(super) async fn hash_up_to(&mut self, to: u64) -> Result<(), TransferError> {
         self.seek(self.hashes.offset).await?;
         while self.hashes.offset < to {
             let piece = self.read(to - self.hashes.offset).await?;

@@ -12,7 +12,7 @@ use reqwest::Method;
 use serde_json::Value;
 
 use super::{
-    data::{RetryArgs, verify},
+    data::{RetryArgs, verify_hashes},
     find::{find, id},
     record::NewImageArgs,
     resume::ResumableSender,
@@ -43,19 +43,21 @@ impl Upload {
         // Open the input first, so that an unreadable file leaves no image behind.
         let (file, size) = open_input(&self.file).await?;
         let mut state_file = match &self.image {
-            None => self.key(client).and_then(|key| UploadStateFile::open(&key)),
+            None => self
+                .resume_key(client)
+                .and_then(|key| UploadStateFile::open(&key)),
             Some(_) => None,
         };
         let image = match &self.image {
             Some(image) => find(client, image).await?,
             None => match image_of_earlier_run(client, state_file.as_mut()).await? {
                 Some(image) => image,
-                None => self.create(client).await?,
+                None => self.create_image(client).await?,
             },
         };
         let mut source = UploadSource::new(file, size, &image)?;
         let sent = self
-            .send(client, &image, &mut source, &mut state_file)
+            .send_data(client, &image, &mut source, &mut state_file)
             .await;
         source.bar.finish_and_clear();
         let path = format!("/v2/images/{}", id(&image));
@@ -64,7 +66,7 @@ impl Upload {
                 let image = client.get(&path).await;
                 let hint = "the data was uploaded but not verified";
                 let image = image.map_err(|cause| format!("{cause} ({hint})"))?;
-                verify(source.hashes, &image).await.map(|()| image)
+                verify_hashes(source.hashes, &image).await.map(|()| image)
             }
             Err(TransferError::Cut(cause)) if state_file.is_some() => {
                 let hint = "run the command again to resume";
@@ -82,7 +84,7 @@ impl Upload {
         verified
     }
 
-    async fn create(&self, client: &Client) -> Result<Value, CommandError> {
+    async fn create_image(&self, client: &Client) -> Result<Value, CommandError> {
         let format = match &self.record.disk_format {
             Some(format) => format.clone(),
             None => guess_disk_format(&self.file).ok_or_else(|| {
@@ -101,7 +103,7 @@ impl Upload {
     }
 
     /// Sends the data, as a resumable upload if the server supports that and the size is known.
-    async fn send(
+    async fn send_data(
         &self,
         client: &Client,
         image: &Value,
@@ -114,7 +116,7 @@ impl Upload {
             if state_file.is_some() && image["status"] == "active" {
                 // An earlier run sent all the data but was killed before verifying it. Send nothing, and only hash the
                 // file so that the caller can verify the image.
-                return source.hash_to(size).await;
+                return source.hash_up_to(size).await;
             }
             let upload = ResumableUpload::new(client, &path);
             if let Some(max_request_bytes) = upload.fetch_append_limit().await? {
@@ -135,12 +137,12 @@ impl Upload {
         if let Some(state_file) = state_file.take() {
             state_file.remove();
         }
-        put(client, &format!("{path}/file"), store, source).await
+        upload_in_one_request(client, &format!("{path}/file"), store, source).await
     }
 
     /// Builds the key by which a rerun of the command recognizes this upload. It is made from the file's path, size and
     /// modification time, the destination and the image attributes.
-    fn key(&self, client: &Client) -> Option<String> {
+    fn resume_key(&self, client: &Client) -> Option<String> {
         let path = self.file.canonicalize().ok()?;
         let metadata = path.metadata().ok().filter(|metadata| metadata.is_file())?;
         let (size, changed) = (metadata.len(), metadata.modified().ok()?);
@@ -158,7 +160,7 @@ async fn image_of_earlier_run(
     client: &Client,
     state_file: Option<&mut UploadStateFile>,
 ) -> Result<Option<Value>, CommandError> {
-    let Some(id) = state_file.and_then(UploadStateFile::image) else {
+    let Some(id) = state_file.and_then(UploadStateFile::read_image_id) else {
         return Ok(None);
     };
     let image = client.find(&format!("/v2/images/{id}")).await?;
@@ -171,11 +173,11 @@ pub(super) async fn stage(client: &Client, image: &Value, file: &Path) -> Result
     let (file, size) = open_input(file).await?;
     let mut source = UploadSource::new(file, size, image)?;
     let path = format!("/v2/images/{}/stage", id(image));
-    Ok(put(client, &path, None, &mut source).await?)
+    Ok(upload_in_one_request(client, &path, None, &mut source).await?)
 }
 
 /// Sends all the data in a single `PUT` request.
-async fn put(
+async fn upload_in_one_request(
     client: &Client,
     path: &str,
     store: Option<&str>,
@@ -221,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn formats_are_guessed_of_names_and_of_the_start_of_an_img() {
+    fn disk_format_is_guessed_from_file() {
         let folder = tempfile::tempdir().unwrap();
         for (name, data, format) in [
             ("a.QCOW2", "", Some("qcow2")),

@@ -33,7 +33,7 @@ impl UploadStateFile {
     }
 
     /// Returns the recorded image ID, if any.
-    pub(super) fn image(&mut self) -> Option<String> {
+    pub(super) fn read_image_id(&mut self) -> Option<String> {
         let mut id = String::new();
         self.file.read_to_string(&mut id).ok()?;
         uuid::Uuid::try_parse(&id).ok().map(|id| id.to_string())

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs, path::Path};
 use glimpse_client::Client;
 use serde_json::{Map, Value};
 
-use super::{NamespaceResult, READ_ONLY, path};
+use super::{NamespaceResult, READ_ONLY, namespace_path};
 use crate::output::CommandError;
 
 /// Writes each namespace that is visible to the caller to its own file.
@@ -18,10 +18,10 @@ pub(super) async fn run(
     }
     let mut lines = Vec::new();
     let mut taken = BTreeSet::new();
-    for name in names(client).await? {
-        let file = directory.join(file_name(&name, &mut taken));
-        let written = match client.find(&path(&name, &[])).await? {
-            Some(Value::Object(namespace)) => write(&file, namespace),
+    for name in list_namespace_names(client).await? {
+        let file = directory.join(unique_file_name(&name, &mut taken));
+        let written = match client.find(&namespace_path(&name, &[])).await? {
+            Some(Value::Object(namespace)) => write_namespace(&file, namespace),
             Some(_) => Err("the response is not a JSON object".into()),
             // The namespace was deleted after it was listed.
             None => continue,
@@ -33,7 +33,7 @@ pub(super) async fn run(
 }
 
 /// Lists the names of all namespaces.
-async fn names(client: &Client) -> Result<Vec<String>, CommandError> {
+async fn list_namespace_names(client: &Client) -> Result<Vec<String>, CommandError> {
     let first = "/v2/metadefs/namespaces?sort_key=namespace&sort_dir=asc";
     let all = client.list(first, "namespaces", usize::MAX).await?;
     let names = all.iter().filter_map(|one| one["namespace"].as_str());
@@ -41,7 +41,7 @@ async fn names(client: &Client) -> Result<Vec<String>, CommandError> {
 }
 
 /// Picks a safe, unique file name for a namespace.
-fn file_name(namespace: &str, taken: &mut BTreeSet<String>) -> String {
+fn unique_file_name(namespace: &str, taken: &mut BTreeSet<String>) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     let stem: String = namespace
         .trim_start_matches('.')
@@ -59,7 +59,7 @@ fn file_name(namespace: &str, taken: &mut BTreeSet<String>) -> String {
 }
 
 /// Writes a namespace to a file atomically, without its server-generated fields.
-fn write(file: &Path, mut namespace: Map<String, Value>) -> Result<(), CommandError> {
+fn write_namespace(file: &Path, mut namespace: Map<String, Value>) -> Result<(), CommandError> {
     namespace.retain(|name, _| !READ_ONLY.contains(&name.as_str()));
     for part in ["objects", "resource_type_associations"] {
         let items = namespace.get_mut(part).and_then(Value::as_array_mut);
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_have_plain_names_of_their_own() {
+    fn sanitized_file_names_are_unique() {
         let mut taken = BTreeSet::new();
         for (namespace, file) in [
             ("OS::Compute::Quota", "OS__Compute__Quota.json"),
@@ -91,7 +91,7 @@ mod tests {
             ("OS//Compute::Quota", "OS__Compute__Quota-3.json"),
             ("../é", "__.json"),
         ] {
-            assert_eq!(file_name(namespace, &mut taken), file);
+            assert_eq!(unique_file_name(namespace, &mut taken), file);
         }
     }
 }

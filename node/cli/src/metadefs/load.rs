@@ -9,7 +9,7 @@ use glimpse_client::Client;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::{ConflictArgs, NAMESPACES, NamespaceResult, READ_ONLY, path};
+use super::{ConflictArgs, NAMESPACES, NamespaceResult, READ_ONLY, namespace_path};
 use crate::{
     json::{items, text},
     output::CommandError,
@@ -25,11 +25,14 @@ pub(super) async fn run(
     existing: &ConflictArgs,
 ) -> Result<Vec<NamespaceResult>, CommandError> {
     let mut lines = Vec::new();
-    for file in files(paths)? {
-        let (namespace, result) = match read(&file) {
+    for file in list_json_files(paths)? {
+        let (namespace, result) = match read_namespace(&file) {
             Ok(body) => {
                 let name = text(&body["namespace"]).to_owned();
-                (name.clone(), load(client, &name, body, existing).await)
+                (
+                    name.clone(),
+                    load_namespace(client, &name, body, existing).await,
+                )
             }
             Err(cause) => (String::new(), Err(cause)),
         };
@@ -39,7 +42,7 @@ pub(super) async fn run(
 }
 
 /// Expands each directory among the paths into its `.json` files, sorted by name.
-fn files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, CommandError> {
+fn list_json_files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, CommandError> {
     let mut found = Vec::new();
     for path in paths {
         let failed = |cause| format!("{}: {cause}", path.display());
@@ -64,7 +67,7 @@ fn files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, CommandError> {
 }
 
 /// Reads a namespace, which is always a JSON object.
-fn read(file: &Path) -> Result<Value, CommandError> {
+fn read_namespace(file: &Path) -> Result<Value, CommandError> {
     let json =
         glimpse_text::read_at_most(file, MAX_FILE_BYTES).map_err(|cause| cause.to_string())?;
     let value: Value = serde_json::from_str(&json).map_err(|cause| cause.to_string())?;
@@ -85,13 +88,13 @@ fn read(file: &Path) -> Result<Value, CommandError> {
     Ok(Value::Object(members))
 }
 
-async fn load(
+async fn load_namespace(
     client: &Client,
     name: &str,
     body: Value,
     existing: &ConflictArgs,
 ) -> Result<&'static str, CommandError> {
-    let Some(current) = client.find(&path(name, &[])).await? else {
+    let Some(current) = client.find(&namespace_path(name, &[])).await? else {
         post(client, NAMESPACES, &body).await?;
         return Ok("created");
     };
@@ -99,11 +102,11 @@ async fn load(
         return Err("the response is not a JSON object".into());
     }
     if existing.overwrite {
-        overwrite(client, name, &current, body).await?;
+        overwrite_namespace(client, name, &current, body).await?;
         return Ok("replaced");
     }
     if existing.merge {
-        merge(client, name, &current, &body, existing.prefer_new).await?;
+        merge_namespace(client, name, &current, &body, existing.prefer_new).await?;
         return Ok("merged");
     }
     Ok("skipped")
@@ -111,7 +114,7 @@ async fn load(
 
 /// Replaces a namespace. The new one is first created under a temporary name, so nothing is lost if the server rejects
 /// it.
-async fn overwrite(
+async fn overwrite_namespace(
     client: &Client,
     name: &str,
     current: &Value,
@@ -122,8 +125,11 @@ async fn overwrite(
     body["namespace"] = temporary.as_str().into();
     post(client, NAMESPACES, &body).await?;
     unprotect(client, name, current).await?;
-    let renamed = match client.change(Method::DELETE, &path(name, &[]), None).await {
-        Ok(_) => put(client, &path(&temporary, &[]), &attributes).await,
+    let renamed = match client
+        .change(Method::DELETE, &namespace_path(name, &[]), None)
+        .await
+    {
+        Ok(_) => put(client, &namespace_path(&temporary, &[]), &attributes).await,
         Err(cause) => Err(cause.into()),
     };
     renamed.map_err(|cause| {
@@ -132,7 +138,7 @@ async fn overwrite(
 }
 
 /// Adds missing items to an existing namespace. With `prefer_new`, also replaces existing items.
-async fn merge(
+async fn merge_namespace(
     client: &Client,
     name: &str,
     current: &Value,
@@ -144,7 +150,7 @@ async fn merge(
         keys.into_iter().any(|key| old.get(key) != new.get(key))
     };
     let mut unprotected = false;
-    for new in objects(&new["resource_type_associations"]) {
+    for new in json_objects(&new["resource_type_associations"]) {
         let item = text(&new["name"]);
         match find_named(&current["resource_type_associations"], item) {
             Some(old) if prefer_new && differs(old, new) => {
@@ -153,20 +159,22 @@ async fn merge(
                     unprotect(client, name, current).await?;
                     unprotected = true;
                 }
-                let path = path(name, &["resource_types", item]);
+                let path = namespace_path(name, &["resource_types", item]);
                 client.change(Method::DELETE, &path, None).await?;
             }
             Some(_) => continue,
             None => {}
         }
-        post(client, &path(name, &["resource_types"]), new).await?;
+        post(client, &namespace_path(name, &["resource_types"]), new).await?;
     }
-    for new in objects(&new["objects"]) {
+    for new in json_objects(&new["objects"]) {
         let item = text(&new["name"]);
         match find_named(&current["objects"], item) {
-            Some(_) if prefer_new => put(client, &path(name, &["objects", item]), new).await?,
+            Some(_) if prefer_new => {
+                put(client, &namespace_path(name, &["objects", item]), new).await?
+            }
             Some(_) => {}
-            None => post(client, &path(name, &["objects"]), new).await?,
+            None => post(client, &namespace_path(name, &["objects"]), new).await?,
         }
     }
     for (item, definition) in new["properties"].as_object().into_iter().flatten() {
@@ -174,17 +182,19 @@ async fn merge(
         let mut new = Value::Object(definition.as_object().cloned().unwrap_or_default());
         new["name"] = item.into();
         match current["properties"].get(item) {
-            Some(_) if prefer_new => put(client, &path(name, &["properties", item]), &new).await?,
+            Some(_) if prefer_new => {
+                put(client, &namespace_path(name, &["properties", item]), &new).await?
+            }
             Some(_) => {}
-            None => post(client, &path(name, &["properties"]), &new).await?,
+            None => post(client, &namespace_path(name, &["properties"]), &new).await?,
         }
     }
-    let missing: Value = objects(&new["tags"])
+    let missing: Value = json_objects(&new["tags"])
         .map(|tag| text(&tag["name"]))
         .filter(|tag| find_named(&current["tags"], tag).is_none())
         .map(|tag| json!({"name": tag}))
         .collect();
-    let tags = path(name, &["tags"]);
+    let tags = namespace_path(name, &["tags"]);
     let response = client.call(Method::POST, &tags, |request| {
         let body = json!({"tags": missing});
         request.header("x-openstack-append", "true").json(&body)
@@ -192,7 +202,7 @@ async fn merge(
     response.await?.json()?;
     if prefer_new {
         let attributes = replacement_attributes(new, current);
-        put(client, &path(name, &[]), &attributes).await?;
+        put(client, &namespace_path(name, &[]), &attributes).await?;
     }
     Ok(())
 }
@@ -214,7 +224,7 @@ async fn unprotect(client: &Client, name: &str, current: &Value) -> Result<(), C
     }
     let mut attributes = own_attributes(current);
     attributes["protected"] = false.into();
-    put(client, &path(name, &[]), &attributes).await
+    put(client, &namespace_path(name, &[]), &attributes).await
 }
 
 /// Returns a namespace's own attributes, without the items it contains.
@@ -240,10 +250,10 @@ fn replacement_attributes(new: &Value, current: &Value) -> Value {
 }
 
 /// Iterates over the objects in a JSON array.
-fn objects(list: &Value) -> impl Iterator<Item = &Value> {
+fn json_objects(list: &Value) -> impl Iterator<Item = &Value> {
     items(list).filter(|item| item.is_object())
 }
 
 fn find_named<'a>(list: &'a Value, name: &str) -> Option<&'a Value> {
-    objects(list).find(|item| text(&item["name"]) == name)
+    json_objects(list).find(|item| text(&item["name"]) == name)
 }

@@ -272,7 +272,7 @@ impl CopyArgs {
 pub fn run(command: &ReplicateCommand) -> CommandResult {
     block_on(async {
         match command {
-            ReplicateCommand::Size { source, scope } => run::size(source, scope).await,
+            ReplicateCommand::Size { source, scope } => run::print_total_size(source, scope).await,
             ReplicateCommand::Compare { sites, form, scope } => {
                 run::compare(sites, form, scope).await
             }
@@ -283,7 +283,7 @@ pub fn run(command: &ReplicateCommand) -> CommandResult {
                 pace,
                 scope,
             } => {
-                let mode = if size_only {
+                let mode = if *size_only {
                     VerifyMode::Size
                 } else {
                     VerifyMode::Hash

@@ -19,14 +19,14 @@ use tokio::time::timeout;
 
 use super::{CommonArgs, CopyArgs, RateArgs, Sites, UploadArgs};
 use crate::{
-    output::{CommandError, CommandResult, Output, columns, print, print_json, show},
+    output::{CommandError, CommandResult, Output, format_columns, print, print_json, show},
     progress,
 };
 
 /// How often the progress bar is updated.
 const TICK: Duration = Duration::from_millis(200);
 
-pub(super) async fn size(source: &str, common: &CommonArgs) -> CommandResult {
+pub(super) async fn print_total_size(source: &str, common: &CommonArgs) -> CommandResult {
     let images = selected_images(&common.connect(source).await?, common).await?;
     let sizes = images
         .iter()
@@ -46,7 +46,7 @@ pub(super) async fn compare(
     let (mut lines, _, others) = sync_sites(sites, copy_args, &uploads, 0, common).await?;
     let extra = others.values().filter(|image| common.filter.matches(image));
     lines.extend(extra.map(|image| ImageReport::new(image, Outcome::Extra, "")));
-    Ok(report(lines, 0, common, |outcome| {
+    Ok(print_report(lines, 0, common, |outcome| {
         outcome != Outcome::Equal
     }))
 }
@@ -60,7 +60,7 @@ pub(super) async fn livecopy(
 ) -> CommandResult {
     let (lines, transferred_bytes, _) =
         sync_sites(sites, copy_args, uploads, chunks, common).await?;
-    Ok(report(lines, transferred_bytes, common, is_failure))
+    Ok(print_report(lines, transferred_bytes, common, is_failure))
 }
 
 pub(super) async fn dump(
@@ -82,7 +82,7 @@ pub(super) async fn dump(
             .await
     };
     let lines = process_images(images, Some(&source), &meter, common, sync).await;
-    Ok(report(lines, meter.transferred(), common, is_failure))
+    Ok(print_report(lines, meter.transferred(), common, is_failure))
 }
 
 pub(super) async fn load(
@@ -110,7 +110,7 @@ pub(super) async fn load(
         copier.sync_image(&dump, &image, existing, options).await
     };
     lines.extend(process_images(images, None, &copier.meter, common, sync).await);
-    Ok(report(
+    Ok(print_report(
         lines,
         copier.meter.transferred(),
         common,
@@ -220,7 +220,7 @@ fn is_failure(outcome: Outcome) -> bool {
 }
 
 /// Prints the number of images per outcome, and lists each image that was not already the same on both sides.
-fn report(
+fn print_report(
     mut lines: Vec<ImageReport>,
     transferred_bytes: u64,
     common: &CommonArgs,
@@ -245,7 +245,7 @@ fn report(
         let name = line.name.unwrap_or_default();
         vec![word(line.result), line.id, name, line.detail]
     };
-    let rows = columns(&Vec::from_iter(lines.into_iter().map(row)));
+    let rows = format_columns(&Vec::from_iter(lines.into_iter().map(row)));
     let counts = counts
         .into_iter()
         .map(|(outcome, count)| format!("{count} {}, ", word(outcome)));

@@ -95,7 +95,7 @@ impl ChunkCatalog {
     }
 
     /// Computes which chunks of an image must be sent. Waits first if other transfers are sending many of them.
-    pub(super) async fn delta(
+    pub(super) async fn plan_delta(
         &self,
         target: &Endpoint,
         image: ImageId,
@@ -104,7 +104,7 @@ impl ChunkCatalog {
         self.refresh(target).await?;
         let entries = loop {
             let arrived = self.arrived.notified();
-            let claimed = self.state.lock().claim(image, manifest);
+            let claimed = self.state.lock().claim_missing_chunks(image, manifest);
             match claimed {
                 Some(entries) => break entries,
                 None => arrived.await,
@@ -160,7 +160,11 @@ impl ChunkCatalog {
 impl CatalogState {
     /// Decides which chunks of an image to send, and marks them as in flight. Returns `None` if the caller should first
     /// wait for other transfers that are sending many of them. A transfer never waits once it has claimed chunks.
-    fn claim(&mut self, image: ImageId, manifest: &Manifest) -> Option<Vec<DeltaEntry>> {
+    fn claim_missing_chunks(
+        &mut self,
+        image: ImageId,
+        manifest: &Manifest,
+    ) -> Option<Vec<DeltaEntry>> {
         let names = manifest.names().iter().copied();
         let missing: HashSet<_> = names
             .filter(|name| !self.holders.contains_key(name))

@@ -92,8 +92,9 @@ impl Copier {
             base: Mutex::new(BaseUse::Unused),
         };
         loop {
-            let was_rejected = transfer.base() == BaseUse::Rejected;
-            let attempt = self.attempt(&transfer, last_seen.take(), &mut done, &mut retries);
+            let was_rejected = transfer.delta_base_use() == BaseUse::Rejected;
+            let attempt =
+                self.run_remaining_steps(&transfer, last_seen.take(), &mut done, &mut retries);
             let error = match attempt.await {
                 Ok(None) => break,
                 Ok(Some(conflict)) => {
@@ -102,7 +103,7 @@ impl Copier {
                 Err(error) => error,
             };
             // Send whole chunks at once. This does not count as a retry.
-            if !was_rejected && transfer.base() == BaseUse::Rejected {
+            if !was_rejected && transfer.delta_base_use() == BaseUse::Rejected {
                 continue;
             }
             if let Err(error) = retries.wait_for_retry(error).await {
@@ -122,7 +123,7 @@ impl Copier {
     }
 
     /// Performs the remaining steps and appends them to `done`. Returns the conflict that prevents the copy, if any.
-    async fn attempt(
+    async fn run_remaining_steps(
         &self,
         transfer: &Transfer<'_>,
         mut last_seen: Option<Option<Record>>,
@@ -198,7 +199,7 @@ impl Copier {
         match step {
             Step::Create(attributes) => target.create(id, attributes).await,
             Step::Patch(operations) => target.patch(id, operations).await,
-            Step::Data => self.send(transfer, upload_offset).await,
+            Step::Data => self.send_data(transfer, upload_offset).await,
             Step::Deactivate => target.run_action(id, "deactivate").await,
             Step::Reactivate => target.run_action(id, "reactivate").await,
             Step::Members => {
@@ -209,7 +210,7 @@ impl Copier {
         }
     }
 
-    async fn send(
+    async fn send_data(
         &self,
         transfer: &Transfer<'_>,
         upload_offset: Option<u64>,
@@ -218,7 +219,7 @@ impl Copier {
         let image = transfer.image;
         let extensions = *self
             .extensions
-            .get_or_try_init(|| target.extensions(image.id))
+            .get_or_try_init(|| target.probe_extensions(image.id))
             .await?;
         if !extensions.has_chunks {
             return transfer.send_whole().await;
@@ -228,10 +229,10 @@ impl Copier {
         else {
             return self.send_to_glimpse(transfer, None, upload_offset).await;
         };
-        let delta = self.catalog.delta(target, image.id, &manifest).await?;
+        let delta = self.catalog.plan_delta(target, image.id, &manifest).await?;
         if self.uses_block_deltas
             && extensions.has_block_deltas
-            && transfer.base() != BaseUse::Rejected
+            && transfer.delta_base_use() != BaseUse::Rejected
         {
             let base = self.choose_base(transfer, &delta.entries).await;
             *transfer.base.lock() = base.map_or(BaseUse::Unused, BaseUse::Against);
@@ -273,7 +274,7 @@ impl Copier {
         mut upload_offset: Option<u64>,
     ) -> Result<(), TransferError> {
         let image = transfer.image;
-        if let Some((size, hashes)) = image.size().zip(image.hashes()) {
+        if let Some((size, hashes)) = image.size().zip(image.expected_hashes()) {
             let missing = entries.map_or(size, |entries| {
                 size.min(count_missing(entries) as u64 * u64::from(CHUNK_SIZE))
             });

@@ -95,7 +95,7 @@ impl Dump {
         let mut whole = Vec::new();
         let mut damaged = Vec::new();
         for id in ids {
-            let detail = match self.record(id).await {
+            let detail = match self.read_record(id).await {
                 Ok(Some(record)) => {
                     whole.push(record);
                     continue;
@@ -122,14 +122,14 @@ impl Dump {
         options: RunOptions,
         mode: VerifyMode,
     ) -> ImageReport {
-        let existing = self.record(wanted.id).await.ok().flatten();
+        let existing = self.read_record(wanted.id).await.ok().flatten();
         let had_data = existing.as_ref().filter(|existing| existing.has_data());
         if had_data.is_some_and(|existing| !existing.has_data_of(wanted)) {
             let conflict = CopyConflict::DataDiffers.to_string();
             return ImageReport::new(wanted, Outcome::Conflict, conflict);
         }
         let synced = async {
-            let is_damaged = had_data.is_some() && !self.has_data_of(wanted, mode).await?;
+            let is_damaged = had_data.is_some() && !self.has_intact_data(wanted, mode).await?;
             let lacks_data = is_damaged || wanted.has_data() && had_data.is_none();
             if !lacks_data && existing.as_ref() == Some(wanted) {
                 return Ok((Outcome::Equal, ""));
@@ -141,7 +141,7 @@ impl Dump {
                     // failed rename, because the file may be missing altogether.
                     drop(fs::rename(self.path(wanted.id, "data"), &damaged).await);
                 }
-                self.write(source, wanted, lacks_data, meter, options)
+                self.write_image(source, wanted, lacks_data, meter, options)
                     .await?;
                 drop(fs::remove_file(&damaged).await);
             }
@@ -155,7 +155,11 @@ impl Dump {
         }
     }
 
-    async fn has_data_of(&self, image: &Record, mode: VerifyMode) -> Result<bool, TransferError> {
+    async fn has_intact_data(
+        &self,
+        image: &Record,
+        mode: VerifyMode,
+    ) -> Result<bool, TransferError> {
         let path = self.path(image.id, "data");
         let mut file = match File::open(&path).await {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -170,7 +174,7 @@ impl Dump {
         Ok(hashes.verify(&image.image).await.is_ok())
     }
 
-    async fn write(
+    async fn write_image(
         &self,
         source: &dyn Source,
         image: &Record,
@@ -179,7 +183,9 @@ impl Dump {
         options: RunOptions,
     ) -> Result<(), TransferError> {
         let mut retries = RetryState::new(options, format!("image {}", image.id));
-        while with_data && let Err(error) = self.fetch(source, image, meter, &mut retries).await {
+        while with_data
+            && let Err(error) = self.download_data(source, image, meter, &mut retries).await
+        {
             retries.wait_for_retry(error).await?;
         }
         let new = self.path(image.id, "new");
@@ -189,10 +195,11 @@ impl Dump {
         let opened = open.mode(FILE_MODE).open(&new).await;
         let mut file = opened.map_err(path_error(&new))?;
         file.write_all(&text).await.map_err(path_error(&new))?;
-        self.publish(file, &new, &self.path(image.id, "json")).await
+        self.rename_durably(file, &new, &self.path(image.id, "json"))
+            .await
     }
 
-    async fn fetch(
+    async fn download_data(
         &self,
         source: &dyn Source,
         image: &Record,
@@ -242,11 +249,16 @@ impl Dump {
                 TransferError::Refused(cause)
             });
         }
-        self.publish(file, &part, &data).await
+        self.rename_durably(file, &part, &data).await
     }
 
     /// Syncs the file and durably renames it to `to`.
-    async fn publish(&self, mut file: File, from: &Path, to: &Path) -> Result<(), TransferError> {
+    async fn rename_durably(
+        &self,
+        mut file: File,
+        from: &Path,
+        to: &Path,
+    ) -> Result<(), TransferError> {
         let published = async {
             file.flush().await?;
             file.sync_all().await?;
@@ -256,7 +268,7 @@ impl Dump {
         published.await.map_err(path_error(to))
     }
 
-    async fn record(&self, id: ImageId) -> Result<Option<Record>, TransferError> {
+    async fn read_record(&self, id: ImageId) -> Result<Option<Record>, TransferError> {
         let path = self.path(id, "json");
         let file = path.clone();
         let read =

@@ -37,7 +37,7 @@ pub(super) struct Extensions {
 }
 
 /// Returns the URL path of an image, with `suffix` appended.
-pub(super) fn path(id: ImageId, suffix: &str) -> String {
+pub(super) fn image_path(id: ImageId, suffix: &str) -> String {
     format!("/v2/images/{id}{suffix}")
 }
 
@@ -59,7 +59,7 @@ impl Endpoint {
                 "/v2/images?limit=1000&visibility=all&member_status=all&os_hidden={hidden}"
             );
             let remaining = limit.saturating_sub(all.len());
-            for image in self.0.pages(&first, "images", remaining).await? {
+            for image in self.0.fetch_pages(&first, "images", remaining).await? {
                 let image = Record::new(image).map_err(TransferError::Refused)?;
                 all.insert(image.id, image);
             }
@@ -81,7 +81,7 @@ impl Endpoint {
 
     /// Fetches an image's record without its members. Returns `None` if it is not found.
     pub async fn show(&self, id: ImageId) -> Result<Option<Record>, TransferError> {
-        let response = self.call(Method::GET, &path(id, ""), None).await?;
+        let response = self.call(Method::GET, &image_path(id, ""), None).await?;
         if response.status == StatusCode::NOT_FOUND {
             return Ok(None);
         }
@@ -94,7 +94,7 @@ impl Endpoint {
         if !image.is_shared() {
             return Ok(None);
         }
-        let path = path(image.id, "/members");
+        let path = image_path(image.id, "/members");
         let response = self.call(Method::GET, &path, None).await?;
         let list = response.json_or_transfer_error()?;
         let member = |entry: &Value| {
@@ -132,18 +132,20 @@ impl Endpoint {
     /// Applies JSON Patch operations to an image.
     pub async fn patch(&self, id: ImageId, operations: &[Value]) -> Result<(), TransferError> {
         let body = Value::from(operations);
-        self.change(Method::PATCH, &path(id, ""), Some(&body)).await
+        self.send_change(Method::PATCH, &image_path(id, ""), Some(&body))
+            .await
     }
 
     /// Deletes an image.
     pub async fn delete(&self, id: ImageId) -> Result<(), TransferError> {
-        self.change(Method::DELETE, &path(id, ""), None).await
+        self.send_change(Method::DELETE, &image_path(id, ""), None)
+            .await
     }
 
     /// Performs an image action: `deactivate` or `reactivate`.
     pub(super) async fn run_action(&self, id: ImageId, action: &str) -> Result<(), TransferError> {
-        let path = path(id, &format!("/actions/{action}"));
-        self.change(Method::POST, &path, None).await
+        let path = image_path(id, &format!("/actions/{action}"));
+        self.send_change(Method::POST, &path, None).await
     }
 
     pub(super) async fn set_members(
@@ -152,31 +154,31 @@ impl Endpoint {
         present: &Members,
         wanted: &Members,
     ) -> Result<(), TransferError> {
-        let all = path(id, "/members");
+        let all = image_path(id, "/members");
         let member_path = |member: &str| format!("{all}/{}", escape(member));
         for member in present.keys() {
             if !wanted.contains_key(member) {
-                self.change(Method::DELETE, &member_path(member), None)
+                self.send_change(Method::DELETE, &member_path(member), None)
                     .await?;
             }
         }
         for (member, status) in wanted {
             if !present.contains_key(member) {
                 let body = json!({"member": member});
-                self.change(Method::POST, &all, Some(&body)).await?;
+                self.send_change(Method::POST, &all, Some(&body)).await?;
             }
             if present.get(member).map_or("pending", String::as_str) != status {
                 let path = member_path(member);
                 let body = json!({"status": status});
-                self.change(Method::PUT, &path, Some(&body)).await?;
+                self.send_change(Method::PUT, &path, Some(&body)).await?;
             }
         }
         Ok(())
     }
 
     /// Returns the extensions that the site supports. To find out, requests the manifest of its image `id`.
-    pub(super) async fn extensions(&self, id: ImageId) -> Result<Extensions, TransferError> {
-        let path = path(id, "/glimpse/v1/manifest?wait=false");
+    pub(super) async fn probe_extensions(&self, id: ImageId) -> Result<Extensions, TransferError> {
+        let path = image_path(id, "/glimpse/v1/manifest?wait=false");
         let response = self.call(Method::GET, &path, None).await?;
         match TransferError::from_status(response.status, &response.body) {
             transient @ TransferError::Cut(_) => Err(transient),
@@ -189,7 +191,7 @@ impl Endpoint {
 
     /// Fetches an image's manifest, if the service supports manifests and has this one ready.
     pub async fn fetch_manifest(&self, id: ImageId) -> Result<Option<Manifest>, TransferError> {
-        let path = path(id, "/glimpse/v1/manifest?wait=false");
+        let path = image_path(id, "/glimpse/v1/manifest?wait=false");
         let response = self.call(Method::GET, &path, None).await?;
         if response.status.is_server_error() {
             return Err(TransferError::from_status(response.status, &response.body));
@@ -199,8 +201,8 @@ impl Endpoint {
         Ok(name.and_then(|name| Manifest::decode(ManifestName(name), &response.body).ok()))
     }
 
-    pub(super) fn resumable(&self, id: ImageId) -> ResumableUpload<'_> {
-        ResumableUpload::new(&self.0, &path(id, ""))
+    pub(super) fn resumable_upload(&self, id: ImageId) -> ResumableUpload<'_> {
+        ResumableUpload::new(&self.0, &image_path(id, ""))
     }
 
     /// Starts a resumable upload of `size` bytes. Returns false if the target refuses, for example for lack of space,
@@ -214,7 +216,7 @@ impl Endpoint {
         // Declare the image's size, so that a server without resumable uploads rejects the empty body instead of
         // storing it as the image data.
         let with = |request: RequestBuilder| request.header("x-openstack-image-size", size);
-        let response = self.resumable(id).begin(with).await?;
+        let response = self.resumable_upload(id).begin(with).await?;
         if response.status != StatusCode::CREATED {
             return Ok(false);
         }
@@ -233,7 +235,7 @@ impl Endpoint {
         id: ImageId,
         size: u64,
     ) -> Result<Option<u64>, TransferError> {
-        match self.resumable(id).fetch_status(size).await {
+        match self.resumable_upload(id).fetch_status(size).await {
             Ok(Some(status)) if status.is_open => Ok(Some(status.offset)),
             Ok(_) | Err(TransferError::Refused(_)) => Ok(None),
             Err(transient) => Err(transient),
@@ -242,11 +244,11 @@ impl Endpoint {
 
     /// Cancels the open upload, which returns the image to `queued`. Returns false if there was none.
     pub async fn cancel_resumable(&self, id: ImageId) -> Result<bool, TransferError> {
-        self.resumable(id).cancel().await
+        self.resumable_upload(id).cancel().await
     }
 
     /// Sends a modifying request. Any status other than success is an error.
-    async fn change(
+    async fn send_change(
         &self,
         method: Method,
         path: &str,
@@ -283,7 +285,7 @@ impl Source for Endpoint {
     ) -> Result<DataStream, TransferError> {
         let last = end.map_or(String::new(), |end| end.saturating_sub(1).to_string());
         let range = (start > 0 || end.is_some()).then(|| format!("bytes={start}-{last}"));
-        let path = path(image.id, "/file");
+        let path = image_path(image.id, "/file");
         let mut response = open_download(&self.0, &path, range.as_deref()).await?;
         if range.is_some() && response.status() == StatusCode::BAD_REQUEST {
             // Most Glance stores do not support range requests, so download the whole image and skip to `start`.
@@ -310,13 +312,13 @@ impl Source for Endpoint {
     }
 
     async fn accepts_base(&self, image: &Record, base: ImageId) -> bool {
-        let path = path(image.id, &format!("/glimpse/v1/chunks?base={base}"));
+        let path = image_path(image.id, &format!("/glimpse/v1/chunks?base={base}"));
         let response = self.call(Method::GET, &path, None).await;
         response.is_ok_and(|response| delta_base::is_accepted(&response.headers))
     }
 
     async fn frame(&self, image: &Record, base: ImageId, index: u32) -> Option<Bytes> {
-        let path = path(
+        let path = image_path(
             image.id,
             &format!("/glimpse/v1/chunks?at={index}&base={base}"),
         );

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn transfers_share_the_rate_and_save_up_nothing_while_they_rest() {
+    async fn concurrent_transfers_share_rate_limit() {
         let meter = Meter::new(1000);
         tokio::time::sleep(Duration::from_secs(60)).await;
         let began = Instant::now();

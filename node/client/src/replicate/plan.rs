@@ -85,7 +85,7 @@ pub(crate) fn plan_steps(
             interim
         }
         Some(present) if lacks_data => {
-            steps.extend(patch(&present, &interim));
+            steps.extend(plan_patch(&present, &interim));
             interim
         }
         Some(present) => present,
@@ -96,7 +96,7 @@ pub(crate) fn plan_steps(
     } else {
         steps.extend(lacks_data.then_some(Step::Data));
         steps.extend((is_deactivated && !was_deactivated).then_some(Step::Deactivate));
-        steps.extend(patch(&present, &attributes));
+        steps.extend(plan_patch(&present, &attributes));
     }
     if let Some(members) = wanted.members.as_ref().filter(|_| is_shared) {
         let present = existing.and_then(|existing| existing.members.as_ref());
@@ -110,12 +110,12 @@ pub(crate) fn plan_steps(
 /// Returns true if the target's open upload may be an interrupted upload of this data that should be resumed.
 pub(super) fn can_resume_upload(wanted: &Record, existing: &Record, options: &CopyOptions) -> bool {
     existing.status() == "saving"
-        && wanted.hashes().is_some()
+        && wanted.expected_hashes().is_some()
         && plan_steps(wanted, Some(&existing.as_queued()), options)
             .is_ok_and(|steps| steps.contains(&Step::Data))
 }
 
-fn patch(present: &Map<String, Value>, wanted: &Map<String, Value>) -> Option<Step> {
+fn plan_patch(present: &Map<String, Value>, wanted: &Map<String, Value>) -> Option<Step> {
     let removed = present.keys().filter(|name| !wanted.contains_key(*name));
     let changed = wanted
         .keys()
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_done_follows_from_what_both_have() {
+    fn steps_follow_from_record_differences() {
         let queued = json!({"status": "queued"});
         let withheld = json!({"status": "deactivated"});
         let shared = |members| json!({"visibility": "shared", "members": members});
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn an_upload_is_gone_on_with_only_where_the_data_would_be_sent_and_can_be_proved() {
+    fn resume_needs_verifiable_missing_data() {
         let saving = json!({"status": "saving"});
         let table = json!([
             [{}, saving, false, true],
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn choices_leave_out_data_put_off_a_signature_and_name_another_owner() {
+    fn copy_options_alter_plan() {
         let mut choices = CopyOptions {
             unchecked_signatures: true,
             ..CopyOptions::default()

@@ -46,7 +46,7 @@ impl<'a> RangeReader<'a> {
     /// Returns between one and `limit` bytes, or `None` at the end of the data.
     pub(super) async fn next(&mut self, limit: u64) -> Result<Option<Bytes>, TransferError> {
         while self.unread.is_empty() {
-            match self.attempt().await {
+            match self.read_from_source().await {
                 Ok(Some(piece)) => self.unread = piece,
                 Ok(None) => return Ok(None),
                 Err(error) => self.retries.wait_for_retry(error).await?,
@@ -56,7 +56,7 @@ impl<'a> RangeReader<'a> {
         Ok(Some(self.unread.split_to(length as usize)))
     }
 
-    async fn attempt(&mut self) -> Result<Option<Bytes>, TransferError> {
+    async fn read_from_source(&mut self) -> Result<Option<Bytes>, TransferError> {
         let mut pieces = match self.pieces.take() {
             Some(pieces) => pieces,
             None => self.source.read(self.image, self.offset, self.end).await?,

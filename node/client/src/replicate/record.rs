@@ -17,7 +17,7 @@ pub(crate) type Members = BTreeMap<String, String>;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The image's ID.
-    #[serde(skip, default = "no_id")]
+    #[serde(skip, default = "placeholder_id")]
     pub id: ImageId,
     /// The image's JSON representation.
     pub image: Value,
@@ -25,7 +25,7 @@ pub struct Record {
     pub members: Option<Members>,
 }
 
-fn no_id() -> ImageId {
+fn placeholder_id() -> ImageId {
     ImageId([0; 16])
 }
 
@@ -69,7 +69,7 @@ impl Record {
     }
 
     /// Returns the hashes that a target can verify the data against, or `None` if the record lacks the required hashes.
-    pub(super) fn hashes(&self) -> Option<ExpectedHashes> {
+    pub(super) fn expected_hashes(&self) -> Option<ExpectedHashes> {
         let md5 = self.text("checksum").map(|value| ("md5", value));
         let other = self.text("os_hash_algo").zip(self.text("os_hash_value"));
         ExpectedHashes::of(md5.into_iter().chain(other))

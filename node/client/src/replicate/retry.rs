@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_try_that_gets_further_than_all_before_it_renews_the_patience() {
+    async fn only_new_progress_resets_retry_timeout() {
         let manner = RunOptions {
             is_dry_run: false,
             retry_for: Duration::from_secs(60),

@@ -23,7 +23,7 @@ use tokio::{
 
 use super::{
     Source,
-    endpoint::{Endpoint, path},
+    endpoint::{Endpoint, image_path},
     meter::Meter,
     range_reader::RangeReader,
     record::Record,
@@ -70,7 +70,7 @@ pub(super) enum BaseUse {
 type BodySender = mpsc::Sender<Option<Bytes>>;
 
 impl Transfer<'_> {
-    pub(super) fn base(&self) -> BaseUse {
+    pub(super) fn delta_base_use(&self) -> BaseUse {
         *self.base.lock()
     }
 
@@ -82,7 +82,11 @@ impl Transfer<'_> {
             request = request.header(header::CONTENT_LENGTH, size);
         }
         let (out, body) = mpsc::channel(QUEUE_CAPACITY);
-        check_upload_response(self.exchange(request, body, self.write_whole(&out)).await?).await
+        check_upload_response(
+            self.send_streaming_request(request, body, self.write_whole(&out))
+                .await?,
+        )
+        .await
     }
 
     /// Uploads the data as a delta, which includes only the chunks that the target lacks and refers to the others. The
@@ -91,7 +95,7 @@ impl Transfer<'_> {
         let request = self.put_request("/glimpse/v1/delta");
         let (out, body) = mpsc::channel(QUEUE_CAPACITY);
         let writing = self.write_delta(&out, entries, 0);
-        check_upload_response(self.exchange(request, body, writing).await?).await
+        check_upload_response(self.send_streaming_request(request, body, writing).await?).await
     }
 
     /// Completes a resumable upload from offset `from`. `entries` lists every chunk of the image and whether the target
@@ -103,13 +107,13 @@ impl Transfer<'_> {
         from: u64,
         hashes: &ExpectedHashes,
     ) -> Result<(), TransferError> {
-        let upload = self.target.resumable(self.image.id);
+        let upload = self.target.resumable_upload(self.image.id);
         let request = upload
             .append_request(from, true, delta::MEDIA_TYPE)
             .header(ExpectedHashes::HEADER, hashes.to_string());
         let (out, body) = mpsc::channel(QUEUE_CAPACITY);
         let writing = self.write_delta(&out, entries, from);
-        let error = match self.exchange(request, body, writing).await {
+        let error = match self.send_streaming_request(request, body, writing).await {
             Ok(response) => {
                 // Two refusals are retryable: 404 (the target no longer has the upload, so start a new one) and 413
                 // with the upload still open (only this request was too large, so continue in another).
@@ -157,7 +161,7 @@ impl Transfer<'_> {
         let verified = hashes.verify(&self.image.image).await;
         verified.map_err(TransferError::Refused)?;
         self.send_throttled(out, last).await?;
-        self.put(out, None).await
+        self.enqueue_piece(out, None).await
     }
 
     async fn write_delta(
@@ -175,30 +179,30 @@ impl Transfer<'_> {
         let raw_end = (!entries.is_empty()).then(|| offset(index));
         let raw_bytes = raw_end.unwrap_or(size).saturating_sub(from);
         if raw_bytes > 0 {
-            self.put(out, Some(DeltaEntry::Raw(raw_bytes).encode()))
+            self.enqueue_piece(out, Some(DeltaEntry::Raw(raw_bytes).encode()))
                 .await?;
             let mut pieces = self.range_reader(from, raw_end);
-            self.copy(&mut pieces, out, raw_bytes).await?;
+            self.copy_bytes(&mut pieces, out, raw_bytes).await?;
         }
         for run in Vec::from_iter(entries.chunk_by(|a, b| is_sent(a) == is_sent(b))) {
             let end = index + run.len() as u32;
             let is_missing = run.iter().any(is_sent);
-            if is_missing && let BaseUse::Against(base) = self.base() {
+            if is_missing && let BaseUse::Against(base) = self.delta_base_use() {
                 self.write_frames(out, run, index, base).await?;
             } else if is_missing {
                 let mut pieces = self.range_reader(offset(index), Some(offset(end)));
                 for (entry, index) in run.iter().zip(index..) {
-                    self.put(out, Some(entry.encode())).await?;
+                    self.enqueue_piece(out, Some(entry.encode())).await?;
                     let length = chunk_len(size, index).into();
-                    self.copy(&mut pieces, out, length).await?;
+                    self.copy_bytes(&mut pieces, out, length).await?;
                 }
             } else {
                 let encoded = Vec::from_iter(run.iter().flat_map(|entry| entry.encode()));
-                self.put(out, Some(encoded.into())).await?;
+                self.enqueue_piece(out, Some(encoded.into())).await?;
             }
             index = end;
         }
-        self.put(out, None).await
+        self.enqueue_piece(out, None).await
     }
 
     /// Sends consecutive missing chunks, from the one at index `first`, as frames with block deltas against `base`.
@@ -219,15 +223,15 @@ impl Transfer<'_> {
                 join_all(indexes.map(|index| self.source.frame(self.image, base, index))).await;
             for (entry, frame) in group.iter().zip(frames) {
                 if let (DeltaEntry::Inline(name), Some(frame)) = (*entry, frame) {
-                    self.put(out, Some(DeltaEntry::Frame(name, base).encode()))
+                    self.enqueue_piece(out, Some(DeltaEntry::Frame(name, base).encode()))
                         .await?;
                     self.send_throttled(out, frame).await?;
                 } else {
                     let start = chunk_offset(index);
                     let length = u64::from(chunk_len(size, index));
-                    self.put(out, Some(entry.encode())).await?;
+                    self.enqueue_piece(out, Some(entry.encode())).await?;
                     let mut pieces = self.range_reader(start, Some(start + length));
-                    self.copy(&mut pieces, out, length).await?;
+                    self.copy_bytes(&mut pieces, out, length).await?;
                 }
                 index += 1;
             }
@@ -240,7 +244,7 @@ impl Transfer<'_> {
     }
 
     /// Sends `left` bytes from the source.
-    async fn copy(
+    async fn copy_bytes(
         &self,
         from: &mut RangeReader<'_>,
         out: &BodySender,
@@ -259,12 +263,16 @@ impl Transfer<'_> {
         while !data.is_empty() {
             let piece = data.split_to(MAX_PIECE_BYTES.min(data.len()));
             self.meter.throttle(piece.len()).await;
-            self.put(out, Some(piece)).await?;
+            self.enqueue_piece(out, Some(piece)).await?;
         }
         Ok(())
     }
 
-    async fn put(&self, out: &BodySender, piece: Option<Bytes>) -> Result<(), TransferError> {
+    async fn enqueue_piece(
+        &self,
+        out: &BodySender,
+        piece: Option<Bytes>,
+    ) -> Result<(), TransferError> {
         // Ignore a closed channel: the request has ended, and its response gives the reason.
         let sent = timeout(self.stall_timeout(), out.send(piece)).await;
         sent.map(drop).map_err(|_| timeout_error())
@@ -275,13 +283,13 @@ impl Transfer<'_> {
     }
 
     fn put_request(&self, suffix: &str) -> RequestBuilder {
-        let path = path(self.image.id, suffix);
+        let path = image_path(self.image.id, suffix);
         let request = self.target.0.request(Method::PUT, &path);
         request.header(header::CONTENT_TYPE, "application/octet-stream")
     }
 
     /// Sends the request while `writing` produces its body.
-    async fn exchange(
+    async fn send_streaming_request(
         &self,
         mut request: RequestBuilder,
         body: mpsc::Receiver<Option<Bytes>>,
@@ -311,7 +319,7 @@ impl Transfer<'_> {
         }?;
         let is_rejected =
             !response.status().is_success() && response.status() != StatusCode::UNAUTHORIZED;
-        if is_rejected && matches!(self.base(), BaseUse::Against(_)) {
+        if is_rejected && matches!(self.delta_base_use(), BaseUse::Against(_)) {
             *self.base.lock() = BaseUse::Rejected;
         }
         Ok(response)

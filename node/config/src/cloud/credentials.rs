@@ -18,7 +18,7 @@ pub(crate) fn token_header(token: &str) -> anyhow::Result<HeaderValue> {
     Ok(token)
 }
 
-fn user<'c>(cloud: &'c Cloud, kind: &str) -> Option<Reference<'c>> {
+fn user_reference<'c>(cloud: &'c Cloud, kind: &str) -> Option<Reference<'c>> {
     if let Some(id) = cloud.text(&["user_id"]) {
         return Some(Reference::Id(id));
     }
@@ -27,7 +27,7 @@ fn user<'c>(cloud: &'c Cloud, kind: &str) -> Option<Reference<'c>> {
 }
 
 /// Returns the scope of the token to ask for: a project, a domain, a trust or the system.
-fn scope<'c>(cloud: &'c Cloud, kind: &str) -> anyhow::Result<Option<LoginScope<'c>>> {
+fn login_scope<'c>(cloud: &'c Cloud, kind: &str) -> anyhow::Result<Option<LoginScope<'c>>> {
     let get = |name: &str| cloud.text(&[name]);
     let project_or_domain = if let Some(id) = get("project_id") {
         Some(LoginScope::Project(Reference::Id(id)))
@@ -140,10 +140,11 @@ impl Credentials {
                     return Ok(Self::Token(given));
                 }
                 // Exchange the token for a scoped one only if the settings name a scope, such as a project.
-                scope(cloud, kind)?.map(|_| Identity::Token(token))
+                login_scope(cloud, kind)?.map(|_| Identity::Token(token))
             }
             "password" | "v3password" => {
-                let user = user(cloud, kind).context("neither username nor user_id is set")?;
+                let user =
+                    user_reference(cloud, kind).context("neither username nor user_id is set")?;
                 Some(Identity::Password(user, need("password")?))
             }
             "v3applicationcredential" => {
@@ -152,7 +153,8 @@ impl Credentials {
                     Some(Identity::Credential(id, secret))
                 } else {
                     let name = need("application_credential_name")?;
-                    let user = user(cloud, kind).context("neither username nor user_id is set")?;
+                    let user = user_reference(cloud, kind)
+                        .context("neither username nor user_id is set")?;
                     Some(Identity::NamedCredential(user, name, secret))
                 }
             }
@@ -169,7 +171,7 @@ impl Credentials {
         // An application credential has its own scope, and Keystone rejects a request that specifies another.
         let scope = match kind {
             "v3applicationcredential" => None,
-            _ => scope(cloud, kind)?,
+            _ => login_scope(cloud, kind)?,
         };
         Ok(Self::Keystone {
             url: if url.ends_with("/v3") {
@@ -185,7 +187,7 @@ impl Credentials {
 
 /// Checks that the cloud `name` in `file` has all settings for a login, and that the TLS files it names are usable.
 pub(crate) fn check_login(file: Option<&Path>, name: &str) -> anyhow::Result<()> {
-    let cloud = super::in_file(file, name)?;
+    let cloud = super::load_from_file(file, name)?;
     if let Credentials::Keystone { url, .. } = Credentials::from_settings(&cloud)? {
         tls_config(&cloud, &url).map_err(anyhow::Error::msg)?;
     }
@@ -223,7 +225,7 @@ mod tests {
     use super::*;
 
     /// Returns the `auth` member of the request for a token.
-    fn request(settings: &[(&str, &str)]) -> anyhow::Result<Value> {
+    fn build_login_request(settings: &[(&str, &str)]) -> anyhow::Result<Value> {
         let mut cloud = Cloud::default();
         let account = [
             ("auth_url", "http://127.0.0.1:1"),
@@ -240,23 +242,24 @@ mod tests {
     }
 
     #[test]
-    fn the_default_domain_applies_to_the_user_and_the_project() {
-        let auth = request(&[("project_name", "p"), ("default_domain_name", "Staff")]).unwrap();
+    fn default_domain_fills_missing_domains() {
+        let auth = build_login_request(&[("project_name", "p"), ("default_domain_name", "Staff")])
+            .unwrap();
         let staff = json!({"name": "Staff"});
         assert_eq!(auth["identity"]["password"]["user"]["domain"], staff);
         assert_eq!(auth["scope"]["project"]["domain"], staff);
     }
 
     #[test]
-    fn a_token_has_one_scope_of_any_kind() {
+    fn token_request_has_one_scope() {
         for (setting, scope) in [
             (("domain_id", "d"), json!({"domain": {"id": "d"}})),
             (("trust_id", "t"), json!({"OS-TRUST:trust": {"id": "t"}})),
             (("system_scope", "all"), json!({"system": {"all": true}})),
         ] {
-            assert_eq!(request(&[setting]).unwrap()["scope"], scope);
+            assert_eq!(build_login_request(&[setting]).unwrap()["scope"], scope);
         }
-        let error = request(&[("project_id", "p"), ("trust_id", "t")])
+        let error = build_login_request(&[("project_id", "p"), ("trust_id", "t")])
             .unwrap_err()
             .to_string();
         assert!(error.contains("only one"), "{error}");

@@ -8,7 +8,7 @@ use std::{
 use glimpse_text::yaml;
 use serde_json::Value;
 
-use super::{Environment, variable};
+use super::{Environment, nonempty_variable};
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
@@ -21,7 +21,7 @@ const SKIPPED_ERRORS: [ErrorKind; 4] = [
 ];
 
 /// Reads and parses one file. The error does not include the path.
-pub(super) fn read(path: &Path) -> io::Result<Value> {
+pub(super) fn read_yaml_file(path: &Path) -> io::Result<Value> {
     let text = glimpse_text::read_at_most(path, MAX_FILE_BYTES)?;
     let document = yaml::read(&text).map_err(io::Error::other)?;
     match document.into_json(&["insecure", "verify"]) {
@@ -33,7 +33,7 @@ pub(super) fn read(path: &Path) -> io::Result<Value> {
 }
 
 /// Reads the first readable file: `first`, or else `stem` with an extension in one of the search folders.
-pub(super) fn search(
+pub(super) fn read_first_existing_file(
     stem: &str,
     first: Option<&str>,
     environment: &Environment,
@@ -43,7 +43,7 @@ pub(super) fn search(
         ["yaml", "yml", "json"].map(|extension| folder.join(format!("{stem}.{extension}")))
     });
     for path in first.map(PathBuf::from).into_iter().chain(named) {
-        match read(&path) {
+        match read_yaml_file(&path) {
             Ok(file) => return Ok(Some((path, file))),
             Err(cause) if SKIPPED_ERRORS.contains(&cause.kind()) => {}
             Err(cause) => anyhow::bail!("{}: {cause}", path.display()),
@@ -53,7 +53,7 @@ pub(super) fn search(
 }
 
 fn search_folders(environment: &Environment) -> Vec<PathBuf> {
-    let get = |name: &str| variable(environment, name);
+    let get = |name: &str| nonempty_variable(environment, name);
     let config = |home: &str| Path::new(home).join(".config");
     let user_config = get("XDG_CONFIG_HOME").map(PathBuf::from);
     let user_config = user_config.or_else(|| get("HOME").map(config));

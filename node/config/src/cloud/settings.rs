@@ -53,7 +53,7 @@ pub(super) fn current_name(name: &str) -> &str {
 }
 
 /// Parses the value of a boolean setting.
-pub(super) fn boolean(text: &str) -> Option<bool> {
+pub(super) fn parse_boolean(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "yes" | "on" | "1" => Some(true),
         "false" | "no" | "off" | "0" => Some(false),
@@ -63,11 +63,11 @@ pub(super) fn boolean(text: &str) -> Option<bool> {
 
 /// Merges `secure.yaml` into `clouds.yaml`: mappings key by key, anything else by replacing it. Null does not replace
 /// a mapping.
-pub(super) fn merge(base: &mut Value, other: Value) {
+pub(super) fn merge_yaml(base: &mut Value, other: Value) {
     match (base, other) {
         (Value::Object(base), Value::Object(other)) => {
             for (key, value) in other {
-                merge(base.entry(key).or_insert(Value::Null), value);
+                merge_yaml(base.entry(key).or_insert(Value::Null), value);
             }
         }
         (Value::Object(_), Value::Null) => {}
@@ -83,7 +83,7 @@ pub(super) fn profile_name(entry: &Value) -> Option<&str> {
 
 /// Returns the settings of a `clouds.yaml` entry, with defaults from its vendor `profile` (which may be null) and
 /// overrides from the region `wanted`. If `wanted` is `None`, the cloud's first region applies.
-pub(super) fn resolve(
+pub(super) fn resolve_cloud_settings(
     entry: &Value,
     profile: &Value,
     wanted: Option<&str>,
@@ -98,8 +98,8 @@ pub(super) fn resolve(
     let mut top = BTreeMap::new();
     let mut auth = BTreeMap::new();
     for layer in [profile, entry, &values] {
-        overlay(&mut top, layer);
-        overlay(&mut auth, &layer["auth"]);
+        overlay_settings(&mut top, layer);
+        overlay_settings(&mut auth, &layer["auth"]);
     }
     let mut cloud = Cloud::default();
     cloud.settings.extend(top.clone());
@@ -122,12 +122,12 @@ pub(super) fn resolve(
     for name in TEMPLATES {
         if let Some(template) = cloud.text(&[name]) {
             let is_path = matches!(name, "cacert" | "cert" | "key");
-            let text = expand(template, &cloud.settings, is_path);
+            let text = expand_placeholders(template, &cloud.settings, is_path);
             let text = text.map_err(|cause| anyhow!("{name}: {cause}"))?;
             cloud.set(name, &text);
         }
     }
-    cloud.warnings = warnings(&cloud, &top, &auth, wanted);
+    cloud.warnings = ignored_setting_warnings(&cloud, &top, &auth, wanted);
     Ok(cloud)
 }
 
@@ -135,7 +135,7 @@ pub(super) fn resolve(
 fn decide_verification(cloud: &mut Cloud) {
     let verify = cloud.text(&["verify"]).unwrap_or_default().to_owned();
     let has_ca_file = cloud.text(&["cacert"]).is_some();
-    match boolean(&verify) {
+    match parse_boolean(&verify) {
         // If a CA file is set, openstacksdk skips verification only for a literal `false`. It reads `0` and `'no'` as
         // non-empty strings, which count as true, so do the same.
         Some(false) if has_ca_file && !verify.eq_ignore_ascii_case("false") => {
@@ -150,7 +150,7 @@ fn decide_verification(cloud: &mut Cloud) {
 
 /// Returns warnings about settings that have no effect. `top` holds the top-level settings of the cloud's entry, and
 /// `auth` those in its `auth` mapping.
-fn warnings(
+fn ignored_setting_warnings(
     cloud: &Cloud,
     top: &BTreeMap<String, String>,
     auth: &BTreeMap<String, String>,
@@ -180,7 +180,7 @@ fn warnings(
         }
     }
     if let Some(insecure) = cloud.text(&["insecure"])
-        && boolean(insecure).is_none()
+        && parse_boolean(insecure).is_none()
     {
         found.push(
             "the cloud setting insecure is neither true nor false and has no effect".to_owned(),
@@ -197,7 +197,7 @@ fn warnings(
 }
 
 /// Copies the members of `layer` into `settings`. Null clears a setting, and a list is joined with commas.
-fn overlay(settings: &mut BTreeMap<String, String>, layer: &Value) {
+fn overlay_settings(settings: &mut BTreeMap<String, String>, layer: &Value) {
     for (name, value) in layer.as_object().into_iter().flatten() {
         let text = match value {
             Value::String(text) => text.clone(),
@@ -263,7 +263,7 @@ fn split_region(region: &Value) -> anyhow::Result<(String, Value)> {
 
 /// Replaces each `{name}` in `template` with the value of that setting, without recursion. `{{` and `}}` stand for
 /// literal braces. An invalid placeholder is an error, unless `is_path` is set: then `template` is returned unchanged.
-fn expand(
+fn expand_placeholders(
     template: &str,
     settings: &BTreeMap<String, String>,
     is_path: bool,

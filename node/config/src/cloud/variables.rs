@@ -63,11 +63,16 @@ const NEVER_SUPPLIED: [&str; 6] = [
 ];
 
 /// Copies from `variables` each group of settings that `cloud` does not set.
-pub(super) fn fill(cloud: &mut Cloud, variables: &Cloud) {
+pub(super) fn fill_missing_settings(cloud: &mut Cloud, variables: &Cloud) {
     let mut names = Vec::new();
     for (group, others) in GROUPS {
         if cloud.text(group).or(cloud.text(others)).is_none() {
-            names.extend(group.iter().copied().filter(|name| fits_login(cloud, name)));
+            names.extend(
+                group
+                    .iter()
+                    .copied()
+                    .filter(|name| keeps_login_method(cloud, name)),
+            );
         }
     }
     for name in names {
@@ -78,7 +83,7 @@ pub(super) fn fill(cloud: &mut Cloud, variables: &Cloud) {
 }
 
 /// Returns false if taking the setting `name` from the environment would change how the cloud authenticates.
-fn fits_login(cloud: &Cloud, name: &str) -> bool {
+fn keeps_login_method(cloud: &Cloud, name: &str) -> bool {
     if !matches!(name, "auth_url" | "auth_type") && !SECRETS.contains(&name) {
         return true;
     }
@@ -100,7 +105,11 @@ fn fits_login(cloud: &Cloud, name: &str) -> bool {
 }
 
 /// Returns the names of the variables whose values differ from the settings of `cloud`.
-pub(super) fn ignored(cloud: &Cloud, variables: &Cloud, environment: &Environment) -> Vec<String> {
+pub(super) fn list_ignored_variables(
+    cloud: &Cloud,
+    variables: &Cloud,
+    environment: &Environment,
+) -> Vec<String> {
     let is_ignored = |variable: &&String| {
         let name = variable.strip_prefix("OS_").unwrap_or_default();
         let name = name.to_ascii_lowercase();

@@ -65,7 +65,7 @@ impl Authority {
     ) -> anyhow::Result<Self> {
         let key = KeyPair::try_from(key).map_err(|_| anyhow!(NO_KEY))?;
         let mut params = CertificateParams::default();
-        params.distinguished_name = subject(&certificate).context(NO_CERTIFICATE)?;
+        params.distinguished_name = parse_subject(&certificate).context(NO_CERTIFICATE)?;
         if public_key(&certificate).as_deref() != Some(key.der_bytes()) {
             bail!("the private key does not belong to the certificate");
         }
@@ -105,7 +105,11 @@ impl Authority {
 
     /// Issues a TLS certificate for `name` with a new key. `expires` is in seconds since the Unix epoch. The chain ends
     /// with the CA's certificate.
-    pub(super) fn issue(&self, name: &str, expires: u64) -> anyhow::Result<CertifiedKey> {
+    pub(super) fn issue_certificate(
+        &self,
+        name: &str,
+        expires: u64,
+    ) -> anyhow::Result<CertifiedKey> {
         let mut params = CertificateParams::new([name.to_owned()])?;
         params.distinguished_name = distinguished_name(name);
         params.not_before = date_time_ymd(1970, 1, 1);
@@ -150,7 +154,7 @@ fn distinguished_name(common_name: &str) -> DistinguishedName {
 }
 
 /// Extracts a certificate's subject. Preserves the ASN.1 string types, because issuer names are compared byte for byte.
-fn subject(certificate: &[u8]) -> Option<DistinguishedName> {
+fn parse_subject(certificate: &[u8]) -> Option<DistinguishedName> {
     let certificate = Certificate::from_der(certificate).ok()?;
     let mut name = DistinguishedName::new();
     for part in certificate.tbs_certificate().subject().iter() {
@@ -177,7 +181,7 @@ pub(super) fn public_key(certificate: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Returns when a certificate expires, in seconds since the Unix epoch.
-pub(super) fn expiry(certificate: &[u8]) -> Option<u64> {
+pub(super) fn parse_expiry(certificate: &[u8]) -> Option<u64> {
     let certificate = Certificate::from_der(certificate).ok()?;
     let not_after = certificate.tbs_certificate().validity().not_after;
     Some(not_after.to_unix_duration().as_secs())

@@ -40,7 +40,7 @@ impl RenewingCertificate {
         let expires = UnixTime::now().as_secs().saturating_add(lifetime_seconds);
         let key = Arc::new(
             authority
-                .issue(name, expires)
+                .issue_certificate(name, expires)
                 .map_err(|cause| cause.to_string())?,
         );
         Ok(Self {
@@ -58,11 +58,11 @@ impl RenewingCertificate {
 
     /// Returns when the certificate for a new connection expires, in seconds since the Unix epoch.
     pub fn expires(&self) -> u64 {
-        self.renew().1
+        self.renew_if_due().1
     }
 
     /// Renews the certificate if that is due. Returns it with its expiry.
-    pub(super) fn renew(&self) -> (Arc<CertifiedKey>, u64) {
+    pub(super) fn renew_if_due(&self) -> (Arc<CertifiedKey>, u64) {
         let mut current = self.current.lock();
         let now = UnixTime::now().as_secs();
         let expires = if current.expires.saturating_sub(now) <= self.lifetime_seconds / 2 {
@@ -71,7 +71,7 @@ impl RenewingCertificate {
             current.expires
         };
         if expires != current.expires {
-            match self.authority.issue(&self.name, expires) {
+            match self.authority.issue_certificate(&self.name, expires) {
                 Ok(key) => {
                     let key = Arc::new(key);
                     *current = IssuedCertificate { key, expires };
@@ -91,13 +91,13 @@ impl RenewingCertificate {
 
 impl ResolvesServerCert for RenewingCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.renew().0)
+        Some(self.renew_if_due().0)
     }
 }
 
 impl ResolvesClientCert for RenewingCertificate {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.renew().0)
+        Some(self.renew_if_due().0)
     }
 
     fn has_certs(&self) -> bool {

@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn only_lines_that_the_site_ca_signed_for_their_id_count() {
+    fn revocations_need_site_ca_signature() {
         let (ours, other) = (authority(), authority());
         let revocations = Revocations::new(std::slice::from_ref(ours.certificate()));
         let line = revoke(&ours, "first").unwrap();

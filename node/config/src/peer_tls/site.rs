@@ -65,7 +65,7 @@ impl SiteTls {
     /// Checks that the edge's own CA file accepts the certificate that the edge would present now, and returns its ID.
     pub fn verify_files(site: &EdgeSiteConfig) -> Result<String, String> {
         let tls = Self::from_files(site).map_err(|cause| cause.to_string())?;
-        let presented = tls.presented();
+        let presented = tls.current_certificate();
         let (own, others) = presented
             .cert
             .split_first()
@@ -124,17 +124,17 @@ impl SiteTls {
     }
 
     /// Returns the certificate chain for a new connection.
-    fn presented(&self) -> Arc<CertifiedKey> {
+    fn current_certificate(&self) -> Arc<CertifiedKey> {
         match &self.renewing {
-            Some(own) => own.renew().0,
+            Some(own) => own.renew_if_due().0,
             None => Arc::clone(&self.configured),
         }
     }
 
     /// Returns when the certificate for a new connection expires, in seconds since the Unix epoch.
     pub fn expires(&self) -> Option<u64> {
-        let presented = self.presented();
-        authority::expiry(presented.cert.first()?)
+        let presented = self.current_certificate();
+        authority::parse_expiry(presented.cert.first()?)
     }
 
     /// Returns the revocations that apply to new connections.

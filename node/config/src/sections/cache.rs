@@ -107,8 +107,14 @@ glimpse_text::section! {
 impl CacheConfig {
     /// Returns the effective limit on pinned bytes: `pinned_size`, capped at three quarters of the disk tier to leave
     /// room for other images.
-    pub fn most_pinned(&self) -> u64 {
+    pub fn max_pinned_bytes(&self) -> u64 {
         self.pinned_size.min(self.size / 4 * 3)
+    }
+
+    /// The released name of [`Self::max_pinned_bytes`].
+    #[deprecated = "use `max_pinned_bytes`"]
+    pub fn most_pinned(&self) -> u64 {
+        self.max_pinned_bytes()
     }
 
     /// Returns the settings of the cache's background audit.

@@ -84,7 +84,8 @@ impl NovaConfig {
 
     /// Returns the login settings. The file is read on every call, so that secrets can be rotated.
     pub fn cloud(&self) -> Result<Cloud, String> {
-        cloud::in_file(self.credentials.as_deref(), &self.cloud).map_err(|cause| cause.to_string())
+        cloud::load_from_file(self.credentials.as_deref(), &self.cloud)
+            .map_err(|cause| cause.to_string())
     }
 
     /// Takes the keys that the operator has not set from Nova's configuration. A login, a rule or `nova_config` thereby

@@ -66,7 +66,7 @@ mod tests {
     use glimpse_host::clock::SystemClock;
 
     #[tokio::test]
-    async fn a_rule_selects_the_images_that_meet_all_of_its_conditions() {
+    async fn placement_rule_requires_all_conditions() {
         let dir = tempfile::tempdir().unwrap();
         let config =
             testing::single_node_config(dir.path().join("registry"), Duration::from_secs(300), 1);

@@ -134,11 +134,17 @@ impl StoreConfig {
     }
 
     /// Returns the store's directories with their weights. Only `file` stores have any.
-    pub fn places(&self) -> impl Iterator<Item = (&Path, i64)> {
+    pub fn weighted_directories(&self) -> impl Iterator<Item = (&Path, i64)> {
         let only = self.directories.is_empty().then_some((&*self.path, 0));
         let several = self.directories.iter();
         only.into_iter()
             .chain(several.map(|directory| (&*directory.path, directory.weight)))
             .filter(|_| self.kind == "file")
+    }
+
+    /// The released name of [`Self::weighted_directories`].
+    #[deprecated = "use `weighted_directories`"]
+    pub fn places(&self) -> impl Iterator<Item = (&Path, i64)> {
+        self.weighted_directories()
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of the example files in `ops`.
 
-use super::{load_with, reference::render_example, sorted_assignments};
+use super::{load_with_variables, reference::render_example, sorted_assignments};
 use crate::{Config, renamed, schema::KEYS};
 
 const EXAMPLES: [(&str, &str); 3] = [
@@ -21,11 +21,11 @@ const NEED_FILES: [&str; 4] = [
 ];
 
 #[test]
-fn the_short_examples_are_valid_apart_from_the_files_that_they_name() {
+fn short_examples_are_valid() {
     for (name, text) in EXAMPLES {
         assert!(text.lines().count() <= 40, "{name} is too long");
         let mut table: toml::Table = text.replace("/etc/glimpse/", "/nowhere/").parse().unwrap();
-        let spellings = renamed::normalize(&mut table, "", &mut Vec::new());
+        let spellings = renamed::replace_old_names(&mut table, "", &mut Vec::new());
         assert!(
             spellings.iter().all(|it| !it.is_old),
             "{name} uses an old name"
@@ -79,7 +79,10 @@ fn copied_example_keeps_nova_settings() {
         ("GLIMPSE_EDGE__UPSTREAM", "http://127.0.0.1:1"),
         ("GLIMPSE_EDGE__NOVA__NOVA_CONFIG", file.to_str().unwrap()),
     ];
-    let nova = load_with(&render_example(), &variables).unwrap().edge.nova;
+    let nova = load_with_variables(&render_example(), &variables)
+        .unwrap()
+        .edge
+        .nova;
     assert_eq!(nova.instances_path, Some("/srv/nova".into()));
     assert!(!nova.force_raw_images);
 }

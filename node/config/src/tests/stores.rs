@@ -1,6 +1,6 @@
 //! Tests of the required and the rejected settings of remote stores.
 
-use super::{assert_rejected, load, schema};
+use super::{assert_rejected, load_config, schema};
 
 const RBD: &str = "[[stores]]\ntype = 'rbd'\n";
 const S3: &str = "[[stores]]\ntype = 's3'\ns3.endpoint = 'http://host'\ns3.bucket = 'b'\n";
@@ -8,21 +8,21 @@ const SWIFT: &str = "[[stores]]\ntype = 'swift'\nswift.auth_url = 'http://host/v
                      swift.user = 'p:u'\nswift.key = 'hunter2'\n";
 
 #[test]
-fn the_least_of_each_type_loads_and_so_do_the_bounds_of_its_parts() {
+fn minimal_stores_accept_boundary_part_sizes() {
     for (store, sizes) in [
         (RBD, ["4KiB", "32MiB"]),
         (S3, ["5MiB", "5GiB"]),
         (SWIFT, ["1MiB", "5GiB"]),
     ] {
-        load(store).unwrap();
+        load_config(store).unwrap();
         for size in sizes {
-            load(&format!("{store}part_size = '{size}'")).unwrap();
+            load_config(&format!("{store}part_size = '{size}'")).unwrap();
         }
     }
 }
 
 #[test]
-fn a_wrong_value_is_refused_by_its_key() {
+fn invalid_store_values_are_rejected() {
     for (store, key, value, words) in [
         (RBD, "part_size", "'3MiB'", "power of two"),
         (RBD, "part_size", "'64MiB'", "32MiB"),
@@ -65,7 +65,7 @@ fn a_wrong_value_is_refused_by_its_key() {
     ] {
         let others = store.replace(&format!("\n{key} ="), "\n#");
         assert_rejected(
-            load(&format!("{others}{key} = {value}")),
+            load_config(&format!("{others}{key} = {value}")),
             &format!("stores[0].{key}"),
             words,
         );
@@ -73,28 +73,28 @@ fn a_wrong_value_is_refused_by_its_key() {
 }
 
 #[test]
-fn two_stores_cannot_have_one_place() {
+fn stores_cannot_share_storage() {
     for (kind, store, elsewhere) in [
         ("rbd", RBD, format!("{RBD}rbd.pool = 'other'")),
         ("s3", S3, S3.replace("'b'", "'other'")),
         ("swift", SWIFT, format!("{SWIFT}swift.container = 'other'")),
     ] {
         let beside =
-            |second: &str| load(&format!("{store}name = 'first'\ndefault = true\n{second}"));
+            |second: &str| load_config(&format!("{store}name = 'first'\ndefault = true\n{second}"));
         assert_rejected(beside(store), &format!("stores[1].{kind}"), "another store");
         beside(&elsewhere).unwrap();
     }
 }
 
 #[test]
-fn a_key_is_never_shown_and_a_new_one_is_a_change_all_the_same() {
+fn redacted_store_secret_changes_are_detected() {
     let s3 = format!("{S3}s3.access_key = 'hunter2'\ns3.secret_key = 'hunter2'");
     let proxied = format!("{S3}proxy = 'http://user:hunter2@proxy:3128'");
     for text in [s3.as_str(), SWIFT, proxied.as_str()] {
-        let old = load(text).unwrap();
+        let old = load_config(text).unwrap();
         let shown = format!("{old:?}{}", serde_json::to_string(&old).unwrap());
         assert!(!shown.contains("hunter2"), "{shown}");
-        let new = load(&text.replace("hunter2", "hunter3")).unwrap();
+        let new = load_config(&text.replace("hunter2", "hunter3")).unwrap();
         assert_eq!(schema::changed_keys(&old, &new), ["stores"]);
     }
 }

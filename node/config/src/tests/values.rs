@@ -5,7 +5,7 @@ use std::time::Duration;
 use glimpse_host::values::{format_duration, format_size, parse_duration, parse_size};
 
 #[test]
-fn sizes_are_read_as_people_write_them() {
+fn sizes_parse_with_units() {
     for (text, bytes) in [
         ("0", 0),
         ("123", 123),
@@ -42,7 +42,7 @@ fn sizes_are_read_as_people_write_them() {
 }
 
 #[test]
-fn durations_are_read_as_people_write_them() {
+fn durations_parse_with_units() {
     for (text, millis) in [
         ("1ms", 1),
         ("30s", 30_000),
@@ -74,7 +74,7 @@ fn durations_are_read_as_people_write_them() {
 
 proptest::proptest! {
     #[test]
-    fn no_text_breaks_the_readers_of_values(text in "\\PC{0,24}") {
+    fn value_parsers_never_panic(text in "\\PC{0,24}") {
         let _ = parse_size(&text);
         let _ = parse_duration(&text);
     }

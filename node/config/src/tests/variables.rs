@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn unknown_variables_with_our_prefix_are_refused_by_name() {
+fn unknown_prefixed_variables_are_rejected() {
     for (name, words) in [
         ("GLIMPSE_API__LISEN", "did you mean GLIMPSE_API__LISTEN?"),
         ("GLIMPSE_API_LISTEN", "did you mean GLIMPSE_API__LISTEN?"),
@@ -12,15 +12,15 @@ fn unknown_variables_with_our_prefix_are_refused_by_name() {
         ("GLIMPSE_API__LISTEN__X", "has no keys below it"),
         ("GLIMPSE_STORES__0__NAME", "has no keys below it"),
     ] {
-        assert_rejected(load_with("", &[(name, "x")]), name, words);
+        assert_rejected(load_with_variables("", &[(name, "x")]), name, words);
     }
     // Variables without the exact prefix are ignored.
-    load_with("", &[("GLIMPSED", "x"), ("PATH", "/bin")]).unwrap();
+    load_with_variables("", &[("GLIMPSED", "x"), ("PATH", "/bin")]).unwrap();
 }
 
 #[test]
-fn variables_override_the_file_and_are_read_by_the_type_of_their_key() {
-    let config = load_with(
+fn typed_variables_override_file() {
+    let config = load_with_variables(
         "[api]\nlisten = \"127.0.0.1:1\"\npublic_endpoint = \"https://kept.example\"\n",
         &[
             ("GLIMPSE_API__LISTEN", "127.0.0.1:2"),
@@ -56,13 +56,13 @@ fn variables_override_the_file_and_are_read_by_the_type_of_their_key() {
 }
 
 #[test]
-fn what_the_environment_sets_is_named() {
+fn overrides_name_their_variables() {
     let variables = [
         ("GLIMPSE_API__LISTEN", "127.0.0.1:2"),
         ("GLIMPSE_STORES", r#"[{name="a"}]"#),
         ("PATH", "/bin"),
     ];
-    let config = load_with("[node]\nname = \"a\"\n", &variables).unwrap();
+    let config = load_with_variables("[node]\nname = \"a\"\n", &variables).unwrap();
     let found: Vec<(&str, &str)> = config
         .overrides
         .iter()
@@ -82,14 +82,14 @@ fn what_the_environment_sets_is_named() {
         ("GLIMPSE_STORES", "[{name='a b'}]", "stores[0].name"),
     ] {
         let words = format!(" (set by {variable})");
-        assert_rejected(load_with("", &[(variable, value)]), key, &words);
+        assert_rejected(load_with_variables("", &[(variable, value)]), key, &words);
     }
-    let of_the_file = load_with("[api]\nlisten = \"nowhere\"", &variables[1..]);
-    assert!(!problems(of_the_file)[0].message.contains("set by"));
+    let of_the_file = load_with_variables("[api]\nlisten = \"nowhere\"", &variables[1..]);
+    assert!(!expect_problems(of_the_file)[0].message.contains("set by"));
 }
 
 #[test]
-fn variables_of_a_wrong_type_are_refused_by_name() {
+fn wrongly_typed_variables_are_rejected() {
     for (name, value, words) in [
         ("GLIMPSE_LIMITS__CONNECTIONS", "many", "not an integer"),
         ("GLIMPSE_CACHE__ENABLED", "yes", "neither true nor false"),
@@ -106,6 +106,6 @@ fn variables_of_a_wrong_type_are_refused_by_name() {
             "not an integer",
         ),
     ] {
-        assert_rejected(load_with("", &[(name, value)]), name, words);
+        assert_rejected(load_with_variables("", &[(name, value)]), name, words);
     }
 }

@@ -37,7 +37,10 @@ impl Config {
             Some(_) | None => {}
         }
         if let Some(directory) = &snapshotter.directory {
-            let mut directories = self.stores.iter().flat_map(StoreConfig::places);
+            let mut directories = self
+                .stores
+                .iter()
+                .flat_map(StoreConfig::weighted_directories);
             if *directory == self.import.staging_dir
                 || directories.any(|(path, _)| path == directory.as_path())
             {
@@ -62,7 +65,7 @@ impl Config {
     pub fn snapshot_directory(&self) -> Option<PathBuf> {
         match self.snapshot_store() {
             Some(store) => store
-                .places()
+                .weighted_directories()
                 .next()
                 .map(|(path, _)| path.join("snapshots")),
             None => self.workers.snapshotter.directory.clone(),

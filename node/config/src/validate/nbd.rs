@@ -8,7 +8,7 @@ use glimpse_registry::image::ImageId;
 use crate::{Config, Problems, cloud::credentials::check_login};
 
 impl Config {
-    pub(super) fn check_local_readers(&self, found: &mut Problems) {
+    pub(super) fn check_socket_and_nbd(&self, found: &mut Problems) {
         let edge = &self.edge;
         for (key, is_set) in [
             ("edge.socket", edge.socket.is_some()),

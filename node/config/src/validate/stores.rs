@@ -18,7 +18,7 @@ fn check_directories<'a>(
         found.add(key("path"), "cannot be set together with directories");
     }
     let key = key(if several { "directories" } else { "path" });
-    for (path, _) in store.places() {
+    for (path, _) in store.weighted_directories() {
         if path.as_os_str().is_empty() {
             found.add(&key, "each directory needs a `path`");
         } else if !taken.insert(path) {

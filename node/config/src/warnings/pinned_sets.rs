@@ -92,7 +92,7 @@ mod tests {
     use crate::Problem;
 
     #[test]
-    fn a_set_that_can_find_nothing_is_refused_and_a_likely_slip_is_warned_of() {
+    fn mistaken_pinned_set_queries_are_reported() {
         for (set, is_refused, warning) in [
             (
                 "visibility=public&tag=golden&os_distro=debian&limit=2",

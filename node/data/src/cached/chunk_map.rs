@@ -39,7 +39,7 @@ pub(crate) fn list_runs(
     has_own_copy: bool,
 ) -> Option<Vec<ChunkStateRun>> {
     let manifest = local_manifest(plane, image)?;
-    let is_local = has_own_copy || Locations::of(image, &plane.stores, &[]).are_near();
+    let is_local = has_own_copy || Locations::of(image, &plane.stores, &[]).is_first_local();
     let mut runs: Vec<ChunkStateRun> = Vec::new();
     for index in 0..manifest.chunk_count() {
         let state = match manifest.chunk(index) {

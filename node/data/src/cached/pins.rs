@@ -23,7 +23,7 @@ pub fn apply_pins(
 ) -> Result<(), glimpse_registry::Error> {
     let cached = &plane.data.cached;
     let _guard = cached.pin_lock.lock();
-    let max_bytes = plane.config.cache.most_pinned();
+    let max_bytes = plane.config.cache.max_pinned_bytes();
     let mut pinned_chunks: HashSet<ChunkName> = HashSet::new();
     // Total size of the pinned images whose manifest is not available yet.
     let mut unknown_bytes = 0;

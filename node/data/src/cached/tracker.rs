@@ -413,7 +413,7 @@ impl TrackerState {
         now: Timestamp,
     ) -> &mut AccessStats {
         if self.stats.len() >= max_images && !self.stats.contains_key(&image) {
-            self.make_room(max_images);
+            self.drop_oldest_stats(max_images);
         }
         let stats = self.stats.entry(image).or_insert(AccessStats {
             accessed: now.0,
@@ -426,7 +426,7 @@ impl TrackerState {
 
     /// Drops the statistics of the least recently read images. It drops an eighth at a time because each call scans all
     /// entries.
-    fn make_room(&mut self, max_images: usize) {
+    fn drop_oldest_stats(&mut self, max_images: usize) {
         let mut times: Vec<_> = self.stats.values().map(|a| a.accessed).collect();
         let count = (max_images / 8).max(1).min(times.len());
         let (_, last, _) = times.select_nth_unstable(count - 1);

@@ -105,15 +105,21 @@ impl Upload<'_> {
         let plans = sizes.into_iter().map(|size| {
             let mut image = self.image.clone();
             image.size = Some(size);
-            let rules = policy.of_rules(&image, now).remove(self.store);
+            let rules = policy
+                .requirements_from_rules(&image, now)
+                .remove(self.store);
             let default = policy.default_requirement(self.roster, self.peers.len() + 1);
-            self.plan_for(policy, &rules.unwrap_or_else(|| Vec::from_iter(default)))
+            self.plan_for_requirements(policy, &rules.unwrap_or_else(|| Vec::from_iter(default)))
         });
         let plan = plans.max_by_key(|plan| plan.needed)?;
         (plan.needed > 0).then_some(plan)
     }
 
-    fn plan_for(&self, policy: &CopyPolicy, wants: &[PlacementRequirement]) -> CopyPlan {
+    fn plan_for_requirements(
+        &self,
+        policy: &CopyPolicy,
+        wants: &[PlacementRequirement],
+    ) -> CopyPlan {
         let all = self.peers.iter().map(|peer| peer.name.as_str());
         let all = Vec::from_iter(all.chain([self.me]));
         let choice = choose_holders(wants, &all);
@@ -150,7 +156,7 @@ mod tests {
     use crate::{copies::roster::roster, testing::Fixture};
 
     /// Describes the plan of node `a` for an image that prefers the nodes in alphabetical order.
-    async fn describe(roster: &Roster, policy: &CopyPolicy, size: Option<u64>) -> String {
+    async fn describe_plan(roster: &Roster, policy: &CopyPolicy, size: Option<u64>) -> String {
         let fixture = Fixture::open();
         let id = fixture.image().await;
         let mut image = Image::clone(&fixture.services.registry.image_local(id).unwrap().unwrap());
@@ -178,7 +184,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_settings_and_the_members_determine_the_peers_of_an_upload() {
+    async fn copy_plan_follows_cluster_settings() {
         for (nodes, copies, min_copies, expected) in [
             ("a b c", 0, 0, "1 of [bc]"),
             ("a", 0, 0, ""),
@@ -200,25 +206,25 @@ mod tests {
                 copies,
                 min_copies,
             };
-            let plan = describe(&roster("a", nodes), &policy, None).await;
+            let plan = describe_plan(&roster("a", nodes), &policy, None).await;
             assert_eq!(plan, expected, "{nodes}, {copies}, {min_copies}");
         }
     }
 
     #[tokio::test]
-    async fn an_upgraded_cluster_streams_copies_only_on_request_and_once_all_nodes_can() {
+    async fn upgraded_cluster_streams_copies_only_when_configured() {
         let mut roster = roster("a", "a b");
         roster.is_upgraded = true;
         let mut policy = CopyPolicy::default();
-        assert_eq!(describe(&roster, &policy, None).await, "");
+        assert_eq!(describe_plan(&roster, &policy, None).await, "");
         policy.copies = 2;
-        assert_eq!(describe(&roster, &policy, None).await, "1 of [b]");
+        assert_eq!(describe_plan(&roster, &policy, None).await, "1 of [b]");
         roster.can_stream_copies = false;
-        assert_eq!(describe(&roster, &policy, None).await, "");
+        assert_eq!(describe_plan(&roster, &policy, None).await, "");
     }
 
     #[tokio::test]
-    async fn placement_rules_replace_the_default() {
+    async fn placement_rules_override_default_copies() {
         let rule = |nodes: &str, max_size| Placement {
             store: "local".to_owned(),
             nodes: nodes.chars().map(String::from).collect(),
@@ -237,7 +243,7 @@ mod tests {
                 rules,
                 ..CopyPolicy::default()
             };
-            let plan = describe(&roster("a", "a b c d"), &policy, size).await;
+            let plan = describe_plan(&roster("a", "a b c d"), &policy, size).await;
             assert_eq!(plan, expected, "{:?}, {size:?}", policy.rules);
         }
     }

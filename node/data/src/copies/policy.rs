@@ -43,7 +43,7 @@ impl CopyPolicy {
         image: &'a Image,
         now: Timestamp,
     ) -> BTreeMap<&'a str, Vec<PlacementRequirement<'a>>> {
-        let mut wanted = self.of_rules(image, now);
+        let mut wanted = self.requirements_from_rules(image, now);
         let nodes = roster.members.iter().filter(|one| !one.is_draining).count();
         if let Some(default) = self.default_requirement(roster, nodes) {
             let stores = image.locations.iter().map(|at| at.store.as_str());
@@ -55,7 +55,7 @@ impl CopyPolicy {
     }
 
     /// Returns the requirements of the rules that select the image, by store.
-    pub(super) fn of_rules(
+    pub(super) fn requirements_from_rules(
         &self,
         image: &Image,
         now: Timestamp,

@@ -98,7 +98,7 @@ fn surviving_store(
         Loss::Copy(lost) => lost.holder().filter(|_| lost.store == copy.store),
     };
     let Some(all) = &named.elsewhere else {
-        return Ok(named.of(copy));
+        return Ok(named.driver_for(copy));
     };
     match (copy.holder().filter(|_| copy.is_exact()), lost_node) {
         (Some(holder), _) if Some(holder) == lost_node => Err(StoreError::NotFound),
@@ -106,8 +106,8 @@ fn surviving_store(
             Err(StoreError::unavailable("the node is unreachable"))
         }
         // The directory may be mounted by other nodes too.
-        (None, Some(node)) => Ok(Arc::new(all.without(node))),
-        (Some(_), _) | (None, None) => Ok(named.of(copy)),
+        (None, Some(node)) => Ok(Arc::new(all.excluding_node(node))),
+        (Some(_), _) | (None, None) => Ok(named.driver_for(copy)),
     }
 }
 

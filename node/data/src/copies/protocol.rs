@@ -86,7 +86,7 @@ pub enum CopyFailure {
 }
 
 impl CopyFailure {
-    pub(super) fn of_store(error: &StoreError) -> Self {
+    pub(super) fn from_store_error(error: &StoreError) -> Self {
         if matches!(error, StoreError::Full | StoreError::KeptFree) {
             Self::NoSpace
         } else {

@@ -77,7 +77,7 @@ impl IncomingCopy {
             let reply = serde_json::to_vec(&CopyReply::Ok(stored.clone())).unwrap_or_default();
             return drop(respond.send((ALREADY_STORED, reply).into_response()));
         }
-        let (_lock, writer) = match self.open().await {
+        let (_lock, writer) = match self.lock_and_open_object().await {
             Ok(opened) => opened,
             Err(error) => {
                 let failure = self.log_failure(&error.into());
@@ -92,7 +92,7 @@ impl IncomingCopy {
         let written = tokio::select! {
             biased;
             written = &mut writing => written,
-            _ = self.outcome() => {
+            _ = self.wait_for_upload_end() => {
                 ended.cancel();
                 writing.await
             }
@@ -105,7 +105,7 @@ impl IncomingCopy {
                     .lock()
                     .insert(key.clone(), stored.clone());
                 drop(reply.send(Ok(stored)));
-                let outcome = self.outcome().await;
+                let outcome = self.wait_for_upload_end().await;
                 self.locks.finished.lock().remove(&key);
                 let is_unwanted = match outcome {
                     Some(UploadState::Failed) => true,
@@ -113,12 +113,12 @@ impl IncomingCopy {
                     Some(UploadState::Running) | None => false,
                 };
                 if is_unwanted && !is_planted("a peer keeps the copy of a failed upload") {
-                    self.remove().await;
+                    self.remove_copy().await;
                 }
             }
             Err(CommitFailure { broken, left }) => {
                 if !matches!(left, CommitLeftover::Nothing) {
-                    self.remove().await;
+                    self.remove_copy().await;
                 }
                 drop(reply.send(Err(self.log_failure(&broken))));
             }
@@ -126,7 +126,9 @@ impl IncomingCopy {
     }
 
     /// Locks the key, checks that the sender's upload owns it, and opens the object.
-    async fn open(&self) -> Result<(OwnedMutexGuard<()>, Box<dyn Write>), StoreError> {
+    async fn lock_and_open_object(
+        &self,
+    ) -> Result<(OwnedMutexGuard<()>, Box<dyn Write>), StoreError> {
         let store = &self.store;
         let image = self.request.image;
         // Catch up first, so that the holder of the lock sees at once if its upload has ended.
@@ -135,7 +137,7 @@ impl IncomingCopy {
             .await
             .map_err(StoreError::unavailable)?;
         let lock = lock_key(&self.locks, &store.name, image).await?;
-        let state = self.state(&self.registry.read_local());
+        let state = self.read_upload_state(&self.registry.read_local());
         if state.map_err(StoreError::unavailable)? != UploadState::Running {
             return Err(StoreError::unavailable("the upload has ended"));
         }
@@ -148,7 +150,7 @@ impl IncomingCopy {
         Ok((lock, store.own().put(&key, self.request.size).await?))
     }
 
-    fn state(&self, view: &View) -> Result<UploadState, RegistryError> {
+    fn read_upload_state(&self, view: &View) -> Result<UploadState, RegistryError> {
         let Some(image) = view.image(self.request.image)? else {
             return Ok(UploadState::Failed);
         };
@@ -170,9 +172,9 @@ impl IncomingCopy {
 
     /// Waits until the upload has ended. Returns `None` if the registry stops first; the orphan scan then finds an
     /// unrecorded copy.
-    async fn outcome(&self) -> Option<UploadState> {
+    async fn wait_for_upload_end(&self) -> Option<UploadState> {
         while self.registry.status().stopped.is_none() {
-            match self.state(&self.registry.read_local()).ok()? {
+            match self.read_upload_state(&self.registry.read_local()).ok()? {
                 UploadState::Running => {}
                 ended @ (UploadState::Recorded | UploadState::Failed) => return Some(ended),
             }
@@ -192,7 +194,7 @@ impl IncomingCopy {
         !is_listed && image.manifest.is_some_and(|one| one.name != manifest)
     }
 
-    async fn remove(&self) {
+    async fn remove_copy(&self) {
         let key = self.request.image.to_string();
         if let Err(error) = objects::remove_key(&self.store, &key).await {
             tracing::warn!(
@@ -213,7 +215,7 @@ impl IncomingCopy {
             tracing::warn!(image.id = %image, store, %error, "cannot store a copy of a peer's upload");
         }
         if let TransferError::Store(error) = error {
-            return CopyFailure::of_store(error);
+            return CopyFailure::from_store_error(error);
         }
         CopyFailure::Failed
     }

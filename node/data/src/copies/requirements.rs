@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_rules_are_met_by_few_and_by_the_best() {
+    fn fewest_preferred_holders_satisfy_all_rules() {
         #[rustfmt::skip]
         let cases: [(&[(usize, &str)], _, _); _] = [
             (&[],                      "a",    0),

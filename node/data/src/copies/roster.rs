@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_comes_takes_its_share_of_the_copies_and_no_other_copy_moves() {
+    fn joining_node_moves_only_its_share() {
         let (three, four) = (roster("a", "a b c"), roster("a", "a b c d"));
         let mut taken = 0;
         for image in images() {
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn each_zone_comes_once_before_any_comes_again() {
+    fn ranking_spreads_nodes_over_zones() {
         for (nodes, expected) in [
             ("a b c d", "abcd"),
             ("a1 b1 c2 d2", "acbd"),
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn each_image_has_one_owner_among_those_who_are_there() {
+    fn each_image_has_one_live_owner() {
         let rosters = ["a", "c", "d"].map(|me| roster(me, "a b? c d<"));
         for image in images() {
             assert_eq!(rosters.iter().filter(|one| one.owns(image)).count(), 1);
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_has_parts_unless_two_nodes_mount_one_directory_or_none_has_told() {
+    fn per_node_store_requires_distinct_directories() {
         for (nodes, has_parts) in [("a b c!", true), ("a= b= c", false), ("a! b!", false)] {
             assert_eq!(
                 roster("a", nodes).is_per_node_store("local"),

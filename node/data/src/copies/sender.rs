@@ -81,9 +81,9 @@ impl PeerCopies {
             let Some(peer) = copies.spare.pop_front() else {
                 // Ignore a failure: the store removes unfinished files later.
                 drop(local.abort().await);
-                return Err(copies.too_few());
+                return Err(copies.too_few_copies_error());
             };
-            match copies.open(&peer).await {
+            match copies.open_peer_stream(&peer).await {
                 Ok((stream, reply)) => {
                     streams.push(stream);
                     copies.receiving.push((peer, reply));
@@ -109,7 +109,10 @@ impl PeerCopies {
             }
         }
         while copies.len() <= self.needed && !is_planted("a failed peer is not replaced") {
-            let peer = self.spare.pop_front().ok_or_else(|| self.too_few())?;
+            let peer = self
+                .spare
+                .pop_front()
+                .ok_or_else(|| self.too_few_copies_error())?;
             match self.send_object(&peer, data).await? {
                 Ok(copy) => copies.push(copy),
                 Err(failure) => self.record_failure(&peer, failure),
@@ -125,7 +128,7 @@ impl PeerCopies {
         peer: &Peer,
         data: &UploadedData,
     ) -> Result<Result<Location, CopyFailure>, StoreError> {
-        let (stream, reply) = match self.open(peer).await {
+        let (stream, reply) = match self.open_peer_stream(peer).await {
             Ok(opened) => opened,
             Err(failure) => return Ok(Err(failure)),
         };
@@ -143,7 +146,10 @@ impl PeerCopies {
     }
 
     /// Sends the head of the request, and waits until the peer accepts the copy.
-    async fn open(&self, peer: &Peer) -> Result<(PeerStream, PendingReply), CopyFailure> {
+    async fn open_peer_stream(
+        &self,
+        peer: &Peer,
+    ) -> Result<(PeerStream, PendingReply), CopyFailure> {
         let (mut stream, body) = PeerStream::new(self.store.peer_timeout);
         let request = self.request.to_http(body);
         let request = request.map_err(|_| CopyFailure::Failed)?;
@@ -181,7 +187,7 @@ impl PeerCopies {
         let reply = tokio::select! {
             biased;
             reply = timeout(limit, reply) => reply,
-            () = self.until_frozen(peer) => return Err(CopyFailure::Unreachable),
+            () = self.wait_until_unresponsive(peer) => return Err(CopyFailure::Unreachable),
         };
         let Ok(Ok(reply)) = reply else {
             return Err(CopyFailure::Unreachable);
@@ -200,7 +206,7 @@ impl PeerCopies {
 
     /// Resolves once the peer no longer answers probes. A peer that only waits for its disk still does, and has the
     /// store's longer timeout for its reply.
-    async fn until_frozen(&self, peer: &Peer) {
+    async fn wait_until_unresponsive(&self, peer: &Peer) {
         loop {
             sleep(PROBE_INTERVAL).await;
             if !self.store.cluster.answers_probe(peer).await {
@@ -218,7 +224,7 @@ impl PeerCopies {
         }
     }
 
-    fn too_few(&self) -> TransferError {
+    fn too_few_copies_error(&self) -> TransferError {
         TransferError::TooFewCopies {
             needed: self.needed + 1,
             causes: self.failures.join(" and "),

@@ -232,7 +232,7 @@ mod tests {
 
     /// The sender counts the copy as soon as it has the reply, so the power may fail right then.
     #[tokio::test]
-    async fn a_peer_keeps_its_copy_through_a_power_cut() {
+    async fn peer_copy_survives_power_loss() {
         let fixture = Fixture::open();
         let plane = Arc::clone(&fixture.services.plane);
         let disk = SimDisk::new();

@@ -48,12 +48,12 @@ pub(super) fn trim_to_range(
 
 /// Returns the read-ahead state for a range request, and whether the range continues an earlier one. Returns `None` if
 /// read-ahead does not carry over between this image's ranges.
-pub(super) fn find_stream<D>(
+pub(super) fn find_read_ahead_state<D>(
     reader: &ImageReader<D>,
     range: &Range<u64>,
 ) -> Option<(Arc<SequentialStream>, bool)> {
     let locations = &reader.locations;
-    let carries_over = !locations.are_near() && reader.plane.config.cache.read_ahead > 0;
+    let carries_over = !locations.is_first_local() && reader.plane.config.cache.read_ahead > 0;
     let detector = &reader.plane.data.trails;
     carries_over.then(|| detector.of(locations.image, locations.reader.client, range))
 }
@@ -80,7 +80,7 @@ pub(super) fn record_sent(plane: &DataPlane, stream: Option<&Arc<SequentialStrea
 }
 
 /// Records that the connection closed before the response was complete.
-pub(super) fn record_left(plane: &DataPlane) {
+pub(super) fn record_client_disconnect(plane: &DataPlane) {
     plane.data.counters.downloads_left.add(1);
 }
 

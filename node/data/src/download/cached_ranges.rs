@@ -43,7 +43,7 @@ impl CachedRanges {
         let known = plane
             .data
             .manifests
-            .in_memory(image.manifest.as_ref()?)?
+            .get_from_memory(image.manifest.as_ref()?)?
             .ok()?;
         let mut stores = image
             .locations
@@ -87,7 +87,7 @@ impl CachedRanges {
         }
         let indexes = overlapping_chunks(range);
         let pieces = self.read_pieces(known, range, &indexes, chunks)?;
-        let found = accounting::find_stream(reader, range);
+        let found = accounting::find_read_ahead_state(reader, range);
         let stream = found.as_ref().map(|(stream, _)| stream);
         accounting::record_request(chunks, stream);
         accounting::record_start(plane);
@@ -101,7 +101,7 @@ impl CachedRanges {
 
     /// Counts an aborted download. Call this if the range from [`Self::read`] could not be sent.
     pub fn record_left(&self) {
-        accounting::record_left(&self.reader.plane);
+        accounting::record_client_disconnect(&self.reader.plane);
     }
 
     /// Returns the parts of the one or two chunks at `indexes` that are within `range`.

@@ -91,9 +91,9 @@ impl Locations {
                 trusted: named.trusted && keep == named.keep,
             };
             // Add a fallback that reads from other nodes, in case this node has a different object under the same name.
-            let away = named.away(location);
+            let away = named.peer_only_driver(location);
             let away = away.map(|store| place(store, Keep::Both));
-            let first = place(named.of(location), named.keep_of(location));
+            let first = place(named.driver_for(location), named.keep_of(location));
             std::iter::once(first).chain(away)
         };
         // As a last resort, try any node that has an object at the URL. The record may be older than the disks, for
@@ -147,8 +147,14 @@ impl Locations {
 
     /// Returns whether the first location counts as local, meaning that its store is on a local disk or is trusted.
     /// Such data is treated as being as fast as the disk cache and is not prefetched.
-    pub fn are_near(&self) -> bool {
+    pub fn is_first_local(&self) -> bool {
         self.near().is_some()
+    }
+
+    /// The released name of [`Self::is_first_local`].
+    #[deprecated = "use `is_first_local`"]
+    pub fn are_near(&self) -> bool {
+        self.is_first_local()
     }
 
     /// Returns the first location if its store is on a local disk or is trusted.

@@ -60,23 +60,25 @@ impl Services {
         // Range requests and responses that depend on the `ETag` must wait for a manifest.
         let manifests = &self.data.manifests;
         let names = if options.is_plain_get {
-            manifests.along(image, &self.plane).await
+            manifests
+                .digests_for_full_download(image, &self.plane)
+                .await
         } else {
             manifests
-                .of(image, &self.plane)
+                .get_or_build(image, &self.plane)
                 .await
                 .map(ChunkDigests::Known)
         };
         let names = names.inspect_err(|error| {
             if matches!(error, ManifestError::Away) {
                 self.metrics.refuse_download("unreadable");
-                if self.data.said.first(image.id, "unreachable") {
+                if self.data.said.should_log(image.id, "unreachable") {
                     tracing::warn!(image.id = %image.id, "cannot reach the data of an image");
                 }
                 return;
             }
             self.metrics.refuse_download("manifest");
-            if self.data.said.first(image.id, "no manifest") {
+            if self.data.said.should_log(image.id, "no manifest") {
                 tracing::error!(image.id = %image.id, %error, "cannot get the manifest of an image");
             }
         })?;
@@ -231,7 +233,7 @@ async fn open_trusted(
     let chunks = Arc::clone(chunks);
     let body = TrustedBody::open(plane, image, location, part.clone(), chunks).await;
     let opened = body.inspect_err(|error| {
-        if services.data.said.first(image, "reading failed") {
+        if services.data.said.should_log(image, "reading failed") {
             tracing::warn!(image.id = %image, store = location.name, %error, "cannot read an image from a trusted store");
         }
     });

@@ -58,20 +58,20 @@ struct Outage {
 
 impl ChunkRead<'_> {
     fn server_key(&self) -> OutageKey {
-        (OutageScope::Server, digest(server(self.url)))
+        (OutageScope::Server, hash_url(url_origin(self.url)))
     }
 
     fn object_key(&self) -> OutageKey {
-        (OutageScope::Object(self.version), digest(self.url))
+        (OutageScope::Object(self.version), hash_url(self.url))
     }
 
     fn copy_key(&self) -> OutageKey {
-        (OutageScope::Copy(self.version), digest(self.url))
+        (OutageScope::Copy(self.version), hash_url(self.url))
     }
 
     fn chunk_key(&self) -> OutageKey {
         let scope = OutageScope::Chunk(self.version, self.chunk);
-        (scope, digest(self.url))
+        (scope, hash_url(self.url))
     }
 }
 
@@ -107,19 +107,21 @@ impl Outages {
     /// verified yet.
     pub(crate) fn record(&self, read: &ChunkRead, failure: Option<&StoreError>) {
         match failure {
-            Some(error @ StoreError::Unavailable(_)) => return self.add(read.server_key(), error),
+            Some(error @ StoreError::Unavailable(_)) => {
+                return self.record_outage(read.server_key(), error);
+            }
             Some(error @ StoreError::Damaged(_)) => {
-                self.add(read.copy_key(), error);
-                self.add(read.chunk_key(), error);
+                self.record_outage(read.copy_key(), error);
+                self.record_outage(read.chunk_key(), error);
                 self.table.invalidate(&read.object_key());
             }
-            Some(error) => self.add(read.object_key(), error),
+            Some(error) => self.record_outage(read.object_key(), error),
             None => self.table.invalidate(&read.object_key()),
         }
         self.table.invalidate(&read.server_key());
     }
 
-    fn add(&self, key: OutageKey, error: &StoreError) {
+    fn record_outage(&self, key: OutageKey, error: &StoreError) {
         let now = Instant::now();
         self.table.entry(key).and_upsert_with(|ongoing| Outage {
             began: ongoing.map_or(now, |outage| outage.value().began),
@@ -129,12 +131,12 @@ impl Outages {
     }
 }
 
-fn digest(url: &str) -> [u8; 32] {
+fn hash_url(url: &str) -> [u8; 32] {
     blake3::hash(url.as_bytes()).into()
 }
 
 /// Returns the scheme and authority of a URL.
-fn server(url: &str) -> &str {
+fn url_origin(url: &str) -> &str {
     let authority = url.find("://").map_or(0, |at| at + 3);
     let end = url[authority..].find(['/', '?', '#']);
     end.map_or(url, |end| &url[..authority + end])
@@ -155,7 +157,7 @@ mod tests {
     }
 
     /// Simulates an outage that has lasted a day.
-    fn fail(outages: &Outages, read: &ChunkRead, error: &StoreError) {
+    fn simulate_long_outage(outages: &Outages, read: &ChunkRead, error: &StoreError) {
         outages.record(read, Some(error));
         assert_eq!(outages.backoff_reason(read), None, "after one failure");
         for (key, mut outage) in Vec::from_iter(outages.table.iter()) {
@@ -165,10 +167,10 @@ mod tests {
     }
 
     #[test]
-    fn a_server_rests_for_half_as_long_as_it_was_away_and_others_do_not() {
+    fn server_backoff_is_half_outage_duration() {
         let outages = Outages::new(MAX_BACKOFF);
         let here = chunk_read("http://a:1/x/y", 1);
-        fail(&outages, &here, &StoreError::Unavailable("refused".into()));
+        simulate_long_outage(&outages, &here, &StoreError::Unavailable("refused".into()));
         assert!(outages.backoff_reason(&here).unwrap().contains("refused"));
         assert!(
             outages
@@ -184,10 +186,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_gone_rests_alone_until_it_is_there_or_the_image_was_changed() {
+    fn missing_object_backs_off_individually() {
         let outages = Outages::new(MAX_BACKOFF);
         let here = chunk_read("http://a/x", 1);
-        fail(&outages, &here, &StoreError::NotFound);
+        simulate_long_outage(&outages, &here, &StoreError::NotFound);
         assert!(
             outages
                 .backoff_reason(&chunk_read("http://a/x", 2))
@@ -203,10 +205,10 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_chunk_rests_alone_and_its_copy_is_asked_after_others() {
+    fn corrupt_chunk_marks_copy_as_suspect() {
         let outages = Outages::new(MAX_BACKOFF);
         let (here, beside) = (chunk_read("http://a/x", 1), chunk_read("http://a/x", 2));
-        fail(&outages, &here, &StoreError::Damaged("wrong".into()));
+        simulate_long_outage(&outages, &here, &StoreError::Damaged("wrong".into()));
         // A successful but unverified read does not clear the corruption.
         outages.record(&here, None);
         assert!(outages.backoff_reason(&here).unwrap().contains("wrong"));
@@ -216,10 +218,10 @@ mod tests {
     }
 
     #[test]
-    fn nothing_rests_where_the_bound_is_zero_and_no_more_is_remembered_than_fits() {
+    fn outage_table_respects_its_limits() {
         let outages = Outages::new(Duration::ZERO);
         let here = chunk_read("http://a/x", 1);
-        fail(&outages, &here, &StoreError::NotFound);
+        simulate_long_outage(&outages, &here, &StoreError::NotFound);
         assert_eq!(outages.backoff_reason(&here), None);
         for number in 0..3 * MAX_OUTAGES {
             let url = format!("http://{number}/");

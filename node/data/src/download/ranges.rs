@@ -20,7 +20,7 @@ const MAX_CONCURRENT_RANGES: usize = 8;
 /// Streams the `length` bytes of the object at `location`. `tag` is the store's version tag of the object, and a
 /// range with another tag fails. Otherwise parts of a changed object, or of differing copies, could combine into data
 /// that never existed.
-pub(crate) fn read<'a>(
+pub(crate) fn read_in_parallel<'a>(
     locations: &'a Locations,
     location: &'a ReadLocation,
     length: u64,

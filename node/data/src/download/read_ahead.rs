@@ -92,7 +92,12 @@ mod tests {
     const MAX_WINDOW: usize = 8;
 
     /// Simulates a reader that consumes each chunk in `consume_time` ms while each fetch needs `fetch_time` ms.
-    fn read(ahead: &mut ReadAheadWindow, chunks: usize, consume_time: u64, fetch_time: u64) {
+    fn simulate_reader(
+        ahead: &mut ReadAheadWindow,
+        chunks: usize,
+        consume_time: u64,
+        fetch_time: u64,
+    ) {
         let mut now = Instant::now();
         for _ in 0..chunks {
             ahead.record_fetch_time(Duration::from_millis(fetch_time));
@@ -103,24 +108,24 @@ mod tests {
     }
 
     #[test]
-    fn it_grows_while_the_reader_waits_and_shrinks_to_what_he_needs() {
+    fn window_adapts_to_reader_speed() {
         let mut ahead = ReadAheadWindow::default();
-        read(&mut ahead, 100, 10, 10);
+        simulate_reader(&mut ahead, 100, 10, 10);
         assert_eq!(ahead.chunks(), 0, "nobody waited");
         for expected in [1, 2, 4, 8, 8] {
             ahead.grow(MAX_WINDOW);
             assert_eq!(ahead.chunks(), expected);
         }
         // The store slows down while the reader keeps its speed, so the reader has to wait again.
-        read(&mut ahead, 100, 10, 100);
+        simulate_reader(&mut ahead, 100, 10, 100);
         ahead.grow(MAX_WINDOW);
-        read(&mut ahead, 100, 10, 100);
+        simulate_reader(&mut ahead, 100, 10, 100);
         assert_eq!(ahead.chunks(), MAX_WINDOW);
         // The store speeds up.
-        read(&mut ahead, 100, 10, 20);
+        simulate_reader(&mut ahead, 100, 10, 20);
         assert_eq!(ahead.chunks(), 5);
         // The reader becomes slower than the store.
-        read(&mut ahead, 100, 100, 20);
+        simulate_reader(&mut ahead, 100, 100, 20);
         assert_eq!(ahead.chunks(), 1);
         ahead.grow(MAX_WINDOW);
         assert_eq!(ahead.chunks(), 2);
@@ -129,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn small_ranges_count_as_the_chunks_that_they_make_up() {
+    fn small_ranges_accumulate_into_chunks() {
         let mut ahead = ReadAheadWindow::default();
         let mut now = Instant::now();
         ahead.grow(MAX_WINDOW);
@@ -146,17 +151,17 @@ mod tests {
         assert_eq!(ahead.chunks(), 1);
     }
     #[test]
-    fn who_was_away_is_not_taken_for_slow() {
+    fn idle_gap_does_not_shrink_window() {
         let mut ahead = ReadAheadWindow::default();
         let mut now = Instant::now();
         for _ in 0..4 {
             ahead.grow(MAX_WINDOW);
         }
-        read(&mut ahead, 100, 10, 100);
+        simulate_reader(&mut ahead, 100, 10, 100);
         ahead.record_sent(CHUNK_SIZE as usize, now);
         now += Duration::from_secs(600);
         ahead.record_new_range(now);
-        read(&mut ahead, 100, 10, 100);
+        simulate_reader(&mut ahead, 100, 10, 100);
         assert_eq!(ahead.chunks(), MAX_WINDOW);
     }
 }

@@ -82,11 +82,11 @@ impl<D> ImageReader<D> {
         let begin = first.max(stream.0.lock().prefetched_until);
         for index in begin..end {
             if let ChunkRef::Data(name) = manifest.chunk(index)
-                && !self.plane.cache.has_or_gets(name)
+                && !self.plane.cache.is_cached_or_filling(name)
             {
                 let limiter = self.locations.local_limiter();
                 // If no prefetch permit is free, stop here. A later call fetches the remaining chunks.
-                let Some(permit) = limiter.and_then(|limiter| limiter.room_ahead()) else {
+                let Some(permit) = limiter.and_then(|limiter| limiter.try_prefetch_permit()) else {
                     return;
                 };
                 let source = Arc::new(self.source(name, index).into_prefetch());
@@ -115,7 +115,7 @@ impl ImageReader {
         image: &Arc<Image>,
         client: Reader,
     ) -> Result<Self, ManifestError> {
-        let loaded = plane.data.manifests.of(image, plane).await?;
+        let loaded = plane.data.manifests.get_or_build(image, plane).await?;
         Ok(Self::new(plane, image, loaded, client))
     }
 
@@ -124,7 +124,7 @@ impl ImageReader {
     pub async fn prefetch(&self, name: ChunkName, index: u32) -> anyhow::Result<()> {
         let source = self.source(name, index);
         let len = self.digests.manifest.chunk_len(index);
-        if self.locations.are_near() {
+        if self.locations.is_first_local() {
             return source.verify(len).await.map_err(anyhow::Error::msg);
         }
         let cache = &self.plane.cache;

@@ -93,7 +93,7 @@ mod tests {
 
     const MAX_DOWNLOADS: u64 = 8;
 
-    fn ended(request: &'static str, at: u64, waited: bool) -> RecentDownload {
+    fn finished_download(request: &'static str, at: u64, waited: bool) -> RecentDownload {
         let chunks = ChunkUse::new(HeaderValue::from_static(request));
         if waited {
             chunks.record_miss();
@@ -109,10 +109,10 @@ mod tests {
     }
 
     #[test]
-    fn the_last_ones_are_found_by_their_request_the_newest_first() {
+    fn request_lookup_returns_newest_download_first() {
         let recents = RecentDownloads::new(MAX_DOWNLOADS as usize);
         for at in 0..2 * MAX_DOWNLOADS {
-            recents.record(ended("req-1", at, false));
+            recents.record(finished_download("req-1", at, false));
         }
         let found = recents.of("req-1");
         let times: Vec<u64> = found.iter().map(|recent| recent.at.0).collect();
@@ -124,11 +124,11 @@ mod tests {
     }
 
     #[test]
-    fn those_that_had_to_wait_are_not_driven_out_by_the_others() {
+    fn cache_hits_do_not_displace_slow_downloads() {
         let recents = RecentDownloads::new(MAX_DOWNLOADS as usize);
-        recents.record(ended("req-cold", 0, true));
+        recents.record(finished_download("req-cold", 0, true));
         for at in 0..2 * MAX_DOWNLOADS {
-            recents.record(ended("req-warm", at, false));
+            recents.record(finished_download("req-warm", at, false));
         }
         assert_eq!(recents.of("req-cold").len(), 1);
     }

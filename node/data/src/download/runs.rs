@@ -71,7 +71,7 @@ impl MultiChunkReads {
         wanted: Range<u64>,
     ) -> Option<Result<Vec<Bytes>, StoreError>> {
         let offset = wanted.start;
-        let run = self.join(store, url, wanted)?;
+        let run = self.join_or_start_request(store, url, wanted)?;
         let mut response = run.response.lock().await;
         while response.remaining.start <= offset && response.failure.is_none() {
             response.failure = response.read_chunk().await.err();
@@ -93,7 +93,7 @@ impl MultiChunkReads {
         }
     }
 
-    fn join(
+    fn join_or_start_request(
         &self,
         store: &Arc<dyn Store>,
         url: &str,
@@ -177,7 +177,7 @@ mod tests {
     const MIB: usize = CHUNK_SIZE as usize;
 
     #[tokio::test]
-    async fn chunks_in_any_order_come_from_few_requests_and_no_byte_twice() {
+    async fn unordered_chunks_share_store_requests() {
         let dir = tempfile::tempdir().unwrap();
         let meter = Arc::<Meter>::default();
         let files = FileStore::open(Config::new(dir.path())).unwrap();

@@ -142,29 +142,35 @@ mod tests {
 
     const IMAGE: ImageId = ImageId([1; 16]);
 
-    fn follows(detector: &SequentialReadDetector, range: Range<u64>) -> bool {
+    fn is_detected_as_sequential(detector: &SequentialReadDetector, range: Range<u64>) -> bool {
         detector.of(IMAGE, None, &range).1
     }
 
     #[test]
-    fn who_goes_on_where_he_left_off_is_known_and_who_jumps_is_not() {
+    fn only_adjacent_ranges_count_as_sequential() {
         let detector = SequentialReadDetector::default();
-        assert!(!follows(&detector, 0..100));
-        assert!(follows(&detector, 100..200));
-        assert!(follows(&detector, 190..290), "with its last bytes again");
+        assert!(!is_detected_as_sequential(&detector, 0..100));
+        assert!(is_detected_as_sequential(&detector, 100..200));
+        assert!(
+            is_detected_as_sequential(&detector, 190..290),
+            "with its last bytes again"
+        );
         for elsewhere in [500..600, 700..800, 601..650, 0..100, 100..200] {
             let expected = elsewhere == (100..200);
-            assert_eq!(follows(&detector, elsewhere), expected);
+            assert_eq!(is_detected_as_sequential(&detector, elsewhere), expected);
         }
         // The original stream survives the other reads, and a read of another image does not continue it.
         let other = ImageId([2; 16]);
         assert!(!detector.of(other, None, &(290..300)).1);
-        assert!(follows(&detector, 290..300));
-        assert!(!follows(&detector, 290..300), "the same again");
+        assert!(is_detected_as_sequential(&detector, 290..300));
+        assert!(
+            !is_detected_as_sequential(&detector, 290..300),
+            "the same again"
+        );
     }
 
     #[test]
-    fn no_more_readers_and_trails_are_remembered_than_fit_and_the_latest_are() {
+    fn detector_keeps_only_recent_readers() {
         let detector = SequentialReadDetector::default();
         for number in 0..3 * MAX_READERS as u128 {
             let image = ImageId(number.to_be_bytes());
@@ -174,7 +180,10 @@ mod tests {
         let remembered = detector.shards.iter().map(|table| table.lock().len());
         assert!((1..=MAX_READERS).contains(&remembered.sum::<usize>()));
         for number in 0..3 * MAX_STREAMS_PER_READER as u64 {
-            assert!(!follows(&detector, number * 1000..number * 1000 + 10));
+            assert!(!is_detected_as_sequential(
+                &detector,
+                number * 1000..number * 1000 + 10
+            ));
         }
         let kept = detector.shard(&(IMAGE, None)).lock()[&(IMAGE, None)]
             .streams

@@ -78,7 +78,10 @@ impl ChunkSource {
         chunk: ChunkName,
         offset: u64,
     ) -> Self {
-        let cluster = plane.cluster.as_ref().filter(|_| !locations.are_near());
+        let cluster = plane
+            .cluster
+            .as_ref()
+            .filter(|_| !locations.is_first_local());
         let owners = cluster.map(|cluster| cluster.owners(&chunk.0));
         Self {
             owners: owners.unwrap_or_default(),
@@ -139,7 +142,7 @@ impl ChunkSource {
 
     /// Fetches the chunk from a peer or a store. If the peers are slow, both are asked.
     async fn fetch(&self, len: u32) -> anyhow::Result<Vec<Bytes>> {
-        if self.failed_verification.load(Ordering::Relaxed) || self.locations.are_near() {
+        if self.failed_verification.load(Ordering::Relaxed) || self.locations.is_first_local() {
             return self.read_stores(len).await;
         }
         let limiter = self.locations.local_limiter().cloned();
@@ -150,7 +153,7 @@ impl ChunkSource {
             match self.owners.len() {
                 // This node reads the store itself and asks peers only for cached copies, so there is nothing to hedge.
                 0 => future::pending().await,
-                owners => hedge.wait_for_turn(owners).await,
+                owners => hedge.wait_for_peer_timeouts(owners).await,
             }
         });
         let nodes = match select(nodes, turn).await {
@@ -214,7 +217,7 @@ impl ChunkSource {
         } else {
             self.locations.acquire_permit().await
         };
-        let mut order = self.order().into_iter().peekable();
+        let mut order = self.ordered_locations().into_iter().peekable();
         let mut pending = Vec::<&ReadLocation>::new();
         let mut reads = FuturesUnordered::new();
         let mut failure = "no configured store holds the image".to_owned();
@@ -224,7 +227,7 @@ impl ChunkSource {
             let should_try =
                 |(index, _): &(usize, _)| reads.is_empty() || !self.damaged.lock().contains(index);
             if let Some((index, location)) = order.next_if(should_try) {
-                let read = self.read_at(index, location, len);
+                let read = self.read_from_location(index, location, len);
                 reads.push(async move { (index, location, read.await) });
                 pending.push(location);
                 time_limit = location.health.hedge_after;
@@ -249,7 +252,7 @@ impl ChunkSource {
     }
 
     /// Returns the locations and their indexes in the order to try them now.
-    fn order(&self) -> Vec<(usize, &ReadLocation)> {
+    fn ordered_locations(&self) -> Vec<(usize, &ReadLocation)> {
         let mut order: Vec<_> = self.locations.iter().enumerate().collect();
         let first = self.next.load(Ordering::Relaxed).checked_rem(order.len());
         order.rotate_left(first.unwrap_or(0));
@@ -258,7 +261,7 @@ impl ChunkSource {
         // preferred.
         order.sort_by_cached_key(|(index, location)| {
             let is_suspect = self
-                .outages(location)
+                .outage_table_for(location)
                 .is_some_and(|(outages, request)| outages.is_suspect(&request));
             let is_damaged = damaged.contains(index);
             (is_damaged, is_suspect, location.health.is_doubtful())
@@ -267,14 +270,14 @@ impl ChunkSource {
     }
 
     /// Reads the chunk from one location.
-    async fn read_at(
+    async fn read_from_location(
         &self,
         index: usize,
         location: &ReadLocation,
         len: u32,
     ) -> anyhow::Result<Vec<Bytes>> {
         let (store, url) = (&location.store, &location.url);
-        let outages = self.outages(location);
+        let outages = self.outage_table_for(location);
         // Skip the backoff if this fetch found the corruption itself: it may have happened in transit, so retry now.
         let backoff = outages.filter(|_| !self.damaged.lock().contains(&index));
         if let Some(cause) = backoff.and_then(|(outages, request)| outages.backoff_reason(&request))
@@ -311,9 +314,9 @@ impl ChunkSource {
         // full chunk with its own request, so that timings are comparable.
         if let Some(limiter) = limiter.filter(|_| index == 0) {
             if read.is_ok() && is_from_run {
-                limiter.note_untimed();
+                limiter.record_untimed_read();
             } else if is_overloaded || read.is_ok() && len == CHUNK_SIZE {
-                limiter.note(read.is_ok().then(|| began.elapsed()));
+                limiter.record_read_result(read.is_ok().then(|| began.elapsed()));
             }
         }
         if let Some((outages, request)) = outages.filter(|_| !is_overloaded) {
@@ -339,14 +342,17 @@ impl ChunkSource {
             && self.locations.reader.class != ReadPriority::Prefetch
             && self.prefetch_token.is_none()
         {
-            limiter.note_usual(self.began.elapsed());
+            limiter.record_latency(self.began.elapsed());
         }
         Ok(bytes)
     }
 
     /// Returns the table of recent failures and this read's key in it, if the location is on an external server. Other
     /// stores have no backoff.
-    fn outages<'a>(&'a self, location: &'a ReadLocation) -> Option<(&'a Outages, ChunkRead<'a>)> {
+    fn outage_table_for<'a>(
+        &'a self,
+        location: &'a ReadLocation,
+    ) -> Option<(&'a Outages, ChunkRead<'a>)> {
         let request = ChunkRead {
             url: &location.url,
             version: self.locations.version,
@@ -359,36 +365,44 @@ impl ChunkSource {
     }
 
     /// Returns the name of the peer or store that supplied the last read, or `None` if nothing was read.
-    pub fn gave(&self) -> Option<String> {
+    pub fn supplier_name(&self) -> Option<String> {
         if let Some(node) = &*self.supplied_by.lock() {
             return Some(format!("node {node}"));
         }
         let read = self.next.load(Ordering::Relaxed) > 0;
-        let location = self.last().filter(|_| read)?;
+        let location = self.last_read_location().filter(|_| read)?;
         Some(format!("store {}", location.name))
     }
 
-    /// Returns the location that responded last.
-    fn last(&self) -> Option<&ReadLocation> {
-        self.locations.list.get(self.last_index())
+    /// The released name of [`Self::supplier_name`].
+    #[deprecated = "use `supplier_name`"]
+    pub fn gave(&self) -> Option<String> {
+        self.supplier_name()
     }
 
-    fn last_index(&self) -> usize {
+    /// Returns the location that responded last.
+    fn last_read_location(&self) -> Option<&ReadLocation> {
+        self.locations.list.get(self.last_location_index())
+    }
+
+    fn last_location_index(&self) -> usize {
         let last = self.next.load(Ordering::Relaxed).wrapping_sub(1);
         last.checked_rem(self.locations.list.len()).unwrap_or(0)
     }
 
     /// Records that the location that responded last has corrupt data. Repeated reads are recorded only once.
     fn record_damaged(&self) {
-        let last = self.last_index();
+        let last = self.last_location_index();
         let mut damaged = self.damaged.lock();
         if damaged.contains(&last) {
             return;
         }
         damaged.push(last);
-        let Some(location) = self.last() else { return };
+        let Some(location) = self.last_read_location() else {
+            return;
+        };
         self.report_suspect_copy(location);
-        if let Some((outages, request)) = self.outages(location) {
+        if let Some((outages, request)) = self.outage_table_for(location) {
             let error =
                 StoreError::Damaged("the object does not match the image's data".to_owned());
             outages.record(&request, Some(&error));
@@ -408,7 +422,7 @@ impl ChunkSource {
     }
 
     fn should_log(&self, what: &'static str) -> bool {
-        self.plane.data.said.first(self.locations.image, what)
+        self.plane.data.said.should_log(self.locations.image, what)
     }
 }
 
@@ -454,7 +468,10 @@ impl Source for ChunkSource {
     fn keep(&self) -> Keep {
         match *self.supplied_by.lock() {
             Some(_) => self.locations.keep(),
-            None => self.last().map(|last| last.keep).unwrap_or_default(),
+            None => self
+                .last_read_location()
+                .map(|last| last.keep)
+                .unwrap_or_default(),
         }
     }
 
@@ -491,7 +508,7 @@ impl Source for ChunkSource {
                         "a peer returned damaged data"
                     );
                 }
-                let from = self.last();
+                let from = self.last_read_location();
                 tracing::error!(
                     image.id = %image,
                     offset = self.offset,

@@ -117,7 +117,7 @@ impl Body for TrustedBody {
             this.left = 0;
             this.chunks.record_failure(error);
             counters.downloads_broken.add(1);
-            if this.plane.data.said.first(this.image, "broken off") {
+            if this.plane.data.said.should_log(this.image, "broken off") {
                 tracing::error!(image.id = %this.image, %error, "download aborted");
             }
         })?;

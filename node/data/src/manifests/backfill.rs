@@ -19,7 +19,7 @@ use glimpse_registry::{
 };
 use glimpse_store::StoreError;
 
-use super::pass::{algorithm, matches_record, safety_rules, save_manifest};
+use super::pass::{choose_hash_algorithm, matches_record, safety_rules, save_manifest};
 use crate::{
     download::locations::{Locations, ReadLocation},
     plane::DataPlane,
@@ -75,7 +75,7 @@ impl HashBackfill {
             let Ok(pieces) = pieces.map_err(|error| failure = error) else {
                 continue;
             };
-            let algorithm = algorithm(&image, plane.config.api.hashing_algorithm);
+            let algorithm = choose_hash_algorithm(&image, plane.config.api.hashing_algorithm);
             let inspector = || Inspector::new(safety_rules(&image, plane));
             return Ok(Self {
                 location: candidate.clone(),
@@ -126,7 +126,7 @@ impl HashBackfill {
         if !matches_record(&current, current.manifest, length, &digests, self.algorithm) {
             return Err(DATA_MISMATCH);
         }
-        let mut data = ImageData::of(&current);
+        let mut data = ImageData::from_image(&current);
         if data.manifest.is_none() {
             save_manifest(plane, &current, &digests.manifest).await;
             data.manifest = Some(ManifestRef {
@@ -142,7 +142,7 @@ impl HashBackfill {
                 data.os_hash_value = Some(digests.hash);
             }
         }
-        if data != ImageData::of(&current) {
+        if data != ImageData::from_image(&current) {
             let registry = &plane.registry;
             let attributes = current.attributes.clone();
             let set = registry.set_data(current.id, current.version, attributes, data, None);

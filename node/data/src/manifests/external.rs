@@ -113,7 +113,7 @@ async fn read_tables(
 
 /// Writes the manifest computed from `url` to the image's record, with the hashes if a task is adding that location.
 /// `read` is the record from before the computation. Fails if the image's data has changed since.
-pub(crate) async fn record(
+pub(crate) async fn record_manifest(
     plane: &DataPlane,
     read: &Image,
     url: &str,
@@ -146,7 +146,7 @@ pub(crate) async fn record(
         {
             return Err(ManifestError::Lost);
         }
-        let mut data = ImageData::of(&current);
+        let mut data = ImageData::from_image(&current);
         data.manifest = Some(reference);
         if plane.config.locations.do_secure_hash
             && is_being_added(&view, &current).map_err(failed)?

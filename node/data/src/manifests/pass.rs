@@ -62,8 +62,9 @@ impl ManifestPass {
         } = self;
         let locations = Locations::of(image, &plane.stores, &[]);
         if reference.is_none()
-            && !locations.are_near()
-            && let Some(known) = peers::digest_stream::follow_owner(plane, image, progress).await
+            && !locations.is_first_local()
+            && let Some(known) =
+                peers::digest_stream::fetch_manifest_from_owner(plane, image, progress).await
         {
             save_manifest(plane, image, &known.manifest).await;
             return Ok(known);
@@ -78,7 +79,7 @@ impl ManifestPass {
             manifests
                 .rebuilds
                 .first_read_shares
-                .of(owner)
+                .for_project(owner)
                 .acquire_owned()
                 .await
                 .ok()
@@ -87,7 +88,7 @@ impl ManifestPass {
         };
         let permit = permits.acquire().await;
         // While this task waited for the permit, the manifest may have been computed for an image with identical data.
-        if let Some(known) = reference.and_then(|reference| manifests.in_memory(&reference)) {
+        if let Some(known) = reference.and_then(|reference| manifests.get_from_memory(&reference)) {
             return known;
         }
         if let Some(reference) = *reference
@@ -97,7 +98,7 @@ impl ManifestPass {
             return Ok(manifests.insert(ManifestName(reference.name), manifest));
         }
         let length = progress.length();
-        let algorithm = algorithm(image, plane.config.api.hashing_algorithm);
+        let algorithm = choose_hash_algorithm(image, plane.config.api.hashing_algorithm);
         // Stays true only if every location could be read and its data was rejected, as mismatching or unsafe.
         let mut differs = !locations.is_empty();
         let mut unavailable = false;
@@ -108,7 +109,8 @@ impl ManifestPass {
             let read = match stat {
                 Ok(stat) if stat.size == length => {
                     self.log_start();
-                    self.read(&locations, location, &stat, algorithm).await
+                    self.read_location(&locations, location, &stat, algorithm)
+                        .await
                 }
                 Ok(Stat { size, .. }) => Err(anyhow!("{size} bytes instead of {length}")),
                 Err(error) => Err(error.into()),
@@ -126,7 +128,7 @@ impl ManifestPass {
                     // asks this node for it, and would read all the data again if it were missing.
                     save_manifest(plane, image, &digests.manifest).await;
                     if reference.is_none() {
-                        external::record(plane, image, url, &digests, algorithm).await?;
+                        external::record_manifest(plane, image, url, &digests, algorithm).await?;
                     }
                     let (name, _) = digests.manifest.encode();
                     return Ok(manifests.insert(name, digests.manifest));
@@ -139,7 +141,7 @@ impl ManifestPass {
                 // Nothing is known to be wrong with the data.
                 Err(failure) if is_unreachable => {
                     (differs, unavailable) = (false, true);
-                    if plane.data.said.first(image.id, "unreachable location") {
+                    if plane.data.said.should_log(image.id, "unreachable location") {
                         tracing::warn!(
                             image.id = %image.id,
                             store = location.name,
@@ -188,7 +190,7 @@ impl ManifestPass {
     }
 
     /// Reads and hashes an object whose size the caller has checked. The inner error is the inspector's.
-    async fn read(
+    async fn read_location(
         &self,
         locations: &Locations,
         location: &ReadLocation,
@@ -197,9 +199,9 @@ impl ManifestPass {
     ) -> anyhow::Result<Result<Digests, FormatError>> {
         let length = self.progress.length();
         if let Some(data) = &stat.parts {
-            let parts = ranges::read(locations, location, length, data);
-            let failure = match self.consume(location, parts, algorithm).await {
-                Err(failure) if self.is_needed() => failure.to_string(),
+            let parts = ranges::read_in_parallel(locations, location, length, data);
+            let failure = match self.hash_and_cache_stream(location, parts, algorithm).await {
+                Err(failure) if self.is_manifest_needed() => failure.to_string(),
                 read => return read,
             };
             // Fall back to a single request: the object may have changed, or the server may limit concurrent requests.
@@ -215,12 +217,12 @@ impl ManifestPass {
             0 => stream::empty().boxed(),
             _ => location.store.get(&location.url, 0..length).await?,
         };
-        self.consume(location, whole, algorithm).await
+        self.hash_and_cache_stream(location, whole, algorithm).await
     }
 
     /// Consumes a whole object, caching each chunk and publishing its digest to concurrent readers. The inner error
     /// is the inspector's.
-    async fn consume(
+    async fn hash_and_cache_stream(
         &self,
         location: &ReadLocation,
         mut stream: BoxStream<'_, Result<Bytes, StoreError>>,
@@ -316,13 +318,13 @@ impl ManifestPass {
         let length = self.progress.length();
         tracing::info!(image.id = %id, done, of = length, "computing the manifest");
         ensure!(
-            self.is_needed(),
+            self.is_manifest_needed(),
             "the image was deleted or no longer needs the manifest"
         );
         Ok(())
     }
 
-    fn is_needed(&self) -> bool {
+    fn is_manifest_needed(&self) -> bool {
         let current = self.plane.registry.read_local().image(self.image.id);
         !current.is_ok_and(|current| current.is_none_or(|current| current.status == Status::Queued))
     }
@@ -338,7 +340,7 @@ pub(crate) fn safety_rules(image: &Image, plane: &DataPlane) -> InspectionRules 
 }
 
 /// Returns the hash algorithm named in the record if it is supported, and otherwise `configured`.
-pub(crate) fn algorithm(image: &Image, configured: Algorithm) -> Algorithm {
+pub(crate) fn choose_hash_algorithm(image: &Image, configured: Algorithm) -> Algorithm {
     let named = image.os_hash_algo.as_deref();
     named.and_then(Algorithm::parse).unwrap_or(configured)
 }
@@ -433,11 +435,14 @@ mod tests {
     }
 
     #[test]
-    fn data_is_believed_only_if_all_that_the_record_says_agrees() {
+    fn data_must_match_all_recorded_values() {
         let (image, reference) = record();
-        assert_eq!(algorithm(&image, Algorithm::Md5), Algorithm::Sha512);
+        assert_eq!(
+            choose_hash_algorithm(&image, Algorithm::Md5),
+            Algorithm::Sha512
+        );
         let agrees = |image: &Image, reference: ManifestRef| {
-            let algorithm = algorithm(image, Algorithm::Md5);
+            let algorithm = choose_hash_algorithm(image, Algorithm::Md5);
             matches_record(
                 image,
                 Some(reference),

@@ -48,7 +48,10 @@ impl PassProgress {
             let found = !is_last && index < state.found.chunk_count();
             found || state.differs || state.outcome.is_some()
         };
-        let state = state.wait_for(is_ready).await.map_err(|_| gone())?;
+        let state = state
+            .wait_for(is_ready)
+            .await
+            .map_err(|_| stopped_error())?;
         match &state.outcome {
             _ if state.differs => Err(ManifestError::Differs),
             Some(Err(error)) => Err(error.clone()),
@@ -66,8 +69,11 @@ impl PassProgress {
     pub async fn outcome(&self) -> Result<Arc<LoadedManifest>, ManifestError> {
         let mut state = self.state.subscribe();
         let ended = state.wait_for(|state| state.outcome.is_some()).await;
-        let state = ended.map_err(|_| gone())?;
-        state.outcome.clone().unwrap_or_else(|| Err(gone()))
+        let state = ended.map_err(|_| stopped_error())?;
+        state
+            .outcome
+            .clone()
+            .unwrap_or_else(|| Err(stopped_error()))
     }
 
     /// Publishes the digest of the chunk at `index`, which has `len` bytes. A retry from another location starts again
@@ -91,7 +97,7 @@ impl PassProgress {
     }
 }
 
-fn gone() -> ManifestError {
+fn stopped_error() -> ManifestError {
     ManifestError::Task("the computation of the manifest has stopped".into())
 }
 
@@ -155,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_chunk_is_told_at_the_end_and_another_location_must_have_the_same() {
+    fn last_chunk_waits_for_successful_pass() {
         let progress = PassProgress::new(2 * u64::from(CHUNK_SIZE) + 1);
         let poll = |index| progress.chunk(index).now_or_never();
         assert!(poll(0).is_none());

@@ -20,7 +20,7 @@ use crate::plane::DataPlane;
 
 impl Rebuilds {
     /// Starts computing the image's manifest, unless that is under way or in backoff, and returns the progress.
-    fn join(
+    fn join_or_start(
         &self,
         plane: &Arc<DataPlane>,
         image: &Arc<Image>,
@@ -99,13 +99,16 @@ impl PassGuard<'_> {
     fn forget(&self) {
         let rebuilds = &self.pass.plane.data.manifests.rebuilds;
         let mut table = rebuilds.table.lock();
-        if table.get(&self.key).is_some_and(|row| self.owns(row)) {
+        if table
+            .get(&self.key)
+            .is_some_and(|row| self.is_own_entry(row))
+        {
             table.remove(&self.key);
         }
     }
 
     /// Returns whether `row` is the entry of this guard's computation, since a later one may have replaced it.
-    fn owns(&self, row: &Rebuild) -> bool {
+    fn is_own_entry(&self, row: &Rebuild) -> bool {
         Arc::ptr_eq(&row.progress, &self.pass.progress)
     }
 }
@@ -114,7 +117,10 @@ impl Drop for PassGuard<'_> {
     fn drop(&mut self) {
         let rebuilds = &self.pass.plane.data.manifests.rebuilds;
         let mut table = rebuilds.table.lock();
-        if let Some(row) = table.get_mut(&self.key).filter(|row| self.owns(row)) {
+        if let Some(row) = table
+            .get_mut(&self.key)
+            .filter(|row| self.is_own_entry(row))
+        {
             row.failed_at = Some(Instant::now());
         }
         drop(table);
@@ -132,7 +138,7 @@ impl ManifestCache {
     }
 
     /// Returns the image's manifest from memory or disk, or else computes it from the data.
-    pub async fn of(
+    pub async fn get_or_build(
         &self,
         image: &Arc<Image>,
         plane: &Arc<DataPlane>,
@@ -143,23 +149,36 @@ impl ManifestCache {
                 other => return other,
             }
         }
-        let reading = self.rebuilds.join(plane, image)?;
+        let reading = self.rebuilds.join_or_start(plane, image)?;
         reading.outcome().await
+    }
+
+    /// The released name of [`Self::get_or_build`].
+    #[deprecated = "use `get_or_build`"]
+    pub async fn of(
+        &self,
+        image: &Arc<Image>,
+        plane: &Arc<DataPlane>,
+    ) -> Result<Arc<LoadedManifest>, ManifestError> {
+        self.get_or_build(image, plane).await
     }
 
     /// Returns the image's chunk digests for a full download. If the image has neither manifest nor hash, the digests
     /// are streamed during its first read, because there is no recorded hash that the data could fail to match at the
     /// end.
-    pub async fn along(
+    pub async fn digests_for_full_download(
         &self,
         image: &Arc<Image>,
         plane: &Arc<DataPlane>,
     ) -> Result<ChunkDigests, ManifestError> {
         let hashed = image.checksum.is_some() || image.os_hash_value.is_some();
         if image.manifest.is_some() || hashed {
-            return self.of(image, plane).await.map(ChunkDigests::Known);
+            return self
+                .get_or_build(image, plane)
+                .await
+                .map(ChunkDigests::Known);
         }
-        let reading = self.rebuilds.join(plane, image)?;
+        let reading = self.rebuilds.join_or_start(plane, image)?;
         // Wait for the first chunk, so that an immediate failure can still be reported with an HTTP status.
         match reading.chunk(0).await {
             // Two locations returned different data, so stream nothing and wait for the final manifest.
@@ -170,5 +189,15 @@ impl ManifestCache {
             Some(known) => ChunkDigests::Known(known?),
             None => ChunkDigests::Coming(reading),
         })
+    }
+
+    /// The released name of [`Self::digests_for_full_download`].
+    #[deprecated = "use `digests_for_full_download`"]
+    pub async fn along(
+        &self,
+        image: &Arc<Image>,
+        plane: &Arc<DataPlane>,
+    ) -> Result<ChunkDigests, ManifestError> {
+        self.digests_for_full_download(image, plane).await
     }
 }

@@ -18,7 +18,7 @@ pub(super) fn handle_request(plane: &Arc<DataPlane>, wanted: ChunkRequest, from:
     let inventories = &plane.data.peer_inventories;
     if matches!(wanted.effort, Effort::ReadStore { insists: false, .. })
         && let Some(other) = inventories.redirect_target(wanted.name, from)
-        && plane.cache.has_or_gets(wanted.name)
+        && plane.cache.is_cached_or_filling(wanted.name)
     {
         let mut response = Response::new(Body::empty());
         *response.status_mut() = StatusCode::SEE_OTHER;
@@ -31,7 +31,7 @@ pub(super) fn handle_request(plane: &Arc<DataPlane>, wanted: ChunkRequest, from:
 fn chunk_body(plane: &Arc<DataPlane>, wanted: ChunkRequest) -> Body {
     let plane = Arc::clone(plane);
     let chunk = async move {
-        let found = find(&plane, &wanted).await;
+        let found = read_requested_chunk(&plane, &wanted).await;
         let found = found.inspect_err(|error| {
             let error = error.to_string();
             tracing::debug!(chunk = ?wanted.name, error, "cannot serve a chunk to a peer");
@@ -43,7 +43,10 @@ fn chunk_body(plane: &Arc<DataPlane>, wanted: ChunkRequest) -> Body {
     messages::body(stream::once(chunk).filter_map(ready))
 }
 
-async fn find(plane: &Arc<DataPlane>, wanted: &ChunkRequest) -> anyhow::Result<Bytes> {
+async fn read_requested_chunk(
+    plane: &Arc<DataPlane>,
+    wanted: &ChunkRequest,
+) -> anyhow::Result<Bytes> {
     let Effort::ReadStore { image, offset, .. } = wanted.effort else {
         return find_cached(plane, wanted).await;
     };

@@ -143,7 +143,7 @@ pub(crate) async fn fetch_from_owners(
             let result = if left.len() == 0 {
                 pending.next().await
             } else {
-                let turn = pin!(hedge.wait_for_turn(owners.len() - left.len()));
+                let turn = pin!(hedge.wait_for_peer_timeouts(owners.len() - left.len()));
                 let Either::Left((result, _)) = select(pending.next(), turn).await else {
                     continue;
                 };
@@ -204,7 +204,7 @@ pub(crate) async fn fetch_from_holders(
         nodes.extend(cluster.owners(&image.0).into_iter().next());
     }
     let inventories = &plane.data.peer_inventories;
-    let mut holders = inventories.peers_with(plane, wanted.name).await;
+    let mut holders = inventories.peers_caching_chunk(plane, wanted.name).await;
     holders.retain(|node| !nodes.contains(node));
     nodes.extend(holders);
     nodes.truncate(MAX_PEERS_ASKED);
@@ -334,7 +334,7 @@ pub(super) async fn find_cached(plane: &DataPlane, wanted: &ChunkRequest) -> any
     }
     let is_available = match wanted.effort {
         Effort::CachedOnly => cache.count_held(&[name]) > 0,
-        Effort::AwaitFetch | Effort::ReadStore { .. } => cache.has_or_gets(name),
+        Effort::AwaitFetch | Effort::ReadStore { .. } => cache.is_cached_or_filling(name),
     };
     ensure!(is_available, "the chunk is not cached");
     let source = Arc::new(CacheOnlySource {
@@ -371,7 +371,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_asked_for_is_read_as_it_was_written() {
+    fn chunk_request_round_trips_through_uri() {
         let image = ImageId([7; 16]);
         let offset = 1 << 40;
         for effort in [

@@ -60,7 +60,7 @@ impl DigestMessage {
 
 /// Asks the peer chosen for this image to compute its manifest, and forwards the chunk digests to `progress`. Returns
 /// `None` if this node is the chosen one or no peer succeeds.
-pub(crate) async fn follow_owner(
+pub(crate) async fn fetch_manifest_from_owner(
     plane: &DataPlane,
     image: &Image,
     progress: &PassProgress,
@@ -71,7 +71,7 @@ pub(crate) async fn follow_owner(
         let received = receive_digests(cluster, &node, image.id, progress).await;
         cluster.record_response(&node, received.as_ref().err());
         let followed = match received {
-            Ok(Some((found, name))) => check(plane, image.id, found, name).await,
+            Ok(Some((found, name))) => verify_peer_manifest(plane, image.id, found, name).await,
             Ok(None) => Err(anyhow!("the peer could not read the image")),
             // The peer is unreachable, so ask the next one.
             Err(_) => continue,
@@ -126,7 +126,7 @@ async fn receive_digests(
 }
 
 /// Accepts a peer's manifest only if it matches the digest in the registry. A peer's claim alone is not trusted.
-async fn check(
+async fn verify_peer_manifest(
     plane: &DataPlane,
     id: ImageId,
     found: Manifest,
@@ -142,7 +142,7 @@ async fn check(
     Ok(plane.data.manifests.insert(name, found))
 }
 
-/// Returns a response body that streams an image's chunk digests to a peer's [`follow_owner`]. The stream ends early if
+/// Returns a response body that streams an image's chunk digests to a peer's [`fetch_manifest_from_owner`]. The stream ends early if
 /// this node cannot read the image.
 pub(crate) fn serve_digests(plane: &Arc<DataPlane>, id: ImageId) -> Body {
     let (sender, mut receiver) = mpsc::channel(MAX_QUEUED_MESSAGES);
@@ -163,7 +163,11 @@ async fn send_digests(
 ) -> anyhow::Result<()> {
     let image = plane.registry.read().await?.image(id)?;
     let image = image.context("there is no such image")?;
-    let digests = plane.data.manifests.along(&image, plane).await?;
+    let digests = plane
+        .data
+        .manifests
+        .digests_for_full_download(&image, plane)
+        .await?;
     let mut index = 0;
     while digests.chunk_len(index) > 0 {
         let message = DigestMessage::Chunk(digests.chunk(index).await?);
@@ -183,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_told_is_understood_and_zeros_take_a_byte() {
+    fn digest_messages_round_trip() {
         let name = [9; 32];
         for original in [
             DigestMessage::Chunk(ChunkRef::Zero),

@@ -19,7 +19,11 @@ const MAX_FILTER_BYTES: usize = 256 << 20;
 
 impl PeerInventories {
     /// Returns the peers whose Bloom filters list a chunk as cached. Refreshes stale filters in the background.
-    pub(super) async fn peers_with(&self, plane: &Arc<DataPlane>, name: ChunkName) -> Vec<Peer> {
+    pub(super) async fn peers_caching_chunk(
+        &self,
+        plane: &Arc<DataPlane>,
+        name: ChunkName,
+    ) -> Vec<Peer> {
         let Some(cluster) = &plane.cluster else {
             return Vec::new();
         };

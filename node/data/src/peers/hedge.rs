@@ -45,7 +45,10 @@ impl HedgeTimer {
 
     /// Returns how long to wait for the first peer that is asked for the chunk. The wait doubles for each further peer.
     pub(super) fn timeout(&self) -> Duration {
-        let latency = self.limiter.as_ref().and_then(|limiter| limiter.usual());
+        let latency = self
+            .limiter
+            .as_ref()
+            .and_then(|limiter| limiter.average_latency());
         let latency = latency.unwrap_or(self.min_timeout);
         self.min_timeout.max(latency.saturating_mul(LATE_FACTOR))
     }
@@ -68,15 +71,15 @@ impl HedgeTimer {
     }
 
     /// Waits until `late` peers have timed out, at which point the next node should read the chunk.
-    pub(crate) async fn wait_for_turn(&self, late: usize) {
-        while self.count_late() < late {
+    pub(crate) async fn wait_for_peer_timeouts(&self, late: usize) {
+        while self.count_timed_out_peers() < late {
             sleep(self.min_timeout / CHECKS_PER_TIMEOUT).await;
         }
     }
 
     /// Returns how many peers have timed out. Each peer's timeout starts when the previous one expires, so that a drop
     /// in the store's latency does not expire them all at once.
-    fn count_late(&self) -> usize {
+    fn count_timed_out_peers(&self) -> usize {
         let (late, since) = &mut *self.late.lock();
         let times = u32::try_from(*late).map_or(u32::MAX, |late| 2_u32.saturating_pow(late));
         if since.elapsed() >= self.timeout().saturating_mul(times) {
@@ -92,32 +95,36 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    async fn turns(hedge: &HedgeTimer) -> [u64; 3] {
+    async fn hedge_start_times(hedge: &HedgeTimer) -> [u64; 3] {
         let mut turns = [0; 3];
         let asked = Instant::now();
         for (late, turn) in turns.iter_mut().enumerate() {
-            hedge.wait_for_turn(late + 1).await;
+            hedge.wait_for_peer_timeouts(late + 1).await;
             *turn = asked.elapsed().as_secs();
         }
         turns
     }
 
     #[tokio::test(start_paused = true)]
-    async fn each_in_line_has_twice_the_time_of_the_one_before_and_a_slow_store_gives_more() {
+    async fn hedge_timeout_doubles_for_each_peer() {
         let limiter = ReadLimiter::new(1);
         let hedge = || HedgeTimer::new(Some(Arc::clone(&limiter)), SECOND);
-        assert_eq!(turns(&hedge()).await, [8, 24, 56], "nothing is known");
-        limiter.note_usual(SECOND / 100);
-        assert_eq!(turns(&hedge()).await, [1, 3, 7]);
+        assert_eq!(
+            hedge_start_times(&hedge()).await,
+            [8, 24, 56],
+            "nothing is known"
+        );
+        limiter.record_latency(SECOND / 100);
+        assert_eq!(hedge_start_times(&hedge()).await, [1, 3, 7]);
         for _ in 0..100 {
-            limiter.note_usual(5 * SECOND);
+            limiter.record_latency(5 * SECOND);
         }
-        let slow = turns(&hedge()).await;
+        let slow = hedge_start_times(&hedge()).await;
         assert!(slow[0] >= 39 && slow[2] >= 7 * 39, "{slow:?}");
     }
 
     #[tokio::test]
-    async fn only_the_first_who_has_not_answered_is_blamed() {
+    async fn only_oldest_pending_peer_counts_as_slow() {
         let hedge = HedgeTimer::new(None, SECOND);
         let node = |raft_id| Peer {
             raft_id,
@@ -133,13 +140,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_becomes_known_meanwhile_counts_and_leaves_each_its_time() {
+    async fn hedge_timeout_follows_latency_changes() {
         let limiter = ReadLimiter::new(1);
         let hedge = HedgeTimer::new(Some(Arc::clone(&limiter)), SECOND);
         let known = async {
             sleep(5 * SECOND - SECOND / 100).await;
-            limiter.note_usual(SECOND / 100);
+            limiter.record_latency(SECOND / 100);
         };
-        assert_eq!(tokio::join!(turns(&hedge), known).0, [5, 7, 11]);
+        assert_eq!(tokio::join!(hedge_start_times(&hedge), known).0, [5, 7, 11]);
     }
 }

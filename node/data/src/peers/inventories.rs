@@ -58,7 +58,7 @@ impl BloomFilter {
     pub(super) fn from_digests(names: &[ChunkName]) -> Self {
         let mut bytes = vec![0_u8; (names.len() * BITS_PER_CHUNK).div_ceil(8)];
         for name in names {
-            for (byte, bit) in bits(*name, bytes.len()) {
+            for (byte, bit) in bloom_bit_positions(*name, bytes.len()) {
                 bytes[byte] |= bit;
             }
         }
@@ -66,14 +66,14 @@ impl BloomFilter {
     }
 
     pub(super) fn contains(&self, name: ChunkName) -> bool {
-        let mut bits = bits(name, self.0.len());
+        let mut bits = bloom_bit_positions(name, self.0.len());
         !self.0.is_empty() && bits.all(|(byte, bit)| self.0[byte] & bit != 0)
     }
 }
 
 /// Returns the byte index and mask of each bit that a digest sets in a filter of `bytes` bytes. The digest is already a
 /// hash, so its parts are used directly.
-fn bits(name: ChunkName, bytes: usize) -> impl Iterator<Item = (usize, u8)> {
+fn bloom_bit_positions(name: ChunkName, bytes: usize) -> impl Iterator<Item = (usize, u8)> {
     let bits = (bytes as u64 * 8).max(1);
     (0..HASH_COUNT).map(move |at| {
         let (parts, _) = name.0.as_chunks::<8>();
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_held_is_always_found_and_little_else() {
+    fn bloom_filter_has_no_false_negatives() {
         let name = |number: u32| ChunkName::of([number.to_le_bytes()]);
         let held: Vec<ChunkName> = (0..10_000).map(name).collect();
         let filter = BloomFilter::from_digests(&held);
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn who_wants_what_many_got_is_sent_to_one_of_those_and_none_gets_many() {
+    fn redirects_spread_over_earlier_requesters() {
         let holders = PeerInventories::default();
         let name = ChunkName([1; 32]);
         let mut children = HashMap::new();

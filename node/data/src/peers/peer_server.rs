@@ -35,10 +35,10 @@ async fn serve_data(
         let part = percent_decode_str(parts.next()?).decode_utf8().ok()?;
         Some(part.into_owned())
     };
-    let kind = next().ok_or_else(unknown)?;
+    let kind = next().ok_or_else(unsupported_request_error)?;
     if kind == "chunks" {
         let wanted = ChunkRequest::parse(std::iter::from_fn(next));
-        let wanted = wanted.ok_or_else(unknown)?;
+        let wanted = wanted.ok_or_else(unsupported_request_error)?;
         return Ok(chunk_server::handle_request(plane, wanted, from));
     }
     if kind == "holdings" {
@@ -46,24 +46,24 @@ async fn serve_data(
         return Ok(Response::new(filter.into()));
     }
     if kind == "import-report" {
-        return Ok(json(StatusCode::OK, &reports::local_imports(plane)));
+        return Ok(json(StatusCode::OK, &reports::local_import_report(plane)));
     }
-    let name = next().ok_or_else(unknown)?;
+    let name = next().ok_or_else(unsupported_request_error)?;
     match kind.as_str() {
         "image-reports" => {
-            let image = name.parse().map_err(|_| unknown())?;
-            let report = reports::local_image(plane, image).await;
+            let image = name.parse().map_err(|_| unsupported_request_error())?;
+            let report = reports::local_image_report(plane, image).await;
             return Ok(json(StatusCode::OK, &report));
         }
         "manifests" => return serve_manifest(plane, &name).await,
         "readings" => {
-            let image = name.parse().map_err(|_| unknown())?;
+            let image = name.parse().map_err(|_| unsupported_request_error())?;
             return Ok(Response::new(serve_digests(plane, image)));
         }
         _ => {}
     }
     let named = plane.stores.get(&name).ok_or(StoreError::NotFound)?;
-    let what = next().ok_or_else(unknown)?;
+    let what = next().ok_or_else(unsupported_request_error)?;
     if let ("keys", Ok(id)) = (kind.as_str(), what.parse())
         && (is_key_in_use(plane, named, id, from).await? || !plane.quarantine(named, id).await?)
     {
@@ -98,7 +98,7 @@ async fn is_key_in_use(
     view.and_then(check).map_err(StoreError::unavailable)
 }
 
-fn unknown() -> StoreError {
+fn unsupported_request_error() -> StoreError {
     StoreError::Unsupported("the peer does not support this request")
 }
 
@@ -119,7 +119,7 @@ pub async fn serve_store(
                 let (from, to) = query.split_once('-')?;
                 Some(from.parse::<u64>().ok()?..to.parse::<u64>().ok()?)
             });
-            let range = range.ok_or_else(unknown)?;
+            let range = range.ok_or_else(unsupported_request_error)?;
             let length = range.end.saturating_sub(range.start);
             headers.insert(header::CONTENT_LENGTH, length.into());
             *response.body_mut() = Body::from_stream(store.get(what, range).await?);
@@ -136,7 +136,7 @@ pub async fn serve_store(
             is_stored.then_some(()).ok_or(StoreError::NotFound)?;
         }
         ("keys", &Method::DELETE) => drop(objects::remove_key(named, what).await?),
-        _ => return Err(unknown()),
+        _ => return Err(unsupported_request_error()),
     }
     Ok(response)
 }

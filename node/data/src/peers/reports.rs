@@ -61,8 +61,8 @@ pub async fn image_on_all_nodes(
     id: ImageId,
 ) -> Vec<NodeReport<ImageReport>> {
     let path = format!("/image-reports/{id}");
-    let peers = ask_peers::<ImageReport>(plane, &path);
-    let (own, mut all) = tokio::join!(local_image(plane, id), peers);
+    let peers = collect_peer_reports::<ImageReport>(plane, &path);
+    let (own, mut all) = tokio::join!(local_image_report(plane, id), peers);
     all.push((plane.config.node.name.clone(), Ok(own)));
     all.sort_by(|a, b| a.0.cmp(&b.0));
     all
@@ -70,12 +70,15 @@ pub async fn image_on_all_nodes(
 
 /// Returns the progress of the imports on this node and on the peers that respond.
 pub async fn imports_on_all_nodes(plane: &DataPlane) -> ImportReport {
-    let peers = ask_peers::<ImportReport>(plane, "/import-report").await;
+    let peers = collect_peer_reports::<ImportReport>(plane, "/import-report").await;
     let reports = peers.into_iter().filter_map(|(_, report)| report.ok());
-    reports.flatten().chain(local_imports(plane)).collect()
+    reports
+        .flatten()
+        .chain(local_import_report(plane))
+        .collect()
 }
 
-pub(super) async fn local_image(plane: &Arc<DataPlane>, id: ImageId) -> ImageReport {
+pub(super) async fn local_image_report(plane: &Arc<DataPlane>, id: ImageId) -> ImageReport {
     let stats = plane.data.cached.stats_of(id);
     let plane = Arc::clone(plane);
     let runs = tokio::task::spawn_blocking(move || {
@@ -93,7 +96,7 @@ pub(super) async fn local_image(plane: &Arc<DataPlane>, id: ImageId) -> ImageRep
     }
 }
 
-pub(super) fn local_imports(plane: &DataPlane) -> ImportReport {
+pub(super) fn local_import_report(plane: &DataPlane) -> ImportReport {
     let jobs = &plane.data.jobs;
     let mut report: ImportReport = (jobs.callers.lock().keys())
         .map(|id| (id.to_string(), ImportProgress::default()))
@@ -108,15 +111,18 @@ pub(super) fn local_imports(plane: &DataPlane) -> ImportReport {
     report
 }
 
-async fn ask_peers<T: DeserializeOwned>(plane: &DataPlane, path: &str) -> Vec<NodeReport<T>> {
+async fn collect_peer_reports<T: DeserializeOwned>(
+    plane: &DataPlane,
+    path: &str,
+) -> Vec<NodeReport<T>> {
     let Some(cluster) = &plane.cluster else {
         return Vec::new();
     };
     let peers = cluster.others(None).into_iter();
-    join_all(peers.map(|peer| ask_peer(cluster, peer, path))).await
+    join_all(peers.map(|peer| fetch_report_with_timeout(cluster, peer, path))).await
 }
 
-async fn ask_peer<T: DeserializeOwned>(
+async fn fetch_report_with_timeout<T: DeserializeOwned>(
     cluster: &Arc<Cluster>,
     peer: Peer,
     path: &str,

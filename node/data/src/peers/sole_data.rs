@@ -77,7 +77,7 @@ pub async fn images_only_on(
         unknown: BTreeMap::new(),
     };
     for page in view.pages(PAGE) {
-        check.add(page?).await;
+        check.check_images(page?).await;
         tokio::task::yield_now().await;
     }
     drop(view);
@@ -91,7 +91,7 @@ pub async fn images_only_on(
             break;
         }
         checked_until = view.time();
-        check.add(changed).await;
+        check.check_images(changed).await;
     }
     log_images(node, &check.found, "only one node has these images");
     log_images(
@@ -144,14 +144,19 @@ struct Check<'a> {
 
 impl Check<'_> {
     /// Checks `images`, and replaces any earlier result for them.
-    async fn add(&mut self, images: Vec<Arc<Image>>) {
+    async fn check_images(&mut self, images: Vec<Arc<Image>>) {
         let mut proofs = Vec::new();
         for image in images {
             self.found.remove(&image.id);
             self.unknown.remove(&image.id);
             let is_recorded = image.copies().any(|copy| self.may_be_on_node(&copy));
             if is_recorded || image.copies().any(|copy| self.has_holder_left(&copy)) {
-                proofs.push(prove(self.stores, self.node, image, is_recorded));
+                proofs.push(prove_copy_elsewhere(
+                    self.stores,
+                    self.node,
+                    image,
+                    is_recorded,
+                ));
             }
         }
         let mut proofs = stream::iter(proofs).buffer_unordered(CONCURRENT_CHECKS);
@@ -180,7 +185,7 @@ impl Check<'_> {
 }
 
 /// Proves that `image` loses nothing with `node`. If no copy `is_recorded` there, it is enough that the node has no file.
-async fn prove(
+async fn prove_copy_elsewhere(
     stores: &Stores,
     node: &str,
     image: Arc<Image>,

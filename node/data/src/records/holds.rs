@@ -67,7 +67,7 @@ impl Hold {
             manifest,
         };
         let note = serde_json::to_string(&hold).ok();
-        registry.put_note(&hold.key(), note).await?;
+        registry.put_note(&hold.registry_key(), note).await?;
         Ok(hold)
     }
 
@@ -77,7 +77,7 @@ impl Hold {
         self.project.as_deref()
     }
 
-    fn key(&self) -> String {
+    fn registry_key(&self) -> String {
         format!("{PREFIX}{}/{}", self.image, self.token)
     }
 
@@ -104,7 +104,7 @@ impl Hold {
                 os_hash_value: None,
                 created_at: Timestamp::default(),
                 updated_at: Timestamp::default(),
-                locations: view.leaving(self.image)?,
+                locations: view.copies_pending_deletion(self.image)?,
                 manifest: Some(self.manifest),
                 upload: None,
                 import: None,
@@ -115,7 +115,7 @@ impl Hold {
     }
 }
 
-fn under(view: &View, prefix: &str) -> Result<Vec<Hold>> {
+fn load_holds_with_prefix(view: &View, prefix: &str) -> Result<Vec<Hold>> {
     let notes = view.notes_under(prefix, usize::MAX)?.into_iter();
     Ok(notes
         .filter_map(|(_, note)| serde_json::from_str(&note).ok())
@@ -124,12 +124,12 @@ fn under(view: &View, prefix: &str) -> Result<Vec<Hold>> {
 
 /// Returns the holds on all images, including expired ones that have not been removed yet.
 pub fn all(view: &View) -> Result<Vec<Hold>> {
-    under(view, PREFIX)
+    load_holds_with_prefix(view, PREFIX)
 }
 
 /// Returns the holds on an image that are still valid at `time`.
 pub fn valid_at(view: &View, image: ImageId, time: Timestamp) -> Result<Vec<Hold>> {
-    let mut holds = under(view, &format!("{PREFIX}{image}/"))?;
+    let mut holds = load_holds_with_prefix(view, &format!("{PREFIX}{image}/"))?;
     holds.retain(|hold| hold.until > time);
     Ok(holds)
 }
@@ -180,7 +180,7 @@ pub fn held_images(view: &View, now: Timestamp) -> Result<Vec<HeldImage>> {
 pub async fn end(registry: &Registry, image: ImageId) -> Result<usize> {
     let holds = valid_at(&registry.read().await?, image, registry.clock())?;
     for hold in &holds {
-        registry.put_note(&hold.key(), None).await?;
+        registry.put_note(&hold.registry_key(), None).await?;
     }
     Ok(holds.len())
 }
@@ -190,7 +190,7 @@ pub async fn forget_expired(registry: &Registry, ttl: Duration) -> Result<()> {
     let mut expired = all(&registry.read_local())?;
     expired.retain(|hold| ttl.is_zero() || hold.until <= registry.clock());
     for hold in expired.iter().take(MAX_REMOVALS_PER_STEP) {
-        registry.put_note(&hold.key(), None).await?;
+        registry.put_note(&hold.registry_key(), None).await?;
     }
     Ok(())
 }

@@ -123,9 +123,9 @@ pub async fn queue_key_deletion(
     token.iter_mut().for_each(|token| token.set_sensitive(true));
     let token = to_delete.token.insert(Arc::new(token));
     let _guard = tokens.record_lock.lock().await;
-    if has_room(services, image)? {
+    if has_queue_capacity(services, image)? {
         let note = serde_json::to_string(&pending).ok();
-        match registry.put_note(&key(image.id), note).await {
+        match registry.put_note(&registry_key(image.id), note).await {
             Ok(()) => drop(tokens.by_image.lock().insert(image.id, Arc::clone(token))),
             Err(Error::Rejected(Rejection::NodeTooOld)) => {}
             Err(error) => return Err(error),
@@ -138,7 +138,7 @@ pub async fn queue_key_deletion(
 
 /// Returns true if the image's project may queue another key deletion. It must have fewer queued than there are free
 /// slots, so one project gets at most half of the queue, and the next at most half of the rest.
-fn has_room(services: &Services, image: &Image) -> Result<bool, Error> {
+fn has_queue_capacity(services: &Services, image: &Image) -> Result<bool, Error> {
     let mut all_pending = pending_key_deletions(&services.registry.read_local())?;
     all_pending.remove(&image.id);
     let own = all_pending
@@ -163,7 +163,7 @@ impl KeyToDelete {
             return;
         };
         let defer = || {
-            if !matches!(services.registry.has_note(&key(image)), Ok(true)) {
+            if !matches!(services.registry.has_note(&registry_key(image)), Ok(true)) {
                 tracing::warn!(
                     image.id = %image,
                     %secret,
@@ -175,7 +175,7 @@ impl KeyToDelete {
         if !matches!(services.registry.image_local(image), Ok(None)) {
             return defer();
         }
-        let deleted = delete_as(services, secret, Option::as_ref(token)).await;
+        let deleted = delete_key_with_token(services, secret, Option::as_ref(token)).await;
         if let Err(error) = finish_deletion(image, secret, deleted) {
             tracing::warn!(image.id = %image, %secret, %error, "cannot delete the image's encryption key");
             if matches!(error, key_manager::Error::Unavailable(_)) {
@@ -195,7 +195,7 @@ impl KeyToDelete {
 
 /// Deletes a key only if it belongs to the token's project. Without this check, an admin's token would delete any
 /// project's key.
-async fn delete_as(
+async fn delete_key_with_token(
     services: &Services,
     secret: Uuid,
     token: Option<&HeaderValue>,
@@ -219,12 +219,15 @@ impl PendingKeyDeletion {
         let deleted = async {
             // Without a valid user token there is no service catalog to find the key manager in. So a missing endpoint,
             // like a refusal, leads to an attempt with the service account.
-            let refusal = match delete_as(services, secret, manager.tokens.get(image).as_ref())
-                .await
-            {
-                Err(error @ (key_manager::Error::Refused | key_manager::Error::Nowhere)) => error,
-                other => return other,
-            };
+            let refusal =
+                match delete_key_with_token(services, secret, manager.tokens.get(image).as_ref())
+                    .await
+                {
+                    Err(error @ (key_manager::Error::Refused | key_manager::Error::Nowhere)) => {
+                        error
+                    }
+                    other => return other,
+                };
             let Some(own) = manager.own_token().await? else {
                 return Err(refusal);
             };
@@ -262,7 +265,7 @@ fn finish_deletion(
     Ok(())
 }
 
-fn key(image: ImageId) -> String {
+fn registry_key(image: ImageId) -> String {
     format!("{NOTE_PREFIX}{image}")
 }
 
@@ -271,7 +274,7 @@ pub fn pending_key_deletion(
     view: &View,
     image: ImageId,
 ) -> Result<Option<PendingKeyDeletion>, Error> {
-    let note = view.note(&key(image))?;
+    let note = view.note(&registry_key(image))?;
     Ok(note.and_then(|note| serde_json::from_str(&note).ok()))
 }
 
@@ -286,8 +289,11 @@ pub fn pending_key_deletions(view: &View) -> Result<BTreeMap<ImageId, PendingKey
 
 /// Removes the image's pending key deletion and its token, if there is one.
 pub async fn remove_pending_deletion(services: &Services, image: ImageId) -> Result<(), Error> {
-    if services.registry.has_note(&key(image))? {
-        services.registry.put_note(&key(image), None).await?;
+    if services.registry.has_note(&registry_key(image))? {
+        services
+            .registry
+            .put_note(&registry_key(image), None)
+            .await?;
         services.key_manager.tokens.by_image.lock().remove(&image);
     }
     Ok(())
@@ -298,7 +304,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_note_of_an_earlier_program_is_read() {
+    fn older_deletion_record_is_parsed() {
         let pending: PendingKeyDeletion =
             serde_json::from_str(r#"{"secret":"a","since":1,"node":2}"#).unwrap();
         assert_eq!(

@@ -174,7 +174,7 @@ impl ClusteredFileStore {
     }
 
     /// Returns a view that skips `node`'s directory.
-    pub(crate) fn without(&self, node: &str) -> Self {
+    pub(crate) fn excluding_node(&self, node: &str) -> Self {
         Self {
             skipped_node: Some(node.to_owned()),
             ..self.clone()
@@ -183,7 +183,7 @@ impl ClusteredFileStore {
 
     /// Returns whether the object at `url` would still be available without `node`.
     pub async fn is_available_without(&self, node: &str, url: &str) -> Result<bool> {
-        is_found(self.without(node).stat(url).await)
+        is_found(self.excluding_node(node).stat(url).await)
     }
 
     /// Returns whether `node` has an object at `url`, or under `key` in any of its directories.
@@ -426,7 +426,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_means_the_same_on_both_sides() {
+    fn store_errors_round_trip_through_status() {
         for told in [
             StoreError::NotFound,
             StoreError::InUse,

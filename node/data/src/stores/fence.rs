@@ -19,13 +19,13 @@ const MAX_SUCCESSORS: usize = 64;
 
 /// Returns the key of the object that bars a cluster from changing the store. It starts with the nil UUID so that Swift
 /// stores it in one of the image containers.
-fn key(cluster_id: &str) -> String {
+fn fence_key(cluster_id: &str) -> String {
     format!("{}-fence-{cluster_id}", Uuid::nil())
 }
 
 /// Returns the URL of the fence object that bars a cluster from changing the store, if there is one.
 pub async fn find(store: &dyn Store, cluster_id: &str) -> Result<Option<String>> {
-    for url in store.urls(&key(cluster_id))? {
+    for url in store.urls(&fence_key(cluster_id))? {
         match store.stat(&url).await {
             Ok(_) => return Ok(Some(url)),
             Err(StoreError::NotFound) => {}
@@ -36,13 +36,13 @@ pub async fn find(store: &dyn Store, cluster_id: &str) -> Result<Option<String>>
 }
 
 /// Fails if a restore has handed the store from this cluster to another, or if the store cannot be queried.
-pub(super) async fn check(store: &dyn Store, cluster_id: &str) -> Result<()> {
+pub(super) async fn ensure_not_fenced(store: &dyn Store, cluster_id: &str) -> Result<()> {
     match find(store, cluster_id).await? {
         None => Ok(()),
         Some(_) => Err(StoreError::Unavailable(format!(
             "a restore has assigned the store to another cluster; to use it here again, stop that cluster and delete \
              the object {}",
-            key(cluster_id)
+            fence_key(cluster_id)
         ))),
     }
 }
@@ -56,7 +56,9 @@ pub async fn write_fence(store: &dyn Store, old: &str, new: &str) -> Result<()> 
             return Ok(());
         }
         let Some(url) = find(store, &fenced).await? else {
-            let mut writer = store.put(&key(&fenced), Some(new.len() as u64)).await?;
+            let mut writer = store
+                .put(&fence_key(&fenced), Some(new.len() as u64))
+                .await?;
             writer.write(Bytes::from(new.to_owned())).await?;
             return writer.finish().await.map(drop);
         };
@@ -79,7 +81,7 @@ pub(super) struct Fence {
 impl Layer for Fence {
     async fn once<T: Send>(&self, operation: Operation, call: Call<'_, T>) -> Result<T> {
         if matches!(operation, Operation::Put | Operation::Delete) {
-            check(self.driver.as_ref(), &self.cluster_id).await?;
+            ensure_not_fenced(self.driver.as_ref(), &self.cluster_id).await?;
         }
         call.await
     }

@@ -48,7 +48,9 @@ pub async fn watch(named: NamedStore) {
     } = named;
     loop {
         let failure = match probe(store.as_ref(), health.timeout).await {
-            Ok(()) => fence::check(store.as_ref(), &health.cluster_id).await.err(),
+            Ok(()) => fence::ensure_not_fenced(store.as_ref(), &health.cluster_id)
+                .await
+                .err(),
             Err(error) => Some(error),
         };
         if failure.is_none() {

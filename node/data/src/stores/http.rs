@@ -56,25 +56,27 @@ struct OpenResponses(Mutex<Vec<(String, Fetch)>>);
 
 impl OpenResponses {
     /// Takes the open response for `url` that stopped closest before `range`, and advances it to that range.
-    fn take(&self, url: &str, range: &Range<u64>) -> Option<Fetch> {
+    fn take_open_response(&self, url: &str, range: &Range<u64>) -> Option<Fetch> {
         let mut responses = self.0.lock();
         let before = responses
             .iter()
             .enumerate()
             .filter_map(|(index, (open_url, fetch))| {
                 let at = fetch
-                    .rest()
+                    .reusable_offset()
                     .filter(|at| open_url == url && *at <= range.start)?;
                 Some((at, index))
             });
         let (_, index) = before.max()?;
         let (_, mut fetch) = responses.remove(index);
         drop(responses);
-        fetch.go_on(range).then_some(fetch)
+        fetch.reuse_for_range(range).then_some(fetch)
     }
 
-    fn keep(self: Arc<Self>, url: String, fetch: Fetch) {
-        let Some(at) = fetch.rest() else { return };
+    fn keep_open_response(self: Arc<Self>, url: String, fetch: Fetch) {
+        let Some(at) = fetch.reusable_offset() else {
+            return;
+        };
         let mut responses = self.0.lock();
         if responses.len() >= MAX_OPEN_RESPONSES {
             responses.remove(0);
@@ -83,8 +85,9 @@ impl OpenResponses {
         drop(responses);
         tokio::spawn(async move {
             tokio::time::sleep(OPEN_RESPONSE_TTL).await;
-            let is_unused =
-                |(open_url, fetch): &(String, Fetch)| *open_url == url && fetch.rest() == Some(at);
+            let is_unused = |(open_url, fetch): &(String, Fetch)| {
+                *open_url == url && fetch.reusable_offset() == Some(at)
+            };
             self.0.lock().retain(|response| !is_unused(response));
         });
     }
@@ -109,7 +112,7 @@ impl Fetcher for HttpFetcher {
         range: Range<u64>,
         data: Option<&str>,
     ) -> Result<BoxStream<'static, Result<Bytes, StoreError>>, StoreError> {
-        let fetch = match self.open_responses.take(url, &range) {
+        let fetch = match self.open_responses.take_open_response(url, &range) {
             Some(fetch) => fetch,
             None => {
                 let fetch = self
@@ -118,7 +121,7 @@ impl Fetcher for HttpFetcher {
                 fetch.await.map_err(|error| to_store_error(url, error))?
             }
         };
-        if data.is_some_and(|data| !fetch.head().is_of(data)) {
+        if data.is_some_and(|data| !fetch.head().matches_validator(data)) {
             return Err(StoreError::changed());
         }
         let reading = (fetch, url.to_owned(), Arc::clone(&self.open_responses));
@@ -126,7 +129,7 @@ impl Fetcher for HttpFetcher {
             match fetch.next().await {
                 Ok(Some(bytes)) => Ok(Some((bytes, (fetch, url, responses)))),
                 Ok(None) => {
-                    responses.keep(url, fetch);
+                    responses.keep_open_response(url, fetch);
                     Ok(None)
                 }
                 Err(error) => Err(to_store_error(&url, error)),

@@ -39,12 +39,16 @@ pub(super) struct LateDeletes {
 }
 
 /// Parses the time until which an unanswered delete may still take effect. Returns `None` if that time has passed.
-fn open_until(registry: &Registry, note: &str) -> Option<Timestamp> {
+fn parse_unexpired_deadline(registry: &Registry, note: &str) -> Option<Timestamp> {
     let until = note.parse().ok().map(Timestamp);
     until.filter(|until| *until > registry.clock())
 }
 
-async fn record(registry: &Registry, key: &str, until: Option<Timestamp>) -> Result<(), Error> {
+async fn save_delete_deadline(
+    registry: &Registry,
+    key: &str,
+    until: Option<Timestamp>,
+) -> Result<(), Error> {
     let note = until.map(|until| until.0.to_string());
     match registry.put_note(key, note).await {
         // A node is too old for this kind of record. Such nodes never replace objects, so the record is not needed.
@@ -59,8 +63,8 @@ pub async fn forget_expired(registry: &Registry) -> Result<(), Error> {
         .read_local()
         .notes_under(PREFIX, MAX_NOTES_PER_STEP)?;
     for (rest, note) in notes {
-        if open_until(registry, &note).is_none() {
-            record(registry, &format!("{PREFIX}{rest}"), None).await?;
+        if parse_unexpired_deadline(registry, &note).is_none() {
+            save_delete_deadline(registry, &format!("{PREFIX}{rest}"), None).await?;
         }
     }
     Ok(())
@@ -69,7 +73,7 @@ pub async fn forget_expired(registry: &Registry) -> Result<(), Error> {
 impl LateDeletes {
     /// Returns the registry and the key under which to record a delete of the object `name`. Returns `None` unless
     /// `name` is the ID of an image that exists, since only such an image can get a new object.
-    fn note_for(&self, name: &str) -> Option<(&Registry, String)> {
+    fn registry_key_for(&self, name: &str) -> Option<(&Registry, String)> {
         let registry = self.registry.get().filter(|_| !self.window.is_zero())?;
         let id: ImageId = name.parse().ok()?;
         let exists = !matches!(registry.image_local(id), Ok(None));
@@ -80,7 +84,7 @@ impl LateDeletes {
 fn blocked_until(registry: &Registry, key: &str) -> Result<Option<Timestamp>> {
     let note = registry.read_local().note(key);
     let note = note.map_err(StoreError::unavailable)?;
-    Ok(note.and_then(|note| open_until(registry, &note)))
+    Ok(note.and_then(|note| parse_unexpired_deadline(registry, &note)))
 }
 
 #[async_trait]
@@ -90,7 +94,7 @@ impl Layer for LateDeletes {
         key: &str,
         call: &(dyn Fn() -> Call<'a, Box<dyn Write>> + Sync),
     ) -> Result<Box<dyn Write>> {
-        if let Some((registry, note)) = self.note_for(key)
+        if let Some((registry, note)) = self.registry_key_for(key)
             && let Some(until) = blocked_until(registry, &note)?
         {
             return Err(StoreError::Unavailable(format!(
@@ -103,13 +107,14 @@ impl Layer for LateDeletes {
     }
 
     async fn delete<'a>(&self, url: &str, call: &(dyn Fn() -> Call<'a, ()> + Sync)) -> Result<()> {
-        let Some((registry, note)) = url.rsplit('/').find_map(|name| self.note_for(name)) else {
+        let Some((registry, note)) = url.rsplit('/').find_map(|name| self.registry_key_for(name))
+        else {
             return call().await;
         };
         let earlier = blocked_until(registry, &note)?;
         let from_now = || Some(registry.clock().plus(self.window));
         let begun = from_now();
-        let recorded = record(registry, &note, begun).await;
+        let recorded = save_delete_deadline(registry, &note, begun).await;
         recorded.map_err(StoreError::unavailable)?;
         let deleted = call().await;
         // Block uploads for a full window if this delete got no response. If it did, keep any block set by another
@@ -119,7 +124,7 @@ impl Layer for LateDeletes {
             Ok(()) | Err(_) if blocked_until(registry, &note)? > begun => return deleted,
             Ok(()) | Err(_) => earlier,
         };
-        if let Err(error) = record(registry, &note, until).await {
+        if let Err(error) = save_delete_deadline(registry, &note, until).await {
             tracing::warn!(store = self.store, note, %error, "the outcome of a delete was not recorded");
         }
         deleted
@@ -152,7 +157,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_node_writes_under_a_key_while_an_unanswered_delete_may_still_take_it() {
+    async fn unanswered_delete_blocks_uploads_to_key() {
         let rig = Fixture::open();
         let registry = &rig.services.registry;
         let files = &rig.services.stores.get("local").unwrap().store;

@@ -28,7 +28,7 @@ pub async fn repair_and_save(plane: &DataPlane, image: Arc<Image>) -> Arc<Image>
         return repaired;
     }
     let attributes = repaired.attributes.clone();
-    let data = ImageData::of(&repaired);
+    let data = ImageData::from_image(&repaired);
     let registry = &plane.registry;
     // Box the future, since otherwise this rare path would enlarge the future of every request.
     match Box::pin(registry.set_data(image.id, image.version, attributes, data, None)).await {

@@ -99,10 +99,16 @@ impl NamedStore {
 
     /// Returns a driver that looks for a location's object only on other nodes. Returns `None` unless another node
     /// wrote the object and the location is not restricted to that node's disk.
-    pub fn away(&self, location: &Location) -> Option<Arc<dyn Store>> {
+    pub fn peer_only_driver(&self, location: &Location) -> Option<Arc<dyn Store>> {
         let (all, node) = self.elsewhere.as_ref().zip(location.holder())?;
         let away = all.without_local(node).filter(|_| !location.is_exact())?;
         Some(Arc::new(away))
+    }
+
+    /// The released name of [`Self::peer_only_driver`].
+    #[deprecated = "use `peer_only_driver`"]
+    pub fn away(&self, location: &Location) -> Option<Arc<dyn Store>> {
+        self.peer_only_driver(location)
     }
 
     /// Returns the cache tiers that receive the data at a location.
@@ -115,12 +121,18 @@ impl NamedStore {
     }
 
     /// Returns the driver to use for reading a location, based on which node holds the data.
-    pub fn of(&self, location: &Location) -> Arc<dyn Store> {
+    pub fn driver_for(&self, location: &Location) -> Arc<dyn Store> {
         match (&self.elsewhere, location.holder()) {
             (Some(all), Some(node)) if location.is_exact() => all.part_of(node),
             (Some(all), Some(node)) => Arc::new(all.held_by(node)),
             _ => Arc::clone(&self.store),
         }
+    }
+
+    /// The released name of [`Self::driver_for`].
+    #[deprecated = "use `driver_for`"]
+    pub fn of(&self, location: &Location) -> Arc<dyn Store> {
+        self.driver_for(location)
     }
 }
 

@@ -208,7 +208,7 @@ mod tests {
     use glimpse_http::error::ApiError;
 
     #[test]
-    fn a_manifest_that_is_not_kept_has_the_status_of_data_that_is_not_and_says_nothing_of_paths() {
+    fn manifest_write_errors_map_to_store_statuses() {
         let text = || "manifest: /data".to_owned();
         for (error, status) in [
             (Error::Full(text()), 413),

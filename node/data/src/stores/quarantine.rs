@@ -71,7 +71,7 @@ pub async fn quarantine_object(
             Err(StoreError::Denied(_)) if store.projects().is_some() => continue,
             Err(error) => return Err(error),
         };
-        match copy(store, &url, size, id, registry.clock()).await {
+        match copy_to_quarantine(store, &url, size, id, registry.clock()).await {
             Ok(key) => {
                 tracing::warn!(
                     image.id = %id,
@@ -97,7 +97,7 @@ pub async fn quarantine_object(
 
 /// Links or copies the object to its quarantine key, and returns that key. The key depends on the content, so a retry on the
 /// same day makes no second copy.
-async fn copy(
+async fn copy_to_quarantine(
     store: &dyn Store,
     url: &str,
     size: u64,

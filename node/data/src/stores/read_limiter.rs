@@ -102,7 +102,7 @@ impl Reader {
 #[derive(Debug)]
 pub struct ReadLimiter {
     permits: Arc<PrioritySemaphore<ReadPolicy>>,
-    /// Limits concurrent prefetches. [`ReadLimiter::room_ahead`] hands out these permits.
+    /// Limits concurrent prefetches. [`ReadLimiter::try_prefetch_permit`] hands out these permits.
     prefetch_permits: Arc<Semaphore>,
 }
 
@@ -113,7 +113,7 @@ struct ReadPolicy {
     /// Counts the permits granted to waiters, to decide when a lower priority class gets its turn.
     grants: usize,
     limit: AdaptiveLimit,
-    /// Moving average of the time to get a chunk, including the wait for a permit. See [`ReadLimiter::usual`].
+    /// Moving average of the time to get a chunk, including the wait for a permit. See [`ReadLimiter::average_latency`].
     average_latency: Option<Duration>,
 }
 
@@ -146,8 +146,14 @@ impl ReadLimiter {
 
     /// Returns a permit to prefetch a chunk before a client asks for it, or `None` if none is free. Hold it until the
     /// chunk has arrived.
-    pub fn room_ahead(&self) -> Option<OwnedSemaphorePermit> {
+    pub fn try_prefetch_permit(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.prefetch_permits).try_acquire_owned().ok()
+    }
+
+    /// The released name of [`Self::try_prefetch_permit`].
+    #[deprecated = "use `try_prefetch_permit`"]
+    pub fn room_ahead(&self) -> Option<OwnedSemaphorePermit> {
+        self.try_prefetch_permit()
     }
 
     /// Waits for a permit.
@@ -160,31 +166,49 @@ impl ReadLimiter {
     }
 
     /// Adapts the concurrency limit to how long a read took. `None` means that the store was unreachable or timed out.
-    pub fn note(self: &Arc<Self>, took: Option<Duration>) {
+    pub fn record_read_result(self: &Arc<Self>, took: Option<Duration>) {
         self.permits.with_policy(|policy, in_use| match took {
             Some(took) => policy.limit.record_read(took, in_use, Instant::now()),
             None => policy.limit.record_failure(),
         });
     }
 
+    /// The released name of [`Self::record_read_result`].
+    #[deprecated = "use `record_read_result`"]
+    pub fn note(self: &Arc<Self>, took: Option<Duration>) {
+        self.record_read_result(took)
+    }
+
     /// Records a successful read whose time says nothing about the store, because it shared a request. Such reads must
     /// raise the limit too, or it would stay low after an outage.
-    pub(crate) fn note_untimed(&self) {
+    pub(crate) fn record_untimed_read(&self) {
         self.permits
             .with_policy(|policy, in_use| policy.limit.record_untimed_read(in_use, Instant::now()));
     }
 
     /// Returns the recent average time to get a chunk, including the wait for a permit.
-    pub fn usual(&self) -> Option<Duration> {
+    pub fn average_latency(&self) -> Option<Duration> {
         self.permits.with_policy(|policy, _| policy.average_latency)
     }
 
+    /// The released name of [`Self::average_latency`].
+    #[deprecated = "use `average_latency`"]
+    pub fn usual(&self) -> Option<Duration> {
+        self.average_latency()
+    }
+
     /// Adds a sample to the average time to get a chunk.
-    pub fn note_usual(&self, waited: Duration) {
+    pub fn record_latency(&self, waited: Duration) {
         self.permits.with_policy(|policy, _| {
             let average = policy.average_latency.get_or_insert(waited);
             *average = *average - *average / SMOOTHING_DIVISOR + waited / SMOOTHING_DIVISOR;
         });
+    }
+
+    /// The released name of [`Self::record_latency`].
+    #[deprecated = "use `record_latency`"]
+    pub fn note_usual(&self, waited: Duration) {
+        self.record_latency(waited)
     }
 
     /// Returns the current limit and the number of permits in use.
@@ -332,7 +356,7 @@ mod tests {
     }
 
     /// Queues the readers one after another for a single permit, and returns the order in which they got it.
-    async fn order(readers: &[(&'static str, Reader)]) -> Vec<&'static str> {
+    async fn grant_order(readers: &[(&'static str, Reader)]) -> Vec<&'static str> {
         let limiter = ReadLimiter::new(1);
         let first = limiter.take(&Reader::default()).await;
         let served = Arc::new(Mutex::new(Vec::new()));
@@ -357,7 +381,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn projects_take_turns_and_within_them_clients() {
+    async fn permits_rotate_by_project_then_client() {
         let whole = |project, client| reader(ReadPriority::Whole, project, client);
         let readers = [
             ("a1", whole("a", 1)),
@@ -366,22 +390,22 @@ mod tests {
             ("a2", whole("a", 2)),
             ("b", whole("b", 3)),
         ];
-        assert_eq!(order(&readers).await, ["a1", "b", "a2", "a1", "a1"]);
+        assert_eq!(grant_order(&readers).await, ["a1", "b", "a2", "a1", "a1"]);
     }
 
     #[tokio::test]
-    async fn parts_go_first_fetches_last_and_none_starves() {
+    async fn priorities_apply_without_starvation() {
         let mut readers = vec![("fetch", reader(ReadPriority::Prefetch, "a", 1))];
         readers.extend((0..4).map(|_| ("whole", reader(ReadPriority::Whole, "a", 1))));
         readers.extend((0..6).map(|_| ("part", reader(ReadPriority::Part, "a", 1))));
-        let served = order(&readers).await;
+        let served = grant_order(&readers).await;
         assert_eq!(served[..6], ["part"; 6]);
         assert_eq!(served[6..], ["whole", "fetch", "whole", "whole", "whole"]);
         let many = |name, class| (0..40).map(move |_| (name, reader(class, "a", 1)));
         let mut readers: Vec<_> = many("fetch", ReadPriority::Prefetch).collect();
         readers.extend(many("part", ReadPriority::Part));
         readers.extend(many("whole", ReadPriority::Whole));
-        let served = order(&readers).await;
+        let served = grant_order(&readers).await;
         for name in ["fetch", "whole"] {
             let early = served[..40].iter().filter(|served| **served == name);
             assert!((2..=3).contains(&early.count()), "{served:?}");
@@ -389,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn another_node_learns_for_whom_it_reads() {
+    fn reader_round_trips_through_path() {
         for reader in [Reader::default(), reader(ReadPriority::Part, "a/b ü", 7)] {
             let path = reader.path();
             let parts = path.split('/').map(|part| {
@@ -402,7 +426,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_no_more_takes_no_place() {
+    async fn cancelled_waiter_takes_no_permit() {
         let limiter = ReadLimiter::new(1);
         let held = limiter.take(&Reader::default()).await;
         let whole = reader(ReadPriority::Whole, "a", 1);
@@ -416,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn untimed_reads_restore_the_limit_after_an_outage_if_it_is_reached() {
+    fn untimed_reads_restore_limit_after_outage() {
         let mut limit = AdaptiveLimit::new(16);
         (0..20).for_each(|_| limit.record_failure());
         (0..200).for_each(|_| limit.record_untimed_read(1, Instant::now()));
@@ -426,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn untimed_reads_do_not_raise_the_limit_while_the_store_is_saturated() {
+    fn untimed_reads_keep_limit_while_saturated() {
         let mut limit = AdaptiveLimit::new(16);
         let now = Instant::now();
         limit.record_read(Duration::from_millis(1), 1, now);
@@ -439,7 +463,7 @@ mod tests {
 
     /// Simulates a store that serves up to `at_full_speed` concurrent reads without slowing, and returns the limit that
     /// results.
-    fn settled_limit(max_permits: usize, at_full_speed: usize) -> usize {
+    fn steady_state_limit(max_permits: usize, at_full_speed: usize) -> usize {
         let mut limit = AdaptiveLimit::new(max_permits);
         let now = Instant::now();
         for number in 0..50_000_u32 {
@@ -453,15 +477,15 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_is_busy_gets_few_reads_at_once_and_one_that_is_not_gets_all() {
-        assert_eq!(settled_limit(16, 16), 16);
-        let busy = settled_limit(64, 1);
+    fn limit_adapts_to_store_load() {
+        assert_eq!(steady_state_limit(16, 16), 16);
+        let busy = steady_state_limit(64, 1);
         assert!((4..=10).contains(&busy), "{busy}");
-        assert!(settled_limit(64, 40) >= 40);
+        assert!(steady_state_limit(64, 40) >= 40);
     }
 
     #[test]
-    fn failures_take_permits_and_good_reads_bring_them_back() {
+    fn limit_recovers_after_failures() {
         let mut limit = AdaptiveLimit::new(16);
         for _ in 0..20 {
             limit.record_failure();

@@ -27,7 +27,7 @@ fn object_name(named: &NamedStore, url: &str) -> String {
         .unwrap_or_else(|| without_credentials(url).into_owned())
 }
 
-fn ids_in(url: &str) -> impl Iterator<Item = ImageId> {
+fn image_ids_in_url(url: &str) -> impl Iterator<Item = ImageId> {
     url.split('/').filter_map(|part| part.parse().ok())
 }
 
@@ -42,7 +42,7 @@ impl References {
         for page in view.pages(PAGE) {
             for image in page? {
                 for location in &image.locations {
-                    if ids_in(&location.url).all(|id| id != image.id) {
+                    if image_ids_in_url(&location.url).all(|id| id != image.id) {
                         let name = object_name(named, &location.url);
                         found.0.entry(name).or_default().push(image.id);
                     }
@@ -63,7 +63,10 @@ impl References {
     ) -> Result<Option<ImageId>, Error> {
         let name = object_name(named, url);
         let scanned = self.0.get(&name).into_iter().flatten().copied();
-        for id in scanned.chain(ids_in(url)).filter(|id| *id != except) {
+        for id in scanned
+            .chain(image_ids_in_url(url))
+            .filter(|id| *id != except)
+        {
             let image = view.image(id)?;
             let mut locations = image.iter().flat_map(|image| &image.locations);
             if locations.any(|location| object_name(named, &location.url) == name) {
@@ -101,7 +104,7 @@ pub async fn is_taken(
     }
     // If the object is named after this image, as with Nova and Cinder, skip the slow scan of all records. The reaper
     // checks for other references again before it deletes an object.
-    if ids_in(url).any(|id| id == image) {
+    if image_ids_in_url(url).any(|id| id == image) {
         return Ok(false);
     }
     let references = References::scan(view, named).await?;

@@ -47,7 +47,8 @@ impl Shares {
         }
         let shares = Self(shares);
         let is_on_none = |directory: &&Path| {
-            absolute(directory).is_ok_and(|directory| shares.containing(&directory).is_none())
+            absolute(directory)
+                .is_ok_and(|directory| shares.share_containing_path(&directory).is_none())
         };
         match directories.find(is_on_none) {
             None => Ok(shares),
@@ -61,11 +62,11 @@ impl Shares {
             Some(path) => percent_decode_str(path).collect(),
             None => return Metadata::new(),
         };
-        let share = self.containing(Path::new(OsStr::from_bytes(&path)));
+        let share = self.share_containing_path(Path::new(OsStr::from_bytes(&path)));
         share.cloned().unwrap_or_default()
     }
 
-    fn containing(&self, path: &Path) -> Option<&Metadata> {
+    fn share_containing_path(&self, path: &Path) -> Option<&Metadata> {
         self.0.iter().find(|share| {
             let mount = share.get("mountpoint");
             mount.is_some_and(|mount| path.starts_with(mount))
@@ -78,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_share_above_a_file_is_told() {
+    fn file_url_resolves_to_containing_share() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("shares.json");
         let read = |text: &str, directories: &[&str]| {

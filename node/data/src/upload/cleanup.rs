@@ -18,7 +18,7 @@ const ABORT_ATTEMPTS: usize = 20;
 
 impl UploadTask {
     /// Removes the object that this upload wrote, by URL if known and otherwise by key.
-    pub(super) async fn remove(&mut self, url: Option<&str>) {
+    pub(super) async fn remove_uploaded_object(&mut self, url: Option<&str>) {
         for delay in retry_delays().take(REMOVE_ATTEMPTS) {
             let named = &self.job.store;
             let removed = match url {

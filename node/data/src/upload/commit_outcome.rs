@@ -127,7 +127,7 @@ mod tests {
 
     /// In the table, `ours` means that the object may be removed, and `kept` that it must not be.
     #[test]
-    fn a_refused_finish_is_settled_by_what_the_image_is_now() {
+    fn rejected_commit_is_classified_by_current_record() {
         let mine = data();
         let mut other = data();
         other.manifest.name = [2; 32];

@@ -72,10 +72,16 @@ pub async fn clean_up_upload(
     // Lock the image: of two concurrent cleanups, the slower could delete what the next upload writes under the key.
     // The lock is per image, so that a hung store does not delay other cleanups.
     let _guard = plane.data.cleanup_locks.lock(dead.image).await;
-    condemn_and_abort(&plane.registry, dead, until, remove(plane, dead)).await
+    condemn_and_abort(
+        &plane.registry,
+        dead,
+        until,
+        remove_upload_data(plane, dead),
+    )
+    .await
 }
 
-async fn remove(plane: &DataPlane, dead: &DeadUpload) -> Result<(), StoreError> {
+async fn remove_upload_data(plane: &DataPlane, dead: &DeadUpload) -> Result<(), StoreError> {
     let (id, store) = (dead.image, &dead.store);
     plane.staging.parts.forget(id, dead.upload).await?;
     match plane.place(store) {

@@ -108,7 +108,7 @@ impl UploadLease {
         let Some(owner) = &self.owner else {
             return Ok(u64::MAX);
         };
-        let usage = self.plane.registry.read_local().owned(owner)?;
+        let usage = self.plane.registry.read_local().usage_counters(owner)?;
         let left =
             |limit: Option<u64>, usage| limit.map_or(u64::MAX, |limit| limit.saturating_sub(usage));
         let stored = left(self.quota, usage.used());

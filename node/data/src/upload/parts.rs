@@ -187,21 +187,25 @@ impl ResumableUploads {
         for entry in fs::read_dir(&dir).map_err(with_path)?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             if let Ok(image) = name.parse::<ImageId>()
-                && !dir.join(state_name(image)).exists()
+                && !dir.join(state_file_name(image)).exists()
             {
-                let file = dir.join(state_name(image));
+                let file = dir.join(state_file_name(image));
                 tracing::warn!(image.id = %image, file = %file.display(), "the state of a resumable upload is missing: the client must start again");
             }
             let Some(Ok(image)) = name.strip_suffix(STATE_SUFFIX).map(str::parse) else {
                 continue;
             };
-            let Some(state) = read(&dir, image).filter(|state| state.ended.is_none()) else {
+            let Some(state) = read_state_file(&dir, image).filter(|state| state.ended.is_none())
+            else {
                 continue;
             };
             // If the file is shorter than the acknowledged offset, the upload is lost and is left to the reaper.
             let file = dir.join(image.to_string());
             if fs::metadata(&file).is_ok_and(|file| file.len() >= state.offset) {
-                space.count(&key(image), state.length.unwrap_or(state.offset));
+                space.count(
+                    &reservation_key(image),
+                    state.length.unwrap_or(state.offset),
+                );
                 open.insert(image, ResumableUpload::new(image, state));
             } else {
                 tracing::error!(image.id = %image, file = %file.display(), "the file of a resumable upload is missing or too short: the client must start again");
@@ -242,7 +246,7 @@ impl ResumableUploads {
     /// Returns the final state of the image's last resumable upload, if it has ended and is still on disk.
     pub async fn ended(&self, image: ImageId) -> Option<ResumableState> {
         let dir = self.dir.clone();
-        let read = tokio::task::spawn_blocking(move || read(&dir, image)).await;
+        let read = tokio::task::spawn_blocking(move || read_state_file(&dir, image)).await;
         read.ok()?.filter(|state| state.ended.is_some())
     }
 
@@ -257,7 +261,9 @@ impl ResumableUploads {
             self.writer(image, 0).await?;
             self.save_state(image, &state).await
         };
-        begun.await.inspect_err(|_| self.space.give(&key(image)))?;
+        begun
+            .await
+            .inspect_err(|_| self.space.release(&reservation_key(image)))?;
         let part = ResumableUpload::new(image, state);
         self.open.lock().insert(image, Arc::clone(&part));
         Ok(part)
@@ -270,7 +276,7 @@ impl ResumableUploads {
         bytes: u64,
         written: u64,
     ) -> Result<(), StoreError> {
-        if !self.space.take(&key(image), bytes) {
+        if !self.space.take(&reservation_key(image), bytes) {
             return Err(StoreError::Full);
         }
         let dir = self.dir.clone();
@@ -369,8 +375,8 @@ impl ResumableUploads {
     ) -> Result<(), StoreError> {
         part.has_ended.store(true, Ordering::Relaxed);
         self.save_state(part.image, state).await?;
-        self.remove(vec![part.image.to_string()]).await?;
-        self.space.give(&key(part.image));
+        self.remove_files(vec![part.image.to_string()]).await?;
+        self.space.release(&reservation_key(part.image));
         Ok(())
     }
 
@@ -382,18 +388,18 @@ impl ResumableUploads {
             Some(true) => {}
             // Delete the state file first, because a data file without one is ignored.
             Some(false) => {
-                self.remove(vec![state_name(image), image.to_string()])
+                self.remove_files(vec![state_file_name(image), image.to_string()])
                     .await?
             }
         }
-        self.space.give(&key(image));
+        self.space.release(&reservation_key(image));
         self.open.lock().remove(&image);
         Ok(())
     }
 
     /// Closes an upload that the registry no longer lists, whether it succeeded or failed. The record `image` must have
     /// been read after `part` was looked up, so that it is not older than the upload.
-    pub async fn settle(
+    pub async fn close_unlisted_upload(
         &self,
         part: &ResumableUpload,
         image: Option<&Image>,
@@ -406,8 +412,18 @@ impl ResumableUploads {
         self.forget(part.image, part.upload).await
     }
 
+    /// The released name of [`Self::close_unlisted_upload`].
+    #[deprecated = "use `close_unlisted_upload`"]
+    pub async fn settle(
+        &self,
+        part: &ResumableUpload,
+        image: Option<&Image>,
+    ) -> Result<(), StoreError> {
+        self.close_unlisted_upload(part, image).await
+    }
+
     /// Deletes files that belong to no upload, and ended uploads' state files older than `max_age`. Returns how many.
-    pub(crate) async fn sweep(
+    pub(crate) async fn remove_unused_files(
         &self,
         view: impl Fn() -> View,
         max_age: Duration,
@@ -417,7 +433,7 @@ impl ResumableUploads {
             let image = view().image(part.image)?;
             let upload = image.as_ref().and_then(|image| image.upload.as_ref());
             let gone = image.is_some() && upload.is_none_or(|upload| upload.id != part.upload);
-            if gone && let Err(error) = self.settle(&part, image.as_deref()).await {
+            if gone && let Err(error) = self.close_unlisted_upload(&part, image.as_deref()).await {
                 tracing::warn!(image.id = %part.image, %error, "cannot remove the parts of an upload");
             }
         }
@@ -437,7 +453,7 @@ impl ResumableUploads {
             let wanted =
                 |image: &Image| image.upload.is_some() || name.ends_with(STATE_SUFFIX) && !old;
             let keep = self.get(id).is_some() || image.is_some_and(|image| wanted(&image));
-            if !keep && self.remove(vec![name]).await.is_ok() {
+            if !keep && self.remove_files(vec![name]).await.is_ok() {
                 removed += 1;
             }
         }
@@ -449,16 +465,18 @@ impl ResumableUploads {
         let text = serde_json::to_string(state);
         let text = with_checksum(&text.map_err(StoreError::unavailable)?);
         let dir = self.dir.clone();
-        blocking(move || match replace(&dir, &state_name(image), &text) {
-            Ok(()) => Ok(()),
-            Err(DataDirError::Io { cause, .. }) => Err(cause),
-            Err(other) => Err(io::Error::other(other)),
-        })
+        blocking(
+            move || match replace(&dir, &state_file_name(image), &text) {
+                Ok(()) => Ok(()),
+                Err(DataDirError::Io { cause, .. }) => Err(cause),
+                Err(other) => Err(io::Error::other(other)),
+            },
+        )
         .await
     }
 
     /// Durably deletes the named files, ignoring any that do not exist.
-    async fn remove(&self, names: Vec<String>) -> Result<(), StoreError> {
+    async fn remove_files(&self, names: Vec<String>) -> Result<(), StoreError> {
         let dir = self.dir.clone();
         blocking(move || {
             for name in names {
@@ -482,11 +500,11 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// Returns the key under which an upload's staging space is reserved.
-fn key(image: ImageId) -> String {
+fn reservation_key(image: ImageId) -> String {
     format!("{FOLDER}/{image}")
 }
 
-fn state_name(image: ImageId) -> String {
+fn state_file_name(image: ImageId) -> String {
     format!("{image}{STATE_SUFFIX}")
 }
 
@@ -497,7 +515,7 @@ fn with_checksum(object: &str) -> String {
     format!("{CHECKSUM_PREFIX}{checksum},{members}")
 }
 
-fn parse(bytes: &[u8]) -> anyhow::Result<ResumableState> {
+fn parse_state_file(bytes: &[u8]) -> anyhow::Result<ResumableState> {
     let text = String::from_utf8_lossy(bytes);
     let (_, members) = text.split_once(',').unwrap_or_default();
     if text.starts_with(CHECKSUM_PREFIX) && with_checksum(members) != text {
@@ -506,9 +524,9 @@ fn parse(bytes: &[u8]) -> anyhow::Result<ResumableState> {
     Ok(serde_json::from_slice(bytes)?)
 }
 
-fn read(dir: &Path, image: ImageId) -> Option<ResumableState> {
-    let file = dir.join(state_name(image));
-    let state = parse(&fs::read(&file).ok()?);
+fn read_state_file(dir: &Path, image: ImageId) -> Option<ResumableState> {
+    let file = dir.join(state_file_name(image));
+    let state = parse_state_file(&fs::read(&file).ok()?);
     let report = |error: &anyhow::Error| {
         let error = error.to_string();
         tracing::warn!(image.id = %image, file = %file.display(), error, "the state of a resumable upload is damaged: the client must start again");

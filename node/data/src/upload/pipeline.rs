@@ -206,7 +206,7 @@ where
     let signed = limits.signature.map(|signature| signature.method());
     let hashers = Hashers::start(limits.algorithm, signed)
         .map_err(|error| TransferError::Fault(format!("cannot start hash threads: {error}")))?;
-    let buffers = buffers(&limits);
+    let buffers = create_buffers(&limits);
     let (pieces, mut queue) = mpsc::channel::<Bytes>(MIN_PIECES);
     // Returning closes the queue, which stops the reading of the request body.
     let writing = async move {
@@ -242,7 +242,7 @@ where
         .await
         .map_err(|error| TransferError::Fault(error.to_string()))?;
     if let Some(signature) = limits.signature {
-        verify(Arc::clone(signature), digests.signed.clone()).await?;
+        verify_signature(Arc::clone(signature), digests.signed.clone()).await?;
     }
     Ok(Received {
         size,
@@ -252,8 +252,8 @@ where
 }
 
 /// Verifies the signature against the data's digest. Runs on the blocking pool because a large key takes milliseconds.
-async fn verify(signature: Arc<Signature>, hash: Vec<u8>) -> Result<(), TransferError> {
-    let fits = tokio::task::spawn_blocking(move || signature.fits(&hash)).await;
+async fn verify_signature(signature: Arc<Signature>, hash: Vec<u8>) -> Result<(), TransferError> {
+    let fits = tokio::task::spawn_blocking(move || signature.matches_hash(&hash)).await;
     let fits =
         fits.map_err(|error| TransferError::Fault(format!("verifying the signature: {error}")))?;
     fits.then_some(()).ok_or(TransferError::NotSigned)
@@ -329,7 +329,7 @@ where
 }
 
 /// Creates as many buffers as fit in `limits.upload_window`. They are smaller if that or the declared size is small.
-fn buffers(limits: &UploadLimits<'_>) -> Buffers {
+fn create_buffers(limits: &UploadLimits<'_>) -> Buffers {
     let longest = (limits.window / MIN_PIECES).min(PIECE_BYTES);
     let size = match limits.declared.map(usize::try_from) {
         Some(Ok(declared)) => longest.min(declared),

@@ -116,7 +116,7 @@ pub async fn find(
             return Ok(is_requested(part.upload).then_some(FoundUpload::Open(part)));
         }
         // The registry says that the upload has ended, but its state file may not say so yet. Bring that up to date.
-        let settled = parts.settle(&part, image.as_deref()).await;
+        let settled = parts.close_unlisted_upload(&part, image.as_deref()).await;
         settled.map_err(TransferError::from)?;
     }
     let ended = parts.ended(image.id).await;
@@ -194,14 +194,14 @@ pub async fn cancel(plane: &DataPlane, part: &ResumableUpload) -> Result<bool, U
     if state.ended.is_some() {
         return Ok(false);
     }
-    match end(plane, part, &state).await {
+    match discard_upload(plane, part, &state).await {
         Ok(_) => Ok(true),
         Err(CleanupError::Registry(error)) => Err(TransferError::from(error).into()),
         Err(CleanupError::Store(error)) => Err(TransferError::from(error).into()),
     }
 }
 
-async fn end(
+async fn discard_upload(
     plane: &DataPlane,
     part: &ResumableUpload,
     state: &ResumableState,
@@ -222,7 +222,7 @@ async fn end(
 }
 
 /// Generates an upload ID whose upper 64 bits identify the node that holds the parts.
-fn new_id(node: u64) -> UploadId {
+fn new_upload_id(node: u64) -> UploadId {
     UploadId(u128::from(node) << 64 | u128::from(rand::random::<u64>()))
 }
 
@@ -239,7 +239,7 @@ async fn claim_image(
     length: Option<u64>,
 ) -> Result<Arc<ResumableUpload>, UploadError> {
     let id = image.id;
-    let upload = new_id(registry.node());
+    let upload = new_upload_id(registry.node());
     let allowed = plane.allowed(image.attributes.owner.as_deref()).await;
     let allowed = allowed.map_err(UploadError::Quota)?;
     // Start with a short lease, which each append extends. If the response to this request is lost, no client will
@@ -281,14 +281,14 @@ struct AppendTask {
 impl AppendTask {
     /// Processes the request, holding `slot` until the outcome is known.
     async fn run(self, mut body: Body, slot: Slot) -> AppendOutcome {
-        let outcome = self.work(&mut body, slot).await;
+        let outcome = self.process_append(&mut body, slot).await;
         if !self.request.expects_continue && !body.is_end_stream() {
             drain_for_project(&self.plane, self.upload.owner.as_deref(), body);
         }
         outcome
     }
 
-    async fn work(&self, body: &mut Body, slot: Slot) -> AppendOutcome {
+    async fn process_append(&self, body: &mut Body, slot: Slot) -> AppendOutcome {
         let plane = &self.plane;
         let part = &self.upload;
         // Do not reject a retried final request while the data is being copied to the store: it waits for the outcome.
@@ -297,19 +297,19 @@ impl AppendTask {
             return AppendOutcome::Busy;
         }
         let mut state = part.state.lock().await;
-        if let Some(refused) = self.rejection(&state) {
+        if let Some(refused) = self.rejection_reason(&state) {
             return refused;
         }
         let lost = CancellationToken::new();
         let _running = RunningUploadGuard::new(plane, part.image, part.upload, lost.clone());
         state.length = state.length.or(self.request.length);
         state.needs_hashes |= self.request.is_delta;
-        let (image, lease) = match self.lease(lost).await {
+        let (image, lease) = match self.renew_lease(lost).await {
             Ok(Some(found)) => found,
             Ok(None) => return AppendOutcome::Gone,
             Err(error) => return self.outcome_for_error(&mut state, error).await,
         };
-        match self.receive(body, &mut state, &lease).await {
+        match self.append_body(body, &mut state, &lease).await {
             Err(broken) => return self.outcome_for_error(&mut state, broken.into()).await,
             Ok(BodyEnd::Interrupted) => return AppendOutcome::Busy,
             Ok(BodyEnd::TooLarge) => return AppendOutcome::TooMuch,
@@ -322,7 +322,7 @@ impl AppendTask {
             Ok(BodyEnd::Complete) => state.length = Some(state.offset),
         }
         part.moving.send_replace(state.length);
-        let stored = self.store(image, &state, slot).await;
+        let stored = self.copy_to_store(image, &state, slot).await;
         part.moving.send_replace(None);
         if let Err(error) = stored {
             return self.outcome_for_error(&mut state, error).await;
@@ -340,7 +340,7 @@ impl AppendTask {
     }
 
     /// Returns the reason to reject the request in this state, if any.
-    fn rejection(&self, state: &ResumableState) -> Option<AppendOutcome> {
+    fn rejection_reason(&self, state: &ResumableState) -> Option<AppendOutcome> {
         let request = &self.request;
         if request.offset != state.offset || state.ended.is_some() {
             return Some(outcome_for_retry(request, state));
@@ -361,7 +361,7 @@ impl AppendTask {
 
     /// Returns the image and the upload's renewed lease, or `None` if the image no longer has this upload. The lease
     /// keeps `lost`, the token that is cancelled to interrupt this request.
-    async fn lease(
+    async fn renew_lease(
         &self,
         lost: CancellationToken,
     ) -> Result<Option<(Arc<Image>, UploadLease)>, UploadError> {
@@ -386,7 +386,7 @@ impl AppendTask {
 
     /// Appends the body to the staging file. However the request ends, the data received so far is kept and `state` has
     /// its length.
-    async fn receive(
+    async fn append_body(
         &self,
         body: &mut Body,
         state: &mut ResumableState,
@@ -455,7 +455,7 @@ impl AppendTask {
     }
 
     /// Copies the complete data to its store and makes the image active.
-    async fn store(
+    async fn copy_to_store(
         &self,
         image: Arc<Image>,
         state: &ResumableState,
@@ -528,7 +528,7 @@ impl AppendTask {
             tracing::warn!(image.id = %part.image, %error, "cannot remove the parts of an upload yet");
         }
         // Abort the upload in the registry. If that fails, the reaper retries.
-        if let Err(error) = end(plane, part, state).await {
+        if let Err(error) = discard_upload(plane, part, state).await {
             tracing::warn!(image.id = %part.image, %error, "cannot clean up a rejected upload; the reaper will retry");
         }
         AppendOutcome::Ended(response)

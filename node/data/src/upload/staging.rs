@@ -25,7 +25,7 @@ use glimpse_store::{
     file::{self, FileStore, Owner},
 };
 
-use self::space::image_of;
+use self::space::image_id_from_key;
 pub use self::space::{StagingSpace, WORK_DIR_PREFIX, file_name};
 use super::parts::ResumableUploads;
 use crate::stores::{named::NamedStore, quarantine::Quarantined};
@@ -74,7 +74,7 @@ impl Staging {
             let name = entry.file_name().to_string_lossy().into_owned();
             let length = entry.metadata().map_or(0, |found| found.len());
             // The directory's marker file, unfinished files and quarantined files do not count against the size limit.
-            if image_of(&name).is_some() && Quarantined::from_key(&name).is_none() {
+            if image_id_from_key(&name).is_some() && Quarantined::from_key(&name).is_none() {
                 space.count(&name, length);
             }
         }
@@ -106,13 +106,14 @@ impl Staging {
         max_age: Duration,
         suspects: &mut Vec<Listed>,
     ) -> Result<u64, glimpse_registry::Error> {
-        let removed = self.remove_folders().await + self.parts.sweep(&view, max_age).await?;
+        let removed = self.remove_stale_work_dirs().await
+            + self.parts.remove_unused_files(&view, max_age).await?;
         Ok(removed + remove_unneeded(self.named.store.as_ref(), view, suspects).await?)
     }
 
     /// Deletes the working directories of image conversions that an earlier process left behind. A directory that has
     /// staging space reserved belongs to this process and is kept.
-    async fn remove_folders(&self) -> u64 {
+    async fn remove_stale_work_dirs(&self) -> u64 {
         let mut removed = 0;
         let Ok(mut entries) = tokio::fs::read_dir(&self.root).await else {
             return 0;
@@ -138,9 +139,9 @@ pub async fn unneeded_files(
         return Ok(unwanted);
     };
     while let Some(Ok(found)) = listed.next().await {
-        if let Some(id) = image_of(&found.key)
+        if let Some(id) = image_id_from_key(&found.key)
             && Quarantined::from_key(&found.key).is_none()
-            && !is_needed(&view(), id, &found.url)?
+            && !is_staged_file_needed(&view(), id, &found.url)?
         {
             unwanted.push(found);
         }
@@ -160,8 +161,8 @@ pub async fn remove_unneeded(
     for found in unneeded_files(store, &view).await? {
         if !before.contains(&found) {
             suspects.push(found);
-        } else if let Some(id) = image_of(&found.key)
-            && !is_needed(&view(), id, &found.url)?
+        } else if let Some(id) = image_id_from_key(&found.key)
+            && !is_staged_file_needed(&view(), id, &found.url)?
         {
             match store.delete(&found.url).await {
                 Ok(()) => removed += 1,
@@ -174,7 +175,11 @@ pub async fn remove_unneeded(
 }
 
 /// Returns whether an image, upload or task still needs the file.
-fn is_needed(view: &View, id: ImageId, url: &str) -> Result<bool, glimpse_registry::Error> {
+fn is_staged_file_needed(
+    view: &View,
+    id: ImageId,
+    url: &str,
+) -> Result<bool, glimpse_registry::Error> {
     let Some(image) = view.image(id)? else {
         return Ok(view.open_tasks()?.iter().any(|task| task.image == id));
     };
@@ -250,7 +255,7 @@ impl Store for SizeLimitedStore {
         let key = file_name(url);
         let deleted = self.files.delete(&self.files.url(key)?).await;
         if let Ok(()) | Err(StoreError::NotFound) = &deleted {
-            self.space.give(key);
+            self.space.release(key);
         }
         deleted
     }
@@ -290,7 +295,7 @@ impl SpaceReservation {
 impl Drop for SpaceReservation {
     fn drop(&mut self) {
         if !self.kept {
-            self.space.give(&self.key);
+            self.space.release(&self.key);
         }
     }
 }
@@ -339,7 +344,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_more_bytes_are_staged_than_may_be_also_after_a_restart() {
+    async fn staging_limit_holds_across_restart() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("staging");
         let open = || Staging::open(&root, "c", 1000, 0, 100).unwrap();
@@ -366,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn the_directory_of_another_cluster_is_refused() {
+    fn directory_of_other_cluster_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         Staging::open(dir.path(), "one", 1000, 0, 100).unwrap();
         assert!(Staging::open(dir.path(), "two", 1000, 0, 100).is_err());

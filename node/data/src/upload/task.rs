@@ -95,7 +95,7 @@ impl UploadTask {
                 // Renew the lease alongside the work. Renewal never completes, so the work is never cancelled
                 // part-way.
                 tokio::select! {
-                    result = self.work() => result,
+                    result = self.store_and_commit() => result,
                     never = lease.keep_alive() => match never {},
                 }
             }
@@ -194,13 +194,13 @@ impl UploadTask {
         }
     }
 
-    async fn work(&mut self) -> Result<(), UploadError> {
+    async fn store_and_commit(&mut self) -> Result<(), UploadError> {
         let warm = WarmUpload::start(&self.plane, &self.job);
         match self.store_data(warm.as_ref()).await {
             Ok((data, manifest)) => self.commit(data, manifest, warm).await,
             Err(broken) => {
                 drop(warm);
-                self.report_failure(public_cause(&broken));
+                self.report_failure(redacted_failure_cause(&broken));
                 self.discard_body();
                 self.abort_upload().await;
                 if let TransferError::Store(StoreError::Exists) = broken {
@@ -249,7 +249,7 @@ impl UploadTask {
         let (mut writer, copies) =
             writer::open(&self.plane, store, image, self.lease.upload.0, size).await?;
         if let Some(warm) = warm {
-            writer = warm.wrap(&self.plane, size, writer);
+            writer = warm.wrap_writer(&self.plane, size, writer);
         }
         if !self.job.in_parts {
             // Reading the body sends `100 Continue`, so from here on a refused client must be drained like any other.
@@ -287,8 +287,8 @@ impl UploadTask {
         if let Err(CommitFailure { left, .. }) = &finished {
             match left {
                 CommitLeftover::Nothing => {}
-                CommitLeftover::Perhaps => self.remove(None).await,
-                CommitLeftover::Object(url) => self.remove(Some(url)).await,
+                CommitLeftover::Perhaps => self.remove_uploaded_object(None).await,
+                CommitLeftover::Object(url) => self.remove_uploaded_object(Some(url)).await,
             }
         }
         finished.map_err(|failure| failure.broken)
@@ -336,7 +336,7 @@ impl UploadTask {
                     CommitOutcome::Applied => break,
                     CommitOutcome::Failed(error) => {
                         self.report_failure(&error);
-                        self.remove(Some(&data.location.url)).await;
+                        self.remove_uploaded_object(Some(&data.location.url)).await;
                         self.abort_upload().await;
                         return Err(error);
                     }
@@ -379,7 +379,7 @@ impl UploadTask {
 
 /// Returns the cause of a failed transfer for an event. The messages of stores and peers are left out, because they may
 /// contain locations.
-fn public_cause(error: &TransferError) -> &dyn Display {
+fn redacted_failure_cause(error: &TransferError) -> &dyn Display {
     match error {
         TransferError::Store(StoreError::Full | StoreError::KeptFree) => &"the store is full",
         TransferError::Store(StoreError::Denied(_)) => &"the store denied access",

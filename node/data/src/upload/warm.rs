@@ -35,7 +35,7 @@ impl WarmUpload {
     }
 
     /// Returns a writer that passes all data to `inner` and offers it to the cache.
-    pub(super) fn wrap(
+    pub(super) fn wrap_writer(
         &self,
         plane: &DataPlane,
         declared: Option<u64>,
@@ -77,7 +77,7 @@ struct WarmingWriter {
 
 impl WarmingWriter {
     /// Offers the whole chunks in `data` to the cache, once the image is known to be large.
-    fn offer(&mut self, mut data: Bytes) {
+    fn offer_to_cache(&mut self, mut data: Bytes) {
         while !data.is_empty() {
             let index = chunk_index(self.offset);
             let within = (self.offset % u64::from(CHUNK_SIZE)) as usize;
@@ -95,7 +95,7 @@ impl WarmingWriter {
 #[async_trait]
 impl Write for WarmingWriter {
     async fn write(&mut self, data: Bytes) -> Result<(), StoreError> {
-        self.offer(data.clone());
+        self.offer_to_cache(data.clone());
         self.inner.write(data).await
     }
 

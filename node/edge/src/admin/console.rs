@@ -30,14 +30,14 @@ const PUBLIC_FIELDS: [&str; 9] = [
 pub(super) fn router(edge: &Arc<Edge>) -> Router<Arc<Admin>> {
     let cache = get(async |State(admin)| blocking_json_response(admin, cached_images).await);
     let boots = get(async |State(admin)| blocking_json_response(admin, describe_boots).await);
-    let public = Router::new().route("/console/api/summary", get(summary));
+    let public = Router::new().route("/console/api/summary", get(serve_summary));
     let tenant_data = Router::new()
         .route("/console/api/cache", cache)
         .route("/console/api/boots", boots);
-    console::router(public, tenant_data, History::start(edge, totals))
+    console::router(public, tenant_data, History::start(edge, traffic_totals))
 }
 
-fn totals(edge: &Edge) -> Totals {
+fn traffic_totals(edge: &Edge) -> Totals {
     let (hits, sent) = (edge.metrics.edge_hit.get(), edge.metrics.edge_served.get());
     Totals {
         hits,
@@ -47,7 +47,7 @@ fn totals(edge: &Edge) -> Totals {
     }
 }
 
-async fn summary(State(admin): State<Arc<Admin>>, request: Request) -> Response {
+async fn serve_summary(State(admin): State<Arc<Admin>>, request: Request) -> Response {
     let authorized = has_token(&request);
     blocking_json_response(admin, move |admin| {
         let mut status = admin.status();
@@ -81,10 +81,12 @@ fn cached_images(admin: &Admin) -> Value {
 }
 
 fn describe_boots(admin: &Admin) -> Value {
-    let sets = boots::list(&admin.edge).into_iter().map(|(mut set, _)| {
-        set["chunks"] = set["chunks"].as_array().map_or(0, Vec::len).into();
-        set
-    });
+    let sets = boots::list_boot_sets(&admin.edge)
+        .into_iter()
+        .map(|(mut set, _)| {
+            set["chunks"] = set["chunks"].as_array().map_or(0, Vec::len).into();
+            set
+        });
     json!({
         "recordings": boots::list_recordings(&admin.edge),
         "boot_sets": Value::from_iter(sets),

@@ -23,7 +23,7 @@ const RESUBSCRIBE_DELAY: Duration = Duration::from_millis(200);
 const MAX_LINE_BYTES: usize = 64;
 
 /// Subscribes to the upstream's invalidation events, for as long as the edge runs.
-pub(crate) async fn listen(plane: Arc<EdgePlane>) {
+pub(crate) async fn listen_for_changes(plane: Arc<EdgePlane>) {
     loop {
         plane.upstream.wait_until_online().await;
         let tickets = plane.authorizations.table.lock().tickets(MAX_TICKETS);
@@ -45,12 +45,16 @@ async fn wait_for_new_tickets(plane: &EdgePlane) {
 
 /// Records that the images which the upstream has not reported are unchanged. For new tokens, `edge.offline_grace`
 /// therefore counts from the loss of the link, and not from an image's last download.
-fn confirm(plane: &EdgePlane, tickets: &[(ImageId, Ticket)]) {
+fn confirm_unchanged_images(plane: &EdgePlane, tickets: &[(ImageId, Ticket)]) {
     if plane.config.auth.mode == AuthMode::Keystone {
-        let interval = plane.config.edge.right_ttl.min(plane.grace() / 2);
+        let interval = plane
+            .config
+            .edge
+            .right_ttl
+            .min(plane.max_authorization_age() / 2);
         let table = &plane.authorizations.table;
         for (id, ticket) in tickets {
-            table.lock().confirm(*id, ticket, interval);
+            table.lock().confirm_unchanged(*id, ticket, interval);
         }
     }
 }
@@ -66,7 +70,7 @@ async fn process_events(plane: &EdgePlane, tickets: &[(ImageId, Ticket)]) -> Res
     let body = json!({ "tickets": by_id });
     let keys = plane.authorizations.subscriber_keys.all();
     let request = || {
-        let mut request = caller::anonymous(Method::POST, EVENTS_PATH);
+        let mut request = caller::anonymous_request(Method::POST, EVENTS_PATH);
         request
             .headers_mut()
             .extend(keys.iter().map(|key| (SUBSCRIBER, key.clone())));
@@ -98,7 +102,7 @@ async fn process_events(plane: &EdgePlane, tickets: &[(ImageId, Ticket)]) -> Res
                 continue;
             }
             if line.is_empty() {
-                confirm(plane, tickets);
+                confirm_unchanged_images(plane, tickets);
                 continue;
             }
             let current = |id| plane.authorizations.table.lock().ticket(id);

@@ -24,7 +24,7 @@ use crate::{
     upstream,
 };
 
-pub(crate) use self::{events::listen, offline_auth::OfflineAuthorizer};
+pub(crate) use self::{events::listen_for_changes, offline_auth::OfflineAuthorizer};
 
 /// Maximum number of authorizations that are revalidated concurrently in the background.
 const MAX_CONCURRENT_REVALIDATIONS: usize = 4;
@@ -104,7 +104,7 @@ impl Authorizer {
         id: ImageId,
     ) -> Result<(Authorization, Option<Bytes>), EdgeError> {
         let plane = &self.plane;
-        let grace = self.plane.grace();
+        let grace = self.plane.max_authorization_age();
         // Read the invalidation token first. Paired with a newer token, an outdated authorization would look current.
         let ticket = plane.authorizations.table.lock().ticket(id);
         let mut grant = plane.authorizations.cached_grant(id, caller, grace, false);
@@ -146,7 +146,7 @@ impl Authorizer {
             return (at.elapsed() < ttl && reach.offline_since.is_none()).then_some(Err(failure));
         };
         let is_valid = match reach.offline_since {
-            Some(_) => grant.is_valid(plane.grace()),
+            Some(_) => grant.is_valid(plane.max_authorization_age()),
             None => grant.is_valid(ttl) && Some(grant.requested_at) >= reach.recovered_at,
         };
         if !is_valid {
@@ -188,7 +188,7 @@ impl Authorizer {
             let table = self.plane.authorizations.table.lock();
             let grant = table.grant(id, &caller.key);
             let project = grant.and_then(|grant| grant.project.clone());
-            (table.changes(id), grant.is_some(), project)
+            (table.change_count(id), grant.is_some(), project)
         };
         let key = blake3::keyed_hash(&caller.key, &[&id.0[..], &changes.to_le_bytes()].concat());
         let check = || {
@@ -228,7 +228,7 @@ pub(crate) async fn revalidate_loop(authorizer: Arc<Authorizer>) {
         let recovered_at = plane.upstream.reachability().recovered_at;
         let due = table
             .lock()
-            .due_for_revalidation(recovered_at, plane.grace());
+            .due_for_revalidation(recovered_at, plane.max_authorization_age());
         let results: Vec<_> = stream::iter(due)
             .map(|(id, caller)| async move { authorizer.authorize_upstream(&caller, id).await })
             .buffer_unordered(MAX_CONCURRENT_REVALIDATIONS)
@@ -236,7 +236,7 @@ pub(crate) async fn revalidate_loop(authorizer: Arc<Authorizer>) {
             .await;
         let is_settled = results.iter().all(|result| match result {
             Ok(authorization) => authorization.age < plane.config.edge.right_ttl,
-            Err(failure) => failure.is_lasting() || *failure == EdgeError::TooManyNewCallers,
+            Err(failure) => failure.is_permanent() || *failure == EdgeError::TooManyNewCallers,
         });
         failures = if is_settled { 0 } else { failures + 1 };
     }

@@ -26,7 +26,7 @@ const BASE_FIELDS: &str = "id name status visibility protected owner size virtua
 const OWNER_PROPERTIES: [&str; 2] = [LAST_IMPORT_ERROR, "os_glance_data_error"];
 
 /// Returns the roles by which property protections judge a client.
-pub(super) fn roles(user: &Context) -> Roles {
+pub(super) fn effective_roles(user: &Context) -> Roles {
     Arc::new(
         user.roles
             .iter()
@@ -38,7 +38,7 @@ pub(super) fn roles(user: &Context) -> Roles {
 
 /// Returns the record that `user` would get from the upstream, if it follows from one of `grants`. `latest` is the
 /// newest record of any client, and `target` describes it.
-pub(super) fn derive(
+pub(super) fn derive_record(
     policy: &Policy,
     user: &Context,
     target: &Target<'_>,
@@ -55,8 +55,8 @@ pub(super) fn derive(
     // Different views of one image show that the upstream has protections.
     let views_agree = views
         .iter()
-        .all(|(_, record)| properties(record).eq(properties(latest)));
-    let own_roles = roles(user);
+        .all(|(_, record)| property_names(record).eq(property_names(latest)));
+    let own_roles = effective_roles(user);
     views.sort_by_key(|(grant, _)| grant.roles.as_deref() != Some(&*own_roles));
     let sees_locations = policy.allows("get_image_location", user, target);
     let is_owner =
@@ -91,7 +91,7 @@ fn has_locations(record: &Record) -> bool {
         || record.get("locations").is_some_and(|all| !all[0].is_null())
 }
 
-fn properties(record: &Record) -> impl Iterator<Item = &str> {
+fn property_names(record: &Record) -> impl Iterator<Item = &str> {
     record
         .keys()
         .map(String::as_str)

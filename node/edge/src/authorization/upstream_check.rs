@@ -46,7 +46,7 @@ pub(super) async fn check_and_cache(
             if authorizer.offline.is_some() && grant.roles.is_none() {
                 tokio::spawn(add_roles(Arc::clone(&authorizer), Arc::clone(&caller), id));
             }
-            if table.changes(id) == changes
+            if table.change_count(id) == changes
                 && table.put(id, caller.key, grant, authorization.ticket.clone())
             {
                 plane.authorizations.tickets_changed.notify_one();
@@ -57,7 +57,7 @@ pub(super) async fn check_and_cache(
         Err(failure) => {
             // Besides denials, remember that an image cannot be cached. That never changes, and finding it out again
             // could mean starting another download.
-            if failure.is_lasting() && table.record_denial(id, caller.key, failure.clone()) {
+            if failure.is_permanent() && table.record_denial(id, caller.key, failure.clone()) {
                 plane.authorizations.revoked.notify_one();
             } else if failure == EdgeError::UpstreamStatus(StatusCode::NO_CONTENT) {
                 table.invalidate_caller(id, &caller.key);
@@ -85,15 +85,17 @@ async fn request_authorization(
         .filter(|grant| !grant.invalidated && authorizer.offline.is_none())
         .and_then(|grant| Some((plane.images.get(id, &grant.tag)?, grant)));
     let (download, mut record, image) = match previous {
-        Some((image, grant)) => match probe(plane, caller, id, image.fetch_method()).await? {
-            download if data_fingerprint(&download.headers) == grant.fingerprint => {
-                (download, grant.record, Some(image))
+        Some((image, grant)) => {
+            match probe_download(plane, caller, id, image.fetch_method()).await? {
+                download if data_fingerprint(&download.headers) == grant.fingerprint => {
+                    (download, grant.record, Some(image))
+                }
+                download => (download, fetch_record(plane, caller, id).await?, None),
             }
-            download => (download, fetch_record(plane, caller, id).await?, None),
-        },
+        }
         None if plane.images.fetch_method(id) == Some(FetchMethod::Chunks) => {
             let (download, record) = tokio::join!(
-                probe(plane, caller, id, FetchMethod::Chunks),
+                probe_download(plane, caller, id, FetchMethod::Chunks),
                 fetch_record(plane, caller, id)
             );
             (download?, record?, None)
@@ -106,7 +108,7 @@ async fn request_authorization(
             {
                 return Err(EdgeError::UpstreamStatus(StatusCode::NO_CONTENT));
             }
-            let download = probe(plane, caller, id, FetchMethod::Ranges).await?;
+            let download = probe_download(plane, caller, id, FetchMethod::Ranges).await?;
             (download, record, None)
         }
     };
@@ -127,13 +129,15 @@ async fn request_authorization(
     // If the upstream is another edge, its authorization has already aged by `Age` seconds.
     let age = header_text(&download.headers, "age").and_then(|age| age.parse().ok());
     let age = Duration::from_secs(age.unwrap_or(0));
-    let requested_at = began.checked_sub(age).filter(|_| age < plane.grace());
+    let requested_at = began
+        .checked_sub(age)
+        .filter(|_| age < plane.max_authorization_age());
     let requested_at = requested_at.ok_or(EdgeError::Offline)?;
     // Prefer the project that the upstream names. It changes if the upstream treats an expired token as anonymous.
     let named = header_text(&download.headers, PROJECT.as_str()).map(Project::from);
     let context = match known_roles {
         Some(_) => None,
-        None => look_up(authorizer, caller, id).await,
+        None => look_up_in_keystone(authorizer, caller, id).await,
     };
     let project = named.or(known_project).or_else(|| match &context {
         Some(context) => Some(context.project_id.as_deref().unwrap_or_default().into()),
@@ -160,7 +164,7 @@ async fn request_authorization(
         fingerprint: data_fingerprint(&download.headers),
         record,
         project: project.clone(),
-        roles: known_roles.or_else(|| context.as_deref().map(offline_record::roles)),
+        roles: known_roles.or_else(|| context.as_deref().map(offline_record::effective_roles)),
         hides_properties,
         caller: Some(Arc::clone(caller)),
         invalidated: false,
@@ -183,7 +187,11 @@ async fn request_authorization(
 }
 
 /// Asks the site's Keystone about a client, if `auth.mode` is `keystone`.
-async fn look_up(authorizer: &Authorizer, caller: &Caller, id: ImageId) -> Option<Arc<Context>> {
+async fn look_up_in_keystone(
+    authorizer: &Authorizer,
+    caller: &Caller,
+    id: ImageId,
+) -> Option<Arc<Context>> {
     let lookup = authorizer.offline.as_ref()?.authenticate(caller, id);
     timeout(LOOKUP_TIMEOUT, lookup).await.ok()?
 }
@@ -194,7 +202,7 @@ async fn add_roles(authorizer: Arc<Authorizer>, caller: Arc<Caller>, id: ImageId
         && let Some(context) = offline.authenticate(&caller, id).await
     {
         let mut table = authorizer.plane.authorizations.table.lock();
-        table.set_roles(id, &caller.key, offline_record::roles(&context));
+        table.set_roles(id, &caller.key, offline_record::effective_roles(&context));
     }
 }
 
@@ -216,7 +224,7 @@ async fn fetch_record(plane: &EdgePlane, caller: &Caller, id: ImageId) -> Result
 
 /// Starts a download with the cheapest request that the upstream is likely to support: `HEAD`, a one-byte range, or a
 /// full `GET`. `previous` is how the image was fetched before.
-async fn probe(
+async fn probe_download(
     plane: &EdgePlane,
     caller: &Caller,
     id: ImageId,

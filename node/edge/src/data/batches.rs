@@ -100,7 +100,7 @@ impl Batcher {
         let batcher = Arc::clone(self);
         let reader = reader.clone();
         tokio::spawn(glimpse_trace::propagate(async move {
-            request(&reader, chunks, reader.image.delta.offer()).await;
+            request_chunks(&reader, chunks, reader.image.delta.offer()).await;
             batcher.end_request(&reader);
         }));
     }
@@ -134,7 +134,7 @@ pub(super) async fn fetch_frame(
 ) -> Result<ChunkFrame, EdgeError> {
     let image = &reader.image;
     let Some(batcher) = &reader.batcher else {
-        return fetch_alone(reader, index, permit, image.delta.offer()).await;
+        return fetch_unbatched(reader, index, permit, image.delta.offer()).await;
     };
     let overtaken = CancellationToken::new();
     if reader.priority == Priority::Prefetch {
@@ -156,18 +156,18 @@ pub(super) async fn fetch_frame(
     }
     *permit = Some(reader.acquire_link(Priority::Boot).await);
     let urgent = reader.with_priority(Priority::Boot);
-    fetch_alone(&urgent, index, permit, image.delta.offer()).await
+    fetch_unbatched(&urgent, index, permit, image.delta.offer()).await
 }
 
 /// Fetches the frame of the chunk at `index` with a request of its own.
-pub(super) async fn fetch_alone(
+pub(super) async fn fetch_unbatched(
     reader: &Reader,
     index: u32,
     permit: &mut Option<LinkPermit>,
     offer: Option<Arc<BaseOffer>>,
 ) -> Result<ChunkFrame, EdgeError> {
     let (chunk, reply) = RequestedChunk::new(index, permit.take());
-    request(reader, VecDeque::from([chunk]), offer).await;
+    request_chunks(reader, VecDeque::from([chunk]), offer).await;
     receive_reply(reply, permit).await
 }
 
@@ -181,19 +181,19 @@ async fn receive_reply(
 }
 
 /// Makes one request for `chunks`, and gives each its frame or the error.
-async fn request(
+async fn request_chunks(
     reader: &Reader,
     mut chunks: VecDeque<RequestedChunk>,
     offer: Option<Arc<BaseOffer>>,
 ) {
-    if let Err(failure) = try_request(reader, &mut chunks, offer).await {
+    if let Err(failure) = try_request_chunks(reader, &mut chunks, offer).await {
         for chunk in chunks {
             chunk.finish(Err(failure.clone()));
         }
     }
 }
 
-async fn try_request(
+async fn try_request_chunks(
     reader: &Reader,
     chunks: &mut VecDeque<RequestedChunk>,
     offer: Option<Arc<BaseOffer>>,

@@ -140,7 +140,7 @@ impl Reader {
         let plane = Arc::clone(&self.plane);
         let id = self.image.id;
         let pinned = tokio::task::spawn_blocking(move || {
-            pin(&plane);
+            pin_boot_sets(&plane);
             plane.boots.pinned.lock().contains(&id)
         });
         pinned.await.unwrap_or(false)
@@ -148,13 +148,13 @@ impl Reader {
 
     /// Returns the chunks of the image's boot set: the upstream's set if it has one, otherwise this edge's own.
     pub(crate) async fn boot_set(&self) -> Vec<u32> {
-        self.exchange(None).await;
+        self.sync_boot_set(None).await;
         self.image.boot_set.lock().chunks()
     }
 
     /// Sends the upstream the chunk indexes of one recorded `boot`, if given. Then replaces this edge's boot set of the
     /// image with the upstream's, if the upstream has one.
-    async fn exchange(&self, boot: Option<Vec<u32>>) {
+    async fn sync_boot_set(&self, boot: Option<Vec<u32>>) {
         if self.image.fetch_method() != FetchMethod::Chunks {
             return;
         }
@@ -182,16 +182,16 @@ impl Reader {
 }
 
 /// Periodically adds finished boot recordings to the boot sets and pins their chunks, for as long as the edge runs.
-pub(crate) async fn watch(plane: Arc<EdgePlane>) {
+pub(crate) async fn learn_periodically(plane: Arc<EdgePlane>) {
     loop {
-        learn(&plane, false).await;
+        learn_from_recordings(&plane, false).await;
         tokio::time::sleep(LEARN_INTERVAL).await;
     }
 }
 
 /// Ends the boot recordings that are older than `edge.boot_sets.window`, or all of them if `all` is true, and adds each
 /// to its image's boot set unless it looks like a copy or a header check. Returns the number of boots added.
-pub(crate) async fn learn(plane: &Arc<EdgePlane>, all: bool) -> usize {
+pub(crate) async fn learn_from_recordings(plane: &Arc<EdgePlane>, all: bool) -> usize {
     let window = plane.config.edge.boot_sets.window;
     let is_over = |_: &_, boot: &mut BootRecording| all || boot.started_at.elapsed() >= window;
     let recordings = &plane.boots.recordings;
@@ -205,18 +205,18 @@ pub(crate) async fn learn(plane: &Arc<EdgePlane>, all: bool) -> usize {
     for (_, BootRecording { reader, order, .. }) in ended {
         reader.image.mark_dirty();
         plane.boots.invalidate_pins();
-        reader.exchange(Some(order)).await;
+        reader.sync_boot_set(Some(order)).await;
     }
     if !plane.boots.pins_are_current.swap(true, Ordering::Relaxed) {
         let plane = Arc::clone(plane);
-        drop(tokio::task::spawn_blocking(move || pin(&plane)).await);
+        drop(tokio::task::spawn_blocking(move || pin_boot_sets(&plane)).await);
     }
     learned
 }
 
 /// Pins the boot sets of the most recently used images, up to `cache.pinned_size`.
-fn pin(plane: &EdgePlane) {
-    let max_chunks = (plane.config.cache.most_pinned() / u64::from(CHUNK_SIZE)) as usize;
+fn pin_boot_sets(plane: &EdgePlane) {
+    let max_chunks = (plane.config.cache.max_pinned_bytes() / u64::from(CHUNK_SIZE)) as usize;
     // Hold the lock throughout, so that a concurrent call cannot overwrite newer pins with older ones.
     let mut names = HashSet::new();
     let mut pinned = plane.boots.pinned.lock();
@@ -253,7 +253,7 @@ pub(crate) fn list_recordings(plane: &EdgePlane) -> Vec<Value> {
 }
 
 /// Returns a JSON description of each boot set for operators, and whether the set is fully cached.
-pub(crate) fn list(plane: &EdgePlane) -> Vec<(Value, bool)> {
+pub(crate) fn list_boot_sets(plane: &EdgePlane) -> Vec<(Value, bool)> {
     let pinned = plane.boots.pinned.lock().clone();
     let listed = plane.images.all().into_iter().filter_map(|image| {
         let set = Some(image.boot_set.lock().clone()).filter(|set| !set.boots.is_empty())?;

@@ -23,7 +23,7 @@ impl Reader {
     /// Returns the continuation token for a chunk request. If it has not been renewed lately, also requests a new one
     /// in the background, which succeeds while the auth token is valid. That is needed after a pause, and if the
     /// upstream is an edge, which renews nothing when it serves a chunk itself.
-    pub(super) fn continuation(&self) -> Option<HeaderValue> {
+    pub(super) fn continuation_token(&self) -> Option<HeaderValue> {
         let mut stored = self.caller.continuation.lock();
         let (token, refreshed_at) = stored.as_mut()?;
         if refreshed_at.elapsed() >= REFRESH_AFTER {
@@ -35,7 +35,7 @@ impl Reader {
 
     /// Stores the renewed continuation token from the headers of a chunk response, if there is one.
     pub(super) fn store_renewed_continuation(&self, response: &HeaderMap) {
-        if let Some(token) = token_in(response) {
+        if let Some(token) = extract_token(response) {
             *self.caller.continuation.lock() = Some((token, Instant::now()));
         }
     }
@@ -83,9 +83,9 @@ async fn fetch_continuation(reader: Reader) -> Result<Option<HeaderValue>, EdgeE
         request
     };
     let response = reader.plane.upstream.request_ok(make).await?;
-    Ok(token_in(response.headers()))
+    Ok(extract_token(response.headers()))
 }
 
-fn token_in(response: &HeaderMap) -> Option<HeaderValue> {
+fn extract_token(response: &HeaderMap) -> Option<HeaderValue> {
     headers::copy_secret(response.get(CONTINUATION)?, MAX_CONTINUATION_BYTES)
 }

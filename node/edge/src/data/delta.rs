@@ -59,7 +59,7 @@ impl DeltaState {
     }
 
     /// Stops sending `offer`. Returns false if it has already been withdrawn or replaced.
-    fn withdraw(&self, offer: &Arc<BaseOffer>) -> bool {
+    fn clear_offer(&self, offer: &Arc<BaseOffer>) -> bool {
         let mut current = self.offer.lock();
         current
             .take_if(|current| Arc::ptr_eq(current, offer))
@@ -77,13 +77,13 @@ impl Reader {
         {
             return;
         }
-        let ended = self.start_choice();
+        let ended = self.start_base_selection();
         if self.priority >= Priority::Bulk && index > 0 {
             ended.cancelled().await;
         }
     }
 
-    fn start_choice(&self) -> CancellationToken {
+    fn start_base_selection(&self) -> CancellationToken {
         let delta = &self.image.delta;
         let caller = self.caller.key;
         let mut choices = delta.choices.lock();
@@ -103,13 +103,13 @@ impl Reader {
             began: Instant::now(),
             ended: ended.clone(),
         });
-        let candidates = self.candidates();
+        let candidates = self.base_candidates();
         let guard = ended.clone().drop_guard();
         if !candidates.is_empty() {
             let reader = self.clone();
             tokio::spawn(glimpse_trace::propagate(async move {
                 let _guard = guard;
-                let offer = reader.negotiate(candidates).await;
+                let offer = reader.negotiate_base(candidates).await;
                 *reader.image.delta.offer.lock() = offer;
             }));
         }
@@ -117,7 +117,7 @@ impl Reader {
     }
 
     /// Returns the known images that may be this image's predecessor, best first.
-    fn candidates(&self) -> Vec<Arc<Image>> {
+    fn base_candidates(&self) -> Vec<Arc<Image>> {
         let images = &self.plane.images;
         let others = images
             .all()
@@ -133,9 +133,13 @@ impl Reader {
     }
 
     /// Offers the first candidate that has enough cached chunks to the upstream. Returns the offer if it is accepted.
-    async fn negotiate(&self, candidates: Vec<Arc<Image>>) -> Option<Arc<BaseOffer>> {
+    async fn negotiate_base(&self, candidates: Vec<Arc<Image>>) -> Option<Arc<BaseOffer>> {
         let plane = Arc::clone(&self.plane);
-        let first_held = move || candidates.iter().find_map(|base| offer_of(&plane, base));
+        let first_held = move || {
+            candidates
+                .iter()
+                .find_map(|base| build_base_offer(&plane, base))
+        };
         let offer = spawn_blocking(first_held).await.ok()??;
         let query = offer.to_string();
         let request = self.plane.upstream.request(|| self.chunk_request(&query));
@@ -145,11 +149,11 @@ impl Reader {
 
     /// Rebuilds and verifies the chunk at `index` from a frame with a block delta. Returns `None` if the chunk has to
     /// be fetched whole.
-    pub(super) async fn rebuild(&self, index: u32, frame: ChunkFrame) -> Option<Bytes> {
+    pub(super) async fn rebuild_chunk(&self, index: u32, frame: ChunkFrame) -> Option<Bytes> {
         let offer = frame.offer?;
         let mut to_offer_again = None;
         if let Some(base) = self.plane.images.get_by_id(offer.image) {
-            match self.rebuild_from(&base, index, frame.bytes).await {
+            match self.rebuild_from_base(&base, index, frame.bytes).await {
                 Ok(chunk) => return Some(chunk),
                 Err(RebuildError::Evicted) => to_offer_again = Some(base),
                 Err(RebuildError::Invalid) => {}
@@ -157,21 +161,21 @@ impl Reader {
         }
         tracing::debug!(image.id = %self.image.id, chunk = index, "cannot rebuild a chunk from its delta");
         self.plane.metrics.delta_fallbacks.inc();
-        if self.image.delta.withdraw(&offer)
+        if self.image.delta.clear_offer(&offer)
             && let Some(base) = to_offer_again
         {
             // Look up the remaining chunks in the background, because a boot may be waiting for this one.
             let plane = Arc::clone(&self.plane);
             let image = Arc::clone(&self.image);
             spawn_blocking(move || {
-                let remaining = offer_of(&plane, &base);
+                let remaining = build_base_offer(&plane, &base);
                 *image.delta.offer.lock() = remaining;
             });
         }
         None
     }
 
-    async fn rebuild_from(
+    async fn rebuild_from_base(
         &self,
         base: &Image,
         index: u32,
@@ -208,7 +212,7 @@ enum RebuildError {
 }
 
 /// Returns an offer of the cached chunks of `base`, or `None` if there are too few. Looks up every chunk of the image.
-fn offer_of(plane: &EdgePlane, base: &Image) -> Option<Arc<BaseOffer>> {
+fn build_base_offer(plane: &EdgePlane, base: &Image) -> Option<Arc<BaseOffer>> {
     // Chunks of zeros count as held, so that they do not split the ranges.
     let is_held = |index: &u32| plane.is_cached(base, *index);
     let held = Vec::from_iter((0..base.chunk_count()).filter(is_held));

@@ -242,7 +242,7 @@ impl Image {
     }
 
     /// Fails if the image's data has failed verification, or is still in backoff after such a failure.
-    pub(crate) fn check(&self) -> Result<(), EdgeError> {
+    pub(crate) fn check_not_corrupt(&self) -> Result<(), EdgeError> {
         let left = self.backoff_until.map(|until| until - Instant::now());
         let left = left.filter(|left| !left.is_zero());
         match (&*self.digests.read(), left) {
@@ -344,7 +344,7 @@ impl Image {
         self.unsaved.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn to_save(&self) -> Option<SavedImage> {
+    pub(super) fn take_unsaved_state(&self) -> Option<SavedImage> {
         if !self.unsaved.swap(false, Ordering::Relaxed) {
             return None;
         }

@@ -93,7 +93,7 @@ impl ImageTable {
             }
         }
         for image in self.all() {
-            if let Some(saved) = image.to_save() {
+            if let Some(saved) = image.take_unsaved_state() {
                 state_file::write(&self.folder, &image.id.to_string(), &saved)
                     .inspect_err(|_| image.mark_dirty())?;
             }
@@ -203,8 +203,8 @@ pub(crate) async fn get_or_add_image(
     };
     let image = Image::new(id, attributes, method);
     image.update_lineage(record);
-    if let Some(name) = etag.and_then(manifest_name)
-        && let Some(manifest) = manifest(plane, caller, &image, name).await?
+    if let Some(name) = etag.and_then(parse_manifest_name)
+        && let Some(manifest) = fetch_manifest(plane, caller, &image, name).await?
     {
         let weak = VerifiedBy::header_value(Some(VerifiedBy::Checksum));
         let verified_by = if download.headers.get(VERIFIED) == Some(&weak) {
@@ -225,14 +225,14 @@ pub(crate) async fn get_or_add_image(
 }
 
 /// Parses an `ETag` as a manifest digest, which is what a Glimpse upstream sends for image data.
-fn manifest_name(etag: &str) -> Option<ManifestName> {
+fn parse_manifest_name(etag: &str) -> Option<ManifestName> {
     let name = hex::decode(etag.strip_prefix('"')?.strip_suffix('"')?).ok()?;
     name.try_into().ok().map(ManifestName)
 }
 
 /// Fetches an image's manifest, sharing one request among concurrent callers. Returns `None` if the upstream does not
 /// provide one.
-async fn manifest(
+async fn fetch_manifest(
     plane: &Arc<EdgePlane>,
     caller: &Arc<Caller>,
     image: &Image,
@@ -267,7 +267,7 @@ async fn manifest(
 impl EdgePlane {
     /// Discards everything that was fetched for an unverified image, aborts its transfers, and starts a backoff before
     /// it is fetched again.
-    pub(super) fn discard(&self, image: &Image) -> EdgeError {
+    pub(super) fn discard_corrupt_image(&self, image: &Image) -> EdgeError {
         let pause =
             self.config.edge.mismatch_pause * (1 << image.mismatches.min(MAX_BACKOFF_DOUBLINGS));
         let Some(fetched) = image.mark_corrupt() else {

@@ -109,7 +109,7 @@ pub(super) fn neighbours(own_id: u64, peers: &[Peer]) -> Vec<usize> {
 }
 
 /// Returns the positions in `peers` of those that the edge `own_id` checks in this round.
-fn choose_checks(own_id: u64, peers: &[Peer]) -> BTreeSet<usize> {
+fn choose_peers_to_check(own_id: u64, peers: &[Peer]) -> BTreeSet<usize> {
     let mut retried = Vec::from_iter((0..peers.len()).filter(|&at| !peers[at].is_up()));
     retried.sort_by_cached_key(|_| rand::random::<u64>());
     retried.truncate(MAX_RETRIED_PEERS);
@@ -124,7 +124,7 @@ fn choose_checks(own_id: u64, peers: &[Peer]) -> BTreeSet<usize> {
 pub(super) async fn check_peers(site: &Site, list_timeout: Duration) {
     let peers = site.peers.load_full();
     let watched = neighbours(site.id, &peers);
-    let (peers, checked) = (&peers, &choose_checks(site.id, &peers));
+    let (peers, checked) = (&peers, &choose_peers_to_check(site.id, &peers));
     // Store each result as soon as it arrives, without waiting for peers that are down to time out.
     let checks = checked.iter().copied().map(|at| async move {
         let peer = &peers[at];
@@ -147,11 +147,11 @@ pub(super) async fn check_peers(site: &Site, list_timeout: Duration) {
         }
         if digest.is_some()
             && digest != peer.merged_digest
-            && let Ok(Some(list)) = timeout(list_timeout, fetch_list(&peer.endpoint)).await
+            && let Ok(Some(list)) = timeout(list_timeout, fetch_member_list(&peer.endpoint)).await
         {
             update_peers(site, |peers| {
                 peers[at].merged_digest = digest;
-                merge(peers, &list, checked);
+                merge_member_list(peers, &list, checked);
             });
         }
     });
@@ -178,15 +178,15 @@ fn update_peers(site: &Site, change: impl FnOnce(&mut [Peer])) {
     site.peers.store(Arc::new(peers));
 }
 
-async fn fetch_list(peer: &Arc<Endpoint>) -> Option<String> {
-    let request = caller::anonymous(Method::GET, MEMBERS_PATH);
+async fn fetch_member_list(peer: &Arc<Endpoint>) -> Option<String> {
+    let request = caller::anonymous_request(Method::GET, MEMBERS_PATH);
     let list = peer.fetch_body(request, MAX_MEMBER_LIST_BYTES).await?;
     String::from_utf8(list.into()).ok()
 }
 
 /// Applies another edge's member list to `peers`. The list does not change the state of those that this edge has
 /// `checked` itself in this round. Addresses that are not in `peers` are ignored.
-fn merge(peers: &mut [Peer], list: &str, checked: &BTreeSet<usize>) {
+fn merge_member_list(peers: &mut [Peer], list: &str, checked: &BTreeSet<usize>) {
     let entries = list.lines().filter_map(|line| {
         let mut words = line.split(' ');
         let (url, id) = (words.next()?, words.next()?.parse::<u64>().ok()?);

@@ -41,7 +41,7 @@ pub(super) async fn fetch(
         image.set_fetch_method(FetchMethod::Whole);
     }
     drop(permit);
-    sweep::wait_for(reader, index).await
+    sweep::wait_for_chunk(reader, index).await
 }
 
 async fn fetch_by_index(
@@ -51,10 +51,10 @@ async fn fetch_by_index(
 ) -> Result<Bytes, EdgeError> {
     let mut frame = batches::fetch_frame(reader, index, permit).await?;
     if batch::is_delta(&frame.bytes) {
-        if let Some(chunk) = reader.rebuild(index, frame).await {
+        if let Some(chunk) = reader.rebuild_chunk(index, frame).await {
             return Ok(chunk);
         }
-        frame = batches::fetch_alone(reader, index, permit, None).await?;
+        frame = batches::fetch_unbatched(reader, index, permit, None).await?;
     }
     let len = reader.image.chunk_len(index);
     let decoded = tokio::task::spawn_blocking(move || batch::decode(&frame.bytes, index, len));
@@ -97,7 +97,7 @@ async fn fetch_by_range(
             "it does not contain the requested range",
         ));
     }
-    check_data(reader, &head.headers)?;
+    check_response_headers(reader, &head.headers)?;
     let bytes = body.read_all(len as usize).await?;
     if bytes.len() == len as usize {
         Ok(Some(bytes))
@@ -108,7 +108,10 @@ async fn fetch_by_range(
 
 /// Fails if the upstream's response is compressed or otherwise encoded, or if its `Content-MD5` is not the image's
 /// checksum, which happens when the image's id has been reused for another image.
-pub(super) fn check_data(reader: &Reader, headers: &HeaderMap) -> Result<(), EdgeError> {
+pub(super) fn check_response_headers(
+    reader: &Reader,
+    headers: &HeaderMap,
+) -> Result<(), EdgeError> {
     let (plane, image) = (&reader.plane, &reader.image);
     if let Some(md5) = headers.get("content-md5").filter(|md5| md5.len() == 32)
         && let Some(checksum) = &image.attributes.checksum

@@ -30,12 +30,12 @@ pub(crate) struct EdgePlane {
 
 impl EdgePlane {
     /// Identifies the client that sent `headers` from `address`.
-    pub(crate) fn caller(&self, headers: &HeaderMap, address: IpAddr) -> Arc<Caller> {
+    pub(crate) fn identify_caller(&self, headers: &HeaderMap, address: IpAddr) -> Arc<Caller> {
         Caller::from_headers(&self.authorizations.salt, headers, address)
     }
 
     /// Returns the maximum lifetime of a cached authorization.
-    pub(crate) fn grace(&self) -> Duration {
+    pub(crate) fn max_authorization_age(&self) -> Duration {
         let config = &self.config.edge;
         config.offline_grace.max(config.right_ttl)
     }

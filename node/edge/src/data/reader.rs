@@ -101,7 +101,7 @@ impl Reader {
     pub(super) fn chunk_request(&self, query: &str) -> Request<Body> {
         let id = self.image.id;
         let mut request = self.request(&format!("/v2/images/{id}/glimpse/v1/chunks?{query}"));
-        if let Some(token) = self.continuation() {
+        if let Some(token) = self.continuation_token() {
             request.headers_mut().insert(CONTINUATION, token);
         }
         request
@@ -124,8 +124,8 @@ impl Reader {
 
     /// Waits until the image's data may be served. Depending on `edge.unverified`, this may require verifying the whole
     /// image first.
-    pub(crate) async fn ready(&self) -> Result<(), EdgeError> {
-        self.image.check()?;
+    pub(crate) async fn wait_until_servable(&self) -> Result<(), EdgeError> {
+        self.image.check_not_corrupt()?;
         match self.plane.config.edge.unverified {
             Unverified::Hold if self.image.verified_by().is_none() => self.verify().await,
             Unverified::Hold | Unverified::Serve => Ok(()),
@@ -211,7 +211,7 @@ impl Reader {
         index: u32,
         digest: Option<ChunkName>,
     ) -> Result<Bytes, EdgeError> {
-        self.image.check()?;
+        self.image.check_not_corrupt()?;
         if let Some(bytes) = self.refetch_at_higher_priority(index).await {
             return Ok(bytes);
         }
@@ -242,7 +242,7 @@ impl Reader {
             Some(ChunkRef::Data(name)) => self.get_by_digest(name, index, permit).await,
             None => {
                 let reader = self.clone();
-                let key = self.key(index);
+                let key = self.fetch_key(index);
                 let cached = || self.chunk_if_ready(index).map(Ok);
                 let fill = || async move { reader.fetch_unknown_chunk(index, permit).await };
                 let flight = self.plane.images.fills.run(key, cached, fill);
@@ -264,13 +264,13 @@ impl Reader {
             let stored = reader.store_chunk(index, bytes.clone()).await;
             stored.map(|()| bytes).or(Err(EdgeError::Busy))
         };
-        let key = blake3::keyed_hash(&self.key(index), &[self.priority as u8]);
+        let key = blake3::keyed_hash(&self.fetch_key(index), &[self.priority as u8]);
         let cached = || self.chunk_if_ready(index).map(Ok);
         let flight = self.plane.images.fills.run(key.into(), cached, fetch);
         flight.await.ok()?.ok()
     }
 
-    fn key(&self, index: u32) -> [u8; 32] {
+    fn fetch_key(&self, index: u32) -> [u8; 32] {
         let position = [index.to_le_bytes(), self.image.mismatches.to_le_bytes()];
         blake3::keyed_hash(&self.image.tag, position.as_flattened()).into()
     }
@@ -279,8 +279,8 @@ impl Reader {
     fn is_cached_or_pending(&self, index: u32, known: Option<ChunkRef>) -> bool {
         match known {
             Some(ChunkRef::Zero) => true,
-            Some(ChunkRef::Data(name)) => self.plane.cache.has_or_gets(name),
-            None => self.plane.images.fills.is_in_flight(&self.key(index)),
+            Some(ChunkRef::Data(name)) => self.plane.cache.is_cached_or_filling(name),
+            None => self.plane.images.fills.is_in_flight(&self.fetch_key(index)),
         }
     }
 
@@ -305,7 +305,7 @@ impl Reader {
             Ok(found) => Ok(found.bytes),
             Err(FillError::Cache(glimpse_cache::Error::Damaged)) => {
                 Err(match self.image.verified_by() {
-                    None if !self.for_peer => self.plane.discard(&self.image),
+                    None if !self.for_peer => self.plane.discard_corrupt_image(&self.image),
                     None | Some(_) => WRONG_CHUNK,
                 })
             }
@@ -342,7 +342,7 @@ impl Reader {
             return Ok(());
         }
         Err(match self.image.verified_by() {
-            None => self.plane.discard(&self.image),
+            None => self.plane.discard_corrupt_image(&self.image),
             Some(_) => WRONG_CHUNK,
         })
     }
@@ -386,7 +386,7 @@ impl Reader {
 impl EdgePlane {
     /// Returns true if the whole image can be expected to stay in the cache for a while, which means that it needs at
     /// most half the cache.
-    pub(super) fn has_room_for(&self, image: &Image) -> bool {
+    pub(super) fn fits_in_cache(&self, image: &Image) -> bool {
         image.size() <= self.config.cache.size / 2
     }
 

@@ -32,7 +32,7 @@ pub(super) struct RevocationSync {
 
 impl RevocationSync {
     /// Collects the revocations of the operator and of the other edges, saves them and updates the metrics.
-    pub(super) async fn step(&mut self, plane: &EdgePlane, site: &Site) {
+    pub(super) async fn sync_once(&mut self, plane: &EdgePlane, site: &Site) {
         let limit = plane.config.edge.health_timeout;
         let (peers, own) = (site.peers.load_full(), site.tls.revocations().to_list());
         let mut exchanges = Vec::new();
@@ -74,7 +74,7 @@ impl RevocationSync {
             self.applied = revocations.last_added();
             // Forget the peers with their open connections, so that each has to present its certificate again.
             let forgotten = site.peers.swap(Arc::default());
-            announce(site, &forgotten, limit);
+            broadcast_revocations(site, &forgotten, limit);
             tracing::info!(revoked, "applied the site's revocations");
         }
         let metrics = &plane.metrics;
@@ -89,7 +89,7 @@ impl RevocationSync {
 }
 
 /// Sends this edge's list to all of `peers` that are up, in the background and for at most `limit`.
-fn announce(site: &Site, peers: &[Peer], limit: Duration) {
+fn broadcast_revocations(site: &Site, peers: &[Peer], limit: Duration) {
     let list = site.tls.revocations().to_list();
     for peer in peers {
         if peer.is_up() && peer.id != Some(site.id) {
@@ -101,7 +101,7 @@ fn announce(site: &Site, peers: &[Peer], limit: Duration) {
 }
 
 /// Merges the revocations in the body of another edge's request, and returns all that this edge knows.
-pub(crate) async fn answer(plane: &EdgePlane, site: &Site, body: Body) -> String {
+pub(crate) async fn merge_peer_revocations(plane: &EdgePlane, site: &Site, body: Body) -> String {
     let limit = plane.config.edge.health_timeout;
     if let Ok(Ok(list)) = timeout(limit, to_bytes(body, MAX_LIST_BYTES)).await
         && !list.is_empty()
@@ -115,7 +115,8 @@ pub(crate) async fn answer(plane: &EdgePlane, site: &Site, body: Body) -> String
 
 /// Sends `peer` the revocations in `own`, and returns those that `peer` knows. An edge of an older version has none.
 async fn exchange_lists(peer: &Peer, own: String) -> Option<String> {
-    let request = caller::anonymous(Method::POST, REVOCATIONS_PATH).map(|_| Body::from(own));
+    let request =
+        caller::anonymous_request(Method::POST, REVOCATIONS_PATH).map(|_| Body::from(own));
     let list = peer.endpoint.fetch_body(request, MAX_LIST_BYTES).await?;
     Some(String::from_utf8_lossy(&list).into_owned())
 }

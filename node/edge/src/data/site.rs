@@ -52,7 +52,7 @@ impl Site {
     }
 
     /// Returns the other edges of the site, and whether each is up.
-    pub(crate) fn others(&self) -> Vec<(Peer, bool)> {
+    pub(crate) fn other_peers(&self) -> Vec<(Peer, bool)> {
         let peers = self.peers.load();
         let others = peers.iter().filter(|peer| peer.id != Some(self.id));
         others.map(|peer| (peer.clone(), peer.is_up())).collect()
@@ -69,7 +69,7 @@ impl Site {
                 blake3::keyed_hash(&image.tag, &index.to_le_bytes()).into()
             }
         };
-        let others = self.others().into_iter();
+        let others = self.other_peers().into_iter();
         let mut peers: Vec<_> = others.filter_map(|(peer, up)| up.then_some(peer)).collect();
         let above = rendezvous::rank(&key, self.id, &mut peers, |peer| peer.id.unwrap_or(0));
         (peers, above)
@@ -94,7 +94,7 @@ impl Site {
             if !owner.is_up() {
                 continue;
             }
-            fetched = get(&owner.endpoint, reader, index, false).await;
+            fetched = fetch_from_peer(&owner.endpoint, reader, index, false).await;
             if fetched.is_some() {
                 break;
             }
@@ -104,7 +104,7 @@ impl Site {
         if fetched.is_none()
             && let Some(holder) = find_holder(&peers, reader, index).await
         {
-            fetched = get(&holder, reader, index, true).await;
+            fetched = fetch_from_peer(&holder, reader, index, true).await;
         }
         let bytes = fetched?;
         reader
@@ -116,7 +116,12 @@ impl Site {
     }
 }
 
-fn request(method: Method, reader: &Reader, index: u32, only_cached: bool) -> Request<Body> {
+fn build_peer_request(
+    method: Method,
+    reader: &Reader,
+    index: u32,
+    only_cached: bool,
+) -> Request<Body> {
     let image = &reader.image;
     let id = image.id;
     let tag = hex::encode(image.tag);
@@ -127,7 +132,7 @@ fn request(method: Method, reader: &Reader, index: u32, only_cached: bool) -> Re
     if !only_cached {
         return reader.request(&path);
     }
-    let mut request = caller::anonymous(method, &path);
+    let mut request = caller::anonymous_request(method, &path);
     let directive = HeaderValue::from_static(ONLY_IF_CACHED);
     request.headers_mut().insert(CACHE_CONTROL, directive);
     request
@@ -139,7 +144,7 @@ async fn find_holder(peers: &[Peer], reader: &Reader, index: u32) -> Option<Arc<
     let mut checks = FuturesUnordered::new();
     for peer in peers {
         let endpoint = Arc::clone(&peer.endpoint);
-        let request = request(Method::HEAD, reader, index, true);
+        let request = build_peer_request(Method::HEAD, reader, index, true);
         // The request outlives this search, so that a silent peer is found to be down and delays no further searches.
         checks.push(tokio::spawn(glimpse_trace::propagate(async move {
             let sent = endpoint.send(request, PoolKind::Own);
@@ -159,7 +164,7 @@ async fn find_holder(peers: &[Peer], reader: &Reader, index: u32) -> Option<Arc<
         .ok()?
 }
 
-async fn get(
+async fn fetch_from_peer(
     peer: &Arc<Endpoint>,
     reader: &Reader,
     index: u32,
@@ -168,7 +173,7 @@ async fn get(
     let len = reader.image.chunk_len(index) as usize;
     let interval = reader.plane.config.edge.health_interval;
     let fetched = loop {
-        let request = request(Method::GET, reader, index, only_cached);
+        let request = build_peer_request(Method::GET, reader, index, only_cached);
         let sent = peer.send(request, PoolKind::Own);
         match peer.monitor(interval, sent).await {
             Ok(response) if response.status() == StatusCode::OK => {
@@ -191,7 +196,7 @@ async fn get(
 }
 
 /// Periodically resolves the site's addresses and checks the health of peers, for as long as the edge runs.
-pub(crate) async fn watch(plane: Arc<EdgePlane>) {
+pub(crate) async fn monitor_peers(plane: Arc<EdgePlane>) {
     let Some(site) = &plane.site else {
         return;
     };
@@ -199,7 +204,7 @@ pub(crate) async fn watch(plane: Arc<EdgePlane>) {
     let mut revocations = RevocationSync::default();
     tracing::info!(id = site.tls.id, "loaded the site certificate");
     loop {
-        revocations.step(&plane, site).await;
+        revocations.sync_once(&plane, site).await;
         let config = &plane.config.edge;
         // Forget the peers that a reload has removed.
         addresses.retain(|name, _| config.site.peers.iter().any(|peer| peer.as_str() == *name));

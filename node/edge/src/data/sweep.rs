@@ -25,11 +25,11 @@ pub(super) fn check_size(plane: &EdgePlane, image: &Image) -> Result<(), EdgeErr
     let too_large = EdgeError::Uncacheable(
         "the upstream does not support ranges, and the image is larger than half the cache",
     );
-    plane.has_room_for(image).then_some(()).ok_or(too_large)
+    plane.fits_in_cache(image).then_some(()).ok_or(too_large)
 }
 
 /// Returns the chunk at `index` once a full download of the image reaches it, starting such a download if necessary.
-pub(super) async fn wait_for(reader: &Reader, index: u32) -> Result<Bytes, EdgeError> {
+pub(super) async fn wait_for_chunk(reader: &Reader, index: u32) -> Result<Bytes, EdgeError> {
     check_size(&reader.plane, &reader.image)?;
     let (sender, receiver) = oneshot::channel();
     {
@@ -50,7 +50,7 @@ pub(super) async fn wait_for(reader: &Reader, index: u32) -> Result<Bytes, EdgeE
 async fn run(reader: Reader) {
     let _permit = reader.plane.images.sweeps.acquire().await;
     loop {
-        let result = sweep_once(&reader).await;
+        let result = download_whole_image(&reader).await;
         let mut waiting = reader.image.sweep.0.lock();
         let left = waiting.take().unwrap_or_default();
         match result {
@@ -66,12 +66,12 @@ async fn run(reader: Reader) {
     }
 }
 
-async fn sweep_once(reader: &Reader) -> Result<(), EdgeError> {
+async fn download_whole_image(reader: &Reader) -> Result<(), EdgeError> {
     let image = &reader.image;
     let path = format!("/v2/images/{}/file", image.id);
     let request = || reader.caller.request(Method::GET, &path);
     let response = reader.plane.upstream.request_ok(request).await?;
-    origin::check_data(reader, response.headers())?;
+    origin::check_response_headers(reader, response.headers())?;
     let mut splitter = ChunkSplitter::new(response.into_body().into_data_stream());
     for index in 0..image.chunk_count() {
         // Let more urgent fetches go first, by waiting for a link permit and releasing it at once. Limit the wait so

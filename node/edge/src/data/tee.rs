@@ -50,7 +50,7 @@ impl Tee {
 
     /// After the upstream has accepted the upload, makes the cached chunks the data of `image` if their hash matches
     /// its record. Data staged for an import has no hash yet, but its chunks stay cached and are later found by digest.
-    pub(crate) async fn adopt(
+    pub(crate) async fn attach_to_image(
         self,
         plane: &Arc<EdgePlane>,
         caller: &Arc<Caller>,

@@ -62,7 +62,7 @@ impl Reader {
     /// Starts a verification that keeps running even if no reader waits for it. Call it once all chunks have arrived.
     /// Does nothing if the image is so large that its chunks might have been evicted and need fetching again.
     pub(super) fn verify_in_background(&self) {
-        if self.plane.has_room_for(&self.image) {
+        if self.plane.fits_in_cache(&self.image) {
             tokio::spawn(self.verify());
         }
     }
@@ -105,7 +105,7 @@ impl ImageHasher {
             tracing::info!(image.id = %image.id, hash = algorithm.as_str(), "verified an image");
             return Ok(());
         }
-        Err(reader.plane.discard(image))
+        Err(reader.plane.discard_corrupt_image(image))
     }
 }
 
@@ -122,7 +122,7 @@ pub(crate) enum DownloadVerifier {
 
 impl DownloadVerifier {
     pub(crate) fn new(reader: &Reader) -> Result<Self, EdgeError> {
-        if reader.plane.has_room_for(&reader.image) {
+        if reader.plane.fits_in_cache(&reader.image) {
             Ok(Self::Shared {
                 _running: reader.verify(),
             })

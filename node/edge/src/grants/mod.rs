@@ -56,7 +56,7 @@ impl AuthorizationCache {
 
     /// Drops the authorizations that are older than `grace`, then returns the state to persist, or `None` if it has not
     /// changed.
-    pub(crate) fn to_save(&self, grace: Duration) -> Option<SavedGrants> {
+    pub(crate) fn take_unsaved_state(&self, grace: Duration) -> Option<SavedGrants> {
         self.table.lock().save(self.salt, grace)
     }
 

@@ -24,7 +24,7 @@ use crate::{
 /// Number of counters that track changes to images. Each image id is hashed to one of them.
 const CHANGE_COUNTERS: usize = 1024;
 
-/// Starts the key of an authorization that belongs to no client; see [`GrantTable::confirm`].
+/// Starts the key of an authorization that belongs to no client; see [`GrantTable::confirm_unchanged`].
 const CONFIRMED_PREFIX: [u8; 16] = [0; 16];
 
 /// A cached authorization.
@@ -135,7 +135,7 @@ impl GrantTable {
         self.count
     }
 
-    pub(crate) fn changes(&self, id: ImageId) -> u64 {
+    pub(crate) fn change_count(&self, id: ImageId) -> u64 {
         self.changes[self.counter_index(id)]
     }
 
@@ -181,7 +181,7 @@ impl GrantTable {
     /// Records, at most once per `interval`, that the image still has the state of `ticket`. That says nothing about
     /// the clients' tokens, so their authorizations keep their age. The records are instead kept under keys that no
     /// client has, where they serve only the clients that an offline edge verifies itself.
-    pub(crate) fn confirm(&mut self, id: ImageId, ticket: &Ticket, interval: Duration) {
+    pub(crate) fn confirm_unchanged(&mut self, id: ImageId, ticket: &Ticket, interval: Duration) {
         if self.ticket(id).as_ref() != Some(ticket) {
             return;
         }
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn a_right_ages_while_no_process_runs_and_ends_if_the_clock_went_back() {
+    fn saved_authorization_ages_by_wall_clock() {
         let holds_after = |seconds: i64| {
             let mut table = GrantTable::new(10);
             table.put(IMAGE, [2; 32], grant(), None);
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_oldest_rights_make_room_and_refusals_take_none() {
+    async fn full_table_evicts_oldest_authorizations() {
         let mut table = GrantTable::new(16);
         for caller in 0..=200 {
             tokio::time::advance(Duration::from_secs(1)).await;

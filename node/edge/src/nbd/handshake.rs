@@ -118,11 +118,11 @@ impl<'a, D: Disk> Handshake<'a, D> {
             }
             let chosen = self.handle_option(&data).await;
             match &chosen {
-                Ok(_) => self.reply(REP_ACK, &[]),
-                Err(OptionError::Unsupported) => self.reply(REP_ERR_UNSUP, &[]),
-                Err(OptionError::Invalid) => self.reply(REP_ERR_INVALID, &[]),
+                Ok(_) => self.queue_reply(REP_ACK, &[]),
+                Err(OptionError::Unsupported) => self.queue_reply(REP_ERR_UNSUP, &[]),
+                Err(OptionError::Invalid) => self.queue_reply(REP_ERR_INVALID, &[]),
                 Err(OptionError::Export(reason)) => {
-                    self.reply(REP_ERR_UNKNOWN, &[&protocol_string(&reason.to_string())]);
+                    self.queue_reply(REP_ERR_UNKNOWN, &[&protocol_string(&reason.to_string())]);
                 }
             }
             let written = stream.write_all(&std::mem::take(&mut self.replies)).await;
@@ -148,13 +148,15 @@ impl<'a, D: Disk> Handshake<'a, D> {
             OPT_LIST => {
                 if let Some(name) = self.image.map(|id| id.to_string()) {
                     let length = (name.len() as u32).to_be_bytes();
-                    self.reply(REP_SERVER, &[&length, name.as_bytes()]);
+                    self.queue_reply(REP_SERVER, &[&length, name.as_bytes()]);
                 }
             }
             OPT_STRUCTURED_REPLY => self.structured = true,
-            OPT_LIST_META_CONTEXT | OPT_SET_META_CONTEXT => self.contexts(data)?,
+            OPT_LIST_META_CONTEXT | OPT_SET_META_CONTEXT => {
+                self.handle_meta_context_option(data)?
+            }
             OPT_INFO | OPT_GO => {
-                let export = self.describe(data).await?;
+                let export = self.handle_info_option(data).await?;
                 return Ok((self.option == OPT_GO).then_some(export));
             }
             _ => return Err(OptionError::Unsupported),
@@ -162,7 +164,7 @@ impl<'a, D: Disk> Handshake<'a, D> {
         Ok(None)
     }
 
-    async fn describe(&mut self, mut data: &[u8]) -> Result<Export<D>, OptionError> {
+    async fn handle_info_option(&mut self, mut data: &[u8]) -> Result<Export<D>, OptionError> {
         let name = take_string(&mut data)?;
         let requests = data.try_get_u16().map_err(|_| OptionError::Invalid)?;
         if data.len() != usize::from(requests) * 2 {
@@ -172,12 +174,12 @@ impl<'a, D: Disk> Handshake<'a, D> {
         let sizes = BLOCK_SIZES.map(u32::to_be_bytes);
         let info = size_and_flags(&export);
         let sizes = sizes.as_flattened();
-        self.reply(REP_INFO, &[&INFO_EXPORT.to_be_bytes(), &info]);
-        self.reply(REP_INFO, &[&INFO_BLOCK_SIZE.to_be_bytes(), sizes]);
+        self.queue_reply(REP_INFO, &[&INFO_EXPORT.to_be_bytes(), &info]);
+        self.queue_reply(REP_INFO, &[&INFO_BLOCK_SIZE.to_be_bytes(), sizes]);
         Ok(export)
     }
 
-    fn contexts(&mut self, mut data: &[u8]) -> Result<(), OptionError> {
+    fn handle_meta_context_option(&mut self, mut data: &[u8]) -> Result<(), OptionError> {
         let sets = self.option == OPT_SET_META_CONTEXT;
         if sets {
             self.allocation_export = None;
@@ -195,7 +197,7 @@ impl<'a, D: Disk> Handshake<'a, D> {
         let id = self.export_id(name).map_err(OptionError::Export)?;
         if is_selected {
             let number = if sets { ALLOCATION_ID } else { 0 };
-            self.reply(REP_META_CONTEXT, &[&number.to_be_bytes(), ALLOCATION]);
+            self.queue_reply(REP_META_CONTEXT, &[&number.to_be_bytes(), ALLOCATION]);
             if sets {
                 self.allocation_export = Some(id);
             }
@@ -223,7 +225,7 @@ impl<'a, D: Disk> Handshake<'a, D> {
         })
     }
 
-    fn reply(&mut self, kind: u32, parts: &[&[u8]]) {
+    fn queue_reply(&mut self, kind: u32, parts: &[&[u8]]) {
         let data = parts.concat();
         self.replies.put_u64(REPLY_MAGIC);
         self.replies.put_u32(self.option);

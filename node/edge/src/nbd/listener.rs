@@ -92,7 +92,7 @@ impl<D: Disk> Server<D> {
                     }
                     Ok((stream, peer)) => {
                         counters.open.inc();
-                        connections.spawn(Arc::clone(&server).connection(stream, peer));
+                        connections.spawn(Arc::clone(&server).serve_connection(stream, peer));
                     }
                     Err(cause) => {
                         tracing::warn!(%cause, "cannot accept NBD connections");
@@ -103,7 +103,11 @@ impl<D: Disk> Server<D> {
         }
     }
 
-    async fn connection(self: Arc<Self>, stream: TcpStream, peer: SocketAddr) -> io::Result<()> {
+    async fn serve_connection(
+        self: Arc<Self>,
+        stream: TcpStream,
+        peer: SocketAddr,
+    ) -> io::Result<()> {
         let client_timeout = self.slow_client_timeout;
         serve::set_options(&stream, peer, client_timeout)?;
         if peer != LOCAL {

@@ -7,9 +7,8 @@ use bytes::{BufMut as _, Bytes};
 use glimpse_cache::{CHUNK_SIZE, chunk_index};
 
 use super::{
-    Disk, DiskError, protocol_string,
+    Disk, DiskError, chunk_spans, protocol_string,
     requests::{Command, MAX_PAYLOAD, Request},
-    spans,
 };
 
 const SIMPLE_MAGIC: u32 = 0x6744_6698;
@@ -54,7 +53,7 @@ pub(super) enum NbdError {
 
 impl Request {
     /// Returns the number of chunks that stay in memory for this request's reply. It is at least 1.
-    pub(super) fn weight(&self) -> usize {
+    pub(super) fn buffered_chunk_count(&self) -> usize {
         if !matches!(self.command, Command::Read | Command::Cache) {
             return 1;
         }
@@ -69,17 +68,19 @@ impl<D: Disk> Export<D> {
         match request.command {
             Command::Read => {
                 let flags = if self.structured { DONT_FRAGMENT } else { 0 };
-                let range = self.range(request, flags, MAX_PAYLOAD)?;
-                Ok(self.data(request, self.disk.read(range).await?))
+                let range = self.validate_range(request, flags, MAX_PAYLOAD)?;
+                Ok(self.data_reply(request, self.disk.read(range).await?))
             }
             Command::Cache => {
-                self.disk.read(self.range(request, 0, MAX_PAYLOAD)?).await?;
+                self.disk
+                    .read(self.validate_range(request, 0, MAX_PAYLOAD)?)
+                    .await?;
                 Ok(vec![simple_reply(request, 0)])
             }
             Command::BlockStatus if self.allocation => {
-                let range = self.range(request, ONE_EXTENT, u32::MAX)?;
+                let range = self.validate_range(request, ONE_EXTENT, u32::MAX)?;
                 self.disk.check().await?;
-                Ok(vec![self.extents(request, range)])
+                Ok(vec![self.block_status_reply(request, range)])
             }
             Command::Modify => Err(NbdError::ReadOnly),
             Command::BlockStatus | Command::Disconnect | Command::Unknown => {
@@ -89,7 +90,7 @@ impl<D: Disk> Export<D> {
     }
 
     /// Builds the error reply for a failed request.
-    pub(super) fn error(&self, request: Request, error: &NbdError) -> Bytes {
+    pub(super) fn error_reply(&self, request: Request, error: &NbdError) -> Bytes {
         let number = match error {
             NbdError::ReadOnly | NbdError::Refused(DiskError::Denied(_)) => EPERM,
             NbdError::Refused(DiskError::Failed(_)) => EIO,
@@ -108,7 +109,12 @@ impl<D: Disk> Export<D> {
 
     /// Validates a request and returns its byte range. The request may use only the given `flags` and may be at most
     /// `max_len` bytes long.
-    fn range(&self, request: Request, flags: u16, max_len: u32) -> Result<Range<u64>, NbdError> {
+    fn validate_range(
+        &self,
+        request: Request,
+        flags: u16,
+        max_len: u32,
+    ) -> Result<Range<u64>, NbdError> {
         let end = request.offset.checked_add(request.length.into());
         match end.filter(|end| *end <= self.disk.size()) {
             _ if request.flags & !flags != 0 => Err(NbdError::Invalid("a flag was not negotiated")),
@@ -121,7 +127,7 @@ impl<D: Disk> Export<D> {
         }
     }
 
-    fn data(&self, request: Request, mut pieces: Vec<Bytes>) -> Vec<Bytes> {
+    fn data_reply(&self, request: Request, mut pieces: Vec<Bytes>) -> Vec<Bytes> {
         let data_head = |at: u64, length: usize, is_last| {
             let mut head = structured_header(request, TYPE_DATA, is_last, 8 + length);
             head.put_u64(at);
@@ -154,9 +160,9 @@ impl<D: Disk> Export<D> {
         reply
     }
 
-    fn extents(&self, request: Request, range: Range<u64>) -> Bytes {
+    fn block_status_reply(&self, request: Request, range: Range<u64>) -> Bytes {
         let mut extents: Vec<(u32, bool)> = Vec::new();
-        for (index, within) in spans(range) {
+        for (index, within) in chunk_spans(range) {
             let length = within.len() as u32;
             let is_zero = self.disk.is_zero(index);
             match extents.last_mut() {

@@ -38,9 +38,9 @@ pub(super) async fn serve(
         let reply = export.execute(request).await.unwrap_or_else(|cause| {
             counters.errors.inc();
             tracing::debug!(?request, %cause, "an NBD request failed");
-            vec![export.error(request, &cause)]
+            vec![export.error_reply(request, &cause)]
         });
-        (reply, request.weight())
+        (reply, request.buffered_chunk_count())
     };
     let mut requests = RequestParser::new();
     let mut answers = FuturesUnordered::new();
@@ -58,7 +58,7 @@ pub(super) async fn serve(
                     // Earlier requests are still answered before the connection closes.
                     Some(request) if request.command == Command::Disconnect => is_closing = true,
                     Some(request) => {
-                        buffered += request.weight();
+                        buffered += request.buffered_chunk_count();
                         answers.push(answer(request));
                     }
                 }

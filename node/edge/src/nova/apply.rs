@@ -39,9 +39,9 @@ pub(super) fn apply(
     let waiting = withdrawals.remove(&file.path);
     match action {
         FileAction::Keep => {}
-        FileAction::Refresh => file.refresh(interval)?,
+        FileAction::Refresh => file.touch_if_old(interval)?,
         FileAction::InstallFile | FileAction::InstallLink => {
-            file.refresh(interval)?;
+            file.touch_if_old(interval)?;
             let locked = nova.base.lock(file.name.id)?;
             let is_refused = action == FileAction::InstallLink
                 && lazy
@@ -50,7 +50,7 @@ pub(super) fn apply(
             if is_refused
                 || !found
                     .offer
-                    .is_some_and(|offer| Disks::scan(nova).accept(offer))
+                    .is_some_and(|offer| Disks::scan(nova).accept_format(offer))
             {
                 let cause = "its state changed during the update";
                 return Err(io::Error::new(io::ErrorKind::WouldBlock, cause));
@@ -81,7 +81,7 @@ fn remove_entry(nova: &Nova, found: &ScannedFile<'_>) -> io::Result<bool> {
     let locked = nova.base.lock(found.file.name.id)?;
     let is_unused = file.attachment(locked.entry()?) == found.facts.attachment
         && fs::metadata(&file.path)?.modified()? == file.modified
-        && !Disks::scan(nova).need(file.name.id);
+        && !Disks::scan(nova).may_use_image(file.name.id);
     if is_unused {
         locked.remove()?;
     }
@@ -90,7 +90,7 @@ fn remove_entry(nova: &Nova, found: &ScannedFile<'_>) -> io::Result<bool> {
 
 /// Returns the state of a file's image after `action` has succeeded, with its reason. `no_links` is the reason why the
 /// edge can make no links, if there is one.
-pub(super) fn describe(
+pub(super) fn describe_state(
     found: &ScannedFile<'_>,
     action: FileAction,
     no_links: Option<&str>,

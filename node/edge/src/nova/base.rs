@@ -69,17 +69,17 @@ impl BaseDirectory {
     }
 
     /// Returns the directory of the seeded files.
-    pub(super) fn seeds(&self) -> PathBuf {
+    pub(super) fn seeds_directory(&self) -> PathBuf {
         self.layout.root().join("seeds")
     }
 
     /// Creates the directories that are missing in the instances directory, which itself must exist.
-    pub(super) fn prepare(&self) -> io::Result<()> {
+    pub(super) fn create_directories(&self) -> io::Result<()> {
         self.check_user()
             .map_err(|cause| with_path(&self.instances, &cause))?;
         let root = self.layout.root().to_owned();
         let images = self.layout.images();
-        let seeds = self.seeds();
+        let seeds = self.seeds_directory();
         for path in [&self.path, &self.locks, &root, &images, &seeds] {
             let created = match fs::create_dir(path) {
                 Err(cause) if cause.kind() == io::ErrorKind::AlreadyExists => Ok(()),
@@ -119,7 +119,7 @@ impl BaseDirectory {
     }
 
     /// Gives a file that the edge has created the mode that Nova would have given it, whatever the umask.
-    pub(super) fn give_to_nova(&self, file: &File) -> io::Result<()> {
+    pub(super) fn set_nova_file_mode(&self, file: &File) -> io::Result<()> {
         file.set_permissions(Permissions::from_mode(FILE_MODE))
     }
 
@@ -189,7 +189,7 @@ impl BaseDirectory {
             .custom_flags((OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32);
         let file = match options.clone().create_new(true).open(path) {
             Err(cause) if cause.kind() == io::ErrorKind::AlreadyExists => options.open(path)?,
-            created => created.and_then(|file| self.give_to_nova(&file).map(|()| file))?,
+            created => created.and_then(|file| self.set_nova_file_mode(&file).map(|()| file))?,
         };
         match fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::AGAIN | Errno::ACCESS) => return Ok(None),

@@ -23,7 +23,7 @@ use tokio::{
 use super::{
     Nova, blocking,
     format::{self, QCOW2, RAW},
-    settings::fallback,
+    settings::fallback_mode,
 };
 use crate::{caller::Caller, data::DataAttributes};
 
@@ -77,7 +77,7 @@ struct Records {
 }
 
 /// Reads Nova's settings and lists the upstream's images, every `edge.nova.poll_interval` and after an outage.
-pub(super) async fn follow(nova: Arc<Nova>, listings: watch::Sender<Listing>) {
+pub(super) async fn poll_upstream(nova: Arc<Nova>, listings: watch::Sender<Listing>) {
     let mut reachability = nova.plane.upstream.watch_reachability();
     let mut settings = NovaSettings::default();
     let mut failing_since: Option<Instant> = None;
@@ -88,7 +88,7 @@ pub(super) async fn follow(nova: Arc<Nova>, listings: watch::Sender<Listing>) {
             settings = read.await.unwrap_or(settings);
         }
         let before = listings.borrow().catalog.clone();
-        let mut listed = list(&nova, &settings).await;
+        let mut listed = list_images(&nova, &settings).await;
         // An upstream may treat an expired token as anonymous, and list fewer images. Confirm a loss with a new token.
         if let (Some(before), Ok(now)) = (&before, &listed)
             && nova.config.credentials.is_some()
@@ -104,7 +104,7 @@ pub(super) async fn follow(nova: Arc<Nova>, listings: watch::Sender<Listing>) {
                 .is_some_and(|since| since.elapsed() >= nova.config.poll_interval),
             failure: listed.as_ref().err().map(ToString::to_string),
             catalog: listed.ok().map(Arc::new).or(before),
-            has_fallback: fallback(&settings, &nova.config).is_some(),
+            has_fallback: fallback_mode(&settings, &nova.config).is_some(),
         });
         let _ = timeout(nova.config.poll_interval, reachability.changed()).await;
     }
@@ -115,11 +115,11 @@ async fn list_with_new_token(nova: &Nova, settings: &NovaSettings) -> anyhow::Re
     let client = Ipv4Addr::LOCALHOST.into();
     let old = account.session(client, None).await?;
     account.session(client, Some(&old)).await?;
-    list(nova, settings).await
+    list_images(nova, settings).await
 }
 
 /// Lists the images of every visibility that the rules select.
-async fn list(nova: &Nova, settings: &NovaSettings) -> anyhow::Result<Catalog> {
+async fn list_images(nova: &Nova, settings: &NovaSettings) -> anyhow::Result<Catalog> {
     let default = [NovaRule::default()];
     let rules = match nova.config.images.as_slice() {
         [] => default.as_slice(),
@@ -136,16 +136,16 @@ async fn list(nova: &Nova, settings: &NovaSettings) -> anyhow::Result<Catalog> {
     for id in &settings.rescue_kernel_and_ramdisk {
         found.copied.extend(id.parse::<ImageId>().ok());
     }
-    let fallback = fallback(settings, &nova.config);
+    let fallback = fallback_mode(settings, &nova.config);
     let mut catalog = Catalog::new();
     for (id, (record, mode)) in found.selected {
         let is_lazy = mode == NovaMode::Lazy;
         let offer = match fallback.filter(|_| is_lazy) {
             Some(instead) if instead.mode == NovaMode::Skip => Err(instead.reason),
-            Some(_) => offer(nova, id, &record, false),
-            None => offer(nova, id, &record, is_lazy && !found.copied.contains(&id)),
+            Some(_) => build_offer(nova, id, &record, false),
+            None => build_offer(nova, id, &record, is_lazy && !found.copied.contains(&id)),
         };
-        let title = text(&record, "name")
+        let title = text_field(&record, "name")
             .chars()
             .take(MAX_TITLE_CHARS)
             .collect();
@@ -177,17 +177,17 @@ async fn list_visibility(
             .as_array()
             .context("the response is not a list of images")?;
         for record in records {
-            let Ok(id) = text(record, "id").parse::<ImageId>() else {
+            let Ok(id) = text_field(record, "id").parse::<ImageId>() else {
                 continue;
             };
-            let rule = rules.iter().find(|rule| matches(rule, record));
+            let rule = rules.iter().find(|rule| matches_rule(rule, record));
             if let Some(rule) = rule.filter(|rule| rule.mode != NovaMode::Skip) {
                 found.selected.insert(id, (record.clone(), rule.mode));
             }
             for key in ["kernel_id", "ramdisk_id"] {
                 found
                     .copied
-                    .extend(text(record, key).parse::<ImageId>().ok());
+                    .extend(text_field(record, key).parse::<ImageId>().ok());
             }
         }
         if found.selected.len() > plane.config.edge.max_images {
@@ -208,11 +208,11 @@ async fn list_visibility(
     bail!("the list has more than {MAX_PAGES} pages")
 }
 
-fn text<'a>(record: &'a Value, key: &str) -> &'a str {
+fn text_field<'a>(record: &'a Value, key: &str) -> &'a str {
     record[key].as_str().unwrap_or_default()
 }
 
-fn matches(rule: &NovaRule, record: &Value) -> bool {
+fn matches_rule(rule: &NovaRule, record: &Value) -> bool {
     let tags = record["tags"]
         .as_array()
         .map(Vec::as_slice)
@@ -220,7 +220,7 @@ fn matches(rule: &NovaRule, record: &Value) -> bool {
     let allows_signed = rule.signed || rule.mode == NovaMode::Skip;
     rule.visibility
         .iter()
-        .any(|visibility| visibility == text(record, "visibility"))
+        .any(|visibility| visibility == text_field(record, "visibility"))
         && (allows_signed || record["img_signature"].is_null())
         && rule
             .tags
@@ -230,7 +230,7 @@ fn matches(rule: &NovaRule, record: &Value) -> bool {
             .properties
             .iter()
             .all(|(key, value)| record[key] == *value)
-        && matches_pattern(&rule.name, text(record, "name"))
+        && matches_pattern(&rule.name, text_field(record, "name"))
 }
 
 /// Matches text against a pattern with `*` and `?`, in time proportional to the product of their lengths.
@@ -256,14 +256,19 @@ fn matches_pattern(pattern: &str, text: &str) -> bool {
     matched[text.len()]
 }
 
-fn offer(nova: &Nova, id: ImageId, record: &Value, is_lazy: bool) -> Result<Offer, &'static str> {
-    if text(record, "status") != "active" {
+fn build_offer(
+    nova: &Nova,
+    id: ImageId,
+    record: &Value,
+    is_lazy: bool,
+) -> Result<Offer, &'static str> {
+    if text_field(record, "status") != "active" {
         return Err("it is not active");
     }
-    if text(record, "container_format") != "bare" {
+    if text_field(record, "container_format") != "bare" {
         return Err("its container_format is not bare");
     }
-    let disk_format = text(record, "disk_format");
+    let disk_format = text_field(record, "disk_format");
     let source_format =
         format::qemu_format(disk_format).ok_or("the edge does not support its disk_format")?;
     let format = if nova.config.force_raw_images {
@@ -297,7 +302,7 @@ mod tests {
     use super::matches_pattern;
 
     #[test]
-    fn a_pattern_matches_the_whole_name() {
+    fn pattern_matches_whole_name() {
         for (pattern, name, expected) in [
             ("*", "", true),
             ("debian-*", "debian-13", true),

@@ -32,7 +32,7 @@ pub(super) fn scan(instances: &Path) -> io::Result<BackingFiles> {
             continue;
         }
         let files =
-            if_exists(fs::read_dir(&folder)).map_err(|cause| unreadable(&folder, &cause))?;
+            if_exists(fs::read_dir(&folder)).map_err(|cause| read_error(&folder, &cause))?;
         for file in files.into_iter().flatten() {
             let file = file?;
             let path = file.path();
@@ -52,7 +52,7 @@ pub(super) fn scan(instances: &Path) -> io::Result<BackingFiles> {
             let mut header = Vec::new();
             let read = File::open(&path)
                 .and_then(|disk| disk.take(MAX_HEADER_BYTES).read_to_end(&mut header));
-            if_exists(read).map_err(|cause| unreadable(&path, &cause))?;
+            if_exists(read).map_err(|cause| read_error(&path, &cause))?;
             if let Some(name) = backing_name(&header) {
                 found
                     .entry(name)
@@ -64,7 +64,7 @@ pub(super) fn scan(instances: &Path) -> io::Result<BackingFiles> {
     Ok(found)
 }
 
-fn unreadable(path: &Path, cause: &io::Error) -> io::Error {
+fn read_error(path: &Path, cause: &io::Error) -> io::Error {
     io::Error::new(
         cause.kind(),
         format!("cannot read {}: {cause}", path.display()),
@@ -72,7 +72,7 @@ fn unreadable(path: &Path, cause: &io::Error) -> io::Error {
 }
 
 /// Reads a big-endian number of `len` bytes.
-fn number(header: &[u8], at: usize, len: usize) -> Option<usize> {
+fn read_big_endian(header: &[u8], at: usize, len: usize) -> Option<usize> {
     let value = header.get(at..)?.try_get_uint(len).ok()?;
     usize::try_from(value).ok()
 }
@@ -80,21 +80,23 @@ fn number(header: &[u8], at: usize, len: usize) -> Option<usize> {
 /// Returns the last component of a qcow2 file's backing file. Nova in a container may have written another directory.
 fn backing_name(header: &[u8]) -> Option<String> {
     header.strip_prefix(b"QFI\xfb")?;
-    let at = number(header, 8, 8).filter(|at| *at > 0)?;
-    let path = header.get(at..)?.get(..number(header, 16, 4)?)?;
+    let at = read_big_endian(header, 8, 8).filter(|at| *at > 0)?;
+    let path = header.get(at..)?.get(..read_big_endian(header, 16, 4)?)?;
     let name = path.rsplit(|byte| *byte == b'/').next()?;
     Some(String::from_utf8_lossy(name).into_owned())
 }
 
 /// Returns the format that a qcow2 file expects of its backing file, if a header extension names it.
 fn backing_format(header: &[u8]) -> Option<String> {
-    let mut at = match number(header, 4, 4)? {
+    let mut at = match read_big_endian(header, 4, 4)? {
         2 => 72,
-        _ => number(header, 100, 4)?,
+        _ => read_big_endian(header, 100, 4)?,
     };
     loop {
-        let kind = number(header, at, 4).filter(|kind| *kind != 0)?;
-        let data = header.get(at + 8..)?.get(..number(header, at + 4, 4)?)?;
+        let kind = read_big_endian(header, at, 4).filter(|kind| *kind != 0)?;
+        let data = header
+            .get(at + 8..)?
+            .get(..read_big_endian(header, at + 4, 4)?)?;
         if kind == BACKING_FORMAT_EXTENSION {
             return Some(String::from_utf8_lossy(data).into_owned());
         }

@@ -80,7 +80,7 @@ impl OwnFile {
 
     /// Sets the modification time to now if it is older than `max_age`. The view shows the time of the backing file, so
     /// this never passes through the mount.
-    pub(super) fn refresh(&self, max_age: Duration) -> io::Result<()> {
+    pub(super) fn touch_if_old(&self, max_age: Duration) -> io::Result<()> {
         if self.modified.elapsed().is_ok_and(|age| age >= max_age) && !self.is_read_only() {
             // Setting both times to now needs only write access, where any other change needs ownership.
             let now = Timespec {
@@ -99,7 +99,7 @@ impl OwnFile {
 
 /// Returns the path of a complete seeded file, which records its format.
 pub(super) fn seed_path(nova: &Nova, name: ImageName, format: &str) -> PathBuf {
-    nova.base.seeds().join(format!("{name}.{format}"))
+    nova.base.seeds_directory().join(format!("{name}.{format}"))
 }
 
 /// Returns the path of the file that a lazy image has beside its backing file while it is translated from qcow2.
@@ -110,16 +110,19 @@ pub(super) fn translation_path(nova: &Nova, name: ImageName) -> PathBuf {
 /// Returns a new path for a file that is being seeded. It is random because an aborted attempt may still use its own.
 pub(super) fn partial_path(nova: &Nova) -> PathBuf {
     nova.base
-        .seeds()
+        .seeds_directory()
         .join(format!("{:016x}.{PARTIAL}", rand::random::<u64>()))
 }
 
 /// Returns the edge's files and their total disk space. Translation files and the files of an unfinished seed count
 /// only towards the total. The latter are removed unless `is_seeding`.
-pub(super) fn list(nova: &Nova, is_seeding: bool) -> io::Result<(Vec<OwnFile>, u64)> {
+pub(super) fn list_own_files(nova: &Nova, is_seeding: bool) -> io::Result<(Vec<OwnFile>, u64)> {
     let mut files = Vec::new();
     let mut partial_usage = 0;
-    for (folder, is_seed) in [(nova.base.seeds(), true), (nova.layout.images(), false)] {
+    for (folder, is_seed) in [
+        (nova.base.seeds_directory(), true),
+        (nova.layout.images(), false),
+    ] {
         for found in fs::read_dir(folder)? {
             let found = found?;
             let (path, file_name) = (found.path(), found.file_name());
@@ -162,7 +165,7 @@ pub(super) fn list(nova: &Nova, is_seeding: bool) -> io::Result<(Vec<OwnFile>, u
 }
 
 /// Returns the bytes that the edge may add to the `used` ones. A negative result is by how much a limit is exceeded.
-pub(super) fn signed_room(nova: &Nova, used: u64) -> io::Result<i128> {
+pub(super) fn remaining_space(nova: &Nova, used: u64) -> io::Result<i128> {
     let free = DiskSpace::of(&nova.base.instances)?.free;
     let on_disk = i128::from(free) - i128::from(nova.config.min_free_space);
     Ok(on_disk.min(i128::from(nova.config.budget) - i128::from(used)))
@@ -178,9 +181,9 @@ pub(super) fn has_space_for(nova: &Nova, bytes: u64) -> io::Result<bool> {
     if bytes == 0 {
         return Ok(true);
     }
-    let (_, used) = list(nova, true)?;
+    let (_, used) = list_own_files(nova, true)?;
     let evictable = nova.evictable.load(Ordering::Relaxed);
-    Ok(i128::from(bytes) <= signed_room(nova, used.saturating_sub(evictable))?)
+    Ok(i128::from(bytes) <= remaining_space(nova, used.saturating_sub(evictable))?)
 }
 
 /// Locks the edge's directory for as long as the result lives. Hosts may share an instances directory.

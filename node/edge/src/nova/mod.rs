@@ -102,7 +102,11 @@ impl Nova {
 
     /// Authorizes the login for an image and returns a reader for it. This fetches the manifest if the edge does not
     /// have it. A reader keeps its token, so get a new reader after a failure.
-    async fn reader(&self, name: ImageName, priority: Priority) -> Result<Reader, AccountError> {
+    async fn open_reader(
+        &self,
+        name: ImageName,
+        priority: Priority,
+    ) -> Result<Reader, AccountError> {
         let open = |caller: Arc<Caller>| async move {
             let image = self.authorizer.authorize(&caller, name.id).await?.image;
             if ImageName::new(image.id, &image.tag) == name {

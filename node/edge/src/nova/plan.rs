@@ -102,7 +102,7 @@ mod tests {
     use super::{Attachment::*, FileAction::*, *};
 
     #[test]
-    fn no_combination_takes_data_from_a_guest_or_changes_a_foreign_entry() {
+    fn file_actions_never_remove_needed_data() {
         for is_wanted in [None, Some(false), Some(true)] {
             for (attachment, bits) in [Absent, Link, File, Other]
                 .into_iter()

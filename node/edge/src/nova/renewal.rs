@@ -44,7 +44,7 @@ pub(super) async fn run(nova: Arc<Nova>, mut listings: watch::Receiver<Listing>)
                 }
                 Err(AccountError::Edge(cause)) => {
                     // The denial must also end the authorizations of the login's earlier tokens.
-                    if cause.is_lasting() && authorized.remove(&id) {
+                    if cause.is_permanent() && authorized.remove(&id) {
                         authorizations.invalidate_image(id);
                     }
                 }
@@ -61,7 +61,7 @@ fn cached_images(nova: &Nova, known: BTreeSet<ImageId>) -> io::Result<BTreeSet<I
     for id in known {
         let stays = match nova.base.entry(id)? {
             Entry::Absent => false,
-            Entry::Link(_) => disks.need(id),
+            Entry::Link(_) => disks.may_use_image(id),
             Entry::File(_) => true,
         };
         cached.extend(stays.then_some(id));

@@ -167,7 +167,7 @@ pub(super) fn check_host(nova: &Nova, found: &mut Vec<Finding>) {
     if !found.iter().any(|known| known.subject == INSTANCES_PATH) {
         found.extend(check_directories(nova));
     }
-    found.extend(settings::check(nova));
+    found.extend(settings::check_settings(nova));
 }
 
 fn check_directories(nova: &Nova) -> Vec<Finding> {
@@ -176,7 +176,7 @@ fn check_directories(nova: &Nova) -> Vec<Finding> {
     for path in [
         &base.path,
         &base.locks,
-        &base.seeds(),
+        &base.seeds_directory(),
         &nova.layout.images(),
     ] {
         if let Err(cause) = access(path, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK) {

@@ -24,7 +24,7 @@ impl Disks {
     }
 
     /// Returns true if a disk may have the image's entry as its backing file.
-    pub(super) fn need(&self, id: ImageId) -> bool {
+    pub(super) fn may_use_image(&self, id: ImageId) -> bool {
         self.may_refer_to(&entry_name(id))
     }
 
@@ -34,7 +34,7 @@ impl Disks {
     }
 
     /// Returns true if no disk can expect the image's entry in another format than `offer` has.
-    pub(super) fn accept(&self, offer: &Offer) -> bool {
+    pub(super) fn accept_format(&self, offer: &Offer) -> bool {
         self.0.as_ref().is_ok_and(|disks| {
             let mut formats = disks.get(&entry_name(offer.name.id)).into_iter().flatten();
             formats.all(|format| format == offer.format)
@@ -68,7 +68,7 @@ impl ScannedFile<'_> {
 }
 
 /// Describes `files`. `catalog` is `None` until the edge has listed the images once.
-pub(super) fn survey<'a>(
+pub(super) fn scan_files<'a>(
     nova: &Nova,
     lazy: &LazyImages,
     files: Vec<OwnFile>,
@@ -100,8 +100,8 @@ pub(super) fn survey<'a>(
                 is_complete,
                 is_open: !is_seed
                     && (lazy.is_in_use(file.name) || disks.may_refer_to(&file.name.to_string())),
-                has_disks: disks.need(file.name.id),
-                suits_disks: offer.is_ok_and(|offer| disks.accept(offer)),
+                has_disks: disks.may_use_image(file.name.id),
+                suits_disks: offer.is_ok_and(|offer| disks.accept_format(offer)),
                 can_link: no_links.is_none() && status.is_some(),
                 may_be_booting: no_links == Some(NO_UPSTREAM)
                     && state.is_some_and(|state| state != LazyState::Offered),

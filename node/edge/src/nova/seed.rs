@@ -56,14 +56,14 @@ pub(super) enum SeedError {
 
 /// Seeds one image, using at most `free_space` bytes of disk space at any time.
 pub(super) async fn run(nova: Arc<Nova>, offer: Offer, free_space: u64) -> Result<(), SeedError> {
-    let reader = nova.reader(offer.name, Priority::Prefetch).await?;
+    let reader = nova.open_reader(offer.name, Priority::Prefetch).await?;
     let needed = reader.image.needed_bytes();
     if needed > free_space {
         return Err(SeedError::NoSpace(needed));
     }
-    let seeds = nova.base.seeds();
+    let seeds = nova.base.seeds_directory();
     let mut path = inventory::partial_path(&nova);
-    let mut file = create(&nova, &path).await?;
+    let mut file = create_file(&nova, &path).await?;
     download(&nova, &offer, reader, &file).await?;
     if offer.needs_conversion() {
         let source = std::mem::replace(&mut path, inventory::partial_path(&nova));
@@ -82,7 +82,7 @@ pub(super) async fn run(nova: Arc<Nova>, offer: Offer, free_space: u64) -> Resul
         if needed > free_space {
             return Err(SeedError::NoSpace(needed));
         }
-        file = create(&nova, &path).await?;
+        file = create_file(&nova, &path).await?;
         qemu_img
             .convert(&image, offer.format, &path)
             .await
@@ -98,7 +98,7 @@ pub(super) async fn run(nova: Arc<Nova>, offer: Offer, free_space: u64) -> Resul
     Ok(blocking(finish).await?)
 }
 
-fn refused(cause: impl ToString) -> SeedError {
+fn refusal_error(cause: impl ToString) -> SeedError {
     SeedError::Refused(cause.to_string())
 }
 
@@ -108,12 +108,12 @@ fn conversion_failed(cause: String) -> SeedError {
     ))
 }
 
-async fn create(nova: &Arc<Nova>, path: &Path) -> io::Result<Arc<File>> {
+async fn create_file(nova: &Arc<Nova>, path: &Path) -> io::Result<Arc<File>> {
     let nova = Arc::clone(nova);
     let path = path.to_owned();
     blocking(move || {
         let file = File::create_new(path)?;
-        nova.base.give_to_nova(&file)?;
+        nova.base.set_nova_file_mode(&file)?;
         Ok(Arc::new(file))
     })
     .await
@@ -149,14 +149,14 @@ async fn download(
                 if resumed_at != Some(next) =>
             {
                 resumed_at = Some(next);
-                reader = nova.reader(offer.name, Priority::Prefetch).await?;
+                reader = nova.open_reader(offer.name, Priority::Prefetch).await?;
                 chunks = ChunkStream::new(reader.clone(), next..image.chunk_count());
                 continue;
             }
-            Err(cause @ EdgeError::Mismatch(_)) => return Err(refused(cause)),
+            Err(cause @ EdgeError::Mismatch(_)) => return Err(refusal_error(cause)),
             Err(failure) => return Err(failure.into()),
         };
-        check.update(&bytes).map_err(refused)?;
+        check.update(&bytes).map_err(refusal_error)?;
         hashers.update(&bytes).await.or(Err(EdgeError::Busy))?;
         let nova = Arc::clone(nova);
         let file = Arc::clone(file);
@@ -168,9 +168,9 @@ async fn download(
     if !hex::encode(digests.signed).eq_ignore_ascii_case(expected) {
         // The edge's own verification evicts the chunks, so that no other client gets them.
         drop(reader.verify().await);
-        return Err(refused(EdgeError::Mismatch(Duration::ZERO)));
+        return Err(refusal_error(EdgeError::Mismatch(Duration::ZERO)));
     }
-    check.finish().map_err(refused)
+    check.finish().map_err(refusal_error)
 }
 
 /// Appends a chunk, leaving holes for its blocks of zeros.

@@ -25,7 +25,7 @@ use super::{
     lazy::{LazyImages, LazyState, OfferError},
     plan::{self, Attachment},
     report::{GRANT_ACCESS, Report, State},
-    scan::{Disks, ScannedFile, survey},
+    scan::{Disks, ScannedFile, scan_files},
     seed::SeedError,
 };
 
@@ -83,7 +83,7 @@ impl Updater {
     }
 
     /// Records how the running seed has ended.
-    pub(super) fn end_seed(&mut self, result: Result<(), SeedError>) {
+    pub(super) fn record_seed_result(&mut self, result: Result<(), SeedError>) {
         let Some(Offer { name, .. }) = self.seeding.take() else {
             return;
         };
@@ -97,7 +97,10 @@ impl Updater {
     }
 
     /// Records the results of a round of offers.
-    pub(super) fn end_offers(&mut self, results: Vec<(ImageName, Result<(), OfferError>)>) {
+    pub(super) fn record_offer_results(
+        &mut self,
+        results: Vec<(ImageName, Result<(), OfferError>)>,
+    ) {
         for (name, result) in results {
             self.failed_offers.record(name, result);
         }
@@ -111,19 +114,19 @@ impl Updater {
     ) -> io::Result<Outcome> {
         let nova = Arc::clone(&self.nova);
         let mut outcome = Outcome::default();
-        nova.base.prepare()?;
+        nova.base.create_directories()?;
         nova.base.remove_dangling_links()?;
-        let (files, used) = inventory::list(&nova, self.seeding.is_some())?;
+        let (files, used) = inventory::list_own_files(&nova, self.seeding.is_some())?;
         outcome.report.disk_bytes = used;
-        let free_space = inventory::signed_room(&nova, used)?;
+        let free_space = inventory::remaining_space(&nova, used)?;
         let disks = Disks::scan(&nova);
         if let Err(cause) = &disks.0 {
             let problem = Finding::new("the instances' disks", cause.to_string(), GRANT_ACCESS);
             outcome.report.problems.push(problem);
         }
-        let mut files = survey(&nova, &self.lazy, files, catalog, &disks, no_links)?;
-        self.forget_others(&files, catalog);
-        let evictable = self.evict(&mut files, free_space);
+        let mut files = scan_files(&nova, &self.lazy, files, catalog, &disks, no_links)?;
+        self.prune_stale_state(&files, catalog);
+        let evictable = self.mark_for_eviction(&mut files, free_space);
         nova.evictable.store(evictable, Ordering::Relaxed);
         let host = HostFacts {
             disks,
@@ -160,7 +163,7 @@ impl Updater {
     }
 
     /// Drops what is remembered about files and images that are gone.
-    fn forget_others(&mut self, files: &[ScannedFile<'_>], catalog: Option<&Catalog>) {
+    fn prune_stale_state(&mut self, files: &[ScannedFile<'_>], catalog: Option<&Catalog>) {
         let names: HashSet<_> = files.iter().map(|found| found.file.name).collect();
         self.last_used.retain(|name, _| names.contains(name));
         self.withdrawals.retain(|path, _| path.exists());
@@ -173,7 +176,7 @@ impl Updater {
 
     /// Marks unused lazy images for eviction, least recently used first, until enough disk space is free. Returns the
     /// disk space of all that are unused.
-    fn evict(&mut self, files: &mut [ScannedFile<'_>], free_space: i128) -> u64 {
+    fn mark_for_eviction(&mut self, files: &mut [ScannedFile<'_>], free_space: i128) -> u64 {
         let mut unused = Vec::new();
         for found in files {
             let (name, usage) = (found.file.name, found.file.usage);
@@ -238,7 +241,7 @@ impl Updater {
         let (state, reason) = match applied {
             Ok(has_removed) => {
                 outcome.has_removed |= has_removed;
-                apply::describe(found, action, host.no_links)
+                apply::describe_state(found, action, host.no_links)
             }
             Err(cause) if matches!(cause.kind(), WouldBlock | AlreadyExists) => {
                 (State::Waiting, Some(cause.to_string()))
@@ -275,7 +278,7 @@ impl Updater {
         let skipped = |reason: &str| (State::Skipped, Some(reason.to_owned()));
         let state = if self.nova.base.entry(offer.name.id)? != Entry::Absent {
             (State::Foreign, None)
-        } else if !host.disks.accept(offer) {
+        } else if !host.disks.accept_format(offer) {
             skipped("an instance's disk may need it in another format")
         } else if let Some(reason) = host.no_links.filter(|_| offer.is_lazy) {
             skipped(reason)

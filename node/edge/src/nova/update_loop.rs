@@ -90,7 +90,10 @@ impl NovaCache {
         self.lazy.get_or_init(|| Arc::clone(&lazy));
         let mut tasks = JoinSet::new();
         let (listing_sender, listing_receiver) = watch::channel(Listing::default());
-        tasks.spawn(catalog::follow(Arc::clone(&self.nova), listing_sender));
+        tasks.spawn(catalog::poll_upstream(
+            Arc::clone(&self.nova),
+            listing_sender,
+        ));
         if self.nova.authorizer.offline.is_some() {
             tasks.spawn(renewal::run(
                 Arc::clone(&self.nova),
@@ -114,14 +117,14 @@ impl NovaCache {
         loop {
             let nova = Arc::clone(&self.nova);
             let opened = blocking(move || {
-                nova.base.prepare()?;
+                nova.base.create_directories()?;
                 let lock = inventory::lock(&nova)?;
                 let is_on_network = inventory::is_on_network(&nova.base.instances)?;
                 Ok((lock, LazyImages::open(&nova), is_on_network))
             });
             match opened.await {
                 Ok(opened) => return opened,
-                Err(cause) => self.publish(failed(&cause).report),
+                Err(cause) => self.publish_report(failed_outcome(&cause).report),
             }
             sleep(self.nova.config.poll_interval.min(MAX_OPEN_RETRY_DELAY)).await;
         }
@@ -163,11 +166,11 @@ impl NovaCache {
             let shared = Arc::clone(&updater);
             let updated =
                 blocking(move || shared.lock().update(catalog.as_deref(), no_links)).await;
-            let mut outcome = updated.unwrap_or_else(|cause| failed(&cause));
+            let mut outcome = updated.unwrap_or_else(|cause| failed_outcome(&cause));
             outcome.report.is_mounted = mount.is_mounted;
             outcome.report.lacks_standby = mount.is_mounted && !mount.has_standby;
             let no_view = no_view.filter(|_| !listed.has_fallback);
-            let problems = self.other_problems(no_view, listed.failure);
+            let problems = self.mount_and_listing_problems(no_view, listed.failure);
             outcome.report.problems.extend(problems);
             // Stop a seed that is no longer needed, as when Nova has downloaded the image itself.
             let running = updater.lock().seeding.as_ref().map(|offer| offer.name.id);
@@ -178,14 +181,14 @@ impl NovaCache {
                 seeding.shutdown().await;
                 updater.lock().seeding = None;
             }
-            self.publish(outcome.report);
+            self.publish_report(outcome.report);
             nova.plane.metrics.nova_updates.inc();
             if let Some((offer, free_space)) = outcome.seed {
                 updater.lock().seeding = Some(offer.clone());
                 seeding.spawn(seed::run(Arc::clone(nova), offer, free_space));
             }
             if offering.is_empty() && !outcome.offers.is_empty() && std::mem::take(&mut may_offer) {
-                offering.spawn(offer_all(Arc::clone(lazy), outcome.offers));
+                offering.spawn(create_backing_files(Arc::clone(lazy), outcome.offers));
             }
             if outcome.has_removed {
                 continue;
@@ -198,9 +201,9 @@ impl NovaCache {
                 Ok(()) = reachability.changed() => {}
                 Some(ended) = seeding.join_next() => {
                     let result = ended.unwrap_or_else(|cause| Err(SeedError::Refused(cause.to_string())));
-                    updater.lock().end_seed(result);
+                    updater.lock().record_seed_result(result);
                 }
-                Some(ended) = offering.join_next() => updater.lock().end_offers(ended.unwrap_or_default()),
+                Some(ended) = offering.join_next() => updater.lock().record_offer_results(ended.unwrap_or_default()),
                 Ok(()) = listing.changed() => may_offer = true,
                 () = sleep(nova.config.poll_interval) => may_offer = true,
             }
@@ -221,7 +224,7 @@ impl NovaCache {
         !serving.is_empty()
     }
 
-    fn other_problems(
+    fn mount_and_listing_problems(
         &self,
         no_view: Option<&str>,
         listing_failure: Option<String>,
@@ -244,7 +247,7 @@ impl NovaCache {
     }
 
     /// Makes a report the current one, and logs the problems that are new in it.
-    fn publish(&self, report: Report) {
+    fn publish_report(&self, report: Report) {
         report.set_metrics(&self.nova.plane.metrics);
         let mut current = self.report.lock();
         for found in report
@@ -264,7 +267,7 @@ impl NovaCache {
 }
 
 /// Returns the outcome of an update that could not use Nova's directories.
-fn failed(cause: &io::Error) -> Outcome {
+fn failed_outcome(cause: &io::Error) -> Outcome {
     let mut outcome = Outcome::default();
     outcome
         .report
@@ -307,7 +310,7 @@ async fn check_mount(
 ///
 /// An image's first offer fetches its manifest, and a node that lacks the manifest reads the whole image to compute it.
 /// Images are therefore offered one at a time, and the round ends when the upstream is too slow or fails.
-async fn offer_all(
+async fn create_backing_files(
     lazy: Arc<LazyImages>,
     offers: Vec<Offer>,
 ) -> Vec<(ImageName, Result<(), OfferError>)> {

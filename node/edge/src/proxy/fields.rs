@@ -30,7 +30,7 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
     let named: Vec<_> = named
         .filter_map(|name| HeaderName::from_bytes(name.trim_ascii()).ok())
         .collect();
-    remove(headers, |name| {
+    remove_matching(headers, |name| {
         HOP_BY_HOP.contains(&name.as_str()) || named.contains(name)
     });
 }
@@ -38,7 +38,7 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
 /// Removes the headers in which a proxy describes its client, such as `X-Forwarded-For`, because the upstream may trust
 /// forged ones that come through this edge. Also removes names with `_`, which WSGI treats like `-`.
 pub(crate) fn remove_proxy_only_headers(headers: &mut HeaderMap, passes_identity: bool) {
-    remove(headers, |name| {
+    remove_matching(headers, |name| {
         let name = name.as_str();
         name.contains('_')
             || name.starts_with("x-forwarded-")
@@ -47,7 +47,7 @@ pub(crate) fn remove_proxy_only_headers(headers: &mut HeaderMap, passes_identity
     });
 }
 
-fn remove(headers: &mut HeaderMap, matches: impl Fn(&HeaderName) -> bool) {
+fn remove_matching(headers: &mut HeaderMap, matches: impl Fn(&HeaderName) -> bool) {
     let names: Vec<_> = headers
         .keys()
         .filter(|name| matches(name))
@@ -60,7 +60,7 @@ fn remove(headers: &mut HeaderMap, matches: impl Fn(&HeaderName) -> bool) {
 
 /// Builds the headers of a request to the upstream. `Content-Length` or `Transfer-Encoding` is set from the body's real
 /// `length` (`None` if unknown), so that the upstream and this edge agree on where the request ends.
-pub(super) fn for_upstream(
+pub(super) fn upstream_headers(
     sent: &HeaderMap,
     length: Option<u64>,
     client: Option<&Client>,
@@ -76,14 +76,16 @@ pub(super) fn for_upstream(
         Some(0) if !had_length => None,
         Some(length) => headers.insert(header::CONTENT_LENGTH, length.into()),
     };
-    if let Some(address) = client.and_then(|client| HeaderValue::from_str(client.shown()).ok()) {
+    if let Some(address) =
+        client.and_then(|client| HeaderValue::from_str(client.address_text()).ok())
+    {
         headers.insert("x-forwarded-for", address);
     }
     headers
 }
 
 /// Serializes an interim (1xx) response for HTTP/1.1.
-pub(super) fn interim(status: StatusCode, headers: &HeaderMap) -> String {
+pub(super) fn encode_interim_response(status: StatusCode, headers: &HeaderMap) -> String {
     let reason = status.canonical_reason().unwrap_or("Interim");
     let mut head = format!("HTTP/1.1 {} {reason}\r\n", status.as_u16());
     for (name, value) in headers {

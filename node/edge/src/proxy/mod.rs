@@ -45,7 +45,7 @@ pub(crate) async fn proxy_request(
         let mut request = Request::new(body.unwrap_or_default());
         *request.method_mut() = head.method.clone();
         *request.uri_mut() = head.uri.clone();
-        *request.headers_mut() = fields::for_upstream(&head.headers, length, client);
+        *request.headers_mut() = fields::upstream_headers(&head.headers, length, client);
         if is_document {
             request.headers_mut().remove(header::ACCEPT_ENCODING);
         }
@@ -67,7 +67,7 @@ pub(crate) async fn proxy_request(
                 } else if let Some(client) = client.filter(|_| head.version == http::Version::HTTP_11) {
                     fields::remove_hop_by_hop(&mut headers);
                     Links::new(plane, &head.headers).rewrite_locations(&mut headers);
-                    client.interim(fields::interim(status, &headers)).await;
+                    client.send_interim(fields::encode_interim_response(status, &headers)).await;
                 }
             }
             response = &mut sending => break response?,
@@ -75,11 +75,11 @@ pub(crate) async fn proxy_request(
     };
     let unsent = outgoing.as_ref().and_then(OutgoingBody::on_final_response);
     let response = response.map(|body| body.with_guard(unsent));
-    relay(plane, head, response, is_document).await
+    relay_response(plane, head, response, is_document).await
 }
 
 /// Converts the upstream's response into this edge's response, rewriting its headers and links.
-async fn relay(
+async fn relay_response(
     plane: &EdgePlane,
     request: &Parts,
     response: http::Response<UpstreamBody>,

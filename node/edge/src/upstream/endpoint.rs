@@ -344,7 +344,7 @@ impl Endpoint {
         self: &Arc<Self>,
         via: Option<HeaderValue>,
     ) -> Result<Response<Bytes>, EdgeError> {
-        let mut request = caller::anonymous(Method::GET, "/");
+        let mut request = caller::anonymous_request(Method::GET, "/");
         request
             .headers_mut()
             .extend(via.map(|via| (header::VIA, via)));

@@ -59,7 +59,7 @@ impl Priority {
     }
 
     /// Returns this priority, or a lower one if the request's `Priority` header asks for that.
-    pub(crate) fn lowered(self, headers: &HeaderMap) -> Self {
+    pub(crate) fn lower_if_requested(self, headers: &HeaderMap) -> Self {
         let is_requested = |lower: &Self| headers.get("priority") == Some(&lower.header_value());
         let mut candidates = Self::ALL.into_iter().skip(self as usize);
         candidates.find(is_requested).unwrap_or(self)
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_boot_does_not_wait_for_copies_and_a_copy_goes_before_a_prefetch() {
+    async fn permits_follow_priority_order() {
         let link = link();
         let one = link.acquire(Priority::Bulk, None).await;
         let _two = link.acquire(Priority::Bulk, None).await;
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn projects_take_turns_and_copies_are_not_starved() {
+    async fn permits_are_shared_fairly() {
         let link = link();
         let projects = ["flooding", "booting", "copying"].map(Project::from);
         let mut held = VecDeque::new();
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_link_is_filled_and_a_queue_in_it_is_not() {
+    fn concurrency_adapts_to_queueing_delay() {
         let link = link();
         let after = |millis, chunks| {
             let took = Duration::from_millis(millis);
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn bytes_are_paid_for_at_the_rate_while_its_window_is_open() {
+    async fn rate_limit_applies_within_window() {
         let bounded = |window: &str| {
             let rate_window = window.to_owned().try_into().unwrap();
             let config = LinkConfig {
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_new_rate_applies_at_once_without_the_delay_from_the_old_one() {
+    async fn rate_change_discards_accrued_delay() {
         let link = link();
         for (rate, seconds) in [(1, 1000), (500, 2)] {
             link.reconfigure(&LinkConfig {

@@ -20,7 +20,7 @@ pub(super) fn vhd() -> Box<dyn MinLength> {
 fn read_vhd_footer_copy(walk: &mut Walk<Geometry>, _: u64, footer: &[u8]) -> Option<u64> {
     if footer.starts_with(b"conectix") && be32(footer, 60)? == VHD_DYNAMIC {
         walk.state.disk = be64(footer, 48)?;
-        walk.table(be64(footer, 16)?, 1024, 0..1, read_vhd_header);
+        walk.require_table(be64(footer, 16)?, 1024, 0..1, read_vhd_header);
     }
     None
 }
@@ -32,7 +32,7 @@ fn read_vhd_header(walk: &mut Walk<Geometry>, _: u64, header: &[u8]) -> Option<u
     walk.state.block = be32(header, 32)?;
     let start = be64(header, 16)?;
     let blocks = be32(header, 28)?.min(walk.state.block_count()?);
-    walk.table(start, 4, 0..blocks, read_vhd_block);
+    walk.require_table(start, 4, 0..blocks, read_vhd_block);
     start.checked_add(blocks * 4 + VHD_FOOTER)
 }
 
@@ -77,7 +77,7 @@ fn read_vdi_header(walk: &mut Walk<BlockMap>, _: u64, header: &[u8]) -> Option<u
         unit: block + block_prefix,
     };
     let blocks = le32(header, 0x180)?;
-    walk.table(le32(header, 0x154)?, 4, 0..blocks, read_vdi_block);
+    walk.require_table(le32(header, 0x154)?, 4, 0..blocks, read_vdi_block);
     None
 }
 
@@ -104,7 +104,7 @@ fn read_ploop_header(walk: &mut Walk<BlockMap>, _: u64, header: &[u8]) -> Option
         unit,
     };
     let blocks = le32(header, 32)?;
-    walk.table(64, 4, 0..blocks, read_ploop_block);
+    walk.require_table(64, 4, 0..blocks, read_ploop_block);
     None
 }
 

@@ -64,9 +64,9 @@ fn read_header(walk: &mut Walk<Qcow>, _: u64, header: &[u8]) -> Option<u64> {
         ..Qcow::default()
     };
     let l1_entries = be32(header, 36)?;
-    walk.table(be64(header, 40)?, 8, 0..l1_entries, read_l1);
+    walk.require_table(be64(header, 40)?, 8, 0..l1_entries, read_l1);
     let refcount_blocks = be32(header, 56)? * cluster / 8;
-    walk.table(
+    walk.require_table(
         be64(header, 48)?,
         8,
         0..refcount_blocks,
@@ -77,9 +77,9 @@ fn read_header(walk: &mut Walk<Qcow>, _: u64, header: &[u8]) -> Option<u64> {
 }
 
 fn read_refcount_table(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Option<u64> {
-    let start = offset_in(entry)?;
+    let start = entry_offset(entry)?;
     let clusters = indexes_of_table(index, walk.state.geometry.block / 2)?;
-    walk.table(start, 2, clusters, read_refcount);
+    walk.require_table(start, 2, clusters, read_refcount);
     None
 }
 
@@ -94,12 +94,12 @@ fn read_refcount(walk: &mut Walk<Qcow>, cluster: u64, count: &[u8]) -> Option<u6
 }
 
 fn read_l1(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Option<u64> {
-    let start = offset_in(entry)?;
+    let start = entry_offset(entry)?;
     if walk.has_passed(start) {
         walk.state.has_missed_table = true;
     }
     let clusters = indexes_of_table(index, walk.state.l2_entries)?;
-    walk.table(start, walk.state.l2_entry_bytes, clusters, read_l2);
+    walk.require_table(start, walk.state.l2_entry_bytes, clusters, read_l2);
     walk.state.length_by_refcounts()
 }
 
@@ -116,7 +116,7 @@ fn read_l2(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Option<u64> {
     if descriptor & READS_AS_ZEROS != 0 {
         return None;
     }
-    let start = offset_in(entry)?;
+    let start = entry_offset(entry)?;
     // Only an extended entry has a bitmap of the allocated subclusters.
     let subclusters = match be32(entry, 12) {
         Some(allocated) => u64::from(allocated.checked_ilog2()?) + 1,
@@ -127,7 +127,7 @@ fn read_l2(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Option<u64> {
 }
 
 /// Returns the offset that a qcow2 table entry points to, or `None` if the entry is unallocated.
-fn offset_in(entry: &[u8]) -> Option<u64> {
+fn entry_offset(entry: &[u8]) -> Option<u64> {
     let offset = be64(entry, 0)? & OFFSET_MASK;
     (offset != 0).then_some(offset)
 }
@@ -156,14 +156,14 @@ fn read_v1_header(walk: &mut Walk<Qcow>, _: u64, header: &[u8]) -> Option<u64> {
     };
     let clusters = walk.state.geometry.block_count()?;
     let l1_entries = clusters.div_ceil(walk.state.l2_entries);
-    walk.table(be64(header, 40)?, 8, 0..l1_entries, read_v1_l1);
+    walk.require_table(be64(header, 40)?, 8, 0..l1_entries, read_v1_l1);
     None
 }
 
 fn read_v1_l1(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Option<u64> {
     let start = be64(entry, 0).filter(|start| *start != 0)?;
     let clusters = indexes_of_table(index, walk.state.l2_entries)?;
-    walk.table(start, 8, clusters, read_v1_l2);
+    walk.require_table(start, 8, clusters, read_v1_l2);
     None
 }
 

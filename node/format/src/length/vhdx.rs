@@ -48,8 +48,8 @@ fn read_magic(walk: &mut Walk<VhdxTables>, _: u64, magic: &[u8]) -> Option<u64> 
     if magic != b"vhdxfile" {
         return None;
     }
-    walk.table(REGION_TABLE, 16, 0..1, |walk, _, header| {
-        walk.table(REGION_TABLE + 16, 32, 0..le32(header, 8)?, read_region);
+    walk.require_table(REGION_TABLE, 16, 0..1, |walk, _, header| {
+        walk.require_table(REGION_TABLE + 16, 32, 0..le32(header, 8)?, read_region);
         None
     });
     Some(HEADER_SECTION)
@@ -59,10 +59,10 @@ fn read_region(walk: &mut Walk<VhdxTables>, _: u64, entry: &[u8]) -> Option<u64>
     let start = le64(entry, 16)?;
     let length = le32(entry, 24)?;
     match bytes_at::<16>(entry, 0)? {
-        BAT_REGION => walk.table(start, 8, 0..length / 8, read_block),
+        BAT_REGION => walk.require_table(start, 8, 0..length / 8, read_block),
         METADATA_REGION => {
             walk.state.metadata = start;
-            walk.table(start, 32, 0..1, read_metadata_header);
+            walk.require_table(start, 32, 0..1, read_metadata_header);
         }
         _ => return None,
     }
@@ -78,22 +78,22 @@ fn read_block(walk: &mut Walk<VhdxTables>, index: u64, entry: &[u8]) -> Option<u
 
 fn read_metadata_header(walk: &mut Walk<VhdxTables>, _: u64, header: &[u8]) -> Option<u64> {
     let start = walk.state.metadata.checked_add(32)?;
-    walk.table(start, 32, 0..le16(header, 10)?, read_metadata_entry);
+    walk.require_table(start, 32, 0..le16(header, 10)?, read_metadata_entry);
     None
 }
 
 fn read_metadata_entry(walk: &mut Walk<VhdxTables>, _: u64, entry: &[u8]) -> Option<u64> {
     let start = walk.state.metadata.checked_add(le32(entry, 16)?)?;
     match bytes_at::<16>(entry, 0)? {
-        FILE_PARAMETERS => walk.probe(start, 4, |walk, _, item| {
+        FILE_PARAMETERS => walk.read_if_present(start, 4, |walk, _, item| {
             walk.state.geometry.block = le32(item, 0)?;
             walk.state.end()
         }),
-        VIRTUAL_DISK_SIZE => walk.probe(start, 8, |walk, _, item| {
+        VIRTUAL_DISK_SIZE => walk.read_if_present(start, 8, |walk, _, item| {
             walk.state.geometry.disk = le64(item, 0)?;
             walk.state.end()
         }),
-        LOGICAL_SECTOR_SIZE => walk.probe(start, 4, |walk, _, item| {
+        LOGICAL_SECTOR_SIZE => walk.read_if_present(start, 4, |walk, _, item| {
             walk.state.sector = le32(item, 0)?;
             walk.state.end()
         }),

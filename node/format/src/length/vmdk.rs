@@ -42,26 +42,26 @@ fn read_header(walk: &mut Walk<Grains>, _: u64, header: &[u8]) -> Option<u64> {
     };
     let grains = walk.state.geometry.block_count()?;
     let tables = grains.div_ceil(walk.state.per_table);
-    walk.table(directory, 4, 0..tables, read_directory);
+    walk.require_table(directory, 4, 0..tables, read_directory);
     // QEMU does not open a file that ends before the place of its first grain.
     in_bytes(64)
 }
 
 fn read_directory(walk: &mut Walk<Grains>, index: u64, entry: &[u8]) -> Option<u64> {
     let grains = indexes_of_table(index, walk.state.per_table)?;
-    walk.table(offset_in(entry)?, 4, grains, read_grain);
+    walk.require_table(entry_offset(entry)?, 4, grains, read_grain);
     None
 }
 
 fn read_grain(walk: &mut Walk<Grains>, index: u64, entry: &[u8]) -> Option<u64> {
-    let start = offset_in(entry)?;
+    let start = entry_offset(entry)?;
     if walk.state.flags & (COMPRESSED | HAS_MARKERS) == 0 {
         return walk.state.geometry.block_end(start, index);
     }
     if walk.state.flags & HAS_MARKERS != 0 && start > walk.state.last_marker {
         let earlier = std::mem::replace(&mut walk.state.last_marker, start);
         walk.cancel(earlier);
-        walk.table(start, MARKER_BYTES, 0..1, |walk, _, marker| {
+        walk.require_table(start, MARKER_BYTES, 0..1, |walk, _, marker| {
             Some(walk.state.last_marker + MARKER_BYTES as u64 + le32(marker, 8)?)
         });
     }
@@ -69,7 +69,7 @@ fn read_grain(walk: &mut Walk<Grains>, index: u64, entry: &[u8]) -> Option<u64> 
 }
 
 /// Returns the offset that an entry points to. The entries 0 and 1 mean that nothing is stored.
-fn offset_in(entry: &[u8]) -> Option<u64> {
+fn entry_offset(entry: &[u8]) -> Option<u64> {
     let sector = le32(entry, 0)?;
     (sector > 1).then_some(sector * SECTOR)
 }

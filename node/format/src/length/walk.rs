@@ -64,14 +64,14 @@ impl<S: Default + Send + 'static> Walk<S> {
             pending: BTreeMap::new(),
             min_length: 0,
         };
-        walk.probe(start, bytes, read);
+        walk.read_if_present(start, bytes, read);
         Box::new(walk)
     }
 }
 
 impl<S> Walk<S> {
     /// Announces a table that the file must contain.
-    pub(super) fn table(
+    pub(super) fn require_table(
         &mut self,
         start: u64,
         entry_bytes: usize,
@@ -92,7 +92,7 @@ impl<S> Walk<S> {
     }
 
     /// Announces a header that is read only if the file is long enough to have it.
-    pub(super) fn probe(&mut self, start: u64, bytes: usize, read: ReadEntry<S>) {
+    pub(super) fn read_if_present(&mut self, start: u64, bytes: usize, read: ReadEntry<S>) {
         self.schedule(Table {
             next: start,
             entry_bytes: bytes,

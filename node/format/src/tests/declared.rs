@@ -8,7 +8,7 @@ const DECLARED: [&str; 14] = [
 ];
 
 #[test]
-fn what_is_declared_must_be_what_is_found() {
+fn detected_format_must_match_declared() {
     for (found, data, size) in samples() {
         for declared in DECLARED {
             let verdict = inspect(rules(declared), &data);
@@ -37,7 +37,7 @@ fn what_is_declared_must_be_what_is_found() {
 }
 
 #[test]
-fn without_the_requirement_a_mismatch_passes_but_unsafe_data_does_not() {
+fn allowed_mismatch_keeps_safety_checks() {
     let lenient = |declared| InspectionRules {
         require_match: false,
         ..rules(declared)
@@ -60,7 +60,7 @@ fn without_the_requirement_a_mismatch_passes_but_unsafe_data_does_not() {
 }
 
 #[test]
-fn data_of_two_formats_is_refused_whatever_is_declared() {
+fn multiple_formats_are_rejected() {
     let mut qcow2_and_disk = qcow2(3);
     put(&mut qcow2_and_disk, 446, &mbr()[446..512]);
     let mut qcow2_and_iso = qcow2(3);
@@ -81,7 +81,7 @@ fn data_of_two_formats_is_refused_whatever_is_declared() {
 }
 
 #[test]
-fn an_iso_that_boots_as_a_disk_is_an_iso_whatever_its_partition_table() {
+fn hybrid_iso_is_detected_as_iso() {
     let mut odd = mbr();
     odd[446] = 0x42;
     for boot_sector in [mbr(), gpt(), odd] {
@@ -108,7 +108,7 @@ fn stored_data_is_inspected_only_in_bare_containers() {
 }
 
 #[test]
-fn a_refusal_comes_as_soon_as_it_is_certain_and_stays() {
+fn rejection_happens_early() {
     let mut backed = qcow2(3);
     backed[15] = 1;
     let no_descriptor = {
@@ -138,7 +138,7 @@ fn a_refusal_comes_as_soon_as_it_is_certain_and_stays() {
 }
 
 #[test]
-fn once_all_is_decided_nothing_is_kept() {
+fn buffers_are_freed_after_detection() {
     let text_and_zeros = [&b"text"[..], &vec![0; 64 << 10]].concat();
     for head in [vec![0xff; 64 << 10], vec![0; 64 << 10], text_and_zeros] {
         let mut inspector = Inspector::new(rules("raw"));
@@ -155,7 +155,7 @@ fn once_all_is_decided_nothing_is_kept() {
 }
 
 #[test]
-fn a_size_beyond_what_clients_can_hold_is_unknown() {
+fn oversized_virtual_size_is_unknown() {
     let mut data = qcow2(3);
     put(&mut data, 24, &u64::MAX.to_be_bytes());
     assert_eq!(accepted("qcow2", &data), ("qcow2", None));

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn qcow2_that_names_files_of_the_host_is_refused() {
+fn qcow2_with_external_files_is_rejected() {
     for offset in 8..16 {
         let mut data = qcow2(3);
         data[offset] = 1;
@@ -67,7 +67,7 @@ fn luks_of_another_version_is_refused() {
 }
 
 #[test]
-fn partition_tables_that_make_no_sense_are_refused() {
+fn invalid_partition_tables_are_rejected() {
     let with = |base: Vec<u8>, offset: usize, bytes: &[u8]| {
         let mut data = base;
         put(&mut data, offset, bytes);
@@ -113,7 +113,7 @@ fn partition_tables_that_make_no_sense_are_refused() {
 }
 
 #[test]
-fn a_fat_file_system_is_no_partition_table() {
+fn fat_is_not_detected_as_gpt() {
     let mut data = mbr();
     data[446] = 0x42;
     data[0x10] = 2;
@@ -124,7 +124,7 @@ fn a_fat_file_system_is_no_partition_table() {
 }
 
 #[test]
-fn iso_and_udf_are_told_by_their_first_descriptor() {
+fn volume_descriptor_identifies_iso() {
     for signature in [b"CD001", b"BEA01", b"NSR02", b"NSR03"] {
         let mut data = iso();
         put(&mut data, 32769, signature);
@@ -141,7 +141,7 @@ fn iso_and_udf_are_told_by_their_first_descriptor() {
 }
 
 #[test]
-fn a_vhd_with_a_parent_or_of_no_known_type_is_refused() {
+fn unsafe_vhd_types_are_rejected() {
     let of_type = |at: usize, kind: u32| {
         let mut data = vhd();
         put(&mut data, at + 60, &kind.to_be_bytes());
@@ -164,7 +164,7 @@ fn a_vhd_with_a_parent_or_of_no_known_type_is_refused() {
 }
 
 #[test]
-fn a_vhdx_with_a_parent_is_refused() {
+fn vhdx_with_parent_is_rejected() {
     let with = |offset: usize, bytes: &[u8]| {
         let mut data = vhdx();
         put(&mut data, offset, bytes);
@@ -190,7 +190,7 @@ fn a_vhdx_with_a_parent_is_refused() {
 }
 
 #[test]
-fn vhdx_tables_that_may_hide_a_parent_are_refused() {
+fn invalid_vhdx_tables_are_rejected() {
     const TABLE: usize = 192 * 1024;
     let parameters = &vhdx()[VHDX_METADATA + 64..VHDX_METADATA + 80];
     for (offset, bytes) in [
@@ -247,7 +247,7 @@ fn vhdx_that_points_beyond_its_end_is_refused() {
 
 /// A file that ends within its header is rejected, because a program that reads missing bytes as zeros would open it.
 #[test]
-fn files_that_end_within_their_header_are_refused() {
+fn truncated_headers_are_rejected() {
     for (format, data, magic) in [
         ("qcow2", qcow2(3), 4),
         ("qed", qed(), 4),
@@ -269,7 +269,7 @@ fn files_that_end_within_their_header_are_refused() {
 }
 
 #[test]
-fn qcow_of_version_1_passes_without_a_backing_file() {
+fn qcow1_without_backing_file_is_accepted() {
     let mut data = qcow2(1);
     put(&mut data, 32, &[12, 9]);
     assert_eq!(accepted("qcow", &data), ("qcow", Some(10 << 30)));
@@ -279,7 +279,7 @@ fn qcow_of_version_1_passes_without_a_backing_file() {
 }
 
 #[test]
-fn a_fixed_vhd_is_told_by_its_footer() {
+fn footer_identifies_fixed_vhd() {
     let fixed = |disk: &[u8], kind: u32| {
         let mut footer = vhd()[..512].to_vec();
         put(&mut footer, 48, &(disk.len() as u64).to_be_bytes());
@@ -303,7 +303,7 @@ fn a_fixed_vhd_is_told_by_its_footer() {
 }
 
 #[test]
-fn kernels_and_file_systems_need_no_partition_table() {
+fn known_boot_sectors_need_no_partition_table() {
     for (offset, magic) in [
         (514, "HdrS"),
         (3, "NTFS    "),
@@ -320,7 +320,7 @@ fn kernels_and_file_systems_need_no_partition_table() {
 }
 
 #[test]
-fn a_vmdk_may_have_a_name_that_is_not_ascii() {
+fn vmdk_allows_non_ascii_names() {
     let named = |name: &str| vmdk(DESCRIPTOR.replace("disk.vmdk", name).as_bytes());
     assert_eq!(
         accepted("vmdk", &named("café.vmdk")),
@@ -330,7 +330,7 @@ fn a_vmdk_may_have_a_name_that_is_not_ascii() {
 }
 
 #[test]
-fn a_refusal_names_the_setting_that_lifts_it() {
+fn rejection_names_relevant_setting() {
     let mut no_partition = mbr();
     no_partition[450] = 0;
     let no_types = InspectionRules {

@@ -69,7 +69,7 @@ fn exact_files() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 #[test]
-fn missing_bytes_are_counted_in_new_data_and_tolerated_in_stored_data() {
+fn truncation_is_rejected_only_in_new_data() {
     for (format, data) in exact_files() {
         let cut = &data[..data.len() - 7];
         for declared in [format, "raw"] {
@@ -87,7 +87,7 @@ fn missing_bytes_are_counted_in_new_data_and_tolerated_in_stored_data() {
 }
 
 #[test]
-fn a_last_cluster_may_end_with_the_virtual_disk() {
+fn partial_last_cluster_is_accepted() {
     let mut data = qcow2_with_data();
     put(&mut data, 24, &100u64.to_be_bytes());
     assert!(inspect_new(rules("qcow2"), &data[..1636], 512).is_ok());
@@ -95,7 +95,7 @@ fn a_last_cluster_may_end_with_the_virtual_disk() {
 }
 
 #[test]
-fn partitions_beyond_the_end_can_be_allowed() {
+fn oversized_partitions_can_be_allowed() {
     let cut = &partitioned()[..2000];
     let refused = inspect_new(rules("raw"), cut, 512).unwrap_err();
     assert!(refused.0.contains("gpt_safety_checks_nonfatal"));
@@ -109,7 +109,7 @@ fn partitions_beyond_the_end_can_be_allowed() {
 
 proptest! {
     #[test]
-    fn damaged_tables_give_the_same_result_in_any_pieces(
+    fn length_check_ignores_stream_splitting(
         (format, mut data) in prop::sample::select(exact_files()),
         damage in prop::collection::vec(
             (prop_oneof![4..104usize, 4..1600usize], prop_oneof![Just([0u8; 4]), Just([0xffu8; 4]), any::<[u8; 4]>()]),

@@ -25,7 +25,7 @@ fn rules(declared: &str) -> InspectionRules {
 }
 
 /// Inspects `data` in pieces whose sizes cycle through `lengths`.
-fn inspect_in(
+fn inspect_in_pieces(
     rules: InspectionRules,
     data: &[u8],
     lengths: &[usize],
@@ -51,8 +51,8 @@ fn inspect_in(
 
 /// Inspects `data`, and asserts that the outcome is the same for a single piece and for irregular pieces.
 fn inspect(rules: InspectionRules, data: &[u8]) -> Result<Inspection, FormatError> {
-    let whole = inspect_in(rules.clone(), data, &[usize::MAX]);
-    let pieces = inspect_in(rules, data, &[1, 511, 2, 4096, 509]);
+    let whole = inspect_in_pieces(rules.clone(), data, &[usize::MAX]);
+    let pieces = inspect_in_pieces(rules, data, &[1, 511, 2, 4096, 509]);
     match (&whole, &pieces) {
         (Err(_), Err(_)) => {}
         _ => assert_eq!(whole, pieces),

@@ -34,7 +34,7 @@ fn create(dir: &std::path::Path, name: &str, arguments: &[&str]) -> Vec<u8> {
 
 #[test]
 #[ignore = "needs qemu-img: cargo xtask test --stage clients"]
-fn images_of_qemu_are_told_with_their_size_and_unsafe_ones_refused() {
+fn qemu_images_are_classified_correctly() {
     let dir = tempfile::tempdir().unwrap();
     for (format, arguments) in [
         ("qcow2", &["-f", "qcow2"][..]),
@@ -150,7 +150,7 @@ fn qemu_opens(path: &std::path::Path, format: &[&str]) -> bool {
 
 #[test]
 #[ignore = "needs qemu-img: cargo xtask test --stage clients"]
-fn whatever_qemu_opens_as_a_descriptor_is_refused() {
+fn descriptors_readable_by_qemu_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("image");
     std::fs::write(dir.path().join("secret"), [7; 512]).unwrap();

@@ -40,7 +40,7 @@ proptest! {
     #![proptest_config(cases(512))]
 
     #[test]
-    fn the_verdict_does_not_depend_on_the_pieces(
+    fn result_ignores_stream_splitting(
         sample in any::<prop::sample::Index>(),
         declared in prop::sample::select(vec!["raw", "own", "qcow2", "vmdk", "iso", "aki"]),
         require_match in any::<bool>(),
@@ -66,14 +66,14 @@ proptest! {
             require_match,
             ..rules(if declared == "own" { own } else { declared })
         };
-        let whole = inspect_in(rules.clone(), &data, &[usize::MAX]);
+        let whole = inspect_in_pieces(rules.clone(), &data, &[usize::MAX]);
         let lengths: Vec<_> = head.into_iter().chain(lengths).collect();
-        let pieces = inspect_in(rules, &data, &lengths);
+        let pieces = inspect_in_pieces(rules, &data, &lengths);
         prop_assert_eq!(whole.clone().ok(), pieces.ok(), "{:?}", whole);
     }
 
     #[test]
-    fn nothing_that_qemu_follows_as_a_descriptor_passes(
+    fn descriptors_parsed_by_qemu_are_rejected(
         before in prop::collection::vec(1..=u8::MAX, 0..1500),
         word in "[cC]reate[tT]ype",
         after in prop::collection::vec(any::<u8>(), 0..1500),
@@ -81,11 +81,11 @@ proptest! {
         lengths in prop::collection::vec(1..700usize, 1..8),
     ) {
         let data = [&before, word.as_bytes(), &after].concat();
-        prop_assert!(inspect_in(rules(declared), &data, &lengths).is_err());
+        prop_assert!(inspect_in_pieces(rules(declared), &data, &lengths).is_err());
     }
 
     #[test]
-    fn nothing_that_qemu_takes_for_a_descriptor_passes(
+    fn descriptors_probed_by_qemu_are_rejected(
         lines in prop::collection::vec(
             prop_oneof![
                 prop::collection::vec(any::<u8>(), 0..60).prop_map(|mut line| {
@@ -104,11 +104,11 @@ proptest! {
         let start = [&lines.concat(), version.as_bytes()].concat();
         prop_assume!(start.len() <= 512);
         let data = [start, after].concat();
-        prop_assert!(inspect_in(rules(declared), &data, &lengths).is_err());
+        prop_assert!(inspect_in_pieces(rules(declared), &data, &lengths).is_err());
     }
 
     #[test]
-    fn random_bytes_after_every_magic_are_read_without_panic(
+    fn random_headers_cause_no_panic(
         magic in prop::sample::select(vec![
             &b"QFI\xfb"[..], b"QED\0", b"conectix", b"vhdxfile", b"KDMV\x01\0\0\0", b"LUKS\xba\xbe", b"# ",
         ]),

@@ -7,7 +7,7 @@ fn rejection_for(descriptor: &str) -> String {
 }
 
 #[test]
-fn a_header_that_makes_no_sense_is_refused() {
+fn invalid_header_is_rejected() {
     for (offset, bytes, reason) in [
         (4, &0u32.to_le_bytes()[..], "version"),
         (4, &4u32.to_le_bytes(), "version"),
@@ -36,7 +36,7 @@ fn a_header_that_makes_no_sense_is_refused() {
 }
 
 #[test]
-fn the_largest_descriptor_passes() {
+fn largest_descriptor_is_accepted() {
     let mut text = DESCRIPTOR.to_owned();
     while text.len() < 2047 * 512 - 100 {
         text.push_str("# 0123456789012345678901234567890123456789\n");
@@ -46,7 +46,7 @@ fn the_largest_descriptor_passes() {
 }
 
 #[test]
-fn only_the_sparse_types_that_are_allowed_pass() {
+fn only_allowed_sparse_types_are_accepted() {
     for kind in [
         "monolithicFlat",
         "twoGbMaxExtentSparse",
@@ -86,7 +86,7 @@ fn only_the_sparse_types_that_are_allowed_pass() {
 }
 
 #[test]
-fn a_descriptor_with_anything_unknown_is_refused() {
+fn unknown_descriptor_content_is_rejected() {
     let extent = "RW 2048 SPARSE \"disk.vmdk\"";
     for (from, to, reason) in [
         ("createType=\"monolithicSparse\"\n", "", "no createType"),
@@ -174,7 +174,7 @@ fn assert_always_rejected(what: &str, data: &[u8]) {
 }
 
 #[test]
-fn cve_2022_47951_one_byte_in_a_comment_does_not_hide_a_descriptor() {
+fn cve_2022_47951_comment_cannot_hide_descriptor() {
     for comment in [
         &b"# \xe9"[..],
         b"#\xe9",
@@ -193,7 +193,7 @@ fn cve_2022_47951_one_byte_in_a_comment_does_not_hide_a_descriptor() {
 }
 
 #[test]
-fn cve_2022_47951_any_two_characters_do_for_the_equals_sign_of_the_create_type() {
+fn cve_2022_47951_any_separator_is_detected() {
     for sign in [
         "==", "= ", "  ", "\n\"", "\t\t", ":\"", "'\"", "ab", "=\u{e9}", "=", "",
     ] {
@@ -263,20 +263,20 @@ fn cve_2022_47951_a_descriptor_is_seen_wherever_qemu_sees_it() {
 }
 
 #[test]
-fn every_place_of_a_descriptor_in_the_first_sectors_is_seen() {
+fn descriptor_is_detected_at_any_offset() {
     // Prefix the keyword with filler, so that it moves byte by byte across the sector and piece boundaries.
     for before in (0..=1030).step_by(7).chain(480..520) {
         let mut data = vec![b'c'; before];
         data.extend(b"createTYPE");
         for lengths in [&[usize::MAX][..], &[1], &[511, 2], &[512], &[513, 3]] {
-            let refused = inspect_in(rules("raw"), &data, lengths);
+            let refused = inspect_in_pieces(rules("raw"), &data, lengths);
             assert!(refused.is_err(), "{before} {lengths:?}");
         }
     }
 }
 
 #[test]
-fn a_sparse_file_of_esx_is_refused() {
+fn esx_sparse_file_is_rejected() {
     let mut data = vec![0; 4096];
     put(&mut data, 0, b"COWD\x01\0\0\0");
     // QEMU reads this text and opens the file that it names.
@@ -292,7 +292,7 @@ fn a_sparse_file_of_esx_is_refused() {
 }
 
 #[test]
-fn a_descriptor_that_qemu_reads_on_behind_is_refused() {
+fn unterminated_descriptor_is_rejected() {
     let mut text = DESCRIPTOR.to_owned();
     while text.len() < 1024 {
         text.push('#');
@@ -311,7 +311,7 @@ fn a_descriptor_that_qemu_reads_on_behind_is_refused() {
 }
 
 #[test]
-fn data_that_is_no_descriptor_is_raw() {
+fn non_descriptor_data_is_raw() {
     let mut long = b"a line of text\n".repeat(200_000);
     long.extend(DESCRIPTOR.as_bytes());
     let late = [&vec![b'\n'; (1 << 20) - 10], &b"createType"[..]].concat();
@@ -336,7 +336,7 @@ fn data_that_is_no_descriptor_is_raw() {
 }
 
 #[test]
-fn a_footer_that_says_otherwise_than_the_header_is_refused() {
+fn footer_must_match_header() {
     let sound = stream_optimized();
     assert_eq!(accepted("vmdk", &sound), ("vmdk", Some(1 << 20)));
     let footer = sound.len() - 1536;

@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_denied_read_names_the_file_and_the_user_who_owns_it() {
+    fn permission_error_names_file_owner() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join(FILE_NAME);
         let message = describe_read_error(&path, &ErrorKind::PermissionDenied.into());
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_or_a_directory_is_not_read_as_a_token() {
+    fn token_must_be_regular_file() {
         let temp = tempfile::tempdir().unwrap();
         let token = AdminToken::read_or_create(temp.path()).unwrap();
         let (path, link) = (temp.path().join(FILE_NAME), temp.path().join("link"));

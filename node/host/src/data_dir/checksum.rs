@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use super::error::{DataDirError, damaged};
+use super::error::{DataDirError, damaged_file_error};
 
 const PREFIX: &str = "# crc32 ";
 
@@ -21,5 +21,5 @@ pub(super) fn verify(path: &Path, text: &str) -> Result<(), DataDirError> {
         return Ok(());
     }
     let cause = "it does not match the checksum in its first line (after a deliberate edit, delete that line)";
-    Err(damaged(path, cause))
+    Err(damaged_file_error(path, cause))
 }

@@ -109,7 +109,7 @@ pub(super) fn path_error(path: &Path) -> impl FnOnce(io::Error) -> DataDirError 
     move |cause| DataDirError::Io { path, cause }
 }
 
-pub(super) fn damaged(path: &Path, cause: impl ToString) -> DataDirError {
+pub(super) fn damaged_file_error(path: &Path, cause: impl ToString) -> DataDirError {
     DataDirError::Damaged {
         path: path.to_owned(),
         cause: cause.to_string(),

@@ -12,7 +12,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
     checksum,
-    error::{DataDirError, damaged, path_error},
+    error::{DataDirError, damaged_file_error, path_error},
 };
 
 /// Returns options that create a file for writing which only its owner can access. They refuse a symbolic link, which
@@ -25,7 +25,10 @@ pub(super) fn write_options() -> OpenOptions {
 }
 
 /// Converts the result of an operation on `path`, so that a missing file is `None` and other errors name the path.
-pub(super) fn if_exists<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>, DataDirError> {
+pub(super) fn none_if_missing<T>(
+    path: &Path,
+    result: io::Result<T>,
+) -> Result<Option<T>, DataDirError> {
     match result {
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
         result => result.map(Some).map_err(path_error(path)),
@@ -35,12 +38,12 @@ pub(super) fn if_exists<T>(path: &Path, result: io::Result<T>) -> Result<Option<
 /// Reads a text file, or returns `None` if it is missing. Invalid UTF-8 is replaced instead of causing an I/O error, so
 /// that the caller's checks report the file as damaged.
 pub(super) fn read_text(path: &Path) -> Result<Option<String>, DataDirError> {
-    let bytes = if_exists(path, fs::read(path))?;
+    let bytes = none_if_missing(path, fs::read(path))?;
     Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
 }
 
 /// Parses a TOML file in the data directory and verifies its checksum. Returns `None` if the file is missing.
-pub(super) fn read<T: DeserializeOwned>(
+pub(super) fn read_toml<T: DeserializeOwned>(
     root: &Path,
     name: &str,
 ) -> Result<Option<T>, DataDirError> {
@@ -48,25 +51,30 @@ pub(super) fn read<T: DeserializeOwned>(
     let Some(text) = read_text(&path)? else {
         return Ok(None);
     };
-    let value = parse(&path, &text)?;
+    let value = parse_toml(&path, &text)?;
     checksum::verify(&path, &text)?;
     Ok(Some(value))
 }
 
-pub(super) fn parse<T: DeserializeOwned>(path: &Path, text: &str) -> Result<T, DataDirError> {
-    toml::from_str(text).map_err(|cause| damaged(path, cause.message()))
+pub(super) fn parse_toml<T: DeserializeOwned>(path: &Path, text: &str) -> Result<T, DataDirError> {
+    toml::from_str(text).map_err(|cause| damaged_file_error(path, cause.message()))
 }
 
 /// Writes a checksummed TOML file in the data directory, atomically and durably.
-pub(super) fn write(root: &Path, name: &str, value: &impl Serialize) -> Result<(), DataDirError> {
-    let text = toml::to_string(value).map_err(|cause| damaged(&root.join(name), cause))?;
+pub(super) fn write_toml(
+    root: &Path,
+    name: &str,
+    value: &impl Serialize,
+) -> Result<(), DataDirError> {
+    let text =
+        toml::to_string(value).map_err(|cause| damaged_file_error(&root.join(name), cause))?;
     replace(root, name, &checksum::prepend(&text))
 }
 
 /// Durably removes a file from the data directory, if it exists.
-pub(super) fn remove(root: &Path, name: &str) -> Result<(), DataDirError> {
+pub(super) fn remove_durably(root: &Path, name: &str) -> Result<(), DataDirError> {
     let path = root.join(name);
-    if_exists(&path, fs::remove_file(&path))?.map_or(Ok(()), |()| sync_folder(root))
+    none_if_missing(&path, fs::remove_file(&path))?.map_or(Ok(()), |()| sync_folder(root))
 }
 
 /// Replaces the content of a file in the data directory, atomically and durably.

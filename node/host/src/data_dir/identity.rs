@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     checksum,
-    error::{DataDirError, damaged, path_error},
-    files::{parse, read_text},
+    error::{DataDirError, damaged_file_error, path_error},
+    files::{parse_toml, read_text},
 };
 
 /// The version of the directory layout that this build reads and writes.
@@ -38,7 +38,7 @@ pub struct Identity {
 pub type Formats = BTreeMap<String, u32>;
 
 /// Returns the format versions that this build reads and writes.
-pub(super) fn formats() -> Formats {
+pub(super) fn supported_formats() -> Formats {
     [
         ("log", glimpse_replication::LOG_FORMAT),
         ("commands", glimpse_registry::command::COMMAND_FORMAT.into()),
@@ -98,7 +98,7 @@ pub(super) fn read_identity(root: &Path) -> Result<Option<Identity>, DataDirErro
         return Ok(None);
     };
     // Check the versions first, because other versions may structure the rest differently.
-    let found: Versions = parse(&path, &text)?;
+    let found: Versions = parse_toml(&path, &text)?;
     let log = root.join("registry/log");
     let in_log = glimpse_replication::found_log_format(&log).map_err(path_error(&log))?;
     let unknown = unknown_formats(found.version, found.formats, in_log);
@@ -108,13 +108,16 @@ pub(super) fn read_identity(root: &Path) -> Result<Option<Identity>, DataDirErro
             unknown,
         });
     }
-    let identity: Identity = parse(&path, &text)?;
+    let identity: Identity = parse_toml(&path, &text)?;
     if identity.raft_id == 0 {
-        return Err(damaged(&path, "raft_id is 0"));
+        return Err(damaged_file_error(&path, "raft_id is 0"));
     }
-    for name in formats().keys() {
+    for name in supported_formats().keys() {
         if !identity.formats.contains_key(name) {
-            return Err(damaged(&path, format!("the version of {name} is missing")));
+            return Err(damaged_file_error(
+                &path,
+                format!("the version of {name} is missing"),
+            ));
         }
     }
     checksum::verify(&path, &text)?;
@@ -124,7 +127,7 @@ pub(super) fn read_identity(root: &Path) -> Result<Option<Identity>, DataDirErro
 /// Describes each format version that this build does not support. `in_log` is the version found in the log files
 /// themselves.
 fn unknown_formats(layout: u32, found: Formats, in_log: Option<u32>) -> Vec<String> {
-    let mut known = formats();
+    let mut known = supported_formats();
     known.insert("layout".to_owned(), FORMAT_VERSION);
     let in_log = in_log.map(|version| ("log".to_owned(), version));
     found

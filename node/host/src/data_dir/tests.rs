@@ -27,7 +27,7 @@ fn snapshot_files(root: &Path) -> BTreeMap<String, (Vec<u8>, std::time::SystemTi
 }
 
 #[test]
-fn the_first_start_makes_it_and_the_next_finds_the_same_identity() {
+fn identity_survives_restart() {
     let temp = tempfile::tempdir().unwrap();
     let root = temp.path().join("data");
     let first = DataDir::open(&root, NOW).unwrap();
@@ -48,7 +48,7 @@ fn the_first_start_makes_it_and_the_next_finds_the_same_identity() {
 }
 
 #[test]
-fn two_directories_never_share_an_identity() {
+fn directory_identities_are_unique() {
     let temp = tempfile::tempdir().unwrap();
     let a = DataDir::open(&temp.path().join("a"), NOW).unwrap();
     let b = DataDir::open(&temp.path().join("b"), NOW).unwrap();
@@ -57,7 +57,7 @@ fn two_directories_never_share_an_identity() {
 }
 
 #[test]
-fn a_second_start_is_refused_with_the_holders_pid() {
+fn lock_error_names_holder_pid() {
     let temp = tempfile::tempdir().unwrap();
     let held = DataDir::open(temp.path(), NOW).unwrap();
     let error = DataDir::open(temp.path(), NOW).unwrap_err();
@@ -73,8 +73,8 @@ fn a_second_start_is_refused_with_the_holders_pid() {
 }
 
 #[test]
-fn an_unknown_format_version_is_refused_by_name_and_nothing_is_touched() {
-    let known = super::formats().into_keys();
+fn unknown_format_version_is_rejected() {
+    let known = super::supported_formats().into_keys();
     for name in known.chain(["version".to_owned(), "edges".to_owned()]) {
         let temp = tempfile::tempdir().unwrap();
         drop(DataDir::open(temp.path(), NOW).unwrap());
@@ -106,7 +106,7 @@ fn an_unknown_format_version_is_refused_by_name_and_nothing_is_touched() {
 }
 
 #[test]
-fn a_directory_of_another_user_is_refused_and_nothing_is_touched() {
+fn directory_of_other_user_is_rejected() {
     let temp = tempfile::tempdir().unwrap();
     drop(DataDir::open(temp.path(), NOW).unwrap());
     let path = temp.path().join("FORMAT");
@@ -119,7 +119,7 @@ fn a_directory_of_another_user_is_refused_and_nothing_is_touched() {
     assert!(super::creates_files_as(temp.path(), ours));
     assert!(!super::creates_files_as(temp.path(), ours + 4711));
     let before = snapshot_files(temp.path());
-    let error = DataDir::look(temp.path()).unwrap_err();
+    let error = DataDir::inspect(temp.path()).unwrap_err();
     assert!(matches!(error, DataDirError::Owner { .. }), "{error}");
     let error = DataDir::open(temp.path(), NOW).unwrap_err();
     let expected_text = format!(
@@ -131,7 +131,7 @@ fn a_directory_of_another_user_is_refused_and_nothing_is_touched() {
 }
 
 #[test]
-fn a_lock_that_is_a_link_or_no_file_is_refused_and_nothing_is_written_through_it() {
+fn lock_must_be_regular_file() {
     let temp = tempfile::tempdir().unwrap();
     let root = temp.path().join("data");
     drop(DataDir::open(&root, NOW).unwrap());
@@ -158,7 +158,7 @@ fn a_lock_that_is_a_link_or_no_file_is_refused_and_nothing_is_written_through_it
 }
 
 #[test]
-fn a_registry_that_was_begun_is_known_by_its_mark_the_stores_or_a_manifest() {
+fn existing_registry_is_detected() {
     let temp = tempfile::tempdir().unwrap();
     let opened = || DataDir::open(temp.path(), NOW).unwrap();
     assert!(!opened().has_registry());
@@ -168,10 +168,10 @@ fn a_registry_that_was_begun_is_known_by_its_mark_the_stores_or_a_manifest() {
     assert!(opened().has_registry());
     fs::remove_dir(&shelf).unwrap();
     assert!(!opened().has_registry());
-    opened().keep_store_roots(&BTreeMap::new()).unwrap();
+    opened().save_store_roots(&BTreeMap::new()).unwrap();
     assert!(opened().has_registry());
     fs::remove_file(temp.path().join("STORES")).unwrap();
-    opened().keep_registry().unwrap();
+    opened().mark_registry_created().unwrap();
     assert!(opened().has_registry());
 }
 
@@ -182,12 +182,12 @@ fn begin_registry(root: &Path) {
 }
 
 #[test]
-fn a_registry_of_which_a_part_is_gone_is_refused_and_nothing_is_made_in_its_place() {
+fn incomplete_registry_is_rejected() {
     for part in super::REGISTRY_PARTS {
         let temp = tempfile::tempdir().unwrap();
         DataDir::open(temp.path(), NOW)
             .unwrap()
-            .keep_registry()
+            .mark_registry_created()
             .unwrap();
         begin_registry(temp.path());
         drop(DataDir::open(temp.path(), NOW).unwrap());
@@ -196,7 +196,7 @@ fn a_registry_of_which_a_part_is_gone_is_refused_and_nothing_is_made_in_its_plac
         let before = snapshot_files(temp.path());
         for error in [
             DataDir::open(temp.path(), NOW).unwrap_err(),
-            DataDir::look(temp.path()).unwrap_err(),
+            DataDir::inspect(temp.path()).unwrap_err(),
         ] {
             assert!(
                 matches!(error, DataDirError::RegistryGone { ref path } if *path == gone),
@@ -212,7 +212,7 @@ fn a_registry_of_which_a_part_is_gone_is_refused_and_nothing_is_made_in_its_plac
 }
 
 #[test]
-fn a_folder_that_was_lost_is_made_again_for_its_owner_only() {
+fn missing_subdirectory_is_recreated_private() {
     use std::os::unix::fs::PermissionsExt as _;
     let temp = tempfile::tempdir().unwrap();
     let data = DataDir::open(temp.path(), NOW).unwrap();
@@ -229,7 +229,7 @@ fn a_folder_that_was_lost_is_made_again_for_its_owner_only() {
 }
 
 #[test]
-fn a_damaged_format_file_is_refused_and_nothing_is_touched() {
+fn damaged_format_file_is_rejected() {
     for text in [
         "",
         "version = \"x\"",
@@ -252,7 +252,7 @@ fn a_damaged_format_file_is_refused_and_nothing_is_touched() {
 }
 
 #[test]
-fn a_directory_with_somebody_elses_files_is_refused_and_nothing_is_touched() {
+fn directory_with_foreign_files_is_rejected() {
     let temp = tempfile::tempdir().unwrap();
     fs::write(temp.path().join("thesis.tex"), "x").unwrap();
     let before = snapshot_files(temp.path());
@@ -262,7 +262,7 @@ fn a_directory_with_somebody_elses_files_is_refused_and_nothing_is_touched() {
 }
 
 #[test]
-fn a_data_directory_that_lost_its_format_file_is_refused() {
+fn missing_format_file_is_rejected() {
     let temp = tempfile::tempdir().unwrap();
     let data = DataDir::open(temp.path(), NOW).unwrap();
     fs::write(data.registry().join("log"), "acknowledged").unwrap();
@@ -273,7 +273,7 @@ fn a_data_directory_that_lost_its_format_file_is_refused() {
 }
 
 #[test]
-fn a_first_start_that_was_cut_anywhere_is_done_again() {
+fn interrupted_initialization_is_repeated() {
     for left in [
         &["LOCK"][..],
         &["LOCK", "registry/"],
@@ -300,12 +300,12 @@ fn a_first_start_that_was_cut_anywhere_is_done_again() {
 }
 
 #[test]
-fn the_directories_of_stores_are_remembered_and_a_damaged_list_is_refused() {
+fn store_roots_load_unless_damaged() {
     let temp = tempfile::tempdir().unwrap();
     let data = DataDir::open(temp.path(), NOW).unwrap();
     assert_eq!(data.store_roots().unwrap(), BTreeMap::new());
     let roots = BTreeMap::from([("a.b".to_owned(), vec!["/x y/\"z".into(), "/q".into()])]);
-    data.keep_store_roots(&roots).unwrap();
+    data.save_store_roots(&roots).unwrap();
     begin_registry(temp.path());
     drop(data);
     let data = DataDir::open(temp.path(), NOW).unwrap();

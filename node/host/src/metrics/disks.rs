@@ -53,7 +53,7 @@ impl Metrics {
             let path = directory.to_string_lossy().replace(['"', '\\', '\n'], "_");
             let label = DiskLabel { path };
             let families = [&self.disk_free, &self.disk_size, &self.disk_reserved];
-            match measure(directory) {
+            match measure_file_system(directory) {
                 Ok((device, free, size)) if !devices.contains(&device) => {
                     devices.push(device);
                     let reserved = if index == 0 { keep_free } else { 0 };
@@ -73,7 +73,7 @@ impl Metrics {
 }
 
 /// Returns the device, the free bytes and the size of a directory's file system.
-fn measure(directory: &Path) -> io::Result<(u64, u64, u64)> {
+fn measure_file_system(directory: &Path) -> io::Result<(u64, u64, u64)> {
     let space = DiskSpace::of(directory)?;
     Ok((directory.metadata()?.dev(), space.free, space.total))
 }
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_hung_disk_does_not_hang_a_scrape_and_a_file_system_is_measured_once() {
+    async fn hung_disk_does_not_block_scrape() {
         let metrics = Arc::new(Metrics::new());
         let temp = tempfile::tempdir().unwrap();
         let directories = vec![temp.path().to_owned(), temp.path().join("images")];

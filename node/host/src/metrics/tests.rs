@@ -3,7 +3,7 @@
 use super::{recording::unix_seconds, *};
 
 #[test]
-fn the_document_lists_every_metric_as_it_is() {
+fn metrics_reference_is_current() {
     let path = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../../docs/reference/metrics.md"
@@ -17,7 +17,7 @@ fn the_document_lists_every_metric_as_it_is() {
 }
 
 #[test]
-fn names_follow_the_rule() {
+fn metric_names_follow_convention() {
     let metrics = Metrics::default();
     let mut seen = std::collections::BTreeSet::new();
     for Description { name, kind, help } in metrics.descriptions() {
@@ -29,18 +29,18 @@ fn names_follow_the_rule() {
 }
 
 #[test]
-fn a_panic_is_remembered_for_a_while() {
+fn recent_panic_is_reported() {
     let metrics = Metrics::default();
     let minute = Duration::from_secs(60);
-    assert!(!metrics.panicked_lately(minute));
-    metrics.note_panic();
-    assert!(metrics.panicked_lately(minute));
+    assert!(!metrics.has_recent_panic(minute));
+    metrics.record_panic();
+    assert!(metrics.has_recent_panic(minute));
     metrics.http_last_panic.set(unix_seconds() - 60);
-    assert!(!metrics.panicked_lately(minute));
+    assert!(!metrics.has_recent_panic(minute));
 }
 
 #[test]
-fn every_reason_is_there_before_its_first_event_and_in_the_description() {
+fn reason_labels_exist_before_first_event() {
     let metrics = Metrics::new();
     let text = metrics.encode();
     let help = |name: &str| {
@@ -63,7 +63,7 @@ fn every_reason_is_there_before_its_first_event_and_in_the_description() {
 }
 
 #[test]
-fn what_is_counted_is_scraped_under_its_name() {
+fn recorded_metrics_appear_in_scrape() {
     let metrics = Metrics::default();
     let route = "/v2/images/{id}";
     for _ in 0..2 {

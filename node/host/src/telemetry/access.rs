@@ -64,7 +64,7 @@ pub fn access_log() -> &'static AccessLog {
 }
 
 /// Installs the process's access log. Later calls have no effect.
-pub(super) fn set(shared: Arc<SharedLog>, human: bool, on: bool) {
+pub(super) fn install(shared: Arc<SharedLog>, human: bool, on: bool) {
     let sink = AccessSink {
         shared,
         human,
@@ -128,11 +128,11 @@ fn write_time(out: &mut Vec<u8>, now: Duration) -> std::io::Result<()> {
 /// Writes an access log line as JSON, field by field. Generic formatting would cost as much as the metadata lookup of a
 /// small request.
 fn write_json(out: &mut Vec<u8>, now: Duration, access: &Access<'_>) -> std::io::Result<()> {
-    fn text(out: &mut Vec<u8>, before: &str, text: &str) {
+    fn append_text(out: &mut Vec<u8>, before: &str, text: &str) {
         out.extend_from_slice(before.as_bytes());
         out.extend_from_slice(text.as_bytes());
     }
-    fn number(out: &mut Vec<u8>, before: &str, number: u64) -> serde_json::Result<()> {
+    fn append_number(out: &mut Vec<u8>, before: &str, number: u64) -> serde_json::Result<()> {
         out.extend_from_slice(before.as_bytes());
         serde_json::to_writer(out, &number)
     }
@@ -141,16 +141,16 @@ fn write_json(out: &mut Vec<u8>, now: Duration, access: &Access<'_>) -> std::io:
     out.extend_from_slice(b"\",\"level\":\"INFO\",\"message\":\"request\",\"request.id\":");
     serde_json::to_writer(&mut *out, access.id)?;
     // Methods and routes contain no characters that JSON escapes.
-    text(out, ",\"http.method\":\"", access.method);
-    text(out, "\",\"http.route\":\"", access.route);
-    number(out, "\",\"http.status\":", access.status.into())?;
-    number(out, ",\"http.bytes\":", access.bytes)?;
+    append_text(out, ",\"http.method\":\"", access.method);
+    append_text(out, "\",\"http.route\":\"", access.route);
+    append_number(out, "\",\"http.status\":", access.status.into())?;
+    append_number(out, ",\"http.bytes\":", access.bytes)?;
     let micros = u64::try_from(access.duration.as_micros()).unwrap_or(u64::MAX);
-    number(out, ",\"duration_us\":", micros)?;
-    text(out, ",\"outcome\":\"", access.outcome);
+    append_number(out, ",\"duration_us\":", micros)?;
+    append_text(out, ",\"outcome\":\"", access.outcome);
     out.push(b'"');
     if let Some(client) = access.client {
-        text(out, ",\"client.address\":\"", client);
+        append_text(out, ",\"client.address\":\"", client);
         out.push(b'"');
     }
     if let Some(project) = access.project {
@@ -161,13 +161,13 @@ fn write_json(out: &mut Vec<u8>, now: Duration, access: &Access<'_>) -> std::io:
         write!(out, ",\"image.id\":\"{image}\"")?;
     }
     if let Some((cache, missed)) = access.cache {
-        text(out, ",\"cache\":\"", cache);
-        number(out, "\",\"cache.missed\":", missed.into())?;
+        append_text(out, ",\"cache\":\"", cache);
+        append_number(out, "\",\"cache.missed\":", missed.into())?;
     }
     if let Some(trace) = access.trace {
         write!(out, ",\"trace.id\":\"{trace:032x}\"")?;
     }
-    text(out, ",\"target\":\"", ACCESS);
+    append_text(out, ",\"target\":\"", ACCESS);
     out.extend_from_slice(b"\"}\n");
     Ok(())
 }
@@ -224,7 +224,7 @@ mod tests {
     };
 
     #[test]
-    fn a_json_line_is_one_object_with_every_field() {
+    fn json_line_has_every_field() {
         let (log, text) = AccessLog::capturing(false);
         log.write(&ACCESSED);
         log.write(&Access {
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_human_line_is_one_line_whatever_the_client_sends() {
+    fn client_input_cannot_split_log_line() {
         let (log, text) = AccessLog::capturing(true);
         log.write(&Access {
             id: "a\nb",
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_past_the_bound_are_dropped_whole() {
+    fn overflowing_lines_are_dropped_whole() {
         let shared = Arc::new(SharedLog::new(600));
         let log = AccessLog(Some(AccessSink {
             shared: Arc::clone(&shared),

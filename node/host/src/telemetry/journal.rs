@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_cannot_add_a_field() {
+    fn value_cannot_inject_field() {
         let line = json!({"level": "WARN", "message": "failed", "image.name": "a\nPRIORITY=0"});
         assert_eq!(
             encode(line),
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_value_is_truncated() {
+    fn long_value_is_truncated() {
         let entry = encode(json!({"message": "é".repeat(1 << 20)}));
         assert_eq!(entry.matches('é').count(), MAX_VALUE_CHARS);
     }

@@ -83,11 +83,11 @@ pub(super) async fn check_token(
         "listen": listen.to_string(),
         "proof": challenge.map(|challenge| own.token.proof(challenge.as_bytes(), listen)),
     });
-    unauthorized(&body)
+    unauthorized_response(&body)
 }
 
 /// Builds a 401 response that asks for the token.
-pub(super) fn unauthorized(body: &serde_json::Value) -> Response {
+pub(super) fn unauthorized_response(body: &serde_json::Value) -> Response {
     let mut response = json(StatusCode::UNAUTHORIZED, body);
     let scheme = HeaderValue::from_static("Bearer realm=\"glimpse-admin\"");
     response.headers_mut().insert(WWW_AUTHENTICATE, scheme);

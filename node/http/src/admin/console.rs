@@ -23,7 +23,7 @@ use tower_http::compression::CompressionLayer;
 
 pub use self::history::{History, Totals};
 use super::{
-    auth::{HasToken, unauthorized},
+    auth::{HasToken, unauthorized_response},
     error_response, json,
 };
 
@@ -92,7 +92,7 @@ pub fn cache_summary(cache: &Cache) -> Value {
 
 fn history_response(history: &History, uri: &Uri) -> Response {
     match parameter(uri, "seconds").and_then(|seconds| seconds.parse().ok()) {
-        Some(seconds) => json(StatusCode::OK, &history.last(seconds)),
+        Some(seconds) => json(StatusCode::OK, &history.recent_samples(seconds)),
         None => error_response(StatusCode::BAD_REQUEST, "seconds must be a whole number"),
     }
 }
@@ -101,7 +101,7 @@ async fn require_token(request: Request, next: Next) -> Response {
     if has_token(&request) {
         return next.run(request).await;
     }
-    unauthorized(&json!({"error": "tenants' data needs the admin token"}))
+    unauthorized_response(&json!({"error": "tenants' data needs the admin token"}))
 }
 
 async fn require_token_for_host_names(request: Request, next: Next) -> Response {
@@ -109,7 +109,7 @@ async fn require_token_for_host_names(request: Request, next: Next) -> Response 
         return next.run(request).await;
     }
     let why = "the console needs the admin token unless it is opened by IP address or as localhost";
-    unauthorized(&json!({ "error": why }))
+    unauthorized_response(&json!({ "error": why }))
 }
 
 /// Returns true if DNS has no say in where a `Host` header leads.

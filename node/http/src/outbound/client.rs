@@ -78,9 +78,15 @@ pub struct SourceInfo {
 impl SourceInfo {
     /// Returns true if this response's `ETag` or `Last-Modified` equals `data`, a value from an earlier
     /// [`Outbound::stat`]. The data has then not changed since that call.
-    pub fn is_of(&self, data: &str) -> bool {
+    pub fn matches_validator(&self, data: &str) -> bool {
         let validator = self.validator.as_ref();
         validator.is_some_and(|validator| validator.as_bytes() == data.as_bytes())
+    }
+
+    /// The released name of [`Self::matches_validator`].
+    #[deprecated = "use `matches_validator`"]
+    pub fn is_of(&self, data: &str) -> bool {
+        self.matches_validator(data)
     }
 }
 
@@ -119,7 +125,10 @@ impl Outbound {
         limit: Duration,
     ) -> Result<(), FetchError> {
         let url = self.filter.url(url)?;
-        let request = self.client(url.scheme())?.post(url).headers(headers);
+        let request = self
+            .client_for_scheme(url.scheme())?
+            .post(url)
+            .headers(headers);
         let sending = request.body(body).timeout(limit).send();
         let mut response = sending.await.map_err(FetchError::no_response)?;
         let mut received = 0;
@@ -136,7 +145,10 @@ impl Outbound {
         let url = self.filter.url(url)?;
         // No lookup is needed for an IP address, which the filter has already checked, or for a name that a proxy
         // resolves.
-        let Some(host) = url.domain().filter(|_| self.proxy(url.scheme()).is_empty()) else {
+        let Some(host) = url
+            .domain()
+            .filter(|_| self.proxy_for_scheme(url.scheme()).is_empty())
+        else {
             return Ok(());
         };
         let lookup = timeout(self.config.connect_timeout, self.dns.lookup(host));
@@ -154,7 +166,8 @@ impl Outbound {
         follow: RedirectPolicy,
     ) -> Result<(u64, Option<String>), FetchError> {
         let deadline = Instant::now() + self.config.connect_timeout + self.config.idle_timeout;
-        let open = |method| self.open(method, url, HeaderMap::new(), follow, deadline);
+        let open =
+            |method| self.send_following_redirects(method, url, HeaderMap::new(), follow, deadline);
         let mut response = open(Method::HEAD).await?;
         // Some servers do not support HEAD. Use GET and leave the body unread.
         if matches!(response.status().as_u16(), 405 | 501) {
@@ -162,10 +175,10 @@ impl Outbound {
         }
         check_status(&response)?;
         let headers = response.headers();
-        let size = length(headers).ok_or(FetchError::BadAnswer("no Content-Length"))?;
+        let size = content_length(headers).ok_or(FetchError::BadAnswer("no Content-Length"))?;
         let accepts_ranges = headers.get(header::ACCEPT_RANGES);
         let accepts_ranges = accepts_ranges.is_some_and(|unit| unit.as_bytes() == b"bytes");
-        let validator = validator(headers).filter(|_| accepts_ranges);
+        let validator = etag_or_last_modified(headers).filter(|_| accepts_ranges);
         let text = |value: HeaderValue| value.to_str().ok().map(str::to_owned);
         Ok((size, validator.and_then(text)))
     }
@@ -225,7 +238,7 @@ impl Outbound {
 
     /// Sends one request and follows its redirects. Each redirect target is checked in the same way as the original
     /// URL.
-    pub(super) async fn open(
+    pub(super) async fn send_following_redirects(
         &self,
         method: Method,
         url: &str,
@@ -239,7 +252,7 @@ impl Outbound {
                 sleep_until(end.min(deadline)).await;
             }
             let request = self
-                .client(url.scheme())?
+                .client_for_scheme(url.scheme())?
                 .request(method.clone(), url.clone())
                 .headers(headers.clone())
                 .send();
@@ -254,19 +267,19 @@ impl Outbound {
                 }
             };
             let max_delay = self.config.max_retry_after;
-            self.retry_after.record(&url, &response, max_delay);
+            self.retry_after.record_delay(&url, &response, max_delay);
             if !response.status().is_redirection() || response.status() == StatusCode::NOT_MODIFIED
             {
                 return Ok(response);
             }
-            let mut next = self.next_hop(&url, &response, follow)?;
+            let mut next = self.resolve_redirect(&url, &response, follow)?;
             carry_credentials(&url, &mut next);
             url = next;
         }
         Err(FetchError::Redirects)
     }
 
-    fn next_hop(
+    fn resolve_redirect(
         &self,
         url: &Url,
         response: &Response,
@@ -299,23 +312,23 @@ impl Outbound {
 
     /// Returns the proxy for a scheme, which is empty if there is none. A proxied request is filtered only by its URL.
     /// Resolving the host name and rejecting its addresses is the proxy's job.
-    fn proxy(&self, scheme: &str) -> &Secret {
+    fn proxy_for_scheme(&self, scheme: &str) -> &Secret {
         match scheme {
             "https" => &self.config.https_proxy,
             _ => &self.config.http_proxy,
         }
     }
 
-    fn client(&self, scheme: &str) -> Result<&Client, FetchError> {
+    fn client_for_scheme(&self, scheme: &str) -> Result<&Client, FetchError> {
         let [plain, secure] = &self.clients;
         let client = if scheme == "https" { secure } else { plain };
-        let built = client.get_or_init(|| self.build(self.proxy(scheme)));
+        let built = client.get_or_init(|| self.build_client(self.proxy_for_scheme(scheme)));
         built
             .as_ref()
             .map_err(|cause| FetchError::Unreachable(cause.to_string()))
     }
 
-    fn build(&self, proxy: &Secret) -> Result<Client, BoxError> {
+    fn build_client(&self, proxy: &Secret) -> Result<Client, BoxError> {
         let trust = Trust::new(self.tls.ca_file.as_deref(), self.tls.insecure);
         let tls = match glimpse_tls::client_config(trust, None) {
             // The system has no CA certificates. Continue without trusting any, so that plain HTTP still works.
@@ -404,13 +417,13 @@ pub(super) fn check_status(response: &Response) -> Result<(), FetchError> {
 }
 
 /// Returns the value of `Content-Length`.
-pub(super) fn length(headers: &HeaderMap) -> Option<u64> {
+pub(super) fn content_length(headers: &HeaderMap) -> Option<u64> {
     let text = headers.get(header::CONTENT_LENGTH)?.to_str().ok()?;
     text.trim().parse().ok()
 }
 
 /// Returns the `ETag` if it is strong, otherwise `Last-Modified`.
-pub(super) fn validator(headers: &HeaderMap) -> Option<HeaderValue> {
+pub(super) fn etag_or_last_modified(headers: &HeaderMap) -> Option<HeaderValue> {
     let strong = |tag: &&HeaderValue| tag.as_bytes().starts_with(b"\"");
     headers
         .get(header::ETAG)

@@ -11,7 +11,9 @@ use reqwest::Response;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::{
-    client::{Outbound, RedirectPolicy, SourceInfo, check_status, length, validator},
+    client::{
+        Outbound, RedirectPolicy, SourceInfo, check_status, content_length, etag_or_last_modified,
+    },
     error::{FetchError, format_request_error},
     retry_delays::retry_after,
 };
@@ -36,24 +38,32 @@ pub(super) struct FetchSource {
 }
 
 impl FetchSource {
-    async fn send(&self, headers: HeaderMap, deadline: Instant) -> Result<Response, FetchError> {
+    async fn send_get(
+        &self,
+        headers: HeaderMap,
+        deadline: Instant,
+    ) -> Result<Response, FetchError> {
         self.outbound
-            .open(Method::GET, &self.url, headers, self.follow, deadline)
+            .send_following_redirects(Method::GET, &self.url, headers, self.follow, deadline)
             .await
     }
 
     /// Sends the first request of a fetch. An import retries it a limited number of times while the server responds
     /// with `Retry-After`.
-    async fn begin(&self, headers: HeaderMap, deadline: Instant) -> Result<Response, FetchError> {
+    async fn send_first_request(
+        &self,
+        headers: HeaderMap,
+        deadline: Instant,
+    ) -> Result<Response, FetchError> {
         let max_retries = self.outbound.config.resumes as usize;
         let mut delays = RETRY_DELAYS.with_max_times(max_retries).build();
         loop {
-            let response = self.send(headers.clone(), deadline).await?;
+            let response = self.send_get(headers.clone(), deadline).await?;
             let Some((wait, delay)) = self.requested_wait(&response).zip(delays.next()) else {
                 return Ok(response);
             };
             drop(response);
-            pause(wait.max(delay), deadline).await;
+            sleep_within_deadline(wait.max(delay), deadline).await;
         }
     }
 
@@ -102,7 +112,7 @@ impl Fetch {
         if let Some(range) = &range {
             first.insert(header::RANGE, range_header(range.start, Some(range.end)));
         }
-        let response = source.begin(first, deadline).await?;
+        let response = source.send_first_request(first, deadline).await?;
         let at = range.as_ref().map_or(0, |range| range.start);
         let (head, skip) = validate_response(&response, at, range.as_ref())?;
         let end = range.map(|range| range.end).or(head.size);
@@ -146,11 +156,14 @@ impl Fetch {
 
     /// Starts over at the first byte, within the original deadline. The caller must discard everything it has received.
     pub async fn restart(&mut self) -> Result<(), FetchError> {
-        pause(backoff(self.restarts), self.deadline).await;
+        sleep_within_deadline(backoff_delay(self.restarts), self.deadline).await;
         self.restarts += 1;
         self.needs_restart = false;
         let headers = self.source.headers.clone();
-        let response = self.source.begin(headers, self.deadline).await?;
+        let response = self
+            .source
+            .send_first_request(headers, self.deadline)
+            .await?;
         let (head, _) = validate_response(&response, 0, None)?;
         if head.size.is_some_and(|size| size > self.max_bytes) {
             return Err(FetchError::TooLarge(self.max_bytes));
@@ -165,7 +178,7 @@ impl Fetch {
 
     /// Reuses the current response to read `range`, and returns true if that is possible. It is possible if the source
     /// ignores ranges and sends all its data, and the response has not passed the start of `range`.
-    pub fn go_on(&mut self, range: &Range<u64>) -> bool {
+    pub fn reuse_for_range(&mut self, range: &Range<u64>) -> bool {
         if !self.can_reach(range) {
             return false;
         }
@@ -176,11 +189,23 @@ impl Fetch {
         true
     }
 
+    /// The released name of [`Self::reuse_for_range`].
+    #[deprecated = "use `reuse_for_range`"]
+    pub fn go_on(&mut self, range: &Range<u64>) -> bool {
+        self.reuse_for_range(range)
+    }
+
     /// Returns the offset from which the current response can be reused for another range, or `None` if it cannot be
     /// reused.
-    pub fn rest(&self) -> Option<u64> {
+    pub fn reusable_offset(&self) -> Option<u64> {
         let next = self.offset..self.offset.saturating_add(1);
         self.can_reach(&next).then_some(self.offset)
+    }
+
+    /// The released name of [`Self::reusable_offset`].
+    #[deprecated = "use `reusable_offset`"]
+    pub fn rest(&self) -> Option<u64> {
+        self.reusable_offset()
     }
 
     /// Returns the next bytes, or `None` once all of them have been returned.
@@ -267,13 +292,13 @@ impl Fetch {
         let began = Instant::now();
         let mut wait = Duration::ZERO;
         while self.resumes < max_resumes {
-            let delay = std::mem::take(&mut wait).max(backoff(self.resumes));
-            pause(delay, self.deadline).await;
+            let delay = std::mem::take(&mut wait).max(backoff_delay(self.resumes));
+            sleep_within_deadline(delay, self.deadline).await;
             self.resumes += 1;
             let mut headers = self.source.headers.clone();
             headers.insert(header::RANGE, range_header(self.offset, self.end));
             headers.insert(header::IF_RANGE, validator.clone());
-            let response = match self.source.send(headers, self.deadline).await {
+            let response = match self.source.send_get(headers, self.deadline).await {
                 Ok(response) if matches!(response.status().as_u16(), 429 | 500..=599) => {
                     failure = format!("status {}", response.status());
                     wait = self.source.requested_wait(&response).unwrap_or_default();
@@ -314,13 +339,13 @@ impl Fetch {
     }
 }
 
-fn backoff(attempts: u32) -> Duration {
+fn backoff_delay(attempts: u32) -> Duration {
     let delay = RETRY_DELAYS.build().nth(attempts as usize);
     delay.unwrap_or_default()
 }
 
 /// Waits for `time`, but not beyond the deadline.
-async fn pause(time: Duration, deadline: Instant) {
+async fn sleep_within_deadline(time: Duration, deadline: Instant) {
     let end = Instant::now().checked_add(time);
     sleep_until(end.map_or(deadline, |end| end.min(deadline))).await;
 }
@@ -355,14 +380,14 @@ fn validate_response(
 ) -> Result<(SourceInfo, u64), FetchError> {
     check_status(response)?;
     let headers = response.headers();
-    let validator = validator(headers);
-    let length = length(headers);
+    let validator = etag_or_last_modified(headers);
+    let length = content_length(headers);
     match (response.status(), range) {
         (StatusCode::PARTIAL_CONTENT, Some(range)) => {
             let value = headers.get(header::CONTENT_RANGE);
             let parsed = value
                 .and_then(|value| value.to_str().ok())
-                .and_then(content_range);
+                .and_then(parse_content_range);
             let Some((first, last, total)) = parsed else {
                 return Err(FetchError::BadAnswer("no Content-Range"));
             };
@@ -399,7 +424,7 @@ fn validate_response(
 }
 
 /// Parses `Content-Range` into the first byte, the last byte and the total size, if given.
-fn content_range(value: &str) -> Option<(u64, u64, Option<u64>)> {
+fn parse_content_range(value: &str) -> Option<(u64, u64, Option<u64>)> {
     let (range, total) = value.strip_prefix("bytes ")?.split_once('/')?;
     let (first, last) = range.split_once('-')?;
     let number = |text: &str| text.trim().parse::<u64>().ok();

@@ -28,7 +28,7 @@ impl UrlFilter {
         let mut config = config.clone();
         for hosts in [&mut config.allowed_hosts, &mut config.disallowed_hosts] {
             for host in hosts {
-                *host = plain_name(host);
+                *host = normalize_host(host);
             }
         }
         for schemes in [&mut config.allowed_schemes, &mut config.disallowed_schemes] {
@@ -76,7 +76,7 @@ impl UrlFilter {
         // The host lists have IPv6 addresses without the brackets that `Host` would print.
         let address = ip_address(&host);
         let name = address.map_or_else(|| host.to_string(), |address| address.to_string());
-        let plain = plain_name(&name);
+        let plain = normalize_host(&name);
         if !passes_lists(&rules.allowed_hosts, &rules.disallowed_hosts, &plain) {
             return Err(UrlRejected("host"));
         }
@@ -88,7 +88,7 @@ impl UrlFilter {
 
     /// Returns the addresses of `host` that may be connected to. Fails if there are none.
     pub fn addresses(&self, host: &str, resolved: &[IpAddr]) -> Result<Vec<IpAddr>, UrlRejected> {
-        let host = plain_name(host);
+        let host = normalize_host(host);
         if self.0.allowed_hosts.contains(&host) {
             return Some(resolved.to_vec())
                 .filter(|all| !all.is_empty())
@@ -130,7 +130,7 @@ fn ip_address(host: &Host<&str>) -> Option<IpAddr> {
     }
 }
 
-fn plain_name(host: &str) -> String {
+fn normalize_host(host: &str) -> String {
     host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase()
 }
 
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn on_each_level_what_is_allowed_wins_over_what_is_not() {
+    fn allow_lists_override_deny_lists() {
         let plain = filter(|_| {});
         for good in [
             "http://images.example.org/a.img?x=1",
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn this_machine_and_its_link_are_refused_however_they_are_spelled() {
+    fn local_addresses_are_rejected() {
         for host in [
             "127.0.0.1",
             "127.9.9.9",
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_is_allowed_by_name_may_be_near() {
+    fn allowed_host_may_be_local() {
         let filter = filter(|rules| {
             rules.allowed_hosts = ["127.0.0.1", "localhost", "::1"]
                 .map(str::to_owned)
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_name_only_the_far_addresses_are_left() {
+    fn resolved_local_addresses_are_dropped() {
         let parse = |text: &str| text.parse::<IpAddr>().unwrap();
         let far = parse("192.0.2.1");
         let mixed = [parse("127.0.0.1"), far, parse("::1"), parse("169.254.1.1")];
@@ -362,7 +362,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_spelling_of_a_near_address_passes(
+        fn obfuscated_local_addresses_are_rejected(
             near in prop_oneof![
                 any::<[u8; 3]>().prop_map(|[b, c, d]| Ipv4Addr::new(127, b, c, d)),
                 any::<[u8; 2]>().prop_map(|[c, d]| Ipv4Addr::new(169, 254, c, d)),
@@ -389,7 +389,7 @@ mod tests {
         }
 
         #[test]
-        fn whatever_passes_names_a_host_that_is_not_near(text in "https?://\\PC{0,40}") {
+        fn accepted_urls_are_never_local(text in "https?://\\PC{0,40}") {
             if let Ok(url) = any_port().url(&text) {
                 let host = url.host().unwrap();
                 prop_assert!(ip_address(&host).is_none_or(|address| !is_local_or_special(address)), "{}", url);

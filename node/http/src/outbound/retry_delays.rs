@@ -27,7 +27,7 @@ impl Default for RetryAfterTable {
 
 impl RetryAfterTable {
     /// Records the delay that a response asks for with `Retry-After`, capped at `max_delay`.
-    pub(super) fn record(&self, url: &Url, response: &Response, max_delay: Duration) {
+    pub(super) fn record_delay(&self, url: &Url, response: &Response, max_delay: Duration) {
         if let Some(delay) = retry_after(response) {
             let end = Instant::now() + delay.min(max_delay);
             self.0.insert(url.clone(), end);
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_pause_is_bounded_and_holds_for_its_url_alone() {
+    async fn retry_delay_is_bounded_per_url() {
         let [url, other] = ["http://a/1", "http://a/2"].map(|url| Url::parse(url).unwrap());
         for (status, asked, seconds) in [
             (503, "2", Some(2)),
@@ -75,7 +75,7 @@ mod tests {
             let answer = http::Response::builder().status(status);
             let answer = answer.header(header::RETRY_AFTER, asked).body("").unwrap();
             let pauses = RetryAfterTable::default();
-            pauses.record(&url, &answer.into(), Duration::from_secs(5));
+            pauses.record_delay(&url, &answer.into(), Duration::from_secs(5));
             let end = seconds.map(|seconds| Instant::now() + Duration::from_secs(seconds));
             assert_eq!(
                 (pauses.retry_at(&url), pauses.retry_at(&other)),

@@ -54,7 +54,7 @@ impl Server {
         format!("http://127.0.0.1:{}/data", self.port)
     }
 
-    fn seen(&self) -> Vec<String> {
+    fn received_requests(&self) -> Vec<String> {
         self.seen.lock().unwrap().clone()
     }
 }
@@ -77,12 +77,12 @@ fn loopback_outbound() -> Arc<Outbound> {
     outbound(&["127.0.0.1"])
 }
 
-async fn all(outbound: &Arc<Outbound>, url: &str) -> Result<String, FetchError> {
+async fn fetch_all(outbound: &Arc<Outbound>, url: &str) -> Result<String, FetchError> {
     let fetch = outbound.get(url, None, RedirectPolicy::All, CAP).await?;
-    rest(fetch).await
+    read_remaining(fetch).await
 }
 
-async fn rest(mut fetch: Fetch) -> Result<String, FetchError> {
+async fn read_remaining(mut fetch: Fetch) -> Result<String, FetchError> {
     let mut data = Vec::new();
     while let Some(bytes) = fetch.next().await? {
         data.extend_from_slice(&bytes);
@@ -90,11 +90,11 @@ async fn rest(mut fetch: Fetch) -> Result<String, FetchError> {
     Ok(String::from_utf8(data).unwrap())
 }
 
-fn ok(headers: &str, body: &str) -> String {
+fn ok_response(headers: &str, body: &str) -> String {
     format!("HTTP/1.1 200 OK\r\nConnection: close\r\n{headers}\r\n{body}")
 }
 
-fn part(range: &str, body: &str) -> String {
+fn partial_response(range: &str, body: &str) -> String {
     let length = body.len();
     format!(
         "HTTP/1.1 206 Partial Content\r\nConnection: close\r\nContent-Range: bytes {range}\r\n\
@@ -102,28 +102,33 @@ fn part(range: &str, body: &str) -> String {
     )
 }
 
-fn redirect(status: u16, to: &str) -> String {
+fn redirect_response(status: u16, to: &str) -> String {
     format!(
         "HTTP/1.1 {status} Moved\r\nConnection: close\r\nContent-Length: 0\r\nLocation: {to}\r\n\r\n"
     )
 }
 
 #[tokio::test]
-async fn data_comes_with_its_size_and_through_redirects() {
-    let target = Server::start([ok("Content-Length: 5\r\n", "hello")]).await;
-    let first = Server::start([redirect(302, &target.url())]).await;
+async fn fetch_follows_redirects() {
+    let target = Server::start([ok_response("Content-Length: 5\r\n", "hello")]).await;
+    let first = Server::start([redirect_response(302, &target.url())]).await;
     assert_eq!(
-        all(&loopback_outbound(), &first.url()).await.unwrap(),
+        fetch_all(&loopback_outbound(), &first.url()).await.unwrap(),
         "hello"
     );
-    let relative =
-        Server::start([redirect(301, "/other"), ok("Content-Length: 2\r\n", "ok")]).await;
+    let relative = Server::start([
+        redirect_response(301, "/other"),
+        ok_response("Content-Length: 2\r\n", "ok"),
+    ])
+    .await;
     assert_eq!(
-        all(&loopback_outbound(), &relative.url()).await.unwrap(),
+        fetch_all(&loopback_outbound(), &relative.url())
+            .await
+            .unwrap(),
         "ok"
     );
-    assert!(relative.seen()[1].starts_with("GET /other "));
-    let asked = Server::start([ok("Content-Length: 77\r\n", "")]).await;
+    assert!(relative.received_requests()[1].starts_with("GET /other "));
+    let asked = Server::start([ok_response("Content-Length: 77\r\n", "")]).await;
     let (size, _) = loopback_outbound()
         .stat(&asked.url(), RedirectPolicy::Found)
         .await
@@ -132,7 +137,7 @@ async fn data_comes_with_its_size_and_through_redirects() {
 }
 
 #[tokio::test]
-async fn a_redirect_to_what_is_not_allowed_is_not_followed() {
+async fn disallowed_redirect_is_not_followed() {
     let target = Server::start([]).await;
     let port = target.port;
     for to in [
@@ -149,26 +154,33 @@ async fn a_redirect_to_what_is_not_allowed_is_not_followed() {
         "ftp://127.0.0.1/".to_owned(),
         "file:///etc/passwd".to_owned(),
     ] {
-        let first = Server::start([redirect(302, &to)]).await;
-        let error = all(&loopback_outbound(), &first.url()).await.unwrap_err();
+        let first = Server::start([redirect_response(302, &to)]).await;
+        let error = fetch_all(&loopback_outbound(), &first.url())
+            .await
+            .unwrap_err();
         assert!(matches!(error, FetchError::Refused(_)), "{to}: {error:?}");
-        assert_eq!(target.seen(), Vec::<String>::new(), "{to}");
+        assert_eq!(target.received_requests(), Vec::<String>::new(), "{to}");
     }
 }
 
 #[tokio::test]
-async fn redirects_are_counted_and_of_some_kinds_only() {
-    let server = Server::start((0..9).map(|_| redirect(302, "/again"))).await;
-    let error = all(&loopback_outbound(), &server.url()).await.unwrap_err();
+async fn redirect_policy_is_enforced() {
+    let server = Server::start((0..9).map(|_| redirect_response(302, "/again"))).await;
+    let error = fetch_all(&loopback_outbound(), &server.url())
+        .await
+        .unwrap_err();
     assert!(matches!(error, FetchError::Redirects), "{error:?}");
-    assert_eq!(server.seen().len(), 6);
+    assert_eq!(server.received_requests().len(), 6);
     for (follow, status, follows) in [
         (RedirectPolicy::All, 307, true),
         (RedirectPolicy::Found, 307, false),
         (RedirectPolicy::All, 300, false),
     ] {
-        let server =
-            Server::start([redirect(status, "/b"), ok("Content-Length: 1\r\n", "b")]).await;
+        let server = Server::start([
+            redirect_response(status, "/b"),
+            ok_response("Content-Length: 1\r\n", "b"),
+        ])
+        .await;
         let fetched = loopback_outbound()
             .get(&server.url(), None, follow, CAP)
             .await;
@@ -189,22 +201,22 @@ impl Dns for Rebinding {
 }
 
 #[tokio::test]
-async fn a_name_that_moves_to_this_machine_after_the_check_is_refused() {
-    let server = Server::start([ok("Content-Length: 2\r\n", "no")]).await;
+async fn dns_rebinding_is_rejected() {
+    let server = Server::start([ok_response("Content-Length: 2\r\n", "no")]).await;
     let answers = ["192.0.2.1", "127.0.0.1"].map(|ip| ip.parse().unwrap());
     let dns = Arc::new(Rebinding(Mutex::new(answers.into())));
     let outbound = Outbound::with_dns(&config(&[]), TlsVerification::default(), dns);
     let outbound = Arc::new(outbound);
     let url = format!("http://rebind.example:{}/", server.port);
     outbound.check(&url).await.unwrap();
-    let error = all(&outbound, &url).await.unwrap_err();
+    let error = fetch_all(&outbound, &url).await.unwrap_err();
     assert!(matches!(error, FetchError::Refused(_)), "{error:?}");
-    assert_eq!(server.seen(), Vec::<String>::new());
+    assert_eq!(server.received_requests(), Vec::<String>::new());
 }
 
 #[tokio::test]
-async fn the_connection_goes_to_the_address_that_was_let_through() {
-    let server = Server::start([ok("Content-Length: 2\r\n", "ok")]).await;
+async fn connection_uses_filtered_address() {
+    let server = Server::start([ok_response("Content-Length: 2\r\n", "ok")]).await;
     let dns = Arc::new(Rebinding(Mutex::new(["127.0.0.1".parse().unwrap()].into())));
     let outbound = Outbound::with_dns(
         &config(&["origin.example"]),
@@ -213,78 +225,91 @@ async fn the_connection_goes_to_the_address_that_was_let_through() {
     );
     let url = format!("http://origin.example:{}/", server.port);
     // A second lookup would return no address.
-    assert_eq!(all(&Arc::new(outbound), &url).await.unwrap(), "ok");
+    assert_eq!(fetch_all(&Arc::new(outbound), &url).await.unwrap(), "ok");
     assert!(
-        server.seen()[0].contains("host: origin.example:"),
+        server.received_requests()[0].contains("host: origin.example:"),
         "{:?}",
-        server.seen()
+        server.received_requests()
     );
 }
 
 #[tokio::test]
-async fn a_cut_body_goes_on_where_it_was() {
+async fn interrupted_fetch_resumes_at_offset() {
     let tag = "ETag: \"a\"\r\nContent-Length: 10\r\n";
     let answers = [
-        ok(tag, "0123"),
+        ok_response(tag, "0123"),
         "HTTP/1.1 503 Later\r\nConnection: close\r\nContent-Length: 0\r\n\r\n".to_owned(),
-        part("4-9/10", "456789"),
+        partial_response("4-9/10", "456789"),
     ];
     let server = Server::start(answers).await;
     assert_eq!(
-        all(&loopback_outbound(), &server.url()).await.unwrap(),
+        fetch_all(&loopback_outbound(), &server.url())
+            .await
+            .unwrap(),
         "0123456789"
     );
-    let again = server.seen().pop().unwrap();
+    let again = server.received_requests().pop().unwrap();
     assert!(again.contains("range: bytes=4-9\r\n"), "{again}");
     assert!(again.contains("if-range: \"a\"\r\n"), "{again}");
 }
 
 #[tokio::test]
-async fn a_cut_body_is_never_taken_for_whole() {
+async fn truncated_body_never_succeeds() {
     let tag = "ETag: \"a\"\r\nContent-Length: 10\r\n";
-    let whole = ok("Content-Length: 10\r\n", "9876543210");
+    let whole = ok_response("Content-Length: 10\r\n", "9876543210");
     for answers in [
         // There is no strong validator to show that the data is unchanged.
         vec![
-            ok("Content-Length: 10\r\n", "0123"),
-            part("4-9/10", "456789"),
+            ok_response("Content-Length: 10\r\n", "0123"),
+            partial_response("4-9/10", "456789"),
         ],
         vec![
-            ok("ETag: W/\"a\"\r\nContent-Length: 10\r\n", "0123"),
-            part("4-9/10", "456789"),
+            ok_response("ETag: W/\"a\"\r\nContent-Length: 10\r\n", "0123"),
+            partial_response("4-9/10", "456789"),
         ],
         // The resumed response has different data, a different range, or a different size.
-        vec![ok(tag, "0123"), whole],
-        vec![ok(tag, "0123"), part("3-8/10", "345678")],
-        vec![ok(tag, "0123"), part("4-9/11", "456789")],
+        vec![ok_response(tag, "0123"), whole],
+        vec![
+            ok_response(tag, "0123"),
+            partial_response("3-8/10", "345678"),
+        ],
+        vec![
+            ok_response(tag, "0123"),
+            partial_response("4-9/11", "456789"),
+        ],
         // Every attempt is interrupted.
-        vec![ok(tag, "0123"); 9],
-        vec![ok("Transfer-Encoding: chunked\r\n", "4\r\n0123\r\n")],
+        vec![ok_response(tag, "0123"); 9],
+        vec![ok_response(
+            "Transfer-Encoding: chunked\r\n",
+            "4\r\n0123\r\n",
+        )],
         // The body has no framing, so its end cannot be detected.
-        vec![ok("", "0123456789")],
+        vec![ok_response("", "0123456789")],
     ] {
         let server = Server::start(answers.clone()).await;
-        let error = all(&loopback_outbound(), &server.url()).await.unwrap_err();
+        let error = fetch_all(&loopback_outbound(), &server.url())
+            .await
+            .unwrap_err();
         let told = matches!(error, FetchError::Cut(_) | FetchError::BadAnswer(_));
         assert!(told, "{answers:?}: {error:?}");
     }
 }
 
 #[tokio::test]
-async fn a_range_is_what_was_asked_for_or_nothing() {
-    let whole = ok("Content-Length: 10\r\n", "0123456789");
+async fn mismatched_range_response_is_rejected() {
+    let whole = ok_response("Content-Length: 10\r\n", "0123456789");
     for (answer, expected) in [
-        (part("2-5/10", "2345"), Some("2345")),
-        (part("2-5/*", "2345"), Some("2345")),
+        (partial_response("2-5/10", "2345"), Some("2345")),
+        (partial_response("2-5/*", "2345"), Some("2345")),
         (whole, Some("2345")),
-        (part("0-3/10", "0123"), None),
-        (part("2-6/10", "23456"), None),
-        (part("2-4/10", "234"), None),
-        (part("2-5/4", "2345"), None),
-        (part("x", "2345"), None),
-        (ok("Content-Length: 4\r\n", "2345"), None),
+        (partial_response("0-3/10", "0123"), None),
+        (partial_response("2-6/10", "23456"), None),
+        (partial_response("2-4/10", "234"), None),
+        (partial_response("2-5/4", "2345"), None),
+        (partial_response("x", "2345"), None),
+        (ok_response("Content-Length: 4\r\n", "2345"), None),
         (
-            ok(
+            ok_response(
                 "Content-Encoding: gzip\r\nContent-Length: 10\r\n",
                 "0123456789",
             ),
@@ -297,7 +322,7 @@ async fn a_range_is_what_was_asked_for_or_nothing() {
             .get(&server.url(), Some(2..6), RedirectPolicy::Found, CAP)
             .await
         {
-            Ok(fetch) => rest(fetch).await.ok(),
+            Ok(fetch) => read_remaining(fetch).await.ok(),
             Err(_) => None,
         };
         assert_eq!(got.as_deref(), expected, "{answer}");
@@ -305,11 +330,11 @@ async fn a_range_is_what_was_asked_for_or_nothing() {
 }
 
 #[tokio::test]
-async fn no_more_is_taken_than_the_cap() {
+async fn fetch_size_is_capped() {
     let chunk = format!("{:x}\r\n{}\r\n", 2048, "x".repeat(2048));
     for answer in [
-        ok("Content-Length: 2048\r\n", &"x".repeat(2048)),
-        ok(
+        ok_response("Content-Length: 2048\r\n", &"x".repeat(2048)),
+        ok_response(
             "Transfer-Encoding: chunked\r\n",
             &format!("{chunk}0\r\n\r\n"),
         ),
@@ -319,7 +344,7 @@ async fn no_more_is_taken_than_the_cap() {
             .get(&server.url(), None, RedirectPolicy::All, 1024)
             .await
         {
-            Ok(fetch) => rest(fetch).await.unwrap_err(),
+            Ok(fetch) => read_remaining(fetch).await.unwrap_err(),
             Err(error) => error,
         };
         assert!(matches!(error, FetchError::TooLarge(1024)), "{error:?}");
@@ -327,7 +352,7 @@ async fn no_more_is_taken_than_the_cap() {
 }
 
 #[tokio::test]
-async fn a_closed_port_a_silent_one_and_no_http_look_alike() {
+async fn connection_failures_are_indistinguishable() {
     let closed = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let closed_url = format!("http://127.0.0.1:{}/", closed.local_addr().unwrap().port());
     drop(closed);
@@ -347,7 +372,7 @@ async fn a_closed_port_a_silent_one_and_no_http_look_alike() {
         mute.url(),
         mute.url().replace("http:", "https:"),
     ] {
-        let error = all(&outbound, &url).await.unwrap_err();
+        let error = fetch_all(&outbound, &url).await.unwrap_err();
         assert!(!error.to_string().contains("127."), "{error}");
         told.push((error.to_string(), url));
     }
@@ -355,9 +380,9 @@ async fn a_closed_port_a_silent_one_and_no_http_look_alike() {
 }
 
 #[tokio::test]
-async fn what_is_secret_in_a_url_is_not_shown() {
+async fn url_secrets_are_redacted() {
     let url = "http://user:secret@127.0.0.1:1/a?sig=secret#secret";
     assert_eq!(redact_url(url), "http://127.0.0.1:1/a");
-    let error = all(&loopback_outbound(), url).await.unwrap_err();
+    let error = fetch_all(&loopback_outbound(), url).await.unwrap_err();
     assert!(!format!("{error} {error:?} {}", error.cause()).contains("secret"));
 }

@@ -77,7 +77,7 @@ impl Client {
     /// Sends an interim response, which hyper does not support. `head` is the status line and the headers, including
     /// the final empty line. The handler must await this before it returns its response, so that nothing else is being
     /// written at the same time.
-    pub async fn interim(&self, head: String) {
+    pub async fn send_interim(&self, head: String) {
         let (_sent, sent) = oneshot::channel();
         let head = head.into();
         *self.0.interim.lock() = Some(Interim { head, _sent });
@@ -87,6 +87,12 @@ impl Client {
         tokio::task::yield_now().await;
         // No value is ever sent. Dropping the sender signals completion.
         drop(sent.await);
+    }
+
+    /// The released name of [`Self::send_interim`].
+    #[deprecated = "use `send_interim`"]
+    pub async fn interim(&self, head: String) {
+        self.send_interim(head).await
     }
 
     /// Takes the pending interim response, if there is one.
@@ -107,8 +113,14 @@ impl Client {
     }
 
     /// Returns the peer's address as text.
-    pub fn shown(&self) -> &str {
+    pub fn address_text(&self) -> &str {
         &self.0.address_text
+    }
+
+    /// The released name of [`Self::address_text`].
+    #[deprecated = "use `address_text`"]
+    pub fn shown(&self) -> &str {
+        self.address_text()
     }
 
     /// Returns the reason why a response was not completed:
@@ -116,7 +128,7 @@ impl Client {
     /// - `slow`: the client accepted no data for `limits.slow_client_timeout`, or became unreachable.
     /// - `drained`: this node shut down.
     /// - `left`: any other case, in which the client is assumed to have disconnected.
-    pub fn lost(&self) -> &'static str {
+    pub fn disconnect_reason(&self) -> &'static str {
         if self.0.unreadable.load(Ordering::Relaxed) {
             "broken"
         } else if self.0.slow.load(Ordering::Relaxed) {
@@ -126,6 +138,12 @@ impl Client {
         } else {
             "left"
         }
+    }
+
+    /// The released name of [`Self::disconnect_reason`].
+    #[deprecated = "use `disconnect_reason`"]
+    pub fn lost(&self) -> &'static str {
+        self.disconnect_reason()
     }
 
     /// Records what a socket error reveals about why the connection was lost.
@@ -154,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn why_a_connection_was_lost_is_told_by_its_errors() {
+    fn socket_errors_determine_disconnect_reason() {
         for (error, why) in [
             (io::ErrorKind::TimedOut.into(), "slow"),
             (Errno::IO.into(), "broken"),
@@ -164,7 +182,7 @@ mod tests {
         ] {
             let client = client("192.0.2.1:1");
             client.record_error(&error);
-            assert_eq!(client.lost(), why, "{error}");
+            assert_eq!(client.disconnect_reason(), why, "{error}");
         }
     }
 }

@@ -143,7 +143,7 @@ impl<S: Service> ListenerState<S> {
     }
 
     /// Tells all connections to close after their current request.
-    pub(super) fn drain(&self) {
+    pub(super) fn start_draining(&self) {
         self.draining.store(true, Ordering::Release);
         self.drain.notify_waiters();
     }
@@ -154,7 +154,11 @@ impl<S: Service> ListenerState<S> {
     }
 
     /// Admits a connection from `peer`, or returns `None` if that client is at its limit.
-    pub(super) fn admit(&self, peer: SocketAddr, proxies: &[Network]) -> Option<Admission> {
+    pub(super) fn admit_connection(
+        &self,
+        peer: SocketAddr,
+        proxies: &[Network],
+    ) -> Option<Admission> {
         if peer != LOCAL && proxies.iter().any(|network| network.contains(peer.ip())) {
             return Some(Admission::Proxied);
         }
@@ -162,10 +166,10 @@ impl<S: Service> ListenerState<S> {
     }
 
     /// Rejects a connection of `client` that exceeds a connection limit.
-    pub(super) fn reject(&self, stream: TcpStream, peer: SocketAddr, client: IpAddr) {
+    pub(super) fn reject_connection(&self, stream: TcpStream, peer: SocketAddr, client: IpAddr) {
         self.counters.refused.inc();
         let mut rejector = self.rejector.lock();
-        if let Some(count) = rejector.record(Instant::now()) {
+        if let Some(count) = rejector.count_rejection(Instant::now()) {
             tracing::warn!(
                 count,
                 listener = %self.address,
@@ -176,12 +180,12 @@ impl<S: Service> ListenerState<S> {
         }
         // With TLS, sending the 503 would require a handshake first, so just close the connection.
         if self.tls.is_none() || peer == LOCAL {
-            rejector.reject(stream);
+            rejector.reject_connection(stream);
         }
     }
 
     /// Serves one connection until it closes.
-    pub(super) async fn run(
+    pub(super) async fn serve_connection(
         self: Arc<Self>,
         mut stream: TcpStream,
         peer: SocketAddr,
@@ -200,7 +204,7 @@ impl<S: Service> ListenerState<S> {
                     return Ok(());
                 };
                 let Some(permit) = self.peers.try_acquire(source.ip()) else {
-                    self.reject(stream, peer, source.ip());
+                    self.reject_connection(stream, peer, source.ip());
                     return Ok(());
                 };
                 (source, permit)
@@ -214,7 +218,7 @@ impl<S: Service> ListenerState<S> {
         };
         let stream = match self.tls.as_ref().filter(|_| peer != LOCAL) {
             None => Stream::Plain(stream),
-            Some(tls) => match self.handshake(tls, stream).await {
+            Some(tls) => match self.accept_tls(tls, stream).await {
                 Ok(Some(stream)) => stream,
                 Ok(None) => return Ok(()),
                 Err(cause) => return Err(failed(FailureCause::Handshake(cause))),
@@ -239,8 +243,8 @@ impl<S: Service> ListenerState<S> {
                 return Ok(());
             };
             let draining = Arc::clone(&self.draining);
-            offers.add(offer);
-            let served = offers.serve(idle, &self.settings, draining);
+            offers.add_offer(offer);
+            let served = offers.serve_prepared_reads(idle, &self.settings, draining);
             stream = served
                 .await
                 .map_err(|cause| failed(FailureCause::PreparedRead(cause)))?;
@@ -340,7 +344,7 @@ impl<S: Service> ListenerState<S> {
     }
 
     /// Performs the TLS handshake. Returns `None` if the listener is draining.
-    async fn handshake(&self, tls: &Tls, stream: TcpStream) -> io::Result<Option<Stream>> {
+    async fn accept_tls(&self, tls: &Tls, stream: TcpStream) -> io::Result<Option<Stream>> {
         let accept = TlsAcceptor::from(tls.certificate.config()).accept_with(stream, |session| {
             session.set_buffer_limit(Some(super::send::TLS_WRITE_BYTES));
         });

@@ -243,10 +243,10 @@ impl Server {
     ) -> DrainOutcome {
         // Disable tokio's cooperative task budget, so that each run of this task accepts all waiting connections. A
         // connection left in the kernel's backlog would wait there, unseen by the server's limits and metrics.
-        unconstrained(self.serve(service, mappings, stop)).await
+        unconstrained(self.run_accept_loop(service, mappings, stop)).await
     }
 
-    async fn serve(
+    async fn run_accept_loop(
         self,
         service: impl Service,
         mappings: Mappings,
@@ -281,14 +281,14 @@ impl Server {
                 Some(ended) = connections.join_next() => {
                     record_connection_end(&counters, &mut bad_request_log, ended);
                 }
-                accepted = accept(&listener, socket.as_ref(), closing), if accepted_while_closing < BACKLOG => match accepted {
+                accepted = accept_connection(&listener, socket.as_ref(), closing), if accepted_while_closing < BACKLOG => match accepted {
                     Ok((stream, peer)) => {
                         accepted_while_closing += u32::from(closing);
                         let admission = (connections.len() < settings.connections)
-                            .then(|| serving.admit(peer, &proxies))
+                            .then(|| serving.admit_connection(peer, &proxies))
                             .flatten();
                         let Some(admission) = admission else {
-                            serving.reject(stream, peer, peer.ip());
+                            serving.reject_connection(stream, peer, peer.ip());
                             continue;
                         };
                         // This can fail if the peer has already disconnected.
@@ -297,7 +297,7 @@ impl Server {
                         }
                         counters.accepted.inc();
                         counters.open.inc();
-                        connections.spawn(Arc::clone(&serving).run(stream, peer, admission));
+                        connections.spawn(Arc::clone(&serving).serve_connection(stream, peer, admission));
                     }
                     Err(cause) if closing && cause.kind() == io::ErrorKind::WouldBlock => break,
                     Err(cause) => {
@@ -312,7 +312,7 @@ impl Server {
             }
         }
         drop((listener, socket));
-        serving.drain();
+        serving.start_draining();
         let deadline = Instant::now() + settings.drain_timeout;
         while !connections.is_empty() {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -342,7 +342,7 @@ impl Server {
 
 /// Accepts the next connection. While `closing`, it does not wait, and takes only connections already in the kernel's
 /// backlog, which closing the listener would reset. It bypasses tokio then, which may not have noticed them yet.
-async fn accept(
+async fn accept_connection(
     listener: &TcpListener,
     socket: Option<&SocketFile>,
     closing: bool,

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_uploads_and_the_rest_fit_the_bound_of_open_files() {
+    fn connection_capacity_fits_open_file_limit() {
         let mut config = Config::default();
         config.cache.size = 50 << 30;
         assert_eq!(segment_files(&config), 400);

@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_has_its_bound_and_others_have_theirs() {
+    fn connection_limit_is_per_peer() {
         let peers = PeerLimiter::new(2);
         let first = peers.try_acquire(ip("10.0.0.1")).unwrap();
         let _second = peers.try_acquire(ip("::ffff:10.0.0.1")).unwrap();
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ipv6_network_is_one_peer() {
+    fn ipv6_network_counts_as_one_peer() {
         let peers = PeerLimiter::new(1);
         let _one = peers.try_acquire(ip("2001:db8::1")).unwrap();
         assert!(peers.try_acquire(ip("2001:db8::ffff:2")).is_none());
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn peers_that_left_take_no_memory() {
+    fn disconnected_peers_are_forgotten() {
         let peers = PeerLimiter::new(0);
         let permits: Vec<_> = (0..9).map(|_| peers.try_acquire(ip("10.0.0.1"))).collect();
         assert!(permits.iter().all(Option::is_some));

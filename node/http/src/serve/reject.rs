@@ -54,14 +54,14 @@ impl Default for ConnectionRejector {
 
 impl ConnectionRejector {
     /// Counts one rejection. If it is time to log, returns the number of rejections since the last message.
-    pub(super) fn record(&mut self, now: Instant) -> Option<u64> {
+    pub(super) fn count_rejection(&mut self, now: Instant) -> Option<u64> {
         self.log_throttle.record(now)
     }
 
     /// Sends a 503 and closes the connection. The response fits in a new socket's empty buffer, so the write never
     /// waits. Unless `MAX_LINGERING` rejected connections are still open, the request is read and discarded before the
     /// close, because closing a socket with unread data resets it and the client might lose the response.
-    pub(super) fn reject(&mut self, mut stream: TcpStream) {
+    pub(super) fn reject_connection(&mut self, mut stream: TcpStream) {
         // Ignore errors, because a peer that has disconnected needs no response.
         let _ = socket2::SockRef::from(&stream).send(self.response.as_bytes());
         let Ok(permit) = Arc::clone(&self.lingering).try_acquire_owned() else {
@@ -85,14 +85,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_of_refusals_is_one_line_a_minute_that_counts_them() {
+    fn rejection_logs_are_throttled() {
         let mut refusals = ConnectionRejector::default();
         let begin = Instant::now();
-        assert_eq!(refusals.record(begin), Some(1));
+        assert_eq!(refusals.count_rejection(begin), Some(1));
         for second in 0..60 {
-            assert_eq!(refusals.record(begin + Duration::from_secs(second)), None);
+            assert_eq!(
+                refusals.count_rejection(begin + Duration::from_secs(second)),
+                None
+            );
         }
-        assert_eq!(refusals.record(begin + LOG_INTERVAL), Some(61));
-        assert_eq!(refusals.record(begin + LOG_INTERVAL), None);
+        assert_eq!(refusals.count_rejection(begin + LOG_INTERVAL), Some(61));
+        assert_eq!(refusals.count_rejection(begin + LOG_INTERVAL), None);
     }
 }

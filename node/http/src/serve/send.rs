@@ -24,14 +24,16 @@ use super::splice;
 /// call.
 const MIN_FILE_SEND_BYTES: usize = 32 << 10;
 
-/// Returns true if [`send`] would send any of the slices from a file. `send` looks up each slice's file again, which is
+/// Returns true if [`send_file_range`] would send any of the slices from a file. `send` looks up each slice's file again, which is
 /// cheaper than passing it a list of the results.
-pub(super) fn has_files(mappings: &Mappings, slices: &[IoSlice<'_>]) -> bool {
-    slices.iter().any(|slice| find(mappings, slice).is_some())
+pub(super) fn has_file_backed_slices(mappings: &Mappings, slices: &[IoSlice<'_>]) -> bool {
+    slices
+        .iter()
+        .any(|slice| find_backing_file(mappings, slice).is_some())
 }
 
 /// Returns the file and offset from which a slice should be sent, or `None` if it should be sent from memory.
-fn find(mappings: &Mappings, slice: &[u8]) -> Option<(Arc<File>, u64)> {
+fn find_backing_file(mappings: &Mappings, slice: &[u8]) -> Option<(Arc<File>, u64)> {
     (slice.len() >= MIN_FILE_SEND_BYTES).then(|| mappings.file_of(slice))?
 }
 
@@ -82,7 +84,7 @@ fn poll_copy_from_file(
 
 /// Writes a prefix of `slices` to a non-blocking socket, and returns the number of bytes written. Fails with
 /// `WouldBlock` if the socket currently accepts none.
-pub(super) fn send(
+pub(super) fn send_slices(
     socket: impl AsFd,
     mappings: &Mappings,
     slices: &[IoSlice<'_>],
@@ -90,11 +92,11 @@ pub(super) fn send(
     let mut sent = 0;
     let mut rest = slices;
     while let Some((first, after)) = rest.split_first() {
-        let (wanted, result) = match find(mappings, first) {
+        let (wanted, result) = match find_backing_file(mappings, first) {
             Some((file, offset)) => {
                 rest = after;
                 let wanted = first.len();
-                let result = match splice::send(&socket, &file, offset, wanted) {
+                let result = match splice::send_file_range(&socket, &file, offset, wanted) {
                     // The file is shorter than its mapping, so it has been truncated.
                     Ok(0) => Err(ErrorKind::UnexpectedEof.into()),
                     other => other,
@@ -102,7 +104,7 @@ pub(super) fn send(
                 (wanted, result)
             }
             None => {
-                let in_memory = |slice: &IoSlice<'_>| find(mappings, slice).is_none();
+                let in_memory = |slice: &IoSlice<'_>| find_backing_file(mappings, slice).is_none();
                 let end = rest.iter().position(|slice| !in_memory(slice));
                 let (memory, after) = rest.split_at(end.unwrap_or(rest.len()));
                 rest = after;

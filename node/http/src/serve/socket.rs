@@ -102,7 +102,7 @@ impl CountedStream {
     }
 
     /// Handles a blocked write. Stays pending, or fails once the write has been blocked for too long.
-    fn wait(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
+    fn poll_write_timeout(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         self.blocked_since.get_or_insert_with(Instant::now);
         let Some(write_timeout) = self.write_timeout else {
             return Poll::Pending;
@@ -143,7 +143,7 @@ fn poll_send(
 ) -> Poll<io::Result<usize>> {
     loop {
         ready!(stream.poll_write_ready(context))?;
-        let send = || send::send(stream, mappings, slices);
+        let send = || send::send_slices(stream, mappings, slices);
         match stream.try_io(Interest::WRITABLE, send) {
             // The socket was not ready after all. tokio has now cleared its readiness, so wait again.
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
@@ -205,7 +205,7 @@ impl AsyncWrite for CountedStream {
             ..
         } = &mut *self;
         let mut write = || match stream {
-            Stream::Plain(stream) if send::has_files(mappings, slices) => {
+            Stream::Plain(stream) if send::has_file_backed_slices(mappings, slices) => {
                 poll_send(stream, mappings, context, slices)
             }
             Stream::Plain(stream) => Pin::new(stream).poll_write_vectored(context, slices),
@@ -216,7 +216,7 @@ impl AsyncWrite for CountedStream {
             _ => write(),
         };
         let Poll::Ready(result) = result else {
-            return self.wait(context);
+            return self.poll_write_timeout(context);
         };
         *blocked_since = None;
         self.write_timer = None;

@@ -42,7 +42,7 @@ struct Pipe {
 
 /// Sends up to `len` bytes of `file`, starting at `offset`, to a non-blocking socket. Returns the number sent, which is
 /// 0 if the file has no data at that offset. Fails with `WouldBlock` if the socket currently accepts none.
-pub(super) fn send(
+pub(super) fn send_file_range(
     socket: impl AsFd,
     file: &File,
     mut offset: u64,

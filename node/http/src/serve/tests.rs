@@ -115,7 +115,7 @@ async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
 const GET: &str = "GET / HTTP/1.1\r\nhost: a\r\n\r\n";
 
 #[tokio::test]
-async fn requests_follow_each_other_on_one_connection() {
+async fn connection_serves_consecutive_requests() {
     let service = Router::new().route(
         "/",
         get(async |Extension(client): Extension<Client>| client.address().to_string()),
@@ -142,7 +142,7 @@ async fn requests_follow_each_other_on_one_connection() {
 }
 
 #[tokio::test]
-async fn a_connection_past_the_bound_is_answered_503_and_a_free_slot_is_given_again() {
+async fn excess_connection_gets_503() {
     let bound = Settings {
         connections: 2,
         ..settings()
@@ -176,7 +176,7 @@ async fn a_connection_past_the_bound_is_answered_503_and_a_free_slot_is_given_ag
 }
 
 #[tokio::test]
-async fn one_peer_that_sends_half_heads_leaves_room_for_others() {
+async fn slow_peer_cannot_take_all_connections() {
     let bound = Settings {
         connections_per_peer: 3,
         ..settings()
@@ -205,7 +205,7 @@ async fn one_peer_that_sends_half_heads_leaves_room_for_others() {
 }
 
 #[tokio::test]
-async fn a_flood_of_silent_connections_is_answered_to_the_last_one() {
+async fn all_excess_connections_get_responses() {
     let bound = Settings {
         connections: 1,
         ..settings()
@@ -227,7 +227,7 @@ async fn a_flood_of_silent_connections_is_answered_to_the_last_one() {
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_finish_its_head_is_cut() {
+async fn incomplete_headers_time_out() {
     let short = Settings {
         header_timeout: Duration::from_millis(100),
         ..settings()
@@ -247,7 +247,7 @@ async fn a_client_that_does_not_finish_its_head_is_cut() {
 }
 
 #[tokio::test]
-async fn a_connection_that_idles_between_requests_is_closed() {
+async fn idle_connection_is_closed() {
     let short = Settings {
         header_timeout: Duration::from_millis(100),
         ..settings()
@@ -263,7 +263,7 @@ async fn a_connection_that_idles_between_requests_is_closed() {
 }
 
 #[tokio::test]
-async fn a_head_past_the_bound_is_answered_431() {
+async fn oversized_headers_get_431() {
     let server = start(settings(), hello());
     let mut client = server.connect().await;
     let long = "x".repeat(9 << 10);
@@ -295,7 +295,7 @@ fn endless_to() -> (Router, tokio::sync::mpsc::UnboundedReceiver<Client>) {
 }
 
 #[tokio::test]
-async fn a_client_that_takes_no_bytes_is_cut_and_known_as_slow() {
+async fn stalled_client_is_disconnected_as_slow() {
     let short = Settings {
         slow_client_timeout: Duration::from_millis(300),
         ..settings()
@@ -306,15 +306,15 @@ async fn a_client_that_takes_no_bytes_is_cut_and_known_as_slow() {
     send(&mut client, GET).await;
     // The client stays connected but reads nothing.
     let seen = clients.recv().await.unwrap();
-    assert_eq!(seen.lost(), "left");
+    assert_eq!(seen.disconnect_reason(), "left");
     eventually("the cut", || server.counters.open.get() == 0).await;
     assert_eq!(server.counters.failed.get(), 1);
-    assert_eq!(seen.lost(), "slow");
+    assert_eq!(seen.disconnect_reason(), "slow");
     drop(client);
 }
 
 #[tokio::test]
-async fn a_client_that_closes_has_left() {
+async fn client_disconnect_is_detected() {
     let (service, mut clients) = endless_to();
     let server = start(settings(), service);
     let mut client = server.connect().await;
@@ -322,11 +322,11 @@ async fn a_client_that_closes_has_left() {
     let seen = clients.recv().await.unwrap();
     drop(client);
     eventually("the end", || server.counters.open.get() == 0).await;
-    assert_eq!(seen.lost(), "left");
+    assert_eq!(seen.disconnect_reason(), "left");
 }
 
 #[tokio::test]
-async fn stopping_closes_idle_connections_at_once_and_lets_requests_end() {
+async fn shutdown_waits_only_for_running_requests() {
     let begun = Arc::new(Notify::new());
     let gate = Arc::new(Notify::new());
     let slow = {
@@ -366,7 +366,7 @@ async fn stopping_closes_idle_connections_at_once_and_lets_requests_end() {
 }
 
 #[tokio::test]
-async fn what_does_not_end_in_time_is_cut_when_stopping() {
+async fn drain_timeout_aborts_requests() {
     let short = Settings {
         drain_timeout: Duration::from_millis(100),
         ..settings()
@@ -379,7 +379,7 @@ async fn what_does_not_end_in_time_is_cut_when_stopping() {
     client.read_exact(&mut first).await.unwrap();
     let seen = clients.recv().await.unwrap();
     assert_eq!(server.stopped().await, DrainOutcome { cut: 1 });
-    assert_eq!(seen.lost(), "drained");
+    assert_eq!(seen.disconnect_reason(), "drained");
     // The client must see an interrupted transfer, never the terminator of a chunked body.
     let mut rest = Vec::new();
     let _ = client.read_to_end(&mut rest).await;
@@ -387,7 +387,7 @@ async fn what_does_not_end_in_time_is_cut_when_stopping() {
 }
 
 #[tokio::test]
-async fn a_handler_that_panics_takes_only_its_own_connection_along() {
+async fn handler_panic_closes_only_its_connection() {
     let service = hello().route(
         "/panic",
         get(async || -> &'static str { panic!("asked for") }),
@@ -412,13 +412,13 @@ impl Source for Chunk {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn bytes_mapped_from_a_disk_and_others_reach_a_slow_client_in_their_order() {
-    mapped_bytes_and_others(0).await;
+async fn disk_tier_bytes_arrive_in_order() {
+    assert_mixed_buffers_arrive_in_order(0).await;
 }
 
 #[tokio::test]
-async fn bytes_of_the_memory_tier_and_others_reach_a_slow_client_in_their_order() {
-    mapped_bytes_and_others(4 << 20).await;
+async fn memory_tier_bytes_arrive_in_order() {
+    assert_mixed_buffers_arrive_in_order(4 << 20).await;
 }
 
 /// Creates a cache with one chunk. Returns its directory, the cache, the original data, and the chunk as the cache
@@ -456,7 +456,7 @@ async fn cached_chunk(memory: u64) -> (tempfile::TempDir, Arc<Cache>, Bytes, Byt
 
 /// Reading a mapping beyond the end of a truncated file raises SIGBUS, as a failing disk does.
 #[tokio::test]
-async fn a_pool_that_fails_while_a_chunk_is_copied_for_tls_is_an_error_and_no_signal() {
+async fn cache_disk_failure_under_tls_returns_error() {
     let (_dir, cache, data, chunk) = cached_chunk(0).await;
     let mut stream = super::FileReads {
         stream: Vec::new(),
@@ -469,7 +469,7 @@ async fn a_pool_that_fails_while_a_chunk_is_copied_for_tls_is_an_error_and_no_si
     stream.write_all(&chunk).await.unwrap_err();
 }
 
-async fn mapped_bytes_and_others(memory: u64) {
+async fn assert_mixed_buffers_arrive_in_order(memory: u64) {
     let (_dir, cache, data, chunk) = cached_chunk(memory).await;
     assert_eq!(
         cache.mappings().file_of(&chunk).is_some(),
@@ -540,7 +540,7 @@ async fn mapped_bytes_and_others(memory: u64) {
 }
 
 #[tokio::test]
-async fn token_headers_reach_the_handler_marked_sensitive() {
+async fn token_headers_are_marked_sensitive() {
     let show = async |headers: http::HeaderMap| format!("{headers:?}");
     let running = start(settings(), Router::new().route("/", get(show)));
     let mut stream = running.connect().await;

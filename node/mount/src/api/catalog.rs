@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn every_name_becomes_a_valid_file_name_of_its_own() {
+    fn file_names_are_unique() {
         let long = "€".repeat(100);
         let imitation = format!("twin~{}", id(1));
         let cases = [
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn an_added_hash_is_the_same_data_but_another_hash_or_creation_time_is_not() {
+    fn added_hash_keeps_data_identity() {
         let version = |key: &str, value: &str| {
             let mut record = record(0, "a");
             record.image[key] = value.into();

@@ -49,7 +49,7 @@ impl RemoteImage {
             .is_some_and(|ranged| ranged.is_zero(index))
     }
 
-    async fn attempt(&self, range: &Range<u64>) -> Result<Vec<u8>, TransferError> {
+    async fn read_once(&self, range: &Range<u64>) -> Result<Vec<u8>, TransferError> {
         let ImageVersion { id, size, .. } = *self.version;
         let open = || RangedImage::open(Arc::clone(&self.endpoint), id, size);
         let response = self.ranged.get_or_init(open).await.read(range).await?;
@@ -96,7 +96,7 @@ impl OpenImage for RemoteImage {
         let _permit = self.requests.acquire().await.map_err(io::Error::other)?;
         let id = self.version.id;
         let mut has_logged = false;
-        let result = (|| self.attempt(&range))
+        let result = (|| self.read_once(&range))
             .retry(RETRY_BACKOFF)
             .when(|error: &TransferError| matches!(error, TransferError::Cut(_)))
             .notify(move |error: &TransferError, _: Duration| {

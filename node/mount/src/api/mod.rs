@@ -40,7 +40,7 @@ pub async fn mount_api(
     let catalog =
         catalog.map_err(|cause| io::Error::other(format!("cannot list the images: {cause}")))?;
     let catalog = Arc::new(RwLock::new(catalog));
-    tokio::spawn(refresh(
+    tokio::spawn(refresh_catalog(
         Arc::clone(&endpoint),
         Arc::downgrade(&catalog),
         refresh_interval,
@@ -58,7 +58,11 @@ pub async fn mount_api(
 }
 
 /// Replaces the catalog periodically, as long as the file system has it.
-async fn refresh(endpoint: Arc<Endpoint>, catalog: Weak<RwLock<Catalog>>, interval: Duration) {
+async fn refresh_catalog(
+    endpoint: Arc<Endpoint>,
+    catalog: Weak<RwLock<Catalog>>,
+    interval: Duration,
+) {
     let mut was_failing = false;
     loop {
         tokio::time::sleep(interval).await;

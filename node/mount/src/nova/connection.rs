@@ -63,7 +63,7 @@ impl Connection {
     }
 
     /// Asks the edge. The result is whether the edge succeeded, or an error if the caller should ask again.
-    pub(super) fn ask(&self, subject: Subject) -> oneshot::Receiver<bool> {
+    pub(super) fn send_request(&self, subject: Subject) -> oneshot::Receiver<bool> {
         let (sender, receiver) = oneshot::channel();
         // The task lives as long as this handle.
         let _ = self.questions.send((subject, sender));
@@ -89,11 +89,11 @@ struct ConnectionTask {
 impl ConnectionTask {
     async fn run(mut self) {
         while !self.questions.is_closed() {
-            match self.converse().await {
+            match self.exchange_messages().await {
                 // After a refusal, connect again only when a reader needs something.
                 Ok(()) => {
                     if let Some(question) = self.questions.recv().await {
-                        self.add(question);
+                        self.add_waiter(question);
                     }
                 }
                 Err(cause) => {
@@ -104,7 +104,7 @@ impl ConnectionTask {
                         );
                     }
                     while let Ok(question) = self.questions.try_recv() {
-                        self.add(question);
+                        self.add_waiter(question);
                     }
                     self.waiting.clear();
                     tokio::time::sleep(RECONNECT_DELAY).await;
@@ -114,7 +114,7 @@ impl ConnectionTask {
     }
 
     /// Uses one connection until it fails, the edge refuses the image, or the image is closed.
-    async fn converse(&mut self) -> io::Result<()> {
+    async fn exchange_messages(&mut self) -> io::Result<()> {
         let stream = UnixStream::from_std(connect(&self.layout)?.into())?;
         let (mut reader, mut writer) = stream.into_split();
         let mut output = wire::encode_open(self.name).to_vec();
@@ -140,7 +140,7 @@ impl ConnectionTask {
                     output.extend(Request::WasRead(index).encode());
                 }
                 question = self.questions.recv() => match question {
-                    Some(question) => output.extend(self.add(question).and_then(encode).into_iter().flatten()),
+                    Some(question) => output.extend(self.add_waiter(question).and_then(encode).into_iter().flatten()),
                     None => return Ok(()),
                 },
             }
@@ -148,8 +148,8 @@ impl ConnectionTask {
                 filled = 0;
                 match Answer::decode(input).map_err(io::Error::other)? {
                     Answer::Opened => is_open = true,
-                    Answer::Ready(index) => self.resolve(Subject::Chunk(index), true),
-                    Answer::Failed(index) => self.resolve(Subject::Chunk(index), false),
+                    Answer::Ready(index) => self.notify_waiters(Subject::Chunk(index), true),
+                    Answer::Failed(index) => self.notify_waiters(Subject::Chunk(index), false),
                     Answer::Refused => {
                         for sender in self.waiting.drain().flat_map(|(_, senders)| senders) {
                             let _ = sender.send(false);
@@ -159,7 +159,7 @@ impl ConnectionTask {
                 }
             }
             if is_open {
-                self.resolve(Subject::Open, true);
+                self.notify_waiters(Subject::Open, true);
                 if std::mem::take(&mut self.is_unreachable) {
                     tracing::info!(image = %self.name.id, "the edge is reachable again");
                 }
@@ -168,7 +168,7 @@ impl ConnectionTask {
     }
 
     /// Adds a question. Returns its subject if the edge has not been asked about it yet.
-    fn add(&mut self, (subject, sender): Question) -> Option<Subject> {
+    fn add_waiter(&mut self, (subject, sender): Question) -> Option<Subject> {
         let senders = self.waiting.entry(subject).or_default();
         let is_new = senders.is_empty();
         senders.retain(|sender| !sender.is_closed());
@@ -176,7 +176,7 @@ impl ConnectionTask {
         is_new.then_some(subject)
     }
 
-    fn resolve(&mut self, subject: Subject, has_succeeded: bool) {
+    fn notify_waiters(&mut self, subject: Subject, has_succeeded: bool) {
         for sender in self.waiting.remove(&subject).unwrap_or_default() {
             // The reader may have been interrupted.
             let _ = sender.send(has_succeeded);

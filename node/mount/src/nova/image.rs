@@ -89,13 +89,13 @@ impl LazyImage {
 
     async fn wait_until_opened(self: &Arc<Self>) -> io::Result<()> {
         let mut answer = None;
-        while !self.missing_async(0..1).await?.is_empty() {
+        while !self.missing_chunks_async(0..1).await?.is_empty() {
             if answer == Some(false) {
                 return Err(io::Error::other(
                     "the edge refused the image; its log has the reason",
                 ));
             }
-            answer = self.connection.ask(Subject::Open).await.ok();
+            answer = self.connection.send_request(Subject::Open).await.ok();
             if answer == Some(true) {
                 break;
             }
@@ -128,7 +128,7 @@ impl LazyImage {
     }
 
     /// Returns the chunks among `chunks` that the map does not list.
-    fn missing(&self, chunks: Range<u32>) -> io::Result<Vec<u32>> {
+    fn missing_chunks(&self, chunks: Range<u32>) -> io::Result<Vec<u32>> {
         let mut missing = Vec::new();
         for index in chunks {
             if self.map.get(index)? == ChunkState::Missing {
@@ -142,9 +142,9 @@ impl LazyImage {
         }
     }
 
-    async fn missing_async(self: &Arc<Self>, chunks: Range<u32>) -> io::Result<Vec<u32>> {
+    async fn missing_chunks_async(self: &Arc<Self>, chunks: Range<u32>) -> io::Result<Vec<u32>> {
         let image = Arc::clone(self);
-        spawn_blocking(move || image.missing(chunks)).await?
+        spawn_blocking(move || image.missing_chunks(chunks)).await?
     }
 
     /// Marks a chunk as reported, and returns true if it was not before.
@@ -176,7 +176,7 @@ impl OpenImage for LazyImage {
 
     fn try_read(&self, range: &Range<u64>, buffer: &mut [u8]) -> io::Result<bool> {
         let chunks = overlapping_chunks(range);
-        if !self.map.lists_all(chunks.clone())? && !self.missing(chunks)?.is_empty() {
+        if !self.map.lists_all(chunks.clone())? && !self.missing_chunks(chunks)?.is_empty() {
             return Ok(false);
         }
         self.file.read_exact_at(buffer, range.start)?;
@@ -190,9 +190,12 @@ impl OpenImage for LazyImage {
         let mut is_answered = false;
         while !is_answered {
             let mut answers = Vec::new();
-            for index in self.missing_async(overlapping_chunks(&range)).await? {
+            for index in self
+                .missing_chunks_async(overlapping_chunks(&range))
+                .await?
+            {
                 self.mark_reported(index);
-                answers.push(self.connection.ask(Subject::Chunk(index)));
+                answers.push(self.connection.send_request(Subject::Chunk(index)));
             }
             is_answered = true;
             for answer in answers {

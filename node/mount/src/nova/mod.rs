@@ -148,7 +148,10 @@ impl NovaView {
     }
 
     /// Continues with a file that a dead mount had open.
-    fn inherit(&self, inherited: InheritedFile) -> io::Result<(BackingFile, Arc<LazyImage>)> {
+    fn take_over_file(
+        &self,
+        inherited: InheritedFile,
+    ) -> io::Result<(BackingFile, Arc<LazyImage>)> {
         let file = inherited.file;
         let backing = BackingFile::new(inherited.name, &file.metadata()?).ok_or(Errno::ACCESS)?;
         let image = self.get_or_open(backing, || Ok((file, ChunkMap::load(inherited.map)?)))?;

@@ -73,7 +73,7 @@ pub fn run_standby(command: Command) -> io::Result<Mount> {
     for (handle, file) in files {
         let inode = INodeNo(file.inode);
         let id = file.name.id;
-        match filesystem.source.inherit(file) {
+        match filesystem.source.take_over_file(file) {
             Ok((node, image)) => filesystem.restore(FileHandle(handle), inode, Some(node), image),
             Err(cause) => tracing::error!(image = %id, %cause, "cannot take over an open file"),
         }

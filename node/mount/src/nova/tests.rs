@@ -88,7 +88,7 @@ async fn next_request(stream: &mut UnixStream) -> Request {
 }
 
 #[tokio::test]
-async fn listed_chunks_are_served_without_the_edge_and_after_their_files_are_removed() {
+async fn listed_chunks_are_served_without_edge() {
     let host = Host::new();
     host.fill(0);
     let (node, image) = (host.lookup(NAME).unwrap(), host.open());
@@ -105,7 +105,7 @@ async fn listed_chunks_are_served_without_the_edge_and_after_their_files_are_rem
 }
 
 #[tokio::test]
-async fn a_read_waits_across_a_restart_of_the_edge() {
+async fn read_survives_edge_restart() {
     let host = Host::new();
     let read = tokio::spawn(host.open().read(MIB..MIB + 4));
     let mut edge = host.accept(Answer::Opened).await;
@@ -121,7 +121,7 @@ async fn a_read_waits_across_a_restart_of_the_edge() {
 }
 
 #[tokio::test]
-async fn a_chunk_that_the_map_does_not_list_is_never_served() {
+async fn unlisted_chunk_is_never_served() {
     let host = Host::new();
     let image = host.open();
     let mut edge = host.accept(Answer::Opened).await;
@@ -134,7 +134,7 @@ async fn a_chunk_that_the_map_does_not_list_is_never_served() {
 }
 
 #[tokio::test]
-async fn a_refused_or_failed_image_does_not_open() {
+async fn refused_image_fails_to_open() {
     let host = Host::new();
     let image = host.open();
     tokio::select! {
@@ -148,7 +148,7 @@ async fn a_refused_or_failed_image_does_not_open() {
 }
 
 #[tokio::test]
-async fn only_chunks_that_are_known_to_be_zeros_are_holes() {
+async fn only_zero_chunks_are_holes() {
     let host = Host::new();
     host.map.set(1, ChunkState::Zero).unwrap();
     let image = host.open();
@@ -158,7 +158,7 @@ async fn only_chunks_that_are_known_to_be_zeros_are_holes() {
 }
 
 #[tokio::test]
-async fn maps_and_symbolic_links_are_not_shown() {
+async fn only_backing_files_are_shown() {
     let host = Host::new();
     assert_eq!(host.view.list(&None).unwrap().len(), 1);
     assert!(host.lookup(&format!("{NAME}.map")).is_err());
@@ -169,7 +169,7 @@ async fn maps_and_symbolic_links_are_not_shown() {
 }
 
 #[tokio::test]
-async fn a_linked_directory_is_not_followed() {
+async fn symlinked_directory_is_not_followed() {
     let host = Host::new();
     let (node, images) = (host.lookup(NAME).unwrap(), host.view.layout.images());
     fs::rename(&images, images.with_file_name("other")).unwrap();
@@ -179,7 +179,7 @@ async fn a_linked_directory_is_not_followed() {
 }
 
 #[tokio::test]
-async fn a_map_that_is_a_link_or_a_pipe_fails_the_open_at_once() {
+async fn irregular_map_file_fails_open() {
     let host = Host::new();
     let node = host.lookup(NAME).unwrap();
     let map = host.view.layout.chunk_map(host.name);
@@ -192,7 +192,7 @@ async fn a_map_that_is_a_link_or_a_pipe_fails_the_open_at_once() {
 }
 
 #[tokio::test]
-async fn a_hard_link_is_not_touched_and_a_private_file_is_not_shown() {
+async fn foreign_files_are_protected() {
     let host = Host::new();
     let node = host.lookup(NAME).unwrap();
     let path = host.view.layout.backing_file(host.name);
@@ -212,7 +212,7 @@ async fn a_hard_link_is_not_touched_and_a_private_file_is_not_shown() {
 }
 
 #[tokio::test]
-async fn a_read_is_answered_although_the_reader_that_asked_first_has_gone() {
+async fn shared_read_survives_cancelled_reader() {
     let host = Host::new();
     let [first, second] = [host.open(), host.open()];
     let first = tokio::spawn(first.read(MIB..MIB + 4));

@@ -22,7 +22,7 @@ use uuid::Uuid;
 use super::{
     Error,
     connection::{SocketGuard, connect},
-    within,
+    with_timeout,
 };
 use crate::{
     Delivery,
@@ -89,7 +89,7 @@ impl Session {
         let keys = BTreeSet::from_iter(events.iter().flat_map(|it| routing_keys(&config.amqp, it)));
         for key in keys {
             if !self.declared.contains(&key) {
-                within(config.timeout, self.declare(&config.amqp, &key)).await?;
+                with_timeout(config.timeout, self.declare_queue(&config.amqp, &key)).await?;
                 self.declared.insert(key);
             }
         }
@@ -107,7 +107,8 @@ impl Session {
                     let limit = error.max_message_bytes();
                     let limit = limit.filter(|limit| *limit < self.max_message_bytes);
                     self.max_message_bytes = limit.ok_or(error)?;
-                    self.channel = within(config.timeout, open_channel(&self.connection)).await?;
+                    self.channel =
+                        with_timeout(config.timeout, open_channel(&self.connection)).await?;
                 }
             }
         }
@@ -158,11 +159,11 @@ impl Session {
             ));
         }
         // Publish concurrently, so that lapin can write many messages to the socket with one system call.
-        let confirms = within(config.timeout, try_join_all(sending)).await?;
+        let confirms = with_timeout(config.timeout, try_join_all(sending)).await?;
         let mut is_rejected = false;
         let mut accepted = Vec::new();
         for (confirm, (sequence, key, _)) in confirms.into_iter().zip(&messages) {
-            match within(config.timeout, confirm).await? {
+            match with_timeout(config.timeout, confirm).await? {
                 Confirmation::Ack(None) => accepted.push((*sequence, key.clone())),
                 // A returned message has no delivery tag, so it may belong to any confirm of this window.
                 Confirmation::Ack(Some(_)) | Confirmation::Nack(Some(_)) => {
@@ -184,7 +185,7 @@ impl Session {
     }
 
     /// Declares the exchange and a queue that is named after the routing key, so that messages wait for a consumer.
-    async fn declare(&mut self, config: &AmqpConfig, key: &ShortString) -> lapin::Result<()> {
+    async fn declare_queue(&mut self, config: &AmqpConfig, key: &ShortString) -> lapin::Result<()> {
         let exchange = ShortString::truncated(config.exchange.as_str());
         let durable = config.durable_queues || config.quorum_queues;
         let auto_delete = config.auto_delete;

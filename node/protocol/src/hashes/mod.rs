@@ -114,7 +114,7 @@ impl<T: Send + 'static> HashThread<T> {
 }
 
 /// Returns a thread body that computes one digest.
-fn digest(algorithm: Algorithm) -> impl FnOnce(&mut dyn Iterator<Item = Bytes>) -> Vec<u8> {
+fn digest_worker(algorithm: Algorithm) -> impl FnOnce(&mut dyn Iterator<Item = Bytes>) -> Vec<u8> {
     move |pieces| {
         // ring's assembly code is faster than sha2's for this algorithm.
         if algorithm == Algorithm::Sha512 {
@@ -183,7 +183,7 @@ impl Hashers {
         Ok(Self {
             pair: algorithm.map(ImageHashers::start).transpose()?,
             signed: other
-                .map(|other| HashThread::start("upload-signed", digest(other)))
+                .map(|other| HashThread::start("upload-signed", digest_worker(other)))
                 .transpose()?,
             manifest: HashThread::start("upload-chunks", |pieces| {
                 let mut builder = ManifestBuilder::new();

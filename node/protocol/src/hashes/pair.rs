@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::{Algorithm, HashThread, digest};
+use super::{Algorithm, HashThread, digest_worker};
 
 /// The MD5 digest and the digest of the configured algorithm.
 pub(super) type Pair = (Vec<u8>, Vec<u8>);
@@ -16,29 +16,29 @@ pub(super) fn compute(
     pieces: &mut dyn Iterator<Item = Bytes>,
 ) -> Option<Pair> {
     if algorithm == Algorithm::Md5 {
-        let md5 = digest(algorithm)(pieces);
+        let md5 = digest_worker(algorithm)(pieces);
         return Some((md5.clone(), md5));
     }
     #[cfg(target_arch = "x86_64")]
     if algorithm == Algorithm::Sha512 && *PREFERS_ONE_PASS {
-        return in_one_pass(pieces);
+        return hash_in_one_pass(pieces);
     }
-    on_two_threads(algorithm, pieces)
+    hash_on_two_threads(algorithm, pieces)
 }
 
 /// Computes `algorithm` on this thread, and MD5 on a new one.
-pub(super) fn on_two_threads(
+pub(super) fn hash_on_two_threads(
     algorithm: Algorithm,
     pieces: &mut dyn Iterator<Item = Bytes>,
 ) -> Option<Pair> {
-    let md5 = HashThread::start("upload-md5", digest(Algorithm::Md5));
+    let md5 = HashThread::start("upload-md5", digest_worker(Algorithm::Md5));
     let md5 = md5.inspect_err(|cause| tracing::error!(%cause, "cannot start a thread for MD5"));
     let HashThread {
         pieces: sender,
         result,
     } = md5.ok()?;
     // If the MD5 thread dies, the input ends early and the missing result reports it.
-    let hash = digest(algorithm)(
+    let hash = digest_worker(algorithm)(
         &mut pieces.take_while(|piece| sender.blocking_send(piece.clone()).is_ok()),
     );
     drop(sender);
@@ -47,7 +47,7 @@ pub(super) fn on_two_threads(
 
 /// Computes MD5 and SHA-512 on this thread. Returns `None` if the CPU lacks the required instructions.
 #[cfg(target_arch = "x86_64")]
-pub(super) fn in_one_pass(pieces: &mut dyn Iterator<Item = Bytes>) -> Option<Pair> {
+pub(super) fn hash_in_one_pass(pieces: &mut dyn Iterator<Item = Bytes>) -> Option<Pair> {
     let mut both = glimpse_digest::OnePass::new()?;
     for piece in pieces {
         both.update(&piece);
@@ -56,7 +56,7 @@ pub(super) fn in_one_pass(pieces: &mut dyn Iterator<Item = Bytes>) -> Option<Pai
     Some((md5.to_vec(), sha512.to_vec()))
 }
 
-/// Whether [`in_one_pass`] is available and is the better choice on this machine.
+/// Whether [`hash_in_one_pass`] is available and is the better choice on this machine.
 #[cfg(target_arch = "x86_64")]
 static PREFERS_ONE_PASS: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);

@@ -6,7 +6,7 @@ use sha2::Digest;
 
 use super::*;
 
-fn expected(algorithm: Algorithm, data: &[u8]) -> (String, String) {
+fn reference_digest(algorithm: Algorithm, data: &[u8]) -> (String, String) {
     let mut hash = algorithm.start();
     hash.update(data);
     (
@@ -16,7 +16,7 @@ fn expected(algorithm: Algorithm, data: &[u8]) -> (String, String) {
 }
 
 #[tokio::test]
-async fn every_pair_of_hashes_and_that_of_a_signature_are_those_of_the_libraries() {
+async fn digests_match_reference_libraries() {
     let data = Bytes::from((0..300_000u32).map(|i| (i >> 2) as u8).collect::<Vec<_>>());
     for algorithm in Algorithm::ALL {
         let hashers = Hashers::start(Some(algorithm), Some(Algorithm::Sha384)).unwrap();
@@ -26,13 +26,13 @@ async fn every_pair_of_hashes_and_that_of_a_signature_are_those_of_the_libraries
         let finish = tokio::time::timeout(Duration::from_secs(60), hashers.finish());
         let digests = finish.await.unwrap().unwrap();
         assert_eq!(digests.signed, sha2::Sha384::digest(&data).as_slice());
-        let (md5, hash) = expected(algorithm, &data);
+        let (md5, hash) = reference_digest(algorithm, &data);
         assert_eq!((digests.md5, digests.hash), (md5, hash), "{algorithm:?}");
     }
 }
 
 #[test]
-fn one_pass_and_two_threads_agree_whichever_the_timing_chooses() {
+fn one_pass_matches_two_thread_hashing() {
     let data = Bytes::from((0..300_000u32).map(|i| (i >> 2) as u8).collect::<Vec<_>>());
     for length in [0, 1, 128, 513, 4096, data.len()] {
         let data = data.slice(..length);
@@ -42,10 +42,10 @@ fn one_pass_and_two_threads_agree_whichever_the_timing_chooses() {
             sha2::Sha512::digest(&data).to_vec(),
         );
         #[cfg(target_arch = "x86_64")]
-        if let Some(hashes) = pair::in_one_pass(&mut pieces()) {
+        if let Some(hashes) = pair::hash_in_one_pass(&mut pieces()) {
             assert_eq!(hashes, expected, "{length} bytes");
         }
-        let hashes = pair::on_two_threads(Algorithm::Sha512, &mut pieces());
+        let hashes = pair::hash_on_two_threads(Algorithm::Sha512, &mut pieces());
         assert_eq!(hashes, Some(expected), "{length} bytes");
     }
 }

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn read(query: &str) -> Result<Listing, BadQuery> {
+fn parse_listing(query: &str) -> Result<Listing, BadQuery> {
     let limits = PageLimits {
         default_images: 25,
         max_images: 1000,
@@ -14,7 +14,7 @@ fn read(query: &str) -> Result<Listing, BadQuery> {
 }
 
 fn query(text: &str) -> ListQuery {
-    read(text).unwrap().query
+    parse_listing(text).unwrap().query
 }
 
 fn filters(text: &str) -> Vec<Filter> {
@@ -31,7 +31,7 @@ fn texts(column: TextColumn, values: &[&str]) -> Vec<Filter> {
 const ID: &str = "71c675ab-d94f-49cd-a114-e12490b328d9";
 
 #[test]
-fn nothing_given_is_the_default_page() {
+fn empty_query_selects_default_page() {
     let query = query("");
     assert_eq!(query.limit, 25);
     assert_eq!(query.visibility, VisibilityFilter::Default);
@@ -49,7 +49,7 @@ fn nothing_given_is_the_default_page() {
 #[test]
 fn only_short_pages_in_creation_order_are_cheap() {
     for cheap in ["", "limit=100&name=x&tag=y&p=q", "sort=created_at:asc"] {
-        assert!(read(cheap).unwrap().is_cheap(), "{cheap}");
+        assert!(parse_listing(cheap).unwrap().is_cheap(), "{cheap}");
     }
     for dear in [
         "limit=101",
@@ -58,12 +58,12 @@ fn only_short_pages_in_creation_order_are_cheap() {
         "created_at=gt:2026-01-01",
         &format!("name=in:{}", ["n"; 101].join(",")),
     ] {
-        assert!(!read(dear).unwrap().is_cheap(), "{dear}");
+        assert!(!parse_listing(dear).unwrap().is_cheap(), "{dear}");
     }
 }
 
 #[test]
-fn the_limit_is_clamped_and_checked() {
+fn limit_is_validated() {
     assert_eq!(query("limit=0").limit, 0);
     assert_eq!(query("limit=7").limit, 7);
     assert_eq!(query("limit=5000").limit, 1000);
@@ -72,22 +72,28 @@ fn the_limit_is_clamped_and_checked() {
         1000
     );
     for bad in ["limit=", "limit=x", "limit=-1", "limit=1.5"] {
-        assert!(matches!(read(bad), Err(BadQuery::Limit(_))), "{bad}");
+        assert!(
+            matches!(parse_listing(bad), Err(BadQuery::Limit(_))),
+            "{bad}"
+        );
     }
 }
 
 #[test]
-fn a_marker_is_an_id() {
+fn marker_must_be_image_id() {
     assert_eq!(
         query(&format!("marker={ID}")).marker,
         Some(ID.parse().unwrap())
     );
-    assert!(matches!(read("marker=x"), Err(BadQuery::Marker(_))));
-    assert!(matches!(read("marker="), Err(BadQuery::Marker(_))));
+    assert!(matches!(
+        parse_listing("marker=x"),
+        Err(BadQuery::Marker(_))
+    ));
+    assert!(matches!(parse_listing("marker="), Err(BadQuery::Marker(_))));
 }
 
 #[test]
-fn sort_keys_take_one_direction_each_or_one_for_all() {
+fn sort_directions_pair_with_keys() {
     use Direction::{Ascending, Descending};
     use SortKey::{CreatedAt, Id, Name, Size};
     let sort = |text| query(text).sort;
@@ -126,19 +132,25 @@ fn sort_keys_take_one_direction_each_or_one_for_all() {
         [(Id, Ascending), (CreatedAt, Ascending)]
     );
     assert_eq!(
-        read("sort_key=name&sort_dir=asc&sort_dir=desc"),
+        parse_listing("sort_key=name&sort_dir=asc&sort_dir=desc"),
         Err(BadQuery::SortCount)
     );
     assert_eq!(
-        read("sort_key=name&sort_key=size&sort_key=id&sort_dir=asc&sort_dir=desc"),
+        parse_listing("sort_key=name&sort_key=size&sort_key=id&sort_dir=asc&sort_dir=desc"),
         Err(BadQuery::SortCount)
     );
-    assert!(matches!(read("sort_key=owner"), Err(BadQuery::SortKey(_))));
-    assert!(matches!(read("sort_dir=up"), Err(BadQuery::SortDir(_))));
+    assert!(matches!(
+        parse_listing("sort_key=owner"),
+        Err(BadQuery::SortKey(_))
+    ));
+    assert!(matches!(
+        parse_listing("sort_dir=up"),
+        Err(BadQuery::SortDir(_))
+    ));
 }
 
 #[test]
-fn sort_is_the_short_form() {
+fn sort_parameter_combines_key_with_direction() {
     use Direction::{Ascending, Descending};
     use SortKey::{CreatedAt, Id, Name, Size};
     assert_eq!(
@@ -155,14 +167,17 @@ fn sort_is_the_short_form() {
         [(Name, Ascending), (CreatedAt, Ascending), (Id, Ascending)]
     );
     for mixed in ["sort=name&sort_key=size", "sort=name&sort_dir=asc"] {
-        assert_eq!(read(mixed), Err(BadQuery::SortMixed));
+        assert_eq!(parse_listing(mixed), Err(BadQuery::SortMixed));
     }
-    assert!(matches!(read("sort="), Err(BadQuery::SortKey(_))));
-    assert!(matches!(read("sort=name:up"), Err(BadQuery::SortDir(_))));
+    assert!(matches!(parse_listing("sort="), Err(BadQuery::SortKey(_))));
+    assert!(matches!(
+        parse_listing("sort=name:up"),
+        Err(BadQuery::SortDir(_))
+    ));
 }
 
 #[test]
-fn words_are_checked() {
+fn enumerated_values_are_validated() {
     assert_eq!(query("visibility=all").visibility, VisibilityFilter::All);
     assert_eq!(
         query("visibility=community").visibility,
@@ -184,13 +199,19 @@ fn words_are_checked() {
         "protected=True",
         "protected=",
     ] {
-        assert!(matches!(read(bad), Err(BadQuery::Value { .. })), "{bad}");
+        assert!(
+            matches!(parse_listing(bad), Err(BadQuery::Value { .. })),
+            "{bad}"
+        );
     }
-    assert_eq!(read("changes-since=2026"), Err(BadQuery::ChangesSince));
+    assert_eq!(
+        parse_listing("changes-since=2026"),
+        Err(BadQuery::ChangesSince)
+    );
 }
 
 #[test]
-fn columns_and_properties_are_equality_filters() {
+fn plain_parameters_are_equality_filters() {
     assert_eq!(filters("name=a"), texts(TextColumn::Name, &["a"]));
     assert_eq!(filters("name="), texts(TextColumn::Name, &[""]));
     assert_eq!(
@@ -217,7 +238,7 @@ fn columns_and_properties_are_equality_filters() {
 }
 
 #[test]
-fn of_a_repeated_filter_the_last_holds_but_tags_add_up() {
+fn last_repeated_filter_wins_except_tags() {
     assert_eq!(filters("name=a&name=b"), texts(TextColumn::Name, &["b"]));
     assert_eq!(
         filters("tag=a&tag=+b+&tag=a"),
@@ -230,7 +251,7 @@ fn of_a_repeated_filter_the_last_holds_but_tags_add_up() {
 }
 
 #[test]
-fn operators_are_in_and_eq() {
+fn text_filters_accept_in_or_eq() {
     assert_eq!(filters("name=in:a,b"), texts(TextColumn::Name, &["a", "b"]));
     assert_eq!(filters("name=eq:a:b"), texts(TextColumn::Name, &["a:b"]));
     assert_eq!(
@@ -248,7 +269,10 @@ fn operators_are_in_and_eq() {
     assert_eq!(filters("name=in:"), [Filter::Nothing]);
     assert_eq!(filters("name=a:b"), texts(TextColumn::Name, &["a:b"]));
     for bad in ["status=a:b", "name=gt:a", "status=neq:active", "id=:x"] {
-        assert!(matches!(read(bad), Err(BadQuery::Operator(_))), "{bad}");
+        assert!(
+            matches!(parse_listing(bad), Err(BadQuery::Operator(_))),
+            "{bad}"
+        );
     }
 }
 
@@ -265,14 +289,17 @@ fn quotes_protect_commas() {
     assert_eq!(names("\"a\\\"b\""), expect(&["a\\\"b"]));
     for bad in ["\"a", "a\"", "a\"b\"", "\"a\"b", "\"a\",\""] {
         assert!(
-            matches!(read(&format!("name=in:{bad}")), Err(BadQuery::Quotes(_))),
+            matches!(
+                parse_listing(&format!("name=in:{bad}")),
+                Err(BadQuery::Quotes(_))
+            ),
             "{bad}"
         );
     }
 }
 
 #[test]
-fn ranges_are_of_numbers() {
+fn range_filters_require_numbers() {
     let number = |low, high| [Filter::Number(NumberColumn::Size, low, high)];
     assert_eq!(filters("size_min=5"), number(5, u64::MAX));
     assert_eq!(filters("size_max=5"), number(0, 5));
@@ -294,10 +321,13 @@ fn ranges_are_of_numbers() {
         ]
     );
     for bad in ["size_min=x", "size_max=", "size_min=1.5"] {
-        assert_eq!(read(bad), Err(BadQuery::Range), "{bad}");
+        assert_eq!(parse_listing(bad), Err(BadQuery::Range), "{bad}");
     }
     for bad in ["foo_min=3", "name_max=3", "_min=3", "created_at_min=3"] {
-        assert!(matches!(read(bad), Err(BadQuery::RangeColumn(_))), "{bad}");
+        assert!(
+            matches!(parse_listing(bad), Err(BadQuery::RangeColumn(_))),
+            "{bad}"
+        );
     }
 }
 
@@ -344,18 +374,22 @@ fn times_compare_in_whole_seconds() {
     assert_eq!(time("lt:1969-01-01"), [Filter::Nothing]);
     for bad in ["", "gt:", "gt:now", "yesterday"] {
         let text = format!("updated_at={bad}");
-        assert_eq!(read(&text), Err(BadQuery::Time("updated_at")), "{bad}");
+        assert_eq!(
+            parse_listing(&text),
+            Err(BadQuery::Time("updated_at")),
+            "{bad}"
+        );
     }
     assert!(matches!(
-        read("created_at=in:2026-01-01"),
+        parse_listing("created_at=in:2026-01-01"),
         Err(BadQuery::Operator(_))
     ));
 }
 
 #[test]
-fn links_keep_repeated_keys_and_drop_the_marker() {
+fn links_keep_all_parameters_except_marker() {
     let text = format!("tag=a&limit=2&marker={ID}&tag=b+c&sort_key=name&sort_key=id&x=%C3%A9%22");
-    let listing = read(&text).unwrap();
+    let listing = parse_listing(&text).unwrap();
     let mut first = Vec::new();
     listing.write_first(&mut first);
     let kept = "/v2/images?tag=a&limit=2&tag=b+c&sort_key=name&sort_key=id&x=%C3%A9%22";
@@ -369,8 +403,8 @@ fn links_keep_repeated_keys_and_drop_the_marker() {
 }
 
 #[test]
-fn links_of_an_empty_query_have_none() {
-    let listing = read("").unwrap();
+fn empty_query_links_have_no_parameters() {
+    let listing = parse_listing("").unwrap();
     let mut out = Vec::new();
     listing.write_first(&mut out);
     assert_eq!(out, b"/v2/images");
@@ -379,27 +413,27 @@ fn links_of_an_empty_query_have_none() {
 }
 
 #[test]
-fn what_is_not_utf_8_is_refused() {
-    assert_eq!(read("name=%FF"), Err(BadQuery::Encoding));
-    assert_eq!(read("%FF=x"), Err(BadQuery::Encoding));
+fn invalid_utf8_is_rejected() {
+    assert_eq!(parse_listing("name=%FF"), Err(BadQuery::Encoding));
+    assert_eq!(parse_listing("%FF=x"), Err(BadQuery::Encoding));
 }
 
 proptest! {
     #[test]
-    fn no_query_makes_it_panic(text in "\\PC{0,60}") {
-        let _ = read(&text);
+    fn arbitrary_query_never_panics(text in "\\PC{0,60}") {
+        let _ = parse_listing(&text);
     }
 
     #[test]
-    fn no_value_makes_it_panic(
+    fn arbitrary_value_never_panics(
         name in "(name|id|status|created_at|size_min|sort|limit|tag|marker|visibility)",
         value in "(in:|eq:|gt:)?[\"\\\\,a%0-9:T+-]{0,20}",
     ) {
-        let _ = read(&format!("{name}={value}"));
+        let _ = parse_listing(&format!("{name}={value}"));
     }
 
     #[test]
-    fn links_read_back_as_the_same_query(
+    fn pagination_links_round_trip(
         pairs in proptest::collection::vec(("[a-z]{1,4}", "\\PC{0,6}"), 0..6),
     ) {
         let mut text = Vec::new();
@@ -409,7 +443,7 @@ proptest! {
             text.push(b'=');
             encode(&mut text, value);
         }
-        let listing = read(std::str::from_utf8(&text).unwrap());
+        let listing = parse_listing(std::str::from_utf8(&text).unwrap());
         prop_assume!(listing.is_ok());
         let listing = listing.unwrap();
         prop_assert_eq!(&listing.parameters, &pairs);
@@ -417,13 +451,13 @@ proptest! {
         listing.write_first(&mut link);
         let link = String::from_utf8(link).unwrap();
         prop_assert!(link.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'"'));
-        let again = read(link.split_once('?').map_or("", |(_, query)| query)).unwrap();
+        let again = parse_listing(link.split_once('?').map_or("", |(_, query)| query)).unwrap();
         prop_assert_eq!(again, listing);
     }
 }
 
 #[test]
-fn the_number_of_filters_has_a_bound() {
+fn filter_count_is_bounded() {
     let properties = |count: usize| {
         let pairs: Vec<_> = (0..count).map(|at| format!("p{at}=x")).collect();
         pairs.join("&")
@@ -436,7 +470,7 @@ fn the_number_of_filters_has_a_bound() {
         tags(301),
         format!("{}&{}", properties(150), tags(151)),
     ] {
-        assert_eq!(read(&many), Err(BadQuery::Filters));
+        assert_eq!(parse_listing(&many), Err(BadQuery::Filters));
     }
     // Only the last filter with a given name applies, so these count as one.
     assert_eq!(filters(&vec!["p=x"; 1000].join("&")).len(), 1);

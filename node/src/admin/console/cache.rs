@@ -7,25 +7,27 @@ use glimpse_data::cached::{self, CacheSurvey};
 use glimpse_http::admin::{blocking, console::MAX_ROWS};
 use serde_json::{Value, json};
 
-use super::respond;
-use crate::admin::{Admin, unavailable};
+use super::json_or_unavailable;
+use crate::admin::{Admin, unavailable_response};
 
-pub(super) async fn contents(State(admin): State<Arc<Admin>>) -> Response {
+pub(super) async fn list_cached_images(State(admin): State<Arc<Admin>>) -> Response {
     let acquire = Arc::clone(&admin.app.data.cached.survey_limiter).acquire_owned();
     let Ok(Ok(permit)) = tokio::time::timeout(admin.app.config.cluster.timeout, acquire).await
     else {
-        return unavailable("other requests are scanning the cache");
+        return unavailable_response("other requests are scanning the cache");
     };
     blocking(move || {
         let _permit = permit;
         let view = admin.app.registry.read_local();
         // An image in a local store is not counted as cached here, unlike in the cache API.
-        respond(cached::survey(&admin.app, &view, &HashSet::new()).map(describe))
+        json_or_unavailable(
+            cached::survey(&admin.app, &view, &HashSet::new()).map(describe_cached_images),
+        )
     })
     .await
 }
 
-fn describe(survey: CacheSurvey) -> Value {
+fn describe_cached_images(survey: CacheSurvey) -> Value {
     let mut images = survey.cached;
     images.extend(survey.partial);
     images.sort_by_key(|entry| Reverse(entry.account.accessed));

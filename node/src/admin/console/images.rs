@@ -11,11 +11,11 @@ use glimpse_registry::image::{Image, ImageId};
 use http::{StatusCode, Uri};
 use serde_json::{Value, json};
 
-use super::{respond, search::Search, seconds};
-use crate::admin::{Admin, unavailable};
+use super::{json_or_unavailable, search::Search, unix_seconds};
+use crate::admin::{Admin, unavailable_response};
 
 /// `GET /console/api/images?by=FIELD&q=TEXT&marker=ID`
-pub(super) async fn list(State(admin): State<Arc<Admin>>, uri: Uri) -> Response {
+pub(super) async fn list_images(State(admin): State<Arc<Admin>>, uri: Uri) -> Response {
     let field = parameter(&uri, "by").unwrap_or_else(|| "name".to_owned());
     let search = match Search::parse(&field, parameter(&uri, "q").unwrap_or_default()) {
         Ok(search) => search,
@@ -34,12 +34,12 @@ pub(super) async fn list(State(admin): State<Arc<Admin>>, uri: Uri) -> Response 
                 let why = "the image before this page was deleted; start again from the first page";
                 return error_response(StatusCode::NOT_FOUND, why);
             }
-            Some(Err(error)) => return unavailable(error),
+            Some(Err(error)) => return unavailable_response(error),
         };
-        respond(search.page(&view, marker.as_deref()).map(|page| {
+        json_or_unavailable(search.find_page(&view, marker.as_deref()).map(|page| {
             let rows = page.images.iter().map(|image| {
                 let stats = admin.app.data.cached.stats_of(image.id);
-                let mut row = describe(image);
+                let mut row = describe_image(image);
                 row["last_download"] = json!(stats.map(|stats| stats.accessed / 1_000_000));
                 row
             });
@@ -51,7 +51,7 @@ pub(super) async fn list(State(admin): State<Arc<Admin>>, uri: Uri) -> Response 
 }
 
 /// `GET /console/api/image?id=ID`
-pub(super) async fn show(State(admin): State<Arc<Admin>>, uri: Uri) -> Response {
+pub(super) async fn show_image(State(admin): State<Arc<Admin>>, uri: Uri) -> Response {
     let Some(id) = parameter(&uri, "id").and_then(|id| id.parse::<ImageId>().ok()) else {
         return error_response(StatusCode::BAD_REQUEST, "id must be an image ID");
     };
@@ -60,14 +60,14 @@ pub(super) async fn show(State(admin): State<Arc<Admin>>, uri: Uri) -> Response 
         let image = match admin.app.registry.image_local(id) {
             Ok(Some(image)) => image,
             Ok(None) => return error_response(StatusCode::NOT_FOUND, "there is no such image"),
-            Err(error) => return unavailable(error),
+            Err(error) => return unavailable_response(error),
         };
         let nodes = reports.into_iter().map(|(node, report)| match report {
             Ok(map) => json!({"node": node, "map": map}),
             Err(why) => json!({"node": node, "error": why}),
         });
         let length = image.manifest.map_or(0, |manifest| manifest.length);
-        let mut body = describe(&image);
+        let mut body = describe_image(&image);
         body["virtual_size"] = json!(image.virtual_size);
         body["checksum"] = json!(image.checksum);
         body["tags"] = json!(image.attributes.tags);
@@ -78,7 +78,7 @@ pub(super) async fn show(State(admin): State<Arc<Admin>>, uri: Uri) -> Response 
     .await
 }
 
-fn describe(image: &Image) -> Value {
+fn describe_image(image: &Image) -> Value {
     let copies = image
         .copies()
         .map(|copy| json!({"store": copy.store, "node": copy.holder(), "defect": copy.defect()}));
@@ -92,7 +92,7 @@ fn describe(image: &Image) -> Value {
         "hidden": attributes.os_hidden,
         "disk_format": attributes.disk_format,
         "size": image.size,
-        "created_at": seconds(image.created_at),
+        "created_at": unix_seconds(image.created_at),
         "copies": Value::from_iter(copies),
     })
 }

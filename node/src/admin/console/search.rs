@@ -60,15 +60,15 @@ impl Search {
     }
 
     /// Returns the page that follows the image `marker`, or the first page.
-    pub(super) fn page(&self, view: &View, marker: Option<&Image>) -> Result<SearchPage> {
+    pub(super) fn find_page(&self, view: &View, marker: Option<&Image>) -> Result<SearchPage> {
         match self {
-            Self::Filtered(filters) => newest(view, filters, marker, PAGE_IMAGES),
-            Self::NamePrefix(prefix) => by_name(view, prefix, marker),
+            Self::Filtered(filters) => list_newest_images(view, filters, marker, PAGE_IMAGES),
+            Self::NamePrefix(prefix) => search_by_name_prefix(view, prefix, marker),
         }
     }
 }
 
-fn by_name(view: &View, prefix: &str, marker: Option<&Image>) -> Result<SearchPage> {
+fn search_by_name_prefix(view: &View, prefix: &str, marker: Option<&Image>) -> Result<SearchPage> {
     let from = marker.and_then(|marker| marker.attributes.name.as_deref());
     let mut page = SearchPage::default();
     let mut bytes = 0;
@@ -80,7 +80,7 @@ fn by_name(view: &View, prefix: &str, marker: Option<&Image>) -> Result<SearchPa
             break;
         }
         let marker = marker.filter(|_| from == Some(name.as_str()));
-        let named = newest(
+        let named = list_newest_images(
             view,
             &[Filter::Text(TextColumn::Name, vec![name])],
             marker,
@@ -94,7 +94,7 @@ fn by_name(view: &View, prefix: &str, marker: Option<&Image>) -> Result<SearchPa
 }
 
 /// Returns up to `limit` images, newest first. It merges the listings of hidden images and of the others.
-fn newest(
+fn list_newest_images(
     view: &View,
     filters: &[Filter],
     marker: Option<&Image>,

@@ -16,9 +16,9 @@ use glimpse_http::admin::{
 use http::StatusCode;
 use serde_json::{Value, json};
 
-use super::seconds;
+use super::unix_seconds;
 use crate::{
-    admin::{Admin, workers::describe},
+    admin::{Admin, workers::describe_workers},
     app::App,
     readiness::Found,
 };
@@ -32,23 +32,26 @@ const PUBLIC_FIELDS: [&str; 8] = [
 const PUBLIC_REPORT_FIELDS: [&str; 4] = ["last_pass", "found", "healed", "backlog"];
 
 /// `GET /console/api/summary`
-pub(super) async fn node(State(admin): State<Arc<Admin>>, request: Request) -> Response {
+pub(super) async fn show_node_summary(
+    State(admin): State<Arc<Admin>>,
+    request: Request,
+) -> Response {
     let authorized = has_token(&request);
-    let Found { reasons, warnings } = admin.disks.look().await;
+    let Found { reasons, warnings } = admin.disks.check_directories().await;
     blocking(move || {
         let app = &admin.app;
         let status = admin.status(
             admin.not_ready_reasons(reasons),
-            admin.pool_problems(warnings),
+            admin.disk_cache_problems(warnings),
         );
         let body = json!({
             "kind": "node",
             "authorized": authorized,
-            "now": seconds(app.registry.clock()),
+            "now": unix_seconds(app.registry.clock()),
             "status": status,
             "cache": cache_summary(&app.cache),
-            "members": members(app),
-            "stores": stores(app),
+            "members": describe_members(app),
+            "stores": describe_stores(app),
         });
         json(StatusCode::OK, &body)
     })
@@ -56,15 +59,15 @@ pub(super) async fn node(State(admin): State<Arc<Admin>>, request: Request) -> R
 }
 
 /// `GET /console/api/workers`
-pub(super) async fn workers(State(admin): State<Arc<Admin>>, request: Request) -> Response {
+pub(super) async fn list_workers(State(admin): State<Arc<Admin>>, request: Request) -> Response {
     let authorized = has_token(&request);
     blocking(move || {
-        let mut workers = describe(&admin, &admin.workers);
+        let mut workers = describe_workers(&admin, &admin.workers);
         for worker in &mut workers {
             let findings = worker["report"]["findings"].as_array().map_or(0, Vec::len);
             if !authorized {
-                keep_only(worker, &PUBLIC_FIELDS);
-                keep_only(&mut worker["report"], &PUBLIC_REPORT_FIELDS);
+                retain_fields(worker, &PUBLIC_FIELDS);
+                retain_fields(&mut worker["report"], &PUBLIC_REPORT_FIELDS);
             }
             worker["finding_count"] = findings.into();
         }
@@ -73,7 +76,7 @@ pub(super) async fn workers(State(admin): State<Arc<Admin>>, request: Request) -
     .await
 }
 
-fn keep_only(object: &mut Value, keys: &[&str]) {
+fn retain_fields(object: &mut Value, keys: &[&str]) {
     if let Some(fields) = object.as_object_mut() {
         fields.retain(|key, _| keys.contains(&key.as_str()));
     }
@@ -81,7 +84,7 @@ fn keep_only(object: &mut Value, keys: &[&str]) {
 
 /// Lists the members by name. The list is empty on a standalone node, or if the registry cannot be read, which the
 /// node's status reports.
-fn members(app: &App) -> Vec<Value> {
+fn describe_members(app: &App) -> Vec<Value> {
     let (view, raft) = (app.registry.read_local(), app.registry.status());
     let Some(cluster) = view.cluster().ok().filter(|_| app.cluster.is_some()) else {
         return Vec::new();
@@ -111,7 +114,7 @@ fn members(app: &App) -> Vec<Value> {
     members.collect()
 }
 
-fn stores(app: &App) -> Vec<Value> {
+fn describe_stores(app: &App) -> Vec<Value> {
     let stores = app.stores.by_name.iter().map(|(name, named)| {
         let configured = app.config.stores.iter().find(|store| store.name == *name);
         let (max_reads, reads) = named.reads.usage();

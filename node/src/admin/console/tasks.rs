@@ -12,17 +12,20 @@ use glimpse_registry::{
 };
 use serde_json::{Value, json};
 
-use super::{respond, seconds};
+use super::{json_or_unavailable, unix_seconds};
 use crate::admin::Admin;
 
 const MAX_ENDED_TASKS: usize = 20;
 
-pub(super) async fn list(State(admin): State<Arc<Admin>>) -> Response {
+pub(super) async fn list_tasks(State(admin): State<Arc<Admin>>) -> Response {
     let progress = reports::imports_on_all_nodes(&admin.app).await;
-    blocking(move || respond(describe(&admin.app.registry.read_local(), &progress))).await
+    blocking(move || {
+        json_or_unavailable(describe_tasks(&admin.app.registry.read_local(), &progress))
+    })
+    .await
 }
 
-fn describe(view: &View, progress: &ImportReport) -> Result<Value> {
+fn describe_tasks(view: &View, progress: &ImportReport) -> Result<Value> {
     let (cluster, open) = (view.cluster()?, view.open_tasks()?);
     let ended = view.tasks(None, true, MAX_ENDED_TASKS, |task| !task.is_open())?;
     let row = |task: &Task| -> Result<Value> {
@@ -31,15 +34,15 @@ fn describe(view: &View, progress: &ImportReport) -> Result<Value> {
         let node = cluster.nodes.iter().find(|it| it.raft_id == task.run.node);
         Ok(json!({
             "id": id,
-            "method": method(task.made.plan.origin()),
+            "method": import_method_name(task.made.plan.origin()),
             "status": task.status.as_str(),
             "message": task.message,
             "image": task.image.to_string(),
             "image_name": image.and_then(|image| image.attributes.name.clone()),
             "node": node.map(|node| &node.name),
             "stores": task.made.plan.stores,
-            "created_at": seconds(task.created_at),
-            "updated_at": seconds(task.updated_at),
+            "created_at": unix_seconds(task.created_at),
+            "updated_at": unix_seconds(task.updated_at),
             "progress": progress.get(&id),
         }))
     };
@@ -56,13 +59,13 @@ fn describe(view: &View, progress: &ImportReport) -> Result<Value> {
     Ok(json!({"open": open, "total_open": total, "ended": ended}))
 }
 
-fn method(source: &Source) -> &'static str {
+fn import_method_name(source: &Source) -> &'static str {
     match source {
         Source::Staged => "glance-direct",
         Source::Store => "copy-image",
         Source::Web { .. } => "web-download",
         Source::Region { .. } => "glance-download",
         Source::Location { .. } => "add location",
-        Source::Signed { from, .. } => method(from),
+        Source::Signed { from, .. } => import_method_name(from),
     }
 }

@@ -52,7 +52,7 @@ fn load_without_ca(common: &ConfigAndOutput) -> Result<Config, ConfigError> {
     Config::load_without_cluster_ca(common.config.config.as_deref(), std::env::vars_os())
 }
 
-pub(super) fn init(common: &ConfigAndOutput, replace_ca: bool) -> CommandResult {
+pub(super) fn init_cluster(common: &ConfigAndOutput, replace_ca: bool) -> CommandResult {
     let config = load_without_ca(common)?;
     create_ca(&config, replace_ca)?;
     let root = &config.node.data_dir;
@@ -78,7 +78,7 @@ pub(super) fn prepare_restore(common: &ConfigAndOutput) -> Result<(), CommandErr
     Ok(())
 }
 
-pub(super) fn token(common: &ConfigAndOutput, count: u8) -> CommandResult {
+pub(super) fn print_new_tokens(common: &ConfigAndOutput, count: u8) -> CommandResult {
     print_tokens(common, &load_without_ca(common)?, count.into(), "")
 }
 
@@ -130,7 +130,7 @@ impl Join {
                 (config, message)
             }
         };
-        let data_dir = DataDir::look(&config.node.data_dir).ok().flatten();
+        let data_dir = DataDir::inspect(&config.node.data_dir).ok().flatten();
         let cluster_id = data_dir.map(|(identity, _)| identity.cluster_id);
         let report = json!({
             "node": config.node.name,

@@ -37,7 +37,7 @@ pub(super) fn ensure_certificate(dir: &Path, site: &EdgeSiteConfig) -> Result<()
         if !cert_file.exists() {
             return Ok(());
         }
-        if read(&cert_file)? != read(&files.ca)? {
+        if read_pem_file(&cert_file)? != read_pem_file(&files.ca)? {
             return Err(format!(
                 "{} was issued by a CA other than {}; remove it to get a new certificate",
                 files.cert.display(),
@@ -52,11 +52,11 @@ pub(super) fn ensure_certificate(dir: &Path, site: &EdgeSiteConfig) -> Result<()
     if !cert_file.exists() {
         create_ca(dir)?;
     }
-    let issued = open(dir)?.delegate(&site.name);
+    let issued = load_site_ca(dir)?.delegate(&site.name);
     let (cert, key) = issued.map_err(|cause| invalid_ca(dir, &cause))?;
     write_file(&files.key, &key, SECRET_FILE_MODE)?;
     write_file(&files.cert, &cert, PUBLIC_FILE_MODE)?;
-    write_file(&files.ca, &read(&cert_file)?, PUBLIC_FILE_MODE)?;
+    write_file(&files.ca, &read_pem_file(&cert_file)?, PUBLIC_FILE_MODE)?;
     let id = SiteTls::verify_files(site).map_err(|cause| invalid_ca(dir, &cause))?;
     print_message(&format!("issued {} with the ID {id}", files.cert.display()));
     record_issued(dir, &id);
@@ -64,8 +64,11 @@ pub(super) fn ensure_certificate(dir: &Path, site: &EdgeSiteConfig) -> Result<()
 }
 
 /// Loads the site CA from `dir`.
-pub(super) fn open(dir: &Path) -> Result<Authority, CommandError> {
-    let (cert, key) = (read(&dir.join(CERT))?, read(&dir.join(KEY))?);
+pub(super) fn load_site_ca(dir: &Path) -> Result<Authority, CommandError> {
+    let (cert, key) = (
+        read_pem_file(&dir.join(CERT))?,
+        read_pem_file(&dir.join(KEY))?,
+    );
     Authority::from_pem(&cert, &key).map_err(|cause| invalid_ca(dir, &cause))
 }
 
@@ -79,10 +82,10 @@ fn create_ca(dir: &Path) -> Result<(), CommandError> {
     let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
     created.map_err(|cause| path_error(dir, cause))?;
     let key_file = dir.join(KEY);
-    write_new(&key_file, &generate_key()?, SECRET_FILE_MODE)?;
-    let cert = create_root("Glimpse site authority", &read(&key_file)?);
+    write_if_absent(&key_file, &generate_key()?, SECRET_FILE_MODE)?;
+    let cert = create_root("Glimpse site authority", &read_pem_file(&key_file)?);
     let cert = cert.map_err(|cause| path_error(&key_file, cause))?;
-    write_new(&dir.join(CERT), &cert, PUBLIC_FILE_MODE)?;
+    write_if_absent(&dir.join(CERT), &cert, PUBLIC_FILE_MODE)?;
     sync_parent(&key_file)?;
     print_message(&format!(
         "created the site CA in {}. You need this directory to set up or revoke an edge. Keep it private, and do not \
@@ -93,14 +96,14 @@ fn create_ca(dir: &Path) -> Result<(), CommandError> {
 }
 
 /// Returns true if the CA's directory lists the certificate `id`.
-pub(super) fn is_recorded(dir: &Path, id: &str) -> bool {
+pub(super) fn is_certificate_recorded(dir: &Path, id: &str) -> bool {
     let issued = glimpse_text::read(dir.join(ISSUED)).unwrap_or_default();
     issued.lines().any(|line| line.starts_with(id))
 }
 
 /// Lists the certificate `id` once in the CA's directory, so that it can be revoked after the edge is lost.
 fn record_issued(dir: &Path, id: &str) {
-    if !is_recorded(dir, id)
+    if !is_certificate_recorded(dir, id)
         && let Err(cause) = append_issued(dir, id)
     {
         let cause = path_error(&dir.join(ISSUED), cause);
@@ -120,7 +123,7 @@ fn append_issued(dir: &Path, id: &str) -> io::Result<()> {
     file.sync_all()
 }
 
-pub(super) fn read(path: &Path) -> Result<String, CommandError> {
+pub(super) fn read_pem_file(path: &Path) -> Result<String, CommandError> {
     glimpse_text::read_pem(path).map_err(|cause| path_error(path, cause))
 }
 
@@ -138,7 +141,7 @@ fn sync_parent(path: &Path) -> Result<(), CommandError> {
 }
 
 /// Writes a file atomically, unless it already exists.
-fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), CommandError> {
+fn write_if_absent(path: &Path, text: &str, mode: u32) -> Result<(), CommandError> {
     match write_temp_file(path, text, mode)?.persist_noclobber(path) {
         Err(cause) if cause.error.kind() != io::ErrorKind::AlreadyExists => {
             Err(path_error(path, cause.error))

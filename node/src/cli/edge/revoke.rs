@@ -35,8 +35,8 @@ impl Revoke {
         }
         let id = self.id()?;
         let files = &config.edge.site.tls;
-        let site_ca = authority::open(&self.site_ca)?;
-        let trusted = authority::read(&files.ca)?;
+        let site_ca = authority::load_site_ca(&self.site_ca)?;
+        let trusted = authority::read_pem_file(&files.ca)?;
         let mut trusted = CertificateDer::pem_slice_iter(trusted.as_bytes()).map_while(Result::ok);
         if !trusted.any(|ca| ca == *site_ca.certificate()) {
             let cause = format!(
@@ -58,7 +58,7 @@ impl Revoke {
         }
         authority::write_file(&path, &known.to_list(), PUBLIC_FILE_MODE)?;
         // A certificate's file cannot be mistyped.
-        if id == self.certificate && !authority::is_recorded(&self.site_ca, &id) {
+        if id == self.certificate && !authority::is_certificate_recorded(&self.site_ca, &id) {
             print_message(&format!(
                 "warning: {} does not list {id}. Check the ID: if it is mistyped, the edge is still a member",
                 self.site_ca.join(authority::ISSUED).display()
@@ -77,7 +77,7 @@ impl Revoke {
             return Ok(self.certificate.clone());
         }
         let path = Path::new(&self.certificate);
-        let pem = authority::read(path).unwrap_or_default();
+        let pem = authority::read_pem_file(path).unwrap_or_default();
         let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).ok();
         let id = certificate.as_ref().and_then(revocations::certificate_id);
         let cause =

@@ -83,7 +83,7 @@ pub(in crate::cli) struct Up {
 }
 
 pub(super) fn run(up: &Up) -> CommandResult {
-    let report = block_on(up.prepare())?;
+    let report = block_on(up.prepare_config())?;
     // The edge starts even if standard output is closed.
     let code = up.output.output.print(&report, 0, String::new);
     if up.no_start {
@@ -94,13 +94,13 @@ pub(super) fn run(up: &Up) -> CommandResult {
 
 impl Up {
     /// Checks and writes the configuration, and returns the report for `-o json`.
-    async fn prepare(&self) -> Result<Value, CommandError> {
-        let (upstream, ca_file) = self.upstream().await?;
+    async fn prepare_config(&self) -> Result<Value, CommandError> {
+        let (upstream, ca_file) = self.connect_upstream().await?;
         let file = absolute_path(&self.config)?;
         let [cert, key, ca] = ["cert.pem", "key.pem", "ca.pem"].map(|end| file.with_extension(end));
         let site = ClusterTls { cert, key, ca };
-        let settings = self.settings(upstream.base(), ca_file, &site)?;
-        let is_known = is_written(&file, &settings)?;
+        let settings = self.build_config_table(upstream.base(), ca_file, &site)?;
+        let is_known = file_has_settings(&file, &settings)?;
         // For an edge that is already set up, failed checks are only warnings: it must be able to start while offline,
         // and it may already be running.
         let warn_or_fail = |cause: String| {
@@ -143,7 +143,7 @@ impl Up {
     }
 
     /// Returns an unauthenticated client for the upstream, and the path of the CA file used to verify it, if any.
-    async fn upstream(&self) -> Result<(Client, Option<String>), CommandError> {
+    async fn connect_upstream(&self) -> Result<(Client, Option<String>), CommandError> {
         let name = self.os_cloud.as_deref();
         let region = self.os_region_name.as_deref();
         let mut cloud = match name {
@@ -187,7 +187,7 @@ impl Up {
         Ok((client, ca_file))
     }
 
-    fn settings(
+    fn build_config_table(
         &self,
         upstream: &str,
         ca_file: Option<String>,
@@ -217,7 +217,7 @@ impl Up {
 
 /// Returns true if the file already contains these settings, and false if it does not exist. Fails if it has other
 /// content.
-fn is_written(file: &Path, settings: &toml::Table) -> Result<bool, CommandError> {
+fn file_has_settings(file: &Path, settings: &toml::Table) -> Result<bool, CommandError> {
     match glimpse_text::read(file) {
         Err(cause) if cause.kind() == ErrorKind::NotFound => Ok(false),
         Err(cause) => Err(path_error(file, cause)),
@@ -274,7 +274,7 @@ async fn offers_chunks(upstream: &Client) -> bool {
 
 /// Returns the problems that would keep the edge from starting on this machine.
 fn startup_problems(config: &Config) -> Vec<String> {
-    let mut found = host_checks::warnings(config);
+    let mut found = host_checks::host_warnings(config);
     found.retain(|problem| problem.key == "node.data_dir" || problem.key.ends_with(".listen"));
     found.iter().map(Problem::to_string).collect()
 }

@@ -8,7 +8,7 @@ use glimpse_replication::Clock as _;
 use glimpse_sql::{Config as Database, Finding};
 use glimpse_text::terminal::escape_inline;
 
-use super::{CommandContext, CommandOutput, Secrets, object};
+use super::{CommandContext, CommandOutput, Secrets, json_object};
 use crate::{
     backup,
     migration::{Error, Result, ScratchDir},
@@ -19,11 +19,11 @@ fn now() -> Timestamp {
 }
 
 /// Copies the registry from a database into a local file, and returns the copy and a finding for each invalid row.
-pub(super) async fn read(
+pub(super) async fn copy_database(
     database: &Database,
     scratch: &ScratchDir,
 ) -> Result<(Mirror, Vec<Finding>)> {
-    let mut copy = scratch.mirror()?;
+    let mut copy = scratch.create_mirror()?;
     let flaws = glimpse_sql::read(database, &mut copy, now()).await?;
     Ok((copy, flaws))
 }
@@ -38,7 +38,7 @@ pub(super) async fn check(context: &CommandContext) -> Result<CommandOutput> {
     let scratch = ScratchDir::new(&context.config)?;
     if let Some(database) = context.configured_database()? {
         let clock = Arc::new(SystemClock::default());
-        let mut findings = glimpse_sql::check(&database, scratch.mirror()?, clock).await?;
+        let mut findings = glimpse_sql::check(&database, scratch.create_mirror()?, clock).await?;
         findings.extend(closed_finding(glimpse_sql::closed(&database).await?));
         return Ok(CommandOutput::Findings(findings, "findings"));
     }
@@ -61,13 +61,13 @@ pub(super) async fn check(context: &CommandContext) -> Result<CommandOutput> {
 pub(super) async fn stats(context: &CommandContext) -> Result<CommandOutput> {
     if let Some(database) = context.configured_database()? {
         let stats = glimpse_sql::stats(&database).await?;
-        return Ok(CommandOutput::Record(object(stats)));
+        return Ok(CommandOutput::Record(json_object(stats)));
     }
     let scratch = ScratchDir::new(&context.config)?;
     let (_, copy) = context.connect_node()?.snapshot(&scratch)?;
     let changes = [("changes", copy.applied())].into_iter();
     let stats = changes.chain(glimpse_sql::counts(&copy.view())?);
-    Ok(CommandOutput::Record(object(stats)))
+    Ok(CommandOutput::Record(json_object(stats)))
 }
 
 pub(super) async fn backup(context: &CommandContext, file: &Path) -> Result<CommandOutput> {
@@ -79,7 +79,7 @@ pub(super) async fn backup(context: &CommandContext, file: &Path) -> Result<Comm
     let (cluster_id, copy) = match context.configured_database()? {
         Some(database) => (
             glimpse_sql::identify(&database).await?,
-            read(&database, &scratch).await?.0,
+            copy_database(&database, &scratch).await?.0,
         ),
         None => context.connect_node()?.snapshot(&scratch)?,
     };
@@ -96,7 +96,7 @@ pub(super) async fn backup(context: &CommandContext, file: &Path) -> Result<Comm
     let bytes = written.map_err(|error| Error::Refused(error.to_string()))?;
     let bytes = [("bytes", bytes)].into_iter();
     let stats = bytes.chain(glimpse_sql::counts(&view)?);
-    Ok(CommandOutput::Record(object(stats)))
+    Ok(CommandOutput::Record(json_object(stats)))
 }
 
 /// One of the two registries that `glimpse registry compare` compares.
@@ -105,7 +105,7 @@ enum Side {
     Copy(Box<Mirror>),
 }
 
-fn open_side(
+fn open_compared_registry(
     context: &CommandContext,
     name: &str,
     secrets: &Secrets,
@@ -118,7 +118,7 @@ fn open_side(
         _ => {
             let opened = backup::open(Path::new(name));
             let (_, mut snapshot) = opened.map_err(|error| Error::Refused(error.to_string()))?;
-            let mut copy = scratch.mirror()?;
+            let mut copy = scratch.create_mirror()?;
             copy.load(&mut snapshot)?;
             Side::Copy(Box::new(copy))
         }
@@ -132,8 +132,8 @@ pub(super) async fn compare(
 ) -> Result<CommandOutput> {
     let scratch = ScratchDir::new(&context.config)?;
     let (copy, rows, names) = match (
-        open_side(context, a, secrets, &scratch)?,
-        open_side(context, b, secrets, &scratch)?,
+        open_compared_registry(context, a, secrets, &scratch)?,
+        open_compared_registry(context, b, secrets, &scratch)?,
     ) {
         (Side::Copy(a), Side::Copy(b)) => {
             let found = glimpse_sql::differences([&a.view(), &b.view()], ["A", "B"])?;
@@ -141,7 +141,9 @@ pub(super) async fn compare(
         }
         (Side::Copy(a), Side::Database(b)) => (*a, b, ["A", "B"]),
         (Side::Database(a), Side::Copy(b)) => (*b, a, ["B", "A"]),
-        (Side::Database(a), Side::Database(b)) => (read(&a, &scratch).await?.0, b, ["A", "B"]),
+        (Side::Database(a), Side::Database(b)) => {
+            (copy_database(&a, &scratch).await?.0, b, ["A", "B"])
+        }
     };
     let found = glimpse_sql::compare(&copy.view(), &rows, names, now()).await?;
     Ok(CommandOutput::Findings(found, "differences"))

@@ -7,7 +7,7 @@ use glimpse_host::clock::SystemClock;
 use glimpse_sql::Finding;
 use serde_json::{Value, json};
 
-use super::{CommandContext, CommandOutput, Secrets, inspection, line, object};
+use super::{CommandContext, CommandOutput, Secrets, format_finding, inspection, json_object};
 use crate::migration::{
     Error, Result, ScratchDir,
     export::{self, ExportStage},
@@ -47,27 +47,31 @@ pub(super) struct ExportArgs {
     secrets: Secrets,
 }
 
-fn seconds(times: Vec<(&'static str, Duration)>) -> Value {
+fn step_seconds_json(times: Vec<(&'static str, Duration)>) -> Value {
     let seconds = |took: Duration| took.as_millis() as f64 / 1000.0;
-    object(times.into_iter().map(|(step, took)| (step, seconds(took))))
+    json_object(
+        times
+            .into_iter()
+            .map(|(step, took)| (step, step_seconds_json(took))),
+    )
 }
 
-fn lines(flaws: &[Finding]) -> Vec<String> {
-    flaws.iter().map(line).collect()
+fn format_findings(flaws: &[Finding]) -> Vec<String> {
+    flaws.iter().map(format_finding).collect()
 }
 
 pub(super) async fn import(context: &CommandContext, args: &ImportArgs) -> Result<CommandOutput> {
     let from = context.database_at(&args.from, &args.secrets)?;
     if args.dry_run {
         let scratch = ScratchDir::new(&context.config)?;
-        let (copy, mut flaws) = inspection::read(&from, &scratch).await?;
+        let (copy, mut flaws) = inspection::copy_database(&from, &scratch).await?;
         if let Err(cause) = glimpse_sql::require_trigger_privilege(&from).await {
             flaws.push(Finding::new("triggers", cause.to_string()));
         }
         flaws.extend(import::unreachable_stores(&context.config, &copy.view())?);
         let next = "nothing was changed; run this without --dry-run";
         return Ok(CommandOutput::Record(
-            json!({"carried": object(glimpse_sql::counts(&copy.view())?), "flaws": lines(&flaws), "next": next}),
+            json!({"carried": json_object(glimpse_sql::counts(&copy.view())?), "flaws": format_findings(&flaws), "next": next}),
         ));
     }
     if !context.config.cluster.bootstrap.is_empty() {
@@ -87,7 +91,7 @@ pub(super) async fn import(context: &CommandContext, args: &ImportArgs) -> Resul
              keep the nodes running. Then run this command with --cut-over"
     };
     Ok(CommandOutput::Record(json!({
-        "carried": object(done.counts), "flaws": lines(&done.flaws), "seconds": seconds(done.times), "cut_over": done.is_cut_over, "next": next,
+        "carried": json_object(done.counts), "flaws": format_findings(&done.flaws), "seconds": step_seconds_json(done.times), "cut_over": done.is_cut_over, "next": next,
     })))
 }
 
@@ -112,8 +116,8 @@ pub(super) async fn export(context: &CommandContext, args: &ExportArgs) -> Resul
         }
     };
     Ok(CommandOutput::Record(json!({
-        "carried": object(done.counts), "records_written": done.written, "left_out": lines(&done.left_out),
-        "seconds": seconds(done.times), "cut_over": done.is_cut_over, "next": next,
+        "carried": json_object(done.counts), "records_written": done.written, "left_out": format_findings(&done.left_out),
+        "seconds": step_seconds_json(done.times), "cut_over": done.is_cut_over, "next": next,
     })))
 }
 

@@ -262,7 +262,7 @@ async fn run_action(action: &Action, context: &CommandContext) -> Result<Command
     }
 }
 
-fn object<T: Into<Value>>(members: impl IntoIterator<Item = (&'static str, T)>) -> Value {
+fn json_object<T: Into<Value>>(members: impl IntoIterator<Item = (&'static str, T)>) -> Value {
     Value::from_iter(members)
 }
 
@@ -274,10 +274,13 @@ fn print_findings(findings: &[Finding], noun: &str, output: Output) -> ExitCode 
             .map(|it| json!({"subject": it.subject, "wrong": it.wrong}));
         return print_json(&json!({noun: Vec::from_iter(each)}), code);
     }
-    let lines: String = findings.iter().map(|it| line(it) + "\n").collect();
+    let lines: String = findings
+        .iter()
+        .map(|it| format_finding(it) + "\n")
+        .collect();
     print(&format!("{lines}{} {noun}\n", findings.len()), code)
 }
 
-fn line(finding: &Finding) -> String {
+fn format_finding(finding: &Finding) -> String {
     escape_inline(&format!("{}: {}", finding.subject, finding.wrong))
 }

@@ -61,7 +61,7 @@ pub(super) async fn run(stores: &[OpenedStore], output: Output) -> ExitCode {
         checks = join_all(stores.iter().map(|opened| StoreCheck::new(opened, &stop))) => checks,
     };
     let code = u8::from(checks.iter().any(|check| !check.ok));
-    let text = || String::from_iter(checks.iter().map(StoreCheck::text));
+    let text = || String::from_iter(checks.iter().map(StoreCheck::format_report));
     output.print(&checks, code, text)
 }
 
@@ -97,7 +97,7 @@ impl<'a> StoreCheck<'a> {
             stop,
         };
         if let Some(reached) = opened.probe().await
-            && check.record(Step::Reach, reached)
+            && check.record_step(Step::Reach, reached)
             && let Ok(store) = &opened.store
         {
             check.run_steps(store.as_ref()).await;
@@ -113,18 +113,19 @@ impl<'a> StoreCheck<'a> {
         let mut probes = [data.slice(..SMALL_OBJECT_BYTES), data.clone(), data]
             .map(|data| ProbeObject::new(store, data));
         let [small, large, unfinished] = &mut probes;
-        if self.step(Step::Write, small.write()).await {
-            let has_parts = self.step(Step::WriteParts, large.write()).await;
+        if self.run_step(Step::Write, small.write()).await {
+            let has_parts = self.run_step(Step::WriteParts, large.write()).await;
             let probe = if has_parts { &*large } else { &*small };
             let size = probe.size();
-            self.step(Step::Stat, probe.stat()).await;
-            self.step(Step::Read, probe.read(0..size)).await;
+            self.run_step(Step::Stat, probe.stat()).await;
+            self.run_step(Step::Read, probe.read(0..size)).await;
             if store.capabilities().random_access {
                 // Read a range that crosses the end of the first part.
-                self.step(Step::Range, probe.read(size / 8 * 7..size - 1))
+                self.run_step(Step::Range, probe.read(size / 8 * 7..size - 1))
                     .await;
             }
-            self.step(Step::List, probe.find(settings.timeout)).await;
+            self.run_step(Step::List, probe.find_in_listing(settings.timeout))
+                .await;
             if has_parts && !self.stop.is_cancelled() {
                 self.check_unfinished(store, unfinished).await;
             }
@@ -135,7 +136,7 @@ impl<'a> StoreCheck<'a> {
                 }
                 Ok(())
             };
-            self.step(Step::Delete, delete).await;
+            self.run_step(Step::Delete, delete).await;
         }
         for probe in probes {
             if let Err(error) = probe.clean_up().await {
@@ -149,29 +150,29 @@ impl<'a> StoreCheck<'a> {
     /// Tests the operations needed to clean up a failed upload: listing unfinished uploads and aborting one.
     async fn check_unfinished(&mut self, store: &dyn Store, probe: &mut ProbeObject<'_>) {
         let aborted = async {
-            let write = probe.begin().await?;
+            let write = probe.begin_upload().await?;
             // Only stores backed by a network service need a separate listing call to find unfinished uploads.
             if store.capabilities().one_server {
                 let timeout = self.config.timeout.unwrap_or_default();
-                self.step(Step::ListUnfinished, probe.find_unfinished(timeout))
+                self.run_step(Step::ListUnfinished, probe.find_unfinished(timeout))
                     .await;
             }
             probe.abort(write).await
         };
         let aborted = aborted.await;
-        self.record(Step::Abort, aborted);
+        self.record_step(Step::Abort, aborted);
     }
 
     /// Runs and records a step, unless the check was interrupted. Returns true if the step ran and succeeded.
-    async fn step(&mut self, step: Step, work: impl Future<Output = Result<()>>) -> bool {
+    async fn run_step(&mut self, step: Step, work: impl Future<Output = Result<()>>) -> bool {
         if self.stop.is_cancelled() {
             self.ok = false;
             return false;
         }
-        self.record(step, work.await)
+        self.record_step(step, work.await)
     }
 
-    fn record(&mut self, step: Step, result: Result<()>) -> bool {
+    fn record_step(&mut self, step: Step, result: Result<()>) -> bool {
         let ok = result.is_ok();
         let is_denied = matches!(result, Err(StoreError::Denied(_)));
         self.ok &= ok;
@@ -184,7 +185,7 @@ impl<'a> StoreCheck<'a> {
         ok
     }
 
-    fn text(&self) -> String {
+    fn format_report(&self) -> String {
         let mut text = format!("{} ({})\n", self.name, escape_inline(self.r#where));
         let mut line =
             |word: &str, rest: &str| text += &format!("  {word:7} {}\n", escape_inline(rest));

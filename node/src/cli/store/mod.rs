@@ -96,16 +96,16 @@ async fn run_action(
     }
     let output = command.common.output();
     match &command.action {
-        Action::List => Ok(list(&opened_stores, output).await),
+        Action::List => Ok(list_stores(&opened_stores, output).await),
         Action::Check { .. } => Ok(check::run(&opened_stores, output).await),
         Action::Stat { url } => {
-            let (opened, _, size, clones) = find(&opened_stores, url).await?;
+            let (opened, _, size, clones) = find_object(&opened_stores, url).await?;
             let found = json!({"store": opened.config.name, "type": opened.config.kind, "where": opened.description, "size": size, "clones": clones});
             Ok(show(&found, output))
         }
         Action::Get { url, file } => {
-            opened_stores.push(OpenedStore::staging(config));
-            let (_, store, size, _) = find(&opened_stores, url).await?;
+            opened_stores.push(OpenedStore::open_staging(config));
+            let (_, store, size, _) = find_object(&opened_stores, url).await?;
             get::run(store, url, size, file).await?;
             let report = json!({"file": file.to_string_lossy(), "bytes": size});
             Ok(output.print(&report, 0, String::new))
@@ -146,7 +146,7 @@ impl<'a> StoreRow<'a> {
         }
     }
 
-    fn row(&self) -> Vec<String> {
+    fn table_cells(&self) -> Vec<String> {
         let yes_or_not = |yes| if yes { "yes" } else { "-" }.to_owned();
         vec![
             self.name.to_owned(),
@@ -175,16 +175,16 @@ fn capability_names(can: Capabilities) -> impl Iterator<Item = &'static str> {
         .filter_map(|(has, word)| has.then_some(word))
 }
 
-async fn list(opened_stores: &[OpenedStore], output: Output) -> ExitCode {
+async fn list_stores(opened_stores: &[OpenedStore], output: Output) -> ExitCode {
     let listed = join_all(opened_stores.iter().map(StoreRow::new)).await;
     let header = "NAME TYPE WEIGHT DEFAULT CAPABILITIES WHERE REACHABLE";
-    let rows = listed.iter().map(StoreRow::row);
+    let rows = listed.iter().map(StoreRow::table_cells);
     output.print(&listed, 0, || columns_with_header(header, rows))
 }
 
 /// Finds the store that holds the object at `url`, and returns it with the object's size and whether it has clones. The
 /// error omits the URL, which may contain credentials.
-async fn find<'a>(
+async fn find_object<'a>(
     opened_stores: &'a [OpenedStore],
     url: &str,
 ) -> Result<(&'a OpenedStore, &'a dyn Store, u64, bool), CommandError> {

@@ -59,16 +59,19 @@ impl OpenedStore {
                 Ok(stores::http::open(config, store)),
             )],
             _ => store
-                .places()
+                .weighted_directories()
                 .map(|(path, _)| {
-                    describe(path.display().to_string(), directory(config, store, path))
+                    describe(
+                        path.display().to_string(),
+                        open_store_directory(config, store, path),
+                    )
                 })
                 .collect(),
         }
     }
 
     /// Opens the staging directory for reading.
-    pub(super) fn staging(config: &Config) -> Self {
+    pub(super) fn open_staging(config: &Config) -> Self {
         let path = &config.import.staging_dir;
         let store = if path.is_dir() {
             FileStore::open(file::Config::new(path)).map(|files| Arc::new(files) as _)
@@ -98,14 +101,14 @@ impl OpenedStore {
 }
 
 /// Opens a store directory. Fails unless it exists and the node either owns it or would claim it.
-fn directory(
+fn open_store_directory(
     config: &Config,
     store: &StoreConfig,
     path: &Path,
 ) -> Result<Arc<dyn Store>, StoreError> {
     let data_dir = &config.node.data_dir;
     let data =
-        DataDir::look(data_dir).map_err(|error| StoreError::Unavailable(error.to_string()))?;
+        DataDir::inspect(data_dir).map_err(|error| StoreError::Unavailable(error.to_string()))?;
     let (identity, roots) = data.unzip();
     let cluster = identity.map(|identity| identity.cluster_id);
     let roots = roots.and_then(|mut all| all.remove(&store.name));

@@ -40,7 +40,7 @@ impl<'a> ProbeObject<'a> {
     }
 
     /// Uploads all the data without finishing the upload.
-    pub(super) async fn begin(&mut self) -> Result<Box<dyn Write>> {
+    pub(super) async fn begin_upload(&mut self) -> Result<Box<dyn Write>> {
         self.may_exist = true;
         let mut write = self.store.put(&self.key, Some(self.size())).await?;
         for block in self.data.chunks(BLOCK) {
@@ -54,7 +54,7 @@ impl<'a> ProbeObject<'a> {
     }
 
     pub(super) async fn write(&mut self) -> Result<()> {
-        self.url = self.begin().await?.finish().await?.url;
+        self.url = self.begin_upload().await?.finish().await?.url;
         Ok(())
     }
 
@@ -81,8 +81,8 @@ impl<'a> ProbeObject<'a> {
         rest.is_empty().then_some(()).ok_or_else(differs)
     }
 
-    pub(super) async fn find(&self, timeout: Duration) -> Result<()> {
-        until_listed(timeout, async || {
+    pub(super) async fn find_in_listing(&self, timeout: Duration) -> Result<()> {
+        wait_until_listed(timeout, async || {
             let all = self.store.list().await?;
             all.try_any(|one| ready(one.key == self.key)).await
         })
@@ -90,7 +90,7 @@ impl<'a> ProbeObject<'a> {
     }
 
     pub(super) async fn find_unfinished(&self, timeout: Duration) -> Result<()> {
-        until_listed(timeout, async || {
+        wait_until_listed(timeout, async || {
             Ok(!self.store.attempts(Some(&self.key)).await?.is_empty())
         })
         .await
@@ -133,7 +133,10 @@ impl<'a> ProbeObject<'a> {
     }
 }
 
-async fn until_listed(timeout: Duration, is_listed: impl AsyncFn() -> Result<bool>) -> Result<()> {
+async fn wait_until_listed(
+    timeout: Duration,
+    is_listed: impl AsyncFn() -> Result<bool>,
+) -> Result<()> {
     let since = Instant::now();
     while !is_listed().await? {
         if since.elapsed() >= timeout {

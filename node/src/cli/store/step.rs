@@ -41,8 +41,12 @@ impl Step {
             Reach | Stat | Read | Range | List | ListUnfinished => "read",
         };
         let permission = match store.kind.as_str() {
-            "rbd" => caps(store),
-            "s3" => format!("{} on bucket {}", self.actions(store), store.s3.bucket),
+            "rbd" => required_ceph_caps(store),
+            "s3" => format!(
+                "{} on bucket {}",
+                self.required_s3_actions(store),
+                store.s3.bucket
+            ),
             "swift" if store.swift.multi_tenant => {
                 "one of Swift's operator_roles in the user's own project".to_owned()
             }
@@ -67,7 +71,7 @@ impl Step {
     }
 
     /// Returns the S3 policy actions that this step needs.
-    fn actions(self, store: &StoreConfig) -> &'static str {
+    fn required_s3_actions(self, store: &StoreConfig) -> &'static str {
         match self {
             // Without the permission to list, S3 does not reveal that an object is missing.
             Reach => "s3:GetObject and s3:ListBucket",
@@ -86,7 +90,7 @@ impl Step {
 }
 
 /// Returns the required capabilities in the syntax of `ceph auth caps`. The `rbd` profile covers all steps.
-fn caps(StoreConfig { rbd, .. }: &StoreConfig) -> String {
+fn required_ceph_caps(StoreConfig { rbd, .. }: &StoreConfig) -> String {
     let pools = [&rbd.pool, &rbd.data_pool]
         .into_iter()
         .filter(|pool| !pool.is_empty());

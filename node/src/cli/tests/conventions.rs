@@ -2,19 +2,25 @@
 
 use clap::{Command, CommandFactory as _, Parser as _, error::ErrorKind};
 
-use crate::cli::{Cli, man::examples};
+use crate::cli::{Cli, man::example_lines};
 
 /// Returns `command` and all commands below it in depth-first order, each with its full name.
-pub(super) fn walk<'a>(name: &str, command: &'a Command) -> Vec<(String, &'a Command)> {
+pub(super) fn list_all_commands<'a>(
+    name: &str,
+    command: &'a Command,
+) -> Vec<(String, &'a Command)> {
     let mut all = vec![(name.to_owned(), command)];
     for child in command.get_subcommands() {
-        all.extend(walk(&format!("{name} {}", child.get_name()), child));
+        all.extend(list_all_commands(
+            &format!("{name} {}", child.get_name()),
+            child,
+        ));
     }
     all
 }
 
 /// Returns the command tree, with each global option copied to the commands that inherit it.
-fn built() -> Command {
+fn build_command_tree() -> Command {
     let mut root = Cli::command().disable_help_subcommand(true);
     root.build();
     root
@@ -40,11 +46,11 @@ fn shell_words(line: &str) -> Vec<String> {
 }
 
 #[test]
-fn every_help_page_has_an_example_that_parses() {
+fn help_examples_parse_successfully() {
     let mut wrong = Vec::new();
-    for (name, command) in walk("glimpse", &built()) {
+    for (name, command) in list_all_commands("glimpse", &build_command_tree()) {
         let short_help = command.clone().render_help().to_string();
-        let lines = examples(command);
+        let lines = example_lines(command);
         if !short_help.contains("\nExample") || !lines.iter().any(|line| line.contains(&name)) {
             wrong.push(format!("{name} has no example"));
         }
@@ -60,7 +66,7 @@ fn every_help_page_has_an_example_that_parses() {
 }
 
 #[test]
-fn every_command_takes_json_output_and_names_a_node_in_the_same_way() {
+fn commands_share_standard_flags() {
     // The commands that are exempt from the conventions below. docs/cli.md lists the same ones.
     let without_result = ["serve", "completions"];
     let without_node = [
@@ -80,7 +86,7 @@ fn every_command_takes_json_output_and_names_a_node_in_the_same_way() {
         "serve",
         "store",
     ];
-    for (name, command) in walk("glimpse", &built()) {
+    for (name, command) in list_all_commands("glimpse", &build_command_tree()) {
         if command.has_subcommands() {
             continue;
         }
@@ -109,7 +115,7 @@ fn every_command_takes_json_output_and_names_a_node_in_the_same_way() {
 }
 
 #[test]
-fn the_released_name_of_a_renamed_flag_still_parses() {
+fn old_flag_names_still_parse() {
     for flag in ["--accept-flaws", "--accept-problems"] {
         Cli::try_parse_from(["glimpse", "registry", "import", "--from", "url", flag]).unwrap();
     }

@@ -5,10 +5,10 @@ use std::collections::HashMap;
 use clap::{Arg, Args as _, Command, CommandFactory as _};
 use glimpse_cli::{admin::AdminOptions, arguments::ConfigAndOutput, client::ServerOptions};
 
-use super::conventions::walk;
+use super::conventions::list_all_commands;
 use crate::cli::{
     Cli,
-    man::{examples, value_placeholder},
+    man::{example_lines, value_placeholder},
 };
 
 const INTRODUCTION: &str = "# Commands
@@ -28,16 +28,16 @@ struct Page {
 }
 
 impl Page {
-    fn heading(&mut self, level: usize, title: &str) {
+    fn add_heading(&mut self, level: usize, title: &str) {
         self.text += &format!("\n{} {title}\n", "#".repeat(level));
     }
 
     /// Adds a table of the arguments of `command`. Options that an earlier section describes are only linked.
-    fn arguments(&mut self, title: &str, command: &Command) {
+    fn add_argument_table(&mut self, title: &str, command: &Command) {
         let mut rows = String::new();
         let mut shared: Vec<(String, Vec<String>)> = Vec::new();
         for argument in command.get_arguments().filter(|it| !it.is_hide_set()) {
-            let row = row(argument);
+            let row = format_argument_row(argument);
             let Some((section, long)) = self.described.get(&row).cloned().zip(argument.get_long())
             else {
                 rows += &row;
@@ -62,28 +62,28 @@ impl Page {
         }
     }
 
-    fn command(&mut self, name: &str, command: &Command) {
-        self.heading(name.split(' ').count().clamp(2, 3), name);
+    fn add_command(&mut self, name: &str, command: &Command) {
+        self.add_heading(name.split(' ').count().clamp(2, 3), name);
         if let Some(about) = command.get_long_about().or(command.get_about()) {
             let about = about.to_string();
             for paragraph in about.split("\n\n") {
-                self.text += &format!("\n{}\n", sentence(paragraph));
+                self.text += &format!("\n{}\n", format_sentence(paragraph));
             }
         }
         if !command.has_subcommands() {
-            self.text += &format!("\n```text\n{}\n```\n", examples(command).join("\n"));
+            self.text += &format!("\n```text\n{}\n```\n", example_lines(command).join("\n"));
         }
-        self.arguments(name, command);
+        self.add_argument_table(name, command);
     }
 }
 
 /// Puts `text` on one line and ends it with a full stop.
-fn sentence(text: &str) -> String {
+fn format_sentence(text: &str) -> String {
     let line = Vec::from_iter(text.split_whitespace()).join(" ");
     format!("{}.", line.trim_end_matches('.'))
 }
 
-fn row(argument: &Arg) -> String {
+fn format_argument_row(argument: &Arg) -> String {
     let value = value_placeholder(argument);
     let value = if argument.is_require_equals_set() {
         format!("[={}]", value.trim_start())
@@ -99,7 +99,7 @@ fn row(argument: &Arg) -> String {
     };
     let help = argument.get_long_help().or(argument.get_help());
     let help = help.map(ToString::to_string).unwrap_or_default();
-    let mut meaning = Vec::from_iter(help.split("\n\n").map(sentence)).join(" ");
+    let mut meaning = Vec::from_iter(help.split("\n\n").map(format_sentence)).join(" ");
     if argument.is_required_set() && !argument.is_positional() {
         meaning += " Required.";
     }
@@ -128,7 +128,7 @@ fn row(argument: &Arg) -> String {
     format!("| `{name}` | {meaning} |\n")
 }
 
-fn document() -> String {
+fn render_reference() -> String {
     let mut page = Page::default();
     let empty = || Command::new("shared");
     for (title, options) in [
@@ -139,20 +139,20 @@ fn document() -> String {
         ),
         ("Image API options", ServerOptions::augment_args(empty())),
     ] {
-        page.heading(2, title);
-        page.arguments(title, &options);
+        page.add_heading(2, title);
+        page.add_argument_table(title, &options);
     }
     // Do not call `build` on the command tree, so that a global option appears only on the group that defines it.
-    for (name, command) in walk("glimpse", &Cli::command()) {
-        page.command(&name, command);
+    for (name, command) in list_all_commands("glimpse", &Cli::command()) {
+        page.add_command(&name, command);
     }
     format!("{INTRODUCTION}{}", page.text)
 }
 
 #[test]
-fn the_page_of_commands_is_current() {
+fn command_reference_is_current() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/commands.md");
-    let wanted = document();
+    let wanted = render_reference();
     if std::env::var_os("UPDATE_REFERENCE").is_some() {
         std::fs::write(path, &wanted).unwrap();
     }

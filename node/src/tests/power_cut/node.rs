@@ -54,7 +54,7 @@ struct PowerOff;
 
 impl SimProcess {
     /// Starts a process on the machine's disks. Returns `None` if the power fails during startup.
-    pub(super) fn begin(machine: &mut Machine, power: &Arc<Power>) -> Option<Self> {
+    pub(super) fn start_process(machine: &mut Machine, power: &Arc<Power>) -> Option<Self> {
         let mut config = glimpse_data::testing::config();
         config.limits.user_storage_quota = Some(1 << 30);
         let dir = machine.dir.take().unwrap();
@@ -79,7 +79,7 @@ impl SimProcess {
     }
 
     /// Hands the node's directory and the model of its images back to `machine`, for the next process.
-    pub(super) fn end(self, machine: &mut Machine) {
+    pub(super) fn end_process(self, machine: &mut Machine) {
         let counters = &self.rig.app.data.counters;
         machine.reaped.uploads += counters.uploads_reaped.get();
         machine.reaped.objects += counters.objects_reaped.get();
@@ -91,30 +91,31 @@ impl SimProcess {
 
     /// Recovers, checks the invariants and executes the script. Never returns if the power fails.
     pub(super) async fn run(&self, script: &Script) {
-        if let Err(PowerOff) = self.work(script).await {
+        if let Err(PowerOff) = self.run_script(script).await {
             // Hang here; the caller detects the power cut itself.
             std::future::pending::<()>().await;
         }
     }
 
-    async fn work(&self, script: &Script) -> Result<(), PowerOff> {
+    async fn run_script(&self, script: &Script) -> Result<(), PowerOff> {
         let mut reaper = self.rig.reaper();
         // Run the reaper several times, because it removes an orphan only when a later scan sees it again.
         for _ in 0..3 {
             self.expect_ok("the reaper", reaper.step().await)?;
         }
         drop(reaper);
-        self.check().await?;
-        for id in self.known.queued().into_iter().take(2) {
-            self.act(Action::Upload(id, Data::for_retry(id))).await?;
+        self.check_against_model().await?;
+        for id in self.known.queued_images().into_iter().take(2) {
+            self.perform_action(Action::Upload(id, Data::for_retry(id)))
+                .await?;
         }
         // Use the default grace period while uploads run. Without it the reaper would delete their manifests.
         let mut reaper = glimpse_workers::reaper::Reaper::from_services(
             Arc::clone(&self.rig.app),
             glimpse_config::ReaperConfig::default(),
         );
-        for wave in script.waves(&self.known) {
-            let acts = join_all(wave.into_iter().map(|action| self.act(action)));
+        for wave in script.generate_action_batches(&self.known) {
+            let acts = join_all(wave.into_iter().map(|action| self.perform_action(action)));
             let (acts, step) = tokio::join!(acts, reaper.step());
             acts.into_iter().collect::<Result<(), PowerOff>>()?;
             self.expect_ok("the reaper", step)?;
@@ -138,7 +139,7 @@ impl SimProcess {
         }
     }
 
-    async fn act(&self, action: Action) -> Result<(), PowerOff> {
+    async fn perform_action(&self, action: Action) -> Result<(), PowerOff> {
         let registry = &self.rig.app.registry;
         match action {
             Action::Create(id) => {
@@ -146,12 +147,12 @@ impl SimProcess {
                 let mut attributes = glimpse_data::testing::attributes("p", Visibility::Private);
                 attributes.container_format = Some("bare".to_owned());
                 let made = registry.create_image(id, attributes).await;
-                self.acknowledged(id, ModelState::Queued, made)
+                self.record_if_acknowledged(id, ModelState::Queued, made)
             }
             Action::Upload(id, data) => {
                 self.known.record_possible(id, ModelState::Active(data));
                 let put = self.rig.put(id, data.bytes()).await;
-                self.acknowledged(id, ModelState::Active(data), put.map_err(text))
+                self.record_if_acknowledged(id, ModelState::Active(data), put.map_err(error_text))
             }
             Action::Refused(id) => {
                 let mut qcow2 = vec![0; 5000];
@@ -196,11 +197,11 @@ impl SimProcess {
     async fn delete(&self, id: ImageId) -> Result<(), PowerOff> {
         self.known.record_possible(id, ModelState::Absent);
         let deleted = self.rig.app.registry.delete_image(id, None).await;
-        self.acknowledged(id, ModelState::Absent, deleted)
+        self.record_if_acknowledged(id, ModelState::Absent, deleted)
     }
 
     /// Records `fact` if the call succeeded. An acknowledged change must survive any power cut.
-    fn acknowledged<T, E: std::fmt::Display>(
+    fn record_if_acknowledged<T, E: std::fmt::Display>(
         &self,
         id: ImageId,
         fact: ModelState,
@@ -219,11 +220,11 @@ impl SimProcess {
         if error.status.as_u16() == status {
             return Ok(());
         }
-        self.expect_ok("a refusal", Err(text(error)))
+        self.expect_ok("a refusal", Err(error_text(error)))
     }
 
     /// Checks that everything acknowledged is present, and nothing else.
-    async fn check(&self) -> Result<(), PowerOff> {
+    async fn check_against_model(&self) -> Result<(), PowerOff> {
         let app = &self.rig.app;
         let view = self.expect_ok("reading", app.registry.read().await)?;
         let mut live = 0;
@@ -236,7 +237,7 @@ impl SimProcess {
                 manifests.insert(ManifestName(manifest.expect("it has one").name));
                 objects.insert((id.to_string(), data.size()));
                 live += data.size();
-                self.read_back(id, data).await?;
+                self.verify_download(id, data).await?;
             }
         }
         let uploads = self.expect_ok("uploads", view.uploads(None, 10))?;
@@ -266,8 +267,8 @@ impl SimProcess {
     }
 
     /// Checks that a download, verified against the manifest, returns the uploaded data.
-    async fn read_back(&self, id: ImageId, data: Data) -> Result<(), PowerOff> {
-        let got = self.rig.get(id, &[]).await.map_err(text);
+    async fn verify_download(&self, id: ImageId, data: Data) -> Result<(), PowerOff> {
+        let got = self.rig.get(id, &[]).await.map_err(error_text);
         let got = self.expect_ok("a download", got)?;
         let body = self.expect_ok("a download", got.into_body().collect().await)?;
         assert!(body.to_bytes() == data.bytes(), "{id}: other data");
@@ -296,6 +297,6 @@ fn start(
     Registry::start(registry, seams, tables)
 }
 
-fn text(error: ApiError) -> String {
+fn error_text(error: ApiError) -> String {
     format!("{} {}", error.status, error.message)
 }

@@ -40,7 +40,7 @@ impl Power {
     }
 
     /// Returns the number of changes so far.
-    pub(super) fn changes(&self) -> u64 {
+    pub(super) fn change_count(&self) -> u64 {
         self.state.lock().changes
     }
 

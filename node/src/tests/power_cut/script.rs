@@ -10,7 +10,7 @@ use glimpse_registry::{
 use md5::{Digest as _, Md5};
 use rand::{RngExt as _, SeedableRng, rngs::StdRng};
 
-use super::super::harness::random;
+use super::super::harness::random_bytes;
 
 /// The seed and length from which an image's data is generated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub(super) struct Data {
 
 impl Data {
     /// Picks small data of one or a few sectors, sometimes identical to another image's.
-    pub(super) fn any(rng: &mut StdRng) -> Self {
+    pub(super) fn pick_random(rng: &mut StdRng) -> Self {
         Self {
             seed: rng.random_range(0..40),
             len: *[1, 600, 4096, 9001, 20_000]
@@ -39,7 +39,7 @@ impl Data {
     }
 
     pub(super) fn bytes(self) -> Bytes {
-        random(self.seed, self.len)
+        random_bytes(self.seed, self.len)
     }
 
     pub(super) fn md5(self) -> String {
@@ -132,11 +132,11 @@ impl ImageModel {
         sure.map(|(id, _)| *id).collect()
     }
 
-    pub(super) fn queued(&self) -> Vec<ImageId> {
+    pub(super) fn queued_images(&self) -> Vec<ImageId> {
         self.certain_images(|fact| fact == ModelState::Queued)
     }
 
-    fn present(&self) -> Vec<ImageId> {
+    fn existing_images(&self) -> Vec<ImageId> {
         self.certain_images(|fact| fact != ModelState::Absent)
     }
 }
@@ -172,28 +172,28 @@ impl Script {
 
     /// Lazily generates the waves, which are groups of concurrent actions. Each must finish before the next is
     /// requested.
-    pub(super) fn waves<'a>(
+    pub(super) fn generate_action_batches<'a>(
         &self,
         known: &'a ImageModel,
     ) -> impl Iterator<Item = Vec<Action>> + 'a {
         let mut rng = StdRng::seed_from_u64(self.seed);
-        (0..self.waves).map(move |_| wave(&mut rng, known))
+        (0..self.waves).map(move |_| generate_action_batch(&mut rng, known))
     }
 }
 
 /// Generates one to four actions, each on a different image.
-fn wave(rng: &mut StdRng, known: &ImageModel) -> Vec<Action> {
-    let (mut queued, mut present) = (known.queued(), known.present());
+fn generate_action_batch(rng: &mut StdRng, known: &ImageModel) -> Vec<Action> {
+    let (mut queued, mut present) = (known.queued_images(), known.existing_images());
     let mut actions = Vec::new();
     for _ in 0..rng.random_range(1..=4) {
         let choice = rng.random_range(0..100);
         let of = match choice {
             0..25 => None,
-            25..75 => take(rng, &mut queued),
-            _ => take(rng, &mut present),
+            25..75 => take_random_image(rng, &mut queued),
+            _ => take_random_image(rng, &mut present),
         };
         let Some(id) = of else {
-            if known.present().len() < MAX_IMAGES {
+            if known.existing_images().len() < MAX_IMAGES {
                 actions.push(Action::Create(ImageId::from_random(rng.random())));
             }
             continue;
@@ -201,17 +201,17 @@ fn wave(rng: &mut StdRng, known: &ImageModel) -> Vec<Action> {
         queued.retain(|other| *other != id);
         present.retain(|other| *other != id);
         actions.push(match choice {
-            25..50 => Action::Upload(id, Data::any(rng)),
+            25..50 => Action::Upload(id, Data::pick_random(rng)),
             50..58 => Action::Refused(id),
-            58..66 => Action::Cut(id, Data::any(rng)),
-            66..75 => Action::Overtaken(id, Data::any(rng)),
+            58..66 => Action::Cut(id, Data::pick_random(rng)),
+            66..75 => Action::Overtaken(id, Data::pick_random(rng)),
             _ => Action::Delete(id),
         });
     }
     actions
 }
 
-fn take(rng: &mut StdRng, from: &mut Vec<ImageId>) -> Option<ImageId> {
+fn take_random_image(rng: &mut StdRng, from: &mut Vec<ImageId>) -> Option<ImageId> {
     match from.len() {
         0 => None,
         len => Some(from.swap_remove(rng.random_range(0..len))),

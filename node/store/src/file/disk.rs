@@ -122,7 +122,7 @@ pub fn make_folder(path: &Path, mode: u32) -> io::Result<()> {
 }
 
 /// Durably creates a directory and any missing parents, as Glance does for a store. `mode` is subject to the umask.
-pub(super) fn make_folder_and_parents(path: &Path, mode: u32) -> io::Result<()> {
+pub(super) fn create_dir_all_durably(path: &Path, mode: u32) -> io::Result<()> {
     let is_missing = |level: &&Path| !level.as_os_str().is_empty() && !level.exists();
     let parents: Vec<&Path> = path.ancestors().skip(1).take_while(is_missing).collect();
     for parent in parents.iter().rev() {
@@ -299,7 +299,7 @@ impl RealFile {
     /// Reads with direct I/O into an aligned buffer.
     fn read_direct(&self, offset: u64, len: usize) -> io::Result<Bytes> {
         let mut block = Block::for_read(len.next_multiple_of(DIRECT_ALIGNMENT));
-        let unfilled = block.room();
+        let unfilled = block.unfilled_mut();
         let mut read = 0;
         while let Some(rest) = unfilled.get_mut(read..).filter(|rest| !rest.is_empty()) {
             match self.file.read_at(rest, offset + read as u64) {
@@ -428,7 +428,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cleaner_takes_a_shared_lock_that_conflicts_with_the_writers() {
+    fn cleanup_lock_conflicts_with_writer_lock() {
         let dir = tempfile::tempdir().unwrap();
         let disk = RealDisk::open(dir.path()).unwrap();
         let writer = disk.create("file", false).unwrap();
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn a_level_that_is_made_is_durable_in_the_level_above_which_is_not_made() {
+    fn directory_creation_syncs_existing_parent() {
         let dir = tempfile::tempdir().unwrap();
         let (top, path) = (dir.path().to_owned(), dir.path().join("a"));
         let missing = make_folder(&path.join("b"), 0o700).unwrap_err();

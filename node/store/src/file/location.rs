@@ -13,7 +13,7 @@ use std::{
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
-use crate::{Result, StoreError, key::is_key};
+use crate::{Result, StoreError, key::is_valid_key};
 
 /// The characters that are percent-encoded in a URL path.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
@@ -57,12 +57,12 @@ impl Locations {
         let path: Vec<u8> = percent_decode_str(path).collect();
         std::iter::once(&self.root)
             .chain(&self.other_roots)
-            .find_map(|root| key_below(root, &path))
+            .find_map(|root| key_under_root(root, &path))
             .ok_or(StoreError::BadLocation)
     }
 }
 
-fn key_below(root: &Path, path: &[u8]) -> Option<String> {
+fn key_under_root(root: &Path, path: &[u8]) -> Option<String> {
     let rest = path.strip_prefix(root.as_os_str().as_bytes())?;
     // The root `/` already ends with the separator.
     let name = match rest.strip_prefix(b"/") {
@@ -71,7 +71,7 @@ fn key_below(root: &Path, path: &[u8]) -> Option<String> {
         None => return None,
     };
     let key = std::str::from_utf8(name).ok()?;
-    is_key(key).then(|| key.to_owned())
+    is_valid_key(key).then(|| key.to_owned())
 }
 
 #[cfg(test)]
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_names_the_key_it_was_made_of() {
+    fn key_round_trips_through_url() {
         let url = locations().url("0ab-1");
         assert_eq!(url, "file:///var/lib/glance%20images/0ab-1");
         assert_eq!(locations().key(&url).unwrap(), "0ab-1");
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_that_leads_elsewhere_is_refused() {
+    fn url_outside_root_is_rejected() {
         for url in [
             "file:///etc/passwd",
             "file:///var/lib/glance%20images/../passwd",
@@ -137,10 +137,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_the_url_says_the_file_is_in_the_root(tail in "\\PC{0,40}") {
+        fn parsed_url_never_escapes_root(tail in "\\PC{0,40}") {
             for prefix in ["file:///var/lib/glance%20images/", "file://", ""] {
                 if let Ok(key) = locations().key(&format!("{prefix}{tail}")) {
-                    prop_assert!(is_key(&key));
+                    prop_assert!(is_valid_key(&key));
                 }
             }
         }

@@ -40,7 +40,7 @@ use crate::{
     Capabilities, Listed, Pieces, Result, Stat, Store, StoreError, Write,
     blocking_limiter::BlockingLimiter,
     errors::is_media_error,
-    key::{is_key, validate_key},
+    key::{is_valid_key, validate_key},
 };
 
 pub use config::Config;
@@ -124,7 +124,7 @@ impl FileStore {
     }
 
     /// Checks the directory's owner, and then runs blocking `work` on it.
-    async fn run_owned<T: Send + 'static>(
+    async fn run_after_owner_check<T: Send + 'static>(
         &self,
         work: impl FnOnce(&dyn Disk) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
@@ -252,17 +252,17 @@ impl Store for FileStore {
             // File systems without hard links fail with many different errors, so treat any other error as unsupported.
             Err(_) => Ok(Err(StoreError::Unsupported("the file cannot be linked"))),
         };
-        self.run_owned(link).await?
+        self.run_after_owner_check(link).await?
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
         let key = self.locations.key(url)?;
         let remove = move |disk: &dyn Disk| disk.remove(&key).and_then(|()| disk.sync());
-        self.run_owned(remove).await
+        self.run_after_owner_check(remove).await
     }
 
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
-        let entries = self.run_owned(|disk| disk.list()).await?;
+        let entries = self.run_after_owner_check(|disk| disk.list()).await?;
         let limiter = self.limiter.clone();
         let locations = Arc::clone(&self.locations);
         let batches = stream::try_unfold(Some(entries), move |entries| {
@@ -272,7 +272,9 @@ impl Store for FileStore {
                 let Some(entries) = entries else {
                     return Ok(None);
                 };
-                let (batch, rest) = limiter.run(move || next_batch(entries, &locations)).await?;
+                let (batch, rest) = limiter
+                    .run(move || read_listing_batch(entries, &locations))
+                    .await?;
                 Ok::<_, StoreError>(Some((stream::iter(batch.into_iter().map(Ok)), rest)))
             }
         });
@@ -280,13 +282,13 @@ impl Store for FileStore {
     }
 
     async fn remove_unfinished(&self) -> Result<u64> {
-        self.run_owned(remove_unlocked).await
+        self.run_after_owner_check(remove_abandoned_uploads).await
     }
 }
 
 /// Reads up to `LIST_BATCH` directory entries, and also returns the iterator if it may have more. Skips files that are
 /// neither objects nor unfinished uploads, so that callers never act on them.
-fn next_batch(
+fn read_listing_batch(
     mut entries: Entries,
     locations: &Locations,
 ) -> io::Result<(Vec<Listed>, Option<Entries>)> {
@@ -297,7 +299,7 @@ fn next_batch(
         };
         let entry = entry?;
         let key = match entry.name.as_str() {
-            name if is_key(name) => name,
+            name if is_valid_key(name) => name,
             name if name.starts_with(TEMP_PREFIX) => "",
             _ => continue,
         };
@@ -312,7 +314,7 @@ fn next_batch(
 
 /// Removes the temporary files that no live writer, on this node or another, has locked. On a file system without
 /// locks, abandoned files cannot be told from active uploads, so all are kept.
-fn remove_unlocked(disk: &dyn Disk) -> io::Result<u64> {
+fn remove_abandoned_uploads(disk: &dyn Disk) -> io::Result<u64> {
     let mut removed = 0;
     for entry in disk.list()? {
         let name = entry?.name;

@@ -14,7 +14,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use super::disk::make_folder_and_parents;
+use super::disk::create_dir_all_durably;
 
 /// File name of the marker. It cannot collide with a key or a temporary upload.
 pub const MARKER: &str = ".glimpse-store";
@@ -117,7 +117,7 @@ impl Owner {
         if text.is_empty() {
             return Err(NotOurs::Blank { dir: dir() });
         }
-        match Self::parse(&text) {
+        match Self::parse_marker(&text) {
             Some(owner) if owner == *self => Ok(recorded_cutoff(&text).unwrap_or(since)),
             Some(owner) => Err(NotOurs::Other { dir: dir(), owner }),
             None => Err(NotOurs::Unknown { path }),
@@ -141,9 +141,9 @@ impl Owner {
     pub fn claim(&self, dir: &Path, known: bool) -> Result<(), NotOurs> {
         let claimed = match self.claimable(dir, known) {
             Ok(false) => return Ok(()),
-            Ok(true) => make_folder_and_parents(dir, 0o777)
+            Ok(true) => create_dir_all_durably(dir, 0o777)
                 .map_err(io_error_at(dir))
-                .and_then(|()| self.mark(dir)),
+                .and_then(|()| self.write_marker(dir)),
             Err(problem) => Err(problem),
         };
         // Ignore an error if the marker now names this owner: another node may have claimed the directory meanwhile.
@@ -163,12 +163,18 @@ impl Owner {
 
     /// Transfers the directory to the owner `to`. All existing files then count as not written by that store, because
     /// it may not know whose data they hold. Does nothing if the marker file is missing or empty. Blocks.
-    pub fn pass_on(&self, dir: &Path, to: &Self) -> Result<(), NotOurs> {
+    pub fn transfer_to(&self, dir: &Path, to: &Self) -> Result<(), NotOurs> {
         match self.check(dir) {
-            Ok(_) => to.mark(dir),
+            Ok(_) => to.write_marker(dir),
             Err(NotOurs::Unmarked { .. } | NotOurs::Blank { .. }) => Ok(()),
             Err(other) => Err(other),
         }
+    }
+
+    /// The released name of [`Self::transfer_to`].
+    #[deprecated = "use `transfer_to`"]
+    pub fn pass_on(&self, dir: &Path, to: &Self) -> Result<(), NotOurs> {
+        self.transfer_to(dir, to)
     }
 
     /// Returns true if a file was in the directory before the store claimed it, judging by its modification time. If a
@@ -177,7 +183,7 @@ impl Owner {
         Ok(fs::symlink_metadata(dir.join(name))?.modified()? <= since)
     }
 
-    fn mark(&self, dir: &Path) -> Result<(), NotOurs> {
+    fn write_marker(&self, dir: &Path) -> Result<(), NotOurs> {
         let since = newest_mtime(dir).map_err(io_error_at(dir))?;
         // The time and process ID keep the temporary marker's name and the directory's ID distinct from another node's.
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
@@ -204,7 +210,7 @@ impl Owner {
         )
     }
 
-    fn parse(text: &str) -> Option<Self> {
+    fn parse_marker(text: &str) -> Option<Self> {
         if marker_value(text, "version")? != VERSION {
             return None;
         }
@@ -283,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_first_directory_is_made_and_known_again() {
+    fn first_claim_creates_marked_directory() {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("images");
         assert!(matches!(
@@ -310,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_marker_that_is_not_text_is_reported_as_damaged() {
+    fn binary_marker_is_reported_as_damaged() {
         let temp = tempfile::tempdir().unwrap();
         fs::write(temp.path().join(MARKER), b"version = 1\xff").unwrap();
         let refused = owner("a").claim(temp.path(), true).unwrap_err();
@@ -318,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_of_a_cluster_take_a_directory_together() {
+    fn cluster_nodes_can_claim_one_directory() {
         let temp = tempfile::tempdir().unwrap();
         for round in 0..50 {
             let dir = temp.path().join(round.to_string());
@@ -333,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_known_store_gets_no_new_directory_but_by_a_marker() {
+    fn replacement_directory_needs_empty_marker() {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("images");
         for _ in 0..2 {
@@ -351,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_with_files_is_taken_only_by_a_marker_and_they_stay_foreign() {
+    fn preexisting_files_stay_foreign_after_claim() {
         let temp = tempfile::tempdir().unwrap();
         let old = File::create(temp.path().join("old")).unwrap();
         let hour = std::time::Duration::from_secs(3600);
@@ -371,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_foreign_where_nothing_was_found_whatever_the_clock_said_then() {
+    fn claimed_empty_directory_has_no_foreign_files() {
         let temp = tempfile::tempdir().unwrap();
         let ahead = SystemTime::now() + Duration::from_secs(86_400);
         let touch = |name: &str| {
@@ -406,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn looking_at_a_directory_says_what_taking_it_would_and_touches_nothing() {
+    fn claim_check_changes_nothing() {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("images");
         assert!(owner("a").claimable(&dir, false).unwrap());
@@ -420,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn a_marker_of_others_is_refused_by_their_name_and_stays() {
+    fn marker_of_another_owner_is_rejected() {
         let temp = tempfile::tempdir().unwrap();
         owner("theirs").claim(temp.path(), false).unwrap();
         let before = fs::read(temp.path().join(MARKER)).unwrap();

@@ -38,7 +38,10 @@ impl SpreadStore {
         let mut ranked = Vec::new();
         for (weight, store) in &self.directories {
             // An unresponsive directory ranks last for its weight. Its error surfaces if a write is attempted.
-            let free = store.run_owned(|disk| disk.free()).await.unwrap_or(0);
+            let free = store
+                .run_after_owner_check(|disk| disk.free())
+                .await
+                .unwrap_or(0);
             ranked.push((Reverse((*weight, free)), store));
         }
         ranked.sort_by_key(|(rank, _)| *rank);

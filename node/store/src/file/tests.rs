@@ -19,15 +19,15 @@ mod spread;
 
 const MIB: usize = 1 << 20;
 
-fn open(config: Config) -> Arc<dyn Store> {
+fn open_store(config: Config) -> Arc<dyn Store> {
     Arc::new(FileStore::open(config).unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_file_driver_conforms() {
+async fn file_driver_passes_conformance_suite() {
     let dir = tempfile::tempdir().unwrap();
     for thin_provisioning in [false, true] {
-        let store = open(Config {
+        let store = open_store(Config {
             thin_provisioning,
             ..Config::new(dir.path().join(format!("thin {thin_provisioning}")))
         });
@@ -36,20 +36,20 @@ async fn the_file_driver_conforms() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_simulated_disk_conforms() {
+async fn simulated_disk_passes_conformance_suite() {
     let disk = Arc::new(SimDisk::new());
     conformance(&FileStore::with_disk(Config::new("/images"), disk), MIB).await;
 }
 
 #[tokio::test]
-async fn runs_of_zeros_are_holes_only_when_thin() {
+async fn only_thin_provisioning_creates_holes() {
     let dir = tempfile::tempdir().unwrap();
     let mut data = vec![0; 8 * MIB];
     data[5 * MIB] = 1;
     let data = Bytes::from(data);
     for thin_provisioning in [false, true] {
         let path = dir.path().join(thin_provisioning.to_string());
-        let store = open(Config {
+        let store = open_store(Config {
             thin_provisioning,
             ..Config::new(&path)
         });
@@ -64,9 +64,9 @@ async fn runs_of_zeros_are_holes_only_when_thin() {
 }
 
 #[tokio::test]
-async fn files_get_the_configured_mode() {
+async fn files_get_configured_mode() {
     let dir = tempfile::tempdir().unwrap();
-    let store = open(Config {
+    let store = open_store(Config {
         file_mode: Some(0o604),
         ..Config::new(dir.path())
     });
@@ -81,10 +81,10 @@ async fn files_get_the_configured_mode() {
 }
 
 #[tokio::test]
-async fn a_link_or_a_special_file_is_no_object() {
+async fn non_regular_files_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().join("root");
-    let store = open(Config::new(&root));
+    let store = open_store(Config::new(&root));
     fs::write(dir.path().join("secret"), "secret").unwrap();
     symlink(dir.path().join("secret"), root.join("link")).unwrap();
     fs::create_dir(root.join("folder")).unwrap();
@@ -125,9 +125,9 @@ async fn a_link_or_a_special_file_is_no_object() {
 }
 
 #[tokio::test]
-async fn a_size_that_is_only_announced_takes_no_room() {
+async fn declared_size_reserves_no_space() {
     let dir = tempfile::tempdir().unwrap();
-    let store = open(Config::new(dir.path()));
+    let store = open_store(Config::new(dir.path()));
     let announced = 130 * MIB as u64;
     let mut write = store.put("k", Some(announced)).await.unwrap();
     let mib = Bytes::from(vec![1; MIB]);
@@ -155,7 +155,7 @@ async fn a_size_that_is_only_announced_takes_no_room() {
 }
 
 #[tokio::test]
-async fn room_that_is_kept_is_told_from_room_that_is_not_there() {
+async fn reserved_space_error_differs_from_full_disk() {
     let disk = SimDisk::new();
     let config = Config {
         keep_free: 1000,
@@ -174,7 +174,7 @@ async fn room_that_is_kept_is_told_from_room_that_is_not_there() {
 }
 
 #[tokio::test]
-async fn a_store_whose_disk_is_not_mounted_is_closed_until_it_is() {
+async fn unmounted_store_is_unavailable_until_mounted() {
     let dir = tempfile::tempdir().unwrap();
     let (path, aside) = (dir.path().join("images"), dir.path().join("aside"));
     let owner = Owner {
@@ -187,7 +187,7 @@ async fn a_store_whose_disk_is_not_mounted_is_closed_until_it_is() {
         ..Config::new(&path)
     };
     let x = Bytes::from_static(b"x");
-    let open_now = open(config.clone());
+    let open_now = open_store(config.clone());
     let url = put(&*open_now, "k", None, &x, 1).await.unwrap().url;
     assert!(!open_now.stat(&url).await.unwrap().foreign);
     assert_eq!(open_now.problem(), None);
@@ -200,7 +200,7 @@ async fn a_store_whose_disk_is_not_mounted_is_closed_until_it_is() {
             fs::write(path.join("k"), "below").unwrap();
             fs::write(path.join(".upload-k-1"), "below").unwrap();
         }
-        for store in [&open_now, &open(config.clone())] {
+        for store in [&open_now, &open_store(config.clone())] {
             let problem = store.problem().unwrap();
             assert!(problem.contains(&path.display().to_string()), "{problem}");
             let calls = [
@@ -216,7 +216,7 @@ async fn a_store_whose_disk_is_not_mounted_is_closed_until_it_is() {
         }
     }
     assert_eq!(fs::read_dir(&path).unwrap().count(), 2);
-    let late = open(config);
+    let late = open_store(config);
     fs::remove_dir_all(&path).unwrap();
     fs::rename(&aside, &path).unwrap();
     for store in [open_now, late] {
@@ -226,12 +226,12 @@ async fn a_store_whose_disk_is_not_mounted_is_closed_until_it_is() {
 }
 
 #[tokio::test]
-async fn a_root_behind_a_link_has_both_names() {
+async fn symlinked_root_accepts_both_paths() {
     let dir = tempfile::tempdir().unwrap();
     let real = dir.path().join("real");
     fs::create_dir(&real).unwrap();
     symlink(&real, dir.path().join("link")).unwrap();
-    let store = open(Config::new(dir.path().join("link")));
+    let store = open_store(Config::new(dir.path().join("link")));
     let stored = put(&*store, "k", None, &Bytes::from_static(b"x"), 1)
         .await
         .unwrap();
@@ -245,7 +245,7 @@ async fn a_root_behind_a_link_has_both_names() {
 }
 
 #[tokio::test]
-async fn a_store_that_moved_finds_its_objects_under_their_old_locations() {
+async fn moved_store_resolves_old_locations() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (dir.path().join("old"), dir.path().join("new"));
     let link = dir.path().join("link");
@@ -274,7 +274,7 @@ async fn a_store_that_moved_finds_its_objects_under_their_old_locations() {
     fs::write(old.join("k"), "other").unwrap();
     fs::write(old.join("stranger"), "other").unwrap();
     config.path = new;
-    let store = open(config.clone());
+    let store = open_store(config.clone());
     for url in &urls {
         assert_eq!(
             collect(&*store, url, 0..5).await.unwrap(),
@@ -290,7 +290,7 @@ async fn a_store_that_moved_finds_its_objects_under_their_old_locations() {
     store.delete(&urls[0]).await.unwrap();
     assert_eq!(fs::read(old.join("k")).unwrap(), b"other");
     config.earlier_roots.clear();
-    let without = open(config).stat(&urls[1]).await;
+    let without = open_store(config).stat(&urls[1]).await;
     assert!(
         matches!(without, Err(StoreError::BadLocation)),
         "{without:?}"
@@ -298,12 +298,12 @@ async fn a_store_that_moved_finds_its_objects_under_their_old_locations() {
 }
 
 #[tokio::test]
-async fn leftovers_of_the_dead_are_removed_and_writes_of_the_living_are_not() {
+async fn cleanup_removes_only_abandoned_uploads() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join(".upload-dead-1"), "x").unwrap();
     fs::write(dir.path().join("README.txt"), "of the operator").unwrap();
-    let ours = open(Config::new(dir.path()));
-    let theirs = open(Config::new(dir.path()));
+    let ours = open_store(Config::new(dir.path()));
+    let theirs = open_store(Config::new(dir.path()));
     let mut write = theirs.put("alive", None).await.unwrap();
     write.write(Bytes::from_static(b"alive")).await.unwrap();
     assert_eq!(ours.remove_unfinished().await.unwrap(), 1);
@@ -313,7 +313,7 @@ async fn leftovers_of_the_dead_are_removed_and_writes_of_the_living_are_not() {
 }
 
 #[tokio::test]
-async fn a_temporary_file_that_a_cleaner_locked_first_is_made_anew() {
+async fn temp_file_locked_by_cleanup_is_recreated() {
     let disk = SimDisk::new();
     let store = FileStore::with_disk(Config::new("/images"), Arc::new(disk.clone()));
     disk.race_cleanup(2);
@@ -331,7 +331,7 @@ async fn a_temporary_file_that_a_cleaner_locked_first_is_made_anew() {
 }
 
 #[tokio::test]
-async fn without_locks_no_write_of_the_living_is_removed() {
+async fn cleanup_without_locks_keeps_active_uploads() {
     let disk = SimDisk::new();
     disk.remove_locks();
     let store = FileStore::with_disk(Config::new("/images"), Arc::new(disk.clone()));
@@ -343,7 +343,7 @@ async fn without_locks_no_write_of_the_living_is_removed() {
 
 /// The cleanup of unfinished uploads can run between a file's creation and its locking. The writer must notice that.
 #[test]
-fn what_was_made_is_never_removed_by_a_cleaner_beside() {
+fn concurrent_cleanup_never_removes_new_uploads() {
     let dir = tempfile::tempdir().unwrap();
     let disk = RealDisk::open(dir.path()).unwrap();
     let done = std::sync::atomic::AtomicBool::new(false);
@@ -351,7 +351,7 @@ fn what_was_made_is_never_removed_by_a_cleaner_beside() {
         let cleaner = scope.spawn(|| {
             let mut removed = 0;
             while !done.load(Ordering::SeqCst) {
-                removed += remove_unlocked(&disk).unwrap();
+                removed += remove_abandoned_uploads(&disk).unwrap();
             }
             removed
         });
@@ -369,9 +369,9 @@ fn what_was_made_is_never_removed_by_a_cleaner_beside() {
 }
 
 #[tokio::test]
-async fn a_cancelled_finish_leaves_nothing_or_the_whole_object() {
+async fn cancelled_finish_leaves_no_partial_object() {
     let dir = tempfile::tempdir().unwrap();
-    let store = open(Config::new(dir.path()));
+    let store = open_store(Config::new(dir.path()));
     let size = 2 * MIB as u64;
     for round in 0..20_u32 {
         let mut write = store.put("cancelled", None).await.unwrap();
@@ -395,7 +395,7 @@ async fn a_cancelled_finish_leaves_nothing_or_the_whole_object() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_finish_that_timed_out_gives_no_name_later() {
+async fn timed_out_finish_never_publishes_object() {
     let disk = SlowDisk::new(HangingCall::FileSync);
     let store = slow_store(&disk);
     let write = start_upload(&store, b"first").await;
@@ -412,7 +412,7 @@ async fn a_finish_that_timed_out_gives_no_name_later() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_finish_that_timed_out_never_removes_what_another_put_since() {
+async fn timed_out_finish_keeps_newer_object() {
     let disk = SlowDisk::new(HangingCall::DirectorySync);
     let store = slow_store(&disk);
     let write = start_upload(&store, b"first").await;
@@ -457,7 +457,7 @@ async fn wait_until(what: &str, holds: impl Fn() -> bool) {
 }
 
 #[tokio::test]
-async fn a_full_disk_is_told_and_leaves_nothing() {
+async fn upload_to_full_disk_leaves_nothing() {
     let disk = SimDisk::new();
     let store = FileStore::with_disk(Config::new("/images"), Arc::new(disk.clone()));
     let data = Bytes::from(vec![1; 4 * MIB + 9]);
@@ -478,7 +478,7 @@ async fn a_full_disk_is_told_and_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn what_is_to_stay_free_stays_free() {
+async fn uploads_respect_keep_free() {
     let keep_free = 2 * MIB as u64;
     for thin_provisioning in [false, true] {
         let disk = SimDisk::new();
@@ -511,7 +511,7 @@ async fn what_is_to_stay_free_stays_free() {
 }
 
 #[test]
-fn a_directory_that_may_not_be_written_denies() {
+fn unwritable_directory_denies_uploads() {
     use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
     let dir = tempfile::tempdir().unwrap();
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o500)).unwrap();
@@ -524,7 +524,7 @@ fn a_directory_that_may_not_be_written_denies() {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_all().build().unwrap();
         runtime.block_on(async {
-            let store = open(Config::new(path));
+            let store = open_store(Config::new(path));
             store.put("k", None).await.map(drop)
         })
     });
@@ -534,7 +534,7 @@ fn a_directory_that_may_not_be_written_denies() {
 }
 
 #[tokio::test]
-async fn a_bad_sector_is_damage_of_that_object_and_no_outage() {
+async fn bad_sector_is_reported_as_object_damage() {
     let disk = SimDisk::new();
     let store = FileStore::with_disk(Config::new("/images"), Arc::new(disk.clone()));
     let mut writer = store.put("key", None).await.unwrap();
@@ -549,7 +549,7 @@ async fn a_bad_sector_is_damage_of_that_object_and_no_outage() {
 /// Simulates a power failure at random points in a sequence of puts and deletes. Afterwards every object must be absent
 /// or complete: present if its put was acknowledged, and absent if its delete was.
 #[tokio::test]
-async fn after_a_power_cut_an_object_is_absent_or_whole() {
+async fn power_cut_leaves_no_partial_object() {
     let points: u64 = match std::env::var("GLIMPSE_CRASH_POINTS") {
         Ok(text) => text.parse().expect("GLIMPSE_CRASH_POINTS is a number"),
         Err(_) => 100,
@@ -563,11 +563,11 @@ async fn after_a_power_cut_an_object_is_absent_or_whole() {
     for point in 0..points {
         let seed = seed ^ u64::wrapping_mul(point, 0x9e37_79b9_7f4a_7c15);
         let uncut = SimDisk::new();
-        run(&uncut, seed).await;
+        run_workload(&uncut, seed).await;
         let disk = SimDisk::new();
         let cut = StdRng::seed_from_u64(!seed).random_range(0..uncut.changes());
         disk.cut_at(cut);
-        let done = run(&disk, seed).await;
+        let done = run_workload(&disk, seed).await;
         let disk = disk.restart(seed);
         let store = FileStore::with_disk(Config::new("/images"), Arc::new(disk.clone()));
         store.remove_unfinished().await.unwrap();
@@ -617,7 +617,7 @@ struct ObjectOutcome {
     deleted: bool,
 }
 
-async fn run(disk: &SimDisk, seed: u64) -> Vec<ObjectOutcome> {
+async fn run_workload(disk: &SimDisk, seed: u64) -> Vec<ObjectOutcome> {
     let mut rng = StdRng::seed_from_u64(seed);
     let config = Config {
         thin_provisioning: rng.random(),
@@ -656,7 +656,7 @@ async fn run(disk: &SimDisk, seed: u64) -> Vec<ObjectOutcome> {
 }
 
 #[test]
-fn a_leftover_that_cannot_be_opened_does_not_end_the_clean_up() {
+fn cleanup_continues_after_unreadable_file() {
     use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
     let dir = tempfile::tempdir().unwrap();
     for (name, mode) in [("a", 0o600), ("b", 0), ("c", 0o600)] {
@@ -672,7 +672,7 @@ fn a_leftover_that_cannot_be_opened_does_not_end_the_clean_up() {
         set_capabilities(None, rights).unwrap();
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_all().build().unwrap();
-        runtime.block_on(async { open(Config::new(path)).remove_unfinished().await })
+        runtime.block_on(async { open_store(Config::new(path)).remove_unfinished().await })
     });
     assert_eq!(unprivileged.join().unwrap().unwrap(), 2);
     assert!(dir.path().join(".upload-b").exists());

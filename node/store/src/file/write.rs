@@ -128,7 +128,7 @@ impl WriteData {
 
     /// Returns true if the address and length of `data` are aligned, so that it can be written directly and the next
     /// write stays aligned.
-    fn fits_direct(data: &Bytes) -> bool {
+    fn is_aligned_for_direct_io(data: &Bytes) -> bool {
         data.as_ptr().addr().is_multiple_of(DIRECT_ALIGNMENT)
             && data.len().is_multiple_of(DIRECT_ALIGNMENT)
     }
@@ -294,7 +294,7 @@ impl Write for FileWrite {
             if self.block.is_full() {
                 self.start_write(None).await?;
             }
-            if self.block.is_empty() && WriteData::fits_direct(&data) {
+            if self.block.is_empty() && WriteData::is_aligned_for_direct_io(&data) {
                 return self.start_write(Some(data)).await;
             }
             self.block.fill(&mut data);

@@ -16,7 +16,7 @@ use crate::testing::read_only;
 struct Objects(BTreeMap<String, Bytes>);
 
 impl Objects {
-    fn find(&self, url: &str) -> Result<&Bytes> {
+    fn find_object(&self, url: &str) -> Result<&Bytes> {
         self.0.get(url).ok_or(StoreError::NotFound)
     }
 }
@@ -25,7 +25,7 @@ impl Objects {
 impl Fetcher for Objects {
     async fn stat(&self, url: &str) -> Result<Stat> {
         Ok(Stat {
-            size: self.find(url)?.len() as u64,
+            size: self.find_object(url)?.len() as u64,
             foreign: true,
             parts: None,
         })
@@ -37,7 +37,7 @@ impl Fetcher for Objects {
         range: Range<u64>,
         _data: Option<&str>,
     ) -> Result<BoxStream<'static, Result<Bytes>>> {
-        let data = self.find(url)?;
+        let data = self.find_object(url)?;
         let at = |byte: u64| usize::try_from(byte).unwrap();
         if range.end > data.len() as u64 {
             return Err(StoreError::Damaged("it is shorter".to_owned()));
@@ -48,7 +48,7 @@ impl Fetcher for Objects {
 }
 
 #[tokio::test]
-async fn the_driver_is_read_only_and_otherwise_conforms() {
+async fn http_driver_passes_read_only_conformance_suite() {
     let data = Bytes::from(
         (0..200_000u32)
             .flat_map(u32::to_le_bytes)
@@ -61,7 +61,7 @@ async fn the_driver_is_read_only_and_otherwise_conforms() {
 }
 
 #[test]
-fn a_location_is_a_plain_url_of_a_host() {
+fn only_plain_http_urls_are_accepted() {
     for good in [
         "http://h",
         "HTTPS://h/a..b/c",

@@ -38,7 +38,7 @@ impl Retry {
         self,
         call: impl Fn() -> F,
     ) -> Result<T> {
-        self.repeat(call, self).await
+        self.retry_with_policies(call, self).await
     }
 
     /// Retries `call` like [`Retry::run`], but twice as often while the server asks for fewer requests. Uploads get
@@ -48,11 +48,12 @@ impl Retry {
         call: impl Fn() -> F,
     ) -> Result<T> {
         let retries = self.retries.saturating_mul(2);
-        self.repeat(call, Self { retries, ..self }).await
+        self.retry_with_policies(call, Self { retries, ..self })
+            .await
     }
 
     /// Retries `call` under this policy, or under `throttled` after an error that asks for fewer requests, such as 429.
-    async fn repeat<T, F: Future<Output = Result<T>>>(
+    async fn retry_with_policies<T, F: Future<Output = Result<T>>>(
         self,
         call: impl Fn() -> F,
         throttled: Self,
@@ -116,7 +117,7 @@ impl Layer for Retry {
             open,
         };
         let pieces = stream::try_unfold(reading, |mut reading| async move {
-            Ok(reading.next().await?.map(|piece| (piece, reading)))
+            Ok(reading.next_piece().await?.map(|piece| (piece, reading)))
         });
         Ok(pieces.boxed())
     }
@@ -144,7 +145,7 @@ struct ResumableRead {
 }
 
 impl ResumableRead {
-    async fn next(&mut self) -> Result<Option<Bytes>> {
+    async fn next_piece(&mut self) -> Result<Option<Bytes>> {
         loop {
             let error = match self.pieces.try_next().await {
                 Ok(piece) => {

@@ -22,14 +22,16 @@ fn unavailable_fault() -> Fault {
     Fault::Fails(StoreError::unavailable("planned"))
 }
 
-fn data() -> Bytes {
+fn sample_data() -> Bytes {
     sample(6 * MIB, 0)
 }
 
-/// Returns a store that has [`data`] at [`URL`], and the handle for injecting faults into it.
+/// Returns a store that has [`sample_data`] at [`URL`], and the handle for injecting faults into it.
 async fn faulty_store() -> (Arc<dyn Store>, Arc<Faults>) {
     let driver = FileStore::with_disk(Config::new("/images"), Arc::new(SimDisk::new()));
-    put(&driver, "image", None, &data(), MIB).await.unwrap();
+    put(&driver, "image", None, &sample_data(), MIB)
+        .await
+        .unwrap();
     let faults = Arc::new(Faults::default());
     (around(Arc::new(driver), Arc::clone(&faults)), faults)
 }
@@ -44,17 +46,17 @@ fn is_unavailable<T>(ended: Result<T>) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_guarded_store_gets_over_a_hang_with_its_one_turn() {
+async fn timed_out_call_frees_permit_for_retry() {
     let (store, faults) = faulty_store().await;
     let store = guarded(store, Limit::new(1), Deadline(SECOND), Retry::default());
     faults.plan(Operation::Get, [Fault::Hangs]);
     faults.plan(Operation::Read, [Fault::Passes, Fault::Hangs]);
-    assert!(collect(&*store, URL, 0..SIZE).await.unwrap() == data());
+    assert!(collect(&*store, URL, 0..SIZE).await.unwrap() == sample_data());
     assert_eq!(faults.remaining(), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_is_made_again_as_often_as_configured_after_ever_longer_pauses() {
+async fn retries_follow_configured_backoff() {
     let retries = 4;
     let pause = SECOND;
     let (store, faults) = layered_store(Retry { retries, pause }).await;
@@ -67,7 +69,7 @@ async fn a_call_is_made_again_as_often_as_configured_after_ever_longer_pauses() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn neither_an_answer_nor_a_write_is_tried_again() {
+async fn only_retryable_failures_are_retried() {
     let (store, faults) = layered_store(Retry::default()).await;
     for error in [
         StoreError::NotFound,
@@ -83,12 +85,12 @@ async fn neither_an_answer_nor_a_write_is_tried_again() {
     // A write is not retried, since that would append its bytes twice.
     faults.plan(Operation::Write, [Fault::LosesResponse]);
     assert!(is_unavailable(
-        put(&*store, "other", None, &data(), MIB).await
+        put(&*store, "other", None, &sample_data(), MIB).await
     ));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_range_goes_on_at_the_byte_as_long_as_it_gets_ahead() {
+async fn interrupted_read_resumes_while_progressing() {
     let retries = 2;
     let pause = SECOND;
     let (store, faults) = layered_store(Retry { retries, pause }).await;
@@ -97,7 +99,7 @@ async fn a_range_goes_on_at_the_byte_as_long_as_it_gets_ahead() {
         faults.plan(Operation::Get, [unavailable_fault(), Fault::Passes]);
     }
     let got = collect(&*store, URL, 7..SIZE - 3).await.unwrap();
-    assert!(got == data()[7..6 * MIB - 3]);
+    assert!(got == sample_data()[7..6 * MIB - 3]);
     assert_eq!(faults.remaining(), 0);
 
     faults.plan(
@@ -113,7 +115,7 @@ async fn a_range_goes_on_at_the_byte_as_long_as_it_gets_ahead() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_call_hangs_for_ever_and_a_slow_reader_is_no_silent_store() {
+async fn deadline_counts_only_waiting_for_store() {
     use Operation::{Delete, Get, List, Put, Read, Stat, Write};
     let (store, faults) = layered_store(Deadline(SECOND)).await;
     for operation in [Stat, Get, Read, Put, Write, Delete, List] {
@@ -121,7 +123,7 @@ async fn no_call_hangs_for_ever_and_a_slow_reader_is_no_silent_store() {
         assert!(match operation {
             Stat => is_unavailable(store.stat(URL).await),
             Get | Read => is_unavailable(collect(&*store, URL, 0..1).await),
-            Put | Write => is_unavailable(put(&*store, "other", None, &data(), MIB).await),
+            Put | Write => is_unavailable(put(&*store, "other", None, &sample_data(), MIB).await),
             Delete => is_unavailable(store.delete(URL).await),
             List => is_unavailable(store.list().await),
         });
@@ -133,7 +135,7 @@ async fn no_call_hangs_for_ever_and_a_slow_reader_is_no_silent_store() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_range_keeps_its_turn_until_it_is_dropped_and_a_write_needs_none() {
+async fn read_stream_holds_permit_until_dropped() {
     let (store, _) = layered_store(Limit::new(2)).await;
     let write = store.put("other", None).await.unwrap();
     let first = store.get(URL, 0..SIZE).await.unwrap();
@@ -145,7 +147,7 @@ async fn a_range_keeps_its_turn_until_it_is_dropped_and_a_write_needs_none() {
 }
 
 #[tokio::test]
-async fn calls_failures_and_bytes_are_counted_by_operation() {
+async fn meter_counts_each_operation_separately() {
     let (store, faults) = faulty_store().await;
     let meter = Arc::new(Meter::default());
     let store = around(store, Arc::clone(&meter));

@@ -67,7 +67,7 @@ impl Client {
         self.fsid.get().map(String::as_str)
     }
 
-    pub(super) async fn session(self: &Arc<Self>) -> Result<Arc<Session>> {
+    pub(super) async fn get_or_connect(self: &Arc<Self>) -> Result<Arc<Session>> {
         let connected = {
             let mut connected = self.connected.lock();
             match connected.get() {
@@ -142,7 +142,7 @@ impl Client {
 
 impl Session {
     /// Runs blocking work on a thread. Once started, the work runs to completion even if the caller is cancelled.
-    pub(super) async fn run<T: Send + 'static>(
+    pub(super) async fn run_blocking<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Arc<Pool>) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
@@ -152,7 +152,10 @@ impl Session {
     }
 
     /// Awaits an asynchronous librbd call, with the store's timeout.
-    pub(super) async fn wait<T>(&self, call: impl Future<Output = io::Result<T>>) -> Result<T> {
+    pub(super) async fn await_with_timeout<T>(
+        &self,
+        call: impl Future<Output = io::Result<T>>,
+    ) -> Result<T> {
         let result = tokio::time::timeout(self.timeout, call).await;
         let result = result.unwrap_or_else(|_| Err(Errno::TIMEDOUT.into()));
         result.map_err(|error| self.classify_error(&error))

@@ -1,7 +1,7 @@
 //! Configuration of the `rbd` driver.
 
 use crate::{
-    key::is_name,
+    key::is_valid_name,
     remote::{Problem, problems},
 };
 
@@ -26,9 +26,9 @@ impl Config {
     pub fn problems(&self) -> Vec<Problem> {
         let name = "must be a valid name";
         problems([
-            (!is_name(&self.pool), ("pool", name)),
+            (!is_valid_name(&self.pool), ("pool", name)),
             (
-                !self.data_pool.is_empty() && !is_name(&self.data_pool),
+                !self.data_pool.is_empty() && !is_valid_name(&self.data_pool),
                 ("data_pool", name),
             ),
             (

@@ -139,10 +139,10 @@ fn skip_destructors() {
             safe fn on_exit(handler: extern "C" fn(c_int, *mut c_void), _: *mut c_void) -> c_int;
             safe fn _exit(status: c_int) -> !;
         }
-        extern "C" fn end(status: c_int, _: *mut c_void) {
+        extern "C" fn exit_immediately(status: c_int, _: *mut c_void) {
             _exit(status)
         }
-        on_exit(end, ptr::null_mut());
+        on_exit(exit_immediately, ptr::null_mut());
     }
 }
 
@@ -245,7 +245,7 @@ impl Pool {
 
     /// Creates an empty image that supports cloning, with objects of 2^`order` bytes. The objects are stored in
     /// `data_pool` unless that is empty.
-    pub(super) fn create(&self, name: &str, order: u32, data_pool: &str) -> io::Result<()> {
+    pub(super) fn create_image(&self, name: &str, order: u32, data_pool: &str) -> io::Result<()> {
         let ceph = self.ceph;
         let name = CString::new(name)?;
         let data_pool = CString::new(data_pool)?;
@@ -286,7 +286,7 @@ impl Pool {
     }
 
     /// Returns the names of all images, including partially removed ones.
-    pub(super) fn names(&self) -> io::Result<Vec<String>> {
+    pub(super) fn list_image_names(&self) -> io::Result<Vec<String>> {
         let mut needed = 64 << 10;
         loop {
             let mut buffer = vec![0; needed];
@@ -434,7 +434,7 @@ impl Image {
         Ok(exists)
     }
 
-    pub(super) fn snapshot(&self, operation: SnapshotOp, name: &str) -> io::Result<()> {
+    pub(super) fn apply_snapshot_op(&self, operation: SnapshotOp, name: &str) -> io::Result<()> {
         let name = CString::new(name)?;
         let call = match operation {
             SnapshotOp::Create => self.ceph.rbd_snap_create,

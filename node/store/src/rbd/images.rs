@@ -46,8 +46,8 @@ pub(super) fn find_attempt(
     let Some(image) = ignore_missing(pool.open_read_only(key, None))? else {
         let key = key.to_owned();
         let id = String::new();
-        let remains =
-            ignore_missing(pool.require_name(&key))?.is_some() || pool.names()?.contains(&key);
+        let remains = ignore_missing(pool.require_name(&key))?.is_some()
+            || pool.list_image_names()?.contains(&key);
         return Ok(remains.then_some(Attempt { key, id }));
     };
     if image.has_snapshot(SNAPSHOT)? {
@@ -110,11 +110,11 @@ pub(super) fn remove(
             return Err(Errno::BUSY.into());
         }
         check_wanted()?;
-        let unprotected = image.snapshot(SnapshotOp::Unprotect, snapshot);
+        let unprotected = image.apply_snapshot_op(SnapshotOp::Unprotect, snapshot);
         // These errors mean that the snapshot is not protected or does not support protection.
         ignore_errors(&[Errno::INVAL, Errno::NOSYS], unprotected)?;
         check_wanted()?;
-        image.snapshot(SnapshotOp::Remove, snapshot)?;
+        image.apply_snapshot_op(SnapshotOp::Remove, snapshot)?;
     }
     check_wanted()?;
     // Even if this call stalls, it cannot remove a newer image of the same name: Ceph refuses to remove an image that

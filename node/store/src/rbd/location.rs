@@ -4,7 +4,7 @@
 use super::Config;
 use crate::{
     Result, StoreError,
-    key::{decode, encode},
+    key::{decode_name, encode_name},
 };
 
 /// Name of the snapshot that holds an image's data.
@@ -29,7 +29,7 @@ impl Location {
 
     pub(super) fn parse(config: &Config, url: &str) -> Result<Self> {
         let parts = url.strip_prefix("rbd://").unwrap_or_default().split('/');
-        let parts: Option<Vec<_>> = parts.map(decode).collect();
+        let parts: Option<Vec<_>> = parts.map(decode_name).collect();
         match parts.as_deref() {
             Some([image]) => Ok(Self::from_key(None, image)),
             Some([fsid, pool, image, snapshot]) if *pool == config.pool => Ok(Self {
@@ -41,10 +41,14 @@ impl Location {
     }
 
     pub(super) fn url(&self, config: &Config) -> String {
-        let (pool, image) = (encode(&config.pool), encode(&self.image));
+        let (pool, image) = (encode_name(&config.pool), encode_name(&self.image));
         match &self.fsid_and_snapshot {
             Some((fsid, snapshot)) => {
-                format!("rbd://{}/{pool}/{image}/{}", encode(fsid), encode(snapshot))
+                format!(
+                    "rbd://{}/{pool}/{image}/{}",
+                    encode_name(fsid),
+                    encode_name(snapshot)
+                )
             }
             None => format!("rbd://{image}"),
         }

@@ -34,7 +34,7 @@ use self::{
 use crate::{
     Attempt, Capabilities, Listed, Located, Pieces, Result, Stat, Store, StoreError, Write,
     errors::NotFoundExt as _,
-    key::{self, is_key},
+    key::{self, is_valid_key},
     remote::{Settings, mark},
 };
 
@@ -63,9 +63,9 @@ impl RbdStore {
     }
 
     /// Parses a location, connects, and checks that the location names the connected cluster.
-    async fn resolve(&self, url: &str) -> Result<(Arc<Session>, Location)> {
+    async fn resolve_location(&self, url: &str) -> Result<(Arc<Session>, Location)> {
         let location = Location::parse(&self.0.config, url)?;
-        let session = self.0.session().await?;
+        let session = self.0.get_or_connect().await?;
         if location.is_in_cluster(&session.fsid) {
             Ok((session, location))
         } else {
@@ -75,8 +75,8 @@ impl RbdStore {
 
     /// Returns true if the location's snapshot exists and passes `test`.
     async fn test_snapshot(&self, url: &str, test: fn(&Image) -> io::Result<bool>) -> Result<bool> {
-        let (session, location) = self.resolve(url).await?;
-        let query = session.run(move |pool| {
+        let (session, location) = self.resolve_location(url).await?;
+        let query = session.run_blocking(move |pool| {
             test(&pool.open_read_only(&location.image, location.snapshot().or(Some(SNAPSHOT)))?)
         });
         Ok(query.await.optional()?.unwrap_or(false))
@@ -86,9 +86,14 @@ impl RbdStore {
         Ok(Location::from_key(self.0.fsid(), key::validate_key(key)?).url(&self.0.config))
     }
 
-    async fn keys(&self) -> Result<Vec<String>> {
-        let mut names = self.0.session().await?.run(|pool| pool.names()).await?;
-        names.retain(|name| is_key(name));
+    async fn list_keys(&self) -> Result<Vec<String>> {
+        let mut names = self
+            .0
+            .get_or_connect()
+            .await?
+            .run_blocking(|pool| pool.list_image_names())
+            .await?;
+        names.retain(|name| is_valid_key(name));
         Ok(names)
     }
 
@@ -148,9 +153,9 @@ impl Store for RbdStore {
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {
-        let (session, location) = self.resolve(url).await?;
+        let (session, location) = self.resolve_location(url).await?;
         let owner = self.0.settings.owner.clone();
-        let stat = session.run(move |pool| {
+        let stat = session.run_blocking(move |pool| {
             let image = pool.open_read_only(&location.image, location.snapshot())?;
             let size = image.size()?;
             let mark = images::read_mark(&image)?;
@@ -174,11 +179,11 @@ impl Store for RbdStore {
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
-        let (session, location) = self.resolve(url).await?;
+        let (session, location) = self.resolve_location(url).await?;
         // This guard is dropped with the future, which tells the blocking thread that the caller has given up.
         let caller = Arc::new(());
         let waiting = Arc::downgrade(&caller);
-        let removed = session.run(move |pool| {
+        let removed = session.run_blocking(move |pool| {
             let snapshot = location.snapshot().unwrap_or(SNAPSHOT);
             images::remove(pool, &location.image, snapshot, &|| {
                 waiting.strong_count() > 0
@@ -191,7 +196,7 @@ impl Store for RbdStore {
 
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
         let store = self.clone();
-        let keys = stream::iter(self.keys().await?).map(Ok);
+        let keys = stream::iter(self.list_keys().await?).map(Ok);
         let entries = keys.try_filter_map(move |key| store.clone().listing_entry(key));
         Ok(entries.boxed())
     }
@@ -199,13 +204,13 @@ impl Store for RbdStore {
     async fn attempts(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
         let keys = match key {
             Some(key) => vec![key::validate_key(key)?.to_owned()],
-            None => self.keys().await?,
+            None => self.list_keys().await?,
         };
-        let session = self.0.session().await?;
+        let session = self.0.get_or_connect().await?;
         let mut attempts = Vec::new();
         for key in keys {
             let owner = self.0.settings.owner.clone();
-            let found = session.run(move |pool| images::find_attempt(pool, &owner, &key));
+            let found = session.run_blocking(move |pool| images::find_attempt(pool, &owner, &key));
             attempts.extend(found.await?);
         }
         Ok(attempts)
@@ -214,8 +219,8 @@ impl Store for RbdStore {
     async fn discard(&self, attempt: &Attempt) -> Result<()> {
         let attempt = attempt.clone();
         let owner = self.0.settings.owner.clone();
-        let session = self.0.session().await?;
-        let removed = session.run(move |pool| {
+        let session = self.0.get_or_connect().await?;
+        let removed = session.run_blocking(move |pool| {
             let found = images::find_attempt(pool, &owner, &attempt.key)?;
             match found {
                 // Ceph refuses the removal if the image is being written or has gained its snapshot in the meantime.

@@ -30,10 +30,10 @@ impl RbdStore {
         range: Range<u64>,
         id: Option<&str>,
     ) -> Result<Pieces> {
-        let (session, location) = self.resolve(url).await?;
+        let (session, location) = self.resolve_location(url).await?;
         let open = || {
             let location = location.clone();
-            session.run(move |pool| {
+            session.run_blocking(move |pool| {
                 let image = pool.open_read_only(&location.image, location.snapshot())?;
                 let size = image.size()?;
                 let id = image.id()?;
@@ -61,7 +61,7 @@ impl RbdStore {
             let session = Arc::clone(&session);
             let read = reader.image.read(offset, len);
             async move {
-                match session.wait(read).await? {
+                match session.await_with_timeout(read).await? {
                     piece if piece.len() == len => Ok(piece),
                     piece => Err(StoreError::too_short(offset + piece.len() as u64, end)),
                 }

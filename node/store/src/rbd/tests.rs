@@ -7,7 +7,7 @@ fn locate(url: &str) -> Option<Located> {
 }
 
 #[test]
-fn a_location_has_one_spelling_in_either_form() {
+fn location_urls_are_normalized() {
     for (told, kept, image) in [
         ("rbd://id", "rbd://id", "id"),
         ("rbd://f/%69mages/%69d/s", "rbd://f/images/id/s", "id"),
@@ -19,7 +19,7 @@ fn a_location_has_one_spelling_in_either_form() {
 }
 
 #[test]
-fn no_location_leads_out_of_the_pool() {
+fn location_outside_pool_is_rejected() {
     for url in [
         "id",
         "rbd://",
@@ -40,7 +40,7 @@ fn no_location_leads_out_of_the_pool() {
 }
 
 #[test]
-fn each_problem_of_a_configuration_names_its_key() {
+fn config_errors_name_their_key() {
     assert_eq!(Config::default().problems(), []);
     let wrong = Config {
         pool: String::new(),

@@ -48,11 +48,11 @@ pub(super) struct RbdWrite {
 
 impl RbdWrite {
     pub(super) async fn begin(client: Arc<Client>, key: String, size: Option<u64>) -> Result<Self> {
-        let session = client.session().await?;
+        let session = client.get_or_connect().await?;
         // Build the writer in the same blocking call as the image, so that its `Drop` removes the image even if the
         // caller was cancelled.
         let runner = Arc::clone(&session);
-        let begun = runner.run(move |pool| {
+        let begun = runner.run_blocking(move |pool| {
             let (image, id) = create_image(&client, pool, &key)?;
             Ok(Self {
                 buffers: Buffers::new(client.settings.parallel_parts + 1, PIECE_BYTES),
@@ -77,7 +77,7 @@ impl RbdWrite {
             .ok_or_else(|| StoreError::unavailable("the upload has already ended"))
     }
 
-    async fn send(&mut self, piece: Bytes) -> Result<()> {
+    async fn write_piece(&mut self, piece: Bytes) -> Result<()> {
         let offset = self.offset;
         let end = self.offset + piece.len() as u64;
         if end > self.image_size {
@@ -107,7 +107,7 @@ impl RbdWrite {
         while self.writing.len() > limit
             && let Some(oldest) = self.writing.pop_front()
         {
-            self.session.wait(oldest).await?;
+            self.session.await_with_timeout(oldest).await?;
         }
         Ok(())
     }
@@ -116,7 +116,9 @@ impl RbdWrite {
         self.wait_for_writes(0).await?;
         if size != self.image_size {
             let image = self.image()?;
-            self.session.run(move |_| image.resize(size)).await?;
+            self.session
+                .run_blocking(move |_| image.resize(size))
+                .await?;
             self.image_size = size;
         }
         Ok(())
@@ -125,16 +127,16 @@ impl RbdWrite {
     async fn commit(&mut self) -> Result<u64> {
         let size = self.count.finish()?;
         if let Some(rest) = self.filling.take() {
-            self.send(rest.freeze()).await?;
+            self.write_piece(rest.freeze()).await?;
         }
         self.resize(size).await?;
         let image = self.image()?;
         let seal = move |_: &_| {
             image.flush()?;
-            image.snapshot(SnapshotOp::Create, SNAPSHOT)?;
-            image.snapshot(SnapshotOp::Protect, SNAPSHOT)
+            image.apply_snapshot_op(SnapshotOp::Create, SNAPSHOT)?;
+            image.apply_snapshot_op(SnapshotOp::Protect, SNAPSHOT)
         };
-        self.session.run(seal).await?;
+        self.session.run_blocking(seal).await?;
         self.close().await?;
         Ok(size)
     }
@@ -149,19 +151,19 @@ impl RbdWrite {
             }
             Ok(())
         };
-        async move { session.run(close).await }
+        async move { session.run_blocking(close).await }
     }
 
-    fn undo(&mut self) -> impl Future<Output = Result<()>> + use<> {
+    fn remove_partial_image(&mut self) -> impl Future<Output = Result<()>> + use<> {
         let close = self.close();
         let client = Arc::clone(&self.client);
         let attempt = self.attempt.clone();
         async move {
             close.await?;
             // Get the current connection, since the upload's own may be what failed.
-            let session = client.session().await?;
+            let session = client.get_or_connect().await?;
             session
-                .run(move |pool| images::remove_own_image(pool, &attempt))
+                .run_blocking(move |pool| images::remove_own_image(pool, &attempt))
                 .await
         }
     }
@@ -172,7 +174,7 @@ impl RbdWrite {
 fn create_image(client: &Client, pool: &Arc<Pool>, key: &str) -> io::Result<(Image, String)> {
     let order = client.settings.part_size.max(1).ilog2();
     pool.ensure_trash()?;
-    pool.create(key, order, &client.config.data_pool)?;
+    pool.create_image(key, order, &client.config.data_pool)?;
     let marked = pool.open_writable(key).and_then(|image| {
         image.set_metadata(MARK_KEY, &mark::new(&client.settings.owner, key))?;
         let id = image.id()?;
@@ -193,7 +195,7 @@ impl Write for RbdWrite {
             };
             buffer.fill(&mut data);
             if buffer.is_full() {
-                self.send(buffer.freeze()).await?
+                self.write_piece(buffer.freeze()).await?
             } else {
                 self.filling = Some(buffer);
             }
@@ -204,7 +206,7 @@ impl Write for RbdWrite {
     async fn finish(mut self: Box<Self>) -> Result<Stored> {
         let committed = self.commit().await;
         if committed.is_err() {
-            log_cleanup_failure(self.undo().await);
+            log_cleanup_failure(self.remove_partial_image().await);
         }
         let url = Location::from_key(Some(&self.session.fsid), &self.attempt.key)
             .url(&self.client.config);
@@ -213,14 +215,14 @@ impl Write for RbdWrite {
     }
 
     async fn abort(mut self: Box<Self>) -> Result<()> {
-        self.undo().await
+        self.remove_partial_image().await
     }
 }
 
 impl Drop for RbdWrite {
     fn drop(&mut self) {
         if self.image.is_some() {
-            spawn_cleanup(self.undo());
+            spawn_cleanup(self.remove_partial_image());
         }
     }
 }

@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use super::Settings;
-use crate::{Result, StoreError, errors::STATUS_PREFIX, key::encode};
+use crate::{Result, StoreError, errors::STATUS_PREFIX, key::encode_name};
 
 /// Maximum size in bytes of a response body that is not image data. A page of 10,000 names fits several times over.
 const MAX_DOCUMENT_BYTES: usize = 16 << 20;
@@ -44,7 +44,9 @@ pub(crate) struct Request {
 impl Request {
     /// Creates a request whose path consists of `names`, each percent-encoded.
     pub(crate) fn new<'a>(method: Method, names: impl IntoIterator<Item = &'a str>) -> Self {
-        let names = names.into_iter().map(|name| format!("/{}", encode(name)));
+        let names = names
+            .into_iter()
+            .map(|name| format!("/{}", encode_name(name)));
         Self {
             method,
             target: names.collect(),
@@ -60,7 +62,7 @@ impl Request {
 
     pub(crate) fn query(mut self, name: &str, value: &str) -> Self {
         let separator = if self.target.contains('?') { '&' } else { '?' };
-        self.target += &format!("{separator}{name}={}", encode(value));
+        self.target += &format!("{separator}{name}={}", encode_name(value));
         self
     }
 

@@ -15,6 +15,6 @@ pub(crate) fn is_own_mark(mark: Option<&str>, owner: &str, key: &str) -> bool {
 }
 
 /// Returns the mark's unique suffix of 16 hexadecimal digits.
-pub(crate) fn nonce_of(mark: &str) -> &str {
+pub(crate) fn extract_nonce(mark: &str) -> &str {
     mark.rsplit('/').next().unwrap_or(mark)
 }

@@ -84,7 +84,7 @@ impl ObjectHead {
     }
 
     /// Converts the metadata of the object `name` to a `Stat`. The object is foreign unless `owner` uploaded it.
-    pub(crate) fn stat(self, owner: &str, name: &str) -> Stat {
+    pub(crate) fn into_stat(self, owner: &str, name: &str) -> Stat {
         Stat {
             size: self.size,
             foreign: !mark::is_own_mark(self.mark.as_deref(), owner, name),
@@ -189,7 +189,7 @@ struct Target<S> {
 }
 
 impl<S: UploadProtocol> Target<S> {
-    async fn part(&self, blocks: Vec<BytesMut>) -> Result<Part> {
+    async fn prepare_part(&self, blocks: Vec<BytesMut>) -> Result<Part> {
         let checksums = self.uploads.settings.checksums;
         let part = spawn_blocking(move || {
             let blocks: Vec<_> = blocks.into_iter().map(BytesMut::freeze).collect();
@@ -216,7 +216,7 @@ impl<S: UploadProtocol> Target<S> {
         self.uploads.settings.retry.run_for_upload(attempt).await
     }
 
-    async fn begin(&self) -> Result<Attempt> {
+    async fn start_multipart(&self) -> Result<Attempt> {
         let begin = || async {
             let begun = self.server.begin_multipart(&self.key, &self.mark).await;
             if let Err(StoreError::Unavailable(_)) = begun {
@@ -286,7 +286,7 @@ impl<S: UploadProtocol> PartWrite<S> {
         let target = Arc::clone(&self.target);
         let attempt = match &self.attempt {
             Some(attempt) => attempt.clone(),
-            None => self.attempt.insert(target.begin().await?).clone(),
+            None => self.attempt.insert(target.start_multipart().await?).clone(),
         };
         let blocks = mem::take(&mut self.filling);
         let size = mem::take(&mut self.filled);
@@ -302,7 +302,7 @@ impl<S: UploadProtocol> PartWrite<S> {
         };
         self.sending.spawn(glimpse_trace::propagate(async move {
             let _memory = memory;
-            let part = target.part(blocks).await?;
+            let part = target.prepare_part(blocks).await?;
             let put = || target.server.put_part(&attempt, number, &part);
             let response = target.send_with_retry(put).await?;
             let etag = http_client::required_etag(&response)?;
@@ -333,7 +333,7 @@ impl<S: UploadProtocol> PartWrite<S> {
             target.commit(size, complete).await?;
             self.attempt = None;
         } else {
-            let part = target.part(mem::take(&mut self.filling)).await?;
+            let part = target.prepare_part(mem::take(&mut self.filling)).await?;
             let put = || server.put_whole(key, mark, &part);
             target.commit(size, put).await?;
         }
@@ -341,7 +341,7 @@ impl<S: UploadProtocol> PartWrite<S> {
     }
 
     /// Removes the parts that were uploaded.
-    fn undo(&mut self) -> impl Future<Output = Result<()>> + use<S> {
+    fn discard_parts(&mut self) -> impl Future<Output = Result<()>> + use<S> {
         let attempt = self.attempt.take();
         let mut sending = mem::take(&mut self.sending);
         let target = Arc::clone(&self.target);
@@ -384,21 +384,21 @@ impl<S: UploadProtocol> Write for PartWrite<S> {
         let committed = self.commit().await;
         if committed.is_err() {
             log_cleanup_failure(self.target.remove_own_object().await);
-            log_cleanup_failure(self.undo().await);
+            log_cleanup_failure(self.discard_parts().await);
         }
         let url = self.target.url.clone();
         committed.map(|size| Stored { url, size })
     }
 
     async fn abort(mut self: Box<Self>) -> Result<()> {
-        self.undo().await
+        self.discard_parts().await
     }
 }
 
 impl<S: UploadProtocol> Drop for PartWrite<S> {
     fn drop(&mut self) {
         if self.attempt.is_some() {
-            spawn_cleanup(self.undo());
+            spawn_cleanup(self.discard_parts());
         }
     }
 }
@@ -409,7 +409,7 @@ mod tests {
     use crate::swift::SwiftStore;
 
     #[test]
-    fn swift_objects_stay_below_the_limits_for_listing_and_deleting() {
+    fn swift_segment_count_stays_within_limits() {
         let min_size: u64 = 16 << 20;
         for size in [9_900, 9_990, 10_000, 300_000].map(|parts: u64| parts * min_size) {
             let mut bytes = 0;
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_object_of_s3_fits_into_its_parts() {
+    fn largest_s3_object_fits_part_limit() {
         let min_size = 5 << 20;
         let largest = 5 << 40;
         let mut bytes = 0;
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_have_one_size_while_they_suffice() {
+    fn part_size_grows_only_when_needed() {
         let min_size = 16 << 20;
         let is_equal = |declared, parts: u64| {
             part_size(min_size, MAX_PARTS, declared, parts * min_size) == min_size

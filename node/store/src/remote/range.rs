@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_very_range_that_was_asked_for_is_taken() {
+    fn response_must_match_requested_range() {
         for (status, reported, length, wanted, verdict) in [
             (206, Some("bytes 5-9/20"), Some(5), 5..10, "taken"),
             (206, Some("bytes 5-9/20"), None, 5..10, "taken"),

@@ -116,24 +116,24 @@ struct RingHasher;
 
 impl CryptoProvider for RingHasher {
     fn sha1(&self, input: &[u8]) -> Result<[u8; 20], Error> {
-        array(digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, input))
+        hash_to_array(digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, input))
     }
 
     fn sha256(&self, input: &[u8]) -> Result<[u8; 32], Error> {
-        array(digest::digest(&digest::SHA256, input))
+        hash_to_array(digest::digest(&digest::SHA256, input))
     }
 
     fn hmac_sha1(&self, key: &[u8], input: &[u8]) -> Result<[u8; 20], Error> {
         let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, key);
-        array(hmac::sign(&key, input))
+        hash_to_array(hmac::sign(&key, input))
     }
 
     fn hmac_sha256(&self, key: &[u8], input: &[u8]) -> Result<[u8; 32], Error> {
-        array(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), input))
+        hash_to_array(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), input))
     }
 }
 
-fn array<const N: usize>(hash: impl AsRef<[u8]>) -> Result<[u8; N], Error> {
+fn hash_to_array<const N: usize>(hash: impl AsRef<[u8]>) -> Result<[u8; N], Error> {
     let array = hash.as_ref().try_into();
     array.map_err(|_| Error::unexpected("the hash has an unexpected length"))
 }

@@ -8,7 +8,7 @@ use super::{S3Store, location};
 use crate::{
     Attempt, Listed, Result,
     errors::NotFoundExt as _,
-    key::is_key,
+    key::is_valid_key,
     remote::{http_client::Request, pages::Page},
 };
 
@@ -38,11 +38,11 @@ pub(super) struct Upload {
 }
 
 impl S3Store {
-    pub(super) async fn objects_after(self, marker: String) -> Result<Page<Listed, String>> {
+    pub(super) async fn list_objects_page(self, marker: String) -> Result<Page<Listed, String>> {
         let request = Request::new(Method::GET, []).query_if_nonempty("marker", &marker);
         let mut page = self.fetch_page(request).await?;
         let last = page.contents.last().map_or(marker, |last| last.key.clone());
-        page.contents.retain(|object| is_key(&object.key));
+        page.contents.retain(|object| is_valid_key(&object.key));
         let listed = page.contents.into_iter().map(|Object { key, size }| {
             let url = location::url(&self.config, &key);
             Listed { key, url, size }
@@ -50,7 +50,7 @@ impl S3Store {
         Ok((listed.collect(), page.is_truncated.then_some(last)))
     }
 
-    pub(super) async fn attempts_after(
+    pub(super) async fn list_unfinished_uploads_page(
         self,
         key: Option<String>,
         marker: Upload,
@@ -63,7 +63,7 @@ impl S3Store {
         let page = self.fetch_page(request).await?;
         let last = page.upload.last().cloned().unwrap_or(marker);
         let is_wanted =
-            |found: &Upload| is_key(&found.key) && key.iter().all(|key| *key == found.key);
+            |found: &Upload| is_valid_key(&found.key) && key.iter().all(|key| *key == found.key);
         let wanted = page.upload.into_iter().filter(is_wanted);
         let attempts = wanted.map(|Upload { key, upload_id: id }| Attempt { key, id });
         Ok((attempts.collect(), page.is_truncated.then_some(last)))

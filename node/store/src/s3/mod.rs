@@ -117,7 +117,7 @@ impl Store for S3Store {
     async fn stat(&self, url: &str) -> Result<Stat> {
         let name = location::object_name(&self.config, url)?;
         let head = self.head(name).await?;
-        Ok(head.stat(&self.uploads.settings.owner, name))
+        Ok(head.into_stat(&self.uploads.settings.owner, name))
     }
 
     async fn find_place(&self) -> Result<()> {
@@ -137,14 +137,18 @@ impl Store for S3Store {
 
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
         let store = self.clone();
-        let page = move |marker| store.clone().objects_after(marker);
+        let page = move |marker| store.clone().list_objects_page(marker);
         Ok(pages::stream_pages(self.uploads.settings.retry, page))
     }
 
     async fn attempts(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
         let store = self.clone();
         let key = key.map(str::to_owned);
-        let page = move |marker| store.clone().attempts_after(key.clone(), marker);
+        let page = move |marker| {
+            store
+                .clone()
+                .list_unfinished_uploads_page(key.clone(), marker)
+        };
         pages::stream_pages(self.uploads.settings.retry, page)
             .try_collect()
             .await

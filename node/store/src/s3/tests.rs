@@ -12,7 +12,7 @@ fn config() -> Config {
 }
 
 #[test]
-fn a_location_is_kept_without_its_credentials() {
+fn credentials_are_stripped_from_locations() {
     let store = S3Store::open(config(), Settings::default()).unwrap();
     let clean = "s3+https://s3.example:8443/images/id";
     assert_eq!(store.urls("id").unwrap(), [clean]);
@@ -28,7 +28,7 @@ fn a_location_is_kept_without_its_credentials() {
 }
 
 #[test]
-fn every_server_but_aws_is_read_in_long_ranges() {
+fn only_aws_uses_short_ranges() {
     for (endpoint, expected) in [
         ("http://s3.example:8443/", true),
         ("https://s3.eu-west-1.amazonaws.com/", false),
@@ -43,7 +43,7 @@ fn every_server_but_aws_is_read_in_long_ranges() {
 }
 
 #[test]
-fn no_location_leads_out_of_the_bucket() {
+fn location_outside_bucket_is_rejected() {
     for url in [
         "https://s3.example:8443/images/id",
         "s3://s3.example/images/id",
@@ -65,7 +65,7 @@ fn no_location_leads_out_of_the_bucket() {
 }
 
 #[test]
-fn the_bucket_is_named_in_the_host_where_that_is_asked_for_or_fits() {
+fn addressing_style_determines_bucket_url() {
     use Addressing::{Auto, Path, Virtual};
     for (addressing, host, bucket, base) in [
         (Auto, "s3.amazonaws.com/", "b", "b.s3.amazonaws.com"),
@@ -88,7 +88,7 @@ fn the_bucket_is_named_in_the_host_where_that_is_asked_for_or_fits() {
 }
 
 #[test]
-fn only_an_endpoint_of_aws_changes_with_the_region() {
+fn only_aws_endpoints_change_with_region() {
     let regional = "images.s3.eu-west-1.amazonaws.com";
     for (host, base) in [
         ("s3.amazonaws.com/", regional),
@@ -120,7 +120,7 @@ fn only_an_endpoint_of_aws_changes_with_the_region() {
 }
 
 #[test]
-fn each_problem_of_a_configuration_names_its_key() {
+fn config_errors_name_their_key() {
     let named = |change: fn(&mut Config)| {
         let mut config = config();
         change(&mut config);

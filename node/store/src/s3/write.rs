@@ -31,7 +31,7 @@ pub(super) fn multipart_request(method: Method, attempt: &Attempt) -> Request {
 impl S3Store {
     /// Sends a request that creates an object. It never overwrites an existing object, if the server supports
     /// conditional writes.
-    async fn create(&self, request: Request) -> Result<()> {
+    async fn create_object_if_absent(&self, request: Request) -> Result<()> {
         let conditional = request.clone().header("if-none-match", "*");
         let response = match self.client.send(&conditional).await {
             Err(StoreError::Unsupported(_)) => self.client.send(&request).await,
@@ -85,7 +85,8 @@ impl UploadProtocol for S3Store {
 
     async fn put_whole(&self, key: &str, mark: &str, part: &Part) -> Result<()> {
         let request = Request::new(Method::PUT, [key]).header(MARK_HEADER, mark);
-        self.create(part.attach_to(request, CHECKSUM_HEADER)).await
+        self.create_object_if_absent(part.attach_to(request, CHECKSUM_HEADER))
+            .await
     }
 
     async fn begin_multipart(&self, key: &str, mark: &str) -> Result<Attempt> {
@@ -123,6 +124,6 @@ impl UploadProtocol for S3Store {
             .header("content-type", "application/xml")
             .body(vec![body.into()])
             .with_timeout_for_parts(parts.len());
-        self.create(request).await
+        self.create_object_if_absent(request).await
     }
 }

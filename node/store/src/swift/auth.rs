@@ -79,7 +79,7 @@ impl Authenticator<'_> {
         let lifetime = lifetime.map(Duration::from_secs);
         Ok(Login {
             project: project.to_owned(),
-            ..self.login(header("x-auth-token"), lifetime, header("x-storage-url"))?
+            ..self.build_login(header("x-auth-token"), lifetime, header("x-storage-url"))?
         })
     }
 
@@ -87,20 +87,22 @@ impl Authenticator<'_> {
         let (project, user) = self.config.user.split_once(':').unwrap_or_default();
         let credentials = json!({"username": user, "password": self.key});
         let auth = json!({"tenantName": project, "passwordCredentials": credentials});
-        let (_, body) = self.post(&["tokens"], &json!({"auth": auth})).await?;
+        let (_, body) = self
+            .post_auth_request(&["tokens"], &json!({"auth": auth}))
+            .await?;
         let (token, catalog) = (&body["access"]["token"], &body["access"]["serviceCatalog"]);
         let field = format!("{}URL", self.config.interface);
-        let endpoints = self.filter().endpoints(catalog);
+        let endpoints = self.endpoint_filter().endpoints(catalog);
         let accounts = endpoints.filter_map(|endpoint| endpoint[&field].as_str());
         let lifetime = token["expires"].as_str().and_then(time_until);
-        self.login(token["id"].as_str(), lifetime, accounts)
+        self.build_login(token["id"].as_str(), lifetime, accounts)
     }
 
     async fn login_v3(&self) -> Result<Login> {
         let config = self.config;
         let (project, user) = config.user.split_once(':').unwrap_or_default();
-        let user = in_domain(user, &config.user_domain_id, &config.user_domain_name);
-        let project = in_domain(
+        let user = domain_scoped_reference(user, &config.user_domain_id, &config.user_domain_name);
+        let project = domain_scoped_reference(
             project,
             &config.project_domain_id,
             &config.project_domain_name,
@@ -113,9 +115,11 @@ impl Authenticator<'_> {
             id => (Identity::Credential(id, &self.key), None),
         };
         let request = identity.request(self.trust.map(LoginScope::Trust).or(scope));
-        let (token, body) = self.post(&["auth", "tokens"], &request).await?;
+        let (token, body) = self
+            .post_auth_request(&["auth", "tokens"], &request)
+            .await?;
         let fields = TokenFields::new(&body);
-        let accounts = (self.filter().endpoints(fields.catalog))
+        let accounts = (self.endpoint_filter().endpoints(fields.catalog))
             .filter(|endpoint| endpoint["interface"] == config.interface)
             .filter_map(|endpoint| endpoint["url"].as_str());
         let lifetime = fields.expires_at.and_then(time_until);
@@ -125,12 +129,12 @@ impl Authenticator<'_> {
         Ok(Login {
             user: user.to_owned(),
             project: project.to_owned(),
-            ..self.login(token.as_deref(), lifetime, accounts)?
+            ..self.build_login(token.as_deref(), lifetime, accounts)?
         })
     }
 
     /// Returns the catalog filter for the configured service type and region.
-    fn filter(&self) -> EndpointFilter<'_> {
+    fn endpoint_filter(&self) -> EndpointFilter<'_> {
         EndpointFilter {
             service_type: &self.config.service_type,
             service_name: None,
@@ -138,7 +142,7 @@ impl Authenticator<'_> {
         }
     }
 
-    fn login<'a>(
+    fn build_login<'a>(
         &self,
         token: Option<&str>,
         lifetime: Option<Duration>,
@@ -172,7 +176,11 @@ impl Authenticator<'_> {
     }
 
     /// Posts an authentication request to Keystone. Returns the token from the response headers, and the response body.
-    async fn post(&self, path: &[&str], login: &Value) -> Result<(Option<String>, Value)> {
+    async fn post_auth_request(
+        &self,
+        path: &[&str],
+        login: &Value,
+    ) -> Result<(Option<String>, Value)> {
         let request = Request::new(Method::POST, path.iter().copied()).json(login);
         let response = self.send(request).await?;
         let token = http_client::header(&response, "x-subject-token").map(str::to_owned);
@@ -195,7 +203,11 @@ impl Authenticator<'_> {
 
 /// Builds a Keystone reference to the user or project `name`. Its domain is `domain_name` if that is set, and otherwise
 /// `domain_id`, which always has a default.
-fn in_domain<'a>(name: &'a str, domain_id: &'a str, domain_name: &'a str) -> Reference<'a> {
+fn domain_scoped_reference<'a>(
+    name: &'a str,
+    domain_id: &'a str,
+    domain_name: &'a str,
+) -> Reference<'a> {
     match domain_name {
         "" => Reference::Name(name, Domain::Id(domain_id)),
         _ => Reference::Name(name, Domain::Name(domain_name)),

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn while_logins_fail_the_old_token_serves_until_it_ends_or_is_refused() {
+    async fn failed_renewal_keeps_valid_token() {
         let client = offline_client(85).await;
         let old = client.login(None).await.unwrap();
         assert_eq!(old.token, "old");

@@ -3,7 +3,7 @@
 use super::location::is_project_id;
 use crate::{
     Secret,
-    key::is_name,
+    key::is_valid_name,
     remote::{Problem, http_client::is_endpoint, problems},
 };
 
@@ -85,8 +85,8 @@ impl Config {
         let has_user = self.user.contains(':') || self.auth_version == 1 && !self.user.is_empty();
         let is_interface = matches!(self.interface.as_str(), "public" | "internal" | "admin");
         problems([
-            (!is_name(&self.reference), ("reference", name)),
-            (!is_name(&self.container), ("container", name)),
+            (!is_valid_name(&self.reference), ("reference", name)),
+            (!is_valid_name(&self.container), ("container", name)),
             (!is_endpoint(&self.auth_url), ("auth_url", url)),
             (
                 !self.endpoint.is_empty() && !is_endpoint(&self.endpoint),

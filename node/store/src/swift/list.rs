@@ -17,7 +17,7 @@ use super::{
 use crate::{
     Attempt, Listed, Result, Store as _,
     errors::NotFoundExt as _,
-    key::is_key,
+    key::is_valid_key,
     remote::{http_client::Request, pages},
 };
 
@@ -55,7 +55,7 @@ impl SwiftStore {
 
     /// Streams the entries whose names start with `prefix`, sorted by name. Lists `container`, or the account if that
     /// is `None`. A missing container or account is treated as empty.
-    pub(super) fn entries(
+    pub(super) fn stream_entries(
         &self,
         container: Option<&str>,
         prefix: &str,
@@ -83,29 +83,31 @@ impl SwiftStore {
     }
 
     /// Returns the names of the containers that may hold images.
-    async fn containers(&self) -> Result<Vec<String>> {
+    async fn list_containers(&self) -> Result<Vec<String>> {
         let config = &self.config;
         if config.multiple_containers_seed == 0 {
             return Ok(vec![config.container.clone()]);
         }
-        let entries = self.entries(None, &config.container);
+        let entries = self.stream_entries(None, &config.container);
         let mut names: Vec<_> = entries.map_ok(|entry| entry.name).try_collect().await?;
         names.retain(|name| is_our_container(config, name));
         Ok(names)
     }
 
-    pub(super) async fn images(&self) -> Result<BoxStream<'static, Result<Listed>>> {
+    pub(super) async fn list_images(&self) -> Result<BoxStream<'static, Result<Listed>>> {
         let store = self.clone();
-        let all = stream::iter(self.containers().await?).flat_map(move |container| {
-            let (entries, store) = (store.entries(Some(&container), ""), store.clone());
-            entries.try_filter_map(move |entry| store.clone().image(container.clone(), entry))
+        let all = stream::iter(self.list_containers().await?).flat_map(move |container| {
+            let (entries, store) = (store.stream_entries(Some(&container), ""), store.clone());
+            entries.try_filter_map(move |entry| {
+                store.clone().to_listed_image(container.clone(), entry)
+            })
         });
         Ok(all.boxed())
     }
 
-    async fn image(self, container: String, entry: Entry) -> Result<Option<Listed>> {
+    async fn to_listed_image(self, container: String, entry: Entry) -> Result<Option<Listed>> {
         let Entry { name, bytes, .. } = entry;
-        if !is_key(&name) || segments::strip_segment_number(&name).is_some() {
+        if !is_valid_key(&name) || segments::strip_segment_number(&name).is_some() {
             return Ok(None);
         }
         let key = name.clone();
@@ -122,17 +124,17 @@ impl SwiftStore {
     }
 
     /// Returns the unfinished uploads, which are the groups of segments that do not belong to a finished object.
-    pub(super) async fn unfinished_uploads(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
+    pub(super) async fn list_unfinished_uploads(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
         let containers = match key {
             Some(key) => vec![Object::from_key(&self.config, key).container],
-            None => self.containers().await?,
+            None => self.list_containers().await?,
         };
         let mut attempts = BTreeSet::new();
         let mut objects = BTreeSet::new();
         for container in containers {
-            let mut entries = self.entries(Some(&container), key.unwrap_or_default());
+            let mut entries = self.stream_entries(Some(&container), key.unwrap_or_default());
             while let Some(Entry { name, .. }) = entries.try_next().await? {
-                match segments::attempt_of(&name) {
+                match segments::parse_segment_name(&name) {
                     Some(attempt) => attempts.insert(attempt),
                     None => objects.insert(name),
                 };

@@ -10,7 +10,7 @@ use percent_encoding::percent_decode_str;
 use super::Config;
 use crate::{
     Result, StoreError,
-    key::is_name,
+    key::is_valid_name,
     remote::http_client::{Request, without_scheme},
 };
 
@@ -56,7 +56,8 @@ impl Object {
                 }
                 _ => false,
             };
-            let is_ours = is_our_account && is_our_container(config, container) && is_name(name);
+            let is_ours =
+                is_our_account && is_our_container(config, container) && is_valid_name(name);
             let container = container.to_owned();
             let name = name.to_owned();
             is_ours.then_some(Self { container, name })

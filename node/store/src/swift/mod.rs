@@ -116,7 +116,7 @@ impl Store for SwiftStore {
     async fn stat(&self, url: &str) -> Result<Stat> {
         let object = Object::from_url(&self.config, url)?;
         let head = ObjectHead::from_response(&self.head_newest(&object).await?, MARK_HEADER)?;
-        Ok(head.stat(&self.uploads.settings.owner, &object.name))
+        Ok(head.into_stat(&self.uploads.settings.owner, &object.name))
     }
 
     async fn find_place(&self) -> Result<()> {
@@ -132,18 +132,18 @@ impl Store for SwiftStore {
     async fn delete(&self, url: &str) -> Result<()> {
         let object = Object::from_url(&self.config, url)?;
         if self.config.multi_tenant {
-            return self.remove_confined(&object).await;
+            return self.remove_tenant_object(&object).await;
         }
         self.layouts.remove(&object.path());
-        self.remove(&object).await
+        self.delete_with_segments(&object).await
     }
 
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
-        self.images().await
+        self.list_images().await
     }
 
     async fn attempts(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
-        self.unfinished_uploads(key).await
+        self.list_unfinished_uploads(key).await
     }
 
     async fn discard(&self, attempt: &Attempt) -> Result<()> {

@@ -121,7 +121,7 @@ impl SwiftStore {
             return Ok(stream::empty().boxed());
         }
         if self.config.multi_tenant {
-            return self.read_confined(&object, range, etag).await;
+            return self.read_tenant_object(&object, range, etag).await;
         }
         let cached = self.layouts.get_or_default(&object.path());
         if let Some(layout) = cached.layout.get()
@@ -171,11 +171,11 @@ impl SwiftStore {
         etag: &str,
     ) -> Option<Layout> {
         let mut segments = Vec::new();
-        for entry in self.verified_segments(object, manifest, etag).await? {
+        for entry in self.fetch_verified_segments(object, manifest, etag).await? {
             if entry.sub_slo && entry.range.is_none() && segments.len() < MAX_NESTED_SEGMENTS {
                 let nested = Object::from_path(&entry.name)?;
                 let entries = self
-                    .verified_segments(&nested, &Manifest::Static, &entry.hash)
+                    .fetch_verified_segments(&nested, &Manifest::Static, &entry.hash)
                     .await?;
                 segments.extend(entries);
             } else {
@@ -186,13 +186,13 @@ impl SwiftStore {
     }
 
     /// Returns a manifest's entries, if they can be fetched and hash to `etag`.
-    async fn verified_segments(
+    async fn fetch_verified_segments(
         &self,
         object: &Object,
         manifest: &Manifest,
         etag: &str,
     ) -> Option<Vec<Entry>> {
-        let entries = self.segments(object, manifest).await.ok()?;
+        let entries = self.fetch_segments(object, manifest).await.ok()?;
         (combined_etag(&entries) == etag).then_some(entries)
     }
 

@@ -10,7 +10,7 @@ use percent_encoding::percent_decode_str;
 use reqwest::Response;
 
 use super::{MARK_HEADER, SwiftStore, list::Entry, location::Object};
-use crate::{Attempt, Result, errors::NotFoundExt as _, key::is_key, remote::http_client};
+use crate::{Attempt, Result, errors::NotFoundExt as _, key::is_valid_key, remote::http_client};
 
 /// Maximum size of a manifest in bytes, which is Swift's default limit.
 pub(super) const MAX_MANIFEST_BYTES: u64 = 8 << 20;
@@ -47,32 +47,32 @@ pub(super) fn strip_segment_number(name: &str) -> Option<&str> {
 }
 
 /// Returns the upload that a segment belongs to, if its name follows this driver's scheme.
-pub(super) fn attempt_of(name: &str) -> Option<Attempt> {
+pub(super) fn parse_segment_name(name: &str) -> Option<Attempt> {
     let (key, id) = strip_segment_number(name)?.split_once('.')?;
     let is_nonce = id.len() == 16 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     let key = key.to_owned();
     let id = id.to_owned();
-    (is_key(&key) && is_nonce).then_some(Attempt { key, id })
+    (is_valid_key(&key) && is_nonce).then_some(Attempt { key, id })
 }
 
 impl SwiftStore {
     /// Returns the container and name prefix of an upload's segments.
-    pub(super) fn prefix(&self, Attempt { key, id }: &Attempt) -> Object {
+    pub(super) fn segment_prefix(&self, Attempt { key, id }: &Attempt) -> Object {
         Object {
             name: format!("{key}.{id}-"),
             ..Object::from_key(&self.config, key)
         }
     }
 
-    pub(super) fn segment(&self, attempt: &Attempt, number: u32) -> Object {
-        let mut segment = self.prefix(attempt);
+    pub(super) fn segment_object(&self, attempt: &Attempt, number: u32) -> Object {
+        let mut segment = self.segment_prefix(attempt);
         segment.name += &format!("{number:05}");
         segment
     }
 
     /// Returns the segments of a large object in order, each named by its path. The list is empty if the server does
     /// not expose static manifests, like the gateway of Ceph 16.
-    pub(super) async fn segments(
+    pub(super) async fn fetch_segments(
         &self,
         object: &Object,
         manifest: &Manifest,
@@ -92,7 +92,7 @@ impl SwiftStore {
             name: format!("/{}/{}", prefix.container, entry.name),
             ..entry
         };
-        let entries = self.entries(Some(&prefix.container), &prefix.name);
+        let entries = self.stream_entries(Some(&prefix.container), &prefix.name);
         entries.map_ok(by_path).try_collect().await
     }
 
@@ -102,12 +102,12 @@ impl SwiftStore {
         let Some(head) = self.head_newest(&object).await.optional()? else {
             return Ok(false);
         };
-        let prefix = self.prefix(attempt);
+        let prefix = self.segment_prefix(attempt);
         Ok(match Manifest::from_response(&head) {
             None => false,
             Some(Manifest::Dynamic(named)) => named == prefix,
             Some(Manifest::Static) => {
-                let segments = self.segments(&object, &Manifest::Static).await?;
+                let segments = self.fetch_segments(&object, &Manifest::Static).await?;
                 let mark = http_client::header(&head, MARK_HEADER);
                 match segments.as_slice() {
                     // The server does not list the segments, so check which upload the object's metadata names. If it
@@ -120,7 +120,7 @@ impl SwiftStore {
     }
 
     pub(super) async fn remove_attempt(&self, attempt: &Attempt) -> Result<()> {
-        let segments = self.list_prefix(&self.prefix(attempt)).await?;
+        let segments = self.list_prefix(&self.segment_prefix(attempt)).await?;
         if self.is_finished(attempt).await? {
             return Ok(());
         }
@@ -128,7 +128,7 @@ impl SwiftStore {
     }
 
     /// Removes an object's segments and then the object, so that a retry can still find the remaining segments.
-    pub(super) async fn remove(&self, object: &Object) -> Result<()> {
+    pub(super) async fn delete_with_segments(&self, object: &Object) -> Result<()> {
         match Manifest::from_response(&self.head_newest(object).await?) {
             None => {}
             // Keep the segments if their prefix lacks the object's full name, because it could match other images too.
@@ -139,7 +139,7 @@ impl SwiftStore {
                 );
             }
             Some(manifest) => {
-                let segments = self.segments(object, &manifest).await?;
+                let segments = self.fetch_segments(object, &manifest).await?;
                 if let (Manifest::Static, []) = (manifest, segments.as_slice()) {
                     // Only the server knows the segments, so have it delete them.
                     let request = object.request(Method::DELETE);
@@ -150,7 +150,7 @@ impl SwiftStore {
                 self.remove_segments(segments).await?;
             }
         }
-        self.remove_one(object.clone()).await
+        self.delete_object(object.clone()).await
     }
 
     /// Removes segments. For a segment that is itself a manifest, removes its own segments first.
@@ -164,7 +164,7 @@ impl SwiftStore {
                     continue;
                 };
                 if segment.sub_slo {
-                    let nested = self.segments(&object, &Manifest::Static).await;
+                    let nested = self.fetch_segments(&object, &Manifest::Static).await;
                     below.extend(nested.optional()?.unwrap_or_default());
                 }
                 level.push(object);
@@ -173,7 +173,7 @@ impl SwiftStore {
             segments = below;
         }
         while let Some(level) = levels.pop() {
-            let removed = stream::iter(level).map(|object| self.remove_one(object));
+            let removed = stream::iter(level).map(|object| self.delete_object(object));
             removed
                 .buffer_unordered(MAX_CONCURRENT_DELETES)
                 .try_collect::<()>()
@@ -182,7 +182,7 @@ impl SwiftStore {
         Ok(())
     }
 
-    pub(super) async fn remove_one(&self, object: Object) -> Result<()> {
+    pub(super) async fn delete_object(&self, object: Object) -> Result<()> {
         let request = object.request(Method::DELETE);
         self.account.send(&request).await.optional().map(drop)
     }

@@ -1,6 +1,6 @@
 //! Tests of the `swift` driver that need no server.
 
-use super::{Config, SwiftStore, location::Object, segments::attempt_of};
+use super::{Config, SwiftStore, location::Object, segments::parse_segment_name};
 use crate::{Secret, Store as _, remote::Settings};
 
 fn config() -> Config {
@@ -13,7 +13,7 @@ fn config() -> Config {
 }
 
 #[test]
-fn a_location_is_kept_without_its_credentials_and_no_client_names_ours() {
+fn client_locations_never_carry_credentials() {
     let store = SwiftStore::open(config(), Settings::default()).unwrap();
     let clean = "swift+config://ref1/glance/id";
     assert_eq!(store.urls("id").unwrap(), [clean]);
@@ -27,7 +27,7 @@ fn a_location_is_kept_without_its_credentials_and_no_client_names_ours() {
 }
 
 #[test]
-fn no_location_or_manifest_leads_out_of_its_place() {
+fn paths_outside_container_are_rejected() {
     for url in [
         "swift+config://ref2/glance/id",
         "swift+config://ref1/other/id",
@@ -50,7 +50,7 @@ fn no_location_or_manifest_leads_out_of_its_place() {
 }
 
 #[test]
-fn containers_are_named_as_the_reference_names_them() {
+fn container_names_match_glance() {
     for (seed, container) in [
         (0, "glance"),
         (3, "glance_fda"),
@@ -73,15 +73,18 @@ fn containers_are_named_as_the_reference_names_them() {
 }
 
 #[test]
-fn only_segments_with_names_of_ours_are_taken_for_attempts() {
-    assert_eq!(attempt_of("id.0123456789abcdef-00001").unwrap().key, "id");
+fn only_own_segment_names_identify_uploads() {
+    assert_eq!(
+        parse_segment_name("id.0123456789abcdef-00001").unwrap().key,
+        "id"
+    );
     for name in ["id", "id-00001", "id.iso-00001", "id.0123456789abcdef-1"] {
-        assert_eq!(attempt_of(name), None, "{name}");
+        assert_eq!(parse_segment_name(name), None, "{name}");
     }
 }
 
 #[test]
-fn each_problem_of_a_configuration_names_its_key() {
+fn config_errors_name_their_key() {
     let named = |change: fn(&mut Config)| {
         let mut config = config();
         change(&mut config);

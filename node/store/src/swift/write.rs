@@ -15,7 +15,7 @@ use super::{MARK_HEADER, SwiftStore, location::Object, segments::Manifest};
 use crate::{
     Attempt, Result, StoreError,
     errors::NotFoundExt as _,
-    key::encode,
+    key::encode_name,
     remote::{
         http_client::{self, Request},
         mark,
@@ -50,14 +50,14 @@ fn with_manifest(request: Request, entries: Vec<Value>) -> Request {
 impl SwiftStore {
     fn manifest_entries(&self, attempt: &Attempt, parts: &[UploadedPart]) -> Vec<Value> {
         let entry = |UploadedPart { number, size, etag }: &UploadedPart| {
-            let path = self.segment(attempt, *number).path();
+            let path = self.segment_object(attempt, *number).path();
             json!({"path": path, "etag": etag, "size_bytes": size})
         };
         parts.iter().map(entry).collect()
     }
 
     /// Returns true if the configuration allows nested manifests for an object of `parts` segments.
-    fn may_nest(&self, parts: usize) -> bool {
+    fn allows_nested_manifests(&self, parts: usize) -> bool {
         let limit = self.config.max_manifest_segments;
         // In a project's account, nodes follow no nested manifest and report the object as damaged.
         if self.config.multi_tenant || limit == 0 {
@@ -69,8 +69,8 @@ impl SwiftStore {
 
     /// Tests whether the server recognizes a manifest within a manifest. Ceph's gateway takes it for an empty segment.
     async fn supports_nesting(&self, attempt: &Attempt) -> Result<bool> {
-        let [inner, outer] = PROBE_NUMBERS.map(|number| self.segment(attempt, number));
-        let first = self.segment(attempt, 1);
+        let [inner, outer] = PROBE_NUMBERS.map(|number| self.segment_object(attempt, number));
+        let first = self.segment_object(attempt, 1);
         let put = |manifest: &Object, segment: &Object| {
             with_manifest(
                 manifest.request(Method::PUT),
@@ -79,9 +79,9 @@ impl SwiftStore {
         };
         self.account.send(&put(&inner, &first)).await?;
         self.account.send(&put(&outer, &inner)).await?;
-        let entries = self.segments(&outer, &Manifest::Static).await?;
-        self.remove_one(outer).await?;
-        self.remove_one(inner).await?;
+        let entries = self.fetch_segments(&outer, &Manifest::Static).await?;
+        self.delete_object(outer).await?;
+        self.delete_object(inner).await?;
         Ok(entries.iter().any(|entry| entry.sub_slo))
     }
 
@@ -94,7 +94,7 @@ impl SwiftStore {
         let groups = parts.chunks(self.config.max_manifest_segments);
         let mut manifests = Vec::new();
         for (number, group) in (FIRST_MANIFEST_NUMBER..).zip(groups) {
-            let request = self.segment(attempt, number).request(Method::PUT);
+            let request = self.segment_object(attempt, number).request(Method::PUT);
             let request = with_manifest(request, self.manifest_entries(attempt, group));
             let etag = http_client::required_etag(&self.account.send(&request).await?)?;
             let size = group.iter().map(|part| part.size).sum();
@@ -106,7 +106,7 @@ impl SwiftStore {
     /// Fails unless one page of a container listing holds more than `segments` names. Otherwise Swift would report no
     /// size for a dynamic large object.
     async fn require_listing_limit(&self, attempt: &Attempt, segments: usize) -> Result<()> {
-        let Object { container, name } = self.segment(attempt, 1);
+        let Object { container, name } = self.segment_object(attempt, 1);
         let request = Request::new(Method::GET, [container.as_str()])
             .query("prefix", &name)
             .query("limit", &(segments + 1).to_string());
@@ -133,7 +133,7 @@ impl SwiftStore {
     async fn wait_until_listed(&self, attempt: &Attempt, segments: usize) -> Result<()> {
         let timeout = self.uploads.settings.timeout;
         for _ in 0..MAX_LISTING_POLLS {
-            if self.list_prefix(&self.prefix(attempt)).await?.len() == segments {
+            if self.list_prefix(&self.segment_prefix(attempt)).await?.len() == segments {
                 return Ok(());
             }
             tokio::time::sleep(timeout / MAX_LISTING_POLLS).await;
@@ -191,12 +191,12 @@ impl UploadProtocol for SwiftStore {
     async fn begin_multipart(&self, key: &str, mark: &str) -> Result<Attempt> {
         self.require_container(key).await?;
         let key = key.to_owned();
-        let id = mark::nonce_of(mark).to_owned();
+        let id = mark::extract_nonce(mark).to_owned();
         Ok(Attempt { key, id })
     }
 
     async fn put_part(&self, attempt: &Attempt, number: u32, part: &Part) -> Result<Response> {
-        let request = self.segment(attempt, number).request(Method::PUT);
+        let request = self.segment_object(attempt, number).request(Method::PUT);
         let request = part.attach_to(request, CHECKSUM_HEADER);
         self.account.send(&request).await
     }
@@ -210,14 +210,16 @@ impl UploadProtocol for SwiftStore {
         let request = self.create_request(&attempt.key, mark);
         let request = if parts.len() <= self.config.max_manifest_segments {
             with_manifest(request, self.manifest_entries(attempt, parts))
-        } else if self.may_nest(parts.len()) && self.supports_nesting(attempt).await? {
+        } else if self.allows_nested_manifests(parts.len())
+            && self.supports_nesting(attempt).await?
+        {
             let manifests = self.put_nested_manifests(attempt, parts).await?;
             with_manifest(request, self.manifest_entries(attempt, &manifests))
         } else {
             self.require_listing_limit(attempt, parts.len()).await?;
             self.wait_until_listed(attempt, parts.len()).await?;
-            let Object { container, name } = self.prefix(attempt);
-            let prefix = format!("{}/{name}", encode(&container));
+            let Object { container, name } = self.segment_prefix(attempt);
+            let prefix = format!("{}/{name}", encode_name(&container));
             request.header("x-object-manifest", prefix)
         };
         self.account.send(&request).await.map(drop)

@@ -64,20 +64,20 @@ pub fn sample(len: usize, salt: u64) -> Bytes {
 /// Runs the suite on an empty store and leaves it empty. `part` is the number of bytes that the driver sends at a time.
 pub async fn conformance(store: &dyn Store, part: usize) {
     for case in [
-        a_bad_key_is_refused(store).boxed_local(),
+        check_invalid_key_is_rejected(store).boxed_local(),
         put_then_get_round_trips(store, part).boxed_local(),
         zeros_come_back_as_zeros(store).boxed_local(),
-        a_range_is_exact(store, part).boxed_local(),
-        a_missing_object_is_not_found(store).boxed_local(),
-        a_key_is_taken_once(store).boxed_local(),
-        the_later_of_two_writers_loses(store, part).boxed_local(),
+        check_exact_ranges(store, part).boxed_local(),
+        check_missing_object(store).boxed_local(),
+        check_duplicate_key_is_rejected(store).boxed_local(),
+        check_later_writer_fails(store, part).boxed_local(),
         one_concurrent_writer_wins(store).boxed_local(),
         nothing_is_visible_before_finish(store, part).boxed_local(),
-        a_write_that_ends_early_leaves_nothing(store, part).boxed_local(),
-        a_size_that_was_not_declared_is_refused(store, part).boxed_local(),
-        a_short_object_breaks_the_stream(store).boxed_local(),
-        a_replaced_object_is_not_read(store, part).boxed_local(),
-        a_foreign_url_is_refused(store).boxed_local(),
+        check_aborted_write_leaves_nothing(store, part).boxed_local(),
+        check_size_mismatch_is_rejected(store, part).boxed_local(),
+        check_read_past_end_fails(store).boxed_local(),
+        check_replaced_object_is_not_read(store, part).boxed_local(),
+        check_foreign_url_is_rejected(store).boxed_local(),
     ] {
         case.await;
         let delete = async |listed: Listed| store.delete(&listed.url).await.unwrap();
@@ -162,7 +162,7 @@ async fn zeros_come_back_as_zeros(store: &dyn Store) {
     assert!(got == data);
 }
 
-async fn a_range_is_exact(store: &dyn Store, part: usize) {
+async fn check_exact_ranges(store: &dyn Store, part: usize) {
     if !store.capabilities().random_access {
         return;
     }
@@ -191,7 +191,7 @@ async fn a_range_is_exact(store: &dyn Store, part: usize) {
     }
 }
 
-async fn a_missing_object_is_not_found(store: &dyn Store) {
+async fn check_missing_object(store: &dyn Store) {
     let data = sample(10, 0);
     let url = put(store, "gone", Some(10), &data, 10).await.unwrap().url;
     store.delete(&url).await.unwrap();
@@ -206,7 +206,7 @@ async fn a_missing_object_is_not_found(store: &dyn Store) {
     put(store, "gone", Some(10), &data, 10).await.unwrap();
 }
 
-async fn a_key_is_taken_once(store: &dyn Store) {
+async fn check_duplicate_key_is_rejected(store: &dyn Store) {
     let data = sample(MIB, 1);
     let url = put(store, "taken", None, &data, MIB).await.unwrap().url;
     let again = put(store, "taken", None, &sample(5, 2), MIB).await;
@@ -215,7 +215,7 @@ async fn a_key_is_taken_once(store: &dyn Store) {
     assert_eq!(list(store).await.len(), 1);
 }
 
-async fn the_later_of_two_writers_loses(store: &dyn Store, part: usize) {
+async fn check_later_writer_fails(store: &dyn Store, part: usize) {
     let data = sample(part + 1, 1);
     let mut first = store.put("twice", None).await.unwrap();
     first.write(data.clone()).await.unwrap();
@@ -278,7 +278,7 @@ async fn nothing_is_visible_before_finish(store: &dyn Store, part: usize) {
     assert_eq!(store.stat(&stored.url).await.unwrap().size, size as u64);
 }
 
-async fn a_write_that_ends_early_leaves_nothing(store: &dyn Store, part: usize) {
+async fn check_aborted_write_leaves_nothing(store: &dyn Store, part: usize) {
     for size in [0, MIB, part + 2 * MIB] {
         let mut write = store.put("early", None).await.unwrap();
         write.write(sample(size, 0)).await.unwrap();
@@ -297,7 +297,7 @@ async fn a_write_that_ends_early_leaves_nothing(store: &dyn Store, part: usize) 
     put(store, "early", None, &sample(3, 0), 3).await.unwrap();
 }
 
-async fn a_size_that_was_not_declared_is_refused(store: &dyn Store, part: usize) {
+async fn check_size_mismatch_is_rejected(store: &dyn Store, part: usize) {
     let data = sample(part + MIB, 4);
     for declared in [0, 1, data.len() as u64 - 1, data.len() as u64 + 1] {
         let refused = put(store, "odd", Some(declared), &data, 100_000).await;
@@ -309,7 +309,7 @@ async fn a_size_that_was_not_declared_is_refused(store: &dyn Store, part: usize)
     }
 }
 
-async fn a_short_object_breaks_the_stream(store: &dyn Store) {
+async fn check_read_past_end_fails(store: &dyn Store) {
     let data = sample(2 * MIB + 5, 5);
     let len = data.len() as u64;
     let url = put(store, "short", None, &data, MIB).await.unwrap().url;
@@ -325,7 +325,7 @@ async fn a_short_object_breaks_the_stream(store: &dyn Store) {
     }
 }
 
-async fn a_replaced_object_is_not_read(store: &dyn Store, part: usize) {
+async fn check_replaced_object_is_not_read(store: &dyn Store, part: usize) {
     let mut before: Option<String> = None;
     for salt in 0..2 {
         let data = sample(part + 1, salt);
@@ -344,7 +344,7 @@ async fn a_replaced_object_is_not_read(store: &dyn Store, part: usize) {
     }
 }
 
-async fn a_foreign_url_is_refused(store: &dyn Store) {
+async fn check_foreign_url_is_rejected(store: &dyn Store) {
     let url = put(store, "mine", None, &sample(5, 6), 5)
         .await
         .unwrap()
@@ -374,7 +374,7 @@ async fn a_foreign_url_is_refused(store: &dyn Store) {
     assert_eq!(list(store).await.len(), 1);
 }
 
-async fn a_bad_key_is_refused(store: &dyn Store) {
+async fn check_invalid_key_is_rejected(store: &dyn Store) {
     for key in [
         "",
         ".",

@@ -37,7 +37,7 @@ impl Faults {
         self.0.lock().len()
     }
 
-    fn next(&self, operation: Operation) -> Fault {
+    fn take_next_fault(&self, operation: Operation) -> Fault {
         let mut planned = self.0.lock();
         let first = planned.iter().position(|(of, _)| *of == operation);
         first.map_or(Fault::Passes, |at| planned.remove(at).1)
@@ -47,7 +47,7 @@ impl Faults {
 #[async_trait]
 impl Layer for Faults {
     async fn once<T: Send>(&self, operation: Operation, call: Call<'_, T>) -> Result<T> {
-        match self.next(operation) {
+        match self.take_next_fault(operation) {
             Fault::Passes => call.await,
             Fault::Fails(error) => Err(error),
             Fault::LosesResponse => {

@@ -118,7 +118,7 @@ impl SimDisk {
         let files = state.files.iter().map(|file| {
             let mut data = file.durable.clone();
             for change in &file.unsynced {
-                change.survive(&mut data, &mut rng, survival);
+                change.apply_surviving_parts(&mut data, &mut rng, survival);
             }
             Inode {
                 durable: data.clone(),
@@ -168,7 +168,7 @@ impl DataChange {
         }
     }
 
-    fn survive(&self, file: &mut Vec<u8>, rng: &mut StdRng, survival: f64) {
+    fn apply_surviving_parts(&self, file: &mut Vec<u8>, rng: &mut StdRng, survival: f64) {
         match self {
             Self::Write { offset, data } => {
                 let mut at = *offset;
@@ -203,7 +203,7 @@ fn to_size(bytes: u64) -> io::Result<usize> {
 impl State {
     /// Counts one write, sync or directory change. Returns `false` if the power fails during it, in which case it may
     /// or may not take effect.
-    fn change(&mut self) -> io::Result<bool> {
+    fn count_change(&mut self) -> io::Result<bool> {
         let number = self.changes;
         self.changes += 1;
         match self.cut_at {
@@ -214,33 +214,33 @@ impl State {
     }
 
     fn change_names(&mut self, change: NameChange) -> io::Result<()> {
-        let alive = self.change()?;
+        let alive = self.count_change()?;
         change.apply(&mut self.names);
         self.unsynced_names.push(change);
         power_result(alive)
     }
 
     fn change_data(&mut self, file: usize, change: DataChange) -> io::Result<()> {
-        let alive = self.change()?;
+        let alive = self.count_change()?;
         let inode = &mut self.files[file];
         change.apply(&mut inode.data);
         inode.unsynced.push(change);
         power_result(alive)
     }
 
-    fn used(&self) -> u64 {
+    fn used_bytes(&self) -> u64 {
         let sizes = self.names.values();
         sizes.map(|&file| self.files[file].data.len() as u64).sum()
     }
 
     fn check_space(&self, more: usize) -> io::Result<()> {
         match self.capacity {
-            Some(room) if self.used() + more as u64 > room => Err(Errno::NOSPC.into()),
+            Some(room) if self.used_bytes() + more as u64 > room => Err(Errno::NOSPC.into()),
             _ => Ok(()),
         }
     }
 
-    fn find(&self, name: &str) -> io::Result<usize> {
+    fn find_file(&self, name: &str) -> io::Result<usize> {
         let file = self.names.get(name).copied();
         file.ok_or_else(|| Errno::NOENT.into())
     }
@@ -254,7 +254,7 @@ impl Disk for SimDisk {
     fn free(&self) -> io::Result<u64> {
         let state = self.lock();
         Ok(match state.capacity {
-            Some(room) => room.saturating_sub(state.used()),
+            Some(room) => room.saturating_sub(state.used_bytes()),
             None => u64::MAX,
         })
     }
@@ -281,7 +281,7 @@ impl Disk for SimDisk {
     }
 
     fn open(&self, name: &str, _direct: bool) -> io::Result<Arc<dyn File>> {
-        let file = self.lock().find(name)?;
+        let file = self.lock().find_file(name)?;
         let disk = self.clone();
         let locked = Mutex::new(false);
         Ok(Arc::new(SimFile { disk, file, locked }))
@@ -289,7 +289,7 @@ impl Disk for SimDisk {
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut state = self.lock();
-        let file = state.find(from)?;
+        let file = state.find_file(from)?;
         if state.names.contains_key(to) {
             return Err(Errno::EXIST.into());
         }
@@ -300,7 +300,7 @@ impl Disk for SimDisk {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut state = self.lock();
-        state.find(name)?;
+        state.find_file(name)?;
         state.change_names(NameChange::Remove(name.to_owned()))
     }
 
@@ -318,7 +318,7 @@ impl Disk for SimDisk {
 
     fn sync(&self) -> io::Result<()> {
         let mut state = self.lock();
-        let alive = state.change()?;
+        let alive = state.count_change()?;
         if alive {
             state.durable_names = state.names.clone();
             state.unsynced_names.clear();
@@ -391,7 +391,7 @@ impl File for SimFile {
 
     fn sync(&self) -> io::Result<()> {
         let mut state = self.disk.lock();
-        let alive = state.change()?;
+        let alive = state.count_change()?;
         if alive {
             let inode = &mut state.files[self.file];
             inode.durable = inode.data.clone();

@@ -14,7 +14,7 @@ use glimpse_tests::eventually;
 use tokio::sync::Barrier;
 
 use crate::{
-    MIB, assert_has,
+    MIB, assert_object_contains,
     http_server::{self, Reply, Request},
     pool::{PIECE, Pool},
     round_trip,
@@ -24,7 +24,7 @@ use crate::{
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn s3_conforms_on_cephs_gateway() {
+async fn s3_conforms_on_ceph_gateway() {
     check_conformance(TestContainer::new(GATEWAY, Driver::S3).await).await;
 }
 
@@ -56,28 +56,28 @@ async fn swift_conforms_with_several_containers() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn swift_conforms_with_a_container_for_each_image() {
+async fn swift_conforms_with_container_per_image() {
     check_conformance(TestContainer::new(SWIFT, Driver::SwiftTenants).await).await;
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn swift_conforms_on_cephs_gateway() {
+async fn swift_conforms_on_ceph_gateway() {
     for driver in [Driver::Swift, Driver::SwiftDynamic] {
         check_conformance(TestContainer::new(GATEWAY, driver).await).await;
     }
 }
 
 async fn check_conformance(mut container: TestContainer) {
-    let (store, part) = (container.store(), container.part());
+    let (store, part) = (container.store(), container.part_size());
     conformance(&*store, part).await;
     container.settings.owner = "others".to_owned();
-    finished_object_stays_and_is_foreign_to_others(&*store, &*container.store(), part).await;
+    check_finished_object_ownership(&*store, &*container.store(), part).await;
 
     // With one part at a time, no part is in flight when the writer is leaked.
     container.settings.parallel_parts = 1;
     let store = container.store();
-    let (write, _) = begin(&*store, &sample(part + 1, 0)).await;
+    let (write, _) = begin_upload(&*store, &sample(part + 1, 0)).await;
     mem::forget(write);
     assert_ne!(container.list_all().await, [""; 0]);
     discard_attempts(&*store, "begun").await.unwrap();
@@ -86,14 +86,14 @@ async fn check_conformance(mut container: TestContainer) {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn parts_go_side_by_side() {
+async fn parts_are_uploaded_concurrently() {
     for (server, driver) in [(GATEWAY, Driver::S3), (SWIFT, Driver::Swift)] {
         let mut container = TestContainer::new(server, driver).await;
         // Create the container first and turn off retries, so that no part is sent twice.
         round_trip(&*container.store()).await.unwrap();
         container.settings.retry.retries = 0;
         let origin = container.origin();
-        let part = container.part();
+        let part = container.part_size();
         let both = Arc::new(Barrier::new(2));
         let in_pairs = move |request: Request| async move {
             if request.body().len() >= part {
@@ -112,14 +112,14 @@ async fn parts_go_side_by_side() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn rbd_conforms_thick_and_thin() {
+async fn rbd_conforms_in_both_provisioning_modes() {
     let conforms = async |thin| {
         let mut pool = Pool::new().await;
         pool.settings.thin_provisioning = thin;
         let store = pool.store();
         conformance(&*store, PIECE).await;
         pool.settings.owner = "others".to_owned();
-        finished_object_stays_and_is_foreign_to_others(&*store, &*pool.store(), PIECE).await;
+        check_finished_object_ownership(&*store, &*pool.store(), PIECE).await;
         pool.assert_empty().await;
     };
     // Run both concurrently, since most of the time is spent waiting for the monitor to assign snapshot IDs.
@@ -128,9 +128,9 @@ async fn rbd_conforms_thick_and_thin() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn rbd_discards_an_attempt_of_its_own_once_the_writer_is_gone() {
+async fn rbd_discards_own_abandoned_upload() {
     let mut pool = Pool::new().await;
-    let (write, attempt) = begin(&*pool.store(), &sample(PIECE + 1, 0)).await;
+    let (write, attempt) = begin_upload(&*pool.store(), &sample(PIECE + 1, 0)).await;
     mem::forget(write);
     let store = pool.store();
     fails!(store.discard(&attempt), StoreError::InUse);
@@ -151,7 +151,7 @@ async fn rbd_discards_an_attempt_of_its_own_once_the_writer_is_gone() {
 
 /// Starts an upload and waits until the server has some of its data. Returns the writer and the unfinished upload that
 /// the store reports.
-async fn begin(store: &dyn Store, data: &Bytes) -> (Box<dyn Write>, Attempt) {
+async fn begin_upload(store: &dyn Store, data: &Bytes) -> (Box<dyn Write>, Attempt) {
     let mut write = store.put("begun", None).await.unwrap();
     write.write(data.clone()).await.unwrap();
     // Until its first segment arrives, a tenant's new container is reported as an unfinished upload with an empty ID.
@@ -164,16 +164,12 @@ async fn begin(store: &dyn Store, data: &Bytes) -> (Box<dyn Write>, Attempt) {
     (write, attempt)
 }
 
-async fn finished_object_stays_and_is_foreign_to_others(
-    store: &dyn Store,
-    others: &dyn Store,
-    part: usize,
-) {
+async fn check_finished_object_ownership(store: &dyn Store, others: &dyn Store, part: usize) {
     let data = sample(part + 1, 0);
-    let (write, attempt) = begin(store, &data).await;
+    let (write, attempt) = begin_upload(store, &data).await;
     let url = write.finish().await.unwrap().url;
     store.discard(&attempt).await.unwrap();
-    assert_has(others, &url, &data).await;
+    assert_object_contains(others, &url, &data).await;
     assert!(others.stat(&url).await.unwrap().foreign);
 
     // A client that read the previous object gets the new one when it passes the new version tag.
@@ -189,31 +185,31 @@ async fn finished_object_stays_and_is_foreign_to_others(
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn five_sparse_gibibytes_go_through_thin_stores_and_with_full_size_through_all() {
+async fn sparse_five_gib_image_round_trips() {
     let folder = tempfile::tempdir().unwrap();
     let thin = file::Config {
         thin_provisioning: true,
         ..file::Config::new(folder.path())
     };
-    five_sparse_gibibytes(&FileStore::open(thin).unwrap()).await;
+    round_trip_sparse_image(&FileStore::open(thin).unwrap()).await;
     let mut pool = Pool::new().await;
     pool.settings.thin_provisioning = true;
-    five_sparse_gibibytes(&*pool.store()).await;
+    round_trip_sparse_image(&*pool.store()).await;
     if std::env::var_os("FULL_SIZE").is_none() {
         return;
     }
     pool.settings.thin_provisioning = false;
-    five_sparse_gibibytes(&*pool.store()).await;
+    round_trip_sparse_image(&*pool.store()).await;
     drop(pool);
     for (server, driver) in [(GATEWAY, Driver::S3), (SWIFT, Driver::Swift)] {
         let mut container = TestContainer::new(server, driver).await;
         container.settings.part_size = 16 << 20;
-        five_sparse_gibibytes(&*container.store()).await;
+        round_trip_sparse_image(&*container.store()).await;
         container.assert_empty_and_remove().await;
     }
 }
 
-async fn five_sparse_gibibytes(store: &dyn Store) {
+async fn round_trip_sparse_image(store: &dyn Store) {
     const BLOCKS: u64 = 5 << 10;
     let zeros = Bytes::from(vec![0; MIB]);
     // Put data on both sides of each GiB boundary, which includes those where 32-bit offsets overflow.

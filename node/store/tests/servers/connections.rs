@@ -37,7 +37,7 @@ async fn assert_all_calls_fail(container: &TestContainer, words: &[&str]) {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn a_server_that_is_not_there_is_unavailable() {
+async fn unreachable_server_is_unavailable() {
     for (server, driver) in SERVERS_AND_DRIVERS {
         let container = TestContainer::new(server, driver).await;
         let closed = format!("http://127.0.0.1:{}", free_port());
@@ -50,7 +50,7 @@ async fn a_server_that_is_not_there_is_unavailable() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn a_certificate_is_taken_only_where_it_is_trusted_or_any_will_do() {
+async fn untrusted_certificate_needs_insecure_option() {
     let folder = tempfile::tempdir().unwrap();
     let certificate = TestCertificate::generate();
     for (server, driver) in SERVERS_AND_DRIVERS {
@@ -74,7 +74,7 @@ async fn a_certificate_is_taken_only_where_it_is_trusted_or_any_will_do() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn a_wrong_key_is_denied_and_not_told() {
+async fn wrong_key_is_denied_without_leaking() {
     for (server, driver) in SERVERS_AND_DRIVERS {
         let mut container = TestContainer::new(server, driver).await;
         container.s3.secret_key = Secret::new("hunter2");
@@ -85,12 +85,12 @@ async fn a_wrong_key_is_denied_and_not_told() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn a_missing_place_is_made_for_any_size_or_the_error_names_the_key_that_would() {
+async fn missing_container_is_created_only_if_configured() {
     for (server, driver) in SERVERS_AND_DRIVERS.into_iter().chain([(SWIFT, Driver::S3)]) {
         for more in [0, 1] {
             let mut container = TestContainer::new(server, driver).await;
             let making = container.store();
-            let data = sample(container.part() + more, 0);
+            let data = sample(container.part_size() + more, 0);
             (container.s3.create_bucket, container.swift.create_container) = (false, false);
             let error = upload(&*container.store(), "first", &data)
                 .await
@@ -108,7 +108,7 @@ async fn a_missing_place_is_made_for_any_size_or_the_error_names_the_key_that_wo
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn an_upload_over_the_quota_finds_the_store_full_and_leaves_nothing() {
+async fn upload_over_quota_reports_full_store() {
     for (server, driver) in SERVERS_AND_DRIVERS {
         let mut place = TestContainer::new(server, driver).await;
         // Use parts larger than the socket buffers, so that the rejection arrives while data is still being sent.

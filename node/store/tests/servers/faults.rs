@@ -11,7 +11,7 @@ use glimpse_store::{Result, Store, StoreError, testing::sample};
 use tokio::time::Instant;
 
 use crate::{
-    assert_has, clock,
+    assert_object_contains, clock,
     http_server::Request,
     proxy::{Fault, FaultTarget, Proxy},
     test_container::{Driver, GATEWAY, SWIFT, TestContainer},
@@ -92,7 +92,7 @@ const KEY: &str = "image";
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn s3_bears_every_wrong_answer() {
+async fn s3_handles_faulty_responses() {
     check_faults(
         &TestContainer::new(GATEWAY, Driver::S3).await,
         RESPONSE_FAULTS,
@@ -102,7 +102,7 @@ async fn s3_bears_every_wrong_answer() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn swift_bears_every_wrong_answer() {
+async fn swift_handles_faulty_responses() {
     check_faults(
         &TestContainer::new(SWIFT, Driver::Swift).await,
         RESPONSE_FAULTS,
@@ -112,7 +112,7 @@ async fn swift_bears_every_wrong_answer() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn swift_bears_every_wrong_answer_with_dynamic_large_objects() {
+async fn swift_dynamic_objects_handle_faulty_responses() {
     clock::start();
     let mut container = TestContainer::new(SWIFT, Driver::SwiftDynamic).await;
     // This is how long the driver waits for a lost segment to be listed.
@@ -122,7 +122,7 @@ async fn swift_bears_every_wrong_answer_with_dynamic_large_objects() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn swift_bears_every_wrong_answer_with_a_container_for_each_image() {
+async fn multi_tenant_swift_handles_faulty_responses() {
     check_faults(
         &TestContainer::new(SWIFT, Driver::SwiftTenants).await,
         RESPONSE_FAULTS,
@@ -132,7 +132,7 @@ async fn swift_bears_every_wrong_answer_with_a_container_for_each_image() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn s3_and_swift_bear_every_delay() {
+async fn object_stores_handle_delayed_responses() {
     clock::start();
     let all = [
         (GATEWAY, Driver::S3),
@@ -154,9 +154,9 @@ async fn check_faults(container: &TestContainer, rows: &[Row]) {
         for (fault, passes, lasting) in rows {
             match (target, lasting[call as usize]) {
                 (_, []) => {}
-                (FaultTarget::Persistent(_), allowed) => fixture.check(*fault, allowed).await,
+                (FaultTarget::Persistent(_), allowed) => fixture.check_fault(*fault, allowed).await,
                 (FaultTarget::Transient, _) if *passes && call != Call::Join => {
-                    fixture.check(*fault, OK).await
+                    fixture.check_fault(*fault, OK).await
                 }
                 (FaultTarget::Transient, _) => {}
             }
@@ -165,15 +165,18 @@ async fn check_faults(container: &TestContainer, rows: &[Row]) {
         fixture.container.assert_empty_and_remove().await;
     };
     let both = |call: Call| {
-        [FaultTarget::Transient, FaultTarget::Persistent(call.work())]
-            .map(|target| column(call, target))
+        [
+            FaultTarget::Transient,
+            FaultTarget::Persistent(call.main_request_predicate()),
+        ]
+        .map(|target| column(call, target))
     };
     join_all(CALLS.into_iter().flat_map(both)).await;
 }
 
 impl Call {
     /// Returns a predicate that matches the requests that do the call's work, but not its cleanup requests.
-    fn work(self) -> fn(&Request) -> bool {
+    fn main_request_predicate(self) -> fn(&Request) -> bool {
         match self {
             Self::Small | Self::Join => |request| request.headers().contains_key("if-none-match"),
             Self::Part => |request| {
@@ -211,14 +214,14 @@ impl FaultFixture {
             container.settings.retry.retries = 12;
         }
         let store = container.with_origin(&origin).store();
-        container.settings = crate::settings(container.part());
+        container.settings = crate::settings(container.part_size());
         // Use a long timeout, because the test clock keeps running during requests that bypass the proxy.
         container.settings.timeout = Duration::from_secs(120);
         // Use a multipart object for Swift's reads, deletes and listings too, because only Swift keeps its parts
         // separate.
         let is_large = matches!(call, Call::Part | Call::Join)
             || call != Call::Small && container.driver != Driver::S3;
-        let data = sample(usize::from(is_large) * container.part() + 100_000, 0);
+        let data = sample(usize::from(is_large) * container.part_size() + 100_000, 0);
         let direct = container.store();
         let fixture = Self {
             call,
@@ -230,13 +233,13 @@ impl FaultFixture {
             data,
         };
         upload(&*fixture.direct, KEY, &fixture.data).await.unwrap();
-        if fixture.changes() {
+        if fixture.modifies_store() {
             fixture.clear().await;
         }
         fixture
     }
 
-    fn changes(&self) -> bool {
+    fn modifies_store(&self) -> bool {
         !matches!(self.call, Call::Download | Call::Range | Call::List)
     }
 
@@ -248,7 +251,7 @@ impl FaultFixture {
         );
     }
 
-    async fn check(&self, fault: Fault, allowed: Outcomes) {
+    async fn check_fault(&self, fault: Fault, allowed: Outcomes) {
         let call = self.call;
         let direct = &*self.direct;
         if call == Call::Delete {
@@ -270,7 +273,7 @@ impl FaultFixture {
             .map_or_else(|error| format!("{error:?}"), |()| "Ok".to_owned());
         assert!(allowed.iter().any(|end| name.starts_with(end)), "{case}");
         self.container.assert_no_secret_in(&case);
-        if !self.changes() {
+        if !self.modifies_store() {
             return;
         }
         match (call, ended) {
@@ -278,7 +281,7 @@ impl FaultFixture {
             (Call::Delete, Err(_)) => self.clear().await,
             (Call::Delete, Ok(())) | (_, Err(_)) => {}
             (_, Ok(())) => {
-                assert_has(direct, &url(direct), &self.data).await;
+                assert_object_contains(direct, &url(direct), &self.data).await;
                 self.clear().await;
             }
         }
@@ -292,8 +295,8 @@ impl FaultFixture {
         let size = self.data.len();
         match self.call {
             Call::Small | Call::Part | Call::Join => upload(store, KEY, &self.data).await.map(drop),
-            Call::Download => self.read(0..size).await,
-            Call::Range => self.read(size - 70_000..size - 7).await,
+            Call::Download => self.read_verified(0..size).await,
+            Call::Range => self.read_verified(size - 70_000..size - 7).await,
             Call::Delete => match store.delete(&url(store)).await {
                 // After a lost response, the retry finds the object already deleted.
                 Ok(()) | Err(StoreError::NotFound)
@@ -314,7 +317,7 @@ impl FaultFixture {
     }
 
     /// Reads a range and checks each piece as it arrives, because the bytes before an error must be correct too.
-    async fn read(&self, Range { start, end }: Range<usize>) -> Result<()> {
+    async fn read_verified(&self, Range { start, end }: Range<usize>) -> Result<()> {
         let mut pieces = self
             .store
             .get(&url(&*self.store), start as u64..end as u64)

@@ -64,7 +64,7 @@ pub(crate) async fn send_half(origin: &str, request: &Request) {
     let mut stream = TcpStream::connect(origin.trim_start_matches("http://"))
         .await
         .unwrap();
-    let head = head(
+    let head = format_head(
         &format!("{} {} HTTP/1.1", request.method(), request.uri()),
         request.headers(),
     );
@@ -76,7 +76,7 @@ pub(crate) async fn send_half(origin: &str, request: &Request) {
     let _ = stream.read_to_end(&mut Vec::new()).await;
 }
 
-fn head(first_line: &str, headers: &http::HeaderMap) -> String {
+fn format_head(first_line: &str, headers: &http::HeaderMap) -> String {
     let mut head = format!("{first_line}\r\n");
     for (name, value) in headers {
         head += &format!("{name}: {}\r\n", value.to_str().unwrap());
@@ -91,7 +91,7 @@ pub(crate) async fn serve<F: Future<Output = Reply> + Send + 'static>(
 ) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let tls = certificate.map(acceptor);
+    let tls = certificate.map(tls_acceptor);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let reply = reply.clone();
@@ -99,8 +99,8 @@ pub(crate) async fn serve<F: Future<Output = Reply> + Send + 'static>(
             tokio::spawn(async move {
                 stream.set_nodelay(true)?;
                 match tls {
-                    Some(tls) => exchange(tls.accept(stream).await?, reply).await,
-                    None => exchange(stream, reply).await,
+                    Some(tls) => serve_connection(tls.accept(stream).await?, reply).await,
+                    None => serve_connection(stream, reply).await,
                 }
             });
         }
@@ -108,21 +108,21 @@ pub(crate) async fn serve<F: Future<Output = Reply> + Send + 'static>(
     format!("{}://{address}", certificate.map_or("http", |_| "https"))
 }
 
-fn acceptor(TestCertificate { cert, key }: &TestCertificate) -> TlsAcceptor {
+fn tls_acceptor(TestCertificate { cert, key }: &TestCertificate) -> TlsAcceptor {
     let chain = vec![CertificateDer::from_pem_slice(cert.as_bytes()).unwrap()];
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap();
     let config = rustls::ServerConfig::builder().with_no_client_auth();
     Arc::new(config.with_single_cert(chain, key).unwrap()).into()
 }
 
-async fn exchange<F: Future<Output = Reply>>(
+async fn serve_connection<F: Future<Output = Reply>>(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     reply: impl FnOnce(Request) -> F,
 ) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
-    let reply = reply(read(&mut stream).await?).await;
+    let reply = reply(read_request(&mut stream).await?).await;
     if let Reply::Close(Some(response)) | Reply::Stall(Some(response)) = &reply {
-        let head = head(
+        let head = format_head(
             &format!("HTTP/1.1 {}", response.status()),
             response.headers(),
         );
@@ -135,7 +135,7 @@ async fn exchange<F: Future<Output = Reply>>(
     }
 }
 
-async fn read(stream: &mut BufReader<impl AsyncRead + Unpin>) -> io::Result<Request> {
+async fn read_request(stream: &mut BufReader<impl AsyncRead + Unpin>) -> io::Result<Request> {
     let mut lines = (&mut *stream).lines();
     let first = lines.next_line().await?.unwrap_or_default();
     let [method, target, _] = first.split(' ').collect::<Vec<_>>()[..] else {

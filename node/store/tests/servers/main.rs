@@ -57,12 +57,12 @@ fn env(name: &str) -> String {
 }
 
 /// Returns a unique name for a bucket, container, pool or user.
-fn new_name() -> String {
+fn unique_name() -> String {
     format!("test-{:08x}", rand::random::<u32>())
 }
 
 /// Runs a command, asserts that it succeeds and returns its standard output. Its standard error is passed through.
-async fn output(command: &mut Command) -> String {
+async fn run_command(command: &mut Command) -> String {
     let child = command.stdout(Stdio::piped()).kill_on_drop(true).spawn();
     let ended = tokio::time::timeout(HANG_TIMEOUT, child.unwrap().wait_with_output()).await;
     let ended = ended
@@ -97,7 +97,7 @@ async fn upload(store: &dyn Store, key: &str, data: &Bytes) -> Result<String> {
 }
 
 /// Asserts that the object at `url` contains exactly `data`.
-async fn assert_has(store: &dyn Store, url: &str, data: &[u8]) {
+async fn assert_object_contains(store: &dyn Store, url: &str, data: &[u8]) {
     let size = store.stat(url).await.unwrap().size;
     assert!(collect(store, url, 0..size).await.unwrap() == data, "{url}");
 }

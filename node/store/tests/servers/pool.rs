@@ -13,7 +13,7 @@ use tokio::{
     sync::{RwLockReadGuard, RwLockWriteGuard},
 };
 
-use crate::{MIB, SERVERS, env, new_name, output, settings, with_node_layers};
+use crate::{MIB, SERVERS, env, run_command, settings, unique_name, with_node_layers};
 
 /// Bytes that the driver writes per call.
 pub(crate) const PIECE: usize = 4 * MIB;
@@ -37,7 +37,7 @@ fn command(line: &str) -> Command {
 
 impl Pool {
     pub(crate) async fn new() -> Self {
-        let name = new_name();
+        let name = unique_name();
         let pool = Self {
             running: Some(SERVERS.read().await),
             config: Config {
@@ -61,17 +61,19 @@ impl Pool {
 
     /// Runs a shell command with `$POOL` set to the pool's name, and returns its output.
     pub(crate) async fn run(&self, line: &str) -> String {
-        output(command(line).env("POOL", &self.name)).await
+        run_command(command(line).env("POOL", &self.name)).await
     }
 
-    pub(crate) async fn json(&self, line: &str) -> Value {
+    pub(crate) async fn run_json_command(&self, line: &str) -> Value {
         serde_json::from_str(&self.run(&format!("{line} --format json")).await).unwrap()
     }
 
     /// Blocklists the client that is writing an image. The cluster drops a dead writer by itself only after half a
     /// minute.
     pub(crate) async fn evict_writer(&self, image: &str) {
-        let status = self.json(&format!("rbd status $POOL/{image}")).await;
+        let status = self
+            .run_json_command(&format!("rbd status $POOL/{image}"))
+            .await;
         let address = &status["watchers"][0]["address"];
         self.run(&format!("ceph osd blocklist add {address}")).await;
     }

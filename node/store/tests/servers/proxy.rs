@@ -92,7 +92,7 @@ impl Proxy {
         !mem::take(&mut *self.state.lock()).faulted.is_empty()
     }
 
-    fn fault_of(&self, request: &Request) -> Option<Fault> {
+    fn select_fault(&self, request: &Request) -> Option<Fault> {
         let mut state = self.state.lock();
         let (fault, target) = state.fault?;
         // Spare login requests, because the driver does not retry a rejected password.
@@ -109,7 +109,7 @@ impl Proxy {
     }
 
     async fn reply(self, request: Request) -> Reply {
-        match self.fault_of(&request) {
+        match self.select_fault(&request) {
             None => Reply::Close(http_server::forward(&self.server, request).await),
             Some(fault @ (Fault::Stall | Fault::StallInBody)) => {
                 Reply::Stall(self.faulty_response(fault, request).await)

@@ -8,11 +8,11 @@ use glimpse_store::{
     testing::{list, sample},
 };
 
-use crate::{MIB, assert_has, new_name, pool::Pool, upload};
+use crate::{MIB, assert_object_contains, pool::Pool, unique_name, upload};
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn an_image_grows_to_its_size_in_objects_as_configured_and_a_thin_one_has_none_for_zeros() {
+async fn rados_objects_follow_provisioning_settings() {
     let mut pool = Pool::new().await;
     let file = tempfile::NamedTempFile::new().unwrap();
     // Exceed the first growth step of an image of unknown size.
@@ -21,9 +21,11 @@ async fn an_image_grows_to_its_size_in_objects_as_configured_and_a_thin_one_has_
     let data = Bytes::from(data);
     for (thin, object_size, objects) in [(false, 16 << 20, 5), (true, 1 << 20, 2)] {
         (pool.settings.thin_provisioning, pool.settings.part_size) = (thin, object_size);
-        let key = new_name();
+        let key = unique_name();
         upload(&*pool.store(), &key, &data).await.unwrap();
-        let info = pool.json(&format!("rbd info $POOL/{key}@snap")).await;
+        let info = pool
+            .run_json_command(&format!("rbd info $POOL/{key}@snap"))
+            .await;
         assert_eq!(info["object_size"], object_size);
         assert_eq!(info["protected"], "true");
         let prefix = info["block_name_prefix"].as_str().unwrap();
@@ -48,7 +50,7 @@ async fn clone_image(pool: &Pool, name: &str, format: u8) {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn format_2_clones_keep_their_data_after_the_image_is_deleted() {
+async fn format_2_clones_survive_image_deletion() {
     let pool = Pool::new().await;
     let store = pool.store();
     let data = sample(MIB, 0);
@@ -62,7 +64,7 @@ async fn format_2_clones_keep_their_data_after_the_image_is_deleted() {
     assert_eq!(store.attempts(Some("image")).await.unwrap(), []);
     upload(&*store, "image", &sample(9, 0)).await.unwrap();
     store.delete(&url).await.unwrap();
-    assert_has(&*store, "rbd://disk", &data).await;
+    assert_object_contains(&*store, "rbd://disk", &data).await;
 
     pool.run("rbd rm $POOL/disk; rbd trash purge $POOL").await;
     pool.assert_empty().await;
@@ -70,7 +72,7 @@ async fn format_2_clones_keep_their_data_after_the_image_is_deleted() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn a_format_1_clone_keeps_an_image_and_another_snapshot_sends_it_to_the_trash() {
+async fn only_format_1_clones_prevent_deletion() {
     let pool = Pool::new().await;
     let store = pool.store();
     let data = sample(MIB, 0);
@@ -91,7 +93,7 @@ async fn a_format_1_clone_keeps_an_image_and_another_snapshot_sends_it_to_the_tr
     fails!(store.delete(&url), StoreError::InUse);
     clone_image(&pool, "newer", 2).await;
     fails!(store.delete(&url), StoreError::InUse);
-    assert_has(&*store, &url, &data).await;
+    assert_object_contains(&*store, &url, &data).await;
     // A clone inherits the metadata of our upload and has no snapshot, but must not be taken for an unfinished upload.
     assert_eq!(store.attempts(None).await.unwrap(), []);
     pool.run("rbd rm $POOL/newer").await;
@@ -101,16 +103,19 @@ async fn a_format_1_clone_keeps_an_image_and_another_snapshot_sends_it_to_the_tr
     pool.run("rbd snap create $POOL/image@backup").await;
     store.delete(&url).await.unwrap();
     assert_eq!(pool.run("rbd ls $POOL").await, "");
-    assert_eq!(pool.json("rbd trash ls $POOL").await[0]["name"], "image");
+    assert_eq!(
+        pool.run_json_command("rbd trash ls $POOL").await[0]["name"],
+        "image"
+    );
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn an_image_without_a_snapshot_is_read_and_deleted_by_a_url_of_old() {
+async fn legacy_url_works_without_snapshot() {
     let pool = Pool::new().await;
     pool.run("printf 'of old' | rbd import - $POOL/old").await;
     let store = pool.store();
-    assert_has(&*store, "rbd://old", b"of old").await;
+    assert_object_contains(&*store, "rbd://old", b"of old").await;
     assert!(store.stat("rbd://old").await.unwrap().foreign);
     assert!(!store.has_clones("rbd://old").await.unwrap());
     assert_eq!(list(&*store).await, []);
@@ -121,7 +126,7 @@ async fn an_image_without_a_snapshot_is_read_and_deleted_by_a_url_of_old() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn data_goes_to_an_erasure_coded_pool() {
+async fn data_goes_to_erasure_coded_pool() {
     let mut pool = Pool::new().await;
     pool.config.data_pool = format!("{}-data", pool.name);
     let store = pool.store();
@@ -130,7 +135,7 @@ async fn data_goes_to_an_erasure_coded_pool() {
     assert!(error.to_string().contains("data_pool"), "{error}");
     pool.run(ERASURE_CODED).await;
     let url = upload(&*store, "image", &data).await.unwrap();
-    assert_has(&*store, &url, &data).await;
+    assert_object_contains(&*store, &url, &data).await;
     let objects = async || {
         pool.run("rados -p $POOL-data ls")
             .await

@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::{
-    MIB, ROUND_TRIP_KEY, assert_has, env,
+    MIB, ROUND_TRIP_KEY, assert_object_contains, env,
     pool::{PIECE, Pool},
     round_trip, upload,
 };
@@ -49,7 +49,7 @@ async fn assert_unavailable(store: &dyn Store, url: &str) {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn a_full_pool_takes_nothing_keeps_nothing_of_it_and_can_be_emptied() {
+async fn full_pool_rejects_uploads_but_allows_deletes() {
     let pool = Pool::new().await;
     let store = pool.store();
     let data = sample(MIB, 0);
@@ -64,14 +64,14 @@ async fn a_full_pool_takes_nothing_keeps_nothing_of_it_and_can_be_emptied() {
     eventually("the cluster has noticed", is_full).await;
     fails!(upload(&*store, "after", &data), StoreError::Full);
     fails!(write.finish(), StoreError::Full);
-    assert_has(&*store, &url, &data).await;
+    assert_object_contains(&*store, &url, &data).await;
     store.delete(&url).await.unwrap();
     pool.assert_empty().await;
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn a_reader_cannot_write_a_wrong_key_is_denied_and_a_new_one_is_taken_up() {
+async fn access_follows_current_ceph_key() {
     let mut pool = Pool::new().await;
     let folder = TempDir::new().unwrap();
     let data = sample(9, 0);
@@ -83,7 +83,7 @@ async fn a_reader_cannot_write_a_wrong_key_is_denied_and_a_new_one_is_taken_up()
     pool.run(&format!("{user} 'profile rbd-read-only' -o {keyring}"))
         .await;
     let store = pool.store();
-    assert_has(&*store, &url, &data).await;
+    assert_object_contains(&*store, &url, &data).await;
     fails!(store.put("other", None), StoreError::Denied(_));
     fails!(store.delete(&url), StoreError::Denied(_));
 
@@ -93,13 +93,13 @@ async fn a_reader_cannot_write_a_wrong_key_is_denied_and_a_new_one_is_taken_up()
     fails!(pool.store().stat(&url), StoreError::Denied(_));
     fs::write(&keyring, new).unwrap();
     assert_recovers(&*store).await;
-    assert_has(&*store, &url, &data).await;
+    assert_object_contains(&*store, &url, &data).await;
     pool.run("ceph auth rm client.$POOL").await;
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn without_pool_configuration_or_monitor_no_image_is_said_to_be_missing() {
+async fn connection_errors_never_report_missing_image() {
     let mut pool = Pool::new().await;
     let folder = TempDir::new().unwrap();
     let url = "rbd://image";
@@ -130,7 +130,7 @@ async fn without_pool_configuration_or_monitor_no_image_is_said_to_be_missing() 
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn a_writer_that_the_cluster_has_given_up_fails_and_connects_anew() {
+async fn blocklisted_writer_reconnects_after_failure() {
     let pool = Pool::new().await;
     let store = pool.store();
     let mut write = store.put("image", None).await.unwrap();
@@ -151,7 +151,7 @@ async fn a_writer_that_the_cluster_has_given_up_fails_and_connects_anew() {
 struct SuspendGuard(Pid);
 
 impl SuspendGuard {
-    fn osd() -> Self {
+    fn suspend_osd() -> Self {
         let file = Path::new(&env("CEPH_ADMIN_CONF")).with_file_name("run/osd.pid");
         let text = fs::read_to_string(file).unwrap();
         let pid = Pid::from_raw(text.split(' ').next().unwrap().parse().unwrap()).unwrap();
@@ -168,7 +168,7 @@ impl Drop for SuspendGuard {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn a_delete_that_its_caller_has_given_up_removes_nothing() {
+async fn cancelled_delete_removes_nothing() {
     let mut pool = Pool::new().await;
     // With one thread, the read below starts only after the delete has ended.
     pool.settings.threads = 1;
@@ -177,7 +177,7 @@ async fn a_delete_that_its_caller_has_given_up_removes_nothing() {
     let url = upload(&*store, "image", &data).await.unwrap();
     let _servers_lock = pool.lock_servers().await;
 
-    let stopped = SuspendGuard::osd();
+    let stopped = SuspendGuard::suspend_osd();
     let lease = Duration::from_millis(500);
     assert!(
         tokio::time::timeout(lease, store.delete(&url))
@@ -186,12 +186,12 @@ async fn a_delete_that_its_caller_has_given_up_removes_nothing() {
     );
     drop(stopped);
     assert_eq!(store.stat(&url).await.unwrap().size, data.len() as u64);
-    assert_has(&*store, &url, &data).await;
+    assert_object_contains(&*store, &url, &data).await;
 }
 
 #[test]
 #[ignore = "needs servers"]
-fn a_hung_osd_fails_every_call_and_holds_only_the_threads_of_its_store() {
+fn hung_osd_blocks_only_its_store_threads() {
     const THREADS: usize = 4;
     // One thread for all async work, and one more blocking thread than the store may use.
     let mut runtime = tokio::runtime::Builder::new_current_thread();
@@ -207,7 +207,7 @@ fn a_hung_osd_fails_every_call_and_holds_only_the_threads_of_its_store() {
         let url = upload(&*patient, "image", &data).await.unwrap();
         let _servers_lock = pool.lock_servers().await;
 
-        let stopped = SuspendGuard::osd();
+        let stopped = SuspendGuard::suspend_osd();
         let mut waiting = Box::pin(join_all((0..3 * THREADS).map(|_| patient.stat(&url))));
         tokio::select! {
             biased;
@@ -232,7 +232,7 @@ fn a_hung_osd_fails_every_call_and_holds_only_the_threads_of_its_store() {
         };
         assert!(eventually("it is read", read).await == data);
         let write = eventually("a write is begun", begin).await;
-        let stopped = SuspendGuard::osd();
+        let stopped = SuspendGuard::suspend_osd();
         let finish = async { fails!(write.finish(), StoreError::Unavailable(_)) };
         tokio::join!(assert_unavailable(&*store, &url), finish);
         drop(stopped);
@@ -250,7 +250,7 @@ fn a_hung_osd_fails_every_call_and_holds_only_the_threads_of_its_store() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn reads_and_writes_do_not_wait_for_the_answer_to_those_before() {
+async fn rbd_requests_are_pipelined() {
     let mut pool = Pool::new().await;
     let folder = TempDir::new().unwrap();
     let socket = folder.path().join("socket").display().to_string();
@@ -267,11 +267,11 @@ async fn reads_and_writes_do_not_wait_for_the_answer_to_those_before() {
     let mut write = store.put("written", Some(size)).await.unwrap();
     write.write(data.slice(..PIECE + 1)).await.unwrap();
     let pieces = store.get(&url, 0..size).await.unwrap();
-    let stopped = SuspendGuard::osd();
+    let stopped = SuspendGuard::suspend_osd();
     let watch = async {
         eventually("several of each are on their way", || async {
             let query = format!("ceph daemon {socket} objecter_requests");
-            let calls = pool.json(&query).await["ops"].to_string();
+            let calls = pool.run_json_command(&query).await["ops"].to_string();
             let several = |call| calls.matches(call).count() >= 3;
             (several("read ") && several("write ")).then_some(())
         })
@@ -282,12 +282,12 @@ async fn reads_and_writes_do_not_wait_for_the_answer_to_those_before() {
     let (read, written, ()) = tokio::join!(pieces.try_collect::<Vec<_>>(), writing, watch);
     assert!(read.unwrap().concat() == data);
     written.unwrap();
-    assert_has(&*store, &write.finish().await.unwrap().url, &data).await;
+    assert_object_contains(&*store, &write.finish().await.unwrap().url, &data).await;
 }
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn what_is_left_of_an_image_that_was_half_made_is_found_and_frees_its_key() {
+async fn half_created_image_can_be_discarded() {
     let pool = Pool::new().await;
     let store = pool.store();
     // Ceph creates an image in three steps: it reserves the name, adds it to the directory, and creates the header.
@@ -305,7 +305,7 @@ async fn what_is_left_of_an_image_that_was_half_made_is_found_and_frees_its_key(
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn a_key_that_is_too_new_for_the_library_is_reported_with_its_type() {
+async fn unsupported_key_type_is_reported() {
     let mut pool = Pool::new().await;
     let folder = TempDir::new().unwrap();
     let file = folder.path().join("secret").display().to_string();

@@ -11,12 +11,12 @@ use tokio::process::Command;
 
 use crate::{
     http_server::{self, Reply, Request},
-    output, round_trip,
+    round_trip, run_command,
     test_container::{Driver, GATEWAY, TestContainer, send},
 };
 
 /// Returns a test bucket whose configuration has no keys, and the removed access key and secret key.
-async fn keyless() -> (TestContainer, [String; 2]) {
+async fn bucket_without_keys() -> (TestContainer, [String; 2]) {
     let mut container = TestContainer::new(GATEWAY, Driver::S3).await;
     let take = |key: &mut Secret| mem::take(key).reveal().to_owned();
     let keys = [&mut container.s3.access_key, &mut container.s3.secret_key].map(take);
@@ -25,8 +25,8 @@ async fn keyless() -> (TestContainer, [String; 2]) {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn a_file_of_credentials_is_read_again_when_they_are_refused() {
-    let (mut container, [access, secret]) = keyless().await;
+async fn rejected_credentials_file_is_reloaded() {
+    let (mut container, [access, secret]) = bucket_without_keys().await;
     let file = tempfile::NamedTempFile::new().unwrap();
     container.s3.credentials_file = file.path().display().to_string();
     container.s3.profile = "images".to_owned();
@@ -50,15 +50,15 @@ async fn a_file_of_credentials_is_read_again_when_they_are_refused() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn credentials_come_from_the_environment_or_the_profile_of_the_instance() {
+async fn default_credential_chain_is_used() {
     // A process cannot soundly change its own environment, so the test reruns itself with each set of variables.
     const CHILD_VARIABLE: &str = "GLIMPSE_TEST_HAS_CREDENTIALS";
-    let (container, [access, secret]) = keyless().await;
+    let (container, [access, secret]) = bucket_without_keys().await;
     if std::env::var_os(CHILD_VARIABLE).is_some() {
         round_trip(&*container.store()).await.unwrap();
         return container.assert_empty_and_remove().await;
     }
-    let metadata = instance_metadata(&access, &secret).await;
+    let metadata = start_metadata_mock(&access, &secret).await;
     for variables in [
         vec![
             ("AWS_ACCESS_KEY_ID", access),
@@ -75,12 +75,12 @@ async fn credentials_come_from_the_environment_or_the_profile_of_the_instance() 
             .env(CHILD_VARIABLE, "1");
         again.args(["--ignored", "--exact", thread::current().name().unwrap()]);
         again.arg("--nocapture");
-        assert!(output(&mut again).await.contains(" 1 passed"));
+        assert!(run_command(&mut again).await.contains(" 1 passed"));
     }
 }
 
 /// Starts a mock of AWS's instance metadata service (IMDSv2) and returns its URL.
-async fn instance_metadata(access: &str, secret: &str) -> String {
+async fn start_metadata_mock(access: &str, secret: &str) -> String {
     let role = json!({
         "Code": "Success",
         "AccessKeyId": access,
@@ -105,7 +105,7 @@ async fn instance_metadata(access: &str, secret: &str) -> String {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn a_listing_goes_on_after_a_page_without_any_image() {
+async fn listing_continues_after_page_without_images() {
     let container = TestContainer::new(GATEWAY, Driver::S3).await;
     send(container.request(Method::PUT, "")).await;
     let for_all = async |method: Method| {

@@ -116,7 +116,7 @@ fn error_response(status: u16, code: &str) -> Response {
     http_server::response(status, format!("<Error><Code>{code}</Code></Error>"))
 }
 
-fn count(requests: &[String], words: &str) -> usize {
+fn count_matching_requests(requests: &[String], words: &str) -> usize {
     requests.iter().filter(|line| line.contains(words)).count()
 }
 
@@ -125,7 +125,7 @@ fn is_signed_for_ireland(request: &Request) -> bool {
 }
 
 #[tokio::test]
-async fn requests_follow_the_region_that_a_header_or_a_body_names() {
+async fn requests_follow_region_redirects() {
     let hooks: [ResponseHook; 2] = [
         |request, _| {
             let moved = error_response(301, "PermanentRedirect");
@@ -141,12 +141,12 @@ async fn requests_follow_the_region_that_a_header_or_a_body_names() {
         let mock = Mock::start(hook).await;
         mock.upload(&mock.origin, settings(MIB)).await.unwrap();
         // The region is remembered, so no part is sent twice.
-        assert_eq!(count(&mock.requests(), "partNumber"), 2);
+        assert_eq!(count_matching_requests(&mock.requests(), "partNumber"), 2);
     }
 }
 
 #[tokio::test]
-async fn a_server_that_keeps_naming_other_regions_is_given_up() {
+async fn repeated_region_redirects_fail() {
     let mock = Mock::start(|_, before| {
         let region = format!("region-{}", before.len());
         Some(with_header(
@@ -163,7 +163,7 @@ async fn a_server_that_keeps_naming_other_regions_is_given_up() {
 }
 
 #[tokio::test]
-async fn each_request_of_an_upload_has_twice_the_retries_while_the_server_throttles() {
+async fn throttled_uploads_get_double_retries() {
     fn fail_twice(request: &Request, before: &[String], status: u16) -> Option<Response> {
         let line = format!("{} {}", request.method(), request.uri());
         let earlier = before.iter().filter(|earlier| **earlier == line).count();
@@ -177,19 +177,22 @@ async fn each_request_of_an_upload_has_twice_the_retries_while_the_server_thrott
 }
 
 #[tokio::test]
-async fn slow_down_in_a_successful_response_counts_as_throttling() {
+async fn slow_down_in_200_counts_as_throttling() {
     let mock = Mock::start(|request, before| {
         let is_join = request.method() == "POST" && request.uri().query() == Some("uploadId=u");
-        let earlier = count(before, "POST /images/image?uploadId=u");
+        let earlier = count_matching_requests(before, "POST /images/image?uploadId=u");
         (is_join && earlier < 2).then(|| error_response(200, "SlowDown"))
     });
     let mock = mock.await;
     mock.upload(&mock.origin, settings(MIB)).await.unwrap();
-    assert_eq!(count(&mock.requests(), "POST /images/image?uploadId=u"), 3);
+    assert_eq!(
+        count_matching_requests(&mock.requests(), "POST /images/image?uploadId=u"),
+        3
+    );
 }
 
 #[tokio::test]
-async fn an_aborted_upload_does_not_create_the_bucket() {
+async fn aborted_upload_does_not_create_bucket() {
     let hooks: [ResponseHook; 2] = [
         |request, _| {
             let is_part = request.uri().to_string().contains("partNumber=2");
@@ -212,7 +215,7 @@ async fn an_aborted_upload_does_not_create_the_bucket() {
 }
 
 #[tokio::test]
-async fn s3_and_swift_send_their_requests_through_the_proxy() {
+async fn object_stores_use_configured_proxy() {
     let proxy = Mock::start(|request, _| {
         let has_password = header(request, "proxy-authorization") == "Basic dXNlcjpwYXNz";
         (!has_password).then(|| http_server::response(407, ""))
@@ -241,6 +244,6 @@ async fn s3_and_swift_send_their_requests_through_the_proxy() {
         .stat(&swift.urls("image").unwrap()[0])
         .await
         .unwrap_err();
-    assert_ne!(count(&proxy.requests(), "/auth/v1.0"), 0);
+    assert_ne!(count_matching_requests(&proxy.requests(), "/auth/v1.0"), 0);
     assert_eq!(target.requests(), [""; 0]);
 }

@@ -12,7 +12,7 @@ use http::Method;
 use serde_json::{Value, json};
 
 use crate::{
-    MIB, assert_has, env,
+    MIB, assert_object_contains, env,
     http_server::{self, Reply, Request},
     proxy::{Fault, FaultTarget, Proxy},
     round_trip,
@@ -46,7 +46,7 @@ async fn assert_read_and_delete(container: TestContainer, data: &Bytes) {
     assert_eq!(image.size, data.len() as u64);
     assert!(store.stat(&image.url).await.unwrap().foreign);
     assert_eq!(store.attempts(None).await.unwrap(), []);
-    assert_has(&*store, &image.url, data).await;
+    assert_object_contains(&*store, &image.url, data).await;
     for start in [1, MIB - 2, MIB, 2 * MIB + 1] {
         let got = collect(&*store, &image.url, start as u64..start as u64 + 4).await;
         assert_eq!(got.unwrap(), data[start..][..4]);
@@ -57,7 +57,7 @@ async fn assert_read_and_delete(container: TestContainer, data: &Bytes) {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn a_dynamic_large_object_of_the_reference_is_read_and_deleted_whole() {
+async fn glance_dynamic_large_objects_are_supported() {
     for server in [SWIFT, GATEWAY] {
         let container = TestContainer::new(server, Driver::Swift).await;
         let data = put_segments(&container).await;
@@ -76,7 +76,7 @@ async fn a_dynamic_large_object_of_the_reference_is_read_and_deleted_whole() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn a_static_large_object_within_another_is_read_and_deleted_whole() {
+async fn nested_static_large_objects_are_supported() {
     let container = TestContainer::new(SWIFT, Driver::Swift).await;
     let data = put_segments(&container).await;
     for (name, segments) in [
@@ -92,7 +92,7 @@ async fn a_static_large_object_within_another_is_read_and_deleted_whole() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn an_object_that_has_lost_a_segment_is_not_read_whole_and_can_be_deleted() {
+async fn missing_segment_fails_reads_but_not_deletion() {
     for server in [SWIFT, GATEWAY] {
         for driver in [Driver::Swift, Driver::SwiftDynamic] {
             let mut container = TestContainer::new(server, driver).await;
@@ -119,7 +119,7 @@ async fn an_object_that_has_lost_a_segment_is_not_read_whole_and_can_be_deleted(
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn later_ranges_go_straight_to_their_segment() {
+async fn later_ranges_read_segments_directly() {
     let dynamic = Driver::SwiftDynamic;
     for (server, driver) in [(SWIFT, Driver::Swift), (SWIFT, dynamic), (GATEWAY, dynamic)] {
         let container = TestContainer::new(server, driver).await;
@@ -127,7 +127,7 @@ async fn later_ranges_go_straight_to_their_segment() {
         let store = container.with_origin(&origin).store();
         let data = sample(MIB + 9, 0);
         let url = upload(&*store, "image", &data).await.unwrap();
-        assert_has(&*store, &url, &data).await;
+        assert_object_contains(&*store, &url, &data).await;
         let is_for_object = |request: &Request| request.uri().to_string().ends_with("/image");
         proxy.inject(Fault::Status(403), FaultTarget::Persistent(is_for_object));
         let read = || async {
@@ -145,7 +145,7 @@ async fn later_ranges_go_straight_to_their_segment() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn a_new_key_in_its_file_is_taken_up_and_a_user_without_rights_is_denied() {
+async fn access_follows_current_key_file() {
     let mut container = TestContainer::new(SWIFT, Driver::Swift).await;
     let file = tempfile::NamedTempFile::new().unwrap();
     let key = mem::take(&mut container.swift.key);
@@ -167,7 +167,7 @@ async fn a_new_key_in_its_file_is_taken_up_and_a_user_without_rights_is_denied()
 /// Keystone no longer supports version 2, so a mock issues a token of the real Swift server.
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn a_login_of_version_2_finds_its_endpoint_by_service_region_and_interface() {
+async fn v2_login_selects_configured_endpoint() {
     let mut container = TestContainer::new(SWIFT, Driver::Swift).await;
     let (project, user) = container.swift.user.split_once(':').unwrap();
     let credentials = json!({"username": user, "password": container.swift.key.reveal()});
@@ -209,7 +209,7 @@ async fn a_login_of_version_2_finds_its_endpoint_by_service_region_and_interface
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn manifests_are_nested_only_where_they_can_be_read_and_deleted() {
+async fn manifests_are_nested_only_where_supported() {
     for (server, driver, parts, header) in [
         (SWIFT, Driver::Swift, 3, "x-static-large-object"),
         (SWIFT, Driver::Swift, 4, "x-static-large-object"),
@@ -229,7 +229,7 @@ async fn manifests_are_nested_only_where_they_can_be_read_and_deleted() {
             "{server:?} {driver:?} {parts}"
         );
         assert!(whole.bytes().await.unwrap() == data);
-        assert_has(&*store, &url, &data).await;
+        assert_object_contains(&*store, &url, &data).await;
         assert_eq!(store.attempts(Some("image")).await.unwrap(), []);
         store.delete(&url).await.unwrap();
         container.assert_empty_and_remove().await;
@@ -238,14 +238,14 @@ async fn manifests_are_nested_only_where_they_can_be_read_and_deleted() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn ranges_of_nested_manifests_go_straight_to_their_segment() {
+async fn nested_manifest_ranges_read_segments_directly() {
     let mut container = TestContainer::new(SWIFT, Driver::Swift).await;
     container.swift.max_manifest_segments = 2;
     let (proxy, origin) = Proxy::start(container.origin()).await;
     let store = container.with_origin(&origin).store();
     let data = sample(3 * MIB + 9, 0);
     let url = upload(&*store, "image", &data).await.unwrap();
-    assert_has(&*store, &url, &data).await;
+    assert_object_contains(&*store, &url, &data).await;
     let is_for_object = |request: &Request| request.uri().to_string().ends_with("/image");
     proxy.inject(Fault::Status(403), FaultTarget::Persistent(is_for_object));
     let start = 3 * MIB + 2;
@@ -265,7 +265,7 @@ async fn ranges_of_nested_manifests_go_straight_to_their_segment() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn a_failed_upload_leaves_no_nested_manifest() {
+async fn failed_upload_leaves_no_nested_manifest() {
     let mut container = TestContainer::new(SWIFT, Driver::Swift).await;
     container.swift.max_manifest_segments = 2;
     let (proxy, origin) = Proxy::start(container.origin()).await;
@@ -279,7 +279,7 @@ async fn a_failed_upload_leaves_no_nested_manifest() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn a_long_range_of_a_dynamic_object_is_read_from_its_segments() {
+async fn long_dynamic_object_ranges_read_segments_directly() {
     for server in [SWIFT, GATEWAY] {
         let container = TestContainer::new(server, Driver::SwiftDynamic).await;
         let (proxy, origin) = Proxy::start(container.origin()).await;
@@ -302,7 +302,7 @@ async fn a_long_range_of_a_dynamic_object_is_read_from_its_segments() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn a_dynamic_object_that_reaches_the_listing_limit_is_refused() {
+async fn dynamic_object_at_listing_limit_is_rejected() {
     let container = TestContainer::new(SWIFT, Driver::SwiftDynamic).await;
     let (proxy, origin) = Proxy::start(container.origin()).await;
     let store = container.with_origin(&origin).store();

@@ -14,7 +14,8 @@ use reqwest::{Client, RequestBuilder, Response, Url};
 use tokio::{process::Command, sync::RwLockReadGuard};
 
 use crate::{
-    HANG_TIMEOUT, MIB, SERVERS, env, http_server, new_name, output, settings, with_node_layers,
+    HANG_TIMEOUT, MIB, SERVERS, env, http_server, run_command, settings, unique_name,
+    with_node_layers,
 };
 
 /// A server, identified by the prefixes of its environment variables: one for its Swift API and one for its S3 API.
@@ -102,7 +103,7 @@ impl TestContainer {
     /// Returns a copy with a new bucket or container name.
     pub(crate) fn with_new_name(&self) -> Self {
         let mut container = self.clone();
-        container.name = new_name();
+        container.name = unique_name();
         container.s3.bucket.clone_from(&container.name);
         container.swift.container.clone_from(&container.name);
         container
@@ -122,7 +123,7 @@ impl TestContainer {
         self.account.origin().ascii_serialization()
     }
 
-    pub(crate) fn part(&self) -> usize {
+    pub(crate) fn part_size(&self) -> usize {
         self.settings.part_size.try_into().unwrap()
     }
 
@@ -156,7 +157,7 @@ impl TestContainer {
         request.header("x-auth-token", &self.token)
     }
 
-    async fn names(&self, rest: &str) -> Vec<String> {
+    async fn list_names(&self, rest: &str) -> Vec<String> {
         let listing = send(self.account_request(Method::GET, rest))
             .await
             .text()
@@ -166,15 +167,15 @@ impl TestContainer {
 
     /// Lists this test's containers, including those with a seed suffix and the one in which Swift keeps a bucket's
     /// parts.
-    async fn containers(&self) -> Vec<String> {
-        self.names(&format!("?prefix={}", self.name)).await
+    async fn list_containers(&self) -> Vec<String> {
+        self.list_names(&format!("?prefix={}", self.name)).await
     }
 
     /// Lists all objects, segments and multipart uploads, by their paths without the bucket or container name prefix.
     pub(crate) async fn list_all(&self) -> Vec<String> {
         let mut held = Vec::new();
-        for container in self.containers().await {
-            let mut names = self.names(&format!("/{container}")).await;
+        for container in self.list_containers().await {
+            let mut names = self.list_names(&format!("/{container}")).await;
             if (self.server, self.driver) == (GATEWAY, Driver::S3) {
                 names.extend(self.multipart_uploads().await);
             }
@@ -190,7 +191,7 @@ impl TestContainer {
         curl.args(["-fsS", "--aws-sigv4", "aws:amz:us-east-1:s3", "-u", &keys])
             .args(["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"])
             .arg(format!("{}/{}?uploads=", self.origin(), self.name));
-        let listing = output(&mut curl).await;
+        let listing = run_command(&mut curl).await;
         let uploads = listing.split("<Upload>").skip(1);
         uploads.map(str::to_owned).collect()
     }
@@ -206,7 +207,7 @@ impl TestContainer {
     /// Asserts that the bucket or container is empty, and removes it.
     pub(crate) async fn assert_empty_and_remove(self) {
         assert_eq!(self.list_all().await, [""; 0]);
-        for container in self.containers().await {
+        for container in self.list_containers().await {
             send(self.account_request(Method::DELETE, &format!("/{container}"))).await;
         }
     }

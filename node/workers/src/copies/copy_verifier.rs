@@ -97,21 +97,24 @@ impl CopyVerifier {
     /// Checks only that the object exists and has the right size.
     pub(crate) async fn check_size(&self) -> VerifyOutcome {
         match self.store.stat(&self.copy.url).await {
-            Ok(stat) => self.wrong_size(&stat).unwrap_or(VerifyOutcome::Healthy),
-            Err(error) => failed(&error),
+            Ok(stat) => self
+                .find_size_mismatch(&stat)
+                .unwrap_or(VerifyOutcome::Healthy),
+            Err(error) => classify_store_error(&error),
         }
     }
 
     /// Reads and hashes about `slice` more bytes. Returns the result, or `None` if there is more to read.
-    pub(crate) async fn advance(
+    pub(crate) async fn verify_next_slice(
         &mut self,
         storage: &StorageContext,
         slice: u64,
     ) -> Option<VerifyOutcome> {
         let _permit = storage.acquire_read_permit(&self.copy).await;
         let slice = cpu_throttle::slice_bytes(slice).next_multiple_of(CHUNK_SIZE.into());
-        let read = self.read(storage, slice);
-        read.await.unwrap_or_else(|error| Some(failed(&error)))
+        let read = self.hash_next_slice(storage, slice);
+        read.await
+            .unwrap_or_else(|error| Some(classify_store_error(&error)))
     }
 
     /// Returns true if the check failed only because a peer did not answer, which says nothing about the copy. That is
@@ -134,13 +137,13 @@ impl CopyVerifier {
             )
     }
 
-    fn wrong_size(&self, stat: &Stat) -> Option<VerifyOutcome> {
+    fn find_size_mismatch(&self, stat: &Stat) -> Option<VerifyOutcome> {
         let size = self.image.size.filter(|size| *size != stat.size)?;
         let cause = format!("{} bytes instead of {size}", stat.size);
         Some(VerifyOutcome::Defect(Defect::WrongSize, cause))
     }
 
-    async fn read(
+    async fn hash_next_slice(
         &mut self,
         storage: &StorageContext,
         slice: u64,
@@ -149,7 +152,7 @@ impl CopyVerifier {
             Some(reading) => reading,
             None => {
                 let stat = self.store.stat(&self.copy.url).await?;
-                if let Some(outcome) = self.wrong_size(&stat) {
+                if let Some(outcome) = self.find_size_mismatch(&stat) {
                     return Ok(Some(outcome));
                 }
                 let Some(digest) = RunningDigest::for_image(&self.image)? else {
@@ -180,7 +183,7 @@ impl CopyVerifier {
     }
 }
 
-fn failed(error: &StoreError) -> VerifyOutcome {
+fn classify_store_error(error: &StoreError) -> VerifyOutcome {
     let defect = match error {
         StoreError::NotFound | StoreError::BadLocation => Defect::Missing,
         StoreError::Damaged(_) => Defect::Corrupt,
@@ -259,7 +262,8 @@ impl RunningDigest {
                     return Ok(None);
                 }
                 let expected = storage.machine.local_manifest(image).await;
-                let chunks = expected.and_then(|expected| wrong_chunks(&found, &expected));
+                let chunks =
+                    expected.and_then(|expected| describe_corrupt_chunks(&found, &expected));
                 chunks.unwrap_or_else(|| "manifest".to_owned())
             }
             Self::Hash(hashers, hash) => {
@@ -275,7 +279,7 @@ impl RunningDigest {
     }
 }
 
-fn wrong_chunks(found: &Manifest, expected: &Manifest) -> Option<String> {
+fn describe_corrupt_chunks(found: &Manifest, expected: &Manifest) -> Option<String> {
     let count = found.chunk_count().min(expected.chunk_count());
     let mut wrong = (0..count).filter(|index| found.chunk(*index) != expected.chunk(*index));
     let offset = u64::from(wrong.next()?) * u64::from(CHUNK_SIZE);

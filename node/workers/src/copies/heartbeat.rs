@@ -50,7 +50,7 @@ impl HeartbeatWorker {
             has_torn_write,
             zone: self.storage.zone.clone(),
         };
-        notes::write(registry, &heartbeat_key(registry.node()), &heartbeat).await
+        notes::write_json(registry, &heartbeat_key(registry.node()), &heartbeat).await
     }
 
     fn track_heartbeats(&self) -> Result<(), Error> {

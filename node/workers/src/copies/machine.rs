@@ -66,7 +66,7 @@ impl Machine for Arc<Services> {
     }
 
     async fn manifest(&self, image: &Arc<Image>) -> Result<Manifest, ManifestError> {
-        let known = self.data.manifests.of(image, self).await;
+        let known = self.data.manifests.get_or_build(image, self).await;
         Ok(known?.manifest.clone())
     }
 
@@ -87,7 +87,8 @@ impl Machine for Arc<Services> {
 
     async fn disks(&self, store: &str) -> BTreeSet<String> {
         let configured = self.config.stores.iter().filter(|one| one.name == store);
-        let paths = configured.flat_map(|one| one.places().map(|(path, _)| path.to_owned()));
+        let paths =
+            configured.flat_map(|one| one.weighted_directories().map(|(path, _)| path.to_owned()));
         let paths = Vec::from_iter(paths);
         let reading = spawn_blocking(move || {
             let disks = paths.iter().map(|path| Owner::directory_id(path).ok());

@@ -35,7 +35,7 @@ struct StepUsage {
 }
 
 impl StepUsage {
-    fn is_due(&self) -> bool {
+    fn needs_pause(&self) -> bool {
         self.used.get() >= QUANTUM && !no_pause::is_guarded()
     }
 }
@@ -93,12 +93,12 @@ impl CpuThrottle {
                     STEP.with(|step| step.has_waited.set(true));
                 }
                 let quantum = poll_fn(|context| {
-                    if STEP.with(StepUsage::is_due) {
+                    if STEP.with(StepUsage::needs_pause) {
                         return Poll::Ready(None);
                     }
                     let begun = Instant::now();
                     let polled = step.as_mut().poll(context);
-                    charge(begun.elapsed());
+                    charge_cpu_time(begun.elapsed());
                     polled.map(Some)
                 });
                 if let Some(done) = quantum.await {
@@ -130,7 +130,7 @@ impl CpuThrottle {
     }
 }
 
-fn charge(time: Duration) {
+fn charge_cpu_time(time: Duration) {
     // Ignore the error that there is no current step: the checks of `glimpse doctor` run outside any step.
     let _ = STEP.try_with(|step| step.used.set(step.used.get() + time));
 }
@@ -148,7 +148,7 @@ where
     });
     async {
         let (done, took) = working.await?;
-        charge(took);
+        charge_cpu_time(took);
         // Yield so that the step can be paused before it starts more work.
         tokio::task::yield_now().await;
         Ok(done)
@@ -163,18 +163,18 @@ mod tests {
     use glimpse_data::stores::read_limiter::{ReadLimiter, Reader};
 
     /// A fake worker step that uses 1 ms of CPU time ten times. Returns the milliseconds since `begun` at each use.
-    async fn step(begun: Instant) -> Vec<u128> {
+    async fn simulate_step(begun: Instant) -> Vec<u128> {
         let mut times = Vec::new();
         for _ in 0..10 {
             times.push(begun.elapsed().as_millis());
-            charge(Duration::from_millis(1));
+            charge_cpu_time(Duration::from_millis(1));
             tokio::task::yield_now().await;
         }
         times
     }
 
     #[tokio::test(start_paused = true)]
-    async fn workers_share_their_part_of_the_processors_and_never_stop() {
+    async fn workers_share_one_cpu_budget() {
         for (workers, load, millis) in [
             (4, 0.0, 0..1),
             (1, 0.5, 450..480),
@@ -188,7 +188,8 @@ mod tests {
             };
             let throttle = CpuThrottle::new(&config, move || load);
             let begun = Instant::now();
-            let all = join_all((0..workers).map(|_| throttle.run_throttled(step(begun)))).await;
+            let all =
+                join_all((0..workers).map(|_| throttle.run_throttled(simulate_step(begun)))).await;
             let mut times = Vec::from_iter(all.iter().flat_map(|(times, _)| times));
             times.sort();
             assert!(millis.contains(times[times.len() - 1]), "{times:?}");
@@ -200,12 +201,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_step_that_has_a_place_at_a_store_reads_little_and_is_not_held() {
+    async fn step_holding_read_permit_is_not_paused() {
         for (load, bytes) in [(0.0, 8 << 20), (0.5, 1 << 20)] {
             let throttle = CpuThrottle::new(&WorkersConfig::default(), move || load);
             let reading = async {
                 let _permit = ReadLimiter::new(1).take(&Reader::default()).await;
-                (slice_bytes(8 << 20), step(Instant::now()).await)
+                (slice_bytes(8 << 20), simulate_step(Instant::now()).await)
             };
             assert_eq!(
                 throttle.run_throttled(reading).await.0,

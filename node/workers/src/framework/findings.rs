@@ -14,10 +14,10 @@ pub struct Report {
     /// The number of completed passes. A pass is one round through everything that the worker looks after.
     pub passes: u64,
     /// When the last pass ended.
-    #[serde(serialize_with = "as_text")]
+    #[serde(serialize_with = "serialize_timestamp")]
     pub last_pass: Option<Timestamp>,
     /// When the next scheduled pass starts.
-    #[serde(serialize_with = "as_text")]
+    #[serde(serialize_with = "serialize_timestamp")]
     pub next_pass: Option<Timestamp>,
     /// How far the worker has got in its current pass, as text for the operator.
     pub cursor: Option<String>,
@@ -28,9 +28,9 @@ pub struct Report {
     /// The number of items waiting for the worker.
     pub backlog: u64,
     /// Since when the oldest item in the backlog has been waiting.
-    #[serde(serialize_with = "as_text")]
+    #[serde(serialize_with = "serialize_timestamp")]
     pub backlog_since: Option<Timestamp>,
-    /// The number of items that fail repeatedly (see [`RetryTable::tell`](super::retries::RetryTable::tell)).
+    /// The number of items that fail repeatedly (see [`RetryTable::report_quarantined`](super::retries::RetryTable::tell)).
     pub quarantined: u64,
     /// The current problems and, in a dry run, the actions that would have been taken.
     pub findings: Vec<Finding>,
@@ -50,6 +50,9 @@ impl Report {
     }
 }
 
-fn as_text<S: Serializer>(time: &Option<Timestamp>, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_timestamp<S: Serializer>(
+    time: &Option<Timestamp>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     time.map(timestamp::text).serialize(serializer)
 }

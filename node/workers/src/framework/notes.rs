@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// Parses the registry's key-value record under `key`, from this node's local state. Returns the default if the record
 /// is missing or unreadable.
-pub(crate) fn read<T: DeserializeOwned + Default>(registry: &Registry, key: &str) -> T {
+pub(crate) fn read_json<T: DeserializeOwned + Default>(registry: &Registry, key: &str) -> T {
     let note = match registry.read_local().note(key) {
         Ok(None) => Ok(T::default()),
         Ok(Some(note)) => serde_json::from_str(&note).map_err(|error| error.to_string()),
@@ -26,7 +26,11 @@ pub(crate) fn read<T: DeserializeOwned + Default>(registry: &Registry, key: &str
 }
 
 /// Writes `note` as JSON to the registry's key-value record `key`. Fails in the same cases as [`Registry::put_note`].
-pub(crate) async fn write(registry: &Registry, key: &str, note: &impl Serialize) -> Result<()> {
+pub(crate) async fn write_json(
+    registry: &Registry,
+    key: &str,
+    note: &impl Serialize,
+) -> Result<()> {
     let json = serde_json::to_string(note).ok();
     registry.put_note(key, json).await
 }
@@ -68,7 +72,7 @@ fn settings_key(worker: &str) -> String {
 
 /// Returns the overrides for the workers with this name, from this node's local state.
 pub fn settings(registry: &Registry, worker: &str) -> Settings {
-    read(registry, &settings_key(worker))
+    read_json(registry, &settings_key(worker))
 }
 
 /// Returns true if an operator has paused the workers with this name or put them in dry-run mode.
@@ -78,5 +82,5 @@ pub(crate) fn is_suspended(registry: &Registry, worker: &str) -> bool {
 
 /// Replaces the overrides for the workers with this name on all nodes.
 pub async fn set_settings(registry: &Registry, worker: &str, settings: &Settings) -> Result<()> {
-    write(registry, &settings_key(worker), settings).await
+    write_json(registry, &settings_key(worker), settings).await
 }

@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn work_takes_the_time_of_the_tighter_bound() {
+    fn tighter_limit_determines_delay() {
         for (rate, items_per_second, millis) in [
             (None, None, 0),
             (Some(0), Some(0), 0),
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rest_grows_with_the_load_up_to_its_bound() {
+    fn throttle_delay_grows_with_load() {
         let config = WorkersConfig::default();
         let ms = Duration::from_millis;
         for (took, load, expected) in [

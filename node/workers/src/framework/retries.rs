@@ -37,7 +37,7 @@ impl<K: Ord + Hash> RetryTable<K> {
 
     /// Records a failure and schedules a retry. Returns false if the table already holds `workers.max_failing` other
     /// items. The item then gets no backoff, so the caller should move on to the items after it.
-    pub fn failed(&mut self, item: K, cause: impl Display) -> bool {
+    pub fn record_failure(&mut self, item: K, cause: impl Display) -> bool {
         let config = &self.config;
         if self.retries.count(&item) == 0 && self.retries.failures.len() >= config.max_failing {
             return false;
@@ -46,10 +46,16 @@ impl<K: Ord + Hash> RetryTable<K> {
             if count >= config.quarantine_after {
                 delay = config.quarantine;
             }
-            jittered(delay, &(item, count))
+            add_jitter(delay, &(item, count))
         };
         self.retries.record_failure(item, cause.to_string(), adjust);
         true
+    }
+
+    /// The released name of [`Self::record_failure`].
+    #[deprecated = "use `record_failure`"]
+    pub fn failed(&mut self, item: K, cause: impl Display) -> bool {
+        self.record_failure(item, cause)
     }
 
     /// Removes an item that has succeeded or is no longer needed.
@@ -64,11 +70,17 @@ impl<K: Ord + Hash> RetryTable<K> {
 
     /// Makes all failed items due for a retry now, even quarantined ones. Used by
     /// [`Worker::hurry`](crate::Worker::hurry).
-    pub fn hurry(&mut self) {
+    pub fn retry_all_now(&mut self) {
         let now = Instant::now();
         for failing in self.retries.failures.values_mut() {
             failing.due = now;
         }
+    }
+
+    /// The released name of [`Self::retry_all_now`].
+    #[deprecated = "use `retry_all_now`"]
+    pub fn hurry(&mut self) {
+        self.retry_all_now()
     }
 
     /// Returns the failed items that may be retried now.
@@ -90,7 +102,7 @@ impl<K: Ord + Hash> RetryTable<K> {
     }
 
     /// Adds the quarantined items, which have failed too often in a row, to `report`. `subject` names an item in text.
-    pub fn tell(&self, report: &mut Report, subject: impl Fn(&K) -> String) {
+    pub fn report_quarantined(&self, report: &mut Report, subject: impl Fn(&K) -> String) {
         report.quarantined += self.quarantined().count() as u64;
         let finding = |item: &K| {
             let failing = &self.retries.failures[item];
@@ -103,11 +115,17 @@ impl<K: Ord + Hash> RetryTable<K> {
         let told = self.quarantined().take(Report::MOST_FINDINGS).map(finding);
         report.findings.extend(told);
     }
+
+    /// The released name of [`Self::report_quarantined`].
+    #[deprecated = "use `report_quarantined`"]
+    pub fn tell(&self, report: &mut Report, subject: impl Fn(&K) -> String) {
+        self.report_quarantined(report, subject)
+    }
 }
 
 /// Shortens `pause` by up to a quarter, so that items that failed together are not retried together. The jitter comes
 /// from a hash, not a random number, so that simulation runs are repeatable.
-pub(crate) fn jittered(pause: Duration, of: &impl Hash) -> Duration {
+pub(crate) fn add_jitter(pause: Duration, of: &impl Hash) -> Duration {
     let mut hasher = DefaultHasher::new();
     of.hash(&mut hasher);
     pause - pause / 1024 * u32::from(hasher.finish() as u8)
@@ -129,15 +147,15 @@ mod tests {
 
     fn quarantined(retries: &RetryTable<u32>) -> (u64, usize) {
         let mut report = Report::default();
-        retries.tell(&mut report, u32::to_string);
+        retries.report_quarantined(&mut report, u32::to_string);
         (report.quarantined, report.findings.len())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_item_waits_ever_longer_then_in_quarantine_and_holds_up_no_other() {
+    async fn repeated_failures_lead_to_quarantine() {
         let mut retries = retries(10);
         for (seconds, count) in [(1, 0), (2, 0), (4, 0), (3600, 1), (3600, 1)] {
-            assert!(retries.failed(7, "as told"));
+            assert!(retries.record_failure(7, "as told"));
             assert_eq!(quarantined(&retries), (count, count as usize));
             let pause = Duration::from_secs(seconds);
             tokio::time::advance(pause * 3 / 4).await;
@@ -145,20 +163,20 @@ mod tests {
             tokio::time::advance(pause / 4).await;
             assert_eq!(Vec::from_iter(retries.due()), [&7], "{seconds}");
         }
-        retries.failed(7, "as told");
-        retries.hurry();
+        retries.record_failure(7, "as told");
+        retries.retry_all_now();
         assert!(retries.is_due(&7));
         retries.forget(&7);
         assert_eq!((quarantined(&retries), retries.next_due()), ((0, 0), None));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn no_more_are_remembered_than_the_bound_and_they_come_back_apart() {
+    async fn retry_table_size_is_bounded() {
         let mut retries = retries(50);
         for item in 0..60 {
-            assert_eq!(retries.failed(item, "as told"), item < 50);
+            assert_eq!(retries.record_failure(item, "as told"), item < 50);
         }
-        assert!(retries.failed(0, "again"));
+        assert!(retries.record_failure(0, "again"));
         let moments =
             BTreeSet::from_iter(retries.retries.failures.values().map(|failing| failing.due));
         assert!(moments.len() > 25, "{}", moments.len());

@@ -10,7 +10,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     Activity, Progress, Settings, Status, StepError, Work, Worker, WorkerControl,
-    framework::{cpu_throttle::CpuThrottle, rate_limit, retries::jittered, status::capped_report},
+    framework::{
+        cpu_throttle::CpuThrottle, rate_limit, retries::add_jitter, status::capped_report,
+    },
 };
 
 /// How often a paused or throttled worker checks whether it may continue. Not configurable, because the check only
@@ -31,7 +33,7 @@ pub(crate) struct Conditions {
 }
 
 /// Runs one worker until shutdown.
-pub(crate) async fn run<W: Worker>(
+pub(crate) async fn run_worker<W: Worker>(
     mut worker: W,
     config: &WorkersConfig,
     control: &WorkerControl,
@@ -112,7 +114,7 @@ pub(crate) async fn run<W: Worker>(
                         worker.woken().await;
                     };
                     // Add jitter, so that nodes that failed together do not retry together.
-                    drop(timeout(jittered(pause, &current.now), woken).await);
+                    drop(timeout(add_jitter(pause, &current.now), woken).await);
                 }
             }
         };
@@ -175,7 +177,7 @@ mod tests {
     use crate::RateLimit;
 
     #[test]
-    fn a_failure_is_noted_and_a_success_ends_the_row() {
+    fn success_resets_consecutive_failures() {
         let config = WorkersConfig::default();
         let mut status = Status::default();
         let failed = || {
@@ -238,7 +240,7 @@ mod tests {
     }
 
     /// Runs the worker for 20 seconds of simulated time and returns its status.
-    async fn after_a_while(
+    async fn run_for_twenty_seconds(
         worker: Steady,
         is_requested: bool,
         conditions: impl Fn() -> Conditions,
@@ -248,13 +250,13 @@ mod tests {
         control.run_requested.send_replace(is_requested);
         let throttle = CpuThrottle::disabled();
         let never = CancellationToken::new();
-        let running = run(worker, &config, &control, conditions, &throttle, &never);
+        let running = run_worker(worker, &config, &control, conditions, &throttle, &never);
         assert!(timeout(Duration::from_secs(20), running).await.is_err());
         control.status()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn short_steps_reach_the_bound_that_holds_and_give_way_to_clients_without_stopping() {
+    async fn short_steps_reach_effective_rate_limit() {
         for (rate, items_per_second, load, expected) in [
             (None, None, 0.0, 400),
             (Some(30_000), None, 0.0, 300),
@@ -271,7 +273,7 @@ mod tests {
                 load,
                 ..Conditions::default()
             };
-            let status = after_a_while(Steady(u32::MAX), false, conditions).await;
+            let status = run_for_twenty_seconds(Steady(u32::MAX), false, conditions).await;
             for measured in [status.done.items / 20, status.per_second.bytes / 100] {
                 assert!(
                     measured.abs_diff(expected) <= 2,
@@ -282,7 +284,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_order_to_run_does_not_cut_short_the_rest_that_clients_get() {
+    async fn run_request_keeps_throttle_delay() {
         let worker = Steady(u32::MAX);
         let config = WorkersConfig::default();
         let control = WorkerControl::for_worker(&worker);
@@ -293,13 +295,13 @@ mod tests {
         };
         let orders = async {
             for _ in 0..1000 {
-                control.hurry();
+                control.request_run();
                 sleep(Duration::from_millis(1)).await;
             }
         };
         let throttle = CpuThrottle::disabled();
         tokio::select! {
-            () = run(worker, &config, &control, loaded, &throttle, &never) => {}
+            () = run_worker(worker, &config, &control, loaded, &throttle, &never) => {}
             () = orders => {}
         }
         assert!(
@@ -310,26 +312,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_bound_that_was_too_tight_holds_nothing_up_once_it_is_lifted() {
+    async fn lifting_rate_limit_clears_accrued_delay() {
         let begun = Instant::now();
         let conditions = || {
             let mut conditions = Conditions::default();
             conditions.settings.rate = (begun.elapsed().as_secs() < 10).then_some(1);
             conditions
         };
-        let status = after_a_while(Steady(u32::MAX), false, conditions).await;
+        let status = run_for_twenty_seconds(Steady(u32::MAX), false, conditions).await;
         assert!((3800..4100).contains(&status.done.items), "{status:?}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn outside_its_window_a_worker_does_only_what_an_operator_has_it_run() {
+    async fn closed_window_allows_only_requested_runs() {
         for (is_requested, items) in [(false, 0), (true, 5)] {
             let conditions = || {
                 let mut conditions = Conditions::default();
                 conditions.settings.window = Some("* 1 * * *".to_owned().try_into().unwrap());
                 conditions
             };
-            let status = after_a_while(Steady(5), is_requested, conditions).await;
+            let status = run_for_twenty_seconds(Steady(5), is_requested, conditions).await;
             assert_eq!(
                 (status.activity, status.done.items),
                 (Activity::OutsideWindow, items)
@@ -363,13 +365,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_worker_steps_when_woken_also_while_it_fails_and_ends_with_the_shutdown() {
+    async fn wakeup_triggers_step_even_during_backoff() {
         for fails in [false, true] {
-            steps_when_woken(fails).await;
+            assert_steps_when_woken(fails).await;
         }
     }
 
-    async fn steps_when_woken(fails: bool) {
+    async fn assert_steps_when_woken(fails: bool) {
         let steps = Arc::new(AtomicU32::new(0));
         let wake = Arc::new(Notify::new());
         let shutdown = CancellationToken::new();
@@ -391,7 +393,7 @@ mod tests {
             let shutdown = shutdown.clone();
             let conditions = Conditions::default;
             let throttle = CpuThrottle::disabled();
-            async move { run(worker, &config, &control, conditions, &throttle, &shutdown).await }
+            async move { run_worker(worker, &config, &control, conditions, &throttle, &shutdown).await }
         });
         for round in 1..=3u32 {
             tokio::time::timeout(Duration::from_secs(20), async {

@@ -169,7 +169,7 @@ mod tests {
     use glimpse_data::testing::Fixture;
 
     #[tokio::test]
-    async fn work_renews_its_lease_and_ends_with_it() {
+    async fn work_runs_only_while_lease_is_renewed() {
         let fixture = Fixture::open();
         let lease = Duration::from_secs(3600);
         let registry = &fixture.services.registry;

@@ -96,8 +96,14 @@ impl WorkerControl {
     }
 
     /// Asks the worker to do its scheduled work now.
-    pub fn hurry(&self) {
+    pub fn request_run(&self) {
         self.run_requested.send_replace(true);
+    }
+
+    /// The released name of [`Self::request_run`].
+    #[deprecated = "use `request_run`"]
+    pub fn hurry(&self) {
+        self.request_run()
     }
 }
 

@@ -10,7 +10,7 @@ use glimpse_data::{
     upload::staging::{StagingSpace, WORK_DIR_PREFIX},
 };
 
-use super::{JobFailure, failed, put::STAGING_FULL};
+use super::{JobFailure, job_failure, put::STAGING_FULL};
 
 /// The output of a conversion. Dropping it deletes the file.
 pub(super) struct Converted {
@@ -26,12 +26,12 @@ struct StagingReservation(Arc<StagingSpace>, String);
 
 impl Drop for StagingReservation {
     fn drop(&mut self) {
-        self.0.give(&self.1);
+        self.0.release(&self.1);
     }
 }
 
 /// Converts the staged `file` from the format `source` to the configured output format.
-pub(super) async fn run(
+pub(super) async fn convert_staged_file(
     services: &Services,
     file: &Path,
     source: &str,
@@ -47,7 +47,7 @@ pub(super) async fn run(
         .tempdir_in(&staging.root)
         .map_err(|error| {
             let cause = error.kind();
-            failed(format!(
+            job_failure(format!(
                 "cannot create a directory for the conversion: {cause}"
             ))
         })?;
@@ -57,20 +57,20 @@ pub(super) async fn run(
     let held = StagingReservation(Arc::clone(&staging.space), key.clone());
     let qemu_img = config.qemu_img(folder.path());
     let image = qemu_img.inspect(file, source, vmdk_allowed).await;
-    let image = image.map_err(failed)?;
+    let image = image.map_err(job_failure)?;
     if image.virtual_size > cap {
-        return Err(failed(format!(
+        return Err(job_failure(format!(
             "the image exceeds the largest allowed size of {cap} bytes"
         )));
     }
     if !staging.space.take(&key, image.max_output()) {
-        return Err(failed(STAGING_FULL));
+        return Err(job_failure(STAGING_FULL));
     }
     let out = folder.path().join("out");
     let converted = qemu_img.convert(&image, &config.output_format, &out).await;
-    converted.map_err(failed)?;
+    converted.map_err(job_failure)?;
     let metadata = tokio::fs::metadata(&out).await;
-    let metadata = metadata.map_err(|_| failed("The conversion produced no output."))?;
+    let metadata = metadata.map_err(|_| job_failure("The conversion produced no output."))?;
     Ok(Converted {
         file: out,
         size: metadata.len(),

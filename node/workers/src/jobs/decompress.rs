@@ -31,7 +31,7 @@ use self::{
     codec::{Decoder, Memory},
     content::MAGIC_BYTES,
 };
-use super::{JobFailure, failed};
+use super::{JobFailure, job_failure};
 
 const PIECE_BYTES: u64 = 1 << 20;
 const MAX_QUEUED_PIECES: usize = 2;
@@ -47,15 +47,15 @@ pub(super) type Pieces = mpsc::Receiver<Result<Bytes, JobFailure>>;
 pub(super) type Body<'a> = BoxStream<'a, Result<Bytes, JobFailure>>;
 
 /// Reads a file on a blocking thread without decompressing it.
-pub(super) fn read(path: PathBuf) -> Pieces {
-    spawn(Arc::default(), 0, move |worker| {
+pub(super) fn read_file(path: PathBuf) -> Pieces {
+    spawn_decoder(Arc::default(), 0, move |worker| {
         worker.send_all(&mut File::open(path)?)
     })
 }
 
 /// Removes every layer of compression and archiving from a file of `size` bytes. A `max_ratio` of 0 means no limit.
 pub(super) fn expand(path: PathBuf, size: u64, max_ratio: u64) -> Pieces {
-    spawn(Arc::new(AtomicU64::new(size)), max_ratio, move |worker| {
+    spawn_decoder(Arc::new(AtomicU64::new(size)), max_ratio, move |worker| {
         let mut file = File::open(path)?;
         let head = read_at_most(&mut file, MAGIC_BYTES)?;
         if Content::from_magic(&head) == Content::Zip {
@@ -80,12 +80,12 @@ pub(super) fn decode<'a>(body: Body<'a>, codecs: &[Codec], max_ratio: u64) -> Bo
         _ => Memory::Small,
     };
     for codec in codecs {
-        body = decode_one(body, *codec, memory, Arc::clone(&received), max_ratio);
+        body = decode_layer(body, *codec, memory, Arc::clone(&received), max_ratio);
     }
     body
 }
 
-fn decode_one(
+fn decode_layer(
     mut body: Body<'_>,
     codec: Codec,
     memory: Memory,
@@ -93,7 +93,7 @@ fn decode_one(
     max_ratio: u64,
 ) -> Body<'_> {
     let (sender, receiver) = mpsc::channel(MAX_QUEUED_PIECES);
-    let mut output = spawn(received, max_ratio, move |worker| {
+    let mut output = spawn_decoder(received, max_ratio, move |worker| {
         let input = ChannelReader {
             receiver,
             piece: Bytes::new(),
@@ -115,7 +115,7 @@ fn decode_one(
     stream::select(errors, pieces).boxed()
 }
 
-fn spawn(
+fn spawn_decoder(
     input_bytes: Arc<AtomicU64>,
     max_ratio: u64,
     work: impl FnOnce(&DecompressThread) -> io::Result<()> + Send + 'static,
@@ -131,7 +131,10 @@ fn spawn(
         let outcome = catch_unwind(AssertUnwindSafe(|| work(&worker)));
         if let Err(error) = outcome.unwrap_or_else(|_| Err(io::Error::other("the decoder failed")))
         {
-            worker.sender.blocking_send(Err(user_message(&error))).ok();
+            worker
+                .sender
+                .blocking_send(Err(to_job_failure(&error)))
+                .ok();
         }
     });
     pieces
@@ -149,7 +152,7 @@ impl DecompressThread {
     /// Decompresses or unarchives `input` and sends the disk inside it to the receiver. `layers` counts the layers of
     /// compression and archiving that were already removed to get `input`, and `memory` is what they have left.
     fn unpack(&self, input: &mut dyn Read, layers: usize, memory: Memory) -> io::Result<()> {
-        let mut input = self.limit(input);
+        let mut input = self.limit_expansion(input);
         let head = read_at_most(&mut input, MAGIC_BYTES)?;
         let content = Content::from_magic(&head);
         let mut input = Cursor::new(head).chain(input);
@@ -179,7 +182,7 @@ impl DecompressThread {
     }
 
     fn send_all(&self, input: &mut dyn Read) -> io::Result<()> {
-        let mut input = self.limit(input);
+        let mut input = self.limit_expansion(input);
         loop {
             let piece = read_at_most(&mut input, PIECE_BYTES)?;
             if piece.is_empty() {
@@ -190,7 +193,7 @@ impl DecompressThread {
         }
     }
 
-    fn limit<R: Read>(&self, inner: R) -> Limited<'_, R> {
+    fn limit_expansion<R: Read>(&self, inner: R) -> Limited<'_, R> {
         Limited {
             inner,
             worker: self,
@@ -261,7 +264,7 @@ fn user_error(text: impl Into<String>) -> io::Error {
 }
 
 /// Converts an error to a message for the user. The message contains no local paths.
-fn user_message(error: &io::Error) -> JobFailure {
+fn to_job_failure(error: &io::Error) -> JobFailure {
     let inner = error.get_ref();
     let message = if inner.is_some_and(|inner| inner.is::<UserError>()) {
         error.to_string()
@@ -275,7 +278,7 @@ fn user_message(error: &io::Error) -> JobFailure {
     } else {
         format!("The compressed data is damaged: {error}.")
     };
-    failed(message)
+    job_failure(message)
 }
 
 #[cfg(test)]

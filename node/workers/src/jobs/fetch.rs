@@ -24,10 +24,10 @@ use glimpse_registry::{
 use super::{
     ImportJob, JobFailure,
     decompress::{self, Body, Codec, Content},
-    failed,
+    job_failure,
     plugins::{is_disk, refuse_archive},
     put::{WriteSpec, staging_failure, transfer_failure},
-    work::{signature, staged_key},
+    work::{expected_signature, staged_key},
 };
 
 /// What is known about the data before it is fetched.
@@ -69,7 +69,12 @@ impl QuotaReservation for QuotaCheck<'_> {
         let Some(owner) = &self.owner else {
             return Ok(());
         };
-        let has = self.job.services.registry.read_local().owned(owner)?;
+        let has = self
+            .job
+            .services
+            .registry
+            .read_local()
+            .usage_counters(owner)?;
         let used = has.used().saturating_sub(self.reserved);
         let requested = total.saturating_mul(self.stores);
         let staged = has.staged.saturating_add(total);
@@ -105,11 +110,11 @@ impl ImportJob {
     ) -> Result<Task, JobFailure> {
         let allowed = self.quota_limits(task).await?;
         let quota = QuotaCheck::new(self, task, allowed);
-        let mut fetch = self.open(uri).await?;
+        let mut fetch = self.open_download(uri).await?;
         let data = loop {
             match self.put_in_store(store, task, &mut fetch, &quota).await {
                 Ok(data) => break Box::new(data),
-                Err(failure) => self.restart(&mut fetch, failure).await?,
+                Err(failure) => self.restart_download(&mut fetch, failure).await?,
             }
         };
         let sized = Step::Sized {
@@ -129,9 +134,9 @@ impl ImportJob {
     ) -> Result<UploadedData, JobFailure> {
         let config = &self.services.config;
         let to = self.store(store)?;
-        let signature = signature(task)?;
+        let signature = expected_signature(task)?;
         let image = self.image()?;
-        let (mut body, size) = self.body(fetch)?;
+        let (mut body, size) = self.decode_body(fetch)?;
         if is_disk(&image) {
             let (content, whole) = self.unless_cancelled(Content::from_body(body)).await??;
             refuse_archive(content)?;
@@ -148,18 +153,22 @@ impl ImportJob {
             algorithm: Some(config.api.hashing_algorithm),
             signature: signature.as_ref(),
         };
-        let put = self.put(spec, body, quota, |_| Ok(()));
+        let put = self.write_object(spec, body, quota, |_| Ok(()));
         put.await.map_err(transfer_failure)
     }
 
-    pub(super) async fn open(&self, uri: &str) -> Result<Fetch, JobFailure> {
+    pub(super) async fn open_download(&self, uri: &str) -> Result<Fetch, JobFailure> {
         let cap = self.services.config.limits.image_size_cap;
         self.await_response(self.services.outbound.download(uri, cap))
             .await
     }
 
     /// Restarts the download from the first byte if it broke off and could not be resumed. Otherwise returns `failure`.
-    async fn restart(&self, fetch: &mut Fetch, failure: JobFailure) -> Result<(), JobFailure> {
+    async fn restart_download(
+        &self,
+        fetch: &mut Fetch,
+        failure: JobFailure,
+    ) -> Result<(), JobFailure> {
         if !matches!(failure, JobFailure::Failed(_)) || !fetch.can_restart() {
             return Err(failure);
         }
@@ -176,7 +185,7 @@ impl ImportJob {
         let response = self.unless_cancelled(response).await?;
         response
             .inspect_err(|error| self.log_fetch_error(error))
-            .map_err(failed)
+            .map_err(job_failure)
     }
 
     fn log_fetch_error(&self, error: &FetchError) {
@@ -185,7 +194,7 @@ impl ImportJob {
 
     /// Writes the fetched data to staging and records it in the task. An interrupted transfer is resumed, but after the
     /// process is killed the download starts over.
-    pub(super) async fn receive(
+    pub(super) async fn stage_download(
         &self,
         task: &Task,
         mut fetch: Fetch,
@@ -196,7 +205,7 @@ impl ImportJob {
         let data = loop {
             match self.put_in_staging(&mut fetch, &expected, &quota).await {
                 Ok(data) => break data,
-                Err(failure) => self.restart(&mut fetch, failure).await?,
+                Err(failure) => self.restart_download(&mut fetch, failure).await?,
             }
         };
         let staged = Staged {
@@ -220,7 +229,7 @@ impl ImportJob {
         quota: &QuotaCheck<'_>,
     ) -> Result<UploadedData, JobFailure> {
         let config = &self.services.config;
-        let (body, size) = self.body(fetch)?;
+        let (body, size) = self.decode_body(fetch)?;
         let spec = WriteSpec {
             to: &self.services.staging.named,
             key: &staged_key(self.image, 0),
@@ -239,12 +248,15 @@ impl ImportJob {
             ),
             Some(_) | None => Ok(()),
         };
-        let put = self.put(spec, body, quota, check_hash);
+        let put = self.write_object(spec, body, quota, check_hash);
         put.await.map_err(staging_failure)
     }
 
     /// Returns the fetched data without its content codings, and its size if that is known.
-    fn body<'a>(&'a self, fetch: &'a mut Fetch) -> Result<(Body<'a>, Option<u64>), JobFailure> {
+    fn decode_body<'a>(
+        &'a self,
+        fetch: &'a mut Fetch,
+    ) -> Result<(Body<'a>, Option<u64>), JobFailure> {
         let codecs = codecs_to_remove(&*self.image()?, fetch.content_encoding())?;
         let size = fetch.head().size;
         self.expected_bytes
@@ -252,7 +264,7 @@ impl ImportJob {
         let pieces = stream::try_unfold(fetch, move |fetch| async move {
             let next = Fetch::next(&mut *fetch).await;
             let next = next.inspect_err(|error| self.log_fetch_error(error));
-            Ok::<_, JobFailure>(next.map_err(failed)?.map(|bytes| {
+            Ok::<_, JobFailure>(next.map_err(job_failure)?.map(|bytes| {
                 self.count_bytes(bytes.len());
                 (bytes, fetch)
             }))

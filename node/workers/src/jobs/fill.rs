@@ -19,7 +19,7 @@ use glimpse_registry::{
 };
 use glimpse_store::Store;
 
-use super::{ImportJob, JobFailure, failed, put::WriteSpec};
+use super::{ImportJob, JobFailure, job_failure, put::WriteSpec};
 
 /// Where the data is read from.
 pub(super) enum DataOrigin {
@@ -62,7 +62,7 @@ impl ImportJob {
                 (sources, image.size.unwrap_or(0), image.manifest)
             }
         };
-        let mut failure = failed("no store configured on this node has the data");
+        let mut failure = job_failure("no store configured on this node has the data");
         let to = self.store(store)?;
         let config = &self.services.config;
         for source in &sources {
@@ -80,7 +80,7 @@ impl ImportJob {
                 algorithm,
                 signature,
             };
-            match self.copy(source, size, expected, spec).await {
+            match self.copy_object(source, size, expected, spec).await {
                 Ok(data) => return Ok(data),
                 Err(error) => failure = error.into(),
             }
@@ -92,7 +92,7 @@ impl ImportJob {
     }
 
     /// Copies an object of `size` bytes and verifies it against the `expected` manifest, if there is one.
-    async fn copy(
+    async fn copy_object(
         &self,
         (source, url): &SourceObject,
         size: u64,
@@ -118,6 +118,7 @@ impl ImportJob {
             }
         };
         let data = data.inspect_ok(|bytes| self.count_bytes(bytes.len()));
-        self.put(spec, data, &PreReservedQuota, is_expected).await
+        self.write_object(spec, data, &PreReservedQuota, is_expected)
+            .await
     }
 }

@@ -13,7 +13,7 @@ use glimpse_registry::{
     task::{Step, Task},
 };
 
-use super::{ImportJob, JobFailure, failed};
+use super::{ImportJob, JobFailure, job_failure};
 
 impl ImportJob {
     /// Runs a whole location import. After a crash, the state of the image determines where the job resumes.
@@ -37,7 +37,7 @@ impl ImportJob {
         } else {
             ""
         };
-        self.finish(message).await
+        self.commit_import(message).await
     }
 
     /// Adds the location to the image, with the current size of the data.
@@ -48,7 +48,7 @@ impl ImportJob {
         hash: Option<&(String, String)>,
         status: Status,
     ) -> Result<(), JobFailure> {
-        let invalid = || failed("Invalid location");
+        let invalid = || job_failure("Invalid location");
         let store = self
             .services
             .stores
@@ -94,7 +94,7 @@ impl ImportJob {
         loop {
             let image = self.image()?;
             let manifests = &self.services.data.manifests;
-            let Err(error) = manifests.of(&image, &self.services).await else {
+            let Err(error) = manifests.get_or_build(&image, &self.services).await else {
                 return Ok("");
             };
             if let ManifestError::Refused(refused) = &error {
@@ -109,7 +109,7 @@ impl ImportJob {
                     "The data at the location could not be read."
                 };
                 return if image.status == Status::Importing {
-                    Err(failed(text))
+                    Err(job_failure(text))
                 } else {
                     Ok(text)
                 };

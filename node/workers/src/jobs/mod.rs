@@ -78,7 +78,7 @@ pub(crate) enum JobFailure {
     OwnershipLost,
 }
 
-fn failed(message: impl ToString) -> JobFailure {
+fn job_failure(message: impl ToString) -> JobFailure {
     JobFailure::Failed(message.to_string())
 }
 
@@ -88,11 +88,11 @@ impl From<Rejection> for JobFailure {
         if matches!(rejection, TaskLost | TaskEnded | TaskNotFound) {
             Self::OwnershipLost
         } else if rejection == TaskCancelled {
-            failed("The task was cancelled.")
+            job_failure("The task was cancelled.")
         } else if rejection == ImageNotFound {
-            failed("The image was deleted during the import.")
+            job_failure("The image was deleted during the import.")
         } else {
-            failed(rejection)
+            job_failure(rejection)
         }
     }
 }
@@ -178,9 +178,9 @@ impl ImportJob {
     pub(crate) async fn run(self) {
         let result = match self.services.registry.claim_task(self.id).await {
             Ok(task) => tokio::select! {
-                result = self.work(task) => result,
+                result = self.run_steps(task) => result,
                 // The heartbeat never completes, so this branch is never taken. It only runs alongside the work.
-                () = self.heartbeat() => Err(JobFailure::OwnershipLost),
+                () = self.send_heartbeats() => Err(JobFailure::OwnershipLost),
             },
             Err(error) => Err(error.into()),
         };
@@ -221,14 +221,14 @@ impl ImportJob {
 
     /// Periodically renews the task's lease and reports progress. Cancels the job if the registry rejects an update or
     /// closes.
-    async fn heartbeat(&self) {
+    async fn send_heartbeats(&self) {
         let config = &self.services.config;
         let registry = &self.services.registry;
         let lease = config.limits.upload_lease / 3;
         let period = config.import.progress_interval.min(lease);
         loop {
             tokio::time::sleep(period.max(MIN_PROGRESS_INTERVAL)).await;
-            let message = self.progress();
+            let message = self.progress_message();
             let reported = registry.step_task(self.id, Step::Progress { message });
             let is_lost = matches!(reported.await, Err(RegistryError::Rejected(_)));
             if is_lost || registry.closed().is_some() {
@@ -243,7 +243,7 @@ impl ImportJob {
         self.services.metrics.task_bytes.inc_by(bytes as u64);
     }
 
-    fn progress(&self) -> String {
+    fn progress_message(&self) -> String {
         if !self.transfers_data {
             return "Reading the data at the location".to_owned();
         }
@@ -287,7 +287,7 @@ impl ImportJob {
     }
 
     /// Returns true if the task is open and claimed by this process.
-    fn owns(&self, task: &Task) -> bool {
+    fn owns_task(&self, task: &Task) -> bool {
         task.is_open() && task.run.incarnation == self.services.registry.incarnation()
     }
 
@@ -301,11 +301,11 @@ impl ImportJob {
         let (Ok(task), Ok(image)) = (view.task(self.id), view.image(self.image)) else {
             return JobFailure::OwnershipLost;
         };
-        match task.filter(|task| self.owns(task)) {
+        match task.filter(|task| self.owns_task(task)) {
             None => JobFailure::OwnershipLost,
             Some(task) if task.run.cancelled => Rejection::TaskCancelled.into(),
             Some(_) if image.is_none() => Rejection::ImageNotFound.into(),
-            Some(_) => failed("The import was interrupted."),
+            Some(_) => job_failure("The import was interrupted."),
         }
     }
 }

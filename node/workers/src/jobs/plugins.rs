@@ -20,8 +20,8 @@ use glimpse_registry::{
 use super::{
     ImportJob, JobFailure, convert,
     decompress::{self, Content, Pieces},
-    failed,
     fetch::QuotaCheck,
+    job_failure,
     put::{WriteSpec, staging_failure},
     work::staged_key,
 };
@@ -46,7 +46,7 @@ pub(super) fn is_disk(image: &Image) -> bool {
 /// Fails if the content is compressed or an archive.
 pub(super) fn refuse_archive(content: Content) -> Result<(), JobFailure> {
     let reason = content.rejection_reason();
-    reason.map_or(Ok(()), |reason| Err(failed(reason)))
+    reason.map_or(Ok(()), |reason| Err(job_failure(reason)))
 }
 
 impl ImportJob {
@@ -63,7 +63,7 @@ impl ImportJob {
             let allowed = self.quota_limits(&task).await?;
             let quota = QuotaCheck::new(self, &task, allowed);
             let output = match plugin.as_str() {
-                "inject_image_metadata" => self.inject(&task),
+                "inject_image_metadata" => self.inject_metadata(&task),
                 "image_decompression" => {
                     self.decompress(&image, &staged, number + 1, &quota).await?
                 }
@@ -92,14 +92,14 @@ impl ImportJob {
             }
         }
         if is_disk(&*self.image()?) {
-            refuse_archive(self.content(&staged).await?)?;
+            refuse_archive(self.classify_staged_data(&staged).await?)?;
         }
         Ok((task, staged))
     }
 
     /// Classifies the staged data. A file that cannot be read is a fault of this node, so the operator is warned too.
-    async fn content(&self, staged: &Staged) -> Result<Content, JobFailure> {
-        let content = Content::from_file(self.path(staged)).await;
+    async fn classify_staged_data(&self, staged: &Staged) -> Result<Content, JobFailure> {
+        let content = Content::from_file(self.staged_path(staged)).await;
         content.inspect_err(|error| {
             let cause = error.to_string();
             tracing::warn!(task.id = %self.id, image.id = %self.image, cause, "an import failed because its staged data is unreadable");
@@ -107,7 +107,7 @@ impl ImportJob {
     }
 
     /// Runs `inject_image_metadata`: adds the properties in `import.inject` to the image, if the task asks for them.
-    fn inject(&self, task: &Task) -> PluginOutput {
+    fn inject_metadata(&self, task: &Task) -> PluginOutput {
         let mut change = ImageChange::default();
         if task.made.plan.inject {
             change.properties = self.services.config.import.inject.pairs().collect();
@@ -125,19 +125,22 @@ impl ImportJob {
         if !is_disk(image) {
             return Ok(PluginOutput::default());
         }
-        match self.content(staged).await? {
+        match self.classify_staged_data(staged).await? {
             Content::Compressed(_) | Content::Zip | Content::Tar => {}
             Content::Plain | Content::BootFile | Content::Unsupported(_) => {
                 return Ok(PluginOutput::default());
             }
         }
         let config = &self.services.config.import.decompression;
-        let pieces =
-            decompress::expand(self.path(staged), staged.manifest.length, config.max_ratio);
-        let received = self.stage(number, None, pieces, Inspector::idle(), quota);
+        let pieces = decompress::expand(
+            self.staged_path(staged),
+            staged.manifest.length,
+            config.max_ratio,
+        );
+        let received = self.stage_plugin_output(number, None, pieces, Inspector::idle(), quota);
         let Ok(data) = tokio::time::timeout(config.timeout, received).await else {
             let message = "The decompression took too long (import.decompression.timeout).";
-            return Err(failed(message));
+            return Err(job_failure(message));
         };
         Ok(PluginOutput {
             data: Some(data?),
@@ -158,8 +161,8 @@ impl ImportJob {
         let Some(source) = source.filter(|source| source != target) else {
             return Ok(PluginOutput::default());
         };
-        let file = self.path(staged);
-        let converted = convert::run(&self.services, &file, &source);
+        let file = self.staged_path(staged);
+        let converted = convert::convert_staged_file(&self.services, &file, &source);
         let converted = self.unless_cancelled(converted).await??;
         let change = ImageChange {
             disk_format: Some(target.to_owned()),
@@ -171,8 +174,9 @@ impl ImportJob {
         changed.attributes.disk_format = change.disk_format.clone();
         changed.attributes.container_format = change.container_format.clone();
         let inspector = upload::inspector(&changed, &self.services.config);
-        let pieces = decompress::read(converted.file.clone());
-        let write = self.stage(number, Some(converted.size), pieces, inspector, quota);
+        let pieces = decompress::read_file(converted.file.clone());
+        let write =
+            self.stage_plugin_output(number, Some(converted.size), pieces, inspector, quota);
         let data = Some(write.await?);
         Ok(PluginOutput { data, change })
     }
@@ -196,12 +200,12 @@ impl ImportJob {
         if !rules.require_match {
             // Let the partition table checks fail, because kernels and file systems can look like a broken one.
             rules.gpt_nonfatal = GPT_CHECKS.map(str::to_owned).to_vec();
-            self.inspect(staged, rules).await?;
+            self.detect_format(staged, rules).await?;
             return Ok(None);
         }
-        let content = self.content(staged).await?;
+        let content = self.classify_staged_data(staged).await?;
         refuse_archive(content)?;
-        let found = self.inspect(staged, rules).await?;
+        let found = self.detect_format(staged, rules).await?;
         match (declared.as_str(), found) {
             ("raw", "iso") => Ok(None),
             ("raw", "raw" | "gpt") if content == Content::BootFile => Ok(None),
@@ -214,21 +218,21 @@ impl ImportJob {
     }
 
     /// Runs the format inspector on the staged data and returns the format that it detects.
-    async fn inspect(
+    async fn detect_format(
         &self,
         staged: &Staged,
         rules: InspectionRules,
     ) -> Result<&'static str, JobFailure> {
         let mut inspector = Inspector::for_new_data(rules);
-        let mut pieces = decompress::read(self.path(staged));
+        let mut pieces = decompress::read_file(self.staged_path(staged));
         while let Some(piece) = pieces.recv().await {
-            inspector.update(&piece?).map_err(failed)?;
+            inspector.update(&piece?).map_err(job_failure)?;
         }
-        Ok(inspector.finish().map_err(failed)?.format)
+        Ok(inspector.finish().map_err(job_failure)?.format)
     }
 
     /// Writes a plugin's output to a new staged file, named after the image and the number of `plugins` that have run.
-    async fn stage(
+    async fn stage_plugin_output(
         &self,
         plugins: usize,
         size: Option<u64>,
@@ -249,11 +253,11 @@ impl ImportJob {
             signature: None,
         };
         let pieces = stream::poll_fn(move |context| pieces.poll_recv(context));
-        let put = self.put(spec, pieces, quota, |_| Ok(()));
+        let put = self.write_object(spec, pieces, quota, |_| Ok(()));
         put.await.map_err(staging_failure)
     }
 
-    fn path(&self, staged: &Staged) -> PathBuf {
+    fn staged_path(&self, staged: &Staged) -> PathBuf {
         let name = staging::file_name(&staged.location.url);
         self.services.staging.root.join(name)
     }

@@ -20,7 +20,7 @@ use glimpse_store::StoreError;
 use http_body::Frame;
 use http_body_util::StreamBody;
 
-use super::{ImportJob, JobFailure, failed};
+use super::{ImportJob, JobFailure, job_failure};
 
 pub(super) const STAGING_FULL: &str =
     "The staging area is full, or the project has used its share of it.";
@@ -47,7 +47,7 @@ pub(super) struct WriteSpec<'a> {
 impl ImportJob {
     /// Writes all of `data` durably, provided that it passes `check` at the end. Otherwise the partial object is
     /// discarded.
-    pub(super) async fn put<E: std::fmt::Display>(
+    pub(super) async fn write_object<E: std::fmt::Display>(
         &self,
         spec: WriteSpec<'_>,
         data: impl Stream<Item = Result<Bytes, E>>,
@@ -111,7 +111,7 @@ impl ImportJob {
 /// Converts a failed write to staging into a message for the user.
 pub(super) fn staging_failure(error: TransferError) -> JobFailure {
     if let TransferError::Store(StoreError::Full) = error {
-        return failed(STAGING_FULL);
+        return job_failure(STAGING_FULL);
     }
     transfer_failure(error)
 }

@@ -10,7 +10,7 @@ use glimpse_registry::task::{Staged, Task};
 use http::HeaderValue;
 use serde_json::{Map, Value};
 
-use super::{ImportJob, JobFailure, failed, fetch::ExpectedData, remote_image};
+use super::{ImportJob, JobFailure, fetch::ExpectedData, job_failure, remote_image};
 
 impl ImportJob {
     /// Downloads the remote image into staging, and records it together with the metadata taken from the remote record.
@@ -28,7 +28,7 @@ impl ImportJob {
             .map(|(_, caller)| caller.clone());
         let (Some(Caller { token, context }), Some(tokens)) = (caller, self.services.auth.tokens())
         else {
-            return Err(failed(
+            return Err(job_failure(
                 "The node that received the request stopped or became unreachable before the data was fetched, and \
                  tokens are not kept across restarts. Request the import again.",
             ));
@@ -36,29 +36,29 @@ impl ImportJob {
         let kind = &self.services.config.auth.keystone.service_type;
         let lookup = tokens.keystone().endpoint(&token, kind, interface, region);
         let endpoint = lookup.await;
-        let endpoint = endpoint.map_err(|_| failed("The identity service is unavailable."))?;
+        let endpoint = endpoint.map_err(|_| job_failure("The identity service is unavailable."))?;
         let endpoint = endpoint.ok_or_else(|| {
-            failed("The catalog has no image service with this region and interface.")
+            job_failure("The catalog has no image service with this region and interface.")
         })?;
         let url = format!("{}/v2/images/{image}", endpoint.trim_end_matches('/'));
         let record = self.fetch_remote_record(&url, &token).await?;
         if record.get("status").and_then(Value::as_str) != Some("active") {
-            return Err(failed("The image in the other region is not active."));
+            return Err(job_failure("The image in the other region is not active."));
         }
         let size = record.get("size").and_then(Value::as_u64);
-        let size = size.ok_or_else(|| failed("The image in the other region has no size."))?;
+        let size = size.ok_or_else(|| job_failure("The image in the other region has no size."))?;
         let local = self.image()?;
         let change = remote_image::copy_metadata(&self.services, &context, &local, &record);
         let expected = ExpectedData {
             size: Some(size),
-            hash: hash(&record),
-            change: change.map_err(failed)?,
+            hash: expected_hash(&record),
+            change: change.map_err(job_failure)?,
         };
         let cap = self.services.config.limits.image_size_cap;
         let file = format!("{url}/file");
         let fetch = self.services.outbound.get_with_token(&file, &token, cap);
         let fetch = self.await_response(fetch).await?;
-        self.receive(task, fetch, expected).await
+        self.stage_download(task, fetch, expected).await
     }
 
     /// Fetches the JSON record of the remote image.
@@ -75,14 +75,14 @@ impl ImportJob {
             text.extend_from_slice(&piece);
         }
         serde_json::from_slice(&text).map_err(|_| {
-            failed("The image service of the other region returned an invalid response.")
+            job_failure("The image service of the other region returned an invalid response.")
         })
     }
 }
 
 /// Returns the hash to verify the data against: the record's `os_hash_value` if it is usable, otherwise its MD5
 /// checksum.
-fn hash(record: &Map<String, Value>) -> Option<(Algorithm, String)> {
+fn expected_hash(record: &Map<String, Value>) -> Option<(Algorithm, String)> {
     let text = |key| record.get(key).and_then(Value::as_str);
     let named = text("os_hash_algo").and_then(Algorithm::parse);
     let hash = named.zip(text("os_hash_value"));

@@ -15,7 +15,7 @@ impl ImportJob {
     pub(super) async fn roll_back(&self, message: &str) {
         self.services.data.manifests.forget(self.image);
         let remove = || async move {
-            self.remove().await.inspect_err(|error| {
+            self.remove_written_data().await.inspect_err(|error| {
                 tracing::warn!(
                     task.id = %self.id,
                     image.id = %self.image,
@@ -30,7 +30,7 @@ impl ImportJob {
         }
     }
 
-    async fn remove(&self) -> Result<(), StoreError> {
+    async fn remove_written_data(&self) -> Result<(), StoreError> {
         let unavailable = |error: RegistryError| StoreError::Unavailable(error.to_string());
         // Use a linearizable read. It fails if the registry has moved to another backend, so nothing is deleted then.
         let view = self.services.registry.read().await.map_err(unavailable)?;
@@ -38,7 +38,7 @@ impl ImportJob {
         let image = view.image(self.image).map_err(unavailable)?;
         drop(view);
         // Stop if this process has lost the task: another job may hold the image and use the same key.
-        let Some(task) = task.filter(|task| self.owns(task)) else {
+        let Some(task) = task.filter(|task| self.owns_task(task)) else {
             return Ok(());
         };
         let key = self.image.to_string();
@@ -119,7 +119,7 @@ mod tests {
     use glimpse_data::testing::Fixture;
 
     #[tokio::test]
-    async fn nothing_is_removed_from_a_server_once_the_task_is_another_nodes() {
+    async fn rollback_keeps_data_after_task_takeover() {
         let rig = Fixture::open();
         let registry = &rig.services.registry;
         let named = rig.services.stores.get("local").unwrap();

@@ -15,11 +15,11 @@ use glimpse_registry::{
     task::{Source, Step, Task},
 };
 
-use super::{ImportJob, JobFailure, failed, fetch::ExpectedData, fill::DataOrigin};
+use super::{ImportJob, JobFailure, fetch::ExpectedData, fill::DataOrigin, job_failure};
 
 impl ImportJob {
     /// Resumes the task from its last recorded step and runs it to completion.
-    pub(super) async fn work(&self, task: Task) -> Result<(), JobFailure> {
+    pub(super) async fn run_steps(&self, task: Task) -> Result<(), JobFailure> {
         if task.run.cancelled {
             return Err(Rejection::TaskCancelled.into());
         }
@@ -31,23 +31,31 @@ impl ImportJob {
         if task.made.plan.must_succeed
             && let Some(store) = task.run.failed.first()
         {
-            return Err(failed(format!("The import into store {store} failed.")));
+            return Err(job_failure(format!(
+                "The import into store {store} failed."
+            )));
         }
         let task = if task.remaining().next().is_none() {
             task
         } else if let Some((store, uri)) = self.direct_download_target(&task)? {
             self.download_into(store, &task, uri).await?
         } else {
-            let (task, origin) = self.origin(task).await?;
-            self.distribute(task, &origin).await?
+            let (task, origin) = self.prepare_source_data(task).await?;
+            self.write_to_stores(task, &origin).await?
         };
         if task.run.done.is_empty() {
             let stores = task.run.failed.join(", ");
-            return Err(failed(format!("The import failed in all stores: {stores}")));
+            return Err(job_failure(format!(
+                "The import failed in all stores: {stores}"
+            )));
         }
-        self.unstage().await;
-        let message = format!("{} to {}", self.progress(), task.run.done.join(", "));
-        self.finish(&message).await
+        self.remove_staged_data().await;
+        let message = format!(
+            "{} to {}",
+            self.progress_message(),
+            task.run.done.join(", ")
+        );
+        self.commit_import(&message).await
     }
 
     /// Returns the current record of the image.
@@ -62,7 +70,7 @@ impl ImportJob {
     /// Returns the store with this name, or fails if it is not configured on this node.
     pub(super) fn store(&self, name: &str) -> Result<&NamedStore, JobFailure> {
         let store = self.services.stores.get(name);
-        store.ok_or_else(|| failed(format!("store {name:?} is not configured on this node")))
+        store.ok_or_else(|| job_failure(format!("store {name:?} is not configured on this node")))
     }
 
     /// Returns the target store and source URI if the task can skip staging: it is a web download to a single store,
@@ -85,7 +93,7 @@ impl ImportJob {
 
     /// Determines where to read the data for the stores. Data from an external source is first fetched into staging,
     /// and staged data is run through the plugins.
-    async fn origin(&self, task: Task) -> Result<(Task, DataOrigin), JobFailure> {
+    async fn prepare_source_data(&self, task: Task) -> Result<(Task, DataOrigin), JobFailure> {
         let image = self.image()?;
         let staged = image.import.as_ref().and_then(|i| i.staged.clone());
         let node = self.services.registry.node();
@@ -96,8 +104,9 @@ impl ImportJob {
             }
             (_, Some(staged)) if staged.node == node => (task, staged),
             (Source::Web { uri }, None) => {
-                let fetch = self.open(uri).await?;
-                self.receive(&task, fetch, ExpectedData::default()).await?
+                let fetch = self.open_download(uri).await?;
+                self.stage_download(&task, fetch, ExpectedData::default())
+                    .await?
             }
             (
                 Source::Region {
@@ -110,7 +119,11 @@ impl ImportJob {
                 self.download_from_region(&task, region, image, interface)
                     .await?
             }
-            _ => return Err(failed("The staged data of the image is not on this node.")),
+            _ => {
+                return Err(job_failure(
+                    "The staged data of the image is not on this node.",
+                ));
+            }
         };
         let (task, staged) = self.run_plugins(task, staged).await?;
         Ok((task, DataOrigin::Staged(self.image()?, staged)))
@@ -122,20 +135,28 @@ impl ImportJob {
         if image.manifest.is_some() {
             return Ok(image);
         }
-        let read = self.services.data.manifests.of(&image, &self.services);
-        self.unless_cancelled(read).await?.map_err(failed)?;
+        let read = self
+            .services
+            .data
+            .manifests
+            .get_or_build(&image, &self.services);
+        self.unless_cancelled(read).await?.map_err(job_failure)?;
         self.image()
     }
 
     /// Writes the data to the remaining stores: in parallel from staging, or one at a time from another store.
-    async fn distribute(&self, mut task: Task, origin: &DataOrigin) -> Result<Task, JobFailure> {
+    async fn write_to_stores(
+        &self,
+        mut task: Task,
+        origin: &DataOrigin,
+    ) -> Result<Task, JobFailure> {
         // Reset the byte count, so that the task's progress message does not include the download into staging.
         self.job_bytes.store(0, Ordering::Relaxed);
         let concurrency = match origin {
             DataOrigin::Image(_) => 1,
             DataOrigin::Staged(..) => self.services.config.import.max_parallel_stores,
         };
-        let signature = signature(&task)?;
+        let signature = expected_signature(&task)?;
         let signature = signature.as_ref();
         let stores: Vec<String> = task.remaining().cloned().collect();
         let size = match origin {
@@ -179,7 +200,7 @@ impl ImportJob {
                     };
                     let task = self.record_step(step).await?;
                     if task.made.plan.must_succeed || matches!(failure, JobFailure::Rejected(_)) {
-                        return Err(failed(format!("Store {store}: {message}")));
+                        return Err(job_failure(format!("Store {store}: {message}")));
                     }
                     task
                 }
@@ -191,7 +212,7 @@ impl ImportJob {
 
     /// Removes the staged data. This runs before the task ends, while the image cannot be staged again. If it fails,
     /// the sweep of staging removes the data later.
-    async fn unstage(&self) {
+    async fn remove_staged_data(&self) {
         let store = self.services.staging.named.store.as_ref();
         if let Ok(image) = self.image()
             && let Some(staged) = image.import.as_ref().and_then(|i| i.staged.as_ref())
@@ -202,7 +223,7 @@ impl ImportJob {
     }
 
     /// Commits the import by marking the task as successful. Retries while the registry is unavailable.
-    pub(super) async fn finish(&self, message: &str) -> Result<(), JobFailure> {
+    pub(super) async fn commit_import(&self, message: &str) -> Result<(), JobFailure> {
         match self.end_task(true, message).await {
             Ok(_) => {}
             // The task has already ended or been taken over. An earlier attempt of this command may have ended it, with
@@ -216,9 +237,9 @@ impl ImportJob {
 }
 
 /// Returns the signature that the data must match, if the image is signed.
-pub(super) fn signature(task: &Task) -> Result<Option<Arc<Signature>>, JobFailure> {
+pub(super) fn expected_signature(task: &Task) -> Result<Option<Arc<Signature>>, JobFailure> {
     let signature = task.made.plan.signed().map(Signature::new).transpose();
-    Ok(signature.map_err(failed)?.map(Arc::new))
+    Ok(signature.map_err(job_failure)?.map(Arc::new))
 }
 
 /// Returns the key of a staged file: the image ID, followed by the number of plugins applied, if any.

@@ -55,16 +55,16 @@ pub fn observe_backlog(services: &Services) {
 /// Returns a warning for each webhook that the filter rejects, and for each destination whose events are late.
 pub fn backlog_warnings(services: &Services) -> Vec<Problem> {
     let mut found = filter_warnings(&services.config.notifications);
-    found.extend(late_destinations(services).iter().map(warning));
+    found.extend(late_destinations(services).iter().map(to_warning));
     found
 }
 
 /// Returns a warning for each webhook that the filter rejects. It needs no running node.
 pub fn filter_warnings(config: &NotificationsConfig) -> Vec<Problem> {
-    rejected_webhooks(config).iter().map(warning).collect()
+    rejected_webhooks(config).iter().map(to_warning).collect()
 }
 
-fn warning(found: &Finding) -> Problem {
+fn to_warning(found: &Finding) -> Problem {
     Problem::new(
         "notifications",
         format!("{} {}", found.subject, found.wrong),
@@ -78,7 +78,7 @@ pub fn diagnose_notifications(services: &Services, workers: &[Arc<WorkerControl>
     for (name, status) in read_destinations(services) {
         if status.is_none() {
             let remedy = "upgrade every node, give all of them the same [notifications], and restart this one";
-            found.push(finding(
+            found.push(destination_finding(
                 &name,
                 "gets no events, because the registry records none for it".to_owned(),
                 remedy,
@@ -89,7 +89,7 @@ pub fn diagnose_notifications(services: &Services, workers: &[Arc<WorkerControl>
         let status = worker.status();
         if let (times @ 1.., Some(error)) = (status.failures_in_a_row, status.last_error) {
             let name = worker.store.as_deref().unwrap_or_default();
-            found.push(finding(
+            found.push(destination_finding(
                 name,
                 format!("has failed {times} times in a row: {error}"),
                 RETRIED,
@@ -101,7 +101,7 @@ pub fn diagnose_notifications(services: &Services, workers: &[Arc<WorkerControl>
 
 const RETRIED: &str = "make it available again; delivery is retried until the backlog is full";
 
-fn finding(destination: &str, wrong: String, remedy: &str) -> Finding {
+fn destination_finding(destination: &str, wrong: String, remedy: &str) -> Finding {
     Finding::new(format!("destination {destination}"), wrong, remedy)
 }
 
@@ -111,7 +111,7 @@ fn rejected_webhooks(config: &NotificationsConfig) -> Vec<Finding> {
         if let Err(UrlRejected(rule)) = UrlFilter::new(&config.uri_filter).url(webhook.url.reveal())
         {
             let wrong = format!("has a URL that [notifications.uri_filter] rejects: {rule}");
-            found.push(finding(
+            found.push(destination_finding(
                 &webhook.name,
                 wrong,
                 "allow its host and port there, and restart the node",
@@ -136,7 +136,7 @@ fn late_destinations(services: &Services) -> Vec<Finding> {
                 age.as_secs(),
                 status.dropped
             );
-            found.push(finding(&name, wrong, RETRIED));
+            found.push(destination_finding(&name, wrong, RETRIED));
         }
     }
     found

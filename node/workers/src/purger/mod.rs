@@ -106,7 +106,7 @@ impl Purger {
 
     /// Loads the pending key deletions of this node and of nodes that have left the cluster. Skips the keys of
     /// soft-deleted images, which may still be restored, so that they do not count as backlog.
-    fn load_pending(&mut self) -> Result<(), Error> {
+    fn load_pending_key_deletions(&mut self) -> Result<(), Error> {
         let registry = &self.services.registry;
         let tokens = &self.services.key_manager.tokens;
         // Drop the saved auth tokens whose key deletion is no longer pending. A token is saved after its deletion is
@@ -141,8 +141,8 @@ impl Purger {
     }
 
     /// Processes one pending key deletion. Returns true if one was due.
-    async fn process_key(&mut self) -> Result<bool, Error> {
-        self.load_pending()?;
+    async fn process_key_deletion(&mut self) -> Result<bool, Error> {
+        self.load_pending_key_deletions()?;
         let mut images = self.pending_deletions.keys();
         let due = images.find(|image| self.retries.is_due(image));
         let Some(image) = due.copied().filter(|_| !self.is_dry_run()) else {
@@ -177,7 +177,7 @@ impl Purger {
             }
         };
         if let Err(cause) = outcome {
-            let is_deferred = self.retries.failed(image, &cause);
+            let is_deferred = self.retries.record_failure(image, &cause);
             self.causes.insert(image, cause);
             return Ok(is_deferred);
         }
@@ -228,7 +228,7 @@ impl Worker for Purger {
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        let key = self.process_key().await;
+        let key = self.process_key_deletion().await;
         let ids = self.free_ids().await;
         Ok(if key? | ids? {
             Progress::Did(Work { bytes: 0, items: 1 })
@@ -243,7 +243,7 @@ impl Worker for Purger {
 
     fn hurry(&mut self) {
         self.schedule.run_now();
-        self.retries.hurry();
+        self.retries.retry_all_now();
     }
 
     fn pace(&self) -> RateLimit {
@@ -287,7 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_goes_only_after_its_image_and_no_debt_stays_for_ever() {
+    fn key_is_deleted_only_after_its_image() {
         let config = PurgerConfig::default();
         let now = Timestamp(1 << 50);
         let ago = |time: Duration| now.minus(time);

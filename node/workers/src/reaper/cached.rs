@@ -34,6 +34,6 @@ impl Reaper {
         // Confirm that the images are gone with a linearizable read, because this node's copy of the registry may lag
         // behind, for example after a restart.
         let gone = cached::unreadable_images(&services.registry.read().await?, missing)?;
-        cleaner::evict(services, gone).await
+        cleaner::evict_from_cache(services, gone).await
     }
 }

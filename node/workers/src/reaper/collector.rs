@@ -127,7 +127,7 @@ impl Collector {
 
     /// Makes all scans and retries due now. Grace periods are not shortened.
     pub(super) fn run_now(&mut self) {
-        self.failed.hurry();
+        self.failed.retry_all_now();
         self.sweeps.clear();
     }
 
@@ -135,7 +135,7 @@ impl Collector {
         let mut report = self.totals.clone();
         // If the deletion queue cannot be read, leave it out of the report.
         drop(self.report_queue(&mut report));
-        self.failed.tell(&mut report, |(_, image)| {
+        self.failed.report_quarantined(&mut report, |(_, image)| {
             format!("deleted data of image {image}")
         });
         let now = self.storage.registry.clock();

@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_upload_is_dead_when_its_process_is_gone_or_its_lease_over() {
+    fn abandoned_uploads_are_classified_dead() {
         use UploadState::{Alive, Dead};
         // Each row: (from this node, from this process, task running, lease expired), and the result if the image has
         // no data.
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn an_upload_in_parts_outlives_its_process_until_it_is_over_or_its_lease_is() {
+    fn resumable_upload_survives_restart() {
         let facts = UploadFacts {
             from_this_node: true,
             from_this_process: false,
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn too_much_is_what_is_many_and_a_large_part() {
+    fn orphan_limit_requires_both_thresholds() {
         for (orphans, objects, expected) in [
             (10, 10, false),
             (11, 11, true),
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_leftover_is_removed_and_only_after_the_grace() {
+    fn orphans_are_removed_after_grace_period() {
         let grace = Duration::from_secs(60);
         let long = Some(Duration::from_secs(3600));
         for kept in [

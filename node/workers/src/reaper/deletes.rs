@@ -64,7 +64,7 @@ impl<'a> DeleteAction<'a> {
 
     /// Cancels the removal of an object if another image also refers to it; the object is deleted with the last such
     /// image. `scans` caches which images use which objects.
-    async fn unless_shared(
+    async fn cancel_if_shared(
         self,
         storage: &StorageContext,
         pending: &PendingDelete,
@@ -118,7 +118,7 @@ impl Collector {
         while self.lease.is_held() {
             let view = registry.read_local();
             let queue = view.pending_deletes(after, self.config.batch)?;
-            let removable = self.without_held(&view, &queue)?;
+            let removable = self.exclude_held_images(&view, &queue)?;
             drop(view);
             if after == 0 {
                 // Forget the failures of entries that another node has since processed.
@@ -161,7 +161,7 @@ impl Collector {
                     return self.acknowledge_removals().await;
                 }
                 let action = action
-                    .unless_shared(&storage, pending, &mut self.references)
+                    .cancel_if_shared(&storage, pending, &mut self.references)
                     .await?;
                 // If the store has an account per project, a failure in one account says nothing about the others, so
                 // it must not mark the whole store as down.
@@ -169,7 +169,7 @@ impl Collector {
                     .is_none_or(|named| named.store.projects().is_none());
                 // The removal must not outlast the reaper's lease. Once another node has taken over and processed this
                 // queue entry, the location may hold a new copy.
-                let removing = Self::remove(&storage, pending, action);
+                let removing = Self::remove_queued_object(&storage, pending, action);
                 let removed = if is_planted("a removal outlasts its lease") {
                     Some(removing.await)
                 } else {
@@ -216,7 +216,7 @@ impl Collector {
         Ok(())
     }
 
-    async fn remove(
+    async fn remove_queued_object(
         storage: &StorageContext,
         pending: &PendingDelete,
         action: DeleteAction<'_>,
@@ -242,7 +242,7 @@ impl Collector {
         if !last_copy::prove_or_restore(storage, named, pending).await? {
             return Ok(());
         }
-        match objects::remove(named.of(location).as_ref(), &location.url).await {
+        match objects::remove(named.driver_for(location).as_ref(), &location.url).await {
             Ok(removed) => {
                 storage.counters.objects_reaped.add(u64::from(removed));
                 Ok(())
@@ -263,7 +263,7 @@ impl Collector {
     /// Records a failed removal so that it is retried with backoff. Returns false if the retry table is full.
     fn schedule_retry(&mut self, pending: &PendingDelete, error: &StoreError) -> bool {
         let entry = (pending.sequence, pending.image_id);
-        let is_remembered = self.failed.failed(entry, error);
+        let is_remembered = self.failed.record_failure(entry, error);
         if is_remembered {
             tracing::warn!(
                 image.id = %pending.image_id,
@@ -299,7 +299,7 @@ impl Collector {
     }
 
     /// Returns the entries whose data no edge holds any more.
-    fn without_held(
+    fn exclude_held_images(
         &self,
         view: &View,
         queue: &[PendingDelete],
@@ -319,7 +319,7 @@ impl Collector {
         let view = self.storage.registry.read_local();
         let mut head = view.pending_deletes(0, self.config.batch)?;
         head.retain(|pending| self.handles_store(&pending.location.store));
-        self.without_held(&view, &head)
+        self.exclude_held_images(&view, &head)
     }
 
     fn is_overdue(&self, pending: &PendingDelete) -> bool {
@@ -345,12 +345,12 @@ impl Collector {
         let oldest = head.first();
         report.backlog_since = oldest.map(|oldest| oldest.queued_at);
         report.cursor = oldest.map(|oldest| format!("removal {}", oldest.sequence));
-        report.findings.extend(self.findings(&head));
+        report.findings.extend(self.describe_pending_deletes(&head));
         Ok(())
     }
 
     /// Returns findings for the overdue deletions in `head`, or for all of them during a pause or a dry run.
-    pub(super) fn findings(&self, head: &[PendingDelete]) -> Vec<Finding> {
+    pub(super) fn describe_pending_deletes(&self, head: &[PendingDelete]) -> Vec<Finding> {
         let mut findings = Vec::new();
         let is_suspended = !head.is_empty() && self.is_suspended();
         for pending in head {

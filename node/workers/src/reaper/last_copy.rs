@@ -43,7 +43,7 @@ pub(super) async fn prove_or_restore(
     else {
         return Ok(true);
     };
-    match check_size(image.size, queued.clone(), named.of(queued)).await {
+    match check_size(image.size, queued.clone(), named.driver_for(queued)).await {
         Ok(()) => {}
         Err(StoreError::NotFound | StoreError::BadLocation | StoreError::Damaged(_)) => {
             return Ok(true);
@@ -58,11 +58,14 @@ pub(super) async fn prove_or_restore(
                 .is_some_and(|node| copy.holder() != Some(node))
     };
     if matches!(unproven, Unproven::Unknown(_)) || !image.copies().all(is_in_another_place) {
-        return Err(postpone(&image, &unproven));
+        return Err(postpone_deletion(&image, &unproven));
     }
     // A damaged object stays queued too, because some of its chunks may be the last intact ones.
-    if check(queued.clone(), named.of(queued)).await.is_err() {
-        return Err(postpone(&image, &unproven));
+    if check(queued.clone(), named.driver_for(queued))
+        .await
+        .is_err()
+    {
+        return Err(postpone_deletion(&image, &unproven));
     }
     let locations = image.locations_with(None, Some(queued.clone()));
     let restored = storage.registry.set_copies(&image, locations, None).await;
@@ -76,7 +79,7 @@ pub(super) async fn prove_or_restore(
 }
 
 /// Returns the error that keeps an object queued, without counting as an outage of its store.
-fn postpone(image: &Image, cause: &Unproven) -> StoreError {
+fn postpone_deletion(image: &Image, cause: &Unproven) -> StoreError {
     tracing::warn!(image.id = %image.id, %cause, "kept a removed copy, because it may be the last one");
     StoreError::InUse
 }
@@ -94,7 +97,7 @@ async fn check_copy(
     let mut verifier = CopyVerifier::new(Arc::clone(image), copy, store);
     loop {
         let slice = storage.config.replicator.slice;
-        if let Some(outcome) = verifier.advance(storage, slice).await {
+        if let Some(outcome) = verifier.verify_next_slice(storage, slice).await {
             return outcome.into_result();
         }
     }

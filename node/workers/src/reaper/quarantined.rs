@@ -9,7 +9,11 @@ use glimpse_store::{Listed, Stat, StoreError};
 use super::Collector;
 use crate::{Finding, StepError};
 
-pub(super) fn finding(store: &str, object: &Listed, config: &ReaperConfig) -> Option<Finding> {
+pub(super) fn describe_object(
+    store: &str,
+    object: &Listed,
+    config: &ReaperConfig,
+) -> Option<Finding> {
     let quarantined = Quarantined::from_key(&object.key)?;
     let image = quarantined.image;
     let expiry = quarantined.expiry(config.orphan_quarantine);
@@ -29,7 +33,7 @@ pub(super) fn finding(store: &str, object: &Listed, config: &ReaperConfig) -> Op
 }
 
 /// Returns the quarantined objects in staging, which the store scans do not cover.
-pub(super) async fn in_staging(staging: &NamedStore) -> Result<Vec<Listed>, StepError> {
+pub(super) async fn list_in_staging(staging: &NamedStore) -> Result<Vec<Listed>, StepError> {
     let is_quarantined =
         |object: &Listed| std::future::ready(Quarantined::from_key(&object.key).is_some());
     let failed = |error| StepError::store(&staging.name, error);

@@ -193,7 +193,7 @@ impl StoreScan {
             }
             let class = item.classify(&storage.registry.read_local(), &roster, &named.name)?;
             let since = before.and_then(|before| Some(before.suspects.get(&item)?.since));
-            scan.count(item, class, since, config);
+            scan.count_item(item, class, since, config);
             tokio::task::coop::consume_budget().await;
         }
         drop(items);
@@ -214,7 +214,7 @@ impl StoreScan {
     }
 
     /// Adds one listed item to the scan's counts. `since` is when a scan first suspected it of being an orphan.
-    fn count(
+    fn count_item(
         &mut self,
         item: StoreItem,
         class: ObjectClass,
@@ -345,8 +345,9 @@ impl StoreScan {
             Finding::new(subject, "is an orphan: no image refers to it", remedy)
         };
         let quarantined = self.quarantined.iter().take(Report::MOST_FINDINGS);
-        findings
-            .extend(quarantined.filter_map(|object| quarantined::finding(store, object, config)));
+        findings.extend(
+            quarantined.filter_map(|object| quarantined::describe_object(store, object, config)),
+        );
         findings.extend(self.suspects.keys().take(Report::MOST_FINDINGS).map(orphan));
         findings
     }
@@ -357,7 +358,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unfinished_uploads_count_for_the_brake_but_each_key_once() {
+    fn orphan_limit_counts_each_key_once() {
         let config = ReaperConfig::default();
         for (keys, exceeds_limit) in [(config.max_orphans, false), (config.max_orphans + 1, true)] {
             let mut result = StoreScan::default();
@@ -369,7 +370,7 @@ mod tests {
                 } else {
                     StoreItem::Object { key, url: id }
                 };
-                result.count(listed, ObjectClass::Leftover, None, &config);
+                result.count_item(listed, ObjectClass::Leftover, None, &config);
             }
             assert_eq!(result.exceeds_orphan_limit(&config), exceeds_limit);
         }

@@ -33,7 +33,7 @@ pub(crate) enum SweepScope {
 
 impl Collector {
     /// Scans the stores that are due and removes confirmed orphans. A failure in one store does not affect the others.
-    pub(crate) async fn sweep(&mut self, scope: SweepScope) -> Result<(), StepError> {
+    pub(crate) async fn sweep_orphans(&mut self, scope: SweepScope) -> Result<(), StepError> {
         let mut outcome = Ok(());
         let storage = Arc::clone(&self.storage);
         for (name, named) in &storage.stores.by_name {
@@ -77,7 +77,7 @@ impl Collector {
         let is_new =
             |item: &&StoreItem| before.is_none_or(|before| !before.suspects.contains_key(*item));
         self.totals.found += scan.suspects.keys().filter(is_new).count() as u64;
-        self.raise_alarm(name, &scan);
+        self.update_orphan_alarm(name, &scan);
         let expired = self.delete_expired(named, &mut scan.quarantined).await;
         self.scans.insert(name.clone(), scan);
         self.totals.passes += 1;
@@ -86,7 +86,7 @@ impl Collector {
     }
 
     /// Raises the store's alarm if suspiciously many objects look orphaned, and clears it otherwise.
-    fn raise_alarm(&self, store: &str, scan: &StoreScan) {
+    fn update_orphan_alarm(&self, store: &str, scan: &StoreScan) {
         let mut alarms = self.storage.worker_state.orphan_alarms.lock();
         if !scan.exceeds_orphan_limit(&self.config) {
             alarms.remove(store);
@@ -230,11 +230,14 @@ pub async fn diagnose_stores(services: &Arc<Services>) -> Result<Vec<Finding>, S
         }
     }
     for collector in Collector::all(&storage) {
-        findings.extend(collector.findings(&collector.queue_head()?));
+        findings.extend(collector.describe_pending_deletes(&collector.queue_head()?));
     }
     let named = &storage.staging;
-    for object in quarantined::in_staging(named).await.unwrap_or_default() {
-        findings.extend(quarantined::finding(&named.name, &object, config));
+    for object in quarantined::list_in_staging(named)
+        .await
+        .unwrap_or_default()
+    {
+        findings.extend(quarantined::describe_object(&named.name, &object, config));
     }
     let staged = staging::unneeded_files(named.store.as_ref(), || services.registry.read_local());
     for Listed { key, .. } in staged.await? {

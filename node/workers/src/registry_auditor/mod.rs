@@ -83,7 +83,7 @@ impl RegistryAuditor {
         let view = match self.bookmark {
             Some(_) => registry.read().await?,
             None if self.suspects.is_due() => {
-                let view = self.suspects.begin(registry).await?;
+                let view = self.suspects.begin_audit(registry).await?;
                 self.checkpoint.reload();
                 self.bookmark = self.checkpoint.saved();
                 view
@@ -96,7 +96,7 @@ impl RegistryAuditor {
         )))
     }
 
-    async fn park(&mut self, audit: Audit) {
+    async fn park_audit(&mut self, audit: Audit) {
         let config = &self.services.config.workers.registry_auditor;
         self.bookmark = Some(audit.bookmark());
         self.parked = Some(ParkedAudit::new(audit, config.max_hold));
@@ -107,21 +107,26 @@ impl RegistryAuditor {
         }
     }
 
-    async fn conclude(&mut self, flaws: Vec<Flaw>) -> Result<(), Error> {
+    async fn finish_audit(&mut self, flaws: Vec<Flaw>) -> Result<(), Error> {
         let registry = &self.services.registry;
         // Clear the checkpoint first. Otherwise the next audit could resume from it, and count this audit's findings as
         // seen a second time.
         self.checkpoint.save(&None).await?;
         self.bookmark = None;
         let dry_run = notes::settings(registry, Self::NAME).dry_run;
-        self.suspects.conclude(registry, flaws, dry_run).await;
+        self.suspects
+            .record_audit_results(registry, flaws, dry_run)
+            .await;
         Ok(())
     }
 }
 
 /// Audits the next batch of registry rows. Returns the inconsistencies if the audit is complete, or else the audit to
 /// continue.
-async fn advance(services: &Services, from: AuditState) -> Result<Result<Vec<Flaw>, Audit>, Error> {
+async fn audit_next_batch(
+    services: &Services,
+    from: AuditState,
+) -> Result<Result<Vec<Flaw>, Audit>, Error> {
     let stores = services.stores.by_name.keys().cloned().collect();
     let config = &services.config.workers.registry_auditor;
     let (terms, rows) = (config.terms(services.registry.node(), stores), config.slice);
@@ -131,7 +136,7 @@ async fn advance(services: &Services, from: AuditState) -> Result<Result<Vec<Fla
             AuditState::FromView(view, bookmark) => {
                 let mut audit = Audit::new(&view, terms);
                 if let Some(bookmark) = bookmark {
-                    audit.go_on_at(bookmark);
+                    audit.resume_from(bookmark);
                 }
                 audit
             }
@@ -149,10 +154,10 @@ async fn advance(services: &Services, from: AuditState) -> Result<Result<Vec<Fla
 pub async fn diagnose_registry(services: &Services) -> Result<Vec<Finding>, Error> {
     let mut state = AuditState::FromView(Box::new(services.registry.read().await?), None);
     loop {
-        match advance(services, state).await? {
+        match audit_next_batch(services, state).await? {
             Ok(flaws) => {
                 let problems = flaws.iter().filter(|flaw| !flaw.remedy.is_routine());
-                return Ok(problems.map(suspects::finding).collect());
+                return Ok(problems.map(suspects::describe_flaw).collect());
             }
             Err(audit) => state = AuditState::InMemory(Box::new(audit)),
         }
@@ -169,9 +174,9 @@ impl Worker for RegistryAuditor {
         let Some(state) = self.next_audit().await? else {
             return Ok(Progress::Idle);
         };
-        match advance(&self.services, state).await? {
-            Ok(flaws) => self.conclude(flaws).await?,
-            Err(audit) => self.park(audit).await,
+        match audit_next_batch(&self.services, state).await? {
+            Ok(flaws) => self.finish_audit(flaws).await?,
+            Err(audit) => self.park_audit(audit).await,
         }
         let items = self.services.config.workers.registry_auditor.slice as u64;
         Ok(Progress::Did(Work { bytes: 0, items }))

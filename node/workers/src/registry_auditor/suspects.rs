@@ -89,7 +89,7 @@ impl InconsistencyTracker {
     }
 
     /// Records the start of an audit and returns the view to audit.
-    pub(super) async fn begin(&mut self, registry: &Registry) -> Result<View, Error> {
+    pub(super) async fn begin_audit(&mut self, registry: &Registry) -> Result<View, Error> {
         self.started_at = Instant::now();
         self.schedule.start_pass();
         // An audit that fails stays due.
@@ -102,21 +102,29 @@ impl InconsistencyTracker {
     pub async fn run_audit(&mut self, registry: &Registry, stores: &[&str]) -> Result<(), Error> {
         let stores = stores.iter().map(|&name| name.to_owned()).collect();
         let terms = self.config.terms(registry.node(), stores);
-        let mut audit = glimpse_registry::audit::Audit::new(&self.begin(registry).await?, terms);
+        let mut audit =
+            glimpse_registry::audit::Audit::new(&self.begin_audit(registry).await?, terms);
         let flaws = audit.advance(usize::MAX)?.unwrap_or_default();
         drop(audit);
-        self.conclude(registry, flaws, false).await;
+        self.record_audit_results(registry, flaws, false).await;
         Ok(())
     }
 
     /// Records the results of an audit, repairs the inconsistencies that it confirmed, and schedules the next audit.
-    pub(super) async fn conclude(&mut self, registry: &Registry, flaws: Vec<Flaw>, dry_run: bool) {
+    pub(super) async fn record_audit_results(
+        &mut self,
+        registry: &Registry,
+        flaws: Vec<Flaw>,
+        dry_run: bool,
+    ) {
         let now = (Instant::now(), registry.clock());
         // Make no repairs if the tables are damaged, because anything derived from them is unreliable too.
         let may_repair = !dry_run && !flaws.iter().any(|it| it.remedy == Remedy::OtherTables);
         let mut earlier = std::mem::take(&mut self.all);
         for flaw in flaws {
-            let known = earlier.iter().position(|known| known.flaw.is(&flaw));
+            let known = earlier
+                .iter()
+                .position(|known| known.flaw.is_same_problem(&flaw));
             let known = known.map(|at| earlier.swap_remove(at));
             let (before, since) =
                 known.map_or((SuspectStage::Suspected, now), |it| (it.stage, it.since));
@@ -132,7 +140,7 @@ impl InconsistencyTracker {
                 }
             }
             if stage == SuspectStage::Repaired {
-                let repaired = repair(registry, &flaw.remedy).await;
+                let repaired = apply_remedy(registry, &flaw.remedy).await;
                 stage = repaired.unwrap_or_else(|error| {
                     tracing::warn!(subject, %error, "a repair failed and will be retried");
                     SuspectStage::Suspected
@@ -175,27 +183,27 @@ impl InconsistencyTracker {
             healed: self.healed,
             backlog: open.clone().count() as u64,
             backlog_since: open.clone().map(|it| it.since.1).min(),
-            findings: open.map(|it| finding(&it.flaw)).collect(),
+            findings: open.map(|it| describe_flaw(&it.flaw)).collect(),
             ..self.schedule.report(now)
         }
     }
 }
 
-async fn repair(registry: &Registry, remedy: &Remedy) -> Result<SuspectStage, Error> {
+async fn apply_remedy(registry: &Registry, remedy: &Remedy) -> Result<SuspectStage, Error> {
     match remedy {
         Remedy::Command(command) => registry.upkeep(command.clone()).await?,
         Remedy::DropNote(key) => registry.put_note(key, None).await?,
-        Remedy::NameStores(id) => name_stores(registry, *id).await?,
+        Remedy::NameStores(id) => correct_store_names(registry, *id).await?,
         Remedy::OtherTables | Remedy::ByHand(_) => return Ok(SuspectStage::Confirmed),
     }
     Ok(SuspectStage::Repaired)
 }
 
-async fn name_stores(registry: &Registry, id: ImageId) -> Result<(), Error> {
+async fn correct_store_names(registry: &Registry, id: ImageId) -> Result<(), Error> {
     let Some(image) = registry.image_local(id)? else {
         return Ok(());
     };
-    let mut data = ImageData::of(&image);
+    let mut data = ImageData::from_image(&image);
     for location in &mut data.locations {
         if let Some(named) = location.metadata.get_mut("store") {
             named.clone_from(&location.store);
@@ -209,7 +217,7 @@ async fn name_stores(registry: &Registry, id: ImageId) -> Result<(), Error> {
     Ok(())
 }
 
-pub(super) fn finding(flaw: &Flaw) -> Finding {
+pub(super) fn describe_flaw(flaw: &Flaw) -> Finding {
     let remedy = match &flaw.remedy {
         Remedy::Command(_) | Remedy::DropNote(_) | Remedy::NameStores(_) => {
             "registry-auditor repairs it after a recheck, unless the tables are damaged"
@@ -227,7 +235,7 @@ mod tests {
     use super::{SuspectStage::*, next_stage};
 
     #[test]
-    fn a_flaw_is_repaired_only_at_a_later_look_and_not_again_at_once() {
+    fn repair_requires_second_audit() {
         // (previous stage, old enough, may repair), and the expected stage.
         for (facts, stage) in [
             ((Suspected, false, true), Suspected),

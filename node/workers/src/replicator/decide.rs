@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     /// Parses a copy from its holder's name, or `-` for no holder. A trailing `*` marks it as defective.
-    fn copy(word: &str) -> Location {
+    fn parse_copy(word: &str) -> Location {
         let holder = Some(word.trim_end_matches('*')).filter(|name| *name != "-");
         let location = Location {
             url: "file:///images/1".to_owned(),
@@ -229,7 +229,7 @@ mod tests {
         wanted: Option<usize>,
         has: NodeContents,
     ) -> String {
-        describe_for(
+        describe_jobs_for_requirement(
             nodes,
             copies,
             wanted.map(|copies| requirement(copies, false)),
@@ -245,7 +245,7 @@ mod tests {
         }
     }
 
-    fn describe_for(
+    fn describe_jobs_for_requirement(
         nodes: &str,
         copies: &str,
         wanted: Option<PlacementRequirement>,
@@ -261,9 +261,9 @@ mod tests {
                 roster: &roster(me, nodes),
                 image,
                 store: "local",
-                copies: copies.split_whitespace().map(copy).collect(),
+                copies: copies.split_whitespace().map(parse_copy).collect(),
                 requirements: Vec::from_iter(wanted),
-                unrecorded_copy: (has == NodeContents::Stray).then(|| copy(me)),
+                unrecorded_copy: (has == NodeContents::Stray).then(|| parse_copy(me)),
                 is_spooled: matches!(has, NodeContents::Spooled | NodeContents::SpooledLong),
             };
             let (_, job) = decide_jobs(&[facts], has == NodeContents::SpooledLong).pop()?;
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn each_node_does_its_part_and_none_gives_up_what_is_needed() {
+    fn placement_never_drops_needed_copies() {
         #[rustfmt::skip]
         let cases = [
             // nodes     copies     wanted
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_number_of_copies_moves_a_copy_only_to_another_zone() {
+    fn default_placement_moves_copies_only_across_zones() {
         for (nodes, copies, expected) in [
             ("a b c", "c b", ""),
             ("a b c", "c", "a makes"),
@@ -345,7 +345,7 @@ mod tests {
             ("a1 b1 c2", "a b c", "b drops for ac"),
             ("a1 b1 c2#", "a b", ""),
         ] {
-            let done = describe_for(
+            let done = describe_jobs_for_requirement(
                 nodes,
                 copies,
                 Some(requirement(2, true)),
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_the_image_in_its_spool_makes_one_sound_copy_whoever_is_to_have_it() {
+    fn spooled_image_is_rebuilt_locally() {
         for (nodes, copies, wanted, expected) in [
             ("a b", "a*", None, "a mends a, b makes"),
             ("a b<", "a* b", None, "a mends a"),
@@ -369,13 +369,13 @@ mod tests {
     }
 
     #[test]
-    fn the_spool_is_given_up_when_nothing_else_is_to_do() {
+    fn spool_is_cleared_after_other_jobs() {
         let done = describe_all_nodes("a b", "a", Some(2), NodeContents::SpooledLong);
         assert_eq!(done, "a unspools, b makes");
     }
 
     #[test]
-    fn a_stray_goes_only_where_the_recorded_copies_are_all_there() {
+    fn unrecorded_copy_stays_until_placement_is_complete() {
         assert_eq!(
             describe_all_nodes("a b c", "a b", Some(2), NodeContents::Stray),
             "c drops for ab"

@@ -41,7 +41,7 @@ impl ReplicaDeficits {
         std::mem::replace(&mut self.failing_stores, names) != self.failing_stores
     }
 
-    pub(super) fn record(
+    pub(super) fn record_image(
         &mut self,
         stores: &Stores,
         roster: &Roster,
@@ -54,7 +54,7 @@ impl ReplicaDeficits {
             !is_lost
                 && facts
                     .iter()
-                    .any(|one| survey::shortfall(one, nodes).is_some())
+                    .any(|one| survey::describe_missing_copies(one, nodes).is_some())
         };
         let is_short = is_short_without(&[]);
         let is_short_now = if self.unreachable.is_empty() {
@@ -62,7 +62,8 @@ impl ReplicaDeficits {
         } else {
             is_short_without(&self.unreachable)
         };
-        let is_unavailable = unavailable::cause(stores, roster, &self.unreachable, image).is_some();
+        let is_unavailable =
+            unavailable::explain_unavailability(stores, roster, &self.unreachable, image).is_some();
         for (affected, applies) in [
             (&mut self.unavailable, is_unavailable),
             (&mut self.lost, is_lost),
@@ -100,7 +101,7 @@ impl ReplicaDeficits {
         self.single.len()
     }
 
-    pub(super) fn observe(&self, metrics: &Metrics) {
+    pub(super) fn update_metrics(&self, metrics: &Metrics) {
         metrics.images_lost.set(self.lost.len() as i64);
         metrics.images_short.set(self.under_replicated.len() as i64);
         metrics

@@ -20,11 +20,11 @@ const PAGE: usize = 1000;
 
 /// Counts what the node named `node` still stores on its local disks.
 pub async fn remaining_data(services: &Arc<Services>, node: &str) -> Result<DrainBacklog, String> {
-    let backlog = count(&StorageContext::from_services(services), node).await;
+    let backlog = count_backlog(&StorageContext::from_services(services), node).await;
     backlog.map_err(|error| error.to_string())
 }
 
-async fn count(storage: &StorageContext, node: &str) -> Result<DrainBacklog, Error> {
+async fn count_backlog(storage: &StorageContext, node: &str) -> Result<DrainBacklog, Error> {
     let view = storage.registry.read().await?;
     let roster = storage.roster(&view)?;
     // A copy written while its node was standalone names no holder. Until one is recorded, it may be on `node`.

@@ -85,12 +85,14 @@ impl JobExecution {
     pub(super) async fn run(self, job: ReplicationJob) -> JobResult {
         self.store.health.check()?;
         match job {
-            ReplicationJob::Forget(copy) => self.record(Some(&copy), None, None).await,
-            ReplicationJob::Unspool => self.unspool().await,
-            ReplicationJob::Claim(copy) if copy.holder().is_some() => self.take_over(&copy).await,
+            ReplicationJob::Forget(copy) => self.update_locations(Some(&copy), None, None).await,
+            ReplicationJob::Unspool => self.release_spooled_image().await,
+            ReplicationJob::Claim(copy) if copy.holder().is_some() => {
+                self.claim_former_members_copy(&copy).await
+            }
             ReplicationJob::Claim(copy) => match self.store.own().stat(&copy.url).await {
                 Ok(_) => {
-                    self.adopt(Some(&copy), &copy.url).await?;
+                    self.record_own_copy(Some(&copy), &copy.url).await?;
                     Ok(ReplicationOutcome::Recheck)
                 }
                 Err(StoreError::NotFound | StoreError::BadLocation) => {
@@ -108,16 +110,17 @@ impl JobExecution {
             ReplicationJob::Drop { own, kept } => {
                 for copy in kept {
                     if !is_planted("other copies are trusted unread") {
-                        self.prove_whole(vec![copy], &own).await?;
+                        self.verify_other_copy(vec![copy], &own).await?;
                     }
                 }
-                self.record(Some(&own), None, Some(own.clone())).await
+                self.update_locations(Some(&own), None, Some(own.clone()))
+                    .await
             }
         }
     }
 
     /// Records this node's object in place of `copy`, whose holder has left the cluster, if the object is healthy.
-    async fn take_over(&self, copy: &Location) -> JobResult {
+    async fn claim_former_members_copy(&self, copy: &Location) -> JobResult {
         let own = self.store.own();
         let mut urls = own.urls(&self.image.id.to_string())?;
         urls.retain(|url| *url != copy.url);
@@ -130,7 +133,7 @@ impl JobExecution {
             if found.url != copy.url && self.is_store_alias().await? {
                 return Err(ReplicationError::KeyOccupied);
             }
-            self.adopt(Some(copy), &found.url).await?;
+            self.record_own_copy(Some(copy), &found.url).await?;
             return Ok(ReplicationOutcome::Recheck);
         }
         Ok(ReplicationOutcome::Unchanged)
@@ -138,7 +141,9 @@ impl JobExecution {
 
     async fn build_manifest(&self) -> JobResult {
         self.storage.machine.manifest(&self.image).await?;
-        self.meter.spend(self.image.size.unwrap_or(0)).await;
+        self.meter
+            .end_step_with_bytes(self.image.size.unwrap_or(0))
+            .await;
         match self.storage.registry.image_local(self.image.id)? {
             Some(now) if now.manifest.is_none() => Err(ReplicationError::ManifestNotRecorded),
             Some(_) | None => Ok(ReplicationOutcome::Recheck),
@@ -148,8 +153,15 @@ impl JobExecution {
     async fn make_copy(mut self, defective: Option<&Location>) -> JobResult {
         if let Some(copy) = defective {
             let pinned = self.pin_to_holder(copy.clone());
-            match self.is_healthy(&pinned, self.store.of(&pinned)).await? {
-                Some(true) => return self.record(defective, Some(copy.clone()), None).await,
+            match self
+                .is_healthy(&pinned, self.store.driver_for(&pinned))
+                .await?
+            {
+                Some(true) => {
+                    return self
+                        .update_locations(defective, Some(copy.clone()), None)
+                        .await;
+                }
                 Some(false) => return self.discard_defective(pinned).await,
                 None => {}
             }
@@ -172,7 +184,7 @@ impl JobExecution {
                 return Err(ReplicationError::KeyOccupied);
             }
             return if is_intact {
-                self.adopt(defective, &found.url).await
+                self.record_own_copy(defective, &found.url).await
             } else {
                 self.unrecorded_object = Some(found.clone().with_defect(Some("corrupt")));
                 self.discard_defective(found).await
@@ -195,10 +207,11 @@ impl JobExecution {
         let made = self.store.location(self.fetch_into(own.as_ref()).await?);
         if !is_planted("a new copy is not read back") {
             // Do not count the read-back against the rate limit; the bytes were counted when they were written.
-            self.meter.credit(self.image.size.unwrap_or(0));
+            self.meter
+                .exempt_from_rate_limit(self.image.size.unwrap_or(0));
             self.verify_copy(&made, Arc::clone(own)).await?;
         }
-        self.adopt(defective, &made.url).await
+        self.record_own_copy(defective, &made.url).await
     }
 
     /// Restricts a location to the node that holds the copy, if each node has its own directories for the store, so
@@ -221,24 +234,24 @@ impl JobExecution {
         // Without the mark, the reaper would keep the object unless a recorded copy is whole.
         let defect = defective.defect().unwrap_or("corrupt").to_owned();
         let defective = defective.with_defect(Some(&defect));
-        self.record(None, None, Some(defective)).await?;
+        self.update_locations(None, None, Some(defective)).await?;
         Ok(ReplicationOutcome::Recheck)
     }
 
     /// Records the object at `url` as this node's copy, keeping the metadata that clients set on the copy it replaces.
-    async fn adopt(&self, replaced: Option<&Location>, url: &str) -> JobResult {
+    async fn record_own_copy(&self, replaced: Option<&Location>, url: &str) -> JobResult {
         let mut copy = self.store.location(url.to_owned());
         for (key, value) in replaced.iter().flat_map(|replaced| &replaced.metadata) {
             copy.metadata
                 .entry(key.clone())
                 .or_insert_with(|| value.clone());
         }
-        self.record(replaced, Some(copy), None).await
+        self.update_locations(replaced, Some(copy), None).await
     }
 
     /// Updates the image's locations in the registry: removes `removed`, adds `healthy` as a healthy copy, and queues
     /// `discarded` for deletion by the reaper.
-    async fn record(
+    async fn update_locations(
         &self,
         removed: Option<&Location>,
         healthy: Option<Location>,
@@ -266,7 +279,7 @@ impl JobExecution {
                     && (now.import.is_none() || now.is_in(&self.store.name))
             };
             match view.image(original.id)?.filter(is_unchanged) {
-                Some(now) if view.leaving(now.id)?.is_empty() => image = now,
+                Some(now) if view.copies_pending_deletion(now.id)?.is_empty() => image = now,
                 Some(_) | None => break,
             }
         }

@@ -34,7 +34,7 @@ struct ChunkSources<'a> {
 
 impl JobExecution {
     /// Returns the image's reachable copies, with healthy before defective and then local before remote.
-    pub(super) fn sources(&self) -> Vec<CopySource> {
+    pub(super) fn reachable_copies(&self) -> Vec<CopySource> {
         let roster = &self.roster;
         let mut sources = Vec::new();
         for copy in self.image.copies().chain(self.unrecorded_object.clone()) {
@@ -44,7 +44,7 @@ impl JobExecution {
                 && !is_away
                 && named.health.check().is_ok()
             {
-                let store = named.of(&copy);
+                let store = named.driver_for(&copy);
                 sources.push((copy, store));
             }
         }
@@ -52,31 +52,31 @@ impl JobExecution {
         sources
     }
 
-    async fn without_spool(&self) -> Result<ChunkSources<'_>, ReplicationError> {
+    async fn sources_without_spool(&self) -> Result<ChunkSources<'_>, ReplicationError> {
         let manifest = self.storage.machine.manifest(&self.image).await?;
         Ok(ChunkSources {
             execution: self,
             manifest,
-            copies: self.sources(),
+            copies: self.reachable_copies(),
             last: AtomicUsize::new(0),
         })
     }
 
     /// Verifies that every chunk of the image can be read from a stored copy or a cache, without using the spool.
     pub(super) async fn verify_sources(&self) -> Result<(), ReplicationError> {
-        let sources = self.without_spool().await?;
+        let sources = self.sources_without_spool().await?;
         for index in 0..sources.manifest.chunk_count() {
-            sources.chunk(index).await?;
+            sources.read_verified_chunk(index).await?;
             let length = sources.manifest.chunk_len(index);
-            self.meter.spend(length.into()).await;
+            self.meter.end_step_with_bytes(length.into()).await;
         }
         Ok(())
     }
 
     /// Writes the image to `store` under its key, and returns the URL.
     pub(super) async fn fetch_into(&self, store: &dyn Store) -> Result<String, ReplicationError> {
-        let mut sources = self.without_spool().await?;
-        if let Ok(Some((spool, copies))) = self.storage.spooled(self.image.id).await {
+        let mut sources = self.sources_without_spool().await?;
+        if let Ok(Some((spool, copies))) = self.storage.locate_in_spool(self.image.id).await {
             let copies = copies.into_iter().map(|copy| (copy, Arc::clone(&spool)));
             sources.copies.extend(copies);
         }
@@ -109,7 +109,7 @@ impl ChunkSources<'_> {
                 while reads.len() < MAX_CONCURRENT_READS
                     && let Some(index) = indexes.next()
                 {
-                    reads.push_back(self.chunk(index));
+                    reads.push_back(self.read_verified_chunk(index));
                 }
                 let Some(chunk) = reads.next().await else {
                     break;
@@ -119,12 +119,12 @@ impl ChunkSources<'_> {
                     writer.write(piece).await?;
                 }
             }
-            self.execution.meter.spend(bytes).await;
+            self.execution.meter.end_step_with_bytes(bytes).await;
         }
         Ok(())
     }
 
-    async fn chunk(&self, index: u32) -> Result<Vec<Bytes>, ReplicationError> {
+    async fn read_verified_chunk(&self, index: u32) -> Result<Vec<Bytes>, ReplicationError> {
         let wanted = self.manifest.chunk(index);
         let length = self.manifest.chunk_len(index);
         let ChunkRef::Data(name) = wanted else {

@@ -133,26 +133,26 @@ impl Replicator {
 
     /// Examines the next images and queues those that need work. Returns the number of records read.
     async fn scan_images(&mut self) -> Result<u64, StepError> {
-        self.picker.save().await?;
+        self.picker.save_checkpoint().await?;
         if self.next_poll <= Instant::now() {
             self.next_poll = Instant::now() + self.storage.config.replicator.poll;
-            self.poll().await;
+            self.queue_due_work().await;
         }
         let registry = &self.storage.registry;
         let images = self.picker.next_images(&registry.read_local())?;
         images.iter().for_each(|image| self.check_image(image));
-        if let (pass, true) = self.picker.pass()
+        if let (pass, true) = self.picker.latest_pass()
             && self.deficits.forget_before(pass)
         {
             let count = self.deficits.images_with_one_copy();
-            single_copies::log(&self.storage.placement, &self.roster, count);
+            single_copies::log_warning(&self.storage.placement, &self.roster, count);
         }
-        self.deficits.observe(&self.storage.metrics);
+        self.deficits.update_metrics(&self.storage.metrics);
         Ok(images.len() as u64)
     }
 
     /// Queues the work that no change to an image record announces: retries, unrecorded objects and spooled images.
-    async fn poll(&mut self) {
+    async fn queue_due_work(&mut self) {
         let due = self
             .waiting
             .extract_if(.., |item, _| self.retries.is_due(item));
@@ -173,7 +173,7 @@ impl Replicator {
         let pass = if is_planted("the spool is listed only once") {
             Some(0)
         } else {
-            Some(self.picker.pass().0)
+            Some(self.picker.latest_pass().0)
         };
         if self.spool_listed != pass {
             storage.list_spool().await?;
@@ -186,10 +186,10 @@ impl Replicator {
         let view = storage.registry.read().await?;
         for id in spooled {
             match view.image(id)? {
-                None => storage.unspool(id).await?,
+                None => storage.remove_from_spool(id).await?,
                 Some(image)
                     if image.copies().any(|copy| copy.defect().is_some())
-                        || !view.leaving(id)?.is_empty() =>
+                        || !view.copies_pending_deletion(id)?.is_empty() =>
                 {
                     storage.mark_spooled(id);
                 }
@@ -202,12 +202,12 @@ impl Replicator {
 
     fn check_image(&mut self, image: &Image) {
         let facts = survey::gather_facts(&self.storage, &self.roster, image);
-        self.deficits.record(
+        self.deficits.record_image(
             &self.storage.stores,
             &self.roster,
             image,
             &facts,
-            self.picker.pass().0,
+            self.picker.latest_pass().0,
         );
         for (item, job) in self.jobs_for(image, &facts) {
             self.found += u64::from(self.enqueue(item) && job != ReplicationJob::Unspool);
@@ -225,7 +225,7 @@ impl Replicator {
     }
 
     /// Decides again what an image needs in a store, based on the image's current record, and starts the job.
-    async fn begin(&mut self, item: WorkItem, since: Timestamp) -> Result<(), Error> {
+    async fn start_job(&mut self, item: WorkItem, since: Timestamp) -> Result<(), Error> {
         let view = self.storage.registry.read().await?;
         self.rescan_if_changed(&view)?;
         let image = view.image(item.0)?;
@@ -249,12 +249,12 @@ impl Replicator {
         }
         // Wait while a deletion is queued where this job would write, or the reaper would delete the new copy.
         let is_per_node = self.roster.is_per_node_store(&item.1);
-        let is_deletion_queued = view.leaving(image.id)?.iter().any(|copy| {
+        let is_deletion_queued = view.copies_pending_deletion(image.id)?.iter().any(|copy| {
             copy.store == item.1
                 && (!is_per_node || !copy.is_exact() || self.roster.is_me(copy.holder()))
         });
         if is_deletion_queued && !is_planted("a copy is made where one is still to be removed") {
-            self.defer(item, since);
+            self.defer_item(item, since);
             return Ok(());
         }
         let storage = Arc::clone(&self.storage);
@@ -281,10 +281,10 @@ impl Replicator {
     }
 
     /// Runs one step of a replication job, and returns the number of bytes it transferred.
-    async fn advance(&mut self, mut running: RunningJob) -> u64 {
+    async fn advance_job(&mut self, mut running: RunningJob) -> u64 {
         let begun = Instant::now();
-        let Some((bytes, outcome)) = self.under_lease(&mut running).await else {
-            self.defer(running.item, running.since);
+        let Some((bytes, outcome)) = self.step_under_lease(&mut running).await else {
+            self.defer_item(running.item, running.since);
             return 0;
         };
         let Some(outcome) = outcome else {
@@ -301,15 +301,18 @@ impl Replicator {
             // If releasing the lease fails, it expires by itself.
             drop(self.storage.registry.leave_duty(name).await);
         }
-        self.conclude(running.item, running.since, outcome);
+        self.record_job_outcome(running.item, running.since, outcome);
         bytes
     }
 
-    /// Runs [`SteppedTask::advance`] with a timeout, under the job's lease if it needs one. Returns `None` if the lease
+    /// Runs [`SteppedTask::run_step`] with a timeout, under the job's lease if it needs one. Returns `None` if the lease
     /// cannot be acquired or kept.
-    async fn under_lease(&mut self, running: &mut RunningJob) -> Option<(u64, Option<JobResult>)> {
+    async fn step_under_lease(
+        &mut self,
+        running: &mut RunningJob,
+    ) -> Option<(u64, Option<JobResult>)> {
         let too_slow = (0, Some(Err(ReplicationError::TooSlow)));
-        let step = timeout(running.timeout, running.job.advance());
+        let step = timeout(running.timeout, running.job.run_step());
         let step = async { step.await.unwrap_or(too_slow) };
         let Some(name) = &running.lease_name else {
             return Some(step.await);
@@ -323,7 +326,7 @@ impl Replicator {
         }
     }
 
-    fn conclude(&mut self, item: WorkItem, since: Timestamp, outcome: JobResult) {
+    fn record_job_outcome(&mut self, item: WorkItem, since: Timestamp, outcome: JobResult) {
         let (image, store) = (item.0, item.1.as_str());
         match outcome {
             Ok(ReplicationOutcome::Repaired) => {
@@ -335,7 +338,7 @@ impl Replicator {
                 self.clear_item(&item);
             }
             Ok(ReplicationOutcome::Unchanged) => self.clear_item(&item),
-            Ok(ReplicationOutcome::Recheck) => self.defer(item, since),
+            Ok(ReplicationOutcome::Recheck) => self.defer_item(item, since),
             Err(failure) => {
                 tracing::warn!(image.id = %image, store, %failure, "cannot repair the copies of an image now");
                 let subject = Finding::copy_subject(image, store);
@@ -344,8 +347,8 @@ impl Replicator {
                     let mut full = self.storage.worker_state.full_stores.lock();
                     full.insert(store.to_owned(), Instant::now());
                 }
-                self.retries.failed(item.clone(), failure);
-                self.defer(item, since);
+                self.retries.record_failure(item.clone(), failure);
+                self.defer_item(item, since);
             }
         }
     }
@@ -359,9 +362,9 @@ impl Replicator {
 
     /// Sets an image and store aside to be examined again soon. If too many are already waiting, drops them; the next
     /// pass over all images finds them again.
-    fn defer(&mut self, item: WorkItem, since: Timestamp) {
+    fn defer_item(&mut self, item: WorkItem, since: Timestamp) {
         if self.waiting.len() < self.storage.config.max_failing {
-            drop(self.waiting.insert(item, since))
+            self.waiting.insert(item, since);
         } else {
             self.clear_item(&item)
         }
@@ -408,12 +411,12 @@ impl Worker for Replicator {
         }
         self.rescan_if_changed(&self.storage.registry.read_local())?;
         if let Some(running) = self.running.take() {
-            let bytes = self.advance(running).await;
+            let bytes = self.advance_job(running).await;
             return Ok(Progress::Did(Work { bytes, items: 0 }));
         }
         if let Some((item, since)) = self.queue.pop_front() {
-            let begun = self.begin(item.clone(), since).await;
-            begun.inspect_err(|_| self.defer(item, since))?;
+            let begun = self.start_job(item.clone(), since).await;
+            begun.inspect_err(|_| self.defer_item(item, since))?;
             return Ok(Progress::Did(Work { bytes: 0, items: 1 }));
         }
         Ok(match self.scan_images().await? {
@@ -428,7 +431,7 @@ impl Worker for Replicator {
 
     fn hurry(&mut self) {
         self.picker.schedule.run_now();
-        self.retries.hurry();
+        self.retries.retry_all_now();
         self.dry_run_findings.iter_mut().for_each(BTreeMap::clear);
     }
 
@@ -456,9 +459,10 @@ impl Worker for Replicator {
             details: json!({"last_failure": self.last_failure, "spooled": self.storage.worker_state.spooled.lock().len()}),
             ..self.picker.report()
         };
-        self.retries.tell(&mut report, |(image, store)| {
-            Finding::copy_subject(image, store)
-        });
+        self.retries
+            .report_quarantined(&mut report, |(image, store)| {
+                Finding::copy_subject(image, store)
+            });
         report
     }
 }

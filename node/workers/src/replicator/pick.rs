@@ -82,12 +82,12 @@ impl ImagePicker {
     }
 
     /// Returns the number of the most recent pass over all images, and whether that pass has ended.
-    pub(super) fn pass(&self) -> (u64, bool) {
+    pub(super) fn latest_pass(&self) -> (u64, bool) {
         (self.passes_started, self.state.cursor.is_none())
     }
 
     /// Saves the position of the pass over all images to the registry, if the checkpoint interval has passed.
-    pub(super) async fn save(&mut self) -> Result<(), Error> {
+    pub(super) async fn save_checkpoint(&mut self) -> Result<(), Error> {
         if self.checkpoint.is_due() {
             self.checkpoint.save(&self.state).await?;
         }

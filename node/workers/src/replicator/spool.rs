@@ -53,8 +53,8 @@ impl StorageContext {
         })
     }
 
-    pub(super) async fn unspool(&self, id: ImageId) -> Result<(), StoreError> {
-        if let Some((spool, copies)) = self.spooled(id).await? {
+    pub(super) async fn remove_from_spool(&self, id: ImageId) -> Result<(), StoreError> {
+        if let Some((spool, copies)) = self.locate_in_spool(id).await? {
             for copy in copies {
                 objects::remove(spool.as_ref(), &copy.url).await?;
             }
@@ -64,7 +64,7 @@ impl StorageContext {
     }
 
     /// Returns the spool, if it exists, and the locations at which it would hold the image.
-    pub(super) async fn spooled(
+    pub(super) async fn locate_in_spool(
         &self,
         id: ImageId,
     ) -> Result<Option<(Arc<dyn Store>, Vec<Location>)>, StoreError> {
@@ -84,16 +84,16 @@ impl JobExecution {
         {
             return Ok(());
         }
-        match self.spool().await {
+        match self.write_to_spool().await {
             Err(ReplicationError::Store(error)) => Err(ReplicationError::Spool(error)),
             outcome => outcome,
         }
     }
 
-    async fn spool(&self) -> Result<(), ReplicationError> {
+    async fn write_to_spool(&self) -> Result<(), ReplicationError> {
         let storage = &self.storage;
         let id = self.image.id;
-        if let Some((spool, copies)) = storage.spooled(id).await? {
+        if let Some((spool, copies)) = storage.locate_in_spool(id).await? {
             for copy in copies {
                 match self.is_healthy(&copy, Arc::clone(&spool)).await? {
                     Some(true) => {
@@ -123,9 +123,9 @@ impl JobExecution {
 
     /// Removes the image from the spool after verifying a copy. It is not enough that no copy is marked as defective,
     /// because the auditor may not have checked the copies yet.
-    pub(super) async fn unspool(&self) -> JobResult {
+    pub(super) async fn release_spooled_image(&self) -> JobResult {
         self.verify_any_copy().await?;
-        let removed = self.storage.unspool(self.image.id).await;
+        let removed = self.storage.remove_from_spool(self.image.id).await;
         removed.map_err(ReplicationError::Spool)?;
         Ok(ReplicationOutcome::Unchanged)
     }

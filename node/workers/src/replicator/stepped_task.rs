@@ -21,7 +21,7 @@ struct MeterState {
 
 impl StepMeter {
     /// Ends the current step, reporting that it has read or transferred `bytes`.
-    pub(super) async fn spend(&self, bytes: u64) {
+    pub(super) async fn end_step_with_bytes(&self, bytes: u64) {
         {
             let mut state = self.0.lock();
             let free = bytes.min(state.credit);
@@ -32,7 +32,7 @@ impl StepMeter {
     }
 
     /// Exempts the next `bytes` that the task reports from the rate limit.
-    pub(super) fn credit(&self, bytes: u64) {
+    pub(super) fn exempt_from_rate_limit(&self, bytes: u64) {
         self.0.lock().credit = bytes;
     }
 }
@@ -54,7 +54,7 @@ impl<T> SteppedTask<T> {
     }
 
     /// Runs one step. Returns the bytes processed, and the task's result if it has finished.
-    pub(super) async fn advance(&mut self) -> (u64, Option<T>) {
+    pub(super) async fn run_step(&mut self) -> (u64, Option<T>) {
         poll_fn(|context| {
             let polled = self.work.as_mut().poll(context);
             match (self.meter.0.lock().spent.take(), polled) {
@@ -72,17 +72,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_step_ends_where_bytes_are_spent_and_credit_is_not_counted() {
+    async fn steps_report_bytes_minus_credit() {
         let mut job = SteppedTask::new(async |step_meter| {
-            step_meter.spend(5).await;
+            step_meter.end_step_with_bytes(5).await;
             tokio::task::yield_now().await;
-            step_meter.credit(4);
-            step_meter.spend(3).await;
-            step_meter.spend(3).await;
+            step_meter.exempt_from_rate_limit(4);
+            step_meter.end_step_with_bytes(3).await;
+            step_meter.end_step_with_bytes(3).await;
             "done"
         });
         for expected in [(5, None), (0, None), (2, None), (0, Some("done"))] {
-            assert_eq!(job.advance().await, expected);
+            assert_eq!(job.run_step().await, expected);
         }
     }
 }

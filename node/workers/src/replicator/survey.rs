@@ -93,7 +93,7 @@ pub(super) fn dry_run_finding(subject: String, job: &ReplicationJob) -> Finding 
 
 /// Returns the problem and its remedy if the store has fewer healthy copies than required. Copies on nodes that are
 /// down or in `unreachable` do not count.
-pub(super) fn shortfall(
+pub(super) fn describe_missing_copies(
     facts: &ReplicationFacts,
     unreachable: &[String],
 ) -> Option<(String, &'static str)> {
@@ -209,7 +209,8 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
                 ));
                 continue;
             }
-            if let Some(cause) = unavailable::cause(&storage.stores, &roster, &unreachable, &image)
+            if let Some(cause) =
+                unavailable::explain_unavailability(&storage.stores, &roster, &unreachable, &image)
             {
                 lost.push(Finding::for_image(
                     image.id,
@@ -218,7 +219,7 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
                 ));
             }
             for facts in gather_facts(&storage, &roster, &image) {
-                let found = shortfall(&facts, &unreachable);
+                let found = describe_missing_copies(&facts, &unreachable);
                 short.extend(found.map(|(wrong, remedy)| {
                     Finding::new(Finding::copy_subject(image.id, facts.store), wrong, remedy)
                 }));
@@ -229,7 +230,11 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
         }
         tokio::task::yield_now().await;
     }
-    lost.extend(single_copies::finding(&storage.placement, &roster, single));
+    lost.extend(single_copies::build_finding(
+        &storage.placement,
+        &roster,
+        single,
+    ));
     lost.append(&mut short);
     Ok(lost)
 }
@@ -241,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_store_is_reported_if_only_some_nodes_share_its_directory() {
+    fn partly_shared_store_is_reported() {
         let member = |disk: char| Member {
             disks: [("local".to_owned(), BTreeSet::from([disk.to_string()]))].into(),
             ..Member::default()

@@ -10,7 +10,7 @@ use glimpse_registry::{
 };
 
 /// Returns why no copy of an image with data is readable, or `None` if one is. `unreachable` names nodes.
-pub(super) fn cause(
+pub(super) fn explain_unavailability(
     stores: &Stores,
     roster: &Roster,
     unreachable: &[String],

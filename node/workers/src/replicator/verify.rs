@@ -52,7 +52,7 @@ impl JobExecution {
     /// Reads the copies that are not marked as defective until one is verified as healthy. Fails if none is.
     pub(super) async fn verify_any_copy(&self) -> Result<(), ReplicationError> {
         let mut outcome = Err(ReplicationError::NoCopy);
-        for (copy, store) in self.sources() {
+        for (copy, store) in self.reachable_copies() {
             if outcome.is_err() && copy.defect().is_none() {
                 outcome = self.verify_copy(&copy, store).await;
             }
@@ -61,7 +61,7 @@ impl JobExecution {
     }
 
     /// Reads `copies` until one of them is whole, before the image gives up `lost`.
-    pub(super) async fn prove_whole(
+    pub(super) async fn verify_other_copy(
         &self,
         copies: Vec<Location>,
         lost: &Location,
@@ -95,8 +95,10 @@ impl JobExecution {
         loop {
             let before = verifier.offset;
             let slice = self.storage.config.replicator.slice;
-            let seen = verifier.advance(&self.storage, slice).await;
-            self.meter.spend(verifier.offset - before).await;
+            let seen = verifier.verify_next_slice(&self.storage, slice).await;
+            self.meter
+                .end_step_with_bytes(verifier.offset - before)
+                .await;
             if let Some(seen) = seen {
                 return seen;
             }
@@ -114,7 +116,7 @@ impl JobExecution {
             VerifyOutcome::Defect(Defect::Missing, _) => Ok(None),
             VerifyOutcome::Defect(Defect::WrongSize | Defect::Corrupt, _) => Ok(Some(false)),
             VerifyOutcome::Defect(Defect::Unreadable, cause) => {
-                Err(ReplicationError::Unreadable(place(copy), cause))
+                Err(ReplicationError::Unreadable(describe_location(copy), cause))
             }
         }
     }
@@ -129,15 +131,17 @@ impl JobExecution {
         match outcome {
             VerifyOutcome::Healthy => Ok(()),
             VerifyOutcome::Defect(Defect::Unreadable, cause) => {
-                Err(ReplicationError::Unreadable(place(copy), cause))
+                Err(ReplicationError::Unreadable(describe_location(copy), cause))
             }
-            VerifyOutcome::Defect(_, cause) => Err(ReplicationError::Unhealthy(place(copy), cause)),
+            VerifyOutcome::Defect(_, cause) => {
+                Err(ReplicationError::Unhealthy(describe_location(copy), cause))
+            }
         }
     }
 }
 
 /// Says where a copy is, for an error message.
-fn place(copy: &Location) -> String {
+fn describe_location(copy: &Location) -> String {
     match copy.holder() {
         Some(node) => format!("on {node}"),
         None => format!("in {}", copy.store),

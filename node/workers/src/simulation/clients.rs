@@ -20,7 +20,7 @@ const RANDOM_IMAGES: u128 = 60;
 /// The lowest number of the images whose operations are recorded in the history that the final checks verify.
 const FIRST_RECORDED_IMAGE: u128 = 1 << 32;
 
-fn named(name: Name) -> Attributes {
+fn attributes_with_name(name: Name) -> Attributes {
     Attributes {
         name: Some(name.to_string()),
         ..attributes()
@@ -58,7 +58,8 @@ pub(super) async fn run_recorded_client(shared: Arc<Shared>, mut rng: StdRng) {
         let (call, operation) = match rng.random_range(0..12) {
             0..2 => {
                 let call = ask(Operation::Create { name, done: None });
-                let done = interpret_response(registry.create_image(id, named(name)).await);
+                let done =
+                    interpret_response(registry.create_image(id, attributes_with_name(name)).await);
                 (call, done.map(|done| Operation::Create { name, done }))
             }
             2..6 => {
@@ -68,8 +69,11 @@ pub(super) async fn run_recorded_client(shared: Arc<Shared>, mut rng: StdRng) {
                 };
                 let update = |done| Operation::Update { seen, name, done };
                 let call = ask(update(None));
-                let done =
-                    interpret_response(registry.update_image(id, version, named(name)).await);
+                let done = interpret_response(
+                    registry
+                        .update_image(id, version, attributes_with_name(name))
+                        .await,
+                );
                 (call, done.map(update))
             }
             6 if rng.random_bool(0.2) => {

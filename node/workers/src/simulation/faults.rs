@@ -146,7 +146,7 @@ impl World {
                 if self.rng.random_bool(0.5) {
                     // Sometimes the dead node's address refuses connections, so that the other nodes notice at once.
                     for registry in self.shared.registries.lock().values() {
-                        registry.gone(id);
+                        registry.report_peer_exit(id);
                     }
                 }
             }

@@ -155,7 +155,7 @@ impl Host {
         let name = &self.node.name;
         match &shared.scenario {
             Scenario::Registry => {
-                tasks.spawn(workers::reaper(registry.clone(), Arc::clone(shared)));
+                tasks.spawn(workers::run_reaper(registry.clone(), Arc::clone(shared)));
                 let uploader = uploads::Uploader::new(registry.clone(), Arc::clone(shared), rng);
                 tasks.spawn(uploader.run());
             }

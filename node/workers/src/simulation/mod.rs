@@ -48,9 +48,9 @@ struct Summary {
 /// Simulates one cluster. Panics if a guarantee is violated.
 fn simulate(seed: u64) -> Summary {
     on_paused_time(async {
-        let mut world = World::with(seed, Scenario::Registry);
+        let mut world = World::start_cluster(seed, Scenario::Registry);
         world.run().await;
-        world.settle().await;
+        world.wait_for_recovery().await;
         final_checks::check_final_state(&mut world)
     })
 }
@@ -99,7 +99,7 @@ fn seeds(few: u64) -> Vec<u64> {
 }
 
 #[test]
-fn clusters_keep_their_promises_whatever_fails() {
+fn cluster_invariants_hold_under_faults() {
     let seeds = seeds(8);
     let began = Instant::now();
     let failed = Mutex::new(Vec::new());
@@ -124,7 +124,7 @@ fn clusters_keep_their_promises_whatever_fails() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run() {
+fn same_seed_gives_same_run() {
     let seed = env_number("GLIMPSE_SEED").unwrap_or(7);
     assert_eq!(simulate(seed), simulate(seed));
 }
@@ -149,7 +149,7 @@ const BUGS: &[&str] = &[
 
 #[test]
 #[ignore = "takes minutes: cargo xtask test --stage simulation"]
-fn every_planted_bug_is_found() {
+fn planted_cluster_bugs_are_found() {
     detect_injected_bugs(BUGS, &[529_339], |seed| try_simulate(seed).is_some());
 }
 

@@ -98,7 +98,7 @@ impl SingletonChecker {
 }
 
 /// Removes data that no record refers to, while this node holds the reaper's lease.
-pub(super) async fn reaper(registry: Registry, shared: Arc<Shared>) {
+pub(super) async fn run_reaper(registry: Registry, shared: Arc<Shared>) {
     let mut duty = SingletonLease::new("reaper", Some(LEASE));
     loop {
         // Run slowly, so that work accumulates and what was read is stale by the time it is used.

@@ -107,7 +107,7 @@ pub(super) struct World {
 
 impl World {
     /// Starts a cluster of three founding nodes, and a random number of nodes that join them.
-    pub(super) fn with(seed: u64, scenario: Scenario) -> Self {
+    pub(super) fn start_cluster(seed: u64, scenario: Scenario) -> Self {
         let has_own_stores = !matches!(scenario, Scenario::Registry);
         let mut rng = StdRng::seed_from_u64(Random::new(seed).next_u64());
         let shared = Arc::new(Shared {
@@ -203,7 +203,7 @@ impl World {
             let Some(running) = &mut host.running else {
                 continue;
             };
-            check(running.tasks.try_join_next());
+            propagate_panic(running.tasks.try_join_next());
             match running.group.turn() {
                 Ok(false) => {}
                 Ok(true) => {
@@ -220,7 +220,7 @@ impl World {
             }
         }
         self.network.schedule_sent(self.now, &mut self.rng);
-        check(self.clients.try_join_next());
+        propagate_panic(self.clients.try_join_next());
         // All other tasks run during this sleep.
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -235,7 +235,7 @@ impl World {
     }
 
     /// Ends all faults and waits until the cluster has recovered and all nodes agree.
-    pub(super) async fn settle(&mut self) {
+    pub(super) async fn wait_for_recovery(&mut self) {
         self.end_faults();
         let until = self.now + RECOVERY_TIMEOUT_MS;
         while !(self.is_cluster_healthy() && self.is_cleaned_up()) {
@@ -365,7 +365,7 @@ impl World {
 }
 
 /// Propagates a task's panic, which means that one of its checks failed.
-fn check(ended: Option<Result<(), JoinError>>) {
+fn propagate_panic(ended: Option<Result<(), JoinError>>) {
     if let Some(Err(error)) = ended
         && error.is_panic()
     {

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_image_that_is_gone_and_has_an_entry_is_deleted() {
+    fn remote_deletion_requires_ledger_entry() {
         let settled = |is_wanted| LocalState::Settled {
             is_wanted,
             state: 7,
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_of_somebody_else_or_with_other_data_is_not_as_it_was_put() {
+    fn foreign_remote_image_is_not_our_copy() {
         for (is_ours, status, size, checksum, expected) in [
             (true, "active", Some(3), Some("aa"), true),
             (true, "deactivated", Some(3), Some("aa"), true),

@@ -33,10 +33,10 @@ type Page = BTreeMap<String, Entry>;
 pub(super) struct SiteLedger<'a>(pub(super) &'a str);
 
 impl SiteLedger<'_> {
-    pub(super) fn all(self, view: &View) -> Result<BTreeMap<ImageId, Entry>> {
+    pub(super) fn read_entries(self, view: &View) -> Result<BTreeMap<ImageId, Entry>> {
         let mut all = BTreeMap::new();
         for number in 0..=u8::MAX {
-            let page = self.page(view, number)?.into_iter();
+            let page = self.read_page(view, number)?.into_iter();
             all.extend(page.filter_map(|(id, entry)| Some((id.parse::<ImageId>().ok()?, entry))));
         }
         Ok(all)
@@ -44,7 +44,7 @@ impl SiteLedger<'_> {
 
     pub(super) fn entry(self, view: &View, id: ImageId) -> Result<Option<Entry>> {
         let [.., number] = id.0;
-        Ok(self.page(view, number)?.remove(&id.to_string()))
+        Ok(self.read_page(view, number)?.remove(&id.to_string()))
     }
 
     /// Replaces or removes an entry. The caller must prevent concurrent writes to the ledger.
@@ -55,7 +55,7 @@ impl SiteLedger<'_> {
         entry: Option<Entry>,
     ) -> Result<()> {
         let [.., number] = id.0;
-        let mut page = self.page(&registry.read().await?, number)?;
+        let mut page = self.read_page(&registry.read().await?, number)?;
         let before = match entry.clone() {
             Some(entry) => page.insert(id.to_string(), entry),
             None => page.remove(&id.to_string()),
@@ -65,18 +65,18 @@ impl SiteLedger<'_> {
         }
         let json = serde_json::to_string(&page).ok();
         let note = json.filter(|_| !page.is_empty());
-        registry.put_note(&self.key(number), note).await
+        registry.put_note(&self.page_key(number), note).await
     }
 
     /// Reads one page of the ledger. An unreadable page is treated as empty, which is safe because only images with a
     /// ledger entry are ever deleted at the site.
-    fn page(self, view: &View, number: u8) -> Result<Page> {
-        let note = view.note(&self.key(number))?;
+    fn read_page(self, view: &View, number: u8) -> Result<Page> {
+        let note = view.note(&self.page_key(number))?;
         let page = note.and_then(|note| serde_json::from_str(&note).ok());
         Ok(page.unwrap_or_default())
     }
 
-    fn key(self, number: u8) -> String {
+    fn page_key(self, number: u8) -> String {
         format!("sites/{}/{number:02x}", self.0)
     }
 }

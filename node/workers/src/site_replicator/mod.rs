@@ -30,7 +30,7 @@ use tokio::time::sleep;
 use self::{
     decide::SyncAction,
     image_sync::ImageSync,
-    survey::{subject, survey},
+    survey::{find_pending_actions, format_subject},
 };
 use crate::{
     Finding, Progress, RateLimit, Report, RetryTable, StepError, Work, Worker,
@@ -74,8 +74,8 @@ pub async fn diagnose_sites(services: &Arc<Services>) -> Result<Vec<Finding>, St
             let subject = format!("site {}", site.name);
             found.insert(0, Finding::new(subject, cause.to_string(), remedy));
         }
-        let outdated = survey(services, site).await?;
-        found.extend(outdated.iter().filter_map(|it| it.finding(&site.name)));
+        let outdated = find_pending_actions(services, site).await?;
+        found.extend(outdated.iter().filter_map(|it| it.to_finding(&site.name)));
     }
     Ok(found)
 }
@@ -104,7 +104,7 @@ impl SiteReplicator {
     /// Rebuilds the queue of images to synchronize from the registry. This also happens while a long queue is being
     /// processed, so that urgent work moves to the front.
     async fn rebuild_queue(&mut self, is_dry_run: bool) -> Result<(), StepError> {
-        let all = survey(&self.services, &self.site).await?;
+        let all = find_pending_actions(&self.services, &self.site).await?;
         let mut outdated = BTreeSet::new();
         let mut in_sync = BTreeSet::new();
         for pending in &all {
@@ -129,7 +129,7 @@ impl SiteReplicator {
             .filter(|id| !is_dry_run && self.retries.is_due(id))
             .collect();
         let findings = all.iter().filter(|_| is_dry_run);
-        let findings = findings.filter_map(|it| it.finding(&self.site.name));
+        let findings = findings.filter_map(|it| it.to_finding(&self.site.name));
         self.report.findings = findings.take(Report::MOST_FINDINGS).collect();
         self.surveys.start_pass();
         self.is_in_pass = true;
@@ -175,7 +175,7 @@ impl SiteReplicator {
     }
 
     /// Synchronizes the first few images in the queue concurrently.
-    async fn work(&mut self, rate: u64) -> Result<Work, StepError> {
+    async fn sync_next_batch(&mut self, rate: u64) -> Result<Work, StepError> {
         let mut copier = self.checked_connection().await?;
         copier.meter.rate = rate;
         let at_once = self.services.config.workers.site_replicator.at_once;
@@ -207,7 +207,7 @@ impl SiteReplicator {
                         %error,
                         "cannot replicate an image to a site"
                     );
-                    self.retries.failed(*id, error);
+                    self.retries.record_failure(*id, error);
                 }
             }
         }
@@ -238,7 +238,7 @@ impl Worker for SiteReplicator {
         }
         if !self.queue.is_empty() {
             let rate = settings.rate.unwrap_or(self.site.rate);
-            return self.work(rate).await.map(Progress::Did);
+            return self.sync_next_batch(rate).await.map(Progress::Did);
         }
         if std::mem::take(&mut self.is_in_pass) {
             self.surveys.finish_pass(self.services.registry.clock());
@@ -259,7 +259,7 @@ impl Worker for SiteReplicator {
     fn hurry(&mut self) {
         self.surveys.run_now();
         self.rechecks.run_now();
-        self.retries.hurry();
+        self.retries.retry_all_now();
     }
 
     fn store(&self) -> Option<&str> {
@@ -286,7 +286,7 @@ impl Worker for SiteReplicator {
             ..self.report.clone()
         };
         self.retries
-            .tell(&mut report, |id| subject(*id, &self.site.name));
+            .report_quarantined(&mut report, |id| format_subject(*id, &self.site.name));
         report
     }
 }

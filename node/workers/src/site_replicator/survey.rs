@@ -27,7 +27,7 @@ pub(super) struct PendingAction {
 }
 
 /// Returns all actions due for a site, most urgent first.
-pub(super) async fn survey(
+pub(super) async fn find_pending_actions(
     services: &Arc<Services>,
     site: &SiteConfig,
 ) -> Result<Vec<PendingAction>> {
@@ -35,7 +35,7 @@ pub(super) async fn survey(
     let services = Arc::clone(services);
     let site = site.clone();
     let all = tokio::task::spawn_blocking(move || {
-        let mut entries = SiteLedger(&site.name).all(&view)?;
+        let mut entries = SiteLedger(&site.name).read_entries(&view)?;
         let mut all = Vec::new();
         let now = services.registry.clock();
         for page in view.pages(PAGE) {
@@ -90,7 +90,7 @@ pub(super) fn local_state(
 
 impl PendingAction {
     /// Describes the pending action as a finding. Returns `None` for a routine recheck.
-    pub(super) fn finding(&self, site: &str) -> Option<Finding> {
+    pub(super) fn to_finding(&self, site: &str) -> Option<Finding> {
         let (wrong, remedy) = match self.action {
             SyncAction::Delete => (
                 "was deleted locally",
@@ -100,10 +100,10 @@ impl PendingAction {
             SyncAction::Copy => ("is not known to exist at the site", "it will be copied"),
             SyncAction::Recheck => return None,
         };
-        Some(Finding::new(subject(self.id, site), wrong, remedy))
+        Some(Finding::new(format_subject(self.id, site), wrong, remedy))
     }
 }
 
-pub(super) fn subject(id: ImageId, site: &str) -> String {
+pub(super) fn format_subject(id: ImageId, site: &str) -> String {
     format!("image {id} at site {site}")
 }

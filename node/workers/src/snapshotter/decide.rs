@@ -7,7 +7,7 @@ use glimpse_data::snapshots::destination::StoredSnapshot;
 /// Returns the snapshots to delete: first the damaged ones, then the oldest. `snapshots` are this cluster's, oldest
 /// first, and `verified` is the index of the newest one that was read back intact. That one and all later ones are
 /// always kept. It counts towards `keep`, and the damaged ones do not.
-pub(super) fn expired<'a>(
+pub(super) fn select_expired<'a>(
     snapshots: &'a [StoredSnapshot],
     verified: usize,
     damaged: &BTreeSet<StoredSnapshot>,
@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn damaged_snapshots_expire_first_and_the_verified_one_and_those_after_it_never() {
+    fn retention_keeps_newest_verified_snapshot() {
         let stored = |sequence| StoredSnapshot {
             name: SnapshotName {
                 cluster_id: "a".to_owned(),
@@ -49,12 +49,12 @@ mod tests {
             (3, 0, 3),
         ] {
             assert_eq!(
-                expired(&all, verified, &BTreeSet::new(), keep),
+                select_expired(&all, verified, &BTreeSet::new(), keep),
                 Vec::from_iter(&all[..count])
             );
         }
         let damaged = BTreeSet::from([stored(3)]);
-        assert_eq!(expired(&all, 3, &damaged, 2), [&all[2], &all[0]]);
-        assert!(expired(&all, 1, &damaged, 2).is_empty());
+        assert_eq!(select_expired(&all, 3, &damaged, 2), [&all[2], &all[0]]);
+        assert!(select_expired(&all, 1, &damaged, 2).is_empty());
     }
 }

@@ -74,12 +74,12 @@ impl Snapshotter {
         let config = &*services.config;
         let registry = &services.registry;
         if !self.has_listed {
-            within_timeout(config, self.series.refresh()).await?;
+            within_timeout(config, self.series.find_newest_intact()).await?;
             self.has_listed = true;
         }
         let mut size = None;
         if self.needs_lease() && self.lease.acquire(registry).await? {
-            let update = within_timeout(config, self.series.update());
+            let update = within_timeout(config, self.series.rotate_snapshots());
             let updated = self.lease.run_with_renewal(registry, update).await;
             self.lease.release(registry).await;
             match updated {

@@ -80,17 +80,17 @@ impl Series {
     }
 
     /// Finds the newest intact snapshot. Changes nothing in the destination.
-    pub(super) async fn refresh(&mut self) -> Result<(), SnapshotError> {
-        self.list().await.map(drop)
+    pub(super) async fn find_newest_intact(&mut self) -> Result<(), SnapshotError> {
+        self.list_snapshots().await.map(drop)
     }
 
     /// Writes a snapshot unless the destination has a recent one, and deletes the expired snapshots. Returns the size
     /// of the new snapshot, if there is one. The caller must hold the lease.
-    pub(super) async fn update(&mut self) -> Result<Option<u64>, SnapshotError> {
-        let mut listing = self.list().await?;
+    pub(super) async fn rotate_snapshots(&mut self) -> Result<Option<u64>, SnapshotError> {
+        let mut listing = self.list_snapshots().await?;
         let mut size = None;
         if self.is_due() {
-            let stored = self.write(&listing).await?;
+            let stored = self.write_snapshot(&listing).await?;
             tracing::info!(snapshot = %stored.name, bytes = stored.size, "saved a snapshot");
             size = Some(stored.size);
             listing.snapshots.push(stored.clone());
@@ -100,7 +100,7 @@ impl Series {
         let is_verified = |stored: &StoredSnapshot| Some(stored) == self.verified.as_ref();
         let verified = listing.snapshots.iter().position(is_verified).unwrap_or(0);
         let keep = self.services.config.workers.snapshotter.keep;
-        for stored in decide::expired(&listing.snapshots, verified, &self.damaged, keep) {
+        for stored in decide::select_expired(&listing.snapshots, verified, &self.damaged, keep) {
             let name = stored.name.to_string();
             match listing.destination.store.delete(&stored.url).await {
                 Ok(()) => tracing::info!(snapshot = name, "deleted an expired snapshot"),
@@ -117,9 +117,9 @@ impl Series {
     }
 
     /// Opens and lists the destination, and verifies snapshots from the newest backwards until one is intact.
-    async fn list(&mut self) -> Result<Listing, SnapshotError> {
+    async fn list_snapshots(&mut self) -> Result<Listing, SnapshotError> {
         let services = Arc::clone(&self.services);
-        let mut listing = spawn_blocking(move || open(&services)).await??;
+        let mut listing = spawn_blocking(move || open_destination(&services)).await??;
         let mut snapshots = listing.destination.list().await?;
         snapshots.retain(|stored| stored.name.cluster_id == listing.cluster_id);
         self.damaged.retain(|stored| snapshots.contains(stored));
@@ -149,7 +149,7 @@ impl Series {
     }
 
     /// Writes the next snapshot and reads it back. Deletes it if it comes back damaged.
-    async fn write(&self, listing: &Listing) -> Result<StoredSnapshot, SnapshotError> {
+    async fn write_snapshot(&self, listing: &Listing) -> Result<StoredSnapshot, SnapshotError> {
         let (destination, cluster_id) = (&listing.destination, &listing.cluster_id);
         if let Err(error) = destination.remove_unfinished(cluster_id).await {
             // Do not fail, because the permission to list unfinished uploads may be missing permanently.
@@ -182,7 +182,7 @@ impl Series {
 }
 
 /// Opens the destination and reads the node's identity. The listing has no snapshots yet. Blocks.
-fn open(services: &Services) -> Result<Listing, SnapshotError> {
+fn open_destination(services: &Services) -> Result<Listing, SnapshotError> {
     let root = &services.config.node.data_dir;
     Ok(Listing {
         destination: Destination::open(services)?,

@@ -36,7 +36,7 @@ mod tests {
     use super::{Certainty::*, Defect::*, *};
 
     #[test]
-    fn only_the_same_defect_seen_twice_and_apart_is_confirmed() {
+    fn defect_is_confirmed_by_delayed_recheck() {
         #[rustfmt::skip]
         let cases = [
             (None,                          Missing,    true,  (Missing, Suspected)),

@@ -74,7 +74,7 @@ impl DefectRecord {
     }
 
     /// Returns the copy that this finding refers to, if the image still has it.
-    pub(super) fn copy_in(&self, image: &Image) -> Option<Location> {
+    pub(super) fn find_copy_in(&self, image: &Image) -> Option<Location> {
         image.copies().find(|copy| self.refers_to(image.id, copy))
     }
 
@@ -88,7 +88,7 @@ impl DefectRecord {
 
     /// Returns the defect to mark in the image's record, if it is confirmed. An unreadable copy is never marked,
     /// because it may be healthy behind a broken network.
-    pub(super) fn mark(&self) -> Option<&'static str> {
+    pub(super) fn confirmed_defect(&self) -> Option<&'static str> {
         let is_confirmed =
             self.certainty == Certainty::Confirmed && self.defect != Defect::Unreadable;
         is_confirmed.then(|| self.defect.as_str())
@@ -96,12 +96,12 @@ impl DefectRecord {
 }
 
 impl AuditLedger {
-    pub(super) fn finding(&self, image: ImageId, copy: &Location) -> Option<&DefectRecord> {
+    pub(super) fn find_defect(&self, image: ImageId, copy: &Location) -> Option<&DefectRecord> {
         self.findings.iter().find(|one| one.refers_to(image, copy))
     }
 
     /// Records the result of checking a copy, and logs any change in its state.
-    pub(super) fn record(
+    pub(super) fn record_check(
         &mut self,
         verifier: &CopyVerifier,
         outcome: &VerifyOutcome,
@@ -152,13 +152,13 @@ impl AuditLedger {
             // then those for defects that are already marked in the image records.
             self.findings.sort_by_key(|one| {
                 let is_unreadable = one.defect == Defect::Unreadable;
-                (is_unreadable, one.mark().is_some(), !one.is_new)
+                (is_unreadable, one.confirmed_defect().is_some(), !one.is_new)
             });
             self.findings.truncate(config.max_findings);
         }
     }
 
-    pub(super) fn count(&self, certainty: Certainty) -> usize {
+    pub(super) fn count_defects(&self, certainty: Certainty) -> usize {
         let findings = self.findings.iter();
         findings.filter(|one| one.certainty == certainty).count()
     }
@@ -183,7 +183,7 @@ impl AuditLedger {
                 Certainty::Suspected => "seen once",
                 Certainty::Confirmed => "seen twice",
             };
-            let remedy = match (one.certainty, one.mark()) {
+            let remedy = match (one.certainty, one.confirmed_defect()) {
                 (Certainty::Suspected, _) => "the copy will be rechecked",
                 (Certainty::Confirmed, None) => "check the store; its response is in the log",
                 (_, Some(_)) => "the replicator rebuilds the copy if it finds the data",

@@ -87,7 +87,7 @@ impl<const READS: bool> Auditor<READS> {
             is_joining: false,
             down_stores: BTreeMap::new(),
         };
-        auditor.observe();
+        auditor.update_metrics();
         auditor
     }
 
@@ -107,7 +107,7 @@ impl<const READS: bool> Auditor<READS> {
     }
 
     /// Returns the named store if it is configured and healthy.
-    fn auditable(&self, store: &str) -> Option<&NamedStore> {
+    fn healthy_store(&self, store: &str) -> Option<&NamedStore> {
         let named = self.storage.stores.get(store);
         named.filter(|named| named.health.check().is_ok())
     }
@@ -124,7 +124,7 @@ impl<const READS: bool> Auditor<READS> {
     }
 
     /// Returns true if the audit of all images should wait for an unavailable store to recover.
-    fn waits_for(&self, store: &str) -> bool {
+    fn should_wait_for_store(&self, store: &str) -> bool {
         let since = self.down_stores.get(store);
         since.is_some_and(|since| since.elapsed() < self.config.outage_patience)
     }
@@ -141,7 +141,7 @@ impl<const READS: bool> Auditor<READS> {
                 return false;
             }
             match copy.holder().and_then(|holder| roster.member(holder)) {
-                _ if self.ledger.finding(image.id, copy).is_some() => true,
+                _ if self.ledger.find_defect(image.id, copy).is_some() => true,
                 Some(holder) if !holder.is_down || roster.is_per_node_store(&copy.store) => {
                     roster.is_me(Some(&holder.name))
                 }
@@ -157,16 +157,16 @@ impl<const READS: bool> Auditor<READS> {
         image: &Arc<Image>,
         copy: Location,
     ) -> Option<CopyVerifier> {
-        let named = self.auditable(&copy.store)?;
+        let named = self.healthy_store(&copy.store)?;
         let store = match copy.holder() {
             Some(holder) if Some(holder) == self.storage.node.as_deref() => Arc::clone(named.own()),
             // Read only the copy on the node that the record names, so that another node's copy cannot hide a defect.
             Some(holder)
                 if roster.is_per_node_store(&copy.store) && roster.member(holder).is_some() =>
             {
-                named.of(&copy.clone().exact())
+                named.driver_for(&copy.clone().exact())
             }
-            Some(_) | None => named.of(&copy),
+            Some(_) | None => named.driver_for(&copy),
         };
         Some(CopyVerifier::new(Arc::clone(image), copy, store))
     }
@@ -202,11 +202,11 @@ impl<const READS: bool> Auditor<READS> {
     fn next_recheck(&self, view: &View) -> Result<Option<CopyVerifier>, Error> {
         for finding in &self.ledger.findings {
             if finding.last_checked.elapsed() >= self.config.second_look
-                && self.auditable(&finding.store).is_some()
+                && self.healthy_store(&finding.store).is_some()
                 && let Some(image) = view.image(finding.image)?
-                && let Some(copy) = finding.copy_in(&image)
+                && let Some(copy) = finding.find_copy_in(&image)
                 && (finding.needs_recheck(image.version)
-                    || copy.defect().is_none() && self.can_mark(&image)?)
+                    || copy.defect().is_none() && self.can_mark_defects(&image)?)
             {
                 return Ok(self.verifier_for(&self.storage.roster(view)?, &image, copy));
             }
@@ -225,10 +225,10 @@ impl<const READS: bool> Auditor<READS> {
                 copy.store == suspect.store
                     && (!roster.is_per_node_store(&copy.store) || copy.holder() == holder)
                     && copy.defect().is_none()
-                    && self.ledger.finding(suspect.image, copy).is_none()
+                    && self.ledger.find_defect(suspect.image, copy).is_none()
             };
             if self.storage.writable(&suspect.store).is_some()
-                && !self.is_full()
+                && !self.is_recheck_queue_full()
                 && let Some(image) = view.image(suspect.image)?
                 && let Some(copy) = image.copies().find(is_reported)
             {
@@ -238,7 +238,7 @@ impl<const READS: bool> Auditor<READS> {
         Ok(None)
     }
 
-    fn can_mark(&self, image: &Image) -> Result<bool, Error> {
+    fn can_mark_defects(&self, image: &Image) -> Result<bool, Error> {
         let registry = &self.storage.registry;
         let is_dry = notes::settings(registry, Self::NAME).dry_run;
         let is_maintained = !image.is_deleted() || self.storage.maintains_kept_images();
@@ -246,16 +246,23 @@ impl<const READS: bool> Auditor<READS> {
     }
 
     /// Returns true if `max_findings` defects are waiting for their recheck, so that another defect would be dropped.
-    fn is_full(&self) -> bool {
+    fn is_recheck_queue_full(&self) -> bool {
         let waiting = self.ledger.findings.iter().filter(|one| {
-            one.is_new && one.defect != Defect::Unreadable && self.auditable(&one.store).is_some()
+            one.is_new
+                && one.defect != Defect::Unreadable
+                && self.healthy_store(&one.store).is_some()
         });
         waiting.count() >= self.config.max_findings
     }
 
     /// Advances the pass over all images to the next image that has copies for this node to audit, or ends the pass.
     fn advance_pass(&mut self, view: &View, now: Timestamp) -> Result<(), Error> {
-        let Some(mut pass) = self.ledger.pass.clone().filter(|_| !self.is_full()) else {
+        let Some(mut pass) = self
+            .ledger
+            .pass
+            .clone()
+            .filter(|_| !self.is_recheck_queue_full())
+        else {
             return Ok(());
         };
         let images = view.images_from(pass.cursor, PAGE)?;
@@ -276,7 +283,10 @@ impl<const READS: bool> Auditor<READS> {
         let roster = self.storage.roster(view)?;
         for image in &images {
             let mine = self.copies_to_audit(&roster, image);
-            if mine.iter().any(|one| self.waits_for(&one.store)) {
+            if mine
+                .iter()
+                .any(|one| self.should_wait_for_store(&one.store))
+            {
                 break;
             }
             for copy in mine {
@@ -295,10 +305,12 @@ impl<const READS: bool> Auditor<READS> {
     }
 
     /// Continues the verification of one copy, and returns the number of bytes read.
-    async fn advance(&mut self, mut verifier: CopyVerifier) -> Result<u64, Error> {
+    async fn continue_verification(&mut self, mut verifier: CopyVerifier) -> Result<u64, Error> {
         let before = verifier.offset;
         let outcome = if READS {
-            verifier.advance(&self.storage, self.config.slice).await
+            verifier
+                .verify_next_slice(&self.storage, self.config.slice)
+                .await
         } else {
             Some(verifier.check_size().await)
         };
@@ -307,7 +319,7 @@ impl<const READS: bool> Auditor<READS> {
         match outcome {
             // If the result cannot be recorded, drop the image's other checks. A later step selects it again.
             Some(outcome) => self
-                .conclude(&verifier, &outcome)
+                .record_outcome(&verifier, &outcome)
                 .await
                 .inspect_err(|_| self.verifiers.clear())?,
             None => self.verifiers.push(verifier),
@@ -315,7 +327,7 @@ impl<const READS: bool> Auditor<READS> {
         Ok(bytes)
     }
 
-    async fn conclude(
+    async fn record_outcome(
         &mut self,
         check: &CopyVerifier,
         outcome: &VerifyOutcome,
@@ -332,19 +344,19 @@ impl<const READS: bool> Auditor<READS> {
         let is_replacement_scan =
             latest.is_some() && self.needs_replacement_scan(&registry.read_local())?;
         let is_marked = match &latest {
-            Some(image) if is_replacement_scan && self.can_mark(image)? => {
+            Some(image) if is_replacement_scan && self.can_mark_defects(image)? => {
                 replacement::mark_lost_copy(&self.storage, check, image).await?
             }
             Some(_) | None => false,
         };
         // If the copy already has a finding, the auditor records the result even when a peer did not answer. That keeps
         // the finding and schedules the next recheck.
-        let is_unchecked = self.ledger.finding(id, &check.copy).is_none()
+        let is_unchecked = self.ledger.find_defect(id, &check.copy).is_none()
             && check.failed_at_peer(&self.storage, outcome).await;
         if counts && !is_marked && !is_unchecked {
             self.ledger
-                .record(check, outcome, registry.clock(), &self.config);
-            self.mark(check, outcome).await?;
+                .record_check(check, outcome, registry.clock(), &self.config);
+            self.update_defect_mark(check, outcome).await?;
         }
         if let Some(pass) = self.ledger.pass.as_mut().filter(|_| self.is_regular_pass) {
             pass.bytes += check.offset;
@@ -362,11 +374,15 @@ impl<const READS: bool> Auditor<READS> {
     }
 
     /// Marks the copy as defective or healthy in the image's record, unless the record changed during the check.
-    async fn mark(&self, verifier: &CopyVerifier, outcome: &VerifyOutcome) -> Result<(), Error> {
+    async fn update_defect_mark(
+        &self,
+        verifier: &CopyVerifier,
+        outcome: &VerifyOutcome,
+    ) -> Result<(), Error> {
         let registry = &self.storage.registry;
         let CopyVerifier { image, copy, .. } = verifier;
-        let finding = self.ledger.finding(image.id, copy);
-        let found = finding.and_then(|one| one.mark());
+        let finding = self.ledger.find_defect(image.id, copy);
+        let found = finding.and_then(|one| one.confirmed_defect());
         let mark = match outcome {
             // Clear the defect of a copy that was read in full and is healthy, unless the copy is queued for deletion
             // by the reaper: then it must not count as healthy.
@@ -380,7 +396,7 @@ impl<const READS: bool> Auditor<READS> {
             VerifyOutcome::Defect(..) if found.is_some() && copy.defect().is_none() => found,
             VerifyOutcome::Healthy | VerifyOutcome::Defect(..) => return Ok(()),
         };
-        if !self.can_mark(image)? {
+        if !self.can_mark_defects(image)? {
             return Ok(());
         }
         let locations = image.locations_with(Some(copy), Some(copy.clone().with_defect(mark)));
@@ -391,26 +407,26 @@ impl<const READS: bool> Auditor<READS> {
     }
 
     /// Drops the findings for copies that no longer exist, and saves the ledger if it has changed.
-    async fn save(&mut self) -> Result<(), Error> {
+    async fn save_ledger(&mut self) -> Result<(), Error> {
         let view = self.storage.registry.read_local();
         self.ledger
             .findings
             .retain(|finding| match view.image(finding.image) {
-                Ok(image) => image.is_some_and(|image| finding.copy_in(&image).is_some()),
+                Ok(image) => image.is_some_and(|image| finding.find_copy_in(&image).is_some()),
                 Err(_) => true,
             });
         drop(view);
         self.checkpoint.save(&self.ledger).await
     }
 
-    fn observe(&self) {
+    fn update_metrics(&self) {
         if !READS {
             return;
         }
         let metrics = &self.storage.metrics;
         let ledger = &self.ledger;
         let last = ledger.last_pass.clone().unwrap_or_default();
-        let count = |certainty| ledger.count(certainty) as u64;
+        let count = |certainty| ledger.count_defects(certainty) as u64;
         let ended = last.ended.map_or(0, |at| at.0 / 1_000_000);
         for (gauge, value) in [
             (&metrics.audit_suspected, count(Certainty::Suspected)),
@@ -445,16 +461,16 @@ impl<const READS: bool> Worker for Auditor<READS> {
         }
         let progress = match self.verifiers.pop() {
             Some(verifier) => {
-                let bytes = self.advance(verifier).await?;
+                let bytes = self.continue_verification(verifier).await?;
                 Progress::Did(Work { bytes, items: 1 })
             }
             None if self.ledger.pass != before => Progress::Busy,
             None => Progress::Idle,
         };
         if progress == Progress::Idle || self.checkpoint.is_due() {
-            self.save().await?;
+            self.save_ledger().await?;
         }
-        self.observe();
+        self.update_metrics();
         Ok(progress)
     }
 

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn locations_are_healed_at_once_and_data_is_read_only_when_its_image_has_come_to_rest() {
+    fn only_backfill_waits_for_minimum_age() {
         let heal = Some(RecordUpdate::RepairLocations);
         let describe = Some(RecordUpdate::Backfill);
         for (row, expected) in [

@@ -126,7 +126,7 @@ impl Updater {
             let picked =
                 image.and_then(|image| self.needed_update(&image).map(|needed| (image, needed)));
             if picked.is_none() {
-                self.forget(id);
+                self.clear_pending(id);
             }
             return Ok(picked);
         };
@@ -142,7 +142,7 @@ impl Updater {
         for image in images {
             let refused = self.waiting.get(&image.id).and_then(|it| it.failed_version);
             match self.needed_update(&image) {
-                None => self.forget(image.id),
+                None => self.clear_pending(image.id),
                 Some(_) if refused == Some(image.version) || !self.retries.is_due(&image.id) => {}
                 Some(update) => {
                     self.state.pass = Some((began, image.row));
@@ -154,13 +154,13 @@ impl Updater {
         Ok(None)
     }
 
-    fn forget(&mut self, id: ImageId) {
+    fn clear_pending(&mut self, id: ImageId) {
         self.waiting.remove(&id);
         self.retries.forget(&id);
     }
 
     /// Does the next piece of work: corrects an image's locations, or hashes the next part of its data.
-    async fn advance(&mut self) -> Result<Work, Error> {
+    async fn update_next_image(&mut self) -> Result<Work, Error> {
         let services = Arc::clone(&self.services);
         let slice = cpu_throttle::slice_bytes(self.config.slice);
         let reading = self.backfill.take();
@@ -202,7 +202,7 @@ impl Updater {
             Some(Ok(Some(reading))) => self.backfill = Some(reading),
             Some(Ok(None)) => {
                 self.repaired += 1;
-                self.forget(image.id);
+                self.clear_pending(image.id);
                 self.advance_cursor(&image);
             }
             Some(Err(error)) => self.record_failure(&image, &error),
@@ -242,7 +242,7 @@ impl Updater {
             self.retries.forget(&image.id)
         } else {
             // If the retry table is full, the next pass finds the image again.
-            drop(self.retries.failed(image.id, error))
+            drop(self.retries.record_failure(image.id, error))
         }
         self.advance_cursor(image);
     }
@@ -292,7 +292,7 @@ impl Worker for Updater {
             self.schedule.start_pass();
             self.state.pass = Some((now, 0));
         }
-        let work = self.advance().await?;
+        let work = self.update_next_image().await?;
         if self.state.pass.is_none() || self.checkpoint.is_due() {
             self.checkpoint.save(&self.state).await?;
         }
@@ -305,7 +305,7 @@ impl Worker for Updater {
 
     fn hurry(&mut self) {
         self.schedule.run_now();
-        self.retries.hurry();
+        self.retries.retry_all_now();
         for waiting in self.waiting.values_mut() {
             waiting.failed_version = None;
         }

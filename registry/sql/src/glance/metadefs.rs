@@ -25,7 +25,7 @@ use crate::{
 const TIMES: &str = "CAST(d.created_at AS CHAR), CAST(d.updated_at AS CHAR)";
 
 /// Returns the table for a kind of definition, and the columns that hold the definition's body.
-const fn table(kind: Kind) -> (&'static str, &'static [&'static str]) {
+const fn definition_table(kind: Kind) -> (&'static str, &'static [&'static str]) {
     match kind {
         Kind::ResourceType => (
             "metadef_namespace_resource_types",
@@ -41,7 +41,7 @@ const fn table(kind: Kind) -> (&'static str, &'static [&'static str]) {
 }
 
 /// Splits a definition's JSON body into the values of its table's body columns.
-fn columns(kind: Kind, body: &str) -> Vec<Option<String>> {
+fn body_to_columns(kind: Kind, body: &str) -> Vec<Option<String>> {
     let body = parse_json_object(body).unwrap_or_default();
     let text = |name: &str| body.get(name).and_then(Value::as_str).map(str::to_owned);
     let json = |value: Value| Some(escape_non_ascii(&value.to_string()));
@@ -62,9 +62,9 @@ fn columns(kind: Kind, body: &str) -> Vec<Option<String>> {
 }
 
 /// Builds a definition's JSON body from its body columns. Returns `None` if a column contains malformed JSON.
-fn body(kind: Kind, columns: &[Option<String>]) -> Option<String> {
+fn columns_to_body(kind: Kind, columns: &[Option<String>]) -> Option<String> {
     let mut body = Map::new();
-    for (name, value) in table(kind).1.iter().zip(columns) {
+    for (name, value) in definition_table(kind).1.iter().zip(columns) {
         let Some(value) = value else { continue };
         let (name, value) = match (kind, *name) {
             (Kind::Property, _) => {
@@ -90,7 +90,7 @@ pub(super) struct MetadefRows {
     inconsistencies: Inconsistencies,
 }
 
-fn times(row: &mut Row) -> (Timestamp, Timestamp) {
+fn read_timestamps(row: &mut Row) -> (Timestamp, Timestamp) {
     let created_at = row.time().unwrap_or_default();
     (created_at, row.time().unwrap_or(Timestamp::NEVER))
 }
@@ -102,7 +102,7 @@ pub(super) async fn load(db: &mut Connection) -> Result<MetadefRows> {
     );
     for mut row in db.query(&sql, &[]).await? {
         let id = row.number();
-        let (created_at, updated_at) = times(&mut row);
+        let (created_at, updated_at) = read_timestamps(&mut row);
         let namespace = Namespace {
             id: NamespaceId(rand::random()),
             version: 0,
@@ -123,7 +123,7 @@ pub(super) async fn load(db: &mut Connection) -> Result<MetadefRows> {
     }
     let sql = format!("SELECT {TIMES}, name FROM metadef_resource_types d");
     for mut row in db.query(&sql, &[]).await? {
-        let (created_at, updated_at) = times(&mut row);
+        let (created_at, updated_at) = read_timestamps(&mut row);
         rows.types.push(ResourceType {
             name: row.text_or_empty(),
             created_at,
@@ -137,7 +137,7 @@ pub(super) async fn load(db: &mut Connection) -> Result<MetadefRows> {
 }
 
 async fn load_definitions(db: &mut Connection, kind: Kind, rows: &mut MetadefRows) -> Result<()> {
-    let (table, names) = table(kind);
+    let (table, names) = definition_table(kind);
     let join = if kind == Kind::ResourceType {
         " JOIN metadef_resource_types t ON t.id = resource_type_id"
     } else {
@@ -147,10 +147,10 @@ async fn load_definitions(db: &mut Connection, kind: Kind, rows: &mut MetadefRow
     let sql = format!("SELECT {} FROM {table} d{join}", wanted.join(", "));
     for mut row in db.query(&sql, &[]).await? {
         let (namespace_id, position): (i64, u32) = (row.number(), row.number());
-        let (created_at, updated_at) = times(&mut row);
+        let (created_at, updated_at) = read_timestamps(&mut row);
         let name = row.text_or_empty();
         let values: Vec<_> = names.iter().map(|_| row.text()).collect();
-        let body = body(kind, &values).unwrap_or_else(|| {
+        let body = columns_to_body(kind, &values).unwrap_or_else(|| {
             (rows.inconsistencies).push(format!(
                 "{table}, id {position}, has a json_schema that is not a JSON object"
             ));
@@ -172,7 +172,7 @@ async fn load_definitions(db: &mut Connection, kind: Kind, rows: &mut MetadefRow
 }
 
 /// Returns the new value of every metadata definition record. Deletions come first.
-pub(super) fn records(
+pub(super) fn build_records(
     rows: &MetadefRows,
     draft: &Draft,
     flaws: &mut Inconsistencies,
@@ -208,7 +208,7 @@ pub(super) fn records(
         let key = Key::Namespace(known.map_or(row.id, |known| known.id));
         let known = draft.record(&key)?;
         let known = known.as_ref().and_then(Record::namespace);
-        let record = namespace(row.clone(), definitions.clone(), known);
+        let record = build_namespace_record(row.clone(), definitions.clone(), known);
         records.push((key, Some(record)));
     }
     Ok(records)
@@ -216,7 +216,7 @@ pub(super) fn records(
 
 /// Builds a namespace record from its rows. Data that rows cannot hold, such as IDs, versions and fractions of a
 /// second, is taken from `known`.
-fn namespace(
+fn build_namespace_record(
     mut it: Namespace,
     mut definitions: Vec<(Kind, Definition)>,
     known: Option<(&Namespace, &[(Kind, Definition)])>,
@@ -239,7 +239,7 @@ fn namespace(
             (row.version, row.position) = (known.version, known.position);
             row.created_at = with_known_precision(row.created_at, Some(known.created_at));
             row.updated_at = with_known_precision(row.updated_at, Some(known.updated_at));
-            if columns(*kind, &row.body) == columns(*kind, &known.body) {
+            if body_to_columns(*kind, &row.body) == body_to_columns(*kind, &known.body) {
                 row.body.clone_from(&known.body);
             }
         }
@@ -297,7 +297,7 @@ pub(super) async fn store(
     let [old, new] = [before, after].map(|it| it.map_or(&[][..], |(_, definitions)| definitions));
     store_definitions(db, id, old, new).await?;
     if after.is_none() {
-        for (table, _) in Kind::ALL.map(table) {
+        for (table, _) in Kind::ALL.map(definition_table) {
             let sql = format!("DELETE FROM {table} WHERE namespace_id = ?");
             db.execute(&sql, &cells![id]).await?;
         }
@@ -361,7 +361,7 @@ async fn store_definitions(
             .any(|entry| entry.0 == *kind && entry.1.name == it.name)
     };
     for (kind, removed) in before.iter().filter(|entry| !contains(after, entry)) {
-        let (table, _) = table(*kind);
+        let (table, _) = definition_table(*kind);
         let (column, name) = key_column(*kind);
         let sql = format!("DELETE FROM {table} WHERE namespace_id = ? AND {column} = {name}");
         db.execute(&sql, &cells![namespace, &*removed.name]).await?;
@@ -372,10 +372,10 @@ async fn store_definitions(
         .collect();
     changed.sort_by_key(|(_, it)| (it.created_at, it.position));
     for entry @ (kind, it) in changed {
-        let (table, names) = table(*kind);
+        let (table, names) = definition_table(*kind);
         let (column, name) = key_column(*kind);
         let names = [names, &["created_at", "updated_at"]].concat();
-        let body = columns(*kind, &it.body);
+        let body = body_to_columns(*kind, &it.body);
         let mut values: Vec<Cell> = body.into_iter().map(Cell::from).collect();
         values.extend(cells![
             db.time_cell(it.created_at),

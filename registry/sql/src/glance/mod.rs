@@ -76,7 +76,11 @@ impl LoadedRows {
 
     /// Updates the records in `draft` to match the rows, and records any inconsistencies in those rows. Returns the
     /// records that changed.
-    pub(crate) fn adopt(&self, draft: &mut Draft, now: Timestamp) -> Result<EncodedRecords> {
+    pub(crate) fn apply_to_draft(
+        &self,
+        draft: &mut Draft,
+        now: Timestamp,
+    ) -> Result<EncodedRecords> {
         let mut adopter = Adopter {
             draft,
             now,
@@ -88,22 +92,32 @@ impl LoadedRows {
             let rows = self.images.get(&name);
             let key = name.parse().ok().map(Key::Image);
             let key = key.filter(|_| name == id.to_ascii_lowercase());
-            adopter.adopt_row(("images", &name), key, rows.is_some(), |before, flaws| {
-                let before = before.and_then(Record::image);
-                images::record(rows, before, flaws).into_record()
-            })?;
+            adopter.update_record_from_row(
+                ("images", &name),
+                key,
+                rows.is_some(),
+                |before, flaws| {
+                    let before = before.and_then(Record::image);
+                    images::record(rows, before, flaws).into_record()
+                },
+            )?;
         }
         for id in &self.subjects.tasks {
             let row = self.tasks.get(&id.to_ascii_lowercase());
             let key = id.parse().ok().map(Key::Task);
-            adopter.adopt_row(("tasks", id), key, row.is_some(), |before, flaws| {
-                let task = tasks::record(row?, before.and_then(Record::task), flaws);
-                task.map(Box::new).map(Record::Task)
-            })?;
+            adopter.update_record_from_row(
+                ("tasks", id),
+                key,
+                row.is_some(),
+                |before, flaws| {
+                    let task = tasks::record(row?, before.and_then(Record::task), flaws);
+                    task.map(Box::new).map(Record::Task)
+                },
+            )?;
         }
         if let Some(rows) = &self.metadefs {
             let mut flaws = Inconsistencies::new();
-            for (key, mut record) in metadefs::records(rows, adopter.draft, &mut flaws)? {
+            for (key, mut record) in metadefs::build_records(rows, adopter.draft, &mut flaws)? {
                 adopter.shrink_to_limit(&key, &mut record, &mut flaws);
                 let before = adopter.draft.record(&key)?;
                 adopter.put_record(key, before, record)?;
@@ -113,7 +127,7 @@ impl LoadedRows {
         Ok(adopter.changed)
     }
 
-    /// Returns the Glimpse tasks whose row has a different status than their record. [`LoadedRows::adopt`] does not
+    /// Returns the Glimpse tasks whose row has a different status than their record. [`LoadedRows::apply_to_draft`] does not
     /// report these, because it keeps the record's status for a task that a node runs.
     pub(crate) fn tasks_with_mismatched_status(&self, view: &View) -> Result<Vec<Key>> {
         let mut mismatched = Vec::new();
@@ -136,7 +150,7 @@ impl LoadedRows {
     ) -> Result<()> {
         let mut writer = images::Writer::new(db, config, now);
         for change in changes {
-            let stored = self.store_one(&mut writer, change, now).await;
+            let stored = self.store_change(&mut writer, change, now).await;
             stored.map_err(|error| error.with_subject(&change.key))?;
         }
         let flushed = writer.flush().await;
@@ -146,14 +160,17 @@ impl LoadedRows {
         })
     }
 
-    async fn store_one(
+    async fn store_change(
         &self,
         writer: &mut images::Writer<'_>,
         change: &RecordChange,
         now: Timestamp,
     ) -> Result<()> {
         let (before, after) = (change.before.as_ref(), change.after.as_ref());
-        if let Some(size) = after.map(size).filter(|size| *size > self.max_record_bytes) {
+        if let Some(size) = after
+            .map(encoded_size)
+            .filter(|size| *size > self.max_record_bytes)
+        {
             let cause = format!("{size} bytes are more than half of max_allowed_packet");
             return Err(Error::Unstorable(cause));
         }
@@ -175,7 +192,7 @@ impl LoadedRows {
     }
 }
 
-fn size(record: &Record) -> usize {
+fn encoded_size(record: &Record) -> usize {
     record.encode().map_or(0, |bytes| bytes.len())
 }
 
@@ -189,7 +206,7 @@ struct Adopter<'d> {
 impl Adopter<'_> {
     /// Updates the record for the row with this table and ID. `key` is `None` if the ID is not valid; an existing row
     /// is then recorded as inconsistent.
-    fn adopt_row(
+    fn update_record_from_row(
         &mut self,
         (table, id): (&str, &str),
         key: Option<Key>,
@@ -215,7 +232,7 @@ impl Adopter<'_> {
     /// Strips properties, tags or definitions from a record that is too large to store.
     fn shrink_to_limit(&self, key: &Key, record: &mut Option<Record>, flaws: &mut Inconsistencies) {
         if let Some(large) = record
-            && size(large) > self.max_record_bytes
+            && encoded_size(large) > self.max_record_bytes
         {
             flaws.push(format!(
                 "{key} is larger than half of max_allowed_packet, and is served without its properties, tags or definitions"

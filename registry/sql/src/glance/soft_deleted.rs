@@ -131,7 +131,7 @@ pub(crate) struct MissingRow<'r> {
     values: &'r Values,
 }
 
-fn is_time(column: &str) -> bool {
+fn is_time_column(column: &str) -> bool {
     column.ends_with("_at")
 }
 
@@ -144,7 +144,7 @@ fn is_url(text: &str) -> bool {
 impl SoftDeleteTable {
     /// Scans up to `limit` soft-deleted rows after the row ID `after`, and returns the images or tasks that they belong
     /// to. Advances `after`. Returns `None` when no rows are left.
-    pub(crate) async fn owners(
+    pub(crate) async fn scan_parent_keys(
         &self,
         db: &mut Connection,
         after: &mut String,
@@ -163,12 +163,12 @@ impl SoftDeleteTable {
         let mut owners = Vec::new();
         for mut row in db.query(&sql, &cells![&*before, limit as u64]).await? {
             *after = row.text_or_empty();
-            owners.extend(self.key(&row.text_or_empty()));
+            owners.extend(self.parent_key(&row.text_or_empty()));
         }
         Ok((*after != before).then_some(owners))
     }
 
-    fn key(&self, id: &str) -> Option<Key> {
+    fn parent_key(&self, id: &str) -> Option<Key> {
         match self.owner.0 {
             IMAGES => id.parse().ok().map(Key::Image),
             _ => id.parse().ok().map(Key::Task),
@@ -176,7 +176,7 @@ impl SoftDeleteTable {
     }
 
     /// Returns the image or task ID in `key`, or `None` if this table's rows belong to another kind of record.
-    fn id(&self, key: &Key) -> Option<String> {
+    fn parent_id(&self, key: &Key) -> Option<String> {
         match (self.owner.0, key) {
             (IMAGES, Key::Image(id)) => Some(id.to_string()),
             (TASKS, Key::Task(id)) => Some(id.to_string()),
@@ -191,13 +191,13 @@ impl SoftDeleteTable {
         db: &mut Connection,
         owners: impl Iterator<Item = &Key>,
     ) -> Result<BTreeMap<Key, Vec<(bool, Values)>>> {
-        let ids = Vec::from_iter(owners.filter_map(|key| self.id(key)));
+        let ids = Vec::from_iter(owners.filter_map(|key| self.parent_id(key)));
         let mut all = BTreeMap::<_, Vec<_>>::new();
         if ids.is_empty() {
             return Ok(all);
         }
         let columns = self.columns.iter().map(|column| {
-            if is_time(column) {
+            if is_time_column(column) {
                 format!("CAST(t.{column} AS CHAR)")
             } else {
                 format!("t.{column}")
@@ -216,8 +216,8 @@ impl SoftDeleteTable {
             "SELECT o.id, {condition}, {columns} FROM {owners} o JOIN {name} t ON t.{owner} = o.id WHERE o.id {list} AND {is_served}"
         );
         for mut row in db.query(&sql, &values).await? {
-            if let Some(key) = self.key(&row.text_or_empty()) {
-                let found = (row.flag(), self.values(row, db.cipher()));
+            if let Some(key) = self.parent_key(&row.text_or_empty()) {
+                let found = (row.flag(), self.read_values(row, db.cipher()));
                 all.entry(key).or_default().push(found);
             }
         }
@@ -225,18 +225,18 @@ impl SoftDeleteTable {
     }
 
     /// Returns `cipher` if `column` of this table is encrypted.
-    fn cipher_of<'c>(&self, column: &str, cipher: Option<&'c Cipher>) -> Option<&'c Cipher> {
+    fn column_cipher<'c>(&self, column: &str, cipher: Option<&'c Cipher>) -> Option<&'c Cipher> {
         cipher.filter(|_| (self.name, column) == (LOCATIONS, "value"))
     }
 
-    fn values(&self, mut row: Row, cipher: Option<&Cipher>) -> Values {
+    fn read_values(&self, mut row: Row, cipher: Option<&Cipher>) -> Values {
         let value = |column: &&str| {
             let text = row.text()?;
-            if is_time(column) {
+            if is_time_column(column) {
                 let time = times::parse(&text).unwrap_or_default();
                 return Some(times::format_time(time, Dialect::MySql));
             }
-            let cipher = self.cipher_of(column, cipher);
+            let cipher = self.column_cipher(column, cipher);
             let decrypted = cipher.and_then(|it| it.decrypt_url(&text));
             decrypted.filter(|url| is_url(url)).or(Some(text))
         };
@@ -258,18 +258,21 @@ impl SoftDeleteTable {
 
 impl MissingRow<'_> {
     /// Returns the row's values for an SQL statement, followed by its parent's ID.
-    fn cells(&self, db: &Connection) -> Vec<Cell> {
+    fn to_cells(&self, db: &Connection) -> Vec<Cell> {
         let cell = |(column, value): (&&str, &Option<String>)| {
             let Some(text) = value else { return Cell::Null };
-            let cipher = self.table.cipher_of(column, db.cipher());
+            let cipher = self.table.column_cipher(column, db.cipher());
             match cipher.filter(|_| is_url(text)) {
                 Some(cipher) => cipher.encrypt_url(text).into(),
-                None if is_time(column) => db.time_cell(times::parse(text).unwrap_or_default()),
+                None if is_time_column(column) => {
+                    db.time_cell(times::parse(text).unwrap_or_default())
+                }
                 None => text.as_str().into(),
             }
         };
         let own = self.table.columns.iter().zip(self.values).map(cell);
-        own.chain([self.table.id(self.owner).into()]).collect()
+        own.chain([self.table.parent_id(self.owner).into()])
+            .collect()
     }
 }
 
@@ -296,7 +299,7 @@ pub(crate) async fn load(
 
 /// Returns the `saved` soft-deleted rows that the database lacks, table by table. Skips an image that has no row
 /// at all, because the comparison of the records already reports it.
-pub(crate) async fn missing_rows<'r>(
+pub(crate) async fn find_missing_rows<'r>(
     db: &mut Connection,
     saved: &'r [(Key, SoftDeletedRows)],
 ) -> Result<Vec<MissingRow<'r>>> {
@@ -336,7 +339,7 @@ pub(crate) async fn missing_rows<'r>(
 pub(crate) async fn store(db: &mut Connection, missing: &[MissingRow<'_>]) -> Result<()> {
     for table in TABLES {
         let own = missing.iter().filter(|it| it.table.name == table.name);
-        let rows = Vec::from_iter(own.map(|it| it.cells(db)));
+        let rows = Vec::from_iter(own.map(|it| it.to_cells(db)));
         if table.name == IMAGES {
             // Storing the image's record has already created a minimal row to reserve the ID, so update that row.
             let set = table.columns.join(" = ?, ");
@@ -359,7 +362,7 @@ mod tests {
 
     /// Existing registries and backups store the values in this order.
     #[test]
-    fn columns_stay_in_their_places() {
+    fn saved_column_order_is_stable() {
         let end = "updated_at deleted_at deleted";
         let expected = [
             format!(

@@ -100,7 +100,7 @@ pub(super) fn record(
     Some(Task {
         id: row.id.parse().ok()?,
         sequence: known.map_or(0, |known| known.sequence),
-        image: image(row).unwrap_or(NO_IMAGE),
+        image: task_image_id(row).unwrap_or(NO_IMAGE),
         made: own.map_or_else(|| new_task_from_row(row, flaws), |own| own.made.clone()),
         status,
         message: row.message.clone(),
@@ -113,7 +113,7 @@ pub(super) fn record(
 }
 
 /// Returns the ID of the task's image. Older task rows have it only in their `result` JSON.
-fn image(row: &TaskRow) -> Option<ImageId> {
+fn task_image_id(row: &TaskRow) -> Option<ImageId> {
     if let Some(id) = &row.image_id {
         return id.parse().ok();
     }

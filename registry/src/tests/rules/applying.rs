@@ -14,12 +14,12 @@ use crate::{
     store::Remember,
     tests::fixture::{
         DEDUP_LIMITS, Node, assert_same_state, attributes, begin, dedup_limits, entry, finish,
-        image, image_id, member, query, rejection, state,
+        image, image_id, member, query, rejection, snapshot_bytes,
     },
 };
 
 #[test]
-fn the_same_command_id_applies_once_and_answers_the_same() {
+fn duplicate_command_is_applied_once() {
     let mut node = Node::new();
     let command = Command::CreateImage {
         id: image_id(1),
@@ -39,7 +39,7 @@ fn the_same_command_id_applies_once_and_answers_the_same() {
 }
 
 #[test]
-fn a_refusal_is_remembered_too() {
+fn duplicate_command_repeats_rejection() {
     let mut node = Node::new();
     let first = node.store.apply(&[entry(1, 9, 5, delete(1))]).unwrap();
     node.index = 1;
@@ -50,7 +50,7 @@ fn a_refusal_is_remembered_too() {
 }
 
 #[test]
-fn the_oldest_command_is_forgotten_first() {
+fn deduplication_evicts_oldest_command_first() {
     let mut node = Node::from_backend(InMemoryBackend::new(), dedup_limits(2 * ENTRIES_PER_GROUP));
     // Fill four groups of the deduplication history: one that is evicted, two that are kept, and the newest.
     let last = 4 * ENTRIES_PER_GROUP - 1;
@@ -64,7 +64,7 @@ fn the_oldest_command_is_forgotten_first() {
     // The history must also survive reloading the tables.
     for reopened in [false, true] {
         if reopened {
-            let state = state(&mut node.store);
+            let state = snapshot_bytes(&mut node.store);
             node.store.restore(node.index, &state).unwrap();
         }
         for id in [ENTRIES_PER_GROUP, last] {
@@ -80,7 +80,7 @@ fn the_oldest_command_is_forgotten_first() {
 }
 
 #[test]
-fn what_the_machine_does_not_know_is_a_fault_and_changes_nothing() {
+fn unknown_command_faults_without_changes() {
     let mut node = Node::new();
     let good = entry(1, 1, 1, delete(1));
     for bytes in [&[2_u8, 0][..], &[1, 0xff], &[1]] {
@@ -102,7 +102,7 @@ fn what_the_machine_does_not_know_is_a_fault_and_changes_nothing() {
 }
 
 #[test]
-fn an_entry_is_never_applied_twice() {
+fn log_entry_is_never_applied_twice() {
     let mut node = Node::new();
     let one = entry(1, 1, 1, delete(1));
     node.store.apply(std::slice::from_ref(&one)).unwrap();
@@ -110,7 +110,7 @@ fn an_entry_is_never_applied_twice() {
 }
 
 #[test]
-fn an_empty_entry_only_moves_the_index() {
+fn empty_entry_only_advances_index() {
     let mut node = Node::new();
     let empty = Committed {
         index: 1,
@@ -122,7 +122,7 @@ fn an_empty_entry_only_moves_the_index() {
 }
 
 #[test]
-fn a_snapshot_carries_everything_and_a_damaged_one_changes_nothing() {
+fn snapshot_restores_everything_or_nothing() {
     let mut node = Node::new();
     node.create_active(1, attributes(), 10);
     node.run(add_member(1, "q"));
@@ -130,7 +130,7 @@ fn a_snapshot_carries_everything_and_a_damaged_one_changes_nothing() {
     node.begin(2, 2, 5);
     node.create_active(3, attributes(), 4);
     node.run(delete(3));
-    let snapshot = state(&mut node.store);
+    let snapshot = snapshot_bytes(&mut node.store);
 
     let mut other = Node::new();
     let other_image = other.create(9, attributes());
@@ -146,18 +146,21 @@ fn a_snapshot_carries_everything_and_a_damaged_one_changes_nothing() {
     other.store.restore(node.index, &snapshot).unwrap();
     assert_eq!(other.store.applied_index(), node.index);
     assert_eq!(other.store.durable_index(), node.index);
-    assert_same_state(&state(&mut other.store), &snapshot);
+    assert_same_state(&snapshot_bytes(&mut other.store), &snapshot);
     assert_eq!(other.view().image(image_id(9)).unwrap(), None);
     // Both nodes must stay identical after a further command.
     other.index = node.index;
     for node in [&mut node, &mut other] {
         image(node.run(finish(2, 2, 5, None)));
     }
-    assert_same_state(&state(&mut node.store), &state(&mut other.store));
+    assert_same_state(
+        &snapshot_bytes(&mut node.store),
+        &snapshot_bytes(&mut other.store),
+    );
 }
 
 #[test]
-fn a_view_stays_as_it_was() {
+fn view_ignores_later_writes() {
     let mut node = Node::new();
     node.create(1, attributes());
     let view = node.view();
@@ -172,7 +175,7 @@ fn a_view_stays_as_it_was() {
 }
 
 #[test]
-fn a_view_stays_as_it_was_also_where_the_tables_are_written_anew() {
+fn view_survives_table_rewrite() {
     let mut node = Node::new();
     let old = node.create(1, attributes());
     node.store.checkpoint().unwrap();
@@ -185,7 +188,7 @@ fn a_view_stays_as_it_was_also_where_the_tables_are_written_anew() {
 }
 
 #[test]
-fn tables_of_an_unknown_format_are_refused_untouched() {
+fn unknown_table_format_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("tables.redb");
     drop(crate::store::Store::open(&path, 1 << 20, DEDUP_LIMITS).unwrap());
@@ -209,7 +212,7 @@ fn tables_of_an_unknown_format_are_refused_untouched() {
 }
 
 #[test]
-fn a_repeated_command_is_answered_with_what_it_made_as_it_is_now() {
+fn duplicate_command_returns_current_record() {
     let mut node = Node::new();
     let create = Command::CreateImage {
         id: image_id(1),
@@ -249,7 +252,7 @@ fn a_repeated_command_is_answered_with_what_it_made_as_it_is_now() {
 }
 
 #[test]
-fn what_is_remembered_is_bounded_by_bytes_and_small_whatever_the_outcome() {
+fn deduplication_history_size_is_bounded() {
     let mut node = Node::from_backend(
         InMemoryBackend::new(),
         Remember {
@@ -258,7 +261,7 @@ fn what_is_remembered_is_bounded_by_bytes_and_small_whatever_the_outcome() {
         },
     );
     node.create(1, attributes());
-    let before = state(&mut node.store).len();
+    let before = snapshot_bytes(&mut node.store).len();
     let big = "x".repeat(100_000);
     for round in 0..100 {
         let value = Some(format!("{round}{big}"));
@@ -267,7 +270,7 @@ fn what_is_remembered_is_bounded_by_bytes_and_small_whatever_the_outcome() {
         })));
     }
     // The state may grow by the record's size, plus as much again for everything else.
-    let after = state(&mut node.store).len();
+    let after = snapshot_bytes(&mut node.store).len();
     assert!(after < before + 2 * big.len(), "{after} bytes");
     for name in 0..500 {
         let name = format!("{name}{}", "m".repeat(200));
@@ -279,7 +282,7 @@ fn what_is_remembered_is_bounded_by_bytes_and_small_whatever_the_outcome() {
         let id = image_id(1);
         node.run(Command::RemoveMember { id, member: name });
     }
-    let bytes = state(&mut node.store).len();
+    let bytes = snapshot_bytes(&mut node.store).len();
     // Allow for the history's byte limit plus the newest group, which does not count toward it.
     let most = 2000 + ENTRIES_PER_GROUP as usize * 300;
     assert!(bytes < after + most, "{bytes} bytes after {after}");

@@ -20,31 +20,43 @@ fn member(raft_id: u64, name: &str) -> Member {
     }
 }
 
-fn put(node: Member, replaces: bool) -> Command {
+fn put_node_command(node: Member, replaces: bool) -> Command {
     Command::Cluster(ClusterCommand::PutNode { node, replaces })
 }
 
 #[test]
-fn a_name_is_one_nodes_and_an_id_never_comes_back() {
+fn node_identities_are_unique() {
     let mut node = Node::new();
-    assert_eq!(node.run(put(member(1, "a"), false)), Outcome::Done);
-    assert_eq!(node.run(put(member(2, "b"), false)), Outcome::Done);
+    assert_eq!(
+        node.run(put_node_command(member(1, "a"), false)),
+        Outcome::Done
+    );
+    assert_eq!(
+        node.run(put_node_command(member(2, "b"), false)),
+        Outcome::Done
+    );
     let moved = Member {
         address: "127.0.0.1:2".to_owned(),
         ..member(1, "a")
     };
-    assert_eq!(node.run(put(moved.clone(), false)), Outcome::Done);
+    assert_eq!(
+        node.run(put_node_command(moved.clone(), false)),
+        Outcome::Done
+    );
     let lost_its_disk = Member {
         disk: "new".to_owned(),
         ..moved.clone()
     };
-    let refused = rejection(node.run(put(lost_its_disk, true)));
+    let refused = rejection(node.run(put_node_command(lost_its_disk, true)));
     assert_eq!(refused, Rejection::NodeHasOtherDisk);
-    let taken = rejection(node.run(put(member(3, "a"), false)));
+    let taken = rejection(node.run(put_node_command(member(3, "a"), false)));
     assert_eq!(taken, Rejection::NodeNameTaken);
     // With `replaces`, the new node takes over the name.
-    assert_eq!(node.run(put(member(3, "a"), true)), Outcome::Done);
-    let refused = rejection(node.run(put(moved, true)));
+    assert_eq!(
+        node.run(put_node_command(member(3, "a"), true)),
+        Outcome::Done
+    );
+    let refused = rejection(node.run(put_node_command(moved, true)));
     assert_eq!(refused, Rejection::NodeRemoved);
     let remove = |raft_id| Command::Cluster(ClusterCommand::RemoveNode { raft_id });
     assert_eq!(node.run(remove(2)), Outcome::Done);
@@ -55,7 +67,7 @@ fn a_name_is_one_nodes_and_an_id_never_comes_back() {
 }
 
 #[test]
-fn what_not_all_nodes_know_is_not_used_and_who_knows_less_is_not_let_in() {
+fn feature_level_excludes_older_nodes() {
     let mut node = Node::new();
     let with_features = |raft_id: u64, features| Member {
         features,
@@ -63,20 +75,20 @@ fn what_not_all_nodes_know_is_not_used_and_who_knows_less_is_not_let_in() {
     };
     let level = |node: &Node| node.view().cluster().unwrap().features;
     for (raft_id, features, expected) in [(1, 1, 1), (2, 2, 1), (3, 1, 1), (1, 2, 1)] {
-        node.run(put(with_features(raft_id, features), false));
+        node.run(put_node_command(with_features(raft_id, features), false));
         assert_eq!(level(&node), expected);
     }
     // Remove the last node that held the feature level back.
     node.run(Command::Cluster(ClusterCommand::RemoveNode { raft_id: 3 }));
     assert_eq!(level(&node), 2);
     for raft_id in [1, 4] {
-        let refused = rejection(node.run(put(with_features(raft_id, 1), false)));
+        let refused = rejection(node.run(put_node_command(with_features(raft_id, 1), false)));
         assert_eq!(refused, Rejection::NodeTooOld);
     }
 }
 
 #[test]
-fn a_duty_is_one_processes_until_another_one_has_seen_its_lease_stand_still() {
+fn lease_takeover_requires_unchanged_expiry() {
     let mut node = Node::new();
     let take_from = |incarnation: u128, until: u64, stood_still: Option<u64>| {
         let duty = Duty {

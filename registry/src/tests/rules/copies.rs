@@ -8,7 +8,7 @@ use crate::{
     outcome::{Outcome, Rejection},
     tests::{
         fixture::{Node, attributes, rejection},
-        rules::data::{self, active},
+        rules::data::{self, create_active_image},
     },
 };
 
@@ -20,7 +20,7 @@ fn location_on(holder: &str) -> Location {
     }
 }
 
-fn set(image: &Image, holders: &[&str], discarded: &[&str]) -> Command {
+fn set_copies_command(image: &Image, holders: &[&str], discarded: &[&str]) -> Command {
     let copies = Vec::from_iter(holders.iter().copied().map(location_on));
     Command::Copies(CopyCommand::Set {
         id: image.id,
@@ -30,7 +30,7 @@ fn set(image: &Image, holders: &[&str], discarded: &[&str]) -> Command {
     })
 }
 
-fn queued(node: &Node) -> Vec<String> {
+fn queued_deletes(node: &Node) -> Vec<String> {
     let queue = node.view().pending_deletes(0, 9).unwrap();
     Vec::from_iter(
         queue
@@ -40,31 +40,37 @@ fn queued(node: &Node) -> Vec<String> {
 }
 
 #[test]
-fn of_two_holders_that_trust_each_other_only_one_gives_its_copy_up() {
+fn concurrent_copy_removals_keep_one_copy() {
     let mut node = Node::new();
-    let image = active(&mut node, &["file:///images/1"]);
-    assert_eq!(node.run(set(&image, &["a", "b", "c"], &[])), Outcome::Done);
+    let image = create_active_image(&mut node, &["file:///images/1"]);
+    assert_eq!(
+        node.run(set_copies_command(&image, &["a", "b", "c"], &[])),
+        Outcome::Done
+    );
     let image = node.view().image(image.id).unwrap().unwrap();
-    assert_eq!(node.run(set(&image, &["b", "c"], &["a"])), Outcome::Done);
-    let late = rejection(node.run(set(&image, &["a", "c"], &["b"])));
+    assert_eq!(
+        node.run(set_copies_command(&image, &["b", "c"], &["a"])),
+        Outcome::Done
+    );
+    let late = rejection(node.run(set_copies_command(&image, &["a", "c"], &["b"])));
     assert!(matches!(late, Rejection::VersionConflict { .. }));
-    assert_eq!(queued(&node), ["a"]);
+    assert_eq!(queued_deletes(&node), ["a"]);
 
     let image = node.view().image(image.id).unwrap().unwrap();
     assert_eq!(
-        rejection(node.run(set(&image, &[], &[]))),
+        rejection(node.run(set_copies_command(&image, &[], &[]))),
         Rejection::LastLocation
     );
     let id = image.id;
     let expected = None;
     node.run(Command::DeleteImage { id, expected });
-    assert_eq!(queued(&node), ["a", "b", "c"]);
+    assert_eq!(queued_deletes(&node), ["a", "b", "c"]);
 }
 
 #[test]
-fn no_client_takes_the_last_sound_location_away() {
+fn last_healthy_location_cannot_be_removed() {
     let mut node = Node::new();
-    let image = active(&mut node, &["http://h/a", "http://h/b"]);
+    let image = create_active_image(&mut node, &["http://h/a", "http://h/b"]);
     let first = &image.locations[0];
     node.run(Command::Copies(CopyCommand::Set {
         id: image.id,
@@ -76,24 +82,24 @@ fn no_client_takes_the_last_sound_location_away() {
         discarded: Vec::new(),
     }));
     let image = node.image(1);
-    let without = |at| data::set(&image, None, |data| drop(data.locations.remove(at)));
+    let without = |at| data::set_data_command(&image, None, |data| drop(data.locations.remove(at)));
     assert_eq!(rejection(node.run(without(1))), Rejection::LastLocation);
     assert!(matches!(node.run(without(0)), Outcome::Image(_)));
 }
 
 #[test]
-fn an_image_without_data_gets_no_copies() {
+fn image_without_data_gets_no_copies() {
     let mut node = Node::new();
     let image = node.create(1, attributes());
-    let refused = rejection(node.run(set(&image, &["a"], &[])));
+    let refused = rejection(node.run(set_copies_command(&image, &["a"], &[])));
     assert!(matches!(refused, Rejection::ForbiddenMove { .. }));
 }
 
 #[test]
-fn only_who_has_the_duty_strikes_a_removal() {
+fn only_lease_holder_completes_pending_deletes() {
     let mut node = Node::new();
-    let image = active(&mut node, &["file:///images/1"]);
-    node.run(set(&image, &["b"], &["a"]));
+    let image = create_active_image(&mut node, &["file:///images/1"]);
+    node.run(set_copies_command(&image, &["b"], &["a"]));
     let duty = Duty {
         name: "reaper".to_owned(),
         node: 1,
@@ -113,15 +119,15 @@ fn only_who_has_the_duty_strikes_a_removal() {
         })
     };
     assert_eq!(rejection(node.run(reaped(6))), Rejection::DutyHeld);
-    assert_eq!(queued(&node), ["a"]);
+    assert_eq!(queued_deletes(&node), ["a"]);
     assert_eq!(node.run(reaped(7)), Outcome::Done);
-    assert!(queued(&node).is_empty());
+    assert!(queued_deletes(&node).is_empty());
 }
 
 #[test]
-fn the_copies_of_a_deleted_image_change_only_by_their_own_command_and_keep_its_time_of_deletion() {
+fn copy_changes_preserve_deletion_time() {
     let mut node = Node::new();
-    let image = active(&mut node, &["file:///images/1"]);
+    let image = create_active_image(&mut node, &["file:///images/1"]);
     let set_kept = |image: &Image| {
         Command::Copies(CopyCommand::SetKept {
             id: image.id,
@@ -140,7 +146,7 @@ fn the_copies_of_a_deleted_image_change_only_by_their_own_command_and_keep_its_t
     let kept = node.view().image(id).unwrap().unwrap();
     // `Set` must keep rejecting deleted images, so that logs of earlier releases replay with the same result.
     assert_eq!(
-        rejection(node.run(set(&kept, &["b"], &[]))),
+        rejection(node.run(set_copies_command(&kept, &["b"], &[]))),
         Rejection::ImageNotFound
     );
     assert_eq!(node.run(set_kept(&kept)), Outcome::Done);
@@ -152,5 +158,5 @@ fn the_copies_of_a_deleted_image_change_only_by_their_own_command_and_keep_its_t
     assert!(healed.is_deleted());
     let late = rejection(node.run(set_kept(&kept)));
     assert!(matches!(late, Rejection::VersionConflict { .. }));
-    assert_eq!(queued(&node), ["a"]);
+    assert_eq!(queued_deletes(&node), ["a"]);
 }

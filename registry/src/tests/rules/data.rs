@@ -16,8 +16,12 @@ fn location(url: &str) -> Location {
     }
 }
 
-pub(super) fn set(now: &Image, quota: Option<u64>, change: impl FnOnce(&mut ImageData)) -> Command {
-    let mut data = ImageData::of(now);
+pub(super) fn set_data_command(
+    now: &Image,
+    quota: Option<u64>,
+    change: impl FnOnce(&mut ImageData),
+) -> Command {
+    let mut data = ImageData::from_image(now);
     change(&mut data);
     Command::SetData {
         id: now.id,
@@ -28,9 +32,9 @@ pub(super) fn set(now: &Image, quota: Option<u64>, change: impl FnOnce(&mut Imag
     }
 }
 
-pub(super) fn active(node: &mut Node, urls: &[&str]) -> Image {
+pub(super) fn create_active_image(node: &mut Node, urls: &[&str]) -> Image {
     let made = node.create(1, attributes());
-    let command = set(&made, None, |data| {
+    let command = set_data_command(&made, None, |data| {
         data.status = Status::Active;
         data.size = Some(10);
         data.locations = urls.iter().map(|url| location(url)).collect();
@@ -39,16 +43,16 @@ pub(super) fn active(node: &mut Node, urls: &[&str]) -> Image {
 }
 
 #[test]
-fn the_last_location_of_an_image_with_data_stays() {
+fn last_location_cannot_be_removed() {
     let mut node = Node::new();
-    let before = active(&mut node, &["http://h/a", "http://h/b"]);
-    let one = image(node.run(set(&before, None, |data| {
+    let before = create_active_image(&mut node, &["http://h/a", "http://h/b"]);
+    let one = image(node.run(set_data_command(&before, None, |data| {
         data.locations.remove(0);
     })));
     assert_eq!(one.locations, [location("http://h/b")]);
-    let none = set(&one, None, |data| data.locations.clear());
+    let none = set_data_command(&one, None, |data| data.locations.clear());
     assert_eq!(rejection(node.run(none)), Rejection::LastLocation);
-    let queued = set(&one, None, |data| {
+    let queued = set_data_command(&one, None, |data| {
         data.status = Status::Queued;
         data.locations.clear();
     });
@@ -60,10 +64,10 @@ fn the_last_location_of_an_image_with_data_stays() {
 }
 
 #[test]
-fn what_no_location_names_any_more_is_queued_for_the_reaper() {
+fn removed_location_is_queued_for_deletion() {
     let mut node = Node::new();
-    let before = active(&mut node, &["http://h/a", "http://h/b"]);
-    node.run(set(&before, None, |data| {
+    let before = create_active_image(&mut node, &["http://h/a", "http://h/b"]);
+    node.run(set_data_command(&before, None, |data| {
         data.locations = vec![location("http://h/c"), location("http://h/b")];
     }));
     let queue = node.view().pending_deletes(0, 10).unwrap();
@@ -72,11 +76,11 @@ fn what_no_location_names_any_more_is_queued_for_the_reaper() {
 }
 
 #[test]
-fn each_location_counts_against_the_owners_bytes() {
+fn each_location_counts_against_quota() {
     let mut node = Node::new();
-    let before = active(&mut node, &["http://h/a"]);
+    let before = create_active_image(&mut node, &["http://h/a"]);
     let more = |quota| {
-        set(&before, quota, |data| {
+        set_data_command(&before, quota, |data| {
             data.locations.push(location("http://h/b"))
         })
     };
@@ -88,7 +92,7 @@ fn each_location_counts_against_the_owners_bytes() {
     assert_eq!(rejection(node.run(more(Some(19)))), refused);
     let two = image(node.run(more(Some(20))));
     // Being over quota does not block a change that needs no more space.
-    let fewer = set(&two, Some(0), |data| drop(data.locations.pop()));
+    let fewer = set_data_command(&two, Some(0), |data| drop(data.locations.pop()));
     image(node.run(fewer));
     let deleted = Command::DeleteImage {
         id: image_id(1),
@@ -98,13 +102,13 @@ fn each_location_counts_against_the_owners_bytes() {
 }
 
 #[test]
-fn a_change_of_another_version_or_without_formats_is_refused() {
+fn set_data_checks_preconditions() {
     let mut node = Node::new();
     let mut bare = attributes();
     bare.disk_format = None;
     let made = node.create(1, bare);
     let command = |made: &Image| {
-        set(made, None, |data| {
+        set_data_command(made, None, |data| {
             data.status = Status::Importing;
             data.locations.push(location("http://h/a"));
         })

@@ -22,7 +22,7 @@ pub(super) fn settings(destinations: &[&str]) -> EventSettings {
     }
 }
 
-pub(super) fn recording(settings: EventSettings) -> Node {
+pub(super) fn node_recording_events(settings: EventSettings) -> Node {
     let mut node = Node::new();
     configure(&mut node, settings);
     node
@@ -57,7 +57,7 @@ fn create(node: &mut Node, ids: std::ops::RangeInclusive<u128>) {
     }
 }
 
-fn record(node: &mut Node, count: usize, lost: u64) {
+fn record_reports(node: &mut Node, count: usize, lost: u64) {
     let reports = vec![Report::failed_upload(image_id(1), "why"); count];
     let reports = reports.into_iter().map(Into::into).collect();
     node.run(Command::Events(EventCommand::Record { reports, lost }));
@@ -67,14 +67,14 @@ fn record(node: &mut Node, count: usize, lost: u64) {
 fn nothing_is_stored_while_recording_is_off() {
     let mut node = Node::new();
     node.create_active(1, attributes(), 4);
-    record(&mut node, 1, 1);
+    record_reports(&mut node, 1, 1);
     acknowledge(&mut node, "a", 1);
     assert!(node.view().notes_under("", 9).unwrap().is_empty());
 }
 
 #[test]
-fn a_repeated_or_rejected_command_records_nothing() {
-    let mut node = recording(settings(&["a"]));
+fn repeated_or_rejected_command_records_no_event() {
+    let mut node = node_recording_events(settings(&["a"]));
     create(&mut node, 1..=1);
     for _ in 0..2 {
         let entry = node.entry(900, delete(1));
@@ -85,9 +85,9 @@ fn a_repeated_or_rejected_command_records_nothing() {
 }
 
 #[test]
-fn nodes_that_apply_the_same_log_have_the_same_events_with_distinct_ids() {
+fn same_log_yields_same_events() {
     let [first, second] = [(); 2].map(|()| {
-        let mut node = recording(settings(&["a"]));
+        let mut node = node_recording_events(settings(&["a"]));
         node.create_active(1, attributes(), 4);
         events(&node)
     });
@@ -97,18 +97,18 @@ fn nodes_that_apply_the_same_log_have_the_same_events_with_distinct_ids() {
 }
 
 #[test]
-fn a_report_that_is_added_twice_keeps_its_id() {
-    let mut node = recording(settings(&["a"]));
-    record(&mut node, 1, 0);
-    record(&mut node, 1, 0);
+fn repeated_report_keeps_its_id() {
+    let mut node = node_recording_events(settings(&["a"]));
+    record_reports(&mut node, 1, 0);
+    record_reports(&mut node, 1, 0);
     let events = events(&node);
     assert_eq!(events[0].id, events[1].id);
     assert_eq!(events[0].payload, "\"why\"");
 }
 
 #[test]
-fn an_event_stays_until_every_destination_has_acknowledged_it() {
-    let mut node = recording(settings(&["a", "b"]));
+fn event_stays_until_all_destinations_acknowledge() {
+    let mut node = node_recording_events(settings(&["a", "b"]));
     create(&mut node, 1..=3);
     acknowledge(&mut node, "a", 99);
     acknowledge(&mut node, "unknown", 3);
@@ -128,8 +128,8 @@ fn an_event_stays_until_every_destination_has_acknowledged_it() {
 }
 
 #[test]
-fn a_new_destination_starts_at_the_end_and_a_removed_one_holds_nothing_back() {
-    let mut node = recording(settings(&["a"]));
+fn destinations_retain_events_only_while_configured() {
+    let mut node = node_recording_events(settings(&["a"]));
     create(&mut node, 1..=2);
     configure(&mut node, settings(&["a", "b"]));
     create(&mut node, 3..=3);
@@ -139,8 +139,8 @@ fn a_new_destination_starts_at_the_end_and_a_removed_one_holds_nothing_back() {
 }
 
 #[test]
-fn a_full_queue_drops_the_oldest_and_counts_them_for_each_destination() {
-    let mut node = recording(EventSettings {
+fn full_queue_drops_oldest_events() {
+    let mut node = node_recording_events(EventSettings {
         max_events: 2,
         ..settings(&["a", "b"])
     });
@@ -151,30 +151,30 @@ fn a_full_queue_drops_the_oldest_and_counts_them_for_each_destination() {
     assert_eq!(progress(&node), [(3, 2, 1), (3, 2, 3)]);
 
     acknowledge(&mut node, "b", 5);
-    record(&mut node, 3, 10);
+    record_reports(&mut node, 3, 10);
     assert_eq!(sequences(&node), [7, 8]);
     assert_eq!(progress(&node), [(6, 2, 14), (6, 2, 14)]);
 }
 
-fn download(node: &mut Node, count: usize) {
+fn record_downloads(node: &mut Node, count: usize) {
     let report = Report::download(&node.image(1), None, None, 4, true);
     let reports = vec![report; count].into_iter().map(Into::into).collect();
     node.run(Command::Events(EventCommand::Record { reports, lost: 0 }));
 }
 
 #[test]
-fn a_flood_of_downloads_displaces_only_downloads_and_only_where_they_wait() {
-    let mut node = recording(EventSettings {
+fn download_flood_displaces_only_download_events() {
+    let mut node = node_recording_events(EventSettings {
         max_events: 3,
         ..settings(&["down", "up"])
     });
     create(&mut node, 1..=2);
     for _ in 0..10 {
-        download(&mut node, 2);
+        record_downloads(&mut node, 2);
         acknowledge(&mut node, "up", u64::MAX);
     }
     create(&mut node, 3..=3);
-    download(&mut node, 1);
+    record_downloads(&mut node, 1);
     assert_eq!(sequences(&node), [1, 2, 21, 22, 23, 24]);
     assert_eq!(progress(&node), [(0, 6, 18), (22, 2, 0)]);
     let page = node.view().events(1, 3, usize::MAX).unwrap();
@@ -189,23 +189,24 @@ fn a_flood_of_downloads_displaces_only_downloads_and_only_where_they_wait() {
 }
 
 #[test]
-fn downloads_have_a_bound_in_bytes_of_their_own() {
-    let mut node = recording(EventSettings {
+fn download_events_have_separate_byte_limit() {
+    let mut node = node_recording_events(EventSettings {
         max_bytes: 2000,
         ..settings(&["a"])
     });
     create(&mut node, 1..=2);
-    download(&mut node, 100);
+    record_downloads(&mut node, 100);
     assert_eq!(sequences(&node)[..2], [1, 2]);
     assert!(node.view().event_queue().unwrap().bytes <= 4000);
 }
 
 #[test]
-fn an_event_that_was_lost_to_damage_is_skipped() {
-    let mut node = recording(settings(&["a"]));
+fn event_lost_to_damage_is_skipped() {
+    let mut node = node_recording_events(settings(&["a"]));
     create(&mut node, 1..=5);
     let key = tables::note_key(&event_key(CHANGES, 3));
-    node.store.damage(|state| state.put(META, &key, None));
+    node.store
+        .modify_state_directly(|state| state.put(META, &key, None));
     acknowledge(&mut node, "a", 1);
     assert_eq!(sequences(&node), [2, 4, 5]);
     acknowledge(&mut node, "a", 4);
@@ -213,8 +214,8 @@ fn an_event_that_was_lost_to_damage_is_skipped() {
 }
 
 #[test]
-fn the_queue_and_a_page_are_bounded_in_bytes() {
-    let mut node = recording(EventSettings {
+fn event_queue_respects_byte_limits() {
+    let mut node = node_recording_events(EventSettings {
         max_bytes: 2000,
         ..settings(&["a"])
     });
@@ -229,9 +230,9 @@ fn the_queue_and_a_page_are_bounded_in_bytes() {
 }
 
 #[test]
-fn a_disabled_type_or_group_is_not_recorded() {
+fn disabled_event_types_are_not_recorded() {
     let disabled = ["image.update", "image.member", "image.upl"];
-    let mut node = recording(EventSettings {
+    let mut node = node_recording_events(EventSettings {
         disabled: disabled.map(str::to_owned).into(),
         ..settings(&["a"])
     });
@@ -245,9 +246,9 @@ fn a_disabled_type_or_group_is_not_recorded() {
 }
 
 #[test]
-fn a_long_backlog_is_removed_in_steps_and_its_numbers_are_not_reused() {
-    let mut node = recording(settings(&["a"]));
-    record(&mut node, 3000, 0);
+fn long_backlog_is_removed_incrementally() {
+    let mut node = node_recording_events(settings(&["a"]));
+    record_reports(&mut node, 3000, 0);
     configure(&mut node, EventSettings::default());
     assert_eq!(node.view().event_queue().unwrap().events, 3000 - 2048);
     create(&mut node, 1..=1);
@@ -264,8 +265,8 @@ fn a_long_backlog_is_removed_in_steps_and_its_numbers_are_not_reused() {
 }
 
 #[test]
-fn a_node_that_installs_a_snapshot_continues_the_queue() {
-    let mut node = recording(settings(&["a"]));
+fn event_queue_continues_after_snapshot_install() {
+    let mut node = node_recording_events(settings(&["a"]));
     create(&mut node, 1..=2);
     let snapshot = node.store.snapshot().unwrap();
     let mut other = Node::new();

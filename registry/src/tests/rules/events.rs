@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{
     abort, add_member, delete,
-    event_queue::{acknowledge, events, recording, settings},
+    event_queue::{acknowledge, events, node_recording_events, settings},
     tasks::PROCESS,
     update,
 };
@@ -20,11 +20,11 @@ use crate::{
 };
 
 fn node() -> Node {
-    recording(settings(&["a"]))
+    node_recording_events(settings(&["a"]))
 }
 
 /// Acknowledges the waiting events. Returns their types, with `!` after an error, and their payloads.
-fn take(node: &mut Node) -> (String, Vec<Value>) {
+fn take_events(node: &mut Node) -> (String, Vec<Value>) {
     let mut types = Vec::new();
     let mut payloads = Vec::new();
     for event in events(node) {
@@ -41,7 +41,7 @@ fn take(node: &mut Node) -> (String, Vec<Value>) {
 }
 
 #[test]
-fn the_stored_form_of_an_event_does_not_change() {
+fn stored_event_format_is_stable() {
     let mut node = node();
     let mut attributes = attributes();
     attributes.tags.insert("t".to_owned());
@@ -63,11 +63,11 @@ fn the_stored_form_of_an_event_does_not_change() {
 }
 
 #[test]
-fn an_upload_has_the_events_of_glance_with_the_record_as_it_was_then() {
+fn upload_events_match_glance() {
     let mut node = node();
     node.create_active(1, attributes(), 4);
     node.run(delete(1));
-    let (types, payloads) = take(&mut node);
+    let (types, payloads) = take_events(&mut node);
     assert_eq!(
         types,
         "image.create image.update image.prepare image.upload image.activate image.update image.delete"
@@ -85,17 +85,17 @@ fn an_upload_has_the_events_of_glance_with_the_record_as_it_was_then() {
 
     node.create(2, attributes());
     node.begin(2, 2, 4);
-    take(&mut node);
+    take_events(&mut node);
     node.run(abort(2, 2));
-    assert_eq!(take(&mut node).0, "image.update");
+    assert_eq!(take_events(&mut node).0, "image.update");
 }
 
 #[test]
-fn what_a_client_changes_is_an_update_and_what_a_worker_changes_is_not() {
+fn only_client_changes_emit_update_events() {
     let mut node = node();
     let id = image_id(1);
     node.create_active(1, attributes(), 4);
-    take(&mut node);
+    take_events(&mut node);
     node.run(update(&node, 1, |it| it.min_ram = 1));
     for _ in 0..2 {
         let tag = "t".to_owned();
@@ -104,12 +104,12 @@ fn what_a_client_changes_is_an_update_and_what_a_worker_changes_is_not() {
         node.run(Command::AddTag { id, tag, quota });
         node.run(Command::SetStatus { id, to });
     }
-    assert_eq!(take(&mut node).0, ["image.update"; 4].join(" "));
+    assert_eq!(take_events(&mut node).0, ["image.update"; 4].join(" "));
 
     let image = node.image(1);
     let data = ImageData {
         manifest: None,
-        ..ImageData::of(&image)
+        ..ImageData::from_image(&image)
     };
     node.run(Command::SetData {
         id,
@@ -125,37 +125,37 @@ fn what_a_client_changes_is_an_update_and_what_a_worker_changes_is_not() {
         discarded: Vec::new(),
     }));
     assert_eq!(node.image(1).version, node.index);
-    assert_eq!(take(&mut node).0, "");
+    assert_eq!(take_events(&mut node).0, "");
 }
 
 #[test]
-fn a_delayed_delete_is_announced_once() {
+fn delayed_delete_emits_one_event() {
     let mut node = node();
     let id = image_id(1);
     node.create_active(1, attributes(), 4);
-    take(&mut node);
+    take_events(&mut node);
     node.run(Command::DelayDelete { id, expected: None });
     let expected = Some(node.image(1).version);
     node.run(Command::DeleteImage { id, expected });
-    let (types, payloads) = take(&mut node);
+    let (types, payloads) = take_events(&mut node);
     assert_eq!(types, "image.delete");
     assert_eq!(payloads[0]["status"], "pending_delete");
     assert_eq!(node.view().image_count(), 0);
 }
 
 #[test]
-fn members_have_events_of_their_own() {
+fn member_changes_emit_member_events() {
     let mut node = node();
     let id = image_id(1);
     node.create(1, attributes());
-    take(&mut node);
+    take_events(&mut node);
     node.run(add_member(1, "q"));
     let member = "q".to_owned();
     let status = MemberStatus::Accepted;
     node.run(Command::SetMemberStatus { id, member, status });
     let member = "q".to_owned();
     node.run(Command::RemoveMember { id, member });
-    let (types, payloads) = take(&mut node);
+    let (types, payloads) = take_events(&mut node);
     assert_eq!(
         types,
         "image.member.create image.member.update image.member.delete"
@@ -169,28 +169,31 @@ fn members_have_events_of_their_own() {
 }
 
 /// Returns a node on which task 1 has begun to import image 1 into the stores `a` and `b`.
-fn importing(must_succeed: bool) -> Node {
+fn node_with_running_import(must_succeed: bool) -> Node {
     let mut node = node();
     node.stage(1, 4);
-    assert_eq!(take(&mut node).0, "image.create image.update image.update");
-    node.import_as(1, 1, Source::Staged, &["a", "b"], must_succeed, None);
-    node.claim(1, 1, PROCESS);
-    let message = "half".to_owned();
-    node.step(1, Step::Progress { message });
     assert_eq!(
-        take(&mut node).0,
+        take_events(&mut node).0,
+        "image.create image.update image.update"
+    );
+    node.import_with_options(1, 1, Source::Staged, &["a", "b"], must_succeed, None);
+    node.claim_task(1, 1, PROCESS);
+    let message = "half".to_owned();
+    node.step_task(1, Step::Progress { message });
+    assert_eq!(
+        take_events(&mut node).0,
         "task.create image.update task.run task.processing"
     );
     node
 }
 
 #[test]
-fn an_import_that_needs_all_stores_activates_after_the_last() {
-    let mut node = importing(true);
-    node.stored(1, "a", 4);
-    node.stored(1, "b", 4);
-    node.end(1, true);
-    let (types, payloads) = take(&mut node);
+fn strict_import_activates_after_last_store() {
+    let mut node = node_with_running_import(true);
+    node.report_stored(1, "a", 4);
+    node.report_stored(1, "b", 4);
+    node.end_task(1, true);
+    let (types, payloads) = take_events(&mut node);
     assert_eq!(
         types,
         "image.prepare image.upload image.update image.prepare image.upload image.activate image.update image.update \
@@ -208,34 +211,34 @@ fn an_import_that_needs_all_stores_activates_after_the_last() {
     let id = TaskId([1; 16]);
     let command = TaskCommand::Expire;
     node.run(Command::Task { id, command });
-    assert_eq!(take(&mut node).0, "task.delete");
+    assert_eq!(take_events(&mut node).0, "task.delete");
 }
 
 #[test]
-fn an_import_that_tolerates_failures_activates_after_the_first_store() {
-    let mut node = importing(false);
-    node.stored(1, "a", 4);
+fn tolerant_import_activates_after_first_store() {
+    let mut node = node_with_running_import(false);
+    node.report_stored(1, "a", 4);
     let store = "b".to_owned();
-    node.step(1, Step::StoreFailed { store });
-    node.end(1, true);
+    node.step_task(1, Step::StoreFailed { store });
+    node.end_task(1, true);
     assert_eq!(
-        take(&mut node).0,
+        take_events(&mut node).0,
         "image.prepare image.upload image.activate image.update image.prepare image.upload! image.update image.update \
          task.success"
     );
 }
 
 #[test]
-fn a_failed_import_queues_the_image_again() {
-    let mut node = importing(true);
-    node.end(1, false);
-    let (types, payloads) = take(&mut node);
+fn failed_import_requeues_image() {
+    let mut node = node_with_running_import(true);
+    node.end_task(1, false);
+    let (types, payloads) = take_events(&mut node);
     assert_eq!(types, "image.update task.failure");
     assert_eq!(payloads[0]["status"], "queued");
 }
 
 #[test]
-fn metadata_definitions_have_the_events_of_glance() {
+fn metadef_events_match_glance() {
     let mut node = node();
     let id = NamespaceId(1);
     let bounds = MetadefBounds {
@@ -283,7 +286,7 @@ fn metadata_definitions_have_the_events_of_glance() {
     ] {
         node.run(Command::Metadef(command));
     }
-    let (types, payloads) = take(&mut node);
+    let (types, payloads) = take_events(&mut node);
     assert_eq!(
         types.replace("metadef_", ""),
         "namespace.create object.create property.create tag.create namespace.update tag.update object.delete \

@@ -13,7 +13,7 @@ use crate::{
 };
 
 #[test]
-fn an_id_stays_taken_after_its_image_is_deleted() {
+fn deleted_image_id_stays_reserved() {
     let mut node = Node::new();
     node.create(1, attributes());
     let again = Command::CreateImage {
@@ -29,7 +29,7 @@ fn an_id_stays_taken_after_its_image_is_deleted() {
 }
 
 #[test]
-fn created_at_grows_strictly_even_when_the_clock_goes_back() {
+fn created_at_increases_despite_clock_rollback() {
     let mut node = Node::new();
     let first = node.create(1, attributes());
     node.clock -= 500 * SECOND;
@@ -39,7 +39,7 @@ fn created_at_grows_strictly_even_when_the_clock_goes_back() {
 }
 
 #[test]
-fn a_version_is_the_index_of_the_last_change_and_guards_an_update() {
+fn update_requires_current_version() {
     let mut node = Node::new();
     let made = node.create(1, attributes());
     assert_eq!(made.version, 1);
@@ -60,7 +60,7 @@ fn a_version_is_the_index_of_the_last_change_and_guards_an_update() {
 }
 
 #[test]
-fn any_command_may_ask_for_the_version_that_an_image_is_at() {
+fn any_command_can_require_image_version() {
     let mut node = Node::new();
     node.create(1, attributes());
     let share = || Command::AddMember {
@@ -104,7 +104,7 @@ fn formats_change_only_without_data() {
 }
 
 #[test]
-fn a_protected_image_is_not_deleted() {
+fn protected_image_cannot_be_deleted() {
     let mut node = Node::new();
     let protected = Attributes {
         protected: true,
@@ -115,7 +115,7 @@ fn a_protected_image_is_not_deleted() {
 }
 
 #[test]
-fn a_delete_queues_the_data_and_releases_the_quota() {
+fn delete_releases_image_storage() {
     let mut node = Node::new();
     let active = node.create_active(1, attributes(), 100);
     assert_eq!(node.view().usage("p").unwrap(), (100, 0));
@@ -132,7 +132,7 @@ fn a_delete_queues_the_data_and_releases_the_quota() {
 }
 
 #[test]
-fn only_active_and_deactivated_toggle() {
+fn set_status_only_toggles_deactivation() {
     let mut node = Node::new();
     node.create(1, attributes());
     let set = |to| Command::SetStatus {
@@ -163,7 +163,7 @@ fn only_active_and_deactivated_toggle() {
 }
 
 #[test]
-fn tags_are_idempotent_bounded_and_change_the_version() {
+fn adding_tags_is_idempotent_within_quota() {
     let mut node = Node::new();
     node.create(1, attributes());
     let add = |tag: &str| Command::AddTag {
@@ -193,7 +193,7 @@ fn tags_are_idempotent_bounded_and_change_the_version() {
 }
 
 #[test]
-fn properties_that_are_null_match_no_filter() {
+fn null_properties_match_no_filter() {
     let mut node = Node::new();
     let mut properties = BTreeMap::new();
     properties.insert("a".to_owned(), None);
@@ -217,7 +217,7 @@ fn properties_that_are_null_match_no_filter() {
 }
 
 #[test]
-fn a_deletion_that_is_delayed_can_be_undone_until_it_is_carried_out() {
+fn delayed_delete_is_reversible_until_completed() {
     let mut node = Node::new();
     node.create(1, attributes());
     node.begin(1, 1, 100);
@@ -243,7 +243,7 @@ fn a_deletion_that_is_delayed_can_be_undone_until_it_is_carried_out() {
     assert!(!view.visible(&deleted, &admin).unwrap());
     assert!(view.list(&query(admin.clone())).unwrap().is_empty());
     assert_eq!(view.usage(&owner).unwrap(), (0, 0));
-    assert_eq!(view.owned(&owner).unwrap().images, 0);
+    assert_eq!(view.usage_counters(&owner).unwrap().images, 0);
     for refused in [delete(1), delay.clone()] {
         assert_eq!(rejection(node.run(refused)), Rejection::ImageNotFound);
     }

@@ -13,7 +13,7 @@ use crate::{
 };
 
 #[test]
-fn members_belong_to_shared_images_and_leave_the_record_alone() {
+fn member_changes_leave_image_record_unchanged() {
     let mut node = Node::new();
     let before = node.create(1, attributes());
     let added = member(node.run(add_member(1, "q")));
@@ -76,14 +76,14 @@ fn counted_members(node: &mut Node) -> u64 {
 }
 
 #[test]
-fn adding_a_member_reads_none_of_the_others() {
+fn adding_member_reads_no_other_members() {
     let mut node = Node::new();
     let row = node.create(1, attributes()).row;
     for number in 0..100 {
         member(node.run(add_numbered_member(number, 101)));
     }
     // Decoding the first of these rows would fail, and counting again would miss the second.
-    node.store.damage(|state| {
+    node.store.modify_state_directly(|state| {
         state.put(MEMBERS, &member_key(row, "project-0"), Some(vec![0]));
         state.put(MEMBERS, &member_key(row, "project-1"), None);
     });
@@ -92,7 +92,7 @@ fn adding_a_member_reads_none_of_the_others() {
 }
 
 #[test]
-fn the_member_quota_follows_removals_status_changes_and_snapshots() {
+fn member_quota_count_stays_accurate() {
     let mut node = Node::new();
     let id = image_id(1);
     node.create(1, attributes());
@@ -115,7 +115,7 @@ fn the_member_quota_follows_removals_status_changes_and_snapshots() {
 
 /// Checks, for each visibility, what another project can get by id and what it can list.
 #[test]
-fn who_sees_what_follows_the_visibility_table() {
+fn image_access_follows_visibility_rules() {
     let mut node = Node::new();
     let visibilities = [
         Visibility::Private,

@@ -24,7 +24,7 @@ fn run(node: &mut Node, command: MetadefCommand) -> Outcome {
     node.run(Command::Metadef(command))
 }
 
-fn refused(node: &mut Node, command: MetadefCommand) -> Rejection {
+fn expect_rejection(node: &mut Node, command: MetadefCommand) -> Rejection {
     let before = node.view();
     let rejection = rejection(run(node, command));
     let after = node.view();
@@ -83,13 +83,13 @@ fn update(name: &str, definition: NewDefinition) -> MetadefCommand {
     }
 }
 
-fn exists(name: &str) -> Rejection {
+fn exists_rejection(name: &str) -> Rejection {
     Rejection::DefinitionExists {
         name: name.to_owned(),
     }
 }
 
-fn too_many(what: CountedThing, limit: u64) -> Rejection {
+fn count_quota_rejection(what: CountedThing, limit: u64) -> Rejection {
     Rejection::CountQuota {
         what,
         attempted: limit + 1,
@@ -98,28 +98,31 @@ fn too_many(what: CountedThing, limit: u64) -> Rejection {
 }
 
 #[test]
-fn a_namespace_is_made_with_all_that_is_in_it_or_not_at_all() {
+fn namespace_creation_is_atomic() {
     let mut node = Node::new();
     let (tag, object) = (new(Kind::Tag, "t"), new(Kind::Object, "o"));
     let twice = vec![new(Kind::ResourceType, "r"), tag.clone(), tag.clone()];
-    assert_eq!(refused(&mut node, create(ID, "n", twice)), exists("t"));
+    assert_eq!(
+        expect_rejection(&mut node, create(ID, "n", twice)),
+        exists_rejection("t")
+    );
     let four: Vec<_> = ["a", "b", "c", "d"].map(|n| new(Kind::Tag, n)).into();
     assert_eq!(
-        refused(&mut node, create(ID, "n", four)),
-        too_many(CountedThing::Definition, 3)
+        expect_rejection(&mut node, create(ID, "n", four)),
+        count_quota_rejection(CountedThing::Definition, 3)
     );
     let types: Vec<_> = ["a", "b", "c"].map(|n| new(Kind::ResourceType, n)).into();
     assert_eq!(
-        refused(&mut node, create(ID, "n", types)),
-        too_many(CountedThing::ResourceType, 2)
+        expect_rejection(&mut node, create(ID, "n", types)),
+        count_quota_rejection(CountedThing::ResourceType, 2)
     );
     let long = NewDefinition {
         body: "x".repeat(100),
         ..object.clone()
     };
     assert_eq!(
-        refused(&mut node, create(ID, "n", vec![long])),
-        too_many(CountedThing::DefinitionByte, 100)
+        expect_rejection(&mut node, create(ID, "n", vec![long])),
+        count_quota_rejection(CountedThing::DefinitionByte, 100)
     );
     let made = namespace(run(&mut node, create(ID, "n", vec![tag, object])));
     assert_eq!((made.definitions, made.bytes), (2, 6));
@@ -127,22 +130,22 @@ fn a_namespace_is_made_with_all_that_is_in_it_or_not_at_all() {
 }
 
 #[test]
-fn namespaces_have_names_and_ids_of_their_own_and_a_bound() {
+fn duplicate_or_excess_namespaces_are_rejected() {
     let mut node = Node::new();
     run(&mut node, create(ID, "n", Vec::new()));
     let other = NamespaceId(2);
     assert_eq!(
-        refused(&mut node, create(other, "n", Vec::new())),
+        expect_rejection(&mut node, create(other, "n", Vec::new())),
         Rejection::NamespaceExists
     );
     assert_eq!(
-        refused(&mut node, create(ID, "m", Vec::new())),
+        expect_rejection(&mut node, create(ID, "m", Vec::new())),
         Rejection::IdTaken
     );
     run(&mut node, create(other, "m", Vec::new()));
     assert_eq!(
-        refused(&mut node, create(NamespaceId(3), "o", Vec::new())),
-        too_many(CountedThing::Namespace, 2)
+        expect_rejection(&mut node, create(NamespaceId(3), "o", Vec::new())),
+        count_quota_rejection(CountedThing::Namespace, 2)
     );
     let rename = |id, name| MetadefCommand::UpdateNamespace {
         id,
@@ -150,11 +153,11 @@ fn namespaces_have_names_and_ids_of_their_own_and_a_bound() {
         attributes: attributes(name),
     };
     assert_eq!(
-        refused(&mut node, rename(ID, "m")),
+        expect_rejection(&mut node, rename(ID, "m")),
         Rejection::NamespaceExists
     );
     assert_eq!(
-        refused(&mut node, rename(NamespaceId(3), "x")),
+        expect_rejection(&mut node, rename(NamespaceId(3), "x")),
         Rejection::NamespaceNotFound
     );
     run(&mut node, add(new(Kind::Tag, "t")));
@@ -167,7 +170,7 @@ fn namespaces_have_names_and_ids_of_their_own_and_a_bound() {
 }
 
 #[test]
-fn nothing_is_removed_from_a_protected_namespace() {
+fn protected_namespace_rejects_removals() {
     let mut node = Node::new();
     run(&mut node, create(ID, "n", vec![new(Kind::Tag, "t")]));
     let protect = |protected| MetadefCommand::UpdateNamespace {
@@ -196,7 +199,10 @@ fn nothing_is_removed_from_a_protected_namespace() {
         },
     ];
     for removal in removals {
-        assert_eq!(refused(&mut node, removal), Rejection::NamespaceProtected);
+        assert_eq!(
+            expect_rejection(&mut node, removal),
+            Rejection::NamespaceProtected
+        );
     }
     definition(run(&mut node, add(new(Kind::Tag, "u"))));
     definition(run(&mut node, update("u", new(Kind::Tag, "v"))));
@@ -206,32 +212,38 @@ fn nothing_is_removed_from_a_protected_namespace() {
         expected: None,
     };
     assert_eq!(run(&mut node, delete.clone()), Outcome::Done);
-    assert_eq!(refused(&mut node, delete), Rejection::NamespaceNotFound);
+    assert_eq!(
+        expect_rejection(&mut node, delete),
+        Rejection::NamespaceNotFound
+    );
     assert!(node.view().definitions(ID, Kind::Tag).unwrap().is_empty());
 }
 
 #[test]
-fn definitions_are_unique_by_kind_and_name_and_keep_their_age() {
+fn definition_names_are_unique_per_kind() {
     let mut node = Node::new();
     assert_eq!(
-        refused(&mut node, add(new(Kind::Tag, "t"))),
+        expect_rejection(&mut node, add(new(Kind::Tag, "t"))),
         Rejection::NamespaceNotFound
     );
     run(&mut node, create(ID, "n", Vec::new()));
     let made = definition(run(&mut node, add(new(Kind::Tag, "t"))));
-    assert_eq!(refused(&mut node, add(new(Kind::Tag, "t"))), exists("t"));
+    assert_eq!(
+        expect_rejection(&mut node, add(new(Kind::Tag, "t"))),
+        exists_rejection("t")
+    );
     definition(run(&mut node, add(new(Kind::Object, "t"))));
     definition(run(&mut node, add(new(Kind::Tag, "u"))));
     assert_eq!(
-        refused(&mut node, add(new(Kind::Tag, "v"))),
-        too_many(CountedThing::Definition, 3)
+        expect_rejection(&mut node, add(new(Kind::Tag, "v"))),
+        count_quota_rejection(CountedThing::Definition, 3)
     );
     assert_eq!(
-        refused(&mut node, update("t", new(Kind::Tag, "u"))),
-        exists("u")
+        expect_rejection(&mut node, update("t", new(Kind::Tag, "u"))),
+        exists_rejection("u")
     );
     assert_eq!(
-        refused(&mut node, update("x", new(Kind::Tag, "u"))),
+        expect_rejection(&mut node, update("x", new(Kind::Tag, "u"))),
         Rejection::DefinitionNotFound
     );
     let renamed = definition(run(&mut node, update("t", new(Kind::Tag, "w"))));
@@ -247,7 +259,7 @@ fn definitions_are_unique_by_kind_and_name_and_keep_their_age() {
 }
 
 #[test]
-fn a_list_is_added_whole_and_replaces_those_of_its_kind_where_it_is_asked_to() {
+fn bulk_definition_changes_are_atomic() {
     let mut node = Node::new();
     let tags = |names: &[&str]| names.iter().map(|n| new(Kind::Tag, n)).collect::<Vec<_>>();
     run(&mut node, create(ID, "n", tags(&["a", "b"])));
@@ -259,13 +271,16 @@ fn a_list_is_added_whole_and_replaces_those_of_its_kind_where_it_is_asked_to() {
     };
     let replace = Some(Kind::Tag);
     assert_eq!(
-        refused(&mut node, list(replace, &["c", "d", "c"])),
-        exists("c")
+        expect_rejection(&mut node, list(replace, &["c", "d", "c"])),
+        exists_rejection("c")
     );
-    assert_eq!(refused(&mut node, list(None, &["c", "a"])), exists("a"));
     assert_eq!(
-        refused(&mut node, list(None, &["c", "d"])),
-        too_many(CountedThing::Definition, 3)
+        expect_rejection(&mut node, list(None, &["c", "a"])),
+        exists_rejection("a")
+    );
+    assert_eq!(
+        expect_rejection(&mut node, list(None, &["c", "d"])),
+        count_quota_rejection(CountedThing::Definition, 3)
     );
     assert_eq!(
         run(&mut node, list(replace, &["a", "c", "d"])),
@@ -276,7 +291,7 @@ fn a_list_is_added_whole_and_replaces_those_of_its_kind_where_it_is_asked_to() {
 }
 
 #[test]
-fn a_change_that_expects_another_version_is_refused() {
+fn stale_metadef_version_is_rejected() {
     let mut node = Node::new();
     let made = namespace(run(&mut node, create(ID, "n", vec![new(Kind::Tag, "t")])));
     let stale = Some(made.version + 1);
@@ -308,12 +323,12 @@ fn a_change_that_expects_another_version_is_refused() {
         },
     ];
     for change in changes {
-        assert_eq!(refused(&mut node, change), conflict);
+        assert_eq!(expect_rejection(&mut node, change), conflict);
     }
 }
 
 #[test]
-fn a_type_of_resource_is_made_once_and_stays() {
+fn resource_type_is_created_once() {
     let mut node = Node::new();
     run(
         &mut node,

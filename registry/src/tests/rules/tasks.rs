@@ -81,10 +81,10 @@ impl Node {
     }
 
     fn import(&mut self, task: u8, id: u128, source: Source, stores: &[&str]) -> Outcome {
-        self.import_as(task, id, source, stores, true, None)
+        self.import_with_options(task, id, source, stores, true, None)
     }
 
-    pub(super) fn import_as(
+    pub(super) fn import_with_options(
         &mut self,
         task: u8,
         id: u128,
@@ -117,7 +117,7 @@ impl Node {
         self.command(task, begin)
     }
 
-    pub(super) fn claim(&mut self, id: u8, node: u64, incarnation: u128) -> Outcome {
+    pub(super) fn claim_task(&mut self, id: u8, node: u64, incarnation: u128) -> Outcome {
         let lease_until = Timestamp(self.clock + 60 * SECOND);
         let claim = TaskCommand::Claim {
             node,
@@ -127,7 +127,7 @@ impl Node {
         self.command(id, claim)
     }
 
-    pub(super) fn step(&mut self, task: u8, step: Step) -> Outcome {
+    pub(super) fn step_task(&mut self, task: u8, step: Step) -> Outcome {
         let lease_until = Timestamp(self.clock + 60 * SECOND);
         let step = TaskCommand::Step {
             incarnation: PROCESS,
@@ -137,12 +137,12 @@ impl Node {
         self.command(task, step)
     }
 
-    pub(super) fn stored(&mut self, task: u8, store: &str, size: u64) -> Outcome {
+    pub(super) fn report_stored(&mut self, task: u8, store: &str, size: u64) -> Outcome {
         let data = Box::new(data(store, size));
-        self.step(task, Step::Stored { data })
+        self.step_task(task, Step::Stored { data })
     }
 
-    pub(super) fn end(&mut self, task: u8, success: bool) -> Outcome {
+    pub(super) fn end_task(&mut self, task: u8, success: bool) -> Outcome {
         let end = TaskCommand::End {
             incarnation: PROCESS,
             success,
@@ -173,7 +173,7 @@ fn progress(image: &Image) -> (String, String) {
 }
 
 #[test]
-fn staged_data_waits_in_uploading_and_counts_as_reserved_until_the_image_is_deleted() {
+fn staged_data_reserves_quota_until_deletion() {
     let mut node = Node::new();
     node.stage(1, 40);
     let staged = node.image(1);
@@ -190,7 +190,7 @@ fn staged_data_waits_in_uploading_and_counts_as_reserved_until_the_image_is_dele
 }
 
 #[test]
-fn a_staging_that_is_given_up_leaves_the_image_queued() {
+fn aborted_staging_requeues_image() {
     let mut node = Node::new();
     let without_formats = crate::image::Attributes {
         disk_format: None,
@@ -225,7 +225,7 @@ fn a_staging_that_is_given_up_leaves_the_image_queued() {
 }
 
 #[test]
-fn an_import_to_two_stores_becomes_active_at_its_end_where_all_must_succeed() {
+fn strict_import_activates_image_at_end() {
     let mut node = Node::new();
     node.stage(1, 40);
     let begun = task(node.import(1, 1, Source::Staged, &["a", "b"]));
@@ -235,16 +235,16 @@ fn an_import_to_two_stores_becomes_active_at_its_end_where_all_must_succeed() {
     assert_eq!(progress(&importing), ("a,b".to_owned(), String::new()));
     assert_eq!(node.usage(), (0, 80));
     assert_eq!(
-        task(node.claim(1, 1, PROCESS)).status,
+        task(node.claim_task(1, 1, PROCESS)).status,
         TaskStatus::Processing
     );
-    task(node.stored(1, "a", 40));
+    task(node.report_stored(1, "a", 40));
     let half = node.image(1);
     assert_eq!((half.status, stores(&half)), (Status::Importing, vec![]));
     assert_eq!(progress(&half), ("b".to_owned(), String::new()));
-    let later = task(node.stored(1, "b", 40));
+    let later = task(node.report_stored(1, "b", 40));
     assert_eq!(later.remaining().count(), 0);
-    let ended = task(node.end(1, true));
+    let ended = task(node.end_task(1, true));
     assert_eq!(ended.status, TaskStatus::Success);
     assert_eq!(
         ended.expires_at,
@@ -261,11 +261,11 @@ fn an_import_to_two_stores_becomes_active_at_its_end_where_all_must_succeed() {
     );
     assert_eq!(node.usage(), (80, 0));
     assert_eq!(node.view().open_tasks().unwrap(), []);
-    assert_eq!(rejection(node.end(1, true)), Rejection::TaskLost);
+    assert_eq!(rejection(node.end_task(1, true)), Rejection::TaskLost);
 }
 
 #[test]
-fn an_object_on_a_server_whose_data_is_refused_is_neither_kept_nor_deleted() {
+fn rejected_remote_location_is_dropped_without_deletion() {
     let mut node = Node::new();
     node.create(1, attributes());
     let mut location = location("ceph");
@@ -274,7 +274,7 @@ fn an_object_on_a_server_whose_data_is_refused_is_neither_kept_nor_deleted() {
         status: Status::Importing,
         size: Some(40),
         locations: vec![location.clone()],
-        ..ImageData::of(&node.image(1))
+        ..ImageData::from_image(&node.image(1))
     });
     task(node.import(
         1,
@@ -285,28 +285,28 @@ fn an_object_on_a_server_whose_data_is_refused_is_neither_kept_nor_deleted() {
         },
         &[],
     ));
-    task(node.claim(1, 1, PROCESS));
-    task(node.step(1, Step::Located { data, quota: None }));
+    task(node.claim_task(1, 1, PROCESS));
+    task(node.step_task(1, Step::Located { data, quota: None }));
     assert_eq!(stores(&node.image(1)), ["ceph"]);
-    task(node.end(1, false));
+    task(node.end_task(1, false));
     assert_eq!(stores(&node.image(1)), [""; 0]);
     assert!(!node.view().is_leaving(node.image(1).id, "ceph").unwrap());
 }
 
 #[test]
-fn an_import_that_fails_leaves_the_image_queued_and_says_why() {
+fn failed_import_requeues_image_with_reason() {
     let mut node = Node::new();
     node.stage(1, 40);
     task(node.import(1, 1, Source::Staged, &["a", "b"]));
-    task(node.claim(1, 1, PROCESS));
-    task(node.stored(1, "a", 40));
-    task(node.step(
+    task(node.claim_task(1, 1, PROCESS));
+    task(node.report_stored(1, "a", 40));
+    task(node.step_task(
         1,
         Step::StoreFailed {
             store: "b".to_owned(),
         },
     ));
-    assert_eq!(task(node.end(1, false)).status, TaskStatus::Failure);
+    assert_eq!(task(node.end_task(1, false)).status, TaskStatus::Failure);
     let queued = node.image(1);
     assert_eq!((queued.status, queued.size), (Status::Queued, None));
     assert_eq!((stores(&queued), node.usage()), (vec![], (0, 0)));
@@ -317,94 +317,94 @@ fn an_import_that_fails_leaves_the_image_queued_and_says_why() {
 }
 
 #[test]
-fn data_that_goes_straight_to_its_store_is_reserved_once_its_size_is_known() {
+fn direct_import_reserves_quota_once_sized() {
     let mut node = Node::new();
     node.create(1, attributes());
     let web = Source::Web {
         uri: "http://a/b".to_owned(),
     };
     task(node.import(1, 1, web, &["a"]));
-    task(node.claim(1, 1, PROCESS));
+    task(node.claim_task(1, 1, PROCESS));
     let sized = |quota| Step::Sized { size: 40, quota };
     assert!(matches!(
-        rejection(node.step(1, sized(Some(39)))),
+        rejection(node.step_task(1, sized(Some(39)))),
         Rejection::StorageQuota { .. }
     ));
     assert_eq!(node.usage(), (0, 0));
-    task(node.step(1, sized(Some(40))));
+    task(node.step_task(1, sized(Some(40))));
     // Repeat the step, as if the first response had been lost.
-    task(node.step(1, sized(Some(40))));
+    task(node.step_task(1, sized(Some(40))));
     assert_eq!(node.usage(), (0, 40));
-    task(node.stored(1, "a", 40));
-    task(node.end(1, true));
+    task(node.report_stored(1, "a", 40));
+    task(node.end_task(1, true));
     let image = node.image(1);
     assert_eq!((image.status, image.size), (Status::Active, Some(40)));
     assert_eq!(node.usage(), (40, 0));
 }
 
 #[test]
-fn an_image_that_is_copied_counts_as_one_that_takes_data_in() {
+fn image_copy_counts_as_transfer() {
     let mut node = Node::new();
     node.create_active(1, attributes(), 50);
     let has = |node: &Node| {
-        let has = node.view().owned("p").unwrap();
+        let has = node.view().usage_counters("p").unwrap();
         (has.transfers, has.staged)
     };
     assert_eq!(has(&node), (0, 0));
     task(node.import(1, 1, Source::Store, &["b"]));
     assert_eq!(has(&node), (1, 50));
-    task(node.claim(1, 1, PROCESS));
-    task(node.stored(1, "b", 50));
-    task(node.end(1, true));
+    task(node.claim_task(1, 1, PROCESS));
+    task(node.report_stored(1, "b", 50));
+    task(node.end_task(1, true));
     assert_eq!(has(&node), (0, 0));
 }
 
 #[test]
-fn where_not_all_must_succeed_the_first_store_makes_the_image_active() {
+fn tolerant_import_activates_image_at_first_store() {
     let mut node = Node::new();
     node.stage(1, 40);
-    task(node.import_as(1, 1, Source::Staged, &["a", "b"], false, None));
-    task(node.claim(1, 1, PROCESS));
-    task(node.stored(1, "a", 40));
+    task(node.import_with_options(1, 1, Source::Staged, &["a", "b"], false, None));
+    task(node.claim_task(1, 1, PROCESS));
+    task(node.report_stored(1, "a", 40));
     let active = node.image(1);
     assert_eq!(
         (active.status, stores(&active)),
         (Status::Active, vec!["a"])
     );
     assert_eq!(node.usage(), (40, 40));
-    task(node.step(
+    task(node.step_task(
         1,
         Step::StoreFailed {
             store: "b".to_owned(),
         },
     ));
-    task(node.end(1, true));
+    task(node.end_task(1, true));
     assert_eq!(node.usage(), (40, 0));
     assert_eq!(progress(&node.image(1)), (String::new(), "b".to_owned()));
 }
 
 #[test]
-fn an_import_without_any_data_does_not_end_well() {
+fn import_without_data_cannot_succeed() {
     let mut node = Node::new();
     node.stage(1, 40);
-    task(node.import_as(1, 1, Source::Staged, &["a"], false, None));
-    task(node.claim(1, 1, PROCESS));
+    task(node.import_with_options(1, 1, Source::Staged, &["a"], false, None));
+    task(node.claim_task(1, 1, PROCESS));
     assert!(matches!(
-        rejection(node.end(1, true)),
+        rejection(node.end_task(1, true)),
         Rejection::ForbiddenMove { .. }
     ));
 }
 
 #[test]
-fn a_store_takes_no_copy_before_the_last_one_is_removed_from_it() {
+fn pending_delete_blocks_copy_to_same_store() {
     let mut node = Node::new();
     node.create_active(1, attributes(), 50);
     task(node.import(1, 1, Source::Store, &["b"]));
-    task(node.claim(1, 1, PROCESS));
-    task(node.stored(1, "b", 50));
-    task(node.end(1, true));
+    task(node.claim_task(1, 1, PROCESS));
+    task(node.report_stored(1, "b", 50));
+    task(node.end_task(1, true));
     let image = node.image(1);
-    let mut data = crate::command::ImageData::of(&image);
+    let mut data = crate::command::ImageData::from_image(&image);
     data.locations.retain(|location| location.store != "b");
     crate::tests::fixture::image(node.run(Command::SetData {
         id: image.id,
@@ -418,8 +418,8 @@ fn a_store_takes_no_copy_before_the_last_one_is_removed_from_it() {
         Rejection::StoreLeaving("b".to_owned())
     );
     task(node.import(3, 1, Source::Store, &["c"]));
-    task(node.claim(3, 1, PROCESS));
-    task(node.end(3, false));
+    task(node.claim_task(3, 1, PROCESS));
+    task(node.end_task(3, false));
     let left = node.view().pending_deletes(0, 9).unwrap();
     let sequences = left.iter().map(|pending| pending.sequence).collect();
     assert_eq!(node.run(Command::DataReaped { sequences }), Outcome::Done);
@@ -427,7 +427,7 @@ fn a_store_takes_no_copy_before_the_last_one_is_removed_from_it() {
 }
 
 #[test]
-fn a_copy_leaves_the_image_active_and_adds_its_stores_at_the_end() {
+fn image_stays_active_during_copy() {
     let mut node = Node::new();
     node.create_active(1, attributes(), 50);
     let here = node.image(1).locations[0].store.clone();
@@ -442,9 +442,9 @@ fn a_copy_leaves_the_image_active_and_adds_its_stores_at_the_end() {
         rejection(node.import(2, 1, Source::Store, &["c"])),
         Rejection::ImportLocked
     );
-    task(node.claim(1, 1, PROCESS));
-    task(node.stored(1, "b", 50));
-    task(node.end(1, true));
+    task(node.claim_task(1, 1, PROCESS));
+    task(node.report_stored(1, "b", 50));
+    task(node.end_task(1, true));
     let image = node.image(1);
     assert_eq!(stores(&image), [here.as_str(), "b"]);
     assert_eq!(image.checksum.as_deref(), node.image(1).checksum.as_deref());
@@ -452,7 +452,7 @@ fn a_copy_leaves_the_image_active_and_adds_its_stores_at_the_end() {
 }
 
 #[test]
-fn the_quota_holds_for_every_store_and_again_when_the_size_is_known() {
+fn import_quota_covers_every_store() {
     let mut node = Node::new();
     node.stage(1, 40);
     let over = |used, requested| Rejection::StorageQuota {
@@ -461,15 +461,15 @@ fn the_quota_holds_for_every_store_and_again_when_the_size_is_known() {
         limit: 100,
     };
     let three = ["a", "b", "c"];
-    let refused = node.import_as(1, 1, Source::Staged, &three, true, Some(100));
+    let refused = node.import_with_options(1, 1, Source::Staged, &three, true, Some(100));
     assert_eq!(rejection(refused), over(0, 120));
     assert_eq!(node.image(1).status, Status::Uploading);
     node.create(2, attributes());
     let web = Source::Web {
         uri: "http://x".to_owned(),
     };
-    task(node.import_as(2, 2, web, &["a", "b"], true, Some(100)));
-    task(node.claim(2, 1, PROCESS));
+    task(node.import_with_options(2, 2, web, &["a", "b"], true, Some(100)));
+    task(node.claim_task(2, 1, PROCESS));
     let staged = |length| Step::Staged {
         staged: Some(Staged {
             node: 1,
@@ -480,16 +480,16 @@ fn the_quota_holds_for_every_store_and_again_when_the_size_is_known() {
         change: ImageChange::default(),
         quota: Some(100),
     };
-    assert_eq!(rejection(node.step(2, staged(31))), over(40, 62));
-    task(node.step(2, staged(30)));
+    assert_eq!(rejection(node.step_task(2, staged(31))), over(40, 62));
+    task(node.step_task(2, staged(30)));
     assert_eq!(node.usage(), (0, 100));
     assert_eq!(node.image(2).size, Some(30));
 }
 
 #[test]
-fn bytes_on_their_way_through_staging_or_to_another_store_are_counted_and_bounded() {
+fn staged_bytes_are_limited() {
     let mut node = Node::new();
-    let staged = |node: &Node, owner: &str| node.view().owned(owner).unwrap().staged;
+    let staged = |node: &Node, owner: &str| node.view().usage_counters(owner).unwrap().staged;
     let within = |most| Bounds {
         staged: Some(most),
         ..Bounds::default()
@@ -531,45 +531,51 @@ fn bytes_on_their_way_through_staging_or_to_another_store_are_counted_and_bounde
     image(node.run_with_limits(finish, within(40)));
     task(node.import(1, 1, Source::Staged, &["a", "b"]));
     assert_eq!(staged(&node, "q"), 40);
-    task(node.claim(1, 1, PROCESS));
-    task(node.stored(1, "a", 40));
-    task(node.stored(1, "b", 40));
-    task(node.end(1, true));
+    task(node.claim_task(1, 1, PROCESS));
+    task(node.report_stored(1, "a", 40));
+    task(node.report_stored(1, "b", 40));
+    task(node.end_task(1, true));
     assert_eq!(staged(&node, "q"), 0);
     task(node.import(2, 1, Source::Store, &["c"]));
     assert_eq!(staged(&node, "q"), 40);
-    task(node.claim(2, 1, PROCESS));
-    task(node.end(2, false));
+    task(node.claim_task(2, 1, PROCESS));
+    task(node.end_task(2, false));
     assert_eq!(staged(&node, "q"), 0);
 }
 
 #[test]
-fn the_task_of_a_deleted_image_stays_open_until_it_is_undone() {
+fn deleted_image_task_stays_open_until_rollback() {
     let mut node = Node::new();
     node.stage(1, 40);
     task(node.import(1, 1, Source::Staged, &["a"]));
-    task(node.claim(1, 1, PROCESS));
-    task(node.stored(1, "a", 40));
+    task(node.claim_task(1, 1, PROCESS));
+    task(node.report_stored(1, "a", 40));
     assert_eq!(node.run(delete(1)), Outcome::Done);
     assert_eq!(node.usage(), (0, 40));
-    assert_eq!(rejection(node.stored(1, "a", 40)), Rejection::ImageNotFound);
-    assert_eq!(rejection(node.end(1, true)), Rejection::ImageNotFound);
+    assert_eq!(
+        rejection(node.report_stored(1, "a", 40)),
+        Rejection::ImageNotFound
+    );
+    assert_eq!(rejection(node.end_task(1, true)), Rejection::ImageNotFound);
     assert_eq!(node.view().open_tasks().unwrap().len(), 1);
-    task(node.end(1, false));
+    task(node.end_task(1, false));
     assert_eq!(node.usage(), (0, 0));
     assert_eq!(node.view().image_tasks(image_id(1), 9).unwrap().len(), 1);
 }
 
 #[test]
-fn a_cancelled_task_can_only_be_undone() {
+fn cancelled_task_can_only_fail() {
     let mut node = Node::new();
     node.stage(1, 40);
     task(node.import(1, 1, Source::Staged, &["a"]));
-    task(node.claim(1, 1, PROCESS));
+    task(node.claim_task(1, 1, PROCESS));
     assert!(task(node.command(1, TaskCommand::Cancel)).run.cancelled);
-    assert_eq!(rejection(node.stored(1, "a", 40)), Rejection::TaskCancelled);
-    assert_eq!(rejection(node.end(1, true)), Rejection::TaskCancelled);
-    task(node.end(1, false));
+    assert_eq!(
+        rejection(node.report_stored(1, "a", 40)),
+        Rejection::TaskCancelled
+    );
+    assert_eq!(rejection(node.end_task(1, true)), Rejection::TaskCancelled);
+    task(node.end_task(1, false));
     let again = node.command(1, TaskCommand::Cancel);
     assert_eq!(rejection(again), Rejection::TaskEnded);
     let unknown = node.command(2, TaskCommand::Cancel);
@@ -577,21 +583,21 @@ fn a_cancelled_task_can_only_be_undone() {
 }
 
 #[test]
-fn a_task_goes_to_the_next_process_of_its_node_and_to_another_node_after_its_lease() {
+fn other_node_claims_task_after_lease_expiry() {
     let mut node = Node::new();
     node.stage(1, 40);
     task(node.import(1, 1, Source::Staged, &["a"]));
-    task(node.claim(1, 1, 5));
-    assert_eq!(rejection(node.claim(1, 2, 6)), Rejection::TaskLost);
-    task(node.claim(1, 1, PROCESS));
-    task(node.stored(1, "a", 40));
+    task(node.claim_task(1, 1, 5));
+    assert_eq!(rejection(node.claim_task(1, 2, 6)), Rejection::TaskLost);
+    task(node.claim_task(1, 1, PROCESS));
+    task(node.report_stored(1, "a", 40));
     node.clock += HOUR;
-    task(node.claim(1, 2, 6));
-    assert_eq!(rejection(node.end(1, false)), Rejection::TaskLost);
+    task(node.claim_task(1, 2, 6));
+    assert_eq!(rejection(node.end_task(1, false)), Rejection::TaskLost);
 }
 
 #[test]
-fn a_lock_without_a_sign_of_life_is_taken_and_the_old_task_has_failed() {
+fn stealing_idle_lock_fails_old_task() {
     let mut node = Node::new();
     node.create_active(1, attributes(), 50);
     task(node.import(1, 1, Source::Store, &["b"]));
@@ -601,18 +607,21 @@ fn a_lock_without_a_sign_of_life_is_taken_and_the_old_task_has_failed() {
         rejection(node.import(2, 1, Source::Store, &["c"])),
         Rejection::ImportLocked
     );
-    task(node.claim(1, 1, PROCESS));
+    task(node.claim_task(1, 1, PROCESS));
     node.clock += HOUR + SECOND;
     task(node.import(2, 1, Source::Store, &["c"]));
     let old = node.view().task(task_id(1)).unwrap().unwrap();
     assert_eq!(old.status, TaskStatus::Failure);
-    assert_eq!(rejection(node.stored(1, "b", 50)), Rejection::TaskLost);
+    assert_eq!(
+        rejection(node.report_stored(1, "b", 50)),
+        Rejection::TaskLost
+    );
     assert_eq!(node.usage(), (50, 50));
     assert_eq!(progress(&node.image(1)), ("c".to_owned(), String::new()));
 }
 
 #[test]
-fn so_many_tasks_are_open_at_once_and_ended_ones_go_when_their_time_is_over() {
+fn open_task_count_is_limited() {
     let mut node = Node::new();
     for id in 1..=4u8 {
         node.stage(u128::from(id), 1);
@@ -624,8 +633,8 @@ fn so_many_tasks_are_open_at_once_and_ended_ones_go_when_their_time_is_over() {
         rejection(node.import(4, 4, Source::Staged, &["a"])),
         Rejection::TooManyTasks
     );
-    task(node.claim(2, 1, PROCESS));
-    task(node.end(2, false));
+    task(node.claim_task(2, 1, PROCESS));
+    task(node.end_task(2, false));
     task(node.import(4, 4, Source::Staged, &["a"]));
     let ids = |tasks: Vec<Task>| tasks.iter().map(|task| task.id.0[0]).collect::<Vec<_>>();
     let view = node.view();
@@ -649,7 +658,7 @@ fn so_many_tasks_are_open_at_once_and_ended_ones_go_when_their_time_is_over() {
 }
 
 #[test]
-fn a_location_that_is_added_counts_until_its_data_is_refused_and_other_data_takes_its_place() {
+fn rejected_location_counts_against_quota_until_replaced() {
     let mut node = Node::new();
     node.create(1, attributes());
     let add = |node: &mut Node, task_id: u8| {
@@ -659,7 +668,7 @@ fn a_location_that_is_added_counts_until_its_data_is_refused_and_other_data_take
             hash: None,
         };
         task(node.import(task_id, 1, source, &[]));
-        task(node.claim(task_id, 1, PROCESS));
+        task(node.claim_task(task_id, 1, PROCESS));
         assert_eq!(stores(&node.image(1)), [""; 0]);
     };
     let located = |status, quota| Step::Located {
@@ -676,25 +685,25 @@ fn a_location_that_is_added_counts_until_its_data_is_refused_and_other_data_take
     };
     add(&mut node, 1);
     assert!(matches!(
-        rejection(node.step(1, located(Status::Importing, 39))),
+        rejection(node.step_task(1, located(Status::Importing, 39))),
         Rejection::StorageQuota { requested: 40, .. }
     ));
     for _ in 0..2 {
-        task(node.step(1, located(Status::Importing, 40)));
+        task(node.step_task(1, located(Status::Importing, 40)));
         assert_eq!(node.usage(), (40, 0));
         // Adding a location moves no data, so nothing counts as staged.
-        assert_eq!(node.view().owned("p").unwrap().staged, 0);
+        assert_eq!(node.view().usage_counters("p").unwrap().staged, 0);
     }
-    task(node.end(1, false));
+    task(node.end_task(1, false));
     let left = node.image(1);
     assert_eq!((left.status, left.size), (Status::Queued, None));
     assert_eq!((stores(&left), node.usage()), (vec!["web"], (0, 0)));
 
     add(&mut node, 2);
-    task(node.step(2, located(Status::Active, 40)));
+    task(node.step_task(2, located(Status::Active, 40)));
     assert_eq!(node.image(1).status, Status::Active);
-    assert_eq!(node.view().owned("p").unwrap().staged, 0);
-    task(node.end(2, true));
+    assert_eq!(node.view().usage_counters("p").unwrap().staged, 0);
+    task(node.end_task(2, true));
     assert_eq!(
         (stores(&node.image(1)), node.usage()),
         (vec!["web"], (40, 0))
@@ -707,15 +716,15 @@ fn a_location_that_is_added_counts_until_its_data_is_refused_and_other_data_take
         hash: None,
     };
     task(node.import(3, 2, source, &[]));
-    task(node.claim(3, 1, PROCESS));
+    task(node.claim_task(3, 1, PROCESS));
     assert!(matches!(
-        rejection(node.end(3, true)),
+        rejection(node.end_task(3, true)),
         Rejection::ForbiddenMove { .. }
     ));
 }
 
 #[test]
-fn an_import_that_fails_leaves_the_image_described_as_it_was() {
+fn failed_import_restores_image_attributes() {
     let mut node = Node::new();
     let mut described = attributes();
     described.properties = [
@@ -726,7 +735,7 @@ fn an_import_that_fails_leaves_the_image_described_as_it_was() {
     node.create(1, described.clone());
     let uri = "http://x".to_owned();
     task(node.import(1, 1, Source::Web { uri }, &["a"]));
-    task(node.claim(1, 1, PROCESS));
+    task(node.claim_task(1, 1, PROCESS));
     for (plugins, format) in [(0, "qcow2"), (1, "raw"), (2, "vmdk")] {
         let staged = Staged {
             node: 1,
@@ -740,7 +749,7 @@ fn an_import_that_fails_leaves_the_image_described_as_it_was() {
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
                 .into(),
         };
-        task(node.step(
+        task(node.step_task(
             1,
             Step::Staged {
                 staged: (plugins < 2).then_some(staged),
@@ -764,7 +773,7 @@ fn an_import_that_fails_leaves_the_image_described_as_it_was() {
         expected: image.version,
         attributes,
     }));
-    task(node.end(1, false));
+    task(node.end_task(1, false));
     described.properties.extend([mine]);
     assert_eq!(node.image(1).attributes, described);
 }

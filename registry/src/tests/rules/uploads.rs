@@ -10,7 +10,7 @@ use crate::{
 };
 
 #[test]
-fn an_upload_goes_from_queued_over_saving_to_active() {
+fn finished_upload_activates_image() {
     let mut node = Node::new();
     node.create(1, attributes());
     let saving = image(node.begin(1, 5, 40));
@@ -44,7 +44,7 @@ fn an_upload_goes_from_queued_over_saving_to_active() {
 }
 
 #[test]
-fn an_upload_needs_both_formats() {
+fn upload_requires_both_formats() {
     let mut node = Node::new();
     let without_formats = Attributes {
         container_format: None,
@@ -55,7 +55,7 @@ fn an_upload_needs_both_formats() {
 }
 
 #[test]
-fn an_aborted_upload_leaves_the_image_as_before_and_a_second_one_works() {
+fn aborted_upload_can_be_retried() {
     let mut node = Node::new();
     node.create(1, attributes());
     node.begin(1, 5, 40);
@@ -70,7 +70,7 @@ fn an_aborted_upload_leaves_the_image_as_before_and_a_second_one_works() {
 }
 
 #[test]
-fn a_quota_holds_at_begin_extend_and_finish() {
+fn quota_applies_at_every_upload_step() {
     let mut node = Node::new();
     node.create_active(1, attributes(), 50);
     node.create(2, attributes());
@@ -108,7 +108,7 @@ fn a_quota_holds_at_begin_extend_and_finish() {
 }
 
 #[test]
-fn an_extension_is_no_change_that_a_client_sees() {
+fn lease_extension_leaves_image_unchanged() {
     let mut node = Node::new();
     node.create(1, attributes());
     let before = image(node.begin(1, 1, 0));
@@ -123,7 +123,7 @@ fn an_extension_is_no_change_that_a_client_sees() {
 }
 
 #[test]
-fn a_lease_is_renewed_also_when_the_quota_is_exceeded_by_now() {
+fn lease_renews_despite_exceeded_quota() {
     let mut node = Node::new();
     node.create(1, attributes());
     node.begin(1, 1, 100);
@@ -145,7 +145,7 @@ fn a_lease_is_renewed_also_when_the_quota_is_exceeded_by_now() {
 }
 
 #[test]
-fn after_its_lease_an_upload_cannot_finish_before_it_is_renewed() {
+fn expired_upload_must_renew_before_finishing() {
     let mut node = Node::new();
     node.create(1, attributes());
     node.begin(1, 1, 7);
@@ -167,7 +167,7 @@ fn after_its_lease_an_upload_cannot_finish_before_it_is_renewed() {
 }
 
 #[test]
-fn a_condemned_upload_can_only_be_aborted() {
+fn revoked_upload_can_only_abort() {
     let mut node = Node::new();
     node.create(1, attributes());
     let seen = image(node.begin(1, 1, 7)).upload.unwrap().lease_until;
@@ -192,7 +192,7 @@ fn a_condemned_upload_can_only_be_aborted() {
 }
 
 #[test]
-fn the_upload_of_a_deleted_image_is_found_until_it_is_aborted() {
+fn deleted_image_upload_stays_listed_until_aborted() {
     let mut node = Node::new();
     node.create(1, attributes());
     node.begin(1, 5, 40);
@@ -218,7 +218,7 @@ fn the_upload_of_a_deleted_image_is_found_until_it_is_aborted() {
 }
 
 #[test]
-fn usage_follows_the_owner() {
+fn usage_moves_to_new_owner() {
     let mut node = Node::new();
     node.create_active(1, attributes(), 10);
     node.create(2, attributes());
@@ -233,12 +233,12 @@ fn usage_follows_the_owner() {
 }
 
 fn counts(node: &Node, owner: &str) -> (u64, u64) {
-    let has = node.view().owned(owner).unwrap();
+    let has = node.view().usage_counters(owner).unwrap();
     (has.images, has.transfers)
 }
 
 #[test]
-fn an_owner_has_no_more_images_and_transfers_than_its_bounds() {
+fn owner_count_limits_are_enforced() {
     let mut node = Node::new();
     let bounds = |images, transfers| Bounds {
         images,

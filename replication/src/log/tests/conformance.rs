@@ -7,7 +7,7 @@ use raft::{
     storage::MemStorage,
 };
 
-use super::{append, entry, hard, open_at};
+use super::{append, entry, hard_state, open_at};
 use crate::{
     log::{Log, record::Record},
     testing::{Random, SimDisk, seed},
@@ -57,7 +57,7 @@ impl Pair {
         let reference = MemStorage::new();
         let first: Vec<_> = log.state().entries.iter().cloned().collect();
         reference.wl().append(&first).unwrap();
-        reference.wl().set_hardstate(hard(1, 0, 1));
+        reference.wl().set_hardstate(hard_state(1, 0, 1));
         Self {
             disk,
             log,
@@ -68,10 +68,11 @@ impl Pair {
     }
 
     fn sync_hard_state(&mut self) {
-        self.log.set_hard_state(hard(self.term, 1, self.commit));
+        self.log
+            .set_hard_state(hard_state(self.term, 1, self.commit));
         self.reference
             .wl()
-            .set_hardstate(hard(self.term, 1, self.commit));
+            .set_hardstate(hard_state(self.term, 1, self.commit));
     }
 
     fn append(&mut self, random: &mut Random) {
@@ -117,7 +118,7 @@ impl Pair {
                 .wl()
                 .apply_snapshot(snapshot(index, term))
                 .unwrap();
-            let hard = hard(self.term, 1, self.commit);
+            let hard = hard_state(self.term, 1, self.commit);
             self.reference.wl().set_hardstate(hard);
         }
     }
@@ -141,7 +142,7 @@ impl Pair {
         self.log = open_at(&self.disk, self.commit).unwrap();
     }
 
-    fn compare(&self) {
+    fn assert_matches_reference(&self) {
         // raft-rs's storage does not know the term of the last compacted entry, so do not query it.
         let ours = query_results(&self.log, 0, 0);
         let theirs = query_results(&self.reference, 0, 0);
@@ -150,7 +151,7 @@ impl Pair {
 }
 
 #[test]
-fn the_log_answers_as_the_reference_does() {
+fn log_matches_reference_storage() {
     let seed = seed();
     let mut random = Random::new(seed);
     for _ in 0..40 {
@@ -164,7 +165,7 @@ fn the_log_answers_as_the_reference_does() {
                 _ if random.below(4) == 0 => pair.install(&mut random),
                 _ => {}
             }
-            pair.compare();
+            pair.assert_matches_reference();
         }
         let before = (pair.log.state().clone(), query_results(&pair.log, 3, 1));
         pair.reopen();
@@ -175,11 +176,11 @@ fn the_log_answers_as_the_reference_does() {
 }
 
 #[test]
-fn asks_below_the_first_entry_are_compacted_and_its_term_is_kept() {
+fn compacted_entries_return_compacted_error() {
     let disk = SimDisk::default();
     let mut log = open_at(&disk, 1).unwrap();
     append(&mut log, (2..10).map(|index| entry(index, 3, 10)));
-    log.set_hard_state(hard(3, 1, 9));
+    log.set_hard_state(hard_state(3, 1, 9));
     log.compact(5).unwrap();
     for log in [log, open_at(&disk, 9).unwrap()] {
         assert_eq!(log.first_index().unwrap(), 6);
@@ -192,26 +193,26 @@ fn asks_below_the_first_entry_are_compacted_and_its_term_is_kept() {
 }
 
 #[test]
-fn a_snapshot_is_asked_for_made_and_given_until_the_log_has_left_it_behind() {
+fn snapshot_is_served_until_compaction_passes_it() {
     let disk = SimDisk::default();
     let mut log = open_at(&disk, 1).unwrap();
     append(&mut log, (2..10).map(|index| entry(index, 1, 10)));
-    log.set_hard_state(hard(1, 1, 9));
+    log.set_hard_state(hard_state(1, 1, 9));
     let later = raft::Error::Store(raft::StorageError::SnapshotTemporarilyUnavailable);
     assert_eq!(log.snapshot(0, 2).unwrap_err(), later);
-    assert!(log.snapshot_slot().take_wanted());
-    assert!(!log.snapshot_slot().take_wanted());
+    assert!(log.snapshot_slot().take_request());
+    assert!(!log.snapshot_slot().take_request());
     log.snapshot_slot().put(Some(snapshot(5, 1)));
     log.compact(5).unwrap();
     assert_eq!(log.snapshot(0, 2).unwrap(), snapshot(5, 1));
     // After this compaction there is a gap between the snapshot and the first entry.
     log.compact(6).unwrap();
     assert_eq!(log.snapshot(0, 2).unwrap_err(), later);
-    assert!(log.snapshot_slot().take_wanted());
+    assert!(log.snapshot_slot().take_request());
 }
 
 #[test]
-fn the_membership_at_the_start_is_that_of_the_applied_index() {
+fn initial_membership_matches_applied_index() {
     let disk = SimDisk::default();
     let mut log = open_at(&disk, 1).unwrap();
     append(&mut log, (2..10).map(|index| entry(index, 1, 10)));
@@ -231,7 +232,7 @@ fn the_membership_at_the_start_is_that_of_the_applied_index() {
 }
 
 #[test]
-fn a_machine_restored_before_the_log_learned_of_it_is_no_damage() {
+fn interrupted_snapshot_install_is_recovered() {
     let disk = SimDisk::default();
     let mut log = open_at(&disk, 1).unwrap();
     append(&mut log, (2..5).map(|index| entry(index, 1, 10)));
@@ -244,6 +245,6 @@ fn a_machine_restored_before_the_log_learned_of_it_is_no_damage() {
     assert_eq!(log.first_index().unwrap(), 101);
     assert_eq!(log.term(100).unwrap(), 7);
     let state = log.initial_state().unwrap();
-    assert_eq!(state.hard_state, hard(7, 0, 100));
+    assert_eq!(state.hard_state, hard_state(7, 0, 100));
     assert_eq!(state.conf_state, ConfState::from((vec![1, 2], vec![3])));
 }

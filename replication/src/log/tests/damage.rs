@@ -9,7 +9,7 @@ use std::{
 use proptest::prelude::*;
 use raft::Storage;
 
-use super::{SEGMENT, append, entry, hard, open, open_at};
+use super::{SEGMENT, append, entry, hard_state, open, open_at};
 use crate::{
     Beginning, StartError,
     log::{Log, Options, SYNC_MARKER, format, record::Record},
@@ -19,15 +19,15 @@ use crate::{
 type Image = BTreeMap<String, Vec<u8>>;
 
 /// Returns the files of a log with several segments and entries 1 to 40, one per frame.
-fn written_with_marker() -> Image {
-    static WRITTEN: LazyLock<Image> = LazyLock::new(write);
+fn log_files_with_marker() -> Image {
+    static WRITTEN: LazyLock<Image> = LazyLock::new(write_sample_log);
     WRITTEN.clone()
 }
 
-/// Returns the segments of [`written_with_marker`] without the sync marker, as release 8c8fe7e or a power failure
+/// Returns the segments of [`log_files_with_marker`] without the sync marker, as release 8c8fe7e or a power failure
 /// leaves them.
-fn written() -> Image {
-    segments(written_with_marker())
+fn log_files_without_marker() -> Image {
+    segments(log_files_with_marker())
 }
 
 fn segments(mut image: Image) -> Image {
@@ -41,7 +41,7 @@ fn torn_writes(disk: &SimDisk) -> Vec<Vec<u8>> {
     saved.map(|(_, content)| content).collect()
 }
 
-fn write() -> Image {
+fn write_sample_log() -> Image {
     let disk = SimDisk::default();
     let mut log = open(&disk).unwrap();
     for index in 2..=40 {
@@ -53,7 +53,7 @@ fn write() -> Image {
 }
 
 /// Offsets of the frames of a segment.
-fn frames(segment: &[u8]) -> Vec<usize> {
+fn frame_offsets(segment: &[u8]) -> Vec<usize> {
     let mut offsets = Vec::new();
     let mut at = 0;
     while let Some(header) = segment.get(at..).and_then(format::Header::decode) {
@@ -63,7 +63,7 @@ fn frames(segment: &[u8]) -> Vec<usize> {
     offsets
 }
 
-fn name(image: &Image, at: usize) -> String {
+fn file_name_at(image: &Image, at: usize) -> String {
     image.keys().nth(at).unwrap().clone()
 }
 
@@ -78,21 +78,27 @@ fn try_open(image: &Image) -> Result<Log, StartError> {
     log
 }
 
-fn is_damage(image: &Image) -> bool {
+fn is_reported_damaged(image: &Image) -> bool {
     matches!(try_open(image), Err(StartError::Damaged(_)))
 }
 
 #[test]
-fn an_intact_log_is_read_whole() {
-    assert_eq!(try_open(&written()).unwrap().last_index().unwrap(), 40);
+fn intact_log_is_read_completely() {
+    assert_eq!(
+        try_open(&log_files_without_marker())
+            .unwrap()
+            .last_index()
+            .unwrap(),
+        40
+    );
 }
 
 #[test]
-fn a_flipped_bit_in_any_frame_but_the_last_is_damage() {
-    let image = written();
+fn bit_flip_before_last_frame_is_detected() {
+    let image = log_files_without_marker();
     let last_segment = image.len() - 1;
     for (at, (segment, content)) in image.iter().enumerate() {
-        let offsets = frames(content);
+        let offsets = frame_offsets(content);
         for (frame, offset) in offsets.iter().enumerate() {
             let last = at == last_segment && frame + 1 == offsets.len();
             let header = format::Header::decode(&content[*offset..]).unwrap();
@@ -105,7 +111,7 @@ fn a_flipped_bit_in_any_frame_but_the_last_is_damage() {
                     let log = try_open(&image).unwrap();
                     assert_eq!(log.last_index().unwrap(), 39);
                 } else {
-                    assert!(is_damage(&image), "{segment} {offset} {within}");
+                    assert!(is_reported_damaged(&image), "{segment} {offset} {within}");
                 }
             }
         }
@@ -113,10 +119,10 @@ fn a_flipped_bit_in_any_frame_but_the_last_is_damage() {
 }
 
 #[test]
-fn with_the_marker_every_flipped_bit_and_every_cut_of_the_last_frame_is_refused() {
-    let image = written_with_marker();
-    let segment = name(&image, written().len() - 1);
-    let start = *frames(&image[&segment]).last().unwrap();
+fn sync_marker_exposes_damaged_last_frame() {
+    let image = log_files_with_marker();
+    let segment = file_name_at(&image, log_files_without_marker().len() - 1);
+    let start = *frame_offsets(&image[&segment]).last().unwrap();
     let header = format::Header::decode(&image[&segment][start..]).unwrap();
     let is_refused = |damage: &dyn Fn(&mut Vec<u8>)| {
         let mut image = image.clone();
@@ -136,8 +142,8 @@ fn with_the_marker_every_flipped_bit_and_every_cut_of_the_last_frame_is_refused(
 }
 
 #[test]
-fn a_damaged_marker_is_ignored_and_rewritten() {
-    let image = written_with_marker();
+fn damaged_sync_marker_is_rewritten() {
+    let image = log_files_with_marker();
     for at in 0..image[SYNC_MARKER].len() {
         for is_cut in [false, true] {
             let mut image = image.clone();
@@ -153,7 +159,7 @@ fn a_damaged_marker_is_ignored_and_rewritten() {
 }
 
 #[test]
-fn a_torn_tail_is_cut_at_start_and_its_place_is_used_again() {
+fn torn_tail_is_truncated_at_startup() {
     let disk = SimDisk::default();
     let mut log = open(&disk).unwrap();
     append(&mut log, [entry(2, 1, 10)]);
@@ -161,9 +167,9 @@ fn a_torn_tail_is_cut_at_start_and_its_place_is_used_again() {
     drop(log);
     // Only some middle sectors of the last frame reached the disk.
     let mut torn = segments(disk.image());
-    let segment = name(&torn, 0);
+    let segment = file_name_at(&torn, 0);
     let content = torn.get_mut(&segment).unwrap();
-    let offset = *frames(content).last().unwrap();
+    let offset = *frame_offsets(content).last().unwrap();
     content[offset..offset + 512].fill(0);
     content[offset + 1536..offset + 2048].fill(7);
     let tail = content[offset..offset + 2048].to_vec();
@@ -180,40 +186,40 @@ fn a_torn_tail_is_cut_at_start_and_its_place_is_used_again() {
 }
 
 #[test]
-fn a_missing_segment_is_damage() {
-    let image = written();
+fn missing_segment_is_detected() {
+    let image = log_files_without_marker();
     for missing in 0..image.len() - 1 {
         let mut image = image.clone();
-        image.remove(&name(&image, missing));
-        assert!(is_damage(&image), "segment {missing}");
+        image.remove(&file_name_at(&image, missing));
+        assert!(is_reported_damaged(&image), "segment {missing}");
     }
 }
 
 #[test]
-fn segments_in_each_others_place_are_damage() {
-    let mut image = written();
-    let (one, other) = (name(&image, 1), name(&image, 2));
+fn swapped_segments_are_detected() {
+    let mut image = log_files_without_marker();
+    let (one, other) = (file_name_at(&image, 1), file_name_at(&image, 2));
     let content = image[&one].clone();
     let content = image.insert(other, content).unwrap();
     image.insert(one, content);
-    assert!(is_damage(&image));
+    assert!(is_reported_damaged(&image));
 }
 
 #[test]
-fn a_segment_of_another_log_is_damage() {
-    let mut image = written();
-    let segment = name(&image, 1);
+fn segment_from_another_log_is_detected() {
+    let mut image = log_files_without_marker();
+    let segment = file_name_at(&image, 1);
     let content = image.get_mut(&segment).unwrap();
     let header = format::Header::decode(content).unwrap();
     let mut frame = content[..format::HEADER_BYTES + header.length as usize].to_vec();
     format::finish_frame(&mut frame, header.log + 1, header.sequence);
     content[..frame.len()].copy_from_slice(&frame);
-    assert!(is_damage(&image));
+    assert!(is_reported_damaged(&image));
 }
 
 #[test]
-fn a_segment_that_was_never_begun_is_removed() {
-    let mut image = written();
+fn empty_last_segment_is_removed() {
+    let mut image = log_files_without_marker();
     let before = image.len();
     let next = format::segment_name(before as u64 + 1);
     // Add a segment whose first frame is torn.
@@ -230,14 +236,14 @@ fn a_segment_that_was_never_begun_is_removed() {
     // Two segments without frames are corruption, because a segment is started only after the previous one has a
     // frame.
     image.insert(format::segment_name(before as u64 + 2), Vec::new());
-    assert!(is_damage(&image));
+    assert!(is_reported_damaged(&image));
 }
 
 #[test]
-fn a_log_whose_making_was_cut_short_is_made_anew() {
-    let image = written();
-    let mut first = image[&name(&image, 0)].clone();
-    let second_frame = frames(&first)[1];
+fn interrupted_log_creation_restarts() {
+    let image = log_files_without_marker();
+    let mut first = image[&file_name_at(&image, 0)].clone();
+    let second_frame = frame_offsets(&first)[1];
     first[second_frame..].fill(0);
     first[100] ^= 1;
     let cut = Image::from([(format::segment_name(1), first)]);
@@ -250,14 +256,14 @@ fn a_log_whose_making_was_cut_short_is_made_anew() {
     assert_eq!(disk.image(), cut);
     // The log is not recreated if the empty segment is not the first one.
     let later = Image::from([(format::segment_name(5), vec![0; 4096])]);
-    assert!(is_damage(&later));
+    assert!(is_reported_damaged(&later));
 }
 
 #[test]
-fn an_unknown_format_version_is_refused_untouched() {
-    for at in 0..written().len() {
-        let mut image = written();
-        let segment = name(&image, at);
+fn unknown_log_format_is_refused() {
+    for at in 0..log_files_without_marker().len() {
+        let mut image = log_files_without_marker();
+        let segment = file_name_at(&image, at);
         let content = image.get_mut(&segment).unwrap();
         content[4..8].copy_from_slice(&7_u32.to_le_bytes());
         let crc = crc32fast::hash(&content[..36]);
@@ -271,12 +277,12 @@ fn an_unknown_format_version_is_refused_untouched() {
 }
 
 #[test]
-fn a_log_and_a_machine_that_do_not_meet_are_refused() {
-    let disk = SimDisk::from_image(written());
+fn applied_index_outside_log_is_refused() {
+    let disk = SimDisk::from_image(log_files_without_marker());
     let refused = open_at(&disk, 41);
     assert!(matches!(refused, Err(StartError::Damaged(_))));
     let mut log = open_at(&disk, 30).unwrap();
-    log.set_hard_state(hard(1, 1, 40));
+    log.set_hard_state(hard_state(1, 1, 40));
     log.compact(20).unwrap();
     drop(log);
     let refused = open_at(&disk, 19);
@@ -285,7 +291,7 @@ fn a_log_and_a_machine_that_do_not_meet_are_refused() {
 }
 
 #[test]
-fn a_command_that_looks_like_a_frame_does_not_make_a_torn_tail_damage() {
+fn command_bytes_cannot_forge_frame() {
     let disk = SimDisk::default();
     let mut log = open(&disk).unwrap();
     // Embed a valid frame of another log, with a high sequence number, at a sector boundary.
@@ -305,8 +311,8 @@ fn a_command_that_looks_like_a_frame_does_not_make_a_torn_tail_damage() {
     append(&mut log, [hostile]);
     drop(log);
     let mut image = segments(disk.image());
-    let segment = name(&image, image.len() - 1);
-    let offset = *frames(&image[&segment]).last().unwrap();
+    let segment = file_name_at(&image, image.len() - 1);
+    let offset = *frame_offsets(&image[&segment]).last().unwrap();
     image.get_mut(&segment).unwrap()[offset] ^= 1;
     let log = try_open(&image).unwrap();
     assert_eq!(log.last_index().unwrap(), 1);
@@ -324,7 +330,7 @@ fn open_large(disk: &SimDisk) -> Result<Log, StartError> {
 }
 
 #[test]
-fn frames_are_read_back_however_they_lie_in_the_pieces_read() {
+fn frames_spanning_read_chunks_are_decoded() {
     const PIECE: usize = 1 << 20;
     let disk = SimDisk::default();
     let mut log = open_large(&disk).unwrap();
@@ -354,15 +360,15 @@ fn frames_are_read_back_however_they_lie_in_the_pieces_read() {
 }
 
 #[test]
-fn what_stands_megabytes_behind_the_end_is_cut_or_refused_all_the_same() {
+fn data_far_past_log_end_is_detected() {
     const GAP_BYTES: usize = 5 << 19;
     let disk = SimDisk::default();
     let mut log = open_large(&disk).unwrap();
     append(&mut log, [entry(2, 1, 400)]);
     drop(log);
     let image = disk.image();
-    let segment = name(&image, 0);
-    let before = frames(&image[&segment]);
+    let segment = file_name_at(&image, 0);
+    let before = frame_offsets(&image[&segment]);
     let end = before.last().unwrap().next_multiple_of(format::SECTOR) + GAP_BYTES;
 
     let mut torn = image.clone();
@@ -370,11 +376,11 @@ fn what_stands_megabytes_behind_the_end_is_cut_or_refused_all_the_same() {
     let disk = SimDisk::from_image(torn);
     drop(open_large(&disk).unwrap());
     let after = &disk.image()[&segment];
-    assert!(frames(after).len() > before.len());
+    assert!(frame_offsets(after).len() > before.len());
     assert!(after[end..].iter().all(|byte| *byte == 0));
 
     let mut damaged = image;
-    let later = frame(b"", 1 << 40);
+    let later = wrap_in_frame(b"", 1 << 40);
     damaged.get_mut(&segment).unwrap()[end..end + later.len()].copy_from_slice(&later);
     let disk = SimDisk::from_image(damaged.clone());
     assert!(matches!(open_large(&disk), Err(StartError::Damaged(_))));
@@ -382,7 +388,7 @@ fn what_stands_megabytes_behind_the_end_is_cut_or_refused_all_the_same() {
 }
 
 /// Wraps an arbitrary payload in a valid frame.
-fn frame(payload: &[u8], sequence: u64) -> Vec<u8> {
+fn wrap_in_frame(payload: &[u8], sequence: u64) -> Vec<u8> {
     let mut buffer = Vec::new();
     format::begin_frame(&mut buffer);
     buffer.extend_from_slice(payload);
@@ -403,49 +409,49 @@ fn assert_opens_safely(image: Image) {
 
 proptest! {
     #[test]
-    fn arbitrary_bytes_are_no_trouble(
+    fn arbitrary_bytes_open_safely(
         segments in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..5000), 1..4),
     ) {
         assert_opens_safely((1..).map(format::segment_name).zip(segments).collect());
     }
 
     #[test]
-    fn arbitrary_records_in_valid_frames_are_no_trouble(
+    fn arbitrary_records_open_safely(
         payloads in prop::collection::vec(
             prop::collection::vec(prop_oneof![0_u8..8, any::<u8>()], 0..200),
             1..5,
         ),
     ) {
-        let segment = payloads.iter().zip(1..).flat_map(|(payload, at)| frame(payload, at));
+        let segment = payloads.iter().zip(1..).flat_map(|(payload, at)| wrap_in_frame(payload, at));
         assert_opens_safely(Image::from([(format::segment_name(1), segment.collect())]));
     }
 
     #[test]
-    fn records_in_any_order_are_no_trouble(
+    fn reordered_records_open_safely(
         moves in prop::collection::vec((0_u8..4, 0_u64..12, 0_u64..4), 0..30),
     ) {
         let segment = moves.iter().zip(1..).flat_map(|((kind, index, term), at)| {
             let position = crate::log::record::Position { index: *index, term: *term };
             let record = match kind {
                 0 => Record::Compacted(position),
-                1 => Record::HardState(hard(*term, 1, *index)),
+                1 => Record::HardState(hard_state(*term, 1, *index)),
                 2 => Record::Snapshot(position, Default::default()),
                 _ => Record::Entry(entry(*index, *term, 3)),
             };
             let mut payload = Vec::new();
             record.encode(&mut payload);
-            frame(&payload, at)
+            wrap_in_frame(&payload, at)
         });
         assert_opens_safely(Image::from([(format::segment_name(1), segment.collect())]));
     }
 
     #[test]
-    fn a_log_with_bytes_changed_is_no_trouble(
+    fn mutated_log_opens_safely(
         changes in prop::collection::vec((0_usize..6, 0_usize..4096, any::<u8>()), 1..6),
     ) {
-        let mut image = written();
+        let mut image = log_files_without_marker();
         for (segment, at, byte) in changes {
-            let segment = name(&image, segment % image.len());
+            let segment = file_name_at(&image, segment % image.len());
             if let Some(place) = image.get_mut(&segment).and_then(|content| content.get_mut(at)) {
                 *place = byte;
             }

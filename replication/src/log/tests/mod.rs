@@ -37,7 +37,7 @@ fn entry(index: u64, term: u64, size: usize) -> Entry {
     }
 }
 
-fn hard(term: u64, vote: u64, commit: u64) -> HardState {
+fn hard_state(term: u64, vote: u64, commit: u64) -> HardState {
     HardState {
         term,
         vote,

@@ -1,16 +1,16 @@
 //! Tests of when segments are created and removed.
 
-use super::{append, entry, hard, open, open_at};
+use super::{append, entry, hard_state, open, open_at};
 use crate::{log::scan::segment_numbers, testing::SimDisk};
 
 #[test]
-fn segments_that_are_not_needed_go_one_by_one_the_oldest_first() {
+fn obsolete_segments_are_removed_oldest_first() {
     let disk = SimDisk::default();
     let mut log = open(&disk).unwrap();
     for index in 2..=40 {
         append(&mut log, [entry(index, 1, 300)]);
     }
-    log.set_hard_state(hard(1, 1, 40));
+    log.set_hard_state(hard_state(1, 1, 40));
     log.compact(40).unwrap();
     let before = segment_numbers(&disk).unwrap();
     assert!(before.len() > 3 && before[0] == 1, "{before:?}");

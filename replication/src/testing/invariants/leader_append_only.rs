@@ -16,7 +16,7 @@ impl LeaderAppendOnly {
         if !node.is_leader {
             return;
         }
-        let last = node.log.last();
+        let last = node.log.last_position();
         let before = self
             .last
             .insert((node.id, node.term), (last.index, last.term));

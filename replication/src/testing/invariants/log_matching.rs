@@ -23,7 +23,7 @@ pub(super) struct LogMatching {
 impl LogMatching {
     pub(super) fn check(&mut self, node: &NodeState<'_>) {
         let seen = self.seen.entry(node.id).or_default();
-        seen.split_off(&(node.log.last().index + 1));
+        seen.split_off(&(node.log.last_position().index + 1));
         for entry in node.entries() {
             if seen.insert(entry.index, entry.term) == Some(entry.term) {
                 break;

@@ -17,10 +17,10 @@ use tokio::{
 const PAUSE: &str = "/workers/importer/pause";
 
 fn token_file(node: &Node) -> PathBuf {
-    node.data().join("ADMIN_TOKEN")
+    node.data_dir().join("ADMIN_TOKEN")
 }
 
-fn token(node: &Node) -> String {
+fn read_token(node: &Node) -> String {
     fs::read_to_string(token_file(node))
         .unwrap()
         .trim()
@@ -55,7 +55,7 @@ async fn has_warning(node: &Node) -> bool {
 }
 
 /// Runs `glimpse worker pause importer` in an empty directory, without a configuration file.
-async fn pause(options: &[&str], environment: &[(&str, &str)]) -> Output {
+async fn pause_importer(options: &[&str], environment: &[(&str, &str)]) -> Output {
     let folder = tempfile::tempdir().unwrap();
     let args = [&["worker", "pause", "importer"][..], options].concat();
     glimpse(folder.path(), &args, environment).await
@@ -63,7 +63,7 @@ async fn pause(options: &[&str], environment: &[(&str, &str)]) -> Output {
 
 /// Makes `FORMAT` of a stopped node look as release 8c8fe7e writes it, and removes the token.
 pub(crate) fn make_data_dir_old(node: &Node) {
-    let path = node.data().join("FORMAT");
+    let path = node.data_dir().join("FORMAT");
     let text = fs::read_to_string(&path).unwrap();
     let is_old = |line: &&str| !line.starts_with('#') && !line.starts_with("requires_admin_token");
     fs::write(path, Vec::from_iter(text.lines().filter(is_old)).join("\n")).unwrap();
@@ -100,9 +100,9 @@ async fn start_proxy(
 }
 
 #[tokio::test]
-async fn a_new_node_accepts_a_post_only_with_its_token() {
+async fn new_node_requires_token_for_post() {
     let node = Node::start().await;
-    let token = token(&node);
+    let token = read_token(&node);
     let anonymous = Client::new(&url(&node));
     let mode = token_file(&node).metadata().unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
@@ -152,7 +152,7 @@ async fn a_new_node_accepts_a_post_only_with_its_token() {
 }
 
 #[tokio::test]
-async fn an_edge_requires_its_token_unless_its_data_directory_is_old() {
+async fn edge_with_new_data_directory_requires_token() {
     let upstream = Node::start().await;
     let path = "/boot-sets/learn";
     let edge = Setup::new().set("edge.upstream", format!("http://{}", upstream.address()));
@@ -170,26 +170,26 @@ async fn an_edge_requires_its_token_unless_its_data_directory_is_old() {
 }
 
 #[tokio::test]
-async fn a_restored_node_requires_a_new_token() {
+async fn restored_node_requires_new_token() {
     let mut node = Node::start().await;
-    let old_token = token(&node);
+    let old_token = read_token(&node);
     let file = node.folder().join("backup");
     let file = file.to_str().unwrap();
     let output = node.command(&["cluster", "snapshot", "save", file]).await;
     assert_eq!(output.code, Some(0), "{output:?}");
     node.stop().await;
-    fs::rename(node.data(), node.folder().join("old")).unwrap();
+    fs::rename(node.data_dir(), node.folder().join("old")).unwrap();
     let output = node
         .command(&["cluster", "snapshot", "restore", file])
         .await;
     assert_eq!(output.code, Some(0), "{output:?}");
     node.restart().await;
     assert_eq!(post_without_token(&node, PAUSE).await, 401);
-    assert_ne!(token(&node), old_token);
+    assert_ne!(read_token(&node), old_token);
 }
 
 #[tokio::test]
-async fn an_old_data_directory_warns_until_the_setting_requires_the_token() {
+async fn old_data_directory_warns_without_token_auth() {
     let mut node = Node::start().await;
     node.stop().await;
     make_data_dir_old(&node);
@@ -210,19 +210,19 @@ async fn an_old_data_directory_warns_until_the_setting_requires_the_token() {
 }
 
 #[tokio::test]
-async fn the_setting_turns_the_token_off() {
+async fn setting_turns_token_off() {
     let node = Setup::new().set("admin.auth", "none").start().await;
     assert_eq!(post_without_token(&node, PAUSE).await, 200);
     assert!(has_warning(&node).await);
 }
 
 #[tokio::test]
-async fn a_restart_keeps_the_token_and_replaces_a_missing_or_damaged_one() {
+async fn restart_replaces_only_missing_or_corrupt_token() {
     let mut node = Node::start().await;
-    let first = token(&node);
+    let first = read_token(&node);
     node.stop().await;
     node.restart().await;
-    assert_eq!(token(&node), first);
+    assert_eq!(read_token(&node), first);
     for content in [None, Some("")] {
         node.stop().await;
         match content {
@@ -230,14 +230,14 @@ async fn a_restart_keeps_the_token_and_replaces_a_missing_or_damaged_one() {
             Some(content) => fs::write(token_file(&node), content).unwrap(),
         }
         node.restart().await;
-        assert_ne!(token(&node), first);
+        assert_ne!(read_token(&node), first);
         assert_eq!(post_without_token(&node, PAUSE).await, 401);
         node.admin().call("POST", PAUSE).send().await.expect(200);
     }
 }
 
 #[tokio::test]
-async fn commands_find_the_token_or_name_the_file_and_the_user() {
+async fn commands_find_token_or_explain_failure() {
     let node = Node::start().await;
     let url = url(&node);
     let address = node.admin_address();
@@ -245,8 +245,8 @@ async fn commands_find_the_token_or_name_the_file_and_the_user() {
     let listen = ("GLIMPSE_ADMIN__LISTEN", address.as_str());
     for output in [
         node.command(&["worker", "pause", "importer"]).await,
-        pause(&endpoint, &[]).await,
-        pause(&[], &[listen]).await,
+        pause_importer(&endpoint, &[]).await,
+        pause_importer(&[], &[listen]).await,
     ] {
         assert_eq!(output.code, Some(0), "{output:?}");
     }
@@ -255,7 +255,7 @@ async fn commands_find_the_token_or_name_the_file_and_the_user() {
     let copy = elsewhere.path().join("ADMIN_TOKEN");
     fs::copy(token_file(&node), &copy).unwrap();
     fs::remove_file(token_file(&node)).unwrap();
-    let output = pause(&endpoint, &[]).await;
+    let output = pause_importer(&endpoint, &[]).await;
     assert_eq!(output.code, Some(1), "{output:?}");
     for part in [token_file(&node).to_str().unwrap(), "uid "] {
         assert!(output.stderr.contains(part), "{output:?}");
@@ -263,13 +263,13 @@ async fn commands_find_the_token_or_name_the_file_and_the_user() {
     let data_dir = ("GLIMPSE_NODE__DATA_DIR", elsewhere.path().to_str().unwrap());
     let explicit = ["--token-file", copy.to_str().unwrap()];
     for output in [
-        pause(&endpoint, &[data_dir]).await,
-        pause(&explicit, &[listen]).await,
+        pause_importer(&endpoint, &[data_dir]).await,
+        pause_importer(&explicit, &[listen]).await,
     ] {
         assert_eq!(output.code, Some(0), "{output:?}");
     }
     fs::write(&copy, "0".repeat(64)).unwrap();
-    let output = pause(&explicit, &[listen]).await;
+    let output = pause_importer(&explicit, &[listen]).await;
     assert!(
         output.stderr.contains("rejected the admin token"),
         "{output:?}"
@@ -277,7 +277,7 @@ async fn commands_find_the_token_or_name_the_file_and_the_user() {
 }
 
 #[tokio::test]
-async fn commands_send_no_token_to_another_server_unless_the_user_names_the_file() {
+async fn token_is_not_sent_to_other_servers() {
     let node = Node::start().await;
     let other = Node::start().await;
     let [file, other_file] = [&node, &other].map(|node| token_file(node).display().to_string());
@@ -292,7 +292,7 @@ async fn commands_send_no_token_to_another_server_unless_the_user_names_the_file
         .await,
     ];
     for (url, seen) in &proxies {
-        let output = pause(&["--endpoint", url], &[]).await;
+        let output = pause_importer(&["--endpoint", url], &[]).await;
         assert_eq!(output.code, Some(1), "{output:?}");
         assert!(
             output.stderr.contains("the token was not sent"),
@@ -301,7 +301,7 @@ async fn commands_send_no_token_to_another_server_unless_the_user_names_the_file
         assert!(!seen.lock().unwrap().contains("Bearer"));
     }
     assert!(!is_paused(&node).await);
-    let output = pause(&["--endpoint", &proxies[0].0, "--token-file", &file], &[]).await;
+    let output = pause_importer(&["--endpoint", &proxies[0].0, "--token-file", &file], &[]).await;
     assert_eq!(output.code, Some(0), "{output:?}");
     assert!(is_paused(&node).await);
 }

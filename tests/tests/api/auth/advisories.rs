@@ -16,7 +16,7 @@ async fn upload_as(client: &Client, format: &str, data: Vec<u8>) -> u16 {
 }
 
 #[tokio::test]
-async fn ossa_2012_017_a_foreign_delete_is_refused_before_it_reaches_the_store() {
+async fn ossa_2012_017_unauthorized_delete_keeps_data() {
     let node = Setup::trusted().start().await;
     let admin = node.client_of(&Persona::admin());
     let owner = node.client_of(&Persona::member("alpha"));
@@ -47,7 +47,7 @@ async fn ossa_2012_017_a_foreign_delete_is_refused_before_it_reaches_the_store()
 }
 
 #[tokio::test]
-async fn ossa_2013_007_a_warm_download_carries_no_location() {
+async fn ossa_2013_007_cached_download_hides_location() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let id = owner.create_active(json!({}), "bytes").await;
@@ -65,7 +65,7 @@ async fn ossa_2013_007_a_warm_download_carries_no_location() {
 }
 
 #[tokio::test]
-async fn ossa_2013_027_the_download_policy_holds_for_warm_data_and_ranges() {
+async fn ossa_2013_027_policy_covers_cached_downloads() {
     let setup = Setup::trusted();
     let policy = setup.folder().join("policy.yaml");
     std::fs::write(
@@ -102,7 +102,7 @@ async fn ossa_2013_027_the_download_policy_holds_for_warm_data_and_ranges() {
 }
 
 #[tokio::test]
-async fn ossa_2014_012_a_location_is_never_a_command() {
+async fn ossa_2014_012_location_is_never_executed() {
     for shown in [false, true] {
         let setup = Setup::new().set("api.show_multiple_locations", shown);
         let marker = setup.folder().join("executed");
@@ -155,7 +155,7 @@ async fn ossa_2014_012_a_location_is_never_a_command() {
 }
 
 #[tokio::test]
-async fn ossa_2014_028_a_chunked_upload_over_the_cap_is_cut_and_gone() {
+async fn ossa_2014_028_oversized_upload_is_discarded() {
     let node = Setup::new()
         .set("limits.image_size_cap", "2MiB")
         .start()
@@ -163,7 +163,7 @@ async fn ossa_2014_028_a_chunked_upload_over_the_cap_is_cut_and_gone() {
     let client = node.client();
     let id = client.create_queued(json!({})).await;
     let pieces: Vec<Bytes> = (0..64).map(|seed| random_bytes(MIB, seed)).collect();
-    let call = client.file(&id).stream(stream::iter(pieces));
+    let call = client.upload_request(&id).stream(stream::iter(pieces));
     // The node rejects the upload while the client is still sending, so the client may see only a broken connection.
     if let Ok(answer) = call.try_send().await {
         assert_eq!(answer.status, 413);
@@ -173,7 +173,7 @@ async fn ossa_2014_028_a_chunked_upload_over_the_cap_is_cut_and_gone() {
 }
 
 #[tokio::test]
-async fn ossa_2014_041_host_files_cannot_be_made_locations() {
+async fn ossa_2014_041_file_locations_are_rejected() {
     for shown in [false, true] {
         let node = Setup::new()
             .set("api.show_multiple_locations", shown)
@@ -222,7 +222,7 @@ async fn ossa_2014_041_host_files_cannot_be_made_locations() {
 }
 
 #[tokio::test]
-async fn ossa_2015_003_deleting_while_uploading_does_not_hoard_bytes() {
+async fn ossa_2015_003_deleted_upload_frees_storage() {
     let node = Setup::trusted()
         .set("limits.user_storage_quota", "4MiB")
         .start()
@@ -236,7 +236,7 @@ async fn ossa_2015_003_deleting_while_uploading_does_not_hoard_bytes() {
             async move {
                 let pieces: Vec<Bytes> = (0..24).map(|seed| random_bytes(MIB / 8, seed)).collect();
                 client
-                    .file(&id)
+                    .upload_request(&id)
                     .stream(stream::iter(pieces))
                     .try_send()
                     .await
@@ -259,7 +259,7 @@ async fn ossa_2015_003_deleting_while_uploading_does_not_hoard_bytes() {
 }
 
 #[tokio::test]
-async fn ossa_2015_014_a_qcow2_with_a_backing_file_is_refused() {
+async fn ossa_2015_014_backing_file_is_rejected() {
     let node = Node::start().await;
     for format in ["qcow2", "raw", "ami"] {
         let status = upload_as(&node.client(), format, samples::qcow2_with_backing_file()).await;
@@ -268,7 +268,7 @@ async fn ossa_2015_014_a_qcow2_with_a_backing_file_is_refused() {
 }
 
 #[tokio::test]
-async fn ossa_2015_019_the_status_cannot_be_set_by_headers_or_patch() {
+async fn ossa_2015_019_status_is_read_only() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_active(json!({}), "bytes").await;
@@ -293,7 +293,7 @@ async fn ossa_2015_019_the_status_cannot_be_set_by_headers_or_patch() {
 }
 
 #[tokio::test]
-async fn ossa_2016_006_the_last_location_stays_and_active_data_never_changes() {
+async fn ossa_2016_006_active_data_is_immutable() {
     let node = Setup::new()
         .set("api.show_multiple_locations", true)
         .start()
@@ -404,7 +404,7 @@ fn costly_images() -> Vec<(&'static str, &'static str, Vec<u8>)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ossa_2016_012_crafted_images_cost_bounded_time_and_memory() {
+async fn ossa_2016_012_inspection_resources_are_bounded() {
     let node = Node::start().await;
     let client = node.client();
     // Warm up with plain data of the same size, so that normal upload memory is not attributed to the crafted images.
@@ -454,7 +454,7 @@ async fn ossa_2016_012_crafted_images_cost_bounded_time_and_memory() {
 }
 
 #[tokio::test]
-async fn ossa_2023_002_vmdk_descriptors_that_name_host_files_are_refused() {
+async fn ossa_2023_002_unsafe_vmdk_is_rejected() {
     let node = Node::start().await;
     let client = node.client();
     let sparse = "RW 2048 SPARSE \"disk.vmdk\"";
@@ -511,7 +511,7 @@ async fn ossa_2023_002_vmdk_descriptors_that_name_host_files_are_refused() {
 
 /// QEMU accepts some VMDK descriptors that are not well-formed text, so these must be rejected too.
 #[tokio::test]
-async fn cve_2022_47951_a_descriptor_that_is_not_quite_text_is_refused() {
+async fn cve_2022_47951_malformed_descriptor_is_rejected() {
     let node = Node::start().await;
     let client = node.client();
     let flat = samples::vmdk_descriptor("monolithicFlat", "RW 2048 FLAT \"/etc/passwd\" 0");
@@ -568,7 +568,7 @@ async fn ossa_2024_001_qcow2_data_files_are_refused() {
 }
 
 #[tokio::test]
-async fn ossa_2024_002_an_unsafe_container_declared_raw_is_refused() {
+async fn ossa_2024_002_unsafe_raw_is_rejected() {
     let node = Node::start().await;
     assert_eq!(upload_as(&node.client(), "raw", samples::qed()).await, 415);
     assert_eq!(
@@ -578,7 +578,7 @@ async fn ossa_2024_002_an_unsafe_container_declared_raw_is_refused() {
 }
 
 #[tokio::test]
-async fn ossa_2013_012_a_virtual_size_bomb_is_told_and_not_inflated() {
+async fn ossa_2013_012_huge_disk_is_not_expanded() {
     let node = Node::start().await;
     let data = samples::qcow2(10 << 40);
     let id = node
@@ -593,7 +593,7 @@ async fn ossa_2013_012_a_virtual_size_bomb_is_told_and_not_inflated() {
 }
 
 #[tokio::test]
-async fn ossa_2015_009_scripts_in_metadata_stay_data() {
+async fn ossa_2015_009_metadata_scripts_are_inert() {
     let node = Node::start().await;
     let client = node.client();
     let script = "<script>alert(1)</script>";
@@ -626,7 +626,7 @@ async fn ossa_2015_009_scripts_in_metadata_stay_data() {
 }
 
 #[tokio::test]
-async fn ossa_2024_003_checksums_are_always_there_after_an_upload() {
+async fn ossa_2024_003_upload_always_sets_checksums() {
     let node = Node::start().await;
     let client = node.client();
     for container in ["bare", "ovf"] {
@@ -641,7 +641,7 @@ async fn ossa_2024_003_checksums_are_always_there_after_an_upload() {
 }
 
 #[tokio::test]
-async fn ossn_0005_an_image_cannot_be_pushed_into_anothers_list() {
+async fn ossn_0005_unaccepted_share_is_not_listed() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let victim = node.client_of(&Persona::member("victim"));
@@ -683,7 +683,7 @@ async fn ossn_0015_only_admins_publish() {
 }
 
 #[tokio::test]
-async fn ossn_0075_the_id_of_a_deleted_image_is_not_given_to_another_project() {
+async fn ossn_0075_deleted_id_is_not_reusable() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let other = node.client_of(&Persona::member("beta"));
@@ -696,7 +696,7 @@ async fn ossn_0075_the_id_of_a_deleted_image_is_not_given_to_another_project() {
 }
 
 #[tokio::test]
-async fn a_refused_upload_cannot_be_downloaded() {
+async fn refused_upload_cannot_be_downloaded() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({"disk_format": "qcow2"})).await;

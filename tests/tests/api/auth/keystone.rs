@@ -46,7 +46,7 @@ impl MockKeystone {
                 };
                 let bytes = if login {
                     logins.fetch_add(1, Ordering::SeqCst);
-                    let body = token(json!({})).to_string();
+                    let body = token_body(json!({})).to_string();
                     format!(
                         "HTTP/1.1 201 Created\r\nx-subject-token: own\r\nconnection: close\r\n\
                          content-length: {}\r\n\r\n{body}",
@@ -105,7 +105,7 @@ pub(crate) async fn read_request_head(stream: &mut TcpStream) -> String {
 }
 
 /// Returns a long-lived token body for an admin of project `p`, with `fields` overriding the defaults.
-pub(crate) fn token(fields: Value) -> Value {
+pub(crate) fn token_body(fields: Value) -> Value {
     let mut token = json!({
         "expires_at": "2999-01-01T00:00:00.000000Z",
         "user": {"id": "u", "name": "u", "domain": {"id": "default"}},
@@ -125,10 +125,10 @@ pub(crate) fn client_with_new_token(node: &Node) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_that_are_no_token_are_503_and_open_nothing() {
+async fn malformed_keystone_response_returns_503() {
     let mock = MockKeystone::start().await;
     let node = mock.setup().start().await;
-    mock.respond_with("200 OK", &token(json!({})).to_string());
+    mock.respond_with("200 OK", &token_body(json!({})).to_string());
     client_with_new_token(&node).list("").await.expect(200);
     let long = format!("{{\"token\": \"{}\"}}", "x".repeat(2 << 20));
     for body in [
@@ -141,19 +141,19 @@ async fn answers_that_are_no_token_are_503_and_open_nothing() {
         "{\"token\": {\"token\": {}}}",
         &"[".repeat(100_000),
         &long,
-        &token(json!({"user": null})).to_string(),
-        &token(json!({"user": {"name": "u"}})).to_string(),
-        &token(json!({"user": {"id": ""}})).to_string(),
-        &token(json!({"user": {"id": ["u"]}})).to_string(),
-        &token(json!({"project": {"id": ""}})).to_string(),
-        &token(json!({"project": {"id": 7}})).to_string(),
-        &token(json!({"system": {"all": true}})).to_string(),
-        &token(json!({"domain": {"id": "d"}})).to_string(),
-        &token(json!({"roles": "admin"})).to_string(),
-        &token(json!({"roles": [{"id": "1"}]})).to_string(),
-        &token(json!({"expires_at": null})).to_string(),
-        &token(json!({"expires_at": "soon"})).to_string(),
-        &token(json!({"application_credential": {"access_rules": "all"}})).to_string(),
+        &token_body(json!({"user": null})).to_string(),
+        &token_body(json!({"user": {"name": "u"}})).to_string(),
+        &token_body(json!({"user": {"id": ""}})).to_string(),
+        &token_body(json!({"user": {"id": ["u"]}})).to_string(),
+        &token_body(json!({"project": {"id": ""}})).to_string(),
+        &token_body(json!({"project": {"id": 7}})).to_string(),
+        &token_body(json!({"system": {"all": true}})).to_string(),
+        &token_body(json!({"domain": {"id": "d"}})).to_string(),
+        &token_body(json!({"roles": "admin"})).to_string(),
+        &token_body(json!({"roles": [{"id": "1"}]})).to_string(),
+        &token_body(json!({"expires_at": null})).to_string(),
+        &token_body(json!({"expires_at": "soon"})).to_string(),
+        &token_body(json!({"application_credential": {"access_rules": "all"}})).to_string(),
     ] {
         mock.respond_with("200 OK", body);
         let response = client_with_new_token(&node).list("").await;
@@ -178,7 +178,7 @@ async fn answers_that_are_no_token_are_503_and_open_nothing() {
         "500 Internal Server Error",
         "503 Service Unavailable",
     ] {
-        mock.respond_with(status, &token(json!({})).to_string());
+        mock.respond_with(status, &token_body(json!({})).to_string());
         assert_eq!(
             client_with_new_token(&node).list("").await.status,
             503,
@@ -199,12 +199,12 @@ async fn answers_that_are_no_token_are_503_and_open_nothing() {
         );
     }
     // The node recovers as soon as Keystone does.
-    mock.respond_with("200 OK", &token(json!({})).to_string());
+    mock.respond_with("200 OK", &token_body(json!({})).to_string());
     client_with_new_token(&node).list("").await.expect(200);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_that_are_tokens_give_what_they_say_and_no_more() {
+async fn token_grants_only_its_own_rights() {
     let mock = MockKeystone::start().await;
     let node = mock.setup().start().await;
     mock.respond_with("404 Not Found", "{}");
@@ -225,7 +225,7 @@ async fn answers_that_are_tokens_give_what_they_say_and_no_more() {
         (json!({"roles": []}), 403),
         (json!({"roles": [{"name": "READER"}]}), 200),
     ] {
-        mock.respond_with("200 OK", &token(fields.clone()).to_string());
+        mock.respond_with("200 OK", &token_body(fields.clone()).to_string());
         assert_eq!(
             client_with_new_token(&node).list("").await.status,
             status,
@@ -235,7 +235,7 @@ async fn answers_that_are_tokens_give_what_they_say_and_no_more() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tokens_that_are_bound_to_more_than_their_holder_count_as_it_is_configured() {
+async fn token_binding_follows_configured_mode() {
     let mock = MockKeystone::start().await;
     for (mode, by_kerberos, by_other) in [
         ("disabled", 200, 200),
@@ -249,7 +249,7 @@ async fn tokens_that_are_bound_to_more_than_their_holder_count_as_it_is_configur
             (json!({"x509": "u"}), by_other),
             (json!({}), 200),
         ] {
-            mock.respond_with("200 OK", &token(json!({"bind": bind})).to_string());
+            mock.respond_with("200 OK", &token_body(json!({"bind": bind})).to_string());
             assert_eq!(
                 client_with_new_token(&node).list("").await.status,
                 status,
@@ -260,7 +260,7 @@ async fn tokens_that_are_bound_to_more_than_their_holder_count_as_it_is_configur
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_failed_is_asked_again_and_what_was_refused_after_a_while() {
+async fn rejections_are_cached_but_failures_are_retried() {
     let mock = MockKeystone::start().await;
     let node = mock
         .setup()
@@ -281,7 +281,7 @@ async fn what_failed_is_asked_again_and_what_was_refused_after_a_while() {
     let asked = mock.validations();
     client.list("").await.expect(401);
     assert_eq!(mock.validations(), asked);
-    mock.respond_with("200 OK", &token(json!({})).to_string());
+    mock.respond_with("200 OK", &token_body(json!({})).to_string());
     eventually("the token counts", async || {
         (client.list("").await.status == 200).then_some(())
     })
@@ -291,7 +291,7 @@ async fn what_failed_is_asked_again_and_what_was_refused_after_a_while() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn more_unknown_tokens_than_may_wait_are_503_at_once() {
+async fn full_validation_queue_returns_503() {
     // This server accepts connections but never responds.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = silent.local_addr().unwrap();
@@ -322,7 +322,7 @@ async fn more_unknown_tokens_than_may_wait_are_503_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn policy_rules_see_whether_a_token_is_of_the_admin_project() {
+async fn policy_rules_see_admin_project_flag() {
     let mock = MockKeystone::start().await;
     let folder = tempfile::tempdir().unwrap();
     let policy = folder.path().join("policy.yaml");
@@ -335,13 +335,13 @@ async fn policy_rules_see_whether_a_token_is_of_the_admin_project() {
         (json!({"is_admin_project": true}), 200),
         (json!({"is_admin_project": false}), 403),
     ] {
-        mock.respond_with("200 OK", &token(fields).to_string());
+        mock.respond_with("200 OK", &token_body(fields).to_string());
         client_with_new_token(&node).list("").await.expect(status);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unified_limits_with_their_own_account_work_without_keystone_mode() {
+async fn unified_limits_work_without_keystone_auth() {
     let mock = MockKeystone::start().await;
     let limit = |count: i64, region: &str| json!({"resource_name": "image_count_total", "default_limit": count, "region_id": region});
     let response = json!({
@@ -375,7 +375,7 @@ async fn unified_limits_with_their_own_account_work_without_keystone_mode() {
 /// Returns one response body that serves both as the token of a member of project `p` and as the answer to every limits
 /// lookup.
 fn token_with_limits(limits: &[(&str, i64)]) -> String {
-    let mut response = token(json!({"roles": [{"name": "member"}, {"name": "reader"}]}));
+    let mut response = token_body(json!({"roles": [{"name": "member"}, {"name": "reader"}]}));
     response["catalog"] = json!([{"id": "s", "type": "image"}]);
     let registered = limits
         .iter()
@@ -386,7 +386,7 @@ fn token_with_limits(limits: &[(&str, i64)]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn staged_bytes_have_a_limit_of_their_own_that_nobody_slips_through() {
+async fn staging_quota_holds_under_concurrency() {
     const MIB: usize = 1 << 20;
     let mock = MockKeystone::start().await;
     mock.respond_with(
@@ -468,7 +468,7 @@ async fn staged_bytes_have_a_limit_of_their_own_that_nobody_slips_through() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_that_come_together_ask_for_the_limits_of_their_project_once() {
+async fn concurrent_requests_share_one_limits_lookup() {
     let mock = MockKeystone::start().await;
     mock.respond_with("200 OK", &token_with_limits(&[("image_count_total", 100)]));
     let node = mock.setup().set("limits.unified", true).start().await;

@@ -4,7 +4,7 @@ use glimpse_tests::{Node, Persona, Setup, eventually, glimpse};
 use serde_json::{Value, json};
 
 /// Starts a node with the given policy file and a policy directory that does not exist yet.
-pub(crate) async fn node_with(file: &str) -> Node {
+pub(crate) async fn start_with_policy(file: &str) -> Node {
     let setup = Setup::trusted();
     let path = setup.folder().join("policy.yaml");
     let dir = setup.folder().join("policy.d");
@@ -19,8 +19,8 @@ pub(crate) async fn node_with(file: &str) -> Node {
 }
 
 #[tokio::test]
-async fn a_changed_policy_holds_without_a_restart_and_a_broken_one_changes_nothing() {
-    let node = node_with("get_images: role:auditor\n").await;
+async fn only_valid_policy_changes_are_reloaded() {
+    let node = start_with_policy("get_images: role:auditor\n").await;
     let member = node.client_of(&Persona::member("alpha"));
     let lists = async |status: u16| {
         eventually(&format!("lists are {status}"), async || {
@@ -64,13 +64,13 @@ async fn a_changed_policy_holds_without_a_restart_and_a_broken_one_changes_nothi
 }
 
 #[tokio::test]
-async fn old_defaults_ask_for_no_role_where_they_are_to_hold() {
+async fn deprecated_defaults_require_no_role() {
     for (enforced, status) in [(true, 403), (false, 200)] {
         let node = Setup::trusted()
             .set("auth.enforce_new_defaults", enforced)
             .start()
             .await;
-        let nobody = node.client_of(&Persona::nobody("alpha"));
+        let nobody = node.client_of(&Persona::without_access("alpha"));
         nobody.list("").await.expect(status);
         let created = nobody.create(json!({})).await;
         assert_eq!(created.status, if enforced { 403 } else { 201 });
@@ -81,7 +81,7 @@ async fn old_defaults_ask_for_no_role_where_they_are_to_hold() {
 }
 
 #[tokio::test]
-async fn with_the_old_defaults_nobody_changes_what_is_anothers() {
+async fn deprecated_defaults_still_enforce_ownership() {
     let node = Setup::trusted()
         .set("auth.enforce_new_defaults", false)
         .set("api.show_multiple_locations", true)
@@ -103,7 +103,7 @@ async fn with_the_old_defaults_nobody_changes_what_is_anothers() {
         for id in [&id, &queued] {
             admin.replace(id, "visibility", json!(visibility)).await;
         }
-        for other in [Persona::member("beta"), Persona::nobody("beta")] {
+        for other in [Persona::member("beta"), Persona::without_access("beta")] {
             let other = node.client_of(&other);
             other.show(&id).await.expect(200);
             for change in [
@@ -135,8 +135,8 @@ async fn with_the_old_defaults_nobody_changes_what_is_anothers() {
 }
 
 #[tokio::test]
-async fn rules_may_look_at_any_attribute_and_property_of_an_image() {
-    let node = node_with(
+async fn rules_can_match_any_image_field() {
+    let node = start_with_policy(
         "delete_image: \"role:member and 'yes':%(disposable)s\"\n\
          download_image: \"not 'secret':%(name)s\"\n",
     )
@@ -154,7 +154,7 @@ async fn rules_may_look_at_any_attribute_and_property_of_an_image() {
 
 /// Runs `glimpse policy ...` with the given policy file. Returns the exit code, and standard output followed by
 /// standard error.
-async fn command(file: &str, args: &[&str]) -> (Option<i32>, String) {
+async fn run_policy_command(file: &str, args: &[&str]) -> (Option<i32>, String) {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("policy.yaml"), file).unwrap();
     let config = "[auth]\npolicy_file = \"policy.yaml\"\n";
@@ -165,9 +165,9 @@ async fn command(file: &str, args: &[&str]) -> (Option<i32>, String) {
 }
 
 #[tokio::test]
-async fn policy_list_shows_every_rule_with_its_text_and_where_it_comes_from() {
+async fn policy_list_shows_rules_with_sources() {
     let args = ["list", "-c", "glimpse.toml", "-o", "json"];
-    let (code, text) = command("get_images: role:mine\nown: role:x\n", &args).await;
+    let (code, text) = run_policy_command("get_images: role:mine\nown: role:x\n", &args).await;
     assert_eq!(code, Some(0), "{text}");
     let rules: Vec<Value> = serde_json::from_str(&text).unwrap();
     assert_eq!(rules.len(), 68);
@@ -176,7 +176,7 @@ async fn policy_list_shows_every_rule_with_its_text_and_where_it_comes_from() {
     assert_eq!(of("get_images")["from"], "policy.yaml:1");
     assert_eq!(of("fetch_image_location")["rule"], "rule:service_api");
     assert_eq!(of("fetch_image_location")["from"], "the default rules");
-    let (_, text) = command("", &["list", "-c", "glimpse.toml"]).await;
+    let (_, text) = run_policy_command("", &["list", "-c", "glimpse.toml"]).await;
     assert!(
         text.contains("copy_image: \"rule:context_is_admin\""),
         "{text}"
@@ -184,7 +184,7 @@ async fn policy_list_shows_every_rule_with_its_text_and_where_it_comes_from() {
 }
 
 #[tokio::test]
-async fn policy_check_says_what_is_wrong_with_a_file_and_how_bad_that_is() {
+async fn policy_check_reports_problems_with_severity() {
     for (file, code, reported) in [
         ("get_images: role:x\n", 0, "ok"),
         ("get_imagess: role:x\n", 1, "did you mean `get_images`?"),
@@ -206,11 +206,11 @@ async fn policy_check_says_what_is_wrong_with_a_file_and_how_bad_that_is() {
             &["check", "-c", "glimpse.toml"][..],
             &["check", "policy.yaml"],
         ] {
-            let (found, text) = command(file, args).await;
+            let (found, text) = run_policy_command(file, args).await;
             assert_eq!(found, Some(code), "{file}: {text}");
             assert!(text.contains(reported), "{file}: {text}");
             let args = [args, &["-o", "json"]].concat();
-            let (found, text) = command(file, &args).await;
+            let (found, text) = run_policy_command(file, &args).await;
             assert_eq!(found, Some(code), "{file}: {text}");
             let report: Value = serde_json::from_str(&text).unwrap();
             assert_eq!(report["ok"], code == 0, "{file}");
@@ -219,11 +219,11 @@ async fn policy_check_says_what_is_wrong_with_a_file_and_how_bad_that_is() {
 }
 
 #[tokio::test]
-async fn policy_explain_shows_the_decision_and_what_decided() {
+async fn policy_explain_shows_deciding_rule() {
     let explain = async |args: &str, file: &str| {
         let args = format!("explain -c glimpse.toml {args}");
         let args: Vec<&str> = args.split(' ').collect();
-        command(file, &args).await
+        run_policy_command(file, &args).await
     };
     let (code, text) = explain("modify_image --roles member,reader --project p", "").await;
     assert_eq!(code, Some(0), "{text}");
@@ -264,7 +264,7 @@ async fn policy_explain_shows_the_decision_and_what_decided() {
 }
 
 #[tokio::test]
-async fn open_rules_let_no_other_project_change_an_image_and_are_reported() {
+async fn permissive_rules_still_enforce_ownership() {
     let rules = [
         "default",
         "add_image",
@@ -278,7 +278,7 @@ async fn open_rules_let_no_other_project_change_an_image_and_are_reported() {
         "set_image_location",
         "delete_image_location",
     ];
-    let node = node_with(&rules.map(|rule| format!("{rule}: ''\n")).concat()).await;
+    let node = start_with_policy(&rules.map(|rule| format!("{rule}: ''\n")).concat()).await;
     let owner = node.client_of(&Persona::member("alpha"));
     let other = node.client_of(&Persona::member("beta"));
     let active = owner

@@ -459,7 +459,7 @@ const UNCHECKED_RULES: [&str; 11] = [
 ];
 
 #[tokio::test]
-async fn every_rule_of_the_code_has_a_row_here_or_a_reason_to_have_none() {
+async fn rule_table_covers_every_policy_rule() {
     let dir = tempfile::tempdir().unwrap();
     let output = glimpse(dir.path(), &["policy", "list", "-o", "json"], &[]).await;
     let rules: Vec<Value> = serde_json::from_str(&output.stdout).unwrap();
@@ -483,7 +483,7 @@ fn setup() -> Setup {
 }
 
 /// Creates the fixture that a row needs, using a fully privileged client. Returns the image ID and the namespace name.
-async fn prepare(root: &Client, needed: &str, number: usize) -> (String, String) {
+async fn prepare_fixture(root: &Client, needed: &str, number: usize) -> (String, String) {
     let namespace = format!("ns{number}");
     if needed == "ns" {
         let body = json!({
@@ -541,7 +541,7 @@ fn is_refused(status: u16) -> bool {
 }
 
 #[tokio::test]
-async fn by_default_each_rule_refuses_one_persona_and_lets_another_pass() {
+async fn each_default_rule_is_enforced() {
     let node = setup().start().await;
     let root = node.client_of(&Persona::admin());
     let of = |name: &str| {
@@ -549,7 +549,7 @@ async fn by_default_each_rule_refuses_one_persona_and_lets_another_pass() {
             "admin" => Persona::admin(),
             "member" => Persona::member("alpha"),
             "reader" => Persona::reader("alpha"),
-            "nobody" => Persona::nobody("alpha"),
+            "nobody" => Persona::without_access("alpha"),
             "other" => Persona::member("beta"),
             "helper" => Persona::new("alpha", &["member", "reader", "service"]),
             "service" => Persona::new("services", &["service"]),
@@ -558,7 +558,7 @@ async fn by_default_each_rule_refuses_one_persona_and_lets_another_pass() {
     };
     let mut wrong = Vec::new();
     for (number, row) in ROWS.iter().enumerate() {
-        let (image, namespace) = prepare(&root, row.1, number).await;
+        let (image, namespace) = prepare_fixture(&root, row.1, number).await;
         let refused = call(&of(row.4), row, &image, &namespace).await;
         let passed = call(&of(row.5), row, &image, &namespace).await;
         if !is_refused(refused) || is_refused(passed) || passed >= 500 {
@@ -569,7 +569,7 @@ async fn by_default_each_rule_refuses_one_persona_and_lets_another_pass() {
 }
 
 #[tokio::test]
-async fn each_rule_is_asked_for_by_its_own_name() {
+async fn each_rule_is_checked_by_name() {
     let setup = setup();
     let path = setup.folder().join("policy.yaml");
     let rules = ROWS
@@ -587,7 +587,7 @@ async fn each_rule_is_asked_for_by_its_own_name() {
     let root = without("");
     let mut wrong = Vec::new();
     for (number, row) in ROWS.iter().enumerate() {
-        let (image, namespace) = prepare(&root, row.1, number).await;
+        let (image, namespace) = prepare_fixture(&root, row.1, number).await;
         let refused = call(&without(row.0), row, &image, &namespace).await;
         let passed = call(&root, row, &image, &namespace).await;
         if !is_refused(refused) || is_refused(passed) || passed >= 500 {

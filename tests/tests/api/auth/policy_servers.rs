@@ -14,7 +14,7 @@ use tokio::{
 type RequestLog = Arc<Mutex<Vec<(String, String, String)>>>;
 
 /// Starts a policy server whose response depends on the request path. Returns its address and its request log.
-async fn server() -> (String, RequestLog) {
+async fn start_policy_server() -> (String, RequestLog) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let asked = RequestLog::default();
@@ -68,7 +68,7 @@ async fn serve_connection(stream: TcpStream, asked: RequestLog) -> Option<()> {
     stream.write_all((head + &text).as_bytes()).await.ok()
 }
 
-async fn node(setup: Setup, policy: &str) -> Node {
+async fn start_with_policy(setup: Setup, policy: &str) -> Node {
     let path = setup.folder().join("policy.yaml");
     std::fs::write(&path, policy).unwrap();
     setup
@@ -79,8 +79,8 @@ async fn node(setup: Setup, policy: &str) -> Node {
 }
 
 #[tokio::test]
-async fn a_server_allows_by_true_alone_and_is_asked_only_where_it_decides() {
-    let (address, asked) = server().await;
+async fn remote_check_allows_only_on_true() {
+    let (address, asked) = start_policy_server().await;
     let rules = [
         ("add_image", "yes", 201),
         ("get_images", "quoted", 200),
@@ -93,7 +93,7 @@ async fn a_server_allows_by_true_alone_and_is_asked_only_where_it_decides() {
     let text = rules.map(|(rule, path, _)| {
         format!("{rule}: rule:context_is_admin or http://{address}/{path}/%(project_id)s\n")
     });
-    let node = node(Setup::trusted(), &text.concat()).await;
+    let node = start_with_policy(Setup::trusted(), &text.concat()).await;
     let member = node.client_of(&Persona::member("alpha"));
     let id = member.create_queued(json!({"kind": "a&b"})).await;
     member.list("").await.expect(200);
@@ -132,10 +132,10 @@ async fn a_server_allows_by_true_alone_and_is_asked_only_where_it_decides() {
 }
 
 #[tokio::test]
-async fn the_question_may_be_one_json_object() {
-    let (address, asked) = server().await;
+async fn remote_check_can_send_json() {
+    let (address, asked) = start_policy_server().await;
     let setup = Setup::trusted().set("auth.remote.content_type", "application/json");
-    let node = node(setup, &format!("get_images: http://{address}/yes\n")).await;
+    let node = start_with_policy(setup, &format!("get_images: http://{address}/yes\n")).await;
     let member = node.client_of(&Persona::member("alpha"));
     member.list("").await.expect(200);
     let (_, kind, body) = asked.lock().await[0].clone();
@@ -147,15 +147,15 @@ async fn the_question_may_be_one_json_object() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_late_or_gone_refuses_below_a_not_as_well_and_holds_nobody_up() {
-    let (address, asked) = server().await;
+async fn unavailable_policy_server_denies_access() {
+    let (address, asked) = start_policy_server().await;
     let nobody = format!("127.0.0.1:{}", glimpse_tests::free_port());
     let text = format!(
         "get_image: not http://{address}/silent/%(id)s\n\
          delete_image: not http://{nobody}/\n\
          modify_image: role:member or http://{address}/silent\n"
     );
-    let node = node(Setup::trusted(), &text).await;
+    let node = start_with_policy(Setup::trusted(), &text).await;
     let member = node.client_of(&Persona::member("alpha"));
     let mut ids = Vec::new();
     for _ in 0..20 {
@@ -188,7 +188,7 @@ async fn a_server_that_is_late_or_gone_refuses_below_a_not_as_well_and_holds_nob
 }
 
 #[tokio::test]
-async fn settings_that_cannot_be_used_keep_the_node_from_starting() {
+async fn invalid_remote_settings_prevent_startup() {
     for (key, value) in [
         ("auth.remote.ssl_ca_crt_file", "/nowhere/ca.pem"),
         ("auth.remote.ssl_client_crt_file", "/nowhere/crt.pem"),

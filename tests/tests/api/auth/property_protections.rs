@@ -30,7 +30,7 @@ update = @
 delete = @
 ";
 
-async fn node(text: &str, format: &str, policy: &str) -> Node {
+async fn start_with_protections(text: &str, format: &str, policy: &str) -> Node {
     let setup = Setup::trusted();
     let file = setup.folder().join("protections");
     let rules = setup.folder().join("policy.yaml");
@@ -57,13 +57,13 @@ fn member_clients(node: &Node) -> (Client, Client) {
     )
 }
 
-fn operation(op: &str, name: &str, value: &str) -> Value {
+fn patch_operation(op: &str, name: &str, value: &str) -> Value {
     json!([{"op": op, "path": format!("/{name}"), "value": value}])
 }
 
 #[tokio::test]
-async fn a_property_is_created_only_by_those_who_may_on_create_as_by_patch() {
-    let node = node(ROLES, "roles", "").await;
+async fn creating_protected_property_requires_permission() {
+    let node = start_with_protections(ROLES, "roles", "").await;
     let (member, billing) = member_clients(&node);
     for (name, by_member, by_billing) in [
         ("x_owner_a", 201, 201),
@@ -78,7 +78,7 @@ async fn a_property_is_created_only_by_those_who_may_on_create_as_by_patch() {
             let response = client.create(json!({name: "v"})).await;
             assert_eq!(response.status, status, "POST {name}");
             let id = client.create_queued(json!({})).await;
-            let patched = client.patch(&id, operation("add", name, "v")).await;
+            let patched = client.patch(&id, patch_operation("add", name, "v")).await;
             let wanted = if status == 201 { 200 } else { 403 };
             assert_eq!(patched.status, wanted, "PATCH {name}");
             if wanted == 403 {
@@ -102,8 +102,8 @@ async fn a_property_is_created_only_by_those_who_may_on_create_as_by_patch() {
 }
 
 #[tokio::test]
-async fn what_a_caller_may_not_read_is_neither_shown_nor_found_nor_touched() {
-    let node = node(ROLES, "roles", "").await;
+async fn unreadable_properties_are_hidden() {
+    let node = start_with_protections(ROLES, "roles", "").await;
     let (member, billing) = member_clients(&node);
     let id = billing
         .create_queued(json!({"x_billing_code": "4711", "x_owner_a": "o", "a_secret": "s"}))
@@ -133,7 +133,7 @@ async fn what_a_caller_may_not_read_is_neither_shown_nor_found_nor_touched() {
     let removal = json!([{"op": "remove", "path": "/x_billing_code"}]);
     member.patch(&id, removal.clone()).await.expect(409);
     member
-        .patch(&id, operation("add", "x_billing_code", "1"))
+        .patch(&id, patch_operation("add", "x_billing_code", "1"))
         .await
         .expect(403);
     // Patching another attribute preserves the hidden property.
@@ -154,9 +154,9 @@ async fn what_a_caller_may_not_read_is_neither_shown_nor_found_nor_touched() {
 }
 
 #[tokio::test]
-async fn rules_of_the_policy_decide_in_the_other_format_and_changes_hold_at_once() {
+async fn protections_can_use_policy_rules() {
     let text = "[^x_]\ncreate = makers\nread = @\nupdate = makers\ndelete = !\n";
-    let node = node(text, "policies", "makers: role:billing\n").await;
+    let node = start_with_protections(text, "policies", "makers: role:billing\n").await;
     let (member, billing) = member_clients(&node);
     let id = billing.create_queued(json!({"x_a": "1"})).await;
     assert_eq!(member.show(&id).await.expect(200).json()["x_a"], "1");
@@ -180,7 +180,7 @@ async fn rules_of_the_policy_decide_in_the_other_format_and_changes_hold_at_once
 }
 
 #[tokio::test]
-async fn a_wrong_file_of_protections_keeps_the_node_from_starting() {
+async fn invalid_protections_file_prevents_startup() {
     for (text, format) in [
         (Some("[a]\ncreate = x\n"), "roles"),
         (

@@ -60,7 +60,7 @@ const ADVISORIES: &[&str] = &[
 ];
 
 #[test]
-fn every_advisory_has_a_row_and_every_test_named_there_exists() {
+fn every_advisory_names_existing_tests() {
     let table = include_str!("../../../../SECURITY.md");
     let rows: Vec<(&str, &str)> = table
         .lines()

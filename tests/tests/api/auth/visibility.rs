@@ -14,11 +14,11 @@ async fn observed_access(client: &Client, id: &str) -> (u16, u16, bool) {
     )
 }
 
-async fn lists(client: &Client, id: &str, query: &str) -> bool {
+async fn is_listed(client: &Client, id: &str, query: &str) -> bool {
     client.list_all(query).await.contains(&id.to_owned())
 }
 
-async fn trusted() -> (Node, Client, Client, Client) {
+async fn start_with_clients() -> (Node, Client, Client, Client) {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let other = node.client_of(&Persona::member("beta"));
@@ -27,46 +27,46 @@ async fn trusted() -> (Node, Client, Client, Client) {
 }
 
 #[tokio::test]
-async fn private_is_for_the_owner_and_admins() {
-    let (_node, owner, other, admin) = trusted().await;
+async fn private_image_needs_owner_or_admin() {
+    let (_node, owner, other, admin) = start_with_clients().await;
     let id = owner
         .create_active(json!({"visibility": "private"}), "x")
         .await;
     assert_eq!(observed_access(&owner, &id).await, (200, 200, true));
     assert_eq!(observed_access(&other, &id).await, (404, 404, false));
     assert_eq!(observed_access(&admin, &id).await, (200, 200, true));
-    assert!(!lists(&other, &id, "visibility=all").await);
-    assert!(!lists(&other, &id, "visibility=private").await);
-    assert!(lists(&owner, &id, "visibility=private").await);
+    assert!(!is_listed(&other, &id, "visibility=all").await);
+    assert!(!is_listed(&other, &id, "visibility=private").await);
+    assert!(is_listed(&owner, &id, "visibility=private").await);
 }
 
 #[tokio::test]
-async fn public_is_for_all() {
-    let (_node, owner, other, admin) = trusted().await;
+async fn public_image_is_visible_to_everyone() {
+    let (_node, owner, other, admin) = start_with_clients().await;
     let id = admin
         .create_active(json!({"visibility": "public"}), "x")
         .await;
     assert_eq!(observed_access(&owner, &id).await, (200, 200, true));
     assert_eq!(observed_access(&other, &id).await, (200, 200, true));
-    assert!(lists(&other, &id, "visibility=public").await);
-    assert!(!lists(&other, &id, "visibility=shared").await);
+    assert!(is_listed(&other, &id, "visibility=public").await);
+    assert!(!is_listed(&other, &id, "visibility=shared").await);
 }
 
 #[tokio::test]
-async fn community_is_for_all_who_ask_for_it() {
-    let (_node, owner, other, _admin) = trusted().await;
+async fn community_image_is_listed_on_request() {
+    let (_node, owner, other, _admin) = start_with_clients().await;
     let id = owner
         .create_active(json!({"visibility": "community"}), "x")
         .await;
     assert_eq!(observed_access(&owner, &id).await, (200, 200, true));
     assert_eq!(observed_access(&other, &id).await, (200, 200, false));
-    assert!(lists(&other, &id, "visibility=community").await);
-    assert!(lists(&other, &id, "visibility=all").await);
+    assert!(is_listed(&other, &id, "visibility=community").await);
+    assert!(is_listed(&other, &id, "visibility=all").await);
 }
 
 #[tokio::test]
-async fn shared_is_for_its_members_whatever_they_decided() {
-    let (node, owner, other, _admin) = trusted().await;
+async fn shared_image_is_visible_to_all_members() {
+    let (node, owner, other, _admin) = start_with_clients().await;
     let id = owner
         .create_active(json!({"visibility": "shared"}), "x")
         .await;
@@ -86,14 +86,17 @@ async fn shared_is_for_its_members_whatever_they_decided() {
         for asked in ["pending", "accepted", "rejected"] {
             let query = format!("member_status={asked}");
             assert_eq!(
-                lists(&other, &id, &query).await,
+                is_listed(&other, &id, &query).await,
                 asked == status,
                 "{status} {query}"
             );
         }
-        assert!(lists(&other, &id, "member_status=all").await, "{status}");
         assert!(
-            lists(&other, &id, "member_status=all&visibility=shared").await,
+            is_listed(&other, &id, "member_status=all").await,
+            "{status}"
+        );
+        assert!(
+            is_listed(&other, &id, "member_status=all&visibility=shared").await,
             "{status}"
         );
     }
@@ -110,9 +113,9 @@ async fn shared_is_for_its_members_whatever_they_decided() {
 /// An image without an owner passes the lookup whatever its visibility. No caller is its owner, so the `get_image` rule
 /// then requires a visibility that admits other projects.
 #[tokio::test]
-async fn an_image_without_owner_is_for_all_but_where_it_is_private() {
-    let (node, _owner, other, admin) = trusted().await;
-    let nobody = node.client_of(&Persona::nobody("beta"));
+async fn ownerless_image_is_visible_unless_private() {
+    let (node, _owner, other, admin) = start_with_clients().await;
+    let nobody = node.client_of(&Persona::without_access("beta"));
     for (visibility, wanted) in [
         ("public", (200, 200, true)),
         ("shared", (200, 200, false)),
@@ -138,8 +141,8 @@ async fn an_image_without_owner_is_for_all_but_where_it_is_private() {
 }
 
 #[tokio::test]
-async fn a_reader_sees_and_may_not_download() {
-    let (node, owner, _other, admin) = trusted().await;
+async fn reader_can_show_but_not_download() {
+    let (node, owner, _other, admin) = start_with_clients().await;
     let reader = node.client_of(&Persona::reader("alpha"));
     let id = owner
         .create_active(json!({"visibility": "private"}), "x")
@@ -154,9 +157,9 @@ async fn a_reader_sees_and_may_not_download() {
 }
 
 #[tokio::test]
-async fn without_a_role_nothing_is_shown() {
-    let (node, owner, _other, admin) = trusted().await;
-    let nobody = node.client_of(&Persona::nobody("alpha"));
+async fn caller_without_role_sees_no_images() {
+    let (node, owner, _other, admin) = start_with_clients().await;
+    let nobody = node.client_of(&Persona::without_access("alpha"));
     let own = owner
         .create_active(json!({"visibility": "private"}), "x")
         .await;
@@ -170,8 +173,8 @@ async fn without_a_role_nothing_is_shown() {
 }
 
 #[tokio::test]
-async fn an_admin_lists_every_project() {
-    let (_node, owner, other, admin) = trusted().await;
+async fn admin_lists_every_project() {
+    let (_node, owner, other, admin) = start_with_clients().await;
     let a = owner.create_queued(json!({"visibility": "private"})).await;
     let b = other.create_queued(json!({"visibility": "shared"})).await;
     let mut all = admin.list_all("").await;
@@ -183,8 +186,8 @@ async fn an_admin_lists_every_project() {
 }
 
 #[tokio::test]
-async fn revoking_takes_effect_at_once() {
-    let (_node, owner, other, _admin) = trusted().await;
+async fn member_removal_revokes_access_immediately() {
+    let (_node, owner, other, _admin) = start_with_clients().await;
     let id = owner
         .create_active(json!({"visibility": "shared"}), "secret")
         .await;

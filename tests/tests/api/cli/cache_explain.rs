@@ -3,16 +3,16 @@
 use glimpse_tests::{Setup, random_bytes};
 use serde_json::json;
 
-use crate::cluster::{durable_uploads::holders, start_each, with_long_election_timeout};
+use crate::cluster::{durable_uploads::nodes_with_copy, start_each, with_long_election_timeout};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_nodes_own_copy_in_a_store_that_is_cached_like_a_remote_one_is_not_in_the_cache() {
-    let setup = || with_long_election_timeout(Setup::new().store("cache", "pool"));
+async fn local_copy_is_not_reported_as_cached() {
+    let setup = || with_long_election_timeout(Setup::new().set_store_key("cache", "pool"));
     let nodes = start_each(3, setup).await;
     let client = nodes[0].client();
     let data = random_bytes(1000, 1);
     let id = client.create_active(json!({}), data.clone()).await;
-    assert!(holders(&nodes, &id, &data).contains(&0));
+    assert!(nodes_with_copy(&nodes, &id, &data).contains(&0));
     client.download(&id).await.expect(200);
     client.delete("/v2/cache").await.expect(204);
     let response = client.get(&format!("/v2/cache/explain/{id}")).await;

@@ -14,7 +14,7 @@ async fn with_config(text: &str, args: &[&str], environment: &[(&str, &str)]) ->
     output
 }
 
-async fn check(text: &str, environment: &[(&str, &str)]) -> (Option<i32>, Value) {
+async fn run_check(text: &str, environment: &[(&str, &str)]) -> (Option<i32>, Value) {
     let args = ["check", "--config", "glimpse.toml", "-o", "json"];
     let output = with_config(text, &args, environment).await;
     let report = serde_json::from_str(&output.stdout)
@@ -22,13 +22,13 @@ async fn check(text: &str, environment: &[(&str, &str)]) -> (Option<i32>, Value)
     (output.code, report)
 }
 
-fn keys(problems: &Value) -> Vec<&str> {
+fn problem_keys(problems: &Value) -> Vec<&str> {
     let rows = problems.as_array().unwrap().iter();
     rows.map(|row| row["key"].as_str().unwrap()).collect()
 }
 
 #[tokio::test]
-async fn check_names_every_wrong_key_and_ends_with_2() {
+async fn check_names_every_invalid_key() {
     for (text, wanted) in [
         (
             "[limits]\nimage_size_capp = 1",
@@ -49,11 +49,11 @@ async fn check_names_every_wrong_key_and_ends_with_2() {
             &["stores"],
         ),
     ] {
-        let (code, report) = check(text, &[]).await;
+        let (code, report) = run_check(text, &[]).await;
         assert_eq!(code, Some(2), "{text}: {report}");
         assert_eq!(report["ok"], false, "{text}");
         assert_eq!(report["config"], Value::Null, "{text}");
-        let found = keys(&report["problems"]);
+        let found = problem_keys(&report["problems"]);
         for key in wanted {
             let named = found.iter().any(|name| name.starts_with(key));
             assert!(named, "{text}: {key} is not among {found:?}");
@@ -69,13 +69,13 @@ async fn check_names_every_wrong_key_and_ends_with_2() {
 /// Returns the keys that have warnings, except those that depend on this machine, such as a small disk or an address in
 /// use.
 fn warning_keys(report: &Value) -> Vec<&str> {
-    let mut found = keys(&report["warnings"]);
+    let mut found = problem_keys(&report["warnings"]);
     found.retain(|key| !matches!(*key, "cache.size" | "api.listen" | "admin.listen"));
     found
 }
 
 #[tokio::test]
-async fn check_warns_of_slips_and_of_what_this_machine_does_not_have() {
+async fn check_warns_about_likely_mistakes() {
     let node = Node::start().await;
     let text = format!(
         "[api]\nlisten = \"{}\"\n[node]\ndata_dir = \"absent/data\"\n\
@@ -84,9 +84,9 @@ async fn check_warns_of_slips_and_of_what_this_machine_does_not_have() {
          [image_format]\ndisk_formats = [\"qcow3\"]\n",
         node.address()
     );
-    let (code, report) = check(&text, &[]).await;
+    let (code, report) = run_check(&text, &[]).await;
     assert_eq!(code, Some(0), "{report}");
-    let found = keys(&report["warnings"]);
+    let found = problem_keys(&report["warnings"]);
     for key in [
         "image_format.disk_formats",
         "log.level",
@@ -105,19 +105,22 @@ async fn check_warns_of_slips_and_of_what_this_machine_does_not_have() {
 }
 
 #[tokio::test]
-async fn a_policy_rule_that_nothing_asks_for_is_warned_of_by_check_and_by_the_node() {
+async fn unknown_policy_rule_causes_warning() {
     let setup = Setup::new();
     let path = setup.folder().join("policy.yaml");
     std::fs::write(&path, "\"delete_imagee\": \"!\"\n").unwrap();
     let path = path.to_string_lossy().into_owned();
-    let (code, report) = check(&format!("[auth]\npolicy_file = {path:?}"), &[]).await;
+    let (code, report) = run_check(&format!("[auth]\npolicy_file = {path:?}"), &[]).await;
     assert_eq!(code, Some(0), "{report}");
     assert_eq!(warning_keys(&report), ["auth.mode", "auth.policy_file"]);
     let node = setup.set("auth.policy_file", path).start().await;
     let args = ["status", "--config", "glimpse.toml", "-o", "json"];
     let output = glimpse(node.folder(), &args, &[]).await;
     let status: Value = serde_json::from_str(&output.stdout).unwrap();
-    assert_eq!(keys(&status["warnings"]), ["auth.mode", "auth.policy_file"]);
+    assert_eq!(
+        problem_keys(&status["warnings"]),
+        ["auth.mode", "auth.policy_file"]
+    );
     assert!(
         output.stdout.contains("did you mean `delete_image`?"),
         "{}",
@@ -126,7 +129,7 @@ async fn a_policy_rule_that_nothing_asks_for_is_warned_of_by_check_and_by_the_no
 }
 
 #[tokio::test]
-async fn a_policy_that_cannot_be_read_is_told_once_with_its_key() {
+async fn invalid_policy_is_reported_once() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("policy.yaml");
     std::fs::write(&path, "get_image: role:x role:y\n").unwrap();
@@ -138,9 +141,9 @@ async fn a_policy_that_cannot_be_read_is_told_once_with_its_key() {
 }
 
 #[tokio::test]
-async fn what_the_environment_overrides_is_named() {
+async fn environment_overrides_are_reported() {
     let variables = [("GLIMPSE_API__LISTEN", "127.0.0.1:1234")];
-    let (_, report) = check("", &variables).await;
+    let (_, report) = run_check("", &variables).await;
     let expected = serde_json::json!([
         {"key": "api.listen", "variable": "GLIMPSE_API__LISTEN"}
     ]);
@@ -161,7 +164,7 @@ async fn what_the_environment_overrides_is_named() {
 }
 
 #[tokio::test]
-async fn a_standard_output_that_takes_nothing_is_no_panic() {
+async fn unwritable_stdout_causes_no_panic() {
     let folder = tempfile::tempdir().unwrap();
     for (args, code) in [
         (&["check", "-o", "json"][..], 0),
@@ -188,8 +191,8 @@ async fn a_standard_output_that_takes_nothing_is_no_panic() {
 }
 
 #[tokio::test]
-async fn check_names_wrong_variables_and_files() {
-    let (code, report) = check("", &[("GLIMPSE_LIMITS__NO_SUCH_KEY", "1")]).await;
+async fn check_names_invalid_variables_or_files() {
+    let (code, report) = run_check("", &[("GLIMPSE_LIMITS__NO_SUCH_KEY", "1")]).await;
     assert_eq!(code, Some(2));
     assert!(
         report["problems"]
@@ -198,9 +201,9 @@ async fn check_names_wrong_variables_and_files() {
             .contains("no_such_key"),
         "{report}"
     );
-    let (code, report) = check("[limits\n", &[]).await;
+    let (code, report) = run_check("[limits\n", &[]).await;
     assert_eq!(code, Some(2));
-    assert_eq!(keys(&report["problems"]), ["--config"]);
+    assert_eq!(problem_keys(&report["problems"]), ["--config"]);
     let args = ["check", "--config", "absent.toml"];
     let output = with_config("", &args, &[]).await;
     assert_eq!(output.code, Some(2));
@@ -208,8 +211,8 @@ async fn check_names_wrong_variables_and_files() {
 }
 
 #[tokio::test]
-async fn check_shows_what_holds_and_warns_of_what_is_insecure() {
-    let (code, report) = check(
+async fn check_prints_effective_configuration_with_warnings() {
+    let (code, report) = run_check(
         "[limits]\nlimit_param_default = 7",
         &[("GLIMPSE_API__LISTEN", "127.0.0.1:1234")],
     )
@@ -249,14 +252,14 @@ async fn check_shows_no_secret() {
 }
 
 #[tokio::test]
-async fn the_documented_configuration_passes_the_check() {
+async fn documented_configuration_passes_check() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/glimpse.example.toml");
     let output = with_config("", &["check", "-o", "json", "-c", path], &[]).await;
     assert_eq!(output.code, Some(0), "{}{}", output.stdout, output.stderr);
 }
 
 #[tokio::test]
-async fn status_tells_of_a_running_node_and_of_none() {
+async fn status_reports_whether_node_is_running() {
     let mut node = Node::start().await;
     node.client()
         .create_active(serde_json::json!({}), "data")
@@ -271,7 +274,7 @@ async fn status_tells_of_a_running_node_and_of_none() {
     assert_eq!(status["api"], node.address());
     assert_eq!(status["not_ready"], Value::Array(Vec::new()));
     assert_eq!(status["registry"]["images"], 1);
-    assert_eq!(keys(&status["warnings"]), ["auth.mode"]);
+    assert_eq!(problem_keys(&status["warnings"]), ["auth.mode"]);
     let table = glimpse(&folder, &args[..3], &[]).await;
     assert_eq!(table.code, Some(0));
     let rows: Vec<Vec<&str>> = table
@@ -316,7 +319,7 @@ async fn completions_are_written_for_every_shell() {
 }
 
 #[tokio::test]
-async fn manual_pages_are_written_and_only_into_a_directory_that_exists() {
+async fn manual_pages_need_existing_directory() {
     let folder = tempfile::tempdir().unwrap();
     let output = glimpse(folder.path(), &["man", "."], &[]).await;
     assert_eq!(output.code, Some(0), "{}", output.stderr);
@@ -340,7 +343,7 @@ async fn manual_pages_are_written_and_only_into_a_directory_that_exists() {
 }
 
 #[tokio::test]
-async fn help_and_version_are_told_and_wrong_usage_ends_with_2() {
+async fn usage_errors_exit_with_2_unlike_help() {
     let help = with_config("", &["--help"], &[]).await;
     assert_eq!(help.code, Some(0));
     for command in ["serve", "check", "status", "completions", "man"] {
@@ -362,7 +365,7 @@ async fn help_and_version_are_told_and_wrong_usage_ends_with_2() {
 
 /// `serve` rejects a configuration that `check` rejects, with the same message.
 #[tokio::test]
-async fn serve_refuses_what_check_refuses() {
+async fn serve_rejects_same_configuration_as_check() {
     let text = "[limits]\nreserve_step = \"1KiB\"";
     let checked = with_config(text, &["check", "-c", "glimpse.toml"], &[]).await;
     let refusal = Setup::new()

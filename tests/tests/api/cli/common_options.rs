@@ -7,13 +7,13 @@ use glimpse_tests::{Node, Output, Setup, eventually, free_port, glimpse};
 use serde_json::{Value, json};
 
 use crate::cluster::{
-    membership::{member, named_setup},
+    membership::{member_address, named_setup},
     setup,
 };
 
 /// Parses all of standard output, so that a second document or any other text fails the test.
 #[track_caller]
-fn document(output: &Output) -> Value {
+fn parse_single_document(output: &Output) -> Value {
     assert_eq!(output.code, Some(0), "{output:?}");
     serde_json::from_str(&output.stdout).unwrap_or_else(|error| panic!("{error}: {output:?}"))
 }
@@ -25,7 +25,7 @@ fn assert_fails(output: &Output, code: i32, message: &str) {
 }
 
 /// Runs a command with `--endpoint` and without a configuration file.
-async fn at(endpoint: &str, line: &str) -> Output {
+async fn run_with_endpoint(endpoint: &str, line: &str) -> Output {
     let folder = tempfile::tempdir().unwrap();
     let args = Vec::from_iter(line.split(' ').chain(["--endpoint", endpoint]));
     glimpse(folder.path(), &args, &[]).await
@@ -48,57 +48,72 @@ fn admin_url(node: &Node) -> String {
 }
 
 #[tokio::test]
-async fn operator_commands_reach_a_node_by_its_admin_endpoint() {
+async fn operator_commands_reach_node_by_its_admin_endpoint() {
     let mut node = Node::start().await;
     let url = admin_url(&node);
-    let status = document(&at(&url, "status -o json").await);
+    let status = parse_single_document(&run_with_endpoint(&url, "status -o json").await);
     assert_eq!(status["pid"], node.pid());
     let by_name = url.replace("127.0.0.1", "localhost") + "/";
     assert_eq!(
-        document(&at(&by_name, "status -o json").await)["pid"],
+        parse_single_document(&run_with_endpoint(&by_name, "status -o json").await)["pid"],
         node.pid()
     );
     assert_eq!(
-        document(&at(&url, "reload -o json").await)["restart"],
+        parse_single_document(&run_with_endpoint(&url, "reload -o json").await)["restart"],
         json!([])
     );
-    let report = document(&at(&url, "doctor configuration -o json").await);
+    let report =
+        parse_single_document(&run_with_endpoint(&url, "doctor configuration -o json").await);
     assert_eq!(report["well"], true);
-    let workers = document(&at(&url, "worker pause importer -o json").await);
+    let workers =
+        parse_single_document(&run_with_endpoint(&url, "worker pause importer -o json").await);
     assert_eq!(workers[0]["name"], "importer");
-    assert_fails(&at(&url, "edge status").await, 1, "is not an edge");
+    assert_fails(
+        &run_with_endpoint(&url, "edge status").await,
+        1,
+        "is not an edge",
+    );
 
     // The endpoint takes precedence over a configuration.
     let other = Setup::new().prepare();
     let output = with_json(&other, &format!("status --endpoint {url}")).await;
-    assert_eq!(document(&output)["pid"], node.pid());
+    assert_eq!(parse_single_document(&output)["pid"], node.pid());
 
     node.stop().await;
     assert_fails(
-        &at(&url, "status").await,
+        &run_with_endpoint(&url, "status").await,
         1,
         &format!("no response from {url}"),
     );
 }
 
 #[tokio::test]
-async fn edge_commands_reach_an_edge_by_its_admin_endpoint() {
+async fn edge_commands_reach_edge_by_its_admin_endpoint() {
     let upstream = Node::start().await;
     let edge = Setup::new().set("edge.upstream", api_url(&upstream));
     let edge = edge.start().await;
     let url = admin_url(&edge);
-    assert!(document(&at(&url, "edge status -o json").await)["edge"].is_object());
+    assert!(
+        parse_single_document(&run_with_endpoint(&url, "edge status -o json").await)["edge"]
+            .is_object()
+    );
     for line in ["edge bootset show -o json", "edge bootset learn -o json"] {
-        assert_eq!(document(&at(&url, line).await), json!([]));
+        assert_eq!(
+            parse_single_document(&run_with_endpoint(&url, line).await),
+            json!([])
+        );
     }
-    assert_eq!(document(&at(&url, "doctor -o json").await)["well"], true);
-    let report = document(&at(&url, "reload -o json").await);
+    assert_eq!(
+        parse_single_document(&run_with_endpoint(&url, "doctor -o json").await)["well"],
+        true
+    );
+    let report = parse_single_document(&run_with_endpoint(&url, "reload -o json").await);
     assert_eq!(report["restart"], json!([]));
-    assert_fails(&at(&url, "worker list").await, 1, "an edge");
+    assert_fails(&run_with_endpoint(&url, "worker list").await, 1, "an edge");
 }
 
 #[tokio::test]
-async fn an_endpoint_of_the_wrong_listener_is_a_usage_error() {
+async fn endpoint_of_wrong_listener_is_usage_error() {
     let node = Node::start().await;
     for line in [
         "status",
@@ -108,7 +123,11 @@ async fn an_endpoint_of_the_wrong_listener_is_a_usage_error() {
         "edge status",
         "edge bootset show",
     ] {
-        assert_fails(&at(&api_url(&node), line).await, 2, "not the Image API");
+        assert_fails(
+            &run_with_endpoint(&api_url(&node), line).await,
+            2,
+            "not the Image API",
+        );
     }
     let url = admin_url(&node);
     for line in [
@@ -119,7 +138,11 @@ async fn an_endpoint_of_the_wrong_listener_is_a_usage_error() {
         "cache list",
         "edge prefetch a",
     ] {
-        assert_fails(&at(&url, line).await, 2, "is an admin listener");
+        assert_fails(
+            &run_with_endpoint(&url, line).await,
+            2,
+            "is an admin listener",
+        );
     }
     let folder = tempfile::tempdir().unwrap();
     let args = ["edge", "prefetch", "--all", "--edge", &url];
@@ -131,7 +154,7 @@ async fn an_endpoint_of_the_wrong_listener_is_a_usage_error() {
         url.replace("http://", "http://user:secret@"),
         format!("{url}/status"),
     ] {
-        let output = at(&wrong, "status").await;
+        let output = run_with_endpoint(&wrong, "status").await;
         assert_fails(&output, 2, "--endpoint must be");
         assert!(!output.stderr.contains("secret"), "{output:?}");
     }
@@ -141,10 +164,11 @@ async fn an_endpoint_of_the_wrong_listener_is_a_usage_error() {
 async fn membership_commands_print_one_json_document() {
     let shared = tempfile::tempdir().unwrap();
     let first = named_setup(setup(shared.path()), "one").0.start().await;
-    let member = member(&first, "one").await;
+    let member = member_address(&first, "one").await;
     let mut second = named_setup(setup(shared.path()), "two").0.prepare();
-    let joined = document(&with_json(&second, &format!("cluster join {member}")).await);
-    let status = document(&with_json(&first, "cluster status").await);
+    let joined =
+        parse_single_document(&with_json(&second, &format!("cluster join {member}")).await);
+    let status = parse_single_document(&with_json(&first, "cluster status").await);
     assert_eq!(joined["node"], "two");
     assert_eq!(joined["cluster_id"], status["cluster_id"]);
     second.restart().await;
@@ -153,7 +177,7 @@ async fn membership_commands_print_one_json_document() {
     let change = async |line: &str| {
         eventually(line, async || {
             let output = with_json(&first, line).await;
-            (output.code == Some(0)).then(|| document(&output))
+            (output.code == Some(0)).then(|| parse_single_document(&output))
         })
         .await
     };
@@ -177,20 +201,25 @@ async fn backup_commands_print_one_json_document() {
         .start()
         .await;
     node.client().create_queued(json!({})).await;
-    let saved = document(&with_json(&node, "cluster snapshot save live").await);
+    let saved = parse_single_document(&with_json(&node, "cluster snapshot save live").await);
     let bytes = fs::metadata(node.folder().join("live")).unwrap().len();
     assert_eq!(saved, json!({"file": "live", "bytes": bytes}));
     node.stop().await;
-    let salvaged = document(&with_json(&node, "cluster snapshot save all --salvage").await);
+    let salvaged =
+        parse_single_document(&with_json(&node, "cluster snapshot save all --salvage").await);
     assert_eq!(salvaged["file"], "all");
     let line = "cluster snapshot save intact --salvage --skip-damaged";
-    let salvaged = document(&with_json(&node, line).await);
+    let salvaged = parse_single_document(&with_json(&node, line).await);
     assert_eq!(salvaged["left_out"], json!({"images": [], "tables": []}));
     for line in ["cluster snapshot restore live", "registry restore live"] {
         let new = Setup::new().set("registry.type", "replicated").prepare();
         fs::copy(node.folder().join("live"), new.folder().join("live")).unwrap();
-        let restored = document(&with_json(&new, line).await);
-        assert_eq!(restored["data_dir"], new.data().to_str().unwrap(), "{line}");
+        let restored = parse_single_document(&with_json(&new, line).await);
+        assert_eq!(
+            restored["data_dir"],
+            new.data_dir().to_str().unwrap(),
+            "{line}"
+        );
         assert_eq!(restored["skipped_deletions"], json!([]), "{line}");
     }
 }
@@ -200,11 +229,12 @@ async fn commands_that_write_files_print_one_json_document() {
     let node = Node::start().await;
     node.client().create_active(json!({}), "data").await;
     let line = format!("store get file://{} copy", node.stored_files()[0].display());
-    let copied = document(&with_json(&node, &line).await);
+    let copied = parse_single_document(&with_json(&node, &line).await);
     assert_eq!(copied, json!({"file": "copy", "bytes": 4}));
 
     let folder = tempfile::tempdir().unwrap();
-    let written = document(&glimpse(folder.path(), &["man", ".", "-o", "json"], &[]).await);
+    let written =
+        parse_single_document(&glimpse(folder.path(), &["man", ".", "-o", "json"], &[]).await);
     let pages = written["pages"].as_array().unwrap();
     assert_eq!(pages.len(), fs::read_dir(folder.path()).unwrap().count());
 
@@ -216,7 +246,7 @@ async fn commands_that_write_files_print_one_json_document() {
     );
     let args = Vec::from_iter(line.split(' '));
     for is_new in [true, false] {
-        let report = document(&glimpse(folder.path(), &args, &[]).await);
+        let report = parse_single_document(&glimpse(folder.path(), &args, &[]).await);
         assert_eq!(report["written"], is_new);
         assert_eq!(report["upstream"], upstream);
     }

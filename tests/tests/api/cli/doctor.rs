@@ -3,16 +3,16 @@
 use glimpse_tests::{Node, Setup, eventually};
 use serde_json::{Value, json};
 
-async fn doctor(node: &Node) -> (Option<i32>, Value) {
+async fn run_doctor(node: &Node) -> (Option<i32>, Value) {
     let output = node.command(&["doctor", "-o", "json"]).await;
     (output.code, serde_json::from_str(&output.stdout).unwrap())
 }
 
 #[tokio::test]
-async fn a_sound_node_is_well_whatever_the_advice_and_one_that_is_gone_is_not() {
+async fn doctor_passes_only_while_node_is_running() {
     let mut node = Node::start().await;
     node.client().create_active(json!({}), "data").await;
-    let (code, reported) = doctor(&node).await;
+    let (code, reported) = run_doctor(&node).await;
     assert_eq!(
         (code, &reported["well"]),
         (Some(0), &json!(true)),
@@ -36,7 +36,7 @@ async fn a_sound_node_is_well_whatever_the_advice_and_one_that_is_gone_is_not() 
 }
 
 #[tokio::test]
-async fn what_is_held_up_or_was_given_up_is_told_with_its_remedy() {
+async fn doctor_reports_stuck_work_with_remedy() {
     let node = Setup::new().set("cache.prefetch_attempts", 1).start().await;
     let id = node.client().create_active(json!({}), "data").await;
     std::fs::remove_file(&node.stored_files()[0]).unwrap();
@@ -46,7 +46,7 @@ async fn what_is_held_up_or_was_given_up_is_told_with_its_remedy() {
     node.command(&["worker", "set", "cleaner", "dry_run=true"])
         .await;
     eventually("the fetch is given up", async || {
-        (doctor(&node).await.1["checks"]["cache"]["found"] == 1).then_some(())
+        (run_doctor(&node).await.1["checks"]["cache"]["found"] == 1).then_some(())
     })
     .await;
     let output = node.command(&["doctor", "workers", "cache"]).await;
@@ -71,7 +71,7 @@ async fn what_is_held_up_or_was_given_up_is_told_with_its_remedy() {
 }
 
 #[tokio::test]
-async fn a_copy_that_the_audit_has_found_rotten_is_wrong_until_it_is_found_sound() {
+async fn doctor_fails_until_corrupt_copy_is_repaired() {
     let node = Setup::new()
         .set("workers.store_auditor.second_look", "50ms")
         .set("workers.store_auditor.checkpoint_interval", "100ms")
@@ -91,7 +91,7 @@ async fn a_copy_that_the_audit_has_found_rotten_is_wrong_until_it_is_found_sound
 }
 
 #[tokio::test]
-async fn a_store_that_is_away_and_a_worker_that_fails_are_wrong() {
+async fn doctor_reports_failing_store_or_worker() {
     let away = toml::toml! {
         name = "bucket"
         type = "s3"

@@ -16,7 +16,7 @@ fn url(node: &Node) -> String {
     format!("http://{}", node.address())
 }
 
-fn address() -> String {
+fn free_address() -> String {
     format!("127.0.0.1:{}", free_port())
 }
 
@@ -38,12 +38,12 @@ fn assert_exit(output: Output, code: i32, reported: &str) -> Output {
 }
 
 #[track_caller]
-fn json_of(output: Output, code: i32) -> Value {
+fn expect_json(output: Output, code: i32) -> Value {
     serde_json::from_str(&assert_exit(output, code, "").stdout).unwrap()
 }
 
 async fn status(edge: &Node) -> Value {
-    json_of(edge.command(&["edge", "status", "-o", "json"]).await, 0)["edge"].take()
+    expect_json(edge.command(&["edge", "status", "-o", "json"]).await, 0)["edge"].take()
 }
 
 /// A simulated machine on which `glimpse edge up` sets up an edge.
@@ -57,23 +57,23 @@ impl Host {
     fn new() -> Self {
         Self {
             folder: tempdir().unwrap(),
-            listen: address(),
-            admin: address(),
+            listen: free_address(),
+            admin: free_address(),
         }
     }
 
-    fn words<'a>(&'a self, more: &[&'a str]) -> Vec<&'a str> {
+    fn up_arguments<'a>(&'a self, more: &[&'a str]) -> Vec<&'a str> {
         let listen = ["--listen", &self.listen, "--admin-listen", &self.admin];
         [&["edge", "up", "--cache-size", "64MiB"][..], &listen, more].concat()
     }
 
-    async fn write(&self, more: &[&str]) -> Output {
-        let args = self.words(&[more, &["--no-start"]].concat());
+    async fn write_config(&self, more: &[&str]) -> Output {
+        let args = self.up_arguments(&[more, &["--no-start"]].concat());
         glimpse(self.folder.path(), &args, &[]).await
     }
 
     async fn start(&self, more: &[&str]) -> (Child, Client) {
-        let mut up = command(self.folder.path(), &self.words(more), &[]);
+        let mut up = command(self.folder.path(), &self.up_arguments(more), &[]);
         let child = up
             .stdout(Stdio::null())
             .stderr(Stdio::null())
@@ -86,16 +86,16 @@ impl Host {
     async fn status(&self) -> Option<Value> {
         let args = ["edge", "status", "-o", "json"];
         let output = glimpse(self.folder.path(), &args, &[]).await;
-        (output.code == Some(0)).then(|| json_of(output, 0)["edge"].take())
+        (output.code == Some(0)).then(|| expect_json(output, 0)["edge"].take())
     }
 
-    fn file(&self, name: &str) -> Option<String> {
+    fn read_file(&self, name: &str) -> Option<String> {
         std::fs::read_to_string(self.folder.path().join(name)).ok()
     }
 }
 
 #[tokio::test]
-async fn up_writes_nothing_unless_both_ends_will_do_and_never_replaces_another_configuration() {
+async fn failed_edge_up_writes_no_configuration() {
     let plain = Setup::new().set("api.chunks", false);
     let (mut upstream, plain) = tokio::join!(Node::start(), plain.start());
     let host = Host::new();
@@ -107,7 +107,7 @@ async fn up_writes_nothing_unless_both_ends_will_do_and_never_replaces_another_c
             "must be a URL",
         ),
         (
-            &["--upstream", &format!("http://{}", address())],
+            &["--upstream", &format!("http://{}", free_address())],
             1,
             "refused",
         ),
@@ -122,49 +122,58 @@ async fn up_writes_nothing_unless_both_ends_will_do_and_never_replaces_another_c
             "node.data_dir",
         ),
     ] {
-        assert_exit(host.write(more).await, code, reported);
+        assert_exit(host.write_config(more).await, code, reported);
     }
     let taken = std::net::TcpListener::bind(&host.listen).unwrap();
-    assert_exit(host.write(&["--upstream", &ours]).await, 1, "api.listen");
+    assert_exit(
+        host.write_config(&["--upstream", &ours]).await,
+        1,
+        "api.listen",
+    );
     drop(taken);
     assert_eq!(host.folder.path().read_dir().unwrap().count(), 0);
 
     assert_exit(
-        host.write(&["--upstream", &format!("{ours}/v2/")]).await,
+        host.write_config(&["--upstream", &format!("{ours}/v2/")])
+            .await,
         0,
         "is a Glimpse",
     );
-    let written = host.file("glimpse-edge.toml").unwrap();
+    let written = host.read_file("glimpse-edge.toml").unwrap();
     assert_exit(
-        host.write(&["--upstream", &url(&plain)]).await,
+        host.write_config(&["--upstream", &url(&plain)]).await,
         2,
         "has different settings",
     );
     let other = ["--upstream", &url(&plain), "--config", "other.toml"];
-    assert_exit(host.write(&other).await, 0, "without chunks");
+    assert_exit(host.write_config(&other).await, 0, "without chunks");
     upstream.kill();
     assert_exit(
-        host.write(&["--upstream", &ours]).await,
+        host.write_config(&["--upstream", &ours]).await,
         0,
         "warning: upstream",
     );
-    assert_eq!(host.file("glimpse-edge.toml"), Some(written));
+    assert_eq!(host.read_file("glimpse-edge.toml"), Some(written));
 }
 
 #[tokio::test]
-async fn up_takes_the_upstream_of_a_cloud_and_keeps_nothing_of_the_login() {
+async fn edge_up_uses_cloud_without_saving_credentials() {
     let upstream = Node::start().await;
     let host = Host::new();
     let auth = json!({"endpoint": url(&upstream), "token": "a secret"});
     let clouds = json!({"clouds": {"far": {"auth_type": "admin_token", "auth": auth}}});
     std::fs::write(host.folder.path().join("clouds.yaml"), clouds.to_string()).unwrap();
-    assert_exit(host.write(&["--os-cloud", "far"]).await, 0, "is a Glimpse");
-    let written = host.file("glimpse-edge.toml").unwrap();
+    assert_exit(
+        host.write_config(&["--os-cloud", "far"]).await,
+        0,
+        "is a Glimpse",
+    );
+    let written = host.read_file("glimpse-edge.toml").unwrap();
     assert!(written.contains(&url(&upstream)) && !written.contains("secret"));
 }
 
 #[tokio::test]
-async fn edges_that_came_up_with_one_authority_are_a_site() {
+async fn edges_sharing_one_ca_form_site() {
     let upstream = Node::start().await;
     let shared = tempdir().unwrap();
     let data = random_bytes(8 * MIB, 1);
@@ -175,7 +184,7 @@ async fn edges_that_came_up_with_one_authority_are_a_site() {
     let ours = url(&upstream);
     let authority = shared.path().join("ca");
     let hosts = [Host::new(), Host::new()];
-    let peers = [address(), address()];
+    let peers = [free_address(), free_address()];
     let args = |number: usize| {
         let site = [
             "--site-listen",
@@ -221,14 +230,14 @@ async fn edges_that_came_up_with_one_authority_are_a_site() {
     );
 
     // The CA may be removed afterwards, and the command does not create a replacement.
-    let cert = hosts[0].file("glimpse-edge.cert.pem");
+    let cert = hosts[0].read_file("glimpse-edge.cert.pem");
     std::fs::remove_dir_all(&authority).unwrap();
-    assert_exit(hosts[0].write(&first).await, 0, "");
-    assert!(!authority.exists() && hosts[0].file("glimpse-edge.cert.pem") == cert);
+    assert_exit(hosts[0].write_config(&first).await, 0, "");
+    assert!(!authority.exists() && hosts[0].read_file("glimpse-edge.cert.pem") == cert);
 }
 
 #[tokio::test]
-async fn an_authority_made_elsewhere_is_taken_if_its_key_is_its_own() {
+async fn external_ca_requires_matching_key() {
     let upstream = Node::start().await;
     let host = Host::new();
     let mut params = CertificateParams::default();
@@ -239,7 +248,7 @@ async fn an_authority_made_elsewhere_is_taken_if_its_key_is_its_own() {
     let cert = params.self_signed(&key).unwrap().pem();
     let put = |name: &str, text: &str| std::fs::write(host.folder.path().join(name), text).unwrap();
     let ours = url(&upstream);
-    let listen = address();
+    let listen = free_address();
     let args = [
         "--upstream",
         &ours,
@@ -250,16 +259,20 @@ async fn an_authority_made_elsewhere_is_taken_if_its_key_is_its_own() {
     ];
     put("ca.pem", &cert);
     put("ca.key", &other.serialize_pem());
-    assert_exit(host.write(&args).await, 1, "are not a valid CA");
+    assert_exit(host.write_config(&args).await, 1, "are not a valid CA");
     put("ca.key", &key.serialize_pem());
-    assert_exit(host.write(&args).await, 0, "issued");
-    assert_eq!(host.file("glimpse-edge.ca.pem"), Some(cert));
+    assert_exit(host.write_config(&args).await, 0, "issued");
+    assert_eq!(host.read_file("glimpse-edge.ca.pem"), Some(cert));
     put("ca.pem", &params.self_signed(&other).unwrap().pem());
-    assert_exit(host.write(&args).await, 1, "issued by a CA other than");
+    assert_exit(
+        host.write_config(&args).await,
+        1,
+        "issued by a CA other than",
+    );
 }
 
 #[tokio::test]
-async fn status_tells_of_hits_and_of_a_cut_link() {
+async fn status_reports_hit_rate_with_link_state() {
     let mut upstream = Node::start().await;
     let edge = start_edge(&upstream).await;
     let id = upstream
@@ -296,7 +309,7 @@ async fn status_tells_of_hits_and_of_a_cut_link() {
 }
 
 #[tokio::test]
-async fn prefetch_fills_each_edge_with_what_matches_and_reports_those_that_fail() {
+async fn prefetch_reports_result_for_each_edge() {
     let upstream = Node::start().await;
     let edges = tokio::join!(start_edge(&upstream), start_edge(&upstream));
     let client = upstream.client();
@@ -315,7 +328,7 @@ async fn prefetch_fills_each_edge_with_what_matches_and_reports_those_that_fail(
     client.create_queued(json!({"os_distro": "x"})).await;
     let urls = [
         url(&edges.0),
-        format!("http://{}", address()),
+        format!("http://{}", free_address()),
         url(&edges.1),
         url(&upstream),
     ];
@@ -330,7 +343,7 @@ async fn prefetch_fills_each_edge_with_what_matches_and_reports_those_that_fail(
     ];
     args.extend(["--rate", "100MiB", "--at", "2020-01-01T00:00Z"]);
     args.extend(urls.iter().flat_map(|url| ["--edge", url]));
-    let report = json_of(glimpse(upstream.folder(), &args, &[]).await, 1);
+    let report = expect_json(glimpse(upstream.folder(), &args, &[]).await, 1);
     let rows = report.as_array().unwrap();
     let results: Vec<_> = rows
         .iter()
@@ -367,7 +380,7 @@ async fn prefetch_fills_each_edge_with_what_matches_and_reports_those_that_fail(
 }
 
 #[tokio::test]
-async fn a_new_image_that_matches_arrives_by_itself() {
+async fn prefetch_follow_fetches_new_matching_images() {
     let upstream = Node::start().await;
     let edge = start_edge(&upstream).await;
     let client = upstream.client();
@@ -416,7 +429,7 @@ async fn a_new_image_that_matches_arrives_by_itself() {
 }
 
 #[tokio::test]
-async fn a_boot_set_that_one_edge_has_learned_is_pinned_at_another() {
+async fn learned_boot_set_pins_on_another_edge() {
     let upstream = Node::start().await;
     let (learner, cold) = tokio::join!(start_edge(&upstream), start_edge(&upstream));
     let client = upstream.client();
@@ -455,7 +468,7 @@ async fn a_boot_set_that_one_edge_has_learned_is_pinned_at_another() {
     );
     assert_exit(pinned, 0, "3.00 MiB  cached");
     eventually("it is pinned", async || {
-        let sets = json_of(
+        let sets = expect_json(
             cold.command(&["edge", "bootset", "show", "-o", "json"])
                 .await,
             0,
@@ -467,7 +480,7 @@ async fn a_boot_set_that_one_edge_has_learned_is_pinned_at_another() {
 }
 
 #[tokio::test]
-async fn a_prefetch_waits_for_its_time_and_keeps_to_its_rate() {
+async fn prefetch_is_scheduled_with_rate_limit() {
     let upstream = Node::start().await;
     let edge = start_edge(&upstream).await;
     let id = upstream

@@ -19,7 +19,7 @@ async fn convert(folder: &Path, files: &[(&str, &str)], environment: &[(&str, &s
 }
 
 /// Runs `glimpse check` on the converted configuration.
-async fn check(folder: &Path) -> Output {
+async fn run_check(folder: &Path) -> Output {
     glimpse(folder, &["check", "-c", "glimpse.toml"], &[]).await
 }
 
@@ -27,7 +27,7 @@ const SMALL: &str = "[DEFAULT]\nbind_host = 127.0.0.1\nbind_port = 9999\nimage_t
     [glance_store]\nstores = file\nfilesystem_store_datadir = /srv/images\n";
 
 #[tokio::test]
-async fn a_small_file_is_carried_whole_and_passes_the_check() {
+async fn minimal_glance_config_converts_to_valid_config() {
     let folder = tempfile::tempdir().unwrap();
     let output = convert(folder.path(), &[("glance-api.conf", SMALL)], &[]).await;
     assert_eq!(output.code, Some(0), "{}", output.stderr);
@@ -37,12 +37,12 @@ async fn a_small_file_is_carried_whole_and_passes_the_check() {
     assert_eq!(table["limits"]["image_tag_quota"].as_integer(), Some(7));
     assert_eq!(table["stores"][0]["path"].as_str(), Some("/srv/images"));
     assert_eq!(table["auth"]["mode"].as_str(), Some("none"));
-    let checked = check(folder.path()).await;
+    let checked = run_check(folder.path()).await;
     assert_eq!(checked.code, Some(0), "{}", checked.stdout);
 }
 
 #[tokio::test]
-async fn glance_api_conf_has_the_last_word_and_the_environment_after_it() {
+async fn configuration_sources_follow_glance_precedence() {
     let folder = tempfile::tempdir().unwrap();
     let other = "[DEFAULT]\nbind_port = 1\nimage_member_quota = 5\n";
     let files = [
@@ -65,7 +65,7 @@ async fn glance_api_conf_has_the_last_word_and_the_environment_after_it() {
 }
 
 #[tokio::test]
-async fn definitions_of_properties_beside_the_file_are_carried() {
+async fn adjacent_image_schema_is_converted() {
     let folder = tempfile::tempdir().unwrap();
     let definitions = r#"{"os_distro": {"type": "string", "description": "Distribution"}}"#;
     std::fs::write(folder.path().join("schema-image.json"), definitions).unwrap();
@@ -73,11 +73,11 @@ async fn definitions_of_properties_beside_the_file_are_carried() {
     let table: Table = output.stdout.parse().unwrap();
     let path = table["image_format"]["schema_file"].as_str().unwrap();
     assert!(path.ends_with("/schema-image.json"), "{path}");
-    assert_eq!(check(folder.path()).await.code, Some(0));
+    assert_eq!(run_check(folder.path()).await.code, Some(0));
 }
 
 #[tokio::test]
-async fn what_changes_behaviour_ends_with_3_and_no_secret_is_told() {
+async fn lossy_conversion_exits_with_3() {
     let folder = tempfile::tempdir().unwrap();
     let text = format!(
         "{SMALL}[DEFAULT]\nca_file = /ca.pem\nmetadata_encryption_key = hunter2hunter2xx\n\
@@ -101,12 +101,12 @@ async fn what_changes_behaviour_ends_with_3_and_no_secret_is_told() {
     assert_eq!(table["auth"]["mode"].as_str(), Some("keystone"));
     let keystone = &table["auth"]["keystone"];
     assert_eq!(keystone["password"].as_str(), Some("hunter2"));
-    let checked = check(folder.path()).await;
+    let checked = run_check(folder.path()).await;
     assert_eq!(checked.code, Some(0), "{}", checked.stdout);
 }
 
 #[tokio::test]
-async fn json_output_has_the_configuration_and_the_report() {
+async fn json_output_includes_conversion_report() {
     let folder = tempfile::tempdir().unwrap();
     let text = format!("{SMALL}[DEFAULT]\nca_file = /ca.pem\nworkers = 8\n");
     let environment = [("OS_DEFAULT__BIND_PORT", "8888")];
@@ -131,7 +131,7 @@ async fn json_output_has_the_configuration_and_the_report() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_read_ends_with_2() {
+async fn unreadable_input_exits_with_2() {
     let folder = tempfile::tempdir().unwrap();
     let output = convert(folder.path(), &[("glance-api.conf", "hunter2\n")], &[]).await;
     assert_eq!((output.code, output.stdout.as_str()), (Some(2), ""));
@@ -148,7 +148,7 @@ async fn what_cannot_be_read_ends_with_2() {
 }
 
 #[tokio::test]
-async fn stores_on_servers_make_a_node_that_offers_them() {
+async fn remote_stores_are_converted() {
     let folder = tempfile::tempdir().unwrap();
     let api = "[DEFAULT]\nbind_host = 127.0.0.1\nenabled_backends = a:rbd, b:s3, c:swift, d:swift\n\
         [glance_store]\ndefault_backend = b\n[a]\nrbd_store_ceph_conf = /nonexistent\n\
@@ -171,7 +171,7 @@ async fn stores_on_servers_make_a_node_that_offers_them() {
 /// Converts the configuration of a complete deployment, with several stores, Keystone, caching, import and a policy
 /// file.
 #[tokio::test]
-async fn the_file_of_a_deployment_makes_a_node_that_starts() {
+async fn converted_deployment_config_starts_node() {
     let folder = tempfile::tempdir().unwrap();
     let root = folder.path().display().to_string();
     for store in ["store1", "store2", "staging", "tasks"] {
@@ -207,7 +207,7 @@ async fn the_file_of_a_deployment_makes_a_node_that_starts() {
     let output = convert(folder.path(), &[("glance-api.conf", &text)], &[]).await;
     // The exit code is 3 because the images in Glance's database are not carried over.
     assert_eq!(output.code, Some(3), "{}", output.stderr);
-    let checked = check(folder.path()).await;
+    let checked = run_check(folder.path()).await;
     assert_eq!(checked.code, Some(0), "{}{}", checked.stdout, output.stderr);
     let table: Table = output.stdout.parse().unwrap();
     assert_eq!(table["auth"]["mode"].as_str(), Some("keystone"));
@@ -240,7 +240,7 @@ async fn convert_with(
 }
 
 #[tokio::test]
-async fn drop_in_files_override_the_main_file_in_the_order_of_their_names() {
+async fn drop_in_files_override_in_name_order() {
     let folder = tempfile::tempdir().unwrap();
     let files = [
         ("glance-api.conf", SMALL),
@@ -287,7 +287,7 @@ async fn drop_in_files_override_the_main_file_in_the_order_of_their_names() {
 }
 
 #[tokio::test]
-async fn a_policy_json_is_reported_until_an_option_names_it() {
+async fn unreferenced_policy_json_is_reported() {
     let folder = tempfile::tempdir().unwrap();
     let files = [("glance-api.conf", SMALL), ("policy.json", "{}")];
     let (table, output) = convert_with(folder.path(), &files, &["glance-api.conf"]).await;
@@ -311,7 +311,7 @@ async fn a_policy_json_is_reported_until_an_option_names_it() {
 }
 
 #[tokio::test]
-async fn the_database_and_its_key_are_carried_on_request() {
+async fn database_settings_are_converted_on_request() {
     let folder = tempfile::tempdir().unwrap();
     let url = "mysql+pymysql://glance:hunter2@127.0.0.1:1/glance?charset=utf8";
     let text = format!(
@@ -373,7 +373,7 @@ async fn convert_pipeline(filters: &str) -> (Table, Output) {
 }
 
 #[tokio::test]
-async fn settings_in_the_paste_file_are_carried() {
+async fn paste_file_settings_are_converted() {
     let (table, output) = convert_pipeline("cors zip tokens").await;
     assert_eq!(output.code, Some(0), "{}", output.stderr);
     let api = &table["api"];
@@ -387,7 +387,7 @@ async fn settings_in_the_paste_file_are_carried() {
 }
 
 #[tokio::test]
-async fn filters_outside_the_pipeline_have_no_effect() {
+async fn filters_outside_pipeline_have_no_effect() {
     let (table, output) = convert_pipeline("anyone").await;
     assert_eq!(output.code, Some(0), "{}", output.stderr);
     assert!(table["api"].get("gzip").is_none() && table["api"].get("cors").is_none());
@@ -396,7 +396,7 @@ async fn filters_outside_the_pipeline_have_no_effect() {
 }
 
 #[tokio::test]
-async fn a_pipeline_that_is_not_understood_is_named_and_requires_tokens() {
+async fn unknown_pipeline_defaults_to_requiring_tokens() {
     for (filters, named) in [
         ("own anyone", "[filter:own]"),
         ("absent anyone", "\"absent\""),
@@ -410,7 +410,7 @@ async fn a_pipeline_that_is_not_understood_is_named_and_requires_tokens() {
 }
 
 #[tokio::test]
-async fn a_password_survives_the_escaping_of_output() {
+async fn password_survives_escaping_of_output() {
     let folder = tempfile::tempdir().unwrap();
     let password = "a\\\"\u{202e}b";
     let text = format!(
@@ -426,7 +426,7 @@ async fn a_password_survives_the_escaping_of_output() {
 }
 
 #[tokio::test]
-async fn files_beside_a_drop_in_directory_are_found_or_reported() {
+async fn files_beside_drop_in_directory_are_detected() {
     let folder = tempfile::tempdir().unwrap();
     let text = format!("{SMALL}[DEFAULT]\nshow_image_direct_url = true\n");
     let files = [
@@ -453,7 +453,7 @@ async fn files_beside_a_drop_in_directory_are_found_or_reported() {
 }
 
 #[tokio::test]
-async fn a_database_url_is_carried_with_any_password_and_without_an_option_file() {
+async fn database_url_converts_with_any_password() {
     let folder = tempfile::tempdir().unwrap();
     let text = format!(
         "{SMALL}[database]\nconnection = mysql+pymysql://glance:12/hunter2?a#@127.0.0.1:1/glance\

@@ -83,13 +83,13 @@ fn assert_fails(output: &Output, code: i32, expected_text: &str) {
     );
 }
 
-fn names(list: &Value) -> Vec<&str> {
+fn image_names(list: &Value) -> Vec<&str> {
     let list = list.as_array().unwrap().iter();
     list.map(|image| image["name"].as_str().unwrap()).collect()
 }
 
 #[tokio::test]
-async fn a_file_becomes_an_image_and_a_file_again() {
+async fn uploaded_file_downloads_unchanged() {
     let cli = ImageCli::new().await;
     let data = random_bytes(5 * MIB + 7, 1);
     fs::write(cli.path("debian-13.raw"), &data).unwrap();
@@ -159,7 +159,7 @@ async fn a_file_becomes_an_image_and_a_file_again() {
 }
 
 #[tokio::test]
-async fn standard_input_fills_an_image_that_is_there() {
+async fn stdin_uploads_to_existing_image() {
     let cli = ImageCli::from_setup(Setup::new().add_file_store("b")).await;
     let created = cli
         .json_output(&["image", "create", "--name", "later", "--disk-format", "raw"])
@@ -208,7 +208,7 @@ async fn standard_input_fills_an_image_that_is_there() {
 }
 
 #[tokio::test]
-async fn a_refused_upload_says_what_the_server_says_and_leaves_no_image() {
+async fn rejected_upload_leaves_no_image() {
     let cli = ImageCli::new().await;
     fs::write(cli.path("bad.qcow2"), samples::qcow2_with_backing_file()).unwrap();
     assert_fails(
@@ -250,7 +250,7 @@ async fn a_refused_upload_says_what_the_server_says_and_leaves_no_image() {
 }
 
 #[tokio::test]
-async fn lists_are_whole_filtered_and_cut_where_that_is_asked_for() {
+async fn list_applies_filters_across_pages() {
     let cli = ImageCli::from_setup(
         Setup::new()
             .set("limits.api_limit_max", 2)
@@ -272,34 +272,37 @@ async fn lists_are_whole_filtered_and_cut_where_that_is_asked_for() {
         .await;
     let list = async |args: &[&str]| cli.json_output(&[&["image", "list"], args].concat()).await;
     let all = list(&[]).await;
-    assert_eq!(names(&all), ["eq:odd, name", "i4", "i3", "i2", "i1", "i0"]);
     assert_eq!(
-        names(&list(&["--limit", "3"]).await),
+        image_names(&all),
+        ["eq:odd, name", "i4", "i3", "i2", "i1", "i0"]
+    );
+    assert_eq!(
+        image_names(&list(&["--limit", "3"]).await),
         ["eq:odd, name", "i4", "i3"]
     );
     assert_eq!(
-        names(&list(&["--tag", "even", "--tag", "n"]).await),
+        image_names(&list(&["--tag", "even", "--tag", "n"]).await),
         ["i4", "i2", "i0"]
     );
     assert_eq!(
-        names(&list(&["--property", "kind=k 1"]).await),
+        image_names(&list(&["--property", "kind=k 1"]).await),
         ["i3", "i2"]
     );
     assert_eq!(
-        names(&list(&["--status", "active"]).await),
+        image_names(&list(&["--status", "active"]).await),
         ["eq:odd, name"]
     );
     assert_eq!(
-        names(&list(&["--visibility", "public"]).await),
+        image_names(&list(&["--visibility", "public"]).await),
         ["eq:odd, name"]
     );
     assert_eq!(
-        names(&list(&["--name", "eq:odd, name"]).await),
+        image_names(&list(&["--name", "eq:odd, name"]).await),
         ["eq:odd, name"]
     );
-    assert_eq!(names(&list(&["--owner", "nobody"]).await), [""; 0]);
+    assert_eq!(image_names(&list(&["--owner", "nobody"]).await), [""; 0]);
     assert_eq!(
-        names(&list(&["--sort", "name:asc", "--limit", "2"]).await),
+        image_names(&list(&["--sort", "name:asc", "--limit", "2"]).await),
         ["eq:odd, name", "i0"]
     );
     assert_fails(
@@ -319,7 +322,7 @@ async fn lists_are_whole_filtered_and_cut_where_that_is_asked_for() {
 }
 
 #[tokio::test]
-async fn names_stand_for_ids_unless_several_images_have_them() {
+async fn unique_names_resolve_to_ids() {
     let cli = ImageCli::new().await;
     let client = cli.node.client();
     let one = client.create_queued(json!({"name": "twin"})).await;
@@ -361,7 +364,7 @@ async fn names_stand_for_ids_unless_several_images_have_them() {
 }
 
 #[tokio::test]
-async fn a_download_that_is_cut_goes_on_from_there() {
+async fn interrupted_download_resumes() {
     let cli = ImageCli::new().await;
     let data = random_bytes(24 * MIB, 3);
     let id = cli
@@ -408,7 +411,7 @@ async fn a_download_that_is_cut_goes_on_from_there() {
 }
 
 #[tokio::test]
-async fn an_upload_that_is_cut_goes_on_from_there() {
+async fn interrupted_upload_resumes() {
     let mut cli = ImageCli::new().await;
     let data = random_bytes(24 * MIB, 7);
     fs::write(cli.path("disk.raw"), &data).unwrap();
@@ -462,7 +465,7 @@ async fn an_upload_that_is_cut_goes_on_from_there() {
 }
 
 #[tokio::test]
-async fn a_server_that_offers_no_resumable_uploads_takes_a_plain_one() {
+async fn upload_falls_back_without_resumable_support() {
     let cli = ImageCli::new().await;
     let data = random_bytes(3 * MIB, 8);
     fs::write(cli.path("disk.raw"), &data).unwrap();
@@ -476,7 +479,7 @@ async fn a_server_that_offers_no_resumable_uploads_takes_a_plain_one() {
 }
 
 #[tokio::test]
-async fn data_that_changes_on_its_way_is_no_download_and_no_upload() {
+async fn corruption_in_transit_fails_transfer() {
     let cli = ImageCli::new().await;
     let data = random_bytes(4 * MIB, 4);
     let id = cli
@@ -501,7 +504,7 @@ async fn data_that_changes_on_its_way_is_no_download_and_no_upload() {
 }
 
 #[tokio::test]
-async fn imports_come_from_the_web_from_a_file_and_from_another_store() {
+async fn import_command_supports_each_source() {
     let cli = ImageCli::from_setup(Setup::new().http_store("web").add_file_store("b")).await;
     let data = random_bytes(3 * MIB, 5);
     let web = WebServer::serve(WebPage::new(data.clone())).await;
@@ -547,7 +550,7 @@ async fn imports_come_from_the_web_from_a_file_and_from_another_store() {
 }
 
 #[tokio::test]
-async fn tasks_are_listed_shown_and_cancelled() {
+async fn task_commands_manage_import_tasks() {
     let cli = ImageCli::from_setup(Setup::new().http_store("web")).await;
     let web = WebServer::serve(WebPage::new(random_bytes(4 * MIB, 6))).await;
     let address = format!("127.0.0.1:{}", web.port);
@@ -591,7 +594,7 @@ async fn tasks_are_listed_shown_and_cancelled() {
 }
 
 #[tokio::test]
-async fn what_is_asked_is_found_as_openstack_clients_find_it() {
+async fn endpoint_resolution_matches_openstack_clients() {
     let cli = ImageCli::new().await;
     let folder = cli.folder.path();
     let home = folder.to_string_lossy().into_owned();
@@ -654,7 +657,7 @@ async fn what_is_asked_is_found_as_openstack_clients_find_it() {
 }
 
 #[tokio::test]
-async fn a_deleted_image_is_restored_by_its_id_while_its_data_is_kept() {
+async fn restore_command_recovers_deleted_image() {
     let cli = ImageCli::from_setup(Setup::new().set("workers.reaper.keep_deleted", "1h")).await;
     let client = cli.node.client();
     let id = client.create_active(json!({}), "data").await;
@@ -666,7 +669,7 @@ async fn a_deleted_image_is_restored_by_its_id_while_its_data_is_kept() {
 }
 
 #[tokio::test]
-async fn deleted_images_that_can_be_restored_are_listed_with_when_they_go_for_good() {
+async fn restorable_images_are_listed_with_expiry() {
     let setup = Setup::new().set("workers.reaper.keep_deleted", "24h");
     let setup = setup.set("limits.limit_param_default", 2);
     let cli = ImageCli::from_setup(setup.set("limits.api_limit_max", 2)).await;
@@ -701,7 +704,7 @@ async fn deleted_images_that_can_be_restored_are_listed_with_when_they_go_for_go
 }
 
 #[tokio::test]
-async fn a_qcow2_uploaded_as_raw_gets_a_warning_and_is_listed_as_mislabeled() {
+async fn qcow2_uploaded_as_raw_is_flagged() {
     let cli = ImageCli::new().await;
     fs::write(cli.path("wrong.raw"), samples::qcow2(1 << 20)).unwrap();
     let output = cli.run(&["image", "upload", "wrong.raw"]).await;

@@ -34,7 +34,7 @@ fn report_entry(report: &Value, id: &str) -> String {
 }
 
 #[tokio::test]
-async fn mixed_images_arrive_equal_though_the_command_is_killed_and_a_second_run_moves_nothing() {
+async fn replication_converges_despite_kills() {
     let (a, b) = start_two_nodes().await;
     let images = MixedImages::create(&a.client(), 20).await;
     images.copy_interrupted(&url(&a), b.address(), 5).await;
@@ -44,7 +44,7 @@ async fn mixed_images_arrive_equal_though_the_command_is_killed_and_a_second_run
 }
 
 #[tokio::test]
-async fn only_chunks_that_the_target_lacks_cross_either_line() {
+async fn only_missing_chunks_are_transferred() {
     let (a, b) = start_two_nodes().await;
     let base = random_bytes(3 * MIB, 0);
     let data = |seed| [&base[..], &vec![0; MIB], &random_bytes(1000, seed)].concat();
@@ -67,7 +67,7 @@ async fn only_chunks_that_the_target_lacks_cross_either_line() {
 }
 
 #[tokio::test]
-async fn differences_are_told_and_a_dry_run_changes_nothing_and_the_next_run_ends_them() {
+async fn reported_differences_are_fixed_by_next_run() {
     let (a, b) = start_two_nodes().await;
     let source = a.client();
     let target = b.client();
@@ -146,7 +146,7 @@ async fn filters_choose_images() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_copied_is_named_and_left_alone_and_stops_nothing_else() {
+async fn conflicts_do_not_block_other_images() {
     let (a, b) = start_two_nodes().await;
     let source = a.client();
     let target = b.client();
@@ -198,7 +198,7 @@ async fn what_cannot_be_copied_is_named_and_left_alone_and_stops_nothing_else() 
 }
 
 #[tokio::test]
-async fn a_cut_is_tried_again_and_a_turned_bit_makes_no_image() {
+async fn link_faults_never_create_corrupt_image() {
     let (a, b) = start_two_nodes().await;
     let data = random_bytes(2 * MIB, 1);
     let id = a.client().create_active(json!({}), data.clone()).await;
@@ -243,8 +243,7 @@ async fn wait_for_offset(node: &Node, id: &str, minimum: usize) -> usize {
 }
 
 #[tokio::test]
-async fn an_upload_that_was_cut_goes_on_at_its_byte_in_the_next_run_through_any_node_and_sends_only_what_is_missing()
- {
+async fn interrupted_upload_resumes_through_any_node() {
     let ports = [free_port(), free_port(), free_port()];
     let member = |number| {
         crate::cluster::with_long_election_timeout(Setup::new())
@@ -270,8 +269,7 @@ async fn an_upload_that_was_cut_goes_on_at_its_byte_in_the_next_run_through_any_
 }
 
 #[tokio::test]
-async fn a_load_gets_through_a_line_that_never_carries_a_whole_image_and_trusts_no_parts_that_it_finds()
- {
+async fn load_completes_over_unreliable_link() {
     let (a, b) = start_two_nodes().await;
     let data = random_bytes(3 * MIB, 1);
     let dump = a.folder().join("dump");
@@ -279,7 +277,10 @@ async fn a_load_gets_through_a_line_that_never_carries_a_whole_image_and_trusts_
     let dump = dump.to_str().unwrap();
     replicate(&["dump", &url(&a), dump], 0).await;
     b.client().create_queued(json!({"id": id})).await;
-    let forged = b.client().file(&id).header("upload-complete", "?0");
+    let forged = b
+        .client()
+        .upload_request(&id)
+        .header("upload-complete", "?0");
     let forged = forged.header("upload-length", &data.len().to_string());
     forged.body("other bytes").send().await.expect(201);
 
@@ -302,7 +303,7 @@ async fn a_load_gets_through_a_line_that_never_carries_a_whole_image_and_trusts_
 }
 
 #[tokio::test]
-async fn a_target_that_bounds_its_parts_gets_more_of_them_or_the_whole() {
+async fn upload_adapts_to_target_part_limits() {
     let bounded = Setup::new()
         .set("limits.resumable_max_append", "1MiB")
         .set("import.staging_size", "2MiB");
@@ -318,7 +319,7 @@ async fn a_target_that_bounds_its_parts_gets_more_of_them_or_the_whole() {
 }
 
 #[tokio::test]
-async fn what_is_no_site_or_no_dump_is_refused_at_once() {
+async fn invalid_site_or_dump_fails_immediately() {
     let node = Node::start().await;
     let closed = Setup::trusted().start().await;
     fs::create_dir(node.folder().join("empty")).unwrap();
@@ -352,8 +353,7 @@ async fn what_is_no_site_or_no_dump_is_refused_at_once() {
 }
 
 #[tokio::test]
-async fn a_source_that_is_cut_goes_on_at_the_byte_and_a_rotten_image_at_the_target_keeps_no_other_out()
- {
+async fn replication_survives_interrupted_source_or_corrupt_base() {
     let (a, b) = start_two_nodes().await;
     let data = random_bytes(3 * MIB, 1);
     b.client().create_active(json!({}), data.clone()).await;
@@ -369,7 +369,7 @@ async fn a_source_that_is_cut_goes_on_at_the_byte_and_a_rotten_image_at_the_targ
 }
 
 #[tokio::test]
-async fn a_killed_dump_goes_on_where_it_ended_and_only_sound_images_are_loaded() {
+async fn killed_dump_resumes() {
     let (a, b) = start_two_nodes().await;
     let dump = a.folder().join("dump");
     let from = url(&a);
@@ -430,7 +430,7 @@ async fn a_killed_dump_goes_on_where_it_ended_and_only_sound_images_are_loaded()
 }
 
 #[tokio::test]
-async fn a_damaged_dump_is_kept_until_the_source_has_given_better() {
+async fn corrupt_dump_is_kept_until_replaced() {
     let a = Node::start().await;
     let dump = a.folder().join("dump");
     let from = url(&a);
@@ -439,7 +439,7 @@ async fn a_damaged_dump_is_kept_until_the_source_has_given_better() {
     replicate(&args, 0).await;
     let [data, damaged] = ["data", "damaged"].map(|kind| dump.join(format!("{id}.{kind}")));
     fs::write(&data, "dada").unwrap();
-    fs::remove_file(a.images().join(&id)).unwrap();
+    fs::remove_file(a.store_dir().join(&id)).unwrap();
     a.client()
         .call("DELETE", "/v2/cache")
         .send()
@@ -448,13 +448,13 @@ async fn a_damaged_dump_is_kept_until_the_source_has_given_better() {
     replicate(&args, 1).await;
     assert_eq!(fs::read(&damaged).unwrap(), b"dada");
 
-    fs::write(a.images().join(&id), "data").unwrap();
+    fs::write(a.store_dir().join(&id), "data").unwrap();
     replicate(&args, 0).await;
     assert!(fs::read(&data).unwrap() == b"data" && !damaged.exists());
 }
 
 #[tokio::test]
-async fn a_copy_is_not_told_to_take_the_key_of_its_original_with_it() {
+async fn copy_omits_key_deletion_policy() {
     let (a, b) = start_two_nodes().await;
     let key = "cinder_encryption_key_id";
     let policy = "cinder_encryption_key_deletion_policy";
@@ -470,7 +470,7 @@ async fn a_copy_is_not_told_to_take_the_key_of_its_original_with_it() {
 }
 
 #[tokio::test]
-async fn each_site_is_a_cloud_with_its_own_trust() {
+async fn each_site_uses_its_own_ca() {
     let a = Node::start().await;
     let certificate = TestCertificate::generate();
     let (cert, key) = certificate.write(a.folder());
@@ -501,6 +501,6 @@ async fn each_site_is_a_cloud_with_its_own_trust() {
         let output = glimpse(a.folder(), &args, &[]).await;
         assert_eq!(output.code, Some(code), "{output:?}");
     }
-    let copy = Client::secure(&to, &certificate, None).show(&id).await;
+    let copy = Client::with_tls(&to, &certificate, None).show(&id).await;
     assert_eq!([copy.field("status"), copy.field("owner")], ["active", "p"]);
 }

@@ -40,7 +40,7 @@ fn folder_with(local: &str) -> TempDir {
 }
 
 /// Runs `glimpse store` in `folder`. Asserts the exit code and that no secret appears in the output.
-async fn store(folder: &TempDir, args: &[&str], code: i32) -> Output {
+async fn run_store_command(folder: &TempDir, args: &[&str], code: i32) -> Output {
     let args = [&["store"], args, &["--config", "glimpse.toml"]].concat();
     let output = glimpse(folder.path(), &args, &[]).await;
     let all = format!("{}{}", output.stdout, output.stderr);
@@ -49,7 +49,7 @@ async fn store(folder: &TempDir, args: &[&str], code: i32) -> Output {
     output
 }
 
-fn parsed(output: &Output) -> Value {
+fn parse_stdout(output: &Output) -> Value {
     serde_json::from_str(&output.stdout).expect(&output.stderr)
 }
 
@@ -62,14 +62,14 @@ fn field_of_each(list: &Value, field: &str) -> Value {
         .collect()
 }
 
-fn entries(directory: &Path) -> usize {
+fn count_entries(directory: &Path) -> usize {
     fs::read_dir(directory).unwrap().count()
 }
 
 #[tokio::test]
-async fn the_list_has_the_heaviest_first_and_says_who_answers() {
+async fn list_shows_store_availability_by_weight() {
     let folder = folder_with("path = 'images'");
-    let list = parsed(&store(&folder, &["list", "-o", "json"], 0).await);
+    let list = parse_stdout(&run_store_command(&folder, &["list", "-o", "json"], 0).await);
     assert_eq!(
         field_of_each(&list, "name"),
         json!(["bucket", "local", "container", "pool", "web"])
@@ -84,31 +84,32 @@ async fn the_list_has_the_heaviest_first_and_says_who_answers() {
     );
     assert_eq!(list[0]["where"], "bucket b at http://127.0.0.1:1");
     assert_eq!(list[4]["capabilities"], json!(["read", "range"]));
-    let table = store(&folder, &["list"], 0).await.stdout;
+    let table = run_store_command(&folder, &["list"], 0).await.stdout;
     assert!(table.contains("no: the store is unavailable"), "{table}");
 }
 
 #[tokio::test]
-async fn a_check_without_a_node_proves_every_step_and_makes_no_marker_and_no_data_directory() {
+async fn offline_check_leaves_no_files() {
     let folder = folder_with("path = 'images'");
-    let checks = parsed(&store(&folder, &["check", "local", "-o", "json"], 0).await);
+    let checks =
+        parse_stdout(&run_store_command(&folder, &["check", "local", "-o", "json"], 0).await);
     let steps = "reach write write-parts stat read range list abort delete";
     assert_eq!(
         field_of_each(&checks[0]["steps"], "step"),
         Value::from_iter(steps.split(' '))
     );
-    assert_eq!(entries(&folder.path().join("images")), 0);
-    assert_eq!(entries(folder.path()), 2);
+    assert_eq!(count_entries(&folder.path().join("images")), 0);
+    assert_eq!(count_entries(folder.path()), 2);
 }
 
 #[tokio::test]
-async fn a_check_beside_a_running_node_leaves_its_store_as_it_was() {
+async fn check_leaves_live_store_unchanged() {
     let node = Node::start().await;
     node.client().create_active(json!({}), "data").await;
     let state = || {
         (
-            entries(&node.images()),
-            fs::read(node.images().join(".glimpse-store")).unwrap(),
+            count_entries(&node.store_dir()),
+            fs::read(node.store_dir().join(".glimpse-store")).unwrap(),
         )
     };
     let before = state();
@@ -119,9 +120,9 @@ async fn a_check_beside_a_running_node_leaves_its_store_as_it_was() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_away_fails_the_check_and_the_others_are_checked_all_the_same() {
+async fn check_continues_after_unreachable_store() {
     let folder = folder_with("path = 'images'");
-    let checks = parsed(&store(&folder, &["check", "-o", "json"], 1).await);
+    let checks = parse_stdout(&run_store_command(&folder, &["check", "-o", "json"], 1).await);
     assert_eq!(
         field_of_each(&checks, "ok"),
         json!([false, true, false, false, true])
@@ -129,17 +130,18 @@ async fn a_server_that_is_away_fails_the_check_and_the_others_are_checked_all_th
     assert_eq!(field_of_each(&checks[0]["steps"], "step"), json!(["reach"]));
     assert_eq!(checks[0]["steps"][0]["needs"], Value::Null);
     assert_eq!(checks[4]["steps"], json!([]));
-    store(&folder, &["check", "no-such-store"], 2).await;
+    run_store_command(&folder, &["check", "no-such-store"], 2).await;
 }
 
 #[tokio::test]
-async fn each_directory_is_checked_and_none_that_is_missing_or_another_nodes_is_written() {
+async fn check_never_writes_missing_or_foreign_directories() {
     let other = Node::start().await;
     let folder = folder_with(&format!(
         "directories = [{{ path = 'images' }}, {{ path = 'absent' }}, {{ path = {:?} }}]",
-        other.images()
+        other.store_dir()
     ));
-    let checks = parsed(&store(&folder, &["check", "local", "-o", "json"], 1).await);
+    let checks =
+        parse_stdout(&run_store_command(&folder, &["check", "local", "-o", "json"], 1).await);
     assert_eq!(field_of_each(&checks, "ok"), json!([true, false, false]));
     assert!(!folder.path().join("absent").exists());
     let first = checks[2]["steps"][0].to_string();
@@ -147,25 +149,27 @@ async fn each_directory_is_checked_and_none_that_is_missing_or_another_nodes_is_
 }
 
 #[tokio::test]
-async fn a_store_without_room_for_uploads_fails_at_writing() {
+async fn full_store_fails_write_check() {
     let folder = folder_with("path = 'images'\n[node]\nkeep_free = '9999TiB'");
-    let reported = store(&folder, &["check", "local"], 1).await.stdout;
+    let reported = run_store_command(&folder, &["check", "local"], 1)
+        .await
+        .stdout;
     assert!(
         reported.contains("failed  write: the store is full"),
         "{reported}"
     );
-    assert_eq!(entries(&folder.path().join("images")), 0);
+    assert_eq!(count_entries(&folder.path().join("images")), 0);
 }
 
 #[tokio::test]
-async fn stat_finds_the_store_of_a_location_and_its_size() {
+async fn stat_resolves_location_to_store_object() {
     let origin = Origin::start().await;
     origin.put("disk", "remote");
     let node = Setup::new().http_store("web").start().await;
     let id = node.client().create_active(json!({}), "data").await;
-    let file = format!("file://{}/{id}", node.images().display());
+    let file = format!("file://{}/{id}", node.store_dir().display());
     for (url, name, size) in [(file, "local", 4), (origin.url("disk"), "web", 6)] {
-        let found = parsed(&node.command(&["store", "stat", &url, "-o", "json"]).await);
+        let found = parse_stdout(&node.command(&["store", "stat", &url, "-o", "json"]).await);
         assert_eq!(
             json!([found["store"], found["size"], found["clones"]]),
             json!([name, size, false])
@@ -174,7 +178,7 @@ async fn stat_finds_the_store_of_a_location_and_its_size() {
 }
 
 #[tokio::test]
-async fn stat_says_why_it_finds_nothing_and_repeats_no_credentials() {
+async fn stat_errors_omit_credentials() {
     let folder = folder_with("path = 'images'");
     let missing = format!("file://{}/images/x", folder.path().display());
     for (url, expected_text) in [
@@ -190,7 +194,7 @@ async fn stat_says_why_it_finds_nothing_and_repeats_no_credentials() {
         ),
         ("file:///etc/passwd", "belongs to no configured store"),
     ] {
-        let reported = store(&folder, &["stat", url], 1).await.stderr;
+        let reported = run_store_command(&folder, &["stat", url], 1).await.stderr;
         assert!(reported.contains(expected_text), "{url}: {reported}");
     }
 }

@@ -12,7 +12,7 @@ fn with_bom_and_crlf(text: &str) -> String {
 }
 
 #[tokio::test]
-async fn json_and_yaml_files_may_have_a_byte_order_mark_and_crlf() {
+async fn files_with_windows_encoding_are_accepted() {
     let folder = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| {
         let path = folder.path().join(name);
@@ -41,7 +41,7 @@ async fn json_and_yaml_files_may_have_a_byte_order_mark_and_crlf() {
 }
 
 #[tokio::test]
-async fn names_keys_and_values_cannot_control_the_terminal() {
+async fn terminal_control_characters_are_escaped() {
     let node = Node::start().await;
     let text = "x\u{1b}[31m\u{9b}\u{202e}\nstatus";
     let mut image = json!({"name": text, "note": text});
@@ -68,7 +68,7 @@ async fn names_keys_and_values_cannot_control_the_terminal() {
 }
 
 #[tokio::test]
-async fn a_rule_name_cannot_forge_a_line() {
+async fn rule_name_cannot_forge_line() {
     let folder = tempfile::tempdir().unwrap();
     for (rule, code) in [("@", 1), ("not", 2)] {
         let text = json!({"a\nforged": rule}).to_string();

@@ -6,11 +6,11 @@ use glimpse_tests::{Node, Setup, eventually, glimpse};
 use serde_json::{Value, json};
 
 use crate::{
-    cluster::{leader, start},
+    cluster::{start, wait_for_leader},
     storage::moved_directories::{wait_for_orphan_scan, with_fast_orphan_scan},
 };
 
-async fn snapshot(node: &Node, args: &[&str]) -> String {
+async fn run_snapshot_command(node: &Node, args: &[&str]) -> String {
     let output = node
         .command(&[&["cluster", "snapshot"], args].concat())
         .await;
@@ -18,12 +18,12 @@ async fn snapshot(node: &Node, args: &[&str]) -> String {
     output.stdout
 }
 
-fn text(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_cluster_begins_with_what_a_backup_has_and_takes_the_stores() {
+async fn restored_cluster_takes_over_stores() {
     let mut node = Setup::new().start().await;
     let client = node.client();
     let kept = client.create_active(json!({"name": "kept"}), "data").await;
@@ -32,9 +32,9 @@ async fn a_new_cluster_begins_with_what_a_backup_has_and_takes_the_stores() {
     let version = client.show(&kept).await.expect(200);
     let version = version.header("etag").unwrap().to_owned();
     let file = node.folder().join("backup");
-    snapshot(&node, &["save", text(&file)]).await;
+    run_snapshot_command(&node, &["save", path_str(&file)]).await;
     let again = node
-        .command(&["cluster", "snapshot", "save", text(&file)])
+        .command(&["cluster", "snapshot", "save", path_str(&file)])
         .await;
     assert!(
         again.code == Some(1) && again.stderr.contains("exists"),
@@ -43,7 +43,14 @@ async fn a_new_cluster_begins_with_what_a_backup_has_and_takes_the_stores() {
     );
     let later = client.create_queued(json!({})).await;
     let inspect = async |file: &Path| {
-        let args = ["cluster", "snapshot", "inspect", text(file), "-o", "json"];
+        let args = [
+            "cluster",
+            "snapshot",
+            "inspect",
+            path_str(file),
+            "-o",
+            "json",
+        ];
         glimpse(node.folder(), &args, &[]).await
     };
     let shown: Value = serde_json::from_str(&inspect(&file).await.stdout).unwrap();
@@ -62,7 +69,7 @@ async fn a_new_cluster_begins_with_what_a_backup_has_and_takes_the_stores() {
     );
     node.stop().await;
     let there = node
-        .command(&["cluster", "snapshot", "restore", text(&file)])
+        .command(&["cluster", "snapshot", "restore", path_str(&file)])
         .await;
     assert!(
         there.stderr.contains("move it away first"),
@@ -70,20 +77,20 @@ async fn a_new_cluster_begins_with_what_a_backup_has_and_takes_the_stores() {
         there.stderr
     );
     let old = node.folder().join("old");
-    fs::rename(node.data(), &old).unwrap();
+    fs::rename(node.data_dir(), &old).unwrap();
     let refused = node
-        .command(&["cluster", "snapshot", "restore", text(&bad)])
+        .command(&["cluster", "snapshot", "restore", path_str(&bad)])
         .await;
     assert!(
-        refused.code == Some(1) && !node.data().exists(),
+        refused.code == Some(1) && !node.data_dir().exists(),
         "{}",
         refused.stderr
     );
     // A store may have a different path after the restore.
     let moved = node.folder().join("moved");
-    fs::rename(node.images(), &moved).unwrap();
-    node.configure_store("path", text(&moved));
-    snapshot(&node, &["restore", text(&file)]).await;
+    fs::rename(node.store_dir(), &moved).unwrap();
+    node.configure_store("path", path_str(&moved));
+    run_snapshot_command(&node, &["restore", path_str(&file)]).await;
     node.restart().await;
     let client = node.client();
     assert_eq!(client.download(&kept).await.expect(200).text(), "data");
@@ -97,8 +104,8 @@ async fn a_new_cluster_begins_with_what_a_backup_has_and_takes_the_stores() {
     client.create_active(json!({}), "new").await;
     // The old cluster is locked out of the store.
     node.stop().await;
-    fs::rename(node.data(), node.folder().join("new")).unwrap();
-    fs::rename(&old, node.data()).unwrap();
+    fs::rename(node.data_dir(), node.folder().join("new")).unwrap();
+    fs::rename(&old, node.data_dir()).unwrap();
     let (code, log) = node.start_second().await;
     assert!(
         code.is_some_and(|code| code != 0) && log.contains("of cluster"),
@@ -107,13 +114,13 @@ async fn a_new_cluster_begins_with_what_a_backup_has_and_takes_the_stores() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_one_of_three_has_left_is_enough_to_begin_anew() {
+async fn one_surviving_node_can_restore_cluster() {
     let (_shared, mut nodes) = start(3).await;
     let mut known = Vec::new();
     for node in &nodes {
         known.push(node.client().create_active(json!({}), "data").await);
     }
-    let lost = leader(&nodes).await;
+    let lost = wait_for_leader(&nodes).await;
     let left = (lost + 1) % 3;
     // Make sure that the surviving node has every acknowledged write.
     for id in &known {
@@ -124,10 +131,10 @@ async fn what_one_of_three_has_left_is_enough_to_begin_anew() {
     }
     let mut node = nodes.swap_remove(left);
     let file = node.folder().join("backup");
-    snapshot(&node, &["save", "--salvage", text(&file)]).await;
-    fs::rename(node.data(), node.folder().join("old")).unwrap();
+    run_snapshot_command(&node, &["save", "--salvage", path_str(&file)]).await;
+    fs::rename(node.data_dir(), node.folder().join("old")).unwrap();
     node.configure("cluster.bootstrap", Vec::<String>::new());
-    snapshot(&node, &["restore", text(&file)]).await;
+    run_snapshot_command(&node, &["restore", path_str(&file)]).await;
     node.restart().await;
     for id in &known {
         assert_eq!(node.client().download(id).await.expect(200).text(), "data");
@@ -142,7 +149,7 @@ async fn what_one_of_three_has_left_is_enough_to_begin_anew() {
 }
 
 #[tokio::test]
-async fn a_new_cluster_removes_nothing_that_was_written_after_its_backup() {
+async fn restored_cluster_keeps_data_newer_than_backup() {
     let mut node = with_fast_orphan_scan().add_file_store("b").start().await;
     let client = node.client();
     let moved = client.create_active(json!({}), "data").await;
@@ -151,7 +158,7 @@ async fn a_new_cluster_removes_nothing_that_was_written_after_its_backup() {
     client.import(&moved, copy).await.expect(202);
     assert_eq!(client.wait_for_task(&moved).await["status"], "success");
     // Replace the object with a directory, so that its deletion fails and stays queued.
-    let object = node.images().join(&moved);
+    let object = node.store_dir().join(&moved);
     fs::remove_file(&object).unwrap();
     fs::create_dir(&object).unwrap();
     client
@@ -159,7 +166,7 @@ async fn a_new_cluster_removes_nothing_that_was_written_after_its_backup() {
         .await
         .expect(204);
     let file = node.folder().join("backup");
-    snapshot(&node, &["save", text(&file)]).await;
+    run_snapshot_command(&node, &["save", path_str(&file)]).await;
 
     client.upload(&late, "late").await.expect(204);
     node.stop().await;
@@ -167,10 +174,10 @@ async fn a_new_cluster_removes_nothing_that_was_written_after_its_backup() {
     fs::remove_dir(&object).unwrap();
     fs::rename(node.folder().join("b").join(&moved), &object).unwrap();
 
-    fs::rename(node.data(), node.folder().join("old")).unwrap();
-    let output = snapshot(&node, &["restore", text(&file)]).await;
+    fs::rename(node.data_dir(), node.folder().join("old")).unwrap();
+    let output = run_snapshot_command(&node, &["restore", path_str(&file)]).await;
     assert!(output.contains(&moved), "{output}");
     node.restart().await;
-    wait_for_orphan_scan(&node.client(), &node.images()).await;
-    assert!(object.exists() && node.images().join(&late).exists());
+    wait_for_orphan_scan(&node.client(), &node.store_dir()).await;
+    assert!(object.exists() && node.store_dir().join(&late).exists());
 }

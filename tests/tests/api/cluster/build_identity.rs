@@ -12,20 +12,20 @@ use crate::{
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-fn identity(object: &Value) -> Value {
+fn build_fields(object: &Value) -> Value {
     json!([object["version"], object["commit"], object["feature_level"]])
 }
 
-async fn json_of(node: &Node, args: &[&str]) -> Value {
+async fn command_json(node: &Node, args: &[&str]) -> Value {
     let output = node.command(&[args, &["-o", "json"]].concat()).await;
     serde_json::from_str(&output.stdout).unwrap_or_default()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_and_edges_show_their_build() {
+async fn build_identity_is_reported_consistently() {
     let (_shared, nodes) = cluster::start(2).await;
     let edge = edge_setup(&url(&nodes[0])).start().await;
-    let status = json_of(&nodes[0], &["status"]).await;
+    let status = command_json(&nodes[0], &["status"]).await;
     let commit = status["commit"].as_str();
     let level = status["feature_level"].as_u64().unwrap();
     assert_eq!(status["version"], VERSION);
@@ -44,13 +44,13 @@ async fn nodes_and_edges_show_their_build() {
     );
     for server in [&nodes[0], &edge] {
         assert_eq!(
-            identity(&json_of(server, &["status"]).await),
-            identity(&status)
+            build_fields(&command_json(server, &["status"]).await),
+            build_fields(&status)
         );
         let table = server.command(&["status"]).await.stdout;
         assert!(table.contains(commit.unwrap_or(VERSION)), "{table}");
         let summary = server.admin().get("/console/api/summary").await.json();
-        assert_eq!(identity(&summary["status"]), identity(&status));
+        assert_eq!(build_fields(&summary["status"]), build_fields(&status));
         let metrics = server.admin().get("/metrics").await.text();
         assert!(metrics.lines().any(|line| line == metric), "{metrics}");
     }
@@ -58,11 +58,11 @@ async fn nodes_and_edges_show_their_build() {
     // One of the nodes leads, and the other relays its report.
     for node in &nodes {
         eventually("both members have registered their build", async || {
-            let listed = json_of(node, &["cluster", "status"]).await;
+            let listed = command_json(node, &["cluster", "status"]).await;
             let summary = node.admin().get("/console/api/summary").await.json();
             let members = [&listed["nodes"], &summary["members"]];
             let is_shown =
-                |list: &&Value| (0..2).all(|it| identity(&list[it]) == identity(&status));
+                |list: &&Value| (0..2).all(|it| build_fields(&list[it]) == build_fields(&status));
             members.iter().all(is_shown).then_some(())
         })
         .await;

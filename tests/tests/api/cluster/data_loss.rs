@@ -13,12 +13,12 @@ use crate::{
 };
 
 /// Returns the configuration for a node that uses the embedded registry, even in test stages that use a database.
-fn replicated() -> Setup {
+fn replicated_setup() -> Setup {
     with_fast_orphan_scan().set("registry.type", "replicated")
 }
 
 fn log_dir(node: &Node) -> PathBuf {
-    node.data().join("registry/log")
+    node.data_dir().join("registry/log")
 }
 
 /// Flips a bit in the frame that holds `text`, and erases all later frames. Returns the name of the segment.
@@ -65,8 +65,8 @@ async fn recover(node: &Node, id: &str) {
 }
 
 #[tokio::test]
-async fn a_damaged_end_of_the_log_is_refused_and_after_the_way_out_the_upload_can_be_recovered() {
-    let mut node = replicated().start().await;
+async fn upload_is_recoverable_after_log_tail_damage() {
+    let mut node = replicated_setup().start().await;
     let data = random_bytes(100_000, 1);
     let id = node.client().create_active(json!({}), data.clone()).await;
     let checksum = node.client().show(&id).await.field("checksum");
@@ -93,8 +93,8 @@ async fn a_damaged_end_of_the_log_is_refused_and_after_the_way_out_the_upload_ca
 }
 
 #[tokio::test]
-async fn while_a_torn_write_is_saved_neither_a_quarantine_nor_a_kept_image_expires() {
-    let mut node = replicated()
+async fn saved_torn_write_suspends_data_expiry() {
+    let mut node = replicated_setup()
         .set("workers.reaper.keep_deleted", "1h")
         .start()
         .await;
@@ -107,17 +107,17 @@ async fn while_a_torn_write_is_saved_neither_a_quarantine_nor_a_kept_image_expir
     damage_log_at(&node, "in the torn write");
     fs::remove_file(log_dir(&node).join("synced")).unwrap();
     let quarantined = |date: &str| format!("{kept}-quarantine-{date}-0");
-    let expired =
-        [node.images(), node.data().join("staging")].map(|dir| dir.join(quarantined("2001-01-01")));
+    let expired = [node.store_dir(), node.data_dir().join("staging")]
+        .map(|dir| dir.join(quarantined("2001-01-01")));
     let today = jiff::Timestamp::now().to_string();
-    let recent = node.images().join(quarantined(&today[..10]));
+    let recent = node.store_dir().join(quarantined(&today[..10]));
     for file in expired.iter().chain([&recent]) {
         fs::write(file, "quarantined").unwrap();
     }
     node.configure("workers.reaper.keep_deleted", "1ms");
     node.restart().await;
-    wait_for_orphan_scan(&node.client(), &node.images()).await;
-    assert!(expired.iter().all(|file| file.exists()) && node.images().join(&kept).exists());
+    wait_for_orphan_scan(&node.client(), &node.store_dir()).await;
+    assert!(expired.iter().all(|file| file.exists()) && node.store_dir().join(&kept).exists());
 
     for entry in fs::read_dir(log_dir(&node)).unwrap().flatten() {
         if entry.file_name().to_string_lossy().starts_with("torn-") {
@@ -138,7 +138,10 @@ async fn with_older_registry(setup: Setup, write: impl AsyncFnOnce(&Node, &str))
     let mut node = setup.start().await;
     let id = node.client().create_queued(json!({})).await;
     node.stop().await;
-    let (registry, older) = (node.data().join("registry"), node.folder().join("older"));
+    let (registry, older) = (
+        node.data_dir().join("registry"),
+        node.folder().join("older"),
+    );
     fs::create_dir_all(older.join("log")).unwrap();
     for entry in [&registry, &log_dir(&node)]
         .into_iter()
@@ -164,11 +167,14 @@ async fn upload(node: &Node, id: &str) {
 }
 
 #[tokio::test]
-async fn uploaded_and_staged_data_that_an_older_registry_does_not_know_can_be_recovered() {
+async fn data_unknown_to_older_registry_is_recoverable() {
     let stage =
         async |node: &Node, id: &str| drop(node.client().stage(id, "only copy").await.expect(204));
-    let uploaded = with_older_registry(replicated(), upload).await;
-    for (node, id) in [uploaded, with_older_registry(replicated(), stage).await] {
+    let uploaded = with_older_registry(replicated_setup(), upload).await;
+    for (node, id) in [
+        uploaded,
+        with_older_registry(replicated_setup(), stage).await,
+    ] {
         let is_free = async || {
             (node.stored_files().is_empty() && node.staged_files().is_empty()).then_some(())
         };
@@ -182,7 +188,7 @@ async fn uploaded_and_staged_data_that_an_older_registry_does_not_know_can_be_re
 }
 
 #[tokio::test]
-async fn no_upload_or_import_destroys_an_object_that_an_older_registry_does_not_know() {
+async fn ingest_never_overwrites_unrecorded_object() {
     for ingest_path in ["upload", "resumable upload", "import", "failed import"] {
         let setup = Setup::new()
             .set("registry.type", "replicated")
@@ -195,7 +201,7 @@ async fn no_upload_or_import_destroys_an_object_that_an_older_registry_does_not_
                 None
             }
             "resumable upload" => {
-                let call = client.file(&id).header("upload-complete", "?1");
+                let call = client.upload_request(&id).header("upload-complete", "?1");
                 call.body("new").send().await.expect(204);
                 None
             }
@@ -224,11 +230,11 @@ async fn no_upload_or_import_destroys_an_object_that_an_older_registry_does_not_
 }
 
 #[tokio::test]
-async fn the_doctor_lists_an_object_whose_image_the_registry_has_lost() {
+async fn doctor_lists_object_of_lost_image() {
     let create =
         async |node: &Node, _: &str| drop(node.client().create_active(json!({}), "data").await);
-    let (node, _) = with_older_registry(replicated(), create).await;
-    wait_for_orphan_scan(&node.client(), &node.images()).await;
+    let (node, _) = with_older_registry(replicated_setup(), create).await;
+    wait_for_orphan_scan(&node.client(), &node.store_dir()).await;
     let [file] = &node.stored_files()[..] else {
         panic!("{:?}", node.stored_files());
     };
@@ -241,8 +247,8 @@ async fn the_doctor_lists_an_object_whose_image_the_registry_has_lost() {
 }
 
 #[tokio::test]
-async fn a_key_of_the_tables_that_changes_below_a_running_node_is_an_error() {
-    let mut node = replicated()
+async fn live_table_key_corruption_is_detected() {
+    let mut node = replicated_setup()
         .set("registry.table_cache", "1MiB")
         .start()
         .await;
@@ -255,7 +261,7 @@ async fn a_key_of_the_tables_that_changes_below_a_running_node_is_an_error() {
     }
     node.stop().await;
     node.restart().await;
-    let tables = node.data().join("registry/tables.redb");
+    let tables = node.data_dir().join("registry/tables.redb");
     let content = fs::read(&tables).unwrap();
     let file = fs::File::options().write(true).open(tables).unwrap();
     for (at, _) in content
@@ -286,11 +292,11 @@ async fn a_key_of_the_tables_that_changes_below_a_running_node_is_an_error() {
 }
 
 #[tokio::test]
-async fn a_flipped_bit_in_the_parts_of_a_resumable_upload_does_not_become_the_image() {
+async fn corrupt_resumable_part_is_rejected() {
     let node = Node::start().await;
     let (client, id) = (node.client(), node.client().create_queued(json!({})).await);
     let first = client
-        .file(&id)
+        .upload_request(&id)
         .header("upload-complete", "?0")
         .body("first");
     let first = first.send().await.expect(201);
@@ -311,7 +317,7 @@ async fn cluster_id(node: &Node) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clusters_with_the_same_bootstrap_list_get_different_ids_and_cannot_share_a_directory() {
+async fn separate_clusters_cannot_share_store_directory() {
     let shared = tempfile::tempdir().unwrap();
     let ports = [free_port(), free_port(), free_port()];
     let prepare = |setup: &dyn Fn() -> Setup| {
@@ -359,7 +365,7 @@ async fn clusters_with_the_same_bootstrap_list_get_different_ids_and_cannot_shar
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clusters_count_images_with_one_copy_and_do_not_warn_of_a_number_that_the_operator_chose() {
+async fn configured_single_copies_are_counted_without_warning() {
     let shared = tempfile::tempdir().unwrap();
     for (is_shared, copies, expected) in [(false, 0, 0.0), (false, 1, 1.0), (true, 1, 0.0)] {
         let setup = || {

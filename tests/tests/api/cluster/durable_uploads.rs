@@ -37,7 +37,7 @@ async fn start_three(setup: impl Fn() -> Setup) -> Vec<Node> {
     let nodes = start_each(3, setup).await;
     eventually("the first node leads", async || {
         nodes[0].command(&["cluster", "transfer", "node-0"]).await;
-        (cluster::leader(&nodes).await == 0).then_some(())
+        (cluster::wait_for_leader(&nodes).await == 0).then_some(())
     })
     .await;
     nodes
@@ -53,22 +53,22 @@ async fn start_two(setup: impl Fn(&str) -> Setup) -> [Node; 2] {
     ];
     for node in &nodes {
         let has_announced = |status: &Value| status["report"]["details"]["announced"] == true;
-        node.worker("presence", has_announced).await;
+        node.wait_for_worker("presence", has_announced).await;
     }
     nodes
 }
 
 /// Returns the indexes of the nodes whose directory has an intact copy of the image.
-pub(crate) fn holders(nodes: &[Node], id: &str, data: &[u8]) -> Vec<usize> {
+pub(crate) fn nodes_with_copy(nodes: &[Node], id: &str, data: &[u8]) -> Vec<usize> {
     let has_copy = |number: &usize| {
-        fs::read(nodes[*number].images().join(id)).is_ok_and(|found| found == data)
+        fs::read(nodes[*number].store_dir().join(id)).is_ok_and(|found| found == data)
     };
     (0..nodes.len()).filter(has_copy).collect()
 }
 
 /// Returns the names of the manifests on the node's disk.
 fn manifests(node: &Node) -> BTreeSet<OsString> {
-    let subdirs = fs::read_dir(node.data().join("manifests"))
+    let subdirs = fs::read_dir(node.data_dir().join("manifests"))
         .unwrap()
         .flatten();
     let files = subdirs
@@ -101,7 +101,7 @@ async fn begin_upload(nodes: &[Node], id: &str, data: &Bytes) -> (RawConnection,
 /// Sends the rest of an upload that `begin_upload` began, and returns the response's head.
 async fn finish_upload(mut connection: RawConnection, data: &Bytes) -> String {
     connection.send(&data[FIRST_PART..]).await;
-    connection.head().await.unwrap().to_lowercase()
+    connection.read_head().await.unwrap().to_lowercase()
 }
 
 fn assert_refused(response: TestResponse, reason: &str) {
@@ -122,7 +122,7 @@ async fn wait_until_nothing_is_left(nodes: &[Node], id: &str) {
 }
 
 async fn upload_in_parts(client: &Client, id: &str, data: &Bytes) {
-    let first = client.file(id).header("upload-complete", "?0");
+    let first = client.upload_request(id).header("upload-complete", "?0");
     first.body(data.slice(..MIB)).send().await.expect(201);
     let rest = client
         .call("PATCH", &format!("/v2/images/{id}/uploads/current"))
@@ -141,7 +141,7 @@ async fn import(client: &Client, id: &str, method: Value) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_nodes_have_the_data_and_the_manifest_when_an_image_becomes_active() {
+async fn active_image_has_two_durable_copies() {
     let nodes = start_each(3, || setup().http_store("web")).await;
     let origin = Origin::start().await;
     let methods = [
@@ -180,7 +180,7 @@ async fn two_nodes_have_the_data_and_the_manifest_when_an_image_becomes_active()
             }
             _ => drop(client.upload(&id, data.clone()).await.expect(204)),
         }
-        let found = holders(&nodes, &id, &data);
+        let found = nodes_with_copy(&nodes, &id, &data);
         assert!(
             found.len() == 2 && found.contains(&receiver),
             "{method}: {found:?}"
@@ -197,7 +197,7 @@ async fn two_nodes_have_the_data_and_the_manifest_when_an_image_becomes_active()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_min_copies_3_an_upload_needs_all_three_nodes() {
+async fn min_copies_3_requires_three_nodes() {
     let mut nodes = start_three(|| setup().set("cluster.min_copies", 3)).await;
     let client = nodes[0].client();
     let data = random_bytes(1000, 1);
@@ -211,11 +211,11 @@ async fn with_min_copies_3_an_upload_needs_all_three_nodes() {
     assert_eq!(nodes.iter().flat_map(manifests).next(), None);
     nodes[2].restart().await;
     client.upload(&id, data.clone()).await.expect(204);
-    assert_eq!(holders(&nodes, &id, &data), [0, 1, 2]);
+    assert_eq!(nodes_with_copy(&nodes, &id, &data), [0, 1, 2]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_min_copies_1_an_upload_needs_no_peer_and_the_second_copy_follows() {
+async fn min_copies_1_requires_no_peer() {
     let fast = || with_fast_workers(with_long_election_timeout(Setup::new()));
     let mut nodes = start_two(|_| fast().set("cluster.min_copies", 1)).await;
     nodes[1].kill();
@@ -229,7 +229,7 @@ async fn with_min_copies_1_an_upload_needs_no_peer_and_the_second_copy_follows()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_copies_3_the_third_copy_follows_the_upload() {
+async fn with_copies_3_third_copy_follows_upload() {
     let fast = || with_fast_workers(with_long_election_timeout(Setup::new()));
     let nodes = start_each(3, || fast().set("cluster.copies", 3)).await;
     let client = nodes[0].client();
@@ -252,7 +252,7 @@ async fn min_copies_above_copies_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_second_copy_goes_to_another_zone_or_moves_there_later() {
+async fn second_copy_prefers_another_zone() {
     let number = Cell::new(0);
     let mut nodes = start_three(|| {
         let zone = ["a", "a", "b"][number.replace(number.get() + 1)];
@@ -264,20 +264,22 @@ async fn the_second_copy_goes_to_another_zone_or_moves_there_later() {
     // The image ID ranks the peers, so repeat until chance is an unlikely explanation.
     for _ in 0..10 {
         let id = client.create_active(json!({}), data.clone()).await;
-        assert_eq!(holders(&nodes, &id, &data), [0, 2]);
+        assert_eq!(nodes_with_copy(&nodes, &id, &data), [0, 2]);
     }
     nodes[2].kill();
     let id = client.create_active(json!({}), data.clone()).await;
-    assert_eq!(holders(&nodes, &id, &data), [0, 1]);
+    assert_eq!(nodes_with_copy(&nodes, &id, &data), [0, 1]);
     nodes[2].restart().await;
     eventually("a copy in the other zone", async || {
-        holders(&nodes, &id, &data).contains(&2).then_some(())
+        nodes_with_copy(&nodes, &id, &data)
+            .contains(&2)
+            .then_some(())
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_peer_that_is_killed_during_an_upload_is_replaced() {
+async fn peer_that_is_killed_during_upload_is_replaced() {
     let mut nodes = start_three(setup).await;
     let data = random_bytes(LARGE, 1);
     let id = nodes[0].client().create_queued(json!({})).await;
@@ -286,12 +288,12 @@ async fn a_peer_that_is_killed_during_an_upload_is_replaced() {
     let head = finish_upload(connection, &data).await;
     assert!(head.starts_with("http/1.1 204"), "{head}");
     let other = 3 - peer;
-    assert_eq!(holders(&nodes, &id, &data), [0, other]);
+    assert_eq!(nodes_with_copy(&nodes, &id, &data), [0, other]);
     assert_eq!(manifests(&nodes[other]), manifests(&nodes[0]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_peer_that_freezes_early_or_late_in_an_upload_is_replaced() {
+async fn peer_frozen_during_upload_is_replaced() {
     let nodes = start_three(|| setup().set("cluster.timeout", "2s")).await;
     for rest in [1000, 32 * MIB] {
         let data = random_bytes(FIRST_PART + rest, rest as u64);
@@ -300,13 +302,13 @@ async fn a_peer_that_freezes_early_or_late_in_an_upload_is_replaced() {
         nodes[peer].signal(glimpse_tests::Signal::STOP);
         let head = finish_upload(connection, &data).await;
         assert!(head.starts_with("http/1.1 204"), "{head}");
-        assert_eq!(holders(&nodes, &id, &data), [0, 3 - peer]);
+        assert_eq!(nodes_with_copy(&nodes, &id, &data), [0, 3 - peer]);
         nodes[peer].signal(glimpse_tests::Signal::CONT);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_upload_without_a_peer_gets_503_leaves_nothing_and_can_be_retried() {
+async fn upload_without_peer_returns_retryable_503() {
     let mut nodes = start_two(|_| setup()).await;
     let client = nodes[0].client();
     let data = random_bytes(LARGE, 1);
@@ -339,11 +341,11 @@ async fn an_upload_without_a_peer_gets_503_leaves_nothing_and_can_be_retried() {
     nodes[1].configure("node.keep_free", "0B");
     nodes[1].restart().await;
     client.upload(&id, data.clone()).await.expect(204);
-    assert_eq!(holders(&nodes, &id, &data), [0, 1]);
+    assert_eq!(nodes_with_copy(&nodes, &id, &data), [0, 1]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_reaper_removes_the_manifest_of_an_upload_that_lost_its_only_peer() {
+async fn reaper_removes_manifest_of_failed_upload() {
     // The sender saves the manifest before its peer replies. Other images may share it, so only the reaper removes it.
     let mut nodes = start_two(|_| setup().set("workers.reaper.orphan_grace", "1ms")).await;
     let client = nodes[0].client();
@@ -363,7 +365,7 @@ async fn the_reaper_removes_the_manifest_of_an_upload_that_lost_its_only_peer() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rejected_or_interrupted_upload_leaves_nothing_on_the_peer() {
+async fn rejected_or_interrupted_upload_leaves_nothing_on_peer() {
     let mut nodes = start_two(|_| setup()).await;
     let client = nodes[0].client();
     let data = random_bytes(LARGE, 1);
@@ -389,7 +391,7 @@ async fn a_rejected_or_interrupted_upload_leaves_nothing_on_the_peer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_import_without_a_peer_gets_503_and_keeps_its_staged_data() {
+async fn import_without_peer_keeps_staged_data() {
     let mut nodes = start_two(|_| setup()).await;
     let client = nodes[0].client();
     let direct = json!({"name": "glance-direct"});
@@ -403,11 +405,11 @@ async fn an_import_without_a_peer_gets_503_and_keeps_its_staged_data() {
     assert_eq!(client.show(&id).await.field("status"), "uploading");
     nodes[1].restart().await;
     import(&client, &id, direct).await;
-    assert_eq!(holders(&nodes, &id, b"staged"), [0, 1]);
+    assert_eq!(nodes_with_copy(&nodes, &id, b"staged"), [0, 1]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shared_directory_keeps_one_file_and_needs_no_peer() {
+async fn shared_directory_needs_no_second_copy() {
     let shared = tempfile::tempdir().unwrap();
     let mut nodes = start_two(|_| cluster::setup(shared.path())).await;
     let client = nodes[0].client();
@@ -423,7 +425,7 @@ async fn a_shared_directory_keeps_one_file_and_needs_no_peer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_grows_into_a_cluster_gets_second_copies_of_old_and_new_images() {
+async fn growing_into_cluster_adds_second_copies() {
     let setup = || with_long_election_timeout(Setup::new());
     let mut first = setup().set("node.name", "one").start().await;
     let data = random_bytes(2 * MIB + 1, 1);
@@ -444,7 +446,7 @@ async fn a_node_that_grows_into_a_cluster_gets_second_copies_of_old_and_new_imag
         .client()
         .create_active(json!({}), data.clone())
         .await;
-    assert_eq!(holders(&nodes, &new, &data), [0, 1]);
+    assert_eq!(nodes_with_copy(&nodes, &new, &data), [0, 1]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -459,6 +461,6 @@ async fn copies_are_streamed_over_tls() {
     let data = random_bytes(LARGE + 1, 1);
     for node in &nodes {
         let id = node.client().create_active(json!({}), data.clone()).await;
-        assert_eq!(holders(&nodes, &id, &data), [0, 1]);
+        assert_eq!(nodes_with_copy(&nodes, &id, &data), [0, 1]);
     }
 }

@@ -12,8 +12,8 @@ use glimpse_tests::{Node, Random, Setup, eventually};
 use serde_json::{Value, json};
 
 use crate::cluster::{
-    durable_uploads::holders,
-    membership::{join, member, named_setup},
+    durable_uploads::nodes_with_copy,
+    membership::{join, member_address, named_setup},
     start_each,
 };
 
@@ -27,7 +27,7 @@ fn setup() -> Setup {
     Setup::new().unset_store_key("cache")
 }
 
-fn name(number: usize) -> String {
+fn node_name(number: usize) -> String {
     format!("node-{number}")
 }
 
@@ -72,7 +72,9 @@ async fn wait_for_recovery(nodes: &[Node], replacement: &Node, images: &[(String
     .await;
     // Until this scan has ended, the records still count the copies on the erased disk.
     let has_scanned = |status: &Value| status["report"]["passes"].as_u64() > Some(0);
-    replacement.worker("store-scanner", has_scanned).await;
+    replacement
+        .wait_for_worker("store-scanner", has_scanned)
+        .await;
     eventually("two copies of each image", async || {
         let doctor = replacement
             .admin()
@@ -80,7 +82,7 @@ async fn wait_for_recovery(nodes: &[Node], replacement: &Node, images: &[(String
             .send()
             .await;
         let is_whole = |(id, data): &(String, Bytes)| {
-            !doctor.text().contains(id.as_str()) && holders(nodes, id, data).len() >= 2
+            !doctor.text().contains(id.as_str()) && nodes_with_copy(nodes, id, data).len() >= 2
         };
         (doctor.status == 200 && images.iter().all(is_whole)).then_some(())
     })
@@ -88,13 +90,15 @@ async fn wait_for_recovery(nodes: &[Node], replacement: &Node, images: &[(String
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_image_is_lost_when_a_disk_is_erased_right_after_an_upload() {
+async fn upload_survives_immediate_disk_erasure() {
     let rounds: usize =
         std::env::var("GLIMPSE_ERASED_DISKS").map_or(3, |text| text.parse().unwrap());
     let mut random = Random::from_env("GLIMPSE_ERASED_SEED");
     let mut nodes = start_each(NODES, setup).await;
-    let mut addresses =
-        join_all((0..NODES).map(async |number| member(&nodes[0], &name(number)).await)).await;
+    let mut addresses = join_all(
+        (0..NODES).map(async |number| member_address(&nodes[0], &node_name(number)).await),
+    )
+    .await;
     let mut images: Vec<(String, Bytes)> = Vec::new();
     for round in 1..=rounds {
         let (receiver, erased) = (random.below(NODES), random.below(NODES));
@@ -115,14 +119,17 @@ async fn no_image_is_lost_when_a_disk_is_erased_right_after_an_upload() {
 
         // Check the files too, because a cache could serve an image that no store has.
         for (id, data) in &images {
-            assert!(!holders(&nodes, id, data).is_empty(), "image {id} is lost");
+            assert!(
+                !nodes_with_copy(&nodes, id, data).is_empty(),
+                "image {id} is lost"
+            );
         }
         let survivors = [(erased + 1) % NODES, (erased + 2) % NODES];
         for survivor in survivors {
             assert_serves(&nodes[survivor], &images).await;
         }
 
-        let (replacement, address) = named_setup(setup(), &name(erased));
+        let (replacement, address) = named_setup(setup(), &node_name(erased));
         nodes[erased] = join(replacement, &addresses[survivors[0]], &["--replace"]).await;
         addresses[erased] = address;
         wait_for_recovery(&nodes, &nodes[erased], &images).await;

@@ -4,7 +4,7 @@ use futures_util::future::join_all;
 use glimpse_tests::{Fault, FaultProxy, Node, Setup, Signal, eventually, free_port, glimpse};
 use serde_json::{Value, json};
 
-use crate::cluster::{leader, start, start_each, with_long_election_timeout};
+use crate::cluster::{start, start_each, wait_for_leader, with_long_election_timeout};
 
 /// Starts a cluster in which each node has its own store directory.
 async fn start_with_local_disks(count: usize, copies: i64) -> Vec<Node> {
@@ -39,15 +39,15 @@ async fn wait_for_healthcheck(node: &Node, status: u16, reason: &str) {
     .await;
 }
 
-async fn json_of(node: &Node, args: &[&str]) -> Value {
+async fn command_json(node: &Node, args: &[&str]) -> Value {
     let output = node.command(&[args, &["-o", "json"]].concat()).await;
     serde_json::from_str(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_node_shows_a_dead_voter_and_its_copies_until_it_is_back() {
+async fn every_node_reports_dead_voter() {
     let mut nodes = start_with_local_disks(3, 2).await;
-    let dead = (leader(&nodes).await + 1) % 3;
+    let dead = (wait_for_leader(&nodes).await + 1) % 3;
     let name = format!("node-{dead}");
     let others = [(dead + 1) % 3, (dead + 2) % 3];
     // The replicator may move copies. With this many images, the node keeps some of them.
@@ -76,7 +76,7 @@ async fn every_node_shows_a_dead_voter_and_its_copies_until_it_is_back() {
         // The replicator still waits for the node to come back.
         assert_eq!(node.metric("images_short_of_copies").await, 0.0);
 
-        let status = json_of(node, &["status"]).await;
+        let status = command_json(node, &["status"]).await;
         let peer = &status["cluster"]["peers"][&name];
         assert_eq!(peer["reachable"], false, "{status}");
         assert_eq!(status["cluster"]["quorum"]["margin"], 0, "{status}");
@@ -117,7 +117,7 @@ async fn every_node_shows_a_dead_voter_and_its_copies_until_it_is_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn both_other_nodes_show_a_peer_that_is_far_behind_until_it_catches_up() {
+async fn lagging_peer_is_reported_until_caught_up() {
     // Probes and heartbeats have their own connections and are small, so only a large log entry cannot reach node-2.
     let listen = format!("127.0.0.1:{}", free_port());
     let proxy = FaultProxy::start(listen.clone(), Fault::Cut, 48_000, usize::MAX).await;
@@ -131,7 +131,7 @@ async fn both_other_nodes_show_a_peer_that_is_far_behind_until_it_catches_up() {
     let nodes = join_all([member(0), member(1), lagging].map(Setup::start)).await;
     eventually("the first node leads", async || {
         nodes[0].command(&["cluster", "transfer", "node-0"]).await;
-        (leader(&nodes).await == 0).then_some(())
+        (wait_for_leader(&nodes).await == 0).then_some(())
     })
     .await;
 
@@ -142,7 +142,7 @@ async fn both_other_nodes_show_a_peer_that_is_far_behind_until_it_catches_up() {
         let lag = node.metric_with_labels("cluster_peer_lag_entries", &["node-2"]);
         assert!(lag.await > 0.0);
 
-        let status = json_of(node, &["status"]).await;
+        let status = command_json(node, &["status"]).await;
         let peer = &status["cluster"]["peers"]["node-2"];
         assert!(
             peer["reachable"] == true && peer["far_behind"] == true,
@@ -171,7 +171,7 @@ async fn both_other_nodes_show_a_peer_that_is_far_behind_until_it_catches_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_healthy_cluster_of_one_or_two_nodes_passes_the_doctor() {
+async fn healthy_small_cluster_passes_doctor() {
     for count in [1, 2] {
         let nodes = start_with_local_disks(count, 0).await;
         nodes[0].client().create_active(json!({}), "data").await;
@@ -183,9 +183,9 @@ async fn a_healthy_cluster_of_one_or_two_nodes_passes_the_doctor() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_frozen_peer_is_unreachable_and_a_command_says_that_it_waits_for_it() {
+async fn frozen_peer_is_reported_as_unreachable() {
     let (_shared, nodes) = start(3).await;
-    let asked = leader(&nodes).await;
+    let asked = wait_for_leader(&nodes).await;
     let frozen = (asked + 1) % 3;
     nodes[frozen].signal(Signal::STOP);
     let (doctor, status, reload) = tokio::join!(
@@ -212,16 +212,16 @@ async fn a_frozen_peer_is_unreachable_and_a_command_says_that_it_waits_for_it() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_drained_node_is_shown_and_once_removed_fails_its_healthcheck_and_has_no_metrics() {
+async fn removed_node_fails_its_healthcheck() {
     let (_shared, nodes) = start(3).await;
     let drain = nodes[0]
         .command(&["cluster", "drain", "node-2", "--no-wait"])
         .await;
     assert_eq!(drain.code, Some(0), "{drain:?}");
     wait_for_series(&nodes[1], "cluster_peer_draining{peer=\"node-2\"} 1").await;
-    let status = json_of(&nodes[1], &["status"]).await;
+    let status = command_json(&nodes[1], &["status"]).await;
     assert_eq!(status["cluster"]["draining"], json!(["node-2"]));
-    let status = json_of(&nodes[1], &["cluster", "status"]).await;
+    let status = command_json(&nodes[1], &["cluster", "status"]).await;
     assert_eq!(status["nodes"][2]["draining"], true, "{status}");
     let doctor = nodes[1].command(&["doctor", "copies"]).await;
     assert!(
@@ -244,9 +244,9 @@ async fn a_drained_node_is_shown_and_once_removed_fails_its_healthcheck_and_has_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_of_leader_does_not_fail_the_healthcheck() {
+async fn change_of_leader_does_not_fail_healthcheck() {
     let (_shared, mut nodes) = start(3).await;
-    let old = leader(&nodes).await;
+    let old = wait_for_leader(&nodes).await;
     nodes.remove(old).kill();
     eventually("a new leader", async || {
         let mut has_leader = false;
@@ -261,7 +261,7 @@ async fn a_change_of_leader_does_not_fail_the_healthcheck() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_a_quorum_fails_its_healthcheck_and_says_what_it_waits_for() {
+async fn node_without_quorum_fails_healthcheck() {
     let mut nodes = start_each(2, || Setup::new().set("registry.timeout", "5s")).await;
     nodes[1].kill();
     wait_for_healthcheck(&nodes[0], 503, "NO QUORUM").await;
@@ -281,9 +281,9 @@ async fn a_node_without_a_quorum_fails_its_healthcheck_and_says_what_it_waits_fo
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_image_on_a_dead_node_is_not_logged_or_counted_as_damaged() {
+async fn copy_on_dead_node_is_not_corrupt() {
     let mut nodes = start_with_local_disks(3, 1).await;
-    let asked = leader(&nodes).await;
+    let asked = wait_for_leader(&nodes).await;
     let dead = (asked + 1) % 3;
     // Otherwise the replicator may move the only copy to another node.
     let paused = nodes[dead]
@@ -318,7 +318,7 @@ async fn an_image_on_a_dead_node_is_not_logged_or_counted_as_damaged() {
 }
 
 #[tokio::test]
-async fn cluster_status_without_a_configuration_asks_for_one() {
+async fn cluster_status_requires_configuration() {
     let folder = tempfile::tempdir().unwrap();
     let output = glimpse(folder.path(), &["cluster", "status"], &[]).await;
     assert!(

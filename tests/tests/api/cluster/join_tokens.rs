@@ -23,7 +23,7 @@ use crate::cluster::{membership::named_setup, setup};
 
 const EXPIRY: &str = "cluster_certificate_expiry_seconds";
 
-fn named(shared: &Path, name: &str) -> Setup {
+fn setup_with_name(shared: &Path, name: &str) -> Setup {
     named_setup(setup(shared), name).0
 }
 
@@ -40,7 +40,7 @@ fn assert_fails(output: Output, message: &str) {
 }
 
 /// Runs `cluster init` or `cluster token`, and returns the tokens in the join commands that it prints.
-async fn tokens(node: &Node, subcommand: &str) -> Vec<String> {
+async fn issue_tokens(node: &Node, subcommand: &str) -> Vec<String> {
     let printed = assert_succeeds(node.command(&["cluster", subcommand]).await).stdout;
     let commands = printed
         .lines()
@@ -55,9 +55,9 @@ async fn try_join(node: &Node, token: &str) -> Output {
 }
 
 /// Sets up the nodes `one`, `two` and `three` with three commands. Also returns the two used tokens.
-async fn three_nodes(setup: impl Fn(&str) -> Setup) -> ([Node; 3], Vec<String>) {
+async fn start_three_nodes(setup: impl Fn(&str) -> Setup) -> ([Node; 3], Vec<String>) {
     let mut nodes = ["one", "two", "three"].map(|name| setup(name).prepare());
-    let tokens = tokens(&nodes[0], "init").await;
+    let tokens = issue_tokens(&nodes[0], "init").await;
     assert_eq!(tokens.len(), 2);
     nodes[0].restart().await;
     for (node, token) in nodes[1..].iter_mut().zip(&tokens) {
@@ -86,7 +86,7 @@ async fn wait_for_write(node: &Node) {
     .await;
 }
 
-fn now() -> f64 {
+fn unix_seconds() -> f64 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap()
@@ -96,34 +96,34 @@ fn now() -> f64 {
 /// Waits until an expiry, which is in whole seconds, has passed.
 async fn wait_until_expired(expiry: f64) {
     eventually("the expiry has passed", async || {
-        (now() > expiry + 1.0).then_some(())
+        (unix_seconds() > expiry + 1.0).then_some(())
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_works_once_even_after_restarts_and_with_another_leader() {
+async fn join_token_is_single_use() {
     let shared = tempdir().unwrap();
-    let (mut nodes, used) = three_nodes(|name| named(shared.path(), name)).await;
+    let (mut nodes, used) = start_three_nodes(|name| setup_with_name(shared.path(), name)).await;
     nodes[0].kill();
     wait_for_write(&nodes[1]).await;
     nodes[0].restart().await;
     assert_succeeds(nodes[1].command(&["cluster", "remove", "three"]).await);
     wait_for_write(&nodes[0]).await;
-    let late = named(shared.path(), "late").prepare();
+    let late = setup_with_name(shared.path(), "late").prepare();
     for token in &used {
         assert_fails(try_join(&late, token).await, "has already been used");
     }
-    assert!(!late.data().exists());
+    assert!(!late.data_dir().exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_several_nodes_that_use_one_token_at_once_only_one_joins() {
+async fn concurrent_token_use_admits_one_node() {
     let shared = tempdir().unwrap();
-    let mut first = named(shared.path(), "one").prepare();
-    let tokens = tokens(&first, "init").await;
+    let mut first = setup_with_name(shared.path(), "one").prepare();
+    let tokens = issue_tokens(&first, "init").await;
     first.restart().await;
-    let nodes = ["a", "b", "c", "d"].map(|name| named(shared.path(), name).prepare());
+    let nodes = ["a", "b", "c", "d"].map(|name| setup_with_name(shared.path(), name).prepare());
     let joins = nodes.iter().map(|node| try_join(node, &tokens[0]));
     let outputs = futures_util::future::join_all(joins).await;
     let (joined, refused): (Vec<_>, Vec<_>) = outputs
@@ -136,13 +136,13 @@ async fn of_several_nodes_that_use_one_token_at_once_only_one_joins() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_data_directory_that_cannot_be_created_does_not_use_up_the_token() {
+async fn data_directory_failure_preserves_token() {
     let shared = tempdir().unwrap();
-    let mut first = named(shared.path(), "one").prepare();
-    let token = tokens(&first, "init").await.remove(0);
+    let mut first = setup_with_name(shared.path(), "one").prepare();
+    let token = issue_tokens(&first, "init").await.remove(0);
     first.restart().await;
     let parent = shared.path().join("unmounted");
-    let second = named(shared.path(), "two")
+    let second = setup_with_name(shared.path(), "two")
         .set("node.data_dir", parent.join("data").to_str().unwrap())
         .prepare();
     assert_fails(
@@ -154,13 +154,13 @@ async fn a_data_directory_that_cannot_be_created_does_not_use_up_the_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn certificates_are_renewed_without_the_first_node_and_after_a_long_stop() {
+async fn certificates_renew_without_founding_node() {
     let shared = tempdir().unwrap();
     let short_lived =
-        |name: &str| named(shared.path(), name).set("cluster.certificate_lifetime", "6s");
-    let ([mut first, second, mut third], _) = three_nodes(short_lived).await;
+        |name: &str| setup_with_name(shared.path(), name).set("cluster.certificate_lifetime", "6s");
+    let ([mut first, second, mut third], _) = start_three_nodes(short_lived).await;
     let expiry = second.metric(EXPIRY).await.max(third.metric(EXPIRY).await);
-    assert!(expiry > 0.0 && expiry <= now() + 6.0, "{expiry}");
+    assert!(expiry > 0.0 && expiry <= unix_seconds() + 6.0, "{expiry}");
     first.kill();
     third.kill();
     wait_until_expired(expiry).await;
@@ -170,13 +170,14 @@ async fn certificates_are_renewed_without_the_first_node_and_after_a_long_stop()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn any_member_makes_a_token_with_which_the_first_node_is_replaced() {
+async fn token_from_any_member_replaces_founder() {
     let shared = tempdir().unwrap();
-    let ([mut first, second, third], _) = three_nodes(|name| named(shared.path(), name)).await;
+    let ([mut first, second, third], _) =
+        start_three_nodes(|name| setup_with_name(shared.path(), name)).await;
     first.kill();
     wait_for_write(&third).await;
-    let mut new = named(shared.path(), "one").prepare();
-    let token = tokens(&third, "token").await.remove(0);
+    let mut new = setup_with_name(shared.path(), "one").prepare();
+    let token = issue_tokens(&third, "token").await.remove(0);
     // A refused attempt does not use up the token.
     assert_fails(try_join(&new, &token).await, "has this name");
     std::fs::write(new.folder().join("token"), format!("{token}\n")).unwrap();
@@ -190,7 +191,7 @@ async fn any_member_makes_a_token_with_which_the_first_node_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_single_node_keeps_its_images_and_admits_a_token_from_standard_input() {
+async fn standalone_node_keeps_images_when_peer_joins() {
     let shared = tempdir().unwrap();
     let mut first = setup(shared.path())
         .set("node.name", "one")
@@ -203,7 +204,7 @@ async fn a_single_node_keeps_its_images_and_admits_a_token_from_standard_input()
         "cluster.listen is empty",
     );
     first.configure("cluster.listen", format!("127.0.0.1:{}", free_port()));
-    let tokens = tokens(&first, "init").await;
+    let tokens = issue_tokens(&first, "init").await;
     assert_fails(
         first.command(&["cluster", "init"]).await,
         "already has a cluster CA",
@@ -211,7 +212,7 @@ async fn a_single_node_keeps_its_images_and_admits_a_token_from_standard_input()
     first.stop().await;
     first.restart().await;
 
-    let mut second = named(shared.path(), "two").prepare();
+    let mut second = setup_with_name(shared.path(), "two").prepare();
     let args = [
         "cluster",
         "join",
@@ -240,7 +241,7 @@ async fn a_single_node_keeps_its_images_and_admits_a_token_from_standard_input()
     );
 
     // The CA's key is in one private file, and neither in a snapshot nor in a log.
-    let path = second.data().join("CLUSTER_CA");
+    let path = second.data_dir().join("CLUSTER_CA");
     assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     let pem = std::fs::read_to_string(&path).unwrap();
     let der = PrivateKeyDer::from_pem_file(&path).unwrap();
@@ -267,15 +268,15 @@ async fn a_single_node_keeps_its_images_and_admits_a_token_from_standard_input()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn expired_incomplete_and_foreign_tokens_are_refused() {
+async fn invalid_join_tokens_are_rejected() {
     let shared = tempdir().unwrap();
-    let mut first = named(shared.path(), "one").prepare();
-    let foreign = tokens(&first, "init").await.remove(0);
+    let mut first = setup_with_name(shared.path(), "one").prepare();
+    let foreign = issue_tokens(&first, "init").await.remove(0);
     assert_succeeds(first.command(&["cluster", "init", "--replace-ca"]).await);
     first.configure("cluster.token_lifetime", "2s");
-    let short_lived = tokens(&first, "token").await.remove(0);
-    let expiry = now() + 2.0;
-    let second = named(shared.path(), "two").prepare();
+    let short_lived = issue_tokens(&first, "token").await.remove(0);
+    let expiry = unix_seconds() + 2.0;
+    let second = setup_with_name(shared.path(), "two").prepare();
     assert_fails(
         try_join(&second, &short_lived).await,
         "Check that the node is running",
@@ -290,18 +291,18 @@ async fn expired_incomplete_and_foreign_tokens_are_refused() {
     }
     wait_until_expired(expiry).await;
     assert_fails(try_join(&second, &short_lived).await, "has expired");
-    assert!(!second.data().exists());
+    assert!(!second.data_dir().exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_without_a_certificate_can_do_nothing_but_redeem_a_token() {
+async fn connection_without_certificate_can_only_join() {
     let (setup, member) = named_setup(Setup::new(), "one");
     let mut node = setup.prepare();
-    tokens(&node, "init").await;
+    issue_tokens(&node, "init").await;
     node.restart().await;
     let mut roots = RootCertStore::empty();
     roots
-        .add(CertificateDer::from_pem_file(node.data().join("CLUSTER_CA")).unwrap())
+        .add(CertificateDer::from_pem_file(node.data_dir().join("CLUSTER_CA")).unwrap())
         .unwrap();
     let config =
         ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
@@ -340,7 +341,7 @@ async fn a_connection_without_a_certificate_can_do_nothing_but_redeem_a_token() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_address_beyond_loopback_needs_a_ca_which_init_and_restore_create() {
+async fn non_loopback_address_requires_ca() {
     // These nodes are only configured, so nothing connects to the advertised name.
     let beyond_loopback = || {
         named_setup(Setup::new(), "one")
@@ -355,11 +356,11 @@ async fn an_address_beyond_loopback_needs_a_ca_which_init_and_restore_create() {
         refused.stdout.contains("glimpse cluster init"),
         "{refused:?}"
     );
-    tokens(&new, "init").await;
+    issue_tokens(&new, "init").await;
     let checked = assert_succeeds(new.command(&["check"]).await);
     assert!(!checked.stdout.contains("cluster.tls"), "{checked:?}");
     // The CA is lost with the disk, so the node refuses to start even though no peer calls it.
-    std::fs::remove_dir_all(new.data()).unwrap();
+    std::fs::remove_dir_all(new.data_dir()).unwrap();
     let refused = new.command(&["serve"]).await;
     assert_eq!(refused.code, Some(2), "{refused:?}");
     assert!(refused.stderr.contains("join --replace"), "{refused:?}");
@@ -372,12 +373,12 @@ async fn an_address_beyond_loopback_needs_a_ca_which_init_and_restore_create() {
             .command(&["cluster", "snapshot", "restore", file.to_str().unwrap()])
             .await,
     );
-    assert_eq!(tokens(&restored, "token").await.len(), 1);
+    assert_eq!(issue_tokens(&restored, "token").await.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_starts_on_an_empty_disk_founds_no_cluster() {
-    let (mut nodes, _) = three_nodes(|name| {
+async fn erased_member_founds_no_new_cluster() {
+    let (mut nodes, _) = start_three_nodes(|name| {
         named_setup(
             crate::cluster::with_long_election_timeout(Setup::new()),
             name,
@@ -387,7 +388,7 @@ async fn a_member_that_starts_on_an_empty_disk_founds_no_cluster() {
     .await;
     let node = &mut nodes[2];
     node.kill();
-    for lost in [node.data(), node.images()] {
+    for lost in [node.data_dir(), node.store_dir()] {
         std::fs::remove_dir_all(lost).unwrap();
     }
     node.spawn();

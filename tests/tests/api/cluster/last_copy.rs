@@ -5,7 +5,7 @@ use std::fs;
 use glimpse_tests::{Node, Setup, eventually, random_bytes};
 use serde_json::json;
 
-use crate::cluster::{durable_uploads::holders, start_each, with_long_election_timeout};
+use crate::cluster::{durable_uploads::nodes_with_copy, start_each, with_long_election_timeout};
 
 /// Returns the ID of an image that has a copy in each store.
 async fn create_in_all_stores(node: &Node) -> String {
@@ -18,10 +18,10 @@ async fn create_in_all_stores(node: &Node) -> String {
 }
 
 #[tokio::test]
-async fn a_copy_is_not_deleted_from_a_store_if_the_other_is_missing_or_short() {
+async fn last_intact_copy_cannot_be_deleted() {
     let node = Setup::new().add_file_store("other").start().await;
     let id = create_in_all_stores(&node).await;
-    let other_copy = node.files_of("other").remove(0);
+    let other_copy = node.files_in_store("other").remove(0);
     let path = format!("/v2/stores/local/{id}");
     fs::remove_file(&other_copy).unwrap();
     node.client().delete(&path).await.expect(409);
@@ -38,11 +38,11 @@ async fn a_copy_is_not_deleted_from_a_store_if_the_other_is_missing_or_short() {
 }
 
 #[tokio::test]
-async fn the_reaper_restores_a_deleted_copy_if_the_other_is_corrupt() {
+async fn reaper_restores_copy_if_other_is_corrupt() {
     let setup = Setup::new().set("workers.reaper.interval", "50ms");
     let node = setup.add_file_store("other").start().await;
     let id = create_in_all_stores(&node).await;
-    let other_copy = node.files_of("other").remove(0);
+    let other_copy = node.files_in_store("other").remove(0);
     fs::remove_file(&other_copy).unwrap();
     fs::write(&other_copy, "dada").unwrap();
     let client = node.client();
@@ -63,7 +63,7 @@ async fn the_reaper_restores_a_deleted_copy_if_the_other_is_corrupt() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_is_not_removed_while_one_image_among_many_lacks_its_other_copy() {
+async fn sole_copy_blocks_node_removal() {
     let setup = || with_long_election_timeout(Setup::new()).set("workers.replicator.poll", "1d");
     let nodes = start_each(3, setup).await;
     let data = random_bytes(1000, 1);
@@ -78,8 +78,8 @@ async fn a_node_is_not_removed_while_one_image_among_many_lacks_its_other_copy()
     }
     ids.sort();
     let sole = &ids[7];
-    let peer = holders(&nodes, sole, &data)[1];
-    fs::remove_file(nodes[peer].images().join(sole)).unwrap();
+    let peer = nodes_with_copy(&nodes, sole, &data)[1];
+    fs::remove_file(nodes[peer].store_dir().join(sole)).unwrap();
     let refused = nodes[2].command(&["cluster", "remove", "node-0"]).await;
     assert_eq!(refused.code, Some(1), "{refused:?}");
     assert!(
@@ -98,11 +98,11 @@ async fn a_node_is_not_removed_while_one_image_among_many_lacks_its_other_copy()
 }
 
 #[tokio::test]
-async fn a_configuration_that_drops_the_store_of_an_image_is_refused() {
+async fn dropping_store_with_sole_copy_is_rejected() {
     let mut node = Setup::new().start().await;
     let id = node.client().create_active(json!({}), "data").await;
     let archive = node.folder().join("archive");
-    let images = node.images();
+    let images = node.store_dir();
     node.configure_store("name", "archive");
     node.configure_store("path", archive.to_str().unwrap());
     node.write_config_file();
@@ -163,26 +163,26 @@ async fn images_that_cannot_be_downloaded_are_counted() {
 }
 
 #[tokio::test]
-async fn images_in_a_store_that_is_gone_can_be_deleted() {
+async fn images_in_removed_store_can_be_deleted() {
     let mut node = Setup::new().add_file_store("gone").start().await;
     let client = node.client().with_header("x-image-meta-store", "gone");
     let id = client.create_active(json!({}), "data").await;
     node.stop().await;
     let stores = json!([
-        {"name": "local", "type": "file", "path": node.images(), "default": true},
+        {"name": "local", "type": "file", "path": node.store_dir(), "default": true},
         {"name": "gone", "type": "http"},
     ]);
     node.configure("stores", toml::Value::try_from(stores).unwrap());
     node.restart().await;
     client.remove(&id).await.expect(204);
-    node.worker("reaper", |status| {
+    node.wait_for_worker("reaper", |status| {
         status["report"]["healed"] == 1 && status["report"]["backlog"] == 0
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_image_that_was_given_up_blocks_only_the_drain_of_a_node_with_its_file() {
+async fn lost_image_blocks_only_its_holders_drain() {
     let mut nodes = start_each(3, || {
         crate::cluster::node_local_stores::with_one_copy(Setup::new())
     })
@@ -206,7 +206,7 @@ async fn an_image_that_was_given_up_blocks_only_the_drain_of_a_node_with_its_fil
     };
     wait_for_message("node-1 holds no copies").await;
     // The file is damaged, so the replicator never records it.
-    fs::write(nodes[1].images().join(&id), "dada").unwrap();
+    fs::write(nodes[1].store_dir().join(&id), "dada").unwrap();
     wait_for_message(&format!("image {id} was only on a removed node")).await;
     nodes[0].client().remove(&id).await.expect(204);
     wait_for_message("node-1 holds no copies").await;
@@ -223,9 +223,9 @@ async fn file_from_former_member_blocks_node_removal() {
         .command(&["cluster", "remove", "node-2", "--lose-data"])
         .await;
     assert_eq!(removed.code, Some(0), "{removed:?}");
-    fs::remove_file(nodes[2].images().join(&id)).unwrap();
+    fs::remove_file(nodes[2].store_dir().join(&id)).unwrap();
     // The content differs, so that the replicator never records the file.
-    let file = nodes[1].images().join(&id);
+    let file = nodes[1].store_dir().join(&id);
     fs::write(&file, "dada").unwrap();
     let remove = ["cluster", "remove", "node-1"];
     let message = format!("only node-1 has the data of image {id}");

@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::cluster::{start_each, with_long_election_timeout};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_image_that_nobody_reads_gets_its_hashes_and_no_registry_has_a_flaw() {
+async fn cluster_maintenance_adds_missing_hashes() {
     let setup = || {
         with_long_election_timeout(Setup::new().http_store("web"))
             .set("api.show_multiple_locations", true)
@@ -36,7 +36,7 @@ async fn an_image_that_nobody_reads_gets_its_hashes_and_no_registry_has_a_flaw()
         let run = node.admin().call("POST", "/workers/registry-auditor/run");
         run.send().await.expect(200);
         let status = node
-            .worker("registry-auditor", |it| it["report"]["passes"] == 1)
+            .wait_for_worker("registry-auditor", |it| it["report"]["passes"] == 1)
             .await;
         assert_eq!(status["report"]["findings"], json!([]));
         let output = node.command(&["doctor", "registry"]).await;

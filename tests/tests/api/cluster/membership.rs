@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use glimpse_tests::{Node, Setup, TestAuthority, eventually, free_port};
 use serde_json::{Value, json};
 
-use crate::cluster::{leader, setup, start, with_long_election_timeout};
+use crate::cluster::{setup, start, wait_for_leader, with_long_election_timeout};
 
 /// Gives the node a name and a cluster address. Returns the configuration and the node's `name@address`.
 pub(crate) fn named_setup(setup: Setup, name: &str) -> (Setup, String) {
@@ -18,7 +18,7 @@ pub(crate) fn named_setup(setup: Setup, name: &str) -> (Setup, String) {
 }
 
 /// Returns the `name@address` of the named member, as `cluster join` expects it. Waits until `node` knows a leader.
-pub(crate) async fn member(node: &Node, name: &str) -> String {
+pub(crate) async fn member_address(node: &Node, name: &str) -> String {
     eventually("where a member listens", async || {
         let output = node.command(&["cluster", "status", "-o", "json"]).await;
         let status: Value = serde_json::from_str(&output.stdout).ok()?;
@@ -82,7 +82,7 @@ async fn assert_name_rejected(another: &Node, member: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_began_alone_grows_to_three_and_they_go_on_without_it() {
+async fn grown_cluster_survives_removal_of_founder() {
     let shared = tempfile::tempdir().unwrap();
     let mut first = setup(shared.path()).set("node.name", "one").start().await;
     let id = first.client().create_active(json!({}), "data").await;
@@ -128,14 +128,14 @@ async fn a_node_that_began_alone_grows_to_three_and_they_go_on_without_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_node_is_replaced_under_its_name() {
+async fn dead_node_is_replaced_under_its_name() {
     let (shared, mut nodes) = start(3).await;
     let names = ["node-0", "node-1", "node-2"];
     wait_for_voters(&nodes[0], &names).await;
     let id = nodes[0].client().create_active(json!({}), "data").await;
-    let lost = (leader(&nodes).await + 1) % 3;
+    let lost = (wait_for_leader(&nodes).await + 1) % 3;
     let left = &nodes[(lost + 1) % 3];
-    let member = member(left, names[(lost + 1) % 3]).await;
+    let member = member_address(left, names[(lost + 1) % 3]).await;
     let (another, _) = named_setup(setup(shared.path()), names[lost]);
     let another = another.prepare();
     assert_name_rejected(&another, &member).await;
@@ -159,13 +159,13 @@ async fn a_dead_node_is_replaced_under_its_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_first_node_that_never_came_is_seen_and_replaced() {
+async fn never_started_bootstrap_node_is_replaceable() {
     let shared = tempfile::tempdir().unwrap();
     let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
     let there = (0..2).map(|number| setup(shared.path()).member(&ports, number).start());
     let mut there = join_all(there).await;
     wait_for_voters(&there[0], &["node-0", "node-1", "node-2"]).await;
-    let member = member(&there[0], "node-0").await;
+    let member = member_address(&there[0], "node-0").await;
     let (another, _) = named_setup(setup(shared.path()), "node-2");
     let another = another.prepare();
     assert_name_rejected(&another, &member).await;
@@ -183,10 +183,10 @@ async fn a_first_node_that_never_came_is_seen_and_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_removed_works_on_while_the_others_cannot_do_without_it() {
+async fn removed_node_participates_while_still_needed() {
     let (_shared, mut nodes) = start(3).await;
     wait_for_voters(&nodes[0], &["node-0", "node-1", "node-2"]).await;
-    let leads = leader(&nodes).await;
+    let leads = wait_for_leader(&nodes).await;
     let leaves = (leads + 1) % 3;
     let away = (leads + 2) % 3;
     nodes[away].kill();
@@ -218,7 +218,7 @@ async fn who_is_removed_works_on_while_the_others_cannot_do_without_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_began_alone_moves_to_another_machine() {
+async fn standalone_node_moves_to_another_machine() {
     let shared = tempfile::tempdir().unwrap();
     let (first, member) = named_setup(setup(shared.path()), "one");
     let mut first = first.start().await;
@@ -241,10 +241,10 @@ async fn a_node_that_began_alone_moves_to_another_machine() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_was_restarted_leads_without_a_pause() {
+async fn restarted_node_leads_without_write_stall() {
     let (_shared, mut nodes) = start(3).await;
     wait_for_voters(&nodes[0], &["node-0", "node-1", "node-2"]).await;
-    let before = leader(&nodes).await;
+    let before = wait_for_leader(&nodes).await;
     let next = (before + 1) % 3;
     let third = (before + 2) % 3;
     nodes[next].stop().await;
@@ -263,11 +263,11 @@ async fn a_node_that_was_restarted_leads_without_a_pause() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_moves_to_another_address() {
+async fn node_moves_to_another_address() {
     let (_shared, mut nodes) = start(3).await;
     let names = ["node-0", "node-1", "node-2"];
     wait_for_voters(&nodes[0], &names).await;
-    let moves = (leader(&nodes).await + 1) % 3;
+    let moves = (wait_for_leader(&nodes).await + 1) % 3;
     nodes[moves].stop().await;
     let address = format!("127.0.0.1:{}", free_port());
     nodes[moves].configure("cluster.listen", address.as_str());
@@ -284,11 +284,11 @@ async fn a_node_moves_to_another_address() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_stops_hands_over_and_no_write_fails() {
+async fn stopping_leader_hands_over_without_failed_writes() {
     let (_shared, mut nodes) = start(3).await;
     wait_for_voters(&nodes[0], &["node-0", "node-1", "node-2"]).await;
     for _ in 0..3 {
-        let old = leader(&nodes).await;
+        let old = wait_for_leader(&nodes).await;
         let others: Vec<_> = (0..3)
             .filter(|n| *n != old)
             .map(|n| nodes[n].client())
@@ -312,14 +312,14 @@ async fn a_leader_that_stops_hands_over_and_no_write_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_older_state_of_a_disk_is_not_let_in() {
+async fn rolled_back_disk_cannot_rejoin() {
     let (_shared, mut nodes) = start(3).await;
     wait_for_voters(&nodes[0], &["node-0", "node-1", "node-2"]).await;
-    let restored = (leader(&nodes).await + 1) % 3;
+    let restored = (wait_for_leader(&nodes).await + 1) % 3;
     nodes[restored].stop().await;
-    let data = nodes[restored].data();
+    let data = nodes[restored].data_dir();
     let backup = nodes[restored].folder().join("backup");
-    copy(&data, &backup);
+    copy_directory(&data, &backup);
     nodes[restored].restart().await;
     nodes[restored].client().create_queued(json!({})).await;
     nodes[restored].stop().await;
@@ -335,7 +335,7 @@ async fn an_older_state_of_a_disk_is_not_let_in() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_was_removed_or_has_lost_its_disk_says_so_and_takes_no_clients() {
+async fn removed_or_erased_node_rejects_clients() {
     let shared = tempfile::tempdir().unwrap();
     let (first, member) = named_setup(setup(shared.path()), "one");
     let mut first = first.start().await;
@@ -356,12 +356,12 @@ async fn who_was_removed_or_has_lost_its_disk_says_so_and_takes_no_clients() {
     assert_eq!(removed.code, Some(0), "{}", removed.stderr);
     not_ready(&second, "was removed").await;
     third.stop().await;
-    for lost in [third.data(), third.images()] {
+    for lost in [third.data_dir(), third.store_dir()] {
         std::fs::remove_dir_all(lost).unwrap();
     }
     third.spawn();
     assert!(!third.wait_for_exit().await.success());
-    assert!(third.log().contains("cluster join --replace") && !third.data().exists());
+    assert!(third.log().contains("cluster join --replace") && !third.data_dir().exists());
     // If its peers are down at that moment, nothing tells the node that it belonged to a cluster.
     first.stop().await;
     drop(second);
@@ -375,15 +375,15 @@ async fn who_was_removed_or_has_lost_its_disk_says_so_and_takes_no_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_only_node_in_a_bootstrap_list_founds_no_second_cluster() {
+async fn sole_bootstrap_node_founds_no_second_cluster() {
     let shared = tempfile::tempdir().unwrap();
     let mut first = setup(shared.path()).member(&[free_port()], 0).start().await;
-    let address = member(&first, "node-0").await;
+    let address = member_address(&first, "node-0").await;
     let second = join(named_setup(setup(shared.path()), "two").0, &address, &[]).await;
     let _third = join(named_setup(setup(shared.path()), "three").0, &address, &[]).await;
     wait_for_voters(&second, &["node-0", "two", "three"]).await;
     first.kill();
-    std::fs::remove_dir_all(first.data()).unwrap();
+    std::fs::remove_dir_all(first.data_dir()).unwrap();
     first.spawn();
     assert!(!first.wait_for_exit().await.success());
     assert!(
@@ -391,11 +391,11 @@ async fn the_only_node_in_a_bootstrap_list_founds_no_second_cluster() {
         "{}",
         first.log()
     );
-    assert!(!first.data().exists());
+    assert!(!first.data_dir().exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_joined_node_with_a_bootstrap_list_founds_no_cluster_while_its_peers_are_down() {
+async fn isolated_erased_member_founds_no_cluster() {
     let shared = tempfile::tempdir().unwrap();
     let (first, one) = named_setup(setup(shared.path()), "one");
     let mut first = first.start().await;
@@ -406,7 +406,7 @@ async fn a_joined_node_with_a_bootstrap_list_founds_no_cluster_while_its_peers_a
         node.kill();
         node.configure("cluster.bootstrap", vec![one.clone(), two.clone()]);
     }
-    std::fs::remove_dir_all(second.data()).unwrap();
+    std::fs::remove_dir_all(second.data_dir()).unwrap();
     second.restart_until(503).await;
     let ready = second.admin().get("/ready").await.expect(503);
     assert!(ready.text().contains("waiting for a quorum"), "{ready:?}");
@@ -416,7 +416,7 @@ async fn a_joined_node_with_a_bootstrap_list_founds_no_cluster_while_its_peers_a
     second.client().get("/v2/images").await.expect(503);
 }
 
-fn copy(from: &Path, to: &Path) {
+fn copy_directory(from: &Path, to: &Path) {
     let copied = std::process::Command::new("cp")
         .args(["-a", "--sparse=always"])
         .args([from, to])
@@ -425,7 +425,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_know_each_other_by_certificates_for_their_names() {
+async fn peers_authenticate_with_named_certificates() {
     let shared = tempfile::tempdir().unwrap();
     let authority = TestAuthority::generate();
     let certified = |name: &str, authority: &TestAuthority, for_name: &str| {
@@ -445,7 +445,7 @@ async fn nodes_know_each_other_by_certificates_for_their_names() {
         let refused = stranger.command(&["cluster", "join", &member]).await;
         assert_eq!(refused.code, Some(1));
         assert!(refused.stderr.contains(reported), "{}", refused.stderr);
-        assert!(!stranger.data().exists());
+        assert!(!stranger.data_dir().exists());
     }
     // A node without a certificate is rejected too.
     let (plain, _) = named_setup(setup(shared.path()), "two");
@@ -474,7 +474,7 @@ async fn nodes_know_each_other_by_certificates_for_their_names() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_connects_from_many_addresses_and_says_nothing_keeps_no_node_out() {
+async fn idle_connections_do_not_block_peers() {
     let (setup, member) = named_setup(Setup::new(), "one");
     let node = setup.set("cluster.requests", 1).start().await;
     let (_, address) = member.split_once('@').unwrap();
@@ -493,7 +493,7 @@ async fn who_connects_from_many_addresses_and_says_nothing_keeps_no_node_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_asks_another_port_than_that_between_nodes_is_told_so() {
+async fn wrong_peer_port_gets_clear_error() {
     let (setup, _) = named_setup(Setup::new(), "one");
     let node = setup.start().await;
     let (another, _) = named_setup(Setup::new(), "two");

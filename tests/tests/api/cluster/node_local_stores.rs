@@ -6,7 +6,7 @@ use glimpse_tests::{Node, Setup, eventually, free_port, random_bytes};
 use serde_json::{Value, json};
 
 use crate::cluster::{
-    membership::{join, member, named_setup},
+    membership::{join, member_address, named_setup},
     start_each, with_long_election_timeout,
 };
 
@@ -60,7 +60,7 @@ async fn copy_to_second(node: &Node, id: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn data_on_one_node_is_served_and_copied_by_others_and_goes_when_any_deletes_it() {
+async fn local_data_is_usable_through_any_node() {
     let mut nodes = start().await;
     let data = random_bytes(3 * MIB + 17, 1);
     let id = nodes[0].client().create_queued(json!({})).await;
@@ -89,7 +89,7 @@ async fn data_on_one_node_is_served_and_copied_by_others_and_goes_when_any_delet
     copy_to_second(&nodes[2], &id).await;
     nodes[1].client().remove(&id).await.expect(204);
     eventually("no file is left", async || {
-        let files = |node: &Node| node.stored_files().len() + node.files_of("second").len();
+        let files = |node: &Node| node.stored_files().len() + node.files_in_store("second").len();
         (nodes.iter().map(files).sum::<usize>() == 0).then_some(())
     })
     .await;
@@ -121,7 +121,7 @@ async fn data_on_one_node_is_served_and_copied_by_others_and_goes_when_any_delet
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_is_not_removed_while_only_it_has_the_data_of_images() {
+async fn node_with_sole_copies_cannot_be_removed() {
     let mut nodes = start().await;
     let id = nodes[2].client().create_active(json!({}), "data").await;
     // The removal is also refused when the command runs on the node to be removed.
@@ -158,11 +158,11 @@ async fn a_node_is_not_removed_while_only_it_has_the_data_of_images() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_replaces_a_node_is_told_what_only_that_one_had() {
+async fn replacement_reports_images_that_would_be_lost() {
     let mut nodes = start().await;
     let id = nodes[2].client().create_active(json!({}), "data").await;
     nodes[2].kill();
-    let member = member(&nodes[0], "node-0").await;
+    let member = member_address(&nodes[0], "node-0").await;
     let (another, _) = named_setup(Setup::new().add_file_store("second"), "node-2");
     let join = ["cluster", "join", &member, "--replace"];
     let joined = another.prepare().command(&join).await;
@@ -172,7 +172,7 @@ async fn who_replaces_a_node_is_told_what_only_that_one_had() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_node_has_from_the_time_when_it_was_alone_counts_as_its_own() {
+async fn standalone_data_stays_attributed_to_its_node() {
     let mut first = with_one_copy(Setup::new())
         .set("node.name", "one")
         .start()
@@ -194,14 +194,14 @@ async fn what_a_node_has_from_the_time_when_it_was_alone_counts_as_its_own() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_replaced_node_had_does_not_count_as_a_copy() {
+async fn copies_of_replaced_node_do_not_count() {
     let mut nodes = start().await;
     let id = nodes[0].client().create_active(json!({}), "data").await;
     copy_to_second(&nodes[2], &id).await;
     // Otherwise the replacement would fetch the lost copy at once.
     let paused = nodes[1].command(&["worker", "pause", "replicator"]).await;
     assert_eq!(paused.code, Some(0), "{}", paused.stderr);
-    let member = member(&nodes[1], "node-1").await;
+    let member = member_address(&nodes[1], "node-1").await;
     nodes[2].kill();
     let (another, _) = named_setup(
         with_one_copy(Setup::new().add_file_store("second")),
@@ -218,12 +218,12 @@ async fn what_a_replaced_node_had_does_not_count_as_a_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_upload_in_parts_goes_on_through_any_node() {
+async fn resumable_upload_continues_through_any_node() {
     let nodes = start().await;
     let [first, second, third] = [0, 1, 2].map(|number: usize| nodes[number].client());
     let data = random_bytes(2 * MIB, 2);
     let id = first.create_queued(json!({})).await;
-    let started = first.file(&id).header("upload-complete", "?0");
+    let started = first.upload_request(&id).header("upload-complete", "?0");
     let started = started.body(data.slice(..MIB)).send().await.expect(201);
     let location = started.header("location").unwrap();
     let path = location[location.find("/v2/").unwrap()..].to_owned();

@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::{
     cluster::{
         self,
-        membership::{join, member, named_setup},
+        membership::{join, member_address, named_setup},
         node_local_stores::with_one_copy,
         start_each, with_long_election_timeout,
     },
@@ -58,12 +58,13 @@ pub(crate) async fn wait_for_copies(nodes: &[Node], images: &Images, copies: usi
         for node in nodes {
             let doctor = node.admin().call("POST", "/doctor/copies").send().await;
             let is_healthy = doctor.status == 200 && !doctor.text().contains("image ");
-            let backlog = &node.worker("replicator", |_| true).await["report"]["backlog"];
+            let backlog = &node.wait_for_worker("replicator", |_| true).await["report"]["backlog"];
             (is_healthy && backlog == 0).then_some(())?;
         }
         let is_kept = |(id, data): &(String, Bytes)| {
-            let intact =
-                |node: &&Node| fs::read(node.images().join(id)).is_ok_and(|found| found == *data);
+            let intact = |node: &&Node| {
+                fs::read(node.store_dir().join(id)).is_ok_and(|found| found == *data)
+            };
             nodes.iter().filter(intact).count() == copies
         };
         let files: usize = nodes.iter().map(|node| images_stored_on(node).len()).sum();
@@ -75,9 +76,9 @@ pub(crate) async fn wait_for_copies(nodes: &[Node], images: &Images, copies: usi
 /// Runs a pass of the node's replicator over all images, and waits until the work that it found is done.
 pub(crate) async fn run_replicator(node: &Node) {
     let passes = |status: &serde_json::Value| status["report"]["passes"].as_u64();
-    let before = passes(&node.worker("replicator", |_| true).await);
+    let before = passes(&node.wait_for_worker("replicator", |_| true).await);
     node.command(&["worker", "run", "replicator"]).await;
-    node.worker("replicator", |status| {
+    node.wait_for_worker("replicator", |status| {
         passes(status) > before && status["report"]["backlog"] == 0
     })
     .await;
@@ -112,7 +113,7 @@ async fn assert_all_served(nodes: &[Node], images: &Images) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_is_destroyed_with_its_disk_and_replaced_and_no_image_is_ever_missed() {
+async fn images_stay_available_during_node_replacement() {
     let setup = || with_two_copies(Setup::new()).set("workers.absence", "3s");
     let mut nodes = start_each(3, setup).await;
     let images = upload(&nodes, 18).await;
@@ -121,7 +122,7 @@ async fn a_node_is_destroyed_with_its_disk_and_replaced_and_no_image_is_ever_mis
     // Move leadership to a node that survives. Without a leader no node responds, whatever is on its disk.
     eventually("the first node leads", async || {
         nodes[0].command(&["cluster", "transfer", "node-0"]).await;
-        (cluster::leader(&nodes).await == 0).then_some(())
+        (cluster::wait_for_leader(&nodes).await == 0).then_some(())
     })
     .await;
     let clients = [nodes[0].client(), nodes[1].client()];
@@ -139,11 +140,11 @@ async fn a_node_is_destroyed_with_its_disk_and_replaced_and_no_image_is_ever_mis
     let mut destroyed = nodes.pop().unwrap();
     destroyed.kill();
     assert!(!images_stored_on(&destroyed).is_empty());
-    fs::remove_dir_all(destroyed.data()).unwrap();
+    fs::remove_dir_all(destroyed.data_dir()).unwrap();
     assert_all_served(&nodes, &images).await;
     wait_for_copies(&nodes, &images, 2).await;
 
-    let door = member(&nodes[0], "node-0").await;
+    let door = member_address(&nodes[0], "node-0").await;
     nodes.push(join(named_setup(setup(), "node-2").0, &door, &["--replace"]).await);
     eventually("the new node is being filled", async || {
         (!images_stored_on(&nodes[2]).is_empty()).then_some(())
@@ -163,12 +164,12 @@ async fn a_node_is_destroyed_with_its_disk_and_replaced_and_no_image_is_ever_mis
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_that_rots_on_one_node_is_made_anew_from_another() {
+async fn corrupt_copy_is_repaired_from_peer() {
     let nodes = start_each(2, || with_two_copies(Setup::new())).await;
     let images = upload(&nodes, 2).await;
     wait_for_copies(&nodes, &images, 2).await;
     for (node, (id, data)) in nodes.iter().zip(&images) {
-        let file = node.images().join(id);
+        let file = node.store_dir().join(id);
         corrupt_file(&file, 0);
         node.command(&["worker", "run", "store-auditor"]).await;
         wait_for_content(&file, data).await;
@@ -177,7 +178,7 @@ async fn a_copy_that_rots_on_one_node_is_made_anew_from_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sole_copy_is_made_anew_from_the_cache_of_another_node() {
+async fn sole_copy_is_repaired_from_peer_cache() {
     // Pin the image to this node. Otherwise the other node would take the image over if this node were killed before
     // the registry knew about it.
     let rule = json!([{"store": "local", "nodes": ["node-0"]}]);
@@ -191,16 +192,16 @@ async fn a_sole_copy_is_made_anew_from_the_cache_of_another_node() {
     let (id, data) = &upload(&nodes, 1).await[0];
     nodes[1].client().download(id).await.expect(200);
     nodes[0].kill();
-    fs::remove_dir_all(nodes[0].data().join("cache")).unwrap();
+    fs::remove_dir_all(nodes[0].data_dir().join("cache")).unwrap();
     nodes[0].restart().await;
-    let file = nodes[0].images().join(id);
+    let file = nodes[0].store_dir().join(id);
     fs::remove_file(&file).unwrap();
     nodes[0].command(&["worker", "run", "store-scanner"]).await;
     wait_for_content(&file, data).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rules_that_name_nodes_put_a_copy_into_each_rack() {
+async fn placement_rules_put_copy_in_each_rack() {
     let rack = |nodes: &[&str]| json!({"store": "local", "nodes": nodes});
     let rules = json!([rack(&["node-0", "node-1"]), rack(&["node-2", "nod-3"])]);
     let nodes = start_each(3, || {
@@ -225,7 +226,7 @@ async fn rules_that_name_nodes_put_a_copy_into_each_rack() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_whose_disk_is_full_is_passed_over() {
+async fn placement_skips_node_with_full_disk() {
     let setup = || {
         with_two_copies(Setup::new())
             .set("workers.absence", "4s")
@@ -235,7 +236,7 @@ async fn a_node_whose_disk_is_full_is_passed_over() {
     nodes[2].stop().await;
     nodes[2].configure("node.keep_free", "1024TiB");
     nodes[2].restart().await;
-    cluster::leader(&nodes).await;
+    cluster::wait_for_leader(&nodes).await;
     let images = upload(&nodes[..2], 16).await;
     wait_for_copies(&nodes, &images, 2).await;
     assert!(images_stored_on(&nodes[2]).is_empty());
@@ -243,7 +244,7 @@ async fn a_node_whose_disk_is_full_is_passed_over() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_drain_moves_a_deleted_image_that_could_be_restored_only_from_that_node() {
+async fn drain_moves_restorable_deleted_image() {
     let setup =
         || with_fast_workers(with_one_copy(Setup::new())).set("workers.reaper.keep_deleted", "1h");
     let nodes = start_each(2, setup).await;
@@ -259,7 +260,7 @@ async fn a_drain_moves_a_deleted_image_that_could_be_restored_only_from_that_nod
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_drain_believes_no_record_of_a_deleted_image_and_waits_for_the_spool() {
+async fn drain_verifies_copies_of_deleted_images() {
     let setup = || {
         with_fast_workers(with_long_election_timeout(Setup::new()))
             .set("workers.absence", "2s")
@@ -275,7 +276,7 @@ async fn a_drain_believes_no_record_of_a_deleted_image_and_waits_for_the_spool()
     wait_for_drain_obstacle(&nodes[0], "needs 2 nodes").await;
 
     // With only one copy required, the drain can proceed. But the other copy that the image record lists is gone.
-    let other = nodes[0].images().join(id);
+    let other = nodes[0].store_dir().join(id);
     nodes.iter_mut().for_each(Node::kill);
     fs::remove_file(&other).unwrap();
     for node in &mut nodes {
@@ -286,7 +287,7 @@ async fn a_drain_believes_no_record_of_a_deleted_image_and_waits_for_the_spool()
     assert!(fs::read(&other).unwrap() == *data);
 
     nodes[1].kill();
-    let spool = nodes[1].data().join("spool");
+    let spool = nodes[1].data_dir().join("spool");
     fs::create_dir(&spool).unwrap();
     fs::write(spool.join(".glimpse-store"), "").unwrap();
     fs::write(spool.join(id), data).unwrap();
@@ -295,7 +296,7 @@ async fn a_drain_believes_no_record_of_a_deleted_image_and_waits_for_the_spool()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_drained_node_gives_its_copies_to_the_others_and_can_leave() {
+async fn drained_node_can_leave_cluster() {
     for copies in [1, 2] {
         let setup = || match copies {
             1 => with_fast_workers(with_one_copy(Setup::new())).set("workers.duty_lease", "2s"),
@@ -322,7 +323,7 @@ async fn a_drained_node_gives_its_copies_to_the_others_and_can_leave() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_node_had_alone_is_copied_to_who_joins_and_is_not_drained_below_the_rule() {
+async fn drain_preserves_required_copies_of_standalone_data() {
     let mut first = with_two_copies(Setup::new())
         .set("node.name", "one")
         .start()
@@ -360,7 +361,7 @@ async fn what_a_node_had_alone_is_copied_to_who_joins_and_is_not_drained_below_t
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_directory_that_all_nodes_mount_is_one_copy_and_no_drain_takes_it_away() {
+async fn shared_directory_counts_as_one_copy() {
     let shared = tempfile::tempdir().unwrap();
     let nodes = start_each(3, || with_two_copies(cluster::setup(shared.path()))).await;
     let first = upload(&nodes, 1).await;
@@ -384,7 +385,7 @@ async fn a_directory_that_all_nodes_mount_is_one_copy_and_no_drain_takes_it_away
         run_replicator(node).await;
     }
     nodes[0]
-        .worker("reaper", |status| status["report"]["backlog"] == 0)
+        .wait_for_worker("reaper", |status| status["report"]["backlog"] == 0)
         .await;
     for (id, data) in &images {
         assert!(fs::read(shared.path().join("images").join(id)).unwrap() == *data);

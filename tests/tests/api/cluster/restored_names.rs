@@ -16,7 +16,7 @@ use crate::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_with_new_names_record_and_serve_the_copies_of_the_old_cluster() {
+async fn renamed_nodes_adopt_copies_after_restore() {
     let mut old = start_each(2, || with_long_election_timeout(Setup::new())).await;
     let data = random_bytes(100_000, 1);
     let id = old[0].client().create_active(json!({}), data.clone()).await;
@@ -33,7 +33,7 @@ async fn nodes_with_new_names_record_and_serve_the_copies_of_the_old_cluster() {
     let setup = |name: &str| named_setup(with_fast_workers(with_fast_orphan_scan()), name);
     let (first, address) = setup("first");
     let mut first = first.prepare();
-    fs::rename(old[0].images(), first.images()).unwrap();
+    fs::rename(old[0].store_dir(), first.store_dir()).unwrap();
     let restored = first
         .command(&["cluster", "snapshot", "restore", file])
         .await;
@@ -50,11 +50,11 @@ async fn nodes_with_new_names_record_and_serve_the_copies_of_the_old_cluster() {
     // The other disk comes back after its copy was removed from the record.
     let (second, _) = setup("second");
     let directory = second.folder().join("images");
-    fs::rename(old[1].images(), &directory).unwrap();
+    fs::rename(old[1].store_dir(), &directory).unwrap();
     fs::write(directory.join(".glimpse-store"), "").unwrap();
     let nodes = [first, join(second, &address, &[]).await];
     let has_announced =
         |status: &serde_json::Value| status["report"]["details"]["announced"] == true;
-    nodes[1].worker("presence", has_announced).await;
+    nodes[1].wait_for_worker("presence", has_announced).await;
     wait_for_copies(&nodes, &images, 2).await;
 }

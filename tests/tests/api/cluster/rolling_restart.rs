@@ -19,7 +19,7 @@ const CLIENTS: usize = 20;
 const REQUEST_INTERVAL: Duration = Duration::from_millis(40);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_request_fails_while_nodes_are_restarted_one_by_one() {
+async fn rolling_restart_fails_no_request() {
     let rounds = std::env::var("GLIMPSE_ROLLING_RESTARTS").map_or(3, |text| text.parse().unwrap());
     let shared = tempfile::tempdir().unwrap();
     let setup = || setup(shared.path()).set("limits.idle_grace", "1s");

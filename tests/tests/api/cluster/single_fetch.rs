@@ -74,7 +74,7 @@ async fn wait_for_log_on_any(nodes: &[Node], text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_of_all_nodes_cost_one_reading_of_the_origin() {
+async fn cluster_reads_origin_once() {
     const CLIENTS: usize = 60;
     let nodes = start(3, |setup| setup).await;
     let origin = Origin::start().await;
@@ -83,8 +83,11 @@ async fn clients_of_all_nodes_cost_one_reading_of_the_origin() {
     let data = Bytes::from(data);
     origin.put("image", &data);
     // The origin cuts off every response after 2.5 MB, and no node has the manifest yet.
-    let id =
-        create_with_location(&nodes[0].client(), &origin.faulty("close:2500000", "image")).await;
+    let id = create_with_location(
+        &nodes[0].client(),
+        &origin.faulty_url("close:2500000", "image"),
+    )
+    .await;
     download_whole(&nodes, &id, &data, CLIENTS).await;
     assert_eq!(origin.bytes_sent(), data.len());
     // This time the manifest is known, but no node has any chunk cached.
@@ -101,13 +104,13 @@ async fn clients_of_all_nodes_cost_one_reading_of_the_origin() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_any_node_holds_is_not_read_from_the_store_again() {
+async fn chunks_cached_on_peers_skip_store() {
     let set = |setup: Setup| setup.set("cache.holdings_interval", "100ms");
     let mut nodes = start(3, set).await;
     let origin = Origin::start().await;
     let data = random_bytes(8 * MIB, 4);
     origin.put("image", &data);
-    let id = create_with_location(&nodes[0].client(), &origin.faulty("ok", "image")).await;
+    let id = create_with_location(&nodes[0].client(), &origin.faulty_url("ok", "image")).await;
     download_whole(&nodes[..1], &id, &data, 1).await;
     // Leave the chunks on only one node, and restart the others so that they forget what their peers have cached.
     clear_caches(&nodes[1..]).await;
@@ -120,12 +123,12 @@ async fn what_any_node_holds_is_not_read_from_the_store_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_chunk_that_all_nodes_want_is_not_all_its_owners_work() {
+async fn peers_share_serving_of_popular_chunk() {
     let nodes = start(5, |setup| setup).await;
     let origin = Origin::start().await;
     let data = random_bytes(MIB, 5);
     origin.put("image", &data);
-    let id = create_with_location(&nodes[0].client(), &origin.faulty("ok", "image")).await;
+    let id = create_with_location(&nodes[0].client(), &origin.faulty_url("ok", "image")).await;
     for node in &nodes {
         download_whole(std::slice::from_ref(node), &id, &data, 1).await;
     }
@@ -145,7 +148,7 @@ async fn a_chunk_that_all_nodes_want_is_not_all_its_owners_work() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_stopped_or_dead_is_passed_over() {
+async fn unresponsive_chunk_owner_is_skipped() {
     let set = |setup: Setup| setup.set("cache.peer_timeout", "300ms");
     let mut nodes = start(3, set).await;
     let origin = Origin::start().await;
@@ -172,13 +175,13 @@ async fn a_node_that_is_stopped_or_dead_is_passed_over() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_works_and_gets_nowhere_is_passed_over() {
+async fn stalled_chunk_owner_is_skipped() {
     let set = |setup: Setup| setup.set("cache.peer_timeout", "2s");
     let mut nodes = start(3, set).await;
     let origin = Origin::start().await;
     let data = random_bytes(24 * MIB, 7);
     origin.put("image", &data);
-    let id = create_with_location(&nodes[0].client(), &origin.faulty("ok", "image")).await;
+    let id = create_with_location(&nodes[0].client(), &origin.faulty_url("ok", "image")).await;
     download_whole(&nodes, &id, &data, 3).await;
     // Give one node an HTTP proxy that accepts connections but never responds, so that its reads of the store hang.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -197,7 +200,7 @@ async fn a_node_that_works_and_gets_nowhere_is_passed_over() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_read_is_held_against_no_node() {
+async fn store_errors_are_not_blamed_on_peers() {
     let nodes = start(3, |setup| setup).await;
     let origin = Origin::start().await;
     origin.put("image", random_bytes(2 * MIB, 6));
@@ -216,7 +219,7 @@ async fn what_cannot_be_read_is_held_against_no_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damaged_bytes_of_another_node_are_refused_and_read_from_the_store() {
+async fn corrupt_peer_chunk_falls_back_to_store() {
     // Use only the disk cache, whose pages the test can overwrite from outside.
     let set = |setup: Setup| setup.set("cache.memory", "0B");
     let nodes = start(3, set).await;
@@ -227,7 +230,7 @@ async fn damaged_bytes_of_another_node_are_refused_and_read_from_the_store() {
     download_whole(&nodes[..1], &id, &data, 1).await;
     clear_caches(&nodes[2..]).await;
     for node in &nodes[..2] {
-        let segments = node.data().join("cache/segments");
+        let segments = node.data_dir().join("cache/segments");
         for segment in std::fs::read_dir(segments).unwrap() {
             let path = segment.unwrap().path();
             let slots = std::fs::metadata(&path).unwrap().len() / MIB as u64;

@@ -10,7 +10,7 @@ use tokio::{sync::Mutex, task::JoinHandle};
 
 use crate::{
     cluster::single_fetch,
-    storage::http_store::{create_with_location, start_with_long_timeout, web},
+    storage::http_store::{create_with_location, start_with_long_timeout, with_http_store},
 };
 
 const MIB: usize = 1 << 20;
@@ -22,7 +22,7 @@ static MANY_CLIENTS_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// Returns the byte range for client `number` in an image of `length` bytes. The ranges overlap and are not aligned to
 /// chunks.
-fn part(number: usize, length: usize) -> Range<usize> {
+fn range_for_client(number: usize, length: usize) -> Range<usize> {
     let from_end = (number * 777 + 1) % (length / 3);
     (number * 1013 + 1) % (length / 3)..length - from_end
 }
@@ -68,7 +68,7 @@ fn spawn_clients(
             }
             let range = match number % 2 {
                 0 => 0..data.len(),
-                _ => part(number, data.len()),
+                _ => range_for_client(number, data.len()),
             };
             let all = async || read(&client, &id, &data, &range).await;
             eventually("the download goes well", all).await;
@@ -84,7 +84,7 @@ async fn join_clients(clients: Vec<JoinHandle<()>>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_thousand_clients_at_once_cost_one_reading_of_an_origin_that_cuts() {
+async fn thousand_clients_share_one_origin_read() {
     let _alone = MANY_CLIENTS_LOCK.lock().await;
     let node = start_with_long_timeout(Setup::new()).await;
     let origin = Origin::start().await;
@@ -93,7 +93,7 @@ async fn a_thousand_clients_at_once_cost_one_reading_of_an_origin_that_cuts() {
     origin.put("image", &data);
     // The origin cuts off every response after the given number of bytes.
     for (fault, parts) in [("close:900000", false), ("close:700000", true)] {
-        let id = create_with_location(&client, &origin.faulty(fault, "image")).await;
+        let id = create_with_location(&client, &origin.faulty_url(fault, "image")).await;
         if parts {
             // Let the node build the manifest, then drop the cached chunks.
             assert!(client.download(&id).await.expect(200).body == data);
@@ -105,7 +105,7 @@ async fn a_thousand_clients_at_once_cost_one_reading_of_an_origin_that_cuts() {
             let id = id.clone();
             let data = data.clone();
             let range = if parts {
-                part(number, data.len())
+                range_for_client(number, data.len())
             } else {
                 0..data.len()
             };
@@ -120,9 +120,9 @@ async fn a_thousand_clients_at_once_cost_one_reading_of_an_origin_that_cuts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_origin_that_errs_cuts_and_stalls_is_read_once_though_those_leave_who_began_it() {
+async fn shared_origin_read_survives_client_disconnects() {
     let _alone = MANY_CLIENTS_LOCK.lock().await;
-    let setup = web(Setup::new())
+    let setup = with_http_store(Setup::new())
         .set("cache.manifest_rebuild_pause", "100ms")
         .set("outbound.idle_timeout", "4s");
     let node = setup.start().await;
@@ -130,7 +130,7 @@ async fn an_origin_that_errs_cuts_and_stalls_is_read_once_though_those_leave_who
     let client = node.client();
     let data = random_bytes(3 * MIB + 77, 13);
     origin.put("image", &data);
-    let id = create_with_location(&client, &origin.faulty("mixed:600000", "image")).await;
+    let id = create_with_location(&client, &origin.faulty_url("mixed:600000", "image")).await;
     for round in ["unknown", "known"] {
         let before = origin.bytes_sent();
         join_clients(spawn_clients(&node, &id, &data, 0..CLIENTS)).await;
@@ -155,7 +155,7 @@ async fn busiest_reader(nodes: &[Node]) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_killed_while_it_reads_for_all_costs_what_it_had_read() {
+async fn killing_fetching_node_causes_bounded_rereads() {
     let set = |setup: Setup| {
         setup
             .set("cache.manifest_rebuild_pause", "100ms")
@@ -168,7 +168,7 @@ async fn a_node_that_is_killed_while_it_reads_for_all_costs_what_it_had_read() {
         let mut nodes = single_fetch::start(3, set).await;
         let origin = Origin::start().await;
         origin.put("image", &data);
-        let id = create_with_location(&nodes[0].client(), &origin.faulty(fault, "image")).await;
+        let id = create_with_location(&nodes[0].client(), &origin.faulty_url(fault, "image")).await;
         if is_known {
             let all = async || read(&nodes[0].client(), &id, &data, &(0..data.len())).await;
             eventually("a first download", all).await;

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::{
     cluster::{
-        durable_uploads::holders,
+        durable_uploads::nodes_with_copy,
         membership::{join, named_setup},
         replicas::{run_replicator, wait_for_copies},
         setup, start_members, with_long_election_timeout,
@@ -31,14 +31,14 @@ async fn run_workload(nodes: &[Node], known: &mut KnownImages) {
         let gone = client.create_queued(json!({})).await;
         client.remove(&gone).await.expect(204);
         for other in nodes {
-            check(other, &id, &text).await;
+            assert_image_served(other, &id, &text).await;
             other.client().show(&gone).await.expect(404);
         }
         known.push((id, text));
     }
 }
 
-async fn check(node: &Node, id: &str, text: &str) {
+async fn assert_image_served(node: &Node, id: &str, text: &str) {
     let client = node.client();
     assert_eq!(client.show(id).await.expect(200).field("text"), text);
     assert_eq!(client.download(id).await.expect(200).text(), text);
@@ -60,7 +60,7 @@ async fn lead_in_turn(nodes: &[Node], known: &mut KnownImages) {
     }
     for node in nodes {
         for (id, text) in known.iter() {
-            check(node, id, text).await;
+            assert_image_served(node, id, text).await;
         }
     }
 }
@@ -171,7 +171,7 @@ async fn from_8c8fe7e_single_copy_default_is_kept() {
         }
     }
     for (id, data) in &images {
-        assert_eq!(holders(&nodes, id, data).len(), 1);
+        assert_eq!(nodes_with_copy(&nodes, id, data).len(), 1);
     }
 
     for node in &mut nodes {
@@ -181,7 +181,7 @@ async fn from_8c8fe7e_single_copy_default_is_kept() {
     }
     wait_for_copies(&nodes, &images, 2).await;
     let (id, _) = upload(&nodes[0]).await;
-    assert_eq!(holders(&nodes, &id, &data).len(), 2);
+    assert_eq!(nodes_with_copy(&nodes, &id, &data).len(), 2);
     for node in &nodes {
         eventually("no image has one copy", async || {
             (node.metric("images_with_one_copy").await == 0.0).then_some(())
@@ -237,7 +237,7 @@ async fn upgrade_and_roll_back(is_release: bool) {
     .await;
     for node in [&new, &old] {
         for (id, text) in &known {
-            check(node, id, text).await;
+            assert_image_served(node, id, text).await;
         }
     }
     nodes.extend([new, old]);

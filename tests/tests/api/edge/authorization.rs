@@ -6,19 +6,19 @@ use serde_json::json;
 
 use super::{
     UpstreamNode, edge_setup,
-    mock_upstream::{MockUpstream, build_response, correct_response, record},
-    owner, wait_for_download_status,
+    mock_upstream::{MockUpstream, build_response, correct_response, image_record},
+    owner_client, wait_for_download_status,
 };
 
 #[tokio::test]
-async fn a_held_image_is_refused_as_the_upstream_refuses_it() {
+async fn cached_image_follows_upstream_denial() {
     for upstream in [
         UpstreamNode::start().await,
         UpstreamNode::without_chunk_api().await,
     ] {
-        let edge = upstream.edge().start().await;
-        let (id, _) = upstream.image(1000, 1).await;
-        owner(&edge).download(&id).await.expect(200);
+        let edge = upstream.edge_setup().start().await;
+        let (id, _) = upstream.upload_image(1000, 1).await;
+        owner_client(&edge).download(&id).await.expect(200);
         for (caller, status) in [
             (Some(Persona::member("other")), 404),
             (Some(Persona::reader("owner")), 403),
@@ -54,7 +54,10 @@ async fn a_held_image_is_refused_as_the_upstream_refuses_it() {
             }
         }
         // A cached denial does not block a caller who has since been granted access.
-        owner(&upstream.node).share(&id, "other").await.expect(200);
+        owner_client(&upstream.node)
+            .share(&id, "other")
+            .await
+            .expect(200);
         edge.client_of(&Persona::member("other"))
             .download(&id)
             .await
@@ -63,11 +66,11 @@ async fn a_held_image_is_refused_as_the_upstream_refuses_it() {
 }
 
 #[tokio::test]
-async fn one_question_serves_all_requests_of_a_token_and_no_token_is_written_down() {
+async fn authorization_is_cached_without_storing_token() {
     let data = random_bytes(1000, 2);
     let mock = MockUpstream::start(move |head| {
         if head.contains("x-auth-token: a-secret") {
-            correct_response(head, &record(&data), &data)
+            correct_response(head, &image_record(&data), &data)
         } else {
             build_response(401, "", b"")
         }
@@ -103,7 +106,7 @@ async fn one_question_serves_all_requests_of_a_token_and_no_token_is_written_dow
         .expect(401);
     assert_eq!(edge.metric("edge_right_bound_seconds").await, 600.0);
     edge.stop().await;
-    let saved = std::fs::read_to_string(edge.data().join("edge/RIGHTS")).unwrap();
+    let saved = std::fs::read_to_string(edge.data_dir().join("edge/RIGHTS")).unwrap();
     assert!(
         saved.contains("caller") && !saved.contains("a-secret") && !edge.log().contains("a-secret")
     );
@@ -120,7 +123,7 @@ async fn assert_revocations_propagate(upstream: &UpstreamNode, edge: &glimpse_te
         ("unshare", 404),
         ("hide", 404),
     ] {
-        let (id, _) = upstream.image(1000, 3).await;
+        let (id, _) = upstream.upload_image(1000, 3).await;
         admin.share(&id, "member").await.expect(200);
         member.download(&id).await.expect(200);
         let done = match how {
@@ -139,29 +142,33 @@ async fn assert_revocations_propagate(upstream: &UpstreamNode, edge: &glimpse_te
 }
 
 #[tokio::test]
-async fn a_revocation_takes_effect_when_the_upstreams_word_is_too_old() {
+async fn revocation_applies_after_authorization_ttl() {
     let upstream = UpstreamNode::without_chunk_api().await;
     assert_revocations_propagate(
         &upstream,
-        &upstream.edge().set("edge.right_ttl", "200ms").start().await,
+        &upstream
+            .edge_setup()
+            .set("edge.right_ttl", "200ms")
+            .start()
+            .await,
     )
     .await;
 }
 
 #[tokio::test]
-async fn a_glimpse_upstream_tells_of_a_revocation_long_before_that() {
+async fn upstream_events_revoke_access_before_ttl() {
     let upstream = UpstreamNode::start().await;
-    let edge = upstream.edge().start().await;
+    let edge = upstream.edge_setup().start().await;
     assert_revocations_propagate(&upstream, &edge).await;
     assert!(edge.metric("edge_invalidations_total").await >= 4.0);
 }
 
 #[tokio::test]
-async fn a_revocation_through_the_edge_takes_effect_at_once_in_any_spelling() {
+async fn revocation_through_edge_applies_immediately() {
     let upstream = UpstreamNode::without_chunk_api().await;
-    let edge = upstream.edge().start().await;
-    let (id, _) = upstream.image(1000, 4).await;
-    owner(&edge).download(&id).await.expect(200);
+    let edge = upstream.edge_setup().start().await;
+    let (id, _) = upstream.upload_image(1000, 4).await;
+    owner_client(&edge).download(&id).await.expect(200);
     let path = format!(
         "/v2.1/images/{}/actions/deactivate",
         id.to_uppercase().replace('-', "%2D")
@@ -171,17 +178,17 @@ async fn a_revocation_through_the_edge_takes_effect_at_once_in_any_spelling() {
         .send()
         .await
         .expect(204);
-    owner(&edge).download(&id).await.expect(403);
+    owner_client(&edge).download(&id).await.expect(403);
 }
 
 #[tokio::test]
-async fn an_id_that_is_used_again_never_gives_the_bytes_of_before() {
+async fn reused_id_never_serves_old_data() {
     let (old, new) = (random_bytes(1000, 5), random_bytes(1000, 6));
     let first = old.clone();
     let second = new.clone();
     let mock = MockUpstream::start(move |head| {
         // The second owner's image even claims the first image's hash.
-        let mut record = record(&first);
+        let mut record = image_record(&first);
         let is_second = head.contains("x-auth-token: second");
         record["created_at"] = if is_second { "2026" } else { "2020" }.into();
         correct_response(head, &record, if is_second { &second } else { &first })
@@ -202,24 +209,25 @@ async fn an_id_that_is_used_again_never_gives_the_bytes_of_before() {
 }
 
 #[tokio::test]
-async fn to_name_anothers_image_in_a_write_does_not_end_the_rights_to_it() {
+async fn unauthorized_write_keeps_cached_authorizations() {
     let upstream = UpstreamNode::without_chunk_api().await;
-    let edge = upstream.edge().start().await;
-    let (id, _) = upstream.image(1000, 7).await;
+    let edge = upstream.edge_setup().start().await;
+    let (id, _) = upstream.upload_image(1000, 7).await;
     let other = edge.client_of(&Persona::member("other"));
-    owner(&edge).download(&id).await.expect(200);
+    owner_client(&edge).download(&id).await.expect(200);
     other
         .tag(&other.create_queued(json!({})).await, &id)
         .await
         .expect(204);
-    owner(&edge).download(&id).await.expect(200);
+    owner_client(&edge).download(&id).await.expect(200);
     assert_eq!(edge.metric("edge_right_questions_total").await, 1.0);
 }
 
 #[tokio::test]
-async fn what_an_edge_asks_for_all_has_nothing_of_a_caller_that_a_server_would_stumble_over() {
+async fn shared_fetches_omit_caller_specific_headers() {
     let data = random_bytes(1000, 8);
-    let mock = MockUpstream::start(move |head| correct_response(head, &record(&data), &data)).await;
+    let mock =
+        MockUpstream::start(move |head| correct_response(head, &image_record(&data), &data)).await;
     let edge = edge_setup(&mock.url).start().await;
     let id = uuid::Uuid::new_v4().to_string();
     let long = "x".repeat(5000);

@@ -3,11 +3,11 @@
 use glimpse_tests::{Node, eventually};
 use serde_json::{Value, json};
 
-use super::{MIB, UpstreamNode, chunk_start_range, chunks_fetched, owner};
+use super::{MIB, UpstreamNode, chunk_start_range, chunks_fetched, owner_client};
 
-async fn boot(edge: &Node, id: &str, chunks: &[usize]) {
+async fn simulate_boot(edge: &Node, id: &str, chunks: &[usize]) {
     for chunk in chunks {
-        owner(edge)
+        owner_client(edge)
             .range(id, &chunk_start_range(*chunk))
             .await
             .expect(206);
@@ -27,12 +27,13 @@ async fn boot_set_of(edge: &Node) -> Value {
 }
 
 #[tokio::test]
-async fn what_one_edge_has_learned_another_fetches_at_the_first_touch() {
+async fn shared_boot_set_prefetches_on_first_read() {
     let upstream = UpstreamNode::start().await;
-    let (first, second) = tokio::join!(upstream.edge().start(), upstream.edge().start());
-    let (id, _) = upstream.image(12 * MIB, 1).await;
+    let (first, second) =
+        tokio::join!(upstream.edge_setup().start(), upstream.edge_setup().start());
+    let (id, _) = upstream.upload_image(12 * MIB, 1).await;
     for chunks in [[0, 7, 3, 9], [0, 7, 3, 11], [0, 7, 3, 5]] {
-        boot(&first, &id, &chunks).await;
+        simulate_boot(&first, &id, &chunks).await;
         learn_boot_set(&first).await;
     }
     let set = boot_set_of(&first).await;
@@ -40,7 +41,7 @@ async fn what_one_edge_has_learned_another_fetches_at_the_first_touch() {
         (&set["chunks"], &set["boots"]),
         (&json!([0, 7, 3]), &json!(3))
     );
-    boot(&second, &id, &[0]).await;
+    simulate_boot(&second, &id, &[0]).await;
     eventually("the set is held and pinned", || async {
         let set = boot_set_of(&second).await;
         (set["held"] == 3 && set["pinned"] == true).then_some(())
@@ -50,18 +51,18 @@ async fn what_one_edge_has_learned_another_fetches_at_the_first_touch() {
 }
 
 #[tokio::test]
-async fn a_window_ends_by_itself_and_neither_a_look_nor_a_download_is_a_boot() {
+async fn recording_ignores_probes_or_full_downloads() {
     let upstream = UpstreamNode::without_chunk_api().await;
-    let mut edge = upstream.edge().start().await;
-    let (id, _) = upstream.image(8 * MIB, 2).await;
-    boot(&edge, &id, &[0]).await;
-    owner(&edge).download(&id).await.expect(200);
+    let mut edge = upstream.edge_setup().start().await;
+    let (id, _) = upstream.upload_image(8 * MIB, 2).await;
+    simulate_boot(&edge, &id, &[0]).await;
+    owner_client(&edge).download(&id).await.expect(200);
     learn_boot_set(&edge).await;
     assert_eq!(boot_set_of(&edge).await, Value::Null);
     edge.stop().await;
     edge.configure("edge.boot_sets.window", "100ms");
     edge.restart().await;
-    owner(&edge)
+    owner_client(&edge)
         .range(&id, &format!("bytes=0-{}", 3 * MIB - 1))
         .await
         .expect(206);
@@ -72,40 +73,45 @@ async fn a_window_ends_by_itself_and_neither_a_look_nor_a_download_is_a_boot() {
 }
 
 #[tokio::test]
-async fn a_set_stays_whatever_else_is_read_and_outlives_the_process() {
+async fn pinned_boot_set_persists() {
     let upstream = UpstreamNode::start().await;
     let mut edge = upstream
-        .edge()
+        .edge_setup()
         .set("cache.size", "12MiB")
         .set("cache.memory", "0")
         .start()
         .await;
-    let (id, _) = upstream.image(6 * MIB, 3).await;
-    boot(&edge, &id, &[0, 4, 2]).await;
+    let (id, _) = upstream.upload_image(6 * MIB, 3).await;
+    simulate_boot(&edge, &id, &[0, 4, 2]).await;
     learn_boot_set(&edge).await;
     edge.stop().await;
     edge.restart().await;
     learn_boot_set(&edge).await;
     for seed in 4..8 {
-        let (other, _) = upstream.image(8 * MIB, seed).await;
+        let (other, _) = upstream.upload_image(8 * MIB, seed).await;
         for _ in 0..3 {
-            owner(&edge).download(&other).await.expect(200);
+            owner_client(&edge).download(&other).await.expect(200);
         }
     }
     upstream.cut_link(&edge).await;
-    boot(&edge, &id, &[0, 4, 2]).await;
+    simulate_boot(&edge, &id, &[0, 4, 2]).await;
 }
 
 #[tokio::test]
-async fn no_more_sets_are_pinned_than_the_budget_has_room_for() {
+async fn pinned_boot_sets_respect_budget() {
     let upstream = UpstreamNode::start().await;
     let edge = upstream
-        .edge()
+        .edge_setup()
         .set("cache.pinned_size", "7MiB")
         .start()
         .await;
     for seed in 8..11 {
-        boot(&edge, &upstream.image(4 * MIB, seed).await.0, &[0, 1, 3]).await;
+        simulate_boot(
+            &edge,
+            &upstream.upload_image(4 * MIB, seed).await.0,
+            &[0, 1, 3],
+        )
+        .await;
     }
     learn_boot_set(&edge).await;
     eventually("two of three are pinned", || async {
@@ -118,23 +124,23 @@ async fn no_more_sets_are_pinned_than_the_budget_has_room_for() {
 }
 
 #[tokio::test]
-async fn a_set_is_fetched_in_the_order_in_which_it_was_read() {
-    use super::mock_upstream::{MockUpstream, correct_response, range, record};
+async fn boot_set_is_fetched_in_read_order() {
+    use super::mock_upstream::{MockUpstream, correct_response, image_record, requested_range};
     let data = glimpse_tests::random_bytes(10 * MIB, 11);
-    let record = record(&data);
+    let record = image_record(&data);
     let mock = MockUpstream::start(move |head| correct_response(head, &record, &data)).await;
     let mut edge = super::edge_setup(&mock.url)
         .set("edge.link.max_parallel", 1)
         .start()
         .await;
     let id = uuid::Uuid::new_v4().to_string();
-    boot(&edge, &id, &[0, 8, 2, 6, 4]).await;
+    simulate_boot(&edge, &id, &[0, 8, 2, 6, 4]).await;
     learn_boot_set(&edge).await;
     edge.stop().await;
-    std::fs::remove_dir_all(edge.data().join("cache")).unwrap();
+    std::fs::remove_dir_all(edge.data_dir().join("cache")).unwrap();
     edge.restart().await;
     let before = mock.requests().len();
-    boot(&edge, &id, &[0]).await;
+    simulate_boot(&edge, &id, &[0]).await;
     eventually("the set is held", || async {
         (boot_set_of(&edge).await["held"] == 5).then_some(())
     })
@@ -142,7 +148,7 @@ async fn a_set_is_fetched_in_the_order_in_which_it_was_read() {
     let seen = mock.requests();
     let asked = seen[before..]
         .iter()
-        .filter_map(|head| range(head))
+        .filter_map(|head| requested_range(head))
         .map(|(first, _)| first / MIB);
     assert_eq!(
         asked.filter(|chunk| *chunk > 0).collect::<Vec<_>>(),
@@ -151,15 +157,15 @@ async fn a_set_is_fetched_in_the_order_in_which_it_was_read() {
 }
 
 #[tokio::test]
-async fn what_a_running_machine_reads_is_no_boot_and_hides_none() {
+async fn running_guest_reads_are_not_boots() {
     let upstream = UpstreamNode::without_chunk_api().await;
     let edge = upstream
-        .edge()
+        .edge_setup()
         .set("edge.boot_sets.window", "200ms")
         .start()
         .await;
-    let (id, _) = upstream.image(9 * MIB, 12).await;
-    let read = async |range: String| drop(owner(&edge).range(&id, &range).await.expect(206));
+    let (id, _) = upstream.upload_image(9 * MIB, 12).await;
+    let read = async |range: String| drop(owner_client(&edge).range(&id, &range).await.expect(206));
     for boots in 1..=2 {
         read(format!("bytes=0-{}", 2 * MIB)).await;
         eventually("the boot is learned", || async {
@@ -174,14 +180,14 @@ async fn what_a_running_machine_reads_is_no_boot_and_hides_none() {
 }
 
 #[tokio::test]
-async fn a_copy_by_small_ranges_is_no_boot_whether_it_skips_holes_or_is_not_done() {
+async fn ranged_copy_is_not_recorded_as_boot() {
     let upstream = UpstreamNode::start().await;
-    let edge = upstream.edge().start().await;
+    let edge = upstream.edge_setup().start().await;
     // All chunks that are not holes have the same content.
     let chunk = glimpse_tests::random_bytes(MIB, 13);
     let hole = vec![0; MIB];
     let data = Vec::from_iter((0..100).map(|at| if at < 80 { &chunk[..] } else { &hole[..] }));
-    let id = owner(&upstream.node)
+    let id = owner_client(&upstream.node)
         .create_active(json!({}), data.concat())
         .await;
     let backwards = |end| Vec::from_iter([0].into_iter().chain((1..end).rev()));
@@ -190,26 +196,26 @@ async fn a_copy_by_small_ranges_is_no_boot_whether_it_skips_holes_or_is_not_done
         (Vec::from_iter(0..66), false),
         (backwards(66), true),
     ] {
-        boot(&edge, &id, &chunks).await;
+        simulate_boot(&edge, &id, &chunks).await;
         learn_boot_set(&edge).await;
         assert_eq!(boot_set_of(&edge).await.is_object(), is_boot, "{chunks:?}");
     }
 }
 
 #[tokio::test]
-async fn a_prefetch_that_does_not_stay_and_a_set_beyond_the_budget_are_told() {
+async fn oversized_prefetch_or_boot_set_is_reported() {
     let upstream = UpstreamNode::start().await;
     let edge = upstream
-        .edge()
+        .edge_setup()
         .set("cache.size", "8MiB")
         .set("cache.memory", "0");
     let edge = edge.set("cache.pinned_size", "2MiB").start().await;
-    let (id, _) = upstream.image(16 * MIB, 14).await;
-    boot(&edge, &id, &[0, 3, 1]).await;
+    let (id, _) = upstream.upload_image(16 * MIB, 14).await;
+    simulate_boot(&edge, &id, &[0, 3, 1]).await;
     learn_boot_set(&edge).await;
     for (query, key) in [("?only=bootset", "cache.pinned_size"), ("", "cache.size")] {
         let path = format!("/v2/images/{id}/glimpse/v1/prefetch{query}");
-        let reported = owner(&edge).call("POST", &path).send().await.text();
+        let reported = owner_client(&edge).call("POST", &path).send().await.text();
         assert!(
             reported.contains(key) && !reported.contains("\"end\""),
             "{reported}"

@@ -6,19 +6,19 @@ use glimpse_tests::{Fault, md5_hex, random_bytes};
 use serde_json::json;
 
 use super::{
-    MIB, UpstreamNode, chunk_start_range, chunks_fetched, edge_setup, owner, status, url,
+    MIB, UpstreamNode, chunk_start_range, chunks_fetched, edge_setup, owner_client, status, url,
     wait_for_offline_state,
 };
 
 #[tokio::test]
-async fn many_readers_of_a_cold_image_cost_the_link_each_chunk_once() {
+async fn concurrent_readers_fetch_each_chunk_once() {
     for (upstream, verified) in [
         (UpstreamNode::start().await, "chunks"),
         (UpstreamNode::without_chunk_api().await, "hash"),
     ] {
-        let edge = upstream.edge().start().await;
-        let client = owner(&edge);
-        let (id, data) = upstream.image(9 * MIB + 7, 1).await;
+        let edge = upstream.edge_setup().start().await;
+        let client = owner_client(&edge);
+        let (id, data) = upstream.upload_image(9 * MIB + 7, 1).await;
         let part = client.range(&id, "bytes=1048570-1048589").await.expect(206);
         assert_eq!(part.body, data[MIB - 6..MIB + 14]);
         assert_eq!(part.header("cache-status"), Some("edge; fwd=miss"));
@@ -32,7 +32,7 @@ async fn many_readers_of_a_cold_image_cost_the_link_each_chunk_once() {
         assert_eq!(warm.header("cache-status"), Some("edge; hit"));
         assert_eq!(warm.header("glimpse-verified"), Some(verified));
         assert_eq!(warm.header("content-md5").unwrap(), md5_hex(&data));
-        let theirs = owner(&upstream.node).download(&id).await;
+        let theirs = owner_client(&upstream.node).download(&id).await;
         assert_eq!(warm.header("etag"), theirs.header("etag"));
         client
             .with_header("if-none-match", warm.header("etag").unwrap())
@@ -48,28 +48,28 @@ async fn many_readers_of_a_cold_image_cost_the_link_each_chunk_once() {
 }
 
 #[tokio::test]
-async fn zeros_known_chunks_and_what_compresses_spare_the_link() {
+async fn redundant_data_saves_link_bandwidth() {
     let upstream = UpstreamNode::start().await;
-    let edge = upstream.edge().start().await;
-    let (first, known) = upstream.image(2 * MIB, 2).await;
-    owner(&edge).download(&first).await.expect(200);
+    let edge = upstream.edge_setup().start().await;
+    let (first, known) = upstream.upload_image(2 * MIB, 2).await;
+    owner_client(&edge).download(&first).await.expect(200);
     let text = "a line of a log\n".repeat(MIB / 4);
     let data = [&known[..], &vec![0; 4 * MIB], text.as_bytes()].concat();
-    let second = owner(&upstream.node)
+    let second = owner_client(&upstream.node)
         .create_active(json!({}), data.clone())
         .await;
-    assert!(owner(&edge).download(&second).await.body == data);
+    assert!(owner_client(&edge).download(&second).await.body == data);
     assert_eq!(chunks_fetched(&edge).await, 2);
 }
 
 #[tokio::test]
-async fn an_upload_through_the_edge_lands_upstream_and_need_not_come_back() {
+async fn upload_through_edge_fills_its_cache() {
     for upstream in [
         UpstreamNode::start().await,
         UpstreamNode::without_chunk_api().await,
     ] {
-        let edge = upstream.edge().start().await;
-        let client = owner(&edge);
+        let edge = upstream.edge_setup().start().await;
+        let client = owner_client(&edge);
         for (seed, is_sized) in [(3, true), (4, false)] {
             let id = client.create_queued(json!({})).await;
             let data = random_bytes(3 * MIB + 5, seed);
@@ -82,7 +82,7 @@ async fn an_upload_through_the_edge_lands_upstream_and_need_not_come_back() {
                 request.stream(stream::iter(pieces))
             };
             request.send().await.expect(204);
-            assert!(owner(&upstream.node).download(&id).await.body == data);
+            assert!(owner_client(&upstream.node).download(&id).await.body == data);
             let back = client.download(&id).await;
             assert!(back.body == data);
             assert_eq!(back.header("cache-status"), Some("edge; hit"));
@@ -93,17 +93,17 @@ async fn an_upload_through_the_edge_lands_upstream_and_need_not_come_back() {
 }
 
 #[tokio::test]
-async fn a_download_goes_on_when_a_link_that_was_cut_or_silent_returns() {
+async fn download_resumes_when_link_returns() {
     for fault in [Fault::Cut, Fault::Stall] {
         let upstream = UpstreamNode::start().await;
-        let (id, data) = upstream.image(24 * MIB, 5).await;
+        let (id, data) = upstream.upload_image(24 * MIB, 5).await;
         let edge = upstream
-            .edge()
+            .edge_setup()
             .set("edge.health_timeout", "2s")
             .set("edge.link.patience", "2m")
             .start()
             .await;
-        let client = owner(&edge);
+        let client = owner_client(&edge);
         // Cache the first chunk, so that the response starts no matter which chunks arrive first.
         client.range(&id, &chunk_start_range(0)).await.expect(206);
         upstream.link.fail_after(fault, 6 * MIB as u64);
@@ -117,14 +117,14 @@ async fn a_download_goes_on_when_a_link_that_was_cut_or_silent_returns() {
 }
 
 #[tokio::test]
-async fn a_chunk_that_is_damaged_on_the_link_is_fetched_again() {
+async fn chunk_corrupted_in_transit_is_refetched() {
     let mut upstream = UpstreamNode::start().await;
     upstream.link =
         glimpse_tests::FaultProxy::start(upstream.node.address(), Fault::Flip, MIB as u64 / 2, 1)
             .await;
-    let edge = upstream.edge().start().await;
-    let (id, data) = upstream.image(MIB, 6).await;
-    assert!(owner(&edge).download(&id).await.body == data);
+    let edge = upstream.edge_setup().start().await;
+    let (id, data) = upstream.upload_image(MIB, 6).await;
+    assert!(owner_client(&edge).download(&id).await.body == data);
     assert_eq!(
         (
             upstream.link.faults_remaining(),
@@ -135,44 +135,44 @@ async fn a_chunk_that_is_damaged_on_the_link_is_fetched_again() {
 }
 
 #[tokio::test]
-async fn an_image_larger_than_the_cache_passes_through_it() {
+async fn image_larger_than_cache_is_served() {
     for upstream in [
         UpstreamNode::start().await,
         UpstreamNode::without_chunk_api().await,
     ] {
         let edge = upstream
-            .edge()
+            .edge_setup()
             .set("cache.size", "8MiB")
             .set("cache.memory", "0")
             .start()
             .await;
-        let (id, data) = upstream.image(30 * MIB, 7).await;
-        assert!(owner(&edge).download(&id).await.body == data);
+        let (id, data) = upstream.upload_image(30 * MIB, 7).await;
+        assert!(owner_client(&edge).download(&id).await.body == data);
         // A prefetched chunk may be evicted before it is used, and then be fetched again.
         assert!(chunks_fetched(&edge).await < 45);
-        let part = owner(&edge).range(&id, &chunk_start_range(0)).await;
+        let part = owner_client(&edge).range(&id, &chunk_start_range(0)).await;
         assert_ne!(part.header("glimpse-verified"), Some("no"));
     }
 }
 
 #[tokio::test]
-async fn an_edge_below_an_edge_gets_chunks_from_it_also_while_that_one_is_cut_off() {
+async fn chained_edge_reads_from_offline_parent() {
     let upstream = UpstreamNode::start().await;
-    let region = upstream.edge().start().await;
+    let region = upstream.edge_setup().start().await;
     let host = edge_setup(&url(&region)).start().await;
-    let (id, data) = upstream.image(3 * MIB, 8).await;
-    let first = owner(&host)
+    let (id, data) = upstream.upload_image(3 * MIB, 8).await;
+    let first = owner_client(&host)
         .range(&id, &chunk_start_range(1))
         .await
         .expect(206);
     assert_eq!(first.header("glimpse-verified"), Some("chunks"));
-    owner(&region).download(&id).await.expect(200);
+    owner_client(&region).download(&id).await.expect(200);
     host.client_of(&glimpse_tests::Persona::member("other"))
         .download(&id)
         .await
         .expect(404);
     upstream.cut_link(&region).await;
-    assert!(owner(&host).download(&id).await.body == data);
+    assert!(owner_client(&host).download(&id).await.body == data);
     assert_eq!(chunks_fetched(&region).await, 3);
     upstream.restore_link(&region).await;
     upstream
@@ -180,17 +180,21 @@ async fn an_edge_below_an_edge_gets_chunks_from_it_also_while_that_one_is_cut_of
         .post_action(&id, "deactivate")
         .await
         .expect(204);
-    super::wait_for_download_status(&owner(&host), &id, 403).await;
+    super::wait_for_download_status(&owner_client(&host), &id, 403).await;
 }
 
 #[tokio::test]
-async fn the_links_rate_holds_a_prefetch_back_and_it_tells_how_far_it_is() {
+async fn prefetch_respects_link_rate() {
     let upstream = UpstreamNode::start().await;
-    let edge = upstream.edge().set("edge.link.rate", "4MiB").start().await;
-    let (id, data) = upstream.image(6 * MIB, 9).await;
+    let edge = upstream
+        .edge_setup()
+        .set("edge.link.rate", "4MiB")
+        .start()
+        .await;
+    let (id, data) = upstream.upload_image(6 * MIB, 9).await;
     let path = format!("/v2/images/{id}/glimpse/v1/prefetch");
     let started = std::time::Instant::now();
-    let lines = owner(&edge)
+    let lines = owner_client(&edge)
         .call("POST", &path)
         .send()
         .await
@@ -210,21 +214,24 @@ async fn the_links_rate_holds_a_prefetch_back_and_it_tells_how_far_it_is() {
         json!({"done": data.len(), "total": data.len(), "end": "ok"})
     );
     assert_eq!(
-        owner(&edge).download(&id).await.header("cache-status"),
+        owner_client(&edge)
+            .download(&id)
+            .await
+            .header("cache-status"),
         Some("edge; hit")
     );
 }
 
 #[tokio::test]
-async fn a_prefetch_waits_for_its_window_and_clients_do_not() {
+async fn prefetch_window_does_not_delay_clients() {
     let upstream = UpstreamNode::start().await;
     let edge = upstream
-        .edge()
+        .edge_setup()
         .set("edge.link.prefetch_window", "0 0 29 2 *")
         .start()
         .await;
-    let (id, data) = upstream.image(2 * MIB, 10).await;
-    let mut lines = owner(&edge)
+    let (id, data) = upstream.upload_image(2 * MIB, 10).await;
+    let mut lines = owner_client(&edge)
         .call("POST", &format!("/v2/images/{id}/glimpse/v1/prefetch"))
         .open()
         .await;
@@ -237,20 +244,20 @@ async fn a_prefetch_waits_for_its_window_and_clients_do_not() {
         running,
         json!([{"image": id, "held_bytes": 0, "size": data.len()}])
     );
-    assert!(owner(&edge).download(&id).await.body == data);
+    assert!(owner_client(&edge).download(&id).await.body == data);
 }
 
 #[tokio::test]
-async fn a_download_outlasts_a_link_that_flaps() {
+async fn download_survives_flapping_link() {
     let upstream = UpstreamNode::start().await;
-    let (id, data) = upstream.image(24 * MIB, 11).await;
-    let edge = upstream.edge().start().await;
-    owner(&edge)
+    let (id, data) = upstream.upload_image(24 * MIB, 11).await;
+    let edge = upstream.edge_setup().start().await;
+    owner_client(&edge)
         .range(&id, &chunk_start_range(0))
         .await
         .expect(206);
     upstream.link.fail_after(Fault::Cut, 2 * MIB as u64);
-    let client = owner(&edge);
+    let client = owner_client(&edge);
     let flaps = async {
         for flap in 0..4 {
             super::eventually("the next cut", || async {
@@ -269,11 +276,11 @@ async fn a_download_outlasts_a_link_that_flaps() {
 }
 
 #[tokio::test]
-async fn an_edge_does_not_start_in_the_data_directory_of_a_node() {
+async fn edge_rejects_data_directory_of_node() {
     let mut node = glimpse_tests::Node::start().await;
     node.stop().await;
-    let setup =
-        edge_setup("http://127.0.0.1:1").set("node.data_dir", node.data().display().to_string());
+    let setup = edge_setup("http://127.0.0.1:1")
+        .set("node.data_dir", node.data_dir().display().to_string());
     let refusal = setup.start_expecting_failure().await;
     assert!(
         refusal.output.contains("belongs to a node with a registry"),
@@ -283,10 +290,10 @@ async fn an_edge_does_not_start_in_the_data_directory_of_a_node() {
 }
 
 #[tokio::test]
-async fn what_was_staged_through_the_edge_need_not_come_back_after_its_import() {
+async fn staging_through_edge_fills_its_cache() {
     let upstream = UpstreamNode::start().await;
-    let edge = upstream.edge().start().await;
-    let client = owner(&edge);
+    let edge = upstream.edge_setup().start().await;
+    let client = owner_client(&edge);
     let data = random_bytes(3 * MIB, 12);
     let id = client.create_queued(json!({})).await;
     client.stage(&id, data.clone()).await.expect(204);
@@ -300,14 +307,16 @@ async fn what_was_staged_through_the_edge_need_not_come_back_after_its_import() 
 }
 
 #[tokio::test]
-async fn an_upload_is_kept_also_where_the_upstream_makes_another_hash() {
+async fn upload_is_cached_with_other_hash_algorithm() {
     let setup = glimpse_tests::Setup::trusted().set("api.chunks", false);
     let upstream = UpstreamNode::from_setup(setup.set("api.hashing_algorithm", "sha256")).await;
-    let edge = upstream.edge().start().await;
+    let edge = upstream.edge_setup().start().await;
     let data = random_bytes(3 * MIB, 13);
-    let id = owner(&edge).create_active(json!({}), data.clone()).await;
-    assert!(owner(&edge).download(&id).await.body == data);
-    let again = owner(&edge).download(&id).await;
+    let id = owner_client(&edge)
+        .create_active(json!({}), data.clone())
+        .await;
+    assert!(owner_client(&edge).download(&id).await.body == data);
+    let again = owner_client(&edge).download(&id).await;
     assert_eq!(
         (
             again.header("glimpse-verified"),

@@ -8,11 +8,11 @@ use glimpse_tests::{Node, Persona, Setup, eventually, random_bytes, rebuilt_imag
 use serde_json::{Value, json};
 
 use super::{
-    MIB, UpstreamNode, chunks_fetched, edge_setup, owner,
+    MIB, UpstreamNode, chunks_fetched, edge_setup, owner_client,
     token_expiry::{LARGE, start_download},
     url,
 };
-use crate::storage::integrity::flip;
+use crate::storage::integrity::flip_bit_in_files;
 
 const CHUNKS_ROUTE: &str = "/v2/images/{id}/glimpse/v1/chunks";
 
@@ -24,29 +24,29 @@ async fn cached_base(
     seed: u64,
 ) -> (String, Bytes) {
     let data = random_bytes(12 * MIB, seed);
-    let id = owner(&upstream.node)
+    let id = owner_client(&upstream.node)
         .create_active(json!({"name": name}), data.clone())
         .await;
-    assert!(owner(edge).download(&id).await.expect(200).body == data);
+    assert!(owner_client(edge).download(&id).await.expect(200).body == data);
     (id, data)
 }
 
 /// Uploads an image and downloads it through the edge. Returns the bytes on the link as a share of the image's size.
 async fn link_share(upstream: &UpstreamNode, edge: &Node, attributes: Value, data: Bytes) -> f64 {
-    let id = owner(&upstream.node)
+    let id = owner_client(&upstream.node)
         .create_active(attributes, data.clone())
         .await;
     let before = edge.metric("edge_link_bytes_total").await;
-    assert!(owner(edge).download(&id).await.expect(200).body == data);
+    assert!(owner_client(edge).download(&id).await.expect(200).body == data);
     (edge.metric("edge_link_bytes_total").await - before) / data.len() as f64
 }
 
 #[tokio::test]
-async fn a_rebuilt_image_takes_a_quarter_of_its_bytes_also_after_a_rename_and_a_restart() {
+async fn delta_reduces_transfer_of_rebuilt_image() {
     let upstream = UpstreamNode::start().await;
-    let mut edge = upstream.edge().start().await;
+    let mut edge = upstream.edge_setup().start().await;
     let (old, base) = cached_base(&upstream, &edge, "debian", 1).await;
-    let renamed = owner(&upstream.node)
+    let renamed = owner_client(&upstream.node)
         .replace(&old, "name", json!("retired"))
         .await;
     renamed.expect(200);
@@ -65,9 +65,9 @@ async fn a_rebuilt_image_takes_a_quarter_of_its_bytes_also_after_a_rename_and_a_
 }
 
 #[tokio::test]
-async fn the_property_names_a_base_with_another_name() {
+async fn property_selects_delta_base() {
     let upstream = UpstreamNode::start().await;
-    let edge = upstream.edge().start().await;
+    let edge = upstream.edge_setup().start().await;
     let (old, base) = cached_base(&upstream, &edge, "bookworm", 1).await;
     cached_base(&upstream, &edge, "trixie", 2).await;
     let attributes = json!({"name": "trixie", "glimpse_delta_base": old});
@@ -76,7 +76,7 @@ async fn the_property_names_a_base_with_another_name() {
 }
 
 #[tokio::test]
-async fn a_rebuilt_image_that_is_a_compressed_stream_is_sent_in_whole_chunks() {
+async fn compressed_image_is_sent_in_whole_chunks() {
     // The data must be compressible: Deflate copies random data unchanged, so the two images would share blocks.
     let disk = Vec::from_iter(random_bytes(12 * MIB, 1).iter().map(|byte| byte & 0x0f));
     let [base, data] = [&disk[..], &rebuilt_image(&disk, 2)[..]].map(|plain| {
@@ -85,13 +85,13 @@ async fn a_rebuilt_image_that_is_a_compressed_stream_is_sent_in_whole_chunks() {
         Bytes::from(encoder.finish().unwrap())
     });
     let upstream = UpstreamNode::start().await;
-    let client = owner(&upstream.node);
-    let edge = upstream.edge().start().await;
+    let client = owner_client(&upstream.node);
+    let edge = upstream.edge_setup().start().await;
     let mut ids = Vec::new();
     for image in [base, data] {
         let attributes = json!({"name": "debian"});
         let id = client.create_active(attributes, image.clone()).await;
-        assert!(owner(&edge).download(&id).await.expect(200).body == image);
+        assert!(owner_client(&edge).download(&id).await.expect(200).body == image);
         ids.push(id);
     }
     assert_eq!(edge.metric("delta_reused_bytes_total").await, 0.0);
@@ -102,19 +102,22 @@ async fn a_rebuilt_image_that_is_a_compressed_stream_is_sent_in_whole_chunks() {
 }
 
 #[tokio::test]
-async fn only_the_cached_part_of_a_base_is_used() {
+async fn only_cached_part_of_base_is_used() {
     let upstream = UpstreamNode::start().await;
-    let edge = upstream.edge().start().await;
-    let (old, base) = upstream.image(12 * MIB, 1).await;
+    let edge = upstream.edge_setup().start().await;
+    let (old, base) = upstream.upload_image(12 * MIB, 1).await;
     let second_half = format!("bytes={}-", 6 * MIB);
-    owner(&edge).range(&old, &second_half).await.expect(206);
+    owner_client(&edge)
+        .range(&old, &second_half)
+        .await
+        .expect(206);
     let share = link_share(&upstream, &edge, json!({}), rebuilt_image(&base, 2)).await;
     assert!((0.5..0.7).contains(&share), "{share}");
     assert_eq!(edge.metric("delta_fallbacks_total").await, 0.0);
 }
 
 #[tokio::test]
-async fn whole_chunks_are_sent_if_either_side_disables_deltas_or_the_upstream_is_an_edge() {
+async fn unavailable_deltas_fall_back_to_whole_chunks() {
     for (memory, is_on, is_chained) in [
         ("0B", true, false),
         ("1MiB", false, false),
@@ -123,7 +126,7 @@ async fn whole_chunks_are_sent_if_either_side_disables_deltas_or_the_upstream_is
         let upstream =
             UpstreamNode::from_setup(Setup::trusted().set("cache.delta_index_memory", memory))
                 .await;
-        let region = upstream.edge().start().await;
+        let region = upstream.edge_setup().start().await;
         let setup = edge_setup(&url(if is_chained { &region } else { &upstream.node }));
         let edge = setup.set("edge.link.delta", is_on).start().await;
         let (_, base) = cached_base(&upstream, &edge, "image", 1).await;
@@ -133,12 +136,12 @@ async fn whole_chunks_are_sent_if_either_side_disables_deltas_or_the_upstream_is
 }
 
 #[tokio::test]
-async fn a_base_that_is_forbidden_missing_or_unrelated_is_declined_alike() {
+async fn unusable_bases_are_declined_identically() {
     let upstream = UpstreamNode::start().await;
-    let client = owner(&upstream.node);
+    let client = owner_client(&upstream.node);
     let stranger = upstream.node.client_of(&Persona::member("stranger"));
-    let (old, base) = upstream.image(6 * MIB, 1).await;
-    let (unrelated, _) = upstream.image(6 * MIB, 2).await;
+    let (old, base) = upstream.upload_image(6 * MIB, 1).await;
+    let (unrelated, _) = upstream.upload_image(6 * MIB, 2).await;
     let new = client
         .create_active(json!({}), rebuilt_image(&base, 3))
         .await;
@@ -165,19 +168,21 @@ async fn a_base_that_is_forbidden_missing_or_unrelated_is_declined_alike() {
 }
 
 #[tokio::test]
-async fn a_chunk_that_cannot_be_rebuilt_is_fetched_whole_and_the_image_is_not_blamed() {
+async fn failed_delta_falls_back_to_whole_chunk() {
     // Two upstreams have different data under one ID. The edge caches the first and then fails over to the second.
     let first = UpstreamNode::start().await;
     let second = UpstreamNode::from_setup(Setup::trusted().set("api.events.max_streams", 1)).await;
-    let setup = first.edge().set("edge.fallbacks", vec![second.link.url()]);
+    let setup = first
+        .edge_setup()
+        .set("edge.fallbacks", vec![second.link.url()]);
     let edge = setup.start().await;
     let (old, _) = cached_base(&first, &edge, "image", 1).await;
     let base = random_bytes(12 * MIB, 2);
-    owner(&second.node)
+    owner_client(&second.node)
         .create_active(json!({"id": old}), base.clone())
         .await;
     // Take the second upstream's only event stream, through which the edge would learn that the base differs.
-    let client = owner(&second.node).with_header("glimpse-ticket", "?1");
+    let client = owner_client(&second.node).with_header("glimpse-ticket", "?1");
     let response = client.range(&old, "bytes=0-0").await.expect(206);
     let tickets = json!({"tickets": {&old: response.header("glimpse-ticket").unwrap()}});
     let request = second.node.client().call("POST", "/v2/glimpse/v1/events");
@@ -204,19 +209,19 @@ impl PausedTransfer {
     async fn start() -> Self {
         let centre = UpstreamNode::start().await;
         // The edge reads only two chunks ahead, and verifies a cached chunk on disk at every read.
-        let setup = centre.edge().set("edge.link.max_parallel", 2);
+        let setup = centre.edge_setup().set("edge.link.max_parallel", 2);
         let edge = setup
             .set("cache.memory", 0)
             .set("cache.audit_interval", "0s")
             .start()
             .await;
-        let (base_id, base) = centre.image(LARGE, 1).await;
-        owner(&edge).download(&base_id).await.expect(200);
+        let (base_id, base) = centre.upload_image(LARGE, 1).await;
+        owner_client(&edge).download(&base_id).await.expect(200);
         let data = rebuilt_image(&base, 2);
-        let id = owner(&centre.node)
+        let id = owner_client(&centre.node)
             .create_active(json!({}), data.clone())
             .await;
-        let download = start_download(&owner(&edge), &id).await;
+        let download = start_download(&owner_client(&edge), &id).await;
         eventually("a chunk has been rebuilt", async || {
             (edge.metric("delta_reused_bytes_total").await > 0.0).then_some(())
         })
@@ -233,9 +238,9 @@ impl PausedTransfer {
 }
 
 #[tokio::test]
-async fn a_download_continues_with_whole_chunks_when_its_base_is_deleted() {
+async fn download_survives_deletion_of_delta_base() {
     let paused = PausedTransfer::start().await;
-    owner(&paused.centre.node)
+    owner_client(&paused.centre.node)
         .remove(&paused.base_id)
         .await
         .expect(204);
@@ -245,12 +250,12 @@ async fn a_download_continues_with_whole_chunks_when_its_base_is_deleted() {
 }
 
 #[tokio::test]
-async fn a_download_continues_when_an_offered_chunk_of_its_base_leaves_the_cache() {
+async fn download_survives_eviction_of_base_chunk() {
     let paused = PausedTransfer::start().await;
     // The successor keeps these bytes. Corrupting them makes the cache drop their chunk at the next read.
     let needle = &paused.base[LARGE - MIB / 4 * 3..][..64];
     eventually("the chunk is on disk", async || {
-        (flip(&paused.edge.data().join("cache"), needle) > 0).then_some(())
+        (flip_bit_in_files(&paused.edge.data_dir().join("cache"), needle) > 0).then_some(())
     })
     .await;
     assert!(paused.download.bytes().await.unwrap() == paused.data);
@@ -259,16 +264,16 @@ async fn a_download_continues_when_an_offered_chunk_of_its_base_leaves_the_cache
 }
 
 #[tokio::test]
-async fn a_download_asks_for_chunks_in_batches_and_for_each_only_once() {
+async fn download_batches_chunk_requests_without_repeats() {
     let upstream = UpstreamNode::start().await;
     // Keep a busy machine from lowering the link's concurrency, on which the size of a batch depends.
     let edge = upstream
-        .edge()
+        .edge_setup()
         .set("edge.link.target_delay", "10m")
         .start()
         .await;
-    let (id, data) = upstream.image(60 * MIB, 1).await;
-    assert!(owner(&edge).download(&id).await.expect(200).body == data);
+    let (id, data) = upstream.upload_image(60 * MIB, 1).await;
+    assert!(owner_client(&edge).download(&id).await.expect(200).body == data);
     assert_eq!(chunks_fetched(&edge).await, 60);
     let requests = upstream
         .node

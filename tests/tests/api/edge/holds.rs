@@ -34,7 +34,7 @@ async fn request_hold(client: &Client, id: &str) -> TestResponse {
     client.call("POST", &path).send().await
 }
 
-pub(crate) async fn hold(client: &Client, id: &str) -> String {
+pub(crate) async fn acquire_hold(client: &Client, id: &str) -> String {
     let grant = request_hold(client, id).await.expect(200).json();
     grant["token"].as_str().unwrap().to_owned()
 }
@@ -52,13 +52,13 @@ async fn assert_held_chunk(node: &Node, id: &str, token: &str, data: &Bytes, ind
 }
 
 #[tokio::test]
-async fn a_hold_serves_an_image_that_is_made_private_deactivated_and_deleted() {
+async fn hold_serves_withdrawn_image() {
     let mut node = eager_reaper().start().await;
     let admin = node.client_of(&Persona::admin());
     let host = node.client_of(&Persona::member("host"));
     let (id, data) = create_public(&admin, 1).await;
     let (uncached, _) = create_public(&admin, 2).await;
-    let token = hold(&host, &id).await;
+    let token = acquire_hold(&host, &id).await;
 
     admin.post_action(&id, "deactivate").await.expect(204);
     host.download(&id).await.expect(403);
@@ -78,28 +78,28 @@ async fn a_hold_serves_an_image_that_is_made_private_deactivated_and_deleted() {
     node.stop().await;
     node.restart().await;
     assert_held_chunk(&node, &id, &token, &data, 2).await;
-    assert!(node.images().join(&id).exists());
+    assert!(node.store_dir().join(&id).exists());
 }
 
 #[tokio::test]
-async fn a_hold_serves_an_image_that_can_still_be_restored() {
+async fn hold_serves_restorable_deleted_image() {
     let setup = eager_reaper().set("workers.reaper.keep_deleted", "1h");
     let node = setup.start().await;
     let admin = node.client_of(&Persona::admin());
     let (id, data) = create_public(&admin, 1).await;
-    let token = hold(&admin, &id).await;
+    let token = acquire_hold(&admin, &id).await;
     admin.remove(&id).await.expect(204);
     assert_held_chunk(&node, &id, &token, &data, 2).await;
 }
 
 #[tokio::test]
-async fn a_token_opens_only_its_own_image_and_no_other_route() {
+async fn hold_token_is_scoped_to_its_image() {
     let node = Setup::trusted().start().await;
     let admin = node.client_of(&Persona::admin());
     let (id, _) = create_public(&admin, 1).await;
     let (same_data, _) = create_public(&admin, 1).await;
-    let token = hold(&admin, &id).await;
-    hold(&admin, &same_data).await;
+    let token = acquire_hold(&admin, &id).await;
+    acquire_hold(&admin, &same_data).await;
 
     held_chunk(&node, &same_data, &token, 0).await.expect(403);
     held_chunk(&node, "no-id", &token, 0).await.expect(403);
@@ -116,7 +116,7 @@ async fn a_token_opens_only_its_own_image_and_no_other_route() {
 }
 
 #[tokio::test]
-async fn only_a_service_may_hold_an_image_that_is_not_public() {
+async fn holding_nonpublic_image_requires_service_role() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let id = owner.create_active(json!({}), "data").await;
@@ -132,27 +132,27 @@ async fn only_a_service_may_hold_an_image_that_is_not_public() {
 }
 
 #[tokio::test]
-async fn each_project_has_one_hold_on_an_image() {
+async fn each_project_has_one_hold_on_image() {
     let node = Setup::trusted().start().await;
     let (id, _) = create_public(&node.client_of(&Persona::admin()), 1).await;
-    let first = hold(&node.client_of(&Persona::member("alpha")), &id).await;
+    let first = acquire_hold(&node.client_of(&Persona::member("alpha")), &id).await;
     let second = request_hold(&node.client_of(&Persona::member("beta")), &id).await;
     let second = second.expect(200).json();
     assert_ne!(second["token"], first);
     assert_eq!(
-        hold(&node.client_of(&Persona::member("alpha")), &id).await,
+        acquire_hold(&node.client_of(&Persona::member("alpha")), &id).await,
         first
     );
     assert!(second["expires_in"].as_u64().unwrap() > 3 * 3600);
 }
 
 #[tokio::test]
-async fn an_operator_sees_held_data_and_ends_the_holds() {
+async fn operator_can_end_listed_holds() {
     let node = eager_reaper().start().await;
     let admin = node.client_of(&Persona::admin());
     let (id, _) = create_public(&admin, 1).await;
-    let token = hold(&node.client_of(&Persona::member("alpha")), &id).await;
-    hold(&node.client_of(&Persona::member("beta")), &id).await;
+    let token = acquire_hold(&node.client_of(&Persona::member("alpha")), &id).await;
+    acquire_hold(&node.client_of(&Persona::member("beta")), &id).await;
     admin.remove(&id).await.expect(204);
     for command in ["status", "doctor"] {
         let output = node.command(&[command]).await;
@@ -177,24 +177,24 @@ async fn an_operator_sees_held_data_and_ends_the_holds() {
 }
 
 #[tokio::test]
-async fn the_data_of_a_deleted_image_is_removed_when_its_hold_expires() {
+async fn hold_expiry_frees_deleted_image_data() {
     let node = eager_reaper().set("api.hold_ttl", "2s").start().await;
     let admin = node.client_of(&Persona::admin());
     let (id, _) = create_public(&admin, 1).await;
-    let token = hold(&admin, &id).await;
+    let token = acquire_hold(&admin, &id).await;
     admin.remove(&id).await.expect(204);
     node.wait_for_file_count(0).await;
     held_chunk(&node, &id, &token, 0).await.expect(403);
 }
 
 #[tokio::test]
-async fn a_renewal_has_a_new_token_and_the_old_one_expires() {
+async fn hold_renewal_issues_new_token() {
     let node = eager_reaper().set("api.hold_ttl", "2s").start().await;
     let admin = node.client_of(&Persona::admin());
     let (id, _) = create_public(&admin, 1).await;
-    let first = hold(&admin, &id).await;
+    let first = acquire_hold(&admin, &id).await;
     eventually("only the newest token is valid", async || {
-        let newest = hold(&admin, &id).await;
+        let newest = acquire_hold(&admin, &id).await;
         let is_expired = held_chunk(&node, &id, &first, 0).await.status == 403;
         (is_expired && held_chunk(&node, &id, &newest, 0).await.status == 200).then_some(())
     })
@@ -202,10 +202,10 @@ async fn a_renewal_has_a_new_token_and_the_old_one_expires() {
 }
 
 #[tokio::test]
-async fn disabling_holds_ends_the_existing_ones_and_frees_their_data() {
+async fn disabling_holds_frees_held_data() {
     let mut node = Setup::new().start().await;
     let (id, _) = create_public(&node.client(), 1).await;
-    let token = hold(&node.client(), &id).await;
+    let token = acquire_hold(&node.client(), &id).await;
     node.client().remove(&id).await.expect(204);
     node.stop().await;
     node.configure("api.hold_ttl", "0s");
@@ -217,12 +217,12 @@ async fn disabling_holds_ends_the_existing_ones_and_frees_their_data() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_node_and_edge_serves_a_hold_on_data_that_is_on_one_nodes_disk() {
+async fn hold_works_through_any_node_or_edge() {
     let nodes = start_each(3, || with_fast_workers(with_one_copy(Setup::new()))).await;
     let edge = edge_setup(&url(&nodes[1])).start().await;
     let (id, data) = create_public(&nodes[0].client(), 1).await;
     let (uncached, _) = create_public(&nodes[0].client(), 2).await;
-    let token = hold(&edge.client(), &id).await;
+    let token = acquire_hold(&edge.client(), &id).await;
     for id in [&id, &uncached] {
         nodes[2].client().remove(id).await.expect(204);
     }
@@ -233,7 +233,7 @@ async fn every_node_and_edge_serves_a_hold_on_data_that_is_on_one_nodes_disk() {
 }
 
 #[tokio::test]
-async fn a_hold_serves_a_deleted_image_from_an_http_store() {
+async fn hold_serves_deleted_image_from_http_store() {
     let origin = glimpse_tests::Origin::start().await;
     let data = random_bytes(3 * MIB, 1);
     origin.put("image", &data);
@@ -245,10 +245,10 @@ async fn a_hold_serves_a_deleted_image_from_an_http_store() {
         (request_hold(&client, &id).await.status == 200).then_some(())
     })
     .await;
-    let token = hold(&client, &id).await;
+    let token = acquire_hold(&client, &id).await;
     client.remove(&id).await.expect(204);
     node.stop().await;
-    std::fs::remove_dir_all(node.data().join("cache")).unwrap();
+    std::fs::remove_dir_all(node.data_dir().join("cache")).unwrap();
     node.restart().await;
     assert_held_chunk(&node, &id, &token, &data, 1).await;
 }

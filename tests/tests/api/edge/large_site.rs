@@ -6,25 +6,25 @@ use futures_util::future::join_all;
 use glimpse_tests::{Fault, FaultProxy, Node, Setup, TestAuthority, eventually, free_port};
 
 use super::{
-    MIB, UpstreamNode, chunks_fetched, owner,
+    MIB, UpstreamNode, chunks_fetched, owner_client,
     site::{fetched_by, wait_for_peers},
 };
 
 /// The number of peers that an edge checks regularly.
 const NEIGHBOURS: usize = 4;
 
-pub(super) fn addresses(count: usize) -> Vec<String> {
+pub(super) fn free_addresses(count: usize) -> Vec<String> {
     Vec::from_iter((0..count).map(|_| format!("127.0.0.1:{}", free_port())))
 }
 
-pub(super) fn member(
+pub(super) fn member_setup(
     upstream: &UpstreamNode,
     ca: &TestAuthority,
     listen: &str,
     peers: &[String],
 ) -> Setup {
     let setup = upstream
-        .edge()
+        .edge_setup()
         .set("edge.health_interval", "200ms")
         .set("edge.site.listen", listen)
         .set("edge.site.peers", peers.to_vec())
@@ -60,19 +60,27 @@ async fn wait_for_neighbours(edge: &Node, links: &[FaultProxy]) -> Vec<bool> {
 /// peers. Only that edge uses the links, so no other edge can tell it that one of them has failed.
 async fn site_behind_links(upstream: &UpstreamNode) -> (Vec<Node>, Vec<FaultProxy>, Setup) {
     let ca = TestAuthority::generate();
-    let listen = addresses(8);
+    let listen = free_addresses(8);
     let mut others = Vec::new();
     let mut links = Vec::new();
     for address in &listen[1..] {
-        others.push(member(upstream, &ca, address, &listen[1..]).start().await);
+        others.push(
+            member_setup(upstream, &ca, address, &listen[1..])
+                .start()
+                .await,
+        );
         links.push(FaultProxy::start(address.clone(), Fault::Cut, 0, 0).await);
     }
     let peers = Vec::from_iter(links.iter().map(|link| link.url().replace("http://", "")));
-    (others, links, member(upstream, &ca, &listen[0], &peers))
+    (
+        others,
+        links,
+        member_setup(upstream, &ca, &listen[0], &peers),
+    )
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_edge_that_has_lost_all_its_neighbours_finds_the_remaining_edges() {
+async fn edge_without_neighbours_rediscovers_site() {
     let upstream = UpstreamNode::start().await;
     let (others, links, setup) = site_behind_links(&upstream).await;
     let edge = setup.start().await;
@@ -95,16 +103,16 @@ async fn an_edge_that_has_lost_all_its_neighbours_finds_the_remaining_edges() {
     links.iter().for_each(FaultProxy::end_outage);
     wait_for_peers(&edge, remaining.len()).await;
 
-    let (id, data) = upstream.image(8 * MIB, 3).await;
+    let (id, data) = upstream.upload_image(8 * MIB, 3).await;
     for reader in [&remaining[0], &edge] {
-        assert!(owner(reader).download(&id).await.expect(200).body == data);
+        assert!(owner_client(reader).download(&id).await.expect(200).body == data);
     }
     assert_eq!(fetched_by(&remaining).await, 8);
     assert_eq!(chunks_fetched(&edge).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_idle_edge_checks_only_its_neighbours_and_still_gives_up_on_another_silent_peer() {
+async fn silent_peer_is_detected_beyond_neighbours() {
     let upstream = UpstreamNode::start().await;
     let (_others, links, setup) = site_behind_links(&upstream).await;
     let edge = setup.set("edge.health_timeout", "3s").start().await;
@@ -114,10 +122,10 @@ async fn an_idle_edge_checks_only_its_neighbours_and_still_gives_up_on_another_s
         .position(|condition| !*condition)
         .unwrap();
 
-    let (id, data) = upstream.image(24 * MIB, 1).await;
+    let (id, data) = upstream.upload_image(24 * MIB, 1).await;
     links[unchecked].pause_after(0);
     // Without a health check, a request to the silent peer would wait for two minutes.
-    let client = owner(&edge);
+    let client = owner_client(&edge);
     let response = tokio::time::timeout(Duration::from_secs(60), client.download(&id)).await;
     assert!(response.unwrap().expect(200).body == data);
 }
@@ -129,11 +137,11 @@ pub(super) async fn wait_for_all(edges: &[Node]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_edge_of_a_large_site_learns_that_one_has_stopped_or_returned() {
+async fn peer_state_spreads_through_large_site() {
     let upstream = UpstreamNode::start().await;
     let ca = TestAuthority::generate();
-    let peers = addresses(12);
-    let start = |listen: &String| member(&upstream, &ca, listen, &peers).start();
+    let peers = free_addresses(12);
+    let start = |listen: &String| member_setup(&upstream, &ca, listen, &peers).start();
     let mut edges = join_all(peers.iter().map(start)).await;
     wait_for_all(&edges).await;
     edges[0].kill();
@@ -141,10 +149,10 @@ async fn every_edge_of_a_large_site_learns_that_one_has_stopped_or_returned() {
     edges[0].restart().await;
     wait_for_all(&edges).await;
 
-    let (id, data) = upstream.image(4 * MIB, 2).await;
+    let (id, data) = upstream.upload_image(4 * MIB, 2).await;
     let downloads = edges
         .iter()
-        .map(async |edge| owner(edge).download(&id).await);
+        .map(async |edge| owner_client(edge).download(&id).await);
     for response in join_all(downloads).await {
         assert!(response.expect(200).body == data);
     }

@@ -12,8 +12,10 @@ use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 
 use super::{
     MIB, chunk_start_range, edge_setup,
-    mock_upstream::{MockUpstream, build_response, correct_response, range, record},
-    site::{site_of, wait_for_peers},
+    mock_upstream::{
+        MockUpstream, build_response, correct_response, image_record, requested_range,
+    },
+    site::{start_site_with, wait_for_peers},
     status, wait_for_offline_state,
 };
 
@@ -32,19 +34,19 @@ struct StallingUpstream {
 
 impl StallingUpstream {
     async fn start(data: &Bytes, waits: RequestFilter) -> Self {
-        let (mock, mut requests) = MockUpstream::manual().await;
+        let (mock, mut requests) = MockUpstream::start_manual().await;
         let waits = Arc::new(Mutex::new(waits));
         let waiting = Arc::<Mutex<Vec<_>>>::default();
         let picks = Arc::clone(&waits);
         let picked = Arc::clone(&waiting);
-        let record = record(data);
+        let record = image_record(data);
         let data = data.clone();
         tokio::spawn(async move {
             while let Some((head, mut stream)) = requests.recv().await {
                 if picks.lock()(&head) {
                     picked.lock().push((head, stream));
                 } else {
-                    let response = if head.contains(&format!("{}/file", id(WITHOUT_RANGES))) {
+                    let response = if head.contains(&format!("{}/file", image_id(WITHOUT_RANGES))) {
                         build_response(200, "", &data)
                     } else {
                         correct_response(&head, &record, &data)
@@ -61,9 +63,12 @@ impl StallingUpstream {
     }
 
     /// Returns the byte ranges of the requests that are being held back.
-    fn ranges(&self) -> Vec<(usize, usize)> {
+    fn stalled_ranges(&self) -> Vec<(usize, usize)> {
         let waiting = self.waiting.lock();
-        waiting.iter().filter_map(|(head, _)| range(head)).collect()
+        waiting
+            .iter()
+            .filter_map(|(head, _)| requested_range(head))
+            .collect()
     }
 }
 
@@ -78,7 +83,7 @@ fn edge_with_long_timeouts(upstream: &str) -> Setup {
         .fold(edge_setup(upstream), |edge, key| edge.set(key, "10m"))
 }
 
-fn id(number: usize) -> String {
+fn image_id(number: usize) -> String {
     format!("11111111-1111-1111-1111-{number:012}")
 }
 
@@ -89,25 +94,25 @@ async fn link_queue_counts(edge: &Node) -> [usize; 2] {
 }
 
 #[tokio::test]
-async fn a_boot_overtakes_a_prefetch_of_its_own_chunk_also_where_another_edge_owns_it() {
+async fn boot_read_promotes_queued_prefetch() {
     let data = random_bytes(17 * MIB, 1);
     let upstream = StallingUpstream::start(&data, |head| head.contains("priority: u=7")).await;
     let authority = TestAuthority::generate();
-    let edges = site_of(
+    let edges = start_site_with(
         || edge_with_long_timeouts(&upstream.mock.url),
         &[&authority; 2],
     )
     .await;
     join_all(edges.iter().map(|edge| wait_for_peers(edge, 1))).await;
     let client = edges[0].client();
-    let id = id(0);
+    let id = image_id(0);
     let path = format!("/v2/images/{id}/glimpse/v1/prefetch");
     let _prefetch = client.call("POST", &path).open().await;
     let on_the_link = eventually("all chunks stand in a line", || async {
         let [ours, ours_behind] = link_queue_counts(&edges[0]).await;
         let [theirs, theirs_behind] = link_queue_counts(&edges[1]).await;
         let is_all = ours + ours_behind + theirs + theirs_behind == 17;
-        Some(upstream.ranges()).filter(|asked| is_all && asked.len() == ours + theirs)
+        Some(upstream.stalled_ranges()).filter(|asked| is_all && asked.len() == ours + theirs)
     })
     .await;
     // From here on, the upstream responds to new requests.
@@ -123,10 +128,10 @@ async fn a_boot_overtakes_a_prefetch_of_its_own_chunk_also_where_another_edge_ow
 }
 
 #[tokio::test]
-async fn a_link_that_returns_meets_no_herd_of_transfers_or_questions() {
+async fn link_recovery_causes_no_request_burst() {
     let data = random_bytes(3 * MIB, 2);
     let upstream = StallingUpstream::start(&data, |head| {
-        range(head).is_some_and(|(first, _)| first > 0)
+        requested_range(head).is_some_and(|(first, _)| first > 0)
     })
     .await;
     let proxy = FaultProxy::start(upstream.mock.url.replace("http://", ""), Fault::Cut, 0, 0).await;
@@ -138,10 +143,10 @@ async fn a_link_that_returns_meets_no_herd_of_transfers_or_questions() {
     let mut downloads = Vec::new();
     for number in 0..10 {
         client
-            .range(&id(number), &chunk_start_range(0))
+            .range(&image_id(number), &chunk_start_range(0))
             .await
             .expect(206);
-        let path = format!("/v2/images/{}/file", id(number));
+        let path = format!("/v2/images/{}/file", image_id(number));
         // Request less than the whole image, because a full download would also start fetches to verify it.
         let download = client.call("GET", &path).header("range", "bytes=1-");
         downloads.push(download.header("priority", "u=5").open().await.bytes());
@@ -159,7 +164,7 @@ async fn a_link_that_returns_meets_no_herd_of_transfers_or_questions() {
         *upstream.waits.lock() = |_| true;
         proxy.end_outage();
         eventually("two chunks are asked for, and four rights", || async {
-            let asked = upstream.ranges();
+            let asked = upstream.stalled_ranges();
             let rights = asked.iter().filter(|range| **range == (0, 0)).count();
             assert!(rights <= 4 && asked.len() - rights <= 2, "{asked:?}");
             (link_queue_counts(&edge).await == [2, 8] && asked.len() == 6).then_some(())
@@ -172,10 +177,10 @@ async fn a_link_that_returns_meets_no_herd_of_transfers_or_questions() {
 }
 
 #[tokio::test]
-async fn another_project_and_an_admin_overtake_a_project_that_fills_the_link() {
+async fn busy_project_cannot_monopolize_link() {
     let data = random_bytes(2 * MIB, 4);
     let upstream = StallingUpstream::start(&data, |head| {
-        range(head).is_some_and(|(first, _)| first > 0)
+        requested_range(head).is_some_and(|(first, _)| first > 0)
     })
     .await;
     let edge = edge_with_long_timeouts(&upstream.mock.url)
@@ -188,7 +193,7 @@ async fn another_project_and_an_admin_overtake_a_project_that_fills_the_link() {
     for (number, persona) in personas.enumerate() {
         let client = edge.client_of(&persona).with_header("priority", "u=5");
         reads.push(tokio::spawn(async move {
-            client.range(&id(number), &chunk_start_range(1)).await
+            client.range(&image_id(number), &chunk_start_range(1)).await
         }));
         eventually("the read waits for the link", async || {
             (link_queue_counts(&edge).await == [1, number]).then_some(())
@@ -199,8 +204,8 @@ async fn another_project_and_an_admin_overtake_a_project_that_fills_the_link() {
     for number in [0, 1, 6, 7] {
         let (head, mut stream) =
             eventually("a fetch", async || upstream.waiting.lock().pop()).await;
-        assert!(head.contains(&id(number)), "{head}");
-        let response = correct_response(&head, &record(&data), &data);
+        assert!(head.contains(&image_id(number)), "{head}");
+        let response = correct_response(&head, &image_record(&data), &data);
         stream.write_all(&response).await.unwrap();
     }
     for read in reads.split_off(6) {
@@ -209,15 +214,16 @@ async fn another_project_and_an_admin_overtake_a_project_that_fills_the_link() {
 }
 
 #[tokio::test]
-async fn a_download_without_ranges_stands_in_line_as_other_copies_do() {
+async fn download_without_ranges_queues_as_bulk_transfer() {
     let data = random_bytes(2 * MIB, 3);
     let upstream = StallingUpstream::start(&data, |head| head.contains("priority: u=5")).await;
     let edge = edge_with_long_timeouts(&upstream.mock.url).start().await;
     let client = edge.client();
-    let ids = [id(0), id(WITHOUT_RANGES)];
+    let ids = [image_id(0), image_id(WITHOUT_RANGES)];
     let are = async |wanted: [usize; 2]| {
         let condition = async || {
-            (link_queue_counts(&edge).await == wanted && upstream.ranges().len() == 2).then_some(())
+            (link_queue_counts(&edge).await == wanted && upstream.stalled_ranges().len() == 2)
+                .then_some(())
         };
         eventually("the link's line", condition).await;
     };

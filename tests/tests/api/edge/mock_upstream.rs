@@ -72,7 +72,7 @@ impl MockUpstream {
     }
 
     /// Starts a mock that hands its connections to the test through a channel.
-    pub(super) async fn manual() -> (Self, mpsc::UnboundedReceiver<(String, TcpStream)>) {
+    pub(super) async fn start_manual() -> (Self, mpsc::UnboundedReceiver<(String, TcpStream)>) {
         let (give, take) = mpsc::unbounded_channel();
         (
             Self::with_handler(move |head, stream| drop(give.send((head, stream)))).await,
@@ -102,7 +102,7 @@ pub(super) fn build_response(status: u16, fields: &str, body: &[u8]) -> Vec<u8> 
 }
 
 /// Returns the metadata of an active image with the given data.
-pub(super) fn record(data: &[u8]) -> Value {
+pub(super) fn image_record(data: &[u8]) -> Value {
     json!({
         "status": "active",
         "size": data.len(),
@@ -113,7 +113,7 @@ pub(super) fn record(data: &[u8]) -> Value {
 }
 
 /// Parses the first and last byte positions from a request's `Range` header.
-pub(super) fn range(head: &str) -> Option<(usize, usize)> {
+pub(super) fn requested_range(head: &str) -> Option<(usize, usize)> {
     let (first, last) = head
         .split_once("range: bytes=")?
         .1
@@ -125,7 +125,7 @@ pub(super) fn range(head: &str) -> Option<(usize, usize)> {
 
 /// Builds the response that a correct Image API would give, whatever image ID is requested.
 pub(super) fn correct_response(head: &str, record: &Value, data: &Bytes) -> Vec<u8> {
-    match range(head) {
+    match requested_range(head) {
         _ if !head.contains("/file ") => build_response(200, "", record.to_string().as_bytes()),
         Some((first, last)) => {
             let field = format!("content-range: bytes {first}-{last}/{}\r\n", data.len());

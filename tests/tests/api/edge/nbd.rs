@@ -17,15 +17,18 @@ use self::client::NbdClient;
 const MIB: usize = 1 << 20;
 
 /// Returns image data with one random chunk, two chunks of zeros, another random chunk and a short final chunk.
-fn data() -> Bytes {
+fn sparse_image_data() -> Bytes {
     let (first, last) = (random_bytes(MIB, 1), random_bytes(MIB + 777, 2));
     [&first[..], &vec![0; 2 * MIB], &last[..]].concat().into()
 }
 
 /// Starts a node with one test image and returns the node and the image ID.
-async fn upstream() -> (Node, String) {
+async fn start_upstream() -> (Node, String) {
     let node = Node::start().await;
-    let id = node.client().create_active(json!({}), data()).await;
+    let id = node
+        .client()
+        .create_active(json!({}), sparse_image_data())
+        .await;
     (node, id)
 }
 
@@ -33,7 +36,7 @@ fn url(node: &Node) -> String {
     format!("http://{}", node.address())
 }
 
-/// Returns the configuration for an edge with one NBD listener at [`socket`]. `keys` are extra settings for the
+/// Returns the configuration for an edge with one NBD listener at [`socket_path`]. `keys` are extra settings for the
 /// listener.
 fn edge_setup(upstream: &str, keys: &[(&str, &str)]) -> Setup {
     let setup = Setup::new()
@@ -50,10 +53,10 @@ fn edge_setup(upstream: &str, keys: &[(&str, &str)]) -> Setup {
     setup.set("edge.nbd", vec![nbd])
 }
 
-fn socket(edge: &Node) -> PathBuf {
+fn socket_path(edge: &Node) -> PathBuf {
     edge.folder().join("nbd")
 }
 
 async fn connect(edge: &Node) -> NbdClient {
-    NbdClient::unix(&socket(edge)).await
+    NbdClient::connect_unix(&socket_path(edge)).await
 }

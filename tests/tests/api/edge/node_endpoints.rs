@@ -17,7 +17,7 @@ fn path(id: &str, rest: &str) -> String {
 }
 
 /// Parses a response body into the chunk index, encoding and payload of each frame.
-fn frames(mut body: &[u8]) -> Vec<(u32, u8, &[u8])> {
+fn parse_frames(mut body: &[u8]) -> Vec<(u32, u8, &[u8])> {
     let number = |bytes: &[u8]| u32::from_le_bytes(bytes.try_into().unwrap());
     let mut all = Vec::new();
     while !body.is_empty() {
@@ -28,7 +28,7 @@ fn frames(mut body: &[u8]) -> Vec<(u32, u8, &[u8])> {
     all
 }
 
-async fn report(client: &Client, id: &str, chunks: Value) -> TestResponse {
+async fn report_boot(client: &Client, id: &str, chunks: Value) -> TestResponse {
     let boot = json!({"chunks": chunks});
     client.post(&path(id, "bootset"), boot).await
 }
@@ -38,7 +38,7 @@ async fn with_ticket(client: &Client, id: &str) -> TestResponse {
     request.range(id, "bytes=0-0").await
 }
 
-async fn ticket(client: &Client, id: &str) -> String {
+async fn fetch_ticket(client: &Client, id: &str) -> String {
     let response = with_ticket(client, id).await.expect(206);
     response.header("glimpse-ticket").unwrap().to_owned()
 }
@@ -72,7 +72,7 @@ impl EventStream {
 }
 
 #[tokio::test]
-async fn chunks_come_in_the_order_asked_and_compressed_where_that_pays() {
+async fn chunks_are_returned_in_requested_order() {
     let node = Node::start().await;
     let client = node.client();
     let (noise, tail) = (random_bytes(2 * MIB, 1), random_bytes(77, 2));
@@ -82,7 +82,7 @@ async fn chunks_come_in_the_order_asked_and_compressed_where_that_pays() {
     for _cold_and_warm in 0..2 {
         let response = client.get(&path(&id, "chunks?at=1,4,0,1,2,3")).await;
         let body = response.expect(200).body;
-        let got = frames(&body);
+        let got = parse_frames(&body);
         let (first, second) = noise.split_at(MIB);
         let plain = [(1, 0, second), (4, 0, &tail), (0, 0, first), (1, 0, second)];
         assert!(got[..4] == plain && got.len() == 6);
@@ -98,7 +98,7 @@ async fn chunks_come_in_the_order_asked_and_compressed_where_that_pays() {
 }
 
 #[tokio::test]
-async fn who_may_not_download_an_image_gets_nothing_of_it_by_any_route() {
+async fn edge_routes_require_download_permission() {
     let node = Setup::trusted().start().await;
     let [owner, stranger] = ["a", "b"].map(|project| node.client_of(&Persona::member(project)));
     let private = owner.create_active(json!({}), "secret").await;
@@ -114,14 +114,14 @@ async fn who_may_not_download_an_image_gets_nothing_of_it_by_any_route() {
         for rest in ["manifest", "chunks?at=0", "chunks?at=7", "bootset"] {
             client.get(&path(id, rest)).await.expect(status);
         }
-        report(client, id, json!([0])).await.expect(status);
+        report_boot(client, id, json!([0])).await.expect(status);
         let refused = with_ticket(client, id).await.expect(status);
         assert_eq!(refused.header("glimpse-ticket"), None);
     }
 }
 
 #[tokio::test]
-async fn switched_off_there_is_none_of_it() {
+async fn disabling_chunk_api_removes_edge_routes() {
     let node = Setup::new().set("api.chunks", false).start().await;
     let client = node.client();
     let id = client.create_active(json!({}), "data").await;
@@ -137,32 +137,34 @@ async fn switched_off_there_is_none_of_it() {
 }
 
 #[tokio::test]
-async fn boots_are_kept_with_a_share_for_each_project() {
+async fn stored_boots_are_limited_per_project() {
     let setup = Setup::trusted().set("auth.allow_anonymous", true);
     let mut node = setup.start().await;
     let admin = node.client_of(&Persona::admin());
     let public = json!({"visibility": "public"});
     let id = admin.create_active(public, vec![0; 8 * MIB]).await;
-    report(&admin, &id, json!([7, 7, 0])).await.expect(200);
+    report_boot(&admin, &id, json!([7, 7, 0])).await.expect(200);
     let loud = node.client_of(&Persona::member("loud"));
     for index in 1..7 {
-        report(&loud, &id, json!([index])).await.expect(200);
+        report_boot(&loud, &id, json!([index])).await.expect(200);
     }
     for bad in [json!([]), json!([8]), json!([-1]), json!("0")] {
-        report(&loud, &id, bad).await.expect(400);
+        report_boot(&loud, &id, bad).await.expect(400);
     }
-    report(&node.client(), &id, json!([0])).await.expect(403);
+    report_boot(&node.client(), &id, json!([0]))
+        .await
+        .expect(403);
     node.stop().await;
     node.restart().await;
     let admin = node.client_of(&Persona::admin());
     let shown = admin.get(&path(&id, "bootset")).await.expect(200).json();
     assert_eq!(shown, json!({"boots": [[7, 0], [4], [5], [6]]}));
     let empty = admin.create_queued(json!({})).await;
-    report(&admin, &empty, json!([0])).await.expect(409);
+    report_boot(&admin, &empty, json!([0])).await.expect(409);
 }
 
 #[tokio::test]
-async fn whatever_may_end_a_right_is_told_of_that_image_alone() {
+async fn access_changes_emit_per_image_events() {
     let setup = Setup::trusted().set("api.events.patience", "30s");
     let policy = setup.folder().join("policy.yaml");
     std::fs::write(&policy, "{}").unwrap();
@@ -175,7 +177,7 @@ async fn whatever_may_end_a_right_is_told_of_that_image_alone() {
         let shared = json!({"visibility": "shared", "licence": "free"});
         let id = admin.create_active(shared, "data").await;
         admin.share(&id, "guest").await.expect(200);
-        tickets[&id] = ticket(&admin, &id).await.into();
+        tickets[&id] = fetch_ticket(&admin, &id).await.into();
         ids.push(id);
     }
     let mut events = EventStream::open(&node, tickets).await;
@@ -201,7 +203,7 @@ async fn whatever_may_end_a_right_is_told_of_that_image_alone() {
 }
 
 #[tokio::test]
-async fn without_its_ticket_nothing_is_learned_of_an_image_and_no_stream_is_held() {
+async fn event_stream_requires_image_ticket() {
     let (node, twin) = tokio::join!(Node::start(), Node::start());
     let client = node.client();
     let absent = Uuid::new_v4().to_string();
@@ -210,8 +212,8 @@ async fn without_its_ticket_nothing_is_learned_of_an_image_and_no_stream_is_held
     let other = client.create_active(json!({}), "data").await;
     let plain = client.download(&id).await.expect(200);
     assert_eq!(plain.header("glimpse-ticket"), None);
-    let foreign = ticket(&twin.client(), &id).await;
-    let others = ticket(&client, &other).await;
+    let foreign = fetch_ticket(&twin.client(), &id).await;
+    let others = fetch_ticket(&client, &other).await;
     for wrong in [&foreign, &others, &"0".repeat(64), &String::new()] {
         for id in [&id, &absent] {
             let response = client.post(EVENTS, json!({"tickets": {id: wrong}})).await;
@@ -226,7 +228,7 @@ async fn without_its_ticket_nothing_is_learned_of_an_image_and_no_stream_is_held
 }
 
 #[tokio::test]
-async fn streams_are_bounded_and_do_not_keep_a_node_from_stopping() {
+async fn bounded_event_streams_do_not_block_shutdown() {
     let mut node = Setup::new()
         .set("api.events.max_streams", 1)
         .set("api.events.patience", "30s")
@@ -235,7 +237,7 @@ async fn streams_are_bounded_and_do_not_keep_a_node_from_stopping() {
         .await;
     let client = node.client();
     let id = client.create_active(json!({}), "data").await;
-    let tickets = json!({&id: ticket(&client, &id).await});
+    let tickets = json!({&id: fetch_ticket(&client, &id).await});
     let first = EventStream::open(&node, tickets.clone()).await;
     assert_eq!(node.metric("http_event_streams").await, 1.0);
     let none = json!({"tickets": {}});
@@ -251,18 +253,19 @@ async fn streams_are_bounded_and_do_not_keep_a_node_from_stopping() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn any_node_of_a_cluster_serves_tickets_and_boots_until_it_is_alone() {
+async fn any_node_with_quorum_serves_edge_routes() {
     let (_shared, mut nodes) = cluster::start(3).await;
     let (one, two) = (nodes[0].client(), nodes[1].client());
     let gone = one.create_active(json!({}), "a").await;
     let kept = one.create_active(json!({}), "b").await;
     eventually("all nodes have said that they know notes", async || {
-        (report(&one, &kept, json!([0])).await.status == 200).then_some(())
+        (report_boot(&one, &kept, json!([0])).await.status == 200).then_some(())
     })
     .await;
     let shown = two.get(&path(&kept, "bootset")).await.expect(200);
     assert_eq!(shown.json(), json!({"boots": [[0]]}));
-    let tickets = json!({&gone: ticket(&one, &gone).await, &kept: ticket(&two, &kept).await});
+    let tickets =
+        json!({&gone: fetch_ticket(&one, &gone).await, &kept: fetch_ticket(&two, &kept).await});
     let mut events = EventStream::open(&nodes[2], tickets).await;
     one.remove(&gone).await.expect(204);
     assert_eq!(events.next().await, Some(gone));

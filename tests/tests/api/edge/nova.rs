@@ -26,7 +26,7 @@ use tempfile::TempDir;
 
 use super::{
     MIB, UpstreamNode, chunks_fetched, edge_setup,
-    mock_upstream::{MockUpstream, build_response, correct_response, record},
+    mock_upstream::{MockUpstream, build_response, correct_response, image_record},
     status,
 };
 
@@ -41,7 +41,7 @@ impl Instances {
     }
 
     /// Returns the configuration of an edge with these comma-separated rules.
-    fn edge(&self, upstream: &str, rules: &str) -> Setup {
+    fn edge_setup(&self, upstream: &str, rules: &str) -> Setup {
         let mut table: toml::Table = format!("rules = [{rules}]").parse().unwrap();
         edge_setup(upstream)
             .set("edge.nova.instances_path", self.0.path().to_str().unwrap())
@@ -106,7 +106,7 @@ async fn start_upstream(setup: Setup) -> (UpstreamNode, Client, String) {
     (upstream, client, url)
 }
 
-fn public() -> Value {
+fn public_attributes() -> Value {
     json!({"visibility": "public"})
 }
 
@@ -144,7 +144,7 @@ async fn wait_for_updates(edge: &Node) {
 }
 
 #[tokio::test]
-async fn a_seeded_image_is_a_complete_sparse_file_under_novas_name() {
+async fn seeded_image_is_complete_sparse_file() {
     for has_chunk_api in [true, false] {
         let (_upstream, client, url) =
             start_upstream(Setup::new().set("api.chunks", has_chunk_api)).await;
@@ -152,7 +152,7 @@ async fn a_seeded_image_is_a_complete_sparse_file_under_novas_name() {
         let attributes = json!({"visibility": "public", "name": "red\u{202e}"});
         let id = client.create_active(attributes, data.clone()).await;
         let nova = Instances::new();
-        let edge = nova.edge(&url, SEED_ALL).start().await;
+        let edge = nova.edge_setup(&url, SEED_ALL).start().await;
         wait_for_state(&edge, &id, "seeded", "").await;
         assert!(fs::read(nova.entry(&id)).unwrap() == data);
         let file = fs::symlink_metadata(nova.entry(&id)).unwrap();
@@ -170,7 +170,7 @@ async fn a_seeded_image_is_a_complete_sparse_file_under_novas_name() {
 }
 
 #[tokio::test]
-async fn the_first_matching_rule_decides_and_other_images_are_left_to_nova() {
+async fn first_matching_rule_selects_mode() {
     let (_upstream, client, url) = start_upstream(
         Setup::new()
             .set("limits.api_limit_max", 2)
@@ -200,7 +200,7 @@ async fn the_first_matching_rule_decides_and_other_images_are_left_to_nova() {
     let rules = "{ mode = 'skip', tags = ['old'] }, { mode = 'seed', name = 'debian-*' }, \
                  { mode = 'seed', visibility = ['private'], properties = { tier = 'gold' } }";
     let nova = Instances::new();
-    let edge = nova.edge(&url, rules).start().await;
+    let edge = nova.edge_setup(&url, rules).start().await;
     for (id, _) in images.iter().filter(|(_, is_seeded)| *is_seeded) {
         wait_for_state(&edge, id, "seeded", "").await;
     }
@@ -211,13 +211,13 @@ async fn the_first_matching_rule_decides_and_other_images_are_left_to_nova() {
 }
 
 #[tokio::test]
-async fn a_withdrawn_image_stays_only_while_a_disk_needs_it() {
+async fn withdrawn_image_stays_while_in_use() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
     let nova = Instances::new();
-    let edge = nova.edge(&url, SEED_ALL).start().await;
+    let edge = nova.edge_setup(&url, SEED_ALL).start().await;
     let mut ids = Vec::new();
     for _ in 0..4 {
-        let id = client.create_active(public(), "data").await;
+        let id = client.create_active(public_attributes(), "data").await;
         wait_for_state(&edge, &id, "seeded", "").await;
         ids.push(id);
     }
@@ -245,11 +245,11 @@ async fn a_withdrawn_image_stays_only_while_a_disk_needs_it() {
 }
 
 #[tokio::test]
-async fn an_outage_withdraws_nothing_even_across_a_restart() {
+async fn outage_withdraws_nothing_even_across_restart() {
     let (upstream, client, url) = start_upstream(Setup::new()).await;
-    let id = client.create_active(public(), "data").await;
+    let id = client.create_active(public_attributes(), "data").await;
     let nova = Instances::new();
-    let mut edge = nova.edge(&url, SEED_ALL).start().await;
+    let mut edge = nova.edge_setup(&url, SEED_ALL).start().await;
     wait_for_state(&edge, &id, "seeded", "").await;
     upstream.cut_link(&edge).await;
     edge.kill();
@@ -262,13 +262,13 @@ async fn an_outage_withdraws_nothing_even_across_a_restart() {
 }
 
 #[tokio::test]
-async fn wrong_data_is_not_seeded_and_a_partial_listing_withdraws_nothing() {
+async fn bad_upstream_responses_leave_nova_cache_unchanged() {
     const GOOD: &str = "00000000-0000-4000-8000-000000000001";
     const BAD: &str = "00000000-0000-4000-8000-000000000002";
     let data = random_bytes(1000, 1);
     let is_broken = Arc::new(AtomicBool::new(false));
     let describe = |id: &str, data: &[u8]| {
-        let mut image = record(data);
+        let mut image = image_record(data);
         for (key, value) in [
             ("id", id),
             ("visibility", "public"),
@@ -295,7 +295,7 @@ async fn wrong_data_is_not_seeded_and_a_partial_listing_withdraws_nothing() {
     })
     .await;
     let nova = Instances::new();
-    let edge = nova.edge(&upstream.url, SEED_ALL).start().await;
+    let edge = nova.edge_setup(&upstream.url, SEED_ALL).start().await;
     wait_for_state(&edge, GOOD, "seeded", "").await;
     wait_for_state(&edge, BAD, "failed", "hash").await;
     assert!(!nova.entry(BAD).exists());
@@ -307,32 +307,32 @@ async fn wrong_data_is_not_seeded_and_a_partial_listing_withdraws_nothing() {
 }
 
 #[tokio::test]
-async fn data_that_nova_would_take_for_another_format_is_refused() {
+async fn mislabeled_format_is_not_seeded() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
     let nova = Instances::new();
-    let edge = nova.edge(&url, SEED_ALL).start().await;
+    let edge = nova.edge_setup(&url, SEED_ALL).start().await;
     let parallels = [&b"WithoutFreeSpace"[..], &[0; 1000][..]].concat();
     for (data, reason) in [
         (samples::qcow2(1 << 20), "its data is qcow2"),
         (parallels, "does not accept"),
     ] {
-        let id = client.create_active(public(), data).await;
+        let id = client.create_active(public_attributes(), data).await;
         wait_for_state(&edge, &id, "failed", reason).await;
         assert!(!nova.entry(&id).exists());
     }
 }
 
 #[tokio::test]
-async fn files_of_others_are_never_touched() {
+async fn foreign_files_are_never_modified() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
     let nova = Instances::new();
     let mut ids = Vec::new();
     for _ in 0..3 {
-        ids.push(client.create_active(public(), "data").await);
+        ids.push(client.create_active(public_attributes(), "data").await);
     }
     fs::write(nova.entry(&ids[0]), "Nova's").unwrap();
     symlink(nova.entry(&ids[0]), nova.entry(&ids[1])).unwrap();
-    let mut edge = nova.edge(&url, SEED_ALL).start().await;
+    let mut edge = nova.edge_setup(&url, SEED_ALL).start().await;
     wait_for_state(&edge, &ids[2], "seeded", "").await;
     edge.kill();
     fs::remove_file(nova.entry(&ids[2])).unwrap();
@@ -353,22 +353,22 @@ async fn files_of_others_are_never_touched() {
 }
 
 #[tokio::test]
-async fn a_link_whose_backing_file_is_lost_gives_way_to_a_seeded_file() {
+async fn seeded_file_replaces_dangling_link() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
-    let id = client.create_active(public(), "data").await;
+    let id = client.create_active(public_attributes(), "data").await;
     let nova = Instances::new();
     symlink(
         format!("../.glimpse/view/{id}.0011223344556677"),
         nova.entry(&id),
     )
     .unwrap();
-    let edge = nova.edge(&url, SEED_ALL).start().await;
+    let edge = nova.edge_setup(&url, SEED_ALL).start().await;
     wait_for_state(&edge, &id, "seeded", "").await;
     assert_eq!(fs::read(nova.entry(&id)).unwrap(), b"data");
 }
 
 #[tokio::test]
-async fn root_writes_nothing_into_a_directory_that_another_user_can_change() {
+async fn root_refuses_directory_of_another_user() {
     if !geteuid().is_root() {
         return;
     }
@@ -380,7 +380,7 @@ async fn root_writes_nothing_into_a_directory_that_another_user_can_change() {
         let nova = Instances::new();
         chown(nova.0.path(), Some(owner), None).unwrap();
         fs::set_permissions(nova.0.path(), fs::Permissions::from_mode(mode)).unwrap();
-        let edge = nova.edge(&url, SEED_ALL).start().await;
+        let edge = nova.edge_setup(&url, SEED_ALL).start().await;
         edge.wait_for_log(problem).await;
         assert_eq!(fs::read_dir(nova.0.path()).unwrap().count(), 0);
         assert_one_cause(&edge, nova.0.path(), "run the edge as Nova's user").await;
@@ -388,12 +388,12 @@ async fn root_writes_nothing_into_a_directory_that_another_user_can_change() {
 }
 
 #[tokio::test]
-async fn a_missing_instances_directory_is_reported_once_with_its_path() {
+async fn missing_instances_directory_is_reported_once() {
     let (_upstream, _client, url) = start_upstream(Setup::new()).await;
     let nova = Instances::new();
     let path = nova.path("missing");
     let setup = nova
-        .edge(&url, SEED_ALL)
+        .edge_setup(&url, SEED_ALL)
         .set("edge.nova.instances_path", path.to_str().unwrap());
     let edge = setup.start().await;
     edge.wait_for_log("which must exist").await;
@@ -412,13 +412,13 @@ async fn assert_one_cause(edge: &Node, path: &Path, remedy: &str) {
 }
 
 #[tokio::test]
-async fn an_entry_is_not_made_while_nova_holds_its_lock() {
+async fn seeding_waits_for_nova_lock() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
-    let id = client.create_active(public(), "data").await;
+    let id = client.create_active(public_attributes(), "data").await;
     let nova = Instances::new();
     let lock = File::create(nova.path(&format!("locks/nova-{}", entry_name(&id)))).unwrap();
     fcntl_lock(&lock, FlockOperation::LockExclusive).unwrap();
-    let edge = nova.edge(&url, SEED_ALL).start().await;
+    let edge = nova.edge_setup(&url, SEED_ALL).start().await;
     wait_for_state(&edge, &id, "waiting", "Nova holds its lock").await;
     assert!(!nova.entry(&id).exists());
     drop(lock);
@@ -426,11 +426,11 @@ async fn an_entry_is_not_made_while_nova_holds_its_lock() {
 }
 
 #[tokio::test]
-async fn an_offered_file_stays_young_and_returns_without_a_download_if_nova_removes_it() {
+async fn seeded_file_survives_nova_cache_cleanup() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
-    let id = client.create_active(public(), "data").await;
+    let id = client.create_active(public_attributes(), "data").await;
     let nova = Instances::new();
-    let edge = nova.edge(&url, SEED_ALL).start().await;
+    let edge = nova.edge_setup(&url, SEED_ALL).start().await;
     wait_for_state(&edge, &id, "seeded", "").await;
     let file = File::open(nova.entry(&id)).unwrap();
     let day = Duration::from_secs(86_400);
@@ -448,32 +448,32 @@ async fn an_offered_file_stays_young_and_returns_without_a_download_if_nova_remo
 }
 
 #[tokio::test]
-async fn an_image_is_not_seeded_in_another_format_than_a_disk_expects() {
+async fn seeding_preserves_format_that_disks_expect() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
-    let id = client.create_active(public(), "data").await;
+    let id = client.create_active(public_attributes(), "data").await;
     let nova = Instances::new();
     let disk = nova.add_disk(&id, "qcow2");
-    let edge = nova.edge(&url, SEED_ALL).start().await;
+    let edge = nova.edge_setup(&url, SEED_ALL).start().await;
     wait_for_state(&edge, &id, "skipped", "another format").await;
     fs::remove_file(disk).unwrap();
     wait_for_state(&edge, &id, "seeded", "").await;
 }
 
 #[tokio::test]
-async fn an_image_beyond_the_budget_waits_for_room_and_costs_no_data() {
+async fn image_beyond_budget_is_not_fetched() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
     let first = client
-        .create_active(public(), random_bytes(2 * MIB, 1))
+        .create_active(public_attributes(), random_bytes(2 * MIB, 1))
         .await;
     let nova = Instances::new();
     let edge = nova
-        .edge(&url, SEED_ALL)
+        .edge_setup(&url, SEED_ALL)
         .set("edge.nova.budget", "3MiB")
         .start()
         .await;
     wait_for_state(&edge, &first, "seeded", "").await;
     let second = client
-        .create_active(public(), random_bytes(2 * MIB, 2))
+        .create_active(public_attributes(), random_bytes(2 * MIB, 2))
         .await;
     wait_for_state(&edge, &second, "skipped", "edge.nova.budget").await;
     assert_eq!(chunks_fetched(&edge).await, 2);
@@ -482,13 +482,15 @@ async fn an_image_beyond_the_budget_waits_for_room_and_costs_no_data() {
 }
 
 #[tokio::test]
-async fn a_kill_while_seeding_leaves_no_entry_and_no_partial_file() {
+async fn kill_during_seeding_leaves_no_partial_file() {
     let (upstream, client, url) = start_upstream(Setup::new()).await;
     let data = random_bytes(8 * MIB, 1);
     let nova = Instances::new();
-    let id = client.create_active(public(), data.clone()).await;
+    let id = client
+        .create_active(public_attributes(), data.clone())
+        .await;
     upstream.link.pause_after(4 * MIB as u64);
-    let mut edge = nova.edge(&url, SEED_ALL).start().await;
+    let mut edge = nova.edge_setup(&url, SEED_ALL).start().await;
     wait_for_state(&edge, &id, "seeding", "").await;
     eventually("there is a partial file", async || {
         (nova.own_files() == 1).then_some(())
@@ -504,16 +506,16 @@ async fn a_kill_while_seeding_leaves_no_entry_and_no_partial_file() {
 }
 
 #[tokio::test]
-async fn without_the_mount_no_link_is_made_and_doctor_names_each_problem() {
+async fn lazy_links_require_running_mount() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
-    let id = client.create_active(public(), "data").await;
+    let id = client.create_active(public_attributes(), "data").await;
     let nova = Instances::new();
     let conf = nova.path("nova.conf");
     let text = "[DEFAULT]\nforce_raw_images = False\ntransport_url = hunter2\n\
                 [glance]\nverify_glance_signatures = true\n[image_cache]\nsubdirectory_name = cache\n";
     fs::write(&conf, text).unwrap();
     let edge = nova
-        .edge(&url, "{ mode = 'lazy' }")
+        .edge_setup(&url, "{ mode = 'lazy' }")
         .set("edge.nova.force_raw_images", true)
         .set("edge.nova.base_directory", "_base")
         .set("edge.nova.nova_config", conf.to_str().unwrap());
@@ -535,7 +537,7 @@ async fn without_the_mount_no_link_is_made_and_doctor_names_each_problem() {
 
 #[tokio::test]
 async fn invalid_settings_are_rejected_by_name() {
-    let setup = Instances::new().edge("http://127.0.0.1:1", "{ visibility = ['everyone'] }");
+    let setup = Instances::new().edge_setup("http://127.0.0.1:1", "{ visibility = ['everyone'] }");
     let setup = setup
         .set("edge.nova.base_directory", "../up")
         .set("edge.nova.completion_delay", "2h")

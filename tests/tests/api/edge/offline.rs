@@ -4,7 +4,8 @@ use glimpse_tests::{Client, Fault, Persona, eventually};
 use serde_json::json;
 
 use super::{
-    MIB, UpstreamNode, chunk_start_range, owner, wait_for_download_status, wait_for_offline_state,
+    MIB, UpstreamNode, chunk_start_range, owner_client, wait_for_download_status,
+    wait_for_offline_state,
 };
 
 /// When a caller's access is revoked, relative to the outage.
@@ -27,7 +28,7 @@ struct Row {
     statuses: [u16; 3],
 }
 
-fn rows() -> Vec<Row> {
+fn access_table_rows() -> Vec<Row> {
     let member = || Persona::member("member");
     let row = |name, who, revoked, before, statuses| Row {
         name,
@@ -120,17 +121,17 @@ async fn revoke(admin: &Client, id: &str, how: &str) {
 
 async fn assert_table_holds(upstream: UpstreamNode, right_ttl: &str) {
     let edge = upstream
-        .edge()
+        .edge_setup()
         .set("edge.right_ttl", right_ttl)
         .start()
         .await;
     let admin = upstream.admin();
     let mut cases = Vec::new();
-    for row in rows() {
-        let (id, _) = upstream.image(1000, cases.len() as u64).await;
+    for row in access_table_rows() {
+        let (id, _) = upstream.upload_image(1000, cases.len() as u64).await;
         let client = edge.client_of(&row.who);
         admin.share(&id, "member").await.expect(200);
-        owner(&edge).download(&id).await.expect(200);
+        owner_client(&edge).download(&id).await.expect(200);
         if let (how, RevocationTime::Before) = row.revoked {
             client.download(&id).await.expect(200);
             revoke(&admin, &id, how).await;
@@ -186,24 +187,24 @@ async fn assert_table_holds(upstream: UpstreamNode, right_ttl: &str) {
 }
 
 #[tokio::test]
-async fn the_table_holds_below_a_glimpse() {
+async fn offline_access_matches_table_with_glimpse_upstream() {
     assert_table_holds(UpstreamNode::start().await, "10m").await;
 }
 
 #[tokio::test]
-async fn the_table_holds_below_any_image_api() {
+async fn offline_access_matches_table_with_plain_upstream() {
     assert_table_holds(UpstreamNode::without_chunk_api().await, "200ms").await;
 }
 
 #[test]
-fn the_table_is_that_of_the_document() {
+fn offline_access_table_matches_documentation() {
     let document = include_str!("../../../../docs/edge.md");
     for Row {
         name,
         before,
         statuses: [during, again, after],
         ..
-    } in rows()
+    } in access_table_rows()
     {
         let before = before.map_or("-".to_owned(), |status| status.to_string());
         let line = format!("| {name} | {before} | {during} | {after} | {again} |");
@@ -212,37 +213,40 @@ fn the_table_is_that_of_the_document() {
 }
 
 #[tokio::test]
-async fn a_right_ends_with_its_grace() {
+async fn authorization_expires_after_offline_grace() {
     let upstream = UpstreamNode::start().await;
     let edge = upstream
-        .edge()
+        .edge_setup()
         .set("edge.right_ttl", "1ms")
         .set("edge.offline_grace", "1s")
         .start()
         .await;
-    let (id, _) = upstream.image(1000, 1).await;
-    owner(&edge).download(&id).await.expect(200);
+    let (id, _) = upstream.upload_image(1000, 1).await;
+    owner_client(&edge).download(&id).await.expect(200);
     upstream.cut_link(&edge).await;
-    wait_for_download_status(&owner(&edge), &id, 503).await;
+    wait_for_download_status(&owner_client(&edge), &id, 503).await;
 }
 
 #[tokio::test]
-async fn while_cut_off_what_is_held_is_served_and_listed_and_all_else_is_refused_with_a_reason() {
+async fn offline_edge_serves_only_cached_images() {
     let upstream = UpstreamNode::start().await;
     let setup = upstream
-        .edge()
+        .edge_setup()
         .set("edge.right_ttl", "1ms")
         .set("edge.health_timeout", "3s");
-    let ((id, data), (other, _)) = (upstream.image(3 * MIB, 2).await, upstream.image(9, 3).await);
+    let ((id, data), (other, _)) = (
+        upstream.upload_image(3 * MIB, 2).await,
+        upstream.upload_image(9, 3).await,
+    );
     let edge = setup.start().await;
-    let client = owner(&edge);
+    let client = owner_client(&edge);
     upstream
         .admin()
         .replace(&id, "name", json!("held one"))
         .await
         .expect(200);
     client.range(&id, &chunk_start_range(1)).await.expect(206);
-    let (whole, _) = upstream.image(9, 7).await;
+    let (whole, _) = upstream.upload_image(9, 7).await;
     client.download(&whole).await.expect(200);
     client
         .call("HEAD", &format!("/v2/images/{other}/file"))
@@ -297,18 +301,21 @@ async fn while_cut_off_what_is_held_is_served_and_listed_and_all_else_is_refused
 }
 
 #[tokio::test]
-async fn an_edge_that_starts_while_cut_off_serves_as_before_but_for_what_was_revoked() {
+async fn offline_restart_preserves_authorization_state() {
     let upstream = UpstreamNode::start().await;
-    let mut edge = upstream.edge().start().await;
-    let ((kept, data), (gone, _)) = (upstream.image(2 * MIB, 4).await, upstream.image(9, 5).await);
+    let mut edge = upstream.edge_setup().start().await;
+    let ((kept, data), (gone, _)) = (
+        upstream.upload_image(2 * MIB, 4).await,
+        upstream.upload_image(9, 5).await,
+    );
     for id in [&kept, &gone] {
-        owner(&edge).download(id).await.expect(200);
+        owner_client(&edge).download(id).await.expect(200);
     }
     edge.stop().await;
     edge.restart().await;
     upstream.admin().remove(&gone).await.expect(204);
     eventually("the revocation is on the disk", || async {
-        let saved = std::fs::read_to_string(edge.data().join("edge/RIGHTS")).unwrap();
+        let saved = std::fs::read_to_string(edge.data_dir().join("edge/RIGHTS")).unwrap();
         (!saved.contains(&gone)).then_some(())
     })
     .await;
@@ -316,8 +323,8 @@ async fn an_edge_that_starts_while_cut_off_serves_as_before_but_for_what_was_rev
     edge.kill();
     edge.restart().await;
     wait_for_offline_state(&edge, true).await;
-    assert!(owner(&edge).download(&kept).await.expect(200).body == data);
-    owner(&edge).download(&gone).await.expect(503);
+    assert!(owner_client(&edge).download(&kept).await.expect(200).body == data);
+    owner_client(&edge).download(&gone).await.expect(503);
     edge.client_of(&Persona::member("other"))
         .download(&kept)
         .await

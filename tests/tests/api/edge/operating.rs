@@ -5,20 +5,20 @@ use std::fs;
 use glimpse_tests::{Client, Node, Signal, TestCertificate, eventually, glimpse};
 use serde_json::{Value, json};
 
-use super::{MIB, UpstreamNode, chunks_fetched, owner, status};
-use crate::storage::integrity::flip;
+use super::{MIB, UpstreamNode, chunks_fetched, owner_client, status};
+use crate::storage::integrity::flip_bit_in_files;
 
 /// Runs a command with the edge's configuration and `-o json`, checks its exit code and returns its report.
-async fn report(edge: &Node, command: &str, code: i32) -> Value {
+async fn command_json(edge: &Node, command: &str, code: i32) -> Value {
     let output = edge.command(&[command, "-o", "json"]).await;
     assert_eq!(output.code, Some(code), "{output:?}");
     serde_json::from_str(&output.stdout).unwrap()
 }
 
 #[tokio::test]
-async fn a_reload_applies_live_keys_and_lists_those_that_need_a_restart() {
+async fn reload_applies_only_live_keys() {
     let upstream = UpstreamNode::start().await;
-    let mut edge = upstream.edge().start().await;
+    let mut edge = upstream.edge_setup().start().await;
     edge.configure("edge.link.rate", "8MiB");
     edge.configure("edge.right_ttl", "7s");
     edge.configure("edge.link.max_parallel", 3);
@@ -27,7 +27,7 @@ async fn a_reload_applies_live_keys_and_lists_those_that_need_a_restart() {
     let policy = edge.folder().join("policy.yaml");
     edge.configure("auth.policy_file", policy.to_str().unwrap());
     edge.configure("limits.image_tag_quota", 1);
-    let first = report(&edge, "reload", 0).await;
+    let first = command_json(&edge, "reload", 0).await;
     assert_eq!(
         first["applied"],
         json!(["edge.authorization_ttl", "edge.link.rate"])
@@ -42,22 +42,22 @@ async fn a_reload_applies_live_keys_and_lists_those_that_need_a_restart() {
     assert_eq!(edge.metric("edge_right_bound_seconds").await, 7.0);
     assert_eq!(edge.metric("config_pending_restart").await, 3.0);
 
-    let second = report(&edge, "reload", 0).await;
+    let second = command_json(&edge, "reload", 0).await;
     assert_eq!(second["applied"], json!([]));
     assert_eq!(second["restart"], restart);
 }
 
 #[tokio::test]
-async fn a_node_does_not_report_edge_keys_as_applied() {
+async fn node_does_not_report_edge_keys_as_applied() {
     let mut node = Node::start().await;
     node.configure("edge.link.rate", "8MiB");
-    assert_eq!(report(&node, "reload", 0).await["applied"], json!([]));
+    assert_eq!(command_json(&node, "reload", 0).await["applied"], json!([]));
 }
 
 #[tokio::test]
-async fn a_hangup_changes_the_log_level_and_an_invalid_file_changes_nothing() {
+async fn sighup_applies_only_valid_configuration() {
     let upstream = UpstreamNode::start().await;
-    let mut edge = upstream.edge().set("log.level", "warn").start().await;
+    let mut edge = upstream.edge_setup().set("log.level", "warn").start().await;
     edge.configure("log.level", "info");
     edge.configure("edge.link.rate", "8MiB");
     edge.configure("edge.max_images", 0);
@@ -80,9 +80,9 @@ async fn a_hangup_changes_the_log_level_and_an_invalid_file_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_reload_replaces_the_certificate_of_the_listener() {
+async fn reload_replaces_certificate_of_listener() {
     let upstream = UpstreamNode::start().await;
-    let setup = upstream.edge().set("api.tls.reload_interval", "1h");
+    let setup = upstream.edge_setup().set("api.tls.reload_interval", "1h");
     let (cert, key) = TestCertificate::generate().write(setup.folder());
     let setup = setup.set("api.tls.cert", cert.to_str().unwrap());
     let edge = setup
@@ -91,27 +91,27 @@ async fn a_reload_replaces_the_certificate_of_the_listener() {
         .await;
     let new = TestCertificate::generate();
     new.write(edge.folder());
-    report(&edge, "reload", 0).await;
-    let client = Client::secure(&format!("https://{}", edge.address()), &new, None);
+    command_json(&edge, "reload", 0).await;
+    let client = Client::with_tls(&format!("https://{}", edge.address()), &new, None);
     client.get("/versions").await.expect(200);
 }
 
 #[tokio::test]
-async fn the_audit_drops_a_corrupt_chunk_that_no_client_reads() {
+async fn audit_drops_corrupt_chunk_that_no_client_reads() {
     for upstream in [
         UpstreamNode::start().await,
         UpstreamNode::without_chunk_api().await,
     ] {
-        let (id, data) = upstream.image(4 * MIB, 1).await;
+        let (id, data) = upstream.upload_image(4 * MIB, 1).await;
         // Disable the memory cache, which would mask the corruption on disk.
-        let setup = upstream.edge().set("cache.memory", 0);
+        let setup = upstream.edge_setup().set("cache.memory", 0);
         let setup = setup.set("cache.audit_interval", "500ms");
         let edge = setup.set("cache.cold_audit_interval", "1s").start().await;
-        assert!(owner(&edge).download(&id).await.expect(200).body == data);
+        assert!(owner_client(&edge).download(&id).await.expect(200).body == data);
         let fetched = chunks_fetched(&edge).await;
         let needle = &data[MIB + MIB / 2..MIB + MIB / 2 + 64];
         eventually("the chunk is on disk", async || {
-            (flip(&edge.data().join("cache"), needle) > 0).then_some(())
+            (flip_bit_in_files(&edge.data_dir().join("cache"), needle) > 0).then_some(())
         })
         .await;
         eventually(
@@ -129,38 +129,42 @@ async fn the_audit_drops_a_corrupt_chunk_that_no_client_reads() {
             shown.contains("chunks verified") && shown.contains("1 dropped"),
             "{shown}"
         );
-        assert!(owner(&edge).download(&id).await.expect(200).body == data);
+        assert!(owner_client(&edge).download(&id).await.expect(200).body == data);
         assert!(chunks_fetched(&edge).await > fetched);
     }
 }
 
 #[tokio::test]
-async fn a_rate_of_zero_disables_the_audit() {
+async fn rate_of_zero_disables_audit() {
     let upstream = UpstreamNode::start().await;
-    let edge = upstream.edge().set("cache.audit_rate", 0).start().await;
+    let edge = upstream
+        .edge_setup()
+        .set("cache.audit_rate", 0)
+        .start()
+        .await;
     assert_eq!(status(&edge).await.get("cache_audit"), Some(&Value::Null));
 }
 
 #[tokio::test]
-async fn doctor_fails_while_the_edge_is_offline() {
+async fn doctor_fails_while_edge_is_offline() {
     let upstream = UpstreamNode::start().await;
-    let edge = upstream.edge().start().await;
-    assert_eq!(report(&edge, "doctor", 0).await["well"], true);
+    let edge = upstream.edge_setup().start().await;
+    assert_eq!(command_json(&edge, "doctor", 0).await["well"], true);
     upstream.cut_link(&edge).await;
-    let checks = report(&edge, "doctor", 1).await["checks"].take();
+    let checks = command_json(&edge, "doctor", 1).await["checks"].take();
     assert!(
         checks["upstream"].to_string().contains("is offline"),
         "{checks}"
     );
     assert_eq!(checks["cache"]["well"], true);
     upstream.restore_link(&edge).await;
-    report(&edge, "doctor", 0).await;
+    command_json(&edge, "doctor", 0).await;
 }
 
 #[tokio::test]
-async fn commands_for_nodes_say_that_this_is_an_edge_and_what_to_use() {
+async fn node_commands_on_edge_suggest_alternatives() {
     let upstream = UpstreamNode::start().await;
-    let edge = upstream.edge().start().await;
+    let edge = upstream.edge_setup().start().await;
     // This configuration leads to the edge's admin listener, but does not show that it belongs to an edge.
     let text = fs::read_to_string(edge.folder().join("glimpse.toml")).unwrap();
     let mut config: toml::Table = text.parse().unwrap();

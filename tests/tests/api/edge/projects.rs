@@ -4,11 +4,11 @@ use glimpse_tests::{Client, Node, Persona, RawConnection, Setup, random_bytes};
 use serde_json::json;
 
 use super::{
-    MIB, UpstreamNode, chunk_start_range, owner,
+    MIB, UpstreamNode, chunk_start_range, owner_client,
     token_expiry::{LARGE, small_edge, start_download},
     wait_for_download_status,
 };
-use crate::auth::keystone::{MockKeystone, client_with_new_token, token};
+use crate::auth::keystone::{MockKeystone, client_with_new_token, token_body};
 
 const EVENTS: &str = "/v2/glimpse/v1/events";
 
@@ -22,11 +22,11 @@ fn busy_client(node: &Node) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_tokens_of_a_project_share_its_download_slots() {
+async fn all_tokens_of_project_share_its_download_slots() {
     // The edge learns the project from a Glimpse upstream, or else from the site's Keystone.
     for has_chunk_api in [true, false] {
         let keystone = MockKeystone::start().await;
-        keystone.respond_with("200 OK", &token(json!({})).to_string());
+        keystone.respond_with("200 OK", &token_body(json!({})).to_string());
         let upstream = keystone.setup().set("api.chunks", has_chunk_api);
         let upstream = upstream.start().await;
         let uploader = client_with_new_token(&upstream);
@@ -48,7 +48,10 @@ async fn all_tokens_of_a_project_share_its_download_slots() {
             .await
             .expect(503);
         let project = json!({"id": "q", "name": "q", "domain": {"id": "default"}});
-        keystone.respond_with("200 OK", &token(json!({"project": project})).to_string());
+        keystone.respond_with(
+            "200 OK",
+            &token_body(json!({"project": project})).to_string(),
+        );
         client_with_new_token(&edge)
             .range(&id, TWO_CHUNKS)
             .await
@@ -57,32 +60,32 @@ async fn all_tokens_of_a_project_share_its_download_slots() {
 }
 
 #[tokio::test]
-async fn a_project_with_many_tokens_evicts_only_its_own_authorizations() {
+async fn project_evicts_only_its_own_authorizations() {
     let upstream = UpstreamNode::without_chunk_api().await;
     let edge = upstream
-        .edge()
+        .edge_setup()
         .set("edge.max_authorizations", 8)
         .start()
         .await;
-    let (id, _) = upstream.image(1000, 2).await;
+    let (id, _) = upstream.upload_image(1000, 2).await;
     upstream.admin().share(&id, "busy").await.expect(200);
-    owner(&edge).download(&id).await.expect(200);
+    owner_client(&edge).download(&id).await.expect(200);
     for _ in 0..30 {
         busy_client(&edge).download(&id).await.expect(200);
     }
-    owner(&edge).download(&id).await.expect(200);
+    owner_client(&edge).download(&id).await.expect(200);
     assert_eq!(edge.metric("edge_right_questions_total").await, 31.0);
 }
 
 #[tokio::test]
-async fn a_project_with_many_tokens_leaves_room_to_record_the_boots_of_others() {
+async fn boot_recordings_are_limited_per_project() {
     let upstream = UpstreamNode::start().await;
     let edge = upstream
-        .edge()
+        .edge_setup()
         .set("edge.boot_sets.max_boots", 2)
         .start()
         .await;
-    let (id, _) = upstream.image(4 * MIB, 3).await;
+    let (id, _) = upstream.upload_image(4 * MIB, 3).await;
     upstream.admin().share(&id, "busy").await.expect(200);
     for _ in 0..3 {
         busy_client(&edge)
@@ -91,7 +94,7 @@ async fn a_project_with_many_tokens_leaves_room_to_record_the_boots_of_others() 
             .expect(206);
     }
     for chunk in [0, 3, 1] {
-        owner(&edge)
+        owner_client(&edge)
             .range(&id, &chunk_start_range(chunk))
             .await
             .expect(206);
@@ -107,13 +110,13 @@ async fn a_project_with_many_tokens_leaves_room_to_record_the_boots_of_others() 
 }
 
 #[tokio::test]
-async fn one_project_leaves_event_streams_for_the_others() {
+async fn one_project_leaves_event_streams_for_others() {
     let setup = Setup::trusted().set("api.events.max_streams", 8);
     let upstream = UpstreamNode::from_setup(setup).await;
-    let (id, _) = upstream.image(1000, 5).await;
+    let (id, _) = upstream.upload_image(1000, 5).await;
     upstream.admin().share(&id, "busy").await.expect(200);
     let mut downloads = Vec::new();
-    for client in [busy_client(&upstream.node), owner(&upstream.node)] {
+    for client in [busy_client(&upstream.node), owner_client(&upstream.node)] {
         let client = client.with_header("glimpse-ticket", "?1");
         downloads.push(client.download(&id).await.expect(200));
     }
@@ -153,8 +156,8 @@ async fn anonymous_clients_leave_event_streams_for_edges() {
         .set("api.events.timeout", "30s")
         .set("limits.json_timeout", "10m");
     let upstream = UpstreamNode::from_setup(setup).await;
-    let edge = upstream.edge().start().await;
-    let (id, _) = upstream.image(1000, 4).await;
+    let edge = upstream.edge_setup().start().await;
+    let (id, _) = upstream.upload_image(1000, 4).await;
     let public = json!({"visibility": "public"});
     let public = upstream.admin().create_active(public, "data").await;
     let request = |client: Client| client.with_header("glimpse-ticket", "?1");
@@ -179,26 +182,32 @@ async fn anonymous_clients_leave_event_streams_for_edges() {
     silent
         .send(format!("POST {EVENTS} HTTP/1.1\r\n{fields}\r\n\r\n"))
         .await;
-    assert!(silent.head().await.unwrap().starts_with("HTTP/1.1 100"));
+    assert!(
+        silent
+            .read_head()
+            .await
+            .unwrap()
+            .starts_with("HTTP/1.1 100")
+    );
     let forger = anonymous.with_header("glimpse-subscriber", &"0".repeat(64));
     for client in [anonymous, forger] {
         client.post(EVENTS, tickets.clone()).await.expect(503);
     }
 
     // The edge caches authorizations for ten minutes, so an earlier refusal shows that it was notified.
-    owner(&edge).download(&id).await.expect(200);
+    owner_client(&edge).download(&id).await.expect(200);
     upstream.admin().remove(&id).await.expect(204);
-    wait_for_download_status(&owner(&edge), &id, 404).await;
+    wait_for_download_status(&owner_client(&edge), &id, 404).await;
 
     // The edge passes its subscriber key on, but not to anonymous callers.
-    for (client, gets_key) in [(owner(&edge), true), (edge.client(), false)] {
+    for (client, gets_key) in [(owner_client(&edge), true), (edge.client(), false)] {
         let download = request(client).download(&public).await.expect(200);
         assert_eq!(download.header("glimpse-subscriber").is_some(), gets_key);
     }
 }
 
 #[tokio::test]
-async fn a_project_with_many_images_evicts_only_its_own() {
+async fn project_evicts_only_its_own_images() {
     let mut upstream = Setup::trusted().start().await;
     let edge = super::edge_setup(&super::url(&upstream)).set("auth.mode", "trusted-headers");
     let edge = edge.set("edge.max_images", 6).start().await;

@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::{
     UpstreamNode, edge_setup,
     mock_upstream::{MockUpstream, build_response},
-    owner, status, url, wait_for_offline_state,
+    owner_client, status, url, wait_for_offline_state,
 };
 
 async fn get(edge: &Node, target: &str, fields: &str) -> (u16, String, Vec<u8>) {
@@ -18,13 +18,13 @@ async fn get(edge: &Node, target: &str, fields: &str) -> (u16, String, Vec<u8>) 
 }
 
 #[tokio::test]
-async fn the_whole_api_passes_and_its_links_point_back_at_the_edge() {
+async fn proxied_links_point_at_edge() {
     let upstream = UpstreamNode::from_setup(
         Setup::trusted().set("api.public_endpoint", "https://centre.test/image"),
     )
     .await;
-    let edge = upstream.edge().start().await;
-    let client = owner(&edge).with_header("x-openstack-request-id", "req-mine");
+    let edge = upstream.edge_setup().start().await;
+    let client = owner_client(&edge).with_header("x-openstack-request-id", "req-mine");
     let created = client.create(json!({"name": "one"})).await.expect(201);
     let id = created.field("id");
     assert_eq!(
@@ -52,13 +52,16 @@ async fn the_whole_api_passes_and_its_links_point_back_at_the_edge() {
 }
 
 #[tokio::test]
-async fn one_clients_host_is_never_anothers_link() {
+async fn host_header_cannot_poison_cached_links() {
     let upstream = UpstreamNode::start().await;
-    let edge = upstream.edge().start().await;
+    let edge = upstream.edge_setup().start().await;
     let evil = "GET /versions HTTP/1.1\r\nHost: evil.test\r\nX-Forwarded-Host: evil.test\r\nConnection: close\r\n\r\n";
     assert_eq!(exchange(&edge.address(), evil).await.0, 200);
     eventually("the versions are kept", || async {
-        edge.data().join("edge/DOCUMENTS").exists().then_some(())
+        edge.data_dir()
+            .join("edge/DOCUMENTS")
+            .exists()
+            .then_some(())
     })
     .await;
     upstream.cut_link(&edge).await;
@@ -70,7 +73,7 @@ async fn one_clients_host_is_never_anothers_link() {
 }
 
 #[tokio::test]
-async fn fields_of_one_hop_and_claims_of_a_proxy_end_at_the_edge() {
+async fn hop_by_hop_headers_are_stripped() {
     let fields = "connection: x-inner\r\nx-inner: 1\r\nkeep-alive: timeout=5\r\nproxy-authenticate: Basic\r\nx-outer: 1\r\n";
     let mock = MockUpstream::start(move |_| build_response(200, fields, b"ok")).await;
     let edge = edge_setup(&format!("{}/image", mock.url))
@@ -130,7 +133,7 @@ async fn fields_of_one_hop_and_claims_of_a_proxy_end_at_the_edge() {
 }
 
 #[tokio::test]
-async fn what_could_be_read_as_two_requests_or_another_path_never_reaches_the_upstream() {
+async fn smuggled_requests_never_reach_upstream() {
     let mock = MockUpstream::start(|_| build_response(200, "", b"")).await;
     let edge = edge_setup(&format!("{}/image", mock.url)).start().await;
     let post = |fields: &str| {
@@ -172,8 +175,8 @@ async fn what_could_be_read_as_two_requests_or_another_path_never_reaches_the_up
 }
 
 #[tokio::test]
-async fn a_body_goes_on_with_one_framing_whatever_the_client_named() {
-    let (mock, mut connections) = MockUpstream::manual().await;
+async fn forwarded_body_has_single_framing() {
+    let (mock, mut connections) = MockUpstream::start_manual().await;
     let edge = edge_setup(&mock.url).start().await;
     let sized = "content-length: 3\r\n";
     let chunked = "transfer-encoding: chunked\r\n";
@@ -221,7 +224,7 @@ async fn a_body_goes_on_with_one_framing_whatever_the_client_named() {
         assert_eq!(received, passed.as_bytes());
         let both = "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 1\r\ntransfer-encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n";
         upstream.write_all(both.as_bytes()).await.unwrap();
-        let head = client.head().await.unwrap();
+        let head = client.read_head().await.unwrap();
         assert!(
             head.contains("chunked") && !head.contains("content-length"),
             "{head}"
@@ -230,8 +233,8 @@ async fn a_body_goes_on_with_one_framing_whatever_the_client_named() {
 }
 
 #[tokio::test]
-async fn a_client_that_expects_100_gets_it_from_the_upstream_or_gets_the_refusal() {
-    let (mock, mut connections) = MockUpstream::manual().await;
+async fn expect_continue_is_relayed_to_upstream() {
+    let (mock, mut connections) = MockUpstream::start_manual().await;
     let edge = edge_setup(&mock.url).start().await;
     let mut client = RawConnection::connect(&edge.address()).await;
     client
@@ -242,10 +245,16 @@ async fn a_client_that_expects_100_gets_it_from_the_upstream_or_gets_the_refusal
         .write_all(&build_response(409, "", b""))
         .await
         .unwrap();
-    assert!(client.head().await.unwrap().starts_with("HTTP/1.1 409"));
+    assert!(
+        client
+            .read_head()
+            .await
+            .unwrap()
+            .starts_with("HTTP/1.1 409")
+    );
 
     let upstream_node = UpstreamNode::from_setup(Setup::new()).await;
-    let edge = upstream_node.edge().start().await;
+    let edge = upstream_node.edge_setup().start().await;
     let id = edge.client().create_queued(json!({})).await;
     let mut client = RawConnection::connect(&edge.address()).await;
     let fields =
@@ -256,7 +265,10 @@ async fn a_client_that_expects_100_gets_it_from_the_upstream_or_gets_the_refusal
             "PUT /v2/images/{id}/file HTTP/1.1\r\nHost: a\r\n{fields}\r\n{resumable}\r\n\r\n"
         ))
         .await;
-    let mut interims = [client.head().await.unwrap(), client.head().await.unwrap()];
+    let mut interims = [
+        client.read_head().await.unwrap(),
+        client.read_head().await.unwrap(),
+    ];
     interims.sort();
     assert!(interims[0].starts_with("HTTP/1.1 100"), "{interims:?}");
     assert!(
@@ -264,13 +276,13 @@ async fn a_client_that_expects_100_gets_it_from_the_upstream_or_gets_the_refusal
         "{interims:?}"
     );
     client.send("abc").await;
-    assert!(client.head().await.unwrap().starts_with("HTTP/1.1 20"));
+    assert!(client.read_head().await.unwrap().starts_with("HTTP/1.1 20"));
     assert_eq!(edge.client().download(&id).await.body, "abc");
 }
 
 #[tokio::test]
-async fn who_leaves_in_the_middle_ends_it_for_the_other_side() {
-    let (mock, mut connections) = MockUpstream::manual().await;
+async fn disconnect_propagates_through_proxy() {
+    let (mock, mut connections) = MockUpstream::start_manual().await;
     let edge = edge_setup(&mock.url).start().await;
     let started = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nab\r\n";
     // If a client disconnects during an upload, the upstream must not see a properly terminated body.
@@ -288,7 +300,7 @@ async fn who_leaves_in_the_middle_ends_it_for_the_other_side() {
         client.send("GET /v2/x HTTP/1.1\r\nHost: a\r\n\r\n").await;
         let (_, mut upstream) = connections.recv().await.unwrap();
         upstream.write_all(started).await.unwrap();
-        client.head().await.unwrap();
+        client.read_head().await.unwrap();
         if client_leaves {
             drop(client);
             let ended =
@@ -302,7 +314,7 @@ async fn who_leaves_in_the_middle_ends_it_for_the_other_side() {
 }
 
 #[tokio::test]
-async fn a_redirect_to_elsewhere_is_refused_unless_it_is_allowed() {
+async fn external_redirects_require_allow_list() {
     let mock = MockUpstream::start(|head| {
         let to = head
             .split_once("x-to: ")
@@ -334,11 +346,11 @@ async fn a_redirect_to_elsewhere_is_refused_unless_it_is_allowed() {
 }
 
 #[tokio::test]
-async fn the_next_address_stands_in_and_the_first_is_used_again_when_it_is_back() {
+async fn fallback_upstream_is_used_until_primary_recovers() {
     let upstream = UpstreamNode::start().await;
     let nobody = format!("http://127.0.0.1:{}", free_port());
     let setup = upstream
-        .edge()
+        .edge_setup()
         .set("edge.fallbacks", vec![nobody, url(&upstream.node)]);
     let edge = setup.start().await;
     for first_is_up in [false, true] {
@@ -347,14 +359,14 @@ async fn the_next_address_stands_in_and_the_first_is_used_again_when_it_is_back(
         } else {
             upstream.link.fail_after(glimpse_tests::Fault::Cut, 0)
         }
-        owner(&edge).list("").await.expect(200);
+        owner_client(&edge).list("").await.expect(200);
         eventually("each address's health", || async {
             let all = status(&edge).await["upstream"].take();
             ([0, 1, 2].map(|at| all[at]["up"] == true) == [first_is_up, false, true]).then_some(())
         })
         .await;
         let before = upstream.link.bytes_forwarded();
-        owner(&edge)
+        owner_client(&edge)
             .create(json!({"large": "x".repeat(60_000)}))
             .await
             .expect(201);
@@ -366,12 +378,12 @@ async fn the_next_address_stands_in_and_the_first_is_used_again_when_it_is_back(
 }
 
 #[tokio::test]
-async fn edges_that_are_each_others_upstream_refuse_the_loop() {
+async fn proxy_loop_is_rejected() {
     let mut one = edge_setup("http://127.0.0.1:1").prepare();
     let two = edge_setup(&url(&one)).start().await;
     one.configure("edge.upstream", url(&two));
     one.restart().await;
-    let answered = owner(&one).list("").await;
+    let answered = owner_client(&one).list("").await;
     assert!([508, 503].contains(&answered.status), "{}", answered.status);
     let mut own = edge_setup("http://127.0.0.1:1").prepare();
     own.configure("edge.upstream", url(&own));

@@ -3,14 +3,17 @@
 use futures_util::future::join_all;
 use glimpse_tests::{Node, Persona, Setup, TestAuthority, eventually, free_port};
 
-use super::{MIB, UpstreamNode, chunks_fetched, owner, status, wait_for_offline_state};
+use super::{MIB, UpstreamNode, chunks_fetched, owner_client, status, wait_for_offline_state};
 
 /// Starts one edge for each CA in `authorities`. All the edges list each other as peers.
-async fn site(upstream: &UpstreamNode, authorities: &[&TestAuthority]) -> Vec<Node> {
-    site_of(|| upstream.edge(), authorities).await
+async fn start_site(upstream: &UpstreamNode, authorities: &[&TestAuthority]) -> Vec<Node> {
+    start_site_with(|| upstream.edge_setup(), authorities).await
 }
 
-pub(super) async fn site_of(edge: impl Fn() -> Setup, authorities: &[&TestAuthority]) -> Vec<Node> {
+pub(super) async fn start_site_with(
+    edge: impl Fn() -> Setup,
+    authorities: &[&TestAuthority],
+) -> Vec<Node> {
     let ports: Vec<_> = authorities.iter().map(|_| free_port()).collect();
     let peers: Vec<_> = ports
         .iter()
@@ -52,19 +55,19 @@ pub(super) async fn fetched_by(edges: &[Node]) -> usize {
 }
 
 #[tokio::test]
-async fn the_link_carries_each_chunk_once_for_a_whole_site() {
+async fn link_carries_each_chunk_once_for_whole_site() {
     for upstream in [
         UpstreamNode::start().await,
         UpstreamNode::without_chunk_api().await,
     ] {
         let authority = TestAuthority::generate();
-        let edges = site(&upstream, &[&authority; 3]).await;
+        let edges = start_site(&upstream, &[&authority; 3]).await;
         join_all(edges.iter().map(|edge| wait_for_peers(edge, 2))).await;
-        let (id, data) = upstream.image(24 * MIB, 1).await;
+        let (id, data) = upstream.upload_image(24 * MIB, 1).await;
         for response in join_all(
             edges
                 .iter()
-                .map(async |edge| owner(edge).download(&id).await),
+                .map(async |edge| owner_client(edge).download(&id).await),
         )
         .await
         {
@@ -81,31 +84,34 @@ async fn the_link_carries_each_chunk_once_for_a_whole_site() {
 }
 
 #[tokio::test]
-async fn a_site_that_loses_an_edge_or_its_link_serves_what_any_of_the_others_holds() {
+async fn degraded_site_serves_chunks_from_remaining_edges() {
     let upstream = UpstreamNode::start().await;
     let authority = TestAuthority::generate();
-    let mut edges = site(&upstream, &[&authority; 3]).await;
+    let mut edges = start_site(&upstream, &[&authority; 3]).await;
     join_all(edges.iter().map(|edge| wait_for_peers(edge, 2))).await;
-    let (id, data) = upstream.image(16 * MIB, 2).await;
+    let (id, data) = upstream.upload_image(16 * MIB, 2).await;
     edges[2].kill();
-    assert!(owner(&edges[0]).download(&id).await.body == data);
+    assert!(owner_client(&edges[0]).download(&id).await.body == data);
     assert_eq!(fetched_by(&edges[..2]).await, 16);
-    owner(&edges[1]).range(&id, "bytes=0-9").await.expect(206);
+    owner_client(&edges[1])
+        .range(&id, "bytes=0-9")
+        .await
+        .expect(206);
     upstream.cut_link(&edges[0]).await;
     wait_for_offline_state(&edges[1], true).await;
-    assert!(owner(&edges[1]).download(&id).await.expect(200).body == data);
+    assert!(owner_client(&edges[1]).download(&id).await.expect(200).body == data);
 }
 
 #[tokio::test]
-async fn to_be_named_as_a_peer_is_not_to_be_one() {
+async fn site_peers_require_valid_certificate() {
     let upstream = UpstreamNode::start().await;
     let ours = TestAuthority::generate();
     let theirs = TestAuthority::generate();
-    let edges = site(&upstream, &[&ours, &ours, &theirs]).await;
+    let edges = start_site(&upstream, &[&ours, &ours, &theirs]).await;
     join_all(edges[..2].iter().map(|edge| wait_for_peers(edge, 1))).await;
-    let (id, data) = upstream.image(8 * MIB, 3).await;
+    let (id, data) = upstream.upload_image(8 * MIB, 3).await;
     for edge in &edges {
-        assert!(owner(edge).download(&id).await.body == data);
+        assert!(owner_client(edge).download(&id).await.body == data);
     }
     assert_eq!(
         [fetched_by(&edges[..2]).await, fetched_by(&edges[2..]).await],
@@ -127,19 +133,19 @@ async fn to_be_named_as_a_peer_is_not_to_be_one() {
 }
 
 #[tokio::test]
-async fn what_was_uploaded_at_one_edge_reaches_the_others_without_the_link() {
+async fn uploaded_data_is_shared_within_site() {
     for upstream in [
         UpstreamNode::start().await,
         UpstreamNode::without_chunk_api().await,
     ] {
         let authority = TestAuthority::generate();
-        let edges = site(&upstream, &[&authority; 4]).await;
+        let edges = start_site(&upstream, &[&authority; 4]).await;
         join_all(edges.iter().map(|edge| wait_for_peers(edge, 3))).await;
         let data = glimpse_tests::random_bytes(12 * MIB, 4);
-        let id = owner(&edges[0])
+        let id = owner_client(&edges[0])
             .create_active(serde_json::json!({}), data.clone())
             .await;
-        assert!(owner(&edges[1]).download(&id).await.body == data);
+        assert!(owner_client(&edges[1]).download(&id).await.body == data);
         assert_eq!(fetched_by(&edges).await, 0);
     }
 }

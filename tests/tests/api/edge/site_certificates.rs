@@ -13,19 +13,19 @@ use toml::Table;
 const EXPIRY: &str = "edge_site_certificate_expiry_seconds";
 const REVOKED: &str = "edge_site_revoked_certificates";
 
-fn address() -> String {
+fn free_address() -> String {
     format!("127.0.0.1:{}", free_port())
 }
 
 /// Starts one edge for each certificate lifetime, with a certificate from the site CA in `ca`.
 async fn start_site(upstream: &Node, ca: &Path, lifetimes: &[&str]) -> Vec<Node> {
     let url = format!("http://{}", upstream.address());
-    let peers: Vec<String> = lifetimes.iter().map(|_| address()).collect();
+    let peers: Vec<String> = lifetimes.iter().map(|_| free_address()).collect();
     let mut edges = Vec::new();
     for (listen, lifetime) in peers.iter().zip(lifetimes) {
         let setup = Setup::new();
-        let api = address();
-        let admin = address();
+        let api = free_address();
+        let admin = free_address();
         let args = [
             &[
                 "edge",
@@ -72,7 +72,7 @@ async fn wait_for_metric(edge: &Node, name: &str, min: f64) -> f64 {
     .await
 }
 
-fn now() -> f64 {
+fn unix_seconds() -> f64 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap()
@@ -80,7 +80,7 @@ fn now() -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn edges_renew_without_the_ca_or_the_upstream_and_after_a_long_stop() {
+async fn edge_certificates_renew_offline() {
     let mut upstream = Node::start().await;
     let ca = tempdir().unwrap();
     let mut edges = start_site(&upstream, ca.path(), &["4s", "4s"]).await;
@@ -88,10 +88,10 @@ async fn edges_renew_without_the_ca_or_the_upstream_and_after_a_long_stop() {
     upstream.kill();
     wait_for_peers(&edges[0], 1).await;
     let expiry = wait_for_metric(&edges[1], EXPIRY, 1.0).await;
-    assert!(expiry <= now() + 4.0, "{expiry}");
+    assert!(expiry <= unix_seconds() + 4.0, "{expiry}");
     edges[1].kill();
     eventually("the certificate has expired", async || {
-        (now() > expiry + 1.0).then_some(())
+        (unix_seconds() > expiry + 1.0).then_some(())
     })
     .await;
     wait_for_metric(&edges[0], EXPIRY, expiry + 1.0).await;
@@ -101,13 +101,13 @@ async fn edges_renew_without_the_ca_or_the_upstream_and_after_a_long_stop() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_kept_certificate_is_recorded_once_and_revoking_an_unlisted_id_warns() {
+async fn issued_certificates_are_listed_once() {
     let upstream = Node::start().await;
     let ca = tempdir().unwrap();
     let setup = Setup::new();
     let url = format!("http://{}", upstream.address());
     let dir = ca.path().to_str().unwrap();
-    let (api, admin, site) = (address(), address(), address());
+    let (api, admin, site) = (free_address(), free_address(), free_address());
     let up = [
         &["edge", "up", "--no-start", "--upstream", &url][..],
         &["--listen", &api, "--admin-listen", &admin],
@@ -146,7 +146,7 @@ async fn a_kept_certificate_is_recorded_once_and_revoking_an_unlisted_id_warns()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_revocation_reaches_every_edge_ends_open_connections_and_survives_a_restart() {
+async fn certificate_revocation_persists_across_site() {
     let upstream = Node::start().await;
     let ca = tempdir().unwrap();
     let other_ca = tempdir().unwrap();
@@ -194,7 +194,7 @@ async fn a_revocation_reaches_every_edge_ends_open_connections_and_survives_a_re
 
 /// Only the first edge knows the others, and they are more than its four neighbours.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_revocation_reaches_all_peers_of_an_edge_that_no_other_edge_checks() {
+async fn revocation_spreads_from_unmonitored_edge() {
     let upstream = Node::start().await;
     let ca = tempdir().unwrap();
     let mut edges = start_site(&upstream, ca.path(), &["1h"; 6]).await;
@@ -202,7 +202,7 @@ async fn a_revocation_reaches_all_peers_of_an_edge_that_no_other_edge_checks() {
         edge.kill();
     }
     for edge in &mut edges[1..] {
-        edge.configure("edge.site.peers", vec![address()]);
+        edge.configure("edge.site.peers", vec![free_address()]);
         edge.restart().await;
     }
     edges[0].restart().await;

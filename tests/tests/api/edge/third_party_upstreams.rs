@@ -10,7 +10,9 @@ use serde_json::Value;
 
 use super::{
     MIB, chunk_start_range, edge_setup,
-    mock_upstream::{MockUpstream, build_response, correct_response, range, record},
+    mock_upstream::{
+        MockUpstream, build_response, correct_response, image_record, requested_range,
+    },
 };
 
 const ID: &str = "11111111-1111-1111-1111-111111111111";
@@ -41,7 +43,7 @@ fn corrupt_at(data: &Bytes, at: usize) -> Bytes {
     data.into()
 }
 
-async fn verified(edge: &Node, chunk: usize) -> String {
+async fn verification_header(edge: &Node, chunk: usize) -> String {
     let response = edge
         .client()
         .range(ID, &chunk_start_range(chunk))
@@ -51,38 +53,41 @@ async fn verified(edge: &Node, chunk: usize) -> String {
 }
 
 #[tokio::test]
-async fn parts_are_marked_until_all_have_come_and_a_checksum_counts_as_weaker() {
+async fn responses_report_verification_level() {
     let data = random_bytes(3 * MIB, 1);
     for (proof, without) in [("hash", "checksum"), ("checksum", "os_hash_value")] {
-        let mut record = record(&data);
+        let mut record = image_record(&data);
         record[without] = Value::Null;
         let (mock, _) = start_serving(record, &data).await;
         let mut edge = edge_setup(&mock.url).start().await;
         assert_eq!(
-            [verified(&edge, 2).await, verified(&edge, 0).await],
+            [
+                verification_header(&edge, 2).await,
+                verification_header(&edge, 0).await
+            ],
             ["no", "no"]
         );
         // The chunks fetched so far survive a restart.
         edge.stop().await;
         edge.restart().await;
-        verified(&edge, 1).await;
+        verification_header(&edge, 1).await;
         eventually("the proof", || async {
-            (verified(&edge, 0).await == proof).then_some(())
+            (verification_header(&edge, 0).await == proof).then_some(())
         })
         .await;
         let chunks = mock
             .requests()
             .into_iter()
-            .filter_map(|head| range(&head))
+            .filter_map(|head| requested_range(&head))
             .filter(|(_, last)| *last > 0);
         assert_eq!(chunks.count(), 3);
     }
 }
 
 #[tokio::test]
-async fn wrong_data_breaks_the_transfer_is_thrown_away_and_is_not_asked_for_again_at_once() {
+async fn hash_mismatch_discards_data_with_backoff() {
     let data = random_bytes(3 * MIB, 2);
-    let (mock, sent) = start_serving(record(&data), &corrupt_at(&data, MIB)).await;
+    let (mock, sent) = start_serving(image_record(&data), &corrupt_at(&data, MIB)).await;
     let mut edge = edge_setup(&mock.url)
         .set("edge.mismatch_pause", "1h")
         .start()
@@ -123,9 +128,9 @@ async fn wrong_data_breaks_the_transfer_is_thrown_away_and_is_not_asked_for_agai
 }
 
 #[tokio::test]
-async fn wrong_data_of_an_image_larger_than_the_cache_breaks_the_transfer_too() {
+async fn hash_mismatch_aborts_image_larger_than_cache() {
     let data = random_bytes(9 * MIB, 9);
-    let (mock, _) = start_serving(record(&data), &corrupt_at(&data, 5)).await;
+    let (mock, _) = start_serving(image_record(&data), &corrupt_at(&data, 5)).await;
     let edge = edge_setup(&mock.url)
         .set("cache.size", "8MiB")
         .start()
@@ -135,9 +140,9 @@ async fn wrong_data_of_an_image_larger_than_the_cache_breaks_the_transfer_too() 
 }
 
 #[tokio::test]
-async fn an_edge_that_holds_back_serves_no_byte_before_the_proof() {
+async fn strict_edge_serves_only_verified_data() {
     let data = random_bytes(3 * MIB, 3);
-    let (mock, sent) = start_serving(record(&data), &corrupt_at(&data, 3 * MIB - 1)).await;
+    let (mock, sent) = start_serving(image_record(&data), &corrupt_at(&data, 3 * MIB - 1)).await;
     let setup = edge_setup(&mock.url)
         .set("edge.unverified", "hold")
         .set("edge.mismatch_pause", "1ms");
@@ -155,15 +160,15 @@ async fn an_edge_that_holds_back_serves_no_byte_before_the_proof() {
 }
 
 #[tokio::test]
-async fn bytes_that_change_after_the_proof_are_never_served() {
+async fn data_changed_after_verification_is_never_served() {
     let data = random_bytes(2 * MIB, 4);
-    let (mock, sent) = start_serving(record(&data), &data).await;
+    let (mock, sent) = start_serving(image_record(&data), &data).await;
     let mut edge = edge_setup(&mock.url).start().await;
     assert!(try_download(&edge.client(), ID).await.unwrap() == data);
     *sent.lock() = corrupt_at(&data, MIB + 1);
     assert!(try_download(&edge.client(), ID).await.unwrap() == data);
     edge.stop().await;
-    std::fs::remove_dir_all(edge.data().join("cache")).unwrap();
+    std::fs::remove_dir_all(edge.data_dir().join("cache")).unwrap();
     edge.restart().await;
     edge.client()
         .range(ID, &chunk_start_range(0))
@@ -176,12 +181,12 @@ async fn bytes_that_change_after_the_proof_are_never_served() {
 }
 
 #[tokio::test]
-async fn an_upstream_without_ranges_is_read_once_and_its_clients_get_ranges() {
+async fn edge_serves_ranges_without_upstream_support() {
     let data = random_bytes(5 * MIB + 3, 5);
     for refuses in [true, false] {
-        let record = record(&data);
+        let record = image_record(&data);
         let sent = data.clone();
-        let mock = MockUpstream::start(move |head| match range(head) {
+        let mock = MockUpstream::start(move |head| match requested_range(head) {
             Some(_) if refuses => build_response(400, "", b"no random access"),
             Some(_) => build_response(200, "", &sent),
             None => correct_response(head, &record, &sent),
@@ -204,7 +209,7 @@ async fn an_upstream_without_ranges_is_read_once_and_its_clients_get_ranges() {
 }
 
 #[tokio::test]
-async fn what_nothing_can_vouch_for_is_passed_through_and_never_held() {
+async fn unverifiable_image_bypasses_cache() {
     let data = random_bytes(1000, 6);
     let (mock, _) = start_serving(serde_json::json!({"size": 1000}), &data).await;
     let edge = edge_setup(&mock.url).start().await;
@@ -218,7 +223,7 @@ async fn what_nothing_can_vouch_for_is_passed_through_and_never_held() {
 }
 
 #[tokio::test]
-async fn an_edge_that_holds_back_passes_no_data_through_either() {
+async fn strict_edge_never_proxies_image_data() {
     let (mock, _) = start_serving(serde_json::json!({"size": 1000}), &random_bytes(1000, 6)).await;
     let edge = edge_setup(&mock.url)
         .set("edge.unverified", "hold")
@@ -247,12 +252,12 @@ async fn an_edge_that_holds_back_passes_no_data_through_either() {
 }
 
 #[tokio::test]
-async fn one_stray_answer_to_a_range_does_not_count_for_ever() {
+async fn range_support_is_probed_again() {
     let data = random_bytes(9 * MIB, 10);
-    let record = record(&data);
+    let record = image_record(&data);
     let sent = data.clone();
     let strays = Mutex::new(true);
-    let mock = MockUpstream::start(move |head| match range(head) {
+    let mock = MockUpstream::start(move |head| match requested_range(head) {
         Some((MIB, _)) if std::mem::take(&mut *strays.lock()) => build_response(400, "", b""),
         Some(_) | None => correct_response(head, &record, &sent),
     })
@@ -278,7 +283,7 @@ async fn one_stray_answer_to_a_range_does_not_count_for_ever() {
 }
 
 /// Corrupts a response in a randomly chosen way.
-fn garble(mut response: Vec<u8>, random: &mut Random) -> Vec<u8> {
+fn corrupt_response(mut response: Vec<u8>, random: &mut Random) -> Vec<u8> {
     let head = response
         .windows(4)
         .position(|four| four == b"\r\n\r\n")
@@ -334,11 +339,11 @@ fn garble(mut response: Vec<u8>, random: &mut Random) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn whatever_an_upstream_answers_no_wrong_byte_is_called_right_and_nothing_panics() {
+async fn corrupt_responses_are_never_marked_verified() {
     let data = random_bytes(MIB + 1000, 7);
     let random = Arc::new(Mutex::new(Some(Random::from_env("GLIMPSE_EDGE_SEED"))));
     let lies = Arc::clone(&random);
-    let record = record(&data);
+    let record = image_record(&data);
     let sent = data.clone();
     let mock = MockUpstream::start(move |head| {
         let response = correct_response(head, &record, &sent);
@@ -350,7 +355,7 @@ async fn whatever_an_upstream_answers_no_wrong_byte_is_called_right_and_nothing_
         {
             Some(random) => {
                 if random.one_in(3) {
-                    garble(response, random)
+                    corrupt_response(response, random)
                 } else {
                     response
                 }
@@ -391,7 +396,7 @@ async fn whatever_an_upstream_answers_no_wrong_byte_is_called_right_and_nothing_
 }
 
 #[tokio::test]
-async fn a_refusal_in_the_middle_breaks_the_transfer_and_a_failure_that_passes_does_not() {
+async fn only_permanent_upstream_errors_abort_transfer() {
     let data = random_bytes(4 * MIB, 8);
     for (status, times) in [
         (401, usize::MAX),
@@ -400,12 +405,12 @@ async fn a_refusal_in_the_middle_breaks_the_transfer_and_a_failure_that_passes_d
         (500, 4),
         (503, 4),
     ] {
-        let record = record(&data);
+        let record = image_record(&data);
         let sent = data.clone();
         let left = Mutex::new(times);
         let mock = MockUpstream::start(move |head| {
             let mut left = left.lock();
-            if *left > 0 && range(head).is_some_and(|(first, _)| first == 2 * MIB) {
+            if *left > 0 && requested_range(head).is_some_and(|(first, _)| first == 2 * MIB) {
                 *left -= 1;
                 return build_response(status, "", b"no");
             }
@@ -421,8 +426,8 @@ async fn a_refusal_in_the_middle_breaks_the_transfer_and_a_failure_that_passes_d
 }
 
 #[tokio::test]
-async fn an_upstream_that_is_there_and_does_not_answer_is_a_504_and_no_cut() {
-    let (mock, _unanswered) = MockUpstream::manual().await;
+async fn upstream_response_timeout_returns_504() {
+    let (mock, _unanswered) = MockUpstream::start_manual().await;
     let edge = edge_setup(&mock.url)
         .set("edge.answer_timeout", "2s")
         .start()
@@ -433,10 +438,10 @@ async fn an_upstream_that_is_there_and_does_not_answer_is_a_504_and_no_cut() {
 }
 
 #[tokio::test]
-async fn whatever_becomes_of_manifests_frames_and_events_no_wrong_byte_is_served() {
+async fn corrupt_chunk_api_never_yields_wrong_data() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let node = Node::start().await;
-    let (mock, mut connections) = MockUpstream::manual().await;
+    let (mock, mut connections) = MockUpstream::start_manual().await;
     let address = node.address();
     let mut random = Random::from_env("GLIMPSE_EDGE_SEED");
     let mut images = Vec::new();
@@ -461,7 +466,7 @@ async fn whatever_becomes_of_manifests_frames_and_events_no_wrong_byte_is_served
                 real.read_to_end(&mut output).await.unwrap();
             }
             if head.contains("/glimpse/v1/") && random.one_in(2) {
-                output = garble(output, &mut random);
+                output = corrupt_response(output, &mut random);
             }
             tokio::spawn(async move {
                 edge.write_all(&output).await?;

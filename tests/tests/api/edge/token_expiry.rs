@@ -4,8 +4,8 @@ use bytes::Bytes;
 use glimpse_tests::{Client, Node, Persona, Setup, eventually, random_bytes};
 use serde_json::json;
 
-use super::{MIB, UpstreamNode, chunks_fetched, edge_setup, owner, url};
-use crate::auth::keystone::{MockKeystone, client_with_new_token, token};
+use super::{MIB, UpstreamNode, chunks_fetched, edge_setup, owner_client, url};
+use crate::auth::keystone::{MockKeystone, client_with_new_token, token_body};
 
 /// An image size that exceeds what the socket buffers and the read-ahead of `small_edge` can hold.
 pub(super) const LARGE: usize = 40 * MIB;
@@ -37,7 +37,7 @@ impl KeystoneUpstream {
     async fn start(has_chunk_api: bool) -> Self {
         let keystone = MockKeystone::start().await;
         let data = random_bytes(LARGE, 1);
-        keystone.respond_with("200 OK", &token(json!({})).to_string());
+        keystone.respond_with("200 OK", &token_body(json!({})).to_string());
         let setup = keystone.setup().set("api.chunks", has_chunk_api);
         let node = setup
             .set("auth.keystone.token_cache_time", "0s")
@@ -59,7 +59,7 @@ impl KeystoneUpstream {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cold_download_outlives_its_token_which_then_starts_no_other() {
+async fn running_download_outlives_its_token() {
     let upstream = KeystoneUpstream::start(true).await;
     let edge = small_edge(&upstream.node).start().await;
     let client = client_with_new_token(&edge);
@@ -72,7 +72,7 @@ async fn a_cold_download_outlives_its_token_which_then_starts_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cold_download_outlives_its_token_in_a_chain_of_edges() {
+async fn chained_download_outlives_its_token() {
     let upstream = KeystoneUpstream::start(true).await;
     let region = small_edge(&upstream.node).start().await;
     let host = small_edge(&region).start().await;
@@ -83,7 +83,7 @@ async fn a_cold_download_outlives_its_token_in_a_chain_of_edges() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_a_plain_upstream_the_download_is_aborted_and_resumes_with_a_new_token() {
+async fn token_expiry_aborts_download_from_plain_upstream() {
     let upstream = KeystoneUpstream::start(false).await;
     let edge = small_edge(&upstream.node).start().await;
     let mut download = start_download(&client_with_new_token(&edge), &upstream.id).await;
@@ -92,7 +92,7 @@ async fn with_a_plain_upstream_the_download_is_aborted_and_resumes_with_a_new_to
     while let Ok(piece) = download.chunk().await {
         received.extend_from_slice(&piece.expect("an aborted transfer"));
     }
-    let valid = token(json!({})).to_string();
+    let valid = token_body(json!({})).to_string();
     upstream.keystone.respond_with("200 OK", &valid);
     let client = client_with_new_token(&edge);
     let rest = format!("bytes={}-", received.len());
@@ -101,13 +101,13 @@ async fn with_a_plain_upstream_the_download_is_aborted_and_resumes_with_a_new_to
 }
 
 #[tokio::test]
-async fn withdrawing_access_ends_a_running_download() {
+async fn withdrawing_access_ends_running_download() {
     let upstream = UpstreamNode::start().await;
     let edge = small_edge(&upstream.node).start().await;
     let member = edge.client_of(&Persona::member("member"));
     let admin = upstream.admin();
     for (seed, how) in (0..).zip(["deactivate", "delete", "unshare"]) {
-        let (id, _) = upstream.image(LARGE, seed).await;
+        let (id, _) = upstream.upload_image(LARGE, seed).await;
         admin.share(&id, "member").await.expect(200);
         let download = start_download(&member, &id).await;
         let membership = format!("/v2/images/{id}/members/member");
@@ -131,9 +131,9 @@ fn first_chunk(id: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_continuation_token_opens_only_the_chunks_of_its_image_beside_its_auth_token() {
+async fn continuation_token_is_narrowly_scoped() {
     let node = Setup::trusted().start().await;
-    let client = owner(&node).with_header("x-auth-token", "mine");
+    let client = owner_client(&node).with_header("x-auth-token", "mine");
     let id = client.create_active(json!({}), "data").await;
     let other = client.create_active(json!({}), "data").await;
     let valid = continuation_token(&client, &id).await.unwrap();
@@ -166,12 +166,12 @@ async fn a_continuation_token_opens_only_the_chunks_of_its_image_beside_its_auth
 }
 
 #[tokio::test]
-async fn only_a_request_for_a_later_chunk_renews_a_continuation_token() {
+async fn only_download_progress_renews_continuation_token() {
     let node = Setup::trusted().start().await;
-    let id = owner(&node)
+    let id = owner_client(&node)
         .create_active(json!({}), random_bytes(3 * MIB, 1))
         .await;
-    let mut current = continuation_token(&owner(&node), &id).await.unwrap();
+    let mut current = continuation_token(&owner_client(&node), &id).await.unwrap();
     for (index, renews) in [(1, true), (1, false), (0, false), (2, true), (2, false)] {
         let holder = node.client().with_header(CONTINUATION, &current);
         let path = format!("/v2/images/{id}/glimpse/v1/chunks?at={index}");
@@ -183,16 +183,16 @@ async fn only_a_request_for_a_later_chunk_renews_a_continuation_token() {
 }
 
 #[tokio::test]
-async fn a_continuation_token_needs_an_access_rule_for_the_chunks() {
+async fn continuation_token_needs_access_rule_for_chunks() {
     let keystone = MockKeystone::start().await;
-    keystone.respond_with("200 OK", &token(json!({})).to_string());
+    keystone.respond_with("200 OK", &token_body(json!({})).to_string());
     let node = keystone.setup().start().await;
     let id = client_with_new_token(&node)
         .create_active(json!({}), "data")
         .await;
     for (path, is_issued) in [("/v2/images/*/file", false), ("/v2/images/**", true)] {
         let rules = json!([{"service": "image", "method": "GET", "path": path}]);
-        let restricted = token(json!({"application_credential": {"access_rules": rules}}));
+        let restricted = token_body(json!({"application_credential": {"access_rules": rules}}));
         keystone.respond_with("200 OK", &restricted.to_string());
         let issued = continuation_token(&client_with_new_token(&node), &id).await;
         assert_eq!(issued.is_some(), is_issued, "{path}");
@@ -200,13 +200,20 @@ async fn a_continuation_token_needs_an_access_rule_for_the_chunks() {
 }
 
 #[tokio::test]
-async fn continuation_tokens_expire_and_can_be_disabled() {
+async fn continuation_tokens_respect_configured_ttl() {
     let with_ttl = |ttl: &str| Setup::trusted().set("api.continuation_ttl", ttl).start();
     let (short, disabled) = tokio::join!(with_ttl("1s"), with_ttl("0s"));
-    let id = owner(&disabled).create_active(json!({}), "data").await;
-    assert_eq!(continuation_token(&owner(&disabled), &id).await, None);
-    let id = owner(&short).create_active(json!({}), "data").await;
-    let issued = continuation_token(&owner(&short), &id).await.unwrap();
+    let id = owner_client(&disabled)
+        .create_active(json!({}), "data")
+        .await;
+    assert_eq!(
+        continuation_token(&owner_client(&disabled), &id).await,
+        None
+    );
+    let id = owner_client(&short).create_active(json!({}), "data").await;
+    let issued = continuation_token(&owner_client(&short), &id)
+        .await
+        .unwrap();
     let holder = short.client().with_header(CONTINUATION, &issued);
     eventually("the continuation token expires", async || {
         (holder.get(&first_chunk(&id)).await.status == 401).then_some(())

@@ -5,8 +5,8 @@ use glimpse_tests::{TestAuthority, earlier_binary};
 
 use super::{
     MIB, UpstreamNode,
-    large_site::{addresses, member, wait_for_all},
-    owner,
+    large_site::{free_addresses, member_setup, wait_for_all},
+    owner_client,
     site::fetched_by,
     wait_for_download_status,
 };
@@ -18,16 +18,16 @@ async fn from_release_edge_works_in_mixed_site() {
     let upstream = UpstreamNode::start().await;
     let ca = TestAuthority::generate();
     // With six current edges, none of them has all the others as neighbours.
-    let peers = addresses(7);
-    let setup = |listen: &String| member(&upstream, &ca, listen, &peers);
+    let peers = free_addresses(7);
+    let setup = |listen: &String| member_setup(&upstream, &ca, listen, &peers);
     let mut edges = vec![setup(&peers[0]).binary(&before).start().await];
     edges.extend(join_all(peers[1..].iter().map(|listen| setup(listen).start())).await);
     wait_for_all(&edges).await;
 
-    let (id, data) = upstream.image(24 * MIB, 1).await;
+    let (id, data) = upstream.upload_image(24 * MIB, 1).await;
     let downloads = edges
         .iter()
-        .map(async |edge| owner(edge).download(&id).await);
+        .map(async |edge| owner_client(edge).download(&id).await);
     for response in join_all(downloads).await {
         assert!(response.expect(200).body == data);
     }
@@ -36,6 +36,6 @@ async fn from_release_edge_works_in_mixed_site() {
     // The edges cache authorizations for ten minutes, so an earlier refusal shows that they were notified.
     upstream.admin().remove(&id).await.expect(204);
     for edge in &edges {
-        wait_for_download_status(&owner(edge), &id, 404).await;
+        wait_for_download_status(&owner_client(edge), &id, 404).await;
     }
 }

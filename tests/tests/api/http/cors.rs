@@ -27,7 +27,7 @@ async fn preflight(client: &Client, path: &str, method: &str, headers: &str) -> 
 
 /// Uploads the way Horizon does: the browser sends a preflight request and then the `PUT` with the file.
 #[tokio::test]
-async fn a_page_of_an_allowed_origin_uploads_from_the_browser() {
+async fn allowed_origin_can_upload() {
     let node = allowing_origins(&[PAGE]).start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -62,7 +62,7 @@ async fn a_page_of_an_allowed_origin_uploads_from_the_browser() {
 }
 
 #[tokio::test]
-async fn a_preflight_is_answered_on_every_path_and_grants_only_what_is_allowed() {
+async fn preflight_grants_only_configured_access() {
     let node = allowing_origins(&[PAGE]).start().await;
     let client = node.client();
     for path in ["/", "/v2/images", "/v2/nothing", "/nothing"] {
@@ -85,7 +85,7 @@ async fn a_preflight_is_answered_on_every_path_and_grants_only_what_is_allowed()
 }
 
 #[tokio::test]
-async fn without_allowed_origins_options_is_200_and_empty() {
+async fn options_is_empty_without_allowed_origins() {
     let node = Node::start().await;
     let asked = preflight(&node.client(), "/v2/images", "GET", "").await;
     assert!(asked.body.is_empty());
@@ -94,7 +94,7 @@ async fn without_allowed_origins_options_is_200_and_empty() {
 }
 
 #[tokio::test]
-async fn an_origin_that_no_browser_sends_is_warned_of_and_no_header_refused() {
+async fn invalid_cors_settings_are_reported() {
     let refusal = Setup::new()
         .set("api.cors.expose_headers", vec!["a\nb".to_owned()])
         .start_expecting_failure()
@@ -113,7 +113,7 @@ async fn an_origin_that_no_browser_sends_is_warned_of_and_no_header_refused() {
 }
 
 #[tokio::test]
-async fn the_health_check_fails_while_a_file_is_missing_that_must_be_there() {
+async fn healthcheck_fails_without_enable_file() {
     let setup = Setup::new();
     let file = setup.folder().join("mounted");
     let node = setup
@@ -130,7 +130,7 @@ async fn the_health_check_fails_while_a_file_is_missing_that_must_be_there() {
 }
 
 #[tokio::test]
-async fn the_health_check_answers_only_those_it_is_meant_for() {
+async fn healthcheck_admits_only_allowed_sources() {
     let of = |ranges: &str| Setup::new().env("GLIMPSE_API__HEALTHCHECK_ALLOWED_SOURCES", ranges);
     let node = of("10.0.0.0/8,127.0.0.0/8").start().await;
     node.client().get("/healthcheck").await.expect(200);
@@ -162,7 +162,7 @@ async fn post_from(client: &Client, origin: &str, path: &str) -> u16 {
 }
 
 #[tokio::test]
-async fn a_page_of_another_origin_changes_nothing_on_any_listener() {
+async fn cross_origin_writes_are_rejected() {
     let node =
         allowing_origins(&[PAGE]).set("api.public_endpoint", "https://cloud.example:443/image");
     let node = node.start().await;

@@ -13,7 +13,7 @@ async fn start_clients() -> (Node, Client, Client, Client) {
 }
 
 #[tokio::test]
-async fn without_import_methods_none_can_be_named_and_nothing_staged() {
+async fn empty_import_methods_disable_imports() {
     let setup = Setup::trusted().set("import.methods", Vec::<String>::new());
     let node = setup.start().await;
     let owner = node.client_of(&Persona::member("alpha"));
@@ -41,7 +41,7 @@ async fn without_import_methods_none_can_be_named_and_nothing_staged() {
 }
 
 #[tokio::test]
-async fn an_image_has_no_tasks_and_only_who_sees_it_is_told() {
+async fn empty_image_task_list_requires_visibility() {
     let (node, owner, other, _admin) = start_clients().await;
     let id = owner.create_queued(json!({"visibility": "private"})).await;
     let path = format!("/v2/images/{id}/tasks");
@@ -56,7 +56,7 @@ async fn an_image_has_no_tasks_and_only_who_sees_it_is_told() {
 }
 
 #[tokio::test]
-async fn tasks_are_for_admins_and_there_are_none() {
+async fn empty_task_list_requires_admin() {
     let (_node, owner, _other, admin) = start_clients().await;
     let one = "/v2/tasks/11111111-2222-3333-4444-555555555555";
     let list = admin.get("/v2/tasks").await.expect(200).json();
@@ -88,7 +88,7 @@ async fn tasks_are_for_admins_and_there_are_none() {
 }
 
 #[tokio::test]
-async fn where_the_cache_has_no_api_only_admins_are_told() {
+async fn disabled_cache_api_still_checks_policy() {
     let node = Setup::trusted().set("cache.api", false).start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let admin = node.client_of(&Persona::admin());
@@ -108,7 +108,7 @@ async fn where_the_cache_has_no_api_only_admins_are_told() {
 }
 
 #[tokio::test]
-async fn locations_are_for_services_and_nothing_is_added() {
+async fn locations_cannot_be_added_without_suitable_store() {
     let (node, owner, _other, admin) = start_clients().await;
     let service = node.client_of(&Persona::new(
         "operators",
@@ -166,7 +166,7 @@ async fn locations_are_for_services_and_nothing_is_added() {
 }
 
 #[tokio::test]
-async fn the_only_copy_is_not_removed_from_its_store() {
+async fn only_copy_is_not_removed_from_its_store() {
     let (_node, owner, other, admin) = start_clients().await;
     let id = owner
         .create_active(json!({"visibility": "community"}), "data")
@@ -186,7 +186,7 @@ async fn the_only_copy_is_not_removed_from_its_store() {
 }
 
 #[tokio::test]
-async fn usage_is_empty_and_has_no_list_of_methods() {
+async fn usage_is_empty_without_unified_limits() {
     let node = Node::start().await;
     let usage = node.client().get("/v2/info/usage").await.expect(200);
     assert_eq!(usage.json(), json!({"usage": {}}));

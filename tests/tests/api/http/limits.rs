@@ -13,7 +13,7 @@ use serde_json::json;
 const MIB: usize = 1 << 20;
 
 #[tokio::test]
-async fn a_json_body_has_a_bound() {
+async fn json_body_size_is_limited() {
     let node = Setup::new().set("limits.json_body", "4KiB").start().await;
     let client = node.client();
     let big = json!({"name": "x", "color": "y".repeat(5000)});
@@ -35,7 +35,7 @@ async fn a_json_body_has_a_bound() {
 }
 
 #[tokio::test]
-async fn a_request_head_has_a_bound() {
+async fn request_header_size_is_limited() {
     let node = Setup::new()
         .set("limits.header_size", "16KiB")
         .start()
@@ -51,7 +51,7 @@ async fn a_request_head_has_a_bound() {
 }
 
 #[tokio::test]
-async fn what_is_no_http_is_refused_and_the_node_lives() {
+async fn node_survives_non_http_input() {
     let node = Node::start().await;
     for junk in [
         "\0\0\0\0\r\n\r\n",
@@ -64,7 +64,7 @@ async fn what_is_no_http_is_refused_and_the_node_lives() {
     ] {
         let mut connection = RawConnection::connect(&node.address()).await;
         connection.send(junk).await;
-        if let Some(head) = connection.head().await {
+        if let Some(head) = connection.read_head().await {
             assert!(
                 head.starts_with("HTTP/1.1 4") || head.starts_with("HTTP/1.0 4"),
                 "{head}"
@@ -75,7 +75,7 @@ async fn what_is_no_http_is_refused_and_the_node_lives() {
 }
 
 #[tokio::test]
-async fn beyond_the_connection_bound_the_answer_is_503_with_retry_after() {
+async fn connection_limit_returns_503() {
     let node = Setup::new().set("limits.connections", 4).start().await;
     let mut held = Vec::new();
     for _ in 0..4 {
@@ -83,7 +83,13 @@ async fn beyond_the_connection_bound_the_answer_is_503_with_retry_after() {
         connection
             .send("GET /healthcheck HTTP/1.1\r\nhost: a\r\n\r\n")
             .await;
-        assert!(connection.head().await.unwrap().starts_with("HTTP/1.1 200"));
+        assert!(
+            connection
+                .read_head()
+                .await
+                .unwrap()
+                .starts_with("HTTP/1.1 200")
+        );
         held.push(connection);
     }
     let request = "GET /healthcheck HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
@@ -98,7 +104,7 @@ async fn beyond_the_connection_bound_the_answer_is_503_with_retry_after() {
 }
 
 #[tokio::test]
-async fn a_request_head_that_never_ends_is_cut() {
+async fn incomplete_request_headers_time_out() {
     let node = Setup::new()
         .set("limits.header_timeout", "1s")
         .start()
@@ -112,7 +118,7 @@ async fn a_request_head_that_never_ends_is_cut() {
 }
 
 #[tokio::test]
-async fn an_upload_that_stands_still_is_cut_and_the_image_queued_again() {
+async fn stalled_upload_requeues_image() {
     let node = Setup::new()
         .set("limits.upload_idle_timeout", "1s")
         .start()
@@ -127,7 +133,7 @@ async fn an_upload_that_stands_still_is_cut_and_the_image_queued_again() {
 }
 
 #[tokio::test]
-async fn json_that_stands_still_is_answered_408_and_closed() {
+async fn stalled_json_body_returns_408() {
     let node = Setup::new().set("limits.json_timeout", "1s").start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -149,7 +155,7 @@ async fn json_that_stands_still_is_answered_408_and_closed() {
         connection
             .send(format!("{head}\r\nhost: a\r\n\r\n{chunk}{{\"name\":"))
             .await;
-        let response = connection.head().await.unwrap();
+        let response = connection.read_head().await.unwrap();
         assert!(response.starts_with("HTTP/1.1 408"), "{head}: {response}");
         assert!(connection.wait_for_close().await);
     }
@@ -157,7 +163,7 @@ async fn json_that_stands_still_is_answered_408_and_closed() {
 }
 
 #[tokio::test]
-async fn beyond_the_upload_bound_the_answer_is_503_and_metadata_goes_on() {
+async fn upload_limit_returns_503() {
     let node = Setup::new()
         .set("limits.concurrent_uploads", 1)
         .start()
@@ -186,7 +192,7 @@ async fn beyond_the_upload_bound_the_answer_is_503_and_metadata_goes_on() {
 }
 
 #[tokio::test]
-async fn beyond_the_download_bound_the_answer_is_503_and_metadata_goes_on() {
+async fn download_limit_returns_503() {
     let node = Setup::new()
         .set("limits.concurrent_downloads", 1)
         .start()
@@ -210,7 +216,7 @@ async fn beyond_the_download_bound_the_answer_is_503_and_metadata_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_gets_no_time_refuses_new_downloads_until_it_does() {
+async fn cpu_starved_node_sheds_new_downloads() {
     let node = Setup::new()
         .set("limits.max_lateness", "100ms")
         .start()
@@ -246,7 +252,7 @@ async fn a_node_that_gets_no_time_refuses_new_downloads_until_it_does() {
 }
 
 #[tokio::test]
-async fn a_client_that_takes_no_byte_is_cut() {
+async fn stalled_download_client_is_disconnected() {
     let node = Setup::new()
         .set("limits.slow_client_timeout", "1s")
         .set("limits.concurrent_downloads", 1)
@@ -266,7 +272,7 @@ async fn a_client_that_takes_no_byte_is_cut() {
 }
 
 #[tokio::test]
-async fn metadata_is_answered_while_every_slot_for_transfers_is_taken() {
+async fn metadata_works_while_transfer_slots_are_full() {
     const SLOTS: u32 = 3;
     let node = Setup::new()
         .set("limits.concurrent_uploads", SLOTS)
@@ -317,7 +323,7 @@ async fn metadata_is_answered_while_every_slot_for_transfers_is_taken() {
 }
 
 #[tokio::test]
-async fn pages_that_nobody_reads_take_no_more_memory_than_they_may() {
+async fn unread_list_responses_use_bounded_memory() {
     // Allow pages larger than the socket buffers, so that the node has to keep them in memory.
     let node = Setup::new()
         .set("limits.page_size", "24MiB")
@@ -336,7 +342,7 @@ async fn pages_that_nobody_reads_take_no_more_memory_than_they_may() {
     let mut held = RawConnection::connect(&node.address()).await;
     held.send("GET /v2/images?limit=1000 HTTP/1.1\r\nhost: a\r\n\r\n")
         .await;
-    assert!(held.head().await.unwrap().starts_with("HTTP/1.1 200"));
+    assert!(held.read_head().await.unwrap().starts_with("HTTP/1.1 200"));
     for _ in 0..3 {
         let refused = client.list("limit=1000").await.expect(503);
         assert!(refused.header("retry-after").is_some());
@@ -353,7 +359,7 @@ async fn pages_that_nobody_reads_take_no_more_memory_than_they_may() {
 }
 
 #[tokio::test]
-async fn json_bodies_that_do_not_end_take_no_more_memory_than_they_may() {
+async fn unfinished_json_bodies_use_bounded_memory() {
     let node = Setup::new()
         .set("limits.page_size", "64KiB")
         .set("limits.image_properties_size", "64KiB")
@@ -385,7 +391,7 @@ async fn json_bodies_that_do_not_end_take_no_more_memory_than_they_may() {
 }
 
 #[tokio::test]
-async fn one_project_cannot_take_every_download() {
+async fn downloads_are_limited_per_project() {
     let node = Setup::trusted()
         .set("limits.concurrent_downloads", 2)
         .set("limits.concurrent_downloads_per_project", 1)
@@ -400,7 +406,7 @@ async fn one_project_cannot_take_every_download() {
          x-project-id: alpha\r\nx-roles: member,reader\r\n\r\n"
     ))
     .await;
-    assert!(held.head().await.unwrap().starts_with("HTTP/1.1 200"));
+    assert!(held.read_head().await.unwrap().starts_with("HTTP/1.1 200"));
     let alpha = node.client_of(&Persona::member("alpha"));
     let refused = alpha.download(&id).await.expect(503);
     assert!(refused.header("retry-after").is_some());
@@ -415,7 +421,7 @@ async fn one_project_cannot_take_every_download() {
 }
 
 #[tokio::test]
-async fn ossn_0057_a_project_that_makes_images_too_fast_is_told_when_to_come_back() {
+async fn ossn_0057_image_creation_is_rate_limited() {
     let mut node = Setup::trusted()
         .set("limits.create_rate", 1)
         .set("limits.create_burst", 3)

@@ -4,7 +4,7 @@ use glimpse_tests::Setup;
 use serde_json::Value;
 
 #[tokio::test]
-async fn the_description_needs_no_identity_and_is_of_what_is_offered() {
+async fn public_openapi_document_lists_enabled_routes() {
     for legacy in [false, true] {
         let node = Setup::trusted()
             .set("cache.legacy_api", legacy)
@@ -24,7 +24,7 @@ async fn the_description_needs_no_identity_and_is_of_what_is_offered() {
 }
 
 #[tokio::test]
-async fn its_schema_of_an_image_is_the_one_that_clients_read() {
+async fn openapi_image_schema_matches_served_schema() {
     let node = Setup::new().start().await;
     let client = node.client();
     let document = client.get("/openapi.json").await.expect(200).json();

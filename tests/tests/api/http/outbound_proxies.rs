@@ -57,7 +57,7 @@ async fn try_location(client: &Client, url: &str) -> (u16, Option<String>) {
 }
 
 #[tokio::test]
-async fn what_lies_elsewhere_is_fetched_through_the_proxy_of_its_scheme() {
+async fn outbound_requests_use_proxy_for_scheme() {
     let web = WebServer::serve(WebPage::new("plain")).await;
     let source = Source::start(&TestCertificate::generate()).await;
     let plain = "http://images.invalid/image";

@@ -18,7 +18,7 @@ impl Source {
             .set("api.tls.cert", cert.to_str().unwrap())
             .set("api.tls.key", key.to_str().unwrap());
         let node = setup.start().await;
-        let client = Client::secure(&format!("https://{}", node.address()), certificate, None);
+        let client = Client::with_tls(&format!("https://{}", node.address()), certificate, None);
         let image = client.create_active(json!({}), "data").await;
         Self { node, image }
     }
@@ -75,7 +75,7 @@ async fn accepted_by_each_method(client: &Client, url: &str) -> [bool; 3] {
 }
 
 #[tokio::test]
-async fn ossa_2013_018_a_source_must_prove_to_be_its_host_unless_the_operator_says_otherwise() {
+async fn ossa_2013_018_source_certificates_are_verified() {
     let certificate = TestCertificate::generate();
     let source = Source::start(&certificate).await;
     let (right, wrong) = (source.url("127.0.0.1"), source.url("localhost"));

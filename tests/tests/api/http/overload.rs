@@ -12,7 +12,7 @@ fn sensitive_setup() -> Setup {
 }
 
 /// Suspends the server again and again, so that its scheduling delay stays above the limit. Never returns.
-async fn starve(server: &Node) {
+async fn starve_of_cpu(server: &Node) {
     loop {
         server.signal(Signal::STOP);
         tokio::time::sleep(Duration::from_millis(300)).await;
@@ -48,19 +48,19 @@ async fn check_only_small_ranges_are_served(origin: &Node, server: &Node) {
     });
     tokio::select! {
         () = checked => {}
-        () = starve(server) => unreachable!(),
+        () = starve_of_cpu(server) => unreachable!(),
     }
     server.signal(Signal::CONT);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_overloaded_node_serves_small_ranges_and_rejects_larger_downloads() {
+async fn overloaded_node_serves_only_small_ranges() {
     let node = sensitive_setup().start().await;
     check_only_small_ranges_are_served(&node, &node).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_overloaded_edge_serves_small_ranges_and_rejects_larger_downloads() {
+async fn overloaded_edge_serves_only_small_ranges() {
     let upstream = Setup::trusted().start().await;
     let url = format!("http://{}", upstream.address());
     let edge = sensitive_setup()

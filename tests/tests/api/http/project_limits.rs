@@ -11,11 +11,11 @@ const MIB: usize = 1 << 20;
 /// The project that takes all it can.
 const GREEDY: &str = "greedy";
 
-fn greedy(node: &Node) -> Client {
+fn greedy_client(node: &Node) -> Client {
     node.client_of(&Persona::member(GREEDY))
 }
 
-fn others(node: &Node) -> [Client; 2] {
+fn other_clients(node: &Node) -> [Client; 2] {
     [Persona::member("modest"), Persona::admin()].map(|persona| node.client_of(&persona))
 }
 
@@ -45,45 +45,51 @@ async fn import_from(client: &Client, url: &str) -> (String, u16) {
 }
 
 #[tokio::test]
-async fn upload_slots_are_shared() {
+async fn one_project_cannot_exhaust_upload_slots() {
     let node = Setup::trusted()
         .set("limits.concurrent_uploads", 2)
         .set("limits.concurrent_uploads_per_project", 1)
         .start()
         .await;
-    let client = greedy(&node);
+    let client = greedy_client(&node);
     let id = client.create_queued(json!({})).await;
     let headers = "content-type: application/octet-stream\r\ncontent-length: 100\r\n";
     let _stalled = begin_request(&node, &format!("PUT /v2/images/{id}/file"), headers).await;
     client.wait_for_status(&id, "saving").await;
     let refused = client.create_queued(json!({})).await;
     client.upload(&refused, "data").await.expect(503);
-    for other in others(&node) {
+    for other in other_clients(&node) {
         other.create_active(json!({}), "data").await;
     }
 }
 
 #[tokio::test]
-async fn download_slots_are_shared_also_by_reads_with_a_hold() {
+async fn one_project_cannot_exhaust_download_slots() {
     let node = Setup::trusted()
         .set("limits.concurrent_downloads", 8)
         .set("limits.concurrent_downloads_per_project", 1)
         .start()
         .await;
     let public = json!({"visibility": "public"});
-    let id = others(&node)[1]
+    let id = other_clients(&node)[1]
         .create_active(public, random_bytes(32 * MIB, 1))
         .await;
-    let token = crate::edge::holds::hold(&greedy(&node), &id).await;
+    let token = crate::edge::holds::acquire_hold(&greedy_client(&node), &id).await;
     let mut stalled = begin_request(&node, &format!("GET /v2/images/{id}/file"), "").await;
-    assert!(stalled.head().await.unwrap().starts_with("HTTP/1.1 200"));
-    greedy(&node).download(&id).await.expect(503);
+    assert!(
+        stalled
+            .read_head()
+            .await
+            .unwrap()
+            .starts_with("HTTP/1.1 200")
+    );
+    greedy_client(&node).download(&id).await.expect(503);
     crate::edge::holds::held_chunk(&node, &id, &token, 0)
         .await
         .expect(503);
-    for other in others(&node) {
+    for other in other_clients(&node) {
         other.download(&id).await.expect(200);
-        let token = crate::edge::holds::hold(&other, &id).await;
+        let token = crate::edge::holds::acquire_hold(&other, &id).await;
         eventually("a read with the hold", async || {
             let read = crate::edge::holds::held_chunk(&node, &id, &token, 0).await;
             (read.status == 200).then_some(())
@@ -93,39 +99,41 @@ async fn download_slots_are_shared_also_by_reads_with_a_hold() {
 }
 
 #[tokio::test]
-async fn resumable_uploads_are_shared() {
+async fn one_project_cannot_exhaust_resumable_uploads() {
     let node = Setup::trusted()
         .set("limits.resumable_uploads", 8)
         .start()
         .await;
     let begin = async |client: &Client| {
         let id = client.create_queued(json!({})).await;
-        let upload = client.file(&id).header("upload-complete", "?0");
+        let upload = client.upload_request(&id).header("upload-complete", "?0");
         upload.body("part").send().await.status
     };
     for expected in [201, 201, 201, 201, 201, 201, 503] {
-        assert_eq!(begin(&greedy(&node)).await, expected);
+        assert_eq!(begin(&greedy_client(&node)).await, expected);
     }
-    for other in others(&node) {
+    for other in other_clients(&node) {
         assert_eq!(begin(&other).await, 201);
     }
 }
 
 #[tokio::test]
-async fn staging_is_shared_also_after_a_restart() {
+async fn one_project_cannot_exhaust_staging_space() {
     let mut node = Setup::trusted()
         .set("import.staging_size", "4MiB")
         .set("limits.reserve_step", "1MiB")
         .start()
         .await;
-    let client = greedy(&node);
+    let client = greedy_client(&node);
     let staged = client.create_queued(json!({})).await;
     client
         .stage(&staged, random_bytes(2 * MIB, 1))
         .await
         .expect(204);
     let declared = client.create_queued(json!({})).await;
-    let upload = client.file(&declared).header("upload-complete", "?0");
+    let upload = client
+        .upload_request(&declared)
+        .header("upload-complete", "?0");
     upload
         .header("upload-length", &MIB.to_string())
         .send()
@@ -139,13 +147,13 @@ async fn staging_is_shared_also_after_a_restart() {
             "{response:?}"
         );
         let id = client.create_queued(json!({})).await;
-        let upload = client.file(&id).header("upload-complete", "?0");
+        let upload = client.upload_request(&id).header("upload-complete", "?0");
         let response = upload.header("upload-length", "4").send().await.expect(413);
         assert!(
             response.text().contains("share of the staging"),
             "{response:?}"
         );
-        for other in others(&node) {
+        for other in other_clients(&node) {
             let id = other.create_queued(json!({})).await;
             other.stage(&id, random_bytes(MIB / 8, 2)).await.expect(204);
         }
@@ -160,16 +168,19 @@ async fn staging_is_shared_also_after_a_restart() {
 }
 
 #[tokio::test]
-async fn open_tasks_and_running_imports_are_shared() {
+async fn one_project_cannot_exhaust_import_slots() {
     let origin = Origin::start().await;
     origin.put("image", random_bytes(MIB, 1));
     let setup = allowing_loopback().set("import.max_jobs", 8);
     let node = setup.set("outbound.idle_timeout", "10m").start().await;
-    let stalled = origin.faulty("stall:1", "image");
+    let stalled = origin.faulty_url("stall:1", "image");
     for expected in [202, 202, 202, 202, 503] {
-        assert_eq!(import_from(&greedy(&node), &stalled).await.1, expected);
+        assert_eq!(
+            import_from(&greedy_client(&node), &stalled).await.1,
+            expected
+        );
     }
-    for other in others(&node) {
+    for other in other_clients(&node) {
         let (id, status) = import_from(&other, &origin.url("image")).await;
         assert_eq!(status, 202);
         other.wait_for_status(&id, "active").await;
@@ -177,7 +188,7 @@ async fn open_tasks_and_running_imports_are_shared() {
 }
 
 #[tokio::test]
-async fn json_memory_is_shared() {
+async fn one_project_cannot_exhaust_json_memory() {
     let node = Setup::trusted()
         .set("limits.page_size", "64KiB")
         .set("limits.image_properties_size", "64KiB")
@@ -199,19 +210,19 @@ async fn json_memory_is_shared() {
             .await
             .status
     };
-    assert_eq!(create(&greedy(&node)).await, 503);
-    for other in others(&node) {
+    assert_eq!(create(&greedy_client(&node)).await, 503);
+    for other in other_clients(&node) {
         assert_eq!(create(&other).await, 201);
     }
     drop(stalled);
     eventually("room for the project", async || {
-        (create(&greedy(&node)).await == 201).then_some(())
+        (create(&greedy_client(&node)).await == 201).then_some(())
     })
     .await;
 }
 
 #[tokio::test]
-async fn manifest_builds_are_shared() {
+async fn one_project_cannot_exhaust_manifest_builds() {
     let origin = Origin::start().await;
     origin.put("image", random_bytes(2 * MIB, 1));
     let node = allowing_loopback()
@@ -231,17 +242,23 @@ async fn manifest_builds_are_shared() {
     let mut stalled = Vec::new();
     for number in 0..2 {
         let id = add(
-            &greedy(&node),
-            origin.faulty(&format!("stall:{}", MIB + MIB / 2 + number), "image"),
+            &greedy_client(&node),
+            origin.faulty_url(&format!("stall:{}", MIB + MIB / 2 + number), "image"),
         )
         .await;
         let mut download = begin_request(&node, &format!("GET /v2/images/{id}/file"), "").await;
-        assert!(download.head().await.unwrap().starts_with("HTTP/1.1 200"));
+        assert!(
+            download
+                .read_head()
+                .await
+                .unwrap()
+                .starts_with("HTTP/1.1 200")
+        );
         stalled.push(download);
     }
-    let refused = add(&greedy(&node), origin.faulty("stall:1", "image")).await;
-    greedy(&node).download(&refused).await.expect(503);
-    for (number, other) in others(&node).iter().enumerate() {
+    let refused = add(&greedy_client(&node), origin.faulty_url("stall:1", "image")).await;
+    greedy_client(&node).download(&refused).await.expect(503);
+    for (number, other) in other_clients(&node).iter().enumerate() {
         origin.put(&number.to_string(), "data");
         let id = add(other, origin.url(&number.to_string())).await;
         assert_eq!(other.download(&id).await.expect(200).text(), "data");
@@ -249,17 +266,17 @@ async fn manifest_builds_are_shared() {
 }
 
 #[tokio::test]
-async fn store_space_is_shared_if_a_quota_is_set() {
+async fn quota_leaves_store_space_for_other_projects() {
     let node = Setup::trusted()
         .set("limits.user_storage_quota", "1MiB")
         .start()
         .await;
-    let client = greedy(&node);
+    let client = greedy_client(&node);
     client.create_active(json!({}), random_bytes(MIB, 1)).await;
     let refused = client.create_queued(json!({})).await;
     client.upload(&refused, "data").await.expect(413);
     join_all(
-        others(&node)
+        other_clients(&node)
             .iter()
             .map(|other| other.create_active(json!({}), "data")),
     )
@@ -267,7 +284,7 @@ async fn store_space_is_shared_if_a_quota_is_set() {
 }
 
 #[tokio::test]
-async fn name_lookups_are_shared_also_by_patches_that_add_a_location() {
+async fn one_project_cannot_exhaust_name_lookups() {
     let origin = Origin::start().await;
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let silent_url = format!("http://{}/image", silent.local_addr().unwrap());
@@ -284,7 +301,7 @@ async fn name_lookups_are_shared_also_by_patches_that_add_a_location() {
         let patch = json!([{"op": "add", "path": "/locations/-", "value": location}]);
         client.patch(&id, patch).await.status
     };
-    let client = greedy(&node);
+    let client = greedy_client(&node);
     let mut stalled = Vec::new();
     // Each request is abandoned once the node has connected, which must not free its permit.
     for _ in 0..4 {
@@ -295,7 +312,7 @@ async fn name_lookups_are_shared_also_by_patches_that_add_a_location() {
     }
     assert_eq!(add(&client, &silent_url).await, 503);
     assert_eq!(import_from(&client, &silent_url).await.1, 503);
-    for (number, other) in others(&node).iter().enumerate() {
+    for (number, other) in other_clients(&node).iter().enumerate() {
         origin.put(&number.to_string(), "data");
         let url = origin.url(&number.to_string());
         assert_eq!(add(other, &url).await, 200);

@@ -8,7 +8,7 @@ use serde_json::json;
 const UNKNOWN: &str = "11111111-2222-3333-4444-555555555555";
 
 #[tokio::test]
-async fn a_wrong_method_is_405_and_names_the_right_ones() {
+async fn wrong_method_returns_405_with_allow_header() {
     let node = Node::start().await;
     let client = node.client();
     let table: &[(&str, &[&str])] = &[
@@ -55,7 +55,7 @@ async fn a_wrong_method_is_405_and_names_the_right_ones() {
 }
 
 #[tokio::test]
-async fn options_is_answered_empty_and_an_unroutable_method_is_501() {
+async fn unusual_methods_get_expected_status() {
     let node = Node::start().await;
     let response = node
         .client()
@@ -74,7 +74,7 @@ async fn options_is_answered_empty_and_an_unroutable_method_is_501() {
 
 /// Tries a large number of requests, because the route table is long and only a request can reveal a panic.
 #[tokio::test]
-async fn no_method_on_any_path_is_a_failure_of_the_node() {
+async fn no_route_causes_internal_error() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_active(json!({}), "data").await;
@@ -125,7 +125,7 @@ async fn no_method_on_any_path_is_a_failure_of_the_node() {
 }
 
 #[tokio::test]
-async fn unroutable_paths_and_trailing_slashes_are_not_found() {
+async fn unknown_paths_return_404() {
     let node = Node::start().await;
     let id = node.client().create_queued(json!({})).await;
     for path in [
@@ -141,7 +141,7 @@ async fn unroutable_paths_and_trailing_slashes_are_not_found() {
 }
 
 #[tokio::test]
-async fn a_body_where_none_belongs_is_refused() {
+async fn unexpected_request_body_is_rejected() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -188,7 +188,7 @@ async fn a_body_where_none_belongs_is_refused() {
 
 /// As in Glance's route table, the list route accepts a body and ignores it.
 #[tokio::test]
-async fn a_body_where_it_does_no_harm_is_ignored() {
+async fn harmless_request_body_is_ignored() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -202,7 +202,7 @@ async fn a_body_where_it_does_no_harm_is_ignored() {
 }
 
 #[tokio::test]
-async fn a_json_body_is_judged_by_its_content_not_its_type() {
+async fn json_parsing_ignores_content_type() {
     let node = Node::start().await;
     let client = node.client();
     for body in [
@@ -239,7 +239,7 @@ async fn a_json_body_is_judged_by_its_content_not_its_type() {
 }
 
 #[tokio::test]
-async fn json_nested_deeper_than_any_image_is_refused_and_not_fatal() {
+async fn deeply_nested_json_is_rejected() {
     let node = Node::start().await;
     let body = format!("{{\"name\": {}{}}}", "[".repeat(50_000), "]".repeat(50_000));
     node.client()
@@ -252,7 +252,7 @@ async fn json_nested_deeper_than_any_image_is_refused_and_not_fatal() {
 }
 
 #[tokio::test]
-async fn errors_come_in_the_form_that_accept_asks_for() {
+async fn error_format_follows_accept_header() {
     let node = Node::start().await;
     let path = format!("/v2/images/{UNKNOWN}");
     let json = node.client().get(&path).await.expect(404);
@@ -301,7 +301,7 @@ async fn errors_come_in_the_form_that_accept_asks_for() {
 }
 
 #[tokio::test]
-async fn what_an_error_repeats_is_escaped_in_html() {
+async fn html_errors_escape_user_input() {
     let node = Node::start().await;
     let response = node
         .client()
@@ -313,7 +313,7 @@ async fn what_an_error_repeats_is_escaped_in_html() {
 }
 
 #[tokio::test]
-async fn every_answer_carries_a_request_id_and_adopts_the_callers() {
+async fn every_response_has_request_id() {
     let node = Node::start().await;
     let ours = node.client().get("/v2/images").await.expect(200);
     assert!(
@@ -341,7 +341,7 @@ async fn every_answer_carries_a_request_id_and_adopts_the_callers() {
 }
 
 #[tokio::test]
-async fn an_over_long_request_id_is_431() {
+async fn oversized_request_id_returns_431() {
     let node = Node::start().await;
     let longest = format!("req-{}", "x".repeat(60));
     node.client()
@@ -358,7 +358,7 @@ async fn an_over_long_request_id_is_431() {
 }
 
 #[tokio::test]
-async fn characters_beyond_the_basic_plane_are_refused_on_write() {
+async fn non_bmp_characters_are_rejected_on_write() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({"visibility": "shared"})).await;
@@ -381,7 +381,7 @@ async fn characters_beyond_the_basic_plane_are_refused_on_write() {
 }
 
 #[tokio::test]
-async fn trusted_headers_without_a_confirmed_identity_are_401() {
+async fn trusted_headers_without_confirmed_identity_return_401() {
     let node = Setup::trusted().start().await;
     node.client().get("/v2/images").await.expect(401);
     let invalid = node
@@ -404,7 +404,7 @@ async fn trusted_headers_without_a_confirmed_identity_are_401() {
 }
 
 #[tokio::test]
-async fn without_auth_every_caller_is_an_admin_of_project_default() {
+async fn disabled_auth_makes_every_caller_admin() {
     let node = Node::start().await;
     let image = node
         .client()
@@ -422,7 +422,7 @@ async fn without_auth_every_caller_is_an_admin_of_project_default() {
 }
 
 #[tokio::test]
-async fn a_host_that_is_none_is_refused_and_never_repeated() {
+async fn invalid_host_is_rejected_without_echo() {
     let node = Setup::trusted()
         .set("auth.keystone.auth_url", "https://identity.example.org/v3")
         .start()
@@ -453,7 +453,7 @@ async fn a_host_that_is_none_is_refused_and_never_repeated() {
 }
 
 #[tokio::test]
-async fn the_healthcheck_is_503_while_the_disable_file_is_there() {
+async fn disable_file_fails_healthcheck() {
     let setup = Setup::new();
     let file = setup.folder().join("disabled");
     let path = file.to_str().unwrap().to_owned();
@@ -496,7 +496,7 @@ async fn the_healthcheck_is_503_while_the_disable_file_is_there() {
 }
 
 #[tokio::test]
-async fn links_follow_forwarded_headers_only_where_a_proxy_is_believed() {
+async fn forwarded_headers_require_trusted_proxy() {
     let forwarded = |node: &Node| {
         node.client()
             .with_header("x-forwarded-proto", "https")
@@ -544,7 +544,7 @@ async fn links_follow_forwarded_headers_only_where_a_proxy_is_believed() {
 }
 
 #[tokio::test]
-async fn a_request_that_is_not_http_is_400_and_in_the_log_with_client_and_cause() {
+async fn malformed_request_is_logged_with_cause() {
     let node = Node::start().await;
     let request = "GET /v2/images?name=\"a\" HTTP/1.1\r\nhost: a\r\n\r\n";
     assert_eq!(exchange(&node.address(), request).await.0, 400);

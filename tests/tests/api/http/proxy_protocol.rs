@@ -10,12 +10,12 @@ fn behind_proxy() -> Setup {
     Setup::new().set(SOURCES, vec!["127.0.0.0/8"])
 }
 
-fn v1(client: &str) -> Vec<u8> {
+fn proxy_v1_header(client: &str) -> Vec<u8> {
     format!("PROXY TCP4 {client} 192.0.2.200 40000 9292\r\n").into_bytes()
 }
 
 /// Returns a version 2 header for the client 192.0.2.2, with a padding field of the given length.
-fn v2(padding: u16) -> Vec<u8> {
+fn proxy_v2_header(padding: u16) -> Vec<u8> {
     let mut header = [V2_SIGNATURE, &[0x21, 0x11]].concat();
     header.extend((padding + 15).to_be_bytes());
     header.extend([192, 0, 2, 2, 192, 0, 2, 200, 0x9c, 0x40, 0x24, 0x4c, 0x04]);
@@ -29,7 +29,7 @@ async fn get(node: &Node, header: &[u8], path: &str) -> (Option<u16>, RawConnect
     let mut connection = RawConnection::connect(&node.address()).await;
     let request = format!("GET {path} HTTP/1.1\r\nHost: images\r\n\r\n");
     connection.send([header, request.as_bytes()].concat()).await;
-    let head = connection.head().await;
+    let head = connection.read_head().await;
     (head.map(|head| head[9..12].parse().unwrap()), connection)
 }
 
@@ -39,7 +39,7 @@ async fn wait_for_client(node: &Node, address: &str) {
 }
 
 #[tokio::test]
-async fn nodes_and_edges_log_the_client_that_a_header_names() {
+async fn proxied_client_address_is_logged() {
     let upstream = Node::start().await;
     let data = random_bytes(3 << 20, 1);
     let client = upstream.client();
@@ -49,54 +49,61 @@ async fn nodes_and_edges_log_the_client_that_a_header_names() {
     let node = behind_proxy().start().await;
     let v6 = b"PROXY TCP6 2001:db8::3 2001:db8::200 40000 9292\r\n".to_vec();
     for (header, address) in [
-        (v1("192.0.2.1"), "192.0.2.1"),
-        (v2(1000), "192.0.2.2"),
+        (proxy_v1_header("192.0.2.1"), "192.0.2.1"),
+        (proxy_v2_header(1000), "192.0.2.2"),
         (v6, "2001:db8::3"),
     ] {
         assert_eq!(get(&node, &header, "/v2/images").await.0, Some(200));
         wait_for_client(&node, address).await;
         let (status, mut connection) = get(&edge, &header, &format!("/v2/images/{id}/file")).await;
         assert_eq!(status, Some(200));
-        assert!(connection.body(data.len()).await == data);
+        assert!(connection.read_body(data.len()).await == data);
         wait_for_client(&edge, address).await;
     }
 }
 
 #[tokio::test]
-async fn an_incomplete_header_delays_no_other_connection_and_can_be_completed() {
+async fn incomplete_proxy_header_blocks_no_other_connection() {
     let setup = behind_proxy().set("limits.header_timeout", "5m");
     let node = setup.start().await;
-    for header in [v1("192.0.2.1"), v2(0)] {
+    for header in [proxy_v1_header("192.0.2.1"), proxy_v2_header(0)] {
         let mut slow = RawConnection::connect(&node.address()).await;
         for part in header.chunks(7) {
             slow.send(part).await;
-            assert_eq!(get(&node, &v2(0), "/v2/images").await.0, Some(200));
+            assert_eq!(
+                get(&node, &proxy_v2_header(0), "/v2/images").await.0,
+                Some(200)
+            );
         }
         slow.send("GET /v2/images HTTP/1.1\r\nHost: a\r\n\r\n")
             .await;
-        assert!(slow.head().await.unwrap().starts_with("HTTP/1.1 200"));
+        assert!(slow.read_head().await.unwrap().starts_with("HTTP/1.1 200"));
     }
 }
 
 #[tokio::test]
-async fn a_proxy_must_send_a_valid_header_of_limited_size_in_time() {
+async fn invalid_or_late_proxy_header_is_rejected() {
     let setup = behind_proxy().set("limits.header_timeout", "1s");
     let node = setup.start().await;
     assert_eq!(get(&node, b"", "/v2/images").await.0, None);
     node.wait_for_log("does not begin with a valid header")
         .await;
-    for header in [v1("not-an-address"), v1(&"1".repeat(200)), v2(40_000)] {
+    for header in [
+        proxy_v1_header("not-an-address"),
+        proxy_v1_header(&"1".repeat(200)),
+        proxy_v2_header(40_000),
+    ] {
         assert_eq!(get(&node, &header, "/v2/images").await.0, None);
     }
     let mut silent = RawConnection::connect(&node.address()).await;
     silent.send("PROXY TCP4 ").await;
-    assert_eq!(silent.head().await, None);
+    assert_eq!(silent.read_head().await, None);
 }
 
 #[tokio::test]
-async fn a_header_from_another_address_is_a_bad_request() {
+async fn proxy_header_from_untrusted_address_is_rejected() {
     let node = Setup::new().set(SOURCES, vec!["192.0.2.100"]).start().await;
-    for header in [v1("192.0.2.2"), v2(0)] {
+    for header in [proxy_v1_header("192.0.2.2"), proxy_v2_header(0)] {
         let (status, _) = get(&node, &header, "/v2/images").await;
         assert!(matches!(status, Some(400) | None), "{status:?}");
     }
@@ -106,26 +113,26 @@ async fn a_header_from_another_address_is_a_bad_request() {
 }
 
 #[tokio::test]
-async fn the_health_check_admits_the_proxy_itself_but_not_its_clients() {
+async fn healthcheck_admits_proxy_but_not_its_clients() {
     let setup = behind_proxy().set("api.healthcheck_allowed_sources", vec!["127.0.0.1"]);
     let node = setup.start().await;
     let local = [V2_SIGNATURE, &[0x20, 0, 0, 0]].concat();
     for (header, status) in [
         (local, 200),
         (b"PROXY UNKNOWN\r\n".to_vec(), 200),
-        (v1("192.0.2.1"), 404),
+        (proxy_v1_header("192.0.2.1"), 404),
     ] {
         assert_eq!(get(&node, &header, "/healthcheck").await.0, Some(status));
     }
 }
 
 #[tokio::test]
-async fn the_connection_limit_applies_to_each_client_and_not_to_the_proxy() {
+async fn connection_limit_applies_per_proxied_client() {
     let setup = behind_proxy().set("limits.connections_per_peer", 1);
     let node = setup.start().await;
     let mut open = Vec::new();
     for (client, expected) in [("192.0.2.1", 200), ("192.0.2.2", 200), ("192.0.2.1", 503)] {
-        let (status, connection) = get(&node, &v1(client), "/v2/images").await;
+        let (status, connection) = get(&node, &proxy_v1_header(client), "/v2/images").await;
         assert_eq!(status, Some(expected), "{client}");
         open.push(connection);
     }
@@ -133,7 +140,7 @@ async fn the_connection_limit_applies_to_each_client_and_not_to_the_proxy() {
 }
 
 #[tokio::test]
-async fn a_header_that_names_a_local_client_does_not_turn_tls_off() {
+async fn proxy_header_cannot_disable_tls() {
     let setup = behind_proxy();
     let (cert, key) = TestCertificate::generate().write(setup.folder());
     let setup = setup.set("api.tls.cert", cert.to_str().unwrap());
@@ -146,7 +153,7 @@ async fn a_header_that_names_a_local_client_does_not_turn_tls_off() {
 }
 
 #[tokio::test]
-async fn a_source_that_is_no_network_is_refused() {
+async fn invalid_proxy_source_network_is_rejected() {
     let setup = Setup::new().set(SOURCES, vec!["balancer"]);
     let failure = setup.start_expecting_failure().await;
     assert_eq!(failure.code, Some(2));

@@ -26,16 +26,16 @@ fn with_tls(setup: Setup, certificate: &TestCertificate) -> Setup {
 
 /// A client that trusts this certificate and no other.
 fn client(node: &Node, certificate: &TestCertificate) -> Client {
-    Client::secure(&format!("https://{}", node.address()), certificate, None)
+    Client::with_tls(&format!("https://{}", node.address()), certificate, None)
 }
 
 #[tokio::test]
-async fn tls_1_2_and_1_3_are_spoken_and_links_say_so() {
+async fn both_tls_versions_serve_https_links() {
     let certificate = TestCertificate::generate();
     let node = with_tls(Setup::new(), &certificate).start().await;
     let base = format!("https://{}", node.address());
     for version in [TlsVersion::V12, TlsVersion::V13] {
-        let client = Client::secure(&base, &certificate, Some(version));
+        let client = Client::with_tls(&base, &certificate, Some(version));
         let versions = client.get("/versions").await.expect(200).json();
         assert_eq!(
             versions["versions"][0]["links"][0]["href"],
@@ -48,7 +48,7 @@ async fn tls_1_2_and_1_3_are_spoken_and_links_say_so() {
 }
 
 #[tokio::test]
-async fn text_around_a_pem_block_may_be_in_any_encoding() {
+async fn pem_comments_may_use_any_encoding() {
     let certificate = TestCertificate::generate();
     let setup = with_tls(Setup::new(), &certificate);
     let (cert, key) = certificate.write(setup.folder());
@@ -64,7 +64,7 @@ async fn text_around_a_pem_block_may_be_in_any_encoding() {
 }
 
 #[tokio::test]
-async fn who_does_not_speak_tls_or_does_not_trust_the_node_gets_nothing() {
+async fn failed_tls_handshake_serves_nothing() {
     let certificate = TestCertificate::generate();
     let node = with_tls(Setup::new(), &certificate).start().await;
     let plain = node.client().call("GET", "/versions").try_send().await;
@@ -85,7 +85,7 @@ async fn who_does_not_speak_tls_or_does_not_trust_the_node_gets_nothing() {
 /// Covers cold reads from the store and warm reads from the disk cache, which on plain connections would use
 /// `sendfile`.
 #[tokio::test]
-async fn data_comes_back_as_it_was_sent_over_tls() {
+async fn data_round_trips_over_tls() {
     let certificate = TestCertificate::generate();
     let node = with_tls(Setup::on_disk(), &certificate).start().await;
     let client = client(&node, &certificate);
@@ -100,7 +100,7 @@ async fn data_comes_back_as_it_was_sent_over_tls() {
 
 /// Each download is larger than the socket's buffers, so the node's writes block while the client reads the others.
 #[tokio::test]
-async fn stalled_downloads_from_the_disk_cache_continue_without_losing_a_byte() {
+async fn stalled_tls_downloads_continue_intact() {
     let certificate = TestCertificate::generate();
     let setup = with_tls(Setup::on_disk(), &certificate);
     let node = setup.set("cache.memory", 0).start().await;
@@ -147,7 +147,7 @@ fn negotiate(address: &str, certificate: &TestCertificate, suites: &[CipherSuite
 }
 
 #[tokio::test]
-async fn aes_128_is_preferred_and_the_other_ciphers_are_still_accepted() {
+async fn aes_128_is_preferred_but_optional() {
     let certificate = TestCertificate::generate();
     let node = with_tls(Setup::new(), &certificate).start().await;
     let suites = [
@@ -166,7 +166,7 @@ mod with_tools {
 
     #[tokio::test]
     #[ignore = "needs curl: cargo xtask test --stage tools"]
-    async fn curl_downloads_over_tls_from_the_store_and_from_the_cache() {
+    async fn curl_downloads_over_tls() {
         let certificate = TestCertificate::generate();
         let node = with_tls(Setup::on_disk(), &certificate).start().await;
         let data = random_bytes(5 * MIB + 4321, 7);
@@ -187,7 +187,7 @@ mod with_tools {
 }
 
 #[tokio::test]
-async fn a_renewed_certificate_is_taken_and_running_connections_go_on() {
+async fn certificate_renewal_keeps_open_connections() {
     let old = TestCertificate::generate();
     let node = with_tls(Setup::new(), &old).start().await;
     let before = client(&node, &old);
@@ -214,7 +214,7 @@ async fn a_renewed_certificate_is_taken_and_running_connections_go_on() {
 }
 
 #[tokio::test]
-async fn a_broken_new_certificate_leaves_the_old_one_and_is_told() {
+async fn invalid_renewal_keeps_old_certificate() {
     let certificate = TestCertificate::generate();
     let node = with_tls(Setup::new(), &certificate).start().await;
     std::fs::write(node.folder().join("cert.pem"), "nonsense").unwrap();
@@ -229,7 +229,7 @@ async fn a_broken_new_certificate_leaves_the_old_one_and_is_told() {
 }
 
 #[tokio::test]
-async fn a_reload_takes_the_new_certificate_at_once_and_tells_of_a_broken_one() {
+async fn reload_applies_valid_certificate_immediately() {
     let old = TestCertificate::generate();
     let setup = with_tls(Setup::new(), &old);
     let node = setup.set("api.tls.reload_interval", "1h").start().await;
@@ -250,7 +250,7 @@ async fn a_reload_takes_the_new_certificate_at_once_and_tells_of_a_broken_one() 
 }
 
 #[tokio::test]
-async fn a_handshake_that_stands_still_is_cut() {
+async fn stalled_handshake_times_out() {
     let certificate = TestCertificate::generate();
     let setup = with_tls(Setup::new(), &certificate);
     let node = setup
@@ -263,7 +263,7 @@ async fn a_handshake_that_stands_still_is_cut() {
 }
 
 #[tokio::test]
-async fn a_node_stops_at_once_though_a_handshake_stands_still() {
+async fn stalled_handshake_does_not_delay_shutdown() {
     let certificate = TestCertificate::generate();
     let mut node = with_tls(Setup::new(), &certificate).start().await;
     let _silent = RawConnection::connect(&node.address()).await;
@@ -276,7 +276,7 @@ async fn a_node_stops_at_once_though_a_handshake_stands_still() {
 }
 
 #[tokio::test]
-async fn a_pair_that_cannot_be_used_is_refused_at_the_start_by_its_key() {
+async fn invalid_key_pair_prevents_startup() {
     let one = TestCertificate::generate();
     let two = TestCertificate::generate();
     for (certificate, expected_text) in [

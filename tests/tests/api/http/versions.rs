@@ -12,7 +12,7 @@ const ADVERTISED: [&str; 19] = [
 const CACHE: [&str; 3] = ["v2.18", "v2.16", "v2.14"];
 
 #[tokio::test]
-async fn the_root_answers_300_with_every_version_newest_first_and_one_current() {
+async fn root_lists_versions_with_300() {
     let node = Node::start().await;
     let response = node.client().get("/").await.expect(300);
     let document = response.json();
@@ -38,7 +38,7 @@ async fn the_root_answers_300_with_every_version_newest_first_and_one_current() 
 }
 
 #[tokio::test]
-async fn slash_versions_is_the_same_document_with_200() {
+async fn versions_path_lists_versions_with_200() {
     let node = Node::start().await;
     let root = node.client().get("/").await.expect(300);
     for path in ["/versions", "/versions/"] {
@@ -57,7 +57,7 @@ async fn version_documents_need_no_identity() {
 }
 
 #[tokio::test]
-async fn the_public_endpoint_is_the_base_of_absolute_urls() {
+async fn public_endpoint_is_base_of_absolute_urls() {
     let node = Setup::new()
         .set("api.public_endpoint", "https://images.example.org/base")
         .start()
@@ -70,7 +70,7 @@ async fn the_public_endpoint_is_the_base_of_absolute_urls() {
 }
 
 #[tokio::test]
-async fn v2_without_a_slash_redirects_and_with_one_is_not_found() {
+async fn bare_v2_path_redirects() {
     let node = Node::start().await;
     let response = node.client().get("/v2").await.expect(302);
     let location = response.header("location").unwrap();
@@ -79,7 +79,7 @@ async fn v2_without_a_slash_redirects_and_with_one_is_not_found() {
 }
 
 #[tokio::test]
-async fn every_advertised_minor_version_serves_and_others_get_the_choices() {
+async fn only_advertised_versions_are_served() {
     let node = Node::start().await;
     for version in ADVERTISED.into_iter().chain(["v2"]) {
         node.client()
@@ -101,7 +101,7 @@ async fn every_advertised_minor_version_serves_and_others_get_the_choices() {
 }
 
 #[tokio::test]
-async fn without_an_api_of_the_cache_its_versions_vanish_and_v2_17_is_current() {
+async fn disabled_cache_api_lowers_current_version() {
     let node = Setup::new().set("cache.api", false).start().await;
     let document = node.client().get("/").await.expect(300).json();
     let versions = document["versions"].as_array().unwrap();
@@ -125,7 +125,7 @@ async fn without_an_api_of_the_cache_its_versions_vanish_and_v2_17_is_current() 
 }
 
 #[tokio::test]
-async fn the_accept_header_can_name_the_version() {
+async fn accept_header_can_name_version() {
     let node = Node::start().await;
     let client = node
         .client()
@@ -135,7 +135,7 @@ async fn the_accept_header_can_name_the_version() {
 }
 
 #[tokio::test]
-async fn healthcheck_answers_in_the_form_that_accept_asks_for() {
+async fn healthcheck_format_follows_accept_header() {
     let node = Node::start().await;
     let text = node
         .client()

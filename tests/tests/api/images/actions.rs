@@ -4,7 +4,7 @@ use glimpse_tests::{Node, Persona, Setup};
 use serde_json::json;
 
 #[tokio::test]
-async fn a_deactivated_image_keeps_its_data_from_all_but_admins() {
+async fn only_admins_download_deactivated_image() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let admin = node.client_of(&Persona::admin());
@@ -26,7 +26,7 @@ async fn a_deactivated_image_keeps_its_data_from_all_but_admins() {
 }
 
 #[tokio::test]
-async fn only_an_image_with_data_can_be_deactivated() {
+async fn only_image_with_data_can_be_deactivated() {
     let node = Node::start().await;
     let id = node.client().create_queued(json!({})).await;
     node.client()
@@ -45,7 +45,7 @@ async fn only_an_image_with_data_can_be_deactivated() {
 }
 
 #[tokio::test]
-async fn only_those_who_may_modify_may_act() {
+async fn actions_require_modify_permission() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let other = node.client_of(&Persona::member("beta"));
@@ -81,7 +81,7 @@ async fn deactivated_data_cannot_be_replaced() {
 }
 
 #[tokio::test]
-async fn an_admin_restores_a_deleted_image_while_its_data_is_kept() {
+async fn admin_restores_retained_deleted_image() {
     let mut node = Setup::trusted()
         .set("workers.reaper.keep_deleted", "1h")
         .set("workers.reaper.sweep_interval", "100ms")
@@ -119,7 +119,7 @@ async fn an_admin_restores_a_deleted_image_while_its_data_is_kept() {
         .client_of(&Persona::admin())
         .create_queued(json!({}))
         .await;
-    std::fs::write(node.images().join(orphan), "left behind").unwrap();
+    std::fs::write(node.store_dir().join(orphan), "left behind").unwrap();
     node.wait_for_file_count(3).await;
     node.wait_for_file_count(2).await;
     node.client_of(&Persona::member("alpha"))
@@ -139,7 +139,7 @@ async fn an_admin_restores_a_deleted_image_while_its_data_is_kept() {
 }
 
 #[tokio::test]
-async fn deleted_data_goes_once_its_time_is_over() {
+async fn deleted_data_is_removed_after_retention() {
     let node = Setup::new()
         .set("workers.reaper.keep_deleted", "1s")
         .start()

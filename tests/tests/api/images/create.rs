@@ -4,7 +4,7 @@ use glimpse_tests::{Node, Persona, Setup};
 use serde_json::{Value, json};
 
 #[tokio::test]
-async fn an_empty_object_makes_an_image_with_every_default() {
+async fn empty_create_request_uses_defaults() {
     let node = Node::start().await;
     let response = node.client().create(json!({})).await.expect(201);
     let image = response.json();
@@ -46,7 +46,7 @@ async fn an_empty_object_makes_an_image_with_every_default() {
 }
 
 #[tokio::test]
-async fn the_answer_says_where_the_image_is_and_which_stores_there_are() {
+async fn create_response_has_discovery_headers() {
     let node = Setup::new().add_file_store("second").start().await;
     let response = node.client().create(json!({})).await.expect(201);
     let location = format!(
@@ -69,7 +69,7 @@ async fn the_answer_says_where_the_image_is_and_which_stores_there_are() {
 }
 
 #[tokio::test]
-async fn the_location_is_below_the_host_that_was_asked_or_the_public_endpoint() {
+async fn location_header_uses_host_or_public_endpoint() {
     let node = Node::start().await;
     let client = node.client().with_header("host", "images.example.org:99");
     let response = client.create(json!({})).await.expect(201);
@@ -92,7 +92,7 @@ async fn the_location_is_below_the_host_that_was_asked_or_the_public_endpoint() 
 
 /// Some properties in the operator's schema are nullable and some must be IDs. The rest are strings.
 #[tokio::test]
-async fn properties_of_the_schema_follow_it() {
+async fn properties_are_validated_against_schema() {
     let node = Node::start().await;
     let client = node.client();
     let kernel = "11111111-2222-3333-4444-555555555555";
@@ -118,7 +118,7 @@ async fn properties_of_the_schema_follow_it() {
 }
 
 #[tokio::test]
-async fn what_the_client_sets_is_kept_and_shown() {
+async fn create_stores_client_fields() {
     let node = Node::start().await;
     let body = json!({
         "id": "9a1b2c3d-0000-4000-8000-00000000abcd",
@@ -152,7 +152,7 @@ async fn what_the_client_sets_is_kept_and_shown() {
 }
 
 #[tokio::test]
-async fn an_id_is_taken_in_any_case_and_shown_in_lower_case() {
+async fn image_id_is_lowercased() {
     let node = Node::start().await;
     let upper = "9A1B2C3D-0000-4000-8000-00000000ABCD";
     let response = node.client().create(json!({"id": upper})).await.expect(201);
@@ -166,7 +166,7 @@ async fn an_id_is_taken_in_any_case_and_shown_in_lower_case() {
 }
 
 #[tokio::test]
-async fn an_id_stays_taken_after_its_image_was_deleted() {
+async fn deleted_image_id_stays_reserved() {
     let mut node = Node::start().await;
     let id = node.client().create_queued(json!({})).await;
     node.client().create(json!({"id": id})).await.expect(409);
@@ -179,7 +179,7 @@ async fn an_id_stays_taken_after_its_image_was_deleted() {
 }
 
 #[tokio::test]
-async fn what_the_schema_forbids_is_400() {
+async fn schema_violations_return_400() {
     let node = Node::start().await;
     let long = "x".repeat(256);
     for body in [
@@ -228,7 +228,7 @@ async fn what_the_schema_forbids_is_400() {
 }
 
 #[tokio::test]
-async fn what_belongs_to_the_service_is_403() {
+async fn read_only_fields_return_403() {
     let node = Node::start().await;
     for body in [
         json!({"status": "active"}),
@@ -256,7 +256,7 @@ async fn what_belongs_to_the_service_is_403() {
 }
 
 #[tokio::test]
-async fn tags_given_twice_are_one_tag() {
+async fn duplicate_tags_are_merged() {
     let node = Node::start().await;
     let response = node
         .client()
@@ -267,7 +267,7 @@ async fn tags_given_twice_are_one_tag() {
 }
 
 #[tokio::test]
-async fn properties_and_tags_are_counted() {
+async fn create_enforces_metadata_quotas() {
     let node = Setup::new()
         .set("limits.image_property_quota", 2)
         .set("limits.image_tag_quota", 2)
@@ -289,7 +289,7 @@ async fn properties_and_tags_are_counted() {
 }
 
 #[tokio::test]
-async fn only_an_admin_names_an_owner_or_publishes() {
+async fn only_admin_sets_owner_or_public_visibility() {
     let node = Setup::trusted().start().await;
     let member = node.client_of(&Persona::member("alpha"));
     let admin = node.client_of(&Persona::admin());
@@ -318,7 +318,7 @@ async fn only_an_admin_names_an_owner_or_publishes() {
         .create(json!({}))
         .await
         .expect(403);
-    node.client_of(&Persona::nobody("alpha"))
+    node.client_of(&Persona::without_access("alpha"))
         .create(json!({}))
         .await
         .expect(403);

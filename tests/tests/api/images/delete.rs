@@ -4,7 +4,7 @@ use glimpse_tests::{Node, Persona, RawConnection, Setup, eventually, random_byte
 use serde_json::json;
 
 #[tokio::test]
-async fn a_deleted_image_is_gone_for_everyone_at_once() {
+async fn deleted_image_disappears_immediately() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_active(json!({"tags": ["t"]}), "data").await;
@@ -23,7 +23,7 @@ async fn a_deleted_image_is_gone_for_everyone_at_once() {
 }
 
 #[tokio::test]
-async fn the_reaper_removes_the_bytes_from_the_store() {
+async fn reaper_removes_bytes_from_store() {
     let node = Node::start().await;
     let client = node.client();
     let kept = client.create_active(json!({}), random_bytes(5000, 1)).await;
@@ -38,7 +38,7 @@ async fn the_reaper_removes_the_bytes_from_the_store() {
 }
 
 #[tokio::test]
-async fn data_queued_for_deletion_is_removed_after_a_restart() {
+async fn data_queued_for_deletion_is_removed_after_restart() {
     let mut node = Node::start().await;
     let client = node.client();
     let mut ids = Vec::new();
@@ -58,7 +58,7 @@ async fn data_queued_for_deletion_is_removed_after_a_restart() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_already_gone_does_not_hold_up_the_delete() {
+async fn missing_file_does_not_block_delete() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_active(json!({}), "one").await;
@@ -72,7 +72,7 @@ async fn a_file_that_is_already_gone_does_not_hold_up_the_delete() {
 }
 
 #[tokio::test]
-async fn a_protected_image_stays() {
+async fn protected_image_cannot_be_deleted() {
     let node = Node::start().await;
     let client = node.client();
     let id = client
@@ -88,7 +88,7 @@ async fn a_protected_image_stays() {
 }
 
 #[tokio::test]
-async fn only_the_owner_or_an_admin_deletes() {
+async fn only_owner_or_admin_deletes() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let other = node.client_of(&Persona::member("beta"));
@@ -109,7 +109,7 @@ async fn only_the_owner_or_an_admin_deletes() {
 }
 
 #[tokio::test]
-async fn a_delete_ends_the_upload_that_runs_and_frees_what_it_took() {
+async fn delete_aborts_running_upload() {
     // The timeouts are so long that only the delete can end the upload during this test.
     let node = Setup::new()
         .set("limits.upload_idle_timeout", "1h")
@@ -161,7 +161,7 @@ async fn a_delete_ends_the_upload_that_runs_and_frees_what_it_took() {
         })
         .await;
         // The client gets a response even though it sends nothing more.
-        let head = upload.head().await.unwrap();
+        let head = upload.read_head().await.unwrap();
         assert!(head.starts_with("HTTP/1.1 410 "), "{head}");
         assert!(upload.wait_for_close().await);
         client.remove(&next).await.expect(204);

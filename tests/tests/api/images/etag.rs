@@ -27,7 +27,7 @@ async fn patch_if(client: &Client, id: &str, header: &str, tag: &str, name: &str
 }
 
 #[tokio::test]
-async fn every_change_of_the_record_changes_its_tag() {
+async fn every_record_change_updates_etag() {
     let node = Node::start().await;
     let client = node.client();
     let created = client
@@ -57,7 +57,7 @@ async fn every_change_of_the_record_changes_its_tag() {
 }
 
 #[tokio::test]
-async fn the_tag_survives_a_restart() {
+async fn etag_survives_restart() {
     let mut node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -68,7 +68,7 @@ async fn the_tag_survives_a_restart() {
 }
 
 #[tokio::test]
-async fn show_answers_304_to_the_present_tag() {
+async fn current_etag_returns_304() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -92,7 +92,7 @@ async fn show_answers_304_to_the_present_tag() {
 }
 
 #[tokio::test]
-async fn patch_and_delete_refuse_a_stale_tag() {
+async fn stale_etag_rejects_write() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -126,7 +126,7 @@ async fn patch_and_delete_refuse_a_stale_tag() {
 }
 
 #[tokio::test]
-async fn malformed_preconditions_are_refused_and_change_nothing() {
+async fn malformed_preconditions_are_rejected() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({"name": "old"})).await;
@@ -138,7 +138,7 @@ async fn malformed_preconditions_are_refused_and_change_nothing() {
 }
 
 #[tokio::test]
-async fn with_if_match_no_update_is_lost() {
+async fn if_match_prevents_lost_updates() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({"name": "0"})).await;
@@ -167,7 +167,7 @@ async fn with_if_match_no_update_is_lost() {
 }
 
 #[tokio::test]
-async fn every_write_below_an_image_is_held_to_the_tag_of_its_record() {
+async fn subresource_writes_check_image_etag() {
     let setup = Setup::new().add_file_store("b").http_store("web");
     let node = setup.start().await;
     let origin = Origin::start().await;
@@ -229,7 +229,7 @@ async fn every_write_below_an_image_is_held_to_the_tag_of_its_record() {
 }
 
 #[tokio::test]
-async fn of_writes_that_know_the_same_tag_one_wins() {
+async fn one_concurrent_conditional_write_wins() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;

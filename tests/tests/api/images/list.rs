@@ -42,7 +42,7 @@ async fn assert_all_rejected(client: &Client, queries: &[&str]) {
 }
 
 #[tokio::test]
-async fn an_empty_list_has_its_links_and_no_next() {
+async fn empty_list_has_no_next_link() {
     let node = Node::start().await;
     let list = node.client().get("/v2/images").await.expect(200).json();
     assert_eq!(
@@ -52,7 +52,7 @@ async fn an_empty_list_has_its_links_and_no_next() {
 }
 
 #[tokio::test]
-async fn rows_are_what_show_says() {
+async fn list_entries_match_show() {
     let node = Node::start().await;
     let client = node.client();
     let id = client
@@ -63,7 +63,7 @@ async fn rows_are_what_show_says() {
 }
 
 #[tokio::test]
-async fn the_newest_comes_first() {
+async fn newest_image_is_listed_first() {
     let node = Node::start().await;
     let client = node.client();
     let mut ids = create_numbered(&client, 10).await;
@@ -91,7 +91,7 @@ async fn pages_follow_each_other_without_gap_or_repeat() {
 }
 
 #[tokio::test]
-async fn a_page_without_limit_has_25_and_no_page_more_than_the_maximum() {
+async fn page_size_follows_configured_limits() {
     let node = Setup::new().set("limits.api_limit_max", 30).start().await;
     let client = node.client();
     create_numbered(&client, 35).await;
@@ -102,7 +102,7 @@ async fn a_page_without_limit_has_25_and_no_page_more_than_the_maximum() {
 }
 
 #[tokio::test]
-async fn limit_zero_is_an_empty_page_and_a_bad_limit_400() {
+async fn limit_parameter_is_validated() {
     let node = Node::start().await;
     create_numbered(&node.client(), 2).await;
     let page = node.client().list("limit=0").await.expect(200).json();
@@ -117,7 +117,7 @@ async fn limit_zero_is_an_empty_page_and_a_bad_limit_400() {
 }
 
 #[tokio::test]
-async fn next_is_there_exactly_when_the_page_was_full() {
+async fn only_full_pages_have_next_link() {
     let node = Node::start().await;
     let client = node.client();
     create_numbered(&client, 4).await;
@@ -129,7 +129,7 @@ async fn next_is_there_exactly_when_the_page_was_full() {
 }
 
 #[tokio::test]
-async fn links_keep_repeated_keys_and_escape_values() {
+async fn page_links_preserve_query() {
     let node = Node::start().await;
     let client = node.client();
     for number in 0..3 {
@@ -152,7 +152,7 @@ async fn links_keep_repeated_keys_and_escape_values() {
 }
 
 #[tokio::test]
-async fn a_marker_must_be_an_image_that_the_caller_sees() {
+async fn marker_must_be_visible_image() {
     let node = Setup::trusted().start().await;
     let alpha = node.client_of(&Persona::member("alpha"));
     let beta = node.client_of(&Persona::member("beta"));
@@ -173,7 +173,7 @@ async fn a_marker_must_be_an_image_that_the_caller_sees() {
 }
 
 #[tokio::test]
-async fn a_deleted_marker_works_only_for_callers_who_could_see_it() {
+async fn deleted_marker_requires_prior_visibility() {
     for keep in ["0s", "1h"] {
         let setup = Setup::trusted().set("workers.reaper.keep_deleted", keep);
         let node = setup.start().await;
@@ -203,7 +203,7 @@ async fn a_deleted_marker_works_only_for_callers_who_could_see_it() {
 }
 
 #[tokio::test]
-async fn a_restored_marker_is_judged_by_its_current_record() {
+async fn restored_marker_uses_current_visibility() {
     let setup = Setup::trusted().set("workers.reaper.keep_deleted", "1h");
     let node = setup.start().await;
     let admin = node.client_of(&Persona::admin());
@@ -255,7 +255,7 @@ async fn assert_clean_up_sees_every_image(writer: &Client, reader: &Client) {
 }
 
 #[tokio::test]
-async fn paging_continues_after_a_deleted_marker_in_every_order() {
+async fn paging_continues_after_deleted_marker_in_every_order() {
     for keep in ["0s", "1ms", "1h"] {
         let node = Setup::new()
             .set("workers.reaper.keep_deleted", keep)
@@ -267,21 +267,21 @@ async fn paging_continues_after_a_deleted_marker_in_every_order() {
 }
 
 #[tokio::test]
-async fn paging_continues_after_a_deleted_marker_on_a_database() {
+async fn paging_continues_after_deleted_marker_on_database() {
     let database = Database::sqlite().migrated();
     let node = Setup::new().with_database(&database).start().await;
     assert_clean_up_sees_every_image(&node.client(), &node.client()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn paging_continues_after_another_node_deleted_the_marker() {
+async fn paging_continues_after_another_node_deleted_marker() {
     let shared = tempfile::tempdir().unwrap();
     let nodes = cluster::start_each(3, || cluster::setup(shared.path())).await;
     assert_clean_up_sees_every_image(&nodes[0].client(), &nodes[1].client()).await;
 }
 
 #[tokio::test]
-async fn a_marker_that_the_filter_leaves_out_still_marks_its_place() {
+async fn filtered_out_marker_keeps_its_position() {
     let node = Node::start().await;
     let client = node.client();
     let first = client
@@ -301,7 +301,7 @@ async fn a_marker_that_the_filter_leaves_out_still_marks_its_place() {
 }
 
 #[tokio::test]
-async fn rows_sort_by_every_key_in_both_directions_with_null_smallest() {
+async fn every_key_sorts_in_both_directions() {
     let node = Node::start().await;
     let client = node.client();
     for (name, size) in [(Some("b"), 3), (Some("a"), 1), (None, 2)] {
@@ -344,7 +344,7 @@ async fn rows_sort_by_every_key_in_both_directions_with_null_smallest() {
 }
 
 #[tokio::test]
-async fn several_keys_sort_one_after_the_other() {
+async fn multiple_sort_keys_apply_in_order() {
     let node = Node::start().await;
     let client = node.client();
     for (name, format) in [("b", "raw"), ("a", "raw"), ("c", "iso"), ("d", "iso")] {
@@ -364,7 +364,7 @@ async fn several_keys_sort_one_after_the_other() {
 }
 
 #[tokio::test]
-async fn impossible_sorting_is_400() {
+async fn invalid_sort_returns_400() {
     let node = Node::start().await;
     for query in [
         "sort_key=color",
@@ -385,7 +385,7 @@ async fn impossible_sorting_is_400() {
 }
 
 #[tokio::test]
-async fn columns_and_properties_filter_by_equality() {
+async fn fields_filter_by_equality() {
     let node = Node::start().await;
     let client = node.client();
     let id = client
@@ -431,7 +431,7 @@ async fn columns_and_properties_filter_by_equality() {
 }
 
 #[tokio::test]
-async fn in_and_eq_work_on_text_with_quotes_for_commas() {
+async fn filter_operators_support_quoted_text() {
     let node = Node::start().await;
     let client = node.client();
     for name in ["a", "b", "c,d", "e:f", "in:g"] {
@@ -471,7 +471,7 @@ async fn in_and_eq_work_on_text_with_quotes_for_commas() {
 }
 
 #[tokio::test]
-async fn a_name_may_contain_colons() {
+async fn name_may_contain_colons() {
     let node = Node::start().await;
     let client = node.client();
     for name in [
@@ -489,7 +489,7 @@ async fn a_name_may_contain_colons() {
 }
 
 #[tokio::test]
-async fn enumerated_values_and_hashes_match_in_any_letter_case() {
+async fn enum_or_hash_filters_ignore_case() {
     let node = Node::start().await;
     let client = node.client();
     let id = client
@@ -516,7 +516,7 @@ async fn enumerated_values_and_hashes_match_in_any_letter_case() {
 }
 
 #[tokio::test]
-async fn name_match_mysql_ignores_case_accents_and_trailing_spaces() {
+async fn mysql_name_matching_follows_collation() {
     let mut node = Setup::new().set("api.name_match", "mysql").start().await;
     for name in [
         "CAFE",
@@ -547,7 +547,7 @@ async fn name_match_mysql_ignores_case_accents_and_trailing_spaces() {
 }
 
 #[tokio::test]
-async fn times_compare() {
+async fn timestamp_filters_support_comparisons() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({"name": "now"})).await;
@@ -579,7 +579,7 @@ async fn times_compare() {
 }
 
 #[tokio::test]
-async fn ranges_of_numbers() {
+async fn numeric_filters_support_ranges() {
     let node = Node::start().await;
     let client = node.client();
     for size in [1, 5, 9] {
@@ -618,7 +618,7 @@ async fn ranges_of_numbers() {
 }
 
 #[tokio::test]
-async fn every_named_tag_must_be_there() {
+async fn tag_filter_requires_all_tags() {
     let node = Node::start().await;
     let client = node.client();
     client
@@ -669,7 +669,7 @@ async fn hidden_images_are_listed_only_on_request() {
 }
 
 #[tokio::test]
-async fn a_list_moves_with_its_images() {
+async fn list_reflects_image_updates() {
     let node = Node::start().await;
     let client = node.client();
     let id = client
@@ -726,7 +726,7 @@ async fn a_list_moves_with_its_images() {
 }
 
 #[tokio::test]
-async fn a_page_is_full_even_when_most_images_are_of_others() {
+async fn invisible_images_do_not_shorten_pages() {
     let node = Setup::trusted().start().await;
     let alpha = node.client_of(&Persona::member("alpha"));
     let beta = node.client_of(&Persona::member("beta"));
@@ -745,9 +745,9 @@ async fn a_page_is_full_even_when_most_images_are_of_others() {
 }
 
 #[tokio::test]
-async fn without_a_role_there_is_no_list() {
+async fn listing_requires_role() {
     let node = Setup::trusted().start().await;
-    node.client_of(&Persona::nobody("alpha"))
+    node.client_of(&Persona::without_access("alpha"))
         .list("")
         .await
         .expect(403);
@@ -758,7 +758,7 @@ async fn without_a_role_there_is_no_list() {
 }
 
 #[tokio::test]
-async fn a_null_is_shown_as_null_and_never_matches() {
+async fn null_values_never_match_filters() {
     let node = Node::start().await;
     let client = node.client();
     client.create(json!({})).await.expect(201);
@@ -778,10 +778,11 @@ async fn a_null_is_shown_as_null_and_never_matches() {
 }
 
 #[tokio::test]
-async fn a_list_ends_where_the_policy_hides_a_whole_page() {
-    let node =
-        crate::auth::policy::node_with("get_image: role:admin or project_id:%(project_id)s\n")
-            .await;
+async fn list_ends_where_policy_hides_whole_page() {
+    let node = crate::auth::policy::start_with_policy(
+        "get_image: role:admin or project_id:%(project_id)s\n",
+    )
+    .await;
     let member = node.client_of(&Persona::member("alpha"));
     let shown = member.create_queued(json!({})).await;
     let admin = node.client_of(&Persona::admin());
@@ -798,7 +799,7 @@ async fn a_list_ends_where_the_policy_hides_a_whole_page() {
 }
 
 #[tokio::test]
-async fn the_number_of_filters_has_a_bound() {
+async fn filter_count_is_limited() {
     let node = Node::start().await;
     let client = node.client();
     let id = client

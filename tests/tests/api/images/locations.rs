@@ -24,12 +24,12 @@ fn location_json(url: &str) -> Value {
     json!({"url": url, "metadata": {}})
 }
 
-async fn add(client: &Client, id: &str, location: Value) -> glimpse_tests::TestResponse {
+async fn add_location(client: &Client, id: &str, location: Value) -> glimpse_tests::TestResponse {
     let operation = json!([{"op": "add", "path": "/locations/-", "value": location}]);
     client.patch(id, operation).await
 }
 
-async fn post(
+async fn post_location(
     client: &Client,
     id: &str,
     url: &str,
@@ -49,14 +49,14 @@ const FAILED: &str = "failure";
 
 /// Adds a location with `POST`, waits for the resulting task and returns its final status.
 async fn post_and_wait(client: &Client, id: &str, url: &str, hash: Option<(&str, &str)>) -> String {
-    post(client, id, url, hash).await.expect(202);
+    post_location(client, id, url, hash).await.expect(202);
     let task = client.wait_for_task(id).await;
     assert_eq!(task["type"], "location_import");
     task["status"].as_str().expect("a status").to_owned()
 }
 
 #[tokio::test]
-async fn patch_follows_its_rules() {
+async fn location_patches_are_validated() {
     let (node, origin) = start().await;
     let client = node.client();
     for name in ["a", "b", "c", "longer"] {
@@ -76,19 +76,19 @@ async fn patch_follows_its_rules() {
     patch(&id, json!({"op": "remove", "path": "/locations/0"}))
         .await
         .expect(409);
-    add(&client, &id, location_json(&url("a")))
+    add_location(&client, &id, location_json(&url("a")))
         .await
         .expect(200);
-    add(&client, &id, location_json(&url("a")))
+    add_location(&client, &id, location_json(&url("a")))
         .await
         .expect(400);
-    add(&client, &id, location_json(&url("missing")))
+    add_location(&client, &id, location_json(&url("missing")))
         .await
         .expect(400);
-    add(&client, &id, location_json(&url("longer")))
+    add_location(&client, &id, location_json(&url("longer")))
         .await
         .expect(400);
-    add(
+    add_location(
         &client,
         &id,
         json!({"url": url("b"), "metadata": {"store": "local"}}),
@@ -151,13 +151,13 @@ async fn patch_follows_its_rules() {
     .json();
     assert_eq!(image["status"], "active");
     let bare = client.create(json!({})).await.expect(201).field("id");
-    add(&client, &bare, location_json(&url("a")))
+    add_location(&client, &bare, location_json(&url("a")))
         .await
         .expect(400);
 }
 
 #[tokio::test]
-async fn hashes_that_come_with_a_location_are_new_for_queued_images_only() {
+async fn location_sets_hashes_only_on_queued_images() {
     let (node, origin) = start().await;
     let client = node.client();
     origin.put("a", "data");
@@ -175,9 +175,9 @@ async fn hashes_that_come_with_a_location_are_new_for_queued_images_only() {
         with("a", &md5, "sha512", "zz"),
         with("a", &"z".repeat(32), "sha512", &sha512),
     ] {
-        add(&client, &id, bad).await.expect(409);
+        add_location(&client, &id, bad).await.expect(409);
     }
-    let image = add(&client, &id, with("a", &md5, "sha512", &sha512))
+    let image = add_location(&client, &id, with("a", &md5, "sha512", &sha512))
         .await
         .expect(200)
         .json();
@@ -185,24 +185,24 @@ async fn hashes_that_come_with_a_location_are_new_for_queued_images_only() {
         (&image["checksum"], &image["os_hash_value"]),
         (&json!(md5), &json!(sha512))
     );
-    add(&client, &id, with("b", &md5, "sha512", &other))
+    add_location(&client, &id, with("b", &md5, "sha512", &other))
         .await
         .expect(409);
-    add(&client, &id, with("b", &md5, "sha512", &sha512))
+    add_location(&client, &id, with("b", &md5, "sha512", &sha512))
         .await
         .expect(200);
     let plain = client.create_queued(json!({})).await;
-    add(&client, &plain, location_json(&origin.url("a")))
+    add_location(&client, &plain, location_json(&origin.url("a")))
         .await
         .expect(200);
-    add(&client, &plain, with("b", &md5, "sha512", &sha512))
+    add_location(&client, &plain, with("b", &md5, "sha512", &sha512))
         .await
         .expect(409);
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
 }
 
 #[tokio::test]
-async fn there_are_as_many_locations_as_the_quota_says() {
+async fn location_quota_is_enforced() {
     let node = setup().set("limits.image_location_quota", 2).start().await;
     let origin = Origin::start().await;
     let client = node.client();
@@ -210,19 +210,19 @@ async fn there_are_as_many_locations_as_the_quota_says() {
         origin.put(name, "data");
     }
     let id = client.create_queued(json!({})).await;
-    add(&client, &id, location_json(&origin.url("a")))
+    add_location(&client, &id, location_json(&origin.url("a")))
         .await
         .expect(200);
-    add(&client, &id, location_json(&origin.url("b")))
+    add_location(&client, &id, location_json(&origin.url("b")))
         .await
         .expect(200);
-    add(&client, &id, location_json(&origin.url("c")))
+    add_location(&client, &id, location_json(&origin.url("c")))
         .await
         .expect(413);
     // With too many locations, the request is rejected before any origin is asked for a size.
     let before = origin.request_targets().len();
     let many: Vec<Value> = (0..50)
-        .map(|number| location_json(&origin.faulty("ok", &format!("c?{number}"))))
+        .map(|number| location_json(&origin.faulty_url("ok", &format!("c?{number}"))))
         .collect();
     let response = client.replace(&id, "locations", json!(many)).await;
     response.expect(413);
@@ -230,10 +230,10 @@ async fn there_are_as_many_locations_as_the_quota_says() {
     let node = setup().set("limits.user_storage_quota", "6B").start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
-    add(&client, &id, location_json(&origin.url("a")))
+    add_location(&client, &id, location_json(&origin.url("a")))
         .await
         .expect(200);
-    add(&client, &id, location_json(&origin.url("b")))
+    add_location(&client, &id, location_json(&origin.url("b")))
         .await
         .expect(413);
     let id = client.create_queued(json!({})).await;
@@ -247,7 +247,7 @@ async fn there_are_as_many_locations_as_the_quota_says() {
 }
 
 #[tokio::test]
-async fn a_posted_location_with_a_hash_is_active_once_the_data_agrees() {
+async fn location_with_hash_activates_after_verification() {
     let (node, origin) = start().await;
     let client = node.client();
     let data = random_bytes(2 * MIB + 3, 4);
@@ -292,7 +292,7 @@ async fn a_posted_location_with_a_hash_is_active_once_the_data_agrees() {
         listed,
         json!([{"url": origin.url("image"), "metadata": {"store": "web"}}])
     );
-    post(&client, &id, &origin.url("image"), None)
+    post_location(&client, &id, &origin.url("image"), None)
         .await
         .expect(409);
     // The hash may use an algorithm other than the configured one.
@@ -306,7 +306,7 @@ async fn a_posted_location_with_a_hash_is_active_once_the_data_agrees() {
 }
 
 #[tokio::test]
-async fn a_posted_location_whose_data_is_other_data_gives_the_image_nothing() {
+async fn location_with_wrong_hash_is_discarded() {
     let (node, origin) = start().await;
     let client = node.client();
     origin.put("image", "data");
@@ -332,7 +332,11 @@ async fn a_posted_location_whose_data_is_other_data_gives_the_image_nothing() {
         post_and_wait(&client, &id, &url, Some(("sha512", &hash))).await;
         match method {
             0 => drop(client.upload(&id, "data").await.expect(204)),
-            1 => drop(add(&client, &id, location_json(&url)).await.expect(200)),
+            1 => drop(
+                add_location(&client, &id, location_json(&url))
+                    .await
+                    .expect(200),
+            ),
             _ => {
                 client.stage(&id, "data").await.expect(204);
                 let import = json!({"method": {"name": "glance-direct"}});
@@ -347,7 +351,7 @@ async fn a_posted_location_whose_data_is_other_data_gives_the_image_nothing() {
 }
 
 #[tokio::test]
-async fn a_task_that_adds_a_location_is_cancelled_and_only_its_project_sees_from_where() {
+async fn location_task_can_be_cancelled() {
     let node = setup().set("auth.mode", "trusted-headers").start().await;
     let origin = Origin::start().await;
     origin.put("image", "data".repeat(99));
@@ -359,13 +363,13 @@ async fn a_task_that_adds_a_location_is_cancelled_and_only_its_project_sees_from
         .await
         .expect(200);
     let hash = sha512_hex(b"data");
-    let url = origin.faulty("drip:50", "image");
-    post(&owner, &id, &url, Some(("sha512", &hash)))
+    let url = origin.faulty_url("drip:50", "image");
+    post_location(&owner, &id, &url, Some(("sha512", &hash)))
         .await
         .expect(202);
     // The image accepts no other data while the task runs.
     owner.upload(&id, "mine").await.expect(409);
-    post(&owner, &id, &url, None).await.expect(409);
+    post_location(&owner, &id, &url, None).await.expect(409);
     eventually("the data is read", async || {
         (origin.request_targets().len() >= 3).then_some(())
     })
@@ -384,7 +388,7 @@ async fn a_task_that_adds_a_location_is_cancelled_and_only_its_project_sees_from
 }
 
 #[tokio::test]
-async fn a_posted_location_without_a_hash_is_active_at_once_and_hashed_after() {
+async fn location_without_hash_activates_before_hashing() {
     let (node, origin) = start().await;
     let client = node.client();
     origin.put("image", "data");
@@ -397,8 +401,8 @@ async fn a_posted_location_without_a_hash_is_active_at_once_and_hashed_after() {
     // If the data cannot be read, the image stays active without a hash.
     origin.put("cut", "some more data".repeat(9));
     let id = client.create_queued(json!({})).await;
-    let cut = origin.faulty("stall:3", "cut");
-    post(&client, &id, &cut, None).await.expect(202);
+    let cut = origin.faulty_url("stall:3", "cut");
+    post_location(&client, &id, &cut, None).await.expect(202);
     client.wait_for_status(&id, "active").await;
     let image = client.show(&id).await.json();
     assert_eq!(
@@ -419,7 +423,7 @@ async fn a_posted_location_without_a_hash_is_active_at_once_and_hashed_after() {
 }
 
 #[tokio::test]
-async fn hashing_can_be_off() {
+async fn location_hashing_can_be_disabled() {
     let node = setup().set("locations.do_secure_hash", false).start().await;
     let origin = Origin::start().await;
     let client = node.client();
@@ -439,7 +443,7 @@ async fn hashing_can_be_off() {
 }
 
 #[tokio::test]
-async fn hashing_goes_on_after_a_kill_and_ends_with_a_delete() {
+async fn location_hashing_resumes_after_kill() {
     let (mut node, origin) = start().await;
     let data = random_bytes(MIB, 5);
     origin.put("image", &data);
@@ -447,10 +451,10 @@ async fn hashing_goes_on_after_a_kill_and_ends_with_a_delete() {
     let client = node.client();
     let waits = client.create_queued(json!({})).await;
     // The origin sends data so slowly that the image stays `importing` until the node is killed.
-    post(
+    post_location(
         &client,
         &waits,
-        &origin.faulty("drip:50", "image"),
+        &origin.faulty_url("drip:50", "image"),
         Some(("sha512", &hash)),
     )
     .await
@@ -474,7 +478,7 @@ async fn hashing_goes_on_after_a_kill_and_ends_with_a_delete() {
 }
 
 #[tokio::test]
-async fn who_may_post_depends_on_role_and_scheme() {
+async fn location_scheme_determines_required_role() {
     let node = setup().set("auth.mode", "trusted-headers").start().await;
     let origin = Origin::start().await;
     origin.put("image", "data");
@@ -484,10 +488,14 @@ async fn who_may_post_depends_on_role_and_scheme() {
         &["admin", "service", "member", "reader"],
     ));
     let id = owner.create_queued(json!({})).await;
-    post(&owner, &id, "rbd://a/b/c/d", None).await.expect(403);
-    post(&service, &id, "rbd://a/b/c/d", None).await.expect(400);
+    post_location(&owner, &id, "rbd://a/b/c/d", None)
+        .await
+        .expect(403);
+    post_location(&service, &id, "rbd://a/b/c/d", None)
+        .await
+        .expect(400);
     node.client_of(&Persona::reader("alpha"));
-    post(
+    post_location(
         &node.client_of(&Persona::reader("alpha")),
         &id,
         &origin.url("image"),
@@ -495,7 +503,7 @@ async fn who_may_post_depends_on_role_and_scheme() {
     )
     .await
     .expect(403);
-    post(
+    post_location(
         &node.client_of(&Persona::member("beta")),
         &id,
         &origin.url("image"),
@@ -503,7 +511,7 @@ async fn who_may_post_depends_on_role_and_scheme() {
     )
     .await
     .expect(404);
-    post(&owner, &id, &origin.url("image"), None)
+    post_location(&owner, &id, &origin.url("image"), None)
         .await
         .expect(202);
     let path = format!("/v2/images/{id}/locations");
@@ -516,20 +524,20 @@ async fn who_may_post_depends_on_role_and_scheme() {
     let visible = json!([{"op": "replace", "path": "/visibility", "value": "community"}]);
     service.patch(&id, visible).await.expect(200);
     only_service.get(&path).await.expect(200);
-    node.client_of(&Persona::nobody("beta"))
+    node.client_of(&Persona::without_access("beta"))
         .get(&path)
         .await
         .expect(404);
 }
 
 #[tokio::test]
-async fn ossa_2014_041_2015_002_host_files_are_no_locations_beside_an_http_store() {
+async fn ossa_2015_002_file_urls_are_rejected() {
     let (node, origin) = start().await;
     let client = node.client();
     origin.put("image", "data");
     let queued = client.create_queued(json!({})).await;
     let active = client.create_queued(json!({})).await;
-    add(&client, &active, location_json(&origin.url("image")))
+    add_location(&client, &active, location_json(&origin.url("image")))
         .await
         .expect(200);
     for url in [
@@ -546,12 +554,14 @@ async fn ossa_2014_041_2015_002_host_files_are_no_locations_beside_an_http_store
         "http://127.0.0.1/../etc/passwd",
     ] {
         for id in [&queued, &active] {
-            add(&client, id, location_json(url)).await.expect(400);
+            add_location(&client, id, location_json(url))
+                .await
+                .expect(400);
             let replace =
                 json!([{"op": "replace", "path": "/locations", "value": [location_json(url)]}]);
             client.patch(id, replace).await.expect(400);
         }
-        let status = post(&client, &queued, url, None).await.status;
+        let status = post_location(&client, &queued, url, None).await.status;
         assert!(matches!(status, 400 | 403), "{url}: {status}");
     }
     assert_eq!(client.show(&queued).await.field("status"), "queued");
@@ -559,7 +569,7 @@ async fn ossa_2014_041_2015_002_host_files_are_no_locations_beside_an_http_store
 }
 
 #[tokio::test]
-async fn ossa_2026_004_lp_2161330_a_location_never_leads_inside() {
+async fn ossa_2026_004_internal_locations_are_rejected() {
     let origin = Origin::start().await;
     origin.put("image", "data");
     // This node does not allow loopback addresses.
@@ -569,7 +579,7 @@ async fn ossa_2026_004_lp_2161330_a_location_never_leads_inside() {
         .await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
-    let inside = origin.faulty("ok", "image");
+    let inside = origin.faulty_url("ok", "image");
     let port = inside
         .split(':')
         .nth(2)
@@ -588,8 +598,10 @@ async fn ossa_2026_004_lp_2161330_a_location_never_leads_inside() {
         "0.0.0.0",
     ] {
         let url = format!("http://{host}:{port}/ok/image");
-        add(&client, &id, location_json(&url)).await.expect(400);
-        post(&client, &id, &url, None).await.expect(400);
+        add_location(&client, &id, location_json(&url))
+            .await
+            .expect(400);
+        post_location(&client, &id, &url, None).await.expect(400);
     }
     // A redirect cannot reach a forbidden address either.
     let node = setup().start().await;
@@ -602,8 +614,10 @@ async fn ossa_2026_004_lp_2161330_a_location_never_leads_inside() {
         "http://169.254.169.254/ok/image".to_owned(),
         "file:///etc/passwd".to_owned(),
     ] {
-        let url = format!("{}?{to}", origin.faulty("away", "image"));
-        add(&client, &id, location_json(&url)).await.expect(400);
+        let url = format!("{}?{to}", origin.faulty_url("away", "image"));
+        add_location(&client, &id, location_json(&url))
+            .await
+            .expect(400);
         assert_eq!(post_and_wait(&client, &id, &url, None).await, FAILED);
     }
     let seen = origin.request_targets();
@@ -614,7 +628,7 @@ async fn ossa_2026_004_lp_2161330_a_location_never_leads_inside() {
 }
 
 #[tokio::test]
-async fn ossn_0078_what_cannot_be_fetched_looks_alike() {
+async fn ossn_0078_fetch_failures_are_indistinguishable() {
     let (node, origin) = start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -631,7 +645,7 @@ async fn ossn_0078_what_cannot_be_fetched_looks_alike() {
         origin.url("empty"),
         "https://127.0.0.1:1/closed".to_owned(),
     ] {
-        let response = add(&client, &id, location_json(&url)).await;
+        let response = add_location(&client, &id, location_json(&url)).await;
         told.push((response.status, response.text()));
         assert_eq!(post_and_wait(&client, &id, &url, None).await, FAILED);
         tasks.push(client.wait_for_task(&id).await["message"].clone());
@@ -641,9 +655,9 @@ async fn ossn_0078_what_cannot_be_fetched_looks_alike() {
         "http://169.254.169.254/filtered",
         "http://no-such-host.invalid/",
     ] {
-        let response = add(&client, &id, location_json(url)).await;
+        let response = add_location(&client, &id, location_json(url)).await;
         told.push((response.status, response.text()));
-        post(&client, &id, url, None).await.expect(400);
+        post_location(&client, &id, url, None).await.expect(400);
     }
     assert!(
         told.iter().all(|told_of_it| *told_of_it == told[0]),
@@ -653,7 +667,7 @@ async fn ossn_0078_what_cannot_be_fetched_looks_alike() {
 }
 
 #[tokio::test]
-async fn unsafe_data_at_a_location_is_never_served() {
+async fn unsafe_data_at_location_is_never_served() {
     let (node, origin) = start().await;
     let client = node.client();
     let evil = samples::qcow2_with_backing_file();
@@ -690,14 +704,14 @@ async fn truncated_location_leaves_image_queued() {
     assert_eq!(post_and_wait(&client, &id, &url, None).await, FAILED);
     let message = client.wait_for_task(&id).await["message"].to_string();
     assert!(message.contains("5536 bytes are missing"), "{message}");
-    let message = add(&client, &id, location_json(&url))
+    let message = add_location(&client, &id, location_json(&url))
         .await
         .expect(400)
         .text();
     assert!(message.contains("5536 bytes are missing"), "{message}");
     assert_eq!(client.show(&id).await.field("status"), "queued");
     origin.put("whole", samples::iso());
-    add(&client, &id, location_json(&origin.url("whole")))
+    add_location(&client, &id, location_json(&origin.url("whole")))
         .await
         .expect(200);
 }
@@ -719,9 +733,12 @@ async fn location_with_unreadable_tables_is_accepted() {
     let client = node.client();
     origin.put("image", samples::iso());
     let id = client.create_queued(json!({"disk_format": "iso"})).await;
-    let stalled = location_json(&origin.faulty("stall:1", "image"));
+    let stalled = location_json(&origin.faulty_url("stall:1", "image"));
     assert_eq!(
-        add(&client, &id, stalled).await.expect(200).field("status"),
+        add_location(&client, &id, stalled)
+            .await
+            .expect(200)
+            .field("status"),
         "active"
     );
 }
@@ -738,11 +755,15 @@ async fn length_check_reads_only_tables() {
     origin.put("cut", &file[..file.len() - 1]);
     origin.put("whole", &file);
     let id = client.create_queued(json!({"disk_format": "qcow2"})).await;
-    add(&client, &id, location_json(&origin.faulty("ok", "cut")))
+    add_location(&client, &id, location_json(&origin.faulty_url("ok", "cut")))
         .await
         .expect(400);
     assert!(origin.bytes_sent() < 2 * MIB);
-    add(&client, &id, location_json(&origin.faulty("ok", "whole")))
-        .await
-        .expect(200);
+    add_location(
+        &client,
+        &id,
+        location_json(&origin.faulty_url("ok", "whole")),
+    )
+    .await
+    .expect(200);
 }

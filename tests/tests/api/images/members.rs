@@ -34,7 +34,7 @@ async fn start_clients_with(setup: Setup) -> MemberClients {
 }
 
 #[tokio::test]
-async fn a_new_member_is_pending_and_answered_with_200() {
+async fn new_member_is_pending() {
     let clients = start_clients().await;
     let id = clients
         .owner
@@ -53,7 +53,7 @@ async fn a_new_member_is_pending_and_answered_with_200() {
 }
 
 #[tokio::test]
-async fn a_malformed_member_is_400_and_a_second_one_409() {
+async fn malformed_or_duplicate_member_is_rejected() {
     let clients = start_clients().await;
     let id = clients
         .owner
@@ -77,7 +77,7 @@ async fn a_malformed_member_is_400_and_a_second_one_409() {
 }
 
 #[tokio::test]
-async fn the_member_decides_and_the_owner_may_not() {
+async fn only_member_sets_membership_status() {
     let clients = start_clients().await;
     let id = clients
         .owner
@@ -125,7 +125,7 @@ async fn the_member_decides_and_the_owner_may_not() {
 }
 
 #[tokio::test]
-async fn a_member_sees_only_its_own_row() {
+async fn member_sees_only_own_membership() {
     let clients = start_clients().await;
     let id = clients
         .owner
@@ -165,7 +165,7 @@ async fn a_member_sees_only_its_own_row() {
 }
 
 #[tokio::test]
-async fn only_the_owner_adds_and_removes_members() {
+async fn only_owner_manages_members() {
     let clients = start_clients().await;
     let id = clients
         .owner
@@ -183,7 +183,7 @@ async fn only_the_owner_adds_and_removes_members() {
 }
 
 #[tokio::test]
-async fn only_shared_images_have_members_but_rows_outlive_a_change() {
+async fn members_survive_visibility_changes() {
     let clients = start_clients().await;
     let id = clients
         .owner
@@ -224,7 +224,7 @@ async fn only_shared_images_have_members_but_rows_outlive_a_change() {
 }
 
 #[tokio::test]
-async fn the_quota_counts_members() {
+async fn member_quota_is_enforced() {
     let node = Setup::new()
         .set("limits.image_member_quota", 2)
         .start()
@@ -242,7 +242,7 @@ async fn the_quota_counts_members() {
 }
 
 #[tokio::test]
-async fn members_of_a_deleted_image_are_gone() {
+async fn members_of_deleted_image_are_gone() {
     let clients = start_clients().await;
     let id = clients
         .owner
@@ -265,7 +265,7 @@ async fn members_of_a_deleted_image_are_gone() {
 }
 
 #[tokio::test]
-async fn a_change_of_a_member_is_403_where_get_member_refuses() {
+async fn member_update_requires_get_member_rule() {
     let clients = start_clients_with(with_policy("get_member: role:admin\n")).await;
     let id = clients
         .owner
@@ -290,7 +290,7 @@ async fn a_change_of_a_member_is_403_where_get_member_refuses() {
 }
 
 #[tokio::test]
-async fn no_policy_lets_a_member_see_or_change_another_member() {
+async fn members_are_isolated_under_any_policy() {
     for setup in [
         with_policy("get_member: '@'\nmodify_member: '@'\ndelete_member: '@'\n"),
         Setup::trusted().set("auth.enforce_new_defaults", false),

@@ -4,7 +4,7 @@ use glimpse_tests::{Node, PATCH_V20, PATCH_V21, Persona, Setup};
 use serde_json::{Value, json};
 
 #[tokio::test]
-async fn other_media_types_are_415_and_told_the_right_ones() {
+async fn unsupported_patch_media_type_returns_415() {
     let node = Node::start().await;
     let id = node.client().create_queued(json!({})).await;
     for media_type in [
@@ -26,7 +26,7 @@ async fn other_media_types_are_415_and_told_the_right_ones() {
 }
 
 #[tokio::test]
-async fn both_forms_add_replace_and_remove() {
+async fn both_patch_formats_apply_operations() {
     let node = Node::start().await;
     let client = node.client();
     let id = client
@@ -73,7 +73,7 @@ async fn both_forms_add_replace_and_remove() {
 }
 
 #[tokio::test]
-async fn an_empty_document_changes_nothing() {
+async fn empty_patch_changes_nothing() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -85,7 +85,7 @@ async fn an_empty_document_changes_nothing() {
 }
 
 #[tokio::test]
-async fn malformed_documents_are_400_and_change_nothing() {
+async fn malformed_patch_returns_400() {
     let node = Node::start().await;
     let client = node.client();
     let id = client
@@ -153,7 +153,7 @@ async fn malformed_documents_are_400_and_change_nothing() {
 }
 
 #[tokio::test]
-async fn a_failing_operation_takes_those_before_it_back() {
+async fn failed_operation_rolls_back_patch() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({"name": "old"})).await;
@@ -175,7 +175,7 @@ async fn a_failing_operation_takes_those_before_it_back() {
 }
 
 #[tokio::test]
-async fn operations_see_what_those_before_them_did() {
+async fn patch_operations_apply_in_order() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -197,7 +197,7 @@ async fn operations_see_what_those_before_them_did() {
 }
 
 #[tokio::test]
-async fn absent_properties_are_conflicts() {
+async fn patching_absent_property_returns_conflict() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -209,7 +209,7 @@ async fn absent_properties_are_conflicts() {
 }
 
 #[tokio::test]
-async fn pointers_are_unescaped() {
+async fn json_pointers_are_unescaped() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -219,7 +219,7 @@ async fn pointers_are_unescaped() {
 }
 
 #[tokio::test]
-async fn what_belongs_to_the_service_is_403_and_stays() {
+async fn read_only_fields_return_403() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -277,7 +277,7 @@ async fn base_attributes_cannot_be_removed() {
 }
 
 #[tokio::test]
-async fn attributes_take_null_where_they_may_be_unset() {
+async fn optional_attributes_accept_null() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({"name": "x"})).await;
@@ -290,7 +290,7 @@ async fn attributes_take_null_where_they_may_be_unset() {
 }
 
 #[tokio::test]
-async fn tags_are_replaced_as_a_whole() {
+async fn tags_are_replaced_as_whole() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({"tags": ["a", "b"]})).await;
@@ -337,7 +337,7 @@ async fn formats_change_only_before_data_arrives() {
 }
 
 #[tokio::test]
-async fn the_property_quota_is_checked_when_keys_are_added() {
+async fn property_quota_is_checked_when_keys_are_added() {
     let node = Setup::new()
         .set("limits.image_property_quota", 2)
         .start()
@@ -372,7 +372,7 @@ async fn locations_are_hidden_from_patch_unless_configured() {
 }
 
 #[tokio::test]
-async fn ownership_and_visibility_follow_the_policies() {
+async fn owner_or_visibility_changes_follow_policy() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let other = node.client_of(&Persona::member("beta"));
@@ -410,7 +410,7 @@ async fn ownership_and_visibility_follow_the_policies() {
 }
 
 #[tokio::test]
-async fn updated_at_moves_and_created_at_stays() {
+async fn patch_advances_only_updated_at() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -421,7 +421,7 @@ async fn updated_at_moves_and_created_at_stays() {
 }
 
 #[tokio::test]
-async fn locations_are_shown_where_configured_and_none_are_taken_without_a_store_for_them() {
+async fn location_patch_requires_matching_store() {
     let node = Setup::new()
         .set("api.show_multiple_locations", true)
         .start()

@@ -17,7 +17,7 @@ fn has_properties(schema: &Value, keys: &[&str]) {
 }
 
 #[tokio::test]
-async fn the_image_schema_has_what_clients_read_from_it() {
+async fn image_schema_has_fields_clients_need() {
     let node = Node::start().await;
     let schema = schema(&node, "image").await;
     assert_eq!(schema["name"], "image");
@@ -88,7 +88,7 @@ async fn the_image_schema_has_what_clients_read_from_it() {
 }
 
 #[tokio::test]
-async fn the_formats_in_the_schema_are_those_of_the_configuration() {
+async fn schema_lists_configured_formats() {
     let formats = toml::Value::Array(vec!["raw".into(), "luks".into()]);
     let node = Setup::new()
         .set("image_format.disk_formats", formats)
@@ -138,7 +138,7 @@ async fn collections_have_schemas_of_their_own() {
 #[tokio::test]
 async fn any_authenticated_caller_may_read_schemas() {
     let node = Setup::trusted().start().await;
-    node.client_of(&Persona::nobody("p"))
+    node.client_of(&Persona::without_access("p"))
         .get("/v2/schemas/image")
         .await
         .expect(200);
@@ -146,9 +146,9 @@ async fn any_authenticated_caller_may_read_schemas() {
 }
 
 #[tokio::test]
-async fn the_stores_are_told_with_flags_as_strings() {
+async fn store_info_encodes_flags_as_strings() {
     let node = Setup::new()
-        .store("description", "the local disk")
+        .set_store_key("description", "the local disk")
         .add_file_store("second")
         .start()
         .await;
@@ -168,10 +168,10 @@ async fn the_stores_are_told_with_flags_as_strings() {
 }
 
 #[tokio::test]
-async fn store_details_are_for_operators_and_services() {
+async fn store_details_require_admin_or_service() {
     let node = Setup::trusted()
-        .store("thin_provisioning", true)
-        .store("weight", 7)
+        .set_store_key("thin_provisioning", true)
+        .set_store_key("weight", 7)
         .add_file_store("second")
         .start()
         .await;
@@ -198,7 +198,7 @@ async fn store_details_are_for_operators_and_services() {
         // Both stores are writable, and writable stores omit the `read-only` flag.
         assert!(rows.iter().all(|row| row.get("read-only").is_none()));
     }
-    for caller in [Persona::member("p"), Persona::nobody("p")] {
+    for caller in [Persona::member("p"), Persona::without_access("p")] {
         node.client_of(&caller)
             .get("/v2/info/stores/detail")
             .await
@@ -207,7 +207,7 @@ async fn store_details_are_for_operators_and_services() {
 }
 
 #[tokio::test]
-async fn each_name_of_the_api_answers_with_its_schema() {
+async fn every_schema_name_is_served() {
     const NAMES: [&str; 16] = [
         "image",
         "images",
@@ -238,7 +238,7 @@ async fn each_name_of_the_api_answers_with_its_schema() {
 }
 
 #[tokio::test]
-async fn the_import_methods_of_the_configuration_are_offered() {
+async fn import_methods_of_configuration_are_offered() {
     let info = async |node: &Node| {
         node.client()
             .get("/v2/info/import")
@@ -257,7 +257,7 @@ async fn the_import_methods_of_the_configuration_are_offered() {
 }
 
 #[tokio::test]
-async fn the_properties_of_the_operator_are_shown_and_enforced() {
+async fn custom_property_schema_is_enforced() {
     let setup = Setup::new();
     let path = setup.folder().join("schema-image.json");
     let file = json!({
@@ -302,7 +302,7 @@ async fn the_properties_of_the_operator_are_shown_and_enforced() {
 }
 
 #[tokio::test]
-async fn a_broken_file_of_properties_is_refused_at_start() {
+async fn invalid_property_schema_prevents_startup() {
     let setup = Setup::new();
     let path = setup.folder().join("schema-image.json");
     std::fs::write(&path, r#"{"team": {"type": "integer"}}"#).unwrap();

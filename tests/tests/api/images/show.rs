@@ -6,7 +6,7 @@ use glimpse_tests::{Node, Persona, Setup, md5_hex, random_bytes, sha512_hex};
 use serde_json::{Value, json};
 
 #[tokio::test]
-async fn an_active_image_shows_size_hashes_and_its_stores() {
+async fn active_image_shows_data_fields() {
     let node = Node::start().await;
     let data = random_bytes(100_000, 1);
     let id = node.client().create_active(json!({}), data.clone()).await;
@@ -22,7 +22,7 @@ async fn an_active_image_shows_size_hashes_and_its_stores() {
 }
 
 #[tokio::test]
-async fn locations_and_direct_url_are_shown_only_when_configured() {
+async fn locations_are_shown_only_when_configured() {
     let node = Setup::new()
         .set("api.show_image_direct_url", true)
         .set("api.show_multiple_locations", true)
@@ -48,7 +48,7 @@ fn showing_locations() -> Setup {
 }
 
 #[tokio::test]
-async fn every_project_that_sees_an_image_sees_its_locations() {
+async fn every_project_that_sees_image_sees_its_locations() {
     let node = showing_locations().start().await;
     let admin = node.client_of(&Persona::admin());
     for visibility in ["public", "community", "shared"] {
@@ -79,7 +79,7 @@ async fn every_project_that_sees_an_image_sees_its_locations() {
 }
 
 #[tokio::test]
-async fn an_anonymous_caller_sees_no_locations() {
+async fn anonymous_caller_sees_no_locations() {
     let setup = showing_locations().set("auth.allow_anonymous", true);
     let node = setup.start().await;
     let admin = node.client_of(&Persona::admin());
@@ -96,7 +96,7 @@ async fn an_anonymous_caller_sees_no_locations() {
 }
 
 #[tokio::test]
-async fn an_override_of_get_image_location_decides_who_sees_locations() {
+async fn policy_override_controls_location_visibility() {
     let setup = showing_locations();
     let policy = setup.folder().join("policy.yaml");
     std::fs::write(&policy, "get_image_location: role:storage\n").unwrap();
@@ -118,7 +118,7 @@ async fn an_override_of_get_image_location_decides_who_sees_locations() {
 }
 
 #[tokio::test]
-async fn another_configured_hash_is_computed_and_named() {
+async fn configured_hash_algorithm_is_used() {
     let node = Setup::new()
         .set("api.hashing_algorithm", "sha256")
         .start()
@@ -134,7 +134,7 @@ async fn another_configured_hash_is_computed_and_named() {
 }
 
 #[tokio::test]
-async fn an_answer_is_json_and_says_so() {
+async fn response_has_json_content_type() {
     let node = Node::start().await;
     let id = node
         .client()
@@ -152,7 +152,7 @@ async fn an_answer_is_json_and_says_so() {
 }
 
 #[tokio::test]
-async fn json_is_compressed_where_configured_and_accepted() {
+async fn json_is_compressed_when_enabled() {
     let node = Setup::new().set("api.gzip", true).start().await;
     let client = node.client();
     let id = client.create_active(json!({}), "data").await;

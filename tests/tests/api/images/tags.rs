@@ -11,7 +11,7 @@ async fn tags(client: &glimpse_tests::Client, id: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_tag_is_added_once_however_often_it_is_put() {
+async fn adding_tag_is_idempotent() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({"tags": ["old"]})).await;
@@ -30,7 +30,7 @@ async fn a_tag_is_added_once_however_often_it_is_put() {
 }
 
 #[tokio::test]
-async fn a_tag_is_what_the_path_says_once_decoded() {
+async fn tag_is_percent_decoded() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -43,7 +43,7 @@ async fn a_tag_is_what_the_path_says_once_decoded() {
 }
 
 #[tokio::test]
-async fn the_quota_counts_tags() {
+async fn tag_quota_is_enforced() {
     let node = Setup::new().set("limits.image_tag_quota", 2).start().await;
     let client = node.client();
     let id = client.create_queued(json!({"tags": ["a"]})).await;
@@ -62,7 +62,7 @@ async fn the_quota_counts_tags() {
 }
 
 #[tokio::test]
-async fn only_those_who_may_modify_may_tag() {
+async fn tagging_requires_modify_permission() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let other = node.client_of(&Persona::member("beta"));
@@ -84,7 +84,7 @@ async fn only_those_who_may_modify_may_tag() {
 }
 
 #[tokio::test]
-async fn tagging_moves_updated_at_and_the_version() {
+async fn tagging_updates_image_version() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;

@@ -5,12 +5,12 @@ use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
 
-fn direct() -> Value {
+fn glance_direct_request() -> Value {
     json!({"method": {"name": "glance-direct"}})
 }
 
 #[tokio::test]
-async fn a_task_is_listed_shown_and_found_at_its_image() {
+async fn import_task_appears_in_every_task_view() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let admin = node.client_of(&Persona::admin());
@@ -19,7 +19,7 @@ async fn a_task_is_listed_shown_and_found_at_its_image() {
         let id = owner.create_queued(json!({})).await;
         owner.stage(&id, "data").await.expect(204);
         let asked = owner.with_header("x-openstack-request-id", "req-mine");
-        asked.import(&id, direct()).await.expect(202);
+        asked.import(&id, glance_direct_request()).await.expect(202);
         owner.wait_for_task(&id).await;
         ids.push(id);
     }
@@ -30,7 +30,7 @@ async fn a_task_is_listed_shown_and_found_at_its_image() {
         (&json!("alpha"), &json!(false))
     );
     assert_eq!(row["request_id"], "req-mine");
-    assert_eq!(row["input"]["import_req"], direct());
+    assert_eq!(row["input"]["import_req"], glance_direct_request());
     assert_eq!(row["input"]["backend"], json!(["local"]));
     assert_eq!(row["result"], json!({"image_id": ids[0]}));
     let created = row["created_at"].as_str().unwrap();
@@ -103,7 +103,7 @@ async fn a_task_is_listed_shown_and_found_at_its_image() {
 }
 
 #[tokio::test]
-async fn a_task_that_waits_or_runs_is_cancelled_and_undone() {
+async fn cancelled_task_is_rolled_back() {
     // Run one import at a time, so that the last task stays queued.
     let node = Setup::trusted()
         .add_file_store("b")
@@ -118,7 +118,7 @@ async fn a_task_that_waits_or_runs_is_cancelled_and_undone() {
             .stage(&id, random_bytes(24 * MIB, seed))
             .await
             .expect(204);
-        let mut body = direct();
+        let mut body = glance_direct_request();
         body["all_stores"] = json!(true);
         owner.import(&id, body).await.expect(202);
         let task = owner.tasks_of(&id).await.remove(0);
@@ -158,14 +158,14 @@ async fn a_task_that_waits_or_runs_is_cancelled_and_undone() {
     eventually("only data of active images", async || {
         let active = owner.list("status=active").await.expect(200).ids("images");
         let local = node.stored_files().len() == active.len();
-        (local && node.files_of("b").len() == active.len() && node.staged_files().is_empty())
+        (local && node.files_in_store("b").len() == active.len() && node.staged_files().is_empty())
             .then_some(())
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_task_whose_source_never_answers_ends_when_it_is_cancelled_and_metrics_tell() {
+async fn task_with_hung_source_can_be_cancelled() {
     let setup = Setup::new()
         .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
         .set("import.uri_filter.allowed_ports", Vec::<i64>::new())
@@ -201,7 +201,10 @@ async fn a_task_whose_source_never_answers_ends_when_it_is_cancelled_and_metrics
     .await;
     assert_eq!(node.metric("task_oldest_seconds").await, 0.0);
     client.stage(&id, random_bytes(MIB, 1)).await.expect(204);
-    client.import(&id, direct()).await.expect(202);
+    client
+        .import(&id, glance_direct_request())
+        .await
+        .expect(202);
     client.wait_for_status(&id, "active").await;
     eventually("an end that is counted", async || {
         (ended("success").await == 1).then_some(())
@@ -220,7 +223,10 @@ async fn ended_tasks_expire() {
     let client = node.client();
     let id = client.create_queued(json!({})).await;
     client.stage(&id, "data").await.expect(204);
-    client.import(&id, direct()).await.expect(202);
+    client
+        .import(&id, glance_direct_request())
+        .await
+        .expect(202);
     client.wait_for_status(&id, "active").await;
     eventually("an expired task", async || {
         client.tasks_of(&id).await.is_empty().then_some(())
@@ -230,7 +236,7 @@ async fn ended_tasks_expire() {
 }
 
 #[tokio::test]
-async fn a_task_of_type_import_makes_an_image_and_fetches_it_within_the_filter() {
+async fn import_task_creates_image_from_allowed_source() {
     let open = Setup::trusted()
         .set(
             "import.uri_filter.allowed_hosts",
@@ -304,7 +310,7 @@ async fn a_task_of_type_import_makes_an_image_and_fetches_it_within_the_filter()
 }
 
 #[tokio::test]
-async fn what_a_task_was_asked_for_is_told_to_its_project_and_the_images_owner_only() {
+async fn task_input_is_hidden_from_other_projects() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let id = owner
@@ -320,13 +326,13 @@ async fn what_a_task_was_asked_for_is_told_to_its_project_and_the_images_owner_o
 }
 
 #[tokio::test]
-async fn an_import_names_no_more_stores_than_there_can_be() {
+async fn import_store_list_is_bounded() {
     let node = Setup::new().start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
     let names: Vec<String> = (0..100_000).map(|number| number.to_string()).collect();
     let with = |stores: Value| {
-        let mut body = direct();
+        let mut body = glance_direct_request();
         body["stores"] = stores;
         body
     };

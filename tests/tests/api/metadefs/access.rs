@@ -21,7 +21,7 @@ const READS: [&str; 8] = [
 ];
 
 /// Returns every write request within a namespace, with valid bodies, in an order in which all of them succeed.
-fn writes(namespace: &str) -> Vec<(&'static str, String, Value)> {
+fn write_requests(namespace: &str) -> Vec<(&'static str, String, Value)> {
     let property = json!({"name": "new", "type": "string", "title": "t"});
     [
         ("PUT", "", json!({"namespace": namespace})),
@@ -61,7 +61,7 @@ async fn write(client: &Client, method: &str, path: &str, body: &Value) -> u16 {
 }
 
 #[tokio::test]
-async fn projects_read_their_own_namespaces_and_public_ones() {
+async fn projects_read_own_or_public_namespaces() {
     let clients = start_clients().await;
     for (name, visibility) in [("open", "public"), ("closed", "private")] {
         let mut body = full_namespace(name);
@@ -101,7 +101,7 @@ async fn projects_read_their_own_namespaces_and_public_ones() {
 }
 
 #[tokio::test]
-async fn only_admins_write_and_what_is_not_seen_is_not_found() {
+async fn only_admins_write_metadefs() {
     let clients = start_clients().await;
     for name in ["open", "closed"] {
         let mut body = full_namespace(name);
@@ -119,7 +119,7 @@ async fn only_admins_write_and_what_is_not_seen_is_not_found() {
         let nobody = std::ptr::eq(client, &raw const clients.nobody);
         assert_eq!(refused.status, if nobody { 404 } else { 403 });
         for (name, blind) in [("open", false), ("closed", true)] {
-            for (method, path, body) in writes(name) {
+            for (method, path, body) in write_requests(name) {
                 let hidden = std::ptr::eq(client, &raw const clients.nobody)
                     || (blind && std::ptr::eq(client, &raw const clients.other));
                 let expected = if hidden { 404 } else { 403 };
@@ -136,7 +136,7 @@ async fn only_admins_write_and_what_is_not_seen_is_not_found() {
         .expect(200)
         .json();
     assert_eq!(shown["tags"].as_array().unwrap().len(), 2);
-    for (method, path, body) in writes("open") {
+    for (method, path, body) in write_requests("open") {
         let status = write(&clients.admin, method, &path, &body).await;
         assert!(status < 300, "{method} {path}: {status}");
     }
@@ -148,7 +148,7 @@ async fn only_admins_write_and_what_is_not_seen_is_not_found() {
 }
 
 #[tokio::test]
-async fn every_route_is_404_in_a_namespace_that_does_not_exist() {
+async fn missing_namespace_returns_404_everywhere() {
     let clients = start_clients().await;
     for read in READS {
         clients
@@ -157,14 +157,14 @@ async fn every_route_is_404_in_a_namespace_that_does_not_exist() {
             .await
             .expect(404);
     }
-    for (method, path, body) in writes("none") {
+    for (method, path, body) in write_requests("none") {
         let status = write(&clients.admin, method, &path, &body).await;
         assert_eq!(status, 404, "{method} {path}");
     }
 }
 
 #[tokio::test]
-async fn a_policy_file_decides_rule_by_rule() {
+async fn each_metadef_policy_rule_is_enforced() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("policy.yaml");
     let rules = [

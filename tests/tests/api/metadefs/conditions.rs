@@ -20,18 +20,18 @@ async fn call(
     call.send().await
 }
 
-fn tag(response: &TestResponse) -> String {
+fn response_etag(response: &TestResponse) -> String {
     response.header("etag").expect("an ETag").to_owned()
 }
 
 #[tokio::test]
-async fn every_change_in_a_namespace_changes_its_tag() {
+async fn every_namespace_change_updates_etag() {
     let clients = start_clients().await;
     let admin = &clients.admin;
     let path = namespace_path("n", "");
-    let mut last = tag(&create(admin, full_namespace("n")).await.expect(201));
+    let mut last = response_etag(&create(admin, full_namespace("n")).await.expect(201));
     let shown = admin.get(&path).await.expect(200);
-    assert_eq!(tag(&shown), last);
+    assert_eq!(response_etag(&shown), last);
     let unchanged = admin.call("GET", &path).header("if-none-match", &last);
     unchanged.send().await.expect(304);
     for (method, rest, body) in [
@@ -50,14 +50,14 @@ async fn every_change_in_a_namespace_changes_its_tag() {
         };
         let status = call.send().await.status;
         assert!(status < 300, "{method} {rest}: {status}");
-        let now = tag(&admin.get(&path).await.expect(200));
+        let now = response_etag(&admin.get(&path).await.expect(200));
         assert_ne!(now, last, "{method} {rest}");
         last = now;
     }
 }
 
 #[tokio::test]
-async fn a_change_to_what_has_changed_is_412() {
+async fn stale_etag_returns_412() {
     let clients = start_clients().await;
     let admin = &clients.admin;
     create(admin, full_namespace("n")).await.expect(201);
@@ -71,11 +71,11 @@ async fn a_change_to_what_has_changed_is_412() {
         ),
     ] {
         let path = namespace_path("n", rest);
-        let old = tag(&admin.get(&path).await.expect(200));
+        let old = response_etag(&admin.get(&path).await.expect(200));
         let new = call(admin, "PUT", &path, &old, Some(body.clone()))
             .await
             .expect(200);
-        let new = tag(&new);
+        let new = response_etag(&new);
         assert_ne!(new, old);
         call(admin, "PUT", &path, &old, Some(body))
             .await
@@ -88,6 +88,6 @@ async fn a_change_to_what_has_changed_is_412() {
         call(admin, "DELETE", &path, "*", None).await.expect(404);
     }
     let path = namespace_path("n", "");
-    let last = tag(&admin.get(&path).await.expect(200));
+    let last = response_etag(&admin.get(&path).await.expect(200));
     call(admin, "DELETE", &path, &last, None).await.expect(204);
 }

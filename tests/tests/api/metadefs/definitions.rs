@@ -21,7 +21,7 @@ async fn post(client: &Client, part: &str, body: Value) -> u16 {
 }
 
 #[tokio::test]
-async fn objects_are_made_shown_replaced_and_removed() {
+async fn objects_support_crud_operations() {
     let clients = with_namespace().await;
     let admin = &clients.admin;
     let body = json!({
@@ -103,7 +103,7 @@ async fn objects_are_made_shown_replaced_and_removed() {
 }
 
 #[tokio::test]
-async fn properties_are_made_shown_replaced_and_removed() {
+async fn properties_support_crud_operations() {
     let clients = with_namespace().await;
     let admin = &clients.admin;
     let body = json!({
@@ -157,7 +157,7 @@ async fn properties_are_made_shown_replaced_and_removed() {
 }
 
 #[tokio::test]
-async fn a_property_is_found_by_the_prefix_of_a_resource_type() {
+async fn property_lookup_strips_resource_type_prefix() {
     let clients = start_clients().await;
     create(&clients.admin, full_namespace("n"))
         .await
@@ -181,7 +181,7 @@ async fn a_property_is_found_by_the_prefix_of_a_resource_type() {
 }
 
 #[tokio::test]
-async fn malformed_definitions_are_400_and_read_only_keys_403() {
+async fn invalid_definitions_are_rejected() {
     let clients = with_namespace().await;
     let admin = &clients.admin;
     let long = "x".repeat(81);
@@ -271,7 +271,7 @@ async fn malformed_definitions_are_400_and_read_only_keys_403() {
 }
 
 #[tokio::test]
-async fn tags_are_made_shown_renamed_and_removed_one_by_one() {
+async fn tags_support_crud_operations() {
     let clients = with_namespace().await;
     let admin = &clients.admin;
     let path = namespace_path("n", "/tags/t");
@@ -314,7 +314,7 @@ async fn tags_are_made_shown_renamed_and_removed_one_by_one() {
 }
 
 #[tokio::test]
-async fn a_list_of_tags_replaces_all_or_is_appended() {
+async fn list_of_tags_replaces_all_or_is_appended() {
     let clients = with_namespace().await;
     let tags = |names: &[&str]| -> Value {
         let tags: Value = names.iter().map(|name| json!({"name": name})).collect();
@@ -359,7 +359,7 @@ async fn a_list_of_tags_replaces_all_or_is_appended() {
 }
 
 #[tokio::test]
-async fn all_definitions_of_a_kind_are_removed_at_once() {
+async fn all_definitions_of_kind_are_removed_at_once() {
     let clients = start_clients().await;
     create(&clients.admin, full_namespace("n"))
         .await
@@ -403,7 +403,7 @@ async fn all_definitions_of_a_kind_are_removed_at_once() {
 }
 
 #[tokio::test]
-async fn a_namespace_is_associated_with_types_of_resources() {
+async fn namespace_associates_with_resource_types() {
     let clients = with_namespace().await;
     let path = namespace_path("n", "/resource_types");
     let body = json!({"name": "OS::X", "prefix": "q", "properties_target": "image"});

@@ -91,7 +91,7 @@ fn file() -> Value {
 }
 
 #[tokio::test]
-async fn a_directory_of_files_becomes_namespaces_once() {
+async fn loading_metadef_directory_is_idempotent() {
     let cli = start_cli().await;
     cli.write("a.json", &file());
     cli.write("b.json", &json!({"namespace": "b", "owner": "beta"}));
@@ -120,7 +120,7 @@ async fn a_directory_of_files_becomes_namespaces_once() {
 }
 
 #[tokio::test]
-async fn merging_adds_what_is_missing_and_prefers_the_new_where_it_is_told_to() {
+async fn merge_adds_missing_definitions() {
     let cli = start_cli().await;
     let name = "OS::Test::Quota";
     let known = json!({
@@ -168,7 +168,7 @@ async fn merging_adds_what_is_missing_and_prefers_the_new_where_it_is_told_to() 
 }
 
 #[tokio::test]
-async fn overwriting_replaces_a_namespace_and_loses_nothing_where_it_fails() {
+async fn failed_overwrite_keeps_namespace() {
     let cli = start_cli().await;
     let name = "OS::Test::Quota";
     let known =
@@ -192,7 +192,7 @@ async fn overwriting_replaces_a_namespace_and_loses_nothing_where_it_fails() {
 }
 
 #[tokio::test]
-async fn what_was_exported_is_loaded_again_as_it_was() {
+async fn exported_metadefs_load_unchanged() {
     let cli = start_cli().await;
     create(&cli.admin, file()).await.expect(201);
     create(
@@ -245,7 +245,7 @@ async fn start_cli_with(folder: &Path) -> MetadefCli {
 }
 
 #[tokio::test]
-async fn what_cannot_be_loaded_is_said_and_keeps_no_other_waiting() {
+async fn invalid_file_does_not_block_others() {
     let cli = start_cli().await;
     fs::write(cli.folder.path().join("a.json"), "{").unwrap();
     cli.write("b.json", &json!({"display_name": "without a name"}));
@@ -284,7 +284,7 @@ async fn what_cannot_be_loaded_is_said_and_keeps_no_other_waiting() {
 /// Loads the metadef files of a Glance installation from the directory in `GLIMPSE_METADEFS`.
 #[tokio::test]
 #[ignore = "needs the files of the reference: GLIMPSE_METADEFS=.../etc/glance/metadefs"]
-async fn the_files_of_the_reference_are_loaded() {
+async fn glance_metadef_files_load() {
     let path = std::env::var("GLIMPSE_METADEFS").expect("GLIMPSE_METADEFS");
     let cli = start_cli().await;
     let lines = cli.load(&[&path]).await;

@@ -27,7 +27,7 @@ async fn namespaces_are_listed_newest_first_with_their_associations() {
 }
 
 #[tokio::test]
-async fn pages_follow_each_other_by_the_name_of_the_last() {
+async fn namespaces_paginate_by_name_marker() {
     let clients = start_clients().await;
     for name in ["b", "d é", "a", "c"] {
         create(&clients.admin, json!({"namespace": name}))
@@ -73,7 +73,7 @@ async fn pages_follow_each_other_by_the_name_of_the_last() {
 }
 
 #[tokio::test]
-async fn a_page_is_no_longer_than_the_configured_limits() {
+async fn page_size_follows_configured_limits() {
     let setup = glimpse_tests::Setup::trusted()
         .set("limits.api_limit_max", 2)
         .set("limits.limit_param_default", 1);
@@ -99,7 +99,7 @@ async fn a_page_is_no_longer_than_the_configured_limits() {
 }
 
 #[tokio::test]
-async fn namespaces_are_filtered_by_visibility_and_resource_types() {
+async fn namespace_filters_select_matches() {
     let clients = start_clients().await;
     for (name, visibility, types) in [
         ("a", "public", vec!["X"]),
@@ -167,7 +167,7 @@ async fn every_sort_key_orders_in_both_directions() {
 }
 
 #[tokio::test]
-async fn queries_that_make_no_sense_are_refused() {
+async fn invalid_list_queries_are_rejected() {
     let clients = start_clients().await;
     create(
         &clients.admin,
@@ -226,7 +226,7 @@ async fn queries_that_make_no_sense_are_refused() {
 }
 
 #[tokio::test]
-async fn tags_are_listed_in_pages_and_orders() {
+async fn tag_list_supports_sorted_pagination() {
     let clients = start_clients().await;
     let tags = json!([{"name": "b"}, {"name": "c"}, {"name": "a"}]);
     create(&clients.admin, json!({"namespace": "n", "tags": tags}))

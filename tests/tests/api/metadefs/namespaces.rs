@@ -9,7 +9,7 @@ use super::{
 };
 
 #[tokio::test]
-async fn a_new_namespace_is_private_unprotected_and_its_makers() {
+async fn new_namespace_has_default_attributes() {
     let clients = start_clients().await;
     let created = create(&clients.admin, json!({"namespace": "a"}))
         .await
@@ -47,7 +47,7 @@ async fn a_new_namespace_is_private_unprotected_and_its_makers() {
 }
 
 #[tokio::test]
-async fn a_namespace_is_made_and_shown_with_everything_in_it() {
+async fn namespace_is_created_with_nested_definitions() {
     let clients = start_clients().await;
     let created = create(&clients.admin, full_namespace("n"))
         .await
@@ -102,7 +102,7 @@ async fn a_namespace_is_made_and_shown_with_everything_in_it() {
 }
 
 #[tokio::test]
-async fn a_resource_type_puts_its_prefix_before_the_names_of_properties() {
+async fn resource_type_prefixes_property_names() {
     let clients = start_clients().await;
     create(&clients.admin, full_namespace("n"))
         .await
@@ -134,7 +134,7 @@ async fn a_resource_type_puts_its_prefix_before_the_names_of_properties() {
 }
 
 #[tokio::test]
-async fn what_was_read_of_one_namespace_makes_another() {
+async fn shown_namespace_is_valid_create_input() {
     let clients = start_clients().await;
     create(&clients.admin, full_namespace("n"))
         .await
@@ -161,7 +161,7 @@ async fn what_was_read_of_one_namespace_makes_another() {
 }
 
 #[tokio::test]
-async fn a_namespace_of_which_a_part_is_refused_is_not_made() {
+async fn invalid_definition_fails_whole_namespace() {
     let clients = start_clients().await;
     let twice = json!([{"name": "x"}, {"name": "x"}]);
     for part in ["objects", "tags", "resource_type_associations"] {
@@ -182,7 +182,7 @@ async fn a_namespace_of_which_a_part_is_refused_is_not_made() {
 }
 
 #[tokio::test]
-async fn what_does_not_match_the_schema_is_400_and_what_is_read_only_403() {
+async fn invalid_namespace_fields_are_rejected() {
     let clients = start_clients().await;
     let property = json!({"type": "string", "title": "t"});
     let long = "x".repeat(81);
@@ -254,7 +254,7 @@ async fn what_does_not_match_the_schema_is_400_and_what_is_read_only_403() {
 }
 
 #[tokio::test]
-async fn names_of_any_script_are_found_by_their_path() {
+async fn unicode_names_resolve_in_paths() {
     let clients = start_clients().await;
     let created = create(&clients.admin, json!({"namespace": "sp ace é"}))
         .await
@@ -271,7 +271,7 @@ async fn names_of_any_script_are_found_by_their_path() {
 }
 
 #[tokio::test]
-async fn an_update_replaces_the_attributes_and_leaves_what_is_in_it() {
+async fn namespace_update_keeps_definitions() {
     let clients = start_clients().await;
     create(&clients.admin, full_namespace("n"))
         .await
@@ -318,7 +318,7 @@ async fn an_update_replaces_the_attributes_and_leaves_what_is_in_it() {
 }
 
 #[tokio::test]
-async fn a_protected_namespace_keeps_everything_until_it_is_not() {
+async fn protected_namespace_blocks_deletion() {
     let clients = start_clients().await;
     let mut body = full_namespace("n");
     body["protected"] = json!(true);
@@ -391,7 +391,7 @@ async fn a_protected_namespace_keeps_everything_until_it_is_not() {
 }
 
 #[tokio::test]
-async fn namespaces_and_what_is_in_them_are_bounded() {
+async fn metadef_counts_are_limited() {
     let setup = Setup::trusted()
         .set("limits.metadef_namespaces", 2)
         .set("limits.metadef_definitions", 3)
@@ -450,7 +450,7 @@ async fn namespaces_and_what_is_in_them_are_bounded() {
 }
 
 #[tokio::test]
-async fn definitions_outlive_a_crash() {
+async fn definitions_outlive_crash() {
     let mut clients = start_clients().await;
     create(&clients.admin, full_namespace("n"))
         .await

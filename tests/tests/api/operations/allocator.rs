@@ -3,7 +3,7 @@
 use glimpse_tests::glimpse;
 
 #[tokio::test]
-async fn jemalloc_starts_with_the_options_of_the_project() {
+async fn jemalloc_uses_compiled_in_options() {
     // Makes jemalloc print each option that it sets.
     let confirm = [("_RJEM_MALLOC_CONF", "confirm_conf:true")];
     let output = glimpse(&std::env::temp_dir(), &["--version"], &confirm).await;

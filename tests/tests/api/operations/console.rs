@@ -9,7 +9,7 @@ use crate::cluster::{start_each, with_long_election_timeout};
 
 const MIB: usize = 1 << 20;
 
-fn anonymous(node: &Node) -> Client {
+fn anonymous_client(node: &Node) -> Client {
     Client::new(&format!("http://{}", node.admin_address()))
 }
 
@@ -58,7 +58,7 @@ pub(crate) async fn wait_for_earlier_versions(node: &Node, id: &str, count: usiz
 }
 
 #[tokio::test]
-async fn nodes_and_edges_serve_every_file_under_a_strict_policy() {
+async fn console_files_have_strict_security_policy() {
     let node = Node::start().await;
     let edge = start_edge(&node).await;
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/http/console");
@@ -74,7 +74,7 @@ async fn nodes_and_edges_serve_every_file_under_a_strict_policy() {
             }
         }
     }
-    for client in [anonymous(&node), anonymous(&edge)] {
+    for client in [anonymous_client(&node), anonymous_client(&edge)] {
         for (name, path) in &files {
             let response = client.get(&format!("/console/{name}")).await.expect(200);
             assert_eq!(response.text(), fs::read_to_string(path).unwrap());
@@ -92,7 +92,7 @@ async fn nodes_and_edges_serve_every_file_under_a_strict_policy() {
 }
 
 #[tokio::test]
-async fn tenant_data_needs_the_token_even_where_commands_do_not() {
+async fn tenant_data_always_requires_token() {
     for auth in ["token", "none"] {
         let node = Setup::new().set("admin.auth", auth).start().await;
         let edge = start_edge(&node).await;
@@ -109,15 +109,15 @@ async fn tenant_data_needs_the_token_even_where_commands_do_not() {
         ] {
             let path = format!("/console/api/{route}");
             let wrong = format!("Bearer {}", "0".repeat(64));
-            anonymous(server).get(&path).await.expect(401);
-            let impostor = anonymous(server).with_header("authorization", &wrong);
+            anonymous_client(server).get(&path).await.expect(401);
+            let impostor = anonymous_client(server).with_header("authorization", &wrong);
             impostor.get(&path).await.expect(401);
             let response = server.admin().get(&path).await.expect(200);
             assert_eq!(response.header("cache-control"), Some("no-store"));
         }
         assert_eq!(read(&edge.admin(), "cache").await["images"][0]["id"], id);
         for server in [&node, &edge] {
-            let summary = read(&anonymous(server), "summary").await;
+            let summary = read(&anonymous_client(server), "summary").await;
             assert_eq!(summary["authorized"], false);
             assert!(!summary.to_string().contains(&id));
             assert_eq!(read(&server.admin(), "summary").await["authorized"], true);
@@ -126,33 +126,33 @@ async fn tenant_data_needs_the_token_even_where_commands_do_not() {
 }
 
 #[tokio::test]
-async fn an_old_data_directory_gets_a_token_for_the_console() {
+async fn old_data_directory_gets_token_for_console() {
     let mut node = Node::start().await;
     node.stop().await;
     crate::auth::admin_token::make_data_dir_old(&node);
     node.restart().await;
-    let client = anonymous(&node);
+    let client = anonymous_client(&node);
     client.call("POST", "/reload").send().await.expect(200);
     client.get("/console/api/images").await.expect(401);
     read(&node.admin(), "images").await;
 }
 
 #[tokio::test]
-async fn an_old_data_directory_that_cannot_get_a_token_starts_with_tenant_data_locked() {
+async fn missing_token_locks_tenant_data() {
     let mut node = Node::start().await;
     node.stop().await;
     crate::auth::admin_token::make_data_dir_old(&node);
-    fs::create_dir(node.data().join("ADMIN_TOKEN")).unwrap();
+    fs::create_dir(node.data_dir().join("ADMIN_TOKEN")).unwrap();
     node.restart().await;
     node.wait_for_log("there is no admin token").await;
-    let client = anonymous(&node);
+    let client = anonymous_client(&node);
     client.call("POST", "/reload").send().await.expect(200);
     assert_eq!(read(&client, "summary").await["authorized"], false);
     client.get("/console/api/images").await.expect(401);
 }
 
 #[tokio::test]
-async fn without_the_token_findings_are_only_counted() {
+async fn without_token_findings_are_only_counted() {
     let node = Node::start().await;
     let id = node.client().create_active(json!({}), "data").await;
     fs::write(&node.stored_files()[0], "damaged").unwrap();
@@ -160,7 +160,7 @@ async fn without_the_token_findings_are_only_counted() {
     run.send().await.expect(200);
     eventually("a finding that is counted but not shown", async || {
         let full = read(&node.admin(), "workers").await;
-        let public = read(&anonymous(&node), "workers").await;
+        let public = read(&anonymous_client(&node), "workers").await;
         assert!(!public.to_string().contains(&id), "{public}");
         let is_counted = |it: &Value| it["name"] == "store-auditor" && it["finding_count"] != 0;
         let is_counted = public.as_array()?.iter().any(is_counted);
@@ -170,7 +170,7 @@ async fn without_the_token_findings_are_only_counted() {
 }
 
 #[tokio::test]
-async fn under_a_host_name_all_data_needs_the_token() {
+async fn access_by_host_name_requires_token() {
     let node = Node::start().await;
     for (host, status) in [
         ("localhost:9295", 200),
@@ -180,7 +180,7 @@ async fn under_a_host_name_all_data_needs_the_token() {
         ("127.0.0.1.example", 401),
         ("localhost.example", 401),
     ] {
-        let client = anonymous(&node).with_header("host", host);
+        let client = anonymous_client(&node).with_header("host", host);
         client.get("/console/").await.expect(200);
         for route in ["summary", "workers", "history?seconds=60"] {
             let path = format!("/console/api/{route}");
@@ -191,7 +191,7 @@ async fn under_a_host_name_all_data_needs_the_token() {
 }
 
 #[tokio::test]
-async fn a_search_pages_through_hidden_and_other_images_exactly_once() {
+async fn search_returns_each_image_once() {
     let node = Node::start().await;
     let client = node.client();
     let mut created = Vec::new();
@@ -238,7 +238,7 @@ async fn a_search_pages_through_hidden_and_other_images_exactly_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_image_shows_its_copies_and_what_each_node_has_read() {
+async fn image_view_shows_state_per_node() {
     let mut nodes = start_each(3, || with_long_election_timeout(Setup::new())).await;
     let data = [&random_bytes(2 * MIB, 1)[..], &vec![0; 2 * MIB][..]].concat();
     let id = nodes[0].client().create_active(json!({}), data).await;
@@ -282,7 +282,7 @@ async fn an_image_shows_its_copies_and_what_each_node_has_read() {
 }
 
 #[tokio::test]
-async fn the_history_has_the_traffic_from_before_it_was_asked_for() {
+async fn traffic_history_is_recorded_in_background() {
     let node = Node::start().await;
     let edge = start_edge(&node).await;
     let data = random_bytes(MIB, 2);
@@ -292,7 +292,7 @@ async fn the_history_has_the_traffic_from_before_it_was_asked_for() {
     }
     for server in [&node, &edge] {
         eventually("a sample with the downloads", async || {
-            let history = read(&anonymous(server), "history?seconds=300").await;
+            let history = read(&anonymous_client(server), "history?seconds=300").await;
             assert_eq!(history[0]["sent"], 0);
             let last = history.as_array()?.last()?;
             (last["sent"].as_u64()? >= 2 * MIB as u64 && last["hits"] != 0).then_some(())
@@ -302,7 +302,7 @@ async fn the_history_has_the_traffic_from_before_it_was_asked_for() {
 }
 
 #[tokio::test]
-async fn a_task_is_listed_while_it_is_open_and_after_it_has_ended() {
+async fn tasks_stay_listed_after_completion() {
     let node = Node::start().await;
     let (client, admin) = (node.client(), node.admin());
     let id = client.create_queued(json!({"name": "staged"})).await;
@@ -311,7 +311,7 @@ async fn a_task_is_listed_while_it_is_open_and_after_it_has_ended() {
         .post("/workers/importer/pause", json!({}))
         .await
         .expect(200);
-    node.worker("importer", |it| it["activity"] == "paused")
+    node.wait_for_worker("importer", |it| it["activity"] == "paused")
         .await;
     let method = json!({"method": {"name": "glance-direct"}});
     client.import(&id, method).await.expect(202);

@@ -8,7 +8,7 @@ use serde_json::json;
 const MIB: usize = 1 << 20;
 
 #[tokio::test]
-async fn a_second_start_on_the_same_data_is_refused_with_the_holders_pid() {
+async fn locked_data_directory_reports_holder_pid() {
     let node = Node::start().await;
     let (code, output) = node.start_second().await;
     assert!(code.is_some_and(|code| code != 0), "{code:?}");
@@ -17,7 +17,7 @@ async fn a_second_start_on_the_same_data_is_refused_with_the_holders_pid() {
 }
 
 #[tokio::test]
-async fn a_lock_of_a_killed_node_holds_nobody_up() {
+async fn stale_lock_does_not_block_startup() {
     let mut node = Node::start().await;
     for _ in 0..3 {
         node.kill();
@@ -26,7 +26,7 @@ async fn a_lock_of_a_killed_node_holds_nobody_up() {
 }
 
 #[tokio::test]
-async fn an_unknown_key_is_refused_by_name() {
+async fn unknown_key_is_refused_by_name() {
     for (key, value) in [
         ("limits.image_size_capp", 1),
         ("nodes.name", 1),
@@ -41,14 +41,14 @@ async fn an_unknown_key_is_refused_by_name() {
             refusal.output
         );
         assert!(
-            !refusal.node.data().exists(),
+            !refusal.node.data_dir().exists(),
             "a refused start left a data directory"
         );
     }
 }
 
 #[tokio::test]
-async fn a_wrong_value_is_refused_with_its_key() {
+async fn wrong_value_is_refused_with_its_key() {
     for (key, value) in [
         ("auth.mode", "sometimes"),
         ("cache.size", "much"),
@@ -64,7 +64,7 @@ async fn a_wrong_value_is_refused_with_its_key() {
 }
 
 #[tokio::test]
-async fn the_environment_overrides_the_file() {
+async fn environment_overrides_file() {
     let node = Setup::new()
         .env("GLIMPSE_LIMITS__LIMIT_PARAM_DEFAULT", "2")
         .start()
@@ -105,11 +105,11 @@ async fn insecure_modes_are_refused_beyond_loopback() {
 }
 
 #[tokio::test]
-async fn a_data_directory_of_an_unknown_format_is_refused_untouched() {
+async fn unknown_data_directory_format_is_rejected() {
     let mut node = Node::start().await;
     node.client().create_active(json!({}), "data").await;
     node.stop().await;
-    let path = node.data().join("FORMAT");
+    let path = node.data_dir().join("FORMAT");
     let text = std::fs::read_to_string(&path).unwrap();
     for name in [
         "version",
@@ -127,13 +127,13 @@ async fn a_data_directory_of_an_unknown_format_is_refused_untouched() {
         let other: String = text.lines().map(changed).collect();
         assert_ne!(text, other, "{name}");
         std::fs::write(&path, &other).unwrap();
-        let before = snapshot(&node.data());
+        let before = list_file_states(&node.data_dir());
         let (code, output) = node.start_second().await;
         assert!(code.is_some_and(|code| code != 0), "{name}: {code:?}");
         let what = if name == "version" { "layout" } else { name };
         let reported = format!("format version 99 of {what}");
         assert!(output.contains(&reported), "{output}");
-        assert_eq!(snapshot(&node.data()), before, "{name}");
+        assert_eq!(list_file_states(&node.data_dir()), before, "{name}");
     }
     std::fs::write(&path, &text).unwrap();
     node.restart().await;
@@ -141,7 +141,7 @@ async fn a_data_directory_of_an_unknown_format_is_refused_untouched() {
 }
 
 /// Lists every file under `folder` with its size and modification time.
-fn snapshot(folder: &std::path::Path) -> Vec<(String, u64, std::time::SystemTime)> {
+fn list_file_states(folder: &std::path::Path) -> Vec<(String, u64, std::time::SystemTime)> {
     let mut files = Vec::new();
     let mut folders = vec![folder.to_owned()];
     while let Some(folder) = folders.pop() {
@@ -160,7 +160,7 @@ fn snapshot(folder: &std::path::Path) -> Vec<(String, u64, std::time::SystemTime
 }
 
 #[tokio::test]
-async fn sigterm_lets_running_transfers_end_and_takes_no_new_ones() {
+async fn sigterm_drains_running_transfers() {
     let mut node = Node::start().await;
     let client = node.client();
     let data = random_bytes(32 * MIB, 1);
@@ -171,7 +171,13 @@ async fn sigterm_lets_running_transfers_end_and_takes_no_new_ones() {
             "GET /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n"
         ))
         .await;
-    assert!(transfer.head().await.unwrap().starts_with("HTTP/1.1 200"));
+    assert!(
+        transfer
+            .read_head()
+            .await
+            .unwrap()
+            .starts_with("HTTP/1.1 200")
+    );
     node.terminate();
     eventually("no new connections", async || {
         client
@@ -194,7 +200,7 @@ async fn sigterm_lets_running_transfers_end_and_takes_no_new_ones() {
 }
 
 #[tokio::test]
-async fn a_transfer_that_outlives_the_drain_is_cut() {
+async fn drain_timeout_aborts_transfer() {
     let mut node = Setup::new().set("limits.drain_timeout", "1s").start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -207,7 +213,7 @@ async fn a_transfer_that_outlives_the_drain_is_cut() {
 }
 
 #[tokio::test]
-async fn everything_is_there_after_a_stop_and_after_a_kill() {
+async fn images_survive_stop_or_kill() {
     let mut node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let other = node.client_of(&Persona::member("beta"));
@@ -244,7 +250,7 @@ async fn everything_is_there_after_a_stop_and_after_a_kill() {
 }
 
 #[tokio::test]
-async fn the_admin_listener_tells_life_readiness_and_metrics() {
+async fn admin_listener_serves_only_admin_routes() {
     let node = Node::start().await;
     let admin = node.admin();
     admin.get("/live").await.expect(200);
@@ -260,7 +266,7 @@ async fn the_admin_listener_tells_life_readiness_and_metrics() {
 }
 
 #[tokio::test]
-async fn metrics_and_status_are_compressed_only_for_clients_that_accept_gzip() {
+async fn admin_compression_follows_accept_encoding() {
     let node = Node::start().await;
     let gzip_client = node.admin().with_header("accept-encoding", "gzip");
     for (path, ending) in [("/metrics", "# EOF\n"), ("/status", "}\n")] {
@@ -289,7 +295,7 @@ async fn metrics_and_status_are_compressed_only_for_clients_that_accept_gzip() {
 }
 
 #[tokio::test]
-async fn the_admin_listener_rejects_a_request_body_above_64_kib() {
+async fn admin_listener_limits_body_size() {
     let node = Node::start().await;
     for (length, status) in [("65536", 200), ("65537", 413)] {
         // The body is only announced. Closing a socket with unread data would reset it, and could lose the response.
@@ -322,7 +328,7 @@ async fn shown_metrics(node: &Node) -> BTreeSet<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_metric_that_is_shown_is_documented_and_the_other_way_round() {
+async fn exported_metrics_match_documentation() {
     // Some metrics exist only for remote stores. The store does not have to be reachable.
     let away = Setup::new()
         .add_file_store("away")
@@ -365,7 +371,7 @@ async fn every_metric_that_is_shown_is_documented_and_the_other_way_round() {
 }
 
 #[tokio::test]
-async fn metrics_move_with_what_happens() {
+async fn metrics_reflect_activity() {
     let node = Node::start().await;
     let id = node
         .client()
@@ -399,13 +405,13 @@ async fn request_log_line(node: &Node, id: &str) -> serde_json::Value {
 }
 
 #[tokio::test]
-async fn each_request_is_one_line_of_json_that_says_what_was_asked_and_answered() {
+async fn each_request_logs_one_json_line() {
     let mut node = Node::start().await;
     let client = node.client();
     let data = random_bytes(2 * MIB + 5, 1);
     let id = client.create_active(json!({}), data).await;
     node.stop().await;
-    std::fs::remove_dir_all(node.data().join("cache")).unwrap();
+    std::fs::remove_dir_all(node.data_dir().join("cache")).unwrap();
     node.restart().await;
     let file = format!("/v2/images/{id}/file");
     let image = format!("/v2/images/{id}");
@@ -458,7 +464,7 @@ async fn each_request_is_one_line_of_json_that_says_what_was_asked_and_answered(
 }
 
 #[tokio::test]
-async fn the_log_says_why_a_transfer_did_not_come_to_its_end() {
+async fn aborted_transfer_is_logged_with_cause() {
     let mut node = Setup::new()
         .set("limits.slow_client_timeout", "1s")
         .set("limits.drain_timeout", "3s")
@@ -476,7 +482,13 @@ async fn the_log_says_why_a_transfer_did_not_come_to_its_end() {
                  x-openstack-request-id: req-{name}\r\n\r\n"
             ))
             .await;
-        assert!(download.head().await.unwrap().starts_with("HTTP/1.1 200"));
+        assert!(
+            download
+                .read_head()
+                .await
+                .unwrap()
+                .starts_with("HTTP/1.1 200")
+        );
         download
     };
     let reported = async |name: &str, outcome: &str| {
@@ -503,7 +515,7 @@ async fn the_log_says_why_a_transfer_did_not_come_to_its_end() {
 }
 
 #[tokio::test]
-async fn the_cause_of_a_refusal_is_in_the_log_when_it_is_asked_for() {
+async fn denial_cause_is_logged_at_debug_level() {
     let node = Setup::trusted()
         .set("log.level", "info,glimpse_node::api=debug")
         .start()
@@ -533,7 +545,7 @@ async fn the_cause_of_a_refusal_is_in_the_log_when_it_is_asked_for() {
 }
 
 #[tokio::test]
-async fn a_wrong_policy_ends_the_start_as_a_wrong_configuration_does() {
+async fn invalid_policy_is_configuration_error() {
     let setup = Setup::new();
     let path = setup.folder().join("policy.yaml");
     std::fs::write(&path, "[").unwrap();
@@ -546,10 +558,10 @@ async fn a_wrong_policy_ends_the_start_as_a_wrong_configuration_does() {
 }
 
 #[tokio::test]
-async fn what_keeps_a_node_from_starting_is_also_a_line_of_its_log() {
+async fn startup_failure_is_logged() {
     let mut node = Setup::new().set("log.format", "json").start().await;
     node.stop().await;
-    let log = node.data().join("registry/log");
+    let log = node.data_dir().join("registry/log");
     std::fs::remove_dir_all(&log).unwrap();
     node.spawn();
     assert_eq!(node.wait_for_exit().await.code(), Some(1));
@@ -560,12 +572,15 @@ async fn what_keeps_a_node_from_starting_is_also_a_line_of_its_log() {
         .find(|line| line["level"] == "ERROR")
         .unwrap();
     let cause = line["cause"].as_str().unwrap();
-    assert!(cause.contains(&*node.data().to_string_lossy()), "{cause}");
+    assert!(
+        cause.contains(&*node.data_dir().to_string_lossy()),
+        "{cause}"
+    );
     assert!(cause.contains("Damaged files"), "{cause}");
 }
 
 #[tokio::test]
-async fn start_up_says_where_it_listens_where_data_lives_and_what_is_insecure() {
+async fn startup_logs_configuration_summary() {
     let node = Node::start().await;
     // A separate thread writes the log and may lag behind.
     let line = async |fragments: &[&str]| {
@@ -578,13 +593,13 @@ async fn start_up_says_where_it_listens_where_data_lives_and_what_is_insecure() 
         })
         .await;
     };
-    let data = node.data().to_string_lossy().into_owned();
+    let data = node.data_dir().to_string_lossy().into_owned();
     line(&["serving", &node.address(), &data]).await;
     line(&["WARN", "auth.mode", "admin", "without a password"]).await;
 }
 
 #[tokio::test]
-async fn a_folder_of_someone_else_is_not_taken_as_data_directory() {
+async fn foreign_data_directory_is_rejected() {
     let setup = Setup::new();
     let data = setup.folder().join("data");
     std::fs::create_dir_all(&data).unwrap();
@@ -601,8 +616,7 @@ async fn a_folder_of_someone_else_is_not_taken_as_data_directory() {
 }
 
 #[tokio::test]
-async fn bytes_of_the_pool_are_sent_by_the_kernel_from_where_they_lie_unless_that_is_switched_off()
-{
+async fn disk_cache_uses_zero_copy_unless_disabled() {
     for (sendfile, memory) in [
         (true, "0B"),
         (true, "16MiB"),

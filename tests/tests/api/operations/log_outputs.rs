@@ -42,7 +42,7 @@ async fn receive_entry(journal: &UnixDatagram, text: &str) -> String {
 }
 
 #[tokio::test]
-async fn nodes_and_edges_append_to_a_file_and_reopen_it_on_a_hangup() {
+async fn sighup_reopens_log_file() {
     let upstream = Node::start().await;
     let edge = Setup::new().set("edge.upstream", format!("http://{}", upstream.address()));
     for setup in [Setup::new(), edge] {
@@ -70,7 +70,7 @@ async fn nodes_and_edges_append_to_a_file_and_reopen_it_on_a_hangup() {
 }
 
 #[tokio::test]
-async fn the_log_stays_in_the_previous_file_if_a_reload_cannot_open_the_path() {
+async fn failed_reopen_keeps_previous_log_file() {
     let setup = Setup::new();
     let log = setup.folder().join("api.log");
     let rotated = setup.folder().join("api.log.1");
@@ -82,7 +82,7 @@ async fn the_log_stays_in_the_previous_file_if_a_reload_cannot_open_the_path() {
 }
 
 #[tokio::test]
-async fn check_warns_about_a_log_file_in_a_missing_directory() {
+async fn check_warns_about_log_file_in_missing_directory() {
     let folder = tempfile::tempdir().unwrap();
     for role in ["", "[edge]\nupstream = 'http://127.0.0.1:9292'\n"] {
         for (path, warns) in [("missing/log", true), ("log", false)] {
@@ -96,7 +96,7 @@ async fn check_warns_about_a_log_file_in_a_missing_directory() {
 }
 
 #[tokio::test]
-async fn an_unusable_destination_stops_the_start() {
+async fn unusable_log_destination_prevents_startup() {
     let folder = tempfile::tempdir().unwrap();
     let missing = folder.path().join("missing/log");
     let missing = missing.to_str().unwrap();
@@ -118,7 +118,7 @@ async fn an_unusable_destination_stops_the_start() {
 }
 
 #[tokio::test]
-async fn the_journal_gets_priorities_and_fields_also_after_its_restart() {
+async fn journal_receives_structured_entries_across_restart() {
     let (setup, journal) = with_journal(Setup::new().set("log.format", "human"));
     let node = setup.start().await;
     send_request(&node, "req-first").await;
@@ -144,7 +144,7 @@ async fn the_journal_gets_priorities_and_fields_also_after_its_restart() {
 }
 
 #[tokio::test]
-async fn a_journal_that_reads_nothing_costs_lines_but_blocks_no_request() {
+async fn blocked_journal_does_not_block_requests() {
     let (setup, _journal) = with_journal(Setup::new().set("log.buffer", "64KiB"));
     let node = setup.start().await;
     eventually("lines are dropped", async || {

@@ -43,7 +43,7 @@ async fn wait_for_backlog(node: &Node, events: f64) {
 }
 
 #[tokio::test]
-async fn events_arrive_in_order_with_a_signature() {
+async fn events_arrive_in_order_with_signature() {
     let receiver = Receiver::start(ACCEPT).await;
     let node = setup(&receiver)
         .set("notifications.publisher_id", "image.test")
@@ -81,7 +81,7 @@ async fn events_arrive_in_order_with_a_signature() {
 }
 
 #[tokio::test]
-async fn an_event_that_is_too_large_for_a_webhook_is_dropped() {
+async fn oversized_webhook_event_is_dropped() {
     let receiver = Receiver::start(Reply::Status(413)).await;
     let node = setup(&receiver).start().await;
     node.client()
@@ -98,7 +98,7 @@ async fn an_event_that_is_too_large_for_a_webhook_is_dropped() {
 }
 
 #[tokio::test]
-async fn an_event_is_retried_under_the_same_id_and_survives_a_kill_on_both_backends() {
+async fn retried_event_keeps_id_across_kill() {
     let database = Database::sqlite().migrated();
     for on_database in [false, true] {
         let receiver = Receiver::start(REFUSE).await;
@@ -125,7 +125,7 @@ async fn an_event_is_retried_under_the_same_id_and_survives_a_kill_on_both_backe
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_event_is_lost_when_the_publisher_or_the_leader_is_killed() {
+async fn events_survive_publisher_or_leader_kill() {
     let receiver = Receiver::start(REFUSE).await;
     let shared = tempfile::tempdir().unwrap();
     let member = || {
@@ -144,9 +144,9 @@ async fn no_event_is_lost_when_the_publisher_or_the_leader_is_killed() {
             expected.push(format!("image.create {name}"));
         }
         let victim = if kills_leader {
-            cluster::leader(&nodes).await
+            cluster::wait_for_leader(&nodes).await
         } else {
-            publisher(&nodes).await
+            wait_for_publisher(&nodes).await
         };
         nodes[victim].kill();
         receiver.set_reply(ACCEPT);
@@ -156,11 +156,11 @@ async fn no_event_is_lost_when_the_publisher_or_the_leader_is_killed() {
 }
 
 /// Waits until exactly one node holds the notifier's lease, and returns its index.
-async fn publisher(nodes: &[Node]) -> usize {
+async fn wait_for_publisher(nodes: &[Node]) -> usize {
     eventually("one publisher", async || {
         let mut found = Vec::new();
         for (index, node) in nodes.iter().enumerate() {
-            let status = node.worker("notifier", |_| true).await;
+            let status = node.wait_for_worker("notifier", |_| true).await;
             if status["report"]["details"]["publishing"] == true {
                 found.push(index);
             }
@@ -171,7 +171,7 @@ async fn publisher(nodes: &[Node]) -> usize {
 }
 
 #[tokio::test]
-async fn a_hung_receiver_holds_up_no_request_no_other_receiver_and_no_shutdown() {
+async fn hung_receiver_blocks_nothing_else() {
     let hung = Receiver::start(Reply::Nothing).await;
     let healthy = Receiver::start(ACCEPT).await;
     let webhooks = vec![hung.webhook("hung"), healthy.webhook("healthy")];
@@ -190,7 +190,7 @@ async fn a_hung_receiver_holds_up_no_request_no_other_receiver_and_no_shutdown()
 }
 
 #[tokio::test]
-async fn a_timeout_and_a_redirect_are_retried_and_an_endless_response_is_cut_off() {
+async fn misbehaving_webhook_responses_are_handled() {
     let receiver = Receiver::start(Reply::Nothing).await;
     let mut node = setup(&receiver)
         .set("notifications.timeout", "200ms")
@@ -214,7 +214,7 @@ async fn a_timeout_and_a_redirect_are_retried_and_an_endless_response_is_cut_off
 }
 
 #[tokio::test]
-async fn a_full_backlog_drops_the_oldest_events_and_reports_that() {
+async fn full_backlog_drops_oldest_events() {
     let receiver = Receiver::start(REFUSE).await;
     let setup = setup(&receiver).set("notifications.max_backlog", 3);
     let node = setup.set("notifications.timeout", "1s").start().await;
@@ -250,7 +250,7 @@ async fn a_full_backlog_drops_the_oldest_events_and_reports_that() {
 }
 
 #[tokio::test]
-async fn disabled_events_and_those_that_a_webhook_does_not_ask_for_are_left_out() {
+async fn filtered_events_are_not_delivered() {
     let all = Receiver::start(ACCEPT).await;
     let deletes = Receiver::start(ACCEPT).await;
     let mut selective = deletes.webhook("deletes");
@@ -273,7 +273,7 @@ async fn disabled_events_and_those_that_a_webhook_does_not_ask_for_are_left_out(
 }
 
 #[tokio::test]
-async fn a_receiver_on_loopback_gets_nothing_unless_the_filter_allows_its_host() {
+async fn loopback_webhook_requires_allow_list() {
     let receiver = Receiver::start(ACCEPT).await;
     let node = setup(&receiver)
         .set(
@@ -330,7 +330,7 @@ async fn nothing_is_recorded_while_notifications_are_off() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_records_events_until_its_last_node_has_notifications_off() {
+async fn cluster_records_events_while_any_node_notifies() {
     let receiver = Receiver::start(ACCEPT).await;
     let shared = tempfile::tempdir().unwrap();
     let member = || {
@@ -377,7 +377,7 @@ async fn unwanted_events_are_not_stored() {
 }
 
 #[tokio::test]
-async fn the_backlog_is_shared() {
+async fn one_project_cannot_exhaust_event_backlog() {
     let receiver = Receiver::start(REFUSE).await;
     let setup = with_webhooks(Setup::trusted(), vec![receiver.webhook("billing")]);
     let node = setup.set("notifications.max_backlog", 20).start().await;
@@ -402,7 +402,7 @@ async fn the_backlog_is_shared() {
 }
 
 #[tokio::test]
-async fn the_backlog_of_downloads_is_shared() {
+async fn one_project_cannot_exhaust_download_event_backlog() {
     let receiver = Receiver::start(REFUSE).await;
     let mut webhook = receiver.webhook("billing");
     webhook.insert("events".into(), vec!["image.send"].into());

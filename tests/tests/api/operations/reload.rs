@@ -10,7 +10,7 @@ async fn reload(node: &Node) -> Output {
 }
 
 /// Returns the configuration keys in the named list of a reload report.
-fn keys(response: &Value, list: &str) -> Vec<String> {
+fn reported_keys(response: &Value, list: &str) -> Vec<String> {
     let list = response[list]
         .as_array()
         .unwrap_or_else(|| panic!("{response}"));
@@ -20,7 +20,7 @@ fn keys(response: &Value, list: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn what_can_change_does_and_what_cannot_is_named_by_the_command_and_the_log() {
+async fn reload_reports_keys_that_need_restart() {
     let mut node = Setup::new()
         .set("limits.limit_param_default", 5)
         .start()
@@ -37,11 +37,11 @@ async fn what_can_change_does_and_what_cannot_is_named_by_the_command_and_the_lo
     assert_eq!(output.code, Some(0), "{output:?}");
     let response: Value = serde_json::from_str(&output.stdout).unwrap();
     assert_eq!(
-        keys(&response, "applied"),
+        reported_keys(&response, "applied"),
         ["limits.image_tag_quota", "limits.limit_param_default"]
     );
     let restart = ["cache.size", "limits.connections"];
-    assert_eq!(keys(&response, "restart"), restart);
+    assert_eq!(reported_keys(&response, "restart"), restart);
     assert_eq!(node.metric("config_pending_restart").await, 2.0);
     assert_eq!(client.list("").await.expect(200).ids("images").len(), 2);
     client.create(json!({"tags": ["a", "b"]})).await.expect(413);
@@ -64,11 +64,11 @@ async fn what_can_change_does_and_what_cannot_is_named_by_the_command_and_the_lo
     assert!(!output.stdout.contains("applied"), "{output:?}");
     let again = reload(&node).await;
     let response: Value = serde_json::from_str(&again.stdout).unwrap();
-    assert_eq!(keys(&response, "applied"), [""; 0]);
+    assert_eq!(reported_keys(&response, "applied"), [""; 0]);
 }
 
 #[tokio::test]
-async fn a_broken_configuration_changes_nothing_and_says_why() {
+async fn invalid_reload_changes_nothing() {
     let mut node = Setup::trusted().start().await;
     let policy = node.folder().join("policy.yaml");
     std::fs::write(&policy, "get_images: rule:nowhere\n").unwrap();
@@ -124,7 +124,7 @@ async fn a_broken_configuration_changes_nothing_and_says_why() {
 }
 
 #[tokio::test]
-async fn a_hangup_reloads_policy_and_log_level_and_the_node_goes_on() {
+async fn sighup_reloads_live_settings() {
     let mut node = Setup::trusted().set("log.level", "warn").start().await;
     let member = node.client_of(&Persona::member("alpha"));
     let request = member
@@ -154,7 +154,7 @@ async fn a_hangup_reloads_policy_and_log_level_and_the_node_goes_on() {
 }
 
 #[tokio::test]
-async fn a_reload_beyond_the_limit_leaves_the_policy_as_it_was() {
+async fn too_many_reloads_keep_previous_policy() {
     let mut node = Setup::trusted().start().await;
     let admin = node.admin();
     for round in 0..1100 {

@@ -38,7 +38,7 @@ impl Systemd {
 }
 
 #[tokio::test]
-async fn a_node_accepts_writes_once_it_reports_ready_and_reports_its_stop() {
+async fn node_reports_its_lifecycle_to_systemd() {
     let (systemd, setup) = Systemd::supervise(Setup::new());
     let mut node = setup.prepare();
     node.spawn();
@@ -50,7 +50,7 @@ async fn a_node_accepts_writes_once_it_reports_ready_and_reports_its_stop() {
 }
 
 #[tokio::test]
-async fn an_edge_reports_ready_while_its_upstream_is_down() {
+async fn edge_reports_ready_while_its_upstream_is_down() {
     let upstream = format!("http://127.0.0.1:{}", free_port());
     let (systemd, setup) = Systemd::supervise(Setup::new().set("edge.upstream", upstream));
     let mut edge = setup.prepare();
@@ -62,7 +62,7 @@ async fn an_edge_reports_ready_while_its_upstream_is_down() {
 }
 
 #[tokio::test]
-async fn a_node_without_a_quorum_reports_ready_and_what_it_waits_for() {
+async fn node_without_quorum_reports_waiting_status() {
     let ports = [free_port(), free_port()];
     let (systemd, setup) = Systemd::supervise(Setup::new().member(&ports, 0));
     let mut first = setup.prepare();
@@ -83,7 +83,7 @@ async fn a_node_without_a_quorum_reports_ready_and_what_it_waits_for() {
 }
 
 #[tokio::test]
-async fn a_node_that_fails_to_start_never_reports_ready() {
+async fn node_that_fails_to_start_never_reports_ready() {
     let (systemd, setup) = Systemd::supervise(Setup::new());
     let mut node = setup.prepare();
     let _taken = std::net::TcpListener::bind(node.address()).unwrap();
@@ -95,7 +95,7 @@ async fn a_node_that_fails_to_start_never_reports_ready() {
 }
 
 #[tokio::test]
-async fn a_node_serves_and_warns_if_the_socket_is_missing() {
+async fn missing_notify_socket_only_warns() {
     let setup = Setup::new();
     let missing = setup.folder().join("missing");
     let setup = setup.env("NOTIFY_SOCKET", missing.to_str().unwrap());

@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 
 pub(crate) use self::servers::Collector;
 use self::servers::Server;
-use crate::cluster::{durable_uploads::holders, start_each, with_long_election_timeout};
+use crate::cluster::{durable_uploads::nodes_with_copy, start_each, with_long_election_timeout};
 
 const MIB: usize = 1 << 20;
 
@@ -46,7 +46,7 @@ fn edge_setup(upstream: &Node) -> Setup {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_trace_follows_a_download_from_edge_to_node_to_peer_to_store() {
+async fn download_trace_spans_every_hop() {
     let collector = Collector::start().await;
     let nodes = start_cluster(&collector).await;
     let data = random_bytes(3 * MIB, 1);
@@ -56,7 +56,7 @@ async fn one_trace_follows_a_download_from_edge_to_node_to_peer_to_store() {
     for node in &nodes {
         admin(node).delete("/v2/cache").await.expect(204);
     }
-    let holders = holders(&nodes, &id, &data);
+    let holders = nodes_with_copy(&nodes, &id, &data);
     let upstream = (0..3).find(|number| !holders.contains(number)).unwrap();
     let edge = collector
         .attach(edge_setup(&nodes[upstream]), 1.0)
@@ -94,7 +94,7 @@ async fn one_trace_follows_a_download_from_edge_to_node_to_peer_to_store() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_trace_of_an_upload_has_its_registry_writes_and_both_copies() {
+async fn upload_trace_includes_every_write() {
     let collector = Collector::start().await;
     let nodes = start_cluster(&collector).await;
     let id = admin(&nodes[0]).create_queued(json!({})).await;
@@ -124,7 +124,7 @@ async fn the_trace_of_an_upload_has_its_registry_writes_and_both_copies() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s3_and_swift_receive_the_context_outside_the_signature() {
+async fn stores_receive_unsigned_trace_context() {
     for kind in ["s3", "swift"] {
         let collector = Collector::start().await;
         let server = Server::object_store().await;
@@ -137,8 +137,10 @@ async fn s3_and_swift_receive_the_context_outside_the_signature() {
                 "auth_url = '{url}/auth/v1.0'\nauth_version = 1\nuser = 'a:u'\nkey = 'k'\ncontainer = 'images'"
             ),
         };
-        let setup = Setup::new().store("type", kind).unset_store_key("path");
-        let setup = setup.store(kind, keys.parse::<toml::Table>().unwrap());
+        let setup = Setup::new()
+            .set_store_key("type", kind)
+            .unset_store_key("path");
+        let setup = setup.set_store_key(kind, keys.parse::<toml::Table>().unwrap());
         let node = collector.attach(setup, 0.0).start().await;
         let client = in_trace(&node.client(), "01").with_header("tracestate", "a=1");
         let id = client.create_active(json!({}), "data").await;
@@ -169,7 +171,7 @@ async fn s3_and_swift_receive_the_context_outside_the_signature() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_users_web_server_does_not_receive_the_context() {
+async fn user_origin_receives_no_trace_context() {
     let collector = Collector::start().await;
     let server = Server::object_store().await;
     let setup = Setup::new()
@@ -198,7 +200,7 @@ async fn a_users_web_server_does_not_receive_the_context() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_span_describes_the_whole_response_and_has_no_secrets() {
+async fn server_span_describes_response_without_secrets() {
     for access_log in [true, false] {
         let collector = Collector::start().await;
         let setup = Setup::new()
@@ -263,7 +265,7 @@ async fn wait_for_count(node: &Node, metric: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_is_traced_only_if_the_ratio_or_a_trusted_flag_says_so() {
+async fn sampling_follows_ratio_or_trusted_flag() {
     let no_trust = Some(("tracing.trust_sampled_flag", toml::Value::from(false)));
     for (ratio, flags, setting, is_traced) in [
         (
@@ -306,7 +308,7 @@ async fn a_request_is_traced_only_if_the_ratio_or_a_trusted_flag_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flag_that_an_edge_does_not_trust_does_not_reach_the_upstream() {
+async fn untrusted_sampled_flag_is_not_forwarded() {
     let collector = Collector::start().await;
     let mut node = collector.attach(Setup::trusted(), 0.0).start().await;
     let setup = edge_setup(&node).set("tracing.trust_sampled_flag", false);
@@ -317,7 +319,7 @@ async fn a_flag_that_an_edge_does_not_trust_does_not_reach_the_upstream() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_malformed_context_is_ignored() {
+async fn malformed_trace_context_is_ignored() {
     let collector = Collector::start().await;
     let node = collector.attach(Setup::new(), 1.0).start().await;
     let valid = format!("00-{TRACE}-{PARENT}-01");
@@ -355,7 +357,7 @@ async fn a_malformed_context_is_ignored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_collector_that_never_responds_delays_neither_requests_nor_the_shutdown() {
+async fn hung_collector_delays_nothing() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut node = Setup::new()
         .set(
@@ -383,7 +385,7 @@ async fn a_collector_that_never_responds_delays_neither_requests_nor_the_shutdow
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_is_sent_again_if_the_collector_is_busy() {
+async fn batch_is_sent_again_if_collector_is_busy() {
     let collector = Collector::start_busy().await;
     let node = collector.attach(Setup::new(), 1.0).start().await;
     node.client().list("").await.expect(200);
@@ -395,7 +397,7 @@ async fn a_batch_is_sent_again_if_the_collector_is_busy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failed_export_is_counted_and_its_cause_is_logged() {
+async fn failed_span_export_is_reported() {
     // This node stands in for a collector with TLS that rejects spans.
     let setup = Setup::new();
     let (cert, key) = TestCertificate::generate().write(setup.folder());
@@ -431,7 +433,7 @@ async fn a_failed_export_is_counted_and_its_cause_is_logged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bad_settings_stop_the_start_without_showing_credentials() {
+async fn invalid_tracing_settings_prevent_startup() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("headers");
     std::fs::write(&file, "Bearer hidden\n").unwrap();

@@ -7,36 +7,39 @@ use serde_json::{Value, json};
 
 use crate::{
     cluster::{start_each, with_long_election_timeout},
-    storage::integrity::{files, flip},
+    storage::integrity::{flip_bit_in_files, list_files},
 };
 
 const MIB: usize = 1 << 20;
 const UNKNOWN: &str = "11111111-2222-3333-4444-555555555555";
 
 /// Returns the body of `GET /v2/cache`, including the Glimpse-specific details.
-async fn state(client: &Client) -> Value {
+async fn cache_state(client: &Client) -> Value {
     let response = client.get("/v2/cache?detail=true").await;
     response.expect(200).json()
 }
 
 /// Returns the image IDs in one list of the cache state.
-fn ids(state: &Value, list: &str) -> Vec<String> {
+fn listed_ids(state: &Value, list: &str) -> Vec<String> {
     let rows = state[list].as_array().unwrap().iter();
     rows.map(|row| row["image_id"].as_str().unwrap().to_owned())
         .collect()
 }
 
-fn row(state: &Value, list: &str, id: &str) -> Option<Value> {
+fn find_entry(state: &Value, list: &str, id: &str) -> Option<Value> {
     let rows = state[list].as_array().unwrap();
     rows.iter().find(|row| row["image_id"] == id).cloned()
 }
 
 /// Waits until the image appears in the named list, and returns its entry.
 async fn wait_until_listed(client: &Client, list: &str, id: &str) -> Value {
-    eventually(list, async || row(&state(client).await, list, id)).await
+    eventually(list, async || {
+        find_entry(&cache_state(client).await, list, id)
+    })
+    .await
 }
 
-async fn put(client: &Client, id: &str) -> glimpse_tests::TestResponse {
+async fn queue_image(client: &Client, id: &str) -> glimpse_tests::TestResponse {
     client.call("PUT", &format!("/v2/cache/{id}")).send().await
 }
 
@@ -49,28 +52,28 @@ async fn clear(client: &Client, target: &str) -> glimpse_tests::TestResponse {
 }
 
 /// Uploads an image of `chunks` full chunks without reading it, and returns its ID and data.
-async fn image(client: &Client, chunks: usize, seed: u64) -> (String, Bytes) {
+async fn upload_image(client: &Client, chunks: usize, seed: u64) -> (String, Bytes) {
     let data = random_bytes(chunks * MIB, seed);
     (client.create_active(json!({}), data.clone()).await, data)
 }
 
 #[tokio::test]
-async fn an_image_that_was_read_is_listed_with_hits_times_size_and_checksum() {
+async fn downloaded_image_is_listed_with_cache_statistics() {
     let node = Node::start().await;
     let client = node.client();
-    let (id, data) = image(&client, 2, 1).await;
+    let (id, data) = upload_image(&client, 2, 1).await;
     let mut empty = json!({"cached_images": [], "queued_images": []});
     assert_eq!(client.get("/v2/cache").await.expect(200).json(), empty);
     for more in ["partial_images", "failed_images"] {
         empty[more] = json!([]);
     }
     empty["images_left_out"] = json!(0);
-    assert_eq!(state(&client).await, empty);
+    assert_eq!(cache_state(&client).await, empty);
     for _ in 0..3 {
         client.download(&id).await.expect(200);
     }
     let shown = eventually("two hits", async || {
-        row(&state(&client).await, "cached_images", &id).filter(|row| row["hits"] == 2)
+        find_entry(&cache_state(&client).await, "cached_images", &id).filter(|row| row["hits"] == 2)
     })
     .await;
     assert_eq!(shown["size"], data.len());
@@ -87,42 +90,42 @@ async fn an_image_that_was_read_is_listed_with_hits_times_size_and_checksum() {
 }
 
 #[tokio::test]
-async fn a_queued_image_is_fetched_and_one_that_cannot_be_says_so() {
+async fn queued_image_is_prefetched_or_reports_failure() {
     let node = Node::start().await;
     let client = node.client();
-    let (id, data) = image(&client, 3, 2).await;
-    put(&client, &id).await.expect(202);
+    let (id, data) = upload_image(&client, 3, 2).await;
+    queue_image(&client, &id).await.expect(202);
     wait_until_listed(&client, "cached_images", &id).await;
-    assert_eq!(state(&client).await["queued_images"], json!([]));
+    assert_eq!(cache_state(&client).await["queued_images"], json!([]));
     // The cached image can be served without the store.
     for file in node.stored_files() {
         std::fs::remove_file(file).unwrap();
     }
     assert!(client.download(&id).await.expect(200).body == data);
 
-    put(&client, UNKNOWN).await.expect(404);
-    put(&client, "no-uuid").await.expect(404);
+    queue_image(&client, UNKNOWN).await.expect(404);
+    queue_image(&client, "no-uuid").await.expect(404);
     let queued = client.create_queued(json!({})).await;
-    put(&client, &queued).await.expect(400);
+    queue_image(&client, &queued).await.expect(400);
 }
 
 #[tokio::test]
-async fn a_fetch_that_always_fails_is_given_up_and_told() {
+async fn failing_prefetch_is_abandoned() {
     let node = Setup::new().set("cache.prefetch_attempts", 2).start().await;
     let client = node.client();
-    let (id, _) = image(&client, 1, 3).await;
-    let (large, _) = image(&client, 1, 4).await;
+    let (id, _) = upload_image(&client, 1, 3).await;
+    let (large, _) = upload_image(&client, 1, 4).await;
     for file in node.stored_files() {
         std::fs::remove_file(file).unwrap();
     }
-    put(&client, &id).await.expect(202);
-    put(&client, &large).await.expect(202);
+    queue_image(&client, &id).await.expect(202);
+    queue_image(&client, &large).await.expect(202);
     let failed = wait_until_listed(&client, "failed_images", &id).await;
     assert!(!failed["message"].as_str().unwrap().is_empty());
     assert!(failed["failed_at"].is_f64());
     wait_until_listed(&client, "failed_images", &large).await;
     assert!(node.metric("cache_prefetch_failures_total").await >= 2.0);
-    assert_eq!(state(&client).await["queued_images"], json!([]));
+    assert_eq!(cache_state(&client).await["queued_images"], json!([]));
     // `clean` removes the failure records of deleted images.
     client.remove(&id).await.expect(204);
     client
@@ -130,15 +133,18 @@ async fn a_fetch_that_always_fails_is_given_up_and_told() {
         .send()
         .await
         .expect(200);
-    assert_eq!(ids(&state(&client).await, "failed_images"), [large]);
+    assert_eq!(
+        listed_ids(&cache_state(&client).await, "failed_images"),
+        [large]
+    );
 }
 
 #[tokio::test]
-async fn an_image_larger_than_the_cache_is_not_fetched() {
+async fn image_larger_than_cache_is_not_fetched() {
     let node = Setup::new().set("cache.size", "4MiB").start().await;
     let client = node.client();
-    let (id, _) = image(&client, 5, 5).await;
-    put(&client, &id).await.expect(202);
+    let (id, _) = upload_image(&client, 5, 5).await;
+    queue_image(&client, &id).await.expect(202);
     let failed = wait_until_listed(&client, "failed_images", &id).await;
     assert!(
         failed["message"].as_str().unwrap().contains("larger"),
@@ -147,7 +153,7 @@ async fn an_image_larger_than_the_cache_is_not_fetched() {
 }
 
 #[tokio::test]
-async fn the_queue_is_bounded_and_survives_a_restart() {
+async fn bounded_prefetch_queue_survives_restart() {
     let mut node = Setup::new()
         .set("cache.queue", 2)
         .set("cache.prefetch_attempts", 1_000_000)
@@ -156,26 +162,26 @@ async fn the_queue_is_bounded_and_survives_a_restart() {
     let client = node.client();
     let mut images = Vec::new();
     for seed in 0..3 {
-        images.push(image(&client, 1, 10 + seed).await.0);
+        images.push(upload_image(&client, 1, 10 + seed).await.0);
     }
     let away = node.folder().join("away");
-    std::fs::rename(node.images(), &away).unwrap();
-    put(&client, &images[0]).await.expect(202);
-    put(&client, &images[1]).await.expect(202);
-    put(&client, &images[0]).await.expect(202);
-    let refused = put(&client, &images[2]).await.expect(503);
+    std::fs::rename(node.store_dir(), &away).unwrap();
+    queue_image(&client, &images[0]).await.expect(202);
+    queue_image(&client, &images[1]).await.expect(202);
+    queue_image(&client, &images[0]).await.expect(202);
+    let refused = queue_image(&client, &images[2]).await.expect(503);
     assert!(refused.header("retry-after").is_some());
     node.kill();
     node.restart_until(503).await;
     let mut queued: Vec<String> =
-        serde_json::from_value(state(&client).await["queued_images"].clone()).unwrap();
+        serde_json::from_value(cache_state(&client).await["queued_images"].clone()).unwrap();
     queued.sort();
     let mut wanted = images[..2].to_vec();
     wanted.sort();
     assert_eq!(queued, wanted);
     node.kill();
-    drop(std::fs::remove_dir_all(node.images()));
-    std::fs::rename(away, node.images()).unwrap();
+    drop(std::fs::remove_dir_all(node.store_dir()));
+    std::fs::rename(away, node.store_dir()).unwrap();
     node.restart().await;
     wait_until_listed(&client, "cached_images", &images[0]).await;
     wait_until_listed(&client, "cached_images", &images[1]).await;
@@ -188,8 +194,8 @@ async fn delete_clears_cache_or_queue_or_both() {
         .start()
         .await;
     let client = node.client();
-    let (id, data) = image(&client, 2, 20).await;
-    let (waits, _) = image(&client, 1, 21).await;
+    let (id, data) = upload_image(&client, 2, 20).await;
+    let (waits, _) = upload_image(&client, 1, 21).await;
     client.download(&id).await.expect(200);
     wait_until_listed(&client, "cached_images", &id).await;
     wait_for_cached_chunks(&node, 2).await;
@@ -197,34 +203,43 @@ async fn delete_clears_cache_or_queue_or_both() {
     let lost = node.stored_files();
     let lost = lost.iter().find(|file| file.ends_with(&waits)).unwrap();
     std::fs::remove_file(lost).unwrap();
-    put(&client, &waits).await.expect(202);
+    queue_image(&client, &waits).await.expect(202);
     clear(&client, "everything").await.expect(400);
     clear(&client, "cache").await.expect(204);
-    let found = state(&client).await;
+    let found = cache_state(&client).await;
     assert_eq!(
-        (ids(&found, "cached_images").len(), &found["queued_images"]),
+        (
+            listed_ids(&found, "cached_images").len(),
+            &found["queued_images"]
+        ),
         (0, &json!([waits]))
     );
     assert_eq!(node.metric("cache_used_slots").await, 0.0);
     assert!(client.download(&id).await.expect(200).body == data);
     wait_until_listed(&client, "cached_images", &id).await;
     clear(&client, "QUEUE").await.expect(204);
-    let found = state(&client).await;
+    let found = cache_state(&client).await;
     assert_eq!(
-        (ids(&found, "cached_images").len(), &found["queued_images"]),
+        (
+            listed_ids(&found, "cached_images").len(),
+            &found["queued_images"]
+        ),
         (1, &json!([]))
     );
-    put(&client, &waits).await.expect(202);
+    queue_image(&client, &waits).await.expect(202);
     client.delete("/v2/cache").await.expect(204);
-    let found = state(&client).await;
+    let found = cache_state(&client).await;
     assert_eq!(
-        (ids(&found, "cached_images").len(), &found["queued_images"]),
+        (
+            listed_ids(&found, "cached_images").len(),
+            &found["queued_images"]
+        ),
         (0, &json!([]))
     );
 }
 
 #[tokio::test]
-async fn dropping_an_image_leaves_the_chunks_that_another_cached_image_has() {
+async fn eviction_keeps_chunks_shared_with_cached_image() {
     let node = Node::start().await;
     let client = node.client();
     let shared = random_bytes(2 * MIB, 30);
@@ -241,7 +256,7 @@ async fn dropping_an_image_leaves_the_chunks_that_another_cached_image_has() {
     drop_image(&one).await.expect(204);
     assert_eq!(node.metric("cache_used_slots").await, 3.0);
     assert_eq!(
-        ids(&state(&client).await, "cached_images"),
+        listed_ids(&cache_state(&client).await, "cached_images"),
         std::slice::from_ref(&two)
     );
     drop_image(&two).await.expect(204);
@@ -272,7 +287,7 @@ async fn wait_for_cached_chunks(node: &Node, count: u32) {
 }
 
 #[tokio::test]
-async fn dropping_an_image_leaves_the_chunks_of_one_that_is_partly_cached() {
+async fn eviction_keeps_chunks_shared_with_partial_image() {
     let node = Node::start().await;
     let client = node.client();
     let [(one, _), (two, data)] = half_shared_images(&client).await;
@@ -289,7 +304,7 @@ async fn dropping_an_image_leaves_the_chunks_of_one_that_is_partly_cached() {
 }
 
 #[tokio::test]
-async fn a_deleted_image_leaves_the_cache_but_for_what_another_one_names() {
+async fn delete_evicts_only_unshared_chunks() {
     let mut node = Node::start().await;
     let client = node.client();
     let [(one, _), (two, data)] = half_shared_images(&client).await;
@@ -305,19 +320,19 @@ async fn a_deleted_image_leaves_the_cache_but_for_what_another_one_names() {
     wait_for_cached_chunks(&node, 6).await;
     client.remove(&one).await.expect(204);
     wait_for_cached_chunks(&node, 4).await;
-    std::fs::rename(node.images(), node.folder().join("away")).unwrap();
+    std::fs::rename(node.store_dir(), node.folder().join("away")).unwrap();
     assert!(client.download(&two).await.expect(200).body == data);
     assert_eq!(node.metric("cache_fill_bytes_total").await, 0.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deleted_image_leaves_the_caches_of_all_nodes_also_of_one_that_was_away() {
+async fn delete_evicts_image_on_every_node() {
     let mut nodes = start_each(3, || with_long_election_timeout(Setup::new())).await;
     let client = nodes[0].client();
     let [(one, _), (two, data)] = half_shared_images(&client).await;
     for node in &nodes {
         for id in [&one, &two] {
-            put(&node.client(), id).await.expect(202);
+            queue_image(&node.client(), id).await.expect(202);
             wait_until_listed(&node.client(), "cached_images", id).await;
         }
         wait_for_cached_chunks(node, 6).await;
@@ -332,10 +347,10 @@ async fn a_deleted_image_leaves_the_caches_of_all_nodes_also_of_one_that_was_awa
 }
 
 #[tokio::test]
-async fn the_nodes_that_have_an_image_are_this_one_or_none() {
+async fn cache_nodes_route_lists_caching_node() {
     let node = Node::start().await;
     let client = node.client();
-    let (id, _) = image(&client, 1, 40).await;
+    let (id, _) = upload_image(&client, 1, 40).await;
     let path = format!("/v2/cache/nodes/{id}");
     assert_eq!(client.get(&path).await.expect(200).json(), json!([]));
     client.download(&id).await.expect(200);
@@ -350,7 +365,7 @@ async fn the_nodes_that_have_an_image_are_this_one_or_none() {
 
 /// Covers OSSN-0048.
 #[tokio::test]
-async fn nobody_but_an_admin_manages_the_cache_by_any_method() {
+async fn cache_management_requires_admin() {
     let node = Setup::trusted().set("cache.legacy_api", true).start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let other = node.client_of(&Persona::member("beta"));
@@ -388,13 +403,13 @@ async fn nobody_but_an_admin_manages_the_cache_by_any_method() {
         }
     }
     let admin = node.client_of(&Persona::admin());
-    assert_eq!(state(&admin).await["cached_images"], json!([]));
-    put(&admin, &id).await.expect(202);
+    assert_eq!(cache_state(&admin).await["cached_images"], json!([]));
+    queue_image(&admin, &id).await.expect(202);
     wait_until_listed(&admin, "cached_images", &id).await;
 }
 
 #[tokio::test]
-async fn the_older_routes_are_there_when_they_are_asked_for() {
+async fn legacy_cache_routes_can_be_enabled() {
     let node = Node::start().await;
     for path in ["/v2/cached_images", "/v2/queued_images"] {
         node.client().get(path).await.expect(404);
@@ -405,7 +420,7 @@ async fn the_older_routes_are_there_when_they_are_asked_for() {
         .start()
         .await;
     let client = node.client();
-    let (id, data) = image(&client, 1, 50).await;
+    let (id, data) = upload_image(&client, 1, 50).await;
     let queued = format!("/v2/queued_images/{id}");
     let cached = format!("/v2/cached_images/{id}");
     let request = async |method: &str, path: &str| {
@@ -450,10 +465,10 @@ async fn the_older_routes_are_there_when_they_are_asked_for() {
 }
 
 #[tokio::test]
-async fn row_1_ranges_are_served_from_the_cache_and_fill_it() {
+async fn row_1_range_requests_use_cache() {
     let node = Node::start().await;
     let client = node.client();
-    let (id, data) = image(&client, 2, 60).await;
+    let (id, data) = upload_image(&client, 2, 60).await;
     client.range(&id, "bytes=0-99").await.expect(206);
     let partial = wait_until_listed(&client, "partial_images", &id).await;
     assert_eq!(
@@ -469,10 +484,10 @@ async fn row_1_ranges_are_served_from_the_cache_and_fill_it() {
 }
 
 #[tokio::test]
-async fn row_2_many_first_downloads_read_the_store_once() {
+async fn row_2_concurrent_misses_read_store_once() {
     let node = Node::start().await;
     let client = node.client();
-    let (id, data) = image(&client, 8, 61).await;
+    let (id, data) = upload_image(&client, 8, 61).await;
     let mut readers = tokio::task::JoinSet::new();
     for _ in 0..12 {
         let client = client.clone();
@@ -489,10 +504,10 @@ async fn row_2_many_first_downloads_read_the_store_once() {
 }
 
 #[tokio::test]
-async fn row_3_what_a_client_that_leaves_has_read_stays() {
+async fn row_3_aborted_download_stays_cached() {
     let node = Node::start().await;
     let client = node.client();
-    let (id, data) = image(&client, 40, 62).await;
+    let (id, data) = upload_image(&client, 40, 62).await;
     let connection = node.stalled_download(&id).await;
     drop(connection);
     let kept = wait_until_listed(&client, "partial_images", &id).await;
@@ -504,13 +519,13 @@ async fn row_3_what_a_client_that_leaves_has_read_stays() {
 }
 
 #[tokio::test]
-async fn row_4_a_corrupted_cached_image_is_never_served() {
+async fn row_4_corrupted_cached_image_is_never_served() {
     let mut node = Node::start().await;
     let client = node.client();
-    let (id, data) = image(&client, 2, 63).await;
+    let (id, data) = upload_image(&client, 2, 63).await;
     client.download(&id).await.expect(200);
     node.stop().await;
-    assert!(flip(&node.data().join("cache"), &data[MIB + 5..MIB + 69]) > 0);
+    assert!(flip_bit_in_files(&node.data_dir().join("cache"), &data[MIB + 5..MIB + 69]) > 0);
     node.restart().await;
     let response = client.download(&id).await.expect(200);
     assert!(response.body == data);
@@ -518,13 +533,13 @@ async fn row_4_a_corrupted_cached_image_is_never_served() {
 }
 
 #[tokio::test]
-async fn row_5_a_truncated_cache_is_never_served_short() {
+async fn row_5_truncated_cache_is_never_served_short() {
     let mut node = Node::start().await;
     let client = node.client();
-    let (id, data) = image(&client, 2, 64).await;
+    let (id, data) = upload_image(&client, 2, 64).await;
     client.download(&id).await.expect(200);
     node.stop().await;
-    for file in files(&node.data().join("cache")) {
+    for file in list_files(&node.data_dir().join("cache")) {
         let length = std::fs::metadata(&file).unwrap().len();
         if length >= MIB as u64 {
             let file = std::fs::File::options().write(true).open(file).unwrap();
@@ -536,20 +551,20 @@ async fn row_5_a_truncated_cache_is_never_served_short() {
 }
 
 #[tokio::test]
-async fn row_6_nothing_enters_the_cache_unproved() {
+async fn row_6_only_verified_data_is_cached() {
     let node = Setup::new().set("cache.prefetch_attempts", 1).start().await;
     let client = node.client();
-    let (id, data) = image(&client, 2, 65).await;
-    assert_eq!(flip(&node.images(), &data[5..69]), 1);
-    put(&client, &id).await.expect(202);
+    let (id, data) = upload_image(&client, 2, 65).await;
+    assert_eq!(flip_bit_in_files(&node.store_dir(), &data[5..69]), 1);
+    queue_image(&client, &id).await.expect(202);
     wait_until_listed(&client, "failed_images", &id).await;
-    let found = state(&client).await;
-    assert_eq!(ids(&found, "cached_images").len(), 0, "{found}");
+    let found = cache_state(&client).await;
+    assert_eq!(listed_ids(&found, "cached_images").len(), 0, "{found}");
     client.download(&id).await.expect(503);
 }
 
 #[tokio::test]
-async fn row_7_a_fetch_tries_every_location_in_turn() {
+async fn row_7_fetch_tries_every_location_in_turn() {
     let node = Setup::new()
         .add_file_store("b")
         .add_file_store("c")
@@ -557,7 +572,7 @@ async fn row_7_a_fetch_tries_every_location_in_turn() {
         .start()
         .await;
     let client = node.client();
-    let (id, data) = image(&client, 2, 68).await;
+    let (id, data) = upload_image(&client, 2, 68).await;
     let copy = json!({"method": {"name": "copy-image"}, "all_stores": true});
     client.import(&id, copy).await.expect(202);
     assert_eq!(client.wait_for_task(&id).await["status"], "success");
@@ -567,39 +582,39 @@ async fn row_7_a_fetch_tries_every_location_in_turn() {
     for file in node.stored_files() {
         std::fs::remove_file(file).unwrap();
     }
-    assert_eq!(flip(&node.folder().join("b"), &data[5..69]), 1);
-    put(&client, &id).await.expect(202);
+    assert_eq!(flip_bit_in_files(&node.folder().join("b"), &data[5..69]), 1);
+    queue_image(&client, &id).await.expect(202);
     wait_until_listed(&client, "cached_images", &id).await;
     assert!(client.download(&id).await.expect(200).body == data);
 }
 
 #[tokio::test]
-async fn row_8_a_deleted_image_is_in_no_list_and_never_served() {
+async fn row_8_deleted_image_is_never_served() {
     let node = Node::start().await;
     let client = node.client();
-    let (id, _) = image(&client, 1, 66).await;
+    let (id, _) = upload_image(&client, 1, 66).await;
     client.download(&id).await.expect(200);
     wait_until_listed(&client, "cached_images", &id).await;
     client.remove(&id).await.expect(204);
-    let found = state(&client).await;
-    assert_eq!(ids(&found, "cached_images").len(), 0, "{found}");
+    let found = cache_state(&client).await;
+    assert_eq!(listed_ids(&found, "cached_images").len(), 0, "{found}");
     client.download(&id).await.expect(404);
     wait_for_cached_chunks(&node, 0).await;
     client.delete(&format!("/v2/cache/{id}")).await.expect(404);
 }
 
 #[tokio::test]
-async fn row_9_the_size_is_a_hard_limit() {
+async fn row_9_cache_size_is_hard_limit() {
     let node = Setup::new()
         .set("cache.size", "4MiB")
         .set("cache.memory", 0)
         .start()
         .await;
     let client = node.client();
-    let (id, data) = image(&client, 12, 67).await;
+    let (id, data) = upload_image(&client, 12, 67).await;
     assert!(client.download(&id).await.expect(200).body == data);
     assert!(node.metric("cache_used_slots").await <= 4.0);
-    let size: u64 = files(&node.data().join("cache"))
+    let size: u64 = list_files(&node.data_dir().join("cache"))
         .iter()
         .map(|file| std::fs::metadata(file).unwrap().len())
         .sum();
@@ -609,12 +624,12 @@ async fn row_9_the_size_is_a_hard_limit() {
 }
 
 #[tokio::test]
-async fn row_10_prune_and_clean_end_whatever_lies_in_the_cache() {
+async fn row_10_cache_maintenance_always_terminates() {
     let node = Node::start().await;
     let client = node.client();
-    let (id, _) = image(&client, 1, 68).await;
+    let (id, _) = upload_image(&client, 1, 68).await;
     client.download(&id).await.expect(200);
-    let stray = node.data().join("cache").join("stray");
+    let stray = node.data_dir().join("cache").join("stray");
     std::fs::write(stray, vec![1; 2 * MIB]).unwrap();
     let pruned = client.call("POST", "/v2/cache/prune").send().await;
     assert_eq!(
@@ -627,10 +642,10 @@ async fn row_10_prune_and_clean_end_whatever_lies_in_the_cache() {
 }
 
 #[tokio::test]
-async fn row_11_prefer_counts_on_a_hit_too() {
+async fn row_11_cache_hit_validates_prefer_parameter() {
     let node = Node::start().await;
     let client = node.client();
-    let (id, _) = image(&client, 1, 69).await;
+    let (id, _) = upload_image(&client, 1, 69).await;
     client.download(&id).await.expect(200);
     wait_until_listed(&client, "cached_images", &id).await;
     let path = |store: &str| format!("/v2/images/{id}/file?prefer={store}");
@@ -639,20 +654,21 @@ async fn row_11_prefer_counts_on_a_hit_too() {
 }
 
 #[tokio::test]
-async fn row_12_hits_cost_no_write_and_survive_a_restart() {
+async fn row_12_hits_persist_without_registry_writes() {
     let mut node = Node::start().await;
     let client = node.client();
-    let (id, _) = image(&client, 1, 70).await;
+    let (id, _) = upload_image(&client, 1, 70).await;
     let log = node.metric("registry_applied_index").await;
     for _ in 0..30 {
         client.download(&id).await.expect(200);
     }
     let before = eventually("29 hits", async || {
-        row(&state(&client).await, "cached_images", &id).filter(|row| row["hits"] == 29)
+        find_entry(&cache_state(&client).await, "cached_images", &id)
+            .filter(|row| row["hits"] == 29)
     })
     .await;
     assert_eq!(node.metric("registry_applied_index").await, log);
-    let file = node.data().join("CACHED-IMAGES");
+    let file = node.data_dir().join("CACHED-IMAGES");
     assert!(!file.exists(), "written before its time");
     node.stop().await;
     node.restart().await;
@@ -663,21 +679,21 @@ async fn row_12_hits_cost_no_write_and_survive_a_restart() {
 }
 
 #[tokio::test]
-async fn hits_are_written_while_the_prefetcher_is_paused_and_then_survive_a_kill() {
+async fn hits_persist_while_prefetcher_is_paused() {
     let mut node = Setup::new()
         .set("cache.accounts_interval", "50ms")
         .start()
         .await;
     node.command(&["worker", "pause", "prefetcher"]).await;
-    node.worker("prefetcher", |it| it["activity"] == "paused")
+    node.wait_for_worker("prefetcher", |it| it["activity"] == "paused")
         .await;
     let client = node.client();
-    let (id, _) = image(&client, 1, 70).await;
+    let (id, _) = upload_image(&client, 1, 70).await;
     for _ in 0..3 {
         client.download(&id).await.expect(200);
     }
     eventually("the file has them", async || {
-        let file = std::fs::read_to_string(node.data().join("CACHED-IMAGES")).ok()?;
+        let file = std::fs::read_to_string(node.data_dir().join("CACHED-IMAGES")).ok()?;
         file.contains("\"hits\":2").then_some(())
     })
     .await;
@@ -685,17 +701,17 @@ async fn hits_are_written_while_the_prefetcher_is_paused_and_then_survive_a_kill
     node.restart().await;
     client.download(&id).await.expect(200);
     eventually("they count on", async || {
-        row(&state(&client).await, "cached_images", &id)
+        find_entry(&cache_state(&client).await, "cached_images", &id)
             .filter(|row| row["hits"].as_u64() >= Some(2))
     })
     .await;
 }
 
 #[tokio::test]
-async fn row_13_equal_chunks_are_kept_and_fetched_once() {
+async fn row_13_equal_chunks_are_deduplicated() {
     let node = Node::start().await;
     let client = node.client();
-    let (one, data) = image(&client, 3, 71).await;
+    let (one, data) = upload_image(&client, 3, 71).await;
     client.download(&one).await.expect(200);
     let two = client.create_active(json!({}), data.clone()).await;
     let zeros = client.create_active(json!({}), vec![0; 3 * MIB]).await;
@@ -716,21 +732,21 @@ async fn row_13_equal_chunks_are_kept_and_fetched_once() {
 
 /// This covers a single node, which has no external database to lose, but whose store may be unavailable.
 #[tokio::test]
-async fn row_14_what_is_cached_is_served_without_its_store() {
+async fn row_14_cache_serves_during_store_outage() {
     let node = Node::start().await;
     let client = node.client();
-    let (id, data) = image(&client, 2, 72).await;
-    put(&client, &id).await.expect(202);
+    let (id, data) = upload_image(&client, 2, 72).await;
+    queue_image(&client, &id).await.expect(202);
     wait_until_listed(&client, "cached_images", &id).await;
-    std::fs::rename(node.images(), node.folder().join("away")).unwrap();
+    std::fs::rename(node.store_dir(), node.folder().join("away")).unwrap();
     assert!(client.download(&id).await.expect(200).body == data);
 }
 
 #[tokio::test]
-async fn row_15_the_checksum_is_listed() {
+async fn row_15_checksum_is_listed() {
     let node = Node::start().await;
     let client = node.client();
-    let (id, data) = image(&client, 1, 73).await;
+    let (id, data) = upload_image(&client, 1, 73).await;
     client.download(&id).await.expect(200);
     let shown = wait_until_listed(&client, "cached_images", &id).await;
     assert_eq!(shown["checksum"], md5_hex(&data));
@@ -738,12 +754,12 @@ async fn row_15_the_checksum_is_listed() {
 
 /// A single process both serves and prefetches, so there is no separate worker that could miss its wake-up.
 #[tokio::test]
-async fn row_16_every_queued_image_is_fetched_at_once() {
+async fn row_16_queued_images_are_fetched_immediately() {
     let node = Node::start().await;
     let client = node.client();
     for seed in 80..85 {
-        let (id, _) = image(&client, 1, seed).await;
-        put(&client, &id).await.expect(202);
+        let (id, _) = upload_image(&client, 1, seed).await;
+        queue_image(&client, &id).await.expect(202);
         wait_until_listed(&client, "cached_images", &id).await;
     }
     eventually("five are counted", async || {
@@ -753,9 +769,9 @@ async fn row_16_every_queued_image_is_fetched_at_once() {
 }
 
 #[tokio::test]
-async fn what_lies_on_a_disk_of_the_node_is_copied_to_the_pool_only_when_it_is_read_again() {
+async fn local_data_enters_disk_cache_on_reread() {
     let mut node = Setup::new()
-        .store("cache", "auto")
+        .set_store_key("cache", "auto")
         .set("cache.memory", "4MiB")
         // With read-ahead, the memory cache may run out of slots, and a chunk would then go straight to the disk
         // cache.
@@ -763,12 +779,12 @@ async fn what_lies_on_a_disk_of_the_node_is_copied_to_the_pool_only_when_it_is_r
         .start()
         .await;
     let client = node.client();
-    let (id, data) = image(&client, 12, 71).await;
+    let (id, data) = upload_image(&client, 12, 71).await;
     assert!(client.download(&id).await.expect(200).body == data);
     assert_eq!(node.metric("cache_used_memory_slots").await, 4.0);
     // A verified image in a local store counts as cached, even after a restart with an empty disk cache.
     wait_until_listed(&client, "partial_images", &id).await;
-    put(&client, &id).await.expect(202);
+    queue_image(&client, &id).await.expect(202);
     wait_until_listed(&client, "cached_images", &id).await;
     node.stop().await;
     node.restart().await;
@@ -786,17 +802,17 @@ async fn what_lies_on_a_disk_of_the_node_is_copied_to_the_pool_only_when_it_is_r
 }
 
 #[tokio::test]
-async fn what_lies_on_a_disk_of_the_node_is_cached_once_it_was_verified_and_while_it_is_there() {
+async fn verified_local_file_counts_as_cached() {
     let mut node = Setup::new()
-        .store("cache", "auto")
+        .set_store_key("cache", "auto")
         .set("cache.prefetch_attempts", 1)
         .start()
         .await;
     let client = node.client();
-    let (good, _) = image(&client, 3, 90).await;
-    let (lost, _) = image(&client, 3, 91).await;
-    let (damaged, data) = image(&client, 3, 92).await;
-    let (spoilt, later) = image(&client, 3, 93).await;
+    let (good, _) = upload_image(&client, 3, 90).await;
+    let (lost, _) = upload_image(&client, 3, 91).await;
+    let (damaged, data) = upload_image(&client, 3, 92).await;
+    let (spoilt, later) = upload_image(&client, 3, 93).await;
     // Having the whole image in the cache does not prove that its file is intact.
     client.download(&damaged).await.expect(200);
     let remove = |id: &str| {
@@ -805,7 +821,10 @@ async fn what_lies_on_a_disk_of_the_node_is_cached_once_it_was_verified_and_whil
         std::fs::remove_file(file).unwrap();
     };
     remove(&lost);
-    assert_eq!(flip(&node.images(), &data[2 * MIB + 5..2 * MIB + 69]), 1);
+    assert_eq!(
+        flip_bit_in_files(&node.store_dir(), &data[2 * MIB + 5..2 * MIB + 69]),
+        1
+    );
     for (id, code) in [(&good, 0), (&lost, 1), (&damaged, 1), (&spoilt, 0)] {
         let output = node.command(&["cache", "fetch", id]).await;
         assert_eq!(
@@ -818,7 +837,7 @@ async fn what_lies_on_a_disk_of_the_node_is_cached_once_it_was_verified_and_whil
     }
     clear(&client, "queue").await.expect(204);
     let cached = async || {
-        let mut cached = ids(&state(&client).await, "cached_images");
+        let mut cached = listed_ids(&cache_state(&client).await, "cached_images");
         cached.retain(|id| *id != damaged);
         cached.sort();
         cached
@@ -828,7 +847,7 @@ async fn what_lies_on_a_disk_of_the_node_is_cached_once_it_was_verified_and_whil
     assert_eq!(cached().await, wanted);
     assert_eq!(node.metric("cache_used_slots").await, 0.0);
     // A read detects corruption that happened after the verification.
-    assert_eq!(flip(&node.images(), &later[5..69]), 1);
+    assert_eq!(flip_bit_in_files(&node.store_dir(), &later[5..69]), 1);
     client.download(&spoilt).await.expect(503);
     assert_eq!(cached().await, std::slice::from_ref(&good));
     remove(&good);
@@ -836,38 +855,38 @@ async fn what_lies_on_a_disk_of_the_node_is_cached_once_it_was_verified_and_whil
     // Chunks that were only in memory are lost in a restart.
     node.stop().await;
     node.restart().await;
-    assert!(ids(&state(&node.client()).await, "cached_images").is_empty());
+    assert!(listed_ids(&cache_state(&node.client()).await, "cached_images").is_empty());
 }
 
 #[tokio::test]
-async fn what_is_damaged_on_the_nodes_disk_is_fetched_from_another_location() {
+async fn corrupt_local_file_falls_back_to_other_location() {
     let node = Setup::new()
-        .store("cache", "auto")
+        .set_store_key("cache", "auto")
         .add_file_store("b")
         .set("cache.prefetch_attempts", 1)
         .start()
         .await;
     let client = node.client();
-    let (id, data) = image(&client, 3, 94).await;
+    let (id, data) = upload_image(&client, 3, 94).await;
     let copy = json!({"method": {"name": "copy-image"}, "all_stores": true});
     client.import(&id, copy).await.expect(202);
     assert_eq!(client.wait_for_task(&id).await["status"], "success");
-    assert_eq!(flip(&node.images(), &data[5..69]), 1);
-    put(&client, &id).await.expect(202);
+    assert_eq!(flip_bit_in_files(&node.store_dir(), &data[5..69]), 1);
+    queue_image(&client, &id).await.expect(202);
     wait_until_listed(&client, "cached_images", &id).await;
     std::fs::rename(node.folder().join("b"), node.folder().join("away")).unwrap();
     assert!(client.download(&id).await.expect(200).body == data);
 }
 
 #[tokio::test]
-async fn nothing_of_a_store_without_cache_comes_to_the_pool() {
+async fn uncached_store_bypasses_disk_cache() {
     let node = Setup::new()
-        .store("cache", "none")
+        .set_store_key("cache", "none")
         .set("cache.memory", "2MiB")
         .start()
         .await;
     let client = node.client();
-    let (id, data) = image(&client, 6, 72).await;
+    let (id, data) = upload_image(&client, 6, 72).await;
     for _ in 0..4 {
         assert!(client.download(&id).await.expect(200).body == data);
     }
@@ -875,7 +894,7 @@ async fn nothing_of_a_store_without_cache_comes_to_the_pool() {
 }
 
 #[tokio::test]
-async fn answers_say_whether_the_cache_had_what_was_asked_for() {
+async fn responses_report_cache_status() {
     let setup = Setup::trusted().set("auth.allow_anonymous", true);
     // Allow callers without any role to download.
     let policy = setup.folder().join("policy.yaml");
@@ -904,7 +923,7 @@ async fn answers_say_whether_the_cache_had_what_was_asked_for() {
 }
 
 #[tokio::test]
-async fn the_command_fetches_shows_and_drops() {
+async fn cache_command_manages_cached_images() {
     let node = Node::start().await;
     let client = node.client();
     let id = client
@@ -943,15 +962,15 @@ async fn the_command_fetches_shows_and_drops() {
 }
 
 #[tokio::test]
-async fn a_pinned_image_is_fetched_and_stays_whatever_else_is_read() {
+async fn pinned_image_is_never_evicted() {
     let node = Setup::new()
         .set("cache.size", "16MiB")
         .set("cache.memory", "0")
-        .store("cache", "pool")
+        .set_store_key("cache", "pool")
         .start()
         .await;
     let client = node.client();
-    let (id, data) = image(&client, 4, 1).await;
+    let (id, data) = upload_image(&client, 4, 1).await;
     let output = node.command(&["cache", "pin", &id]).await;
     assert_eq!(
         output.stdout,
@@ -964,29 +983,30 @@ async fn a_pinned_image_is_fetched_and_stays_whatever_else_is_read() {
         true
     );
     for seed in 2..5 {
-        let (other, _) = image(&client, 10, seed).await;
+        let (other, _) = upload_image(&client, 10, seed).await;
         client.download(&other).await.expect(200);
     }
-    let all = row(&state(&client).await, "cached_images", &id).expect("it is still there");
+    let all =
+        find_entry(&cache_state(&client).await, "cached_images", &id).expect("it is still there");
     assert_eq!(all["chunks_cached"], 4);
     // The pin survives a restart, and the image is fetched again if its chunks were lost.
     let mut node = node;
     node.stop().await;
-    std::fs::remove_dir_all(node.data().join("cache/segments")).unwrap();
+    std::fs::remove_dir_all(node.data_dir().join("cache/segments")).unwrap();
     node.restart().await;
     let client = node.client();
     eventually("all of it to be back", async || {
-        row(&state(&client).await, "cached_images", &id)
+        find_entry(&cache_state(&client).await, "cached_images", &id)
     })
     .await;
     for seed in 8..10 {
-        let (other, _) = image(&client, 10, seed).await;
+        let (other, _) = upload_image(&client, 10, seed).await;
         client.download(&other).await.expect(200);
     }
-    assert!(row(&state(&client).await, "cached_images", &id).is_some());
+    assert!(find_entry(&cache_state(&client).await, "cached_images", &id).is_some());
     assert!(client.download(&id).await.expect(200).body == data);
     // A pin that would leave no room for other images is rejected.
-    let (large, _) = image(&client, 9, 20).await;
+    let (large, _) = upload_image(&client, 9, 20).await;
     let refused = client.call("PUT", &format!("/v2/cache/pins/{large}"));
     assert!(
         refused
@@ -997,13 +1017,14 @@ async fn a_pinned_image_is_fetched_and_stays_whatever_else_is_read() {
             .contains("Pinned images")
     );
     node.command(&["cache", "unpin", &id]).await;
-    let all = row(&state(&client).await, "cached_images", &id).expect("it stays for now");
+    let all =
+        find_entry(&cache_state(&client).await, "cached_images", &id).expect("it stays for now");
     assert_eq!(all["pinned"], false);
 }
 
 #[tokio::test]
-async fn explain_says_where_chunks_are_and_why_a_download_had_to_wait() {
-    let node = Setup::new().store("cache", "pool").start().await;
+async fn explain_reports_chunk_sources_of_download() {
+    let node = Setup::new().set_store_key("cache", "pool").start().await;
     let client = node.client();
     let mut data = vec![0; 2 * MIB];
     data.extend(random_bytes(3 * MIB, 1));
@@ -1051,7 +1072,7 @@ async fn explain_says_where_chunks_are_and_why_a_download_had_to_wait() {
 }
 
 #[tokio::test]
-async fn a_request_without_a_download_is_told_to_be_refused_or_not_known() {
+async fn explain_reports_rejected_or_unknown_requests() {
     let node = Setup::new()
         .set("cache.explained_downloads", 1)
         .start()
@@ -1099,17 +1120,17 @@ async fn a_request_without_a_download_is_told_to_be_refused_or_not_known() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_asked_of_all_nodes_is_done_and_told_by_all_of_them() {
+async fn cluster_wide_cache_requests_reach_every_node() {
     let setup = || with_long_election_timeout(Setup::new()).set("cache.legacy_api", true);
     let mut nodes = start_each(3, setup).await;
     let clients: Vec<Client> = nodes.iter().map(Node::client).collect();
-    let (id, data) = image(&clients[0], 3, 1).await;
+    let (id, data) = upload_image(&clients[0], 3, 1).await;
     // This works with any API version in the path.
     let versioned = clients[1].call("PUT", &format!("/v2.16/cache/{id}?everywhere=true"));
     versioned.send().await.expect(202);
     let everywhere = eventually("all nodes have it", async || {
         let all = clients[2].get("/v2/cache?everywhere=true").await;
-        let all = row(&all.expect(200).json(), "cached_images", &id)?;
+        let all = find_entry(&all.expect(200).json(), "cached_images", &id)?;
         let nodes = all["nodes"].as_array()?.len();
         (nodes == 3 && all["chunks_cached"] == 3).then_some(all)
     });
@@ -1150,13 +1171,16 @@ async fn what_is_asked_of_all_nodes_is_done_and_told_by_all_of_them() {
     // Without `everywhere`, which is how Glance's clients call it, a request affects only one node.
     clients[0].delete("/v2/cache").await.expect(204);
     for (client, count) in clients.iter().zip([0, 1, 1]) {
-        assert_eq!(ids(&state(client).await, "cached_images").len(), count);
+        assert_eq!(
+            listed_ids(&cache_state(client).await, "cached_images").len(),
+            count
+        );
     }
     let path = format!("/v2/cache/{id}?everywhere=true");
     let dropped = clients[2].delete(&path).await.expect(204);
     assert_eq!(dropped.header("x-glimpse-missed-nodes"), None);
     for client in &clients {
-        assert!(ids(&state(client).await, "cached_images").is_empty());
+        assert!(listed_ids(&cache_state(client).await, "cached_images").is_empty());
     }
     // An unreachable node is named in the response and does not hold it up.
     nodes[2].kill();
@@ -1179,14 +1203,14 @@ async fn what_is_asked_of_all_nodes_is_done_and_told_by_all_of_them() {
 }
 
 #[tokio::test]
-async fn a_trusted_store_is_read_straight_and_a_cut_file_breaks_the_transfer() {
-    let node = Setup::new().store("cache", "trust").start().await;
+async fn trusted_store_is_read_without_verification() {
+    let node = Setup::new().set_store_key("cache", "trust").start().await;
     eventually("the log names it", async || {
         node.log().contains("without verification").then_some(())
     })
     .await;
     let client = node.client();
-    let (id, data) = image(&client, 3, 1).await;
+    let (id, data) = upload_image(&client, 3, 1).await;
     let response = client.download(&id).await.expect(200);
     assert_eq!(response.header("cache-status"), Some("glimpse; fwd=bypass"));
     assert!(response.body == data);

@@ -4,7 +4,7 @@ use glimpse_tests::{Setup, eventually};
 use serde_json::{Value, json};
 
 #[tokio::test]
-async fn a_store_that_has_only_room_that_is_kept_free_says_so_to_user_and_operator() {
+async fn store_at_free_space_reserve_reports_full() {
     let node = Setup::new().set("node.keep_free", "1024TiB").start().await;
     let client = node.client();
     let warnings = || -> Vec<Value> {
@@ -25,7 +25,7 @@ async fn a_store_that_has_only_room_that_is_kept_free_says_so_to_user_and_operat
     })
     .await;
     assert_eq!(full["store"], "local", "{full}");
-    assert_eq!(full["path"], node.images().to_str().unwrap(), "{full}");
+    assert_eq!(full["path"], node.store_dir().to_str().unwrap(), "{full}");
     assert_eq!(full["node.keep_free"], 1_u64 << 50, "{full}");
     assert!(full["free"].is_u64(), "{full}");
 
@@ -46,7 +46,7 @@ async fn a_store_that_has_only_room_that_is_kept_free_says_so_to_user_and_operat
 }
 
 #[tokio::test]
-async fn a_pool_that_is_larger_than_its_disk_is_told_at_the_start() {
+async fn oversized_disk_cache_warns_at_startup() {
     let node = Setup::new().set("cache.size", "1024TiB").start().await;
     eventually("a word about cache.size", async || {
         let log = node.log();

@@ -7,14 +7,14 @@ use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
 
-pub(crate) fn web(setup: Setup) -> Setup {
+pub(crate) fn with_http_store(setup: Setup) -> Setup {
     setup
         .http_store("web")
         .set("api.show_multiple_locations", true)
 }
 
 async fn start(setup: Setup) -> Node {
-    web(setup)
+    with_http_store(setup)
         .set("cache.manifest_rebuild_pause", "100ms")
         .set("outbound.idle_timeout", "1s")
         .start()
@@ -24,22 +24,25 @@ async fn start(setup: Setup) -> Node {
 /// Starts a node with a long idle timeout for origins. On a busy machine, a short timeout would make the node read data
 /// twice.
 pub(crate) async fn start_with_long_timeout(setup: Setup) -> Node {
-    web(setup).set("outbound.idle_timeout", "1m").start().await
+    with_http_store(setup)
+        .set("outbound.idle_timeout", "1m")
+        .start()
+        .await
 }
 
-fn add(url: &str) -> Value {
+fn add_location_patch(url: &str) -> Value {
     json!([{"op": "add", "path": "/locations/-", "value": {"url": url, "metadata": {}}}])
 }
 
 /// Creates an image whose only location is `url`.
 pub(crate) async fn create_with_location(client: &Client, url: &str) -> String {
     let id = client.create_queued(json!({})).await;
-    client.patch(&id, add(url)).await.expect(200);
+    client.patch(&id, add_location_patch(url)).await.expect(200);
     id
 }
 
 #[tokio::test]
-async fn an_image_at_an_http_location_is_downloaded_whole_and_by_ranges() {
+async fn http_location_serves_downloads() {
     let node = start(Setup::new()).await;
     let origin = Origin::start().await;
     let client = node.client();
@@ -47,7 +50,11 @@ async fn an_image_at_an_http_location_is_downloaded_whole_and_by_ranges() {
     origin.put("image", &data);
     let id = client.create_queued(json!({})).await;
     let url = origin.url("image");
-    let image = client.patch(&id, add(&url)).await.expect(200).json();
+    let image = client
+        .patch(&id, add_location_patch(&url))
+        .await
+        .expect(200)
+        .json();
     assert_eq!(image["status"], "active");
     assert_eq!(image["size"], data.len());
     assert_eq!(image["stores"], "web");
@@ -97,7 +104,7 @@ async fn data_that_changed_at_its_origin_is_never_served() {
     assert_eq!(served.await, old);
     // An image without a hash, whose data changes after the first read.
     origin.put("plain", &old);
-    let id = create_with_location(&client, &origin.faulty("ok", "plain")).await;
+    let id = create_with_location(&client, &origin.faulty_url("ok", "plain")).await;
     let body = client.range(&id, "bytes=0-9").await.expect(206).body;
     assert_eq!(body, old[..10]);
     origin.put("plain", &new);
@@ -116,7 +123,7 @@ async fn data_that_changed_at_its_origin_is_never_served() {
 }
 
 #[tokio::test]
-async fn faults_of_an_origin_cost_an_answer_and_never_wrong_bytes() {
+async fn origin_faults_never_yield_wrong_data() {
     let node = start(Setup::new()).await;
     let origin = Origin::start().await;
     let client = node.client();
@@ -131,7 +138,7 @@ async fn faults_of_an_origin_cost_an_answer_and_never_wrong_bytes() {
         "redirect:301",
         "redirect",
     ] {
-        let id = create_with_location(&client, &origin.faulty(fault, "image")).await;
+        let id = create_with_location(&client, &origin.faulty_url(fault, "image")).await;
         let response = client.download(&id).await;
         assert_eq!(response.status, 200, "{fault}: {}", response.text());
         assert!(response.body == data, "{fault}");
@@ -139,7 +146,7 @@ async fn faults_of_an_origin_cost_an_answer_and_never_wrong_bytes() {
         assert_eq!(part.body, data[2_000_000..2_000_010], "{fault}");
     }
     for fault in ["longer", "wrongrange", "stall"] {
-        let id = create_with_location(&client, &origin.faulty(fault, "image")).await;
+        let id = create_with_location(&client, &origin.faulty_url(fault, "image")).await;
         if let Ok(response) = client
             .call("GET", &format!("/v2/images/{id}/file"))
             .try_send()
@@ -161,14 +168,16 @@ async fn faults_of_an_origin_cost_an_answer_and_never_wrong_bytes() {
         "redirect:303",
     ] {
         let id = client.create_queued(json!({})).await;
-        let response = client.patch(&id, add(&origin.faulty(fault, "image"))).await;
+        let response = client
+            .patch(&id, add_location_patch(&origin.faulty_url(fault, "image")))
+            .await;
         assert_eq!(response.status, 400, "{fault}: {}", response.text());
         assert_eq!(client.show(&id).await.field("status"), "queued");
     }
 }
 
 #[tokio::test]
-async fn a_copy_of_what_was_never_read_is_judged_and_compared_with_its_hash() {
+async fn copying_unread_location_verifies_data() {
     let node = start(Setup::new().add_file_store("b")).await;
     let origin = Origin::start().await;
     let client = node.client();
@@ -192,19 +201,28 @@ async fn a_copy_of_what_was_never_read_is_judged_and_compared_with_its_hash() {
         client.import(&id, copy).await.expect(202);
         let task = client.wait_for_task(&id).await;
         assert_eq!(task["status"] == "success", copied, "{name}: {task}");
-        assert_eq!(node.files_of("b").len(), usize::from(copied), "{name}");
+        assert_eq!(
+            node.files_in_store("b").len(),
+            usize::from(copied),
+            "{name}"
+        );
     }
 }
 
 #[tokio::test]
-async fn an_origin_that_knows_no_ranges_is_not_read_from_the_start_for_each_part() {
+async fn origin_without_ranges_is_not_reread_repeatedly() {
     let node = start_with_long_timeout(Setup::new()).await;
     let origin = Origin::start().await;
     let client = node.client();
     let data = random_bytes(24 * MIB, 4);
     origin.put("image", &data);
     // Count bytes in a proxy, because the origin does not count aborted responses.
-    let address = origin.faulty("", "").split('/').nth(2).unwrap().to_owned();
+    let address = origin
+        .faulty_url("", "")
+        .split('/')
+        .nth(2)
+        .unwrap()
+        .to_owned();
     let proxy = FaultProxy::start(address, Fault::Cut, 0, 0).await;
     let id = create_with_location(&client, &format!("{}/ignorerange/image", proxy.url())).await;
     let response = client.download(&id).await.expect(200);
@@ -217,13 +235,13 @@ async fn an_origin_that_knows_no_ranges_is_not_read_from_the_start_for_each_part
 }
 
 #[tokio::test]
-async fn one_that_gives_ranges_is_read_by_several_at_once_where_nothing_is_known_of_its_data() {
+async fn first_read_uses_parallel_ranges() {
     let node = start_with_long_timeout(Setup::new()).await;
     let origin = Origin::start().await;
     let client = node.client();
     let data = random_bytes(12 * MIB + 5, 5);
     origin.put("image", &data);
-    let id = create_with_location(&client, &origin.faulty("delay:200", "image")).await;
+    let id = create_with_location(&client, &origin.faulty_url("delay:200", "image")).await;
     assert!(client.download(&id).await.expect(200).body == data);
     assert_eq!(origin.bytes_sent(), data.len());
     let most = origin.max_concurrent_delayed();
@@ -231,11 +249,13 @@ async fn one_that_gives_ranges_is_read_by_several_at_once_where_nothing_is_known
 }
 
 #[tokio::test]
-async fn an_http_store_takes_no_uploads_and_is_shown_as_read_only() {
+async fn http_store_is_read_only() {
     let node = start(Setup::new()).await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
-    let call = client.file(&id).header("x-image-meta-store", "web");
+    let call = client
+        .upload_request(&id)
+        .header("x-image-meta-store", "web");
     call.body("data").send().await.expect(410);
     assert_eq!(client.show(&id).await.field("status"), "queued");
     let stores = client.get("/v2/info/stores").await.expect(200).json();
@@ -266,9 +286,9 @@ async fn an_http_store_takes_no_uploads_and_is_shown_as_read_only() {
 }
 
 #[tokio::test]
-async fn an_http_store_is_no_default_and_taking_any_certificate_is_announced() {
+async fn unsafe_http_store_settings_are_reported() {
     let refused = Setup::new()
-        .store("type", "http")
+        .set_store_key("type", "http")
         .start_expecting_failure()
         .await;
     assert_eq!(refused.code, Some(2));
@@ -288,13 +308,13 @@ async fn an_http_store_is_no_default_and_taking_any_certificate_is_announced() {
 }
 
 #[tokio::test]
-async fn data_that_nobody_has_read_yet_is_read_once_for_all_who_ask() {
+async fn concurrent_first_reads_share_one_fetch() {
     let node = start_with_long_timeout(Setup::new()).await;
     let origin = Origin::start().await;
     let client = node.client();
     let data = random_bytes(20 * MIB + 5, 6);
     origin.put("image", &data);
-    let id = create_with_location(&client, &origin.faulty("ok", "image")).await;
+    let id = create_with_location(&client, &origin.faulty_url("ok", "image")).await;
     let downloads = (0..8).map(|_| client.download(&id));
     for response in futures_util::future::join_all(downloads).await {
         assert!(response.expect(200).body == data);
@@ -305,8 +325,8 @@ async fn data_that_nobody_has_read_yet_is_read_once_for_all_who_ask() {
 }
 
 #[tokio::test]
-async fn data_that_nobody_has_read_yet_is_passed_on_as_it_comes_and_never_whole_if_it_fails() {
-    let setup = web(Setup::new())
+async fn first_read_streams_until_failure() {
+    let setup = with_http_store(Setup::new())
         .set("outbound.idle_timeout", "5s")
         .set("outbound.resumes", 0);
     let node = setup.start().await;
@@ -314,7 +334,7 @@ async fn data_that_nobody_has_read_yet_is_passed_on_as_it_comes_and_never_whole_
     let client = node.client();
     let data = random_bytes(4 * MIB, 7);
     origin.put("image", &data);
-    let id = create_with_location(&client, &origin.faulty("stall:3500000", "image")).await;
+    let id = create_with_location(&client, &origin.faulty_url("stall:3500000", "image")).await;
     let path = format!("/v2/images/{id}/file");
     let mut response = client.call("GET", &path).open().await;
     assert_eq!(response.status(), 200);
@@ -331,7 +351,7 @@ async fn data_that_nobody_has_read_yet_is_passed_on_as_it_comes_and_never_whole_
     client.range(&id, "bytes=0-9").await.expect(503);
     // If the image has a hash, even a full download waits for verification.
     let hash = json!({"os_hash_algo": "sha512", "os_hash_value": sha512_hex(&data)});
-    let value = json!({"url": origin.faulty("close:3000000", "image"), "metadata": {}, "validation_data": hash});
+    let value = json!({"url": origin.faulty_url("close:3000000", "image"), "metadata": {}, "validation_data": hash});
     let id = client.create_queued(json!({})).await;
     let operation = json!([{"op": "add", "path": "/locations/-", "value": value}]);
     client.patch(&id, operation).await.expect(200);
@@ -339,14 +359,14 @@ async fn data_that_nobody_has_read_yet_is_passed_on_as_it_comes_and_never_whole_
 }
 
 #[tokio::test]
-async fn a_slow_store_holds_up_nobody_who_reads_another() {
+async fn slow_store_does_not_block_other_stores() {
     let setup = Setup::new().set("cache.max_fills", 1);
     let node = start_with_long_timeout(setup).await;
     let origin = Origin::start().await;
     let client = node.client();
     let data = random_bytes(12 * MIB, 8);
     origin.put("image", &data);
-    let slow = create_with_location(&client, &origin.faulty("delay:1000", "image")).await;
+    let slow = create_with_location(&client, &origin.faulty_url("delay:1000", "image")).await;
     client.download(&slow).await.expect(200);
     client
         .delete(&format!("/v2/cache/{slow}"))
@@ -369,7 +389,7 @@ async fn a_slow_store_holds_up_nobody_who_reads_another() {
 }
 
 #[tokio::test]
-async fn who_waits_for_a_part_is_served_before_a_download_of_the_whole_goes_on() {
+async fn range_requests_take_priority_over_full_downloads() {
     let setup = Setup::new().set("cache.max_fills", 1);
     let node = start_with_long_timeout(setup).await;
     let origin = Origin::start().await;
@@ -378,7 +398,7 @@ async fn who_waits_for_a_part_is_served_before_a_download_of_the_whole_goes_on()
     let mut images = Vec::new();
     for (seed, name) in (0..).zip(["a", "b", "c", "d", "part"]) {
         origin.put(name, random_bytes(9 * MIB, seed));
-        let id = create_with_location(&client, &origin.faulty("held", name)).await;
+        let id = create_with_location(&client, &origin.faulty_url("held", name)).await;
         client.download(&id).await.expect(200);
         images.push((name, id));
     }
@@ -412,33 +432,36 @@ async fn who_waits_for_a_part_is_served_before_a_download_of_the_whole_goes_on()
 }
 
 #[tokio::test]
-async fn a_location_that_was_removed_while_it_was_read_is_not_passed_on_any_more() {
+async fn removing_location_aborts_its_running_read() {
     let node = start_with_long_timeout(Setup::new()).await;
     let origin = Origin::start().await;
     let client = node.client();
     let (old, new) = (random_bytes(4 * MIB, 11), random_bytes(4 * MIB, 12));
     origin.put("old", &old);
     origin.put("new", &new);
-    let id = create_with_location(&client, &origin.faulty("stall:2500000", "old")).await;
+    let id = create_with_location(&client, &origin.faulty_url("stall:2500000", "old")).await;
     let path = format!("/v2/images/{id}/file");
     let mut response = client.call("GET", &path).open().await;
     let first = response.chunk().await.unwrap().unwrap();
     assert!(old.starts_with(&first));
-    let url = origin.faulty("ok", "new");
-    client.patch(&id, add(&url)).await.expect(200);
+    let url = origin.faulty_url("ok", "new");
+    client
+        .patch(&id, add_location_patch(&url))
+        .await
+        .expect(200);
     let remove = json!([{"op": "remove", "path": "/locations/0"}]);
     client.patch(&id, remove).await.expect(200);
     assert!(client.download(&id).await.expect(200).body == new);
 }
 
 #[tokio::test]
-async fn ranges_of_data_that_changes_meanwhile_are_never_put_together() {
+async fn ranges_of_changing_data_are_never_mixed() {
     let node = start_with_long_timeout(Setup::new()).await;
     let origin = Origin::start().await;
     let client = node.client();
     let (old, new) = (random_bytes(4 * MIB, 13), random_bytes(4 * MIB, 14));
     origin.put("image", &old);
-    let id = create_with_location(&client, &origin.faulty("held:1", "image")).await;
+    let id = create_with_location(&client, &origin.faulty_url("held:1", "image")).await;
     let part = tokio::spawn({
         let client = client.clone();
         let id = id.clone();
@@ -458,25 +481,25 @@ async fn ranges_of_data_that_changes_meanwhile_are_never_put_together() {
 }
 
 #[tokio::test]
-async fn data_that_nobody_has_read_yet_is_read_within_the_read_limit_of_its_store() {
+async fn first_read_respects_store_read_limit() {
     let setup = Setup::new().set("cache.max_fills", 2);
     let node = start_with_long_timeout(setup).await;
     let origin = Origin::start().await;
     let client = node.client();
     let data = random_bytes(8 * MIB, 15);
     origin.put("image", &data);
-    let id = create_with_location(&client, &origin.faulty("delay:50", "image")).await;
+    let id = create_with_location(&client, &origin.faulty_url("delay:50", "image")).await;
     assert!(client.download(&id).await.expect(200).body == data);
     assert!(origin.max_concurrent_delayed() <= 2);
 }
 
 #[tokio::test]
-async fn who_finds_a_chunk_damaged_is_told_so_after_three_reads() {
+async fn corrupt_chunk_fails_after_three_reads() {
     let node = start_with_long_timeout(Setup::new()).await;
     let origin = Origin::start().await;
     let client = node.client();
     origin.put("image", random_bytes(MIB, 16));
-    let id = create_with_location(&client, &origin.faulty("ok", "image")).await;
+    let id = create_with_location(&client, &origin.faulty_url("ok", "image")).await;
     client.download(&id).await.expect(200);
     client.delete("/v2/cache").await.expect(204);
     origin.put("image", random_bytes(MIB, 17));
@@ -490,7 +513,7 @@ async fn who_finds_a_chunk_damaged_is_told_so_after_three_reads() {
 }
 
 #[tokio::test]
-async fn what_is_secret_in_a_url_is_in_no_log_error_message_of_a_task_or_metric() {
+async fn url_secrets_are_never_reported() {
     let mut node = start_with_long_timeout(Setup::new().set("log.level", "trace")).await;
     let client = node.client();
     let origin = Origin::start().await;
@@ -505,7 +528,11 @@ async fn what_is_secret_in_a_url_is_in_no_log_error_message_of_a_task_or_metric(
     origin.remove("image");
 
     let id = client.create_queued(json!({})).await;
-    let mut reported = client.patch(&id, add(&url)).await.expect(400).text();
+    let mut reported = client
+        .patch(&id, add_location_patch(&url))
+        .await
+        .expect(400)
+        .text();
     let path = format!("/v2/images/{id}/locations");
     client.post(&path, json!({"url": url})).await.expect(202);
     reported += client.wait_for_task(&id).await["message"].as_str().unwrap();
@@ -521,7 +548,7 @@ async fn what_is_secret_in_a_url_is_in_no_log_error_message_of_a_task_or_metric(
 }
 
 #[tokio::test]
-async fn a_location_is_shown_without_its_password_and_can_be_restated_so() {
+async fn redacted_location_is_accepted_in_patch() {
     let node = start_with_long_timeout(Setup::new()).await;
     let client = node.client();
     let origin = Origin::start().await;

@@ -13,9 +13,9 @@ use serde_json::json;
 const MIB: usize = 1 << 20;
 
 /// Flips one bit in every occurrence of `needle` in the files under `folder`, and returns the number of occurrences.
-pub(crate) fn flip(folder: &Path, needle: &[u8]) -> usize {
+pub(crate) fn flip_bit_in_files(folder: &Path, needle: &[u8]) -> usize {
     let mut flipped = 0;
-    for path in files(folder) {
+    for path in list_files(folder) {
         let mut content = Vec::new();
         let mut file = OpenOptions::new()
             .read(true)
@@ -24,7 +24,7 @@ pub(crate) fn flip(folder: &Path, needle: &[u8]) -> usize {
             .unwrap();
         file.read_to_end(&mut content).unwrap();
         let mut from = 0;
-        while let Some(at) = find(&content[from..], needle) {
+        while let Some(at) = find_bytes(&content[from..], needle) {
             let at = from + at;
             file.seek(SeekFrom::Start(at as u64)).unwrap();
             file.write_all(&[content[at] ^ 1]).unwrap();
@@ -36,7 +36,7 @@ pub(crate) fn flip(folder: &Path, needle: &[u8]) -> usize {
     flipped
 }
 
-fn find(haystack: &[u8], needle: &[u8]) -> Option<usize> {
+fn find_bytes(haystack: &[u8], needle: &[u8]) -> Option<usize> {
     let first = needle[0];
     let mut at = 0;
     while let Some(step) = haystack[at..].iter().position(|byte| *byte == first) {
@@ -49,7 +49,7 @@ fn find(haystack: &[u8], needle: &[u8]) -> Option<usize> {
     None
 }
 
-pub(crate) fn files(folder: &Path) -> Vec<PathBuf> {
+pub(crate) fn list_files(folder: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut folders = vec![folder.to_owned()];
     while let Some(folder) = folders.pop() {
@@ -65,7 +65,7 @@ pub(crate) fn files(folder: &Path) -> Vec<PathBuf> {
     found
 }
 
-async fn image(node: &Node) -> (Client, String, Bytes) {
+async fn upload_image(node: &Node) -> (Client, String, Bytes) {
     let client = node.client();
     let data = random_bytes(4 * MIB + 1000, 5);
     let id = client.create_active(json!({}), data.clone()).await;
@@ -108,13 +108,13 @@ async fn count_correct_downloads(
 }
 
 #[tokio::test]
-async fn a_byte_flipped_in_the_pool_is_replaced_from_the_store() {
+async fn corrupt_cache_chunk_is_refetched() {
     let mut node = Node::start().await;
-    let (client, id, data) = image(&node).await;
+    let (client, id, data) = upload_image(&node).await;
     node.stop().await;
     let needle = &data[MIB + MIB / 2..MIB + MIB / 2 + 64];
     assert!(
-        flip(&node.data().join("cache"), needle) > 0,
+        flip_bit_in_files(&node.data_dir().join("cache"), needle) > 0,
         "the pool does not hold the chunk"
     );
     node.restart().await;
@@ -126,12 +126,12 @@ async fn a_byte_flipped_in_the_pool_is_replaced_from_the_store() {
 }
 
 #[tokio::test]
-async fn a_byte_flipped_in_the_store_is_served_from_the_pool_or_not_at_all() {
+async fn corrupt_store_data_is_never_served() {
     let mut node = Node::start().await;
-    let (client, id, data) = image(&node).await;
+    let (client, id, data) = upload_image(&node).await;
     node.stop().await;
     assert_eq!(
-        flip(&node.images(), &data[MIB + MIB / 2..MIB + MIB / 2 + 64]),
+        flip_bit_in_files(&node.store_dir(), &data[MIB + MIB / 2..MIB + MIB / 2 + 64]),
         1
     );
     node.restart().await;
@@ -140,9 +140,9 @@ async fn a_byte_flipped_in_the_store_is_served_from_the_pool_or_not_at_all() {
 }
 
 #[tokio::test]
-async fn a_byte_flipped_in_the_tables_is_never_served_as_a_record() {
+async fn corrupt_registry_record_is_never_served() {
     let mut node = Node::start().await;
-    let (client, id, _) = image(&node).await;
+    let (client, id, _) = upload_image(&node).await;
     let other = client.create_active(json!({}), random_bytes(1000, 6)).await;
     let hash = client.show(&id).await.json()["os_hash_value"].clone();
     let hash = hash.as_str().unwrap().to_owned();
@@ -155,11 +155,11 @@ async fn a_byte_flipped_in_the_tables_is_never_served_as_a_record() {
     client.create(json!({"id": id})).await.expect(409);
     client.remove(&id).await.expect(403);
     node.kill();
-    let tables = node.data().join("registry");
+    let tables = node.data_dir().join("registry");
     let (log, aside) = (tables.join("log"), node.folder().join("log"));
     std::fs::rename(&log, &aside).unwrap();
     assert!(
-        flip(&tables, hash.as_bytes()) > 0,
+        flip_bit_in_files(&tables, hash.as_bytes()) > 0,
         "no table holds the hash"
     );
     std::fs::rename(&aside, &log).unwrap();
@@ -175,7 +175,7 @@ async fn a_byte_flipped_in_the_tables_is_never_served_as_a_record() {
         .await;
     let names_the_loss = saved.stdout.contains(&format!("left out: image {id}"));
     assert!(saved.code == Some(0) && names_the_loss, "{saved:?}");
-    std::fs::rename(node.data(), node.folder().join("damaged")).unwrap();
+    std::fs::rename(node.data_dir(), node.folder().join("damaged")).unwrap();
     let restored = node
         .command(&["cluster", "snapshot", "restore", &file])
         .await;
@@ -191,7 +191,7 @@ async fn a_byte_flipped_in_the_tables_is_never_served_as_a_record() {
 }
 
 #[tokio::test]
-async fn a_byte_flipped_below_a_running_node_is_not_served_once_the_audit_is_due() {
+async fn read_reverifies_chunk_after_audit_interval() {
     // Disable everything except the audit that could detect the corruption.
     let node = Setup::new()
         .set("cache.audit_interval", "1s")
@@ -199,10 +199,10 @@ async fn a_byte_flipped_below_a_running_node_is_not_served_once_the_audit_is_due
         .set("cache.memory", 0)
         .start()
         .await;
-    let (client, id, data) = image(&node).await;
+    let (client, id, data) = upload_image(&node).await;
     let needle = &data[MIB + MIB / 2..MIB + MIB / 2 + 64];
     for round in 1..=3 {
-        assert!(flip(&node.data().join("cache"), needle) > 0);
+        assert!(flip_bit_in_files(&node.data_dir().join("cache"), needle) > 0);
         // The corrupt bytes may be served until the last check is older than the audit interval.
         eventually("the damage found by the audit", async || {
             client.download(&id).await.expect(200);
@@ -219,16 +219,16 @@ async fn a_byte_flipped_below_a_running_node_is_not_served_once_the_audit_is_due
 }
 
 #[tokio::test]
-async fn a_byte_flipped_below_a_running_node_is_found_though_nobody_reads_it() {
+async fn audit_finds_corruption_without_reads() {
     // Disable the memory cache, which would mask the corruption on disk.
     let node = Setup::new()
         .set("cache.audit_interval", "2s")
         .set("cache.memory", 0)
         .start()
         .await;
-    let (client, id, data) = image(&node).await;
+    let (client, id, data) = upload_image(&node).await;
     let needle = &data[MIB + MIB / 2..MIB + MIB / 2 + 64];
-    assert!(flip(&node.data().join("cache"), needle) > 0);
+    assert!(flip_bit_in_files(&node.data_dir().join("cache"), needle) > 0);
     eventually("the damage found", async || {
         (node.metric("cache_corrupt_slots_total").await >= 1.0).then_some(())
     })
@@ -240,18 +240,18 @@ async fn a_byte_flipped_below_a_running_node_is_found_though_nobody_reads_it() {
 }
 
 #[tokio::test]
-async fn a_byte_flipped_in_what_lies_only_on_the_disk_is_found_though_nobody_reads_it() {
+async fn audit_finds_corruption_in_cold_chunks() {
     let mut node = Setup::on_disk()
         .set("cache.audit_interval", "500ms")
         .set("cache.cold_audit_interval", "1s")
         .set("cache.memory", 0)
         .start()
         .await;
-    let (_, _, data) = image(&node).await;
+    let (_, _, data) = upload_image(&node).await;
     node.stop().await;
-    let cache = node.data().join("cache");
-    assert!(flip(&cache, &data[MIB + MIB / 2..MIB + MIB / 2 + 64]) > 0);
-    for file in files(&cache) {
+    let cache = node.data_dir().join("cache");
+    assert!(flip_bit_in_files(&cache, &data[MIB + MIB / 2..MIB + MIB / 2 + 64]) > 0);
+    for file in list_files(&cache) {
         let file = std::fs::File::open(file).unwrap();
         rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
     }
@@ -260,13 +260,13 @@ async fn a_byte_flipped_in_what_lies_only_on_the_disk_is_found_though_nobody_rea
 }
 
 #[tokio::test]
-async fn with_both_copies_damaged_the_transfer_breaks_and_the_rest_is_served() {
+async fn chunk_without_intact_copy_aborts_transfer() {
     let mut node = Node::start().await;
-    let (client, id, data) = image(&node).await;
+    let (client, id, data) = upload_image(&node).await;
     node.stop().await;
     let needle = &data[MIB + MIB / 2..MIB + MIB / 2 + 64];
-    assert_eq!(flip(&node.images(), needle), 1);
-    std::fs::remove_dir_all(node.data().join("cache")).unwrap();
+    assert_eq!(flip_bit_in_files(&node.store_dir(), needle), 1);
+    std::fs::remove_dir_all(node.data_dir().join("cache")).unwrap();
     node.restart().await;
     assert_eq!(count_correct_downloads(&client, &id, &data, 4).await, 0);
     assert!(node.metric("cache_corrupt_sources_total").await >= 1.0);
@@ -282,10 +282,10 @@ async fn with_both_copies_damaged_the_transfer_breaks_and_the_rest_is_served() {
 }
 
 #[tokio::test]
-async fn a_store_file_cut_short_breaks_the_transfer() {
+async fn truncated_store_file_aborts_transfer() {
     for left in [0, MIB, 4 * MIB] {
         let mut node = Node::start().await;
-        let (client, id, data) = image(&node).await;
+        let (client, id, data) = upload_image(&node).await;
         node.stop().await;
         let file = node.stored_files().remove(0);
         OpenOptions::new()
@@ -294,7 +294,7 @@ async fn a_store_file_cut_short_breaks_the_transfer() {
             .unwrap()
             .set_len(left as u64)
             .unwrap();
-        std::fs::remove_dir_all(node.data().join("cache")).unwrap();
+        std::fs::remove_dir_all(node.data_dir().join("cache")).unwrap();
         node.restart().await;
         let request = client.call("GET", &format!("/v2/images/{id}/file"));
         if let Ok(answer) = request.try_send().await {
@@ -312,12 +312,12 @@ async fn a_store_file_cut_short_breaks_the_transfer() {
 }
 
 #[tokio::test]
-async fn a_lost_store_file_is_an_error_and_not_an_empty_image() {
+async fn missing_store_file_fails_download() {
     let mut node = Node::start().await;
-    let (client, id, _) = image(&node).await;
+    let (client, id, _) = upload_image(&node).await;
     node.stop().await;
     std::fs::remove_file(node.stored_files().remove(0)).unwrap();
-    std::fs::remove_dir_all(node.data().join("cache")).unwrap();
+    std::fs::remove_dir_all(node.data_dir().join("cache")).unwrap();
     node.restart().await;
     for range in [None, Some("bytes=0-0"), Some("bytes=-1")] {
         let mut request = client.call("GET", &format!("/v2/images/{id}/file"));
@@ -334,11 +334,11 @@ async fn a_lost_store_file_is_an_error_and_not_an_empty_image() {
 }
 
 #[tokio::test]
-async fn a_damaged_pool_as_a_whole_costs_misses_only() {
+async fn corrupt_disk_cache_causes_only_misses() {
     let mut node = Node::start().await;
-    let (client, id, data) = image(&node).await;
+    let (client, id, data) = upload_image(&node).await;
     node.stop().await;
-    for file in files(&node.data().join("cache")) {
+    for file in list_files(&node.data_dir().join("cache")) {
         let length = file.metadata().unwrap().len().min(1 << 20);
         let mut open = OpenOptions::new().write(true).open(&file).unwrap();
         open.write_all(&random_bytes(usize::try_from(length).unwrap(), 3))
@@ -349,12 +349,12 @@ async fn a_damaged_pool_as_a_whole_costs_misses_only() {
 }
 
 #[tokio::test]
-async fn a_lost_or_damaged_manifest_is_made_again_from_the_store() {
+async fn lost_or_corrupt_manifest_is_rebuilt() {
     for damage in ["lost", "cut", "flipped"] {
         let mut node = Node::start().await;
-        let (client, id, data) = image(&node).await;
+        let (client, id, data) = upload_image(&node).await;
         node.stop().await;
-        let manifests = files(&node.data().join("manifests"));
+        let manifests = list_files(&node.data_dir().join("manifests"));
         assert!(!manifests.is_empty(), "no manifest is on disk");
         for path in manifests {
             let mut content = std::fs::read(&path).unwrap();
@@ -377,7 +377,7 @@ async fn a_lost_or_damaged_manifest_is_made_again_from_the_store() {
         // The manifest is back on disk, so the next start does not need the image data to rebuild it.
         node.stop().await;
         assert!(
-            !files(&node.data().join("manifests")).is_empty(),
+            !list_files(&node.data_dir().join("manifests")).is_empty(),
             "{damage}"
         );
         std::fs::remove_file(node.stored_files().remove(0)).unwrap();
@@ -391,18 +391,21 @@ async fn a_lost_or_damaged_manifest_is_made_again_from_the_store() {
 }
 
 #[tokio::test]
-async fn a_manifest_is_not_made_of_data_that_is_not_the_images() {
+async fn manifest_is_not_built_from_corrupt_data() {
     for damage in ["lost", "flipped", "cut"] {
         let mut node = Node::start().await;
-        let (client, id, data) = image(&node).await;
+        let (client, id, data) = upload_image(&node).await;
         node.stop().await;
-        for path in files(&node.data().join("manifests")) {
+        for path in list_files(&node.data_dir().join("manifests")) {
             std::fs::remove_file(path).unwrap();
         }
         let file = node.stored_files().remove(0);
         match damage {
             "lost" => std::fs::remove_file(file).unwrap(),
-            "flipped" => assert_eq!(flip(&node.images(), &data[MIB..MIB + 64]), 1),
+            "flipped" => assert_eq!(
+                flip_bit_in_files(&node.store_dir(), &data[MIB..MIB + 64]),
+                1
+            ),
             _ => std::fs::write(file, &data[..MIB]).unwrap(),
         }
         node.restart().await;
@@ -415,8 +418,7 @@ async fn a_manifest_is_not_made_of_data_that_is_not_the_images() {
 }
 
 #[tokio::test]
-async fn bytes_on_their_way_to_a_client_stay_as_they_are_whatever_the_cache_needs_their_slots_for()
-{
+async fn eviction_does_not_corrupt_data_in_flight() {
     check_slot_reuse_in_flight("0B").await;
     check_slot_reuse_in_flight("4MiB").await;
 }
@@ -455,7 +457,7 @@ async fn check_slot_reuse_in_flight(memory: &str) {
     .await;
     assert!(client.download(&other).await.expect(200).body == others);
     for (from, mut connection) in stalled {
-        let head = connection.head().await.expect("an answer");
+        let head = connection.read_head().await.expect("an answer");
         assert!(head.starts_with("HTTP/1.1 206"), "{head}");
         assert!(connection.read_to_end().await == data[from..from + RANGE]);
     }

@@ -12,7 +12,7 @@ const CHUNKS: f64 = 5.0;
 
 fn setup() -> Setup {
     Setup::on_disk()
-        .store("cache", "auto")
+        .set_store_key("cache", "auto")
         .set("cache.large_image_size", "2MiB")
         .set("cache.warm_uploads", true)
         // With this window, all chunks can be written at once, so none is skipped.
@@ -27,7 +27,7 @@ async fn wait_for_cached_chunks(node: &Node, count: f64) {
 }
 
 #[tokio::test]
-async fn the_first_download_after_a_large_upload_reads_no_store() {
+async fn first_download_after_large_upload_reads_no_store() {
     let mut node = setup().start().await;
     let client = node.client();
     let data = random_bytes(LARGE, 1);
@@ -48,13 +48,13 @@ async fn the_first_download_after_a_large_upload_reads_no_store() {
 }
 
 #[tokio::test]
-async fn a_refused_upload_leaves_nothing_in_the_cache() {
+async fn refused_upload_leaves_nothing_in_cache() {
     let node = setup().start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
     let pieces = stream::iter([random_bytes(LARGE, 2)]);
     let upload = client
-        .file(&id)
+        .upload_request(&id)
         .header("x-openstack-image-size", &(2 * LARGE).to_string());
     upload.stream(pieces).send().await.expect(400);
     let data = random_bytes(LARGE, 3);
@@ -65,9 +65,9 @@ async fn a_refused_upload_leaves_nothing_in_the_cache() {
 }
 
 #[tokio::test]
-async fn small_uploads_and_uploads_to_uncached_stores_stay_cold() {
+async fn small_or_uncacheable_uploads_stay_uncached() {
     for (cache, size) in [("auto", 2 * MIB), ("none", LARGE), ("trust", LARGE)] {
-        let node = setup().store("cache", cache).start().await;
+        let node = setup().set_store_key("cache", cache).start().await;
         let client = node.client();
         client.create_active(json!({}), random_bytes(size, 4)).await;
         assert_eq!(node.metric("cache_used_slots").await, 0.0, "{cache}");
@@ -75,7 +75,7 @@ async fn small_uploads_and_uploads_to_uncached_stores_stay_cold() {
 }
 
 #[tokio::test]
-async fn a_large_image_is_served_from_the_disk_cache_from_its_first_download_on() {
+async fn large_image_goes_directly_to_disk_cache() {
     let node = setup().set("cache.warm_uploads", false).start().await;
     let client = node.client();
     let data = random_bytes(LARGE, 5);

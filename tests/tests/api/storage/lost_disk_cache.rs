@@ -56,8 +56,7 @@ async fn reports_lost_cache(node: &Node) -> bool {
 }
 
 #[tokio::test]
-async fn a_pool_that_is_deleted_below_a_running_node_costs_no_download_and_is_made_anew_at_the_next_start()
- {
+async fn downloads_survive_deletion_of_disk_cache() {
     for memory in ["0", "2MiB"] {
         let setup = Setup::on_disk().set("cache.memory", memory);
         let mut node = setup.set("cache.size", "8MiB").start().await;
@@ -67,7 +66,7 @@ async fn a_pool_that_is_deleted_below_a_running_node_costs_no_download_and_is_ma
         }
         images.assert_downloads_match().await;
         assert!(!reports_lost_cache(&node).await);
-        fs::remove_dir_all(node.data().join("cache")).unwrap();
+        fs::remove_dir_all(node.data_dir().join("cache")).unwrap();
         assert!(reports_lost_cache(&node).await);
         images.assert_downloads_match().await;
         images.add().await;
@@ -81,12 +80,12 @@ async fn a_pool_that_is_deleted_below_a_running_node_costs_no_download_and_is_ma
 }
 
 #[tokio::test]
-async fn a_node_whose_pool_is_on_a_lost_disk_starts_and_serves_from_memory() {
+async fn missing_cache_disk_falls_back_to_memory() {
     let setup = Setup::new().set("cache.memory", "2MiB");
     let mut node = setup.start().await;
     node.stop().await;
     // A dangling symlink simulates a cache disk that has disappeared.
-    let (pool, disk) = (node.data().join("cache"), node.folder().join("disk"));
+    let (pool, disk) = (node.data_dir().join("cache"), node.folder().join("disk"));
     fs::remove_dir_all(&pool).unwrap();
     symlink(disk.join("pool"), &pool).unwrap();
     node.restart().await;

@@ -13,12 +13,12 @@ pub(crate) fn with_fast_orphan_scan() -> Setup {
         .set("workers.reaper.orphan_grace", "100ms")
 }
 
-fn text(path: &Path) -> String {
+fn path_string(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
 /// Uploads images for the test to check after a restart, and stops the node.
-async fn images(node: &mut Node) -> Vec<(String, Bytes)> {
+async fn upload_images_then_stop(node: &mut Node) -> Vec<(String, Bytes)> {
     let mut all = Vec::new();
     for seed in 0..3 {
         let data = random_bytes(1_500_000, seed);
@@ -27,7 +27,7 @@ async fn images(node: &mut Node) -> Vec<(String, Bytes)> {
     }
     node.stop().await;
     // Delete the cache, so that every read goes to the store.
-    std::fs::remove_dir_all(node.data().join("cache")).unwrap();
+    std::fs::remove_dir_all(node.data_dir().join("cache")).unwrap();
     all
 }
 
@@ -55,13 +55,16 @@ async fn assert_all_served(client: &Client, images: &[(String, Bytes)]) {
 }
 
 #[tokio::test]
-async fn a_moved_data_directory_keeps_the_data_in_it() {
+async fn moved_data_directory_keeps_data_in_it() {
     // Use the default store path, which is inside the data directory.
-    let mut node = with_fast_orphan_scan().store("path", "").start().await;
-    let kept = images(&mut node).await;
+    let mut node = with_fast_orphan_scan()
+        .set_store_key("path", "")
+        .start()
+        .await;
+    let kept = upload_images_then_stop(&mut node).await;
     let moved = node.folder().join("moved");
-    std::fs::rename(node.data(), &moved).unwrap();
-    node.configure("node.data_dir", text(&moved));
+    std::fs::rename(node.data_dir(), &moved).unwrap();
+    node.configure("node.data_dir", path_string(&moved));
     node.restart().await;
     wait_for_orphan_scan(&node.client(), &moved.join("images")).await;
     assert_all_served(&node.client(), &kept).await;
@@ -78,7 +81,7 @@ async fn a_moved_data_directory_keeps_the_data_in_it() {
 }
 
 #[tokio::test]
-async fn a_moved_data_directory_keeps_its_staged_data() {
+async fn moved_data_directory_keeps_its_staged_data() {
     let mut node = with_fast_orphan_scan().start().await;
     let imported = node.client().create_queued(json!({})).await;
     let deleted = node.client().create_queued(json!({})).await;
@@ -87,8 +90,8 @@ async fn a_moved_data_directory_keeps_its_staged_data() {
     }
     node.stop().await;
     let moved = node.folder().join("moved");
-    std::fs::rename(node.data(), &moved).unwrap();
-    node.configure("node.data_dir", text(&moved));
+    std::fs::rename(node.data_dir(), &moved).unwrap();
+    node.configure("node.data_dir", path_string(&moved));
     node.restart().await;
     let client = node.client();
     let staging = moved.join("staging");
@@ -113,24 +116,24 @@ async fn a_moved_data_directory_keeps_its_staged_data() {
 }
 
 #[tokio::test]
-async fn a_moved_store_keeps_its_data() {
+async fn moved_store_keeps_its_data() {
     let mut node = with_fast_orphan_scan().start().await;
-    let kept = images(&mut node).await;
+    let kept = upload_images_then_stop(&mut node).await;
     let moved = node.folder().join("moved");
-    std::fs::rename(node.images(), &moved).unwrap();
-    node.configure_store("path", text(&moved));
+    std::fs::rename(node.store_dir(), &moved).unwrap();
+    node.configure_store("path", path_string(&moved));
     node.restart().await;
     wait_for_orphan_scan(&node.client(), &moved).await;
     assert_all_served(&node.client(), &kept).await;
 }
 
 #[tokio::test]
-async fn a_store_under_another_name_is_told_and_loses_nothing() {
+async fn renamed_store_keeps_its_data() {
     let mut node = with_fast_orphan_scan().start().await;
-    let kept = images(&mut node).await;
+    let kept = upload_images_then_stop(&mut node).await;
     node.configure_store("name", "renamed");
     node.restart().await;
-    wait_for_orphan_scan(&node.client(), &node.images()).await;
+    wait_for_orphan_scan(&node.client(), &node.store_dir()).await;
     // Treating the renamed store as a new copy target would overwrite the only copy.
     let copy = json!({"method": {"name": "copy-image"}, "stores": ["renamed"]});
     node.client().import(&kept[0].0, copy).await.expect(400);
@@ -153,18 +156,18 @@ async fn a_store_under_another_name_is_told_and_loses_nothing() {
     node.stop().await;
     node.configure_store("name", "local");
     node.restart().await;
-    wait_for_orphan_scan(&node.client(), &node.images()).await;
+    wait_for_orphan_scan(&node.client(), &node.store_dir()).await;
     assert_all_served(&node.client(), &kept).await;
 }
 
 #[tokio::test]
-async fn a_store_whose_disk_is_not_mounted_costs_nothing_but_the_wait_for_it() {
+async fn unmounted_store_recovers_without_data_loss() {
     let mut node = with_fast_orphan_scan().start().await;
-    let kept = images(&mut node).await;
+    let kept = upload_images_then_stop(&mut node).await;
     let aside = node.folder().join("aside");
-    std::fs::rename(node.images(), &aside).unwrap();
+    std::fs::rename(node.store_dir(), &aside).unwrap();
     // Simulate an empty mount point.
-    std::fs::create_dir(node.images()).unwrap();
+    std::fs::create_dir(node.store_dir()).unwrap();
     node.restart_until(503).await;
     let (client, admin) = (node.client(), node.admin());
     let reason = eventually("a leader", async || {
@@ -173,7 +176,7 @@ async fn a_store_whose_disk_is_not_mounted_costs_nothing_but_the_wait_for_it() {
         (!reason.contains("leader")).then_some(reason)
     })
     .await;
-    assert!(reason.contains(&text(&node.images())), "{reason}");
+    assert!(reason.contains(&path_string(&node.store_dir())), "{reason}");
     let queued = client.create_queued(json!({})).await;
     client.upload(&queued, "data").await.expect(503);
     // Data deleted while the disk is missing must not be considered removed yet.
@@ -181,8 +184,8 @@ async fn a_store_whose_disk_is_not_mounted_costs_nothing_but_the_wait_for_it() {
     client.remove(&deleted.0).await.expect(204);
     client.remove(&queued).await.expect(204);
     assert!(node.stored_files().is_empty());
-    std::fs::remove_dir(node.images()).unwrap();
-    std::fs::rename(&aside, node.images()).unwrap();
+    std::fs::remove_dir(node.store_dir()).unwrap();
+    std::fs::rename(&aside, node.store_dir()).unwrap();
     admin.get("/ready").await.expect(200);
     assert_eq!(node.metric("node_ready").await, 1.0);
     eventually("the deleted data to be gone", async || {
@@ -210,10 +213,10 @@ fn copy_without_log(from: &Path, to: &Path) -> usize {
 }
 
 #[tokio::test]
-async fn a_lost_registry_is_refused_and_costs_no_data() {
+async fn lost_registry_prevents_startup_without_data_loss() {
     let mut node = with_fast_orphan_scan().start().await;
-    let kept = images(&mut node).await;
-    let registry = node.data().join("registry");
+    let kept = upload_images_then_stop(&mut node).await;
+    let registry = node.data_dir().join("registry");
     let aside = node.folder().join("aside");
     for damage in ["all", "content", "log"] {
         std::fs::rename(&registry, &aside).unwrap();

@@ -6,12 +6,14 @@ use serde_json::{Value, json};
 /// Creates an image, uploads `data` to the named store and returns the image ID.
 async fn upload_to(client: &Client, store: &str, data: &'static str) -> String {
     let id = client.create_queued(json!({})).await;
-    let call = client.file(&id).header("x-image-meta-store", store);
+    let call = client
+        .upload_request(&id)
+        .header("x-image-meta-store", store);
     call.body(data).send().await.expect(204);
     id
 }
 
-fn files(node: &Node, folder: &str) -> usize {
+fn count_files(node: &Node, folder: &str) -> usize {
     let entries = std::fs::read_dir(node.folder().join(folder)).unwrap();
     entries
         .filter(|entry| {
@@ -53,7 +55,7 @@ fn with_web() -> Setup {
 }
 
 #[tokio::test]
-async fn an_upload_goes_to_the_store_it_names_and_a_delete_finds_it_there() {
+async fn upload_uses_requested_store() {
     let node = Setup::new()
         .add_file_store("second")
         .add_file_store("third")
@@ -69,7 +71,7 @@ async fn an_upload_goes_to_the_store_it_names_and_a_delete_finds_it_there() {
     let third = upload_to(&client, "third", "three").await;
     let first = client.create_active(json!({}), "one").await;
     assert_eq!(
-        ["images", "second", "third"].map(|folder| files(&node, folder)),
+        ["images", "second", "third"].map(|folder| count_files(&node, folder)),
         [1, 1, 1]
     );
     for (id, store, data) in [
@@ -81,20 +83,22 @@ async fn an_upload_goes_to_the_store_it_names_and_a_delete_finds_it_there() {
         assert_eq!(client.download(id).await.expect(200).text(), data);
     }
     let id = client.create_queued(json!({})).await;
-    let call = client.file(&id).header("x-image-meta-store", "nowhere");
+    let call = client
+        .upload_request(&id)
+        .header("x-image-meta-store", "nowhere");
     call.body("data").send().await.expect(400);
     for id in [&first, &second, &third] {
         client.remove(id).await.expect(204);
     }
     eventually("empty stores", async || {
-        let left = ["images", "second", "third"].map(|folder| files(&node, folder));
+        let left = ["images", "second", "third"].map(|folder| count_files(&node, folder));
         (left == [0, 0, 0]).then_some(())
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_download_falls_back_to_the_next_store() {
+async fn download_falls_back_to_next_store() {
     let origin = Origin::start().await;
     for (weight, stores) in [(-1, "local,web"), (1, "web,local")] {
         let mut node = with_web().last_store("weight", weight).start().await;
@@ -102,9 +106,9 @@ async fn a_download_falls_back_to_the_next_store() {
         let id = image_in_two_stores_ordered(&client, &origin, "data", stores).await;
         // Restart with an empty disk cache, so that the data has to come from a store.
         node.stop().await;
-        std::fs::remove_dir_all(node.data().join("cache")).unwrap();
+        std::fs::remove_dir_all(node.data_dir().join("cache")).unwrap();
         if weight < 0 {
-            std::fs::remove_file(node.images().join(&id)).unwrap();
+            std::fs::remove_file(node.store_dir().join(&id)).unwrap();
         } else {
             origin.remove(&id);
         }
@@ -118,7 +122,7 @@ async fn a_download_falls_back_to_the_next_store() {
 }
 
 #[tokio::test]
-async fn prefer_names_stores_that_there_are_cached_or_not() {
+async fn prefer_parameter_requires_existing_stores() {
     let node = Setup::trusted().add_file_store("second").start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let id = client.create_active(json!({}), "data").await;
@@ -135,7 +139,7 @@ async fn prefer_names_stores_that_there_are_cached_or_not() {
 }
 
 #[tokio::test]
-async fn prefer_needs_a_right_of_its_own() {
+async fn prefer_parameter_has_own_policy_rule() {
     let setup = Setup::trusted();
     let policy = setup.folder().join("policy.yaml");
     std::fs::write(&policy, "download_from_store: role:admin\n").unwrap();
@@ -155,7 +159,7 @@ async fn prefer_needs_a_right_of_its_own() {
 }
 
 #[tokio::test]
-async fn one_copy_of_two_is_removed_and_the_last_one_stays() {
+async fn copies_are_removable_except_last() {
     let node = with_web().start().await;
     let origin = Origin::start().await;
     let client = node.client();
@@ -175,7 +179,7 @@ async fn one_copy_of_two_is_removed_and_the_last_one_stays() {
 }
 
 #[tokio::test]
-async fn a_store_without_the_image_has_no_copy_to_remove() {
+async fn store_without_image_has_no_copy_to_remove() {
     let setup = with_web().add_file_store("second");
     let node = setup.start().await;
     let origin = Origin::start().await;
@@ -190,7 +194,7 @@ async fn a_store_without_the_image_has_no_copy_to_remove() {
 }
 
 #[tokio::test]
-async fn the_direct_url_is_that_of_the_heaviest_store() {
+async fn direct_url_uses_highest_weight_store() {
     let origin = Origin::start().await;
     let setup = with_web().last_store("weight", 5);
     let node = setup.set("api.show_image_direct_url", true).start().await;
@@ -200,7 +204,7 @@ async fn the_direct_url_is_that_of_the_heaviest_store() {
 }
 
 #[tokio::test]
-async fn locations_are_shown_and_indexed_by_store_weight() {
+async fn locations_are_ordered_by_store_weight() {
     let origin = Origin::start().await;
     let node = with_web().last_store("weight", 5).start().await;
     let client = node.client();
@@ -215,7 +219,7 @@ async fn locations_are_shown_and_indexed_by_store_weight() {
 }
 
 #[tokio::test]
-async fn stores_are_listed_in_the_order_of_the_configuration() {
+async fn stores_are_listed_in_order_of_configuration() {
     let setup = Setup::new().add_file_store("zeta").add_file_store("alpha");
     let node = setup.start().await;
     let client = node.client();
@@ -231,7 +235,7 @@ async fn stores_are_listed_in_the_order_of_the_configuration() {
 }
 
 #[tokio::test]
-async fn a_store_of_several_directories_is_one_store() {
+async fn store_can_span_several_directories() {
     let setup = Setup::new()
         .add_file_store("spread")
         .last_store("path", "")
@@ -262,7 +266,10 @@ async fn a_store_of_several_directories_is_one_store() {
         .await;
     let client = node.client();
     let first = upload_to(&client, "spread", "one").await;
-    assert_eq!((files(&node, "high"), files(&node, "low")), (1, 0));
+    assert_eq!(
+        (count_files(&node, "high"), count_files(&node, "low")),
+        (1, 0)
+    );
     let image = client.show(&first).await.expect(200).json();
     let location = &image["locations"][0];
     assert!(
@@ -279,7 +286,7 @@ async fn a_store_of_several_directories_is_one_store() {
     node.restart_until(503).await;
     let client = node.client();
     let second = upload_to(&client, "spread", "two").await;
-    assert_eq!(files(&node, "low"), 1);
+    assert_eq!(count_files(&node, "low"), 1);
     std::fs::rename(&away, root.join("high")).unwrap();
     node.admin().get("/ready").await.expect(200);
     for (id, data) in [(&first, "one"), (&second, "two")] {
@@ -287,13 +294,13 @@ async fn a_store_of_several_directories_is_one_store() {
         client.remove(id).await.expect(204);
     }
     eventually("both directories are empty", async || {
-        (files(&node, "high") + files(&node, "low") == 0).then_some(())
+        (count_files(&node, "high") + count_files(&node, "low") == 0).then_some(())
     })
     .await;
 }
 
 #[tokio::test]
-async fn reserved_stores_are_not_shown_and_no_request_can_name_them() {
+async fn reserved_stores_are_hidden() {
     let node = Setup::new().start().await;
     let client = node.client();
     let active = client.create_active(json!({}), "data").await;

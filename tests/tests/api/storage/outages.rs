@@ -20,7 +20,7 @@ async fn assert_ranges_fail(client: &Client, id: &str, cause: &str) {
 }
 
 #[tokio::test]
-async fn a_hundred_requests_for_what_is_gone_short_or_damaged_cost_its_origin_few() {
+async fn failing_origin_is_not_flooded() {
     let node = start_with_long_timeout(Setup::new()).await;
     let origin = Origin::start().await;
     let client = node.client();
@@ -31,7 +31,7 @@ async fn a_hundred_requests_for_what_is_gone_short_or_damaged_cost_its_origin_fe
         ("other", "damaged", Some(random_bytes(2 * MIB + 7, 2))),
     ] {
         origin.put(name, &data);
-        let id = create_with_location(&client, &origin.faulty("ok", name)).await;
+        let id = create_with_location(&client, &origin.faulty_url("ok", name)).await;
         assert!(client.download(&id).await.expect(200).body == data);
         client.delete("/v2/cache").await.expect(204);
         match &left {
@@ -58,16 +58,16 @@ async fn a_hundred_requests_for_what_is_gone_short_or_damaged_cost_its_origin_fe
 }
 
 #[tokio::test]
-async fn where_one_copy_is_damaged_another_serves_all_chunks_and_is_asked_first_from_then_on() {
+async fn intact_copy_is_preferred_after_corruption() {
     let node = start_with_long_timeout(Setup::new()).await;
     let origin = Origin::start().await;
     let client = node.client();
     let data: Bytes = random_bytes(24 * MIB, 3);
     origin.put("bad", &data);
     origin.put("good", &data);
-    let id = create_with_location(&client, &origin.faulty("ok", "bad")).await;
+    let id = create_with_location(&client, &origin.faulty_url("ok", "bad")).await;
     assert!(client.download(&id).await.expect(200).body == data);
-    let value = json!({"url": origin.faulty("ok", "good"), "metadata": {}});
+    let value = json!({"url": origin.faulty_url("ok", "good"), "metadata": {}});
     let add = json!([{"op": "add", "path": "/locations/-", "value": value}]);
     client.patch(&id, add).await.expect(200);
     origin.put("bad", random_bytes(24 * MIB, 4));

@@ -15,7 +15,7 @@ async fn create_cold_image(setup: Setup) -> (Node, Origin, Client, String, Bytes
     let client = node.client();
     let data = random_bytes(CHUNKS * MIB, 21);
     origin.put("image", &data);
-    let id = create_with_location(&client, &origin.faulty("delay:20", "image")).await;
+    let id = create_with_location(&client, &origin.faulty_url("delay:20", "image")).await;
     assert!(client.download(&id).await.expect(200).body == data);
     client.delete("/v2/cache").await.expect(204);
     (node, origin, client, id, data)
@@ -31,7 +31,7 @@ async fn read(client: &Client, id: &str, data: &Bytes, from: usize, bytes: usize
 }
 
 #[tokio::test]
-async fn who_reads_range_by_range_finds_the_next_chunks_there_and_each_was_read_once() {
+async fn sequential_ranges_trigger_read_ahead() {
     let (node, origin, client, id, data) = create_cold_image(Setup::new()).await;
     let before = origin.request_targets().len();
     let filled = async || node.metric("cache_fill_bytes_total").await;
@@ -55,7 +55,7 @@ async fn who_reads_range_by_range_finds_the_next_chunks_there_and_each_was_read_
 }
 
 #[tokio::test]
-async fn who_jumps_costs_no_reads_beyond_the_chunks_that_he_wants() {
+async fn random_ranges_trigger_no_read_ahead() {
     let (_node, origin, client, id, data) = create_cold_image(Setup::new()).await;
     let before = origin.request_targets().len();
     let mut wanted = 0;
@@ -79,7 +79,7 @@ async fn assert_prefetch_is_promoted(from: usize, bytes: usize) {
     for number in 0..6 {
         let name = format!("other{number}");
         origin.put(&name, random_bytes(9 * MIB, 30 + number));
-        let id = create_with_location(&client, &origin.faulty("held", &name)).await;
+        let id = create_with_location(&client, &origin.faulty_url("held", &name)).await;
         client.download(&id).await.expect(200);
         others.push(id);
     }
@@ -135,11 +135,11 @@ async fn assert_prefetch_is_promoted(from: usize, bytes: usize) {
 }
 
 #[tokio::test]
-async fn what_was_fetched_ahead_behind_all_others_is_urgent_once_its_client_comes_for_it() {
+async fn client_read_promotes_its_own_prefetch() {
     assert_prefetch_is_promoted(3 * MIB, MIB).await;
 }
 
 #[tokio::test]
-async fn it_is_as_urgent_for_who_wants_it_and_has_nothing_fetched_ahead() {
+async fn client_read_promotes_another_clients_prefetch() {
     assert_prefetch_is_promoted(3 * MIB + 5000, 10).await;
 }

@@ -30,7 +30,7 @@ pub(crate) fn data_entry(name: &[u8], data: &[u8]) -> Vec<u8> {
     [&[1], name, data].concat()
 }
 
-pub(crate) async fn delta(
+pub(crate) async fn upload_delta(
     client: &Client,
     id: &str,
     size: usize,
@@ -45,7 +45,7 @@ pub(crate) async fn delta(
         .await
 }
 
-fn bare(data: &[u8]) -> Vec<u8> {
+fn raw_data_entry(data: &[u8]) -> Vec<u8> {
     [&[3], &(data.len() as u64).to_le_bytes()[..], data].concat()
 }
 
@@ -70,7 +70,7 @@ async fn send_final_delta(
 }
 
 #[tokio::test]
-async fn a_block_delta_is_rebuilt_only_from_a_base_that_the_caller_may_download() {
+async fn block_delta_requires_access_to_base() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("owner"));
     let stranger = node.client_of(&Persona::member("stranger"));
@@ -92,7 +92,7 @@ async fn a_block_delta_is_rebuilt_only_from_a_base_that_the_caller_may_download(
         let image = Uuid::parse_str(base).unwrap();
         let entry = [&[4_u8][..], digest.as_bytes(), image.as_bytes(), &frame].concat();
         let id = client.create_queued(json!({})).await;
-        let response = delta(client, &id, MIB, entry).await.expect(status);
+        let response = upload_delta(client, &id, MIB, entry).await.expect(status);
         match status {
             204 => assert!(client.download(&id).await.body == new[..MIB]),
             _ => assert!(response.text().contains("has no such chunk 0")),
@@ -101,7 +101,7 @@ async fn a_block_delta_is_rebuilt_only_from_a_base_that_the_caller_may_download(
 }
 
 #[tokio::test]
-async fn a_delta_of_held_sent_and_zero_chunks_is_an_upload_like_any_other() {
+async fn delta_upload_behaves_like_plain_upload() {
     let node = Setup::trusted().start().await;
     let client = node.client_of(&Persona::member("a"));
     let (first, last) = (random_bytes(MIB, 1), random_bytes(77, 2));
@@ -115,7 +115,7 @@ async fn a_delta_of_held_sent_and_zero_chunks_is_an_upload_like_any_other() {
     let id = client.create_queued(json!({})).await;
     let data = [&first[..], &vec![0; MIB], &last].concat();
     manifest(&client, &id).await.expect(204);
-    delta(&client, &id, data.len(), entries.concat())
+    upload_delta(&client, &id, data.len(), entries.concat())
         .await
         .expect(204);
     client.remove(&holder).await.expect(204);
@@ -129,16 +129,18 @@ async fn a_delta_of_held_sent_and_zero_chunks_is_an_upload_like_any_other() {
         manifest(&client, &id).await.header("etag"),
         download.header("etag")
     );
-    delta(&client, &id, 1, vec![0]).await.expect(409);
+    upload_delta(&client, &id, 1, vec![0]).await.expect(409);
 
     // Format inspection covers referenced chunks as well as uploaded chunks.
     let id = client.create_queued(json!({"disk_format": "qcow2"})).await;
     let entry = reference_entry(&chunk_digest(&client, &other).await, &other, 0);
-    delta(&client, &id, last.len(), entry).await.expect(415);
+    upload_delta(&client, &id, last.len(), entry)
+        .await
+        .expect(415);
 }
 
 #[tokio::test]
-async fn the_name_of_a_chunk_gives_no_right_to_it_and_no_word_of_it() {
+async fn chunk_digest_grants_no_access() {
     let node = Setup::trusted().start().await;
     let [owner, stranger] = ["a", "b"].map(|project| node.client_of(&Persona::member(project)));
     let admin = node.client_of(&Persona::admin());
@@ -157,26 +159,26 @@ async fn the_name_of_a_chunk_gives_no_right_to_it_and_no_word_of_it() {
     let id = stranger.create_queued(json!({})).await;
     let mut responses = Vec::new();
     for image in [&private, &withheld, &absent, &own] {
-        let response = delta(&stranger, &id, 6, reference_entry(&secret, image, 0)).await;
+        let response = upload_delta(&stranger, &id, 6, reference_entry(&secret, image, 0)).await;
         responses.push(response.expect(409).text().replace(image, ""));
         stranger.wait_for_status(&id, "queued").await;
     }
     responses.dedup();
     assert_eq!(responses.len(), 1, "{responses:?}");
-    delta(&owner, &id, 6, reference_entry(&secret, &private, 0))
+    upload_delta(&owner, &id, 6, reference_entry(&secret, &private, 0))
         .await
         .expect(404);
     let reader = node.client_of(&Persona::reader("b"));
-    delta(&reader, &id, 6, vec![0]).await.expect(403);
+    upload_delta(&reader, &id, 6, vec![0]).await.expect(403);
 
     owner.share(&private, "b").await.expect(200);
-    delta(&stranger, &id, 6, reference_entry(&secret, &private, 0))
+    upload_delta(&stranger, &id, 6, reference_entry(&secret, &private, 0))
         .await
         .expect(204);
 }
 
 #[tokio::test]
-async fn a_delta_that_is_not_what_it_says_leaves_the_image_queued() {
+async fn invalid_delta_leaves_image_queued() {
     let node = Setup::new().start().await;
     let client = node.client();
     let holder = client.create_active(json!({}), "abc").await;
@@ -189,9 +191,9 @@ async fn a_delta_that_is_not_what_it_says_leaves_the_image_queued() {
         (3, data_entry(&name[..9], b""), 400),
         (3, vec![4], 400),
         (3, vec![5], 400),
-        (3, bare(b""), 400),
-        (3, bare(b"abcd"), 400),
-        (3, [bare(b"a"), vec![0]].concat(), 400),
+        (3, raw_data_entry(b""), 400),
+        (3, raw_data_entry(b"abcd"), 400),
+        (3, [raw_data_entry(b"a"), vec![0]].concat(), 400),
         (3, vec![], 400),
         (MIB + 1, vec![0], 400),
         (4, reference_entry(&name, &holder, 0), 409),
@@ -200,7 +202,9 @@ async fn a_delta_that_is_not_what_it_says_leaves_the_image_queued() {
         (3, reference_entry(&name, &id, 0), 409),
         (1 << 50, vec![0], 413),
     ] {
-        delta(&client, &id, size, entries).await.expect(status);
+        upload_delta(&client, &id, size, entries)
+            .await
+            .expect(status);
         client.wait_for_status(&id, "queued").await;
     }
     let without_size = client.call("PUT", &format!("/v2/images/{id}/glimpse/v1/delta"));
@@ -210,7 +214,7 @@ async fn a_delta_that_is_not_what_it_says_leaves_the_image_queued() {
 }
 
 #[tokio::test]
-async fn the_rest_of_an_upload_may_be_a_delta_and_the_whole_must_have_the_hashes_that_it_tells() {
+async fn resumed_delta_upload_verifies_declared_hashes() {
     let node = Setup::trusted().start().await;
     let [client, stranger] = ["a", "b"].map(|project| node.client_of(&Persona::member(project)));
     let holder = client.create_active(json!({}), "end").await;
@@ -220,7 +224,7 @@ async fn the_rest_of_an_upload_may_be_a_delta_and_the_whole_must_have_the_hashes
     let data = [&first[..], &vec![0; MIB], b"end"].concat();
     let entries = |holder: &str| {
         [
-            bare(&first[7..]),
+            raw_data_entry(&first[7..]),
             vec![0],
             reference_entry(&name, holder, 0),
         ]
@@ -260,7 +264,7 @@ async fn the_rest_of_an_upload_may_be_a_delta_and_the_whole_must_have_the_hashes
 }
 
 #[tokio::test]
-async fn what_was_kept_of_a_bad_chunk_becomes_no_image_for_want_of_hashes() {
+async fn partial_bad_chunk_never_becomes_image() {
     let mut node = Setup::new().start().await;
     let client = node.client();
     let name = chunk_digest(&client, &client.create_active(json!({}), "abc").await).await;
@@ -290,11 +294,14 @@ async fn what_was_kept_of_a_bad_chunk_becomes_no_image_for_want_of_hashes() {
     node.kill();
     node.restart().await;
     let client = node.client();
-    for (kind, body) in [(delta, bare(b"bc")), ("partial-upload", b"bc".to_vec())] {
+    for (kind, body) in [
+        (delta, raw_data_entry(b"bc")),
+        ("partial-upload", b"bc".to_vec()),
+    ] {
         assert!(wants_hashes(part(&client, kind, "1", "?1", body).await));
     }
     let hashes = format!("md5={}", md5_hex(b"abc"));
-    let refusal = send_final_delta(&client, &id, (1, 3), &hashes, bare(b"bc")).await;
+    let refusal = send_final_delta(&client, &id, (1, 3), &hashes, raw_data_entry(b"bc")).await;
     assert!(
         refusal
             .expect(400)
@@ -305,7 +312,7 @@ async fn what_was_kept_of_a_bad_chunk_becomes_no_image_for_want_of_hashes() {
 }
 
 #[tokio::test]
-async fn zeros_that_cost_their_sender_nothing_count_against_the_size_cap_and_the_quota() {
+async fn zero_chunks_count_against_size_limits() {
     let node = Setup::trusted()
         .set("limits.image_size_cap", "3MiB")
         .set("limits.user_storage_quota", "4MiB")
@@ -315,7 +322,7 @@ async fn zeros_that_cost_their_sender_nothing_count_against_the_size_cap_and_the
     let first = client.create_queued(json!({})).await;
     let id = client.create_queued(json!({})).await;
     let is_refused = async |output: usize, sent: usize, status: u16| {
-        delta(&client, &id, output * MIB, vec![0; sent])
+        upload_delta(&client, &id, output * MIB, vec![0; sent])
             .await
             .expect(status);
         client.wait_for_status(&id, "queued").await;
@@ -333,10 +340,10 @@ async fn zeros_that_cost_their_sender_nothing_count_against_the_size_cap_and_the
     // quota.
     is_refused(4, 4, 413).await;
     is_refused(1, 1000, 400).await;
-    delta(&client, &first, 3 * MIB, vec![0; 3])
+    upload_delta(&client, &first, 3 * MIB, vec![0; 3])
         .await
         .expect(204);
     is_refused(2, 2, 413).await;
     node.wait_for_file_count(1).await;
-    delta(&client, &id, MIB, vec![0]).await.expect(204);
+    upload_delta(&client, &id, MIB, vec![0]).await.expect(204);
 }

@@ -7,7 +7,7 @@ use serde_json::json;
 
 const MIB: usize = 1 << 20;
 
-async fn image(node: &Node, size: usize) -> (Client, String, Bytes) {
+async fn upload_image(node: &Node, size: usize) -> (Client, String, Bytes) {
     let client = node.client();
     let data = random_bytes(size, 42);
     let id = client.create_active(json!({}), data.clone()).await;
@@ -15,9 +15,9 @@ async fn image(node: &Node, size: usize) -> (Client, String, Bytes) {
 }
 
 #[tokio::test]
-async fn a_whole_image_comes_with_its_headers() {
+async fn full_download_has_expected_headers() {
     let node = Node::start().await;
-    let (client, id, data) = image(&node, 100).await;
+    let (client, id, data) = upload_image(&node, 100).await;
     let response = client.download(&id).await.expect(200);
     assert_eq!(response.body, data);
     assert_eq!(
@@ -38,7 +38,7 @@ async fn a_whole_image_comes_with_its_headers() {
 }
 
 #[tokio::test]
-async fn an_image_without_data_is_204() {
+async fn image_without_data_returns_204() {
     let node = Node::start().await;
     let id = node.client().create_queued(json!({})).await;
     let response = node.client().download(&id).await.expect(204);
@@ -49,7 +49,7 @@ async fn an_image_without_data_is_204() {
 #[tokio::test]
 async fn single_ranges_are_exact() {
     let node = Node::start().await;
-    let (client, id, data) = image(&node, 100).await;
+    let (client, id, data) = upload_image(&node, 100).await;
     for (range, from, to) in [
         ("bytes=0-0", 0, 0),
         ("bytes=0-99", 0, 99),
@@ -83,9 +83,9 @@ async fn single_ranges_are_exact() {
 }
 
 #[tokio::test]
-async fn unsatisfiable_and_malformed_ranges_are_416_with_the_size() {
+async fn invalid_ranges_return_416() {
     let node = Node::start().await;
-    let (client, id, _) = image(&node, 100).await;
+    let (client, id, _) = upload_image(&node, 100).await;
     for range in [
         "bytes=100-",
         "bytes=100-200",
@@ -117,14 +117,14 @@ async fn unsatisfiable_and_malformed_ranges_are_416_with_the_size() {
 }
 
 #[tokio::test]
-async fn several_ranges_are_400() {
+async fn several_ranges_return_400() {
     let node = Node::start().await;
-    let (client, id, _) = image(&node, 100).await;
+    let (client, id, _) = upload_image(&node, 100).await;
     client.range(&id, "bytes=0-1,5-6").await.expect(400);
 }
 
 #[tokio::test]
-async fn a_store_may_be_preferred_if_it_exists() {
+async fn store_may_be_preferred_if_it_exists() {
     let node = Setup::trusted().add_file_store("second").start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let id = client.create_active(json!({}), "bytes").await;
@@ -140,9 +140,9 @@ async fn a_store_may_be_preferred_if_it_exists() {
 }
 
 #[tokio::test]
-async fn the_legacy_request_form_of_content_range_is_a_range() {
+async fn content_range_request_header_selects_range() {
     let node = Node::start().await;
-    let (client, id, data) = image(&node, 100).await;
+    let (client, id, data) = upload_image(&node, 100).await;
     let path = format!("/v2/images/{id}/file");
     let ask = async |value: &str| {
         client
@@ -158,9 +158,9 @@ async fn the_legacy_request_form_of_content_range_is_a_range() {
 }
 
 #[tokio::test]
-async fn head_tells_what_get_would_and_sends_nothing() {
+async fn head_matches_get_without_body() {
     let node = Node::start().await;
-    let (client, id, data) = image(&node, 1000).await;
+    let (client, id, data) = upload_image(&node, 1000).await;
     let request =
         format!("HEAD /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n");
     let (status, head, body) = exchange(&node.address(), &request).await;
@@ -185,9 +185,9 @@ async fn head_tells_what_get_would_and_sends_nothing() {
 }
 
 #[tokio::test]
-async fn a_copy_that_is_still_right_is_not_sent_again() {
+async fn matching_etag_skips_download() {
     let node = Node::start().await;
-    let (client, id, data) = image(&node, 100).await;
+    let (client, id, data) = upload_image(&node, 100).await;
     let etag = client
         .download(&id)
         .await
@@ -237,9 +237,9 @@ async fn a_copy_that_is_still_right_is_not_sent_again() {
 }
 
 #[tokio::test]
-async fn if_range_decides_between_the_part_and_the_whole() {
+async fn if_range_selects_partial_or_full_response() {
     let node = Node::start().await;
-    let (client, id, data) = image(&node, 100).await;
+    let (client, id, data) = upload_image(&node, 100).await;
     let etag = client
         .download(&id)
         .await
@@ -263,7 +263,7 @@ async fn if_range_decides_between_the_part_and_the_whole() {
 }
 
 #[tokio::test]
-async fn equal_data_has_an_equal_tag_and_other_data_another() {
+async fn data_etag_depends_on_content() {
     let node = Node::start().await;
     let client = node.client();
     let mut tags = Vec::new();
@@ -284,10 +284,10 @@ async fn equal_data_has_an_equal_tag_and_other_data_another() {
 }
 
 #[tokio::test]
-async fn random_ranges_across_chunks_are_what_was_uploaded() {
+async fn random_ranges_match_uploaded_data() {
     let node = Node::start().await;
     let size = 5 * MIB + 321;
-    let (client, id, data) = image(&node, size).await;
+    let (client, id, data) = upload_image(&node, size).await;
     let mut random = Random::from_env("GLIMPSE_RANGE_SEED");
     for round in 0..200 {
         let from = match round % 4 {
@@ -306,11 +306,11 @@ async fn random_ranges_across_chunks_are_what_was_uploaded() {
 }
 
 #[tokio::test]
-async fn many_readers_of_a_cold_image_all_get_it_right() {
+async fn concurrent_cold_downloads_are_correct() {
     let mut node = Node::start().await;
-    let (client, id, data) = image(&node, 8 * MIB).await;
+    let (client, id, data) = upload_image(&node, 8 * MIB).await;
     node.stop().await;
-    std::fs::remove_dir_all(node.data().join("cache")).unwrap();
+    std::fs::remove_dir_all(node.data_dir().join("cache")).unwrap();
     node.restart().await;
     let mut readers = Vec::new();
     for reader in 0..16 {
@@ -336,7 +336,7 @@ async fn many_readers_of_a_cold_image_all_get_it_right() {
 }
 
 #[tokio::test]
-async fn images_beyond_the_pool_are_served_and_the_pool_keeps_its_bound() {
+async fn downloads_keep_disk_cache_within_limit() {
     let node = glimpse_tests::Setup::new()
         .set("cache.size", "8MiB")
         .start()
@@ -363,7 +363,7 @@ async fn images_beyond_the_pool_are_served_and_the_pool_keeps_its_bound() {
         reader.await.unwrap();
     }
     let mut total = 0;
-    let mut folders = vec![node.data().join("cache")];
+    let mut folders = vec![node.data_dir().join("cache")];
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(folder).unwrap().flatten() {
             if entry.path().is_dir() {
@@ -378,9 +378,9 @@ async fn images_beyond_the_pool_are_served_and_the_pool_keeps_its_bound() {
 }
 
 #[tokio::test]
-async fn a_reader_that_leaves_does_not_disturb_others() {
+async fn reader_that_leaves_does_not_disturb_others() {
     let node = Node::start().await;
-    let (client, id, data) = image(&node, 8 * MIB).await;
+    let (client, id, data) = upload_image(&node, 8 * MIB).await;
     for _ in 0..20 {
         let response = client
             .call("GET", &format!("/v2/images/{id}/file"))

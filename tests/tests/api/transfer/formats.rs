@@ -10,7 +10,7 @@ async fn upload_as(client: &Client, format: &str, data: Vec<u8>) -> (String, u16
 }
 
 #[tokio::test]
-async fn data_of_the_declared_format_passes_with_its_virtual_size() {
+async fn matching_format_sets_virtual_size() {
     let node = Node::start().await;
     let client = node.client();
     for (format, data, virtual_size) in [
@@ -39,7 +39,7 @@ async fn data_of_the_declared_format_passes_with_its_virtual_size() {
 }
 
 #[tokio::test]
-async fn an_empty_upload_needs_a_format_without_a_header_or_a_volume_snapshot() {
+async fn empty_upload_requires_headerless_format_or_snapshot() {
     let node = Node::start().await;
     let client = node.client();
     for format in ["qcow2", "vhd", "vhdx", "vmdk", "vdi", "iso"] {
@@ -62,7 +62,7 @@ async fn an_empty_upload_needs_a_format_without_a_header_or_a_volume_snapshot() 
 }
 
 #[tokio::test]
-async fn a_mismatch_is_415_leaves_nothing_and_the_right_data_is_taken_after() {
+async fn format_mismatch_returns_415() {
     let node = Node::start().await;
     let client = node.client();
     for (format, wrong) in [
@@ -99,7 +99,7 @@ async fn a_mismatch_is_415_leaves_nothing_and_the_right_data_is_taken_after() {
 }
 
 #[tokio::test]
-async fn data_that_is_two_formats_is_refused_but_for_an_iso_that_boots_as_a_disk() {
+async fn polyglots_are_rejected_except_hybrid_iso() {
     let node = Node::start().await;
     let client = node.client();
     let with_iso = |mut data: Vec<u8>| {
@@ -134,7 +134,7 @@ async fn data_that_is_two_formats_is_refused_but_for_an_iso_that_boots_as_a_disk
 }
 
 #[tokio::test]
-async fn what_cannot_be_inspected_passes_as_plain_bytes_only() {
+async fn uninspectable_formats_accept_only_plain_data() {
     let node = Node::start().await;
     let client = node.client();
     for declared in ["ami", "aki", "ari", "ploop"] {
@@ -153,7 +153,7 @@ async fn what_cannot_be_inspected_passes_as_plain_bytes_only() {
 }
 
 #[tokio::test]
-async fn a_check_of_partition_tables_can_be_waived_by_name() {
+async fn gpt_checks_can_be_waived_by_name() {
     let checks = vec![toml::Value::from("mbr")];
     let node = Setup::new()
         .set("image_format.gpt_safety_checks_nonfatal", checks)
@@ -173,7 +173,7 @@ async fn a_check_of_partition_tables_can_be_waived_by_name() {
 }
 
 #[tokio::test]
-async fn a_clean_image_may_be_declared_raw_and_counts_as_raw() {
+async fn safe_image_may_be_declared_raw() {
     let node = Node::start().await;
     let client = node.client();
     let data = samples::qcow2(1 << 40);
@@ -186,7 +186,7 @@ async fn a_clean_image_may_be_declared_raw_and_counts_as_raw() {
 }
 
 #[tokio::test]
-async fn unsafe_images_are_refused_as_themselves_and_as_raw() {
+async fn unsafe_images_are_rejected_even_as_raw() {
     let node = Node::start().await;
     let client = node.client();
     let flat = samples::vmdk_descriptor("monolithicFlat", "RW 2048 FLAT \"/etc/passwd\" 0");
@@ -245,7 +245,7 @@ async fn partition_tables_are_checked() {
 }
 
 #[tokio::test]
-async fn luks_is_judged_when_allowed() {
+async fn luks_is_inspected_when_enabled() {
     let formats = ["raw", "luks"].map(toml::Value::from).to_vec();
     let node = Setup::new()
         .set("image_format.disk_formats", formats)
@@ -257,7 +257,7 @@ async fn luks_is_judged_when_allowed() {
 }
 
 #[tokio::test]
-async fn containers_must_be_safe_and_whole_but_need_not_match() {
+async fn containers_skip_only_format_match_check() {
     let node = Node::start().await;
     let client = node.client();
     for container in ["ovf", "ova", "docker", "compressed"] {
@@ -273,7 +273,7 @@ async fn containers_must_be_safe_and_whole_but_need_not_match() {
 }
 
 #[tokio::test]
-async fn the_match_can_be_waived_but_not_the_safety() {
+async fn waiving_format_match_keeps_safety_checks() {
     let node = Setup::new()
         .set("image_format.require_image_format_match", false)
         .start()
@@ -289,7 +289,7 @@ async fn the_match_can_be_waived_but_not_the_safety() {
 }
 
 #[tokio::test]
-async fn a_header_that_announces_huge_regions_costs_no_memory() {
+async fn huge_header_regions_use_bounded_memory() {
     let node = Node::start().await;
     let client = node.client();
     let before = node.anonymous_memory();
@@ -318,7 +318,7 @@ async fn a_header_that_announces_huge_regions_costs_no_memory() {
 /// A container need not match its disk format. Changing `container_format` to `bare` just as the upload starts must not
 /// let the data bypass that check.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_container_that_becomes_bare_while_its_upload_begins_is_inspected() {
+async fn container_format_race_cannot_skip_inspection() {
     let node = Node::start().await;
     let client = node.client();
     let data = bytes::Bytes::from(vec![7_u8; 256 << 10]);

@@ -18,7 +18,7 @@ use tokio::{
 use uuid::Uuid;
 
 use crate::{
-    auth::keystone::{MockKeystone, client_with_new_token, token},
+    auth::keystone::{MockKeystone, client_with_new_token, token_body},
     cluster::{start_each, with_long_election_timeout},
 };
 
@@ -31,7 +31,7 @@ fn importing_node(mock: &MockKeystone) -> Setup {
 }
 
 /// Makes the mock Keystone accept every token and list an image service at `address` in its catalog.
-fn region(mock: &MockKeystone, address: &str) {
+fn register_region(mock: &MockKeystone, address: &str) {
     let endpoint = |interface: &str| {
         let url = format!("http://{address}");
         json!({"interface": interface, "region_id": "north", "region": "north", "url": url})
@@ -39,12 +39,12 @@ fn region(mock: &MockKeystone, address: &str) {
     let endpoints = [endpoint("internal"), endpoint("public")];
     let catalog = json!([{"id": "1", "type": "image", "name": "glance", "endpoints": endpoints}]);
     // One response serves both the token validation and the catalog lookup.
-    let mut response = token(json!({}));
+    let mut response = token_body(json!({}));
     response["catalog"] = catalog;
     mock.respond_with("200 OK", &response.to_string());
 }
 
-fn import(region: &str, image: &str) -> Value {
+fn import_request(region: &str, image: &str) -> Value {
     let method = json!({
         "name": "glance-download", "glance_region": region, "glance_image_id": image,
     });
@@ -60,7 +60,7 @@ pub(crate) async fn import_prefixes(
 ) -> Vec<(String, String)> {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let keystone = MockKeystone::start().await;
-    region(
+    register_region(
         &keystone,
         &listener.local_addr().expect("an address").to_string(),
     );
@@ -69,7 +69,7 @@ pub(crate) async fn import_prefixes(
     let mut outcomes = Vec::new();
     for &length in lengths {
         let id = client.create_queued(json!({})).await;
-        let request = import("north", &Uuid::new_v4().to_string());
+        let request = import_request("north", &Uuid::new_v4().to_string());
         let importing = async {
             client.import(&id, request).await.expect(202);
             client.wait_for_task(&id).await
@@ -138,7 +138,7 @@ async fn wait_for_failure(client: &Client, id: &str) -> String {
 }
 
 #[tokio::test]
-async fn an_image_of_another_region_is_taken_over_with_what_it_says_of_itself() {
+async fn remote_image_is_imported_with_metadata() {
     let mock = MockKeystone::start().await;
     let remote = mock
         .setup()
@@ -146,7 +146,7 @@ async fn an_image_of_another_region_is_taken_over_with_what_it_says_of_itself() 
         .set("image_format.require_image_format_match", false)
         .start()
         .await;
-    region(&mock, &remote.address());
+    register_region(&mock, &remote.address());
     let node = importing_node(&mock).start().await;
     let (there, client) = (client_with_new_token(&remote), client_with_new_token(&node));
     let data = random_bytes(3 << 20, 8);
@@ -156,7 +156,7 @@ async fn an_image_of_another_region_is_taken_over_with_what_it_says_of_itself() 
     let source = there.create_active(described_there, data.clone()).await;
     let id = create_with_other_metadata(&client).await;
     client
-        .import(&id, import("North", &source))
+        .import(&id, import_request("North", &source))
         .await
         .expect(202);
     let task = client.wait_for_task(&id).await;
@@ -182,7 +182,7 @@ async fn an_image_of_another_region_is_taken_over_with_what_it_says_of_itself() 
     let source = there.create_active(untrue, "text").await;
     let id = create_with_other_metadata(&client).await;
     client
-        .import(&id, import("north", &source))
+        .import(&id, import_request("north", &source))
         .await
         .expect(202);
     wait_for_failure(&client, &id).await;
@@ -190,22 +190,22 @@ async fn an_image_of_another_region_is_taken_over_with_what_it_says_of_itself() 
 }
 
 #[tokio::test]
-async fn what_the_other_region_does_not_give_leaves_the_image_as_it_was() {
+async fn failed_remote_import_leaves_image_unchanged() {
     let mock = MockKeystone::start().await;
     let remote = mock.setup().start().await;
-    region(&mock, &remote.address());
+    register_region(&mock, &remote.address());
     let node = importing_node(&mock).start().await;
     let (there, client) = (client_with_new_token(&remote), client_with_new_token(&node));
     let queued = there.create_queued(json!({"os_distro": "rhel"})).await;
     let id = create_with_other_metadata(&client).await;
     let missing = "36d4b546-64a2-4bb9-bdd0-ba676aa48f2c";
-    let mut odd = import("north", missing);
+    let mut odd = import_request("north", missing);
     odd["method"]["glance_service_interface"] = json!("no interface");
     for (asked, reason) in [
-        (import("south", missing), "no image service"),
+        (import_request("south", missing), "no image service"),
         (odd, "no image service"),
-        (import("north", missing), "status 404"),
-        (import("north", &queued), "not active"),
+        (import_request("north", missing), "status 404"),
+        (import_request("north", &queued), "not active"),
     ] {
         client.import(&id, asked).await.expect(202);
         let reported = wait_for_failure(&client, &id).await;
@@ -216,7 +216,7 @@ async fn what_the_other_region_does_not_give_leaves_the_image_as_it_was() {
         ("glance_image_id", json!("foo")),
         ("glance_image_id", Value::Null),
     ] {
-        let mut asked = import("north", missing);
+        let mut asked = import_request("north", missing);
         asked["method"][key] = value;
         let reported = client.import(&id, asked).await.expect(400).text();
         assert!(
@@ -243,9 +243,9 @@ async fn what_the_other_region_does_not_give_leaves_the_image_as_it_was() {
         let mut page = WebPage::new(record(length + size));
         page.redirect = redirect;
         let liars = WebServer::serve(page).await;
-        region(&mock, &format!("127.0.0.1:{}", liars.port));
+        register_region(&mock, &format!("127.0.0.1:{}", liars.port));
         client
-            .import(&id, import("north", missing))
+            .import(&id, import_request("north", missing))
             .await
             .expect(202);
         let reported = wait_for_failure(&client, &id).await;
@@ -255,11 +255,11 @@ async fn what_the_other_region_does_not_give_leaves_the_image_as_it_was() {
 }
 
 #[tokio::test]
-async fn a_token_is_in_no_file_and_a_killed_node_ends_what_needs_it() {
+async fn import_token_is_never_persisted() {
     let mock = MockKeystone::start().await;
     // This server accepts connections but never responds.
     let silent = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    region(&mock, &silent.local_addr().expect("an address").to_string());
+    register_region(&mock, &silent.local_addr().expect("an address").to_string());
     let mut node = importing_node(&mock).start().await;
     let secret = "gAAAAABsecretsecretsecret";
     let with_token = |node: &Node| node.client().with_header("x-auth-token", secret);
@@ -267,7 +267,7 @@ async fn a_token_is_in_no_file_and_a_killed_node_ends_what_needs_it() {
     let id = create_with_other_metadata(&client).await;
     let missing = "36d4b546-64a2-4bb9-bdd0-ba676aa48f2c";
     client
-        .import(&id, import("north", missing))
+        .import(&id, import_request("north", missing))
         .await
         .expect(202);
     silent.accept().await.expect("the node asks");
@@ -300,11 +300,11 @@ impl QueuedImports {
     async fn start(keystone: &MockKeystone, nodes: &[Node], source: &str) -> Self {
         let silent = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = silent.local_addr().expect("an address");
-        region(keystone, &address.to_string());
+        register_region(keystone, &address.to_string());
         let client = client_with_new_token(&nodes[0]);
         let request_import = async || {
             let id = create_with_other_metadata(&client).await;
-            let request = import("north", source);
+            let request = import_request("north", source);
             client.import(&id, request).await.expect(202);
             id
         };
@@ -314,7 +314,7 @@ impl QueuedImports {
         let waiting = request_import().await;
         for node in nodes {
             let has_seen_both = |status: &Value| status["report"]["backlog"] == 2;
-            node.worker("importer", has_seen_both).await;
+            node.wait_for_worker("importer", has_seen_both).await;
         }
         Self {
             running,
@@ -325,7 +325,7 @@ impl QueuedImports {
 
     /// Frees the slot, and asserts that the waiting import copies `DATA` from `remote`.
     async fn assert_completes(self, keystone: &MockKeystone, remote: &Node, client: &Client) {
-        region(keystone, &remote.address());
+        register_region(keystone, &remote.address());
         drop(self.connection);
         let task = client.wait_for_task(&self.waiting).await;
         assert_eq!(task["status"], "success", "{task}");
@@ -338,14 +338,14 @@ const DATA: &str = "the data of an image in another region";
 /// Starts the other region's node. Returns it with the ID of an image that contains `DATA`.
 async fn start_remote(keystone: &MockKeystone) -> (Node, String) {
     let remote = keystone.setup().start().await;
-    region(keystone, &remote.address());
+    register_region(keystone, &remote.address());
     let client = client_with_new_token(&remote);
     let source = client.create_active(json!({}), DATA).await;
     (remote, source)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_leaves_the_import_to_the_node_that_has_the_token() {
+async fn cluster_imports_on_node_holding_token() {
     let keystone = MockKeystone::start().await;
     let (remote, source) = start_remote(&keystone).await;
     let setup = || node_with_one_slot(&keystone).set("limits.upload_lease", "10s");
@@ -367,7 +367,7 @@ async fn a_cluster_leaves_the_import_to_the_node_that_has_the_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_fails_the_import_when_the_node_with_the_token_is_killed() {
+async fn killing_token_holder_fails_import() {
     let keystone = MockKeystone::start().await;
     let setup = || node_with_one_slot(&keystone).set("limits.upload_lease", "10s");
     let mut nodes = start_each(3, setup).await;
@@ -388,7 +388,7 @@ async fn a_cluster_fails_the_import_when_the_node_with_the_token_is_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_that_share_only_a_database_leave_the_import_to_the_node_that_has_the_token() {
+async fn database_nodes_import_on_node_holding_token() {
     let keystone = MockKeystone::start().await;
     let database = Database::sqlite().migrated();
     let (remote, source) = start_remote(&keystone).await;

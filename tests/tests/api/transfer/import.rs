@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
 
-fn direct() -> Value {
+fn glance_direct_request() -> Value {
     json!({"method": {"name": "glance-direct"}})
 }
 
@@ -33,12 +33,15 @@ async fn wait_for_empty_staging(node: &Node) {
 }
 
 #[tokio::test]
-async fn a_lost_staged_file_fails_the_import_and_is_logged_as_a_warning() {
+async fn lost_staged_file_fails_import() {
     let node = Node::start().await;
     let client = node.client();
     let id = create_staged(&client, random_bytes(1000, 1)).await;
-    std::fs::remove_file(node.data().join("staging").join(&id)).unwrap();
-    client.import(&id, direct()).await.expect(202);
+    std::fs::remove_file(node.data_dir().join("staging").join(&id)).unwrap();
+    client
+        .import(&id, glance_direct_request())
+        .await
+        .expect(202);
     assert_eq!(client.wait_for_task(&id).await["status"], "failure");
     let is_warning = |line: &str| line.contains("WARN") && line.contains(&id);
     eventually("a warning that names the image", async || {
@@ -48,12 +51,15 @@ async fn a_lost_staged_file_fails_the_import_and_is_logged_as_a_warning() {
 }
 
 #[tokio::test]
-async fn staged_data_becomes_the_image_with_hashes_and_progress() {
+async fn import_activates_staged_data() {
     let node = Node::start().await;
     let client = node.client();
     let data = random_bytes(3 * MIB + 5, 1);
     let id = create_staged(&client, data.clone()).await;
-    let response = client.import(&id, direct()).await.expect(202);
+    let response = client
+        .import(&id, glance_direct_request())
+        .await
+        .expect(202);
     assert_eq!(response.text(), "");
     client.wait_for_status(&id, "active").await;
     let image = client.show(&id).await.expect(200).json();
@@ -74,7 +80,10 @@ async fn staged_data_becomes_the_image_with_hashes_and_progress() {
         (&task["status"], &task["image_id"]),
         (&json!("success"), &json!(id))
     );
-    client.import(&id, direct()).await.expect(409);
+    client
+        .import(&id, glance_direct_request())
+        .await
+        .expect(409);
     client.stage(&id, "x").await.expect(409);
 }
 
@@ -99,7 +108,7 @@ async fn one_import_fills_several_stores_with_equal_data() {
         ] {
             let id = create_staged(&client, data.clone()).await;
             client
-                .import(&id, merge_json(direct(), request.clone()))
+                .import(&id, merge_json(glance_direct_request(), request.clone()))
                 .await
                 .expect(202);
             let task = client.wait_for_task(&id).await;
@@ -111,7 +120,7 @@ async fn one_import_fills_several_stores_with_equal_data() {
             assert_eq!(shown, stores, "{request}");
             for store in stores {
                 let file = match store {
-                    "local" => node.images().join(&id),
+                    "local" => node.store_dir().join(&id),
                     other => node.folder().join(other).join(&id),
                 };
                 assert_eq!(std::fs::read(file).unwrap(), data, "{request} {store}");
@@ -122,7 +131,7 @@ async fn one_import_fills_several_stores_with_equal_data() {
 }
 
 #[tokio::test]
-async fn the_first_check_that_fails_is_the_answer() {
+async fn import_checks_run_in_order() {
     let node = Setup::trusted().add_file_store("b").start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let queued = owner.create_queued(json!({})).await;
@@ -145,26 +154,49 @@ async fn the_first_check_that_fails_is_the_answer() {
         (&ready, json!({"method": {"name": "glance-download"}}), 400),
         (
             &ready,
-            merge_json(direct(), json!({"all_stores": "true"})),
+            merge_json(glance_direct_request(), json!({"all_stores": "true"})),
             400,
         ),
         (
             &ready,
-            merge_json(direct(), json!({"all_stores_must_succeed": 1})),
+            merge_json(
+                glance_direct_request(),
+                json!({"all_stores_must_succeed": 1}),
+            ),
             400,
         ),
-        (&ready, merge_json(direct(), json!({"stores": "b"})), 400),
-        (&ready, merge_json(direct(), json!({"stores": []})), 400),
-        (&ready, merge_json(direct(), json!({"stores": [7]})), 400),
+        (
+            &ready,
+            merge_json(glance_direct_request(), json!({"stores": "b"})),
+            400,
+        ),
+        (
+            &ready,
+            merge_json(glance_direct_request(), json!({"stores": []})),
+            400,
+        ),
+        (
+            &ready,
+            merge_json(glance_direct_request(), json!({"stores": [7]})),
+            400,
+        ),
         // The image's status is checked before the stores.
-        (&queued, merge_json(direct(), all.clone()), 409),
-        (&active, merge_json(direct(), all.clone()), 409),
-        (&formless, direct(), 409),
+        (
+            &queued,
+            merge_json(glance_direct_request(), all.clone()),
+            409,
+        ),
+        (
+            &active,
+            merge_json(glance_direct_request(), all.clone()),
+            409,
+        ),
+        (&formless, glance_direct_request(), 409),
         (&ready, json!({"method": {"name": "copy-image"}}), 409),
-        (&ready, merge_json(direct(), all), 400),
+        (&ready, merge_json(glance_direct_request(), all), 400),
         (
             &ready,
-            merge_json(direct(), json!({"stores": ["b", "nowhere"]})),
+            merge_json(glance_direct_request(), json!({"stores": ["b", "nowhere"]})),
             409,
         ),
         // Policy is checked before the stores, and only admins may copy.
@@ -178,27 +210,36 @@ async fn the_first_check_that_fails_is_the_answer() {
         assert_eq!(response.status, status, "{body}: {}", response.text());
     }
     let named = owner.with_header("x-image-meta-store", "b");
-    let both = merge_json(direct(), json!({"stores": ["b"]}));
+    let both = merge_json(glance_direct_request(), json!({"stores": ["b"]}));
     named.import(&ready, both).await.expect(400);
-    let all = merge_json(direct(), json!({"all_stores": true}));
+    let all = merge_json(glance_direct_request(), json!({"all_stores": true}));
     named.import(&ready, all).await.expect(400);
     let unknown = owner.with_header("x-image-meta-store", "nowhere");
-    unknown.import(&ready, direct()).await.expect(409);
+    unknown
+        .import(&ready, glance_direct_request())
+        .await
+        .expect(409);
     node.client_of(&Persona::reader("alpha"))
-        .import(&ready, direct())
+        .import(&ready, glance_direct_request())
         .await
         .expect(403);
     node.client_of(&Persona::member("beta"))
-        .import(&ready, direct())
+        .import(&ready, glance_direct_request())
         .await
         .expect(404);
     owner
-        .import("11111111-2222-3333-4444-555555555555", direct())
+        .import(
+            "11111111-2222-3333-4444-555555555555",
+            glance_direct_request(),
+        )
         .await
         .expect(404);
     assert_eq!(owner.tasks_of(&ready).await, Vec::<Value>::new());
     named
-        .import(&ready, merge_json(direct(), json!({"unknown": {"key": 1}})))
+        .import(
+            &ready,
+            merge_json(glance_direct_request(), json!({"unknown": {"key": 1}})),
+        )
         .await
         .expect(202);
     owner.wait_for_status(&ready, "active").await;
@@ -206,7 +247,7 @@ async fn the_first_check_that_fails_is_the_answer() {
 }
 
 #[tokio::test]
-async fn data_that_is_not_what_it_was_declared_is_refused_and_undone() {
+async fn format_mismatch_rolls_back_import() {
     let node = Setup::trusted().add_file_store("b").start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let id = owner
@@ -214,7 +255,7 @@ async fn data_that_is_not_what_it_was_declared_is_refused_and_undone() {
         .await;
     for evil in [samples::qcow2_with_backing_file(), vec![1; MIB]] {
         owner.stage(&id, evil).await.expect(204);
-        let request = merge_json(direct(), json!({"stores": ["b", "local"]}));
+        let request = merge_json(glance_direct_request(), json!({"stores": ["b", "local"]}));
         owner.import(&id, request).await.expect(202);
         let task = owner.wait_for_task(&id).await;
         assert_eq!(task["status"], "failure");
@@ -233,7 +274,7 @@ async fn data_that_is_not_what_it_was_declared_is_refused_and_undone() {
         assert!(seen.get("os_glance_last_import_error").is_none());
         wait_for_empty_staging(&node).await;
         node.wait_for_file_count(0).await;
-        assert_eq!(node.files_of("b").len(), 0);
+        assert_eq!(node.files_in_store("b").len(), 0);
     }
     // Only the service may set this property.
     let set = owner
@@ -241,7 +282,7 @@ async fn data_that_is_not_what_it_was_declared_is_refused_and_undone() {
         .await;
     set.expect(403);
     owner.stage(&id, samples::qcow2(1 << 30)).await.expect(204);
-    owner.import(&id, direct()).await.expect(202);
+    owner.import(&id, glance_direct_request()).await.expect(202);
     owner.wait_for_status(&id, "active").await;
     let image = owner.show(&id).await.expect(200).json();
     assert_eq!(image["virtual_size"], json!(1 << 30));
@@ -249,7 +290,7 @@ async fn data_that_is_not_what_it_was_declared_is_refused_and_undone() {
 }
 
 #[tokio::test]
-async fn where_not_all_must_succeed_a_store_that_fails_is_named_and_the_rest_counts() {
+async fn best_effort_import_reports_failed_stores() {
     for (must_succeed, status, files) in [(false, "active", 1), (true, "queued", 0)] {
         let node = Setup::new().add_file_store("b").start().await;
         let client = node.client();
@@ -258,7 +299,7 @@ async fn where_not_all_must_succeed_a_store_that_fails_is_named_and_the_rest_cou
         std::fs::rename(node.folder().join("b"), node.folder().join("away")).unwrap();
         let stores = json!({"stores": ["local", "b"], "all_stores_must_succeed": must_succeed});
         client
-            .import(&id, merge_json(direct(), stores))
+            .import(&id, merge_json(glance_direct_request(), stores))
             .await
             .expect(202);
         eventually("the failure of a store", async || {
@@ -272,13 +313,13 @@ async fn where_not_all_must_succeed_a_store_that_fails_is_named_and_the_rest_cou
         let image = client.show(&id).await.expect(200).json();
         assert_eq!(image["status"], status);
         node.wait_for_file_count(files).await;
-        assert_eq!(node.files_of("b").len(), 0);
+        assert_eq!(node.files_in_store("b").len(), 0);
         wait_for_empty_staging(&node).await;
     }
 }
 
 #[tokio::test]
-async fn a_copy_adds_stores_to_an_active_image() {
+async fn copy_adds_stores_to_active_image() {
     let node = Setup::trusted()
         .add_file_store("b")
         .add_file_store("c")
@@ -335,18 +376,20 @@ async fn a_copy_adds_stores_to_an_active_image() {
     assert_eq!(admin.tasks_of(&id).await.len(), 2);
     owner.remove(&id).await.expect(204);
     eventually("empty stores", async || {
-        let files = node.files_of("b").len() + node.files_of("c").len() + node.stored_files().len();
+        let files = node.files_in_store("b").len()
+            + node.files_in_store("c").len()
+            + node.stored_files().len();
         (files == 0).then_some(())
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_copy_of_damaged_data_fails_and_the_image_stays_as_it_was() {
+async fn copying_corrupt_data_leaves_image_unchanged() {
     let node = Setup::new().add_file_store("b").start().await;
     let client = node.client();
     let id = client.create_active(json!({}), random_bytes(MIB, 3)).await;
-    std::fs::write(node.images().join(&id), random_bytes(MIB, 4)).unwrap();
+    std::fs::write(node.store_dir().join(&id), random_bytes(MIB, 4)).unwrap();
     let copy = json!({"method": {"name": "copy-image"}, "stores": ["b"]});
     client.import(&id, copy).await.expect(202);
     let task = client.wait_for_task(&id).await;
@@ -357,11 +400,11 @@ async fn a_copy_of_damaged_data_fails_and_the_image_stays_as_it_was() {
         (&json!("active"), &json!("local"))
     );
     assert_eq!(image["os_glance_failed_import"], "b");
-    assert_eq!(node.files_of("b").len(), 0);
+    assert_eq!(node.files_in_store("b").len(), 0);
 }
 
 #[tokio::test]
-async fn every_store_counts_against_the_quota_before_a_byte_moves() {
+async fn import_reserves_quota_for_every_store() {
     let node = Setup::trusted()
         .add_file_store("b")
         .set("limits.user_storage_quota", "5MiB")
@@ -369,10 +412,10 @@ async fn every_store_counts_against_the_quota_before_a_byte_moves() {
         .await;
     let owner = node.client_of(&Persona::member("alpha"));
     let id = create_staged(&owner, random_bytes(3 * MIB, 1)).await;
-    let both = merge_json(direct(), json!({"all_stores": true}));
+    let both = merge_json(glance_direct_request(), json!({"all_stores": true}));
     owner.import(&id, both).await.expect(413);
     assert_eq!(owner.show(&id).await.field("status"), "uploading");
-    owner.import(&id, direct()).await.expect(202);
+    owner.import(&id, glance_direct_request()).await.expect(202);
     owner.wait_for_status(&id, "active").await;
     let more = owner.create_queued(json!({})).await;
     owner
@@ -382,13 +425,16 @@ async fn every_store_counts_against_the_quota_before_a_byte_moves() {
 }
 
 #[tokio::test]
-async fn ossa_2015_004_an_image_deleted_while_it_is_imported_leaves_nothing() {
+async fn ossa_2015_004_deleted_import_leaves_nothing() {
     let node = Setup::new().add_file_store("b").start().await;
     let client = node.client();
     for delay in [0, 1, 3, 10, 30, 100] {
         let id = create_staged(&client, random_bytes(4 * MIB, delay)).await;
         client
-            .import(&id, merge_json(direct(), json!({"all_stores": true})))
+            .import(
+                &id,
+                merge_json(glance_direct_request(), json!({"all_stores": true})),
+            )
             .await
             .expect(202);
         tokio::time::sleep(std::time::Duration::from_millis(delay)).await;
@@ -396,7 +442,7 @@ async fn ossa_2015_004_an_image_deleted_while_it_is_imported_leaves_nothing() {
         client.show(&id).await.expect(404);
         eventually("nothing left", async || {
             let files = node.staged_files().len() + node.stored_files().len();
-            (files + node.files_of("b").len() == 0).then_some(())
+            (files + node.files_in_store("b").len() == 0).then_some(())
         })
         .await;
         let open = ["pending", "processing"];
@@ -413,7 +459,7 @@ async fn ossa_2015_004_an_image_deleted_while_it_is_imported_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn an_import_that_is_being_undone_keeps_nobody_waiting_and_is_undone_by_the_next_process() {
+async fn import_rollback_resumes_after_restart() {
     let mut node = Setup::new()
         .add_file_store("b")
         .set("import.concurrent_jobs", 1)
@@ -425,7 +471,7 @@ async fn an_import_that_is_being_undone_keeps_nobody_waiting_and_is_undone_by_th
     std::fs::rename(&here, &away).unwrap();
     let stores = json!({"stores": ["local", "b"]});
     client
-        .import(&id, merge_json(direct(), stores))
+        .import(&id, merge_json(glance_direct_request(), stores))
         .await
         .expect(202);
     eventually("the failure of a store", async || {
@@ -434,11 +480,17 @@ async fn an_import_that_is_being_undone_keeps_nobody_waiting_and_is_undone_by_th
     })
     .await;
     let other = create_staged(&client, "other").await;
-    client.import(&other, direct()).await.expect(202);
+    client
+        .import(&other, glance_direct_request())
+        .await
+        .expect(202);
     client.wait_for_status(&other, "active").await;
     // The import is waiting for the store and keeps the image locked.
     assert_eq!(client.show(&id).await.field("status"), "importing");
-    client.import(&id, direct()).await.expect(409);
+    client
+        .import(&id, glance_direct_request())
+        .await
+        .expect(409);
     node.kill();
     std::fs::rename(&away, &here).unwrap();
     node.restart().await;

@@ -62,7 +62,7 @@ impl IngestPath {
             }
             Self::Parts => {
                 let half = data.len() / 2;
-                let first = client.file(&id).header("upload-complete", "?0");
+                let first = client.upload_request(&id).header("upload-complete", "?0");
                 let first = first.body(data.slice(..half)).send().await;
                 let second = format!("/v2/images/{id}/uploads/current");
                 let second = client
@@ -85,7 +85,9 @@ impl IngestPath {
                     }
                 });
                 let entries = Vec::from_iter(entries).concat();
-                message = chunks::delta(client, &id, data.len(), entries).await.text();
+                message = chunks::upload_delta(client, &id, data.len(), entries)
+                    .await
+                    .text();
                 None
             }
             Self::Staged => {
@@ -134,7 +136,7 @@ async fn assert_nothing_left(node: &Node, id: &str, what: &str) {
 }
 
 #[tokio::test]
-async fn unsafe_data_is_refused_on_every_way_as_itself_and_as_raw() {
+async fn every_ingest_path_rejects_unsafe_data() {
     let node = start(|setup| setup).await;
     let client = node.client();
     let flat = samples::vmdk_descriptor("monolithicFlat", "RW 1 FLAT \"/etc/passwd\" 0");
@@ -172,7 +174,7 @@ async fn unsafe_data_is_refused_on_every_way_as_itself_and_as_raw() {
 }
 
 #[tokio::test]
-async fn ossa_2014_028_the_cap_holds_on_every_way() {
+async fn ossa_2014_028_size_cap_always_applies() {
     let node = start(|setup| setup.set("limits.image_size_cap", "1MiB")).await;
     let client = node.client();
     for method in INGEST_PATHS {
@@ -187,7 +189,7 @@ async fn ossa_2014_028_the_cap_holds_on_every_way() {
 }
 
 #[tokio::test]
-async fn the_owners_quota_holds_on_every_way_and_is_given_back() {
+async fn every_ingest_path_enforces_quota() {
     let node = start(|setup| setup.set("limits.user_storage_quota", "1MiB")).await;
     let client = node.client();
     for method in INGEST_PATHS {
@@ -205,7 +207,7 @@ async fn the_owners_quota_holds_on_every_way_and_is_given_back() {
 }
 
 #[tokio::test]
-async fn ossa_2024_003_checksums_are_the_datas_on_every_way() {
+async fn ossa_2024_003_checksums_always_match_data() {
     let node = start(|setup| setup.add_file_store("second")).await;
     let client = node.client();
     let data = random_bytes(2 * MIB + 7, 3);
@@ -236,7 +238,7 @@ async fn ossa_2024_003_checksums_are_the_datas_on_every_way() {
 }
 
 #[tokio::test]
-async fn truncated_and_empty_files_are_refused_on_every_way() {
+async fn every_ingest_path_rejects_truncated_files() {
     let node = start(|setup| setup).await;
     let client = node.client();
     let iso = Bytes::from(samples::iso());
@@ -254,7 +256,7 @@ async fn truncated_and_empty_files_are_refused_on_every_way() {
 }
 
 #[tokio::test]
-async fn a_qcow2_declared_as_raw_is_logged_on_every_way() {
+async fn every_ingest_path_logs_mislabeled_qcow2() {
     let node = start(|setup| setup.set("log.level", "warn")).await;
     let client = node.client();
     for method in INGEST_PATHS {

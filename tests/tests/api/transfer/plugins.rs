@@ -44,7 +44,7 @@ async fn assert_nothing_staged(node: &Node) {
 }
 
 #[tokio::test]
-async fn properties_are_injected_but_for_exempt_roles_and_not_those_of_the_service() {
+async fn properties_are_injected_unless_role_is_exempt() {
     let properties = ["team=one", "os_glance_x=y", "url=a=b"]
         .map(str::to_owned)
         .to_vec();
@@ -67,7 +67,7 @@ async fn properties_are_injected_but_for_exempt_roles_and_not_those_of_the_servi
 }
 
 #[tokio::test]
-async fn what_expands_too_far_fails_within_its_bounds() {
+async fn decompression_respects_size_limits() {
     let bomb = gzip(&vec![0; 100 * MIB]);
     for (key, value) in [
         ("limits.image_size_cap", "64MiB"),
@@ -98,7 +98,7 @@ async fn what_expands_too_far_fails_within_its_bounds() {
 }
 
 #[tokio::test]
-async fn without_the_plugin_a_compressed_disk_fails_to_import_but_can_be_uploaded() {
+async fn compressed_import_requires_decompression_plugin() {
     let packed = gzip(b"a disk");
     for plugins in [
         ["no_op", "no_op"],
@@ -127,7 +127,7 @@ async fn without_the_plugin_a_compressed_disk_fails_to_import_but_can_be_uploade
 }
 
 #[tokio::test]
-async fn plugins_leave_alone_what_is_not_a_disk() {
+async fn plugins_skip_non_disk_images() {
     let setup = with_plugins(&["image_decompression", "image_conversion"])
         .set("import.conversion.output_format", "qcow2");
     let node = setup
@@ -162,7 +162,7 @@ async fn plugins_leave_alone_what_is_not_a_disk() {
 }
 
 #[tokio::test]
-async fn conversion_refuses_a_backing_file_even_in_data_that_it_does_not_convert() {
+async fn conversion_always_rejects_backing_files() {
     let node = with_plugins(&["image_conversion"])
         .set("import.conversion.program", "/bin/true")
         .start()

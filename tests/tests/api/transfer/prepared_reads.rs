@@ -8,8 +8,8 @@ mod reader;
 use glimpse_tests::{Node, Persona, Setup, eventually};
 use serde_json::{Value, json};
 
-pub(crate) use self::reader::prepared;
-use self::reader::{MIB, Reader, Response, any_image, identity, warm_image};
+pub(crate) use self::reader::prepared_response_count;
+use self::reader::{MIB, Reader, Response, any_image, identity_headers, warm_image};
 use crate::operations::traces::Collector;
 
 const REQUEST_ID: &str = "X-OpenStack-Request-ID: req-same\r\n";
@@ -25,12 +25,12 @@ fn assert_same(prepared: &Response, usual: &Response) {
 }
 
 #[tokio::test]
-async fn every_range_gets_the_same_bytes_as_on_a_new_connection() {
+async fn prepared_ranges_match_normal_responses() {
     // Without a memory tier, large ranges are sent from the cache's files.
     for setup in [Setup::new(), Setup::on_disk().set("cache.memory", 0)] {
         let node = setup.start().await;
         let (id, data) = any_image(&node).await;
-        let mut reader = Reader::of_data(&node, &id, REQUEST_ID).await;
+        let mut reader = Reader::for_download(&node, &id, REQUEST_ID).await;
         let mut cases = vec![
             ("bytes=-10".to_owned(), data.len() - 10..data.len()),
             (format!("bytes={}-", 3 * MIB - 1), 3 * MIB - 1..data.len()),
@@ -47,21 +47,25 @@ async fn every_range_gets_the_same_bytes_as_on_a_new_connection() {
         }
         reader.prepare(&node).await;
         for (range, bytes) in cases {
-            let before = prepared(&node).await;
+            let before = prepared_response_count(&node).await;
             let response = reader.range(&range).await;
-            let mut new = Reader::of_data(&node, &id, REQUEST_ID).await;
+            let mut new = Reader::for_download(&node, &id, REQUEST_ID).await;
             assert_same(&response, &new.range(&range).await);
             assert!(response.body == data[bytes], "{range}");
-            assert_eq!(prepared(&node).await, before + 1.0, "{range}");
+            assert_eq!(
+                prepared_response_count(&node).await,
+                before + 1.0,
+                "{range}"
+            );
         }
     }
 }
 
 #[tokio::test]
-async fn a_range_that_is_long_or_invalid_goes_to_the_usual_handler() {
+async fn long_or_invalid_range_is_not_prepared() {
     let node = Node::start().await;
     let (id, _) = any_image(&node).await;
-    let mut reader = Reader::of_data(&node, &id, REQUEST_ID).await;
+    let mut reader = Reader::for_download(&node, &id, REQUEST_ID).await;
     for (range, status) in [
         ("bytes=0-1048576", 206),
         ("bytes=0-", 206),
@@ -72,23 +76,26 @@ async fn a_range_that_is_long_or_invalid_goes_to_the_usual_handler() {
         ("pages=0-1", 416),
     ] {
         reader.prepare(&node).await;
-        let before = prepared(&node).await;
+        let before = prepared_response_count(&node).await;
         let response = reader.range(range).await;
-        assert_eq!((response.status, prepared(&node).await), (status, before));
-        let mut new = Reader::of_data(&node, &id, REQUEST_ID).await;
+        assert_eq!(
+            (response.status, prepared_response_count(&node).await),
+            (status, before)
+        );
+        let mut new = Reader::for_download(&node, &id, REQUEST_ID).await;
         assert_same(&response, &new.range(range).await);
     }
 }
 
 #[tokio::test]
-async fn a_show_is_the_same_as_on_a_new_connection_and_has_its_own_request_id() {
+async fn prepared_show_matches_normal_response() {
     let node = Node::start().await;
     let id = node
         .client()
         .create_queued(json!({"name": "\"é\"", "a": "b"}))
         .await;
-    let mut reader = Reader::of_record(&node, &id, REQUEST_ID).await;
-    let mut new = Reader::of_record(&node, &id, REQUEST_ID).await;
+    let mut reader = Reader::for_show(&node, &id, REQUEST_ID).await;
+    let mut new = Reader::for_show(&node, &id, REQUEST_ID).await;
     assert_same(&reader.prepare(&node).await, &new.get().await);
 
     reader.headers = REQUEST_ID.replace("req-same", "other");
@@ -98,7 +105,7 @@ async fn a_show_is_the_same_as_on_a_new_connection_and_has_its_own_request_id() 
     reader.headers = REQUEST_ID.replace("same", &"x".repeat(1000));
     assert_eq!(reader.get().await.status, 431);
 
-    let mut reader = Reader::of_record(&node, &id, "").await;
+    let mut reader = Reader::for_show(&node, &id, "").await;
     let responses = [reader.prepare(&node).await, reader.get().await];
     let [first, second] = responses
         .each_ref()
@@ -107,40 +114,42 @@ async fn a_show_is_the_same_as_on_a_new_connection_and_has_its_own_request_id() 
 }
 
 #[tokio::test]
-async fn a_response_that_may_vary_is_not_prepared() {
-    let setup = Setup::new().set("api.gzip", true).store("cache", "trust");
+async fn response_that_may_vary_is_not_prepared() {
+    let setup = Setup::new()
+        .set("api.gzip", true)
+        .set_store_key("cache", "trust");
     let node = setup.start().await;
     let (id, _) = any_image(&node).await;
-    Reader::of_record(&node, &id, "")
+    Reader::for_show(&node, &id, "")
         .await
         .assert_never_prepared(&node)
         .await;
-    Reader::of_data(&node, &id, "")
+    Reader::for_download(&node, &id, "")
         .await
         .assert_never_prepared(&node)
         .await;
 
     let node = Node::start().await;
     let (id, _) = any_image(&node).await;
-    let mut reader = Reader::of_data(&node, &id, "Cache-Control: max-stale=5\r\n").await;
+    let mut reader = Reader::for_download(&node, &id, "Cache-Control: max-stale=5\r\n").await;
     reader.assert_never_prepared(&node).await;
 }
 
 #[tokio::test]
-async fn a_connection_does_not_keep_a_large_record() {
+async fn large_record_is_not_prepared() {
     let node = Node::start().await;
     let (id, _) = warm_image(&node, &Persona::admin(), json!({"a": "x".repeat(9000)})).await;
-    let mut record = Reader::of_record(&node, &id, "").await;
+    let mut record = Reader::for_show(&node, &id, "").await;
     record.assert_never_prepared(&node).await;
-    let mut data = Reader::of_data(&node, &id, "").await;
+    let mut data = Reader::for_download(&node, &id, "").await;
     data.assert_never_prepared(&node).await;
 }
 
 #[tokio::test]
-async fn a_prepared_range_that_the_client_abandons_is_logged_as_left() {
+async fn abandoned_prepared_range_is_logged() {
     let node = Node::start().await;
     let (id, _) = any_image(&node).await;
-    let mut reader = Reader::of_data(&node, &id, REQUEST_ID).await;
+    let mut reader = Reader::for_download(&node, &id, REQUEST_ID).await;
     reader.prepare(&node).await;
     // The responses do not fit into the sockets' buffers.
     let requests = reader.request(&format!("bytes=0-{}", MIB - 1)).repeat(50);
@@ -161,7 +170,7 @@ async fn a_prepared_range_that_the_client_abandons_is_logged_as_left() {
 }
 
 #[tokio::test]
-async fn a_prepared_range_is_counted_logged_traced_and_explained() {
+async fn prepared_range_emits_usual_telemetry() {
     const COUNTERS: [(&str, f64); 6] = [
         ("http_prepared_responses_total", 1.0),
         ("http_requests_total", 1.0),
@@ -174,7 +183,7 @@ async fn a_prepared_range_is_counted_logged_traced_and_explained() {
     let node = collector.attach(Setup::trusted(), 1.0).start().await;
     let owner = Persona::member("p");
     let (id, _) = warm_image(&node, &owner, json!({})).await;
-    let mut reader = Reader::of_data(&node, &id, &identity(&owner)).await;
+    let mut reader = Reader::for_download(&node, &id, &identity_headers(&owner)).await;
     reader.prepare(&node).await;
     let mut expected = Vec::new();
     for (name, step) in COUNTERS {
@@ -215,10 +224,10 @@ async fn a_prepared_range_is_counted_logged_traced_and_explained() {
 }
 
 #[tokio::test]
-async fn a_chunk_that_has_left_the_cache_is_fetched_and_counted_once() {
+async fn evicted_chunk_request_is_counted_once() {
     let node = Node::start().await;
     let (id, data) = any_image(&node).await;
-    let mut reader = Reader::of_data(&node, &id, "").await;
+    let mut reader = Reader::for_download(&node, &id, "").await;
     reader.prepare(&node).await;
     node.client().delete("/v2/cache").await.expect(204);
     let requests = node.metric("http_requests_total").await;
@@ -230,7 +239,7 @@ async fn a_chunk_that_has_left_the_cache_is_fetched_and_counted_once() {
 }
 
 #[tokio::test]
-async fn a_prepared_range_needs_a_download_permit() {
+async fn prepared_range_needs_download_permit() {
     let setup = Setup::new()
         .set("limits.concurrent_downloads", 1)
         .set("limits.concurrent_downloads_per_project", 1);
@@ -240,7 +249,7 @@ async fn a_prepared_range_needs_a_download_permit() {
         .create_active(json!({}), vec![0_u8; 48 * MIB])
         .await;
     let (id, _) = any_image(&node).await;
-    let mut reader = Reader::of_data(&node, &id, "").await;
+    let mut reader = Reader::for_download(&node, &id, "").await;
     reader.prepare(&node).await;
     let _stalled = node.stalled_download(&large).await;
     assert_eq!(reader.get().await.status, 503);
@@ -248,7 +257,7 @@ async fn a_prepared_range_needs_a_download_permit() {
 }
 
 #[tokio::test]
-async fn a_prepared_range_counts_against_the_limit_of_its_own_project() {
+async fn prepared_range_counts_against_project_limit() {
     let setup = Setup::trusted()
         .set("limits.concurrent_downloads", 2)
         .set("limits.concurrent_downloads_per_project", 1);
@@ -260,15 +269,15 @@ async fn a_prepared_range_counts_against_the_limit_of_its_own_project() {
         .create_active(json!({}), vec![0_u8; 48 * MIB])
         .await;
     let (id, _) = warm_image(&node, &Persona::admin(), json!({"visibility": "public"})).await;
-    let mut limited = Reader::of_data(&node, &id, &identity(&busy)).await;
-    let mut unaffected = Reader::of_data(&node, &id, &identity(&other)).await;
+    let mut limited = Reader::for_download(&node, &id, &identity_headers(&busy)).await;
+    let mut unaffected = Reader::for_download(&node, &id, &identity_headers(&other)).await;
     limited.prepare(&node).await;
     unaffected.prepare(&node).await;
 
-    let mut stalled = Reader::of_data(&node, &large, &identity(&busy)).await;
+    let mut stalled = Reader::for_download(&node, &large, &identity_headers(&busy)).await;
     let request = stalled.request("bytes=0-");
     assert!(stalled.connection.send(request).await);
-    let head = stalled.connection.head().await.unwrap();
+    let head = stalled.connection.read_head().await.unwrap();
     assert!(head.starts_with("HTTP/1.1 206"), "{head}");
     let refused = limited.get().await;
     assert_eq!(refused.status, 503);

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
 
-async fn stored(node: &Node) -> u64 {
+async fn stored_bytes(node: &Node) -> u64 {
     node.stored_files()
         .iter()
         .filter_map(|file| file.metadata().ok())
@@ -15,7 +15,7 @@ async fn stored(node: &Node) -> u64 {
         .sum()
 }
 
-fn pieces(size: usize, seed: u64) -> stream::Iter<std::vec::IntoIter<Bytes>> {
+fn random_body_stream(size: usize, seed: u64) -> stream::Iter<std::vec::IntoIter<Bytes>> {
     let data = random_bytes(size, seed);
     let parts: Vec<Bytes> = (0..size)
         .step_by(64 * 1024)
@@ -34,7 +34,7 @@ async fn sum_of_sizes(client: &Client) -> u64 {
 }
 
 #[tokio::test]
-async fn an_image_over_the_cap_is_413_and_leaves_nothing() {
+async fn oversized_image_returns_413() {
     let node = Setup::new()
         .set("limits.image_size_cap", "1MiB")
         .start()
@@ -46,13 +46,17 @@ async fn an_image_over_the_cap_is_413_and_leaves_nothing() {
         .await
         .expect(413);
     client
-        .upload_chunked(&id, pieces(MIB + 1, 1))
+        .upload_chunked(&id, random_body_stream(MIB + 1, 1))
         .await
         .expect(413);
     let declared = client
-        .file(&id)
+        .upload_request(&id)
         .header("x-openstack-image-size", &(MIB + 1).to_string());
-    declared.stream(pieces(MIB + 1, 1)).send().await.expect(413);
+    declared
+        .stream(random_body_stream(MIB + 1, 1))
+        .send()
+        .await
+        .expect(413);
     let image = client.show(&id).await.expect(200).json();
     assert_eq!(
         (&image["status"], &image["size"]),
@@ -60,11 +64,14 @@ async fn an_image_over_the_cap_is_413_and_leaves_nothing() {
     );
     client.download(&id).await.expect(204);
     node.wait_for_file_count(0).await;
-    client.upload_chunked(&id, pieces(MIB, 1)).await.expect(204);
+    client
+        .upload_chunked(&id, random_body_stream(MIB, 1))
+        .await
+        .expect(204);
 }
 
 #[tokio::test]
-async fn a_quota_below_zero_is_none() {
+async fn negative_quota_means_unlimited() {
     let node = Setup::new()
         .set("limits.image_tag_quota", -1)
         .set("limits.image_property_quota", -1)
@@ -85,7 +92,7 @@ async fn a_quota_below_zero_is_none() {
 }
 
 #[tokio::test]
-async fn the_quota_counts_an_owners_images_and_forgets_deleted_ones() {
+async fn storage_quota_excludes_deleted_images() {
     let node = Setup::trusted()
         .set("limits.user_storage_quota", "3MiB")
         .start()
@@ -101,7 +108,7 @@ async fn the_quota_counts_an_owners_images_and_forgets_deleted_ones() {
         .await
         .expect(413);
     alpha
-        .upload_chunked(&id, pieces(MIB + 1, 2))
+        .upload_chunked(&id, random_body_stream(MIB + 1, 2))
         .await
         .expect(413);
     beta.create_active(json!({}), random_bytes(3 * MIB, 3))
@@ -117,7 +124,7 @@ async fn the_quota_counts_an_owners_images_and_forgets_deleted_ones() {
 }
 
 #[tokio::test]
-async fn concurrent_uploads_never_overshoot_the_quota() {
+async fn concurrent_uploads_never_overshoot_quota() {
     let quota = 8 * MIB as u64;
     let node = Setup::trusted()
         .set("limits.user_storage_quota", "8MiB")
@@ -139,7 +146,7 @@ async fn concurrent_uploads_never_overshoot_the_quota() {
                     client.upload(id, random_bytes(2 * MIB, seed)).await.status
                 } else {
                     client
-                        .upload_chunked(id, pieces(2 * MIB, seed))
+                        .upload_chunked(id, random_body_stream(2 * MIB, seed))
                         .await
                         .status
                 }
@@ -161,7 +168,7 @@ async fn concurrent_uploads_never_overshoot_the_quota() {
             accepted as u64 * 2 * MIB as u64
         );
         eventually("refused bytes gone", async || {
-            (stored(&node).await <= quota).then_some(())
+            (stored_bytes(&node).await <= quota).then_some(())
         })
         .await;
         for id in ids {
@@ -179,7 +186,7 @@ async fn concurrent_uploads_never_overshoot_the_quota() {
 }
 
 #[tokio::test]
-async fn a_cut_upload_gives_its_reservation_back() {
+async fn interrupted_upload_releases_quota() {
     let node = Setup::new()
         .set("limits.user_storage_quota", "2MiB")
         .start()
@@ -197,7 +204,7 @@ async fn a_cut_upload_gives_its_reservation_back() {
 }
 
 #[tokio::test]
-async fn a_kill_during_an_upload_gives_its_reservation_back() {
+async fn kill_during_upload_releases_quota() {
     let mut node = Setup::new()
         .set("limits.user_storage_quota", "2MiB")
         .start()

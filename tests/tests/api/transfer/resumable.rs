@@ -12,8 +12,10 @@ use serde_json::json;
 const MIB: usize = 1 << 20;
 
 /// Builds the `PUT .../file` request that starts a resumable upload.
-fn begin(client: &Client, id: &str, complete: &str) -> TestRequest {
-    client.file(id).header("upload-complete", complete)
+fn start_request(client: &Client, id: &str, complete: &str) -> TestRequest {
+    client
+        .upload_request(id)
+        .header("upload-complete", complete)
 }
 
 /// Returns the path from the response's `Location` header.
@@ -25,10 +27,10 @@ fn upload_path(response: &TestResponse) -> String {
 
 /// Starts a resumable upload without any data and returns its path.
 async fn start_empty_upload(client: &Client, id: &str) -> String {
-    upload_path(&begin(client, id, "?0").send().await.expect(201))
+    upload_path(&start_request(client, id, "?0").send().await.expect(201))
 }
 
-fn part(client: &Client, path: &str, offset: usize, complete: &str) -> TestRequest {
+fn append_request(client: &Client, path: &str, offset: usize, complete: &str) -> TestRequest {
     client
         .call("PATCH", path)
         .header("content-type", "application/partial-upload")
@@ -64,12 +66,12 @@ async fn assert_nothing_left(node: &Node, client: &Client, id: &str) {
 }
 
 #[tokio::test]
-async fn parts_become_the_image_with_its_hashes() {
+async fn uploaded_parts_form_complete_image() {
     let node = Setup::new().add_file_store("b").start().await;
     let client = node.client();
     let data = random_bytes(3 * MIB + 17, 1);
     let id = client.create_queued(json!({})).await;
-    let first = begin(&client, &id, "?0")
+    let first = start_request(&client, &id, "?0")
         .header("upload-length", &data.len().to_string())
         .header("x-image-meta-store", "b")
         .body(data.slice(..MIB));
@@ -82,12 +84,12 @@ async fn parts_become_the_image_with_its_hashes() {
     let head = client.get(&path).await.expect(204);
     assert_eq!(head.header("upload-length"), Some("3145745"));
     assert_eq!(head.header("content-location"), Some(&*path));
-    let second = part(&client, &path, MIB, "?0").body(data.slice(MIB..MIB + 5));
+    let second = append_request(&client, &path, MIB, "?0").body(data.slice(MIB..MIB + 5));
     let second = second.send().await.expect(204);
     assert_eq!(second.header("upload-complete"), Some("?0"));
     assert_eq!(second.header("upload-offset"), Some("1048581"));
     let rest = stream::iter([data.slice(MIB + 5..2 * MIB), data.slice(2 * MIB..)]);
-    let last = part(&client, &path, MIB + 5, "?1").stream(rest);
+    let last = append_request(&client, &path, MIB + 5, "?1").stream(rest);
     let last = last.send().await.expect(204);
     assert_eq!(last.header("upload-complete"), Some("?1"));
     assert_active(&client, &id, &data).await;
@@ -96,17 +98,23 @@ async fn parts_become_the_image_with_its_hashes() {
 }
 
 #[tokio::test]
-async fn all_in_one_request_or_none_of_it_is_an_upload_too() {
+async fn single_request_can_complete_upload() {
     let node = Node::start().await;
     let client = node.client();
     let data = random_bytes(2 * MIB + 1, 2);
     let whole = client.create_queued(json!({})).await;
-    let response = begin(&client, &whole, "?1").body(data.clone()).send().await;
+    let response = start_request(&client, &whole, "?1")
+        .body(data.clone())
+        .send()
+        .await;
     assert_eq!(response.expect(204).header("upload-complete"), Some("?1"));
     assert_active(&client, &whole, &data).await;
     let empty = client.create_queued(json!({})).await;
     let path = start_empty_upload(&client, &empty).await;
-    part(&client, &path, 0, "?1").send().await.expect(204);
+    append_request(&client, &path, 0, "?1")
+        .send()
+        .await
+        .expect(204);
     assert_active(&client, &empty, &Bytes::new()).await;
     // A request is a plain upload if `Upload-Complete` is missing or invalid, or if it sends all the data under a
     // different version of the draft.
@@ -115,7 +123,7 @@ async fn all_in_one_request_or_none_of_it_is_an_upload_too() {
         ("upload-draft-interop-version", "3"),
     ] {
         let plain = client.create_queued(json!({})).await;
-        let call = client.file(&plain).header(name, value);
+        let call = client.upload_request(&plain).header(name, value);
         let call = match name {
             "upload-complete" => call,
             _ => call.header("upload-complete", "?1"),
@@ -126,7 +134,7 @@ async fn all_in_one_request_or_none_of_it_is_an_upload_too() {
 }
 
 #[tokio::test]
-async fn what_can_be_asked_is_found_before_an_upload_begins() {
+async fn upload_limits_are_advertised() {
     let node = Setup::new()
         .set("limits.image_size_cap", "8MiB")
         .set("limits.resumable_min_append", "1KiB")
@@ -141,9 +149,9 @@ async fn what_can_be_asked_is_found_before_an_upload_begins() {
         response.send().await.expect(200).header("upload-limit"),
         Some("max-size=8388608, min-append-size=1024, max-append-size=2097152, max-age=3600")
     );
-    let small = begin(&client, &id, "?0").body("small").send().await;
+    let small = start_request(&client, &id, "?0").body("small").send().await;
     assert!(small.expect(400).header("upload-limit").is_some());
-    let large = begin(&client, &id, "?1").body(random_bytes(2 * MIB + 1, 1));
+    let large = start_request(&client, &id, "?1").body(random_bytes(2 * MIB + 1, 1));
     assert!(
         large
             .send()
@@ -155,7 +163,8 @@ async fn what_can_be_asked_is_found_before_an_upload_begins() {
     let path = start_empty_upload(&client, &id).await;
     // When a part is too large, the bytes received before the limit was hit are kept.
     let pieces = (0..48).map(|at| random_bytes(MIB / 16, at));
-    let large = part(&client, &path, 0, "?0").stream(stream::iter(pieces.collect::<Vec<_>>()));
+    let large =
+        append_request(&client, &path, 0, "?0").stream(stream::iter(pieces.collect::<Vec<_>>()));
     assert_eq!(
         large.send().await.expect(413).header("upload-complete"),
         Some("?0")
@@ -163,7 +172,7 @@ async fn what_can_be_asked_is_found_before_an_upload_begins() {
     let (offset, complete) = upload_state(&client, &path).await;
     assert!(offset > MIB && offset <= 2 * MIB && !complete, "{offset}");
     // The last part may be small.
-    part(&client, &path, offset, "?1")
+    append_request(&client, &path, offset, "?1")
         .body("x")
         .send()
         .await
@@ -171,7 +180,7 @@ async fn what_can_be_asked_is_found_before_an_upload_begins() {
 }
 
 #[tokio::test]
-async fn a_client_that_was_cut_goes_on_where_it_was() {
+async fn interrupted_upload_resumes_at_offset() {
     let node = Node::start().await;
     let client = node.client();
     let data = random_bytes(2 * MIB, 3);
@@ -190,13 +199,13 @@ async fn a_client_that_was_cut_goes_on_where_it_was() {
     // The client never received the upload's URL, so it uses `current`.
     let path = format!("/v2/images/{id}/uploads/current");
     assert_eq!(upload_state(&client, &path).await, (MIB + 3, false));
-    let rest = part(&client, &path, MIB + 3, "?1").body(data.slice(MIB + 3..));
+    let rest = append_request(&client, &path, MIB + 3, "?1").body(data.slice(MIB + 3..));
     rest.send().await.expect(204);
     assert_active(&client, &id, &data).await;
 }
 
 #[tokio::test]
-async fn who_speaks_the_draft_is_told_the_place_before_the_data_has_come() {
+async fn interim_response_announces_upload_url() {
     let node = Node::start().await;
     let client = node.client();
     for round in 0..20 {
@@ -216,34 +225,39 @@ async fn who_speaks_the_draft_is_told_the_place_before_the_data_has_come() {
                 "{head}upload-draft-interop-version: 8\r\nexpect: 100-continue\r\n\r\n"
             ))
             .await;
-        let schema = connection.head().await.expect("an answer").to_lowercase();
+        let schema = connection
+            .read_head()
+            .await
+            .expect("an answer")
+            .to_lowercase();
         let length = schema.split("content-length: ").nth(1).expect("a length");
         let length = length
             .split("\r\n")
             .next()
             .and_then(|digits| digits.parse().ok());
-        connection.body(length.expect("a number")).await;
-        let interim = connection.head().await.expect("an interim answer");
+        connection.read_body(length.expect("a number")).await;
+        let interim = connection.read_head().await.expect("an interim answer");
         assert!(interim.starts_with("HTTP/1.1 104 "), "{interim}");
         let place = interim
             .split("/v2/")
             .nth(1)
             .and_then(|rest| rest.split("\r\n").next());
         let path = format!("/v2/{}", place.expect("a place"));
-        let go_on = connection.head().await.expect("an interim answer");
+        let go_on = connection.read_head().await.expect("an interim answer");
         assert!(go_on.starts_with("HTTP/1.1 100 "), "{go_on}");
         if round % 2 == 0 {
             connection.send("da").await;
             drop(connection);
             eventually("the upload to be gone on with", async || {
                 let (offset, _) = upload_state(&client, &path).await;
-                let rest = part(&client, &path, offset, "?1").body("data"[offset..].to_owned());
+                let rest =
+                    append_request(&client, &path, offset, "?1").body("data"[offset..].to_owned());
                 (rest.send().await.status == 204).then_some(())
             })
             .await;
         } else {
             connection.send("data").await;
-            let last = connection.head().await.expect("an answer");
+            let last = connection.read_head().await.expect("an answer");
             assert!(last.starts_with("HTTP/1.1 204 "), "{last}");
         }
         assert_active(&client, &id, &Bytes::from_static(b"data")).await;
@@ -251,7 +265,7 @@ async fn who_speaks_the_draft_is_told_the_place_before_the_data_has_come() {
 }
 
 #[tokio::test]
-async fn asking_for_the_offset_ends_a_request_that_stands() {
+async fn offset_query_aborts_stalled_request() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -267,24 +281,28 @@ async fn asking_for_the_offset_ends_a_request_that_stands() {
     // Retry like a client whose connection was cut, which cannot know whether its last request has arrived yet.
     eventually("the upload to be gone on with", async || {
         let (offset, _) = upload_state(&client, &path).await;
-        let rest = part(&client, &path, offset, "?1").body(data.slice(offset..));
+        let rest = append_request(&client, &path, offset, "?1").body(data.slice(offset..));
         (rest.send().await.status == 204).then_some(())
     })
     .await;
-    let head = stalled.head().await.unwrap_or_default();
+    let head = stalled.read_head().await.unwrap_or_default();
     assert!(head.starts_with("HTTP/1.1 409"), "{head}");
     assert_active(&client, &id, &data).await;
 }
 
 #[tokio::test]
-async fn of_several_parts_at_once_one_is_taken_and_the_others_are_told() {
+async fn one_concurrent_append_wins() {
     let node = Node::start().await;
     let client = node.client();
     for round in 0..5 {
         let data = random_bytes(2 * MIB + 7, round);
         let id = client.create_queued(json!({})).await;
         let path = start_empty_upload(&client, &id).await;
-        let all = (0..6).map(|_| part(&client, &path, 0, "?1").body(data.clone()).send());
+        let all = (0..6).map(|_| {
+            append_request(&client, &path, 0, "?1")
+                .body(data.clone())
+                .send()
+        });
         let mut statuses: Vec<u16> = join_all(all).await.iter().map(|a| a.status).collect();
         statuses.sort_unstable();
         assert_eq!(statuses, [204, 409, 409, 409, 409, 409]);
@@ -293,15 +311,15 @@ async fn of_several_parts_at_once_one_is_taken_and_the_others_are_told() {
 }
 
 #[tokio::test]
-async fn requests_that_do_not_fit_are_refused_and_change_nothing() {
+async fn inconsistent_append_requests_are_rejected() {
     let node = Node::start().await;
     let client = node.client();
     let data = random_bytes(100, 4);
     let id = client.create_queued(json!({})).await;
-    let first = begin(&client, &id, "?0").header("upload-length", "100");
+    let first = start_request(&client, &id, "?0").header("upload-length", "100");
     let path = upload_path(&first.body(data.slice(..10)).send().await.expect(201));
 
-    let wrong = part(&client, &path, 9, "?0")
+    let wrong = append_request(&client, &path, 9, "?0")
         .body("x")
         .send()
         .await
@@ -323,7 +341,7 @@ async fn requests_that_do_not_fit_are_refused_and_change_nothing() {
     );
 
     for (complete, length, bytes) in [("?0", "101", 1), ("?1", "100", 89), ("?0", "100", 91)] {
-        let call = part(&client, &path, 10, complete).header("upload-length", length);
+        let call = append_request(&client, &path, 10, complete).header("upload-length", length);
         let refused = call.body(random_bytes(bytes, 1)).send().await.expect(400);
         assert_eq!(
             refused.json()["type"],
@@ -360,66 +378,72 @@ async fn requests_that_do_not_fit_are_refused_and_change_nothing() {
     let other = format!("/v2/images/{id}/uploads/{:032x}", 7);
     for path in [other, format!("/v2/images/{id}/uploads/x")] {
         client.call("HEAD", &path).send().await.expect(404);
-        part(&client, &path, 10, "?0")
+        append_request(&client, &path, 10, "?0")
             .body("x")
             .send()
             .await
             .expect(404);
         client.delete(&path).await.expect(404);
     }
-    let stale = part(&client, &path, 10, "?0").header("if-match", "\"1\"");
+    let stale = append_request(&client, &path, 10, "?0").header("if-match", "\"1\"");
     stale.body("x").send().await.expect(412);
     let stale = client.call("DELETE", &path).header("if-match", "\"1\"");
     stale.send().await.expect(412);
     client.upload(&id, "plain").await.expect(409);
-    begin(&client, &id, "?0").send().await.expect(409);
+    start_request(&client, &id, "?0").send().await.expect(409);
     let old = client.create_queued(json!({})).await;
-    let old = begin(&client, &old, "?0").header("upload-draft-interop-version", "3");
+    let old = start_request(&client, &old, "?0").header("upload-draft-interop-version", "3");
     old.body("x").send().await.expect(400);
 
     assert_eq!(upload_state(&client, &path).await, (10, false));
-    let rest = part(&client, &path, 10, "?1").body(data.slice(10..));
+    let rest = append_request(&client, &path, 10, "?1").body(data.slice(10..));
     rest.send().await.expect(204);
     assert_active(&client, &id, &data).await;
-    begin(&client, &id, "?0").send().await.expect(409);
+    start_request(&client, &id, "?0").send().await.expect(409);
 }
 
 #[tokio::test]
-async fn more_data_than_was_told_ends_the_upload() {
+async fn exceeding_declared_length_ends_upload() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
-    let first = begin(&client, &id, "?0")
+    let first = start_request(&client, &id, "?0")
         .header("upload-length", "10")
         .send();
     let path = upload_path(&first.await.expect(201));
     let pieces = stream::iter([Bytes::from_static(b"12345"), Bytes::from_static(b"678901")]);
-    let over = part(&client, &path, 0, "?0").stream(pieces).send().await;
+    let over = append_request(&client, &path, 0, "?0")
+        .stream(pieces)
+        .send()
+        .await;
     assert_eq!(over.expect(400).header("upload-complete"), Some("?1"));
     assert_nothing_left(&node, &client, &id).await;
 }
 
 #[tokio::test]
-async fn a_final_answer_that_was_lost_is_given_again() {
+async fn lost_final_response_is_repeated() {
     let node = Node::start().await;
     let client = node.client();
     let good = client.create_queued(json!({})).await;
     let path = start_empty_upload(&client, &good).await;
-    part(&client, &path, 0, "?1")
+    append_request(&client, &path, 0, "?1")
         .body("data")
         .send()
         .await
         .expect(204);
     assert_eq!(upload_state(&client, &path).await, (4, true));
-    let again = part(&client, &path, 4, "?1").send().await.expect(204);
+    let again = append_request(&client, &path, 4, "?1")
+        .send()
+        .await
+        .expect(204);
     assert_eq!(again.header("upload-complete"), Some("?1"));
     // The upload is complete, so further changes conflict.
-    part(&client, &path, 4, "?1")
+    append_request(&client, &path, 4, "?1")
         .body("more")
         .send()
         .await
         .expect(409);
-    part(&client, &path, 0, "?1")
+    append_request(&client, &path, 0, "?1")
         .body("data")
         .send()
         .await
@@ -429,13 +453,16 @@ async fn a_final_answer_that_was_lost_is_given_again() {
 
     let bad = client.create_queued(json!({"disk_format": "qcow2"})).await;
     let path = start_empty_upload(&client, &bad).await;
-    let refused = part(&client, &path, 0, "?1")
+    let refused = append_request(&client, &path, 0, "?1")
         .body(random_bytes(MIB, 1))
         .send()
         .await;
     assert_eq!(refused.expect(415).header("upload-complete"), Some("?1"));
     assert_eq!(upload_state(&client, &path).await, (MIB, true));
-    let again = part(&client, &path, MIB, "?1").send().await.expect(415);
+    let again = append_request(&client, &path, MIB, "?1")
+        .send()
+        .await
+        .expect(415);
     assert_eq!(again.header("upload-complete"), Some("?1"));
     client.wait_for_status(&bad, "queued").await;
     client.download(&bad).await.expect(204);
@@ -453,7 +480,7 @@ async fn a_final_answer_that_was_lost_is_given_again() {
 }
 
 #[tokio::test]
-async fn what_is_given_up_leaves_nothing() {
+async fn cancelled_upload_leaves_no_data() {
     let node = Setup::trusted()
         .set("limits.user_storage_quota", "3MiB")
         .set("limits.reserve_step", "1MiB")
@@ -462,7 +489,7 @@ async fn what_is_given_up_leaves_nothing() {
     let client = node.client_of(&Persona::member("alpha"));
     for round in 0..3 {
         let id = client.create_queued(json!({})).await;
-        let first = begin(&client, &id, "?0").header("upload-length", "3145728");
+        let first = start_request(&client, &id, "?0").header("upload-length", "3145728");
         let first = first
             .body(random_bytes(MIB, round))
             .send()
@@ -470,7 +497,7 @@ async fn what_is_given_up_leaves_nothing() {
             .expect(201);
         // The declared length is reserved against the quota.
         let other = client.create_queued(json!({})).await;
-        begin(&client, &other, "?1")
+        start_request(&client, &other, "?1")
             .body("x")
             .send()
             .await
@@ -493,7 +520,7 @@ async fn what_is_given_up_leaves_nothing() {
 
 /// Covers OSSA-2015-003 for resumable uploads.
 #[tokio::test]
-async fn deleting_the_image_ends_its_upload_and_hoards_nothing() {
+async fn deleting_image_discards_resumable_upload() {
     let node = Setup::trusted()
         .set("limits.user_storage_quota", "3MiB")
         .start()
@@ -501,7 +528,7 @@ async fn deleting_the_image_ends_its_upload_and_hoards_nothing() {
     let client = node.client_of(&Persona::member("alpha"));
     for round in 0..4 {
         let id = client.create_queued(json!({})).await;
-        let first = begin(&client, &id, "?0").body(random_bytes(2 * MIB, round));
+        let first = start_request(&client, &id, "?0").body(random_bytes(2 * MIB, round));
         let path = upload_path(&first.send().await.expect(201));
         let mut stalled = RawConnection::connect(&node.address()).await;
         if round % 2 == 1 {
@@ -536,7 +563,7 @@ async fn deleting_the_image_ends_its_upload_and_hoards_nothing() {
 }
 
 #[tokio::test]
-async fn an_upload_that_nobody_goes_on_with_is_given_up() {
+async fn abandoned_upload_expires() {
     let node = Setup::new()
         .set("limits.resumable_max_age", "2s")
         .start()
@@ -544,7 +571,7 @@ async fn an_upload_that_nobody_goes_on_with_is_given_up() {
     let client = node.client();
     let id = client.create_queued(json!({})).await;
     let path = start_empty_upload(&client, &id).await;
-    part(&client, &path, 0, "?0")
+    append_request(&client, &path, 0, "?0")
         .body("data")
         .send()
         .await
@@ -555,7 +582,7 @@ async fn an_upload_that_nobody_goes_on_with_is_given_up() {
 }
 
 #[tokio::test]
-async fn only_who_may_upload_sees_an_upload_or_goes_on_with_it() {
+async fn resuming_requires_upload_permission() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let id = owner.create_queued(json!({"visibility": "shared"})).await;
@@ -571,14 +598,14 @@ async fn only_who_may_upload_sees_an_upload_or_goes_on_with_it() {
         for path in [&path, &current] {
             let head = other.call("HEAD", path).send().await.expect(status);
             assert_eq!(head.header("upload-offset"), None);
-            part(&other, path, 0, "?1")
+            append_request(&other, path, 0, "?1")
                 .body("x")
                 .send()
                 .await
                 .expect(status);
             other.delete(path).await.expect(status);
         }
-        begin(&other, &id, "?0")
+        start_request(&other, &id, "?0")
             .body("x")
             .send()
             .await
@@ -586,7 +613,7 @@ async fn only_who_may_upload_sees_an_upload_or_goes_on_with_it() {
     }
     // Another authorized caller may continue the upload.
     let colleague = node.client_of(&Persona::member("alpha"));
-    part(&colleague, &path, 0, "?1")
+    append_request(&colleague, &path, 0, "?1")
         .body("data")
         .send()
         .await
@@ -595,7 +622,7 @@ async fn only_who_may_upload_sees_an_upload_or_goes_on_with_it() {
 }
 
 #[tokio::test]
-async fn the_bounds_of_an_upload_hold_over_all_of_its_parts() {
+async fn upload_limits_apply_across_parts() {
     let node = Setup::new()
         .set("limits.image_size_cap", "3MiB")
         .set("limits.reserve_step", "1MiB")
@@ -605,37 +632,40 @@ async fn the_bounds_of_an_upload_hold_over_all_of_its_parts() {
         .await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
-    let long = begin(&client, &id, "?0").header("upload-length", "3145729");
+    let long = start_request(&client, &id, "?0").header("upload-length", "3145729");
     long.send().await.expect(413);
     let path = start_empty_upload(&client, &id).await;
-    part(&client, &path, 0, "?0")
+    append_request(&client, &path, 0, "?0")
         .body(random_bytes(2 * MIB, 1))
         .send()
         .await
         .expect(204);
-    let over = part(&client, &path, 2 * MIB, "?1").body(random_bytes(MIB + 1, 1));
+    let over = append_request(&client, &path, 2 * MIB, "?1").body(random_bytes(MIB + 1, 1));
     assert_eq!(
         over.send().await.expect(413).header("upload-complete"),
         Some("?1")
     );
     assert_nothing_left(&node, &client, &id).await;
     // The limit on staging space.
-    let first = begin(&client, &id, "?0").header("upload-length", "3145728");
+    let first = start_request(&client, &id, "?0").header("upload-length", "3145728");
     let first = upload_path(&first.send().await.expect(201));
     let second = client.create_queued(json!({})).await;
-    let full = begin(&client, &second, "?0").header("upload-length", "1048577");
+    let full = start_request(&client, &second, "?0").header("upload-length", "1048577");
     full.send().await.expect(413);
     client.wait_for_status(&second, "queued").await;
     start_empty_upload(&client, &second).await;
     // The limit on the number of resumable uploads.
     let third = client.create_queued(json!({})).await;
-    begin(&client, &third, "?0").send().await.expect(503);
+    start_request(&client, &third, "?0")
+        .send()
+        .await
+        .expect(503);
     client.delete(&first).await.expect(204);
     start_empty_upload(&client, &third).await;
 }
 
 #[tokio::test]
-async fn what_was_told_survives_a_kill_and_is_gone_on_with() {
+async fn acknowledged_parts_survive_kill() {
     let mut node = Setup::new()
         .set("limits.reserve_step", "1MiB")
         .start()
@@ -643,7 +673,7 @@ async fn what_was_told_survives_a_kill_and_is_gone_on_with() {
     let client = node.client();
     let data = random_bytes(5 * MIB + 11, 5);
     let id = client.create_queued(json!({})).await;
-    let first = begin(&client, &id, "?0").body(data.slice(..MIB));
+    let first = start_request(&client, &id, "?0").body(data.slice(..MIB));
     let path = upload_path(&first.send().await.expect(201));
     // Kill the node between two parts, and then in the middle of a part.
     node.kill();
@@ -665,7 +695,7 @@ async fn what_was_told_survives_a_kill_and_is_gone_on_with() {
     assert_eq!(client.show(&id).await.field("status"), "saving");
     let (offset, complete) = upload_state(&client, &path).await;
     assert!((MIB..=5 * MIB).contains(&offset) && !complete, "{offset}");
-    let rest = part(&client, &path, offset, "?1").body(data.slice(offset..));
+    let rest = append_request(&client, &path, offset, "?1").body(data.slice(offset..));
     rest.send().await.expect(204);
     assert_active(&client, &id, &data).await;
     // The final result survives a kill too.
@@ -673,7 +703,7 @@ async fn what_was_told_survives_a_kill_and_is_gone_on_with() {
     node.restart().await;
     let client = node.client();
     assert_eq!(upload_state(&client, &path).await, (data.len(), true));
-    part(&client, &path, data.len(), "?1")
+    append_request(&client, &path, data.len(), "?1")
         .send()
         .await
         .expect(204);

@@ -73,7 +73,7 @@ impl MockKeyManager {
         id
     }
 
-    fn certificate(&self, vector: &Value) -> String {
+    fn add_certificate(&self, vector: &Value) -> String {
         let pem = vector["certificate"].as_str().unwrap();
         self.add_secret(Some((200, pem.as_bytes().to_vec())))
     }
@@ -84,7 +84,7 @@ impl MockKeyManager {
     }
 
     /// Returns the IDs of the secrets for which a `DELETE` was received.
-    fn deleted(&self) -> Vec<String> {
+    fn deleted_secrets(&self) -> Vec<String> {
         let id = |call: &String| Some(call.strip_prefix("DELETE /v1/secrets/")?.to_owned());
         self.requests().iter().filter_map(id).collect()
     }
@@ -136,11 +136,11 @@ async fn serve_connection(
     connection.shutdown().await
 }
 
-fn vectors() -> Value {
+fn signature_vectors() -> Value {
     serde_json::from_str(include_str!("../../../signatures/vectors.json")).unwrap()
 }
 
-fn caller(node: &Node) -> Client {
+fn client_with_token(node: &Node) -> Client {
     node.client().with_header("x-auth-token", TOKEN)
 }
 
@@ -153,7 +153,7 @@ fn encryption_properties(key: &str) -> Value {
 }
 
 /// Returns the image properties for a signature from the test vectors.
-fn properties(vector: &Value, method: &str, certificate: &str) -> Value {
+fn signature_properties(vector: &Value, method: &str, certificate: &str) -> Value {
     json!({
         "img_signature": vector["signatures"][method],
         "img_signature_hash_method": method,
@@ -164,30 +164,30 @@ fn properties(vector: &Value, method: &str, certificate: &str) -> Value {
 
 /// Returns the properties for an elliptic-curve signature, with some values overridden.
 fn overridden_properties(certificate: &str, changes: &[(&str, &str)]) -> Value {
-    let vectors = vectors();
-    let mut properties = properties(&vectors["good"][4], "SHA-256", certificate);
+    let vectors = signature_vectors();
+    let mut properties = signature_properties(&vectors["good"][4], "SHA-256", certificate);
     for (name, value) in changes {
         properties[format!("img_signature{name}")] = json!(value);
     }
     properties
 }
 
-fn data() -> String {
-    vectors()["data"].as_str().unwrap().to_owned()
+fn signed_data() -> String {
+    signature_vectors()["data"].as_str().unwrap().to_owned()
 }
 
 #[tokio::test]
-async fn a_signed_image_takes_the_data_that_was_signed_and_no_other() {
+async fn signed_image_accepts_only_signed_data() {
     let manager = MockKeyManager::start().await;
     let node = manager.setup().start().await;
-    let client = caller(&node);
-    let vectors = vectors();
+    let client = client_with_token(&node);
+    let vectors = signature_vectors();
     let mut images = 0;
     for vector in vectors["good"].as_array().unwrap() {
-        let certificate = manager.certificate(vector);
+        let certificate = manager.add_certificate(vector);
         for method in vector["signatures"].as_object().unwrap().keys() {
             let id = client
-                .create_queued(properties(vector, method, &certificate))
+                .create_queued(signature_properties(vector, method, &certificate))
                 .await;
             let refused = client.upload(&id, "other data").await.expect(400);
             assert!(
@@ -201,7 +201,7 @@ async fn a_signed_image_takes_the_data_that_was_signed_and_no_other() {
                 (&json!("queued"), &Value::Null)
             );
             node.wait_for_file_count(images).await;
-            client.upload(&id, data()).await.expect(204);
+            client.upload(&id, signed_data()).await.expect(204);
             client.wait_for_status(&id, "active").await;
             images += 1;
         }
@@ -211,11 +211,16 @@ async fn a_signed_image_takes_the_data_that_was_signed_and_no_other() {
 }
 
 #[tokio::test]
-async fn the_target_of_a_replication_verifies_a_signature_with_the_token_of_its_own_cloud() {
+async fn replication_target_verifies_signature_with_own_token() {
     let manager = MockKeyManager::start().await;
     let (source, target) = tokio::join!(manager.setup().start(), manager.setup().start());
-    let signed = overridden_properties(&manager.certificate(&vectors()["good"][4]), &[]);
-    let id = caller(&source).create_active(signed, data()).await;
+    let signed = overridden_properties(
+        &manager.add_certificate(&signature_vectors()["good"][4]),
+        &[],
+    );
+    let id = client_with_token(&source)
+        .create_active(signed, signed_data())
+        .await;
     let [from, to] = [&source, &target].map(|node| format!("http://{}", node.address()));
     let clouds = json!({"clouds": {"there": {"token": TOKEN, "endpoint": to}}});
     std::fs::write(source.folder().join("clouds.yaml"), clouds.to_string()).unwrap();
@@ -228,31 +233,31 @@ async fn the_target_of_a_replication_verifies_a_signature_with_the_token_of_its_
 }
 
 #[tokio::test]
-async fn data_that_was_not_signed_leaves_no_bytes_in_the_quota() {
+async fn failed_signature_releases_quota() {
     let manager = MockKeyManager::start().await;
-    let size = i64::try_from(data().len()).unwrap();
+    let size = i64::try_from(signed_data().len()).unwrap();
     let node = manager
         .setup()
         .set("limits.user_storage_quota", format!("{size}B"))
         .start()
         .await;
-    let client = caller(&node);
-    let certificate = manager.certificate(&vectors()["good"][4]);
+    let client = client_with_token(&node);
+    let certificate = manager.add_certificate(&signature_vectors()["good"][4]);
     let id = client
         .create_queued(overridden_properties(&certificate, &[]))
         .await;
     for _ in 0..3 {
-        let wrong = "x".repeat(data().len());
+        let wrong = "x".repeat(signed_data().len());
         client.upload(&id, wrong).await.expect(400);
     }
-    client.upload(&id, data()).await.expect(204);
+    client.upload(&id, signed_data()).await.expect(204);
 }
 
 #[tokio::test]
-async fn without_one_of_the_four_properties_nobody_is_asked() {
+async fn incomplete_signature_properties_skip_verification() {
     let manager = MockKeyManager::start().await;
     let node = manager.setup().start().await;
-    let client = caller(&node);
+    let client = client_with_token(&node);
     let all = overridden_properties(&Uuid::new_v4().to_string(), &[]);
     for left_out in all.as_object().unwrap().keys() {
         let mut properties = all.clone();
@@ -263,11 +268,11 @@ async fn without_one_of_the_four_properties_nobody_is_asked() {
 }
 
 #[tokio::test]
-async fn ossn_0061_md5_is_no_hash_of_a_signature() {
+async fn ossn_0061_md5_signatures_are_rejected() {
     let manager = MockKeyManager::start().await;
     let node = manager.setup().start().await;
-    let client = caller(&node);
-    let id = manager.certificate(&vectors()["good"][4]);
+    let client = client_with_token(&node);
+    let id = manager.add_certificate(&signature_vectors()["good"][4]);
     for (changes, named) in [
         (("_hash_method", "MD5"), "img_signature_hash_method"),
         (("_hash_method", "SHA-1"), "img_signature_hash_method"),
@@ -285,7 +290,11 @@ async fn ossn_0061_md5_is_no_hash_of_a_signature() {
         let image = client
             .create_queued(overridden_properties(&id, &[changes]))
             .await;
-        let refused = client.upload(&image, data()).await.expect(400).text();
+        let refused = client
+            .upload(&image, signed_data())
+            .await
+            .expect(400)
+            .text();
         assert!(refused.contains(named), "{changes:?}: {refused}");
         client.wait_for_status(&image, "queued").await;
     }
@@ -294,20 +303,24 @@ async fn ossn_0061_md5_is_no_hash_of_a_signature() {
 }
 
 #[tokio::test]
-async fn a_certificate_that_cannot_be_used_is_400_and_says_why() {
+async fn unusable_certificate_returns_400() {
     let manager = MockKeyManager::start().await;
     let node = manager.setup().start().await;
-    let vectors = vectors();
+    let vectors = signature_vectors();
     let refusal = async |client: Client, properties: Value| {
         let image = client.create_queued(properties).await;
-        let refused = client.upload(&image, data()).await.expect(400).text();
+        let refused = client
+            .upload(&image, signed_data())
+            .await
+            .expect(400)
+            .text();
         client.wait_for_status(&image, "queued").await;
         refused
     };
-    let expired = manager.certificate(&vectors["expired"]);
-    let expired = properties(&vectors["expired"], "SHA-256", &expired);
-    let other = manager.certificate(&vectors["other_curve"]);
-    let other = properties(&vectors["other_curve"], "SHA-256", &other);
+    let expired = manager.add_certificate(&vectors["expired"]);
+    let expired = signature_properties(&vectors["expired"], "SHA-256", &expired);
+    let other = manager.add_certificate(&vectors["other_curve"]);
+    let other = signature_properties(&vectors["other_curve"], "SHA-256", &other);
     let forbidden = manager.add_secret(Some((403, b"secret words".to_vec())));
     let text = manager.add_secret(Some((200, b"secret words".to_vec())));
     for (properties, reason) in [
@@ -323,26 +336,30 @@ async fn a_certificate_that_cannot_be_used_is_400_and_says_why() {
             "not an X.509 certificate",
         ),
     ] {
-        let refused = refusal(caller(&node), properties).await;
+        let refused = refusal(client_with_token(&node), properties).await;
         assert!(refused.contains(reason), "{reason}: {refused}");
         assert!(!refused.contains("secret words") && !refused.contains("127.0.0.1"));
     }
     // The node forwards the caller's own token, so a caller without one is rejected.
-    let certificate = manager.certificate(&vectors["good"][4]);
+    let certificate = manager.add_certificate(&vectors["good"][4]);
     let refused = refusal(node.client(), overridden_properties(&certificate, &[])).await;
     assert!(refused.contains("denied the caller"), "{refused}");
     assert!(!node.log().contains("secret words"));
 
     let alone = Node::start().await;
-    let refused = refusal(caller(&alone), overridden_properties(&certificate, &[])).await;
+    let refused = refusal(
+        client_with_token(&alone),
+        overridden_properties(&certificate, &[]),
+    )
+    .await;
     assert!(refused.contains("no key manager"), "{refused}");
 }
 
 #[tokio::test]
-async fn a_key_manager_that_fails_is_503_before_a_byte_is_read() {
+async fn key_manager_failure_returns_early_503() {
     let manager = MockKeyManager::start().await;
     let node = manager.setup().start().await;
-    let client = caller(&node);
+    let client = client_with_token(&node);
     for output in [
         None,
         Some((500, Vec::new())),
@@ -359,7 +376,7 @@ async fn a_key_manager_that_fails_is_503_before_a_byte_is_read() {
                  content-type: application/octet-stream\r\ncontent-length: 100\r\n\r\n"
             ))
             .await;
-        let head = connection.head().await.unwrap().to_lowercase();
+        let head = connection.read_head().await.unwrap().to_lowercase();
         assert!(head.starts_with("http/1.1 503"), "{what:?}: {head}");
         assert!(head.contains("\r\nretry-after: "), "{what:?}: {head}");
         client.wait_for_status(&image, "queued").await;
@@ -385,18 +402,19 @@ async fn stage_and_import(
 }
 
 #[tokio::test]
-async fn an_import_verifies_what_goes_to_stores_and_keeps_nothing_else() {
+async fn import_verifies_signature_of_stored_data() {
     let manager = MockKeyManager::start().await;
     let setup = manager.setup().add_file_store("b");
     let node = setup
         .set("import.plugins", vec!["image_decompression"])
         .start()
         .await;
-    let client = caller(&node);
-    let certificate = manager.certificate(&vectors()["good"][4]);
+    let client = client_with_token(&node);
+    let certificate = manager.add_certificate(&signature_vectors()["good"][4]);
     let signed = || overridden_properties(&certificate, &[]);
 
-    let (task, image) = stage_and_import(&client, signed(), data().as_bytes(), json!({})).await;
+    let (task, image) =
+        stage_and_import(&client, signed(), signed_data().as_bytes(), json!({})).await;
     assert_eq!(
         (&task["status"], &image["status"]),
         (&json!("success"), &json!("active"))
@@ -404,11 +422,11 @@ async fn an_import_verifies_what_goes_to_stores_and_keeps_nothing_else() {
     // The certificate was fetched only once, when the import was requested.
     assert_eq!(manager.requests().len(), 1);
     // Plugins run before the signature is verified.
-    let packed = crate::transfer::plugins::gzip(data().as_bytes());
+    let packed = crate::transfer::plugins::gzip(signed_data().as_bytes());
     let (task, _) = stage_and_import(&client, signed(), &packed, json!({"all_stores": true})).await;
     assert_eq!(task["status"], "success", "{task}");
 
-    let (here, there) = (node.stored_files().len(), node.files_of("b").len());
+    let (here, there) = (node.stored_files().len(), node.files_in_store("b").len());
     for more in [
         json!({}),
         json!({"all_stores": true, "all_stores_must_succeed": false}),
@@ -425,13 +443,13 @@ async fn an_import_verifies_what_goes_to_stores_and_keeps_nothing_else() {
             (&json!("queued"), &Value::Null)
         );
         assert_eq!(
-            (node.stored_files().len(), node.files_of("b").len()),
+            (node.stored_files().len(), node.files_in_store("b").len()),
             (here, there)
         );
         assert!(node.staged_files().is_empty());
         // The image can still receive the correct data afterwards.
         let id = image["id"].as_str().unwrap();
-        client.upload(id, data()).await.expect(204);
+        client.upload(id, signed_data()).await.expect(204);
         client.remove(id).await.expect(204);
         node.wait_for_file_count(here).await;
     }
@@ -443,14 +461,14 @@ async fn an_import_verifies_what_goes_to_stores_and_keeps_nothing_else() {
             &[("_hash_method", "MD5")],
         ))
         .await;
-    client.stage(&id, data()).await.expect(204);
+    client.stage(&id, signed_data()).await.expect(204);
     let body = json!({"method": {"name": "glance-direct"}});
     client.import(&id, body).await.expect(400);
     client.wait_for_status(&id, "uploading").await;
 }
 
 #[tokio::test]
-async fn fetched_data_and_copies_are_verified_too() {
+async fn fetched_or_copied_data_is_verified() {
     let manager = MockKeyManager::start().await;
     let node = manager
         .setup()
@@ -459,9 +477,12 @@ async fn fetched_data_and_copies_are_verified_too() {
         .set("import.uri_filter.allowed_ports", Vec::<toml::Value>::new())
         .start()
         .await;
-    let client = caller(&node);
-    let certificate = manager.certificate(&vectors()["good"][4]);
-    for (data, status) in [(data(), "success"), ("other data".to_owned(), "failure")] {
+    let client = client_with_token(&node);
+    let certificate = manager.add_certificate(&signature_vectors()["good"][4]);
+    for (data, status) in [
+        (signed_data(), "success"),
+        ("other data".to_owned(), "failure"),
+    ] {
         let web = WebServer::serve(WebPage::new(data)).await;
         let id = client
             .create_queued(overridden_properties(&certificate, &[]))
@@ -474,9 +495,9 @@ async fn fetched_data_and_copies_are_verified_too() {
     let id = client
         .create_queued(overridden_properties(&certificate, &[]))
         .await;
-    client.upload(&id, data()).await.expect(204);
+    client.upload(&id, signed_data()).await.expect(204);
     let copy = json!({"method": {"name": "copy-image"}, "stores": ["b"]});
-    let other = &vectors()["good"][4]["signatures"]["SHA-512"];
+    let other = &signature_vectors()["good"][4]["signatures"]["SHA-512"];
     client
         .replace(&id, "img_signature", other.clone())
         .await
@@ -484,7 +505,7 @@ async fn fetched_data_and_copies_are_verified_too() {
     client.import(&id, copy.clone()).await.expect(202);
     assert_eq!(client.wait_for_task(&id).await["status"], "failure");
     client.wait_for_status(&id, "active").await;
-    let right = &vectors()["good"][4]["signatures"]["SHA-256"];
+    let right = &signature_vectors()["good"][4]["signatures"]["SHA-256"];
     client
         .replace(&id, "img_signature", right.clone())
         .await
@@ -494,10 +515,10 @@ async fn fetched_data_and_copies_are_verified_too() {
 }
 
 #[tokio::test]
-async fn an_encryption_key_goes_with_its_image_where_cinder_says_so() {
+async fn encryption_key_follows_cinder_deletion_policy() {
     let manager = MockKeyManager::start().await;
     let node = manager.setup().start().await;
-    let client = caller(&node);
+    let client = client_with_token(&node);
     let key = manager.add_secret(Some((204, Vec::new())));
     let url = format!("http://keys.example.org/v1/secrets/{key}");
     let broken = manager.add_secret(None);
@@ -515,16 +536,16 @@ async fn an_encryption_key_goes_with_its_image_where_cinder_says_so() {
             properties["cinder_encryption_key_deletion_policy"] = json!(policy);
         }
         let image = client.create_queued(properties).await;
-        let before = manager.deleted().len();
+        let before = manager.deleted_secrets().len();
         client.remove(&image).await.expect(204);
         client.show(&image).await.expect(404);
-        let now = manager.deleted();
+        let now = manager.deleted_secrets();
         assert_eq!(now.get(before), deleted, "{id} {policy:?}");
     }
 }
 
 #[tokio::test]
-async fn a_key_with_consumers_is_kept() {
+async fn key_with_consumers_is_kept() {
     // The key's deletion is attempted during the request, or later by the purger.
     for keep in ["0s", "1ms"] {
         let manager = MockKeyManager::start().await;
@@ -536,20 +557,20 @@ async fn a_key_with_consumers_is_kept() {
             .await;
         let metadata = json!({"consumers": [{"service": "volume"}]});
         let key = manager.add_secret(Some((200, metadata.to_string().into_bytes())));
-        let client = caller(&node);
+        let client = client_with_token(&node);
         let image = client
             .create_active(encryption_properties(&key), "data")
             .await;
         client.remove(&image).await.expect(204);
         node.wait_for_log("because it has consumers").await;
-        node.worker("purger", |it| it["report"]["backlog"] == 0)
+        node.wait_for_worker("purger", |it| it["report"]["backlog"] == 0)
             .await;
-        assert!(manager.deleted().is_empty());
+        assert!(manager.deleted_secrets().is_empty());
     }
 }
 
 #[tokio::test]
-async fn an_admin_deletes_no_key_that_is_not_known_to_be_of_the_images_project() {
+async fn key_of_another_project_is_never_deleted() {
     // Cover both cases: the key is deleted during the request, or later by the purger.
     for keep in ["0s", "1ms"] {
         let manager = MockKeyManager::start().await;
@@ -584,14 +605,14 @@ async fn an_admin_deletes_no_key_that_is_not_known_to_be_of_the_images_project()
                 it["report"]["healed"] == 1
                     && it["report"].to_string().contains("denied the caller")
             };
-            node.worker("purger", is_over).await;
+            node.wait_for_worker("purger", is_over).await;
         }
-        assert_eq!(manager.deleted(), [own]);
+        assert_eq!(manager.deleted_secrets(), [own]);
     }
 }
 
 #[tokio::test]
-async fn one_project_does_not_take_the_room_that_the_keys_of_others_are_remembered_in() {
+async fn pending_key_deletions_are_limited_per_project() {
     let manager = MockKeyManager::start().await;
     let node = manager
         .setup()
@@ -618,7 +639,7 @@ async fn one_project_does_not_take_the_room_that_the_keys_of_others_are_remember
 }
 
 #[tokio::test]
-async fn a_key_stays_for_as_long_as_its_image_can_be_restored() {
+async fn key_is_kept_while_image_is_restorable() {
     let manager = MockKeyManager::start().await;
     let setup = |keep: &str| {
         let setup = manager.setup().set("workers.reaper.interval", "20ms");
@@ -626,34 +647,34 @@ async fn a_key_stays_for_as_long_as_its_image_can_be_restored() {
     };
     let deleted = async |node: &Node| {
         let key = manager.add_secret(Some((204, Vec::new())));
-        let image = caller(node)
+        let image = client_with_token(node)
             .create_active(encryption_properties(&key), "data")
             .await;
-        caller(node).remove(&image).await.expect(204);
+        client_with_token(node).remove(&image).await.expect(204);
         (image, key)
     };
     let (keeping, brief) = tokio::join!(setup("1h").start(), setup("300ms").start());
     let (kept, _) = deleted(&keeping).await;
     let (_, key) = deleted(&brief).await;
     brief
-        .worker("purger", |it| it["report"]["healed"] == 1)
+        .wait_for_worker("purger", |it| it["report"]["healed"] == 1)
         .await;
-    let status = keeping.worker("purger", |_| true).await;
+    let status = keeping.wait_for_worker("purger", |_| true).await;
     assert_eq!(status["report"]["findings"], json!([]));
-    caller(&keeping)
+    client_with_token(&keeping)
         .post_action(&kept, "restore")
         .await
         .expect(204);
     keeping
-        .worker("purger", |it| {
+        .wait_for_worker("purger", |it| {
             it["report"].to_string().contains("not deleted yet")
         })
         .await;
-    assert_eq!(manager.deleted(), [key]);
+    assert_eq!(manager.deleted_secrets(), [key]);
 }
 
 #[tokio::test]
-async fn a_key_is_deleted_after_an_outage_and_told_of_where_a_kill_took_its_token() {
+async fn failed_key_deletion_is_retried_or_reported() {
     let manager = MockKeyManager::start().await;
     let setup = manager.setup().set("workers.reaper.interval", "20ms");
     let setup = setup
@@ -664,31 +685,31 @@ async fn a_key_is_deleted_after_an_outage_and_told_of_where_a_kill_took_its_toke
     let mut keys = Vec::new();
     for _ in 0..2 {
         let key = manager.add_secret(Some((503, Vec::new())));
-        let image = caller(&node)
+        let image = client_with_token(&node)
             .create_queued(encryption_properties(&key))
             .await;
-        caller(&node).remove(&image).await.expect(204);
+        client_with_token(&node).remove(&image).await.expect(204);
         keys.push(key);
     }
     let counts = |status: &Value| json!([status["report"]["healed"], status["report"]["backlog"]]);
-    node.worker("purger", |it| counts(it) == json!([0, 2]))
+    node.wait_for_worker("purger", |it| counts(it) == json!([0, 2]))
         .await;
     let back = (keys[0].clone(), Some((204, Vec::new())));
     manager.secrets.lock().unwrap().extend([back]);
-    node.worker("purger", |it| counts(it) == json!([1, 1]))
+    node.wait_for_worker("purger", |it| counts(it) == json!([1, 1]))
         .await;
 
     node.kill();
     node.restart().await;
     let is_refused = |status: &Value| status["report"].to_string().contains("denied the caller");
-    let status = node.worker("purger", is_refused).await;
+    let status = node.wait_for_worker("purger", is_refused).await;
     assert_eq!(counts(&status), json!([0, 1]));
     assert!(status["report"].to_string().contains(&keys[1]), "{status}");
     assert!(!node.log().contains(TOKEN));
 }
 
 #[tokio::test]
-async fn a_killed_import_of_a_signed_image_is_verified_without_its_caller_or_the_key_manager() {
+async fn resumed_import_verifies_signature_without_key_manager() {
     let manager = MockKeyManager::start().await;
     let mut node = manager
         .setup()
@@ -697,7 +718,7 @@ async fn a_killed_import_of_a_signed_image_is_verified_without_its_caller_or_the
         .set("import.uri_filter.allowed_ports", Vec::<toml::Value>::new())
         .start()
         .await;
-    let client = caller(&node);
+    let client = client_with_token(&node);
     // A source that never responds keeps the later imports queued.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let uri = format!("http://{}/image", silent.local_addr().unwrap());
@@ -706,9 +727,9 @@ async fn a_killed_import_of_a_signed_image_is_verified_without_its_caller_or_the
     client.import(&first, body).await.expect(202);
     let (_held, _) = silent.accept().await.unwrap();
 
-    let certificate = manager.certificate(&vectors()["good"][4]);
+    let certificate = manager.add_certificate(&signature_vectors()["good"][4]);
     let mut images = Vec::new();
-    for data in [data(), "other data".to_owned()] {
+    for data in [signed_data(), "other data".to_owned()] {
         let id = client
             .create_queued(overridden_properties(&certificate, &[]))
             .await;
@@ -721,7 +742,7 @@ async fn a_killed_import_of_a_signed_image_is_verified_without_its_caller_or_the
     drop(manager);
     node.configure("import.concurrent_jobs", 3);
     node.restart().await;
-    let client = caller(&node);
+    let client = client_with_token(&node);
     for (id, status) in images.iter().zip(["success", "failure"]) {
         let task = client.wait_for_task(id).await;
         assert_eq!(task["status"], status, "{task}");
@@ -729,15 +750,15 @@ async fn a_killed_import_of_a_signed_image_is_verified_without_its_caller_or_the
 }
 
 #[tokio::test]
-async fn an_upload_in_parts_is_verified_as_a_whole() {
+async fn resumable_upload_signature_covers_all_parts() {
     let manager = MockKeyManager::start().await;
     let node = manager.setup().start().await;
-    let client = caller(&node);
-    let certificate = manager.certificate(&vectors()["good"][4]);
+    let client = client_with_token(&node);
+    let certificate = manager.add_certificate(&signature_vectors()["good"][4]);
     let id = client
         .create_queued(overridden_properties(&certificate, &[]))
         .await;
-    for (data, status) in [("other data".to_owned(), 400), (data(), 204)] {
+    for (data, status) in [("other data".to_owned(), 400), (signed_data(), 204)] {
         client
             .call("PUT", &format!("/v2/images/{id}/file"))
             .header("content-type", "application/octet-stream")

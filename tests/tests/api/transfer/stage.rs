@@ -14,7 +14,7 @@ async fn wait_for_staged_files(node: &Node, files: usize) {
 }
 
 #[tokio::test]
-async fn staged_data_makes_the_image_uploading_with_its_size_and_nothing_else() {
+async fn staging_sets_uploading_status() {
     let node = Node::start().await;
     let client = node.client();
     // Data can be staged before the formats are set.
@@ -50,7 +50,7 @@ async fn staged_data_makes_the_image_uploading_with_its_size_and_nothing_else() 
 }
 
 #[tokio::test]
-async fn a_deleted_image_leaves_nothing_in_staging_and_no_usage() {
+async fn delete_frees_staged_data() {
     let node = Setup::trusted()
         .set("limits.user_storage_quota", "3MiB")
         .start()
@@ -74,7 +74,7 @@ async fn a_deleted_image_leaves_nothing_in_staging_and_no_usage() {
 }
 
 #[tokio::test]
-async fn staging_is_bounded_and_its_bytes_come_back() {
+async fn staging_space_is_limited() {
     let node = Setup::new()
         .set("import.staging_size", "4MiB")
         .set("limits.reserve_step", "1MiB")
@@ -109,7 +109,7 @@ async fn staging_is_bounded_and_its_bytes_come_back() {
 }
 
 #[tokio::test]
-async fn who_may_not_change_the_image_stages_nothing_and_bad_requests_are_told() {
+async fn invalid_stage_requests_are_rejected() {
     let node = Setup::trusted()
         .set("limits.image_size_cap", "1MiB")
         .start()
@@ -129,7 +129,7 @@ async fn who_may_not_change_the_image_stages_nothing_and_bad_requests_are_told()
 }
 
 #[tokio::test]
-async fn a_killed_node_leaves_no_half_staged_data_and_keeps_what_was_staged() {
+async fn kill_keeps_only_completely_staged_data() {
     let mut node = Node::start().await;
     let client = node.client();
     let whole = client.create_queued(json!({})).await;
@@ -145,7 +145,7 @@ async fn a_killed_node_leaves_no_half_staged_data_and_keeps_what_was_staged() {
     client.wait_for_status(&half, "uploading").await;
     node.kill();
     let orphan = node
-        .data()
+        .data_dir()
         .join("staging/11111111-2222-3333-4444-555555555555");
     std::fs::write(orphan, "nobody's").unwrap();
     node.restart().await;

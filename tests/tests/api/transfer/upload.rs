@@ -26,7 +26,7 @@ async fn assert_untouched(node: &Node, client: &Client, id: &str) {
 }
 
 #[tokio::test]
-async fn every_size_around_a_chunk_comes_back_whole_with_its_hashes() {
+async fn sizes_near_chunk_boundary_round_trip() {
     let node = Node::start().await;
     let client = node.client();
     for size in [0, 1, 511, 512, MIB - 1, MIB, MIB + 1, 3 * MIB, 5 * MIB + 17] {
@@ -44,7 +44,7 @@ async fn every_size_around_a_chunk_comes_back_whole_with_its_hashes() {
 }
 
 #[tokio::test]
-async fn chunked_encoding_in_odd_pieces_is_the_same_upload() {
+async fn chunked_encoding_upload_is_accepted() {
     let node = Node::start().await;
     let client = node.client();
     let data = random_bytes(2 * MIB + 3, 7);
@@ -77,9 +77,12 @@ async fn chunked_encoding_in_odd_pieces_is_the_same_upload() {
 }
 
 #[tokio::test]
-async fn zeros_and_repeats_come_back_as_they_were() {
+async fn sparse_or_repeated_data_round_trips() {
     for thin in [false, true] {
-        let node = Setup::new().store("thin_provisioning", thin).start().await;
+        let node = Setup::new()
+            .set_store_key("thin_provisioning", thin)
+            .start()
+            .await;
         let client = node.client();
         let mut data = vec![0; 6 * MIB + 100];
         data[2 * MIB + 5] = 1;
@@ -107,7 +110,7 @@ async fn zeros_and_repeats_come_back_as_they_were() {
 }
 
 #[tokio::test]
-async fn the_content_type_must_be_octet_stream() {
+async fn content_type_must_be_octet_stream() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -126,7 +129,7 @@ async fn the_content_type_must_be_octet_stream() {
 }
 
 #[tokio::test]
-async fn formats_must_be_set_before() {
+async fn upload_requires_formats() {
     let node = Node::start().await;
     let client = node.client();
     for body in [
@@ -141,7 +144,7 @@ async fn formats_must_be_set_before() {
 }
 
 #[tokio::test]
-async fn data_is_taken_once() {
+async fn second_upload_is_rejected() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_active(json!({}), "first").await;
@@ -151,7 +154,7 @@ async fn data_is_taken_once() {
 }
 
 #[tokio::test]
-async fn of_two_uploads_at_once_one_wins_and_the_other_leaves_nothing() {
+async fn one_concurrent_upload_wins() {
     let node = Node::start().await;
     let client = node.client();
     for round in 0..10 {
@@ -176,30 +179,36 @@ async fn of_two_uploads_at_once_one_wins_and_the_other_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn the_declared_size_must_be_the_real_one() {
+async fn declared_size_must_match_data() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
     for declared in ["3", "5", "x", "-1", "1.5", ""] {
         let pieces = stream::iter([Bytes::from_static(b"data")]);
-        let call = client.file(&id).header("x-openstack-image-size", declared);
+        let call = client
+            .upload_request(&id)
+            .header("x-openstack-image-size", declared);
         call.stream(pieces).send().await.expect(400);
         assert_untouched(&node, &client, &id).await;
     }
-    let call = client.file(&id).header("x-openstack-image-size", "3");
+    let call = client
+        .upload_request(&id)
+        .header("x-openstack-image-size", "3");
     call.body("data").send().await.expect(400);
     assert_untouched(&node, &client, &id).await;
-    let call = client.file(&id).header("x-openstack-image-size", "4");
+    let call = client
+        .upload_request(&id)
+        .header("x-openstack-image-size", "4");
     call.body("data").send().await.expect(204);
 }
 
 #[tokio::test]
-async fn the_store_can_be_chosen_and_must_exist() {
+async fn requested_store_must_exist() {
     let node = Setup::new().add_file_store("second").start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
     client
-        .file(&id)
+        .upload_request(&id)
         .header("x-image-meta-store", "third")
         .body("data")
         .send()
@@ -207,7 +216,7 @@ async fn the_store_can_be_chosen_and_must_exist() {
         .expect(400);
     assert_untouched(&node, &client, &id).await;
     client
-        .file(&id)
+        .upload_request(&id)
         .header("x-image-meta-store", "second")
         .body("data")
         .send()
@@ -219,7 +228,7 @@ async fn the_store_can_be_chosen_and_must_exist() {
 }
 
 #[tokio::test]
-async fn a_cut_at_any_byte_leaves_the_image_queued_and_a_second_put_works() {
+async fn interrupted_upload_can_be_retried() {
     let node = Node::start().await;
     let client = node.client();
     let data = random_bytes(3 * MIB, 9);
@@ -262,7 +271,7 @@ async fn a_cut_at_any_byte_leaves_the_image_queued_and_a_second_put_works() {
 }
 
 #[tokio::test]
-async fn deleting_during_an_upload_leaves_nothing() {
+async fn deleting_during_upload_leaves_nothing() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -274,7 +283,7 @@ async fn deleting_during_an_upload_leaves_nothing() {
             let pieces = stream::unfold(receiver, |mut receiver| async move {
                 receiver.recv().await.map(|piece| (piece, receiver))
             });
-            client.file(&id).stream(pieces).try_send().await
+            client.upload_request(&id).stream(pieces).try_send().await
         }
     });
     sender.send(random_bytes(2 * MIB, 1)).await.unwrap();
@@ -295,7 +304,7 @@ async fn deleting_during_an_upload_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn only_those_who_may_modify_may_upload() {
+async fn upload_requires_modify_permission() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let other = node.client_of(&Persona::member("beta"));
@@ -325,17 +334,17 @@ async fn expect_100_continue_is_answered() {
              expect: 100-continue\r\n\r\n"
         ))
         .await;
-    let interim = connection.head().await.unwrap();
+    let interim = connection.read_head().await.unwrap();
     assert!(interim.starts_with("HTTP/1.1 100"), "{interim}");
     connection.send("data").await;
-    let head = connection.head().await.unwrap();
+    let head = connection.read_head().await.unwrap();
     assert!(head.starts_with("HTTP/1.1 204"), "{head}");
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
 }
 
 #[cfg(target_arch = "x86_64")]
 #[tokio::test]
-async fn the_first_upload_chooses_how_to_hash_and_the_choice_is_logged_once() {
+async fn hash_implementation_choice_is_logged_once() {
     const CHOICE: &str = "chose how to compute MD5 and SHA-512";
     let node = Setup::new().set("log.level", "info").start().await;
     let client = node.client();
@@ -352,7 +361,7 @@ async fn the_first_upload_chooses_how_to_hash_and_the_choice_is_logged_once() {
 }
 
 #[tokio::test]
-async fn a_client_that_sends_a_large_body_before_reading_sees_the_refusal() {
+async fn rejection_reaches_client_sending_large_body() {
     const PIECES: usize = 128;
     let open = Node::start().await;
     let guarded = Setup::trusted().start().await;
@@ -374,7 +383,13 @@ async fn a_client_that_sends_a_large_body_before_reading_sees_the_refusal() {
         );
         connection.send(request).await;
         if !expect.is_empty() {
-            assert!(connection.head().await.unwrap().starts_with("HTTP/1.1 100"));
+            assert!(
+                connection
+                    .read_head()
+                    .await
+                    .unwrap()
+                    .starts_with("HTTP/1.1 100")
+            );
         }
         for sent in 0..PIECES {
             assert!(
@@ -382,7 +397,7 @@ async fn a_client_that_sends_a_large_body_before_reading_sees_the_refusal() {
                 "{status} {expect}: {sent} MiB"
             );
         }
-        let head = connection.head().await.unwrap();
+        let head = connection.read_head().await.unwrap();
         assert!(head.starts_with(status), "{head}");
     }
 }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
 
-fn download(uri: &str) -> Value {
+fn web_download_request(uri: &str) -> Value {
     json!({"method": {"name": "web-download", "uri": uri}})
 }
 
@@ -32,7 +32,7 @@ async fn wait_until_nothing_stored(node: &Node) {
 }
 
 #[tokio::test]
-async fn data_is_fetched_with_or_without_a_length_and_resumed_where_it_is_cut() {
+async fn interrupted_web_download_resumes() {
     let node = allowing_loopback().add_file_store("b").start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let data = random_bytes(5 * MIB + 3, 1);
@@ -44,7 +44,7 @@ async fn data_is_fetched_with_or_without_a_length_and_resumed_where_it_is_cut() 
         };
         let web = WebServer::serve(page).await;
         let id = client.create_queued(json!({})).await;
-        let mut body = download(&web.url());
+        let mut body = web_download_request(&web.url());
         body["all_stores"] = json!(true);
         client.import(&id, body).await.expect(202);
         let task = client.wait_for_task(&id).await;
@@ -62,7 +62,7 @@ async fn data_is_fetched_with_or_without_a_length_and_resumed_where_it_is_cut() 
 }
 
 #[tokio::test]
-async fn what_may_not_be_fetched_is_400_and_nothing_is_asked() {
+async fn forbidden_url_is_rejected_without_fetch() {
     let node = Setup::trusted().start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let web = WebServer::serve(WebPage::new("secret")).await;
@@ -78,12 +78,15 @@ async fn what_may_not_be_fetched_is_400_and_nothing_is_asked() {
         "http://".to_owned(),
         String::new(),
     ] {
-        let refused = client.import(&id, download(&uri)).await.expect(400);
+        let refused = client
+            .import(&id, web_download_request(&uri))
+            .await
+            .expect(400);
         assert!(!refused.text().contains("127.0.0.1"), "{}", refused.text());
     }
     let without = json!({"method": {"name": "web-download"}});
     client.import(&id, without).await.expect(400);
-    let long = download(&format!("http://example.org/{}", "x".repeat(4000)));
+    let long = web_download_request(&format!("http://example.org/{}", "x".repeat(4000)));
     client.import(&id, long).await.expect(400);
     assert_eq!(web.connection_count(), 0);
     assert_eq!(client.show(&id).await.field("status"), "queued");
@@ -91,7 +94,7 @@ async fn what_may_not_be_fetched_is_400_and_nothing_is_asked() {
 }
 
 #[tokio::test]
-async fn a_fetch_that_fails_leaves_nothing_and_says_no_more_than_it_may() {
+async fn failed_fetch_leaks_no_details() {
     let node = allowing_loopback()
         .set("limits.image_size_cap", "2MiB")
         .set("outbound.connect_timeout", "2s")
@@ -131,7 +134,10 @@ async fn a_fetch_that_fails_leaves_nothing_and_says_no_more_than_it_may() {
         };
         let uri = web.as_ref().map_or_else(|| closed.clone(), WebServer::url);
         let id = client.create_queued(json!({})).await;
-        client.import(&id, download(&uri)).await.expect(202);
+        client
+            .import(&id, web_download_request(&uri))
+            .await
+            .expect(202);
         let task = client.wait_for_task(&id).await;
         assert_eq!(task["status"], "failure");
         let message = task["message"].as_str().unwrap().to_owned();
@@ -153,14 +159,14 @@ async fn a_fetch_that_fails_leaves_nothing_and_says_no_more_than_it_may() {
 }
 
 #[tokio::test]
-async fn a_source_that_drips_holds_no_place_for_long() {
+async fn trickling_source_times_out() {
     let setup = allowing_loopback().set("outbound.idle_timeout", "1s");
     let node = setup.set("outbound.resumes", 1).start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let origin = Origin::start().await;
     origin.put("image", random_bytes(MIB, 1));
     let id = client.create_queued(json!({})).await;
-    let body = download(&origin.faulty("drip:50", "image"));
+    let body = web_download_request(&origin.faulty_url("drip:50", "image"));
     client.import(&id, body).await.expect(202);
     assert_eq!(client.wait_for_task(&id).await["status"], "failure");
     client.wait_for_status(&id, "queued").await;
@@ -168,7 +174,7 @@ async fn a_source_that_drips_holds_no_place_for_long() {
 }
 
 #[tokio::test]
-async fn what_is_fetched_is_judged_and_counted_as_an_upload_is() {
+async fn web_download_gets_upload_checks() {
     let node = allowing_loopback()
         .set("limits.user_storage_quota", "1MiB")
         .start()
@@ -184,15 +190,24 @@ async fn what_is_fetched_is_judged_and_counted_as_an_upload_is() {
     ] {
         let web = WebServer::serve(WebPage::new(data)).await;
         let id = client.create_queued(json!({"disk_format": format})).await;
-        client.import(&id, download(&web.url())).await.expect(202);
+        client
+            .import(&id, web_download_request(&web.url()))
+            .await
+            .expect(202);
         assert_eq!(client.wait_for_task(&id).await["status"], "failure");
         client.wait_for_status(&id, "queued").await;
         wait_until_nothing_stored(&node).await;
     }
     let web = WebServer::serve(WebPage::new(random_bytes(MIB, 1))).await;
     let id = client.create_queued(json!({})).await;
-    client.import(&id, download(&web.url())).await.expect(202);
+    client
+        .import(&id, web_download_request(&web.url()))
+        .await
+        .expect(202);
     client.wait_for_status(&id, "active").await;
     // Only a `queued` image can be imported into.
-    client.import(&id, download(&web.url())).await.expect(409);
+    client
+        .import(&id, web_download_request(&web.url()))
+        .await
+        .expect(409);
 }

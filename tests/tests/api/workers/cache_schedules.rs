@@ -25,7 +25,7 @@ async fn pin(node: &Node, id: &str) {
 }
 
 #[tokio::test]
-async fn a_set_pins_what_its_query_finds_and_lets_go_of_nothing_that_was_pinned_by_hand() {
+async fn pinned_sets_preserve_manual_pins() {
     let mut node = Setup::new()
         .set("workers.prefetcher.pinned_sets", vec!["tag=golden"])
         .set("workers.prefetcher.schedule", EACH_SECOND)
@@ -40,7 +40,7 @@ async fn a_set_pins_what_its_query_finds_and_lets_go_of_nothing_that_was_pinned_
     let by_hand = client.create_active(golden, "by hand").await;
     wait_for_cached(&node, &[(&leaves, true), (&stays, true), (&by_hand, true)]).await;
     let is_done = |status: &Value| status["report"]["healed"] == 3;
-    let status = node.worker("prefetcher", is_done).await;
+    let status = node.wait_for_worker("prefetcher", is_done).await;
     assert_eq!(
         (&status["done"]["bytes"], &status["report"]["backlog"]),
         (&json!(18), &json!(0))
@@ -66,7 +66,7 @@ async fn a_set_pins_what_its_query_finds_and_lets_go_of_nothing_that_was_pinned_
 }
 
 #[tokio::test]
-async fn the_cleaner_drops_what_nobody_reads_but_no_pin_and_nothing_in_a_dry_run() {
+async fn cleaner_evicts_only_unread_unpinned_images() {
     let node = Setup::new()
         .set("workers.cleaner.schedule", EACH_SECOND)
         .set("workers.cleaner.max_unread", "1ms")
@@ -83,7 +83,7 @@ async fn the_cleaner_drops_what_nobody_reads_but_no_pin_and_nothing_in_a_dry_run
     node.client().download(&unread).await.expect(200);
     let subject = format!("image {unread}");
     let would_drop = |status: &Value| status["report"]["findings"][0]["subject"] == subject;
-    node.worker("cleaner", would_drop).await;
+    node.wait_for_worker("cleaner", would_drop).await;
     wait_for_cached(&node, &[(&pinned, true), (&unread, false)]).await;
 
     set("dry_run=").await;
@@ -91,7 +91,7 @@ async fn the_cleaner_drops_what_nobody_reads_but_no_pin_and_nothing_in_a_dry_run
 }
 
 #[tokio::test]
-async fn in_a_dry_run_the_prefetcher_tells_what_it_would_fetch_and_fetches_it_afterwards() {
+async fn prefetcher_dry_run_only_reports() {
     let node = Setup::new()
         .set("workers.prefetcher.pinned_sets", vec!["tag=golden"])
         .set("workers.prefetcher.schedule", "@yearly")
@@ -115,18 +115,18 @@ async fn in_a_dry_run_the_prefetcher_tells_what_it_would_fetch_and_fetches_it_af
         let findings = status["report"]["findings"].to_string();
         findings.contains(&golden) && findings.contains(&queued)
     };
-    let status = node.worker("prefetcher", names_both).await;
+    let status = node.wait_for_worker("prefetcher", names_both).await;
     assert_eq!(status["done"]["bytes"], 0);
     wait_for_cached(&node, &[]).await;
 
     order(&["set", "prefetcher", "dry_run="]).await;
     wait_for_cached(&node, &[(&golden, true), (&queued, false)]).await;
-    node.worker("prefetcher", |it| it["report"]["findings"] == json!([]))
+    node.wait_for_worker("prefetcher", |it| it["report"]["findings"] == json!([]))
         .await;
 }
 
 #[tokio::test]
-async fn a_wrong_schedule_window_or_set_is_refused_by_its_key() {
+async fn invalid_schedule_settings_are_rejected() {
     for (key, value) in [
         ("workers.cleaner.schedule", toml::Value::from("nightly")),
         ("workers.prefetcher.window", "* * 31 2 *".into()),

@@ -47,7 +47,7 @@ fn two_stores() -> Setup {
 async fn image_in_two_stores(node: &Node, data: &Bytes) -> (String, [PathBuf; 2]) {
     let id = node.client().create_active(json!({}), data.clone()).await;
     wait_for_field(node, &id, "stores", json!("local,second")).await;
-    let files = [node.images(), node.folder().join("second")].map(|folder| folder.join(&id));
+    let files = [node.store_dir(), node.folder().join("second")].map(|folder| folder.join(&id));
     (id, files)
 }
 
@@ -85,7 +85,7 @@ async fn run_command(node: &Node, args: &str) -> String {
 }
 
 #[tokio::test]
-async fn lost_cut_and_rotten_copies_are_made_anew_even_where_both_have_rotted() {
+async fn defective_copies_are_repaired_from_intact_chunks() {
     let node = two_stores().start().await;
     let data = random_bytes(2 * MIB + 1, 1);
     let image = async || image_in_two_stores(&node, &data).await.1;
@@ -104,19 +104,19 @@ async fn lost_cut_and_rotten_copies_are_made_anew_even_where_both_have_rotted() 
     })
     .await;
     eventually("an empty spool", async || {
-        let spooled = fs::read_dir(node.data().join("spool")).ok()?;
+        let spooled = fs::read_dir(node.data_dir().join("spool")).ok()?;
         (spooled.count() == 0).then_some(())
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_sole_copy_is_made_anew_from_the_cache() {
+async fn sole_copy_is_repaired_from_cache() {
     let node = with_fast_workers(Setup::new()).start().await;
     let data = random_bytes(2 * MIB + 1, 2);
     let id = node.client().create_active(json!({}), data.clone()).await;
     node.client().download(&id).await.expect(200);
-    let file = node.images().join(&id);
+    let file = node.store_dir().join(&id);
     fs::remove_file(&file).unwrap();
     run_command(&node, "worker run store-scanner").await;
     wait_for_content(&file, &data).await;
@@ -127,7 +127,7 @@ async fn a_sole_copy_is_made_anew_from_the_cache() {
 }
 
 #[tokio::test]
-async fn a_download_that_meets_a_defect_has_it_healed_without_waiting_for_a_pass() {
+async fn download_triggers_repair_of_defect() {
     let node = two_stores().start().await;
     let data = random_bytes(2 * MIB + 1, 4);
     let (id, files) = image_in_two_stores(&node, &data).await;
@@ -136,18 +136,18 @@ async fn a_download_that_meets_a_defect_has_it_healed_without_waiting_for_a_pass
     wait_for_content(&files[0], &data).await;
     node.wait_for_log("in 1 of 3 chunks, the first at byte 1048576")
         .await;
-    let audited = node.worker("store-auditor", |_| true).await;
+    let audited = node.wait_for_worker("store-auditor", |_| true).await;
     assert_eq!(audited["report"]["passes"], 0);
 }
 
 #[tokio::test]
-async fn the_only_good_chunk_is_kept_though_it_lay_in_no_copy_and_nothing_was_marked() {
+async fn repair_keeps_last_intact_chunk_from_unrecorded_object() {
     let node = two_stores().start().await;
     run_command(&node, "worker pause replicator").await;
     run_command(&node, "worker pause store-auditor").await;
     let data = random_bytes(MIB + 1, 5);
     let id = node.client().create_active(json!({}), data.clone()).await;
-    let files = [node.images(), node.folder().join("second")].map(|folder| folder.join(&id));
+    let files = [node.store_dir(), node.folder().join("second")].map(|folder| folder.join(&id));
     fs::write(&files[1], &data).unwrap();
     corrupt_file(&files[0], 0);
     corrupt_file(&files[1], MIB);
@@ -158,7 +158,7 @@ async fn the_only_good_chunk_is_kept_though_it_lay_in_no_copy_and_nothing_was_ma
 }
 
 #[tokio::test]
-async fn a_deleted_image_that_can_be_restored_is_healed_and_keeps_its_time_of_deletion() {
+async fn restorable_deleted_image_is_repaired() {
     let node = two_stores()
         .set("workers.reaper.keep_deleted", "1h")
         .start()
@@ -181,42 +181,41 @@ async fn a_deleted_image_that_can_be_restored_is_healed_and_keeps_its_time_of_de
 }
 
 #[tokio::test]
-async fn a_delete_that_comes_late_and_takes_the_new_copy_loses_nothing_also_after_a_restart() {
+async fn late_delete_of_repaired_copy_loses_nothing() {
     let setup = with_fast_workers(Setup::new()).set("workers.replicator.keep_spooled", "1h");
     let mut node = setup.start().await;
     let data = random_bytes(MIB + 1, 6);
     let id = node.client().create_active(json!({}), data.clone()).await;
     node.client().download(&id).await.expect(200);
-    let file = node.images().join(&id);
+    let file = node.store_dir().join(&id);
     corrupt_file(&file, 0);
     run_command(&node, "worker run store-auditor").await;
     wait_for_content(&file, &data).await;
     wait_for_field(&node, &id, "os_glance_data_error", Value::Null).await;
 
     node.kill();
-    fs::remove_dir_all(node.data().join("cache")).unwrap();
+    fs::remove_dir_all(node.data_dir().join("cache")).unwrap();
     node.restart().await;
     let spools = |count| move |status: &Value| status["report"]["details"]["spooled"] == count;
-    node.worker("replicator", spools(1)).await;
+    node.wait_for_worker("replicator", spools(1)).await;
     fs::remove_file(&file).unwrap();
     run_command(&node, "worker run store-scanner").await;
     wait_for_content(&file, &data).await;
 
     node.client().remove(&id).await.expect(204);
-    node.worker("replicator", spools(0)).await;
-    assert!(!node.data().join("spool").join(&id).exists());
+    node.wait_for_worker("replicator", spools(0)).await;
+    assert!(!node.data_dir().join("spool").join(&id).exists());
 }
 
 #[tokio::test]
-async fn a_spooled_image_stays_while_no_copy_is_found_sound_and_while_it_has_chunks_that_none_has()
-{
+async fn spool_is_kept_until_copy_is_verified() {
     let setup = with_fast_workers(Setup::new()).set("workers.store_auditor.interval", "0s");
     let mut node = setup.start().await;
     let data = random_bytes(MIB + 1, 7);
     let id = node.client().create_active(json!({}), data.clone()).await;
     run_command(&node, "worker pause store-auditor").await;
     node.kill();
-    let (file, spool) = (node.images().join(&id), node.data().join("spool"));
+    let (file, spool) = (node.store_dir().join(&id), node.data_dir().join("spool"));
     fs::create_dir(&spool).unwrap();
     fs::write(spool.join(".glimpse-store"), "").unwrap();
     let spooled = spool.join(&id);
@@ -235,19 +234,19 @@ async fn a_spooled_image_stays_while_no_copy_is_found_sound_and_while_it_has_chu
 }
 
 #[tokio::test]
-async fn what_a_dry_auditor_finds_is_not_marked_and_what_waits_for_a_window_is_not_copied() {
+async fn dry_run_or_closed_window_defers_repair() {
     let node = two_stores().start().await;
     let (id, files) = image_in_two_stores(&node, &"data".into()).await;
     run_command(&node, "worker set store-scanner dry_run=true").await;
     fs::remove_file(&files[0]).unwrap();
     run_command(&node, "worker run store-scanner").await;
-    node.worker("store-scanner", |status| status["report"]["found"] == 1)
+    node.wait_for_worker("store-scanner", |status| status["report"]["found"] == 1)
         .await;
     assert_eq!(node.command(&["doctor", "copies"]).await.code, Some(0));
 
     let never = ["worker", "set", "replicator", "window=0 0 29 2 *"];
     assert_eq!(node.command(&never).await.code, Some(0));
-    node.worker("replicator", |status| {
+    node.wait_for_worker("replicator", |status| {
         status["activity"] == "outside_window"
     })
     .await;
@@ -263,10 +262,10 @@ async fn what_a_dry_auditor_finds_is_not_marked_and_what_waits_for_a_window_is_n
 }
 
 #[tokio::test]
-async fn a_lost_image_is_counted_and_its_wait_is_measured_until_it_is_deleted() {
+async fn lost_image_appears_in_metrics_until_deleted() {
     let node = with_fast_workers(Setup::new()).start().await;
     let id = node.client().create_active(json!({}), "data").await;
-    fs::remove_file(node.images().join(&id)).unwrap();
+    fs::remove_file(node.store_dir().join(&id)).unwrap();
     run_command(&node, "worker run store-scanner").await;
     wait_for_metric(&node, "images_lost", 1.0).await;
     eventually("the backlog has an age", async || {
@@ -280,8 +279,7 @@ async fn a_lost_image_is_counted_and_its_wait_is_measured_until_it_is_deleted() 
 }
 
 #[tokio::test]
-async fn an_image_without_a_sound_copy_tells_its_owner_and_keeps_what_is_left_until_one_is_put_back()
- {
+async fn unrepairable_image_is_reported_to_owner() {
     let node = with_fast_workers(Setup::trusted()).start().await;
     let owner = Persona::member("p");
     let other = Persona::member("q");
@@ -291,11 +289,11 @@ async fn an_image_without_a_sound_copy_tells_its_owner_and_keeps_what_is_left_un
     let id = owner
         .create_active(json!({"visibility": "community"}), data.clone())
         .await;
-    let file = node.images().join(&id);
+    let file = node.store_dir().join(&id);
     corrupt_file(&file, 7);
     let corrupt = fs::read(&file).unwrap();
     run_command(&node, "worker run store-auditor").await;
-    node.worker("replicator", |status| status["report"]["quarantined"] == 1)
+    node.wait_for_worker("replicator", |status| status["report"]["quarantined"] == 1)
         .await;
     let seen = owner.show(&id).await.expect(200).json();
     let reason = "No intact copy of the data is left: corrupt in store local";
@@ -331,7 +329,7 @@ async fn an_image_without_a_sound_copy_tells_its_owner_and_keeps_what_is_left_un
 }
 
 #[tokio::test]
-async fn rules_place_the_images_that_they_select_and_a_dry_run_only_says_so() {
+async fn placement_rules_copy_matching_images() {
     let rules = json!([{"store": "second", "properties": {"tier": "gold"}}]);
     let node = with_placement(
         with_fast_workers(Setup::new().add_file_store("second")),
@@ -345,22 +343,22 @@ async fn rules_place_the_images_that_they_select_and_a_dry_run_only_says_so() {
         .client()
         .create_active(json!({"tier": "gold"}), "gold")
         .await;
-    node.worker("replicator", |status| {
+    node.wait_for_worker("replicator", |status| {
         status["report"]["findings"].to_string().contains(&gold)
     })
     .await;
-    assert!(node.files_of("second").is_empty());
+    assert!(node.files_in_store("second").is_empty());
     wait_for_metric(&node, "images_short_of_copies", 1.0).await;
 
     run_command(&node, "worker set replicator dry_run=").await;
     wait_for_field(&node, &gold, "stores", json!("local,second")).await;
     assert_eq!(node.client().show(&plain).await.field("stores"), "local");
-    assert_eq!(node.files_of("second").len(), 1);
+    assert_eq!(node.files_in_store("second").len(), 1);
     wait_for_metric(&node, "images_short_of_copies", 0.0).await;
 }
 
 #[tokio::test]
-async fn a_source_that_is_too_slow_holds_up_no_other_image() {
+async fn slow_source_blocks_no_other_image() {
     let setup = with_placement(
         with_fast_workers(Setup::new().add_file_store("second")),
         json!([{"store": "second"}]),
@@ -368,7 +366,7 @@ async fn a_source_that_is_too_slow_holds_up_no_other_image() {
     let node = start_with_long_timeout(setup.set("workers.replicator.patience", "2s")).await;
     let origin = Origin::start().await;
     origin.put("image", "slow");
-    let slow = create_with_location(&node.client(), &origin.faulty("held:0", "image")).await;
+    let slow = create_with_location(&node.client(), &origin.faulty_url("held:0", "image")).await;
     let other = node.client().create_active(json!({}), "data").await;
     wait_for_field(&node, &other, "stores", json!("local,second")).await;
     node.wait_for_log("slower than workers.replicator.min_rate")
@@ -378,7 +376,7 @@ async fn a_source_that_is_too_slow_holds_up_no_other_image() {
 }
 
 #[tokio::test]
-async fn clients_neither_see_nor_set_what_is_known_of_a_copy() {
+async fn internal_copy_metadata_is_hidden_from_clients() {
     let node = Setup::new()
         .set("api.show_multiple_locations", true)
         .start()
@@ -401,7 +399,7 @@ async fn clients_neither_see_nor_set_what_is_known_of_a_copy() {
 }
 
 #[tokio::test]
-async fn when_too_much_looks_orphaned_nothing_goes_until_that_is_confirmed() {
+async fn mass_orphan_removal_requires_confirmation() {
     let setup = with_fast_workers(Setup::new())
         .set("workers.reaper.max_orphans", 2)
         .set("workers.reaper.orphan_grace", "1ms");
@@ -415,9 +413,9 @@ async fn when_too_much_looks_orphaned_nothing_goes_until_that_is_confirmed() {
     let passes = |status: &Value| status["report"]["passes"].as_u64().unwrap();
     let searches_twice = async || {
         for _ in 0..2 {
-            let before = passes(&node.worker("reaper", |_| true).await);
+            let before = passes(&node.wait_for_worker("reaper", |_| true).await);
             run_command(&node, "worker run reaper").await;
-            node.worker("reaper", |status| passes(status) > before)
+            node.wait_for_worker("reaper", |status| passes(status) > before)
                 .await;
         }
     };
@@ -425,7 +423,7 @@ async fn when_too_much_looks_orphaned_nothing_goes_until_that_is_confirmed() {
     for _ in 0..3 {
         let id = node.client().create_queued(json!({})).await;
         node.client().remove(&id).await.expect(204);
-        fs::write(node.images().join(id), "another cloud's").unwrap();
+        fs::write(node.store_dir().join(id), "another cloud's").unwrap();
     }
     searches_twice().await;
     assert_eq!(node.stored_files().len(), 4);
@@ -442,7 +440,7 @@ async fn when_too_much_looks_orphaned_nothing_goes_until_that_is_confirmed() {
 }
 
 #[tokio::test]
-async fn a_dry_reaper_names_what_it_would_remove_and_what_is_overdue() {
+async fn reaper_dry_run_only_reports() {
     for (overdue, expected) in [("1h", "would remove it"), ("1ms", "overdue for removal")] {
         let node = with_fast_workers(Setup::new())
             .set("workers.reaper.overdue", overdue)
@@ -452,7 +450,10 @@ async fn a_dry_reaper_names_what_it_would_remove_and_what_is_overdue() {
         let id = node.client().create_active(json!({}), "data").await;
         node.client().remove(&id).await.expect(204);
         let tells = |status: &Value| status["report"]["findings"].to_string().contains(expected);
-        assert_eq!(node.worker("reaper", tells).await["report"]["backlog"], 1);
+        assert_eq!(
+            node.wait_for_worker("reaper", tells).await["report"]["backlog"],
+            1
+        );
         assert_eq!(node.stored_files().len(), 1);
         run_command(&node, "worker set reaper dry_run=").await;
         node.wait_for_file_count(0).await;
@@ -460,23 +461,24 @@ async fn a_dry_reaper_names_what_it_would_remove_and_what_is_overdue() {
 }
 
 #[tokio::test]
-async fn the_doctor_names_all_that_is_left_behind_or_missing_and_changes_nothing() {
+async fn doctor_reports_inconsistencies_without_changes() {
     let setup = with_fast_workers(Setup::new())
         .set("workers.reaper.overdue", "1ms")
         .set("workers.reaper.max_orphans", 0);
     let node = setup.start().await;
     for worker in ["reaper", "importer"] {
         run_command(&node, &format!("worker pause {worker}")).await;
-        node.worker(worker, |it| it["activity"] == "paused").await;
+        node.wait_for_worker(worker, |it| it["activity"] == "paused")
+            .await;
     }
     let client = node.client();
     let image = || client.create_active(json!({}), "data");
     let (deleted, lost) = (image().await, image().await);
     client.remove(&deleted).await.expect(204);
-    fs::remove_file(node.images().join(&lost)).unwrap();
+    fs::remove_file(node.store_dir().join(&lost)).unwrap();
     let stranger = "7e57ab1e-0000-4000-8000-000000000001";
-    fs::write(node.images().join(stranger), "another service's").unwrap();
-    fs::write(node.data().join("staging").join(&lost), "forgotten").unwrap();
+    fs::write(node.store_dir().join(stranger), "another service's").unwrap();
+    fs::write(node.data_dir().join("staging").join(&lost), "forgotten").unwrap();
     let output = node.command(&["doctor", "orphans", "objects"]).await;
     for expected_text in [
         "orphans: 4 problems",
@@ -510,7 +512,7 @@ async fn the_doctor_names_all_that_is_left_behind_or_missing_and_changes_nothing
 }
 
 #[tokio::test]
-async fn the_reaper_keeps_to_its_pace_and_tells_of_what_it_cannot_remove() {
+async fn rate_limited_reaper_reports_failed_deletions() {
     let setup = with_fast_workers(Setup::new())
         .set("workers.quarantine_after", 2)
         .set("workers.reaper.first_backoff", "10ms")
@@ -523,7 +525,7 @@ async fn the_reaper_keeps_to_its_pace_and_tells_of_what_it_cannot_remove() {
         ids.push(node.client().create_active(json!({}), "data").await);
     }
     // Replace one object with a non-empty directory, so that deleting it always fails.
-    let stuck = node.images().join(&ids[0]);
+    let stuck = node.store_dir().join(&ids[0]);
     fs::remove_file(&stuck).unwrap();
     fs::create_dir_all(stuck.join("full")).unwrap();
     for id in &ids {
@@ -532,13 +534,13 @@ async fn the_reaper_keeps_to_its_pace_and_tells_of_what_it_cannot_remove() {
     let resumed = Instant::now();
     run_command(&node, "worker resume reaper").await;
     let has_second_batch = |it: &Value| it["report"]["healed"].as_u64() > Some(2);
-    let status = node.worker("reaper", has_second_batch).await;
+    let status = node.wait_for_worker("reaper", has_second_batch).await;
     // Check only a lower bound, which holds however busy the machine is.
     assert!(resumed.elapsed() > Duration::from_secs(1), "{status}");
 
     run_command(&node, "worker set reaper items_per_second=0").await;
     let is_done = |it: &Value| it["report"]["healed"] == 39 && it["report"]["quarantined"] == 1;
-    let report = node.worker("reaper", is_done).await["report"].take();
+    let report = node.wait_for_worker("reaper", is_done).await["report"].take();
     assert!(report["findings"].to_string().contains(&ids[0]), "{report}");
     assert!(report["last_pass"].as_str().unwrap() < report["next_pass"].as_str().unwrap());
     let metric = async |name| node.metric_with_labels(name, &["reaper"]).await;
@@ -552,21 +554,24 @@ async fn the_reaper_keeps_to_its_pace_and_tells_of_what_it_cannot_remove() {
     }
     assert!(metric("worker_last_pass_timestamp_seconds").await > 1e9);
     fs::remove_dir_all(stuck).unwrap();
-    node.worker("reaper", |it| {
+    node.wait_for_worker("reaper", |it| {
         it["report"]["quarantined"] == 0 && it["report"]["backlog"] == 0
     })
     .await;
 }
 
 #[tokio::test]
-async fn copies_are_kept_made_while_stores_come_and_go() {
+async fn copies_are_repaired_despite_store_outages() {
     let mut node = two_stores().start().await;
     let data = random_bytes(1000, 9);
     let (id, [file, _]) = image_in_two_stores(&node, &data).await;
     node.stop().await;
     let store = |name: &str, path| json!({"name": name, "type": "file", "path": path, "default": name == "local"});
     let third = node.folder().join("third");
-    let stores = json!([store("local", node.images()), store("third", third.clone())]);
+    let stores = json!([
+        store("local", node.store_dir()),
+        store("third", third.clone())
+    ]);
     node.configure("stores", toml::Value::try_from(stores).unwrap());
     node.configure(
         "placement",
@@ -580,7 +585,7 @@ async fn copies_are_kept_made_while_stores_come_and_go() {
 }
 
 #[tokio::test]
-async fn a_rule_that_cannot_hold_is_refused_by_its_key() {
+async fn invalid_placement_rule_is_rejected() {
     for (rule, key) in [
         (json!({"store": "nowhere"}), "placement[0].store"),
         (

@@ -17,12 +17,12 @@ use crate::{
 const WORKER: &str = "snapshotter";
 const EACH_SECOND: &str = "* * * * * *";
 
-fn text(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
 /// Schedules a snapshot every 29 February, so that a test sees only the first one and those that it asks for.
-fn rarely(setup: Setup) -> Setup {
+fn with_rare_schedule(setup: Setup) -> Setup {
     setup
         .set("workers.snapshotter.schedule", "0 0 29 2 *")
         .set("workers.snapshotter.keep", 2)
@@ -31,7 +31,7 @@ fn rarely(setup: Setup) -> Setup {
 }
 
 fn into_directory(directory: &Path) -> Setup {
-    rarely(Setup::new()).set("workers.snapshotter.directory", text(directory))
+    with_rare_schedule(Setup::new()).set("workers.snapshotter.directory", path_str(directory))
 }
 
 fn file_names(directory: &Path) -> Vec<String> {
@@ -53,7 +53,7 @@ async fn wait_for_snapshot(node: &Node, sequence: u64) -> String {
     let number = format!("-{sequence:06}-");
     let is_done =
         |status: &Value| name(status).contains(&number) && status["failures_in_a_row"] == 0;
-    name(&node.worker(WORKER, is_done).await)
+    name(&node.wait_for_worker(WORKER, is_done).await)
 }
 
 async fn take_snapshot(node: &Node, sequence: u64) -> String {
@@ -68,7 +68,7 @@ fn change_time(directory: &Path, name: &str, time: &str) -> String {
     changed
 }
 
-fn damage(file: &Path) {
+fn truncate_file(file: &Path) {
     let mut bytes = fs::read(file).unwrap();
     bytes.truncate(bytes.len() - 1);
     fs::write(file, bytes).unwrap();
@@ -85,7 +85,7 @@ async fn snapshots_are_off_by_default() {
 }
 
 #[tokio::test]
-async fn wrong_settings_are_refused_by_their_key() {
+async fn invalid_snapshot_settings_are_rejected() {
     let daily = || Setup::new().set("workers.snapshotter.schedule", "@daily");
     let in_store = |name: &str| daily().set("workers.snapshotter.store", name);
     for (setup, key) in [
@@ -103,7 +103,7 @@ async fn wrong_settings_are_refused_by_their_key() {
         (in_store("local").set("workers.snapshotter.keep", 0), "keep"),
         (
             daily()
-                .store("path", "images")
+                .set_store_key("path", "images")
                 .set("workers.snapshotter.directory", "images"),
             "directory",
         ),
@@ -120,7 +120,7 @@ async fn wrong_settings_are_refused_by_their_key() {
 }
 
 #[tokio::test]
-async fn the_schedule_keeps_writing_and_retention_deletes_only_this_clusters_snapshots() {
+async fn retention_deletes_only_own_snapshots() {
     let backups = tempfile::tempdir().unwrap();
     let directory = backups.path();
     let mut node = into_directory(directory).start().await;
@@ -147,12 +147,12 @@ async fn the_schedule_keeps_writing_and_retention_deletes_only_this_clusters_sna
 
     node.configure("workers.snapshotter.schedule", EACH_SECOND);
     node.restart().await;
-    node.worker(WORKER, |status| {
+    node.wait_for_worker(WORKER, |status| {
         status["report"]["passes"].as_u64() >= Some(3)
     })
     .await;
     node.command_ok(&["worker", "pause", WORKER]).await;
-    node.worker(WORKER, |status| status["activity"] == "paused")
+    node.wait_for_worker(WORKER, |status| status["activity"] == "paused")
         .await;
     let names = file_names(directory);
     assert!(others.iter().all(|name| names.contains(name)), "{names:?}");
@@ -163,7 +163,7 @@ async fn the_schedule_keeps_writing_and_retention_deletes_only_this_clusters_sna
 }
 
 #[tokio::test]
-async fn a_restart_repeats_no_snapshot_but_makes_up_for_a_missed_damaged_or_future_one() {
+async fn restart_writes_snapshot_only_when_due() {
     let backups = tempfile::tempdir().unwrap();
     let directory = backups.path();
     let mut node = into_directory(directory).start().await;
@@ -185,28 +185,28 @@ async fn a_restart_repeats_no_snapshot_but_makes_up_for_a_missed_damaged_or_futu
     assert_eq!(file_names(directory), [future.as_str(), third.as_str()]);
 
     node.kill();
-    damage(&directory.join(&third));
+    truncate_file(&directory.join(&third));
     node.restart().await;
     let fourth = wait_for_snapshot(&node, 4).await;
     assert_eq!(file_names(directory), [future, fourth]);
 }
 
 #[tokio::test]
-async fn a_failing_snapshot_fails_doctor_deletes_nothing_and_keeps_its_age_across_a_restart() {
+async fn failing_snapshot_fails_doctor() {
     let backups = tempfile::tempdir().unwrap();
     let (directory, away) = (backups.path().join("mounted"), backups.path().join("away"));
     fs::create_dir(&directory).unwrap();
     let setup = into_directory(&directory).set("workers.snapshotter.keep", 1);
     let mut node = setup.start().await;
     let first = wait_for_snapshot(&node, 1).await;
-    let taken_at = node.worker(WORKER, |_| true).await["report"]["last_pass"].clone();
+    let taken_at = node.wait_for_worker(WORKER, |_| true).await["report"]["last_pass"].clone();
     node.command_ok(&["doctor", "snapshots"]).await;
 
     node.kill();
     fs::rename(&directory, &away).unwrap();
     node.restart().await;
     let status = node
-        .worker(WORKER, |status| status["failures_in_a_row"] != 0)
+        .wait_for_worker(WORKER, |status| status["failures_in_a_row"] != 0)
         .await;
     assert_eq!(status["report"]["last_pass"], taken_at);
     assert!(node.metric("snapshot_age_seconds").await < 86_400.0);
@@ -225,8 +225,8 @@ async fn a_failing_snapshot_fails_doctor_deletes_nothing_and_keeps_its_age_acros
 }
 
 #[tokio::test]
-async fn a_full_disk_leaves_no_file_and_costs_no_older_snapshot() {
-    let setup = rarely(Setup::new()).set("workers.snapshotter.keep", 1);
+async fn full_disk_keeps_older_snapshots() {
+    let setup = with_rare_schedule(Setup::new()).set("workers.snapshotter.keep", 1);
     let mut node = setup
         .set("workers.snapshotter.store", "local")
         .start()
@@ -236,15 +236,15 @@ async fn a_full_disk_leaves_no_file_and_costs_no_older_snapshot() {
     node.configure("node.keep_free", "1024TiB");
     node.restart().await;
     node.command_ok(&["worker", "run", WORKER]).await;
-    node.worker(WORKER, |status| {
+    node.wait_for_worker(WORKER, |status| {
         status["last_error"].to_string().contains("full")
     })
     .await;
-    assert_eq!(file_names(&node.images().join("snapshots")), [first]);
+    assert_eq!(file_names(&node.store_dir().join("snapshots")), [first]);
 }
 
 #[tokio::test]
-async fn an_overdue_snapshot_fails_doctor_and_its_age_grows_while_the_worker_is_paused() {
+async fn overdue_snapshot_fails_doctor() {
     let backups = tempfile::tempdir().unwrap();
     let mut node = into_directory(backups.path()).start().await;
     wait_for_snapshot(&node, 1).await;
@@ -262,7 +262,7 @@ async fn an_overdue_snapshot_fails_doctor_and_its_age_grows_while_the_worker_is_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shared_directory_gets_one_snapshot_and_any_surviving_node_writes_the_next() {
+async fn shared_directory_gets_one_snapshot_per_run() {
     let backups = tempfile::tempdir().unwrap();
     let setup = || with_long_election_timeout(into_directory(backups.path()));
     let mut nodes = start_each(3, setup).await;
@@ -273,7 +273,7 @@ async fn a_shared_directory_gets_one_snapshot_and_any_surviving_node_writes_the_
 
     let mut writer = 0;
     for (number, node) in nodes.iter().enumerate() {
-        if node.worker(WORKER, |_| true).await["report"]["passes"] == 1 {
+        if node.wait_for_worker(WORKER, |_| true).await["report"]["passes"] == 1 {
             writer = number;
         }
     }
@@ -282,13 +282,15 @@ async fn a_shared_directory_gets_one_snapshot_and_any_surviving_node_writes_the_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_node_with_its_own_directory_gets_a_snapshot() {
+async fn each_node_with_its_own_directory_gets_snapshot() {
     let setup = || {
-        with_long_election_timeout(rarely(Setup::new()).set("workers.snapshotter.store", "local"))
+        with_long_election_timeout(
+            with_rare_schedule(Setup::new()).set("workers.snapshotter.store", "local"),
+        )
     };
     for node in &start_each(3, setup).await {
         let name = wait_for_snapshot(node, 1).await;
-        assert_eq!(file_names(&node.images().join("snapshots")), [name]);
+        assert_eq!(file_names(&node.store_dir().join("snapshots")), [name]);
     }
 }
 
@@ -300,26 +302,25 @@ async fn fetch_newest(node: &Node) -> PathBuf {
     let listed: Vec<Value> = serde_json::from_str(&listed).unwrap();
     let name = listed.last().unwrap()["name"].as_str().unwrap();
     let file = node.folder().join("fetched");
-    node.command_ok(&["cluster", "snapshot", "fetch", name, text(&file)])
+    node.command_ok(&["cluster", "snapshot", "fetch", name, path_str(&file)])
         .await;
     file
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_in_a_store_is_out_of_reach_of_the_reaper_and_of_clients_and_restores_a_lost_node()
- {
-    let setup = rarely(with_fast_orphan_scan())
+async fn snapshot_in_store_restores_lost_node() {
+    let setup = with_rare_schedule(with_fast_orphan_scan())
         .set("registry.type", "replicated")
         .set("api.show_multiple_locations", true);
     let mut node = setup
         .set("workers.snapshotter.store", "local")
         .start()
         .await;
-    let (client, directory) = (node.client(), node.images().join("snapshots"));
+    let (client, directory) = (node.client(), node.store_dir().join("snapshots"));
     let first = wait_for_snapshot(&node, 1).await;
     let id = client.create_active(json!({}), "data").await;
     let second = take_snapshot(&node, 2).await;
-    wait_for_orphan_scan(&client, &node.images()).await;
+    wait_for_orphan_scan(&client, &node.store_dir()).await;
     node.command_ok(&["doctor", "orphans"]).await;
     let url = format!("file://{}", directory.join(&second).display());
     let location = json!({"url": url, "metadata": {"store": "local"}});
@@ -328,8 +329,8 @@ async fn a_snapshot_in_a_store_is_out_of_reach_of_the_reaper_and_of_clients_and_
     client.patch(&other, add).await.expect(400);
 
     node.kill();
-    fs::remove_dir_all(node.data()).unwrap();
-    damage(&directory.join(&first));
+    fs::remove_dir_all(node.data_dir()).unwrap();
+    truncate_file(&directory.join(&first));
     for name in [first.as_str(), "unknown"] {
         let fetched = node
             .command(&["cluster", "snapshot", "fetch", name, "refused"])
@@ -341,7 +342,7 @@ async fn a_snapshot_in_a_store_is_out_of_reach_of_the_reaper_and_of_clients_and_
         );
     }
     let file = fetch_newest(&node).await;
-    node.command_ok(&["cluster", "snapshot", "restore", text(&file)])
+    node.command_ok(&["cluster", "snapshot", "restore", path_str(&file)])
         .await;
     node.restart().await;
     assert_eq!(node.client().download(&id).await.expect(200).text(), "data");
@@ -351,7 +352,7 @@ async fn a_snapshot_in_a_store_is_out_of_reach_of_the_reaper_and_of_clients_and_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_on_a_database_writes_snapshots_too() {
+async fn node_on_database_writes_snapshots_too() {
     let backups = tempfile::tempdir().unwrap();
     let database = Database::sqlite().migrated();
     let node = into_directory(backups.path())
@@ -362,7 +363,14 @@ async fn a_node_on_a_database_writes_snapshots_too() {
     node.client().create_active(json!({}), "data").await;
     take_snapshot(&node, 2).await;
     let file = fetch_newest(&node).await;
-    let args = ["cluster", "snapshot", "inspect", text(&file), "-o", "json"];
+    let args = [
+        "cluster",
+        "snapshot",
+        "inspect",
+        path_str(&file),
+        "-o",
+        "json",
+    ];
     let shown = glimpse(node.folder(), &args, &[]).await;
     assert_eq!(shown.stdout.parse::<Value>().unwrap()["images"], 1);
 }

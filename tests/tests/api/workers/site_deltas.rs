@@ -13,7 +13,7 @@ fn url(node: &Node) -> String {
 }
 
 #[tokio::test]
-async fn livecopy_sends_only_the_changed_blocks_of_a_rebuilt_image_also_in_a_resumable_upload() {
+async fn livecopy_sends_only_changed_blocks() {
     for resumable_size in ["1MiB", "1GiB"] {
         let local = Node::start().await;
         let remote = Node::start().await;
@@ -46,7 +46,7 @@ async fn livecopy_sends_only_the_changed_blocks_of_a_rebuilt_image_also_in_a_res
 }
 
 #[tokio::test]
-async fn the_worker_sends_block_deltas_unless_they_are_disabled() {
+async fn worker_sends_block_deltas_unless_they_are_disabled() {
     for is_on in [true, false] {
         let remote = Node::start().await;
         let setup = to_site(Setup::new(), &url(&remote), "");
@@ -69,7 +69,7 @@ async fn the_worker_sends_block_deltas_unless_they_are_disabled() {
 }
 
 #[tokio::test]
-async fn whole_chunks_follow_without_an_error_if_the_sites_base_has_other_data() {
+async fn mismatched_base_falls_back_to_whole_chunks() {
     let remote = Node::start().await;
     let node = to_site(Setup::new(), &url(&remote), "").start().await;
     let here = node.client();

@@ -22,8 +22,7 @@ async fn wait_for_show_status(site: &Client, id: &str, status: u16) {
 }
 
 #[tokio::test]
-async fn wanted_images_go_to_the_site_and_changes_follow_them_also_when_no_rule_wants_them_any_more()
- {
+async fn replicated_images_keep_following_source_changes() {
     let remote = Node::start().await;
     let node = to_site(Setup::new(), &url(&remote), ", unchecked_signatures = true")
         .start()
@@ -65,7 +64,7 @@ async fn wanted_images_go_to_the_site_and_changes_follow_them_also_when_no_rule_
 }
 
 #[tokio::test]
-async fn a_delete_waits_out_an_outage_and_a_crash_and_takes_only_what_was_put_there() {
+async fn site_delete_removes_only_replicated_images() {
     let remote = Node::start().await;
     let proxy = FaultProxy::start(remote.address(), Fault::Cut, 0, 0).await;
     let setup = to_site(Setup::new(), &proxy.url(), "").set("workers.quarantine_after", 1);
@@ -102,7 +101,7 @@ async fn a_delete_waits_out_an_outage_and_a_crash_and_takes_only_what_was_put_th
     );
     node.kill();
     node.restart().await;
-    node.worker(WORKER, |status| status["failures"].as_u64() > Some(0))
+    node.wait_for_worker(WORKER, |status| status["failures"].as_u64() > Some(0))
         .await;
     there.show(&put).await.expect(200);
 
@@ -114,7 +113,7 @@ async fn a_delete_waits_out_an_outage_and_a_crash_and_takes_only_what_was_put_th
 }
 
 #[tokio::test]
-async fn an_upload_that_is_cut_goes_on_and_holds_up_no_delete() {
+async fn interrupted_site_upload_blocks_no_delete() {
     const MIB: usize = 1 << 20;
     let remote = Node::start().await;
     let proxy = FaultProxy::start(remote.address(), Fault::Cut, 2 * MIB as u64, usize::MAX).await;
@@ -134,7 +133,7 @@ async fn an_upload_that_is_cut_goes_on_and_holds_up_no_delete() {
     let id = here
         .create_active(replicated_properties(), random_bytes(3 * MIB, 2))
         .await;
-    node.worker(WORKER, |status| status["failures"].as_u64() > Some(0))
+    node.wait_for_worker(WORKER, |status| status["failures"].as_u64() > Some(0))
         .await;
     assert_eq!(there.show(&id).await.field("status"), "saving");
     here.remove(&id).await.expect(204);
@@ -143,7 +142,7 @@ async fn an_upload_that_is_cut_goes_on_and_holds_up_no_delete() {
 }
 
 #[tokio::test]
-async fn a_registry_that_is_empty_deletes_nothing_and_one_that_adopts_takes_over() {
+async fn empty_registry_deletes_nothing_without_adoption() {
     let remote = Node::start().await;
     let first = to_site(Setup::new(), &url(&remote), "").start().await;
     let id = first
@@ -164,7 +163,7 @@ async fn a_registry_that_is_empty_deletes_nothing_and_one_that_adopts_takes_over
 }
 
 #[tokio::test]
-async fn a_dry_run_tells_what_would_go_and_sends_nothing() {
+async fn site_dry_run_sends_nothing() {
     let remote = Node::start().await;
     let node = to_site(Setup::new(), &url(&remote), "").start().await;
     let set = async |what| {
@@ -188,7 +187,7 @@ async fn a_dry_run_tells_what_would_go_and_sends_nothing() {
 }
 
 #[tokio::test]
-async fn one_node_of_a_cluster_acts_and_another_deletes_what_that_one_has_put() {
+async fn site_replication_fails_over_between_nodes() {
     let remote = Node::start().await;
     let ports = [free_port(), free_port(), free_port()];
     let member = |number| {
@@ -212,7 +211,7 @@ async fn one_node_of_a_cluster_acts_and_another_deletes_what_that_one_has_put() 
     let acting = eventually("one node to act", async || {
         let mut acting = Vec::new();
         for (number, node) in nodes.iter().enumerate() {
-            let status = node.worker(WORKER, |_| true).await;
+            let status = node.wait_for_worker(WORKER, |_| true).await;
             acting.extend((status["report"]["details"]["acts"] == true).then_some(number));
         }
         acting.pop().filter(|_| acting.is_empty())
@@ -228,7 +227,7 @@ async fn one_node_of_a_cluster_acts_and_another_deletes_what_that_one_has_put() 
 }
 
 #[tokio::test]
-async fn a_site_that_is_described_wrongly_is_refused_by_its_key() {
+async fn invalid_site_settings_are_rejected() {
     for (url, more, reported) in [
         ("far.example.org", "", "sites[0].endpoint"),
         (

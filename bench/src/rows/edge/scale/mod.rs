@@ -125,18 +125,18 @@ fn simulate(
     health_interval: Duration,
 ) -> Result<Vec<Figure>> {
     let network = Network::new()?;
-    let upstream = Upstream::start(options, network.host()?)?;
+    let upstream = Upstream::start(options, network.add_host()?)?;
     let settings = Settings {
         edges_per_site,
         health_interval,
         upstreams: upstream.addresses(),
-        tls: super::site::tls(&options.dir)?,
+        tls: super::site::create_tls_settings(&options.dir)?,
     };
     let mut fleets = Vec::new();
     for number in 0..sites {
         let name = format!("scale-site-{number}");
         let log = options.dir.join(format!("{name}.log"));
-        let site = network.distant_site(LINK_MBITS, ROUND_TRIP, &log)?;
+        let site = network.add_distant_site(LINK_MBITS, ROUND_TRIP, &log)?;
         fleets.push(Fleet::start(options, &name, site, &settings)?);
     }
     fleets.iter().try_for_each(Fleet::wait_for_peers)?;
@@ -212,7 +212,7 @@ fn simulate(
 fn boot(mut client: VerifyingClient, image: &EdgeImage) -> Result<()> {
     let mut bytes = vec![0; READ_BYTES];
     for offset in BOOT_CHUNKS.map(|chunk| chunk * MIB) {
-        client.range(image, offset, &mut bytes)?;
+        client.read_range(image, offset, &mut bytes)?;
         image.check(offset, &bytes)?;
     }
     Ok(())
@@ -222,7 +222,7 @@ impl Counters {
     fn read(upstream: &Upstream, fleets: &[Fleet<'_>]) -> Result<Self> {
         let taken_at = Instant::now();
         let (health_checks, requests) = upstream.count_requests()?;
-        let links = fleets.iter().map(|fleet| fleet.site.transferred());
+        let links = fleets.iter().map(|fleet| fleet.site.bytes_transferred());
         let between_edges = fleets.iter().map(Fleet::bytes_between_edges);
         Ok(Self {
             taken_at,

@@ -27,30 +27,30 @@ fn attributes() -> Attributes {
     attributes
 }
 
-fn run(media: MediaType, status: Status, document: Value) -> Result<Attributes, u16> {
+fn run_patch(media: MediaType, status: Status, document: Value) -> Result<Attributes, u16> {
     let code = |bad: BadPatch| ApiError::from(bad).status.as_u16();
-    let changes = parse(media, document, &formats()).map_err(code)?;
+    let changes = parse_patch(media, document, &formats()).map_err(code)?;
     let mut attributes = attributes();
     for change in &changes {
-        apply(change, &mut attributes, status, &formats()).map_err(code)?;
+        apply_change(change, &mut attributes, status, &formats()).map_err(code)?;
     }
     Ok(attributes)
 }
 
-fn v21(document: Value) -> Result<Attributes, u16> {
-    run(MediaType::V21, Status::Queued, document)
+fn run_v21_patch(document: Value) -> Result<Attributes, u16> {
+    run_patch(MediaType::V21, Status::Queued, document)
 }
 
-fn v20(document: Value) -> Result<Attributes, u16> {
-    run(MediaType::V20, Status::Queued, document)
+fn run_v20_patch(document: Value) -> Result<Attributes, u16> {
+    run_patch(MediaType::V20, Status::Queued, document)
 }
 
-fn one(op: &str, path: &str, value: Value) -> Result<Attributes, u16> {
-    v21(json!([{"op": op, "path": path, "value": value}]))
+fn single_operation(op: &str, path: &str, value: Value) -> Result<Attributes, u16> {
+    run_v21_patch(json!([{"op": op, "path": path, "value": value}]))
 }
 
 #[test]
-fn both_media_types_are_known_and_no_other() {
+fn only_patch_media_types_are_accepted() {
     let parse = |text| MediaType::parse(Some(text));
     assert_eq!(
         parse("application/openstack-images-v2.1-json-patch"),
@@ -69,56 +69,68 @@ fn both_media_types_are_known_and_no_other() {
 }
 
 #[test]
-fn an_empty_document_changes_nothing() {
-    assert_eq!(v21(json!([])), Ok(attributes()));
-    assert_eq!(v20(json!([])), Ok(attributes()));
+fn empty_patch_changes_nothing() {
+    assert_eq!(run_v21_patch(json!([])), Ok(attributes()));
+    assert_eq!(run_v20_patch(json!([])), Ok(attributes()));
 }
 
 #[test]
-fn add_creates_and_overwrites_in_v21() {
+fn add_upserts_in_v21() {
     assert_eq!(
-        one("add", "/name", json!("new")).unwrap().name.as_deref(),
+        single_operation("add", "/name", json!("new"))
+            .unwrap()
+            .name
+            .as_deref(),
         Some("new")
     );
-    assert_eq!(one("add", "/name", json!(null)).unwrap().name, None);
+    assert_eq!(
+        single_operation("add", "/name", json!(null)).unwrap().name,
+        None
+    );
     for key in ["fresh", "there"] {
-        let after = one("add", &format!("/{key}"), json!("2")).unwrap();
+        let after = single_operation("add", &format!("/{key}"), json!("2")).unwrap();
         assert_eq!(after.properties[key].as_deref(), Some("2"));
     }
 }
 
 #[test]
 fn add_only_creates_in_v20() {
-    let add = |path: &str| v20(json!([{"add": path, "value": "2"}]));
+    let add = |path: &str| run_v20_patch(json!([{"add": path, "value": "2"}]));
     assert!(add("/fresh").unwrap().properties.contains_key("fresh"));
     assert_eq!(add("/there"), Err(409));
     assert_eq!(add("/name"), Err(409));
 }
 
 #[test]
-fn replace_needs_what_it_replaces() {
-    assert!(one("replace", "/name", json!("new")).is_ok());
-    assert!(one("replace", "/there", json!("2")).is_ok());
-    assert_eq!(one("replace", "/absent", json!("2")), Err(409));
-    assert_eq!(v20(json!([{"replace": "/absent", "value": "2"}])), Err(409));
+fn replace_requires_existing_attribute() {
+    assert!(single_operation("replace", "/name", json!("new")).is_ok());
+    assert!(single_operation("replace", "/there", json!("2")).is_ok());
+    assert_eq!(single_operation("replace", "/absent", json!("2")), Err(409));
+    assert_eq!(
+        run_v20_patch(json!([{"replace": "/absent", "value": "2"}])),
+        Err(409)
+    );
 }
 
 #[test]
 fn remove_takes_custom_properties_only() {
-    let after = v21(json!([{"op": "remove", "path": "/there"}])).unwrap();
+    let after = run_v21_patch(json!([{"op": "remove", "path": "/there"}])).unwrap();
     assert!(!after.properties.contains_key("there"));
-    let after = v20(json!([{"remove": "/there"}])).unwrap();
+    let after = run_v20_patch(json!([{"remove": "/there"}])).unwrap();
     assert!(!after.properties.contains_key("there"));
-    assert_eq!(v21(json!([{"op": "remove", "path": "/absent"}])), Err(409));
+    assert_eq!(
+        run_v21_patch(json!([{"op": "remove", "path": "/absent"}])),
+        Err(409)
+    );
     for base in ["name", "tags", "visibility", "owner", "min_ram"] {
         let document = json!([{"op": "remove", "path": format!("/{base}")}]);
-        assert_eq!(v21(document), Err(403), "{base}");
+        assert_eq!(run_v21_patch(document), Err(403), "{base}");
     }
 }
 
 #[test]
 fn operations_apply_in_order() {
-    let after = v21(json!([
+    let after = run_v21_patch(json!([
         {"op": "add", "path": "/x", "value": "1"},
         {"op": "replace", "path": "/x", "value": "2"},
         {"op": "remove", "path": "/x"},
@@ -129,7 +141,7 @@ fn operations_apply_in_order() {
 }
 
 #[test]
-fn names_of_the_service_are_403_in_every_operation() {
+fn reserved_names_get_403() {
     for name in [
         "created_at",
         "updated_at",
@@ -153,7 +165,7 @@ fn names_of_the_service_are_403_in_every_operation() {
     ] {
         for op in ["add", "replace", "remove"] {
             assert_eq!(
-                one(op, &format!("/{name}"), json!("x")),
+                single_operation(op, &format!("/{name}"), json!("x")),
                 Err(403),
                 "{op} {name}"
             );
@@ -179,17 +191,24 @@ fn pointers_are_checked() {
         "/locations/-/x",
         "/name/x",
     ] {
-        assert_eq!(one("add", path, json!("x")), Err(400), "{path:?}");
+        assert_eq!(
+            single_operation("add", path, json!("x")),
+            Err(400),
+            "{path:?}"
+        );
     }
-    assert_eq!(one("replace", "/locations/0", json!("x")), Err(400));
-    assert_eq!(one("add", "/locations", json!([])), Err(400));
-    let after = v21(json!([{"op": "remove", "path": "/a~1b~0c"}])).unwrap();
+    assert_eq!(
+        single_operation("replace", "/locations/0", json!("x")),
+        Err(400)
+    );
+    assert_eq!(single_operation("add", "/locations", json!([])), Err(400));
+    let after = run_v21_patch(json!([{"op": "remove", "path": "/a~1b~0c"}])).unwrap();
     assert!(!after.properties.contains_key("a/b~c"));
 }
 
 #[test]
-fn an_escaped_tilde_does_not_begin_another_escape() {
-    let after = one("add", "/~01", json!("x")).unwrap();
+fn pointer_escapes_are_decoded_once() {
+    let after = single_operation("add", "/~01", json!("x")).unwrap();
     assert!(after.properties.contains_key("~1"));
 }
 
@@ -211,7 +230,7 @@ fn malformed_operations_are_400() {
         json!([{"op": "copy", "path": "/x", "from": "/there"}]),
         json!([{"op": "ADD", "path": "/x", "value": "x"}]),
     ] {
-        assert_eq!(v21(document.clone()), Err(400), "{document}");
+        assert_eq!(run_v21_patch(document.clone()), Err(400), "{document}");
     }
     for document in [
         json!([{}]),
@@ -220,12 +239,12 @@ fn malformed_operations_are_400() {
         json!([{"add": "/x"}]),
         json!([{"add": 1, "value": "x"}]),
     ] {
-        assert_eq!(v20(document.clone()), Err(400), "{document}");
+        assert_eq!(run_v20_patch(document.clone()), Err(400), "{document}");
     }
 }
 
 #[test]
-fn values_follow_the_schema() {
+fn values_are_validated_against_schema() {
     for (path, value) in [
         ("/name", json!(1)),
         ("/visibility", json!("secret")),
@@ -240,14 +259,18 @@ fn values_follow_the_schema() {
         ("/x", json!("\u{1F600}")),
         ("/kernel_id", json!("x")),
     ] {
-        assert_eq!(one("add", path, value.clone()), Err(400), "{path} {value}");
+        assert_eq!(
+            single_operation("add", path, value.clone()),
+            Err(400),
+            "{path} {value}"
+        );
     }
-    assert!(one("add", "/kernel_id", json!(null)).is_ok());
+    assert!(single_operation("add", "/kernel_id", json!(null)).is_ok());
 }
 
 #[test]
-fn tags_are_replaced_as_a_whole() {
-    let after = one("replace", "/tags", json!(["b", "a", "b"])).unwrap();
+fn tags_are_replaced_entirely() {
+    let after = single_operation("replace", "/tags", json!(["b", "a", "b"])).unwrap();
     assert_eq!(Vec::from_iter(after.tags), ["a", "b"]);
 }
 
@@ -257,7 +280,7 @@ fn formats_change_only_before_data_arrives() {
     for status in Status::ALL {
         // The image has no disk format yet, so one can still be set while it is `uploading`.
         let expected = matches!(status, Status::Queued | Status::Uploading);
-        let result = run(MediaType::V21, status, document.clone());
+        let result = run_patch(MediaType::V21, status, document.clone());
         assert_eq!(result.is_ok(), expected, "{status:?}");
         if !expected {
             assert_eq!(result, Err(403));
@@ -266,10 +289,11 @@ fn formats_change_only_before_data_arrives() {
 }
 
 #[test]
-fn locations_are_read_with_their_form() {
+fn location_operations_are_parsed() {
     let parsed = |document: Value| {
         let formats = ImageFormatConfig::default();
-        parse(MediaType::V21, document, &formats).map_err(|bad| ApiError::from(bad).status.as_u16())
+        parse_patch(MediaType::V21, document, &formats)
+            .map_err(|bad| ApiError::from(bad).status.as_u16())
     };
     let good = json!({"url": "http://h/x", "metadata": {"a": "b"}});
     for at in ["-", "0", "12"] {
@@ -304,12 +328,12 @@ fn locations_are_read_with_their_form() {
 }
 
 #[test]
-fn a_bad_operation_is_found_before_any_is_applied() {
+fn operations_are_validated_before_applying() {
     let document = json!([
         {"op": "replace", "path": "/absent", "value": "409 if applied"},
         {"op": "add", "path": "/status", "value": "403 if only parsed"},
     ]);
-    assert_eq!(v21(document), Err(403));
+    assert_eq!(run_v21_patch(document), Err(403));
 }
 
 fn any_json() -> impl Strategy<Value = Value> {
@@ -334,14 +358,14 @@ fn any_json() -> impl Strategy<Value = Value> {
 
 proptest! {
     #[test]
-    fn no_document_makes_it_panic(document in any_json(), active in any::<bool>()) {
+    fn arbitrary_documents_never_panic(document in any_json(), active in any::<bool>()) {
         let status = if active { Status::Active } else { Status::Queued };
-        let _ = run(MediaType::V21, status, document.clone());
-        let _ = run(MediaType::V20, status, document);
+        let _ = run_patch(MediaType::V21, status, document.clone());
+        let _ = run_patch(MediaType::V20, status, document);
     }
 
     #[test]
-    fn no_list_of_operations_makes_it_panic(
+    fn arbitrary_operations_never_panic(
         operations in proptest::collection::vec(
             ("(add|replace|remove|test)", "(/name|/tags|/min_disk|/[a-z~/]{0,5})", any_json()),
             0..5,
@@ -351,6 +375,6 @@ proptest! {
             .into_iter()
             .map(|(op, path, value)| json!({"op": op, "path": path, "value": value}))
             .collect();
-        let _ = v21(document);
+        let _ = run_v21_patch(document);
     }
 }

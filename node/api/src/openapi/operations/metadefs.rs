@@ -19,7 +19,7 @@ const TAGS: &str = "metadefs/namespaces/{namespace}/tags";
 const TAG: &str = "metadefs/namespaces/{namespace}/tags/{name}";
 
 /// Describes a `GET` operation on the contents of a namespace.
-const fn read(path: &'static str, rule: &'static str) -> Operation {
+const fn describe_read(path: &'static str, rule: &'static str) -> Operation {
     op(GET, path, rule)
         .with_response(200, Json("any"))
         .with_errors(&[400, 403, 404])
@@ -40,7 +40,7 @@ const fn describe_write(
 }
 
 /// Describes a `DELETE` operation on the contents of a namespace.
-const fn delete(path: &'static str, rule: &'static str) -> Operation {
+const fn describe_delete(path: &'static str, rule: &'static str) -> Operation {
     op(DELETE, path, rule)
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404])
@@ -90,14 +90,14 @@ pub(super) const OPERATIONS: &[Operation] = &[
         .with_summary("Delete a namespace and its contents")
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404, 409]),
-    read(ASSOCIATIONS, "get_metadef_resource_type")
+    describe_read(ASSOCIATIONS, "get_metadef_resource_type")
         .with_summary("List the resource type associations of a namespace"),
     op(POST, ASSOCIATIONS, "add_metadef_resource_type_association")
         .with_summary("Associate a resource type")
         .with_body(Json("metadefs.resource_type"))
         .with_response(201, Json("metadefs.resource_type"))
         .with_errors(&[400, 403, 404, 408, 409, 413]),
-    read(PROPERTIES, "get_metadef_properties").with_summary("List properties"),
+    describe_read(PROPERTIES, "get_metadef_properties").with_summary("List properties"),
     describe_write(
         POST,
         PROPERTIES,
@@ -105,14 +105,14 @@ pub(super) const OPERATIONS: &[Operation] = &[
         "metadefs.property",
     )
     .with_summary("Create a property"),
-    delete(PROPERTIES, "delete_metadef_namespace").with_summary("Delete all properties"),
-    read(OBJECTS, "get_metadef_objects")
+    describe_delete(PROPERTIES, "delete_metadef_namespace").with_summary("Delete all properties"),
+    describe_read(OBJECTS, "get_metadef_objects")
         .with_summary("List objects")
         .with_parameters(PAGE),
     describe_write(POST, OBJECTS, "add_metadef_object", "metadefs.object")
         .with_summary("Create an object"),
-    delete(OBJECTS, "delete_metadef_namespace").with_summary("Delete all objects"),
-    read(TAGS, "get_metadef_tags")
+    describe_delete(OBJECTS, "delete_metadef_namespace").with_summary("Delete all objects"),
+    describe_read(TAGS, "get_metadef_tags")
         .with_summary("List tags")
         .with_parameters(PAGE),
     op(POST, TAGS, "add_metadef_tags")
@@ -124,10 +124,10 @@ pub(super) const OPERATIONS: &[Operation] = &[
         .with_body(Json("metadef_tags"))
         .with_response(201, Json("any"))
         .with_errors(&[400, 403, 404, 408, 409, 413]),
-    delete(TAGS, "delete_metadef_tags").with_summary("Delete all tags"),
-    delete(ASSOCIATION, "remove_metadef_resource_type_association")
+    describe_delete(TAGS, "delete_metadef_tags").with_summary("Delete all tags"),
+    describe_delete(ASSOCIATION, "remove_metadef_resource_type_association")
         .with_summary("Remove a resource type association"),
-    read(PROPERTY, "get_metadef_property")
+    describe_read(PROPERTY, "get_metadef_property")
         .with_summary("Show a property")
         .with_parameters(RESOURCE_TYPE),
     describe_write(
@@ -137,18 +137,18 @@ pub(super) const OPERATIONS: &[Operation] = &[
         "metadefs.property",
     )
     .with_summary("Update a property"),
-    delete(PROPERTY, "remove_metadef_property").with_summary("Delete a property"),
-    read(OBJECT, "get_metadef_object").with_summary("Show an object"),
+    describe_delete(PROPERTY, "remove_metadef_property").with_summary("Delete a property"),
+    describe_read(OBJECT, "get_metadef_object").with_summary("Show an object"),
     describe_write(PUT, OBJECT, "modify_metadef_object", "metadefs.object")
         .with_summary("Update an object"),
-    delete(OBJECT, "delete_metadef_object").with_summary("Delete an object"),
-    read(TAG, "get_metadef_tag").with_summary("Show a tag"),
+    describe_delete(OBJECT, "delete_metadef_object").with_summary("Delete an object"),
+    describe_read(TAG, "get_metadef_tag").with_summary("Show a tag"),
     op(POST, TAG, "add_metadef_tag")
         .with_summary("Create a tag")
         .with_response(201, Json("any"))
         .with_errors(&[400, 403, 404, 409]),
     describe_write(PUT, TAG, "modify_metadef_tag", "metadefs.tag").with_summary("Rename a tag"),
-    delete(TAG, "delete_metadef_tag").with_summary("Delete a tag"),
+    describe_delete(TAG, "delete_metadef_tag").with_summary("Delete a tag"),
 ];
 
 const PAGE: &[Parameter] = &[

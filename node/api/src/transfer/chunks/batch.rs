@@ -76,7 +76,7 @@ pub(super) async fn send_chunks(
     offer: Option<BaseOffer>,
 ) -> ApiResult {
     let slot = download_slot(app, context)?;
-    let known = app.data.manifests.of(image, app).await?;
+    let known = app.data.manifests.get_or_build(image, app).await?;
     let count = known.manifest.chunk_count();
     let indexes = batch::indexes(request.uri.query(), count).ok_or_else(|| {
         let max = batch::MAX_CHUNKS_PER_REQUEST;
@@ -118,7 +118,7 @@ pub(super) async fn send_chunks(
         io::Result::Ok(frame.map(|parts| (stream::iter(parts.map(io::Result::Ok)), frames)))
     });
     let body = Body::from_stream(frames.try_flatten());
-    let mut response = responses::typed("application/octet-stream", body);
+    let mut response = responses::with_content_type("application/octet-stream", body);
     response
         .headers_mut()
         .extend(renewed.map(|token| (CONTINUATION, token)));

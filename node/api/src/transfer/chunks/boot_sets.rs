@@ -37,7 +37,7 @@ pub(crate) async fn add(
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
-    let (report, _reserved) = body::json(request, app).await?;
+    let (report, _reserved) = body::read_json(request, app).await?;
     let image = find_downloadable(app, context, id).await?;
     let image = image.ok_or_else(|| ApiError::conflict("the image has no data"))?;
     let count = chunk_count(&image);
@@ -47,7 +47,7 @@ pub(crate) async fn add(
         ))
     };
     let BootReport { chunks } = serde_json::from_value(report).map_err(|_| invalid())?;
-    let _permit = crate::shares::acquire(app, &edges.boot_reports, context).await?;
+    let _permit = crate::shares::acquire_project_permit(app, &edges.boot_reports, context).await?;
     // This lock covers only this node, so if two edges report a boot to different nodes at once, one boot may be lost.
     // That is acceptable, because a boot set is only a prefetch hint.
     let _guard = concurrency::acquire_with_timeout(app, edges.boot_set_lock.lock()).await?;

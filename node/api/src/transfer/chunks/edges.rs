@@ -62,7 +62,7 @@ impl EdgeApiState {
     /// Takes one of the project's stream permits, if it has one left.
     pub(super) fn project_permit(&self, project: &str) -> Option<OwnedSemaphorePermit> {
         self.project_streams
-            .of(Some(project))
+            .for_project(Some(project))
             .try_acquire_owned()
             .ok()
     }

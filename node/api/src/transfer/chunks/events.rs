@@ -114,7 +114,7 @@ pub(crate) async fn events(
             lines
         })
     });
-    let response = responses::typed("text/plain", Body::from_stream(lines));
+    let response = responses::with_content_type("text/plain", Body::from_stream(lines));
     // Stop an nginx in front of this node from buffering the lines.
     let buffering = HeaderName::from_static("x-accel-buffering");
     let off = HeaderValue::from_static("no");

@@ -31,7 +31,7 @@ pub(crate) async fn grant(
     let (manifest, image) =
         found.ok_or_else(|| ApiError::conflict("the image has no data or no manifest yet"))?;
     if image.attributes.visibility != Visibility::Public
-        && !authorize::allows(&app.policy, "service_api", context, &image)
+        && !authorize::policy_allows(&app.policy, "service_api", context, &image)
     {
         return Err(ApiError::forbidden(
             "Only services may hold an image that is not public.",

@@ -56,7 +56,7 @@ pub(crate) async fn manifest(
         ));
     };
     let _slot = download_slot(app, context)?;
-    let known = app.data.manifests.of(&image, app).await?;
+    let known = app.data.manifests.get_or_build(&image, app).await?;
     let mut response =
         responses::budgeted_json(app.memory.reservation(), known.manifest.encode().1)?;
     let headers = response.headers_mut();
@@ -77,7 +77,7 @@ pub(crate) async fn delta(
     let (parts, body) = request.into_parts();
     let headers = parts.headers;
     let expects_continue = headers.contains_key(header::EXPECT);
-    let size = image_data::byte_count(&headers, SIZE_HEADER).and_then(|size| match size {
+    let size = image_data::parse_byte_count(&headers, SIZE_HEADER).and_then(|size| match size {
         None => Err(ApiError::bad_request(format!("{SIZE_HEADER} is required"))),
         size => Ok(size),
     });
@@ -100,7 +100,7 @@ async fn find_downloadable(
     context: &Context,
     id: &str,
 ) -> ApiResult<Option<Arc<Image>>> {
-    let image = authorize::find_allowed(app, context, id, "download_image").await?;
+    let image = authorize::find_allowed_image(app, context, id, "download_image").await?;
     image_data::check_not_deactivated(context, &image)?;
     let image = location_repair::repair_and_save(app, image).await;
     Ok(Some(image).filter(|image| !image.locations.is_empty() && image.status != Status::Queued))

@@ -4,7 +4,7 @@ use super::{super::defaults::RULES, *};
 use crate::policy::{Sources, Target};
 
 #[test]
-fn the_defaults_load_and_their_names_differ() {
+fn default_rule_names_are_unique() {
     let policy = Policy::defaults();
     let names: HashSet<_> = RULES.iter().map(|rule| rule.name).collect();
     assert_eq!(names.len(), 67);
@@ -17,7 +17,7 @@ fn the_defaults_load_and_their_names_differ() {
 
 /// The expected strings are written out independently, to catch typos in the table's constants.
 #[test]
-fn the_rule_strings_are_those_of_the_inventory() {
+fn default_rules_match_glance() {
     let a = "rule:context_is_admin";
     let p = "project_id:%(project_id)s";
     let m = "project_id:%(member_id)s";
@@ -96,7 +96,7 @@ fn the_rule_strings_are_those_of_the_inventory() {
 }
 
 #[test]
-fn a_token_of_foreign_scope_passes_no_scoped_rule() {
+fn project_rules_deny_other_scopes() {
     let policy = Policy::defaults();
     let context = Context {
         foreign_scope: true,
@@ -117,7 +117,7 @@ fn a_token_of_foreign_scope_passes_no_scoped_rule() {
 }
 
 #[test]
-fn a_rule_that_does_not_exist_allows_nothing() {
+fn unknown_rule_denies() {
     let policy = Policy::defaults();
     let admin = caller("p", &["admin"]);
     for name in ["", "get_imgae", "GET_IMAGE", "rule:get_image"] {
@@ -126,7 +126,7 @@ fn a_rule_that_does_not_exist_allows_nothing() {
 }
 
 /// Generates the expected content of `docs/reference/policy.md`.
-fn document() -> String {
+fn render_rule_reference() -> String {
     let mut text = "# Policy rules\n\n\
         This table lists every policy rule, its default, and the requests that it controls. If\n\
         `auth.enforce_new_defaults` is off, the deprecated default also grants access. To override a rule, see\n\
@@ -150,22 +150,26 @@ fn document() -> String {
 }
 
 #[test]
-fn the_written_table_has_every_rule_as_it_is_in_code() {
+fn rule_reference_is_current() {
     let path = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../../docs/reference/policy.md"
     );
     if std::env::var_os("UPDATE_REFERENCE").is_some() {
-        std::fs::write(path, document()).unwrap();
+        std::fs::write(path, render_rule_reference()).unwrap();
     }
     let written = std::fs::read_to_string(path).unwrap();
-    assert_eq!(written, document(), "run the test with UPDATE_REFERENCE=1");
+    assert_eq!(
+        written,
+        render_rule_reference(),
+        "run the test with UPDATE_REFERENCE=1"
+    );
     let rows = written.lines().filter(|line| line.starts_with("| `"));
     assert_eq!(rows.count(), 67);
 }
 
 #[test]
-fn old_defaults_hold_beside_the_new_ones_only_where_that_is_asked_for() {
+fn legacy_defaults_apply_only_when_enabled() {
     let old = Policy::load(Sources {
         enforce_new_defaults: false,
         ..Sources::none()

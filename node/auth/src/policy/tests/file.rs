@@ -8,7 +8,7 @@ fn allows(policy: &Policy, rule: &str, roles: &[&str]) -> bool {
 }
 
 #[test]
-fn rules_of_the_file_replace_the_defaults() {
+fn policy_file_overrides_defaults() {
     let policy = policy(
         "# as the sample generator writes it\n\
          ---\n\
@@ -32,14 +32,14 @@ fn rules_of_the_file_replace_the_defaults() {
 }
 
 #[test]
-fn a_replaced_rule_is_what_others_refer_to() {
+fn references_use_overridden_rule() {
     let policy = policy("context_is_admin: role:boss\n").unwrap();
     assert!(allows(&policy, "copy_image", &["boss"]));
     assert!(!allows(&policy, "copy_image", &["admin"]));
 }
 
 #[test]
-fn json_and_the_old_list_form_are_read() {
+fn json_with_legacy_lists_is_parsed() {
     let policy = policy(
         "{\n\t\"a\": [[\"role:x\", \"role:y\"], [\"role:z\"], []],\n\
          \t\"b\": [], \"c\": [[]], \"d\": [\"role:x\", \"role:y\"],\n\
@@ -61,7 +61,7 @@ fn json_and_the_old_list_form_are_read() {
 }
 
 #[test]
-fn lists_in_block_form_and_folded_text_are_read() {
+fn yaml_block_syntax_is_parsed() {
     let policy =
         policy("a:\n- - role:x\n  - role:y\n- role:z\nb: >-\n  role:x\n  or role:y\n").unwrap();
     assert!(allows(&policy, "a", &["z"]));
@@ -70,7 +70,7 @@ fn lists_in_block_form_and_folded_text_are_read() {
 }
 
 #[test]
-fn an_empty_file_changes_nothing() {
+fn empty_file_keeps_defaults() {
     for text in [
         "",
         "\n",
@@ -87,7 +87,7 @@ fn an_empty_file_changes_nothing() {
 }
 
 #[test]
-fn errors_name_the_file_the_line_and_the_rule() {
+fn errors_name_rule_location() {
     for (text, expected) in [
         (
             "a: '@'\nb: role:x role:y\n",
@@ -129,13 +129,13 @@ fn errors_name_the_file_the_line_and_the_rule() {
         ),
         ("default: rule:get_task\n", "refers to itself"),
     ] {
-        let error = error(text);
+        let error = policy_error(text);
         assert!(error.contains(expected), "{text:?}: {error}");
     }
 }
 
 #[test]
-fn a_rule_that_nothing_asks_for_is_warned_of() {
+fn unused_rule_causes_warning() {
     let warnings = |text: &str| -> Vec<String> {
         let policy = policy(text).unwrap();
         let found = policy.warnings();
@@ -172,15 +172,15 @@ fn chains_of_references_are_bounded() {
             + &format!("r{n}: '@'\n")
     };
     assert!(policy(&chain(30)).is_ok());
-    assert!(error(&chain(40)).contains("more than 32"));
-    assert!(error(&chain(20_000)).contains("more than 32"));
+    assert!(policy_error(&chain(40)).contains("more than 32"));
+    assert!(policy_error(&chain(20_000)).contains("more than 32"));
     // Repeat in reverse order, so that the end of the chain is defined first.
     let reversed: Vec<_> = chain(40).lines().rev().map(String::from).collect();
-    assert!(error(&reversed.join("\n")).contains("more than 32"));
+    assert!(policy_error(&reversed.join("\n")).contains("more than 32"));
 }
 
 #[test]
-fn files_are_loaded_and_unusable_ones_named() {
+fn unusable_files_are_named_in_errors() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("policy.yaml");
     let load = || Policy::load(file_sources(&path));
@@ -203,7 +203,7 @@ fn file_sources(path: &Path) -> Sources {
 }
 
 #[test]
-fn files_of_directories_go_over_the_file_in_the_order_of_their_names() {
+fn policy_directories_override_in_name_order() {
     let dir = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
     write("policy.yaml", "a: role:file\nb: role:file\nc: role:file\n");
@@ -241,7 +241,7 @@ fn files_of_directories_go_over_the_file_in_the_order_of_their_names() {
 }
 
 #[test]
-fn a_changed_file_is_read_again_and_a_broken_one_leaves_the_rules_as_they_were() {
+fn reload_applies_only_valid_changes() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("policy.yaml");
     std::fs::write(&path, "a: role:x\n").unwrap();
@@ -288,7 +288,7 @@ fn a_changed_file_is_read_again_and_a_broken_one_leaves_the_rules_as_they_were()
 }
 
 #[test]
-fn an_explanation_shows_every_check_with_its_outcome() {
+fn explanation_shows_each_check_outcome() {
     let policy = Policy::defaults();
     let target = Target {
         owner: Some("p"),
@@ -311,7 +311,7 @@ fn an_explanation_shows_every_check_with_its_outcome() {
 }
 
 #[test]
-fn anchors_aliases_and_merge_keys_are_followed() {
+fn yaml_aliases_are_resolved() {
     let text = "a: &x role:x\nb: *x\nc: [[*x, role:y], '']\n<<: {d: *x, a: '@'}\n";
     let policy = policy(text).unwrap();
     for rule in ["a", "b", "c", "d"] {
@@ -321,7 +321,7 @@ fn anchors_aliases_and_merge_keys_are_followed() {
 }
 
 #[test]
-fn the_last_rule_of_a_name_counts_and_what_is_not_used_is_named() {
+fn last_duplicate_rule_wins() {
     let dir = tempfile::tempdir().unwrap();
     let text =
         "\u{feff}add_image: role:x\r\nadd_image: role:y\r\nget_image: service_user_id:nova\r\n";
@@ -344,8 +344,8 @@ fn the_last_rule_of_a_name_counts_and_what_is_not_used_is_named() {
 }
 
 #[test]
-fn references_that_multiply_are_bounded() {
+fn exponential_references_are_rejected() {
     let rules = (0..30).map(|n| format!("r{n}: rule:r{0} and rule:r{0}\n", n + 1));
     let text = rules.collect::<String>() + "r30: '@'\n";
-    assert!(error(&text).contains("rule `r0` expands to more than 100000 checks"));
+    assert!(policy_error(&text).contains("rule `r0` expands to more than 100000 checks"));
 }

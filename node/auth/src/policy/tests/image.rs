@@ -83,7 +83,7 @@ fn personas() -> [(&'static str, Context, bool); 9] {
     ]
 }
 
-fn letter(outcome: Result<(), Denied>) -> char {
+fn outcome_letter(outcome: Result<(), Denied>) -> char {
     match outcome {
         Ok(()) => 'y',
         Err(Denied::Forbidden(_)) => 'f',
@@ -131,7 +131,7 @@ const TABLE: [(&str, &str); 9] = [
 ];
 
 #[test]
-fn every_image_rule_for_every_persona_and_visibility() {
+fn image_rules_match_access_matrix() {
     let policy = Policy::defaults();
     let mut rules = 0;
     for (names, expected) in TABLE {
@@ -143,7 +143,9 @@ fn every_image_rule_for_every_persona_and_visibility() {
                 let outcome: String = VISIBILITIES
                     .iter()
                     .map(|visibility| image(Some("own"), *visibility))
-                    .map(|image| letter(image::check(&policy, rule, context, &image, *is_member)))
+                    .map(|image| {
+                        outcome_letter(image::check(&policy, rule, context, &image, *is_member))
+                    })
                     .collect();
                 assert_eq!(outcome, letters, "{rule} for {persona}");
             }
@@ -153,7 +155,7 @@ fn every_image_rule_for_every_persona_and_visibility() {
 }
 
 #[test]
-fn a_rule_that_holds_needs_no_other() {
+fn passing_rule_suffices_for_access() {
     let policy = Policy::defaults();
     let image = image(Some("own"), Visibility::Private);
     let writer = caller("own", &["member"]);
@@ -164,12 +166,12 @@ fn a_rule_that_holds_needs_no_other() {
         ("publicize_image", 'n'),
     ] {
         let outcome = image::check(&policy, rule, &writer, &image, false);
-        assert_eq!(letter(outcome), expected, "{rule}");
+        assert_eq!(outcome_letter(outcome), expected, "{rule}");
     }
 }
 
 #[test]
-fn an_ownerless_image_is_nobodys() {
+fn ownerless_image_grants_no_owner_rights() {
     let policy = Policy::defaults();
     for (rule, expected) in [
         // An ownerless image is visible to everyone, but `get_image` allows it only if its visibility does.
@@ -185,7 +187,9 @@ fn an_ownerless_image_is_nobodys() {
             let outcome: String = VISIBILITIES
                 .iter()
                 .map(|visibility| image(None, *visibility))
-                .map(|image| letter(image::check(&policy, rule, context, &image, *is_member)))
+                .map(|image| {
+                    outcome_letter(image::check(&policy, rule, context, &image, *is_member))
+                })
                 .collect();
             assert_eq!(outcome, letters, "{rule} for {persona}");
         }
@@ -193,7 +197,7 @@ fn an_ownerless_image_is_nobodys() {
 }
 
 #[test]
-fn a_list_shows_what_get_image_allows() {
+fn listing_applies_get_image_rule() {
     let policy = Policy::defaults();
     for (persona, context, is_member) in personas() {
         for visibility in VISIBILITIES {
@@ -206,7 +210,7 @@ fn a_list_shows_what_get_image_allows() {
 }
 
 #[test]
-fn creation_asks_for_the_owner_and_the_visibility() {
+fn creation_authorizes_requested_attributes() {
     let policy = Policy::defaults();
     // One word per owner: the caller's project, another project, and none. The letters are as in `TABLE`.
     for (persona, expected) in [
@@ -225,7 +229,9 @@ fn creation_asks_for_the_owner_and_the_visibility() {
         {
             let outcome: String = VISIBILITIES
                 .iter()
-                .map(|visibility| letter(image::check_create(&policy, context, owner, *visibility)))
+                .map(|visibility| {
+                    outcome_letter(image::check_create(&policy, context, owner, *visibility))
+                })
                 .collect();
             assert_eq!(outcome, letters, "{persona} for {owner:?}");
         }
@@ -233,14 +239,14 @@ fn creation_asks_for_the_owner_and_the_visibility() {
 }
 
 #[test]
-fn making_an_image_public_is_the_admins() {
+fn only_admins_publicize_images() {
     let policy = Policy::defaults();
     let image = image(Some("own"), Visibility::Private);
     for (persona, context, is_member) in personas() {
         let outcome: String = VISIBILITIES
             .iter()
             .map(|wanted| {
-                letter(image::check_visibility(
+                outcome_letter(image::check_visibility(
                     &policy, &context, &image, is_member, *wanted,
                 ))
             })
@@ -257,7 +263,7 @@ fn making_an_image_public_is_the_admins() {
 }
 
 #[test]
-fn members_see_and_answer_for_themselves_only() {
+fn members_access_only_own_membership() {
     let policy = Policy::defaults();
     let image = image(Some("own"), Visibility::Shared);
     // One letter per member record: that of project `friend`, and that of another member.
@@ -284,7 +290,7 @@ fn members_see_and_answer_for_themselves_only() {
         let outcome: String = ["friend", "third"]
             .iter()
             .map(|asked| {
-                letter(image::check_member(
+                outcome_letter(image::check_member(
                     &policy, rule, context, &image, *is_member, asked,
                 ))
             })
@@ -294,7 +300,7 @@ fn members_see_and_answer_for_themselves_only() {
 }
 
 #[test]
-fn rules_about_no_image_ask_for_the_callers_project() {
+fn imageless_rules_target_caller_project() {
     let policy = Policy::defaults();
     for (rule, expected) in [
         ("get_images", "yyyyyyyff"),
@@ -307,7 +313,7 @@ fn rules_about_no_image_ask_for_the_callers_project() {
     ] {
         let outcome: String = personas()
             .iter()
-            .map(|(_, context, _)| letter(image::check_project(&policy, rule, context)))
+            .map(|(_, context, _)| outcome_letter(image::check_project(&policy, rule, context)))
             .collect();
         assert_eq!(outcome, expected, "{rule}");
     }

@@ -27,7 +27,7 @@ fn truth_table(f: RolePredicate) -> [bool; 8] {
 }
 
 #[test]
-fn not_binds_tighter_than_and_and_and_than_or() {
+fn operators_follow_precedence() {
     let cases: [(&str, RolePredicate); 13] = [
         ("role:a or role:b and role:c", |a, b, c| a || (b && c)),
         ("role:a and role:b or role:c", |a, b, c| (a && b) || c),
@@ -52,7 +52,7 @@ fn not_binds_tighter_than_and_and_and_than_or() {
 }
 
 #[test]
-fn the_constants_and_the_empty_rule() {
+fn constant_rules_have_fixed_outcomes() {
     assert_eq!(parse(""), Ok(Check::Always));
     assert_eq!(parse("@"), Ok(Check::Always));
     assert_eq!(parse("!"), Ok(Check::Never));
@@ -61,7 +61,7 @@ fn the_constants_and_the_empty_rule() {
 }
 
 #[test]
-fn a_rule_that_cannot_be_read_is_an_error() {
+fn malformed_rule_is_rejected() {
     for (rule, part) in [
         ("   ", "blank"),
         (
@@ -98,7 +98,7 @@ fn a_rule_that_cannot_be_read_is_an_error() {
 }
 
 #[test]
-fn quotes_after_the_colon_make_the_rule_deny_with_a_warning() {
+fn quoted_match_denies_with_warning() {
     let rule = "role:a or 'public':'%(visibility)s'";
     assert_eq!(outcomes(rule), [false; 8]);
     let warnings = policy(&format!("get_image: {rule:?}")).unwrap().warnings();
@@ -107,7 +107,7 @@ fn quotes_after_the_colon_make_the_rule_deny_with_a_warning() {
 }
 
 #[test]
-fn checks_compare_the_caller_with_the_target() {
+fn checks_compare_caller_with_target() {
     let context = Context {
         service_roles: vec!["service".into()],
         ..caller("p1", &["member", "cloud_p1"])
@@ -163,7 +163,7 @@ fn checks_compare_the_caller_with_the_target() {
 }
 
 #[test]
-fn checks_look_at_all_attributes_of_an_image_and_at_its_properties() {
+fn checks_can_read_any_image_attribute() {
     let mut image = super::image::image(Some("p1"), glimpse_registry::image::Visibility::Shared);
     image.attributes.name = Some("jammy".into());
     image.attributes.min_ram = 512;
@@ -215,7 +215,7 @@ fn checks_look_at_all_attributes_of_an_image_and_at_its_properties() {
 }
 
 #[test]
-fn a_server_that_is_not_asked_decides_nothing_and_what_does_not_need_it_is_decided() {
+fn unqueried_remote_check_is_undecided() {
     for (rule, expected) in [
         ("http://host/", None),
         ("not http://host/", None),
@@ -242,7 +242,7 @@ fn a_server_that_is_not_asked_decides_nothing_and_what_does_not_need_it_is_decid
 }
 
 #[test]
-fn a_caller_without_a_project_matches_no_ownerless_image() {
+fn projectless_caller_never_owns_ownerless_image() {
     let policy = policy("rule: project_id:%(project_id)s").unwrap();
     assert!(!policy.allows("rule", &Context::default(), &Target::default()));
     let named_none = caller("None", &[]);
@@ -250,7 +250,7 @@ fn a_caller_without_a_project_matches_no_ownerless_image() {
 }
 
 #[test]
-fn role_names_match_in_any_case_beyond_ascii() {
+fn role_matching_ignores_unicode_case() {
     let policy = policy("rule: role:ÄRZTE").unwrap();
     assert!(policy.allows("rule", &caller("p", &["ärzte"]), &Target::default()));
 }
@@ -265,7 +265,7 @@ fn nesting_is_bounded() {
 }
 
 /// Generates a random rule with its expected result for each of the eight role combinations.
-fn rules() -> impl Strategy<Value = (String, [bool; 8])> {
+fn arbitrary_rules() -> impl Strategy<Value = (String, [bool; 8])> {
     let leaf = prop_oneof![
         (0..3usize).prop_map(|bit| {
             let name = ["role:a", "role:b", "role:c"][bit];
@@ -282,9 +282,12 @@ fn rules() -> impl Strategy<Value = (String, [bool; 8])> {
             (prop::collection::vec(inner, 2..4), any::<bool>()).prop_map(|(parts, and)| {
                 let word = if and { " and " } else { " or " };
                 let text: Vec<_> = parts.iter().map(|(text, _)| format!("({text})")).collect();
-                let means = std::array::from_fn(|n| match and {
-                    true => parts.iter().all(|(_, means)| means[n]),
-                    false => parts.iter().any(|(_, means)| means[n]),
+                let means = std::array::from_fn(|n| {
+                    if and {
+                        parts.iter().all(|(_, means)| means[n])
+                    } else {
+                        parts.iter().any(|(_, means)| means[n])
+                    }
                 });
                 (text.join(word), means)
             }),
@@ -294,7 +297,7 @@ fn rules() -> impl Strategy<Value = (String, [bool; 8])> {
 
 proptest! {
     #[test]
-    fn random_rules_mean_what_they_say((text, means) in rules()) {
+    fn random_rules_evaluate_correctly((text, means) in arbitrary_rules()) {
         prop_assert_eq!(outcomes(&text), means, "{}", text);
     }
 
@@ -306,7 +309,7 @@ proptest! {
     }
 
     #[test]
-    fn no_text_of_the_languages_own_letters_panics(
+    fn rule_like_text_never_panics(
         text in "[()@! %:'\"a-c\\[\\]{},#&*\n-]{0,40}|((not|and|or|role:a|\\(|\\)|@|!|rule:b|%\\(owner\\)s|\\s){1,2}){0,12}"
     ) {
         let _ = parse(&text);

@@ -13,7 +13,7 @@ fn policy(text: &str) -> Result<Policy, PolicyError> {
 }
 
 /// Returns the error chain that [`policy`] reports for `text`.
-fn error(text: &str) -> String {
+fn policy_error(text: &str) -> String {
     match policy(text) {
         Ok(_) => panic!("accepted: {text}"),
         Err(error) => {

@@ -20,19 +20,19 @@ fn protected_policy(
     (dir, loaded)
 }
 
-fn all(value: &str) -> String {
+fn set_all_actions(value: &str) -> String {
     let keys = ["create", "read", "update", "delete"];
     keys.map(|key| format!("{key} = {value}\n")).concat()
 }
 
 #[test]
-fn the_first_section_found_in_the_name_decides_and_no_section_refuses() {
+fn first_matching_section_decides() {
     let text = format!(
         "# as shipped\n[^x_.*]\ncreate = Admin, member\nread: @\nupdate = admin,\n  billing\ndelete =\n\
          [x_secret]\n{}[color|colour]\n{}[os_glance_mine]\n{}",
-        all("@"),
-        all("service"),
-        all("!")
+        set_all_actions("@"),
+        set_all_actions("service"),
+        set_all_actions("!")
     );
     let (_dir, policy) = protected_policy(&text, RuleFormat::Roles);
     let policy = policy.unwrap();
@@ -70,10 +70,10 @@ fn the_first_section_found_in_the_name_decides_and_no_section_refuses() {
 }
 
 #[test]
-fn rules_of_the_policy_decide_where_they_are_named() {
+fn protections_can_name_policy_rules() {
     let text = format!(
         "[DEFAULT]\ndelete = !\n[^a]\ncreate = mine\nread = @\nupdate = yours\n[.*]\n{}",
-        all("mine")
+        set_all_actions("mine")
     );
     let (dir, policy) = protected_policy(&text, RuleFormat::Policies);
     let policy = policy.unwrap();
@@ -89,7 +89,7 @@ fn rules_of_the_policy_decide_where_they_are_named() {
     assert!(may(Action::Create, "a", "x"));
     std::fs::write(
         dir.path().join("protections"),
-        all("@").replace("c", "[.*]\nc"),
+        set_all_actions("@").replace("c", "[.*]\nc"),
     )
     .unwrap();
     assert_eq!(policy.reread(), ReloadOutcome::Replaced);
@@ -97,7 +97,7 @@ fn rules_of_the_policy_decide_where_they_are_named() {
 }
 
 #[test]
-fn a_wrong_file_is_refused_with_its_line() {
+fn invalid_file_error_names_line() {
     for (text, format, expected) in [
         (
             "[a]\ncreate = x\nread = x\nupdate = x\n",

@@ -3,21 +3,21 @@
 
 use crate::from_glance::{ini::DEFAULT, options::Options, substitute::Error, types};
 
-fn read(text: &str) -> Options {
+fn parse_options(text: &str) -> Options {
     let mut options = Options::default();
     options.read(&format!("[DEFAULT]\n{text}")).unwrap();
     options
 }
 
 #[test]
-fn values_go_on_in_indented_lines_and_comments_stand_at_the_beginning_of_a_line() {
-    let options = read(
+fn indented_lines_continue_values() {
+    let options = parse_options(
         "a = 1 # no comment\n# a = 2\n; a = 3\n[g]\nlist = a,\n  b,\n\tc\n\nname: x = y\n\
          quoted = \" a b\"\nempty =\nwith-dash = 1\n[default]\na = 4\n",
     );
     assert_eq!(options.get(DEFAULT, "a").unwrap(), "1 # no comment");
     assert_eq!(
-        types::list(&options.get("g", "list").unwrap()),
+        types::parse_list(&options.get("g", "list").unwrap()),
         ["a", "b", "c"]
     );
     assert_eq!(options.get("g", "name").unwrap(), "x = y");
@@ -31,7 +31,7 @@ fn values_go_on_in_indented_lines_and_comments_stand_at_the_beginning_of_a_line(
 /// error.
 fn password(value: &str) -> (String, Option<Error>) {
     let group = "keystone_authtoken";
-    let options = read(&format!(
+    let options = parse_options(&format!(
         "bind_host = h\nimage_tag_quota = 0_7\ndebug = yes\nsite = s\napi_limit_max = many\n\
          [{group}]\nusername = u@$bind_host\npassword = {value}"
     ));
@@ -42,7 +42,7 @@ fn password(value: &str) -> (String, Option<Error>) {
 }
 
 #[test]
-fn a_value_may_name_others() {
+fn option_references_are_expanded() {
     for (value, expected) in [
         ("http://$bind_host:${bind_port}/", "http://h:9292/"),
         ("$username-${keystone_authtoken.username}", "u@h-u@h"),
@@ -54,7 +54,7 @@ fn a_value_may_name_others() {
 }
 
 #[test]
-fn a_value_with_a_bad_reference_stays_as_written() {
+fn invalid_reference_stays_literal() {
     for (value, error) in [
         ("pa$word", Error::Unknown),
         ("$site", Error::Unknown),
@@ -70,9 +70,9 @@ fn a_value_with_a_bad_reference_stays_as_written() {
 }
 
 #[test]
-fn references_and_sizes_are_bounded() {
+fn reference_expansion_is_bounded() {
     let large = "x".repeat(10_000);
-    let options = read(&format!("log_dir = {large}\nlog_file = $log_dir$log_dir"));
+    let options = parse_options(&format!("log_dir = {large}\nlog_file = $log_dir$log_dir"));
     assert_eq!(
         options.reference_error(DEFAULT, "log_file"),
         Some(Error::TooLarge)
@@ -86,7 +86,7 @@ fn references_and_sizes_are_bounded() {
 
 #[test]
 fn repeated_keys_add_up_across_files() {
-    let mut options = read("[oslo_policy]\npolicy_dirs = a\npolicy_dirs = b\n");
+    let mut options = parse_options("[oslo_policy]\npolicy_dirs = a\npolicy_dirs = b\n");
     assert_eq!(options.values("oslo_policy", "policy_dirs"), ["a", "b"]);
     assert_eq!(options.get("oslo_policy", "policy_dirs").unwrap(), "b");
     options.read("[oslo_policy]\npolicy_dirs = c\n").unwrap();
@@ -97,36 +97,37 @@ fn repeated_keys_add_up_across_files() {
 }
 
 #[test]
-fn an_old_name_overrides_earlier_files_but_not_its_own() {
-    let mut options = read("[task]\ntask_time_to_live = 1\n[DEFAULT]\ntask_time_to_live = 2");
+fn deprecated_name_overrides_only_earlier_files() {
+    let mut options =
+        parse_options("[task]\ntask_time_to_live = 1\n[DEFAULT]\ntask_time_to_live = 2");
     assert_eq!(options.get("task", "task_time_to_live").unwrap(), "1");
     options.read("[DEFAULT]\ntask_time_to_live = 3").unwrap();
     assert_eq!(options.get("task", "task_time_to_live").unwrap(), "3");
 }
 
 #[test]
-fn lists_and_dictionaries_take_the_forms_of_glance() {
+fn collections_parse_as_in_glance() {
     assert_eq!(
-        types::bracketed_list("['a', \"b,c\",d]").unwrap(),
+        types::parse_bracketed_list("['a', \"b,c\",d]").unwrap(),
         ["a", "b,c", "d"]
     );
-    assert_eq!(types::bracketed_list("[]").unwrap(), [""; 0]);
-    types::bracketed_list("['a]").unwrap_err();
-    assert_eq!(types::list(" "), [""; 0]);
-    assert_eq!(types::list("['a', b]"), ["['a'", "b]"]);
+    assert_eq!(types::parse_bracketed_list("[]").unwrap(), [""; 0]);
+    types::parse_bracketed_list("['a]").unwrap_err();
+    assert_eq!(types::parse_list(" "), [""; 0]);
+    assert_eq!(types::parse_list("['a', b]"), ["['a'", "b]"]);
     assert_eq!(
-        types::dictionary("a:b, c : d:e").unwrap(),
+        types::parse_dictionary("a:b, c : d:e").unwrap(),
         [("a", "b"), ("c", "d:e")].map(|(key, value)| (key.to_owned(), value.to_owned()))
     );
     for invalid in ["a:b,f", "a:b,a:c", ":b"] {
-        types::dictionary(invalid).unwrap_err();
+        types::parse_dictionary(invalid).unwrap_err();
     }
     assert_eq!(types::boolean("On"), Some(true));
     assert_eq!(types::boolean("maybe"), None);
 }
 
 #[test]
-fn what_is_no_ini_is_told_by_its_line_only() {
+fn syntax_errors_show_only_line_number() {
     for (text, line) in [
         ("[g]\na = 1\nsecret", 3),
         ("a = secret\n", 1),

@@ -33,7 +33,7 @@ fn convert_with_references(references: &str, options: &str) -> (Table, Vec<Strin
 }
 
 #[test]
-fn every_option_of_rbd_is_carried() {
+fn rbd_options_are_converted() {
     let options = "rbd_store_pool = p\nrbd_store_user = glance\nrbd_store_ceph_conf = /c.conf\n\
                    rbd_store_chunk_size = 4\nrados_connect_timeout = 9\nrbd_thin_provisioning = True";
     let expected = toml! {
@@ -46,7 +46,7 @@ fn every_option_of_rbd_is_carried() {
 }
 
 #[test]
-fn the_options_of_s3_are_carried_or_dropped_by_name() {
+fn s3_options_are_converted_or_reported() {
     let (store, messages) = convert_single_store(
         "s3",
         "s3_store_host = rgw:7480\ns3_store_access_key = a\ns3_store_secret_key = hunter2\n\
@@ -74,7 +74,7 @@ fn the_options_of_s3_are_carried_or_dropped_by_name() {
 }
 
 #[test]
-fn a_host_of_aws_says_the_region_unless_an_option_does() {
+fn aws_host_implies_default_region() {
     for (host, option, region) in [
         ("s3-eu-west-1.amazonaws.com", "", Some("eu-west-1")),
         ("https://s3.eu-west-2.amazonaws.com", "", Some("eu-west-2")),
@@ -90,7 +90,7 @@ fn a_host_of_aws_says_the_region_unless_an_option_does() {
 }
 
 #[test]
-fn the_options_of_swift_are_carried_but_for_the_size_of_segments() {
+fn swift_options_convert_except_segment_size() {
     let options = format!(
         "{ACCOUNT}swift_store_container = c\nswift_store_large_object_chunk_size = 500\n\
          swift_store_create_container_on_put = true\nswift_store_multiple_containers_seed = 1\n\
@@ -127,7 +127,7 @@ fn the_options_of_swift_are_carried_but_for_the_size_of_segments() {
 }
 
 #[test]
-fn a_file_of_references_is_read_in_its_own_dialect_and_goes_before_the_options() {
+fn swift_references_file_overrides_options() {
     let (store, messages) = convert_with_references(
         "[DEFAULT]\nauth_address = http://k/v2.0\n[old]\nuser = o:o\n[Main]\nuser = p:u\n\
          key = \"$user$$%%\"\nuser_domain_id = d\nuser_domain_name = D\nproject_domain_name = P",
@@ -154,7 +154,7 @@ fn a_file_of_references_is_read_in_its_own_dialect_and_goes_before_the_options()
 }
 
 #[test]
-fn an_application_credential_goes_before_a_user() {
+fn application_credential_overrides_user() {
     let options = format!(
         "{ACCOUNT}swift_store_application_credential_id = i\nswift_store_application_credential_secret = s"
     );
@@ -167,7 +167,7 @@ fn an_application_credential_goes_before_a_user() {
 }
 
 #[test]
-fn a_store_whose_place_is_not_known_is_left_out_and_gets_no_other() {
+fn store_without_valid_location_is_omitted() {
     let file = " swift_store_config_file";
     for ((store, messages), option) in [
         (convert_single_store("rbd", "rbd_store_pool = a/b"), ""),
@@ -190,7 +190,7 @@ fn a_store_whose_place_is_not_known_is_left_out_and_gets_no_other() {
 }
 
 #[test]
-fn backends_take_from_their_defaults_what_they_do_not_say() {
+fn backends_inherit_backend_defaults() {
     let (table, messages, _) = run_conversion(
         "bind_host = 127.0.0.1\nenabled_backends = a:rbd, b:rbd\n[glance_store]\ndefault_backend = b\n\
          [backend_defaults]\nrbd_store_user = u\nrbd_store_pool = all\n[b]\nrbd_store_pool = own",

@@ -6,7 +6,7 @@ fn id(number: u8) -> ImageId {
     ImageId([number; 16])
 }
 
-fn opened(dir: &Path) -> CachedImageTracker {
+fn open_tracker(dir: &Path) -> CachedImageTracker {
     let config = CacheConfig {
         accounts: 16,
         queue: 2,
@@ -16,9 +16,9 @@ fn opened(dir: &Path) -> CachedImageTracker {
 }
 
 #[test]
-fn accounts_are_bounded_and_the_latest_stay() {
+fn stats_limit_keeps_most_recent_images() {
     let dir = tempfile::tempdir().unwrap();
-    let cached = opened(dir.path());
+    let cached = open_tracker(dir.path());
     for number in 0..200 {
         cached.note_read(id(number), None, true, Timestamp(number.into()));
         let accounts = cached.accounts();
@@ -29,9 +29,9 @@ fn accounts_are_bounded_and_the_latest_stay() {
 }
 
 #[test]
-fn equal_times_do_not_empty_the_accounts() {
+fn equal_timestamps_do_not_drop_all_stats() {
     let dir = tempfile::tempdir().unwrap();
-    let cached = opened(dir.path());
+    let cached = open_tracker(dir.path());
     for number in 0..200 {
         cached.note_read(id(number), None, false, Timestamp(7));
     }
@@ -39,9 +39,9 @@ fn equal_times_do_not_empty_the_accounts() {
 }
 
 #[test]
-fn the_first_read_that_is_not_written_is_known() {
+fn oldest_unsaved_read_is_reported() {
     let dir = tempfile::tempdir().unwrap();
-    let cached = opened(dir.path());
+    let cached = open_tracker(dir.path());
     for time in [7, 8] {
         cached.note_read(id(1), None, true, Timestamp(time));
     }
@@ -51,9 +51,9 @@ fn the_first_read_that_is_not_written_is_known() {
 }
 
 #[test]
-fn what_is_kept_survives_and_is_written_only_when_it_changed() {
+fn state_is_saved_only_after_changes() {
     let dir = tempfile::tempdir().unwrap();
-    let cached = opened(dir.path());
+    let cached = open_tracker(dir.path());
     cached.save().unwrap();
     let file = dir.path().join(STATE_FILE);
     assert!(!file.exists());
@@ -68,7 +68,7 @@ fn what_is_kept_survives_and_is_written_only_when_it_changed() {
     assert!(!file.exists());
     cached.requeue(id(2));
     cached.save().unwrap();
-    let cached = opened(dir.path());
+    let cached = open_tracker(dir.path());
     let account = AccessStats {
         hits: 1,
         accessed: 6,
@@ -79,13 +79,13 @@ fn what_is_kept_survives_and_is_written_only_when_it_changed() {
     assert_eq!(cached.accounts(), [(id(1), account)]);
     assert_eq!(cached.queue(), [id(3), id(2)]);
     fs::write(&file, "{").unwrap();
-    assert!(opened(dir.path()).queue().is_empty());
+    assert!(open_tracker(dir.path()).queue().is_empty());
 }
 
 #[test]
-fn a_fetch_that_was_given_up_is_remembered_until_it_is_asked_for_again() {
+fn prefetch_failure_is_kept_until_requeued() {
     let dir = tempfile::tempdir().unwrap();
-    let cached = opened(dir.path());
+    let cached = open_tracker(dir.path());
     for number in 0..100 {
         cached.note_failed(id(number), "because".into(), Timestamp(1));
     }

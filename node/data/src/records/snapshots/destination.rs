@@ -116,7 +116,7 @@ impl Destination {
         let line = head.to_line().map_err(StoreError::unavailable)?;
         let mut writer = self.store.put(&name.to_string(), None).await?;
         let (sender, mut pieces) = mpsc::channel(MAX_QUEUED_PIECES);
-        let encoding = spawn_blocking(move || encode(&line, &view, &sender));
+        let encoding = spawn_blocking(move || encode_snapshot(&line, &view, &sender));
         while let Some(piece) = pieces.recv().await {
             writer.write(piece).await?;
         }
@@ -133,7 +133,7 @@ impl Destination {
         let mut pieces = self.store.get(&stored.url, 0..stored.size).await?;
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_PIECES);
         let current = Bytes::new();
-        let decoding = spawn_blocking(move || decode(ChannelReader { receiver, current }));
+        let decoding = spawn_blocking(move || verify_snapshot(ChannelReader { receiver, current }));
         while let Some(piece) = pieces.try_next().await? {
             if sender.send(piece).await.is_err() {
                 break;
@@ -157,7 +157,7 @@ impl Destination {
 }
 
 /// Sends the header line and the snapshot of `view` in pieces, until the receiver is dropped. Blocks.
-fn encode(line: &[u8], view: &View, sender: &mpsc::Sender<Bytes>) -> io::Result<()> {
+fn encode_snapshot(line: &[u8], view: &View, sender: &mpsc::Sender<Bytes>) -> io::Result<()> {
     let mut from = Read::chain(line, Snapshot::read(view)?);
     loop {
         let mut piece = Vec::new();
@@ -169,7 +169,7 @@ fn encode(line: &[u8], view: &View, sender: &mpsc::Sender<Bytes>) -> io::Result<
 }
 
 /// Verifies a backup and returns its header, or describes the damage. Blocks.
-fn decode(from: ChannelReader) -> anyhow::Result<Head> {
+fn verify_snapshot(from: ChannelReader) -> anyhow::Result<Head> {
     let mut from = BufReader::new(from);
     let head = Head::read(&mut from)?;
     let head = head.context("it does not begin with the header of a snapshot")?;

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_exact_spelling_is_a_snapshot() {
+    fn snapshot_name_requires_exact_format() {
         let name = SnapshotName::parse("glimpse-snapshot-a-b-000012-19700101T000100Z").unwrap();
         assert_eq!(
             (&*name.cluster_id, name.sequence, name.taken_at),

@@ -86,12 +86,12 @@ async fn assert_downloads_end(store: &dyn Store, url: &str, end: &str) {
 }
 
 #[tokio::test]
-async fn every_wrong_answer_is_survived_or_is_the_right_error_after_few_requests() {
+async fn faulty_responses_cause_bounded_retries() {
     let store = store(LONG_TIMEOUT);
     let origin = Origin::start().await;
     origin.put("image", sample(SIZE, 0));
     let rows = FAULTS.iter().map(async |(fault, end, _)| {
-        assert_downloads_end(&*store, &origin.faulty(fault, "image"), end).await;
+        assert_downloads_end(&*store, &origin.faulty_url(fault, "image"), end).await;
     });
     join_all(rows).await;
     let seen = origin.request_targets();
@@ -104,24 +104,24 @@ async fn every_wrong_answer_is_survived_or_is_the_right_error_after_few_requests
 }
 
 #[tokio::test]
-async fn a_server_that_asks_for_a_pause_gets_it() {
+async fn retry_after_header_is_honored() {
     let store = store(LONG_TIMEOUT);
     let origin = Origin::start().await;
     origin.put("image", "data");
-    let url = origin.faulty("once:503", "image");
+    let url = origin.faulty_url("once:503", "image");
     let began = std::time::Instant::now();
     assert_eq!(collect(&*store, &url, 0..4).await.unwrap(), b"data");
     assert!(began.elapsed() >= Duration::from_secs(1));
 }
 
 #[tokio::test]
-async fn a_server_that_stalls_resets_or_is_not_there_is_unavailable() {
+async fn unresponsive_server_is_reported_unavailable() {
     let store = store(Duration::from_millis(50));
     let origin = Origin::start().await;
     origin.put("image", sample(SIZE, 0));
     let urls = [
-        origin.faulty("stall", "image"),
-        origin.faulty("reset", "image"),
+        origin.faulty_url("stall", "image"),
+        origin.faulty_url("reset", "image"),
         format!("http://127.0.0.1:{}/image", free_port()),
         format!("http://{}/image", unknown_host()),
     ];
@@ -133,7 +133,7 @@ async fn a_server_that_stalls_resets_or_is_not_there_is_unavailable() {
 }
 
 #[tokio::test]
-async fn it_conforms_at_every_size() {
+async fn http_store_conforms_at_every_size() {
     let store = store(LONG_TIMEOUT);
     let origin = Origin::start().await;
     for size in [0, 1, MIB - 1, MIB, MIB + 1, 5 * MIB + 12_345] {

@@ -201,12 +201,12 @@ fn digest(algorithm: Algorithm, data: &[u8]) -> String {
     hex::encode(hash.finalize())
 }
 
-fn ten(length: usize) -> Vec<Bytes> {
+fn ten_frames(length: usize) -> Vec<Bytes> {
     vec![Bytes::from(vec![7u8; length]); 10]
 }
 
 #[tokio::test]
-async fn known_digests_come_out() {
+async fn digests_match_known_vectors() {
     let empty = PipelineRun::from_frames(Vec::new()).run().await.unwrap();
     assert_eq!(empty.size, 0);
     assert_eq!(empty.digests.md5, "d41d8cd98f00b204e9800998ecf8427e");
@@ -284,7 +284,7 @@ async fn known_digests_come_out() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]
-    fn data_in_any_pieces_gives_the_digests_of_the_whole(seed: u64) {
+    fn digests_are_independent_of_frame_sizes(seed: u64) {
         let mut random = StdRng::seed_from_u64(seed);
         let length = random.random_range(0..3_000_000usize);
         let mut data = vec![0u8; length];
@@ -323,7 +323,7 @@ proptest! {
 }
 
 #[tokio::test]
-async fn frames_of_any_size_reach_the_store_in_large_aligned_pieces() {
+async fn store_receives_large_aligned_pieces() {
     let mut frames = vec![Bytes::from(vec![1u8; 1000]); 1000];
     frames.push(Bytes::from(vec![2u8; 2 * PIECE_BYTES]));
     let run = PipelineRun::from_frames(frames);
@@ -337,14 +337,14 @@ async fn frames_of_any_size_reach_the_store_in_large_aligned_pieces() {
 }
 
 #[tokio::test]
-async fn a_body_that_is_not_as_declared_is_refused() {
+async fn wrong_declared_size_is_rejected() {
     for (declared, end, more) in [
         (999, End::Clean, true),
         (0, End::Clean, true),
         (1001, End::Clean, false),
         (999, End::Silence, true),
     ] {
-        let mut run = PipelineRun::from_frames(ten(100));
+        let mut run = PipelineRun::from_frames(ten_frames(100));
         run.declared = Some(declared);
         run.end = end;
         let error = run.run().await.unwrap_err();
@@ -353,15 +353,15 @@ async fn a_body_that_is_not_as_declared_is_refused() {
             "{declared}: {error}"
         );
     }
-    let mut run = PipelineRun::from_frames(ten(100));
+    let mut run = PipelineRun::from_frames(ten_frames(100));
     run.declared = Some(1000);
     assert_eq!(run.run().await.unwrap().size, 1000);
 }
 
 #[tokio::test]
-async fn the_cap_holds_to_the_byte() {
+async fn size_cap_is_exact() {
     for (cap, fits) in [(1000, true), (999, false), (0, false)] {
-        let mut run = PipelineRun::from_frames(ten(100));
+        let mut run = PipelineRun::from_frames(ten_frames(100));
         run.cap = cap;
         match run.run().await {
             Ok(received) => assert!(fits && received.size == 1000),
@@ -374,8 +374,8 @@ async fn the_cap_holds_to_the_byte() {
 }
 
 #[tokio::test]
-async fn a_cut_a_silence_a_loss_and_a_full_quota_end_it() {
-    let mut cut = PipelineRun::from_frames(ten(100));
+async fn each_interruption_yields_its_error() {
+    let mut cut = PipelineRun::from_frames(ten_frames(100));
     cut.end = End::Cut;
     let error = cut.run().await.unwrap_err();
     assert!(
@@ -383,7 +383,7 @@ async fn a_cut_a_silence_a_loss_and_a_full_quota_end_it() {
         "{error}"
     );
 
-    let mut silent = PipelineRun::from_frames(ten(100));
+    let mut silent = PipelineRun::from_frames(ten_frames(100));
     silent.end = End::Silence;
     silent.idle = Duration::from_millis(10);
     let error = silent.run().await.unwrap_err();
@@ -394,22 +394,22 @@ async fn a_cut_a_silence_a_loss_and_a_full_quota_end_it() {
         TransferError::Idle(TooSlow::Silent(idle)) if idle == Duration::from_millis(10)
     ));
 
-    let mut lost = PipelineRun::from_frames(ten(100));
+    let mut lost = PipelineRun::from_frames(ten_frames(100));
     lost.end = End::Silence;
     lost.lost.cancel();
     let error = lost.run().await.unwrap_err();
     assert!(matches!(error, TransferError::Lost), "{error}");
 
-    let mut poor = PipelineRun::from_frames(ten(100));
+    let mut poor = PipelineRun::from_frames(ten_frames(100));
     poor.room = 999;
     let error = poor.run().await.unwrap_err();
     assert_eq!(error.to_string(), "no room");
 }
 
 #[tokio::test]
-async fn a_client_that_drips_is_cut() {
+async fn client_below_minimum_rate_is_disconnected() {
     const IDLE: Duration = Duration::from_secs(1);
-    let mut drip = PipelineRun::from_frames(ten(100));
+    let mut drip = PipelineRun::from_frames(ten_frames(100));
     drip.end = End::Drip;
     drip.idle = IDLE;
     drip.min_rate = 1 << 20;
@@ -448,7 +448,7 @@ async fn a_client_that_drips_is_cut() {
 
 /// Time spent waiting for the store does not count against the client's rate.
 #[tokio::test]
-async fn a_slow_store_makes_no_slow_client() {
+async fn slow_store_does_not_trigger_minimum_rate() {
     let mut run = PipelineRun::from_frames(vec![Bytes::from(vec![1; PIECE_BYTES]); 40]);
     run.idle = Duration::from_millis(100);
     run.min_rate = 1 << 40;
@@ -465,7 +465,7 @@ async fn a_slow_store_makes_no_slow_client() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_loss_ends_it_also_while_the_store_takes_nothing() {
+async fn cancellation_interrupts_stalled_upload() {
     let mut run = PipelineRun::from_frames(vec![Bytes::from(vec![1; PIECE_BYTES]); 40]);
     run.store.gate = Arc::new(Semaphore::new(0));
     let gate = Arc::clone(&run.store.gate);
@@ -490,7 +490,7 @@ async fn a_loss_ends_it_also_while_the_store_takes_nothing() {
 }
 
 #[tokio::test]
-async fn a_store_that_fails_stops_the_reading() {
+async fn store_failure_stops_reading_body() {
     let mut run = PipelineRun::from_frames(vec![Bytes::from(vec![1; PIECE_BYTES]); 400]);
     run.store.full_at = 2 * PIECE_BYTES;
     let given = Arc::clone(&run.given);
@@ -507,7 +507,7 @@ async fn a_store_that_fails_stops_the_reading() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_store_holds_the_client_back_within_the_window() {
+async fn slow_store_applies_backpressure_within_window() {
     const FRAME: usize = 1 << 20;
     let mut run = PipelineRun::from_frames(vec![Bytes::from(vec![1; FRAME]); 40]);
     run.store.gate = Arc::new(Semaphore::new(0));

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 pub const WORK_DIR_PREFIX: &str = ".convert-";
 
 /// Returns the ID of the image that a staged file belongs to.
-pub(super) fn image_of(key: &str) -> Option<ImageId> {
+pub(super) fn image_id_from_key(key: &str) -> Option<ImageId> {
     key.get(..36)?.parse().ok()
 }
 
@@ -45,20 +45,20 @@ impl StagingSpace {
     pub fn share_among_projects(&self, registry: Registry) {
         self.registry.get_or_init(|| registry);
         for (key, reserved) in &mut *self.reserved.lock() {
-            reserved.owner = self.owner(key);
+            reserved.owner = self.lookup_owner(key);
         }
     }
 
     /// Returns the owner of the image whose ID begins the last part of `key`.
-    fn owner(&self, key: &str) -> Option<String> {
-        let id = image_of(file_name(key).trim_start_matches(WORK_DIR_PREFIX))?;
+    fn lookup_owner(&self, key: &str) -> Option<String> {
+        let id = image_id_from_key(file_name(key).trim_start_matches(WORK_DIR_PREFIX))?;
         let image = self.registry.get()?.image_local(id).ok()??;
         image.attributes.owner.clone()
     }
 
     /// Grows or shrinks the reservation of `key` to `bytes`. Returns `false` if there is not enough room.
     pub fn take(&self, key: &str, bytes: u64) -> bool {
-        let owner = self.owner(key);
+        let owner = self.lookup_owner(key);
         let mut taken = self.reserved.lock();
         // A deleted image has no record, but its file still counts against its owner.
         let owner = owner.or_else(|| taken.get(key)?.owner.clone());
@@ -86,7 +86,7 @@ impl StagingSpace {
 
     /// Records space that `key` already uses, even if that exceeds the limit.
     pub fn count(&self, key: &str, bytes: u64) {
-        let owner = self.owner(key);
+        let owner = self.lookup_owner(key);
         self.reserved
             .lock()
             .insert(key.to_owned(), Reserved { bytes, owner });
@@ -98,8 +98,14 @@ impl StagingSpace {
     }
 
     /// Releases the reservation of `key`.
-    pub fn give(&self, key: &str) {
+    pub fn release(&self, key: &str) {
         self.reserved.lock().remove(key);
+    }
+
+    /// The released name of [`Self::release`].
+    #[deprecated = "use `release`"]
+    pub fn give(&self, key: &str) {
+        self.release(key)
     }
 
     /// Returns the number of unreserved bytes.

@@ -41,7 +41,7 @@ pub(super) fn prepare(nova: &Nova, name: ImageName, size: u64) -> io::Result<Chu
         let path = layout.backing_file(name);
         if_exists(fs::remove_file(&path))?;
         let file = layout.open(&path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
-        nova.base.give_to_nova(&file)?;
+        nova.base.set_nova_file_mode(&file)?;
         file.set_len(size)?;
         file.sync_all()?;
     }
@@ -96,15 +96,15 @@ impl BackingFile {
         self.map.chunk_count()
     }
 
-    pub(super) fn has(&self, index: u32) -> bool {
+    pub(super) fn has_chunk(&self, index: u32) -> bool {
         let present = self.present.get(index as usize);
         present.is_some_and(|present| present.load(Ordering::Acquire))
     }
 
     /// Returns the indexes of the chunks that are not in the file.
-    pub(super) fn missing(&self) -> Vec<u32> {
+    pub(super) fn missing_chunks(&self) -> Vec<u32> {
         (0..self.map.chunk_count())
-            .filter(|index| !self.has(*index))
+            .filter(|index| !self.has_chunk(*index))
             .collect()
     }
 
@@ -116,7 +116,7 @@ impl BackingFile {
     /// Allocates the space for all chunks that may hold data, so that a disk that fills up later cannot stop a guest.
     /// Does nothing on a file system that cannot allocate in advance.
     pub(super) fn reserve(&self, is_known_zero: impl Fn(u32) -> bool) -> io::Result<()> {
-        for run in self.runs(|index| !is_known_zero(index)) {
+        for run in self.matching_ranges(|index| !is_known_zero(index)) {
             match self.allocate(FallocateFlags::KEEP_SIZE, &run) {
                 Err(Errno::OPNOTSUPP) => break,
                 allocated => allocated?,
@@ -127,13 +127,13 @@ impl BackingFile {
 
     /// Adds all chunks that are known to be zeros to the map.
     pub(super) fn add_zero_chunks(&self, is_known_zero: impl Fn(u32) -> bool) -> io::Result<()> {
-        let runs = self.runs(|index| !self.has(index) && is_known_zero(index));
+        let runs = self.matching_ranges(|index| !self.has_chunk(index) && is_known_zero(index));
         runs.into_iter().try_for_each(|run| self.write_zeros(run))
     }
 
     /// Writes a chunk and adds it to the map. A chunk of zeros becomes a hole.
     pub(super) fn write(&self, index: u32, chunk: &[u8]) -> io::Result<()> {
-        if self.has(index) {
+        if self.has_chunk(index) {
             return Ok(());
         }
         if is_zero(chunk) {
@@ -195,7 +195,7 @@ impl BackingFile {
     }
 
     /// Returns the longest ranges of consecutive chunks that meet a condition.
-    fn runs(&self, condition: impl Fn(u32) -> bool) -> Vec<Range<u32>> {
+    fn matching_ranges(&self, condition: impl Fn(u32) -> bool) -> Vec<Range<u32>> {
         let mut runs = Vec::<Range<u32>>::new();
         for index in (0..self.map.chunk_count()).filter(|index| condition(*index)) {
             match runs.last_mut() {

@@ -77,7 +77,7 @@ pub(super) async fn serve(
 ) -> io::Result<()> {
     let mut message = [0; OPEN_LEN];
     timeout(OPEN_TIMEOUT, stream.read_exact(&mut message)).await??;
-    let Some(image) = find(wire::decode_open(&message).map_err(invalid)?) else {
+    let Some(image) = find(wire::decode_open(&message).map_err(invalid_data_error)?) else {
         // The mount has the image's files, so the next offer may add the image. A refusal would fail guests' reads.
         return Ok(());
     };
@@ -171,20 +171,20 @@ async fn answer_requests(
                 let Some(message) = message else {
                     return Ok(());
                 };
-                let request = Request::decode(message).map_err(invalid)?;
+                let request = Request::decode(message).map_err(invalid_data_error)?;
                 let (Request::Need(index) | Request::WasRead(index)) = request;
                 if chunk_len(size, index) == 0 {
-                    return Err(invalid("the mount asked for a chunk past the end of the image"));
+                    return Err(invalid_data_error("the mount asked for a chunk past the end of the image"));
                 }
                 if request == Request::Need(index) {
                     if needed.is_empty() {
                         waiting_since = Instant::now();
                     }
-                    needed.spawn(image.shared.waits.track(supply(filler.clone(), index)));
+                    needed.spawn(image.shared.waits.track(fetch_needed_chunk(filler.clone(), index)));
                 }
                 if let Some(filler) = &filler {
                     filler.record_read(index);
-                    read_ahead.follow(filler, index);
+                    read_ahead.prefetch_after(filler, index);
                 }
             }
             Some(answer) = needed.join_next() => {
@@ -197,17 +197,17 @@ async fn answer_requests(
     }
 }
 
-async fn supply(filler: Option<Arc<Filler>>, index: u32) -> Answer {
+async fn fetch_needed_chunk(filler: Option<Arc<Filler>>, index: u32) -> Answer {
     let Some(filler) = filler else {
         return Answer::Ready(index);
     };
-    match filler.fill(index, Priority::Boot).await {
+    match filler.fill_chunk(index, Priority::Boot).await {
         Ok(()) => Answer::Ready(index),
         Err(_) => Answer::Failed(index),
     }
 }
 
-fn invalid(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
+fn invalid_data_error(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, cause)
 }
 
@@ -220,18 +220,19 @@ struct ReadAhead {
 }
 
 impl ReadAhead {
-    fn follow(&mut self, filler: &Arc<Filler>, index: u32) {
+    fn prefetch_after(&mut self, filler: &Arc<Filler>, index: u32) {
         self.read.insert(index);
         while self.fetches.try_join_next().is_some() {}
         for next in chunks_ahead(&self.read, index) {
             if next < filler.backing.chunk_count()
-                && !filler.backing.has(next)
+                && !filler.backing.has_chunk(next)
                 && self.fetches.len() < MAX_READ_AHEAD_FETCHES
                 && self.requested.insert(next)
             {
                 let filler = Arc::clone(filler);
-                self.fetches
-                    .spawn(async move { drop(filler.fill(next, Priority::Interactive).await) });
+                self.fetches.spawn(async move {
+                    drop(filler.fill_chunk(next, Priority::Interactive).await)
+                });
             }
         }
     }
@@ -251,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn read_ahead_grows_with_the_run_and_random_reads_get_none() {
+    fn read_ahead_grows_with_sequential_reads() {
         let read: HashSet<u32> = (0..40).chain([50, 60, 61]).collect();
         for (index, expected) in [(0, 0), (2, 1), (8, 4), (39, 8), (50, 0), (61, 0)] {
             assert_eq!(chunks_ahead(&read, index), index + 1..index + 1 + expected);

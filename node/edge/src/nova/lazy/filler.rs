@@ -97,7 +97,7 @@ impl Filler {
             Some(image) => image,
             None => {
                 login
-                    .retry(|_| nova.reader(name, Priority::Boot))
+                    .retry(|_| nova.open_reader(name, Priority::Boot))
                     .await?
                     .image
             }
@@ -122,7 +122,7 @@ impl Filler {
             let loaded = filler.load_translation(file).await;
             match loaded {
                 Ok(translation) => filler.translation = Some(Arc::new(translation)),
-                Err(cause) => return Err(Arc::new(filler).fail(cause).await),
+                Err(cause) => return Err(Arc::new(filler).record_failure(cause).await),
             }
         }
         Ok(Arc::new(filler))
@@ -183,7 +183,7 @@ impl Filler {
     }
 
     /// Returns how long the upstream still holds the image, which is zero if it does not.
-    pub(super) fn held_for(&self) -> Duration {
+    pub(super) fn remaining_hold_time(&self) -> Duration {
         self.hold
             .lock()
             .as_ref()
@@ -215,19 +215,19 @@ impl Filler {
         disk_format: &str,
     ) -> Result<Bytes, LazyError> {
         let has_first = |filler: &Self| {
-            if filler.backing.has(0) || filler.can_recover(0)? {
+            if filler.backing.has_chunk(0) || filler.can_recover(0)? {
                 filler.backing.read(0).map(Some)
             } else {
                 Ok(None)
             }
         };
-        let chunk = match self.on_disk(has_first).await {
+        let chunk = match self.retry_disk_io(has_first).await {
             Some(chunk) => chunk,
             None => self.fetch(0, Priority::Boot).await?,
         };
         match format::check_first_chunk(&self.nova.plane.config, disk_format, &chunk) {
             Ok(()) => Ok(chunk),
-            Err(reason) => Err(self.fail(LazyError::BadData(reason.0)).await),
+            Err(reason) => Err(self.record_failure(LazyError::BadData(reason.0)).await),
         }
     }
 
@@ -239,20 +239,20 @@ impl Filler {
                 .backing
                 .add_zero_chunks(|index| filler.is_known_zero(index))
         };
-        self.on_disk(store).await;
+        self.retry_disk_io(store).await;
     }
 
     /// Puts a chunk into the file and the map. Waits for as long as the chunk may still arrive.
-    pub(super) async fn fill(
+    pub(super) async fn fill_chunk(
         self: &Arc<Self>,
         index: u32,
         priority: Priority,
     ) -> Result<(), LazyError> {
-        if self.backing.has(index) || self.recover(index).await {
+        if self.backing.has_chunk(index) || self.recover_chunk(index).await {
             return Ok(());
         }
         let chunk = self.fetch(index, priority).await?;
-        self.on_disk(move |filler| filler.backing.write(index, &chunk))
+        self.retry_disk_io(move |filler| filler.backing.write(index, &chunk))
             .await;
         Ok(())
     }
@@ -262,7 +262,7 @@ impl Filler {
     }
 
     /// Adds a chunk to the map if an earlier run has left it in the file. Returns true if it has.
-    async fn recover(self: &Arc<Self>, index: u32) -> bool {
+    async fn recover_chunk(self: &Arc<Self>, index: u32) -> bool {
         let recover = move |filler: &Self| {
             if filler.can_recover(index)? {
                 filler.backing.set(index, ChunkState::Data).map(|()| true)
@@ -270,7 +270,7 @@ impl Filler {
                 Ok(false)
             }
         };
-        self.is_resumed && self.on_disk(recover).await
+        self.is_resumed && self.retry_disk_io(recover).await
     }
 
     fn is_cached(&self, source: u32) -> bool {
@@ -285,7 +285,7 @@ impl Filler {
         };
         match fetched {
             Ok(chunk) => Ok(chunk),
-            Err(cause) => Err(self.fail(cause).await),
+            Err(cause) => Err(self.record_failure(cause).await),
         }
     }
 
@@ -354,7 +354,7 @@ impl Filler {
             let reader = reader.clone();
             tokio::spawn(async move { drop(reader.request_continuation().await) });
         }
-        reader.ready().await?;
+        reader.wait_until_servable().await?;
         match Box::pin(reader.chunk(index, self.nova.plane.config.edge.link.patience)).await {
             // These failures are final only if the image has other data now, which a new authorization shows.
             Err(
@@ -362,7 +362,7 @@ impl Filler {
                 | EdgeError::Uncacheable(_)
                 | EdgeError::TooManyNewCallers,
             ) => {
-                Box::pin(self.nova.reader(self.name, reader.priority)).await?;
+                Box::pin(self.nova.open_reader(self.name, reader.priority)).await?;
                 Err(MISSING_CHUNK.into())
             }
             fetched => Ok(fetched?),
@@ -370,15 +370,16 @@ impl Filler {
     }
 
     /// Returns `cause`. If that is bad data, first stops all reads of the chunks in the file.
-    async fn fail(self: &Arc<Self>, cause: LazyError) -> LazyError {
+    async fn record_failure(self: &Arc<Self>, cause: LazyError) -> LazyError {
         if matches!(cause, LazyError::BadData(_)) {
-            self.on_disk(|filler| filler.backing.mark_failed()).await;
+            self.retry_disk_io(|filler| filler.backing.mark_failed())
+                .await;
             drop(self.bad_data.set(cause.clone()));
         }
         cause
     }
 
-    async fn on_disk<T: Send + 'static>(
+    async fn retry_disk_io<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl Fn(&Self) -> io::Result<T> + Send + Sync + 'static,
     ) -> T {

@@ -141,7 +141,7 @@ impl LazyImage {
     }
 
     /// Undoes a withdrawal, unless the edge cannot complete the image.
-    pub(super) fn offer_again(&self) -> Result<(), OfferError> {
+    pub(super) fn cancel_withdrawal(&self) -> Result<(), OfferError> {
         if let Some(reason) = self.refusal() {
             return Err(reason);
         }
@@ -165,8 +165,12 @@ impl LazyImage {
             Phase::Idle => (LazyState::Offered, size, None),
             Phase::Starting => (LazyState::Filling, size, None),
             Phase::Filling(filler) => {
-                let missing = filler.backing.missing().len() as u64 * u64::from(CHUNK_SIZE);
-                (LazyState::Filling, missing, Some(filler.held_for()))
+                let missing = filler.backing.missing_chunks().len() as u64 * u64::from(CHUNK_SIZE);
+                (
+                    LazyState::Filling,
+                    missing,
+                    Some(filler.remaining_hold_time()),
+                )
             }
             Phase::Complete => (LazyState::Complete, 0, None),
             Phase::Refused(_) => (LazyState::Refused, size, None),
@@ -221,17 +225,20 @@ impl LazyImage {
         if starts {
             let image = Arc::clone(self);
             tokio::spawn(async move {
-                if let Some(Err(cause)) = image.stopping.run_until_cancelled(image.complete()).await
+                if let Some(Err(cause)) = image
+                    .stopping
+                    .run_until_cancelled(image.fill_to_completion())
+                    .await
                 {
-                    image.refuse(cause);
+                    image.mark_refused(cause);
                 }
             });
         }
     }
 
-    async fn complete(self: &Arc<Self>) -> Result<(), LazyError> {
+    async fn fill_to_completion(self: &Arc<Self>) -> Result<(), LazyError> {
         let Shared { nova, pacer, .. } = &*self.shared;
-        let (backing, translation_file) = self.on_disk(Self::open_files).await?;
+        let (backing, translation_file) = self.retry_disk_io(Self::open_files).await?;
         let is_resumed = self.is_reserved();
         let saved = self.saved.lock().clone();
         let source = ImageName {
@@ -261,24 +268,30 @@ impl LazyImage {
         let first_chunk = first_chunk?;
         if !is_resumed {
             let filler = Arc::clone(&filler);
-            self.on_disk(move |image| image.reserve(&filler)).await?;
+            self.retry_disk_io(move |image| image.reserve(&filler))
+                .await?;
         }
         filler.store_first_and_zero_chunks(first_chunk).await;
         self.phase.send_replace(Phase::Filling(Arc::clone(&filler)));
         tokio::select! {
             completed = filler.complete() => completed?,
             cause = filler.bad_data.wait() => return Err(cause.clone()),
-            never = self.keep_hold(&filler, renewal) => match never {},
+            never = self.renew_hold_periodically(&filler, renewal) => match never {},
         }
-        self.on_disk(|image| image.save(Stage::Complete)).await;
-        self.on_disk(Self::remove_translation_file).await;
+        self.retry_disk_io(|image| image.save(Stage::Complete))
+            .await;
+        self.retry_disk_io(Self::remove_translation_file).await;
         self.phase.send_replace(Phase::Complete);
         tracing::info!(image.id = %self.name.id, "completed a lazy image");
         Ok(())
     }
 
     /// Renews the hold for as long as this future is polled, starting after `delay`.
-    async fn keep_hold(self: &Arc<Self>, filler: &Filler, mut delay: Duration) -> Infallible {
+    async fn renew_hold_periodically(
+        self: &Arc<Self>,
+        filler: &Filler,
+        mut delay: Duration,
+    ) -> Infallible {
         loop {
             sleep(delay).await;
             delay = self.renew_hold(filler).await;
@@ -300,12 +313,13 @@ impl LazyImage {
                 let delay = hold.renewal_delay();
                 let before = filler.hold.lock().replace(hold.clone());
                 if before.is_none_or(|before| before.token != hold.token) {
-                    self.on_disk(move |image| image.save_hold(&hold)).await;
+                    self.retry_disk_io(move |image| image.save_hold(&hold))
+                        .await;
                 }
                 delay
             }
             Err(cause) => {
-                if filler.held_for().is_zero()
+                if filler.remaining_hold_time().is_zero()
                     && !self.has_logged_missing_hold.swap(true, Ordering::Relaxed)
                 {
                     tracing::warn!(
@@ -319,14 +333,14 @@ impl LazyImage {
         }
     }
 
-    async fn on_disk<T: Send + 'static>(
+    async fn retry_disk_io<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl Fn(&Self) -> io::Result<T> + Send + Sync + 'static,
     ) -> T {
         retry_on_disk(self.name.id, Arc::clone(self), work).await
     }
 
-    fn refuse(&self, cause: LazyError) {
+    fn mark_refused(&self, cause: LazyError) {
         tracing::warn!(image.id = %self.name.id, %cause, "cannot supply a lazy image");
         self.phase.send_replace(Phase::Refused(cause));
     }

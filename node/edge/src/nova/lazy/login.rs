@@ -44,7 +44,7 @@ impl ImageLogin {
     pub(super) async fn new(nova: &Arc<Nova>, id: ImageId) -> Self {
         let caller = match nova.account.session(LOCALHOST, None).await {
             Ok(session) => session.caller,
-            Err(_) => nova.plane.caller(&HeaderMap::new(), LOCALHOST),
+            Err(_) => nova.plane.identify_caller(&HeaderMap::new(), LOCALHOST),
         };
         Self {
             nova: Arc::clone(nova),
@@ -137,6 +137,6 @@ impl ImageLogin {
 
 /// Returns true if the edge cannot expect to get an image's data after this failure.
 pub(super) fn is_final(failure: &EdgeError) -> bool {
-    (failure.is_lasting() && *failure != EdgeError::UpstreamStatus(StatusCode::UNAUTHORIZED))
+    (failure.is_permanent() && *failure != EdgeError::UpstreamStatus(StatusCode::UNAUTHORIZED))
         || *failure == EdgeError::UpstreamStatus(StatusCode::NO_CONTENT)
 }

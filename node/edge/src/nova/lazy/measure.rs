@@ -31,7 +31,7 @@ pub(super) struct Measurement {
 
 /// Authorizes the edge's login for an image, and measures the image.
 pub(super) async fn measure(nova: &Nova, offer: &Offer) -> Result<Measurement, OfferError> {
-    let reader = nova.reader(offer.name, Priority::Prefetch).await?;
+    let reader = nova.open_reader(offer.name, Priority::Prefetch).await?;
     if nova.plane.config.edge.unverified == Unverified::Hold && reader.image.verified_by().is_none()
     {
         let reason = "with edge.unverified = \"hold\", an image without a manifest cannot be lazy";

@@ -186,7 +186,7 @@ impl LazyImages {
                 return Ok(Err(OfferError::NoSpace));
             }
             if let Some(image) = known {
-                return Ok(image.offer_again());
+                return Ok(image.cancel_withdrawal());
             }
             let image = LazyImage::create(&lazy.shared, &offer, size)?;
             lazy.images.lock().insert(name, image);

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_background_fetch_stops_for_an_urgent_one_and_comes_back_gradually() {
+    async fn urgent_fetch_pauses_background_fetch() {
         let pacer = Pacer::new();
         let urgent = pacer.begin_urgent_fetch();
         advance(Duration::from_secs(10)).await;

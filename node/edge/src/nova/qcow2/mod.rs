@@ -94,14 +94,14 @@ impl Disk {
     fn add_table(&mut self, index: u64, table: &[u8]) -> Result<(), Qcow2Error> {
         let table = Vec::from_iter(entries(table));
         for (number, entry) in (index * self.header.l2_entries()..).zip(&table) {
-            self.decode(number, *entry)?;
+            self.decode_l2_entry(number, *entry)?;
         }
         self.tables.insert(index, table);
         Ok(())
     }
 
     /// Decodes the L2 entry of the disk's cluster with this `number`. Returns `None` for a cluster of zeros.
-    fn decode(&self, number: u64, entry: u64) -> Result<Option<Cluster>, Qcow2Error> {
+    fn decode_l2_entry(&self, number: u64, entry: u64) -> Result<Option<Cluster>, Qcow2Error> {
         const INVALID: Qcow2Error = Qcow2Error::Invalid("L2 entry");
         let header = &self.header;
         let position = number * header.cluster_size();
@@ -158,7 +158,7 @@ impl Disk {
         let entries = table.and_then(|table| table.get((first % header.l2_entries()) as usize..));
         (first..first + u64::from(CHUNK_SIZE >> header.cluster_bits))
             .zip(entries.unwrap_or_default())
-            .filter_map(|(number, entry)| self.decode(number, *entry).ok().flatten())
+            .filter_map(|(number, entry)| self.decode_l2_entry(number, *entry).ok().flatten())
             .collect()
     }
 

@@ -49,7 +49,7 @@ impl History {
     /// Samples `source` with `read` until either it or the history is dropped. `read` must not block.
     pub fn start<S: Send + Sync + 'static>(source: &Arc<S>, read: fn(&S) -> Totals) -> Arc<Self> {
         let history = Arc::new(Self::default());
-        history.push(read(source));
+        history.add_sample(read(source));
         // The released `Admin::router` may be called outside a runtime. The history then keeps its first sample.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else {
             return history;
@@ -60,7 +60,7 @@ impl History {
             loop {
                 tokio::time::sleep(Duration::from_secs(INTERVAL_SECONDS as u64)).await;
                 match weak_history.upgrade().zip(source.upgrade()) {
-                    Some((history, source)) => history.push(read(&source)),
+                    Some((history, source)) => history.add_sample(read(&source)),
                     None => return,
                 }
             }
@@ -68,7 +68,7 @@ impl History {
         history
     }
 
-    fn push(&self, totals: Totals) {
+    fn add_sample(&self, totals: Totals) {
         let mut samples = self.0.lock();
         let number = samples.back().map_or(0, |(last, ..)| last + 1);
         if samples.len() == MAX_SAMPLES {
@@ -79,7 +79,7 @@ impl History {
 
     /// Returns the samples of the last `seconds`. They are thinned by sequence number, so that the same ones are chosen
     /// each time and a plot does not change its shape as it moves.
-    pub(super) fn last(&self, seconds: usize) -> Vec<Sample> {
+    pub(super) fn recent_samples(&self, seconds: usize) -> Vec<Sample> {
         let intervals = (seconds / INTERVAL_SECONDS).clamp(1, MAX_SAMPLES - 1);
         let step = intervals.div_ceil(MAX_INTERVALS);
         let samples = self.0.lock();
@@ -101,16 +101,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_history_and_its_responses_are_bounded() {
+    fn history_size_is_bounded() {
         let history = History::default();
         for sent in 0..=6000 {
-            history.push(Totals {
+            history.add_sample(Totals {
                 sent,
                 ..Totals::default()
             });
         }
         assert_eq!(history.0.lock().len(), MAX_SAMPLES);
-        let sent = |seconds| Vec::from_iter(history.last(seconds).iter().map(|it| it.totals.sent));
+        let sent = |seconds| {
+            Vec::from_iter(
+                history
+                    .recent_samples(seconds)
+                    .iter()
+                    .map(|it| it.totals.sent),
+            )
+        };
         assert_eq!(sent(4), [5998, 5999, 6000]);
         assert_eq!(sent(usize::MAX), Vec::from_iter((4200..=6000).step_by(12)));
     }

@@ -54,7 +54,7 @@ struct BufferedStream {
 
 impl Offers {
     /// Adds a prepared read. It replaces the one for the same path, or else the oldest one if there are too many.
-    pub(in crate::serve) fn add(&mut self, offer: Offer) {
+    pub(in crate::serve) fn add_offer(&mut self, offer: Offer) {
         self.0
             .retain(|kept| !kept.request.has_same_target(&offer.request));
         self.0.truncate(MAX_READS - 1);
@@ -63,7 +63,7 @@ impl Offers {
 
     /// Lets the prepared reads serve the stream. Returns the stream, with the bytes of all other requests put back. The
     /// caller must arrange for its task to be woken when `draining` is set.
-    pub(in crate::serve) async fn serve(
+    pub(in crate::serve) async fn serve_prepared_reads(
         &mut self,
         stream: CountedStream,
         settings: &Settings,
@@ -81,8 +81,8 @@ impl Offers {
             header_timeout: settings.header_timeout,
             timer: Box::pin(sleep(settings.header_timeout)),
         };
-        io.receive().await?;
-        while let Some(index) = self.find(&io) {
+        io.fill_buffer().await?;
+        while let Some(index) = self.find_matching_offer(&io) {
             let offer = &mut self.0[index];
             let connection = PreparedConnection {
                 io: &mut io,
@@ -104,21 +104,21 @@ impl Offers {
     }
 
     /// Returns the index of the prepared read for the next request that has been received.
-    fn find(&self, io: &BufferedStream) -> Option<usize> {
+    fn find_matching_offer(&self, io: &BufferedStream) -> Option<usize> {
         if io.draining.load(Ordering::Acquire) {
             return None;
         }
         let unread = &io.buffer[io.unread.clone()];
         self.0
             .iter()
-            .position(|offer| offer.request.find(unread).is_some())
+            .position(|offer| offer.request.match_request(unread).is_some())
     }
 }
 
 impl BufferedStream {
     /// Fills the buffer with one read. It stays empty if the stream has ended or failed. The stream then goes back to
     /// hyper, which does not count the loss of an idle connection as a failure.
-    async fn receive(&mut self) -> io::Result<()> {
+    async fn fill_buffer(&mut self) -> io::Result<()> {
         let deadline = Instant::now() + self.header_timeout;
         poll_fn(|context| {
             let mut buffer = ReadBuf::new(&mut self.buffer);
@@ -151,12 +151,13 @@ impl PreparedConnection<'_> {
     pub async fn next_request(&mut self) -> io::Result<Option<RepeatedRequest<'_>>> {
         let io = &mut *self.io;
         if io.unread.is_empty() {
-            io.receive().await?;
+            io.fill_buffer().await?;
         }
         if io.draining.load(Ordering::Acquire) {
             return Ok(None);
         }
-        let Some((request, length)) = self.request.find(&io.buffer[io.unread.clone()]) else {
+        let Some((request, length)) = self.request.match_request(&io.buffer[io.unread.clone()])
+        else {
             return Ok(None);
         };
         io.request_bytes = length;
@@ -169,7 +170,7 @@ impl PreparedConnection<'_> {
         io.unread.start += std::mem::take(&mut io.request_bytes);
         io.has_responded = true;
         io.head.clear();
-        self.response.write(&mut io.head, parts);
+        self.response.write_head(&mut io.head, parts);
         let [first, second] = parts.body;
         let mut slices = [
             IoSlice::new(&io.head),

@@ -98,14 +98,14 @@ impl Client {
         request: &Request<B>,
         response: Response,
     ) -> Response {
-        let Some(request) = RequestTemplate::of(request) else {
+        let Some(request) = RequestTemplate::from_request(request) else {
             return response;
         };
         let handover = self.handover();
         handover.state.lock().offer = Some(Offer {
             read,
             request,
-            response: ResponseTemplate::of(&response),
+            response: ResponseTemplate::from_response(&response),
         });
         handover.stage.store(OFFERED, Ordering::Relaxed);
         let client = self.clone();

@@ -48,7 +48,7 @@ pub struct RepeatedRequest<'a> {
 
 impl RequestTemplate {
     /// Returns `None` unless the request is a short, bodiless one that keeps an HTTP/1.1 connection open.
-    pub(super) fn of<B>(request: &Request<B>) -> Option<Self> {
+    pub(super) fn from_request<B>(request: &Request<B>) -> Option<Self> {
         let headers = request.headers();
         let keeps_alive =
             |value: &HeaderValue| value.as_bytes().eq_ignore_ascii_case(b"keep-alive");
@@ -84,7 +84,10 @@ impl RequestTemplate {
     }
 
     /// If `bytes` begin with a complete repetition of the request, returns it and its length.
-    pub(super) fn find<'a>(&self, bytes: &'a [u8]) -> Option<(RepeatedRequest<'a>, usize)> {
+    pub(super) fn match_request<'a>(
+        &self,
+        bytes: &'a [u8],
+    ) -> Option<(RepeatedRequest<'a>, usize)> {
         let mut request = RepeatedRequest::default();
         let mut rest = bytes.strip_prefix(self.line.as_slice())?;
         for (name, value) in &self.headers {
@@ -139,7 +142,7 @@ enum Gap {
 }
 
 impl ResponseTemplate {
-    pub(super) fn of(response: &Response) -> Self {
+    pub(super) fn from_response(response: &Response) -> Self {
         let mut text = format!("HTTP/1.1 {}", response.status()).into_bytes();
         let mut pieces = Vec::new();
         let mut add = |name: &HeaderName, value: &[u8]| {
@@ -172,7 +175,7 @@ impl ResponseTemplate {
     }
 
     /// Appends the head of a response to `out`.
-    pub(super) fn write(&mut self, out: &mut Vec<u8>, parts: &ResponseParts<'_>) {
+    pub(super) fn write_head(&mut self, out: &mut Vec<u8>, parts: &ResponseParts<'_>) {
         let now = SystemTime::now().max(UNIX_EPOCH);
         let second = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         if self.date.1 != Some(second) {
@@ -209,21 +212,21 @@ mod tests {
             .header("host", "h")
             .header("range", "bytes=0-0")
             .header("x-auth-token", "t");
-        RequestTemplate::of(&request.body(()).unwrap()).unwrap()
+        RequestTemplate::from_request(&request.body(()).unwrap()).unwrap()
     }
 
     #[test]
-    fn only_a_complete_head_matches_and_what_follows_it_is_left() {
+    fn template_matches_only_complete_head() {
         let bytes = [HEAD, "GET"].concat().into_bytes();
-        let (request, length) = template().find(&bytes).unwrap();
+        let (request, length) = template().match_request(&bytes).unwrap();
         assert_eq!((request.range, length), (Some("bytes=1-2"), HEAD.len()));
         for end in 0..HEAD.len() {
-            assert_eq!(template().find(&bytes[..end]), None, "{end}");
+            assert_eq!(template().match_request(&bytes[..end]), None, "{end}");
         }
     }
 
     #[test]
-    fn any_other_difference_is_a_mismatch() {
+    fn template_rejects_changed_requests() {
         for (from, to) in [
             ("GET", "get"),
             ("/a", "/A"),
@@ -236,7 +239,7 @@ mod tests {
             ("\r\n\r\n", "\r\nContent-Length: 1\r\n\r\n"),
         ] {
             let head = HEAD.replace(from, to);
-            assert_eq!(template().find(head.as_bytes()), None, "{head:?}");
+            assert_eq!(template().match_request(head.as_bytes()), None, "{head:?}");
         }
     }
 }

@@ -35,7 +35,7 @@ struct Gate {
 }
 
 impl Gate {
-    fn pass(&self, at: HangingCall) {
+    fn block_if_hanging(&self, at: HangingCall) {
         if at == self.slow {
             let open = self.open.lock().unwrap();
             drop(self.opened.wait_while(open, |open| !*open));
@@ -86,7 +86,7 @@ impl Disk for SlowDisk {
         self.inner.list()
     }
     fn sync(&self) -> io::Result<()> {
-        self.gate.pass(HangingCall::DirectorySync);
+        self.gate.block_if_hanging(HangingCall::DirectorySync);
         self.inner.sync()
     }
 }
@@ -119,7 +119,7 @@ impl File for SlowFile {
         self.inner.try_lock()
     }
     fn sync(&self) -> io::Result<()> {
-        self.gate.pass(HangingCall::FileSync);
+        self.gate.block_if_hanging(HangingCall::FileSync);
         self.inner.sync()
     }
 }

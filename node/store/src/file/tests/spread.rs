@@ -23,13 +23,13 @@ async fn put_and_locate(store: &SpreadStore, key: &str, declared: Option<u64>) -
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn several_directories_conform_as_one_does() {
+async fn spread_store_passes_conformance_suite() {
     let disks = [SimDisk::new(), SimDisk::new()];
     conformance(&spread_store(&[(1, &disks[0]), (2, &disks[1])]), MIB).await;
 }
 
 #[tokio::test]
-async fn an_object_goes_where_the_weight_is_highest_that_has_room_for_it() {
+async fn upload_prefers_highest_weight_with_space() {
     let [low, high, higher] = [SimDisk::new(), SimDisk::new(), SimDisk::new()];
     let store = spread_store(&[(1, &low), (7, &high), (7, &higher)]);
     let mib = MIB as u64;
@@ -56,7 +56,7 @@ async fn an_object_goes_where_the_weight_is_highest_that_has_room_for_it() {
 }
 
 #[tokio::test]
-async fn a_key_is_taken_in_all_directories() {
+async fn key_is_unique_across_directories() {
     let disks = [SimDisk::new(), SimDisk::new()];
     let store = spread_store(&[(2, &disks[0]), (1, &disks[1])]);
     assert_eq!(put_and_locate(&store, "a", None).await.unwrap(), "0");
@@ -66,7 +66,7 @@ async fn a_key_is_taken_in_all_directories() {
 }
 
 #[tokio::test]
-async fn while_a_directory_is_away_the_others_go_on() {
+async fn missing_directory_does_not_block_others() {
     let root = tempfile::tempdir().unwrap();
     let owner = Owner {
         cluster: "c".to_owned(),

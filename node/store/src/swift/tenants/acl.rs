@@ -12,7 +12,7 @@ use crate::{
 const MAX_ACL_BYTES: usize = 8000;
 
 /// Builds the request that sets a container's read and write ACLs.
-pub(super) fn request(config: &Config, container: &str, readers: &Readers) -> Request {
+pub(super) fn build_acl_request(config: &Config, container: &str, readers: &Readers) -> Request {
     let read = match readers {
         Readers::All if config.public_acl => "*:*".to_owned(),
         Readers::All => String::new(),
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_names_only_projects_and_fits_into_a_header() {
+    fn acl_holds_valid_projects_within_size_limit() {
         let members = ["a", "*", ".r", "b:*,*", "", "c\n", "d"].map(str::to_owned);
         assert_eq!(format_acl("c", &members), "a:*,d:*");
         assert!((7900..8100).contains(&format_acl("c", &vec!["a".repeat(64); 200]).len()));

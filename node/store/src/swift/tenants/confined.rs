@@ -31,7 +31,7 @@ use crate::{
 const MAX_SEGMENT_SUFFIX_BYTES: usize = 32;
 
 impl SwiftStore {
-    pub(in crate::swift) async fn read_confined(
+    pub(in crate::swift) async fn read_tenant_object(
         &self,
         object: &Object,
         range: Range<u64>,
@@ -44,14 +44,14 @@ impl SwiftStore {
                 read => return read,
             }
         }
-        let layout = self.layout(object).await?;
+        let layout = self.fetch_tenant_layout(object).await?;
         let cached = self.layouts.get_or_default(&url);
         let layout = cached.layout.get_or_init(|| layout);
         self.read_segments(layout, &range, etag).await
     }
 
     /// Fetches an object's segment layout. A plain object is treated as its own single segment.
-    async fn layout(&self, object: &Object) -> Result<Layout> {
+    async fn fetch_tenant_layout(&self, object: &Object) -> Result<Layout> {
         let head = self.head_newest(object).await?;
         let etag = http_client::required_etag(&head)?;
         let Some(manifest) = Manifest::from_response(&head) else {
@@ -63,19 +63,23 @@ impl SwiftStore {
             }];
             return Ok(Layout { etag, segments });
         };
-        Layout::from_segments(etag, self.own_segments(object, &manifest).await?).ok_or_else(|| {
-            StoreError::Damaged(
-                "its manifest refers to segments that do not belong to it".to_owned(),
-            )
-        })
+        Layout::from_segments(etag, self.fetch_own_segments(object, &manifest).await?).ok_or_else(
+            || {
+                StoreError::Damaged(
+                    "its manifest refers to segments that do not belong to it".to_owned(),
+                )
+            },
+        )
     }
 
     /// Returns the manifest's segments that are in the object's container and named after the object.
-    async fn own_segments(&self, object: &Object, manifest: &Manifest) -> Result<Vec<Entry>> {
+    async fn fetch_own_segments(&self, object: &Object, manifest: &Manifest) -> Result<Vec<Entry>> {
         let path = object.path();
         let mut segments = match manifest {
             Manifest::Dynamic(prefix) if !prefix.path().starts_with(&path) => Vec::new(),
-            Manifest::Dynamic(_) | Manifest::Static => self.segments(object, manifest).await?,
+            Manifest::Dynamic(_) | Manifest::Static => {
+                self.fetch_segments(object, manifest).await?
+            }
         };
         segments.retain(|segment| {
             let suffix = segment.name.strip_prefix(&path);
@@ -128,15 +132,15 @@ impl SwiftStore {
 
     /// Removes an object, the objects whose names start with its name (up to `MAX_TENANT_LISTING`), and its container.
     /// If the object is missing, still removes the rest and then returns `NotFound`.
-    pub(in crate::swift) async fn remove_confined(&self, object: &Object) -> Result<()> {
+    pub(in crate::swift) async fn remove_tenant_object(&self, object: &Object) -> Result<()> {
         self.layouts.remove(&object.url(&self.config));
         let head = self.head_newest(object).await.optional()?;
         if let Some(manifest) = head.as_ref().and_then(Manifest::from_response) {
             // Find the segments through the manifest, because the container listing may not show them yet.
-            let segments = self.own_segments(object, &manifest).await?;
+            let segments = self.fetch_own_segments(object, &manifest).await?;
             self.remove_segments(segments).await?;
         }
-        self.remove_one(object.clone()).await?;
+        self.delete_object(object.clone()).await?;
         let rest = self.list_prefix(object).await?;
         self.remove_segments(rest).await?;
         self.remove_container(object).await?;
@@ -150,8 +154,10 @@ impl SwiftStore {
             return Ok(());
         }
         let container = object.container.as_str();
-        let request = match self.entries(Some(container), "").try_next().await? {
-            Some(_) => acl::request(&self.config, container, &Readers::Projects(Vec::new())),
+        let request = match self.stream_entries(Some(container), "").try_next().await? {
+            Some(_) => {
+                acl::build_acl_request(&self.config, container, &Readers::Projects(Vec::new()))
+            }
             None => Request::new(Method::DELETE, [container]),
         };
         self.account.send(&request).await.optional().map(drop)

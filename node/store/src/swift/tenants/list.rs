@@ -10,7 +10,7 @@ use tokio::task::spawn_blocking;
 
 use super::{AccountUrls, TenantStore};
 use crate::{
-    Attempt, Listed, Result, Store as _, StoreError, errors::NotFoundExt as _, key::is_key,
+    Attempt, Listed, Result, Store as _, StoreError, errors::NotFoundExt as _, key::is_valid_key,
     swift::location::Object,
 };
 
@@ -57,13 +57,15 @@ impl TenantStore {
     async fn unused_containers_in(&self, project: &str) -> Result<Vec<(String, String)>> {
         let prefix = format!("{}_", self.base_store.config.container);
         let store = self.store_for_account(project, false).await?;
-        let mut containers = store.entries(None, &prefix);
+        let mut containers = store.stream_entries(None, &prefix);
         let mut found = Vec::new();
         while found.len() < self.base_store.config.max_leftovers
             && let Some(container) = containers.try_next().await?
         {
             let key = container.name.strip_prefix(&prefix).unwrap_or_default();
-            if is_key(key) && (self.owners.get()).map_or(Ok(true), |all| all.is_vacant(key))? {
+            if is_valid_key(key)
+                && (self.owners.get()).map_or(Ok(true), |all| all.is_vacant(key))?
+            {
                 found.push((project.to_owned(), key.to_owned()));
             }
         }
@@ -85,7 +87,7 @@ impl TenantStore {
         if store.require_container(key).await.optional()?.is_none() {
             return Ok(Vec::new());
         }
-        let attempts = store.unfinished_uploads(Some(key)).await?;
+        let attempts = store.list_unfinished_uploads(Some(key)).await?;
         let mut ids = Vec::from_iter(attempts.into_iter().map(|attempt| attempt.id));
         let object = Object::from_key(&store.config, key);
         if ids.is_empty() && store.head_newest(&object).await.optional()?.is_none() {

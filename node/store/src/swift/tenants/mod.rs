@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     Attempt, Capabilities, Listed, Located, Pieces, Result, Stat, Store, StoreError, Write,
-    key::{self, is_key},
+    key::{self, is_valid_key},
     projects::{Owners, Projects, Readers, User},
     remote::Settings,
 };
@@ -65,7 +65,7 @@ impl AccountUrls {
         let path = url.strip_prefix("swift+")?.strip_prefix(&self.prefix)?;
         let (project, key) = (path.split_once('/')?.0, path.rsplit_once('/')?.1);
         let is_valid =
-            is_project_id(project) && is_key(key) && self.url(config, project, key) == url;
+            is_project_id(project) && is_valid_key(key) && self.url(config, project, key) == url;
         is_valid.then_some((project, key))
     }
 }
@@ -96,7 +96,7 @@ impl TenantStore {
         }))
     }
 
-    fn owner(&self, urls: &AccountUrls, key: &str) -> Result<String> {
+    fn owning_project(&self, urls: &AccountUrls, key: &str) -> Result<String> {
         let key = key::validate_key(key)?;
         let owner = self.owners.get().map_or(Ok(None), |all| all.of(key))?;
         let owner = owner.filter(|owner| is_project_id(owner));
@@ -108,7 +108,7 @@ impl TenantStore {
     }
 
     async fn store_for_key(&self, key: &str) -> Result<SwiftStore> {
-        self.store_for_project(&self.owner(self.account_urls().await?, key)?)
+        self.store_for_project(&self.owning_project(self.account_urls().await?, key)?)
             .await
     }
 
@@ -144,7 +144,11 @@ impl Store for TenantStore {
 
     fn urls(&self, key: &str) -> Result<Vec<String>> {
         Ok(vec![match self.account_urls.get() {
-            Some(urls) => urls.url(&self.base_store.config, &self.owner(urls, key)?, key),
+            Some(urls) => urls.url(
+                &self.base_store.config,
+                &self.owning_project(urls, key)?,
+                key,
+            ),
             None => format!("{PLACEHOLDER_URL_PREFIX}{}", key::validate_key(key)?),
         }])
     }
@@ -192,7 +196,7 @@ impl Store for TenantStore {
 
     async fn attempts(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
         if let Some(key) = key {
-            let project = self.owner(self.account_urls().await?, key)?;
+            let project = self.owning_project(self.account_urls().await?, key)?;
             return self.unfinished_uploads(&project, key).await;
         }
         let mut all = Vec::new();
@@ -225,7 +229,7 @@ impl Projects for TenantStore {
     async fn share(&self, url: &str, readers: &Readers) -> Result<()> {
         let (store, url) = self.store_for_url(url).await?;
         let container = Object::from_url(&store.config, &url)?.container;
-        let request = acl::request(&store.config, &container, readers);
+        let request = acl::build_acl_request(&store.config, &container, readers);
         store.account.send(&request).await.map(drop)
     }
 }
@@ -235,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_location_names_the_container_of_an_image_on_the_known_server_or_nothing() {
+    fn tenant_location_must_name_image_container() {
         let accounts = "https://swift/v1/AUTH_".to_owned();
         let own = String::new();
         let urls = AccountUrls {

@@ -71,7 +71,7 @@ pub(super) async fn list_trusts(client: &Client) -> Result<Vec<TrustRecord>> {
 pub(super) async fn find_or_create(client: &Client, user: &User<'_>) -> Result<TrustRecord> {
     let trustee = &client.login(None).await?.user;
     let request = Request::new(Method::GET, TRUSTS_PATH).query("trustor_user_id", user.id);
-    let TrustList { trusts } = send_as(client, user, request).await?;
+    let TrustList { trusts } = send_as_user(client, user, request).await?;
     let is_match = |trust: &TrustRecord| {
         trust.is_usable_by(trustee) && trust.project_id.as_deref() == Some(user.project)
     };
@@ -87,11 +87,11 @@ pub(super) async fn find_or_create(client: &Client, user: &User<'_>) -> Result<T
         "roles": Vec::from_iter(roles.map(|name| json!({"name": name}))),
     }});
     let request = Request::new(Method::POST, TRUSTS_PATH).json(&trust);
-    let CreatedTrust { trust } = send_as(client, user, request).await?;
+    let CreatedTrust { trust } = send_as_user(client, user, request).await?;
     Ok(trust)
 }
 
-async fn send_as<T: DeserializeOwned>(
+async fn send_as_user<T: DeserializeOwned>(
     client: &Client,
     user: &User<'_>,
     request: Request,
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_listing_may_be_longer_than_any_document_but_not_cut_off() {
+    async fn long_trust_listing_parses_unless_truncated() {
         let ids = r#""id": "a", "trustor_user_id": "b", "trustee_user_id": "c""#;
         let text = "x".repeat(17 << 20);
         let long = format!(r#"{{"trusts": [{{{ids}, "impersonation": false, "x": "{text}"}}]}}"#);

@@ -93,7 +93,7 @@ impl Trusts {
         self.known.lock().keys().cloned().collect()
     }
 
-    fn for_project(&self, project: &str) -> BTreeMap<String, Arc<Trust>> {
+    fn trusts_for_project(&self, project: &str) -> BTreeMap<String, Arc<Trust>> {
         self.known.lock().get(project).cloned().unwrap_or_default()
     }
 
@@ -104,18 +104,21 @@ impl Trusts {
         match &*listed {
             _ if !self.service_client.config.use_trusts => Ok(()),
             Some((began, outcome)) if *began > requested_at => outcome.clone(),
-            _ => listed.insert((Instant::now(), self.list().await)).1.clone(),
+            _ => listed
+                .insert((Instant::now(), self.reload_from_keystone().await))
+                .1
+                .clone(),
         }
     }
 
-    async fn list(&self) -> Result<()> {
+    async fn reload_from_keystone(&self) -> Result<()> {
         let began = Instant::now();
-        self.replace(began, keystone::list_trusts(&self.service_client).await?);
+        self.replace_known_trusts(began, keystone::list_trusts(&self.service_client).await?);
         Ok(())
     }
 
     /// Replaces the known trusts with `all`, which was requested from Keystone at `began`. Keeps trusts learned since.
-    fn replace(&self, began: Instant, all: Vec<TrustRecord>) {
+    fn replace_known_trusts(&self, began: Instant, all: Vec<TrustRecord>) {
         let ids = BTreeSet::from_iter(all.iter().map(|record| Some(&record.id)));
         self.known.lock().retain(|_, trusts| {
             trusts.retain(|_, trust| {
@@ -145,7 +148,7 @@ impl Trusts {
     pub(super) async fn ensure_trust(&self, user: &User<'_>) -> Result<()> {
         let config = &self.service_client.config;
         let has_role = |role: &String| user.roles.contains(&role.to_lowercase());
-        let has_trust = || self.for_project(user.project).contains_key(user.id);
+        let has_trust = || self.trusts_for_project(user.project).contains_key(user.id);
         if !config.use_trusts || !config.trust_roles.iter().all(has_role) || has_trust() {
             return Ok(());
         }
@@ -216,7 +219,7 @@ impl Project {
         request: &Request,
         was_denied: bool,
     ) -> Option<Result<Response>> {
-        for trust in self.trusts.for_project(&self.id).into_values() {
+        for trust in self.trusts.trusts_for_project(&self.id).into_values() {
             if trust.was_denied.load(Relaxed) == was_denied {
                 let response = trust.client.send(Some(&self.url), request).await;
                 let is_denied = matches!(response, Err(StoreError::Denied(_)));
@@ -236,7 +239,7 @@ mod tests {
     use crate::remote::Settings;
 
     #[tokio::test]
-    async fn a_failure_is_remembered_even_where_it_took_longer_than_that_lasts() {
+    async fn slow_failure_is_cached_for_full_ttl() {
         let cache = ResultCache::new(Duration::MAX);
         let outlasting = async {
             cache.remove("a");
@@ -248,16 +251,16 @@ mod tests {
     }
 
     #[test]
-    fn a_listing_ends_only_trusts_that_were_known_before_it_began() {
+    fn reload_keeps_trusts_created_meanwhile() {
         let own = Client::new(Arc::default(), &Settings::default()).unwrap();
         let trusts = Trusts::new(Arc::new(own));
         let mut record = TrustRecord::default();
         record.project_id = Some("p".to_owned());
         let before = Instant::now();
         trusts.insert(record);
-        trusts.replace(before, Vec::new());
-        assert_eq!(trusts.for_project("p").len(), 1);
-        trusts.replace(Instant::now() + KEYSTONE_RESULT_TTL, Vec::new());
+        trusts.replace_known_trusts(before, Vec::new());
+        assert_eq!(trusts.trusts_for_project("p").len(), 1);
+        trusts.replace_known_trusts(Instant::now() + KEYSTONE_RESULT_TTL, Vec::new());
         assert!(trusts.known.lock().is_empty());
     }
 }

@@ -11,7 +11,7 @@ use std::{
 use zip::{ZipReadOptions, read::Config, unstable::read::ZipIterable};
 
 use super::{
-    selector::{DiskHandler, DiskSelector, at_most_one, is_large, quoted},
+    selector::{DiskHandler, DiskSelector, is_large, quote_name, reject_multiple_disks},
     user_error,
 };
 
@@ -37,15 +37,15 @@ pub(super) fn read_zip(file: &File, handle: DiskHandler<'_>) -> io::Result<()> {
             return Err(user_error("The zip archive is encrypted."));
         }
         if is_large(entry.size()) {
-            large.push(quoted(entry.name_raw()));
+            large.push(quote_name(entry.name_raw()));
         }
         entries.push(entry);
     }
     // Fail now if the archive has several large files, before any time is spent expanding the first.
-    at_most_one(&large)?;
+    reject_multiple_disks(&large)?;
     let mut selector = DiskSelector::new(handle);
     for entry in entries {
-        let name = quoted(entry.name_raw());
+        let name = quote_name(entry.name_raw());
         let size = entry.size();
         let mut reader = BufReader::new(file);
         let mut content = entry.with_reader(&mut reader, ZipReadOptions::new())?;
@@ -70,7 +70,7 @@ pub(super) fn read_tar(input: &mut dyn Read, handle: DiskHandler<'_>) -> io::Res
         let kind = entry.header().entry_type();
         let is_file = kind.is_file() || kind.is_contiguous() || kind.is_gnu_sparse();
         if is_file {
-            let name = quoted(&entry.path_bytes());
+            let name = quote_name(&entry.path_bytes());
             match pax_sparse_size(&mut entry)? {
                 Some(size) => {
                     let mut content = SparseReader::new(BufReader::new(&mut entry), size)?;

@@ -10,7 +10,7 @@ use lzma_rust2::XzReader;
 use zstd::zstd_safe::zstd_sys::ZSTD_ErrorCode::ZSTD_error_frameParameter_windowTooLarge;
 
 use super::{read_at_most, user_error};
-use crate::jobs::{JobFailure, failed};
+use crate::jobs::{JobFailure, job_failure};
 
 /// Maximum number of content codings in a response. Each one needs its own thread.
 const MAX_CONTENT_CODINGS: usize = 2;
@@ -66,7 +66,7 @@ impl Codec {
                 "xz" => Self::Xz,
                 "bzip2" => Self::Bzip2,
                 "br" | "compress" | "dcb" | "dcz" => {
-                    return Err(failed(format!(
+                    return Err(job_failure(format!(
                         "The source's Content-Encoding {coding} is not supported."
                     )));
                 }
@@ -74,7 +74,7 @@ impl Codec {
             });
         }
         if codecs.len() > MAX_CONTENT_CODINGS {
-            return Err(failed(format!(
+            return Err(job_failure(format!(
                 "The source's Content-Encoding has more than {MAX_CONTENT_CODINGS} codings."
             )));
         }

@@ -9,9 +9,9 @@ use lzma_rust2::LzmaReader;
 use super::{
     Body,
     codec::{Codec, Decoder, Memory},
-    read_at_most, user_message,
+    read_at_most, to_job_failure,
 };
-use crate::jobs::{JobFailure, failed};
+use crate::jobs::{JobFailure, job_failure};
 
 /// How many bytes from the start of the data are needed to see every magic number that is checked.
 pub(super) const MAGIC_BYTES: u64 = 1024;
@@ -71,7 +71,7 @@ impl Content {
     /// Classifies a file. A compressed kernel or ramdisk is a [`Self::BootFile`].
     pub(crate) async fn from_file(path: PathBuf) -> Result<Self, JobFailure> {
         let head = blocking(move || read_at_most(&mut File::open(path)?, COMPRESSED_HEAD_BYTES));
-        let head = head.await?.map_err(|error| user_message(&error))?;
+        let head = head.await?.map_err(|error| to_job_failure(&error))?;
         blocking(move || Self::from_head(&head)).await
     }
 
@@ -217,5 +217,5 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JobFailure> {
     let outcome = tokio::task::spawn_blocking(work).await;
-    outcome.map_err(|_| failed("The format of the data cannot be determined."))
+    outcome.map_err(|_| job_failure("The format of the data cannot be determined."))
 }

@@ -62,7 +62,7 @@ impl<'a> DiskSelector<'a> {
         if is_large(size) {
             self.has_large_file = true;
             self.disks.push(name);
-            at_most_one(&self.disks)?;
+            reject_multiple_disks(&self.disks)?;
             return (self.handle)(data);
         }
         let mut head = read_at_most(data, HEAD_BYTES)?;
@@ -71,7 +71,7 @@ impl<'a> DiskSelector<'a> {
             .any(|&(at, magic)| head.get(at..).is_some_and(|rest| rest.starts_with(magic)));
         if has_magic {
             self.disks.push(name.clone());
-            at_most_one(&self.disks)?;
+            reject_multiple_disks(&self.disks)?;
         }
         let is_candidate = has_magic
             || Content::from_magic(&head) != Content::Plain
@@ -94,9 +94,9 @@ impl<'a> DiskSelector<'a> {
         if self.has_large_file {
             return Ok(());
         }
-        at_most_one(&self.candidates)?;
+        reject_multiple_disks(&self.candidates)?;
         if self.candidates.is_empty() && self.files.len() != 1 {
-            let files = list(&self.files);
+            let files = format_names(&self.files);
             let message = format!("The archive holds no disk. Its files: {files}.");
             return Err(user_error(message));
         }
@@ -109,24 +109,24 @@ pub(super) fn is_large(size: u64) -> bool {
 }
 
 /// Shortens and quotes a file name for a message.
-pub(super) fn quoted(name: &[u8]) -> String {
+pub(super) fn quote_name(name: &[u8]) -> String {
     let name = String::from_utf8_lossy(name);
     let name: String = name.chars().take(MAX_NAME_CHARS).collect();
     format!("{name:?}")
 }
 
 /// Fails if `disks`, the names of the archive's files that could be the disk, has more than one entry.
-pub(super) fn at_most_one(disks: &[String]) -> io::Result<()> {
+pub(super) fn reject_multiple_disks(disks: &[String]) -> io::Result<()> {
     if disks.len() <= 1 {
         return Ok(());
     }
     Err(user_error(format!(
         "The archive must hold exactly one disk, but several files could be one: {}.",
-        list(disks)
+        format_names(disks)
     )))
 }
 
-fn list(names: &[String]) -> String {
+fn format_names(names: &[String]) -> String {
     match names.split_at_checked(MAX_NAMES_SHOWN) {
         Some((shown, rest)) if !rest.is_empty() => {
             format!("{} and {} more", shown.join(", "), rest.len())

@@ -38,7 +38,7 @@ fn zst(data: &[u8]) -> Vec<u8> {
     zstd::encode_all(data, 1).unwrap()
 }
 
-fn tar_of(files: &[(&str, Vec<u8>)]) -> Vec<u8> {
+fn build_tar(files: &[(&str, Vec<u8>)]) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
     for (name, data) in files {
         let mut header = tar::Header::new_gnu();
@@ -50,7 +50,7 @@ fn tar_of(files: &[(&str, Vec<u8>)]) -> Vec<u8> {
     builder.into_inner().unwrap()
 }
 
-async fn expanded(data: &[u8]) -> Result<Vec<u8>, String> {
+async fn expand_bytes(data: &[u8]) -> Result<Vec<u8>, String> {
     let mut file = tempfile::NamedTempFile::new().unwrap();
     file.write_all(data).unwrap();
     let mut pieces = expand(file.path().to_owned(), data.len() as u64, 1100);
@@ -61,7 +61,7 @@ async fn expanded(data: &[u8]) -> Result<Vec<u8>, String> {
     Ok(all)
 }
 
-async fn decoded(data: &[u8], codecs: &[Codec]) -> Result<Vec<u8>, String> {
+async fn decode_bytes(data: &[u8], codecs: &[Codec]) -> Result<Vec<u8>, String> {
     let body = stream::iter([Ok::<_, JobFailure>(Bytes::copy_from_slice(data))]).boxed();
     let pieces: Vec<Bytes> = decode(body, codecs, 1100)
         .try_collect()
@@ -71,35 +71,35 @@ async fn decoded(data: &[u8], codecs: &[Codec]) -> Result<Vec<u8>, String> {
 }
 
 #[tokio::test]
-async fn every_codec_takes_members_padding_and_a_trailer_but_no_cut() {
+async fn codecs_accept_only_complete_members() {
     let disk = disk();
     for compress in [gzip, bz2, zst] {
         let (first, second) = (compress(&disk[..1000]), compress(&disk[1000..]));
         let padded = [first.clone(), vec![0; 70_000], second.clone()].concat();
         let signed = [padded.as_slice(), b"\0\0signature"].concat();
-        assert!(expanded(&padded).await.unwrap() == disk);
-        assert!(expanded(&signed).await.unwrap() == disk);
+        assert!(expand_bytes(&padded).await.unwrap() == disk);
+        assert!(expand_bytes(&signed).await.unwrap() == disk);
         for length in [1, 5, second.len() / 2, second.len() - 1] {
             let cut = [first.as_slice(), &second[..length]].concat();
-            let error = expanded(&cut).await.unwrap_err();
+            let error = expand_bytes(&cut).await.unwrap_err();
             assert!(error.contains("damaged"), "{length}: {error}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_tar_archive_gives_its_one_disk() {
-    let archive = tar_of(&[
+async fn tar_archive_yields_its_disk() {
+    let archive = build_tar(&[
         ("README", b"text".to_vec()),
         ("images/disk.raw.gz", gzip(&disk())),
         ("SHA256SUMS", b"sums".to_vec()),
     ]);
-    assert!(expanded(&archive).await.unwrap() == disk());
-    assert!(expanded(&zst(&archive)).await.unwrap() == disk());
+    assert!(expand_bytes(&archive).await.unwrap() == disk());
+    assert!(expand_bytes(&zst(&archive)).await.unwrap() == disk());
 }
 
 #[tokio::test]
-async fn a_sparse_entry_of_a_pax_archive_gets_its_holes_back() {
+async fn pax_sparse_entry_restores_holes() {
     let mut stored = b"2\n2\n3\n8\n1\n".to_vec();
     stored.resize(512, 0);
     stored.extend_from_slice(b"abcd");
@@ -113,12 +113,12 @@ async fn a_sparse_entry_of_a_pax_archive_gets_its_holes_back() {
         .append_data(&mut header, "disk.raw", stored.as_slice())
         .unwrap();
     let archive = builder.into_inner().unwrap();
-    assert_eq!(expanded(&archive).await.unwrap(), b"\0\0abc\0\0\0d\0");
+    assert_eq!(expand_bytes(&archive).await.unwrap(), b"\0\0abc\0\0\0d\0");
 }
 
 #[tokio::test]
 async fn bad_archives_fail_with_their_reason() {
-    let one = tar_of(&[("disk.raw", disk())]);
+    let one = build_tar(&[("disk.raw", disk())]);
     let mut wrong_checksum = gzip(&one);
     let at = wrong_checksum.len() - 8;
     wrong_checksum[at] ^= 1;
@@ -126,39 +126,45 @@ async fn bad_archives_fail_with_their_reason() {
     let zeros = zst(&vec![0; 65 << 20]);
     for (data, reason) in [
         (
-            tar_of(&[("a.raw", disk()), ("b.raw", disk())]),
+            build_tar(&[("a.raw", disk()), ("b.raw", disk())]),
             "exactly one disk",
         ),
         (
-            tar_of(&[("README", b"text".to_vec()), ("NEWS", b"text".to_vec())]),
+            build_tar(&[("README", b"text".to_vec()), ("NEWS", b"text".to_vec())]),
             r#"no disk. Its files: "README", "NEWS""#,
         ),
         (
-            tar_of(&[("a", large_disk()), ("b", large_disk())]),
+            build_tar(&[("a", large_disk()), ("b", large_disk())]),
             r#""a", "b""#,
         ),
         (
-            tar_of(&[("a", large_disk()), ("b", b"QFI\xfb".to_vec())]),
+            build_tar(&[("a", large_disk()), ("b", b"QFI\xfb".to_vec())]),
             r#""a", "b""#,
         ),
         (
-            tar_of(&[("a", b"QFI\xfb".to_vec()), ("b", disk())]),
+            build_tar(&[("a", b"QFI\xfb".to_vec()), ("b", disk())]),
             r#""a", "b""#,
         ),
         (
-            tar_of(&[("a", gzip(b"one")), ("b", gzip(b"two"))]),
+            build_tar(&[("a", gzip(b"one")), ("b", gzip(b"two"))]),
             r#""a", "b""#,
         ),
         (zstd_with_window(29), "window of the data is too large"),
-        (tar_of(&vec![("README", Vec::new()); 1001]), "1000 entries"),
-        (tar_of(&[(long_name.as_str(), disk())]), "larger than 1 MiB"),
+        (
+            build_tar(&vec![("README", Vec::new()); 1001]),
+            "1000 entries",
+        ),
+        (
+            build_tar(&[(long_name.as_str(), disk())]),
+            "larger than 1 MiB",
+        ),
         (one[..10_240].to_vec(), "damaged"),
         (wrong_checksum, "damaged"),
         (gzip(&gzip(&gzip(&gzip(b"disk")))), "layers"),
         (gzip(b"7z\xbc\xaf\x27\x1c"), "7z"),
         (zeros, "import.decompression.max_ratio"),
     ] {
-        let error = expanded(&data).await.unwrap_err();
+        let error = expand_bytes(&data).await.unwrap_err();
         assert!(error.contains(reason), "{reason}: {error}");
     }
 }
@@ -166,20 +172,20 @@ async fn bad_archives_fail_with_their_reason() {
 #[tokio::test]
 async fn side_files_are_skipped_whatever_their_names() {
     for disk in [disk(), large_disk()] {
-        let archive = tar_of(&[
+        let archive = build_tar(&[
             ("CHANGELOG", b"a line\n".repeat(1000)),
             ("SHA256SUMS.gpg", vec![0x89; 566]),
             ("disk", disk.clone()),
             ("meta.yml", b"a: b".to_vec()),
         ]);
-        assert!(expanded(&archive).await.unwrap() == disk);
+        assert!(expand_bytes(&archive).await.unwrap() == disk);
     }
-    let alone = tar_of(&[("disk", b"text".to_vec())]);
-    assert_eq!(expanded(&alone).await.unwrap(), b"text");
+    let alone = build_tar(&[("disk", b"text".to_vec())]);
+    assert_eq!(expand_bytes(&alone).await.unwrap(), b"text");
 }
 
 #[tokio::test]
-async fn a_tar_archive_without_a_magic_number_is_expanded() {
+async fn tar_without_magic_number_is_expanded() {
     let mut builder = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_old();
     header.set_size(4);
@@ -187,11 +193,11 @@ async fn a_tar_archive_without_a_magic_number_is_expanded() {
         .append_data(&mut header, "disk.raw", b"disk".as_slice())
         .unwrap();
     let archive = builder.into_inner().unwrap();
-    assert_eq!(expanded(&archive).await.unwrap(), b"disk");
+    assert_eq!(expand_bytes(&archive).await.unwrap(), b"disk");
 }
 
 #[tokio::test]
-async fn lzma_and_legacy_lz4_are_recognized_and_may_hold_a_ramdisk() {
+async fn legacy_compression_may_hold_ramdisk() {
     let lzma = |dictionary: u32, size: u64| {
         let mut data = vec![0x5d];
         data.extend(dictionary.to_le_bytes());
@@ -219,48 +225,48 @@ async fn lzma_and_legacy_lz4_are_recognized_and_may_hold_a_ramdisk() {
 }
 
 #[tokio::test]
-async fn a_zstd_window_of_256_mib_is_allowed() {
-    assert_eq!(expanded(&zstd_with_window(28)).await.unwrap(), b"disk");
+async fn large_zstd_window_is_allowed() {
+    assert_eq!(expand_bytes(&zstd_with_window(28)).await.unwrap(), b"disk");
 }
 
 #[tokio::test]
-async fn only_one_layer_may_have_a_large_window() {
+async fn second_large_window_is_rejected() {
     let message = "at most --long=26";
     let nested = zst(&zstd_with_window(28));
-    assert!(expanded(&nested).await.unwrap_err().contains(message));
+    assert!(expand_bytes(&nested).await.unwrap_err().contains(message));
     assert!(
-        decoded(&nested, &[Codec::Zstd; 2])
+        decode_bytes(&nested, &[Codec::Zstd; 2])
             .await
             .unwrap_err()
             .contains(message)
     );
     assert_eq!(
-        expanded(&zst(&zstd_with_window(26))).await.unwrap(),
+        expand_bytes(&zst(&zstd_with_window(26))).await.unwrap(),
         b"disk"
     );
     assert_eq!(
-        expanded(&gzip(&zstd_with_window(28))).await.unwrap(),
+        expand_bytes(&gzip(&zstd_with_window(28))).await.unwrap(),
         b"disk"
     );
 }
 
 #[tokio::test]
-async fn deflate_is_decoded_with_and_without_its_zlib_header() {
+async fn deflate_zlib_header_is_optional() {
     let disk = disk();
     let level = Compression::fast();
     let zlib = read_at_most(&mut ZlibEncoder::new(disk.as_slice(), level), 1 << 24);
     let raw = read_at_most(&mut DeflateEncoder::new(disk.as_slice(), level), 1 << 24);
     for data in [zlib.unwrap(), raw.unwrap()] {
-        assert!(decoded(&data, &[Codec::Zlib]).await.unwrap() == disk);
-        let cut = decoded(&data[..1000], &[Codec::Zlib]).await;
+        assert!(decode_bytes(&data, &[Codec::Zlib]).await.unwrap() == disk);
+        let cut = decode_bytes(&data[..1000], &[Codec::Zlib]).await;
         assert!(cut.unwrap_err().contains("damaged"));
     }
 }
 
 #[tokio::test]
-async fn the_ratios_of_two_content_codings_do_not_multiply() {
+async fn nested_encodings_share_one_ratio_limit() {
     // Each of the two gzip layers stays below the ratio limit, but together they exceed it.
     let once = gzip(&vec![0; 1 << 20]).repeat(65);
-    let twice = decoded(&gzip(&once), &[Codec::Gzip, Codec::Gzip]).await;
+    let twice = decode_bytes(&gzip(&once), &[Codec::Gzip, Codec::Gzip]).await;
     assert!(twice.is_err_and(|error| error.contains("max_ratio")));
 }

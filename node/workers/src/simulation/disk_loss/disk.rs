@@ -59,12 +59,12 @@ impl DiskStore {
     async fn read(&self, url: &str) -> Result<Bytes> {
         self.wait_for_disk().await;
         let mut state = self.disks.lock();
-        let data = state.disk(self.node).objects.get(&image_at(url)?);
+        let data = state.disk(self.node).objects.get(&parse_image_id(url)?);
         data.cloned().ok_or(StoreError::NotFound)
     }
 }
 
-fn image_at(url: &str) -> Result<ImageId> {
+fn parse_image_id(url: &str) -> Result<ImageId> {
     let id = url.strip_prefix(DIRECTORY).and_then(|key| key.parse().ok());
     id.ok_or(StoreError::BadLocation)
 }
@@ -113,7 +113,7 @@ impl Store for DiskStore {
 
     async fn delete(&self, url: &str) -> Result<()> {
         self.wait_for_disk().await;
-        let id = image_at(url)?;
+        let id = parse_image_id(url)?;
         let mut state = self.disks.lock();
         let disk = state.disk(self.node);
         disk.abandoned.remove(&id);
@@ -145,7 +145,7 @@ impl Write for DiskWriter {
     async fn finish(self: Box<Self>) -> Result<Stored> {
         let Self { store, url, data } = *self;
         store.wait_for_disk().await;
-        let id = image_at(&url)?;
+        let id = parse_image_id(&url)?;
         let size = data.len() as u64;
         if store
             .disks

@@ -46,7 +46,7 @@ struct DiskLossSummary {
 fn simulate(seed: u64) -> DiskLossSummary {
     on_paused_time(async {
         let disks = SimDisks::new(seed);
-        let mut world = World::with(seed, Scenario::DiskLoss(disks.clone()));
+        let mut world = World::start_cluster(seed, Scenario::DiskLoss(disks.clone()));
         world.faults.exclude_replacements();
         while world.now < FAULTS_MS {
             world.inject_faults();
@@ -62,7 +62,7 @@ fn simulate(seed: u64) -> DiskLossSummary {
             assert!(world.now < until, "an upload or a copy never ends");
             advance(&mut world, &disks).await;
         }
-        world.settle().await;
+        world.wait_for_recovery().await;
         let summary = final_checks::check_final_state(&mut world);
         let registry = world.shared.random_registry(&mut world.rng).unwrap();
         let mut state = disks.lock();
@@ -96,7 +96,7 @@ fn try_simulate(seed: u64) -> Option<DiskLossSummary> {
 }
 
 #[test]
-fn no_acknowledged_image_is_lost_with_a_disk() {
+fn acknowledged_images_survive_disk_loss() {
     let seeds = seeds(Step::ALL.len() as u64);
     let began = Instant::now();
     let mut losses = BTreeSet::new();
@@ -130,7 +130,7 @@ fn no_acknowledged_image_is_lost_with_a_disk() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_disk_loss() {
+fn same_seed_gives_same_disk_loss() {
     let seed = env_number("GLIMPSE_SEED").unwrap_or(7);
     assert_eq!(simulate(seed), simulate(seed));
 }
@@ -157,7 +157,7 @@ const BUGS: &[&str] = &[
 
 #[test]
 #[ignore = "runs many clusters: cargo xtask test --stage simulation"]
-fn every_planted_bug_of_the_copies_is_found() {
+fn planted_copy_bugs_are_found() {
     detect_injected_bugs(BUGS, &[], |seed| {
         try_simulate(seed).is_some_and(|run| run.violations.is_empty())
     });

@@ -26,7 +26,7 @@ struct Link {
 
 impl Link {
     /// Waits until a message has crossed the link.
-    async fn cross(&self) {
+    async fn wait_for_delivery(&self) {
         let max_delay = self.disks.lock().delay;
         let delay = self.disks.lock().rng.random_range(0..=max_delay);
         sleep(Duration::from_millis(1 + delay)).await;
@@ -41,11 +41,11 @@ impl Link {
     }
 
     /// Returns `body` as it arrives at the other end. Its end and its errors must cross the link too.
-    fn carry(self, body: Body) -> Body {
+    fn transmit_body(self, body: Body) -> Body {
         let start = (self, body.into_data_stream());
         Body::from_stream(stream::unfold(start, |(link, mut pieces)| async move {
             let piece = pieces.next().await;
-            link.cross().await;
+            link.wait_for_delivery().await;
             piece.map(|piece| (piece, (link, pieces)))
         }))
     }
@@ -79,14 +79,14 @@ impl Peers for SimPeers {
             from,
             to,
         });
-        out.cross().await;
+        out.wait_for_delivery().await;
         let (respond, response) = oneshot::channel();
-        let call = (request.map(|body| out.carry(body)), respond);
+        let call = (request.map(|body| out.transmit_body(body)), respond);
         let port = self.disks.lock().ports[&node].clone();
         port.send(call)
             .map_err(|_| io::ErrorKind::ConnectionRefused)?;
         let response = response.await.map_err(|_| io::ErrorKind::ConnectionReset)?;
-        back.cross().await;
-        Ok(response.map(|body| back.carry(body)))
+        back.wait_for_delivery().await;
+        Ok(response.map(|body| back.transmit_body(body)))
     }
 }

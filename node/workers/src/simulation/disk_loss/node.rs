@@ -81,7 +81,7 @@ pub(crate) fn start(
     let storage = Arc::new(node.storage_context(name));
     let heartbeat = HeartbeatWorker::new(Arc::clone(&storage)).unwrap();
     tasks.spawn(crate::spawn::simulate(heartbeat, storage));
-    tasks.spawn(workers::reaper(registry.clone(), Arc::clone(shared)));
+    tasks.spawn(workers::run_reaper(registry.clone(), Arc::clone(shared)));
     tasks.spawn(node.clone().run_client());
     // All incoming copies run inside this one task, so that they stop at the moment at which the host does.
     let calls = stream::poll_fn(move |context| calls.poll_recv(context));
@@ -89,7 +89,7 @@ pub(crate) fn start(
 }
 
 /// Returns the failure of a write that has left nothing in the store.
-pub(super) fn unfinished(error: impl Into<TransferError>) -> CommitFailure {
+pub(super) fn commit_failure(error: impl Into<TransferError>) -> CommitFailure {
     CommitFailure {
         broken: error.into(),
         left: CommitLeftover::Nothing,
@@ -187,15 +187,17 @@ impl CopyNode {
             let mut piece = match ended.run_until_cancelled(pieces.next()).await {
                 Some(Some(Ok(piece))) => piece.to_vec(),
                 Some(None) => break,
-                Some(Some(Err(_))) | None => return Err(unfinished(TransferError::Lost)),
+                Some(Some(Err(_))) | None => return Err(commit_failure(TransferError::Lost)),
             };
             piece[0] ^= u8::from(self.disks.lock().rng.random_bool(0.02));
             data.extend_from_slice(&piece);
-            writer.write(piece.into()).await.map_err(unfinished)?;
+            writer.write(piece.into()).await.map_err(commit_failure)?;
         }
         let manifest = manifest_name(&data);
         let url = self.directory.finish(writer, manifest).await?;
-        self.disks.reach(Step::PeerFinished, upload).await;
+        self.disks
+            .report_upload_step(Step::PeerFinished, upload)
+            .await;
         Ok(StoredCopy { url, manifest })
     }
 }

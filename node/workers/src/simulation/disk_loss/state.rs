@@ -157,7 +157,7 @@ impl SimDisks {
     }
 
     /// Reports that an upload has reached a step. If the disk is lost at this step, that happens before this returns.
-    pub(super) async fn reach(&self, step: Step, upload: u128) {
+    pub(super) async fn report_upload_step(&self, step: Step, upload: u128) {
         let victim = self.lock().choose_victim(step, upload);
         if victim.is_some() {
             self.lock().due = victim;

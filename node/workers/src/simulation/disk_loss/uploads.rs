@@ -29,7 +29,7 @@ use rand::{Rng as _, RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::sleep;
 
 use super::{
-    node::{CopyNode, STORE, manifest_name, unfinished},
+    node::{CopyNode, STORE, commit_failure, manifest_name},
     state::{Attempt, Step},
 };
 use crate::simulation::{host::LEASE, world::pause};
@@ -101,12 +101,18 @@ impl CopyNode {
             Ok(data) => data,
             Err(failure) => return self.abort(id, upload, failure.left).await,
         };
-        self.disks.reach(Step::BeforeCommit, upload.0).await;
+        self.disks
+            .report_upload_step(Step::BeforeCommit, upload.0)
+            .await;
         match self.commit(id, upload, &data).await {
             CommitOutcome::Applied => {
-                self.disks.reach(Step::Committed, upload.0).await;
+                self.disks
+                    .report_upload_step(Step::Committed, upload.0)
+                    .await;
                 self.disks.lock().acknowledge(upload.0, &data.location);
-                self.disks.reach(Step::Acknowledged, upload.0).await;
+                self.disks
+                    .report_upload_step(Step::Acknowledged, upload.0)
+                    .await;
             }
             CommitOutcome::Failed(_) => self.abort(id, upload, CommitLeftover::Perhaps).await,
             CommitOutcome::AbortedElsewhere(_) => {
@@ -143,23 +149,27 @@ impl CopyNode {
             writer: upload,
             size: rng.random_bool(0.5).then_some(size),
         };
-        let (mut writer, copies) = self.open(image, request).await.map_err(unfinished)?;
-        self.disks.reach(Step::BeforeFirstByte, upload).await;
+        let (mut writer, copies) = self.open(image, request).await.map_err(commit_failure)?;
+        self.disks
+            .report_upload_step(Step::BeforeFirstByte, upload)
+            .await;
         for (index, piece) in bytes.chunks(bytes.len() / PIECES).enumerate() {
             if index == PIECES / 2 {
-                self.disks.reach(Step::MidStream, upload).await;
+                self.disks.report_upload_step(Step::MidStream, upload).await;
             }
             pause(rng, 10).await;
             // Sometimes the client disconnects.
             if rng.random_bool(0.04) {
                 drop(writer.abort().await);
-                return Err(unfinished(TransferError::Lost));
+                return Err(commit_failure(TransferError::Lost));
             }
             let piece = Bytes::copy_from_slice(piece);
-            writer.write(piece).await.map_err(unfinished)?;
+            writer.write(piece).await.map_err(commit_failure)?;
         }
         let url = self.directory.finish(writer, manifest).await?;
-        self.disks.reach(Step::LocalFinished, upload).await;
+        self.disks
+            .report_upload_step(Step::LocalFinished, upload)
+            .await;
 
         let mut data = UploadedData {
             size,

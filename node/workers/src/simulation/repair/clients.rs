@@ -78,7 +78,7 @@ impl Clients {
         }
         let mut was_discarded = false;
         if store == SERVER {
-            let attempt = self.sim_storage.lock().attempt(id);
+            let attempt = self.sim_storage.lock().start_upload_attempt(id);
             pause(rng, 100).await;
             for _ in 0..if rng.random_bool(0.25) { 5 } else { 0 } {
                 sleep(LEASE / 4).await;

@@ -53,7 +53,7 @@ struct RepairSummary {
 fn simulate(seed: u64) -> RepairSummary {
     on_paused_time(async {
         let estate = SimStorage::new(seed);
-        let mut world = World::with(seed, Scenario::Repair(estate.clone()));
+        let mut world = World::start_cluster(seed, Scenario::Repair(estate.clone()));
         // One run in four has no faults, so the time limit applies to each inconsistency from the moment it occurs.
         if seed.is_multiple_of(4) {
             world.faults.end();
@@ -74,7 +74,7 @@ fn simulate(seed: u64) -> RepairSummary {
         }
         world.end_faults();
         estate.lock().is_faulty = false;
-        while !world.is_cluster_healthy() || !is_on_time(&world) {
+        while !world.is_cluster_healthy() || !has_clock_caught_up(&world) {
             assert!(
                 world.now < RUN_MS + 3 * RECOVERY_TIMEOUT_MS,
                 "no cluster again"
@@ -91,7 +91,7 @@ fn simulate(seed: u64) -> RepairSummary {
             }
             estate.confirm_orphans();
         }
-        world.settle().await;
+        world.wait_for_recovery().await;
         let summary = final_checks::check_final_state(&mut world);
         let state = estate.lock();
         RepairSummary {
@@ -105,7 +105,7 @@ fn simulate(seed: u64) -> RepairSummary {
 
 /// Returns true if some node's clock has caught up with the time of the Raft log. After a clock is set back, the log's
 /// time stands still until then, and no lease expires.
-fn is_on_time(world: &World) -> bool {
+fn has_clock_caught_up(world: &World) -> bool {
     let doors = world.shared.registries.lock();
     doors
         .values()
@@ -117,7 +117,7 @@ async fn step(world: &mut World, estate: &SimStorage) {
     world.step().await;
     estate.lock().run_late_deletes();
     if world.now.is_multiple_of(20) {
-        estate.inspect(&world.shared, world.now.is_multiple_of(200));
+        estate.check_changed_records(&world.shared, world.now.is_multiple_of(200));
     }
 }
 
@@ -126,7 +126,7 @@ fn try_simulate(seed: u64) -> Option<RepairSummary> {
 }
 
 #[test]
-fn every_divergence_is_healed_in_time_and_nothing_healthy_is_deleted() {
+fn workers_repair_divergence_without_data_loss() {
     let seeds = seeds(2);
     let began = Instant::now();
     let runs = parallel_map(&seeds, |seed| (*seed, try_simulate(*seed)));
@@ -166,7 +166,7 @@ fn every_divergence_is_healed_in_time_and_nothing_healthy_is_deleted() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_healing() {
+fn same_seed_gives_same_repairs() {
     let seed = env_number("GLIMPSE_SEED").unwrap_or(7);
     assert_eq!(simulate(seed), simulate(seed));
 }
@@ -203,6 +203,6 @@ const LIKELY_SEEDS: &[u64] = &[
 
 #[test]
 #[ignore = "takes minutes: cargo xtask test --stage simulation"]
-fn every_planted_bug_of_the_workers_is_found() {
+fn planted_worker_bugs_are_found() {
     detect_injected_bugs(BUGS, LIKELY_SEEDS, |seed| try_simulate(seed).is_some());
 }

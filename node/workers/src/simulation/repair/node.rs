@@ -116,7 +116,7 @@ pub(crate) fn start(
         storage: context,
     };
     tasks.spawn(clients.clone().import());
-    tasks.spawn(clients.clone().operate());
+    tasks.spawn(clients.clone().run_operator_commands());
     tasks.spawn(clients.run());
 }
 
@@ -156,7 +156,7 @@ impl Worker for SimReaper {
     async fn step(&mut self) -> Result<Progress, StepError> {
         let Self(collector, context, shared) = self;
         collector.end_step();
-        let own = collector.sweep(SweepScope::PerNode).await;
+        let own = collector.sweep_orphans(SweepScope::PerNode).await;
         if collector.lease.acquire(&context.registry).await? {
             for dead in dead_uploads(&context.registry, shared) {
                 let named = context.stores.get(&dead.store).unwrap();
@@ -180,7 +180,7 @@ impl Worker for SimReaper {
             collector
                 .process_deletes()
                 .await
-                .and(collector.sweep(SweepScope::Shared).await)?;
+                .and(collector.sweep_orphans(SweepScope::Shared).await)?;
         }
         own.map(|()| Progress::Idle)
     }

@@ -31,7 +31,7 @@ fn disks_with_whole_object(state: &StorageState, image: &Image) -> BTreeSet<Disk
 }
 
 impl Clients {
-    pub(super) async fn operate(self) {
+    pub(super) async fn run_operator_commands(self) {
         let mut rng = self.sim_storage.fork_rng();
         while self.shared.is_open() {
             pause(&mut rng, 1000).await;
@@ -96,7 +96,7 @@ impl Clients {
             .map(|image| &**image)
             .filter(is_in_both)
             .choose(rng)?;
-        let mut data = ImageData::of(image);
+        let mut data = ImageData::from_image(image);
         let position = data.locations.iter().position(|at| at.store == SERVER)?;
         let removed = data.locations.remove(position);
         let stores = &self.storage.stores;

@@ -102,7 +102,7 @@ impl StorageState {
             && !(image.locations.is_empty() && self.has_attempts(image.id))
             && known
                 .view
-                .leaving(image.id)
+                .copies_pending_deletion(image.id)
                 .is_ok_and(|leaving| leaving.is_empty())
             && (image.locations.is_empty() || known.is_placed(image))
     }
@@ -128,7 +128,7 @@ impl StorageState {
         let (id, here) = (image.id, image.copies().filter(|copy| copy.store == LOCAL));
         let now = BTreeSet::from_iter(here.filter_map(|copy| known.disk_of(&copy)));
         let before = self.recorded.insert(id, now.clone()).unwrap_or_default();
-        let leaving = known.view.leaving(id).unwrap_or_default();
+        let leaving = known.view.copies_pending_deletion(id).unwrap_or_default();
         for disk in before.difference(&now).filter(|_| !self.was_replaced) {
             let is_queued = leaving
                 .iter()
@@ -166,7 +166,10 @@ impl StorageState {
                     .into_iter()
                     .map(|disk| (disk, self.is_healthy(id, disk))),
             );
-            let (leaving, takers) = (known.view.leaving(id), known.roster.candidates(id, LOCAL));
+            let (leaving, takers) = (
+                known.view.copies_pending_deletion(id),
+                known.roster.candidates(id, LOCAL),
+            );
             panic!(
                 "image {id} is not right after {waited:?}: {copies:?}\non {disks:?}\nleaving {leaving:?}\nfor {takers:?}"
             );
@@ -218,7 +221,7 @@ impl SimStorage {
 
     /// Checks the image records that have changed. If `at_open` is set, also checks that no unrepaired inconsistency
     /// has exceeded its time limit.
-    pub(super) fn inspect(&self, shared: &Shared, at_open: bool) {
+    pub(super) fn check_changed_records(&self, shared: &Shared, at_open: bool) {
         let (Some(known), mut state) = (LatestState::capture(shared), self.lock()) else {
             return;
         };
@@ -257,7 +260,7 @@ impl SimStorage {
         }
         for (id, since) in state.unrepaired.clone().into_iter().filter(|_| at_open) {
             if state.is_consistent(&known, id) {
-                drop(state.unrepaired.remove(&id))
+                state.unrepaired.remove(&id);
             } else {
                 state.check_repair_time(&known, id, since)
             }

@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use self::Inconsistency::*;
 use super::{
     oracle::LatestState,
-    sim_storage::{Disk, LOCAL, MOUNTED, SERVER, SimObject, SimStorage, StorageState, flipped},
+    sim_storage::{Disk, LOCAL, MOUNTED, SERVER, SimObject, SimStorage, StorageState, flip_bit},
     time_limits::{self, MAX_IMAGE_BYTES},
 };
 use crate::simulation::world::{Shared, pause};
@@ -141,9 +141,9 @@ pub(super) async fn run(shared: Arc<Shared>, estate: SimStorage) {
         };
         let kind = *Inconsistency::ALL.choose(saboteur.rng).unwrap();
         match kind {
-            Orphan | WrongMount => saboteur.orphan(kind).await,
+            Orphan | WrongMount => saboteur.create_orphan(kind).await,
             Drain => saboteur.drain().await,
-            WrongUsage => saboteur.miscount().await,
+            WrongUsage => saboteur.corrupt_usage_count().await,
             // The uploading clients cause these two kinds themselves, so perform other client operations instead.
             HalfUploaded => saboteur.act_as_client().await,
             Unfinished => saboteur.delete_and_restore().await,
@@ -196,7 +196,7 @@ impl Saboteur<'_> {
         self.registry.restore_image(id).await.ok()
     }
 
-    async fn miscount(&mut self) -> Option<()> {
+    async fn corrupt_usage_count(&mut self) -> Option<()> {
         let owner = Some(OWNERS.choose(self.rng)?.0.to_owned());
         self.registry
             .upkeep(UpkeepCommand::Miscount { owner, bytes: 7 })
@@ -217,7 +217,7 @@ impl Saboteur<'_> {
         roster::set_draining(&self.registry, node, true).await.ok()
     }
 
-    async fn orphan(&mut self, kind: Inconsistency) -> Option<()> {
+    async fn create_orphan(&mut self, kind: Inconsistency) -> Option<()> {
         let reaper = time_limits::config().reaper;
         let (count, disk) = match kind {
             WrongMount if self.rng.random_bool(0.3) => (
@@ -249,7 +249,7 @@ impl Saboteur<'_> {
         for (number, id) in ids.iter().enumerate() {
             // Create at most six unfinished uploads, too few to reach the reaper's orphan limit by themselves.
             if disk == Disk::Server && number < 6 && self.rng.random_bool(0.6) {
-                state.attempt(*id);
+                state.start_upload_attempt(*id);
                 continue;
             }
             let spared_until = Some(Instant::now() + reaper.orphan_grace);
@@ -356,17 +356,17 @@ impl Saboteur<'_> {
         match kind {
             Lost => drop(state.objects.remove(&(id, one))),
             Truncated => state.put(id, one, data.slice(..last)),
-            Corrupt => state.put(id, one, flipped(&data, last)),
+            Corrupt => state.put(id, one, flip_bit(&data, last)),
             AllCorrupt => disks.iter().for_each(|disk| {
                 state.put(
                     id,
                     *disk,
-                    flipped(&data, if *disk == one { 0 } else { last }),
+                    flip_bit(&data, if *disk == one { 0 } else { last }),
                 )
             }),
             OnlyCached | OnlyStray => disks
                 .iter()
-                .for_each(|disk| state.put(id, *disk, flipped(&data, last))),
+                .for_each(|disk| state.put(id, *disk, flip_bit(&data, last))),
             Gone if self.rng.random_bool(0.3) => disks
                 .iter()
                 .for_each(|disk| drop(state.objects.remove(&(id, *disk)))),
@@ -398,7 +398,7 @@ impl Saboteur<'_> {
             | WrongUsage | Drain => return None,
         }
         if kind == OnlyCached {
-            state.cache(data.slice(last - last % CHUNK_SIZE as usize..));
+            state.cache_chunk(data.slice(last - last % CHUNK_SIZE as usize..));
         }
         let truth = state.ground_truth.get_mut(&id)?;
         truth.was_damaged |= !matches!(kind, Stray | Excess | ForgottenStaging);

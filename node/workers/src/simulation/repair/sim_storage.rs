@@ -210,7 +210,7 @@ impl StorageState {
     }
 
     /// Starts an upload attempt to the server.
-    pub(super) fn attempt(&mut self, image: ImageId) -> Attempt {
+    pub(super) fn start_upload_attempt(&mut self, image: ImageId) -> Attempt {
         let attempt = Attempt {
             key: image.to_string(),
             id: self.rng.next_u64().to_string(),
@@ -235,7 +235,7 @@ impl StorageState {
         }
     }
 
-    pub(super) fn cache(&mut self, chunk: Bytes) {
+    pub(super) fn cache_chunk(&mut self, chunk: Bytes) {
         self.cached.insert(ChunkName::of([&chunk]).0, chunk);
     }
 
@@ -247,18 +247,18 @@ impl StorageState {
     }
 
     /// Returns true with probability `chance` while store faults are enabled.
-    pub(super) fn fails(&mut self, chance: f64) -> bool {
+    pub(super) fn should_fail(&mut self, chance: f64) -> bool {
         self.is_faulty && self.rng.random_bool(chance)
     }
 
     /// Decides whether a store now gives a wrong response about this object. This happens at most once per object.
-    pub(super) fn lies(&mut self, id: ImageId, disk: Disk) -> bool {
-        self.fails(0.02) && self.lied_about.insert((id, disk))
+    pub(super) fn should_respond_wrongly(&mut self, id: ImageId, disk: Disk) -> bool {
+        self.should_fail(0.02) && self.lied_about.insert((id, disk))
     }
 }
 
 /// Returns a copy of `data` with one bit flipped in the byte at offset `at`.
-pub(super) fn flipped(data: &Bytes, at: usize) -> Bytes {
+pub(super) fn flip_bit(data: &Bytes, at: usize) -> Bytes {
     let mut data = data.to_vec();
     data[at] ^= 1;
     data.into()

@@ -17,7 +17,7 @@ use rand::RngExt as _;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    sim_storage::{Disk, SimStorage, flipped},
+    sim_storage::{Disk, SimStorage, flip_bit},
     time_limits,
 };
 use crate::simulation::world::Shared;
@@ -38,13 +38,13 @@ impl SimStore {
     async fn simulate_request(&self) -> Result<()> {
         let (takes, fails) = {
             let mut state = self.sim_storage.lock();
-            let hangs = state.fails(0.003);
+            let hangs = state.should_fail(0.003);
             let takes = if hangs {
                 400
             } else {
                 state.rng.random_range(1..3)
             };
-            (takes, hangs || state.fails(0.02))
+            (takes, hangs || state.should_fail(0.02))
         };
         sleep(Duration::from_millis(takes)).await;
         if fails {
@@ -56,7 +56,7 @@ impl SimStore {
 
     /// Simulates the response to a call that has changed something. The response may be lost.
     fn simulate_response<T>(&self, answer: T) -> Result<T> {
-        if self.sim_storage.lock().fails(0.05) {
+        if self.sim_storage.lock().should_fail(0.05) {
             Err(StoreError::unavailable("its answer is lost"))
         } else {
             Ok(answer)
@@ -65,14 +65,15 @@ impl SimStore {
 
     /// Decides whether the server carries out this delete late, and schedules it if so. The delay is `keep_spooled`,
     /// the longest after which the replicator can still restore the image from its spool.
-    fn is_late(&self, id: ImageId) -> bool {
+    fn maybe_delay_delete(&self, id: ImageId) -> bool {
         let mut state = self.sim_storage.lock();
         let is_defective = state
             .ground_truth
             .get(&id)
             .is_some_and(|truth| truth.was_damaged);
         let is_first = !state.late_deletes.contains_key(&id);
-        let is_late = self.disk == Disk::Server && is_defective && is_first && state.fails(0.7);
+        let is_late =
+            self.disk == Disk::Server && is_defective && is_first && state.should_fail(0.7);
         if is_late {
             let at = Instant::now() + time_limits::config().replicator.keep_spooled;
             state.late_deletes.insert(id, at);
@@ -80,14 +81,14 @@ impl SimStore {
         is_late
     }
 
-    fn id_at(&self, url: &str) -> Result<ImageId> {
+    fn parse_image_id(&self, url: &str) -> Result<ImageId> {
         let key = url.strip_prefix(&self.sim_storage.lock().url(self.disk, ""));
         key.and_then(|key| key.parse().ok())
             .ok_or(StoreError::BadLocation)
     }
 
     async fn object(&self, url: &str) -> Result<(ImageId, Bytes)> {
-        let id = self.id_at(url)?;
+        let id = self.parse_image_id(url)?;
         self.simulate_request().await?;
         let state = self.sim_storage.lock();
         let object = state.objects.get(&(id, self.disk));
@@ -116,14 +117,15 @@ impl Store for SimStore {
 
     async fn put(&self, key: &str, _size: Option<u64>) -> Result<Box<dyn Write>> {
         self.simulate_request().await?;
-        if self.sim_storage.lock().fails(0.03) {
+        if self.sim_storage.lock().should_fail(0.03) {
             return Err(StoreError::Full);
         }
         let id = key.parse().map_err(|_| StoreError::BadLocation)?;
         Ok(Box::new(SimWriter {
             store: self.clone(),
             id,
-            attempt: (self.disk == Disk::Server).then(|| self.sim_storage.lock().attempt(id)),
+            attempt: (self.disk == Disk::Server)
+                .then(|| self.sim_storage.lock().start_upload_attempt(id)),
             data: Vec::new(),
         }))
     }
@@ -135,14 +137,14 @@ impl Store for SimStore {
         }
         let mut data = data.slice(range.start as usize..range.end as usize);
         let mut state = self.sim_storage.lock();
-        if !data.is_empty() && state.lies(id, self.disk) {
+        if !data.is_empty() && state.should_respond_wrongly(id, self.disk) {
             // Flip a different bit than the saboteur does, so that the two errors cannot cancel out.
             data = [&[data[0] ^ 2], &data[1..]].concat().into();
         }
         let mut pieces = vec![Ok(data.split_to(data.len() / 3)), Ok(data)];
-        if state.fails(0.02) {
+        if state.should_fail(0.02) {
             pieces[1] = Err(StoreError::unavailable("it is cut"));
-        } else if state.fails(0.01) {
+        } else if state.should_fail(0.01) {
             pieces.pop();
         }
         Ok(stream::iter(pieces).boxed())
@@ -150,7 +152,11 @@ impl Store for SimStore {
 
     async fn stat(&self, url: &str) -> Result<Stat> {
         let (id, data) = self.object(url).await?;
-        if self.sim_storage.lock().lies(id, self.disk) {
+        if self
+            .sim_storage
+            .lock()
+            .should_respond_wrongly(id, self.disk)
+        {
             return Err(StoreError::NotFound);
         }
         Ok(Stat {
@@ -161,16 +167,16 @@ impl Store for SimStore {
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
-        let id = self.id_at(url)?;
+        let id = self.parse_image_id(url)?;
         self.simulate_request().await?;
         // Stall for longer than any lease.
-        if self.sim_storage.lock().fails(0.2) {
+        if self.sim_storage.lock().should_fail(0.2) {
             sleep(Duration::from_millis(2000)).await;
         }
         tracing::info!(image.id = %id, disk = ?self.disk, "an object is deleted");
         self.sim_storage
             .assert_deletable(&self.shared, id, self.disk);
-        if self.is_late(id) {
+        if self.maybe_delay_delete(id) {
             return Err(StoreError::unavailable("it has timed out"));
         }
         let removed = self.sim_storage.lock().objects.remove(&(id, self.disk));
@@ -196,11 +202,11 @@ impl Store for SimStore {
         // Sometimes return a wrongly empty listing, more often for a spool because it is rarely listed. Other stores do
         // so at most once, because the reaper's second scan cannot detect two wrong listings.
         let is_spool = matches!(self.disk, Disk::Spool(_));
-        if state.fails(if is_spool { 0.5 } else { 0.1 })
+        if state.should_fail(if is_spool { 0.5 } else { 0.1 })
             && (is_spool || state.lied_about.insert((LISTING, self.disk)))
         {
             listed.clear();
-        } else if state.fails(0.03) {
+        } else if state.should_fail(0.03) {
             listed.insert(
                 listed.len() / 2,
                 Err(StoreError::unavailable("it breaks off")),
@@ -260,8 +266,8 @@ impl Write for SimWriter {
             if state.objects.contains_key(&(id, store.disk)) {
                 return Err(StoreError::Exists);
             }
-            if !data.is_empty() && state.fails(0.03) {
-                data = flipped(&data, 0);
+            if !data.is_empty() && state.should_fail(0.03) {
+                data = flip_bit(&data, 0);
             }
             state.put(id, store.disk, data);
             if matches!(store.disk, Disk::Spool(_)) && state.is_healthy(id, store.disk) {

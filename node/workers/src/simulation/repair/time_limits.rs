@@ -46,7 +46,7 @@ pub(super) fn config() -> WorkersConfig {
 }
 
 /// Returns the time that one node needs to process one copy of every image at the given byte and copy rates.
-fn time_for_all(rate: u64, per_second: u32) -> Duration {
+fn full_pass_duration(rate: u64, per_second: u32) -> Duration {
     let by_bytes = Duration::from_secs_f64(MAX_IMAGE_BYTES as f64 / rate as f64);
     by_bytes.max(Duration::from_secs(1) / per_second) * MAX_IMAGES
 }
@@ -59,7 +59,7 @@ fn max_detection_time() -> Duration {
         absence,
         ..
     } = config();
-    let pass = time_for_all(auditor.rate, auditor.reads_per_second);
+    let pass = full_pass_duration(auditor.rate, auditor.reads_per_second);
     let copy =
         auditor.interval.max(pass) + pass + auditor.second_look + 2 * auditor.checkpoint_interval;
     let orphan = 2 * reaper.sweep_interval + reaper.orphan_grace;
@@ -70,7 +70,7 @@ fn max_detection_time() -> Duration {
 fn max_repair_time() -> Duration {
     let config = config();
     let replicator = &config.replicator;
-    let work = 4 * time_for_all(replicator.rate, replicator.copies_per_second);
+    let work = 4 * full_pass_duration(replicator.rate, replicator.copies_per_second);
     2 * config.duty_lease
         + config.quarantine
         + 2 * config.reaper.interval

@@ -58,7 +58,7 @@ pub(in crate::glance) fn record(
         // which child rows were deleted with it. Reload only the locations, which Glance's scrubber deletes one by one.
         let mut record = before.clone();
         if let Some(image) = &mut record.image {
-            image.locations = locations(rows, known, flaws);
+            image.locations = build_locations(rows, known, flaws);
         }
         return record;
     }
@@ -73,9 +73,9 @@ pub(in crate::glance) fn record(
     ImageRecord {
         deleted_at: None,
         upload: record.upload.filter(|_| status.has_upload()),
-        members: members_of(id, rows, members, flaws),
+        members: build_members(id, rows, members, flaws),
         out_of_order: before.is_some_and(|before| before.out_of_order),
-        image: Some(image(id, status, rows, known, flaws)),
+        image: Some(build_image(id, status, rows, known, flaws)),
     }
 }
 
@@ -99,7 +99,7 @@ impl ImageRows {
     }
 }
 
-fn image(
+fn build_image(
     id: ImageId,
     status: Status,
     rows: &ImageRows,
@@ -110,16 +110,16 @@ fn image(
         flaws.push("its created_at is not a valid timestamp".to_owned());
         Timestamp::default()
     });
-    let mut attributes = attributes(rows, flaws);
+    let mut attributes = build_attributes(rows, flaws);
     let mut image = Image {
         id,
         row: known.map_or(0, |known| known.row),
         version: known.map_or(0, |known| known.version),
         status,
-        import: import(&mut attributes.properties, status, known),
+        import: extract_import_state(&mut attributes.properties, status, known),
         attributes,
-        size: number("size", rows.size, flaws),
-        virtual_size: number("virtual_size", rows.virtual_size, flaws),
+        size: convert_number_column("size", rows.size, flaws),
+        virtual_size: convert_number_column("virtual_size", rows.virtual_size, flaws),
         checksum: rows.checksum.clone(),
         os_hash_algo: rows.os_hash_algo.clone(),
         os_hash_value: rows.os_hash_value.clone(),
@@ -128,7 +128,7 @@ fn image(
             rows.updated_at.unwrap_or(created_at),
             known.map(|known| known.updated_at),
         ),
-        locations: locations(rows, known, flaws),
+        locations: build_locations(rows, known, flaws),
         manifest: None,
         upload: None,
     };
@@ -144,7 +144,7 @@ fn image(
     image
 }
 
-fn number<T: TryFrom<i64>>(
+fn convert_number_column<T: TryFrom<i64>>(
     column: &str,
     value: Option<i64>,
     flaws: &mut Inconsistencies,
@@ -154,7 +154,7 @@ fn number<T: TryFrom<i64>>(
     number
 }
 
-fn attributes(rows: &ImageRows, flaws: &mut Inconsistencies) -> Attributes {
+fn build_attributes(rows: &ImageRows, flaws: &mut Inconsistencies) -> Attributes {
     let is_long = |name: &str| name.chars().count() > MAX_NAME_CHARS;
     if rows.name.as_deref().is_some_and(is_long) {
         flaws.push(format!(
@@ -187,15 +187,15 @@ fn attributes(rows: &ImageRows, flaws: &mut Inconsistencies) -> Attributes {
         owner: rows.owner.clone(),
         disk_format: rows.disk_format.clone(),
         container_format: rows.container_format.clone(),
-        min_disk: number("min_disk", rows.min_disk, flaws).unwrap_or(0),
-        min_ram: number("min_ram", rows.min_ram, flaws).unwrap_or(0),
+        min_disk: convert_number_column("min_disk", rows.min_disk, flaws).unwrap_or(0),
+        min_ram: convert_number_column("min_ram", rows.min_ram, flaws).unwrap_or(0),
         tags: tags.map(|it| it.name.clone()).collect(),
         properties,
     }
 }
 
 /// Builds the import state, removing the import's lock and progress from `properties`.
-fn import(
+fn extract_import_state(
     properties: &mut BTreeMap<String, Option<String>>,
     status: Status,
     known: Option<&Image>,
@@ -227,7 +227,7 @@ fn import(
     (before.is_some() || import != Import::default()).then(|| Box::new(import))
 }
 
-fn members_of(
+fn build_members(
     id: ImageId,
     rows: &ImageRows,
     known: &[Member],
@@ -258,7 +258,7 @@ fn members_of(
 
 /// Returns the image's locations. The placeholder rows that Glance creates during an import have other statuses and are
 /// skipped.
-fn locations(
+fn build_locations(
     rows: &ImageRows,
     known: Option<&Image>,
     flaws: &mut Inconsistencies,
@@ -271,7 +271,7 @@ fn locations(
                 "{LOCATIONS}, id {id}, is not a URL; it may be encrypted with another key"
             ));
         }
-        let mut metadata = row.metadata().unwrap_or_else(|| {
+        let mut metadata = row.parse_metadata().unwrap_or_else(|| {
             flaws.push(format!(
                 "{LOCATIONS}, id {id}, has meta_data that is not a JSON object"
             ));
@@ -299,7 +299,7 @@ fn locations(
 impl ChildRow {
     /// Parses a location's `meta_data`, or returns `None` if it is malformed. Internal keys are dropped, because
     /// clients of Glance can set any key.
-    pub(super) fn metadata(&self) -> Option<BTreeMap<String, String>> {
+    pub(super) fn parse_metadata(&self) -> Option<BTreeMap<String, String>> {
         let members = parse_json_object(self.value.as_deref().unwrap_or("null"))?.into_iter();
         let text = |value: Value| match value.as_str() {
             Some(text) => text.to_owned(),

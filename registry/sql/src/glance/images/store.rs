@@ -49,7 +49,7 @@ const COLUMNS: [&str; 15] = [
 ];
 
 /// Returns the image's values for [`COLUMNS`], in the same order.
-fn values(image: &Image) -> Vec<Cell> {
+fn column_values(image: &Image) -> Vec<Cell> {
     let attributes = &image.attributes;
     cells![
         image.status.as_str(),
@@ -82,7 +82,7 @@ const CHILD_INSERT_COLUMNS: [(&str, &str); 4] = [
 const UNDELETE_ASSIGNMENTS: &str = "deleted = 0, deleted_at = NULL, updated_at = ?";
 
 /// Returns the image's properties, including those that represent the lock and progress of an import.
-fn properties(image: &Image) -> BTreeMap<&str, Option<String>> {
+fn stored_properties(image: &Image) -> BTreeMap<&str, Option<String>> {
     let own = image.attributes.properties.iter();
     let mut all: BTreeMap<_, _> = own.map(|(name, it)| (name.as_str(), it.clone())).collect();
     if let Some(import) = &image.import {
@@ -127,8 +127,8 @@ impl<'c> Writer<'c> {
         let Some((after, image)) = after.and_then(|it| Some((it, it.image.as_ref()?))) else {
             return match after.and_then(|after| after.deleted_at) {
                 Some(at) if is_new => insert_tombstone(self.db, &rows.id, at).await,
-                Some(at) => self.delete(rows, Status::Deleted, at).await,
-                None => purge(self.db, &rows.id).await,
+                Some(at) => self.soft_delete_image(rows, Status::Deleted, at).await,
+                None => purge_image_rows(self.db, &rows.id).await,
             };
         };
         let known = before.and_then(|before| before.image.as_ref());
@@ -138,7 +138,7 @@ impl<'c> Writer<'c> {
             if known.locations != image.locations {
                 self.store_locations(rows, &image.locations).await?;
                 self.flush().await?;
-                (self.delete(rows, Status::PendingDelete, image.updated_at)).await?;
+                (self.soft_delete_image(rows, Status::PendingDelete, image.updated_at)).await?;
             }
             return Ok(());
         }
@@ -155,7 +155,7 @@ impl<'c> Writer<'c> {
         }
         if image.is_deleted() {
             self.flush().await?;
-            (self.delete(rows, Status::PendingDelete, image.updated_at)).await?;
+            (self.soft_delete_image(rows, Status::PendingDelete, image.updated_at)).await?;
         }
         Ok(())
     }
@@ -176,7 +176,7 @@ impl<'c> Writer<'c> {
     }
 
     /// Buffers a new row for `table`. `times` are its `created_at` and `updated_at`.
-    fn add(&mut self, table: &str, rows: &ImageRows, times: [Cell; 2], values: Vec<Cell>) {
+    fn buffer_row(&mut self, table: &str, rows: &ImageRows, times: [Cell; 2], values: Vec<Cell>) {
         let index = CHILD_INSERT_COLUMNS
             .iter()
             .position(|(name, _)| *name == table);
@@ -199,7 +199,7 @@ impl<'c> Writer<'c> {
         let updated_at = self.db.time_cell(after.updated_at);
         let Some(before) = before else {
             let times = [self.db.time_cell(after.created_at), updated_at];
-            self.add("images", rows, times, values(after));
+            self.buffer_row("images", rows, times, column_values(after));
             return Ok(());
         };
         if before == after {
@@ -207,7 +207,7 @@ impl<'c> Writer<'c> {
         }
         let mut set = UNDELETE_ASSIGNMENTS.to_owned();
         let mut bound = vec![updated_at];
-        let pairs = values(before).into_iter().zip(values(after));
+        let pairs = column_values(before).into_iter().zip(column_values(after));
         for (column, (old, new)) in COLUMNS.iter().zip(pairs) {
             if old != new {
                 set += &format!(", {column} = ?");
@@ -252,8 +252,8 @@ impl<'c> Writer<'c> {
     ) -> Result<()> {
         let was_staged = before.is_some_and(is_staged);
         let is_staged = is_staged(after);
-        let mut before = before.map(properties).unwrap_or_default();
-        let mut after = properties(after);
+        let mut before = before.map(stored_properties).unwrap_or_default();
+        let mut after = stored_properties(after);
         // The staging host property keeps naming the node that staged the data, even if another node writes later.
         let host = Some(self.config.self_url.clone()).filter(|url| was_staged || url.is_some());
         for (all, staged) in [(&mut before, was_staged), (&mut after, is_staged)] {
@@ -291,7 +291,7 @@ impl<'c> Writer<'c> {
                 None => 0,
             };
             if found == 0 {
-                self.add(PROPERTIES, rows, self.current_times(), cells![*name, value]);
+                self.buffer_row(PROPERTIES, rows, self.current_times(), cells![*name, value]);
             }
         }
         Ok(())
@@ -312,7 +312,7 @@ impl<'c> Writer<'c> {
         self.soft_delete_rows(TAGS, removed).await?;
         for tag in after.difference(before) {
             if live().all(|row| row.name != *tag) {
-                self.add(TAGS, rows, self.current_times(), cells![tag.as_str()]);
+                self.buffer_row(TAGS, rows, self.current_times(), cells![tag.as_str()]);
             }
         }
         Ok(())
@@ -350,7 +350,7 @@ impl<'c> Writer<'c> {
                 }
                 None => {
                     let values = cells![name, status, false];
-                    self.add(MEMBERS, rows, [created_at, updated_at], values);
+                    self.buffer_row(MEMBERS, rows, [created_at, updated_at], values);
                 }
             }
         }
@@ -386,11 +386,11 @@ impl<'c> Writer<'c> {
                 let cipher = self.db.cipher();
                 let url = cipher.map(|cipher| cipher.encrypt_url(&location.url));
                 let values = cells![url.unwrap_or_else(|| location.url.clone()), json, "active"];
-                self.add(LOCATIONS, rows, self.current_times(), values);
+                self.buffer_row(LOCATIONS, rows, self.current_times(), values);
                 continue;
             };
             // Do not rewrite unchanged metadata, because that would turn non-string values into strings.
-            let json = (row.metadata().unwrap_or_default() != metadata).then_some(json);
+            let json = (row.parse_metadata().unwrap_or_default() != metadata).then_some(json);
             if json.is_some() || row.deleted {
                 let sql = format!(
                     "UPDATE {LOCATIONS} SET {UNDELETE_ASSIGNMENTS}, status = 'active', meta_data = COALESCE(?, meta_data) WHERE id = ?"
@@ -405,7 +405,12 @@ impl<'c> Writer<'c> {
     }
 
     /// Soft-deletes an image and all its child rows.
-    async fn delete(&mut self, rows: &ImageRows, status: Status, at: Timestamp) -> Result<()> {
+    async fn soft_delete_image(
+        &mut self,
+        rows: &ImageRows,
+        status: Status,
+        at: Timestamp,
+    ) -> Result<()> {
         const SET: &str = "deleted = 1, updated_at = ?, deleted_at = ?";
         let times = vec![self.db.time_cell(at); 2];
         let id = cells![rows.id.as_str()];
@@ -435,7 +440,7 @@ async fn insert_tombstone(db: &mut Connection, id: &str, at: Timestamp) -> Resul
 }
 
 /// Permanently deletes an image's rows, like `glance-manage db purge` and `purge_images_table`.
-async fn purge(db: &mut Connection, id: &str) -> Result<()> {
+async fn purge_image_rows(db: &mut Connection, id: &str) -> Result<()> {
     for (table, _) in CHILD_INSERT_COLUMNS {
         let sql = format!("DELETE FROM {table} WHERE image_id = ?");
         db.execute(&sql, &cells![id]).await?;

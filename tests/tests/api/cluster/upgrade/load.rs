@@ -39,7 +39,7 @@ struct Load {
 }
 
 /// Every fourth image has two chunks.
-fn data(number: usize) -> Bytes {
+fn image_data(number: usize) -> Bytes {
     let length = if number.is_multiple_of(4) {
         1_100_000
     } else {
@@ -51,12 +51,12 @@ fn data(number: usize) -> Bytes {
 async fn verify(client: &Client, (id, number): &(String, usize)) {
     let image = client.show(id).await.expect(200);
     assert_eq!(image.field("number"), number.to_string());
-    assert!(client.download(id).await.expect(200).body == data(*number));
+    assert!(client.download(id).await.expect(200).body == image_data(*number));
 }
 
 impl Load {
     /// Returns the next node that is in the load balancer.
-    fn node(&self) -> RwLockReadGuard<'_, Client> {
+    fn next_node(&self) -> RwLockReadGuard<'_, Client> {
         let first = self.requests.fetch_add(1, Ordering::Relaxed);
         let mut nodes = self.nodes.iter().cycle().skip(first % self.nodes.len());
         nodes.find_map(|node| node.try_read().ok()).unwrap()
@@ -65,12 +65,15 @@ impl Load {
     async fn write(self: Arc<Self>) {
         while !self.is_stopping.load(Ordering::Relaxed) {
             let number = self.next_number.fetch_add(1, Ordering::Relaxed);
-            let id = self.node().create_queued(json!({})).await;
-            self.node().upload(&id, data(number)).await.expect(204);
+            let id = self.next_node().create_queued(json!({})).await;
+            self.next_node()
+                .upload(&id, image_data(number))
+                .await
+                .expect(204);
             let change = json!([{"op": "add", "path": "/number", "value": number.to_string()}]);
-            self.node().patch(&id, change).await.expect(200);
+            self.next_node().patch(&id, change).await.expect(200);
             if number.is_multiple_of(3) {
-                self.node().remove(&id).await.expect(204);
+                self.next_node().remove(&id).await.expect(204);
                 self.deleted.lock().push(id);
             } else {
                 self.images.lock().push((id, number));
@@ -88,7 +91,7 @@ impl Load {
             };
             match &edge {
                 Some(edge) => verify(edge, &image).await,
-                None => verify(&self.node(), &image).await,
+                None => verify(&self.next_node(), &image).await,
             }
             turn += 1;
         }

@@ -17,8 +17,8 @@ use tokio::{
 };
 use toml::toml;
 
-use super::{MIB, client::*, connect, data, edge_setup, upstream, url};
-use crate::auth::keystone::{read_request_head, token};
+use super::{MIB, client::*, connect, edge_setup, sparse_image_data, start_upstream, url};
+use crate::auth::keystone::{read_request_head, token_body};
 
 /// Waits until reading the first bytes fails with `EPERM`.
 async fn wait_until_denied(nbd: NbdClient) -> NbdClient {
@@ -31,9 +31,12 @@ async fn wait_until_denied(nbd: NbdClient) -> NbdClient {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_listener_of_one_image_offers_no_other_and_its_deletion_ends_the_reads() {
-    let (origin, id) = upstream().await;
-    let other = origin.client().create_active(json!({}), data()).await;
+async fn single_image_listener_exports_only_that_image() {
+    let (origin, id) = start_upstream().await;
+    let other = origin
+        .client()
+        .create_active(json!({}), sparse_image_data())
+        .await;
     let listen = format!("127.0.0.1:{}", free_port());
     let image = id.as_str();
     let nbd = toml! { listen = listen image = image };
@@ -43,16 +46,26 @@ async fn a_listener_of_one_image_offers_no_other_and_its_deletion_ends_the_reads
         .set("edge.right_ttl", "1s")
         .set("edge.nbd", vec![nbd]);
     let _edge = edge.start().await;
-    let mut request = NbdClient::tcp(&address).await.handshake(3).await;
+    let mut request = NbdClient::connect_tcp(&address).await.handshake(3).await;
     assert_eq!(
-        request.option(LIST, &[]).await,
-        [(2, string(&id)), (ACK, vec![])]
+        request.exchange_option(LIST, &[]).await,
+        [(2, encode_string(&id)), (ACK, vec![])]
     );
-    assert_eq!(request.final_reply_type(GO, &export(&other)).await, UNKNOWN);
-    assert_eq!(request.final_reply_type(INFO, &export(&id)).await, ACK);
+    assert_eq!(
+        request
+            .final_reply_type(GO, &encode_export_option(&other))
+            .await,
+        UNKNOWN
+    );
+    assert_eq!(
+        request
+            .final_reply_type(INFO, &encode_export_option(&id))
+            .await,
+        ACK
+    );
 
-    let mut nbd = NbdClient::tcp(&address).await.open("").await;
-    assert!(nbd.read(0, MIB).await.unwrap() == data()[..MIB]);
+    let mut nbd = NbdClient::connect_tcp(&address).await.open("").await;
+    assert!(nbd.read(0, MIB).await.unwrap() == sparse_image_data()[..MIB]);
     origin.client().remove(&id).await.expect(204);
     let mut nbd = wait_until_denied(nbd).await;
     assert_eq!(nbd.read(MIB, 9).await, Err(EPERM), "not even its zeros");
@@ -60,12 +73,17 @@ async fn a_listener_of_one_image_offers_no_other_and_its_deletion_ends_the_reads
         nbd.send_command(STATUS, 0, 0, MIB).await,
         [ReplyPart::End(EPERM)]
     );
-    assert_eq!(request.final_reply_type(GO, &export(&id)).await, UNKNOWN);
+    assert_eq!(
+        request
+            .final_reply_type(GO, &encode_export_option(&id))
+            .await,
+        UNKNOWN
+    );
 }
 
 /// Starts a mock Keystone whose tokens are numbers. Tokens below the returned counter are invalid. Every token belongs
 /// to a member of project `p`, except the token `stranger`.
-async fn keystone() -> (String, Arc<AtomicUsize>) {
+async fn start_mock_keystone() -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let valid_from = Arc::new(AtomicUsize::new(0));
@@ -85,7 +103,7 @@ async fn keystone() -> (String, Arc<AtomicUsize>) {
             };
             let roles = json!([{"id": "2", "name": "member"}, {"id": "3", "name": "reader"}]);
             let project = json!({"id": project, "name": project, "domain": {"id": "default"}});
-            let body = token(json!({"roles": roles, "project": project})).to_string();
+            let body = token_body(json!({"roles": roles, "project": project})).to_string();
             let response = format!(
                 "HTTP/1.1 {status} So\r\nx-subject-token: {minimum}\r\nconnection: close\r\n\
                  content-length: {}\r\n\r\n{body}",
@@ -98,9 +116,9 @@ async fn keystone() -> (String, Arc<AtomicUsize>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_listener_reads_as_its_login_and_renews_the_token_under_a_connection() {
-    let (keystone, valid_from) = keystone().await;
-    let data = data();
+async fn listener_renews_token_during_connection() {
+    let (keystone, valid_from) = start_mock_keystone().await;
+    let data = sparse_image_data();
     let origin = Setup::new()
         .set("auth.mode", "keystone")
         .set("auth.keystone.auth_url", keystone.as_str())
@@ -131,7 +149,9 @@ async fn a_listener_reads_as_its_login_and_renews_the_token_under_a_connection()
 
     let mut request = connect(&edge).await.handshake(3).await;
     assert_eq!(
-        request.final_reply_type(GO, &export(&foreign)).await,
+        request
+            .final_reply_type(GO, &encode_export_option(&foreign))
+            .await,
         UNKNOWN
     );
     let mut nbd = connect(&edge).await.open(&own).await;
@@ -147,7 +167,7 @@ async fn a_listener_reads_as_its_login_and_renews_the_token_under_a_connection()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn listeners_that_strangers_reach_or_that_cannot_log_in_are_refused() {
+async fn unsafe_or_unusable_listeners_are_rejected() {
     let listeners = vec![
         toml! { listen = "0.0.0.0:10809" },
         toml! { listen = "127.0.0.1:10809" socket = "nbd" },
@@ -173,9 +193,9 @@ async fn listeners_that_strangers_reach_or_that_cannot_log_in_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_command_exports_an_image_by_its_name_until_it_is_told_to_stop() {
+async fn nbd_command_exports_image_by_name() {
     let origin = Node::start().await;
-    let data = data();
+    let data = sparse_image_data();
     let id = origin
         .client()
         .create_active(json!({"name": "disk"}), data.clone())
@@ -207,7 +227,7 @@ async fn the_command_exports_an_image_by_its_name_until_it_is_told_to_stop() {
     let uri = lines.next_line().await.unwrap().unwrap();
     assert_eq!(uri, format!("nbd+unix:///?socket={}", path.display()));
     assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
-    let mut nbd = NbdClient::unix(&path).await.open("").await;
+    let mut nbd = NbdClient::connect_unix(&path).await.open("").await;
     assert!(nbd.read(7, data.len() - 7).await.unwrap() == data[7..]);
     let map = ReplyPart::Extents(vec![(1 << 20, 0), (2 << 20, 3), (1, 0)]);
     assert_eq!(nbd.send_command(STATUS, 0, 0, 3 * MIB + 1).await, [map]);
@@ -221,9 +241,9 @@ async fn the_command_exports_an_image_by_its_name_until_it_is_told_to_stop() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_read_waits_for_the_right_while_the_link_fails_also_of_an_upstream_without_chunks() {
+async fn read_waits_for_authorization_during_outage() {
     let origin = Setup::new().set("api.chunks", false).start().await;
-    let data = data();
+    let data = sparse_image_data();
     let id = origin.client().create_active(json!({}), data.clone()).await;
     let proxy = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
     let edge = edge_setup(&proxy.url(), &[])
@@ -248,7 +268,7 @@ async fn a_read_waits_for_the_right_while_the_link_fails_also_of_an_upstream_wit
         (edge.client().range(&id, "bytes=0-0").await.status == 503).then_some(())
     })
     .await;
-    nbd.send(&request(READ, 0, 5, 9)).await;
+    nbd.send(&encode_request(READ, 0, 5, 9)).await;
     // This invalid command needs no authorization, so it is answered before the pending read.
     assert_eq!(
         nbd.send_command(99, 0, 0, 0).await,
@@ -256,16 +276,19 @@ async fn a_read_waits_for_the_right_while_the_link_fails_also_of_an_upstream_wit
     );
     proxy.end_outage();
     assert_eq!(
-        nbd.reply().await,
+        nbd.read_reply().await,
         (5, vec![ReplyPart::Data(5, data[5..14].to_vec())])
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_edge_that_holds_back_gives_no_block_before_all_are_proved() {
+async fn strict_edge_serves_only_verified_blocks() {
     let origin = Setup::new().set("api.chunks", false).start().await;
-    let id = origin.client().create_active(json!({}), data()).await;
-    let data = data();
+    let id = origin
+        .client()
+        .create_active(json!({}), sparse_image_data())
+        .await;
+    let data = sparse_image_data();
     for (unverified, chunks) in [("serve", 1), ("hold", 4)] {
         let edge = edge_setup(&url(&origin), &[]).set("edge.unverified", unverified);
         let edge = edge.start().await;

@@ -55,25 +55,25 @@ pub enum ReplyPart {
 }
 
 /// Encodes a string with a length prefix.
-pub fn string(text: &str) -> Vec<u8> {
+pub fn encode_string(text: &str) -> Vec<u8> {
     [&(text.len() as u32).to_be_bytes(), text.as_bytes()].concat()
 }
 
 /// Encodes the payload of the `INFO` and `GO` options.
-pub fn export(name: &str) -> Vec<u8> {
-    [string(name), vec![0, 1, 0, 3]].concat()
+pub fn encode_export_option(name: &str) -> Vec<u8> {
+    [encode_string(name), vec![0, 1, 0, 3]].concat()
 }
 
 /// Encodes the payload of the options that list and set metadata contexts.
-pub fn contexts(name: &str, queries: &[&str]) -> Vec<u8> {
-    let mut data = string(name);
+pub fn encode_contexts_option(name: &str, queries: &[&str]) -> Vec<u8> {
+    let mut data = encode_string(name);
     data.put_u32(queries.len() as u32);
-    data.extend(queries.iter().flat_map(|query| string(query)));
+    data.extend(queries.iter().flat_map(|query| encode_string(query)));
     data
 }
 
 /// Encodes a request, using its offset as the cookie.
-pub fn request(command: u16, flags: u16, offset: usize, length: usize) -> Vec<u8> {
+pub fn encode_request(command: u16, flags: u16, offset: usize, length: usize) -> Vec<u8> {
     let mut bytes = vec![0x25, 0x60, 0x95, 0x13];
     bytes.put_u16(flags);
     bytes.put_u16(command);
@@ -84,17 +84,17 @@ pub fn request(command: u16, flags: u16, offset: usize, length: usize) -> Vec<u8
 }
 
 impl NbdClient {
-    pub async fn unix(path: &Path) -> Self {
+    pub async fn connect_unix(path: &Path) -> Self {
         Self(Box::new(UnixStream::connect(path).await.unwrap()))
     }
 
-    pub async fn tcp(address: &str) -> Self {
+    pub async fn connect_tcp(address: &str) -> Self {
         Self(Box::new(TcpStream::connect(address).await.unwrap()))
     }
 
     /// Reads the server's greeting and replies with the given client flags.
     pub async fn handshake(mut self, flags: u32) -> Self {
-        assert_eq!(self.take(18).await, b"NBDMAGICIHAVEOPT\0\x03");
+        assert_eq!(self.read_bytes(18).await, b"NBDMAGICIHAVEOPT\0\x03");
         self.send(&flags.to_be_bytes()).await;
         self
     }
@@ -103,9 +103,9 @@ impl NbdClient {
     pub async fn open(self, name: &str) -> Self {
         let mut nbd = self.handshake(3).await;
         assert_eq!(nbd.final_reply_type(STRUCTURED, &[]).await, ACK);
-        let wanted = contexts(name, &["base:allocation"]);
+        let wanted = encode_contexts_option(name, &["base:allocation"]);
         assert_eq!(nbd.final_reply_type(SET_CONTEXTS, &wanted).await, ACK);
-        let replies = nbd.option(GO, &export(name)).await;
+        let replies = nbd.exchange_option(GO, &encode_export_option(name)).await;
         let (verdict, message) = replies.last().unwrap();
         assert_eq!(*verdict, ACK, "{}", String::from_utf8_lossy(message));
         nbd
@@ -116,7 +116,7 @@ impl NbdClient {
         self.0.write_all(bytes).await.ok();
     }
 
-    pub async fn take(&mut self, count: usize) -> Vec<u8> {
+    pub async fn read_bytes(&mut self, count: usize) -> Vec<u8> {
         let mut bytes = vec![0; count];
         let read = timeout(READ_TIMEOUT, self.0.read_exact(&mut bytes)).await;
         read.expect("an answer in time").expect("an answer");
@@ -140,18 +140,18 @@ impl NbdClient {
     }
 
     /// Sends an option and returns the type and data of each reply.
-    pub async fn option(&mut self, option: u32, data: &[u8]) -> Vec<(u32, Vec<u8>)> {
+    pub async fn exchange_option(&mut self, option: u32, data: &[u8]) -> Vec<(u32, Vec<u8>)> {
         self.send_option(option, data).await;
         let mut replies = Vec::new();
         loop {
-            let head = self.take(20).await;
+            let head = self.read_bytes(20).await;
             let mut head = head.as_slice();
             assert_eq!(
                 (head.get_u64(), head.get_u32()),
                 (0x0003_e889_0455_65a9, option)
             );
             let kind = head.get_u32();
-            replies.push((kind, self.take(head.get_u32() as usize).await));
+            replies.push((kind, self.read_bytes(head.get_u32() as usize).await));
             if kind == ACK || kind >= 1 << 31 {
                 return replies;
             }
@@ -160,22 +160,22 @@ impl NbdClient {
 
     /// Sends an option and returns the type of the final reply.
     pub async fn final_reply_type(&mut self, option: u32, data: &[u8]) -> u32 {
-        self.option(option, data).await.last().unwrap().0
+        self.exchange_option(option, data).await.last().unwrap().0
     }
 
     /// Reads the next reply and returns its cookie and parts. The data of a simple reply is left unread.
-    pub async fn reply(&mut self) -> (usize, Vec<ReplyPart>) {
+    pub async fn read_reply(&mut self) -> (usize, Vec<ReplyPart>) {
         let mut parts = Vec::new();
         loop {
-            let head = self.take(16).await;
+            let head = self.read_bytes(16).await;
             let mut head = head.as_slice();
             let (magic, word, cookie) = (head.get_u32(), head.get_u32(), head.get_u64() as usize);
             if magic == 0x6744_6698 {
                 return (cookie, vec![ReplyPart::End(word)]);
             }
             assert_eq!(magic, 0x668e_33ef);
-            let length = self.take(4).await.as_slice().get_u32();
-            let payload = self.take(length as usize).await;
+            let length = self.read_bytes(4).await.as_slice().get_u32();
+            let payload = self.read_bytes(length as usize).await;
             let mut payload = payload.as_slice();
             parts.push(match word & 0xffff {
                 1 => ReplyPart::Data(payload.get_u64(), payload.to_vec()),
@@ -204,8 +204,9 @@ impl NbdClient {
         offset: usize,
         length: usize,
     ) -> Vec<ReplyPart> {
-        self.send(&request(command, flags, offset, length)).await;
-        let (cookie, parts) = self.reply().await;
+        self.send(&encode_request(command, flags, offset, length))
+            .await;
+        let (cookie, parts) = self.read_reply().await;
         assert_eq!(cookie, offset);
         parts
     }

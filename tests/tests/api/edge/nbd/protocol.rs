@@ -2,12 +2,12 @@
 
 use glimpse_tests::{Fault, FaultProxy, Random, eventually};
 
-use super::{MIB, client::*, connect, data, edge_setup, upstream, url};
+use super::{MIB, client::*, connect, edge_setup, sparse_image_data, start_upstream, url};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn structured_reads_give_data_and_holes_and_the_map_agrees() {
-    let (origin, id) = upstream().await;
-    let data = data();
+async fn structured_reads_agree_with_block_status() {
+    let (origin, id) = start_upstream().await;
+    let data = sparse_image_data();
     let edge = edge_setup(&url(&origin), &[]).start().await;
     let mut nbd = connect(&edge).await.open(&id).await;
 
@@ -39,11 +39,15 @@ async fn structured_reads_give_data_and_holes_and_the_map_agrees() {
     // Pipeline far more requests than the server handles at once, followed by a disconnect.
     let mut random = Random::new(7);
     let mut offsets: Vec<usize> = (0..500).map(|_| random.below(data.len() - 5000)).collect();
-    let requests = offsets.iter().flat_map(|at| request(READ, 0, *at, 5000));
-    let requests: Vec<u8> = requests.chain(request(DISCONNECT, 0, 0, 0)).collect();
+    let requests = offsets
+        .iter()
+        .flat_map(|at| encode_request(READ, 0, *at, 5000));
+    let requests: Vec<u8> = requests
+        .chain(encode_request(DISCONNECT, 0, 0, 0))
+        .collect();
     nbd.send(&requests).await;
     while !offsets.is_empty() {
-        let (offset, parts) = nbd.reply().await;
+        let (offset, parts) = nbd.read_reply().await;
         offsets.swap_remove(offsets.iter().position(|at| *at == offset).unwrap());
         assert!(assemble_read(offset, parts).unwrap() == data[offset..][..5000]);
     }
@@ -52,15 +56,15 @@ async fn structured_reads_give_data_and_holes_and_the_map_agrees() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn options_describe_an_export_and_old_clients_get_simple_replies() {
-    let (origin, id) = upstream().await;
-    let data = data();
+async fn negotiation_supports_old_clients() {
+    let (origin, id) = start_upstream().await;
+    let data = sparse_image_data();
     let edge = edge_setup(&url(&origin), &[]).start().await;
     let size = (data.len() as u64).to_be_bytes();
     let mut nbd = connect(&edge).await.handshake(3).await;
-    assert_eq!(nbd.option(LIST, &[]).await, [(ACK, vec![])]);
+    assert_eq!(nbd.exchange_option(LIST, &[]).await, [(ACK, vec![])]);
     assert_eq!(
-        nbd.final_reply_type(LIST_CONTEXTS, &contexts(&id, &[]))
+        nbd.final_reply_type(LIST_CONTEXTS, &encode_contexts_option(&id, &[]))
             .await,
         INVALID
     );
@@ -69,7 +73,7 @@ async fn options_describe_an_export_and_old_clients_get_simple_replies() {
     let reported = [&[0, 0], &size[..], &[0b101, 0b1000_0011]].concat();
     let sizes = vec![0, 3, 0, 0, 0, 1, 0, 0, 0x10, 0, 0, 0x40, 0, 0];
     assert_eq!(
-        nbd.option(INFO, &export(&id)).await,
+        nbd.exchange_option(INFO, &encode_export_option(&id)).await,
         [(3, reported), (3, sizes), (ACK, vec![])]
     );
     for (option, queries, found) in [
@@ -80,11 +84,16 @@ async fn options_describe_an_export_and_old_clients_get_simple_replies() {
         (SET_CONTEXTS, &["base:"], 0),
         (SET_CONTEXTS, &[], 0),
     ] {
-        let replies = nbd.option(option, &contexts(&id, queries)).await;
+        let replies = nbd
+            .exchange_option(option, &encode_contexts_option(&id, queries))
+            .await;
         assert_eq!(replies.len(), found + 1, "{option} {queries:?}");
         assert_eq!(replies[found].0, ACK);
     }
-    assert_eq!(nbd.final_reply_type(GO, &export(&id)).await, ACK);
+    assert_eq!(
+        nbd.final_reply_type(GO, &encode_export_option(&id)).await,
+        ACK
+    );
     // Only the last selection of contexts applies, and it was empty.
     assert_eq!(
         nbd.send_command(STATUS, 0, 0, 1).await,
@@ -95,7 +104,7 @@ async fn options_describe_an_export_and_old_clients_get_simple_replies() {
         let mut old = connect(&edge).await.handshake(flags).await;
         old.send_option(EXPORT_NAME, id.as_bytes()).await;
         let reported = [&size[..], &[0b101, 0b11], &vec![0; padding]].concat();
-        assert_eq!(old.take(reported.len()).await, reported);
+        assert_eq!(old.read_bytes(reported.len()).await, reported);
         assert_eq!(
             old.send_command(READ, DONT_FRAGMENT, 0, 1).await,
             [ReplyPart::End(EINVAL)]
@@ -104,7 +113,7 @@ async fn options_describe_an_export_and_old_clients_get_simple_replies() {
             old.send_command(READ, 0, 9, 3 * MIB).await,
             [ReplyPart::End(0)]
         );
-        assert!(old.take(3 * MIB).await == data[9..][..3 * MIB]);
+        assert!(old.read_bytes(3 * MIB).await == data[9..][..3 * MIB]);
     }
 
     let mut leaving = connect(&edge).await.handshake(3).await;
@@ -113,9 +122,9 @@ async fn options_describe_an_export_and_old_clients_get_simple_replies() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_wrong_gets_an_error_and_what_is_no_nbd_a_closed_connection() {
-    let (origin, id) = upstream().await;
-    let data = data();
+async fn invalid_nbd_requests_are_rejected() {
+    let (origin, id) = start_upstream().await;
+    let data = sparse_image_data();
     let edge = edge_setup(&url(&origin), &[]).start().await;
     let greeted = async || connect(&edge).await.handshake(3).await;
     let mut nbd = greeted().await;
@@ -128,12 +137,20 @@ async fn what_is_wrong_gets_an_error_and_what_is_no_nbd_a_closed_connection() {
         (STRUCTURED, vec![0], INVALID),
         (GO, vec![], INVALID),
         (GO, vec![0xff; 6], INVALID),
-        (GO, string(&id), INVALID),
-        (GO, [export(&id), vec![0]].concat(), INVALID),
-        (SET_CONTEXTS, [string(&id), vec![0xff; 4]].concat(), INVALID),
-        (GO, export(""), UNKNOWN),
-        (GO, export(&format!("../images/{id}")), UNKNOWN),
-        (GO, export(&stranger), UNKNOWN),
+        (GO, encode_string(&id), INVALID),
+        (GO, [encode_export_option(&id), vec![0]].concat(), INVALID),
+        (
+            SET_CONTEXTS,
+            [encode_string(&id), vec![0xff; 4]].concat(),
+            INVALID,
+        ),
+        (GO, encode_export_option(""), UNKNOWN),
+        (
+            GO,
+            encode_export_option(&format!("../images/{id}")),
+            UNKNOWN,
+        ),
+        (GO, encode_export_option(&stranger), UNKNOWN),
     ] {
         assert_eq!(
             nbd.final_reply_type(option, &data).await,
@@ -165,10 +182,10 @@ async fn what_is_wrong_gets_an_error_and_what_is_no_nbd_a_closed_connection() {
         );
     }
     // The payload of a rejected write must not be parsed as further requests.
-    let payload = request(DISCONNECT, 0, 0, 0).repeat(4000);
-    nbd.send(&[request(WRITE, 0, 3, payload.len()), payload].concat())
+    let payload = encode_request(DISCONNECT, 0, 0, 0).repeat(4000);
+    nbd.send(&[encode_request(WRITE, 0, 3, payload.len()), payload].concat())
         .await;
-    assert_eq!(nbd.reply().await, (3, vec![ReplyPart::End(EPERM)]));
+    assert_eq!(nbd.read_reply().await, (3, vec![ReplyPart::End(EPERM)]));
 
     assert_eq!(
         connect(&edge)
@@ -180,7 +197,7 @@ async fn what_is_wrong_gets_an_error_and_what_is_no_nbd_a_closed_connection() {
         0
     );
     let huge = [&b"IHAVEOPT"[..], &[0, 0, 0, 7], &[0xff; 4]].concat();
-    let unknown = [&b"IHAVEOPT"[..], &[0, 0, 0, 1], &string(&stranger)].concat();
+    let unknown = [&b"IHAVEOPT"[..], &[0, 0, 0, 1], &encode_string(&stranger)].concat();
     for bytes in [b"GET / HTTP/1.1\r\n\r\n".to_vec(), huge, unknown] {
         let mut hostile = greeted().await;
         hostile.send(&bytes).await;
@@ -191,7 +208,7 @@ async fn what_is_wrong_gets_an_error_and_what_is_no_nbd_a_closed_connection() {
         .send(&b"IHAVEOPT\0\0\0\x03\0\0\0\0".repeat(100))
         .await;
     assert!(endless.wait_for_close().await < 100 * 20);
-    for bytes in [vec![7; 28], request(WRITE, 0, 0, u32::MAX as usize)] {
+    for bytes in [vec![7; 28], encode_request(WRITE, 0, 0, u32::MAX as usize)] {
         let mut hostile = connect(&edge).await.open(&id).await;
         hostile.send(&bytes).await;
         assert_eq!(hostile.wait_for_close().await, 0);
@@ -200,8 +217,8 @@ async fn what_is_wrong_gets_an_error_and_what_is_no_nbd_a_closed_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_that_say_or_take_nothing_lose_their_slots() {
-    let (origin, id) = upstream().await;
+async fn idle_clients_lose_their_connection_slots() {
+    let (origin, id) = start_upstream().await;
     let edge = edge_setup(&url(&origin), &[])
         .set("edge.nbd_limits.connections", 2)
         .set("edge.nbd_limits.handshake_timeout", "3s")
@@ -211,7 +228,7 @@ async fn clients_that_say_or_take_nothing_lose_their_slots() {
     let mute = connect(&edge).await.handshake(3).await;
     assert_eq!(connect(&edge).await.wait_for_close().await, 0);
     stalled_client
-        .send(&request(READ, 0, 0, MIB).repeat(1000))
+        .send(&encode_request(READ, 0, 0, MIB).repeat(1000))
         .await;
     assert_eq!(mute.wait_for_close().await, 0);
     eventually("both are gone", async || {
@@ -223,9 +240,9 @@ async fn clients_that_say_or_take_nothing_lose_their_slots() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_read_that_waits_for_the_link_keeps_no_other_waiting_and_fails_alone() {
-    let (origin, id) = upstream().await;
-    let data = data();
+async fn stalled_read_blocks_no_other_read() {
+    let (origin, id) = start_upstream().await;
+    let data = sparse_image_data();
     let proxy = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
     let edge = edge_setup(&proxy.url(), &[])
         .set("edge.health_interval", "100ms")
@@ -235,9 +252,9 @@ async fn a_read_that_waits_for_the_link_keeps_no_other_waiting_and_fails_alone()
     let mut nbd = connect(&edge).await.open(&id).await;
     nbd.read(4 * MIB, 9).await.unwrap();
     proxy.fail_after(Fault::Stall, 0);
-    nbd.send(&request(READ, 0, 0, 9)).await;
+    nbd.send(&encode_request(READ, 0, 0, 9)).await;
     assert!(nbd.read(4 * MIB, 9).await.unwrap() == data[4 * MIB..][..9]);
-    assert_eq!(nbd.reply().await, (0, vec![ReplyPart::End(EIO)]));
+    assert_eq!(nbd.read_reply().await, (0, vec![ReplyPart::End(EIO)]));
     proxy.end_outage();
     for attempt in 0.. {
         match nbd.read(0, 9).await {
@@ -249,8 +266,8 @@ async fn a_read_that_waits_for_the_link_keeps_no_other_waiting_and_fails_alone()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_chunk_that_is_held_is_a_hit_also_where_it_is_verified_first() {
-    let (origin, id) = upstream().await;
+async fn reverified_cached_chunk_counts_as_hit() {
+    let (origin, id) = start_upstream().await;
     let setup = edge_setup(&url(&origin), &[]).set("cache.audit_interval", "0s");
     let edge = setup.start().await;
     let mut nbd = connect(&edge).await.open(&id).await;

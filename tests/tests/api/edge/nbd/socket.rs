@@ -8,7 +8,7 @@ use tokio::{
     net::UnixStream,
 };
 
-use super::{connect, data, edge_setup, socket, upstream, url};
+use super::{connect, edge_setup, socket_path, sparse_image_data, start_upstream, url};
 
 async fn request_download(path: &Path, id: &str) -> UnixStream {
     let mut stream = UnixStream::connect(path).await.unwrap();
@@ -25,12 +25,12 @@ async fn can_download(path: &Path, id: &str) -> bool {
         .read_to_end(&mut response)
         .await
         .unwrap();
-    response.starts_with(b"HTTP/1.1 200") && response.ends_with(&data())
+    response.starts_with(b"HTTP/1.1 200") && response.ends_with(&sparse_image_data())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_api_is_served_at_a_socket_that_outlives_no_edge_and_takes_nobodys_place() {
-    let (origin, id) = upstream().await;
+async fn edge_manages_its_api_socket_file() {
+    let (origin, id) = start_upstream().await;
     let setup = edge_setup(&url(&origin), &[]).set("edge.socket_mode", "0606");
     let path = setup.folder().join("api");
     let mut edge = setup
@@ -38,7 +38,7 @@ async fn the_api_is_served_at_a_socket_that_outlives_no_edge_and_takes_nobodys_p
         .start()
         .await;
     assert!(can_download(&path, &id).await);
-    for path in [&path, &socket(&edge)] {
+    for path in [&path, &socket_path(&edge)] {
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o606);
     }
 
@@ -53,18 +53,18 @@ async fn the_api_is_served_at_a_socket_that_outlives_no_edge_and_takes_nobodys_p
     assert!(can_download(&path, &id).await && file.is_file());
 
     edge.kill();
-    assert!(path.exists() && socket(&edge).exists());
+    assert!(path.exists() && socket_path(&edge).exists());
     edge.restart().await;
     assert!(can_download(&path, &id).await);
     let guest = connect(&edge).await.open(&id).await;
     assert!(edge.stop().await.success());
     assert_eq!(guest.wait_for_close().await, 0);
-    assert!(!path.exists() && !socket(&edge).exists());
+    assert!(!path.exists() && !socket_path(&edge).exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_of_the_socket_that_takes_nothing_is_cut() {
-    let (origin, id) = upstream().await;
+async fn stalled_socket_client_is_disconnected() {
+    let (origin, id) = start_upstream().await;
     let setup = edge_setup(&url(&origin), &[]).set("limits.slow_client_timeout", "1s");
     let path = setup.folder().join("api");
     let edge = setup
@@ -78,5 +78,5 @@ async fn a_client_of_the_socket_that_takes_nothing_is_cut() {
     .await;
     let mut response = Vec::new();
     stalled_client.read_to_end(&mut response).await.unwrap();
-    assert!(response.starts_with(b"HTTP/1.1 200") && response.len() < data().len());
+    assert!(response.starts_with(b"HTTP/1.1 200") && response.len() < sparse_image_data().len());
 }

@@ -5,8 +5,8 @@ use std::fs;
 use glimpse_tests::{Client, Node, Setup, eventually};
 use serde_json::json;
 
-use super::{Instances, UpstreamNode, public, start_upstream};
-use crate::auth::keystone::{MockKeystone, client_with_new_token, token};
+use super::{Instances, UpstreamNode, public_attributes, start_upstream};
+use crate::auth::keystone::{MockKeystone, client_with_new_token, token_body};
 
 const MEMBER: &[&str] = &["member", "reader"];
 const ADMIN: &[&str] = &["admin", "member", "reader"];
@@ -27,7 +27,7 @@ fn verifying_edge(keystone: &MockKeystone, upstream: &UpstreamNode) -> Setup {
 /// Returns a client with a new token. Keystone gives these roles to all tokens that it validates from here on.
 fn log_in(keystone: &MockKeystone, edge: &Node, roles: &[&str]) -> Client {
     let roles = Vec::from_iter(roles.iter().map(|name| json!({"id": name, "name": name})));
-    keystone.respond_with("200 OK", &token(json!({"roles": roles})).to_string());
+    keystone.respond_with("200 OK", &token_body(json!({"roles": roles})).to_string());
     client_with_new_token(edge)
 }
 
@@ -39,11 +39,11 @@ async fn wait_for_authorizations(edge: &Node, count: f64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_grace_counts_from_the_loss_of_the_link() {
+async fn offline_grace_starts_at_link_loss() {
     let keystone = MockKeystone::start().await;
     let (upstream, client, _) = start_upstream(Setup::new()).await;
-    let kept = client.create_active(public(), "kept").await;
-    let revoked = client.create_active(public(), "revoked").await;
+    let kept = client.create_active(public_attributes(), "kept").await;
+    let revoked = client.create_active(public_attributes(), "revoked").await;
     let edge = verifying_edge(&keystone, &upstream)
         .set("edge.offline_grace", "20s")
         .start()
@@ -70,12 +70,12 @@ async fn the_grace_counts_from_the_loss_of_the_link() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_change_events_the_login_renews_the_images_in_novas_cache() {
+async fn login_renews_authorizations_without_change_events() {
     let keystone = MockKeystone::start().await;
     let (upstream, client, _) = start_upstream(Setup::new().set("api.chunks", false)).await;
-    let kept = client.create_active(public(), "data").await;
-    let deleted = client.create_active(public(), "data").await;
-    let absent = client.create_active(public(), "data").await;
+    let kept = client.create_active(public_attributes(), "data").await;
+    let deleted = client.create_active(public_attributes(), "data").await;
+    let absent = client.create_active(public_attributes(), "data").await;
     let nova = Instances::new();
     for id in [&kept, &deleted] {
         fs::write(nova.entry(id), "data").unwrap();
@@ -100,7 +100,7 @@ async fn without_change_events_the_login_renews_the_images_in_novas_cache() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_record_is_whole_or_refused() {
+async fn offline_image_record_is_complete_or_denied() {
     let keystone = MockKeystone::start().await;
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("protections.conf");
@@ -142,7 +142,7 @@ async fn the_record_is_whole_or_refused() {
     for (row, (upstream, has_file, property, before, during, status)) in
         cases.into_iter().enumerate()
     {
-        let mut attributes = public();
+        let mut attributes = public_attributes();
         attributes[property] = "required".into();
         let id = log_in(&keystone, &upstream.node, ADMIN)
             .create_active(attributes, "data")
@@ -156,7 +156,7 @@ async fn the_record_is_whole_or_refused() {
         let first = log_in(&keystone, &edge, before);
         eventually("the roles are saved", async || {
             first.download(&id).await.expect(200);
-            let saved = fs::read_to_string(edge.data().join("edge/RIGHTS")).ok()?;
+            let saved = fs::read_to_string(edge.data_dir().join("edge/RIGHTS")).ok()?;
             saved.contains("reader").then_some(())
         })
         .await;

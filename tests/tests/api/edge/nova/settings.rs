@@ -6,7 +6,7 @@ use std::{fs, os::unix::fs::PermissionsExt as _};
 use glimpse_tests::{Setup, samples};
 use serde_json::json;
 
-use super::{Instances, edge_setup, entry_name, public, start_upstream, wait_for_state};
+use super::{Instances, edge_setup, entry_name, public_attributes, start_upstream, wait_for_state};
 
 /// Writes `nova.conf`, and returns an edge that takes all of Nova's settings from there.
 fn configured_by_nova(nova: &Instances, upstream: &str, text: &str) -> Setup {
@@ -28,7 +28,7 @@ fn configured_by_nova(nova: &Instances, upstream: &str, text: &str) -> Setup {
 }
 
 #[tokio::test]
-async fn later_files_override_earlier_ones_and_explicit_keys_override_all() {
+async fn nova_settings_follow_precedence_order() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
     let attributes = json!({"visibility": "public", "disk_format": "qcow2"});
     let data = samples::qcow2(1 << 20);
@@ -70,9 +70,9 @@ async fn later_files_override_earlier_ones_and_explicit_keys_override_all() {
 }
 
 #[tokio::test]
-async fn settings_that_rule_out_links_change_the_mode_and_doctor_names_them() {
+async fn incompatible_nova_settings_disable_lazy_mode() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
-    let id = client.create_active(public(), "data").await;
+    let id = client.create_active(public_attributes(), "data").await;
     for (group, name, value, state) in [
         ("libvirt", "images_type", "flat", "seeded"),
         ("libvirt", "images_type", "raw", "seeded"),
@@ -101,11 +101,11 @@ async fn settings_that_rule_out_links_change_the_mode_and_doctor_names_them() {
 }
 
 #[tokio::test]
-async fn kernels_and_ramdisks_are_seeded() {
+async fn kernel_or_ramdisk_images_are_seeded() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
-    let kernel = client.create_active(public(), "kernel").await;
-    let ramdisk = client.create_active(public(), "ramdisk").await;
-    let rescue = client.create_active(public(), "rescue").await;
+    let kernel = client.create_active(public_attributes(), "kernel").await;
+    let ramdisk = client.create_active(public_attributes(), "ramdisk").await;
+    let rescue = client.create_active(public_attributes(), "rescue").await;
     let attributes = json!({"visibility": "public", "kernel_id": kernel, "ramdisk_id": ramdisk});
     let root = client.create_active(attributes, "root").await;
     let nova = Instances::new();
@@ -118,7 +118,7 @@ async fn kernels_and_ramdisks_are_seeded() {
 }
 
 #[tokio::test]
-async fn an_unusable_nova_conf_is_reported_without_its_secrets() {
+async fn unusable_nova_conf_is_reported_without_its_secrets() {
     let (_upstream, _client, url) = start_upstream(Setup::new()).await;
     for (text, problem) in [
         ("hunter2", "nova.conf: line 3"),

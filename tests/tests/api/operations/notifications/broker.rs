@@ -19,7 +19,7 @@ fn count_connection_threads(node: &Node) -> usize {
 }
 
 #[tokio::test]
-async fn a_broker_that_never_replies_is_retried_without_leaking_sockets_or_threads() {
+async fn silent_broker_leaks_no_resources() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("rabbit://a:b@{}/", listener.local_addr().unwrap());
     let mut node = with_webhooks(Setup::new(), Vec::new())

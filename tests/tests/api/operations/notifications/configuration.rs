@@ -16,7 +16,7 @@ async fn run_on_file(args: &[&str], text: &str) -> Output {
 }
 
 #[tokio::test]
-async fn an_invalid_setting_is_named_without_its_secret() {
+async fn invalid_setting_is_named_without_its_secret() {
     let amqp = "[notifications.amqp]\ntransport_url = 'rabbit://glance:hunter2@127.0.0.1'\n";
     let named = |name: &str| format!("[[notifications.webhooks]]\nname = '{name}'\n");
     let hook = named("a");
@@ -70,7 +70,7 @@ async fn an_invalid_setting_is_named_without_its_secret() {
 }
 
 #[tokio::test]
-async fn a_missing_secret_file_is_the_only_error() {
+async fn missing_secret_file_is_only_error() {
     let text = "[[notifications.webhooks]]\nname = 'a'\nurl = 'https://127.0.0.1/'\nsecret_file = 'missing'";
     let printed = run_on_file(&["check", "--config"], text).await.stdout;
     assert!(printed.contains("webhooks[0].secret_file"), "{printed}");
@@ -78,7 +78,7 @@ async fn a_missing_secret_file_is_the_only_error() {
 }
 
 #[tokio::test]
-async fn secrets_are_read_from_files_and_never_shown_and_a_dead_broker_blocks_no_webhook() {
+async fn secrets_from_files_are_never_shown() {
     let receiver = Receiver::start(ACCEPT).await;
     let setup = Setup::new();
     let write = |name: &str, text: String| {
@@ -123,7 +123,7 @@ async fn convert(options: &str) -> (Output, Table) {
 }
 
 #[tokio::test]
-async fn from_glance_carries_the_broker_the_topics_and_the_queue_settings() {
+async fn from_glance_converts_broker_settings() {
     let options = "control_exchange = openstack\ndefault_publisher_id = image.ctl1\n\
         disabled_notifications = image.send, task\n\
         [oslo_messaging_notifications]\ndriver = messagingv2\ntopics = notifications, billing\n\
@@ -159,7 +159,7 @@ async fn from_glance_carries_the_broker_the_topics_and_the_queue_settings() {
 }
 
 #[tokio::test]
-async fn from_glance_sets_no_broker_without_a_driver_and_reports_what_it_cannot_carry() {
+async fn from_glance_skips_unsupported_notification_drivers() {
     for (options, code) in [
         ("", 0),
         ("driver = noop", 0),

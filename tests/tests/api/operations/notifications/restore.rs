@@ -6,14 +6,14 @@ use glimpse_tests::{Database, Setup, eventually};
 
 use super::{ACCEPT, REFUSE, create, receiver::Receiver, setup};
 
-fn replicated(receiver: &Receiver) -> Setup {
+fn replicated_setup(receiver: &Receiver) -> Setup {
     setup(receiver).set("registry.type", "replicated")
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restored_backlog_keeps_its_ids_and_new_events_get_new_ones() {
+async fn event_ids_stay_unique_after_restore() {
     let receiver = Receiver::start(REFUSE).await;
-    let mut node = replicated(&receiver).start().await;
+    let mut node = replicated_setup(&receiver).start().await;
     create(&node, "saved").await;
     let file = node.folder().join("backup");
     let file = file.to_str().unwrap();
@@ -25,7 +25,7 @@ async fn a_restored_backlog_keeps_its_ids_and_new_events_get_new_ones() {
 
     node.stop().await;
     let delivered = receiver.requests().len();
-    fs::rename(node.data(), node.folder().join("old")).unwrap();
+    fs::rename(node.data_dir(), node.folder().join("old")).unwrap();
     node.command_ok(&["cluster", "snapshot", "restore", file])
         .await;
     node.restart().await;
@@ -45,16 +45,16 @@ async fn a_restored_backlog_keeps_its_ids_and_new_events_get_new_ones() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backlog_moves_out_of_a_database_and_back() {
+async fn backlog_survives_registry_migration() {
     let receiver = Receiver::start(REFUSE).await;
     let database = Database::sqlite().migrated();
     let old = setup(&receiver).with_database(&database).start().await;
     create(&old, "a").await;
     let first = receiver.wait_for_requests(1).await.remove(0);
 
-    let store = old.images();
+    let store = old.store_dir();
     let url = database.url();
-    let sharing = replicated(&receiver).store("path", store.to_str().unwrap());
+    let sharing = replicated_setup(&receiver).set_store_key("path", store.to_str().unwrap());
     let mut new = sharing.prepare();
     new.command_ok(&["registry", "import", "--from", &url, "--cut-over"])
         .await;

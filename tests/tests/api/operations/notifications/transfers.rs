@@ -5,12 +5,12 @@ use serde_json::{Value, json};
 
 use super::{ACCEPT, REFUSE, receiver::Receiver, setup, wait_for_backlog};
 use crate::{
-    storage::http_store::{create_with_location, web},
-    transfer::prepared_reads::prepared,
+    storage::http_store::{create_with_location, with_http_store},
+    transfer::prepared_reads::prepared_response_count,
 };
 
 /// Waits for `count` events. Returns them as `PRIORITY type`, and their payloads.
-async fn received(receiver: &Receiver, count: usize) -> (Vec<String>, Vec<Value>) {
+async fn wait_for_event_summaries(receiver: &Receiver, count: usize) -> (Vec<String>, Vec<Value>) {
     receiver.wait_for_events(count).await;
     let mut messages = Vec::from_iter(receiver.requests().iter().map(|it| it.message()));
     messages.dedup();
@@ -23,7 +23,7 @@ async fn received(receiver: &Receiver, count: usize) -> (Vec<String>, Vec<Value>
 }
 
 #[tokio::test]
-async fn a_download_and_a_range_are_announced_before_the_delete_and_head_is_not() {
+async fn download_events_precede_delete_event() {
     let receiver = Receiver::start(ACCEPT).await;
     let node = setup(&receiver).start().await;
     let client = node.client();
@@ -35,7 +35,7 @@ async fn a_download_and_a_range_are_announced_before_the_delete_and_head_is_not(
     range.send().await.expect(206);
     client.remove(&id).await.expect(204);
 
-    let (kinds, payloads) = received(&receiver, 9).await;
+    let (kinds, payloads) = wait_for_event_summaries(&receiver, 9).await;
     let actions = "create update prepare upload activate update send send delete".split(' ');
     let expected = Vec::from_iter(actions.map(|action| format!("INFO image.{action}")));
     assert_eq!(kinds, expected);
@@ -47,14 +47,14 @@ async fn a_download_and_a_range_are_announced_before_the_delete_and_head_is_not(
 }
 
 #[tokio::test]
-async fn a_failed_upload_is_announced_before_the_image_is_queued_again() {
+async fn upload_error_event_precedes_requeue_event() {
     let receiver = Receiver::start(ACCEPT).await;
     let node = setup(&receiver).start().await;
     let client = node.client();
     let id = client.create_queued(json!({"disk_format": "qcow2"})).await;
     client.upload(&id, vec![7_u8; 4096]).await.expect(415);
 
-    let (kinds, payloads) = received(&receiver, 5).await;
+    let (kinds, payloads) = wait_for_event_summaries(&receiver, 5).await;
     assert_eq!(
         kinds[2..],
         [
@@ -68,7 +68,7 @@ async fn a_failed_upload_is_announced_before_the_image_is_queued_again() {
 }
 
 #[tokio::test]
-async fn an_abandoned_download_is_announced_as_an_error_with_the_bytes_sent() {
+async fn abandoned_download_emits_error_event() {
     // Far more than the socket buffers hold.
     const SIZE: usize = 48 << 20;
     let receiver = Receiver::start(ACCEPT).await;
@@ -80,14 +80,14 @@ async fn an_abandoned_download_is_announced_as_an_error_with_the_bytes_sent() {
     assert!(response.chunk().await.unwrap().is_some());
     drop(response);
 
-    let (kinds, payloads) = received(&receiver, 7).await;
+    let (kinds, payloads) = wait_for_event_summaries(&receiver, 7).await;
     assert_eq!(kinds[6], "ERROR image.send");
     let sent = payloads[6]["bytes_sent"].as_u64().unwrap();
     assert!((1..SIZE as u64).contains(&sent), "{sent}");
 }
 
 #[tokio::test]
-async fn a_flood_of_ranges_during_an_outage_displaces_no_change() {
+async fn download_events_never_displace_change_events() {
     let receiver = Receiver::start(REFUSE).await;
     let setup = setup(&receiver).set("notifications.max_backlog", 7);
     let node = setup.start().await;
@@ -103,7 +103,7 @@ async fn a_flood_of_ranges_during_an_outage_displaces_no_change() {
     assert_eq!(node.metric("notifications_dropped_total").await, 13.0);
 
     receiver.set_reply(ACCEPT);
-    let (kinds, payloads) = received(&receiver, 14).await;
+    let (kinds, payloads) = wait_for_event_summaries(&receiver, 14).await;
     let actions = kinds.join(" ").replace("INFO image.", "");
     let sends = ["send"; 7].join(" ");
     assert_eq!(
@@ -114,10 +114,10 @@ async fn a_flood_of_ranges_during_an_outage_displaces_no_change() {
 }
 
 #[tokio::test]
-async fn the_credentials_in_a_location_or_an_import_uri_are_in_no_event() {
+async fn events_omit_url_credentials() {
     let receiver = Receiver::start(ACCEPT).await;
     let origin = Origin::start().await;
-    let node = web(setup(&receiver)).start().await;
+    let node = with_http_store(setup(&receiver)).start().await;
     let client = node.client();
     origin.put("image", "data");
     let url = |name: &str| {
@@ -143,7 +143,7 @@ async fn the_credentials_in_a_location_or_an_import_uri_are_in_no_event() {
 }
 
 #[tokio::test]
-async fn each_repeated_range_is_announced() {
+async fn each_repeated_range_emits_event() {
     const RANGES: usize = 10;
     let receiver = Receiver::start(ACCEPT).await;
     let node = setup(&receiver).start().await;
@@ -152,7 +152,10 @@ async fn each_repeated_range_is_announced() {
     for _ in 0..RANGES {
         client.range(&id, "bytes=0-9").await.expect(206);
     }
-    let (kinds, _) = received(&receiver, 6 + RANGES).await;
+    let (kinds, _) = wait_for_event_summaries(&receiver, 6 + RANGES).await;
     let sends = kinds.iter().filter(|kind| kind.ends_with("image.send"));
-    assert_eq!((sends.count(), prepared(&node).await), (RANGES, 0.0));
+    assert_eq!(
+        (sends.count(), prepared_response_count(&node).await),
+        (RANGES, 0.0)
+    );
 }

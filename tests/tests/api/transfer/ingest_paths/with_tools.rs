@@ -17,7 +17,7 @@ const MIN_LENGTH: usize = 512;
 const SHORT_LENGTH: usize = 512 << 10;
 
 /// Runs a shell script in a directory that has the raw disk `disk`, and returns the file `out` that it writes.
-fn make(script: &str, disk: &[u8]) -> Bytes {
+fn build_with_script(script: &str, disk: &[u8]) -> Bytes {
     let folder = tempfile::tempdir().expect("a directory");
     std::fs::write(folder.path().join("disk"), disk).expect("the disk");
     let output = Command::new("sh")
@@ -46,7 +46,7 @@ async fn assert_accepted(
 /// Sends the output of `script` whole and cut at random lengths, by every way in and through both plugins. Its last
 /// `padding` bytes may be unused, so every cut removes more than those.
 async fn assert_cuts_are_refused(format: &str, script: &str, padding: usize) {
-    let file = make(script, &random_bytes(64 << 10, 1));
+    let file = build_with_script(script, &random_bytes(64 << 10, 1));
     let mut random = Random::new(66_001);
     let needed = file.len() - padding;
     let mut lengths = vec![needed - 1];
@@ -153,7 +153,7 @@ async fn start_with_locations() -> glimpse_tests::Node {
 
 #[tokio::test]
 #[ignore = "needs qemu-img: cargo xtask test --stage tools"]
-async fn truncated_virtual_disks_are_refused_on_every_way() {
+async fn truncated_virtual_disks_are_rejected() {
     for (format, options, padding) in [
         ("qcow2", "qcow2 -o cluster_size=4k", 0),
         ("raw", "qcow", 0),
@@ -178,7 +178,7 @@ async fn truncated_virtual_disks_are_refused_on_every_way() {
 
 #[tokio::test]
 #[ignore = "needs genisoimage, sfdisk and qemu-img: cargo xtask test --stage tools"]
-async fn truncated_isos_and_partitioned_disks_are_refused_on_every_way() {
+async fn truncated_iso_or_partitioned_disk_is_rejected() {
     assert_cuts_are_refused("iso", "genisoimage -no-pad -o out disk", 0).await;
     for (label, padding) in [("dos", 0), ("gpt", 34 * 512)] {
         let script =
@@ -189,7 +189,7 @@ async fn truncated_isos_and_partitioned_disks_are_refused_on_every_way() {
 
 #[tokio::test]
 #[ignore = "needs qemu-img, genisoimage and xorriso: cargo xtask test --stage tools"]
-async fn sound_output_of_the_usual_tools_is_accepted() {
+async fn valid_output_of_disk_tools_is_accepted() {
     let node = start_with_locations().await;
     let origin = Origin::start().await;
     let client = node.client();
@@ -252,7 +252,7 @@ async fn sound_output_of_the_usual_tools_is_accepted() {
         scripts.push((format, script.to_owned()));
     }
     for (format, script) in scripts {
-        let file = make(&script, &disk);
+        let file = build_with_script(&script, &disk);
         let (status, message) = add_location(&client, &origin, format, &file).await;
         assert_eq!(status, "active", "{script}: {message}");
         assert_accepted(&client, IngestPath::Upload, format, file, &script).await;
@@ -261,7 +261,7 @@ async fn sound_output_of_the_usual_tools_is_accepted() {
 
 #[tokio::test]
 #[ignore = "needs qemu-img and tar: cargo xtask test --stage tools"]
-async fn compressed_and_resized_qcow2_and_ova_are_refused_without_their_end() {
+async fn truncated_qcow2_variants_or_ova_are_rejected() {
     let node = start(|setup| setup).await;
     let client = node.client();
     let resized = "qemu-img convert -O qcow2 disk out; qemu-img resize out 20G; qemu-io -c 'write 1M 512k' out";
@@ -270,7 +270,7 @@ async fn compressed_and_resized_qcow2_and_ova_are_refused_without_their_end() {
         ("bare", resized, 65_536),
         ("ova", "echo x > a.ovf; tar cf out a.ovf disk", 20_000),
     ] {
-        let file = make(script, &vec![7; 64 << 10]);
+        let file = build_with_script(script, &vec![7; 64 << 10]);
         let formats = json!({"disk_format": "qcow2", "container_format": container});
         let id = client.create_queued(formats).await;
         let refused = client.upload(&id, file.slice(..file.len() - lost)).await;

@@ -38,7 +38,7 @@ fn gzip(data: &[u8]) -> Vec<u8> {
 
 #[tokio::test]
 #[ignore = "needs zip: cargo xtask test --stage tools"]
-async fn gzip_and_zip_of_one_file_are_expanded_and_all_else_is_left() {
+async fn single_file_archives_are_decompressed() {
     let node = with_plugins(&["image_decompression"]).start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let data = [random_bytes(MIB + 7, 1), Bytes::from(vec![0; 2 * MIB])].concat();
@@ -107,7 +107,7 @@ async fn gzip_and_zip_of_one_file_are_expanded_and_all_else_is_left() {
 
 #[tokio::test]
 #[ignore = "needs qemu-img: cargo xtask test --stage tools"]
-async fn images_are_converted_and_told_so() {
+async fn conversion_updates_disk_format() {
     let node = with_plugins(&["image_conversion"]).start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let raw = [random_bytes(MIB, 1), Bytes::from(vec![0; MIB])].concat();
@@ -188,7 +188,7 @@ async fn hostile_images_are_not_converted() {
 
 #[tokio::test]
 #[ignore = "needs xz, zstd, bzip2 and tar: cargo xtask test --stage tools"]
-async fn disks_are_expanded_as_distributions_publish_them() {
+async fn distribution_archives_are_decompressed() {
     let node = with_plugins(&["image_decompression"]).start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let data = [random_bytes(MIB, 1), Bytes::from(vec![0; 2 * MIB])].concat();

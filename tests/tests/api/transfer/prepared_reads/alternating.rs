@@ -4,7 +4,7 @@ use bytes::Bytes;
 use glimpse_tests::{Node, Persona, Setup, random_bytes};
 use serde_json::json;
 
-use super::reader::{Reader, identity, prepared};
+use super::reader::{Reader, identity_headers, prepared_response_count};
 
 /// Creates `count` cached images that differ in data and size, and returns their IDs and data.
 async fn warm_images(node: &Node, owner: &Persona, count: u8) -> Vec<(String, Bytes)> {
@@ -21,7 +21,7 @@ async fn warm_images(node: &Node, owner: &Persona, count: u8) -> Vec<(String, By
 
 /// Reads a range of each image in turn. Returns how many of the responses were prepared.
 async fn read_each(node: &Node, reader: &mut Reader, images: &[(String, Bytes)]) -> usize {
-    let before = prepared(node).await;
+    let before = prepared_response_count(node).await;
     for (id, data) in images {
         reader.switch_to_data(id);
         let response = reader.get().await;
@@ -29,7 +29,7 @@ async fn read_each(node: &Node, reader: &mut Reader, images: &[(String, Bytes)])
         let range = format!("bytes 100-4195/{}", data.len());
         assert_eq!(response.header("content-range"), Some(range.as_str()));
     }
-    (prepared(node).await - before) as usize
+    (prepared_response_count(node).await - before) as usize
 }
 
 /// Reads the images in turn until prepared reads serve all of them.
@@ -43,11 +43,11 @@ async fn prepare_all(node: &Node, reader: &mut Reader, images: &[(String, Bytes)
 }
 
 #[tokio::test]
-async fn a_connection_keeps_prepared_reads_for_four_images_and_no_more() {
+async fn connection_keeps_four_prepared_reads() {
     let node = Node::start().await;
     let owner = Persona::admin();
     let images = warm_images(&node, &owner, 5).await;
-    let mut reader = Reader::of_data(&node, &images[0].0, "").await;
+    let mut reader = Reader::for_download(&node, &images[0].0, "").await;
     prepare_all(&node, &mut reader, &images[..4]).await;
     assert_eq!(read_each(&node, &mut reader, &images[..4]).await, 4);
     prepare_all(&node, &mut reader, &images[1..]).await;
@@ -55,12 +55,12 @@ async fn a_connection_keeps_prepared_reads_for_four_images_and_no_more() {
 }
 
 #[tokio::test]
-async fn a_change_affects_the_next_request_for_an_image_that_was_not_the_last_one_read() {
+async fn change_invalidates_older_prepared_read() {
     let node = Setup::trusted().start().await;
     let owner = Persona::member("p");
     let images = warm_images(&node, &owner, 2).await;
     let first = &images[0].0;
-    let mut reader = Reader::of_data(&node, first, &identity(&owner)).await;
+    let mut reader = Reader::for_download(&node, first, &identity_headers(&owner)).await;
     prepare_all(&node, &mut reader, &images).await;
     let admin = node.client_of(&Persona::admin());
     admin.post_action(first, "deactivate").await.expect(204);

@@ -5,9 +5,9 @@ use std::fs;
 use glimpse_tests::{Node, Persona, Setup, eventually};
 use serde_json::{Value, json};
 
-use super::reader::{Reader, any_image, identity, warm_image};
+use super::reader::{Reader, any_image, identity_headers, warm_image};
 use crate::{
-    auth::keystone::{MockKeystone, token},
+    auth::keystone::{MockKeystone, token_body},
     cluster,
 };
 
@@ -19,8 +19,8 @@ async fn assert_changes_take_effect(writer: &Node, node: &Node) {
     let client = writer.client_of(&owner);
     let admin = writer.client_of(&Persona::admin());
     client.share(&id, "guest").await.expect(200);
-    let mut data = Reader::of_data(node, &id, &identity(&member)).await;
-    let mut record = Reader::of_record(node, &id, &identity(&member)).await;
+    let mut data = Reader::for_download(node, &id, &identity_headers(&member)).await;
+    let mut record = Reader::for_show(node, &id, &identity_headers(&member)).await;
     for change in [
         "unrelated",
         "property",
@@ -83,22 +83,22 @@ async fn assert_changes_take_effect(writer: &Node, node: &Node) {
 }
 
 #[tokio::test]
-async fn a_change_of_the_image_or_its_members_affects_the_next_request() {
+async fn image_change_invalidates_prepared_read() {
     let node = Setup::trusted().start().await;
     assert_changes_take_effect(&node, &node).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_through_another_node_affects_the_next_request() {
+async fn change_through_another_node_affects_next_request() {
     let shared = tempfile::tempdir().unwrap();
     let setup = || cluster::setup(shared.path()).set("auth.mode", "trusted-headers");
     let nodes = cluster::start_each(3, setup).await;
-    let leader = cluster::leader(&nodes).await;
+    let leader = cluster::wait_for_leader(&nodes).await;
     assert_changes_take_effect(&nodes[leader], &nodes[(leader + 1) % 3]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_that_another_connection_has_seen_affects_the_next_request() {
+async fn observed_change_invalidates_prepared_read() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -121,8 +121,8 @@ async fn a_change_that_another_connection_has_seen_affects_the_next_request() {
     });
     let writers = Vec::from_iter(writers);
     // A request with a query is never prepared.
-    let mut usual = Reader::of_record(&node, &format!("{id}?usual"), "").await;
-    let mut repeated = Reader::of_record(&node, &id, "").await;
+    let mut usual = Reader::for_show(&node, &format!("{id}?usual"), "").await;
+    let mut repeated = Reader::for_show(&node, &id, "").await;
     while !writers.iter().all(|writer| writer.is_finished()) {
         let first = usual.get().await.json()["min_ram"].as_u64();
         let second = repeated.get().await.json()["min_ram"].as_u64();
@@ -135,17 +135,17 @@ async fn a_change_that_another_connection_has_seen_affects_the_next_request() {
 }
 
 #[tokio::test]
-async fn another_caller_on_the_same_connection_gets_its_own_decision() {
+async fn new_caller_on_connection_is_authorized_again() {
     let node = Setup::trusted().start().await;
     let owner = Persona::member("one");
     let (id, _) = warm_image(&node, &owner, json!({"visibility": "private"})).await;
-    let mut reader = Reader::of_data(&node, &id, "").await;
+    let mut reader = Reader::for_download(&node, &id, "").await;
     for (headers, status) in [
-        (identity(&Persona::member("two")), 404),
+        (identity_headers(&Persona::member("two")), 404),
         (String::new(), 401),
-        (identity(&owner) + "If-None-Match: *\r\n", 304),
+        (identity_headers(&owner) + "If-None-Match: *\r\n", 304),
     ] {
-        reader.headers = identity(&owner);
+        reader.headers = identity_headers(&owner);
         reader.prepare(&node).await;
         reader.headers = headers;
         assert_eq!(reader.get().await.status, status);
@@ -153,7 +153,7 @@ async fn another_caller_on_the_same_connection_gets_its_own_decision() {
 }
 
 #[tokio::test]
-async fn a_reload_of_the_policy_or_the_configuration_affects_the_next_request() {
+async fn reload_invalidates_prepared_read() {
     let setup = Setup::trusted();
     let policy = setup.folder().join("policy.yaml");
     fs::write(&policy, "download_image: \"@\"\n").unwrap();
@@ -163,14 +163,14 @@ async fn a_reload_of_the_policy_or_the_configuration_affects_the_next_request() 
         .await;
     let owner = Persona::member("p");
     let (id, _) = warm_image(&node, &owner, json!({})).await;
-    let mut record = Reader::of_record(&node, &id, &identity(&owner)).await;
+    let mut record = Reader::for_show(&node, &id, &identity_headers(&owner)).await;
     assert!(record.prepare(&node).await.json()["direct_url"].is_null());
     node.configure("api.show_image_direct_url", true);
     node.write_config_file();
     assert_eq!(node.command(&["reload"]).await.code, Some(0));
     assert!(record.get().await.json()["direct_url"].is_string());
 
-    let mut data = Reader::of_data(&node, &id, &identity(&owner)).await;
+    let mut data = Reader::for_download(&node, &id, &identity_headers(&owner)).await;
     data.prepare(&node).await;
     fs::write(&policy, "download_image: \"!\"\n").unwrap();
     assert_eq!(node.command(&["reload"]).await.code, Some(0));
@@ -183,14 +183,14 @@ async fn a_reload_of_the_policy_or_the_configuration_affects_the_next_request() 
     );
     fs::write(&policy, remote).unwrap();
     assert_eq!(node.command(&["reload"]).await.code, Some(0));
-    let mut data = Reader::of_data(&node, &id, &identity(&owner)).await;
+    let mut data = Reader::for_download(&node, &id, &identity_headers(&owner)).await;
     data.assert_never_prepared(&node).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_revoked_token_is_refused_when_its_cache_entry_expires() {
+async fn revoked_token_fails_after_cache_expiry() {
     let keystone = MockKeystone::start().await;
-    keystone.respond_with("200 OK", &token(json!({})).to_string());
+    keystone.respond_with("200 OK", &token_body(json!({})).to_string());
     let node = keystone
         .setup()
         .set("auth.keystone.token_cache_time", "1s")
@@ -198,7 +198,7 @@ async fn a_revoked_token_is_refused_when_its_cache_entry_expires() {
         .await;
     let client = node.client().with_header("x-auth-token", "one");
     let id = client.create_queued(json!({})).await;
-    let mut reader = Reader::of_record(&node, &id, "X-Auth-Token: one\r\n").await;
+    let mut reader = Reader::for_show(&node, &id, "X-Auth-Token: one\r\n").await;
     reader.prepare(&node).await;
     keystone.respond_with("404 Not Found", "");
     eventually("another connection is refused", async || {
@@ -209,17 +209,17 @@ async fn a_revoked_token_is_refused_when_its_cache_entry_expires() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_is_refused_when_it_expires_although_it_is_still_cached() {
+async fn expired_token_is_rejected_while_cached() {
     let keystone = MockKeystone::start().await;
-    keystone.respond_with("200 OK", &token(json!({})).to_string());
+    keystone.respond_with("200 OK", &token_body(json!({})).to_string());
     let setup = keystone.setup().set("limits.header_timeout", "10m");
     let node = setup.start().await;
     let client = node.client().with_header("x-auth-token", "lasting");
     let id = client.create_queued(json!({})).await;
     let expires_at = jiff::Timestamp::now() + jiff::SignedDuration::from_secs(4);
-    let expiring = token(json!({"expires_at": format!("{expires_at:.6}")}));
+    let expiring = token_body(json!({"expires_at": format!("{expires_at:.6}")}));
     keystone.respond_with("200 OK", &expiring.to_string());
-    let mut reader = Reader::of_record(&node, &id, "X-Auth-Token: expiring\r\n").await;
+    let mut reader = Reader::for_show(&node, &id, "X-Auth-Token: expiring\r\n").await;
     reader.prepare(&node).await;
     eventually("the token has expired", async || {
         (jiff::Timestamp::now() > expires_at).then_some(())
@@ -229,13 +229,13 @@ async fn a_token_is_refused_when_it_expires_although_it_is_still_cached() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_token_on_the_same_connection_is_validated() {
+async fn another_token_on_same_connection_is_validated() {
     let keystone = MockKeystone::start().await;
-    keystone.respond_with("200 OK", &token(json!({})).to_string());
+    keystone.respond_with("200 OK", &token_body(json!({})).to_string());
     let node = keystone.setup().start().await;
     let client = node.client().with_header("x-auth-token", "one");
     let id = client.create_queued(json!({})).await;
-    let mut reader = Reader::of_record(&node, &id, "X-Auth-Token: one\r\n").await;
+    let mut reader = Reader::for_show(&node, &id, "X-Auth-Token: one\r\n").await;
     reader.prepare(&node).await;
     let hits = node.metric("auth_cache_hits_total").await;
     assert!(reader.probe(&node).await.1);
@@ -246,10 +246,10 @@ async fn another_token_on_the_same_connection_is_validated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_a_quorum_serves_no_prepared_read() {
+async fn node_without_quorum_serves_no_prepared_read() {
     let (_shared, mut nodes) = cluster::start(3).await;
     let (id, _) = any_image(&nodes[0]).await;
-    let mut reader = Reader::of_data(&nodes[0], &id, "").await;
+    let mut reader = Reader::for_download(&nodes[0], &id, "").await;
     reader.prepare(&nodes[0]).await;
     nodes[1].kill();
     nodes[2].kill();

@@ -3,13 +3,15 @@
 use glimpse_tests::{Client, Node, Setup, TestCertificate, eventually, random_bytes};
 use serde_json::json;
 
-use super::reader::{MIB, RANGE, Reader, any_image, prepared, wait_for_no_connection};
+use super::reader::{
+    MIB, RANGE, Reader, any_image, prepared_response_count, wait_for_no_connection,
+};
 
 #[tokio::test]
 async fn pipelined_requests_get_their_responses_in_order() {
     let node = Node::start().await;
     let (id, data) = any_image(&node).await;
-    let mut reader = Reader::of_data(&node, &id, "").await;
+    let mut reader = Reader::for_download(&node, &id, "").await;
     // More than one read's worth of requests, among them others and some with a body.
     let other = "POST /v2/images HTTP/1.1\r\nhost: a\r\ncontent-type: application/json\r\n\
                  content-length: 2\r\n\r\n{}";
@@ -31,14 +33,14 @@ async fn pipelined_requests_get_their_responses_in_order() {
             assert_eq!(response.body, data[number..number + 10])
         }
     }
-    assert!(prepared(&node).await > 200.0);
+    assert!(prepared_response_count(&node).await > 200.0);
 }
 
 #[tokio::test]
-async fn health_checks_do_not_delay_a_prepared_read() {
+async fn health_checks_do_not_delay_prepared_read() {
     let node = Node::start().await;
     let (id, _) = any_image(&node).await;
-    let mut reader = Reader::of_data(&node, &id, "").await;
+    let mut reader = Reader::for_download(&node, &id, "").await;
     for _ in 0..100 {
         reader
             .exchange("GET /healthcheck HTTP/1.1\r\nHost: a\r\n\r\n")
@@ -50,10 +52,10 @@ async fn health_checks_do_not_delay_a_prepared_read() {
 }
 
 #[tokio::test]
-async fn a_request_may_arrive_in_two_parts() {
+async fn request_may_arrive_in_two_parts() {
     let node = Node::start().await;
     let (id, data) = any_image(&node).await;
-    let mut reader = Reader::of_data(&node, &id, "").await;
+    let mut reader = Reader::for_download(&node, &id, "").await;
     let request = reader.request(RANGE);
     for at in [
         1,
@@ -76,25 +78,25 @@ async fn a_request_may_arrive_in_two_parts() {
 }
 
 #[tokio::test]
-async fn a_body_is_not_mistaken_for_a_request_and_a_request_to_close_is_honored() {
+async fn prepared_reads_respect_http_framing() {
     let node = Node::start().await;
     let (id, _) = any_image(&node).await;
-    let mut reader = Reader::of_data(&node, &id, "").await;
+    let mut reader = Reader::for_download(&node, &id, "").await;
     reader.prepare(&node).await;
     let body = reader.request(RANGE);
-    let before = prepared(&node).await;
+    let before = prepared_response_count(&node).await;
     reader.headers = format!("Content-Length: {}\r\nConnection: close\r\n", body.len());
     let request = reader.request(RANGE) + &body;
     assert_eq!(reader.exchange(&request).await.status, 400);
     assert!(reader.connection.read_to_end().await.is_empty());
-    assert_eq!(prepared(&node).await, before);
+    assert_eq!(prepared_response_count(&node).await, before);
 
     // The second request of a connection is the first that may be prepared.
     for (from, to) in [
         ("Host: a", "Host: a\r\nConnection: close"),
         ("HTTP/1.1", "HTTP/1.0"),
     ] {
-        let mut reader = Reader::of_data(&node, &id, "").await;
+        let mut reader = Reader::for_download(&node, &id, "").await;
         reader.get().await;
         let request = reader.request(RANGE).replace(from, to);
         assert_eq!(reader.exchange(&request.repeat(2)).await.status, 206);
@@ -112,7 +114,7 @@ async fn ranges_are_prepared_over_tls() {
         .set("api.tls.cert", cert.to_str().unwrap())
         .set("api.tls.key", key.to_str().unwrap());
     let node = setup.start().await;
-    let client = Client::secure(&format!("https://{}", node.address()), &certificate, None);
+    let client = Client::with_tls(&format!("https://{}", node.address()), &certificate, None);
     let data = random_bytes(2 * MIB, 3);
     let id = client.create_active(json!({}), data.clone()).await;
     for start in (0..MIB).step_by(MIB / 32) {
@@ -121,20 +123,20 @@ async fn ranges_are_prepared_over_tls() {
             .await;
         assert!(response.expect(206).body == data[start..start + MIB]);
     }
-    assert!(prepared(&node).await > 0.0);
+    assert!(prepared_response_count(&node).await > 0.0);
     client.show(&id).await.expect(200);
 }
 
 #[tokio::test]
-async fn an_idle_connection_is_closed_and_a_busy_one_is_not() {
+async fn only_idle_connections_time_out() {
     let node = Setup::new()
         .set("limits.header_timeout", "2s")
         .start()
         .await;
     let (id, _) = any_image(&node).await;
-    let mut busy = Reader::of_data(&node, &id, "").await;
+    let mut busy = Reader::for_download(&node, &id, "").await;
     busy.prepare(&node).await;
-    let mut idle = Reader::of_data(&node, &id, "").await;
+    let mut idle = Reader::for_download(&node, &id, "").await;
     idle.prepare(&node).await;
     tokio::select! {
         unread = idle.connection.read_to_end() => assert!(unread.is_empty()),
@@ -143,16 +145,16 @@ async fn an_idle_connection_is_closed_and_a_busy_one_is_not() {
 }
 
 #[tokio::test]
-async fn an_idle_timeout_counts_the_same_with_and_without_a_prepared_read() {
+async fn prepared_idle_timeout_is_counted_normally() {
     const FAILED: &str = "http_failed_connections_total";
     let setup = Setup::new().set("limits.header_timeout", "2s");
     let node = setup.start().await;
     let (id, _) = any_image(&node).await;
     wait_for_no_connection(&node).await;
     let failed = node.metric(FAILED).await;
-    let mut usual = Reader::of_data(&node, &id, "").await;
+    let mut usual = Reader::for_download(&node, &id, "").await;
     usual.get().await;
-    let mut repeating = Reader::of_data(&node, &id, "").await;
+    let mut repeating = Reader::for_download(&node, &id, "").await;
     repeating.prepare(&node).await;
     let requests = node.metric("http_requests_total").await;
     assert!(usual.connection.read_to_end().await.is_empty());
@@ -165,10 +167,10 @@ async fn an_idle_timeout_counts_the_same_with_and_without_a_prepared_read() {
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_is_no_failure() {
+async fn client_disconnect_is_not_counted_as_failure() {
     let node = Node::start().await;
     let (id, _) = any_image(&node).await;
-    let mut reader = Reader::of_data(&node, &id, "").await;
+    let mut reader = Reader::for_download(&node, &id, "").await;
     reader.prepare(&node).await;
     drop(reader);
     wait_for_no_connection(&node).await;
@@ -176,14 +178,14 @@ async fn a_client_that_leaves_is_no_failure() {
 }
 
 #[tokio::test]
-async fn a_draining_node_closes_an_idle_connection_and_serves_one_more_request() {
+async fn drain_closes_prepared_connections_gracefully() {
     let setup = Setup::new()
         .set("limits.header_timeout", "10m")
         .set("limits.idle_grace", "2s");
     let mut node = setup.start().await;
     let (id, _) = any_image(&node).await;
-    let mut idle = Reader::of_data(&node, &id, "").await;
-    let mut busy = Reader::of_data(&node, &id, "").await;
+    let mut idle = Reader::for_download(&node, &id, "").await;
+    let mut busy = Reader::for_download(&node, &id, "").await;
     idle.prepare(&node).await;
     busy.prepare(&node).await;
     node.terminate();
@@ -199,7 +201,7 @@ async fn a_draining_node_closes_an_idle_connection_and_serves_one_more_request()
 }
 
 #[tokio::test]
-async fn a_slow_reader_gets_every_byte_and_one_that_reads_nothing_is_disconnected() {
+async fn only_fully_stalled_reader_is_disconnected() {
     // Far more than the socket buffers hold.
     const COUNT: usize = 48;
     let setup = Setup::new()
@@ -207,18 +209,18 @@ async fn a_slow_reader_gets_every_byte_and_one_that_reads_nothing_is_disconnecte
         .set("limits.slow_client_timeout", "2s");
     let node = setup.start().await;
     let (id, data) = any_image(&node).await;
-    let mut reader = Reader::of_data(&node, &id, "").await;
+    let mut reader = Reader::for_download(&node, &id, "").await;
     let requests = reader
         .request(&format!("bytes=5-{}", MIB + 4))
         .repeat(COUNT);
     reader.prepare(&node).await;
-    let before = prepared(&node).await;
+    let before = prepared_response_count(&node).await;
     assert!(reader.connection.send(&requests).await);
     assert!(reader.connection.read_slowly().await);
     for _ in 0..COUNT {
         assert!(reader.receive().await.body == data[5..MIB + 5]);
     }
-    assert_eq!(prepared(&node).await, before + COUNT as f64);
+    assert_eq!(prepared_response_count(&node).await, before + COUNT as f64);
     assert!(reader.connection.send(&requests).await);
     wait_for_no_connection(&node).await;
 }

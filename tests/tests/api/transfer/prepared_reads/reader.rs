@@ -10,7 +10,7 @@ pub(super) const MIB: usize = 1 << 20;
 pub(super) const RANGE: &str = "bytes=100-4195";
 
 /// Returns the number of responses that prepared reads have sent.
-pub(crate) async fn prepared(node: &Node) -> f64 {
+pub(crate) async fn prepared_response_count(node: &Node) -> f64 {
     node.metric("http_prepared_responses_total").await
 }
 
@@ -55,7 +55,7 @@ pub(super) struct Reader {
 }
 
 /// Returns the header lines that identify `persona`.
-pub(super) fn identity(persona: &Persona) -> String {
+pub(super) fn identity_headers(persona: &Persona) -> String {
     let headers = persona.headers().into_iter();
     let lines: Vec<_> = headers
         .map(|(name, value)| format!("{name}: {value}\r\n"))
@@ -65,12 +65,12 @@ pub(super) fn identity(persona: &Persona) -> String {
 
 impl Reader {
     /// Connects to read ranges of an image.
-    pub(super) async fn of_data(node: &Node, id: &str, headers: &str) -> Self {
-        Self::of_record(node, &format!("{id}/file"), headers).await
+    pub(super) async fn for_download(node: &Node, id: &str, headers: &str) -> Self {
+        Self::for_show(node, &format!("{id}/file"), headers).await
     }
 
     /// Connects to show an image.
-    pub(super) async fn of_record(node: &Node, id: &str, headers: &str) -> Self {
+    pub(super) async fn for_show(node: &Node, id: &str, headers: &str) -> Self {
         Self {
             connection: RawConnection::connect(&node.address()).await,
             path: format!("/v2/images/{id}"),
@@ -97,7 +97,7 @@ impl Reader {
     }
 
     pub(super) async fn receive(&mut self) -> Response {
-        let head = self.connection.head().await.expect("a response");
+        let head = self.connection.read_head().await.expect("a response");
         let mut response = Response {
             status: head[9..12].parse().unwrap(),
             head,
@@ -106,7 +106,7 @@ impl Reader {
         let length = response
             .header("content-length")
             .map_or(0, |text| text.parse().unwrap());
-        response.body = self.connection.body(length).await;
+        response.body = self.connection.read_body(length).await;
         response
     }
 
@@ -126,9 +126,9 @@ impl Reader {
 
     /// Sends the request once. Returns the response, and whether a prepared read sent it.
     pub(super) async fn probe(&mut self, node: &Node) -> (Response, bool) {
-        let before = prepared(node).await;
+        let before = prepared_response_count(node).await;
         let response = self.get().await;
-        (response, prepared(node).await > before)
+        (response, prepared_response_count(node).await > before)
     }
 
     /// Repeats the request until a prepared read responds to it.

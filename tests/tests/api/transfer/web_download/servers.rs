@@ -14,7 +14,7 @@ use tokio::{
     net::TcpListener,
 };
 
-use super::{allowing_loopback, download, wait_until_nothing_stored};
+use super::{allowing_loopback, wait_until_nothing_stored, web_download_request};
 use crate::transfer::plugins::gzip;
 
 /// A server that sends the next scripted response on each connection and records the requests.
@@ -56,7 +56,7 @@ impl ScriptedServer {
 
 /// Builds a response that announces the full length of `data` but sends only the first `sent` bytes. Each header in
 /// `headers` must end with CRLF.
-fn response(status: u16, headers: &str, data: &[u8], sent: usize) -> (String, Vec<u8>) {
+fn truncated_response(status: u16, headers: &str, data: &[u8], sent: usize) -> (String, Vec<u8>) {
     let length = data.len();
     let head = format!(
         "HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n"
@@ -65,19 +65,22 @@ fn response(status: u16, headers: &str, data: &[u8], sent: usize) -> (String, Ve
 }
 
 fn complete_response(headers: &str, data: &[u8]) -> (String, Vec<u8>) {
-    response(200, headers, data, usize::MAX)
+    truncated_response(200, headers, data, usize::MAX)
 }
 
 /// Imports an image from `url` and returns the finished task and the image's data.
 async fn import_from(client: &Client, attributes: Value, url: &str) -> (Value, Vec<u8>) {
     let id = client.create_queued(attributes).await;
-    client.import(&id, download(url)).await.expect(202);
+    client
+        .import(&id, web_download_request(url))
+        .await
+        .expect(202);
     let task = client.wait_for_task(&id).await;
     (task, client.download(&id).await.body.to_vec())
 }
 
 #[tokio::test]
-async fn a_content_coding_is_removed_unless_the_image_is_declared_compressed() {
+async fn content_encoding_is_decoded_unless_declared_compressed() {
     let node = allowing_loopback().start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let disk = random_bytes(3 << 20, 1).to_vec();
@@ -102,7 +105,7 @@ async fn a_content_coding_is_removed_unless_the_image_is_declared_compressed() {
 }
 
 #[tokio::test]
-async fn the_ratio_limit_counts_the_bytes_that_were_received() {
+async fn compression_ratio_counts_received_bytes() {
     // The attempts to resume outlast the decoding.
     let node = allowing_loopback()
         .set("import.decompression.max_ratio", 100)
@@ -114,7 +117,7 @@ async fn the_ratio_limit_counts_the_bytes_that_were_received() {
     // The source announces enough bytes for 80 MiB to be within the limit.
     let announced = member.repeat(2000);
     let headers = "Content-Encoding: gzip\r\nETag: \"a\"\r\n";
-    let cut = response(200, headers, &announced, 80 * member.len());
+    let cut = truncated_response(200, headers, &announced, 80 * member.len());
     let server = ScriptedServer::start(vec![cut]).await;
     let (task, _) = import_from(&client, json!({}), &server.url()).await;
     let message = task["message"].as_str().unwrap();
@@ -146,14 +149,14 @@ async fn data_that_stays_compressed_fails_with_its_reason() {
 }
 
 #[tokio::test]
-async fn a_fetch_resumes_for_as_long_as_it_makes_progress() {
+async fn fetch_resumes_while_making_progress() {
     let node = allowing_loopback().set("outbound.resumes", 1).start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let disk = random_bytes(500_000, 1).to_vec();
-    let mut responses = vec![response(200, "ETag: \"a\"\r\n", &disk, 100_000)];
+    let mut responses = vec![truncated_response(200, "ETag: \"a\"\r\n", &disk, 100_000)];
     for at in [100_000, 200_000, 300_000, 400_000] {
         let headers = format!("ETag: \"a\"\r\nContent-Range: bytes {at}-499999/500000\r\n");
-        responses.push(response(206, &headers, &disk[at..], 100_000));
+        responses.push(truncated_response(206, &headers, &disk[at..], 100_000));
     }
     let server = ScriptedServer::start(responses).await;
     let (task, data) = import_from(&client, json!({}), &server.url()).await;
@@ -161,14 +164,14 @@ async fn a_fetch_resumes_for_as_long_as_it_makes_progress() {
 }
 
 #[tokio::test]
-async fn a_few_bytes_are_no_progress() {
+async fn tiny_responses_do_not_reset_resume_limit() {
     let node = allowing_loopback().set("outbound.resumes", 2).start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let disk = [1; 10];
-    let mut responses = vec![response(200, "ETag: \"a\"\r\n", &disk, 1)];
+    let mut responses = vec![truncated_response(200, "ETag: \"a\"\r\n", &disk, 1)];
     for at in 1..disk.len() {
         let headers = format!("ETag: \"a\"\r\nContent-Range: bytes {at}-9/10\r\n");
-        responses.push(response(206, &headers, &disk[at..], 1));
+        responses.push(truncated_response(206, &headers, &disk[at..], 1));
     }
     let server = ScriptedServer::start(responses).await;
     let (task, _) = import_from(&client, json!({}), &server.url()).await;
@@ -177,7 +180,7 @@ async fn a_few_bytes_are_no_progress() {
 }
 
 #[tokio::test]
-async fn a_fetch_that_cannot_resume_starts_over() {
+async fn fetch_that_cannot_resume_starts_over() {
     let (old, new) = (random_bytes(300_000, 1), random_bytes(200_000, 2));
     let mirror = complete_response("ETag: \"b\"\r\n", &new);
     // With a plugin, the data goes to staging first.
@@ -187,7 +190,7 @@ async fn a_fetch_that_cannot_resume_starts_over() {
             .start()
             .await;
         let client = node.client_of(&Persona::member("alpha"));
-        let cut = |headers: &str| response(200, headers, &old, 100_000);
+        let cut = |headers: &str| truncated_response(200, headers, &old, 100_000);
         for responses in [
             vec![cut("ETag: \"a\"\r\n"), mirror.clone(), mirror.clone()],
             vec![cut(""), mirror.clone()],
@@ -200,7 +203,7 @@ async fn a_fetch_that_cannot_resume_starts_over() {
 }
 
 #[tokio::test]
-async fn retry_after_is_waited_for_in_seconds_and_by_date() {
+async fn fetch_honors_retry_after() {
     let node = allowing_loopback()
         .set("outbound.max_retry_after", "100ms")
         .start()
@@ -209,8 +212,8 @@ async fn retry_after_is_waited_for_in_seconds_and_by_date() {
     let by_date =
         "Date: Sun, 06 Nov 1994 08:49:37 GMT\r\nRetry-After: Sun, 06 Nov 1994 08:49:38 GMT\r\n";
     let responses = vec![
-        response(429, "Retry-After: 1\r\n", b"", 0),
-        response(503, by_date, b"", 0),
+        truncated_response(429, "Retry-After: 1\r\n", b"", 0),
+        truncated_response(503, by_date, b"", 0),
         complete_response("", b"disk"),
     ];
     let server = ScriptedServer::start(responses).await;
@@ -221,14 +224,14 @@ async fn retry_after_is_waited_for_in_seconds_and_by_date() {
 }
 
 #[tokio::test]
-async fn a_long_retry_after_is_cut_to_the_limit_for_imports() {
+async fn long_retry_after_is_capped() {
     let node = allowing_loopback()
         .set("outbound.max_retry_after", "100ms")
         .set("import.max_retry_after", "1s")
         .start()
         .await;
     let client = node.client_of(&Persona::member("alpha"));
-    let busy = response(429, "Retry-After: 3600\r\n", b"", 0);
+    let busy = truncated_response(429, "Retry-After: 3600\r\n", b"", 0);
     let server = ScriptedServer::start(vec![busy, complete_response("", b"disk")]).await;
     let started_at = Instant::now();
     let (task, data) = import_from(&client, json!({}), &server.url()).await;
@@ -237,11 +240,11 @@ async fn a_long_retry_after_is_cut_to_the_limit_for_imports() {
 }
 
 #[tokio::test]
-async fn credentials_follow_a_redirect_to_the_same_origin_only() {
+async fn credentials_follow_redirect_to_same_origin_only() {
     let node = allowing_loopback().start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let other = ScriptedServer::start(vec![complete_response("", b"disk")]).await;
-    let redirect = |to: &str| response(302, &format!("Location: {to}\r\n"), b"", 0);
+    let redirect = |to: &str| truncated_response(302, &format!("Location: {to}\r\n"), b"", 0);
     let responses = vec![
         redirect("/relative"),
         redirect("http://127.0.0.1:{port}/absolute"),

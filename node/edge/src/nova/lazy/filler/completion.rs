@@ -65,7 +65,7 @@ impl Filler {
                         .fetch_source(source, Priority::Interactive)
                         .await
                         .map(drop),
-                    None => self.fill(source, Priority::Interactive).await,
+                    None => self.fill_chunk(source, Priority::Interactive).await,
                 }
             })
             .await
@@ -74,26 +74,26 @@ impl Filler {
     /// Fills the missing chunks. It asks the upstream for none before `due`.
     async fn fill_rest(self: &Arc<Self>, due: Instant) -> Result<(), LazyError> {
         // The chunks on this host come first. They need no link, and may be all that is left of a deleted image.
-        for index in self.backing.missing() {
-            if !self.recover(index).await && self.has_cached_sources(index) {
-                self.fill(index, Priority::Prefetch).await?;
+        for index in self.backing.missing_chunks() {
+            if !self.recover_chunk(index).await && self.has_cached_sources(index) {
+                self.fill_chunk(index, Priority::Prefetch).await?;
             }
         }
-        if !self.backing.missing().is_empty() {
+        if !self.backing.missing_chunks().is_empty() {
             sleep_until(due).await;
         }
         if self.translation.is_some()
             && self.image.verified_by().is_none()
             && let Err(cause) = self.fill_and_hash_source().await
         {
-            return Err(self.fail(cause).await);
+            return Err(self.record_failure(cause).await);
         }
-        let mut rest = self.backing.missing().into_iter();
+        let mut rest = self.backing.missing_chunks().into_iter();
         let mut running = FuturesUnordered::new();
         while rest.len() + running.len() > 0 {
             let limit = self.background_limit();
             for index in rest.by_ref().take(limit.saturating_sub(running.len())) {
-                running.push(self.fill(index, Priority::Prefetch));
+                running.push(self.fill_chunk(index, Priority::Prefetch));
             }
             tokio::select! {
                 Some(filled) = running.next() => filled?,
@@ -123,7 +123,7 @@ impl Filler {
             return Ok(());
         };
         let mut waiting = self
-            .on_disk(|filler| Ok(filler.missing_by_last_source()))
+            .retry_disk_io(|filler| Ok(filler.missing_by_last_source()))
             .await;
         let mut rest = 0..self.image.chunk_count();
         let mut running = FuturesOrdered::new();
@@ -150,7 +150,7 @@ impl Filler {
     /// Groups the missing chunks by the last source chunk that each needs.
     fn missing_by_last_source(&self) -> HashMap<u32, Vec<u32>> {
         let mut groups = HashMap::<u32, Vec<u32>>::new();
-        for index in self.backing.missing() {
+        for index in self.backing.missing_chunks() {
             let last = self.source_chunks(index).pop_last().unwrap_or(0);
             groups.entry(last).or_default().push(index);
         }
@@ -164,7 +164,7 @@ impl Filler {
     ) -> Result<Bytes, LazyError> {
         let chunk = self.fetch_source(source, Priority::Prefetch).await?;
         for index in indexes {
-            self.fill(index, Priority::Prefetch).await?;
+            self.fill_chunk(index, Priority::Prefetch).await?;
         }
         Ok(chunk)
     }
@@ -177,20 +177,20 @@ impl Filler {
                 return Ok(false);
             }
             return match self.verify_hash().await {
-                Err(cause @ EdgeError::Mismatch(_)) => {
-                    Err(self.fail(LazyError::BadData(cause.to_string())).await)
-                }
+                Err(cause @ EdgeError::Mismatch(_)) => Err(self
+                    .record_failure(LazyError::BadData(cause.to_string()))
+                    .await),
                 verified => Ok(verified.is_ok()),
             };
         }
         let mut is_intact = true;
         for index in 0..self.backing.chunk_count() {
             if !self
-                .on_disk(move |filler| filler.matches_digest(index))
+                .retry_disk_io(move |filler| filler.matches_digest(index))
                 .await
             {
                 tracing::error!(image.id = %self.name.id, chunk = index, "a lazy image's file has a corrupt chunk");
-                self.on_disk(move |filler| filler.backing.set(index, ChunkState::Missing))
+                self.retry_disk_io(move |filler| filler.backing.set(index, ChunkState::Missing))
                     .await;
                 is_intact = false;
             }
@@ -203,7 +203,9 @@ impl Filler {
         let reader = self.reader(&self.login.caller(), Priority::Prefetch);
         let verifier = DownloadVerifier::inline(&reader)?;
         for index in 0..self.image.chunk_count() {
-            let chunk = self.on_disk(move |filler| filler.backing.read(index)).await;
+            let chunk = self
+                .retry_disk_io(move |filler| filler.backing.read(index))
+                .await;
             verifier.update(&chunk).await?;
         }
         verifier.finish(&reader).await

@@ -109,7 +109,7 @@ impl LazyImage {
     fn repair(&self) -> io::Result<()> {
         let map = self.prepare_files()?;
         if map.state()? == MapState::Failed {
-            self.refuse(LazyError::BadData(
+            self.mark_refused(LazyError::BadData(
                 "its data failed verification".to_owned(),
             ));
         } else if self.stage() == Stage::Complete {

@@ -166,7 +166,7 @@ async fn check(seed: u64) -> String {
 
 #[tokio::test]
 #[ignore = "needs qemu-img: stage nova"]
-async fn every_accepted_file_equals_the_conversion_by_qemu() {
+async fn accepted_files_match_qemu_conversion() {
     let variable = |name: &str| {
         std::env::var(name)
             .ok()

@@ -116,7 +116,7 @@ async fn invalid_entries_are_found_before_any_read() {
 }
 
 #[tokio::test]
-async fn the_number_of_tables_is_limited() {
+async fn table_count_is_limited() {
     let mut builder = Builder::new(3, Deflate, CLUSTER, 1024 * MIB);
     for table in 0..MAX_L2_TABLES {
         builder.entry(table * 512);
@@ -130,7 +130,7 @@ async fn the_number_of_tables_is_limited() {
 }
 
 #[tokio::test]
-async fn streams_of_the_wrong_length_are_treated_as_in_qemu() {
+async fn wrong_length_streams_behave_like_qemu() {
     for (compression, length, is_valid) in [
         (Deflate, CLUSTER - 1, false),
         (Deflate, CLUSTER + 1, true),
