@@ -89,9 +89,9 @@ fn without_timestamps(mut value: Value) -> Value {
             Value::Object(members) => {
                 members.remove("created_at");
                 members.remove("updated_at");
-                members.values_mut().for_each(strip);
+                members.values_mut().for_each(strip_timestamps);
             }
-            Value::Array(items) => items.iter_mut().for_each(strip),
+            Value::Array(items) => items.iter_mut().for_each(strip_timestamps),
             _ => {}
         }
     }

@@ -296,7 +296,7 @@ fn format_inline(value: &Value) -> String {
     match value {
         Value::String(text) => serde_json::Value::from(text.as_str()).to_string(),
         Value::Array(items) => {
-            let items: Vec<String> = items.iter().map(inline).collect();
+            let items: Vec<String> = items.iter().map(format_inline).collect();
             format!("[{}]", items.join(", "))
         }
         Value::Table(table) => format!("{{ {} }}", format_assignments(table).join(", ")),

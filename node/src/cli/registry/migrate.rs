@@ -52,7 +52,7 @@ fn step_seconds_json(times: Vec<(&'static str, Duration)>) -> Value {
     json_object(
         times
             .into_iter()
-            .map(|(step, took)| (step, step_seconds_json(took))),
+            .map(|(step, took)| (step, seconds(took))),
     )
 }
 

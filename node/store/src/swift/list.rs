@@ -99,13 +99,13 @@ impl SwiftStore {
         let all = stream::iter(self.list_containers().await?).flat_map(move |container| {
             let (entries, store) = (store.stream_entries(Some(&container), ""), store.clone());
             entries.try_filter_map(move |entry| {
-                store.clone().to_listed_image(container.clone(), entry)
+                store.clone().into_listed_image(container.clone(), entry)
             })
         });
         Ok(all.boxed())
     }
 
-    async fn to_listed_image(self, container: String, entry: Entry) -> Result<Option<Listed>> {
+    async fn into_listed_image(self, container: String, entry: Entry) -> Result<Option<Listed>> {
         let Entry { name, bytes, .. } = entry;
         if !is_valid_key(&name) || segments::strip_segment_number(&name).is_some() {
             return Ok(None);

@@ -90,7 +90,7 @@ pub(super) fn local_state(
 
 impl PendingAction {
     /// Describes the pending action as a finding. Returns `None` for a routine recheck.
-    pub(super) fn to_finding(&self, site: &str) -> Option<Finding> {
+    pub(super) fn to_finding(self, site: &str) -> Option<Finding> {
         let (wrong, remedy) = match self.action {
             SyncAction::Delete => (
                 "was deleted locally",

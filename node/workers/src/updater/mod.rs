@@ -242,7 +242,7 @@ impl Updater {
             self.retries.forget(&image.id)
         } else {
             // If the retry table is full, the next pass finds the image again.
-            drop(self.retries.record_failure(image.id, error))
+            self.retries.record_failure(image.id, error);
         }
         self.advance_cursor(image);
     }

@@ -302,7 +302,7 @@ proptest! {
     }
 
     #[test]
-    fn no_text_panics(text in any::<String>()) {
+    fn arbitrary_text_never_panics(text in any::<String>()) {
         let _ = parse(&text);
         let _ = policy(&text);
         let _ = policy(&format!("a: {text:?}"));
