@@ -344,3 +344,24 @@ async fn pause_stops_reaper_mid_queue() {
     }
     assert_eq!((rig.store_files().len(), rig.queued_deletes()), (2, 2));
 }
+
+#[tokio::test]
+async fn shutdown_stops_reaper_mid_queue() {
+    let gate = Arc::new(GatedStore(Barrier::new(2)));
+    let node = TestNode::with_wrapped_store(|store| around(store, Arc::clone(&gate)), |_| {});
+    for _ in 0..3 {
+        let id = node.image().await;
+        node.put(id, "data").await.unwrap();
+        node.app.registry.delete_image(id, None).await.unwrap();
+    }
+    let shutdown = tokio_util::sync::CancellationToken::new();
+    let workers = glimpse_workers::spawn_all(&node.app, &shutdown);
+    gate.0.wait().await;
+    shutdown.cancel();
+    gate.0.wait().await;
+    tokio::select! {
+        _ = workers.stopped() => {}
+        _ = gate.0.wait() => panic!("the reaper began another removal"),
+    }
+    assert_eq!((node.store_files().len(), node.queued_deletes()), (2, 2));
+}

@@ -51,6 +51,7 @@ use glimpse_data::{
     upload::dead_upload::{CleanupError, DeadUpload, clean_up_upload},
 };
 use tokio::{sync::watch, time::timeout};
+use tokio_util::sync::CancellationToken;
 
 use self::decide::{Removal, UploadFacts, UploadState};
 use crate::{
@@ -90,6 +91,13 @@ impl Reaper {
     pub fn from_services(services: Arc<Services>, config: ReaperConfig) -> Self {
         let collector = Collector::new(StorageContext::from_services(&services), config);
         Self::with_collector(services, collector)
+    }
+
+    /// Makes a step end after its current removal once `shutdown` is cancelled. A whole batch of removals in a slow
+    /// store would outlast `limits.drain_timeout`.
+    pub(crate) fn with_shutdown(mut self, shutdown: &CancellationToken) -> Self {
+        self.collector.shutdown = shutdown.clone();
+        self
     }
 
     fn with_collector(services: Arc<Services>, collector: Collector) -> Self {

@@ -115,7 +115,7 @@ pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> Work
             controls: Vec::new(),
         },
     };
-    spawner.spawn_each(reaper::Reaper::all(services));
+    spawner.spawn_each(reaper::Reaper::all(services).map(|it| it.with_shutdown(shutdown)));
     spawner.spawn(policy::PolicyReader::from_services(shared()));
     spawner.spawn(prefetcher::Prefetcher::from_services(shared()));
     let plane = Arc::clone(&services.plane);

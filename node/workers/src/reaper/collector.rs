@@ -17,6 +17,7 @@ use glimpse_registry::{
 use glimpse_store::StoreError;
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
 
 use super::{Reaper, deletes::ReferenceScans, store_scan::StoreScan};
 use crate::{
@@ -53,6 +54,7 @@ pub(crate) struct Collector {
     pub(super) sweeps: BTreeMap<String, PassSchedule>,
     /// Running totals of scans, orphans and removals.
     pub(super) totals: Report,
+    pub(super) shutdown: CancellationToken,
 }
 
 /// Returns true if a store gets its own reaper, so that it cannot block the others if it hangs. A default store that is
@@ -98,6 +100,7 @@ impl Collector {
             references: BTreeMap::new(),
             sweeps: BTreeMap::new(),
             totals: Report::default(),
+            shutdown: CancellationToken::new(),
         }
     }
 
@@ -106,11 +109,13 @@ impl Collector {
         notes::is_suspended(&self.storage.registry, Reaper::NAME)
     }
 
-    /// Returns true if this step may remove another item: it is below its limit, and the reaper is not paused or in a
-    /// dry run. Checked before every removal, because an operator who pauses the reaper may want to save the very next
-    /// item.
+    /// Returns true if this step may remove another item: it is below its limit, and the reaper is not stopping, paused
+    /// or in a dry run. Checked before every removal, because an operator who pauses the reaper may want to save the
+    /// very next item.
     pub(super) fn may_remove(&self) -> bool {
-        self.step_removals < self.config.batch && !self.is_suspended()
+        self.step_removals < self.config.batch
+            && !self.shutdown.is_cancelled()
+            && !self.is_suspended()
     }
 
     /// Returns the progress made by the reaper's step, and resets the count of removals for the next step.
