@@ -84,9 +84,8 @@ impl Fills {
             joined: Notify::new(),
         });
         table.insert(name, Arc::clone(&shared));
-        let fills = Arc::clone(self);
         let fill = Fill {
-            fills,
+            fills: Arc::clone(self),
             name,
             shared,
         };

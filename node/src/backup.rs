@@ -324,9 +324,8 @@ async fn fence_remote_stores(
             Ok(()) => fenced.push(name.clone()),
             Err(StoreError::Denied(_)) => unfenced.push(name.clone()),
             Err(cause) => {
-                let store = name.clone();
                 return Err(BackupError::Fence {
-                    store,
+                    store: name.clone(),
                     cause,
                     fenced,
                 });

@@ -187,11 +187,9 @@ impl Node {
         tokio::spawn(cache_space::share_disk(Arc::clone(&app), stopping.clone()));
         tokio::spawn(watch_load(Arc::clone(&app), stopping.clone()));
         if let Some(certificate) = app.certificate.clone() {
-            let interval = app.config.api.tls.reload_interval;
-            tokio::spawn(certificate.watch(interval, stopping.clone()));
+            tokio::spawn(certificate.watch(app.config.api.tls.reload_interval, stopping.clone()));
         }
-        let mappings = app.cache.mappings().clone();
-        let api = service.spawn(api, mappings, stopping.clone());
+        let api = service.spawn(api, app.cache.mappings().clone(), stopping.clone());
 
         let node = Self {
             socket: AbortOnDropHandle::new(tokio::spawn(socket)),

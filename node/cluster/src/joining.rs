@@ -331,9 +331,8 @@ async fn join_through(
     };
     made.map_err(|error| incomplete(error.into()))?;
     if replaces {
-        let question = AdminRequest::SoleData(config.node.name.clone());
         let wants = ConnectionPurpose::Ask {
-            question,
+            question: AdminRequest::SoleData(config.node.name.clone()),
             relayed: false,
         };
         match request_node(config, name, address, wants).await {

@@ -131,9 +131,8 @@ fn reject_parent_disk() -> Detection {
 /// Parses the first region table and returns the state that captures the second. `Err` holds the final result if the
 /// table is invalid.
 fn parse_first_region_table(first: &[u8]) -> Result<Vhdx, Detection> {
-    let start = metadata_region(first).ok_or_else(reject_invalid_tables)?;
     Ok(Vhdx::SecondTable {
-        start,
+        start: metadata_region(first).ok_or_else(reject_invalid_tables)?,
         table: Region::new(REGION_TABLE_2, TABLE_LENGTH),
     })
 }

@@ -91,8 +91,7 @@ impl Node {
         }
         let app = Arc::clone(&self.app);
         let checkpoint = tokio::task::spawn_blocking(move || {
-            let saved = app.data.cached.save();
-            saved.unwrap_or_else(|cause| {
+            app.data.cached.save().unwrap_or_else(|cause| {
                 tracing::warn!(
                     cause,
                     "cannot save the cache statistics; the latest counts are lost"

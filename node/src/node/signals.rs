@@ -85,8 +85,7 @@ fn reload_on_hangup(
 ) -> AbortOnDropHandle<()> {
     AbortOnDropHandle::new(tokio::spawn(async move {
         while hangup.recv().await.is_some() {
-            let reloading = tokio::task::spawn_blocking(reload.clone());
-            drop(reloading.await);
+            drop(tokio::task::spawn_blocking(reload.clone()).await);
         }
     }))
 }

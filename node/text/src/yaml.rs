@@ -83,9 +83,8 @@ pub fn read(text: &str) -> Result<Node, Error> {
     loop {
         let event = reader.next_event()?;
         if event == Event::StreamEnd {
-            let line = 1;
             let kind = Kind::Null;
-            return Ok(document.unwrap_or(Node { line, kind }));
+            return Ok(document.unwrap_or(Node { line: 1, kind }));
         }
         if matches!(event, Event::DocumentStart(_)) {
             let first = reader.next_event()?;

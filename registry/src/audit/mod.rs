@@ -252,11 +252,10 @@ impl Audit {
         let stored = self.state.meta.counters;
         let expected = recount::recompute_counters(&self.state)?;
         if stored != expected {
-            let remedy = Remedy::Command(UpkeepCommand::RecountTotals);
             self.report(
                 "the counters",
                 format!("found {stored:?}, expected {expected:?}"),
-                remedy,
+                Remedy::Command(UpkeepCommand::RecountTotals),
             );
         }
         Ok(())

@@ -176,11 +176,10 @@ impl Audit {
         {
             let nodes = tables::cluster(&self.state)?.nodes;
             if nodes.iter().any(|it| it.raft_id == node && it.removed) {
-                let remedy = Remedy::DropNote(note.to_owned());
                 self.report(
                     &format!("internal record {note}"),
                     "its node was removed",
-                    remedy,
+                    Remedy::DropNote(note.to_owned()),
                 );
             }
         }

@@ -31,9 +31,8 @@ impl<V: StateView> CommandContext<'_, V> {
                 };
                 let status = before.status;
                 if !matches!(status, Status::Active | Status::Deactivated) {
-                    let from = status;
                     let to = Status::Active;
-                    return Err(Rejection::ForbiddenMove { from, to }.into());
+                    return Err(Rejection::ForbiddenMove { from: status, to }.into());
                 }
                 // A running task may delete any object of this image in its target stores, including a new copy, so
                 // allow no changes while it holds the lock.

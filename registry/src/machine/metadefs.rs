@@ -331,8 +331,7 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     fn definition_exists(&self, id: NamespaceId, kind: Kind, name: &str) -> Decision<bool> {
-        let found = self.view.metadefs().definition(id, kind, name)?;
-        Ok(found.is_some())
+        Ok(self.view.metadefs().definition(id, kind, name)?.is_some())
     }
 }
 

@@ -63,10 +63,8 @@ impl<M: StateMachine> Core<M> {
         let target = if self.is_sole_member() {
             durable
         } else {
-            let entries = self.config.keep_entries;
-            let bytes = self.config.keep_bytes;
             let state = self.raw.store().state();
-            state.compaction_index(durable, entries, bytes)
+            state.compaction_index(durable, self.config.keep_entries, self.config.keep_bytes)
         };
         // Keep the entries after a snapshot that is being sent, because the follower needs them next. If the disk is
         // almost full, discard them anyway; the follower then gets another snapshot.

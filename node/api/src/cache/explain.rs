@@ -87,8 +87,7 @@ async fn explain_downloads(
     request: &str,
 ) -> ApiResult<Vec<Explanation>> {
     let view = app.registry.read().await?;
-    let recents = app.data.recents.of(request).into_iter();
-    let visible = recents.filter(|recent| {
+    let visible = app.data.recents.of(request).into_iter().filter(|recent| {
         authorize::find_visible_image(&view, context, &recent.image.to_string()).is_ok()
     });
     let explanations = visible.map(|recent| Explanation {
@@ -120,11 +119,10 @@ async fn explain_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiR
             "this node has no manifest for the image, because the image has not been read in \
                  full yet"
         };
-        let error = runs.is_none().then(|| unknown.to_owned());
         Explanation {
             node: app.config.node.name.clone(),
             image_id: image.id.to_string(),
-            error,
+            error: runs.is_none().then(|| unknown.to_owned()),
             chunks: runs.unwrap_or_default(),
             ..Explanation::default()
         }

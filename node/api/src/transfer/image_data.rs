@@ -187,8 +187,7 @@ pub(crate) async fn accept_upload(
     }
     let signature = match target {
         UploadTarget::Store => {
-            let token = glimpse_auth::token(headers);
-            signatures::from_image(&image, &app.key_manager, token).await?
+            signatures::from_image(&image, &app.key_manager, glimpse_auth::token(headers)).await?
         }
         // The signature of staged data is verified during import.
         UploadTarget::Staging => None,

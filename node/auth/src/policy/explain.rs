@@ -70,8 +70,7 @@ fn explain(check: &Check, eval: &EvalContext<'_>) -> Explanation {
     {
         below.push(explain(&rule.check, eval));
     }
-    let children = check.children().iter();
-    below.extend(children.map(|child| explain(child, eval)));
+    below.extend(check.children().iter().map(|child| explain(child, eval)));
     Explanation {
         check: check.label(eval.rules),
         holds: check.evaluate(eval),

@@ -69,10 +69,9 @@ impl Authority {
         if public_key(&certificate).as_deref() != Some(key.der_bytes()) {
             bail!("the private key does not belong to the certificate");
         }
-        let issuer = Issuer::new(params, key);
         Ok(Self {
             certificate,
-            issuer,
+            issuer: Issuer::new(params, key),
         })
     }
 

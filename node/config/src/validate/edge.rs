@@ -53,8 +53,7 @@ impl Config {
         let site = &edge.site;
         if site.listen.is_empty() {
             if !site.peers.is_empty() {
-                let message = "must be set if edge.site.peers is set";
-                found.add("edge.site.listen", message);
+                found.add("edge.site.listen", "must be set if edge.site.peers is set");
             }
             return;
         }

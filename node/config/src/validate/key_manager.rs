@@ -20,8 +20,7 @@ impl Config {
         let example = "https://keys.example.org:9311";
         found.require_url_or_empty("key_manager.endpoint", &manager.endpoint, example);
         if !matches!(&*manager.interface, "public" | "internal" | "admin") {
-            let message = "must be public, internal or admin";
-            found.add("key_manager.interface", message);
+            found.add("key_manager.interface", "must be public, internal or admin");
         }
         found.require_readable("key_manager.cafile", manager.cafile.as_deref());
         if manager.use_service_account && self.auth.mode != AuthMode::Keystone {

@@ -22,8 +22,7 @@ fn check_directories<'a>(
         if path.as_os_str().is_empty() {
             found.add(&key, "each directory needs a `path`");
         } else if !taken.insert(path) {
-            let message = format!("{} is used twice", path.display());
-            found.add(&key, message);
+            found.add(&key, format!("{} is used twice", path.display()));
         }
     }
 }

@@ -230,8 +230,7 @@ async fn open_trusted(
 ) -> Option<TrustedBody> {
     let (location, image) = (locations.trusted()?, locations.image());
     let plane = Arc::clone(&services.plane);
-    let chunks = Arc::clone(chunks);
-    let body = TrustedBody::open(plane, image, location, part.clone(), chunks).await;
+    let body = TrustedBody::open(plane, image, location, part.clone(), Arc::clone(chunks)).await;
     let opened = body.inspect_err(|error| {
         if services.data.said.should_log(image, "reading failed") {
             tracing::warn!(image.id = %image, store = location.name, %error, "cannot read an image from a trusted store");

@@ -40,10 +40,9 @@ impl<D> ImageReader<D> {
 
     /// Returns the source of a missing chunk, which in a cluster asks the chunk's owner.
     pub(super) fn source(&self, name: ChunkName, index: u32) -> ChunkSource {
-        let locations = Arc::clone(&self.locations);
         ChunkSource::from_plane(
             Arc::clone(&self.plane),
-            locations,
+            Arc::clone(&self.locations),
             name,
             chunk_offset(index),
         )

@@ -250,10 +250,9 @@ async fn claim_image(
     let reserve = length.unwrap_or(0);
     let begun = registry.begin_upload(id, upload, store.clone(), reserve, allowed.bytes);
     begun.await.map_err(UploadError::Begin)?;
-    let owner = image.attributes.owner.clone();
     let state = ResumableState {
         upload,
-        owner,
+        owner: image.attributes.owner.clone(),
         store,
         length,
         offset: 0,

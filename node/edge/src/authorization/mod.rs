@@ -62,12 +62,11 @@ pub(crate) struct Authorizer {
 impl Authorizer {
     pub(crate) fn new(plane: Arc<EdgePlane>, offline: Option<OfflineAuthorizer>) -> Arc<Self> {
         let max_in_flight = plane.config.limits.concurrent_downloads;
-        let flights = [(); 2].map(|()| SingleFlight::new(max_in_flight));
         Arc::new(Self {
             renewals: Slots::for_edge(&plane.config),
             plane,
             offline,
-            flights,
+            flights: [(); 2].map(|()| SingleFlight::new(max_in_flight)),
         })
     }
 
@@ -120,9 +119,8 @@ impl Authorizer {
             grant = Some(Grant { project, ..latest });
         }
         let grant = grant.ok_or(EdgeError::Offline)?;
-        let image = plane.images.get(id, &grant.tag).ok_or(EdgeError::Offline)?;
         let authorization = Authorization {
-            image,
+            image: plane.images.get(id, &grant.tag).ok_or(EdgeError::Offline)?,
             age: grant.requested_at.elapsed(),
             offline_seconds: None,
             ticket,
@@ -166,9 +164,8 @@ impl Authorizer {
             let caller = Arc::clone(caller);
             tokio::spawn(async move { this.authorize_upstream(&caller, id).await.map(drop) });
         }
-        let image = plane.images.get(id, &tag)?;
         Some(Ok(Authorization {
-            image,
+            image: plane.images.get(id, &tag)?,
             age,
             offline_seconds: None,
             ticket,

@@ -286,12 +286,11 @@ impl Image {
         }
         let (name, body) = manifest.encode();
         let etag = glimpse_protocol::etag::etag(name);
-        let body = body.into();
         *names = ChunkDigests::Verified {
             manifest,
             proof,
             etag,
-            body,
+            body: body.into(),
         };
         self.mark_dirty();
         true

@@ -65,10 +65,9 @@ pub struct InitialIdentity {
 impl InitialIdentity {
     /// Creates the IDs for a new node in the given cluster.
     pub fn in_cluster(cluster_id: String) -> Self {
-        let raft_id = new_raft_id();
         Self {
             cluster_id,
-            raft_id,
+            raft_id: new_raft_id(),
             is_founding: false,
         }
     }

@@ -103,9 +103,8 @@ impl RealDisk {
     /// unresolved.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let root = path.canonicalize();
-        let root = root.or_else(|_| std::path::absolute(path))?;
         Ok(Self {
-            root,
+            root: root.or_else(|_| std::path::absolute(path))?,
             file_mode: 0o666,
         })
     }

@@ -165,11 +165,10 @@ impl Authenticator<'_> {
             }
             (configured, _) => configured,
         };
-        let account = account.trim_end_matches('/').to_owned();
         Ok(Login {
             token,
             lifetime,
-            account,
+            account: account.trim_end_matches('/').to_owned(),
             user: String::new(),
             project: String::new(),
         })

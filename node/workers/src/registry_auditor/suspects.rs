@@ -210,8 +210,7 @@ async fn correct_store_names(registry: &Registry, id: ImageId) -> Result<(), Err
         }
     }
     if data.locations != image.locations {
-        let attributes = image.attributes.clone();
-        let set = registry.set_data(id, image.version, attributes, data, None);
+        let set = registry.set_data(id, image.version, image.attributes.clone(), data, None);
         set.await?;
     }
     Ok(())

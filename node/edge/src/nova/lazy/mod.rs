@@ -129,10 +129,9 @@ impl LazyImages {
             LazyImage::remove_if_orphaned(&shared, &file_name);
             LazyImage::load(&shared, &file_name)
         });
-        let images = Mutex::new(images.map(|image| (image.name, image)).collect());
         Arc::new(Self {
             shared,
-            images,
+            images: Mutex::new(images.map(|image| (image.name, image)).collect()),
             measurements: Mutex::default(),
             changing: Mutex::new(()),
             boots: BootHistory::default(),

@@ -30,11 +30,9 @@ impl TenantStore {
         let url = format!("{}{project}", self.account_urls().await?.prefix);
         let mut store = self.base_store.clone();
         Arc::make_mut(&mut store.config).endpoint.clone_from(&url);
-        let trusts = Arc::clone(&self.trusts);
-        let id = project.to_owned();
         store.account.project = Some(Arc::new(Project {
-            trusts,
-            id,
+            trusts: Arc::clone(&self.trusts),
+            id: project.to_owned(),
             url,
             relists_on_denial,
         }));

@@ -215,11 +215,10 @@ impl<R: Read> Decoder<R> {
         let mut input = BufReader::with_capacity(BUFFER_BYTES, input);
         let head = read_at_most(&mut input, LONGEST_MAGIC_BYTES)?;
         let input = Cursor::new(head).chain(input);
-        let member = Some(Member::new(codec, memory, input)?);
         Ok(Self {
             codec,
             memory,
-            member,
+            member: Some(Member::new(codec, memory, input)?),
         })
     }
 
