@@ -28,7 +28,7 @@ const FAULT_CONTEXT: &str = "accessing the command deduplication history";
 /// Limits on the deduplication history. The oldest commands are evicted first.
 ///
 /// The history determines what a repeated command does, so these limits are part of the state machine, like
-/// [`crate::command::COMMAND_FORMAT`], and are not configurable. Nodes with different limits would diverge.
+/// [`crate::command::COMMAND_FORMAT`]. Nodes with different limits would diverge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Remember {
     /// Maximum number of commands, excluding those in the newest group.

@@ -17,8 +17,8 @@ use crate::{
     plan::{self, MembershipStep},
 };
 
-/// How often the controller checks the membership. It is not configurable: a check reads only one row, and a joining
-/// node has to wait for the next one.
+/// How often the controller checks the membership. A check reads only one row, and a joining node has to wait for the
+/// next one.
 const INTERVAL: Duration = Duration::from_millis(200);
 
 /// How often a node confirms that its registry is up to date, even if no client request makes it do so.

@@ -21,8 +21,7 @@ use crate::{
     wire::{self, ConnectionPurpose, Greeting, Reply},
 };
 
-/// The delays between connection attempts. They are not configurable, because a peer that comes back must be reached
-/// well before the next election.
+/// The delays between connection attempts. A peer that comes back must be reached well before the next election.
 const RECONNECT_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_min_delay(Duration::from_millis(20))
     .with_max_delay(Duration::from_millis(500))

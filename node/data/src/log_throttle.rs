@@ -6,8 +6,7 @@ use std::time::Duration;
 use glimpse_registry::image::ImageId;
 use moka::sync::Cache;
 
-/// Minimum interval between identical messages. It is not configurable, since a line a minute is neither noisy nor slow
-/// to appear.
+/// Minimum interval between identical messages.
 const MIN_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of (image, event) pairs remembered. Beyond it, messages are dropped; metrics still count the events.
 const MAX_ENTRIES: u64 = 1024;

@@ -30,7 +30,7 @@ use tower_http::{
 pub use self::auth::{ListenerToken, listener_token};
 use crate::serve::{self, Counters, ListenError, RunningListener, Server, Settings};
 
-/// Maximum size of a request body. It is not configurable, because no admin route reads a body.
+/// Maximum size of a request body. No admin route reads a body.
 const MAX_BODY_BYTES: usize = 64 << 10;
 
 /// An admin listener that is bound but not started yet.

@@ -33,5 +33,5 @@ pub const SUBSCRIBER: HeaderName = HeaderName::from_static("glimpse-subscriber")
 /// Maximum number of subscriber keys in a request for an event stream. Each has the form `SIGNATURE.PROJECT`.
 pub const MAX_SUBSCRIBER_KEYS: usize = 8;
 
-/// Maximum number of tickets that an edge may submit for one event stream. Edges rely on it, so it is not configurable.
+/// Maximum number of tickets that an edge may submit for one event stream. Edges rely on it.
 pub const MAX_TICKETS: usize = 1024;

@@ -23,8 +23,7 @@ use crate::{
     Progress, Report, StepError, Worker, framework::pass_schedule::PassSchedule, jobs::ImportJob,
 };
 
-/// How often to poll for tasks. A task created on this node wakes the importer immediately. Not configurable; the
-/// reaper polls as often and as cheaply.
+/// How often to poll for tasks. A task created on this node wakes the importer immediately.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of task records to expire in one step.
 const MAX_EXPIRED_PER_STEP: usize = 256;

@@ -40,8 +40,8 @@ pub(crate) const IMPORTED_BY: &str = "imported-by";
 /// version whose rows may not have been copied yet. This record is never written to the database.
 const FOLLOWED: &str = "remains-followed";
 
-/// Catching up with the database stops once a round of fetching changes takes less than this. It is not configurable,
-/// because it only sets how long writers wait for the last round at the cut-over.
+/// Catching up with the database stops once a round of fetching changes takes less than this. It sets how long writers
+/// wait for the last round at the cut-over.
 const CAUGHT_UP_THRESHOLD: Duration = Duration::from_millis(50);
 /// Maximum number of rounds of fetching changes while catching up. More would not bring the mirror closer to the
 /// database.

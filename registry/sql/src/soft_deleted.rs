@@ -24,8 +24,8 @@ use crate::{
 /// The label under which the number of soft-deleted rows is reported.
 pub(crate) const COUNT_LABEL: &str = "deleted_rows";
 
-/// A page of saved soft-deleted rows ends once it exceeds this many bytes. This is not configurable, because it takes
-/// effect before the `registry.page` limit only when rows are huge.
+/// A page of saved soft-deleted rows ends once it exceeds this many bytes. It takes effect before the `registry.page`
+/// limit only when rows are huge.
 const PAGE_BYTES: usize = 4 << 20;
 
 /// Returns the registry's object counts by kind, plus the number of preserved soft-deleted rows. Reads all of those

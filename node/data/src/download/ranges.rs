@@ -13,8 +13,7 @@ use glimpse_store::StoreError;
 
 use super::locations::{Locations, ReadLocation};
 
-/// Number of one-chunk ranges read concurrently. It is not configurable, because more would use more memory for every
-/// image being read.
+/// Number of one-chunk ranges read concurrently. More would use more memory for every image being read.
 const MAX_CONCURRENT_RANGES: usize = 8;
 
 /// Streams the `length` bytes of the object at `location`. `tag` is the store's version tag of the object, and a

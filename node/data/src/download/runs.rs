@@ -24,8 +24,8 @@ use tokio::time::{Instant, sleep_until};
 /// multiple of this number, which aligns runs with the segments of a segmented object.
 pub(crate) const MAX_RUN_CHUNKS: u32 = 16;
 
-/// Maximum number of open multi-chunk requests. Each holds a connection and at worst buffers all of its chunks. The
-/// limits on such requests are not configurable, because a chunk can always be read with a request of its own.
+/// Maximum number of open multi-chunk requests. Each holds a connection and at worst buffers all of its chunks. Beyond
+/// this limit, a chunk is read with a request of its own.
 const MAX_OPEN_RUNS: usize = 16;
 /// How long a multi-chunk request stays open while no cache fill takes a chunk from it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -22,9 +22,9 @@ use glimpse_store::{
 };
 use parking_lot::Mutex;
 
-/// Maximum number of responses kept open for a later range to continue. Not configurable: each costs a connection.
+/// Maximum number of responses kept open for a later range to continue. Each costs a connection.
 const MAX_OPEN_RESPONSES: usize = 16;
-/// How long a partly read response is kept. It is not configurable: the next range is requested at once or never.
+/// How long a partly read response is kept. The next range is requested at once or never.
 const OPEN_RESPONSE_TTL: Duration = Duration::from_secs(10);
 
 /// Opens a store for objects on external HTTP servers. Nothing is fetched yet.

@@ -34,8 +34,8 @@ const TARGET_QUEUE_DEPTH: (f64, f64) = (4.0, 8.0);
 /// Length of the window over which the minimum read latency is measured.
 const MIN_LATENCY_WINDOW: Duration = Duration::from_secs(30);
 
-/// Maximum concurrent prefetches per store of chunks that no client has asked for yet. It is not configurable. A
-/// stalled store ties up at most this many, and does not affect the prefetches from other stores.
+/// Maximum concurrent prefetches per store of chunks that no client has asked for yet. A stalled store ties up at most
+/// this many, and does not affect the prefetches from other stores.
 const MAX_PREFETCHES: usize = 64;
 
 /// The priority class of a read, from highest to lowest.

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::stores::objects;
 
-// These retry limits are not configurable. The reaper, whose schedule is configurable, finishes what is left undone.
+// The reaper finishes what these retries leave undone.
 
 /// Number of attempts to remove an object before responding to the client.
 const REMOVE_ATTEMPTS: usize = 5;

@@ -27,8 +27,8 @@ use crate::{
 const MIN_RENEW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An upload of unknown size reserves quota ahead of its data: `limits.reserve_step`, but at most the remaining quota
-/// divided by this value, to leave room for concurrent uploads. It is not configurable, since its only cost is extra
-/// registry commands when the quota is nearly full.
+/// divided by this value, to leave room for concurrent uploads. The only cost is extra registry commands when the quota
+/// is nearly full.
 const RESERVE_AHEAD_DIVISOR: u64 = 16;
 
 /// The lease and quota reservation of one upload.

@@ -22,7 +22,7 @@ use tokio::{sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 /// Size of the buffers passed to the hashers and the store, unless four of them would exceed `limits.upload_window`. It
-/// is not configurable because it is the store's best write size.
+/// is the store's best write size.
 pub const PIECE_BYTES: usize = BLOCK;
 
 /// Minimum number of buffers per upload: one being filled, one being hashed, one being stored and one queued.

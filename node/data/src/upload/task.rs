@@ -38,8 +38,8 @@ use crate::{
 };
 
 /// If the registry has not confirmed or rejected an upload's commit after this long, the client is told that the
-/// outcome is unknown, while the task keeps trying. The limit is not configurable: it allows a few attempts
-/// (`registry.timeout`) and is shorter than clients' own timeouts.
+/// outcome is unknown, while the task keeps trying. The limit allows a few attempts (`registry.timeout`) and is shorter
+/// than clients' own timeouts.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Initial backoff between attempts to reach the registry or the store. It doubles after each attempt.

@@ -9,8 +9,7 @@ use tokio::time::Instant;
 
 use crate::fields;
 
-/// Maximum number of URLs whose `Retry-After` delay is remembered. It is not configurable, because forgetting a delay
-/// only causes one early request.
+/// Maximum number of URLs whose `Retry-After` delay is remembered. Forgetting a delay only causes one early request.
 const MAX_ENTRIES: u64 = 64;
 
 /// The time until which each URL must not be requested, because of `Retry-After`. The key is the URL and not the host,

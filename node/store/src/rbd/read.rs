@@ -8,8 +8,7 @@ use futures_util::{StreamExt as _, stream};
 use super::{RbdStore, client::AsyncImage};
 use crate::{Pieces, Result, StoreError, buffer::BLOCK};
 
-/// How long an image is kept open. It is short and not configurable, because an open image that another client removes
-/// reads as zeros.
+/// How long an image is kept open. It is short because an open image that another client removes reads as zeros.
 pub(super) const OPEN_IMAGE_TTL: Duration = Duration::from_secs(5);
 
 /// Number of pieces of one range that are read concurrently.

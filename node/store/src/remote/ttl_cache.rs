@@ -9,7 +9,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// Maximum number of cached objects. It is not configurable, since exceeding it only costs an occasional extra request.
+/// Maximum number of cached objects. Exceeding it only costs an occasional extra request.
 const MAX_ENTRIES: usize = 64;
 
 /// A cache of values by name, each with a TTL.

@@ -24,8 +24,8 @@ use crate::{
     remote::{http_client, range},
 };
 
-/// How long an object's list of segments is cached. It is not configurable: each segment is checked against its ETag,
-/// so a stale list only costs a request.
+/// How long an object's list of segments is cached. Each segment is checked against its ETag, so a stale list only
+/// costs a request.
 pub(super) const LAYOUT_TTL: Duration = Duration::from_secs(300);
 
 /// A read of this many bytes or more from the start of a segment is split into two requests. Swift then skips computing

@@ -40,8 +40,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// Maximum number of findings shown per worker; the runner drops the rest. Not configurable, because it only limits
-    /// output meant for people.
+    /// Maximum number of findings shown per worker; the runner drops the rest.
     pub const MOST_FINDINGS: usize = 100;
 
     /// Returns how long the oldest item in the worker's backlog has waited. It grows even during a pause or a hang.

@@ -15,8 +15,7 @@ use crate::{
     },
 };
 
-/// How often a paused or throttled worker checks whether it may continue. Not configurable, because the check only
-/// reads two rows.
+/// How often a paused or throttled worker checks whether it may continue. The check only reads two rows.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The inputs that determine whether a worker runs a step now, and how soon it runs the next.

@@ -53,8 +53,8 @@ use tokio_util::sync::CancellationToken;
 /// The minimum time between two progress reports.
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The delays between retries while the registry or a store is unavailable. They are not configurable, because a job
-/// keeps retrying for as long as the node runs.
+/// The delays between retries while the registry or a store is unavailable. A job keeps retrying for as long as the
+/// node runs.
 const RETRY_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_min_delay(Duration::from_millis(100))
     .with_max_delay(Duration::from_secs(5))
