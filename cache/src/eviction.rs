@@ -87,6 +87,7 @@ pub(crate) enum Victims {
 }
 
 /// The S3-FIFO state: the small, main and ghost queues.
+#[derive(Default)]
 pub(crate) struct Eviction {
     small: VecDeque<QueueEntry>,
     main: VecDeque<QueueEntry>,
@@ -103,12 +104,9 @@ impl Eviction {
     pub(crate) fn new(slots: u32) -> Self {
         let slots = slots as usize;
         Self {
-            small: VecDeque::new(),
-            main: VecDeque::new(),
-            ghosts: VecDeque::new(),
-            ghost_keys: HashSet::new(),
             small_target: (slots / SMALL_QUEUE_DIVISOR).max(1),
             max_ghosts: slots,
+            ..Self::default()
         }
     }
 

@@ -29,6 +29,14 @@ const MAX_STALE: Parameter = Header(
 /// The query parameter that applies a cache request to all nodes.
 const EVERYWHERE: Parameter = Query("everywhere", "true: apply to the caches of all nodes");
 
+/// Describes a write to an image that honours `If-Match` and has no request or response body.
+const fn image_write(method: &'static str, path: &'static str, rule: &'static str) -> Operation {
+    op(method, path, rule)
+        .with_parameters(&[IF_MATCH])
+        .with_response(204, Nothing)
+        .with_errors(&[400, 403, 404, 409, 412])
+}
+
 pub(super) fn all_operations() -> impl Iterator<Item = &'static Operation> {
     OPERATIONS.iter().chain(metadefs::OPERATIONS)
 }
@@ -94,11 +102,7 @@ const OPERATIONS: &[Operation] = &[
         .with_body(Patch)
         .with_response(200, Json("image"))
         .with_errors(&[400, 403, 404, 408, 409, 412, 413, 415]),
-    op(DELETE, "images/{id}", "delete_image")
-        .with_summary("Delete an image")
-        .with_parameters(&[IF_MATCH])
-        .with_response(204, Nothing)
-        .with_errors(&[400, 403, 404, 409, 412]),
+    image_write(DELETE, "images/{id}", "delete_image").with_summary("Delete an image"),
     op(GET, "images/{id}/file", "download_image")
         .with_summary("Download image data")
         .with_parameters(DOWNLOAD)
@@ -158,11 +162,8 @@ const OPERATIONS: &[Operation] = &[
         .with_body(Part)
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404, 408, 409, 410, 412, 413, 415]),
-    op(DELETE, "images/{id}/uploads/{upload}", "upload_image")
-        .with_summary("Cancel a resumable upload")
-        .with_parameters(&[IF_MATCH])
-        .with_response(204, Nothing)
-        .with_errors(&[400, 403, 404, 409, 412]),
+    image_write(DELETE, "images/{id}/uploads/{upload}", "upload_image")
+        .with_summary("Cancel a resumable upload"),
     op(GET, "images/{id}/glimpse/v1/manifest", "download_image")
         .with_summary("Get the manifest (chunk digests) of an image")
         .with_parameters(&[Query(
@@ -274,16 +275,10 @@ const OPERATIONS: &[Operation] = &[
         .with_body(Json("location"))
         .with_response(202, Nothing)
         .with_errors(&[400, 403, 404, 408, 409, 412, 413]),
-    op(POST, "images/{id}/actions/deactivate", "deactivate")
-        .with_summary("Deactivate an image")
-        .with_parameters(&[IF_MATCH])
-        .with_response(204, Nothing)
-        .with_errors(&[400, 403, 404, 409, 412]),
-    op(POST, "images/{id}/actions/reactivate", "reactivate")
-        .with_summary("Reactivate an image")
-        .with_parameters(&[IF_MATCH])
-        .with_response(204, Nothing)
-        .with_errors(&[400, 403, 404, 409, 412]),
+    image_write(POST, "images/{id}/actions/deactivate", "deactivate")
+        .with_summary("Deactivate an image"),
+    image_write(POST, "images/{id}/actions/reactivate", "reactivate")
+        .with_summary("Reactivate an image"),
     op(POST, "images/{id}/actions/restore", "context_is_admin")
         .with_summary("Restore a deleted image whose data is still retained")
         .with_response(204, Nothing)
@@ -304,11 +299,8 @@ const OPERATIONS: &[Operation] = &[
         .with_parameters(&[IF_MATCH])
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404, 409, 412, 413]),
-    op(DELETE, "images/{id}/tags/{tag}", "modify_image")
-        .with_summary("Remove a tag from an image")
-        .with_parameters(&[IF_MATCH])
-        .with_response(204, Nothing)
-        .with_errors(&[400, 403, 404, 409, 412]),
+    image_write(DELETE, "images/{id}/tags/{tag}", "modify_image")
+        .with_summary("Remove a tag from an image"),
     op(GET, "images/{id}/members", "get_members")
         .with_summary("List the members of an image")
         .with_response(200, Json("members"))
@@ -334,11 +326,8 @@ const OPERATIONS: &[Operation] = &[
         .with_parameters(&[IF_MATCH])
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404, 412]),
-    op(DELETE, "stores/{store}/{id}", "delete_image_location")
-        .with_summary("Delete an image's data from one store")
-        .with_parameters(&[IF_MATCH])
-        .with_response(204, Nothing)
-        .with_errors(&[400, 403, 404, 409, 412]),
+    image_write(DELETE, "stores/{store}/{id}", "delete_image_location")
+        .with_summary("Delete an image's data from one store"),
     op(GET, "schemas/metadefs/{name}", "")
         .with_summary("Show a schema of metadata definitions")
         .with_response(200, Json("schema"))

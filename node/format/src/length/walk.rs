@@ -41,6 +41,7 @@ impl<S> Table<S> {
 }
 
 /// The progress through the tables of one format.
+#[derive(Default)]
 pub(super) struct Walk<S> {
     /// What the format remembers from earlier entries.
     pub(super) state: S,
@@ -56,14 +57,7 @@ pub(super) struct Walk<S> {
 impl<S: Default + Send + 'static> Walk<S> {
     /// Starts with a header of `bytes` bytes at offset `start`.
     pub(super) fn boxed(start: u64, bytes: usize, read: ReadEntry<S>) -> Box<dyn MinLength> {
-        let mut walk = Self {
-            state: S::default(),
-            current: None,
-            current_end: 0,
-            partial: Vec::new(),
-            pending: BTreeMap::new(),
-            min_length: 0,
-        };
+        let mut walk = Self::default();
         walk.read_if_present(start, bytes, read);
         Box::new(walk)
     }
