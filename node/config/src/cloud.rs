@@ -47,7 +47,7 @@ impl Cloud {
 
     /// Returns true if the boolean setting `name` is set to `value`.
     pub(crate) fn has_bool(&self, name: &str, value: bool) -> bool {
-        self.text(&[name]).and_then(settings::parse_boolean) == Some(value)
+        self.text(&[name]).and_then(glimpse_text::ini::boolean) == Some(value)
     }
 
     /// Overrides a setting.

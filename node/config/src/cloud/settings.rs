@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, anyhow, bail};
-use glimpse_text::yaml;
+use glimpse_text::{ini, yaml};
 use serde_json::{Map, Value};
 
 use super::Cloud;
@@ -50,15 +50,6 @@ const UNSUPPORTED: [&str; 3] = ["api_timeout", "timeout", "vendor_hook"];
 pub(super) fn current_name(name: &str) -> &str {
     let found = NAMES.into_iter().find(|(_, names)| names.contains(&name));
     found.map_or(name, |(current, _)| current)
-}
-
-/// Parses the value of a boolean setting.
-pub(super) fn parse_boolean(text: &str) -> Option<bool> {
-    match text.to_ascii_lowercase().as_str() {
-        "true" | "yes" | "on" | "1" => Some(true),
-        "false" | "no" | "off" | "0" => Some(false),
-        _ => None,
-    }
 }
 
 /// Merges `secure.yaml` into `clouds.yaml`: mappings key by key, anything else by replacing it. Null does not replace
@@ -135,7 +126,7 @@ pub(super) fn resolve_cloud_settings(
 fn decide_verification(cloud: &mut Cloud) {
     let verify = cloud.text(&["verify"]).unwrap_or_default().to_owned();
     let has_ca_file = cloud.text(&["cacert"]).is_some();
-    match parse_boolean(&verify) {
+    match ini::boolean(&verify) {
         // If a CA file is set, openstacksdk skips verification only for a literal `false`. It reads `0` and `'no'` as
         // non-empty strings, which count as true, so do the same.
         Some(false) if has_ca_file && !verify.eq_ignore_ascii_case("false") => {
@@ -180,7 +171,7 @@ fn ignored_setting_warnings(
         }
     }
     if let Some(insecure) = cloud.text(&["insecure"])
-        && parse_boolean(insecure).is_none()
+        && ini::boolean(insecure).is_none()
     {
         found.push(
             "the cloud setting insecure is neither true nor false and has no effect".to_owned(),
