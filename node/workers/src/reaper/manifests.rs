@@ -6,7 +6,7 @@
 //! upload writes its manifest, or rewrites an existing one, before the image refers to it. A manifest that is removed
 //! by mistake is rebuilt from the data.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, io, sync::Arc};
 
 use glimpse_cache::{ManifestName, Manifests};
 use glimpse_data::holds;
@@ -71,9 +71,8 @@ impl Reaper {
         work: impl FnOnce(&Manifests) -> Result<T, glimpse_cache::Error> + Send + 'static,
     ) -> Result<T, StepError> {
         let store = Arc::clone(&self.services.manifests);
-        tokio::task::spawn_blocking(move || work(&store))
+        glimpse_util::blocking(move || work(&store).map_err(io::Error::other))
             .await
-            .map_err(|error| StepError::Manifests(error.to_string()))?
             .map_err(|error| StepError::Manifests(error.to_string()))
     }
 }

@@ -4,6 +4,7 @@ use std::{fs::File, io::Read, path::PathBuf};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use glimpse_util::blocking;
 use lzma_rust2::LzmaReader;
 
 use super::{
@@ -71,8 +72,14 @@ impl Content {
     /// Classifies a file. A compressed kernel or ramdisk is a [`Self::BootFile`].
     pub(crate) async fn from_file(path: PathBuf) -> Result<Self, JobFailure> {
         let head = blocking(move || read_at_most(&mut File::open(path)?, COMPRESSED_HEAD_BYTES));
-        let head = head.await?.map_err(|error| to_job_failure(&error))?;
-        blocking(move || Self::from_head(&head)).await
+        let head = head.await.map_err(|error| to_job_failure(&error))?;
+        Self::classify_head(head.into()).await
+    }
+
+    /// Runs [`Self::from_head`] on a blocking thread.
+    async fn classify_head(head: Bytes) -> Result<Self, JobFailure> {
+        let content = blocking(move || Ok(Self::from_head(&head))).await;
+        content.map_err(|_| job_failure("The format of the data cannot be determined."))
     }
 
     /// Classifies an HTTP body by its first bytes. Also returns the whole body, including the bytes that were read.
@@ -95,7 +102,7 @@ impl Content {
         }
         let head = Bytes::from(head);
         let first = stream::iter((!head.is_empty()).then(|| Ok::<_, JobFailure>(head.clone())));
-        let content = blocking(move || Self::from_head(&head)).await?;
+        let content = Self::classify_head(head).await?;
         Ok((content, first.chain(body).boxed()))
     }
 
@@ -211,11 +218,4 @@ fn has_tar_checksum(head: &[u8]) -> bool {
         header.set_cksum();
         stated.is_some() && stated == header.cksum().ok()
     })
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, JobFailure> {
-    let outcome = tokio::task::spawn_blocking(work).await;
-    outcome.map_err(|_| job_failure("The format of the data cannot be determined."))
 }
