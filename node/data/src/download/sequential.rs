@@ -17,8 +17,8 @@ use parking_lot::Mutex;
 
 use super::read_ahead::ReadAheadWindow;
 
-/// Maximum number of (client, image) pairs whose sequential reads are tracked. The limits in this module are not
-/// configurable: a pair takes a few hundred bytes, and an evicted client merely waits for a chunk once more.
+/// Maximum number of (client, image) pairs whose sequential reads are tracked. A pair takes a few hundred bytes, and
+/// an evicted client merely waits for a chunk once more.
 const MAX_READERS: usize = 1024;
 /// Maximum number of range sequences tracked per client and image. A guest may read several files at once.
 const MAX_STREAMS_PER_READER: usize = 8;
