@@ -30,7 +30,7 @@ pub struct Report {
     /// Since when the oldest item in the backlog has been waiting.
     #[serde(serialize_with = "serialize_timestamp")]
     pub backlog_since: Option<Timestamp>,
-    /// The number of items that fail repeatedly (see [`RetryTable::report_quarantined`](super::retries::RetryTable::tell)).
+    /// The number of items that fail repeatedly (see [`RetryTable::report_quarantined`](super::retries::RetryTable::report_quarantined)).
     pub quarantined: u64,
     /// The current problems and, in a dry run, the actions that would have been taken.
     pub findings: Vec<Finding>,
@@ -40,8 +40,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// Maximum number of findings shown per worker; the runner drops the rest. Not configurable, because it only limits
-    /// output meant for people.
+    /// Maximum number of findings shown per worker; the runner drops the rest.
     pub const MOST_FINDINGS: usize = 100;
 
     /// Returns how long the oldest item in the worker's backlog has waited. It grows even during a pause or a hang.
