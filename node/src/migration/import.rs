@@ -19,7 +19,7 @@ use glimpse_host::{
 };
 use glimpse_registry::{TABLES, View, mirror::Mirror};
 use glimpse_replication::Clock as _;
-use glimpse_sql::{Finding, Import, MIRROR};
+use glimpse_sql::{Finding, Import, MIRROR, UnsupportedStores};
 use glimpse_store::file::Owner;
 use serde::{Deserialize, Serialize};
 
@@ -145,7 +145,7 @@ pub(crate) async fn run(
 }
 
 /// Reports file stores in which this node finds none of the files of the oldest images. Locations that name another
-/// node as their holder are ignored.
+/// node as their holder are ignored. Also reports images that have copies only in unsupported stores.
 pub(crate) fn unreachable_stores(config: &Config, view: &View) -> Result<Vec<Finding>> {
     let images = view.images_from(0, config.registry.page)?;
     let mut is_found = BTreeMap::new();
@@ -167,9 +167,9 @@ pub(crate) fn unreachable_stores(config: &Config, view: &View) -> Result<Vec<Fin
     let wrong =
         "this node has none of the store's files: configure the same directory on this node";
     let lacking = is_found.into_iter().filter(|(_, is_found)| !is_found);
-    Ok(Vec::from_iter(lacking.map(|(store, _)| {
-        Finding::new(format!("store {store:?}"), wrong)
-    })))
+    let mut findings = UnsupportedStores::from_records(view)?.findings();
+    findings.extend(lacking.map(|(store, _)| Finding::new(format!("store {store:?}"), wrong)));
+    Ok(findings)
 }
 
 /// Installs Glimpse's triggers in the Glance database, and opens the data directory. The directory must be new or

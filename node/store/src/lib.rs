@@ -156,9 +156,14 @@ pub trait Store: Send + Sync + 'static {
     async fn find_place(&self) -> Result<()> {
         Ok(())
     }
-    /// Returns true if clones depend on the object, so that [`Store::delete`] would fail with `InUse`.
+    /// Returns true if clones depend on the object.
     async fn has_clones(&self, _url: &str) -> Result<bool> {
         Ok(false)
+    }
+    /// Returns true if the object is known to have clones that make [`Store::delete`] fail with `InUse`.
+    #[doc(hidden)]
+    async fn clones_prevent_deletion(&self, url: &str) -> Result<bool> {
+        self.has_clones(url).await
     }
     /// Makes the object at `url` available under `key` too, without copying its bytes. `Unsupported` if the driver or its
     /// file system cannot do that.

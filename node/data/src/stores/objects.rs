@@ -157,14 +157,14 @@ pub async fn remove_key_everywhere(named: &NamedStore, key: &str) -> Result<bool
     Ok(removed)
 }
 
-/// Fails with `InUse` if instances or volumes are cloned from any of the locations. A store that cannot be queried does
+/// Fails with `InUse` if clones prevent the deletion of any of the locations. A store that cannot be queried does
 /// not block the deletion; it will reject the reaper's attempts for as long as clones exist.
 pub async fn refuse_cloned(plane: &DataPlane, locations: &[Location]) -> Result<(), StoreError> {
     for location in locations {
         if let Some(named) = plane.stores.get(&location.store)
             && named.store.capabilities().clones
             && named.health.check().is_ok()
-            && named.store.has_clones(&location.url).await.unwrap_or(false)
+            && let Ok(true) = named.store.clones_prevent_deletion(&location.url).await
         {
             return Err(StoreError::InUse);
         }

@@ -199,6 +199,11 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
         self.layer.call(Operation::Stat, &call).await
     }
 
+    async fn clones_prevent_deletion(&self, url: &str) -> Result<bool> {
+        let call = || self.inner.clones_prevent_deletion(url);
+        self.layer.call(Operation::Stat, &call).await
+    }
+
     async fn link(&self, url: &str, key: &str) -> Result<()> {
         let call = self.inner.link(url, key);
         self.layer.once(Operation::Put, call).await
