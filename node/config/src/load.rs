@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use glimpse_host::values::Secret;
 use glimpse_protocol::properties::Properties;
+use glimpse_text::messages::reword;
 
 use crate::{
     Config, Override, Problem, Problems,
@@ -115,7 +116,7 @@ impl Config {
         let mut config: Self = serde_path_to_error::deserialize(toml::Value::Table(table))
             .map_err(|error| {
                 let key = error.path().to_string();
-                vec![Problem::new(key, error.into_inner().message())]
+                vec![Problem::new(key, reword(error.into_inner().message()))]
             })?;
         let Problems(mut problems) = config.read_secrets();
         problems.extend(config.read_notification_secrets().0);

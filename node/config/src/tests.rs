@@ -225,12 +225,16 @@ fn key_suggestion_tolerates_swapped_letters() {
 fn wrong_value_types_are_rejected() {
     for (text, key, words) in [
         ("[api]\nlisten = 1", "api.listen", "expected a string"),
-        ("api = 1", "api", "expected struct"),
-        ("[limits]\nconnections = -1", "limits.connections", "usize"),
+        ("api = 1", "api", "expected a table"),
+        (
+            "[limits]\nconnections = -1",
+            "limits.connections",
+            "0 or more",
+        ),
         (
             "[limits]\nheader_timeout = 30",
             "limits.header_timeout",
-            "string",
+            "\"30s\"",
         ),
         (
             "[limits]\nheader_timeout = \"30\"",
@@ -244,7 +248,11 @@ fn wrong_value_types_are_rejected() {
         ),
         ("[cache]\nsize = \"20 apples\"", "cache.size", "\"20GiB\""),
         ("[cache]\nsize = true", "cache.size", "\"20GiB\""),
-        ("[[stores]]\nweight = \"x\"", "stores[0].weight", "i64"),
+        (
+            "[[stores]]\nweight = \"x\"",
+            "stores[0].weight",
+            "a whole number",
+        ),
         (
             "[[stores]]\nfile_mode = \"0888\"",
             "stores[0].file_mode",
@@ -258,7 +266,7 @@ fn wrong_value_types_are_rejected() {
         (
             "[[stores]]\ntimeout = \"0\"",
             "stores[0].timeout",
-            "\"30s\"",
+            "longer than 0",
         ),
         (
             "[api]\nhashing_algorithm = \"crc\"",
@@ -275,7 +283,7 @@ fn wrong_value_types_are_rejected() {
             "cache.audit_interval",
             "\"30s\"",
         ),
-        ("[log]\nformat = \"xml\"", "log.format", "unknown variant"),
+        ("[log]\nformat = \"xml\"", "log.format", "unknown value"),
         (
             "[auth]\nmode = \"basic\"",
             "auth.mode",

@@ -2,6 +2,7 @@
 
 mod admin_auth;
 pub(crate) mod pinned_sets;
+mod unusable;
 
 use std::net::SocketAddr;
 
@@ -101,16 +102,6 @@ impl Config {
             found.add("api", message);
         }
         let origins = &self.api.cors.allowed_origin;
-        for origin in origins.iter().filter(|origin| *origin != "*") {
-            // Browsers send an origin as `scheme://host[:port]`, without a path (RFC 6454 6.2).
-            let host = origin.split_once("://").map(|(_, host)| host);
-            if !host.is_some_and(|host| !host.is_empty() && !host.contains('/')) {
-                let message = format!(
-                    "{origin:?} is not an origin such as \"https://host:port\", so it matches no request"
-                );
-                found.add("api.cors.allowed_origin", message);
-            }
-        }
         if self.api.cors.allow_credentials && origins.iter().any(|origin| origin == "*") {
             let message = "has no effect for origins that only \"*\" allows: browsers reject that combination";
             found.add("api.cors.allow_credentials", message);
@@ -119,7 +110,7 @@ impl Config {
         self.warn_limits_keystone(&mut found);
         self.warn_key_manager(&mut found);
         self.warn_no_effect(&mut found);
-        self.warn_likely_mistakes(&mut found);
+        found.0.extend(self.unusable_values());
         self.warn_pinned_sets(&mut found);
         self.warn_credentials(&mut found);
         found.0

@@ -16,24 +16,40 @@ pub fn strings(words: &[&str]) -> Vec<String> {
 /// The size units, largest first, each with its power of two. [`parse_size`] accepts further spellings.
 const SIZE_UNITS: [(&str, u32); 5] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10), ("B", 0)];
 
-/// Parses a size: an integer with an optional unit, which defaults to bytes. KB, MB, GB and TB are powers of 1024 too,
-/// as in Glance.
+/// Parses a size such as "20GiB", "1.5 TB" or "10Gi". The unit defaults to bytes. KB, MB, GB and TB are powers of 1024
+/// too, as in Glance. A rate can be written as "64MiB/s".
 pub fn parse_size(text: &str) -> Result<u64, String> {
     let invalid = || format!("{text:?} is not a valid size: use a value such as \"20GiB\"");
     let text = text.trim();
-    let (number, unit) = split_while(text, char::is_ascii_digit);
-    let number: u64 = number.parse().map_err(|_| invalid())?;
+    let (number, unit) = split_while(text, is_part_of_number);
+    // "Mb/s" stays invalid, because it means bits.
+    let unit = unit
+        .strip_suffix("/s")
+        .filter(|unit| unit.ends_with('B'))
+        .unwrap_or(unit);
     let shift = match unit.trim().to_ascii_lowercase().as_str() {
-        "" | "b" => 0,
-        "k" | "kb" | "kib" => 10,
-        "m" | "mb" | "mib" => 20,
-        "g" | "gb" | "gib" => 30,
-        "t" | "tb" | "tib" => 40,
+        "" | "b" | "byte" | "bytes" if !number.contains('.') => 0,
+        "k" | "kb" | "ki" | "kib" => 10,
+        "m" | "mb" | "mi" | "mib" => 20,
+        "g" | "gb" | "gi" | "gib" => 30,
+        "t" | "tb" | "ti" | "tib" => 40,
+        "p" | "pb" | "pi" | "pib" => 50,
         _ => return Err(invalid()),
     };
-    number
-        .checked_mul(1 << shift)
-        .ok_or_else(|| format!("{text:?} is too large"))
+    let bytes = multiply_decimal(number, 1 << shift).ok_or_else(invalid)?;
+    u64::try_from(bytes).map_err(|_| format!("{text:?} is too large"))
+}
+
+fn is_part_of_number(c: &char) -> bool {
+    c.is_ascii_digit() || *c == '.'
+}
+
+/// Multiplies a number such as "1.5" by `scale`. Rounds up, because zero turns many settings off.
+fn multiply_decimal(number: &str, scale: u64) -> Option<u128> {
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    let digits: u128 = format!("{whole}{fraction}").parse().ok()?;
+    let divisor = 10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
+    Some(digits.checked_mul(u128::from(scale))?.div_ceil(divisor))
 }
 
 /// Splits `text` before the first character that does not match.
@@ -60,7 +76,24 @@ const DURATION_UNITS: [(&str, u64); 5] = [
     ("ms", 1),
 ];
 
-/// Parses a duration: one or more integers, each with a unit (ms, s, m, h or d), such as "1h30m". Rejects zero, which
+/// Returns the length of a duration unit in milliseconds. A month has 30 days, and a year 365.
+fn unit_millis(unit: &str) -> Option<u64> {
+    const DAY: u64 = 86_400_000;
+    Some(match unit.to_ascii_lowercase().as_str() {
+        "ms" | "msec" | "millisecond" | "milliseconds" => 1,
+        "s" | "sec" | "secs" | "second" | "seconds" => 1000,
+        // "M" means months in systemd and minutes elsewhere.
+        "m" | "min" | "mins" | "minute" | "minutes" if unit != "M" => 60_000,
+        "h" | "hr" | "hrs" | "hour" | "hours" => 3_600_000,
+        "d" | "day" | "days" => DAY,
+        "w" | "week" | "weeks" => 7 * DAY,
+        "mo" | "month" | "months" => 30 * DAY,
+        "y" | "year" | "years" => 365 * DAY,
+        _ => return None,
+    })
+}
+
+/// Parses a duration: one or more numbers, each with a unit, such as "1h30m", "1.5h" or "7 days". Rejects zero, which
 /// is not a valid timeout.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     match parse_duration_or_zero(text).map_err(|error| error.to_string())? {
@@ -76,17 +109,17 @@ fn parse_duration_or_zero(text: &str) -> anyhow::Result<Duration> {
     if rest.is_empty() {
         return Err(invalid());
     }
+    if rest == "0" {
+        return Ok(Duration::ZERO);
+    }
     let mut total = 0_u64;
     while !rest.is_empty() {
-        let (number, tail) = split_while(rest, char::is_ascii_digit);
-        let number: u64 = number.parse().map_err(|_| invalid())?;
-        let (unit, tail) = split_while(tail, char::is_ascii_alphabetic);
-        let (_, scale) = DURATION_UNITS
-            .into_iter()
-            .find(|(name, _)| *name == unit)
-            .ok_or_else(invalid)?;
-        total = number
-            .checked_mul(scale)
+        let (number, tail) = split_while(rest, is_part_of_number);
+        let (unit, tail) = split_while(tail.trim_start(), char::is_ascii_alphabetic);
+        let scale = unit_millis(unit).ok_or_else(invalid)?;
+        let millis = multiply_decimal(number, scale).ok_or_else(invalid)?;
+        total = u64::try_from(millis)
+            .ok()
             .and_then(|part| total.checked_add(part))
             .ok_or_else(|| anyhow!("{text:?} is too long"))?;
         rest = tail.trim_start();
@@ -110,10 +143,25 @@ pub fn format_duration(duration: Duration) -> String {
 
 /// A size given as text or as a number of bytes.
 #[derive(Deserialize)]
-#[serde(untagged, expecting = "a size such as \"20GiB\"")]
+#[serde(untagged, expecting = "expected a size such as \"20GiB\"")]
 enum RawSize {
     Bytes(u64),
     Text(String),
+}
+
+/// A duration given as text or as a number. Only 0 is valid without a unit.
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "expected a duration such as \"30s\"")]
+enum RawDuration {
+    Number(u64),
+    Text(String),
+}
+
+fn duration_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    Ok(match RawDuration::deserialize(deserializer)? {
+        RawDuration::Number(number) => number.to_string(),
+        RawDuration::Text(text) => text,
+    })
 }
 
 /// Sizes, for `#[serde(with)]`.
@@ -162,7 +210,9 @@ pub mod size_or_off {
 
 /// Durations, for `#[serde(with)]`.
 pub mod duration {
-    use super::{Deserialize, Deserializer, Duration, Serializer, format_duration, parse_duration};
+    use super::{
+        Deserializer, Duration, Serializer, duration_text, format_duration, parse_duration,
+    };
     use serde::de::Error as _;
 
     /// Serializes a duration as a string with a unit.
@@ -172,21 +222,21 @@ pub mod duration {
 
     /// Deserializes a duration, rejecting zero.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
-        let text = String::deserialize(deserializer)?;
+        let text = duration_text(deserializer)?;
         parse_duration(&text).map_err(D::Error::custom)
     }
 }
 
 /// Durations that may be 0, for `#[serde(with)]`.
 pub mod duration_or_zero {
-    use super::{Deserialize, Deserializer, Duration, parse_duration_or_zero};
+    use super::{Deserializer, Duration, duration_text, parse_duration_or_zero};
     use serde::de::Error as _;
 
     pub use super::duration::serialize;
 
     /// Deserializes a duration, accepting zero.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
-        let text = String::deserialize(deserializer)?;
+        let text = duration_text(deserializer)?;
         parse_duration_or_zero(&text).map_err(D::Error::custom)
     }
 }
@@ -239,7 +289,9 @@ pub mod optional_path {
 
 /// Durations where "" means none, for `#[serde(with)]`.
 pub mod optional_duration {
-    use super::{Deserialize, Deserializer, Duration, Serializer, format_duration, parse_duration};
+    use super::{
+        Deserializer, Duration, Serializer, duration_text, format_duration, parse_duration,
+    };
     use serde::de::Error as _;
 
     /// Serializes an optional duration, writing `None` as an empty string.
@@ -254,7 +306,7 @@ pub mod optional_duration {
     pub fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Option<Duration>, D::Error> {
-        match String::deserialize(deserializer)?.as_str() {
+        match duration_text(deserializer)?.as_str() {
             "" => Ok(None),
             text => parse_duration(text).map(Some).map_err(D::Error::custom),
         }

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use glimpse_auth::policy::{Policy, Sources};
 use glimpse_cli::{arguments::EXIT_USAGE, output::Output};
 use glimpse_config::{Config, ConfigError, Override, Problem};
-use glimpse_text::terminal::escape_inline;
+use glimpse_text::{messages::reword, terminal::escape_inline};
 use glimpse_workers::notifier;
 use serde::Serialize;
 
@@ -78,5 +78,5 @@ fn format_report(report: &CheckReport<'_>) -> String {
     if report.ok {
         text.push_str("ok\n");
     }
-    text
+    reword(&text)
 }

@@ -45,6 +45,7 @@ pub(super) fn host_warnings(config: &Config) -> Vec<Problem> {
             }
         }
     }
+    found.extend(check_named_paths(config));
     if let Some(message) = config.log.file.as_deref().and_then(check_log_file) {
         found.push(Problem::new("log.file", message));
     }
@@ -57,6 +58,7 @@ pub(super) fn host_warnings(config: &Config) -> Vec<Problem> {
     for (key, listen) in [
         ("api.listen", &config.api.listen),
         ("admin.listen", &config.admin.listen),
+        ("cluster.listen", &config.cluster.listen),
         ("edge.site.listen", &config.edge.site.listen),
     ] {
         // An unparsable address is reported by configuration validation.
@@ -67,6 +69,81 @@ pub(super) fn host_warnings(config: &Config) -> Vec<Problem> {
         }
     }
     found
+}
+
+/// Returns a warning for each further file, directory or program that the configuration names and that is unusable.
+fn check_named_paths(config: &Config) -> Vec<Problem> {
+    let mut found = Vec::new();
+    let mut warn = |key: &str, problem: Option<String>| {
+        found.extend(problem.map(|message| Problem::new(key, message)));
+    };
+    let missing = |path: &Path| Some(format!("{}: {}", path.display(), path.metadata().err()?));
+    for (key, paths) in [
+        ("auth.policy_dirs", config.auth.policy_dirs.as_slice()),
+        (
+            "api.healthcheck_enable_files",
+            config.api.healthcheck_enable_files.as_slice(),
+        ),
+        (
+            "edge.nova.instances_path",
+            config.edge.nova.instances_path.as_slice(),
+        ),
+    ] {
+        for path in paths {
+            warn(key, missing(path));
+        }
+    }
+    for (index, store) in config.stores.iter().enumerate() {
+        if store.kind == "rbd" && !store.rbd.ceph_conf.is_empty() {
+            warn(
+                &format!("stores[{index}].rbd.ceph_conf"),
+                missing(Path::new(&store.rbd.ceph_conf)),
+            );
+        }
+    }
+    if let Some(path) = &config.edge.socket {
+        warn("edge.socket", missing(parent_dir(path)));
+    }
+    for (index, nbd) in config.edge.nbd.iter().enumerate() {
+        if let Some(path) = &nbd.socket {
+            warn(
+                &format!("edge.nbd[{index}].socket"),
+                missing(parent_dir(path)),
+            );
+        }
+    }
+    if let Some(path) = &config.workers.snapshotter.directory {
+        warn(
+            "workers.snapshotter.directory",
+            missing(path).or_else(|| check_directory(path, false)),
+        );
+    }
+    let import = &config.import;
+    if !import.staging_dir.starts_with(&config.node.data_dir) {
+        warn(
+            "import.staging_dir",
+            check_directory(&import.staging_dir, true),
+        );
+    }
+    if import.plugins.iter().any(|name| name == "image_conversion") {
+        warn(
+            "import.conversion.program",
+            check_program(&import.conversion.program),
+        );
+    }
+    found
+}
+
+/// Returns a warning unless `program` is the path of an executable file, or the name of one in `PATH`.
+fn check_program(program: &str) -> Option<String> {
+    let can_run = |path: &Path| path.is_file() && access(path, Access::EXEC_OK).is_ok();
+    let is_found = if program.contains('/') {
+        can_run(Path::new(program))
+    } else {
+        let search = std::env::var_os("PATH").unwrap_or_else(|| "/bin:/usr/bin".into());
+        std::env::split_paths(&search).any(|directory| can_run(&directory.join(program)))
+    };
+    (!is_found).then(|| format!("{program:?} is not an installed program"))
 }
 
 /// Returns the problem, if any, with a directory that the node creates when it is missing. `makes_parents` says whether

@@ -139,6 +139,25 @@ impl Draft {
         }
     }
 
+    /// Adds a note for each converted value that names nothing or cannot work. An entry of a list is given by its
+    /// position.
+    pub(super) fn report_unusable_values(&mut self) {
+        let Ok(config) = Config::from_table(self.to_table()) else {
+            return;
+        };
+        for Problem { key, mut message } in config.unusable_values() {
+            let Some((value, option)) = self.keys.get(&key).cloned() else {
+                self.report_note(key, message);
+                continue;
+            };
+            let entries = value.as_array().into_iter().flatten();
+            for (index, entry) in entries.filter_map(Value::as_str).enumerate() {
+                message = message.replace(&format!("{entry:?}"), &format!("entry {}", index + 1));
+            }
+            self.report_note(option, format!("{key}: {message}"));
+        }
+    }
+
     /// Removes the setting that causes a validation problem. Returns false if there is nothing to remove.
     fn remove_setting(&mut self, Problem { key, message }: &Problem) -> bool {
         let why = |key: &str| {
@@ -296,7 +315,7 @@ fn format_inline(value: &Value) -> String {
     match value {
         Value::String(text) => serde_json::Value::from(text.as_str()).to_string(),
         Value::Array(items) => {
-            let items: Vec<String> = items.iter().map(inline).collect();
+            let items: Vec<String> = items.iter().map(format_inline).collect();
             format!("[{}]", items.join(", "))
         }
         Value::Table(table) => format!("{{ {} }}", format_assignments(table).join(", ")),

@@ -128,6 +128,7 @@ fn convert(options: &mut Options, files: &FileLocator, arguments: &Arguments, dr
     unsupported_stores::report(options, &stores, draft);
     files.report_unused(draft);
     draft.remove_invalid_settings();
+    draft.report_unusable_values();
 }
 
 /// Converts or reports each option that does not depend on other options.

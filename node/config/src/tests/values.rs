@@ -15,6 +15,11 @@ fn sizes_parse_with_units() {
         ("3 MB", 3 << 20),
         (" 20GiB ", 20 << 30),
         ("2t", 2 << 40),
+        ("1.5TiB", 3 << 39),
+        ("10Gi", 10 << 30),
+        ("1 PB", 1 << 50),
+        ("0.0001k", 1),
+        ("64MiB/s", 64 << 20),
         ("16777215TiB", 16_777_215 << 40),
     ] {
         assert_eq!(parse_size(text), Ok(bytes), "{text}");
@@ -23,7 +28,11 @@ fn sizes_parse_with_units() {
         "",
         "GiB",
         "-1",
-        "1.5GiB",
+        "1.5",
+        "1,5GiB",
+        "1.2.3GiB",
+        ".GiB",
+        "100Mb/s",
         "1 XB",
         "20GiBs",
         "16777216TiB",
@@ -45,6 +54,11 @@ fn sizes_parse_with_units() {
 fn durations_parse_with_units() {
     for (text, millis) in [
         ("1ms", 1),
+        ("1.5s", 1500),
+        ("1w", 604_800_000),
+        ("7 Days", 604_800_000),
+        ("1 hour 30 min", 5_400_000),
+        ("1 month", 2_592_000_000),
         ("30s", 30_000),
         ("1h30m", 5_400_000),
         ("1h 30m", 5_400_000),
@@ -65,7 +79,10 @@ fn durations_parse_with_units() {
         "30",
         "30 parsecs",
         "-1s",
-        "1.5s",
+        "0",
+        "1M",
+        "1,5h",
+        "1h30",
         "999999999999999999d",
     ] {
         assert!(parse_duration(text).is_err(), "{text}");

@@ -469,3 +469,16 @@ async fn database_url_converts_with_any_password() {
     }
     assert!(!output.stderr.contains("hunter2"), "{}", output.stderr);
 }
+
+#[tokio::test]
+async fn unusable_values_are_noted() {
+    let folder = tempfile::tempdir().unwrap();
+    let text = format!(
+        "{SMALL}[DEFAULT]\npublic_endpoint = https://example.org/v2\n[image_format]\ndisk_formats = raw,qcow3\n"
+    );
+    let output = convert(folder.path(), &[("glance-api.conf", &text)], &[]).await;
+    assert_eq!(output.code, Some(0), "{output:?}");
+    for note in ["[DEFAULT] public_endpoint", "entry 2 is not a known format"] {
+        assert!(output.stderr.contains(note), "{output:?}");
+    }
+}

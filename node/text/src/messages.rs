@@ -1,0 +1,71 @@
+//! Translates the error messages of Rust's standard library, serde and clap for people who do not know Rust.
+
+/// Phrases of the libraries, each with its replacement.
+const PHRASES: &[(&str, &str)] = &[
+    ("invalid type: sequence", "found a list"),
+    ("invalid type: map", "found a table"),
+    ("invalid type: unit value", "found nothing"),
+    (
+        "invalid type: unit variant, expected string only",
+        "expected a string",
+    ),
+    ("expected path string", "expected a path in quotes"),
+    ("invalid type: floating point", "found the number"),
+    ("invalid type: ", "found "),
+    ("invalid value: integer", "found integer"),
+    ("unknown variant `", "unknown value `"),
+    ("unknown field `", "unknown key `"),
+    ("missing field `", "missing key `"),
+    ("expected a sequence", "expected a list"),
+    ("expected a boolean", "expected true or false"),
+    ("expected u8", "expected a whole number from 0 to 255"),
+    ("expected u16", "expected a whole number from 0 to 65535"),
+    (
+        "expected u32",
+        "expected a whole number from 0 to 4294967295",
+    ),
+    ("expected u64", "expected a whole number, 0 or more"),
+    ("expected usize", "expected a whole number, 0 or more"),
+    ("expected i64", "expected a whole number"),
+    ("expected f64", "expected a number"),
+    ("invalid digit found in string", "expected a whole number"),
+    (
+        "cannot parse integer from empty string",
+        "expected a whole number",
+    ),
+    ("invalid float literal", "expected a number"),
+    ("number would be zero for non-zero type", "must not be 0"),
+    (" to fit in target type", ""),
+    (
+        "invalid socket address syntax",
+        "expected an IP address and a port",
+    ),
+];
+
+/// Returns `message` without Rust's type names and error numbers.
+pub fn reword(message: &str) -> String {
+    let mut text = message.to_owned();
+    for (phrase, plain) in PHRASES {
+        text = text.replace(phrase, plain);
+    }
+    if text.contains(" is not in ") {
+        text = text.replace("..=", " to ");
+    }
+    if let Some(start) = text.strip_suffix("expected a map") {
+        text = format!("{start}expected a table");
+    }
+    let text = replace_with_word(&text, "expected struct ", "", "expected a table");
+    replace_with_word(&text, " (os error ", ")", "")
+}
+
+/// Replaces each `before`, together with the word and the `after` that follow it.
+fn replace_with_word(text: &str, before: &str, after: &str, replacement: &str) -> String {
+    let mut parts = text.split(before);
+    let mut result = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let rest = part.trim_start_matches(char::is_alphanumeric);
+        result += replacement;
+        result += rest.strip_prefix(after).unwrap_or(rest);
+    }
+    result
+}
