@@ -129,6 +129,7 @@ impl AdminListener {
             CommandError::Usage(message.to_owned())
         })?;
         let name = url.origin().ascii_serialization();
+        let _notice = crate::progress::WaitNotice::start(format!("a response from {name}"));
         let (address, stream) =
             connect(&url, ADMIN_TIMEOUT).map_err(|cause| no_response(&name, &cause))?;
         match send_request(stream, "GET /status", "", ADMIN_TIMEOUT).and_then(parse_body) {
@@ -203,6 +204,12 @@ impl fmt::Display for AdminListener {
 }
 
 fn no_response(name: &str, cause: &io::Error) -> String {
+    // A socket reports the end of its read timeout as "Resource temporarily unavailable".
+    let cause = if cause.kind() == ErrorKind::WouldBlock {
+        "timed out".to_owned()
+    } else {
+        cause.to_string()
+    };
     format!("no response from {name}: {cause}. Check that the node is running at this address.")
 }
 

@@ -11,7 +11,8 @@ use tokio::runtime::{Builder, Runtime};
 use crate::{
     admin::is_admin_listener,
     arguments::{ConfigFile, OutputFormat},
-    output::{CommandError, CommandResult, Output, print_cloud_warnings},
+    output::{CommandError, CommandResult, Output, print_cloud_warnings, print_message},
+    progress::WaitNotice,
 };
 
 /// The options that select an Image API and the credentials for it.
@@ -114,7 +115,10 @@ impl ServerOptions {
             },
             (None, known, _) => known.map(str::to_owned),
         };
-        Ok(Client::new(&cloud, login, endpoint, StallPolicy::Disconnect).await?)
+        let _notice =
+            matches!(login, Login::Keystone(_)).then(|| WaitNotice::start("the login at Keystone"));
+        let client = Client::new(&cloud, login, endpoint, StallPolicy::Disconnect).await?;
+        Ok(client.on_slow_response(|| print_message("waiting for the Image API to respond")))
     }
 
     /// Returns the API URL of the local node, according to its configuration.

@@ -15,6 +15,9 @@ use crate::{
     worker::{format_cell, format_findings},
 };
 
+/// The number of findings after which a check may stop looking for more.
+const MAX_EXACT_COUNT: u64 = 100;
+
 /// The arguments of `glimpse doctor`.
 #[derive(Debug, Args)]
 pub struct DoctorCommand {
@@ -30,7 +33,9 @@ pub struct DoctorCommand {
 /// Runs `glimpse doctor`.
 pub fn run(command: &DoctorCommand) -> CommandResult {
     let admin = command.common.listener()?;
+    let notice = progress::WaitNotice::start(format!("the list of checks from {admin}"));
     let (_, names) = admin.call_node_or_edge("GET /doctor", ADMIN_TIMEOUT)?;
+    drop(notice);
     let mut checks: Vec<String> = serde_json::from_value(names).map_err(|_| {
         format!("the node at {admin} returned no list of checks; see `glimpse status`")
     })?;
@@ -97,7 +102,12 @@ fn format_section(name: &str, result: &Value) -> String {
         false => "problem",
     };
     let plural = if found == 1 { "" } else { "s" };
-    let mut text = format!("{name}: {found} {kind}{plural}\n");
+    let bound = if found < MAX_EXACT_COUNT {
+        ""
+    } else {
+        "at least "
+    };
+    let mut text = format!("{name}: {bound}{found} {kind}{plural}\n");
     for line in format_findings(shown).lines() {
         text += &format!("  {line}\n");
     }

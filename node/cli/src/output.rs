@@ -9,7 +9,10 @@ use std::{
 
 use glimpse_client::{ClientSetupError, transfer::TransferError};
 use glimpse_config::{ConfigError, cloud::Cloud};
-use glimpse_text::terminal::{escape_inline, escape_output};
+use glimpse_text::{
+    messages::reword,
+    terminal::{escape_inline, escape_output},
+};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -259,7 +262,7 @@ pub fn fail(code: u8, error: &dyn Display) -> ExitCode {
 /// Prints a message to standard error, with `glimpse:` before each line.
 pub fn print_message(lines: &str) {
     let mut text = String::new();
-    for line in lines.lines() {
+    for line in reword(lines).lines() {
         text.push_str(&format!("glimpse: {line}\n"));
     }
     // If standard error is unwritable, there is nowhere to report that.

@@ -4,13 +4,15 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use glimpse_host::values::format_duration;
+use glimpse_text::{messages::reword, terminal::escape_inline};
 use indicatif::HumanBytes;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use crate::{
     admin::{ADMIN_TIMEOUT, AdminOptions},
-    output::{CommandError, CommandResult, columns_with_header, table},
+    json,
+    output::{CommandError, CommandResult, columns_with_header, format_columns, table},
     progress::WaitNotice,
 };
 
@@ -162,16 +164,45 @@ fn format_details(mut worker: Value) -> String {
     let report = worker.get_mut("report").and_then(Value::as_object_mut);
     let findings = match report.and_then(|report| report.remove("findings")) {
         Some(Value::Array(all)) if !all.is_empty() => format_findings(&all),
-        _ => "no findings\n".to_owned(),
+        _ => "no findings so far\n".to_owned(),
     };
     format!("{}\n{findings}", table(&worker))
 }
 
-/// Formats a table of the problems that a worker or a doctor check found, each with its subject and remedy.
+/// Formats the problems that a worker or a doctor check found. Problems with the same remedy are listed together above
+/// it. If the remedy ends with commands for one object, those of each problem follow.
 pub(crate) fn format_findings(all: &[Value]) -> String {
-    let keys = ["subject", "wrong", "remedy"];
-    let row = |finding: &Value| keys.map(|key| format_cell(&finding[key])).to_vec();
-    columns_with_header("SUBJECT PROBLEM REMEDY", all.iter().map(row))
+    let mut remedies = Vec::new();
+    for (remedy, _) in all.iter().map(split_remedy) {
+        if !remedies.contains(&remedy) {
+            remedies.push(remedy);
+        }
+    }
+    let row = |finding: &Value| {
+        vec![
+            format_cell(&finding["subject"]),
+            reword(json::text(&finding["wrong"])),
+        ]
+    };
+    let mut text = String::new();
+    for remedy in remedies {
+        let group = all.iter().filter(|it| split_remedy(it).0 == remedy);
+        text += &format_columns(&Vec::from_iter(group.clone().map(row)));
+        text += &format!("  remedy: {}\n", escape_inline(remedy));
+        for commands in group.filter_map(|it| split_remedy(it).1) {
+            text += &format!("    {}\n", escape_inline(commands));
+        }
+    }
+    text
+}
+
+/// Splits the remedy of a finding after the colon that introduces its commands, if it has one.
+fn split_remedy(finding: &Value) -> (&str, Option<&str>) {
+    let remedy = json::text(&finding["remedy"]);
+    match remedy.find(": `") {
+        Some(colon) => (&remedy[..=colon], Some(&remedy[colon + 2..])),
+        None => (remedy, None),
+    }
 }
 
 pub(crate) fn format_cell(value: &Value) -> String {

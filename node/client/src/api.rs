@@ -1,7 +1,7 @@
 //! A client for the Image API. It logs in, adds the token to each request, renews an expired token and follows
 //! pagination links.
 
-use std::collections::HashSet;
+use std::{collections::HashSet, pin::pin, time::Duration};
 
 use glimpse_config::cloud::Cloud;
 use glimpse_text::terminal::escape_inline;
@@ -23,6 +23,9 @@ use crate::{
 /// The error message for a server whose response is not that of an Image API.
 pub const NO_IMAGE_API: &str = "the server does not respond like an Image API";
 
+/// The time after which a response counts as slow.
+const SLOW_RESPONSE: Duration = Duration::from_secs(5);
+
 /// The reason why a client could not be created.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientSetupError {
@@ -40,6 +43,7 @@ pub struct Client {
     base: String,
     token: Mutex<Option<HeaderValue>>,
     keystone: Option<Box<Keystone>>,
+    on_slow_response: Option<fn()>,
 }
 
 impl Client {
@@ -77,7 +81,15 @@ impl Client {
             base: base.to_owned(),
             token: Mutex::new(token),
             keystone,
+            on_slow_response: None,
         })
+    }
+
+    /// Makes [`Self::call`] run `notify` when it has waited several seconds for a response.
+    #[doc(hidden)]
+    pub fn on_slow_response(mut self, notify: fn()) -> Self {
+        self.on_slow_response = Some(notify);
+        self
     }
 
     /// Returns the API's base URL, without `/v2`.
@@ -128,7 +140,14 @@ impl Client {
         with: impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> Result<BufferedResponse, String> {
         let with = |request: RequestBuilder| with(request.timeout(RESPONSE_TIMEOUT));
-        read_response(self.open(method, path, with).await?).await
+        let mut opening = pin!(self.open(method, path, with));
+        if let Some(notify) = self.on_slow_response {
+            match tokio::time::timeout(SLOW_RESPONSE, opening.as_mut()).await {
+                Ok(response) => return read_response(response?).await,
+                Err(_) => notify(),
+            }
+        }
+        read_response(opening.await?).await
     }
 
     /// Fetches JSON from `path`. Returns `None` on 404.

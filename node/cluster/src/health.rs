@@ -63,6 +63,10 @@ pub struct CopyCounts {
     pub short_of_reachable_copies: i64,
     /// Images that exist only on the disk of one node.
     pub with_one_copy: i64,
+    /// Whether the counts are up to date. `None` if the node does not report that.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub current: Option<bool>,
 }
 
 impl CopyCounts {
@@ -73,6 +77,7 @@ impl CopyCounts {
             short_of_copies: metrics.images_short.get(),
             short_of_reachable_copies: metrics.images_short_reachable.get(),
             with_one_copy: metrics.images_with_one_copy.get(),
+            current: None,
         }
     }
 }

@@ -165,7 +165,7 @@ pub async fn join_with_token(
     token: &str,
     replaces: bool,
 ) -> Result<String, String> {
-    let token = JoinToken::decode(token).ok_or(
+    let token = JoinToken::find(token).ok_or(
         "this is not a complete join token: copy it from the output of `glimpse cluster init` or \
          `glimpse cluster token`",
     )?;

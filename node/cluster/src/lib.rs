@@ -70,6 +70,8 @@ pub use listener::Listener;
 pub use members::{MembersError, founder};
 pub use messages::MessageReader;
 pub use peer_client::{Peer, RequestPurpose};
+#[doc(hidden)]
+pub use token::TOKEN_PREFIX;
 
 /// How long a connection attempt from another cluster counts as recent. Nodes reconnect continually, so one that has
 /// been quiet this long has stopped trying. Also the interval at which a repeated rejection is logged again.

@@ -22,7 +22,8 @@ use rustls::{
 use serde::{Deserialize, Serialize};
 
 /// The start of every token. The digit is the version of the format.
-const PREFIX: &str = "glimpse1-";
+#[doc(hidden)]
+pub const TOKEN_PREFIX: &str = "glimpse1-";
 
 /// The length of the checksum that reveals a token which was copied incompletely.
 const CHECKSUM_BYTES: usize = 4;
@@ -97,13 +98,19 @@ impl JoinToken {
         bytes.extend(self.member.as_bytes());
         let checksum = blake3::hash(&bytes);
         bytes.extend(&checksum.as_bytes()[..CHECKSUM_BYTES]);
-        format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
+        format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
+    }
+
+    /// Returns the first token in `text`, which may be the whole output of `glimpse cluster token`.
+    pub(crate) fn find(text: &str) -> Option<Self> {
+        text.split(|c: char| c.is_whitespace() || c == '"')
+            .find_map(Self::decode)
     }
 
     /// Parses the result of [`JoinToken::encode`]. Returns `None` if `text` is anything else.
     pub(crate) fn decode(text: &str) -> Option<Self> {
         let bytes = URL_SAFE_NO_PAD
-            .decode(text.trim().strip_prefix(PREFIX)?)
+            .decode(text.trim().strip_prefix(TOKEN_PREFIX)?)
             .ok()?;
         let (body, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
         if !blake3::hash(body).as_bytes().starts_with(checksum) {

@@ -1,6 +1,9 @@
 //! State that the workers of one node share, including the copies that downloads found missing or corrupt.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::atomic::AtomicBool,
+};
 
 use glimpse_registry::image::{ImageId, Timestamp};
 use parking_lot::Mutex;
@@ -23,6 +26,9 @@ pub struct SharedWorkerState {
     /// Stores with more orphaned objects than the reaper may remove without an operator's confirmation, each with the
     /// time of that confirmation, if there was one.
     pub orphan_alarms: Mutex<BTreeMap<String, Option<Instant>>>,
+    /// Whether the replicator has examined every image since the last outage of a node or a store began or ended.
+    #[doc(hidden)]
+    pub has_counted_copies: AtomicBool,
 }
 
 /// A stored copy of an image that a read found missing or corrupt.

@@ -4,7 +4,7 @@ use glimpse_cluster::health::{ClusterHealth, CopyCounts};
 use glimpse_data::{copies::roster, services::Services};
 use glimpse_host::metrics::PeerLabel;
 use glimpse_registry::cluster::FEATURES;
-use glimpse_workers::Finding;
+use glimpse_workers::{Finding, replicator::copy_totals};
 use serde::Serialize;
 
 /// The fields of `/status` that describe the cluster and the images' copies.
@@ -43,7 +43,7 @@ pub(super) fn build_cluster_report(services: &Services) -> ClusterReport {
     ClusterReport {
         feature_level: FEATURES,
         images: ImageCounts {
-            copies: CopyCounts::from_metrics(&services.metrics),
+            copies: copy_totals(services),
             unavailable: services.metrics.images_unavailable.get(),
         },
         cluster: read_membership(services),

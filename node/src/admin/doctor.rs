@@ -3,6 +3,8 @@
 //! A check reports current problems and their remedies, and changes nothing. It is cancelled when the client
 //! disconnects.
 
+mod coverage;
+
 use std::sync::Arc;
 
 use axum::{
@@ -15,6 +17,7 @@ use glimpse_http::admin::{
     doctor::{ADVICE, CheckReport},
     error_response, json,
 };
+use glimpse_registry::{View, image::ImageId};
 use glimpse_workers::{
     Finding, Report, StepError, Worker as _, framework::notes, purger::Purger,
     store_auditor::StoreAuditor, updater::Updater,
@@ -100,12 +103,46 @@ pub(super) async fn run_check(
     };
     match admin.stopping.run_until_cancelled(examine(&admin)).await {
         Some(Ok(findings)) => {
-            let body = CheckReport::new(&name, findings, Report::MOST_FINDINGS);
+            let body = build_report(&admin, &name, findings);
             json(StatusCode::OK, &body)
         }
         Some(Err(error)) => unavailable_response(error),
         None => unavailable_response("the node is stopping"),
     }
+}
+
+/// Completes the findings of a check with what it could not examine, and with the names of images.
+fn build_report(admin: &Admin, check: &str, found: Vec<Finding>) -> CheckReport<Finding> {
+    let mut findings = coverage::skipped_stores(admin, check);
+    findings.extend(found);
+    if findings.is_empty() {
+        // Like advice, warnings do not fail the check.
+        return CheckReport::new(
+            ADVICE,
+            coverage::warnings(admin, check),
+            Report::MOST_FINDINGS,
+        );
+    }
+    let view = admin.app.registry.read_local();
+    for finding in findings.iter_mut().take(Report::MOST_FINDINGS) {
+        finding.subject = add_image_names(&view, &finding.subject);
+        finding.wrong = add_image_names(&view, &finding.wrong);
+    }
+    CheckReport::new(check, findings, Report::MOST_FINDINGS)
+}
+
+/// Adds the image's name after each word of `text` that is the ID of an image with a name.
+fn add_image_names(view: &View, text: &str) -> String {
+    let with_name = |word: &str| {
+        let id = word.trim_end_matches([',', ';', ':', '.']);
+        let image = view.image(id.parse::<ImageId>().ok()?).ok()??;
+        let name = image.attributes.name.as_deref()?;
+        Some(format!("{id} (\"{name}\"){}", &word[id.len()..]))
+    };
+    let words = text
+        .split(' ')
+        .map(|word| with_name(word).unwrap_or_else(|| word.to_owned()));
+    Vec::from_iter(words).join(" ")
 }
 
 fn problems_to_findings(problems: Vec<Problem>, remedy: &str) -> Vec<Finding> {
@@ -122,6 +159,15 @@ fn check_configuration(admin: &Admin) -> Vec<Finding> {
         Vec::from_iter(super::holds::held_images_warning(&admin.app)),
         "wait until the holds expire, or run `glimpse hold end IMAGE`",
     ));
+    let metrics = &admin.app.metrics;
+    if metrics.config_stale.get() > 0 || metrics.config_pending_restart.get() > 0 {
+        let problem = "has not applied all of its last reload";
+        found.push(Finding::new(
+            "this node",
+            problem,
+            "run `glimpse reload` to see why",
+        ));
+    }
     found
 }
 
@@ -165,11 +211,20 @@ async fn check_registry(admin: &Admin) -> CheckResult {
         // The future is not `Send`, so it runs on a blocking thread.
         let runtime = tokio::runtime::Handle::current();
         let identify = move || runtime.block_on(glimpse_sql::identify(&database));
-        if let Ok(Err(glimpse_sql::Error::Schema(problem))) =
-            tokio::task::spawn_blocking(identify).await
-        {
-            let remedy = "fix the schema; no node can start on this database until then";
-            found.push(Finding::new("the database", problem, remedy));
+        match tokio::task::spawn_blocking(identify).await {
+            Ok(Err(glimpse_sql::Error::Schema(problem))) => {
+                let remedy = "fix the schema; no node can start on this database until then";
+                found.push(Finding::new("the database", problem, remedy));
+            }
+            Ok(Err(error)) => {
+                let problem = format!("its schema was not checked: {error}");
+                found.push(Finding::new(
+                    "the database",
+                    problem,
+                    "make it accept new connections",
+                ));
+            }
+            Ok(Ok(_)) | Err(_) => {}
         }
     }
     Ok(found)

@@ -169,8 +169,8 @@ async fn show_status(common: &ConfigAndOutput) -> CommandResult {
     let status = status.ok_or_else(|| "the node returned no cluster status".to_owned())?;
     let code = u8::from(status.leader.is_none());
     let advice = if status.leader.is_none() {
-        "The cluster has no leader, and needs a quorum to elect one. Start the stopped voters and check that they can \
-         reach each other. If they are lost, see docs/backup.md.\n"
+        "The cluster has no leader that this node can reach, and needs a quorum to elect one. Start the stopped voters \
+         and check that they can reach each other. If they are lost, see docs/backup.md.\n"
     } else {
         ""
     };
@@ -232,9 +232,11 @@ async fn drain_node(
         return change_membership(common, request, Some(node), "cancelled").await;
     }
     let (config, output) = (common.config.load_node()?, common.output());
-    let _notice = WaitNotice::start(format!("the cluster to drain {node}, which needs a quorum"));
+    let notice = WaitNotice::start(format!("the cluster to drain {node}, which needs a quorum"));
     request_local_status(&config, AdminRequest::Drain(node.to_owned(), true)).await?;
+    drop(notice);
 
+    let _notice = WaitNotice::start(format!("{node} to move its copies to other nodes"));
     let mut last_line = String::new();
     loop {
         let started = Instant::now();
@@ -286,6 +288,9 @@ fn health_lines(status: &ClusterStatus) -> String {
         )
     });
     let images = status.images.map(|it| {
+        if it.current == Some(false) {
+            return "images: unknown until the replicator has counted them; `glimpse doctor copies` counts now\n".to_owned();
+        }
         format!(
             "images: {} lost, {} short of reachable copies, {} with one copy\n",
             it.lost, it.short_of_reachable_copies, it.with_one_copy
@@ -304,7 +309,7 @@ fn format_status_table(status: &ClusterStatus) -> String {
                 .filter(|_| !node.unreachable)
                 .map_or("?".to_owned(), |entries| entries.to_string()),
             match node.silent_ms {
-                None => "never".to_owned(),
+                None => "?".to_owned(),
                 Some(ms) => format!("{}.{:03} s ago", ms / 1000, ms % 1000),
             },
             node.sync_ms
@@ -328,7 +333,7 @@ fn format_status_table(status: &ClusterStatus) -> String {
             ]),
         ]
     });
-    let leader = status.leader.as_deref().unwrap_or("none");
+    let leader = status.leader.as_deref().unwrap_or("unknown");
     format!(
         "{}\nleader {leader}, term {}, committed {}, reported by {}\n",
         columns_with_header(

@@ -65,6 +65,7 @@ fn with_snapshots(
         return Err(CommandError::Usage(message.to_owned()));
     }
     let runtime = Runtime::new().map_err(|cause| format!("cannot start threads: {cause}"))?;
+    let _notice = glimpse_cli::progress::WaitNotice::start(config.snapshot_destination());
     let result = runtime.block_on(async {
         let failed = |error: glimpse_store::StoreError| {
             CommandError::Failed(format!("{}: {error}", config.snapshot_destination()))

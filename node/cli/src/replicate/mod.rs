@@ -224,6 +224,8 @@ impl CommonArgs {
         {
             cloud.set("cacert", path);
         }
+        let _notice =
+            crate::progress::WaitNotice::start("the login and the first response of a site");
         let endpoint = Endpoint::connect(&cloud, url).await?;
         // Strip any credentials from the URL.
         let subject = format!("site {}", site.rsplit('@').next().unwrap_or_default());

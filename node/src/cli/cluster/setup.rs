@@ -1,7 +1,7 @@
 //! `glimpse cluster init`, `token` and `join`: the commands that build a cluster.
 
 use std::{
-    io::{BufRead as _, Read as _},
+    io::{BufRead as _, IsTerminal as _, Read as _},
     path::{Path, PathBuf},
 };
 
@@ -11,7 +11,7 @@ use glimpse_cli::{
     output::{CommandError, CommandResult, print_message},
     progress::WaitNotice,
 };
-use glimpse_cluster::{JoinTokens, create_ca, create_tokens, join, join_with_token};
+use glimpse_cluster::{JoinTokens, TOKEN_PREFIX, create_ca, create_tokens, join, join_with_token};
 use glimpse_config::{Config, ConfigError};
 use glimpse_host::{data_dir::DataDir, timestamp};
 use glimpse_registry::image::Timestamp;
@@ -23,7 +23,7 @@ use crate::cli::host_checks::check_directory;
 const INITIAL_TOKENS: usize = 2;
 
 /// The maximum size of a file with a token.
-const MAX_TOKEN_FILE_BYTES: u64 = 4096;
+const MAX_TOKEN_FILE_BYTES: u64 = 256 << 10;
 
 /// What `join` waits for.
 const ADMISSION: &str = "the contacted member to admit this node, which needs a quorum";
@@ -37,7 +37,7 @@ pub(in crate::cli) struct Join {
     /// Token from `cluster init` or `cluster token`; "-" reads it from standard input
     #[arg(long, value_name = "TOKEN")]
     token: Option<String>,
-    /// File that contains the token, which keeps it out of the process list
+    /// File with the token or the saved output of `cluster token`, which keeps the token out of the process list
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
     /// Replace the member that has this node's name and has lost its disk
@@ -152,13 +152,14 @@ impl Join {
     }
 }
 
-/// Reads one line, so that a token can also be pasted into a terminal.
+/// Reads up to the line with the token, or one line from a terminal, so that the input need not be closed.
 fn read_token_from_stdin() -> Result<String, CommandError> {
-    let mut token = String::new();
-    let read = std::io::stdin()
-        .lock()
-        .take(MAX_TOKEN_FILE_BYTES)
-        .read_line(&mut token);
-    read.map_err(|cause| CommandError::Usage(format!("standard input: {cause}")))?;
-    Ok(token)
+    let stdin = std::io::stdin();
+    for line in stdin.lock().take(MAX_TOKEN_FILE_BYTES).lines() {
+        let line = line.map_err(|cause| CommandError::Usage(format!("standard input: {cause}")))?;
+        if line.contains(TOKEN_PREFIX) || stdin.is_terminal() {
+            return Ok(line);
+        }
+    }
+    Ok(String::new())
 }

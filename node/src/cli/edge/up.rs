@@ -95,6 +95,7 @@ pub(super) fn run(up: &Up) -> CommandResult {
 impl Up {
     /// Checks and writes the configuration, and returns the report for `-o json`.
     async fn prepare_config(&self) -> Result<Value, CommandError> {
+        let _notice = glimpse_cli::progress::WaitNotice::start("the upstream to respond");
         let (upstream, ca_file) = self.connect_upstream().await?;
         let file = absolute_path(&self.config)?;
         let [cert, key, ca] = ["cert.pem", "key.pem", "ca.pem"].map(|end| file.with_extension(end));

@@ -50,14 +50,14 @@ enum Action {
     },
     /// Show the store of a location, the object's size, and whether it has clones
     #[command(after_help = "Example:
-  glimpse store stat file:///var/lib/glimpse/images/IMAGE_ID -c glimpse.toml")]
+  glimpse store stat file:///var/lib/glimpse/glimpse-data/images/IMAGE_ID -c glimpse.toml")]
     Stat {
         /// The object's location
         url: String,
     },
     /// Copy an object into a new file, for example one that `glimpse doctor` lists as quarantined
     #[command(after_help = "Example:
-  glimpse store get file:///var/lib/glimpse/images/IMAGE_ID disk.img -c glimpse.toml")]
+  glimpse store get file:///var/lib/glimpse/glimpse-data/images/IMAGE_ID disk.img -c glimpse.toml")]
     Get {
         /// The object's location
         url: String,
@@ -79,6 +79,7 @@ pub(super) fn run(command: &StoreCommand) -> CommandResult {
         }
     }
     let runtime = Runtime::new().map_err(|cause| format!("cannot start threads: {cause}"))?;
+    let _notice = glimpse_cli::progress::WaitNotice::start("the stores");
     let result = runtime.block_on(run_action(command, &config, &stores));
     // Do not wait for blocking calls, because a call to a hung disk or storage cluster may never return.
     runtime.shutdown_background();
@@ -205,7 +206,12 @@ async fn find_object<'a>(
         }
     }
     if failed.is_empty() {
-        Err(format!("this location belongs to no configured store{skipped}").into())
+        let scope = if skipped.is_empty() {
+            ""
+        } else {
+            " that could be opened"
+        };
+        Err(format!("this location belongs to no configured store{scope}{skipped}").into())
     } else {
         Err(failed.join("\n").into())
     }

@@ -113,6 +113,8 @@ pub(super) struct SuspectedOrphan {
     pub(super) since: Instant,
     /// Whether the orphan may be removed: it was found again after the grace period, and no removal was tried since.
     pub(super) is_removable: bool,
+    /// Whether the item is a surplus copy of an image whose recorded copies are on other nodes.
+    is_surplus: bool,
 }
 
 /// The result of one scan of one store.
@@ -127,6 +129,8 @@ pub(super) struct StoreScan {
     repeated: u64,
     /// How many of the items counted in `objects` are unfinished uploads ([`StoreItem::Attempt`]).
     unfinished: u64,
+    /// Why the unfinished uploads could not be listed.
+    pub(super) listing_error: Option<String>,
     /// The number of temporary objects that the store uses for writes in progress.
     temporary: u64,
     /// The number of objects whose key is not the ID of any image that this registry ever had
@@ -171,6 +175,7 @@ impl StoreScan {
         let attempts = named.own().attempts(None).await.unwrap_or_else(|error| {
             // Do not fail the scan, because the permission to list unfinished uploads may be missing permanently.
             tracing::warn!(store = named.name, %error, "unfinished uploads cannot be listed");
+            scan.listing_error = Some(error.to_string());
             before.map(Self::suspected_attempts).unwrap_or_default()
         });
         scan.unfinished = attempts.len() as u64;
@@ -204,11 +209,11 @@ impl StoreScan {
             && !scan.exceeds_orphan_limit(config)
             && !is_planted("a listing is trusted when it is empty")
         {
-            let restarted = SuspectedOrphan {
-                since: Instant::now(),
-                is_removable: false,
-            };
-            scan.suspects.values_mut().for_each(|one| *one = restarted);
+            let now = Instant::now();
+            for suspect in scan.suspects.values_mut() {
+                suspect.since = now;
+                suspect.is_removable = false;
+            }
         }
         Ok(scan)
     }
@@ -250,6 +255,7 @@ impl StoreScan {
                 let suspect = SuspectedOrphan {
                     since: since.unwrap_or_else(Instant::now),
                     is_removable: action == OrphanAction::Remove,
+                    is_surplus: class == ObjectClass::Stray,
                 };
                 let has_capacity = self.suspects.len() < config.max_suspects;
                 self.suspects
@@ -296,6 +302,8 @@ impl StoreScan {
         let subject = format!("store {store}");
         let mut remedy = "the reaper removes it after workers.reaper.orphan_grace. If it is complete and its image \
             exists, the reaper quarantines it or leaves it in place";
+        let mut surplus_remedy =
+            "after workers.reaper.orphan_grace, the replicator verifies the others and removes it";
         if self.exceeds_orphan_limit(config) {
             findings.push(Finding::new(
                 &subject,
@@ -304,6 +312,7 @@ impl StoreScan {
                  reaper`",
             ));
             remedy = "it is kept until you run `glimpse worker confirm reaper`";
+            surplus_remedy = remedy;
         }
         if let ObjectCount(count @ 1.., key) = &self.unrecorded {
             findings.push(Finding::new(
@@ -331,12 +340,19 @@ impl StoreScan {
                     FILE NAME` with the image's former formats, project and visibility"),
             )
         }));
-        let orphan = |item: &StoreItem| {
+        let orphan = |(item, suspect): (&StoreItem, &SuspectedOrphan)| {
+            if suspect.is_surplus {
+                return Finding::new(
+                    Finding::copy_subject(item.key(), store),
+                    "has a surplus copy on this node; its recorded copies are on other nodes",
+                    surplus_remedy,
+                );
+            }
             let (what, remedy) = match item {
                 StoreItem::Object { key, url } => (
                     "object",
                     format!(
-                        "{remedy}. To recover it: `glimpse store get {url} FILE`, move the object out of the store, then `glimpse image upload FILE --image {key}`"
+                        "{remedy}. To recover it, unless its image was deleted: `glimpse store get {url} FILE`, move the object out of the store, then `glimpse image upload FILE --image {key}`"
                     ),
                 ),
                 StoreItem::Attempt(_) => ("unfinished upload", remedy.to_owned()),
@@ -348,7 +364,7 @@ impl StoreScan {
         findings.extend(
             quarantined.filter_map(|object| quarantined::describe_object(store, object, config)),
         );
-        findings.extend(self.suspects.keys().take(Report::MOST_FINDINGS).map(orphan));
+        findings.extend(self.suspects.iter().take(Report::MOST_FINDINGS).map(orphan));
         findings
     }
 }

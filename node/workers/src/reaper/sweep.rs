@@ -227,16 +227,31 @@ pub async fn diagnose_stores(services: &Arc<Services>) -> Result<Vec<Finding>, S
         if named.store.capabilities().writable && named.health.check().is_ok() {
             let scan = StoreScan::run(&storage, named, None, config).await?;
             findings.extend(scan.findings(name, config));
+            if let Some(error) = &scan.listing_error {
+                findings.push(Finding::new(
+                    format!("store {name}"),
+                    format!("was not checked for unfinished uploads: {error}"),
+                    "run `glimpse store check`, which names any missing permission",
+                ));
+            }
         }
     }
     for collector in Collector::all(&storage) {
         findings.extend(collector.describe_pending_deletes(&collector.queue_head()?));
     }
     let named = &storage.staging;
-    for object in quarantined::list_in_staging(named)
+    let objects = quarantined::list_in_staging(named)
         .await
-        .unwrap_or_default()
-    {
+        .unwrap_or_else(|error| {
+            let problem = format!("was not checked: {error}");
+            findings.push(Finding::new(
+                "import.staging_dir",
+                problem,
+                "make the directory readable",
+            ));
+            Vec::new()
+        });
+    for object in objects {
         findings.extend(quarantined::describe_object(&named.name, &object, config));
     }
     let staged = staging::unneeded_files(named.store.as_ref(), || services.registry.read_local());

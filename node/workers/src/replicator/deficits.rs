@@ -1,12 +1,12 @@
 //! Tracks which images are lost and which have too few copies, as of the last time each was examined.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::atomic::Ordering};
 
 use glimpse_data::{copies::roster::Roster, stores::named::Stores};
-use glimpse_host::metrics::Metrics;
 use glimpse_registry::image::{Image, ImageId};
 
-use super::{decide::ReplicationFacts, single_copies, survey, unavailable};
+use super::{copy_count::Outages, decide::ReplicationFacts, single_copies};
+use crate::copies::storage_context::StorageContext;
 
 /// The images that have no healthy copy, no readable one, too few copies or only one. Each maps to the number of the replicator's latest
 /// pass over all images at the time when the image was last examined.
@@ -17,28 +17,25 @@ pub(super) struct ReplicaDeficits {
     short_of_reachable: BTreeMap<ImageId, u64>,
     single: BTreeMap<ImageId, u64>,
     unavailable: BTreeMap<ImageId, u64>,
-    /// The nodes whose copies do not count for `short_of_reachable`.
-    unreachable: Vec<String>,
-    /// The stores whose servers do not respond.
-    failing_stores: Vec<String>,
+    /// The nodes and stores whose copies do not count for `short_of_reachable`.
+    outages: Outages,
+    /// The number of the last pass that began before `outages` changed.
+    outdated_pass: u64,
     forgotten_before: u64,
 }
 
 impl ReplicaDeficits {
-    /// Sets the nodes that are unreachable. Returns true if they have changed, so that all images must be examined
-    /// again.
-    pub(super) fn set_unreachable(&mut self, nodes: Vec<String>) -> bool {
-        std::mem::replace(&mut self.unreachable, nodes) != self.unreachable
-    }
-
-    /// Notes which stores are unavailable. Returns true if they have changed.
-    pub(super) fn set_failing_stores(&mut self, stores: &Stores) -> bool {
-        let failing = stores
-            .by_name
-            .values()
-            .filter(|it| it.health.check().is_err());
-        let names = failing.map(|named| named.name.clone()).collect();
-        std::mem::replace(&mut self.failing_stores, names) != self.failing_stores
+    /// Notes the current outages. Returns true if they have changed, so that a pass after `pass` must examine all
+    /// images again.
+    pub(super) fn update_outages(&mut self, storage: &StorageContext, pass: u64) -> bool {
+        let outages = Outages::current(storage);
+        if outages == self.outages {
+            return false;
+        }
+        self.outages = outages;
+        self.outdated_pass = pass;
+        self.update_metrics(storage);
+        true
     }
 
     pub(super) fn record_image(
@@ -50,20 +47,17 @@ impl ReplicaDeficits {
         pass: u64,
     ) {
         let is_lost = image.is_lost() && !image.is_deleted();
-        let is_short_without = |nodes: &[String]| {
-            !is_lost
-                && facts
-                    .iter()
-                    .any(|one| survey::describe_missing_copies(one, nodes).is_some())
-        };
-        let is_short = is_short_without(&[]);
-        let is_short_now = if self.unreachable.is_empty() {
+        let no_outages = Outages::default();
+        let is_short = !is_lost && no_outages.is_short(stores, facts);
+        let is_short_now = if self.outages == no_outages {
             is_short
         } else {
-            is_short_without(&self.unreachable)
+            !is_lost && self.outages.is_short(stores, facts)
         };
-        let is_unavailable =
-            unavailable::explain_unavailability(stores, roster, &self.unreachable, image).is_some();
+        let is_unavailable = self
+            .outages
+            .explain_unavailability(stores, roster, image)
+            .is_some();
         for (affected, applies) in [
             (&mut self.unavailable, is_unavailable),
             (&mut self.lost, is_lost),
@@ -101,7 +95,8 @@ impl ReplicaDeficits {
         self.single.len()
     }
 
-    pub(super) fn update_metrics(&self, metrics: &Metrics) {
+    pub(super) fn update_metrics(&self, storage: &StorageContext) {
+        let metrics = &storage.metrics;
         metrics.images_lost.set(self.lost.len() as i64);
         metrics.images_short.set(self.under_replicated.len() as i64);
         metrics
@@ -111,5 +106,10 @@ impl ReplicaDeficits {
             .images_unavailable
             .set(self.unavailable.len() as i64);
         metrics.images_with_one_copy.set(self.single.len() as i64);
+        let has_counted = &storage.worker_state.has_counted_copies;
+        has_counted.store(
+            self.forgotten_before > self.outdated_pass,
+            Ordering::Release,
+        );
     }
 }

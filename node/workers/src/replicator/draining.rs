@@ -36,7 +36,9 @@ async fn count_backlog(storage: &StorageContext, node: &str) -> Result<DrainBack
     };
     let mut left = DrainBacklog::default();
     let is_suspended = notes::is_suspended(&storage.registry, Replicator::NAME);
-    let mut can_ask = roster.is_up(node);
+    let unreachable = storage.machine.unreachable_nodes();
+    let is_reachable = |name: &str| roster.is_up(name) && unreachable.iter().all(|it| it != name);
+    let mut can_ask = is_reachable(node);
     for page in view.pages(PAGE) {
         for image in &page? {
             let Some(copy) = image.copies().find(may_be_here) else {
@@ -63,10 +65,10 @@ async fn count_backlog(storage: &StorageContext, node: &str) -> Result<DrainBack
             let candidates = roster.candidates(id, &store);
             let choice = choose_holders(&requirements, &candidates);
             let (available, wanted) = (choice.holders.len(), choice.holders.len() + choice.missing);
-            let obstacle = if is_suspended {
+            let obstacle = if !is_reachable(node) {
+                "the node is unreachable, and it must be running to release its copies. If it is lost, use `glimpse cluster remove`".to_owned()
+            } else if is_suspended {
                 "the replicator is paused or in a dry run".to_owned()
-            } else if !roster.is_up(node) {
-                "the node is down, and it must be running to release its copies".to_owned()
             } else if !roster.has_reported(node, &store) {
                 format!("the node has not reported its directory of store {store} as available")
             } else if image.is_deleted() && !storage.maintains_kept_images() {
@@ -84,6 +86,8 @@ async fn count_backlog(storage: &StorageContext, node: &str) -> Result<DrainBack
                 format!(
                     "image {id} needs {wanted} nodes in store {store}, and {available} are left: add a node, or change `cluster.copies` or the image's placement rules"
                 )
+            } else if let Some(other) = choice.holders.iter().find(|name| !is_reachable(name)) {
+                format!("node {other}, which may have to take a copy, is unreachable")
             } else {
                 continue;
             };

@@ -4,6 +4,7 @@
 //! Each node manages its own disks. For a store that all nodes use in common, the images are divided into shares by a
 //! hash of their ID. One node handles each share, and writes only while it holds that share's lease.
 
+mod copy_count;
 mod decide;
 mod deficits;
 pub mod draining;
@@ -14,7 +15,6 @@ mod single_copies;
 mod spool;
 mod stepped_task;
 mod survey;
-mod unavailable;
 mod verify;
 
 use std::{
@@ -47,6 +47,8 @@ use crate::{
     framework::{notes, singleton_lease::SingletonLease},
 };
 
+#[doc(hidden)]
+pub use self::copy_count::{CopyCount, CopyCounter, are_counts_current, copy_totals};
 pub use self::{single_copies::single_copy_warning, survey::diagnose_placement};
 
 /// The ID of an image and the name of a store in which its copies may need work.
@@ -147,7 +149,7 @@ impl Replicator {
             let count = self.deficits.images_with_one_copy();
             single_copies::log_warning(&self.storage.placement, &self.roster, count);
         }
-        self.deficits.update_metrics(&self.storage.metrics);
+        self.deficits.update_metrics(&self.storage);
         Ok(images.len() as u64)
     }
 
@@ -386,9 +388,8 @@ impl Replicator {
             self.kept_change = kept_change;
             self.picker.schedule.run_now();
         }
-        let unreachable = self.storage.machine.unreachable_nodes();
-        let have_nodes_changed = self.deficits.set_unreachable(unreachable);
-        if self.deficits.set_failing_stores(&self.storage.stores) || have_nodes_changed {
+        let (pass, _) = self.picker.latest_pass();
+        if self.deficits.update_outages(&self.storage, pass) {
             self.picker.schedule.run_now();
         }
         if roster != self.roster {

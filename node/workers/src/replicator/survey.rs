@@ -8,13 +8,14 @@ use glimpse_data::{
         roster::Roster,
     },
     services::Services,
-    stores::location_repair::store_at,
+    stores::{location_repair::store_at, named::Stores},
 };
 use glimpse_registry::image::{Image, Location};
 
 use super::{
+    copy_count::Outages,
     decide::{self, ReplicationFacts, ReplicationJob},
-    single_copies, unavailable,
+    single_copies,
 };
 use crate::{Finding, Report, StepError, copies::storage_context::StorageContext};
 
@@ -91,19 +92,18 @@ pub(super) fn dry_run_finding(subject: String, job: &ReplicationJob) -> Finding 
     Finding::new(subject, wrong, remedy)
 }
 
-/// Returns the problem and its remedy if the store has fewer healthy copies than required. Copies on nodes that are
-/// down or in `unreachable` do not count.
+/// Returns the problem and its remedy if the store has fewer healthy copies than required.
 pub(super) fn describe_missing_copies(
+    stores: &Stores,
     facts: &ReplicationFacts,
-    unreachable: &[String],
+    outages: &Outages,
 ) -> Option<(String, &'static str)> {
     let ReplicationFacts { roster, copies, .. } = facts;
     let is_per_node = roster.is_per_node_store(facts.store);
-    let is_unreachable = |node: &str| is_per_node && unreachable.iter().any(|name| name == node);
-    let is_up = |node: &str| roster.is_up(node) && !is_unreachable(node);
-    let is_reachable = |copy: &&Location| !is_per_node || copy.holder().is_none_or(is_up);
-    let present = copies.iter().filter(is_reachable);
-    let healthy = present.filter(|copy| copy.defect().is_none());
+    let is_unreachable = |node: &str| is_per_node && outages.nodes.iter().any(|name| name == node);
+    let healthy = copies
+        .iter()
+        .filter(|copy| outages.copy_problem(stores, roster, copy).is_none());
     let count = |want: &PlacementRequirement| {
         let counts =
             |copy: &&Location| !is_per_node || copy.holder().is_none_or(|at| want.admits(at));
@@ -117,15 +117,16 @@ pub(super) fn describe_missing_copies(
     let holders = copies.iter().filter_map(Location::holder);
     let unreachable_holders =
         Vec::from_iter(holders.filter(|node| is_unreachable(node))).join(", ");
-    let remedy = match is_per_node {
-        true if !unreachable_holders.is_empty() => {
-            "bring the node back; after workers.node_down_timeout, the replicator replaces its copies where it can"
-        }
-        false if healthy > 0 => {
-            "more than one copy requires a cluster in which each node has its own directory"
-        }
-        true if decide::desired_holders(facts).missing > 0 => "add nodes, or bring them back",
-        _ => "the replicator creates the missing copies from any reachable copy or cache",
+    let remedy = if outages.stores.iter().any(|name| name == facts.store) {
+        "make the store available again"
+    } else if !unreachable_holders.is_empty() {
+        "bring the node back; after workers.node_down_timeout, the replicator replaces its copies where it can"
+    } else if !is_per_node && healthy > 0 {
+        "more than one copy requires a cluster in which each node has its own directory"
+    } else if is_per_node && decide::desired_holders(facts).missing > 0 {
+        "add nodes, or bring them back"
+    } else {
+        "the replicator creates the missing copies from any reachable copy or cache"
     };
     let place = match want.nodes {
         [] => String::new(),
@@ -169,7 +170,7 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
     if let Some(cluster) = &services.cluster {
         cluster.probe_peers().await;
     }
-    let unreachable = storage.machine.unreachable_nodes();
+    let outages = Outages::current(&storage);
     let view = services.registry.read().await?;
     let roster = storage.roster(&view)?;
     let mut lost = partly_shared_stores(&roster);
@@ -209,9 +210,7 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
                 ));
                 continue;
             }
-            if let Some(cause) =
-                unavailable::explain_unavailability(&storage.stores, &roster, &unreachable, &image)
-            {
+            if let Some(cause) = outages.explain_unavailability(&storage.stores, &roster, &image) {
                 lost.push(Finding::for_image(
                     image.id,
                     format!("cannot be downloaded now: {cause}"),
@@ -219,7 +218,7 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
                 ));
             }
             for facts in gather_facts(&storage, &roster, &image) {
-                let found = describe_missing_copies(&facts, &unreachable);
+                let found = describe_missing_copies(&storage.stores, &facts, &outages);
                 short.extend(found.map(|(wrong, remedy)| {
                     Finding::new(Finding::copy_subject(image.id, facts.store), wrong, remedy)
                 }));

@@ -385,3 +385,57 @@ async fn serve_rejects_same_configuration_as_check() {
         refusal.output
     );
 }
+
+#[tokio::test]
+async fn check_warns_about_unusable_values() {
+    let settings = [
+        ("api.public_endpoint", "'https://images.example.org/v2/'"),
+        ("api.healthcheck_enable_files", "['absent']"),
+        ("api.cors.allowed_origin", "['https://*.example.org']"),
+        ("api.cors.allow_methods", "['FETCH']"),
+        ("auth.policy_dirs", "['absent']"),
+        ("auth.keystone.auth_url", "'http://127.0.0.1:500000'"),
+        ("key_manager.endpoint", "'http://127.0.0.1/?a=b'"),
+        ("cluster.copies", "2"),
+        ("image_format.disk_formats", "['qcow3']"),
+        ("import.staging_dir", "'glimpse.toml'"),
+        ("import.conversion.program", "'absent-qemu-img'"),
+        ("import.conversion.output_format", "'vmdk'"),
+        ("import.inject.properties", "['a=b']"),
+        ("import.uri_filter.allowed_schemes", "['ftp']"),
+        ("import.uri_filter.disallowed_hosts", "['10.0.0.0/8']"),
+        ("import.uri_filter.disallowed_ports", "[80]"),
+        ("workers.snapshotter.directory", "'absent'"),
+    ];
+    let text = settings
+        .map(|(key, value)| format!("{key} = {value}\n"))
+        .concat()
+        + "import.plugins = ['image_conversion']\nworkers.snapshotter.schedule = '@daily'";
+    let (code, report) = run_check(&text, &[]).await;
+    assert_eq!(code, Some(0), "{report}");
+    let found = warning_keys(&report);
+    for (key, _) in settings {
+        assert!(found.contains(&key), "{key} is not among {found:?}");
+    }
+}
+
+#[tokio::test]
+async fn errors_avoid_rust_terms() {
+    for (command, expected) in [
+        ("cluster token --count many", "expected a whole number"),
+        ("cluster token --count 0", "1 to 255"),
+        ("check -c absent", "No such file or directory\n"),
+        (
+            "check -c glimpse.toml",
+            "found a list, expected true or false",
+        ),
+    ] {
+        let args = Vec::from_iter(command.split(' '));
+        let output = with_config("api.gzip = []", &args, &[]).await;
+        assert_eq!(output.code, Some(2), "{output:?}");
+        assert!(
+            output.stdout.contains(expected) || output.stderr.contains(expected),
+            "{output:?}"
+        );
+    }
+}

@@ -55,7 +55,7 @@ async fn doctor_reports_stuck_work_with_remedy() {
         "workers: 2 problems",
         "glimpse worker resume importer",
         "glimpse worker set cleaner dry_run=",
-        &format!("image {id}  was not fetched"),
+        &format!("image {id} (\"image\")  was not fetched"),
     ] {
         assert!(
             output.stdout.contains(expected_text),
@@ -120,4 +120,46 @@ async fn doctor_reports_failing_store_or_worker() {
             .then_some(())
     })
     .await;
+    for check in ["objects", "orphans"] {
+        let output = node.command(&["doctor", check]).await;
+        assert_eq!(output.code, Some(1), "{output:?}");
+        assert!(
+            output.stdout.contains("store bucket  was not checked"),
+            "{output:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn doctor_warns_about_unknown_results() {
+    let node = Node::start().await;
+    for worker in ["store-auditor", "updater"] {
+        node.command_ok(&["worker", "pause", worker]).await;
+    }
+    for check in ["snapshots", "audit", "upkeep"] {
+        let output = node.command(&["doctor", check]).await;
+        assert_eq!(output.code, Some(0), "{output:?}");
+        assert!(
+            output.stdout.starts_with(&format!("{check}: 1 warning")),
+            "{output:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn doctor_names_images_and_gives_remedy_once() {
+    let node = Node::start().await;
+    node.command_ok(&["worker", "pause", "replicator"]).await;
+    let mut subjects = Vec::new();
+    for name in ["first", "second"] {
+        let id = node
+            .client()
+            .create_active(json!({"name": name}), "data")
+            .await;
+        std::fs::remove_file(node.store_dir().join(&id)).unwrap();
+        subjects.push(format!("image {id} ({name:?}) in store"));
+    }
+    let text = node.command(&["doctor", "objects"]).await.stdout;
+    assert!(subjects.iter().all(|it| text.contains(it)), "{text}");
+    assert_eq!(text.matches("rebuilds the copy").count(), 1, "{text}");
 }

@@ -39,6 +39,13 @@ async fn wait_for_healthcheck(node: &Node, status: u16, reason: &str) {
     .await;
 }
 
+async fn wait_for_output(node: &Node, args: &[&str], text: &str) {
+    eventually(text, async || {
+        node.command(args).await.stdout.contains(text).then_some(())
+    })
+    .await;
+}
+
 async fn command_json(node: &Node, args: &[&str]) -> Value {
     let output = node.command(&[args, &["-o", "json"]].concat()).await;
     serde_json::from_str(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
@@ -325,4 +332,29 @@ async fn cluster_status_requires_configuration() {
         output.code == Some(1) && output.stderr.contains("--config"),
         "{output:?}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reports_name_surplus_unknown_and_unreachable_copies() {
+    let mut nodes = start_with_local_disks(3, 1).await;
+    let asked = wait_for_leader(&nodes).await;
+    let holder = (asked + 1) % 3;
+    wait_for_output(&nodes[asked], &["cluster", "status"], "images: 0 lost").await;
+    for worker in ["replicator", "reaper"] {
+        nodes[holder].command_ok(&["worker", "pause", worker]).await;
+    }
+    wait_for_output(&nodes[asked], &["cluster", "status"], "images: unknown").await;
+
+    let id = nodes[holder]
+        .client()
+        .create_active(json!({}), "data")
+        .await;
+    std::fs::write(nodes[asked].store_dir().join(&id), "data").unwrap();
+    wait_for_output(&nodes[asked], &["doctor", "orphans"], "has a surplus copy").await;
+
+    nodes[holder].kill();
+    let name = format!("node-{holder}");
+    wait_for_output(&nodes[asked], &["doctor", "objects"], "is unreachable").await;
+    let drain = ["cluster", "drain", &name, "--no-wait"];
+    wait_for_output(&nodes[asked], &drain, "the node is unreachable").await;
 }

@@ -399,3 +399,20 @@ async fn erased_member_founds_no_new_cluster() {
         node.log()
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn join_accepts_saved_token_output() {
+    let shared = tempdir().unwrap();
+    let mut first = setup_with_name(shared.path(), "one").prepare();
+    issue_tokens(&first, "init").await;
+    first.restart().await;
+    for format in ["table", "json"] {
+        let saved = assert_succeeds(first.command(&["cluster", "token", "-o", format]).await);
+        let new = setup_with_name(shared.path(), format).prepare();
+        std::fs::write(new.folder().join("token"), saved.stdout).unwrap();
+        assert_succeeds(
+            new.command(&["cluster", "join", "--token-file", "token"])
+                .await,
+        );
+    }
+}

@@ -1,0 +1,80 @@
+//! Says what a check could not examine, so that "OK" never stands for "unknown".
+
+use glimpse_workers::{
+    Finding, Worker as _, framework::notes, purger::Purger, snapshotter,
+    store_auditor::StoreAuditor, updater::Updater,
+};
+
+use crate::admin::Admin;
+
+/// Returns a problem for each store that `check` must skip because the store is unavailable.
+pub(super) fn skipped_stores(admin: &Admin, check: &str) -> Vec<Finding> {
+    if !matches!(check, "objects" | "orphans") {
+        return Vec::new();
+    }
+    let remedy = "make the store available, and run this check again";
+    let skipped = admin.app.stores.by_name.iter().filter_map(|(name, named)| {
+        let problem = format!("was not checked: {}", named.health.check().err()?);
+        Some(Finding::new(format!("store {name}"), problem, remedy))
+    });
+    skipped.collect()
+}
+
+/// Returns the warnings that `check` gives if it has found no problem.
+pub(super) fn warnings(admin: &Admin, check: &str) -> Vec<Finding> {
+    match check {
+        "snapshots" => Vec::from_iter(missing_snapshot(admin)),
+        "audit" => {
+            let name = StoreAuditor::NAME;
+            let problem = "has not finished a pass, so it is unknown whether the data is intact";
+            Vec::from_iter(
+                paused_worker(admin, name).or_else(|| missing_pass(admin, name, problem)),
+            )
+        }
+        "upkeep" => [Updater::NAME, Purger::NAME]
+            .into_iter()
+            .filter_map(|name| paused_worker(admin, name))
+            .collect(),
+        "objects" | "orphans" => unreachable_nodes(admin),
+        _ => Vec::new(),
+    }
+}
+
+fn missing_snapshot(admin: &Admin) -> Option<Finding> {
+    let config = &admin.app.config;
+    if config.workers.snapshotter.is_enabled() {
+        return missing_pass(admin, snapshotter::NAME, "knows of no snapshot yet");
+    }
+    Some(Finding::new(
+        "workers.snapshotter.schedule",
+        "is not set, so it is unknown whether the metadata has a backup",
+        "schedule snapshots, unless you back up in another way (docs/backup.md)",
+    ))
+}
+
+fn missing_pass(admin: &Admin, name: &str, problem: &str) -> Option<Finding> {
+    let mut workers = admin.workers.iter().filter(|worker| worker.name == name);
+    let has_passed = workers.any(|worker| worker.status().report.last_pass.is_some());
+    let remedy = format!("glimpse worker run {name}");
+    (!has_passed).then(|| Finding::new(format!("worker {name}"), problem, remedy))
+}
+
+fn paused_worker(admin: &Admin, name: &str) -> Option<Finding> {
+    let problem = "is paused, so its results may be out of date";
+    let remedy = format!("glimpse worker resume {name}");
+    notes::is_paused(&admin.app.registry, name)
+        .then(|| Finding::new(format!("worker {name}"), problem, remedy))
+}
+
+fn unreachable_nodes(admin: &Admin) -> Vec<Finding> {
+    let problem = "is unreachable, so the state of its objects is unknown";
+    let remedy = "bring the node back, and run this check on it";
+    let names = admin
+        .app
+        .cluster
+        .iter()
+        .flat_map(|it| it.unreachable_peers());
+    names
+        .map(|name| Finding::new(format!("node {name}"), problem, remedy))
+        .collect()
+}

@@ -1,0 +1,161 @@
+//! Decides which copies of an image count. The metrics, `status`, `doctor` and the console all use this one rule: a
+//! copy counts if it has no known defect, and its store and its node are reachable.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use glimpse_cluster::health::CopyCounts;
+use glimpse_data::{
+    copies::roster::Roster,
+    services::Services,
+    stores::{location_repair::store_at, named::Stores},
+};
+use glimpse_registry::{
+    Error, View,
+    image::{Image, Location},
+    status::Status,
+};
+use serde::Serialize;
+
+use super::{Replicator, decide::ReplicationFacts, survey};
+use crate::{Worker as _, copies::storage_context::StorageContext, framework::notes};
+
+/// The names of the nodes and stores that this node cannot reach.
+#[derive(Default, PartialEq, Eq)]
+pub(super) struct Outages {
+    pub(super) nodes: Vec<String>,
+    pub(super) stores: Vec<String>,
+}
+
+impl Outages {
+    /// Returns the outages that the latest probes have found.
+    pub(super) fn current(storage: &StorageContext) -> Self {
+        let stores = storage.stores.by_name.values();
+        let failing = stores.filter(|named| named.health.check().is_err());
+        Self {
+            nodes: storage.machine.unreachable_nodes(),
+            stores: failing.map(|named| named.name.clone()).collect(),
+        }
+    }
+
+    /// Returns why a copy does not count, or `None` if it does.
+    pub(super) fn copy_problem(
+        &self,
+        stores: &Stores,
+        roster: &Roster,
+        copy: &Location,
+    ) -> Option<String> {
+        let name = &copy.store;
+        let Some(named) = stores.get(name).or_else(|| store_at(stores, &copy.url)) else {
+            return Some(format!("store {name:?} is not configured"));
+        };
+        if let Some(defect) = copy.defect() {
+            return Some(format!("the copy in store {name:?} is {defect}"));
+        }
+        if self.stores.contains(&named.name) {
+            return Some(format!("store {name:?} is unavailable"));
+        }
+        let node = copy.holder().filter(|_| roster.is_per_node_store(name))?;
+        if roster.has_holder_left(copy) {
+            return Some(format!("node {node} was removed"));
+        }
+        let is_away = !roster.is_up(node) || self.nodes.iter().any(|it| it == node);
+        is_away.then(|| format!("node {node} is unreachable"))
+    }
+
+    /// Returns why no copy of an image with data is readable, or `None` if one is.
+    pub(super) fn explain_unavailability(
+        &self,
+        stores: &Stores,
+        roster: &Roster,
+        image: &Image,
+    ) -> Option<String> {
+        if !matches!(image.status, Status::Active | Status::Deactivated) {
+            return None;
+        }
+        let cause_of = |copy: Location| self.copy_problem(stores, roster, &copy);
+        let causes: Vec<String> = image.copies().map(cause_of).collect::<Option<_>>()?;
+        (!causes.is_empty()).then(|| causes.join(", and "))
+    }
+
+    /// Returns true if any store has fewer copies of an image than it should.
+    pub(super) fn is_short(&self, stores: &Stores, facts: &[ReplicationFacts]) -> bool {
+        facts
+            .iter()
+            .any(|one| survey::describe_missing_copies(stores, one, self).is_some())
+    }
+}
+
+/// The state of one image's copies.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub struct CopyCount {
+    /// The number of copies in the image's record.
+    pub recorded: usize,
+    /// The number of copies that count.
+    pub readable: usize,
+    /// Whether fewer copies count than the image should have. False if the image is lost.
+    pub short: bool,
+    /// Whether every copy is defective.
+    pub lost: bool,
+}
+
+/// Counts the copies of images, given the members and outages at the time of its creation.
+#[doc(hidden)]
+pub struct CopyCounter {
+    storage: Arc<StorageContext>,
+    roster: Roster,
+    outages: Outages,
+}
+
+impl CopyCounter {
+    /// Creates a counter for one report, without contacting any node or store.
+    pub fn new(services: &Arc<Services>, view: &View) -> Result<Self, Error> {
+        let storage = StorageContext::from_services(services);
+        Ok(Self {
+            roster: storage.roster(view)?,
+            outages: Outages::current(&storage),
+            storage,
+        })
+    }
+
+    /// Counts the copies of an image.
+    pub fn count(&self, image: &Image) -> CopyCount {
+        let lost = image.is_lost() && !image.is_deleted();
+        let facts = survey::gather_facts(&self.storage, &self.roster, image);
+        let readable = image.copies().filter(|copy| self.problem(copy).is_none());
+        CopyCount {
+            recorded: image.copies().count(),
+            readable: readable.count(),
+            short: !lost && self.outages.is_short(&self.storage.stores, &facts),
+            lost,
+        }
+    }
+
+    /// Returns why a copy does not count, or `None` if it does.
+    pub fn problem(&self, copy: &Location) -> Option<String> {
+        self.outages
+            .copy_problem(&self.storage.stores, &self.roster, copy)
+    }
+}
+
+/// Returns true if the replicator may run, and has examined every image since the last outage began or ended.
+#[doc(hidden)]
+pub fn are_counts_current(services: &Services) -> bool {
+    let registry = &services.registry;
+    let settings = notes::settings(registry, Replicator::NAME);
+    let configured = &services.config.workers.replicator.window;
+    let window = settings.window.as_ref().unwrap_or(configured);
+    let state = &services.data.worker_state;
+    state.has_counted_copies.load(Ordering::Acquire)
+        && !notes::is_paused(registry, Replicator::NAME)
+        && window.is_open(registry.clock())
+}
+
+/// Returns the replicator's numbers of images that lack copies.
+#[doc(hidden)]
+pub fn copy_totals(services: &Services) -> CopyCounts {
+    CopyCounts {
+        current: Some(are_counts_current(services)),
+        ..CopyCounts::from_metrics(&services.metrics)
+    }
+}
