@@ -45,15 +45,19 @@ pub fn names_equal(a: &str, b: &str) -> bool {
     a.eq(b.trim_end_matches(' ').chars().map(weight))
 }
 
+/// Returns the lowest spelling of `text`. Texts that differ only in case and accents have the same one.
+#[doc(hidden)]
+pub fn fold_text(text: &str) -> String {
+    if text.is_ascii() {
+        return text.to_ascii_uppercase();
+    }
+    let lowest = |character: char| equivalent_chars(character).next().unwrap_or(character);
+    text.chars().map(lowest).collect()
+}
+
 /// Returns one spelling for each group of equal names.
 pub(crate) fn distinct_names(names: &[String]) -> BTreeSet<String> {
-    let lowest = |character: char| equivalent_chars(character).next().unwrap_or(character);
-    let keys = names.iter().map(|name| {
-        name.trim_end_matches(' ')
-            .chars()
-            .map(lowest)
-            .collect::<String>()
-    });
+    let keys = names.iter().map(|it| fold_text(it.trim_end_matches(' ')));
     keys.collect()
 }
 
@@ -74,6 +78,22 @@ pub(crate) fn find_equal_name_postings(view: &View, wanted: &str) -> Result<Vec<
 }
 
 impl View {
+    /// Passes the names in the index to `visit` for as long as it returns true, and returns whether that reached the
+    /// end. It reads no records. A name may repeat, or belong to no image any more.
+    #[doc(hidden)]
+    pub fn visit_names(&self, mut visit: impl FnMut(String) -> bool) -> Result<bool> {
+        let start = [Kind::Name as u8];
+        let end = [Kind::Name as u8 + 1];
+        let span = (Bound::Included(&start[..]), Bound::Excluded(&end[..]));
+        for entry in self.state().bitmaps(span, Direction::Ascending)? {
+            let (key, _) = entry?;
+            if Posting::text_from_key(&key).is_some_and(|name| !visit(name)) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Returns up to `limit` image names that begin with `prefix` under the collation. The names are in byte order, and
     /// none sorts before `from`.
     pub fn names_with_prefix(&self, prefix: &str, from: &str, limit: usize) -> Result<Vec<String>> {

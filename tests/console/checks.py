@@ -27,6 +27,8 @@ class Scene:
         node, debian = self.nodes[0], self.images[DEBIAN]
         return [
             (node, "overview", ["3 of 3", "1 voter may fail", "leader", "node-3", "rack-b", "/s average"]),
+            (node, "usage", ["By store", "By node", "node-3", "Growth per day", RESEARCH]),
+            (node, "doctor", ["orphans", "not checked", "OK"]),
             (node, "stores", ["available", "(default)", "write"]),
             (node, "cache", ["Cached images", "rocky-9.6-base", "% average"]),
             (node, "images", [DEBIAN, RESEARCH]),
@@ -34,6 +36,7 @@ class Scene:
             (node, "workers", ["reaper", "store-auditor", "Findings"]),
             (node, "tasks", ["Running", "Ended"]),
             (self.edge, "overview", ["Online", "Link to the upstream", "/s average"]),
+            (self.edge, "doctor", ["upstream", "OK"]),
             (self.edge, "cache", [debian]),
             (self.edge, "boots", [debian, "cirros-0.6.3-x86_64", "seeded", "127.0.0.1"]),
         ]
@@ -109,7 +112,7 @@ def the_chunk_map_shows_what_each_node_has_read(scene: Scene) -> None:
     assert maps and all("Zeros: 10 chunks" in text for text in maps), maps
     assert any(re.search(r"cache: [1-9]", text) for text in maps), maps
     assert sum("Not on the node: 0 chunks" in text for text in maps) >= 2, f"two nodes have a copy: {maps}"
-    assert re.search(r"Last download\s+\d+ (s|min) ago", browser.texts(".facts")[0])
+    assert re.search(r"Last use\s+\d+ (s|min) ago", browser.texts(".facts")[0])
 
 
 def a_task_on_another_node_shows_its_progress_and_its_end(scene: Scene) -> None:
@@ -125,6 +128,42 @@ def a_task_on_another_node_shows_its_progress_and_its_end(scene: Scene) -> None:
         until("the bar shows 40 %", lambda: 0.39 < browser.run("return document.querySelector('progress').value") < 0.5)
         browser.screenshot("running-task")
     browser.wait_for("No task is running.", "success")
+
+
+def images_are_searched_sorted_and_filtered(scene: Scene) -> None:
+    browser, node = scene.browser, scene.nodes[0]
+    browser.open(node, "images?q=GENERIC")
+    assert browser.texts(NAMES) == [DEBIAN]
+    browser.open(node, "images")
+    for field, choice in [("visibility", "public"), ("sort", "Largest")]:
+        browser.tab_to(field)
+        browser.press(choice)
+    browser.tab_to("Search")
+    browser.press(Keys.ENTER)
+    by_size = [name for name, _, _ in sorted(samples.CATALOG, key=lambda image: -image[2])]
+    until("the public images are sorted by size", lambda: browser.texts(NAMES) == by_size)
+    browser.open(node, "images?unused_for=7d", "known to be unused", "RBD clones")
+
+
+def an_image_shows_its_properties_members_and_holds(scene: Scene) -> None:
+    browser, node = scene.browser, scene.nodes[0]
+    image = samples.create(node, "shared-and-held", 1, hw_disk_bus="scsi")
+    browser.open(node, f"image?id={image}", "hw_disk_bus", "scsi", "no members", "no holds", "none seen")
+    node.api("POST", f"/v2/images/{image}/members", {"member": RESEARCH})
+    hold = node.api("POST", f"/v2/images/{image}/glimpse/v1/hold")
+    browser.wait_for(RESEARCH, "pending", "Expires")
+    assert hold["token"] not in "".join(browser.run("return responses"))
+
+
+def the_last_backup_and_the_results_of_doctor_are_shown(scene: Scene) -> None:
+    browser, node = scene.browser, scene.nodes[0]
+    browser.open(node, "overview")
+    until("the backup has an age", lambda: re.search(r"Last backup\s+\d+ \w+ ago", browser.texts(".tiles")[0]))
+    browser.open(node, "doctor", "is in a dry run", "runs only on request")
+    browser.tab_to("Run all checks")
+    browser.press(Keys.ENTER)
+    until("all checks have run", lambda: not {"not checked", "waiting", "running"} & set(browser.texts(".badge")))
+    browser.screenshot("doctor")
 
 
 def the_keyboard_is_enough(scene: Scene) -> None:
@@ -161,7 +200,8 @@ def hostile_names_stay_text(scene: Scene) -> None:
     escaped = "invoice\\u{202e}gpj.exe\\u{2066}\\u{1b}[31m\\u{a}second line"
     pages = [(node, page, [MARKUP, escaped]) for page in ("images", "cache")]
     pages += [(scene.edge, "boots", [MARKUP, escaped])]
-    pages += [(node, f"image?id={hostile[name]}", [MARKUP]) for name in HOSTILE_NAMES]
+    pages += [(node, f"image?id={hostile[name]}", [MARKUP, "in a key"]) for name in HOSTILE_NAMES]
+    pages += [(node, "usage", [MARKUP, escaped])]
     for number, (server, page, expected) in enumerate(pages):
         browser.open(server, page, *expected)
         assert not browser.texts("main img, main script") and "taken" not in browser.driver.title
@@ -179,7 +219,7 @@ def many_images_are_searched_and_paged(scene: Scene) -> None:
     count = samples.create_many(node, scene.bulk_images, scene.bulk_seconds)
     print(f"created {count} images", flush=True)
     assert count > 100
-    browser.open(node, "images?by=name&q=BULK-")
+    browser.open(node, "images?by=name&q=ULK-&sort=name")
     assert browser.texts(NAMES) == [f"bulk-{number:07}" for number in range(50)]
     browser.tab_to("Next page")
     browser.press(Keys.ENTER)
@@ -189,7 +229,10 @@ def many_images_are_searched_and_paged(scene: Scene) -> None:
     for query, expected in [(f"bulk-{count - 1:07}", f"bulk-{count - 1:07}"), (scene.images[DEBIAN], DEBIAN)]:
         browser.open(node, f"images?q={query}")
         assert browser.texts(NAMES) == [expected]
-    browser.open(node, "images?q=bulk-x", "No image matches.")
+    # A search that reaches its time limit must offer to continue.
+    browser.open(node, "images?q=bulk-x")
+    text = browser.texts("main")[0]
+    assert ("No match so far." if "Next page" in text else "No image matches.") in text
     browser.open(node, "images", "bulk-")
     assert max(map(len, browser.run("return responses"))) < 100_000
 
@@ -203,8 +246,12 @@ def errors_dead_nodes_and_a_lost_connection_are_shown(scene: Scene) -> None:
     browser.open(node, "overview", "2 of 3", "unreachable", "no voter may fail")
     browser.screenshot("dead-node")
     browser.open(node, f"image?id={scene.images[DEBIAN]}", "Unknown: the node does not respond")
+    browser.wait_for("unreadable", "Use on node-3 is unknown.")
+    browser.open(node, f"images?q={scene.images[DEBIAN]}&copies=short", DEBIAN, "readable, too few")
+    browser.open(node, "usage", "no report from node-3")
     second.kill()
-    browser.open(node, "images?q=debian", DEBIAN)
+    browser.open(node, "images?q=debian&sort=-size", DEBIAN, "may be out of date")
+    browser.open(node, "tasks", "Unknown: this node is not ready.")
     browser.open(node, "overview", "quorum lost")
     node.kill()
     browser.wait_for("Connection lost.", "Members")
@@ -224,6 +271,9 @@ CHECKS = [
     plots_have_axes_and_the_traffic_from_before_the_page_opened,
     the_chunk_map_shows_what_each_node_has_read,
     a_task_on_another_node_shows_its_progress_and_its_end,
+    images_are_searched_sorted_and_filtered,
+    an_image_shows_its_properties_members_and_holds,
+    the_last_backup_and_the_results_of_doctor_are_shown,
     the_keyboard_is_enough,
     hostile_names_stay_text,
     many_images_are_searched_and_paged,

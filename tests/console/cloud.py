@@ -118,6 +118,7 @@ def running_cloud(binary: Path, folder: Path) -> Iterator[tuple[list[Server], Se
     with ExitStack() as stack:
         ports = reserve_ports(stack)
         peers = {f"node-{number}": f"127.0.0.1:{next(ports)}" for number in (1, 2, 3)}
+        (folder / "backups").mkdir()
         nodes = []
         for (name, address), zone in zip(peers.items(), "abc", strict=True):
             settings = {
@@ -125,6 +126,8 @@ def running_cloud(binary: Path, folder: Path) -> Iterator[tuple[list[Server], Se
                 "stores": [{"name": "local", "type": "file", "default": True, "cache": "pool"}],
                 "cluster.listen": address,
                 "cluster.bootstrap": [f"{peer}@{at}" for peer, at in peers.items()],
+                "workers.snapshotter.schedule": "@daily",
+                "workers.snapshotter.directory": str(folder / "backups"),
                 "import.uri_filter.allowed_hosts": ["127.0.0.1"],
                 "import.uri_filter.allowed_ports": [],
             }

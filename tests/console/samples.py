@@ -54,7 +54,8 @@ def create_hostile(node: Server) -> dict[str, str]:
     """Creates images whose text would do harm as markup. They are cached, and the edge seeds them for Nova."""
     images = {}
     for name in HOSTILE_NAMES:
-        images[name] = create(node, name, 1, owner=name, visibility="public", tags=["nova", MARKUP])
+        attributes = {"visibility": "public", "note": name, MARKUP: "in a key"}
+        images[name] = create(node, name, 1, owner=name, tags=["nova", MARKUP], **attributes)
         read(node, images[name], 0)
     return images
 

@@ -22,14 +22,14 @@ export const token = {
  * @param {string} path
  * @returns {Promise<T>}
  */
-export async function get(path) {
+export async function get(path, timeoutMs = TIMEOUT_MS) {
   const bearer = token.get();
   let response, text;
   try {
     response = await fetch(`api/${path}`, {
       headers: bearer ? { Authorization: `Bearer ${bearer}` } : {},
       redirect: "error",
-      signal: AbortSignal.timeout(TIMEOUT_MS),
+      signal: AbortSignal.timeout(timeoutMs),
     });
     text = await response.text();
   } catch (cause) {

@@ -4,12 +4,14 @@ import { ConnectionError, TokenError } from "./api.js";
 import { html } from "./dom.js";
 import { boots } from "./pages/boots.js";
 import { cache } from "./pages/cache.js";
+import { doctor } from "./pages/doctor.js";
 import { image } from "./pages/image.js";
 import { images } from "./pages/images.js";
 import { link } from "./pages/link.js";
 import { overview } from "./pages/overview.js";
 import { stores } from "./pages/stores.js";
 import { tasks } from "./pages/tasks.js";
+import { usage } from "./pages/usage.js";
 import { workers } from "./pages/workers.js";
 import { unlockForm } from "./unlock.js";
 import { address, empty, heading, notice } from "./widgets.js";
@@ -27,8 +29,8 @@ const unlock = {
 /** @type {Page<Summary>} */
 const notFound = { title: "Not found", render: () => [heading("Not found"), empty("This server has no such page.")] };
 
-const NODE_PAGES = { overview, stores, cache, images, image, workers, tasks, unlock };
-const EDGE_PAGES = { overview: link, cache, boots, unlock };
+const NODE_PAGES = { overview, usage, stores, cache, images, image, workers, tasks, doctor, unlock };
+const EDGE_PAGES = { overview: link, cache, boots, doctor, unlock };
 
 /** Returns the path and the parameters of the current address. */
 export function currentRoute() {
@@ -52,8 +54,11 @@ export async function loadPage(summary) {
     const form = unlockForm("Names, IDs and owners of images are tenants' data.");
     return { page, menu, content: [heading(page.title), form] };
   }
+  const isStale = summary.kind === "node" && summary.status.not_ready.length > 0 && path !== "overview";
+  const warning = html("div", { hidden: !isStale },
+    isStale && notice("warn", "This page may be out of date:", `${summary.status.not_ready.join("; ")}.`));
   try {
-    return { page, menu, content: await page.render({ summary, parameters }) };
+    return { page, menu, content: [warning, await page.render({ summary, parameters })] };
   } catch (error) {
     if (!(error instanceof Error) || error instanceof ConnectionError || error instanceof TokenError) throw error;
     return { page, menu, content: [heading(page.title), notice("bad", "Cannot load this page:", error.message)] };

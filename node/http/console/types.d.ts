@@ -2,6 +2,7 @@
 
 export type Child = Node | string | false | null | undefined | Child[];
 export type Tone = "good" | "warn" | "bad" | "busy" | "plain";
+export type Column<T> = [title: string, cell: (row: T) => Child, style?: "number" | "prose" | "narrow"];
 
 export interface View<S = Summary> {
   summary: S;
@@ -44,7 +45,7 @@ export interface NodeSummary extends CommonSummary {
   status: CommonStatus & {
     uptime_seconds: number;
     registry: { images: number; term: number };
-    images: { lost: number; short_of_reachable_copies: number };
+    images: { lost: number; unavailable: number; short_of_reachable_copies: number; current: boolean };
     load: { connections: number; uploads: number; downloads: number };
     cluster?: {
       peers: Record<string, Peer | undefined>;
@@ -54,6 +55,8 @@ export interface NodeSummary extends CommonSummary {
   };
   members: Member[];
   stores: Store[];
+  /** Null if this node has no scheduled backups. */
+  backup: { taken_at: number | null; problem: string | null } | null;
 }
 
 export interface Member extends Build {
@@ -130,10 +133,15 @@ export interface Image {
   disk_format: string | null;
   size: number | null;
   created_at: number;
-  copies: { store: string; node: string | null; defect: string | null }[];
+  last_used: number | null;
+  copies: { store: string; node: string | null; defect: string | null; problem: string | null }[];
+  copy_count: { recorded: number; readable: number; short: boolean; lost: boolean };
 }
 
-export interface ImageList { images: (Image & { last_download: number | null })[]; next: string | null }
+/** The period and the nodes for which the use of images is known. */
+export interface Coverage { tracked_since: number | null; missing_nodes: string[] }
+
+export interface ImageList { images: Image[]; next: string | null; coverage: Coverage }
 export interface ChunkRun { first: number; count: number; state: string }
 export interface CacheMap { runs: ChunkRun[] | null; last_download: number | null; hits: number }
 export interface NodeMap { node: string; map?: CacheMap; error?: string }
@@ -144,7 +152,36 @@ export interface ImageDetail extends Image {
   tags: string[];
   chunks: number;
   nodes: NodeMap[];
+  protected: boolean;
+  properties: { name: string; value: string }[];
+  members: { project: string; status: string }[];
+  holds: { project: string | null; expires_at: number }[];
+  coverage: Coverage;
 }
+
+/** The space of a store, or of its part on one node. Null is unknown. */
+export interface Space {
+  name: string;
+  copies: number;
+  used_bytes: number;
+  free_bytes: number | null;
+  total_bytes: number | null;
+  growth_bytes_per_day: number | null;
+  full_at: number | null;
+}
+
+export interface Usage {
+  images: number;
+  used_bytes: number;
+  missing_nodes: string[];
+  stores: Space[];
+  nodes: (Space & { store: string })[];
+  projects: { id: string | null; images: number; used_bytes: number }[];
+  project_count: number;
+}
+
+export interface Finding { subject: string; wrong: string; remedy: string }
+export interface CheckReport { well: boolean; found: number; findings: Finding[] }
 
 export interface Worker {
   name: string;
@@ -161,7 +198,7 @@ export interface Worker {
     found: number;
     healed: number;
     backlog: number;
-    findings?: { subject: string; wrong: string; remedy: string }[];
+    findings?: Finding[];
   };
 }
 

@@ -3,7 +3,7 @@
 import { escapeInvisible, html } from "./dom.js";
 import { MISSING, count, duration, percent, plural, utc } from "./format.js";
 
-/** @import { Child, Summary, Tone } from "./types.js" */
+/** @import { Child, Column, Summary, Tone } from "./types.js" */
 
 const MAX_ROWS = 200;
 
@@ -56,6 +56,13 @@ export const clipped = (text) =>
 export const imageLink = (id, name) =>
   html("a", { href: address("image", { id }) }, name?.trim() ? clipped(name) : code(id));
 
+/** @type {(project: string) => Element} */
+export const projectLink = (project) =>
+  html("a", { href: address("images", { by: "owner", q: project }) }, clipped(project));
+
+/** @type {(status: Summary["status"], text: string) => string} Only a ready node can say that something is absent. */
+export const unlessStale = ({ not_ready }, text) => (not_ready.length > 0 ? "Unknown: this node is not ready." : text);
+
 /** @type {(time: number | null, now: number) => Element} */
 export const ago = (time, now) =>
   time ? html("time", { title: utc(time) }, `${duration(now - time)} ago`) : muted(MISSING);
@@ -84,7 +91,7 @@ export function facts(entries) {
  * @template T
  * @param {T[]} rows
  * @param {string} whenEmpty
- * @param {[title: string, cell: (row: T) => Child, style?: "number" | "prose" | "narrow"][]} fields
+ * @param {Column<T>[]} fields
  */
 export function table(rows, whenEmpty, fields) {
   if (rows.length === 0) return empty(whenEmpty);

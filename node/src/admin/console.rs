@@ -18,7 +18,7 @@ use glimpse_registry::image::Timestamp;
 use http::StatusCode;
 use serde_json::Value;
 
-use super::{Admin, unavailable_response};
+use super::{Admin, doctor, unavailable_response, usage};
 use crate::app::App;
 
 pub(super) fn router(app: &Arc<App>) -> Router<Arc<Admin>> {
@@ -27,6 +27,9 @@ pub(super) fn router(app: &Arc<App>) -> Router<Arc<Admin>> {
         .route("/console/api/workers", get(summary::list_workers));
     let tenant_data = Router::new()
         .route("/console/api/cache", get(cache::list_cached_images))
+        .route("/console/api/doctor", get(doctor::list_checks))
+        .route("/console/api/doctor/{check}", get(doctor::run_check))
+        .route("/console/api/usage", get(usage::show_usage))
         .route("/console/api/images", get(images::list_images))
         .route("/console/api/image", get(images::show_image))
         .route("/console/api/tasks", get(tasks::list_tasks));

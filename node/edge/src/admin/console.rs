@@ -11,7 +11,7 @@ use axum::{
 use glimpse_http::admin::console::{self, History, MAX_ROWS, Totals, cache_summary, has_token};
 use serde_json::{Value, json};
 
-use super::{Admin, blocking_json_response};
+use super::{Admin, blocking_json_response, list_checks, run_check};
 use crate::{Edge, clock, data::boots};
 
 /// The fields of the edge's status that are shown without the token. Others, such as `transfers`, name images.
@@ -33,6 +33,8 @@ pub(super) fn router(edge: &Arc<Edge>) -> Router<Arc<Admin>> {
     let public = Router::new().route("/console/api/summary", get(serve_summary));
     let tenant_data = Router::new()
         .route("/console/api/cache", cache)
+        .route("/console/api/doctor", get(list_checks))
+        .route("/console/api/doctor/{check}", get(run_check))
         .route("/console/api/boots", boots);
     console::router(public, tenant_data, History::start(edge, traffic_totals))
 }

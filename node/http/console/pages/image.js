@@ -1,11 +1,13 @@
-// One image: its record, its copies, its last download, and where its chunks are.
+// One image: its record, copies, properties, members and holds, and where its chunks are.
 
 import { get } from "../api.js";
 import { chunksIn, drawChunkMap } from "../chunk-map.js";
 import { html } from "../dom.js";
 import { count, plural, size, utc } from "../format.js";
+import { copyCount, coverageNote, lastUse } from "../image-state.js";
 import {
-  address, ago, badge, clipped, code, columns, empty, facts, heading, muted, panel, stateBadge, table,
+  address, ago, badge, clipped, code, columns, empty, facts, heading, muted, panel, projectLink, stateBadge, table,
+  unlessStale,
 } from "../widgets.js";
 
 /** @import { ImageDetail, NodeSummary, Page } from "../types.js" */
@@ -13,30 +15,56 @@ import {
 /** @type {(image: ImageDetail, now: number) => Element} */
 function record(image, now) {
   const { owner, checksum } = image;
-  const lastDownload = Math.max(...image.nodes.map(({ map }) => map?.last_download ?? 0));
   return panel("Record", "", facts([
     ["ID", code(image.id)],
     ["Project", owner && html("a", { href: address("images", { by: "owner", q: owner }) }, html("bdi", {}, owner))],
     ["Visibility", `${image.visibility}${image.hidden ? ", hidden" : ""}`],
+    ["Protected", image.protected ? "yes" : "no"],
     ["Format", image.disk_format],
     ["Size", [size(image.size), image.virtual_size !== null && muted(` (virtual ${size(image.virtual_size)})`)]],
     ["MD5", checksum && code(checksum)],
     ["Tags", image.tags.length > 0 && image.tags.map((tag, index) => [index > 0 && ", ", html("bdi", {}, tag)])],
     ["Created", utc(image.created_at)],
-    ["Last download", lastDownload > 0 ? ago(lastDownload, now) : muted("none recorded")],
+    ["Last use", [lastUse(image, image.coverage, now), html("div", {}, muted(coverageNote(image.coverage)))]],
   ]));
 }
 
 /** @type {(image: ImageDetail, status: NodeSummary["status"]) => Element} */
-function copies(image, { cluster }) {
-  return panel("Copies", "", table(image.copies, "The image has no data in any store.", [
+function copies(image, status) {
+  const whenEmpty = unlessStale(status, "The image has no data in any store.");
+  return panel("Copies", copyCount(image), table(image.copies, whenEmpty, [
     ["Store", ({ store }) => clipped(store)],
     ["Node", ({ node }) => clipped(node)],
-    ["State", ({ node, defect }) => {
+    ["State", ({ defect, problem }) => {
       if (defect) return badge(defect, "bad");
-      const isUnreachable = node && cluster?.peers[node]?.reachable === false;
-      return isUnreachable ? badge("unreachable", "warn") : badge("healthy", "good");
-    }],
+      return problem ? [badge("unreadable", "warn"), " ", problem] : badge("healthy", "good");
+    }, "prose"],
+  ]));
+}
+
+/** @type {(image: ImageDetail, status: NodeSummary["status"]) => Element} */
+function properties(image, status) {
+  return panel("Properties", "", table(image.properties, unlessStale(status, "The image has no properties."), [
+    ["Name", ({ name }) => clipped(name)],
+    ["Value", ({ value }) => html("bdi", {}, value), "prose"],
+  ]));
+}
+
+/** @type {(image: ImageDetail, status: NodeSummary["status"]) => Element} */
+function members(image, status) {
+  const note = image.members.length > 0 && image.visibility !== "shared" && "no effect unless the visibility is shared";
+  return panel("Members", note, table(image.members, unlessStale(status, "The image has no members."), [
+    ["Project", ({ project }) => projectLink(project)],
+    ["Status", (member) => stateBadge(member.status)],
+  ]));
+}
+
+/** @type {(image: ImageDetail, status: NodeSummary["status"]) => Element} */
+function holds(image, status) {
+  const note = "keep the data readable for edges after a deletion";
+  return panel("Holds", note, table(image.holds, unlessStale(status, "The image has no holds."), [
+    ["Project", ({ project }) => clipped(project)],
+    ["Expires", ({ expires_at }) => utc(expires_at)],
   ]));
 }
 
@@ -66,6 +94,8 @@ export const image = {
     return [
       heading(html("bdi", {}, found.name?.trim() ? found.name : "Unnamed image"), stateBadge(found.status)),
       columns(record(found, now), copies(found, status)),
+      properties(found, status),
+      columns(members(found, status), holds(found, status)),
       chunks(found, now),
     ];
   },

@@ -1,36 +1,54 @@
-// Searches the images of all projects, one page at a time.
+// Searches, filters and sorts the images of all projects, one page at a time.
 
 import { get } from "../api.js";
 import { html } from "../dom.js";
-import { MISSING, count, plural, size } from "../format.js";
-import { address, ago, badge, clipped, heading, imageLink, muted, panel, stateBadge, table } from "../widgets.js";
+import { MISSING, plural, size } from "../format.js";
+import { copyCount, coverageNote, lastUse } from "../image-state.js";
+import {
+  address, ago, badge, clipped, heading, imageLink, muted, panel, stateBadge, table, unlessStale,
+} from "../widgets.js";
 
-/** @import { Image, ImageList, NodeSummary, Page } from "../types.js" */
+/** @import { ImageList, NodeSummary, Page } from "../types.js" */
+/** @typedef {Record<string, string>} Texts */
 
-const FIELDS = { name: "Name or ID", owner: "Project", tag: "Tag", status: "Status" };
+/** @type {(...values: string[]) => Texts} */
+const verbatim = (...values) => Object.fromEntries(values.map((value) => [value, value]));
 
-/** @param {{ by: string, q: string }} search */
-function searchForm({ by, q }) {
-  const options = Object.entries(FIELDS).map(([value, label]) =>
-    html("option", { value, selected: value === by }, label));
-  const placeholder = "The start of a name, or a whole ID, project, tag or status. Press / to search.";
-  return html("form", { id: "find", class: "row", role: "search" },
-    html("select", { name: "by", "aria-label": "Search by" }, options),
-    html("input", {
-      id: "search", name: "q", type: "search", value: q, maxlength: 255, autocomplete: "off", placeholder,
-      "aria-label": "Search images", "aria-keyshortcuts": "/",
-    }),
-    html("button", { class: "primary" }, "Search"));
+/** @param {Texts} search */
+function searchForm(search) {
+  /** @type {(name: string, label: string, options: Texts) => Element} The first option is the default. */
+  const select = (name, label, options) =>
+    html("select", { id: name, name, "aria-label": label }, Object.entries(options).map(([value, text]) =>
+      html("option", { value, selected: value === search[name] }, text)));
+  const placeholder = "Part of a name, or a whole ID, project, tag or status. Press / to search.";
+  return html("form", { id: "find", role: "search" },
+    html("div", { class: "row" },
+      select("by", "Search by", { name: "Name or ID", owner: "Project", tag: "Tag", status: "Status" }),
+      html("input", {
+        id: "search", name: "q", type: "search", value: search.q ?? "", maxlength: 255, autocomplete: "off",
+        placeholder, "aria-label": "Search images", "aria-keyshortcuts": "/",
+      })),
+    html("div", { class: "row" },
+      select("status", "Status", {
+        "": "Any status", ...verbatim("active", "deactivated", "queued", "saving", "uploading", "importing", "killed"),
+      }),
+      select("visibility", "Visibility", {
+        "": "Any visibility", ...verbatim("public", "community", "shared", "private"),
+      }),
+      select("hidden", "Hidden", { "": "Hidden or not", true: "Hidden", false: "Not hidden" }),
+      select("copies", "Copies", { "": "Any number of copies", short: "Short of copies" }),
+      select("unused_for", "Use", {
+        "": "Used or not", "7d": "Unused for 7 days", "30d": "Unused for 30 days", "90d": "Unused for 90 days",
+      }),
+      select("sort", "Order", {
+        "-created": "Newest first", created: "Oldest first", name: "Name, ascending", "-name": "Name, descending",
+        "-size": "Largest first", size: "Smallest first", use: "Longest unused first", "-use": "Last used first",
+      }),
+      html("button", { class: "primary" }, "Search")));
 }
 
-/** @type {(text: string, parameters: Record<string, string>) => Element} */
+/** @type {(text: string, parameters: Texts) => Element} */
 const pageLink = (text, parameters) => html("a", { class: "button", href: address("images", parameters) }, text);
-
-/** @param {Image} image */
-function copyCount({ copies }) {
-  const defective = copies.filter(({ defect }) => defect).length;
-  return defective > 0 ? badge(`${defective} of ${copies.length} defective`, "bad") : count(copies.length);
-}
 
 /** @type {Page<NodeSummary>} */
 export const images = {
@@ -38,28 +56,29 @@ export const images = {
   needsToken: true,
   refreshSeconds: 5,
   async render({ summary: { now, status }, parameters }) {
-    const search = { by: parameters.get("by") ?? "name", q: parameters.get("q") ?? "" };
-    const marker = parameters.get("marker");
-    const query = new URLSearchParams(marker ? { ...search, marker } : search);
-    const list = /** @type {ImageList} */ (await get(`images?${query}`));
-    const order = search.q && search.by === "name" ? "by name" : "newest first";
+    const { marker, ...search } = Object.fromEntries(parameters);
+    const list = /** @type {ImageList} */ (await get(`images?${parameters}`));
+    const isFiltered = Object.entries(search).some(([name, value]) => value && name !== "by" && name !== "sort");
+    const none = marker ? "No further image matches."
+      : search.unused_for ? "No matching image is known to be unused for that long."
+      : isFiltered ? "No image matches." : "There are no images yet.";
+    const whenEmpty = list.next ? "No match so far. The search continues on the next page." : unlessStale(status, none);
     return [
       heading("Images", muted(`${plural(status.registry.images, "image")} in all projects`)),
       searchForm(search),
       html("nav", { class: "row", "aria-label": "Result pages", hidden: !marker && !list.next },
         list.next && pageLink("Next page", { ...search, marker: list.next }),
         marker && pageLink("First page", search)),
-      panel(search.q ? "Matching images" : "All images", order,
-        table(list.images, search.q ? "No image matches." : "There are no images yet.", [
-          ["Name", ({ id, name }) => imageLink(id, name)],
-          ["Status", (image) => [stateBadge(image.status), image.hidden && badge("hidden", "plain")]],
-          ["Project", ({ owner }) => clipped(owner), "narrow"],
-          ["Format", ({ disk_format }) => disk_format ?? muted(MISSING)],
-          ["Size", (image) => size(image.size), "number"],
-          ["Copies", copyCount, "number"],
-          ["Last download here", ({ last_download }) => ago(last_download, now), "number"],
-          ["Created", ({ created_at }) => ago(created_at, now), "number"],
-        ])),
+      panel(isFiltered ? "Matching images" : "All images", coverageNote(list.coverage), table(list.images, whenEmpty, [
+        ["Name", ({ id, name }) => imageLink(id, name)],
+        ["Status", (image) => [stateBadge(image.status), image.hidden && badge("hidden", "plain")]],
+        ["Project", ({ owner }) => clipped(owner), "narrow"],
+        ["Format", ({ disk_format }) => disk_format ?? muted(MISSING)],
+        ["Size", (image) => size(image.size), "number"],
+        ["Copies", copyCount, "number"],
+        ["Last use", (image) => lastUse(image, list.coverage, now), "number"],
+        ["Created", ({ created_at }) => ago(created_at, now), "number"],
+      ])),
     ];
   },
 };

@@ -20,10 +20,19 @@ function quorumTile({ status: { cluster }, members }) {
   return ["Quorum", `${reachable} of ${voters}`, detail];
 }
 
-/** @param {Status["images"]} images */
-function copyHealth({ lost, short_of_reachable_copies: short }) {
+/** @param {Status} status */
+function copyHealth({ images: { lost, unavailable, short_of_reachable_copies: short, current }, not_ready }) {
   if (lost > 0) return badge(`${count(lost)} lost`, "bad");
-  return short > 0 ? badge(`${count(short)} short of copies`, "warn") : "none short of copies";
+  if (unavailable > 0) return badge(`${count(unavailable)} unavailable`, "bad");
+  if (short > 0) return badge(`${count(short)} short of copies`, "warn");
+  return current && not_ready.length === 0 ? "none short of copies" : badge("copies unknown", "plain");
+}
+
+/** @type {(summary: NodeSummary) => [string, string, Child]} */
+function backupTile({ backup, now }) {
+  if (!backup) return ["Last backup", "Unknown", "not scheduled on this node"];
+  const age = backup.taken_at ? `${duration(now - backup.taken_at)} ago` : "Unknown";
+  return ["Last backup", age, backup.problem ? badge(backup.problem, "bad") : "scheduled, of the registry"];
 }
 
 /** @type {(member: Member, status: Status) => Child} */
@@ -40,7 +49,8 @@ function memberState({ name }, status) {
 function memberTable({ status, members }) {
   const { cluster } = status;
   const note = cluster && `as seen from ${status.name}${cluster.quorum ? `, term ${status.registry.term}` : ""}`;
-  return panel("Members", note, table(members, "This node is not in a cluster.", [
+  const whenEmpty = cluster ? "Unknown: this node cannot read the list of members." : "This node is not in a cluster.";
+  return panel("Members", note, table(members, whenEmpty, [
     ["Name", ({ name }) => [clipped(name), name === status.name && muted(" (this node)")]],
     ["State", (member) => [
       memberState(member, status),
@@ -67,8 +77,9 @@ export const overview = {
       notReadyReasons(status),
       tiles([
         quorumTile(view.summary),
-        ["Images", count(status.registry.images), copyHealth(status.images)],
-        ["Stores", count(stores.length), failing > 0 ? badge(`${failing} unavailable`, "bad") : "all available"],
+        ["Images", count(status.registry.images), copyHealth(status)],
+        ["Stores", count(stores.length), failing > 0 ? badge(`${failing} unavailable`, "bad") : "all available here"],
+        backupTile(view.summary),
         ["Disk cache", size(cache.disk_used), `of ${size(cache.disk_size)}`],
         ["Downloads", count(downloads), `${plural(uploads, "upload")}, ${plural(connections, "connection")}`],
       ]),

@@ -2,7 +2,7 @@
 
 import { get } from "../api.js";
 import { duration, size } from "../format.js";
-import { ago, bar, clipped, heading, imageLink, muted, panel, stateBadge, table } from "../widgets.js";
+import { ago, bar, clipped, heading, imageLink, muted, panel, stateBadge, table, unlessStale } from "../widgets.js";
 
 /** @import { NodeSummary, Page, Task, Tasks } from "../types.js" */
 
@@ -10,19 +10,20 @@ import { ago, bar, clipped, heading, imageLink, muted, panel, stateBadge, table 
 function progressOf({ progress, message, status }) {
   if (progress?.expected) return bar(progress.bytes, progress.expected, `of ${size(progress.expected)}`);
   if (progress?.bytes) return [size(progress.bytes), muted(" of an unknown size")];
-  return message ? clipped(message) : muted(status === "pending" ? "waiting" : "starting");
+  return message ? clipped(message) : muted(status === "pending" ? "waiting" : "unknown");
 }
 
 /** @type {Page<NodeSummary>} */
 export const tasks = {
   title: "Tasks",
   needsToken: true,
-  async render({ summary: { now } }) {
+  async render({ summary }) {
+    const { now } = summary;
     const { open, total_open: total, ended } = /** @type {Tasks} */ (await get("tasks"));
     const note = open.length < total ? `the oldest ${open.length} of ${total}` : "on all nodes";
     return [
       heading("Tasks"),
-      panel("Running", note, table(open, "No task is running.", [
+      panel("Running", note, table(open, unlessStale(summary.status, "No task is running."), [
         ["Image", ({ image, image_name }) => imageLink(image, image_name)],
         ["Status", ({ status }) => stateBadge(status)],
         ["Progress", progressOf],
@@ -31,7 +32,7 @@ export const tasks = {
         ["Node", ({ node }) => clipped(node)],
         ["Age", ({ created_at }) => duration(now - created_at), "number"],
       ])),
-      panel("Ended", "newest first", table(ended, "No task has ended recently.", [
+      panel("Ended", "newest first", table(ended, unlessStale(summary.status, "No task has ended recently."), [
         ["Image", ({ image, image_name }) => imageLink(image, image_name)],
         ["Status", ({ status }) => stateBadge(status)],
         ["Result", ({ message }) => message, "prose"],

@@ -17,7 +17,10 @@ function findings(all) {
     const found = [...(worker.activity === "failing" ? [failure] : []), ...(worker.report.findings ?? [])];
     return found.map((finding) => ({ worker, ...finding }));
   });
-  return panel("Findings", rows.length > 0 && count(rows.length), table(rows, "No worker reports a problem.", [
+  const whenEmpty = all.some(({ paused }) => paused)
+    ? "No running worker reports a problem. What the paused ones would find is unknown."
+    : "No worker reports a problem.";
+  return panel("Findings", rows.length > 0 && count(rows.length), table(rows, whenEmpty, [
     ["Worker", ({ worker }) => workerName(worker)],
     ["Subject", ({ subject }) => subject, "prose"],
     ["Problem", ({ wrong }) => wrong, "prose"],

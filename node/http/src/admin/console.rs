@@ -56,8 +56,9 @@ pub fn router<S: Clone + Send + Sync + 'static>(
         .route("/console/api/history", get(samples))
         .route_layer(middleware::from_fn(require_token_for_host_names))
         .merge(tenant_data.route_layer(middleware::from_fn(require_token)));
-    // The redirect is relative, so that it also works behind a proxy that adds a prefix.
+    // The redirects are relative, so that they also work behind a proxy that adds a prefix.
     api.route("/console", get(async || Redirect::permanent("console/")))
+        .route("/", get(async || Redirect::temporary("console/")))
         .merge(files::router())
         .route_layer(middleware::map_response(async |response: Response| {
             with_security_headers(response)

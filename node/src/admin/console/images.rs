@@ -1,51 +1,62 @@
-//! The console's routes for images: a page of search results, and one image with what each node has of it. Neither
-//! shows locations or properties, which may hold secrets.
+//! The console's routes for images: a page of search results, and one image with what each node has of it. They leave
+//! out locations, the tokens of holds, and the credentials in a property that is a URL.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use axum::{extract::State, response::Response};
 use glimpse_cache::CHUNK_SIZE;
-use glimpse_data::peers::reports;
-use glimpse_http::admin::{blocking, console::parameter, error_response, json};
-use glimpse_registry::image::{Image, ImageId};
+use glimpse_data::{
+    holds,
+    peers::reports,
+    usage::last_use::{self, Coverage},
+};
+use glimpse_http::{
+    admin::{blocking, console::parameter, error_response},
+    outbound::without_credentials,
+};
+use glimpse_registry::{
+    Result, View,
+    image::{Image, ImageId},
+};
+use glimpse_workers::replicator::CopyCounter;
 use http::{StatusCode, Uri};
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use super::{json_or_unavailable, search::Search, unix_seconds};
-use crate::admin::{Admin, unavailable_response};
+use crate::{
+    admin::{Admin, unavailable_response},
+    app::App,
+};
 
-/// `GET /console/api/images?by=FIELD&q=TEXT&marker=ID`
+/// How long the node tries to confirm that its copy of the registry is current.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A longer value of a property is cut off.
+const MAX_VALUE_CHARACTERS: usize = 2000;
+
+/// `GET /console/api/images`, with the fields of the search form and `marker`.
 pub(super) async fn list_images(State(admin): State<Arc<Admin>>, uri: Uri) -> Response {
-    let field = parameter(&uri, "by").unwrap_or_else(|| "name".to_owned());
-    let search = match Search::parse(&field, parameter(&uri, "q").unwrap_or_default()) {
+    let search = match Search::parse(&uri) {
         Ok(search) => search,
         Err(why) => return error_response(StatusCode::BAD_REQUEST, why),
     };
-    let marker = parameter(&uri, "marker").map(|id| id.parse::<ImageId>());
-    let Ok(marker) = marker.transpose() else {
-        return error_response(StatusCode::BAD_REQUEST, "marker must be an image ID");
-    };
+    let coverage = last_use::sync_with_peers(&admin.app).await;
+    if search.usage.unused_for.is_some() && !coverage.missing_nodes.is_empty() {
+        let nodes = coverage.missing_nodes.join(", ");
+        let why = format!("which images are unused is unknown without a report from {nodes}");
+        return error_response(StatusCode::CONFLICT, why);
+    }
     blocking(move || {
         let view = admin.app.registry.read_local();
-        let marker = match marker.map(|id| view.image(id)) {
-            None => None,
-            Some(Ok(Some(image))) if !image.is_deleted() => Some(image),
-            Some(Ok(_)) => {
-                let why = "the image before this page was deleted; start again from the first page";
-                return error_response(StatusCode::NOT_FOUND, why);
-            }
-            Some(Err(error)) => return unavailable_response(error),
-        };
-        json_or_unavailable(search.find_page(&view, marker.as_deref()).map(|page| {
-            let rows = page.images.iter().map(|image| {
-                let stats = admin.app.data.cached.stats_of(image.id);
-                let mut row = describe_image(image);
-                row["last_download"] = json!(stats.map(|stats| stats.accessed / 1_000_000));
-                row
-            });
-            let last = page.images.last().filter(|_| page.has_more);
-            json!({"images": Value::from_iter(rows), "next": last.map(|image| image.id.to_string())})
-        }))
+        if let Some(id) = search.query.marker
+            && let Ok(marker) = view.image(id)
+            && marker.is_none_or(|image| image.is_deleted())
+        {
+            let why = "the image before this page was deleted; start again from the first page";
+            return error_response(StatusCode::NOT_FOUND, why);
+        }
+        json_or_unavailable(describe_page(&admin.app, &view, search, &coverage))
     })
     .await
 }
@@ -55,33 +66,97 @@ pub(super) async fn show_image(State(admin): State<Arc<Admin>>, uri: Uri) -> Res
     let Some(id) = parameter(&uri, "id").and_then(|id| id.parse::<ImageId>().ok()) else {
         return error_response(StatusCode::BAD_REQUEST, "id must be an image ID");
     };
-    let reports = reports::image_on_all_nodes(&admin.app, id).await;
+    let (reports, coverage, confirmed) = tokio::join!(
+        reports::image_on_all_nodes(&admin.app, id),
+        last_use::sync_with_peers(&admin.app),
+        timeout(CONFIRM_TIMEOUT, admin.app.registry.confirm()),
+    );
+    let is_current = matches!(confirmed, Ok(Ok(_)));
     blocking(move || {
-        let image = match admin.app.registry.image_local(id) {
+        let view = admin.app.registry.read_local();
+        let image = match view.image(id) {
             Ok(Some(image)) => image,
-            Ok(None) => return error_response(StatusCode::NOT_FOUND, "there is no such image"),
+            Ok(None) if is_current => {
+                return error_response(StatusCode::NOT_FOUND, "there is no such image");
+            }
+            Ok(None) => {
+                let why = "the registry is unreachable, so it is unknown whether the image exists";
+                return unavailable_response(why);
+            }
             Err(error) => return unavailable_response(error),
         };
         let nodes = reports.into_iter().map(|(node, report)| match report {
             Ok(map) => json!({"node": node, "map": map}),
             Err(why) => json!({"node": node, "error": why}),
         });
-        let length = image.manifest.map_or(0, |manifest| manifest.length);
-        let mut body = describe_image(&image);
-        body["virtual_size"] = json!(image.virtual_size);
-        body["checksum"] = json!(image.checksum);
-        body["tags"] = json!(image.attributes.tags);
-        body["chunks"] = json!(length.div_ceil(u64::from(CHUNK_SIZE)));
-        body["nodes"] = Value::from_iter(nodes);
-        json(StatusCode::OK, &body)
+        json_or_unavailable(describe_details(&admin.app, &view, &image).map(|mut body| {
+            body["nodes"] = Value::from_iter(nodes);
+            body["coverage"] = describe_coverage(&coverage);
+            body
+        }))
     })
     .await
 }
 
-fn describe_image(image: &Image) -> Value {
-    let copies = image
-        .copies()
-        .map(|copy| json!({"store": copy.store, "node": copy.holder(), "defect": copy.defect()}));
+fn describe_page(app: &App, view: &View, search: Search, coverage: &Coverage) -> Result<Value> {
+    let counter = CopyCounter::new(app, view)?;
+    let page = search.find_page(app, view, coverage, &counter)?;
+    let rows = page
+        .images
+        .iter()
+        .map(|it| describe_image(app, &counter, it));
+    Ok(json!({
+        "images": Value::from_iter(rows),
+        "next": page.next.map(|id| id.to_string()),
+        "coverage": describe_coverage(coverage),
+    }))
+}
+
+fn describe_coverage(coverage: &Coverage) -> Value {
+    json!({
+        "tracked_since": coverage.tracked_since.map(unix_seconds),
+        "missing_nodes": coverage.missing_nodes,
+    })
+}
+
+fn describe_details(app: &App, view: &View, image: &Image) -> Result<Value> {
+    let properties = image.attributes.properties.iter().map(|(name, value)| {
+        let mut value = value.clone().unwrap_or_default();
+        if !value.contains(char::is_whitespace) {
+            value = without_credentials(&value).into_owned();
+        }
+        if let Some((end, _)) = value.char_indices().nth(MAX_VALUE_CHARACTERS) {
+            value.replace_range(end.., "…");
+        }
+        json!({"name": name, "value": value})
+    });
+    let members = view.members(image.id)?.into_iter();
+    let members = members.map(|it| json!({"project": it.member_id, "status": it.status.as_str()}));
+    let holds = holds::valid_at(view, image.id, app.registry.clock())?
+        .into_iter()
+        .map(|it| json!({"project": it.project(), "expires_at": unix_seconds(it.until)}));
+    let length = image.manifest.map_or(0, |manifest| manifest.length);
+    let mut body = describe_image(app, &CopyCounter::new(app, view)?, image);
+    body["virtual_size"] = json!(image.virtual_size);
+    body["checksum"] = json!(image.checksum);
+    body["protected"] = json!(image.attributes.protected);
+    body["tags"] = json!(image.attributes.tags);
+    body["chunks"] = json!(length.div_ceil(u64::from(CHUNK_SIZE)));
+    body["properties"] = Value::from_iter(properties);
+    body["members"] = Value::from_iter(members);
+    body["holds"] = Value::from_iter(holds);
+    Ok(body)
+}
+
+fn describe_image(app: &App, counter: &CopyCounter, image: &Image) -> Value {
+    let copies = image.copies().map(|copy| {
+        json!({
+            "store": copy.store,
+            "node": copy.holder(),
+            "defect": copy.defect(),
+            "problem": counter.problem(&copy),
+        })
+    });
     let attributes = &image.attributes;
     json!({
         "id": image.id.to_string(),
@@ -93,6 +168,8 @@ fn describe_image(image: &Image) -> Value {
         "disk_format": attributes.disk_format,
         "size": image.size,
         "created_at": unix_seconds(image.created_at),
+        "last_used": app.data.last_use.get(image).map(unix_seconds),
         "copies": Value::from_iter(copies),
+        "copy_count": counter.count(image),
     })
 }

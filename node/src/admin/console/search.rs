@@ -1,16 +1,31 @@
-//! Finds one page of the images of all projects through the registry's indexes. The work for a page does not grow with
-//! the number of images.
+//! Finds one page of the images of all projects, including hidden ones.
+//!
+//! No index finds a part of a name, so the search reads the index of whole names. If few names match, they become an
+//! ordinary filter. Otherwise, and to find missing copies, it examines the images in the requested order until the page
+//! is full. Both scans have a time limit, so a page may be short or empty although more pages follow.
 
-use std::{cmp::Reverse, sync::Arc};
+use std::{
+    cmp::Ordering,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
+use glimpse_data::usage::{last_use::Coverage, listing::UseQuery};
+use glimpse_host::values::parse_duration;
+use glimpse_http::admin::console::parameter;
 use glimpse_registry::{
     Result, View,
-    image::Image,
+    collation::fold_text,
+    image::{Image, ImageId, Visibility},
     query::{
         Direction, Filter, ListQuery, MemberFilter, Scope, SortKey, TextColumn, VisibilityFilter,
     },
     status::Status,
 };
+use glimpse_workers::replicator::CopyCounter;
+use http::Uri;
+
+use crate::app::App;
 
 const PAGE_IMAGES: usize = 50;
 
@@ -19,111 +34,208 @@ const MAX_PAGE_BYTES: usize = 8 << 20;
 
 const MAX_TEXT_CHARACTERS: usize = 255;
 
+/// Maximum number of matching names that become a filter.
+const MAX_FILTER_NAMES: usize = 1000;
+
+/// The time limit of each of the two scans.
+const MAX_SCAN_TIME: Duration = Duration::from_secs(2);
+
+/// The reason why the parameters of a search are invalid.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SearchError {
+    #[error("a search has at most {} characters", MAX_TEXT_CHARACTERS)]
+    TooLong,
+    #[error("the parameter {0} has an invalid value")]
+    Invalid(&'static str),
+}
+
 /// What the operator is looking for.
-pub(super) enum Search {
-    /// The images that pass all filters, newest first.
-    Filtered(Vec<Filter>),
-    /// The images whose names begin with this text, ignoring case and accents, by name.
-    NamePrefix(String),
+pub(super) struct Search {
+    pub(super) query: ListQuery,
+    pub(super) usage: UseQuery,
+    /// The folded text that a name must contain, or an empty string.
+    name_part: String,
+    only_short_of_copies: bool,
+    hidden: Option<bool>,
 }
 
 #[derive(Default)]
 pub(super) struct SearchPage {
     pub(super) images: Vec<Arc<Image>>,
-    /// Whether another page may follow.
-    pub(super) has_more: bool,
+    /// The marker of the next page, unless the search has reached its end.
+    pub(super) next: Option<ImageId>,
+}
+
+/// Parses a query parameter. An empty one counts as absent.
+fn parse_parameter<T>(
+    uri: &Uri,
+    name: &'static str,
+    parse: impl FnOnce(&str) -> Option<T>,
+) -> Result<Option<T>, SearchError> {
+    let text = parameter(uri, name).filter(|text| !text.is_empty());
+    text.map(|text| parse(&text).ok_or(SearchError::Invalid(name)))
+        .transpose()
 }
 
 impl Search {
-    /// Interprets the search form: `field` is what `text` is compared with.
-    pub(super) fn parse(field: &str, text: String) -> std::result::Result<Self, &'static str> {
-        let filter = match field {
-            _ if text.chars().count() > MAX_TEXT_CHARACTERS => {
-                return Err("a search has at most 255 characters");
-            }
-            "name" | "owner" | "tag" | "status" if text.is_empty() => {
-                return Ok(Self::Filtered(Vec::new()));
-            }
+    /// Interprets the fields of the search form.
+    pub(super) fn parse(uri: &Uri) -> Result<Self, SearchError> {
+        let text = parameter(uri, "q").unwrap_or_default();
+        if text.chars().count() > MAX_TEXT_CHARACTERS {
+            return Err(SearchError::TooLong);
+        }
+        let status_filter = |text: &str| Status::parse(text).map(|it| Filter::Status(vec![it]));
+        let mut filters = Vec::from_iter(parse_parameter(uri, "status", status_filter)?);
+        let mut name_part = String::new();
+        match parameter(uri, "by").as_deref().unwrap_or("name") {
+            "name" | "owner" | "tag" | "status" if text.is_empty() => {}
             "name" => match text.parse() {
-                Ok(id) => Filter::Id(vec![id]),
-                Err(_) => return Ok(Self::NamePrefix(text)),
+                Ok(id) => filters.push(Filter::Id(vec![id])),
+                Err(_) => name_part = fold_text(&text),
             },
-            "owner" => Filter::Text(TextColumn::Owner, vec![text]),
-            "tag" => Filter::Tag(text),
-            "status" => match Status::parse(&text.to_lowercase()) {
-                Some(status) => Filter::Status(vec![status]),
-                None => Filter::Nothing,
-            },
-            _ => return Err("images can be searched by name, owner, tag or status"),
+            "owner" => filters.push(Filter::Text(TextColumn::Owner, vec![text])),
+            "tag" => filters.push(Filter::Tag(text)),
+            "status" => {
+                filters.push(status_filter(&text.to_lowercase()).unwrap_or(Filter::Nothing))
+            }
+            _ => return Err(SearchError::Invalid("by")),
+        }
+        let sort = parameter(uri, "sort").unwrap_or_else(|| "-created".to_owned());
+        let (column, direction) = match sort.strip_prefix('-') {
+            Some(column) => (column, Direction::Descending),
+            None => (sort.as_str(), Direction::Ascending),
         };
-        Ok(Self::Filtered(vec![filter]))
+        let key = match column {
+            "created" | "use" => SortKey::CreatedAt,
+            "name" => SortKey::Name,
+            "size" => SortKey::Size,
+            _ => return Err(SearchError::Invalid("sort")),
+        };
+        let visibility = parse_parameter(uri, "visibility", Visibility::parse)?;
+        let short = parse_parameter(uri, "copies", |text| (text == "short").then_some(()))?;
+        Ok(Self {
+            query: ListQuery {
+                scope: Scope::Admin { project: None },
+                visibility: visibility.map_or(VisibilityFilter::All, VisibilityFilter::Only),
+                member: MemberFilter::All,
+                hidden: false,
+                filters,
+                sort: vec![(key, direction), (SortKey::CreatedAt, direction)],
+                marker: parse_parameter(uri, "marker", |text| text.parse::<ImageId>().ok())?,
+                limit: PAGE_IMAGES + 1,
+                weight: MAX_PAGE_BYTES,
+            },
+            usage: UseQuery {
+                unused_for: parse_parameter(uri, "unused_for", |text| parse_duration(text).ok())?,
+                order: (column == "use").then_some(direction),
+                // `find_page` applies this filter, because `UseQuery` has no time limit.
+                short_of_copies: false,
+            },
+            name_part,
+            only_short_of_copies: short.is_some(),
+            hidden: parse_parameter(uri, "hidden", |text| text.parse::<bool>().ok())?,
+        })
     }
 
-    /// Returns the page that follows the image `marker`, or the first page.
-    pub(super) fn find_page(&self, view: &View, marker: Option<&Image>) -> Result<SearchPage> {
-        match self {
-            Self::Filtered(filters) => list_newest_images(view, filters, marker, PAGE_IMAGES),
-            Self::NamePrefix(prefix) => search_by_name_prefix(view, prefix, marker),
+    /// Returns the page that follows the query's marker, or the first page. Blocks.
+    pub(super) fn find_page(
+        mut self,
+        app: &App,
+        view: &View,
+        coverage: &Coverage,
+        counter: &CopyCounter,
+    ) -> Result<SearchPage> {
+        if !self.name_part.is_empty() {
+            let filter = build_name_filter(view, &self.name_part)?;
+            self.query.filters.extend(filter);
         }
+        let started = Instant::now();
+        let mut page = SearchPage::default();
+        let mut bytes = 0;
+        loop {
+            let batch = self.list_batch(app, view, coverage)?;
+            for image in batch.images {
+                if !self.is_match(&image, counter) {
+                    continue;
+                }
+                if page.images.len() == PAGE_IMAGES || bytes >= MAX_PAGE_BYTES {
+                    page.next = page.images.last().map(|last| last.id);
+                    return Ok(page);
+                }
+                bytes += image.weight();
+                page.images.push(image);
+            }
+            page.next = batch.next;
+            if page.next.is_none() || started.elapsed() > MAX_SCAN_TIME {
+                return Ok(page);
+            }
+            self.query.marker = page.next;
+        }
+    }
+
+    /// Checks the conditions that the registry has no index for.
+    fn is_match(&self, image: &Image, counter: &CopyCounter) -> bool {
+        let name = image.attributes.name.as_deref().unwrap_or_default();
+        let copies = self.only_short_of_copies.then(|| counter.count(image));
+        fold_text(name).contains(&self.name_part) && copies.is_none_or(|it| it.short || it.lost)
+    }
+
+    /// Returns the next images of the query. It merges the listings of hidden images and of the others.
+    fn list_batch(&mut self, app: &App, view: &View, coverage: &Coverage) -> Result<SearchPage> {
+        let mut merged = Vec::new();
+        let mut ends = Vec::new();
+        for hidden in [false, true] {
+            if self.hidden == Some(!hidden) {
+                continue;
+            }
+            self.query.hidden = hidden;
+            let images = self.usage.list(app, view, &self.query, coverage)?;
+            if self.query.is_full(&images) {
+                ends.extend(images.last().map(|last| last.id));
+            }
+            // Read each time of use once, because a download may change it during the sort.
+            merged.extend(images.into_iter().map(|image| {
+                let used = self.usage.order.and(app.data.last_use.get(&image));
+                (used.map(|time| (time, image.id)), image)
+            }));
+        }
+        let (key, direction) = self.query.sort[0];
+        merged.sort_by(|a, b| a.0.cmp(&b.0).then_with(|| compare_images(key, &a.1, &b.1)));
+        if direction == Direction::Descending {
+            merged.reverse();
+        }
+        let mut batch = SearchPage::default();
+        for (_, image) in merged {
+            batch.next = ends.contains(&image.id).then_some(image.id);
+            batch.images.push(image);
+            // After the end of a full listing, the merged one would have gaps.
+            if batch.next.is_some() {
+                break;
+            }
+        }
+        Ok(batch)
     }
 }
 
-fn search_by_name_prefix(view: &View, prefix: &str, marker: Option<&Image>) -> Result<SearchPage> {
-    let from = marker.and_then(|marker| marker.attributes.name.as_deref());
-    let mut page = SearchPage::default();
-    let mut bytes = 0;
-    // The marker's name may have no further images, and one more name shows that there is a next page.
-    for name in view.names_with_prefix(prefix, from.unwrap_or_default(), PAGE_IMAGES + 2)? {
-        let remaining = PAGE_IMAGES - page.images.len();
-        page.has_more |= remaining == 0 || bytes >= MAX_PAGE_BYTES;
-        if page.has_more {
-            break;
-        }
-        let marker = marker.filter(|_| from == Some(name.as_str()));
-        let named = list_newest_images(
-            view,
-            &[Filter::Text(TextColumn::Name, vec![name])],
-            marker,
-            remaining,
-        )?;
-        bytes += named.images.iter().map(|it| it.weight()).sum::<usize>();
-        page.images.extend(named.images);
-        page.has_more = named.has_more;
+fn compare_images(key: SortKey, a: &Image, b: &Image) -> Ordering {
+    if key == SortKey::Name {
+        (&a.attributes.name, a.row).cmp(&(&b.attributes.name, b.row))
+    } else if key == SortKey::Size {
+        (a.size, a.row).cmp(&(b.size, b.row))
+    } else {
+        a.row.cmp(&b.row)
     }
-    Ok(page)
 }
 
-/// Returns up to `limit` images, newest first. It merges the listings of hidden images and of the others.
-fn list_newest_images(
-    view: &View,
-    filters: &[Filter],
-    marker: Option<&Image>,
-    limit: usize,
-) -> Result<SearchPage> {
-    let mut page = SearchPage::default();
-    let mut lowest_row = 0_u32;
-    for hidden in [false, true] {
-        let query = ListQuery {
-            scope: Scope::Admin { project: None },
-            visibility: VisibilityFilter::All,
-            member: MemberFilter::All,
-            hidden,
-            filters: filters.to_vec(),
-            sort: vec![(SortKey::CreatedAt, Direction::Descending)],
-            marker: marker.map(|marker| marker.id),
-            limit: limit + 1,
-            weight: MAX_PAGE_BYTES,
-        };
-        let images = view.list(&query)?;
-        // Below the end of a full listing, the merged page would have gaps.
-        if let Some(last) = images.last().filter(|_| query.is_full(&images)) {
-            (page.has_more, lowest_row) = (true, lowest_row.max(last.row));
+/// Returns a filter for the names that contain `part`, or `None` if they are too many or take too long to find.
+fn build_name_filter(view: &View, part: &str) -> Result<Option<Filter>> {
+    let started = Instant::now();
+    let mut names: Vec<String> = Vec::new();
+    let is_complete = view.visit_names(|name| {
+        if fold_text(&name).contains(part) && names.last() != Some(&name) {
+            names.push(name);
         }
-        page.images.extend(images);
-    }
-    page.images.retain(|image| image.row >= lowest_row);
-    page.images.sort_by_key(|image| Reverse(image.row));
-    page.has_more |= page.images.len() > limit;
-    page.images.truncate(limit);
-    Ok(page)
+        names.len() <= MAX_FILTER_NAMES && started.elapsed() <= MAX_SCAN_TIME
+    })?;
+    Ok(is_complete.then_some(Filter::Text(TextColumn::Name, names)))
 }

@@ -13,6 +13,7 @@ use glimpse_http::admin::{
     console::{cache_summary, has_token},
     json,
 };
+use glimpse_workers::{framework::notes, snapshotter};
 use http::StatusCode;
 use serde_json::{Value, json};
 
@@ -51,6 +52,7 @@ pub(super) async fn show_node_summary(
             "status": status,
             "cache": cache_summary(&app.cache),
             "members": describe_members(app),
+            "backup": describe_backup(&admin),
             "stores": describe_stores(app),
         });
         json(StatusCode::OK, &body)
@@ -74,6 +76,22 @@ pub(super) async fn list_workers(State(admin): State<Arc<Admin>>, request: Reque
         json(StatusCode::OK, &workers)
     })
     .await
+}
+
+/// Describes the newest intact scheduled backup. Returns `None` if this node has no schedule.
+fn describe_backup(admin: &Admin) -> Option<Value> {
+    let mut workers = admin.workers.iter();
+    let status = workers.find(|it| it.name == snapshotter::NAME)?.status();
+    let now = admin.app.registry.clock();
+    let delay = now.since(status.report.next_pass.unwrap_or(now));
+    let problem = if status.failures_in_a_row > 0 {
+        Some("failing")
+    } else if notes::is_paused(&admin.app.registry, snapshotter::NAME) {
+        Some("paused")
+    } else {
+        (delay > admin.app.config.workers.snapshotter.timeout).then_some("overdue")
+    };
+    Some(json!({"taken_at": status.report.last_pass.map(unix_seconds), "problem": problem}))
 }
 
 fn retain_fields(object: &mut Value, keys: &[&str]) {

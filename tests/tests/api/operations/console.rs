@@ -2,10 +2,13 @@
 
 use std::{fs, path::Path};
 
-use glimpse_tests::{Client, Node, Setup, eventually, random_bytes};
+use glimpse_tests::{Client, Node, Persona, Setup, eventually, random_bytes};
 use serde_json::{Value, json};
 
-use crate::cluster::{start_each, with_long_election_timeout};
+use crate::{
+    cluster::{start_each, with_long_election_timeout},
+    edge::holds::acquire_hold,
+};
 
 const MIB: usize = 1 << 20;
 
@@ -85,6 +88,8 @@ async fn console_files_have_strict_security_policy() {
         }
         let redirect = client.get("/console").await.expect(308);
         assert_eq!(redirect.header("location"), Some("console/"));
+        let root = client.get("/").await.expect(307);
+        assert_eq!(root.header("location"), Some("console/"));
         client.get("/console/tsconfig.json").await.expect(404);
     }
     let write = node.admin().call("POST", "/console/api/images");
@@ -104,6 +109,10 @@ async fn tenant_data_always_requires_token() {
             (&node, image.as_str()),
             (&node, "cache"),
             (&node, "tasks"),
+            (&node, "doctor"),
+            (&node, "doctor/workers"),
+            (&edge, "doctor"),
+            (&edge, "doctor/upstream"),
             (&edge, "cache"),
             (&edge, "boots"),
         ] {
@@ -115,6 +124,13 @@ async fn tenant_data_always_requires_token() {
             let response = server.admin().get(&path).await.expect(200);
             assert_eq!(response.header("cache-control"), Some("no-store"));
         }
+        let usage = "/console/api/usage";
+        anonymous_client(&node).get(usage).await.expect(401);
+        eventually("the image is counted", async || {
+            let report = node.admin().get(usage).await.json();
+            (report["stores"][0]["used_bytes"] == 4).then_some(())
+        })
+        .await;
         assert_eq!(read(&edge.admin(), "cache").await["images"][0]["id"], id);
         for server in [&node, &edge] {
             let summary = read(&anonymous_client(server), "summary").await;
@@ -211,15 +227,39 @@ async fn search_returns_each_image_once() {
     let newest_first = Vec::from_iter(created.iter().rev().cloned());
     assert_eq!(search(&node, "").await, newest_first);
     assert_eq!(search(&node, "by=status&q=queued").await, newest_first);
-    let by_name = [&newest_first[70..], &created[60..120]].concat();
-    assert_eq!(search(&node, "q=DEB").await, by_name);
-    assert_eq!(search(&node, "q=debian+07").await, &created[70..80]);
+    assert_eq!(search(&node, "q=EBIA").await, &newest_first[10..]);
+    assert_eq!(search(&node, "q=ian+07&sort=name").await, &created[70..80]);
+    let mut by_name = [&created[..60], &created[120..], &created[60..120]].concat();
+    assert_eq!(search(&node, "sort=name").await, by_name);
+    by_name.reverse();
+    assert_eq!(search(&node, "sort=-name").await, by_name);
+    for key in ["created", "size", "use"] {
+        assert_eq!(
+            search(&node, &format!("sort={key}")).await,
+            created,
+            "{key}"
+        );
+        assert_eq!(
+            search(&node, &format!("sort=-{key}")).await,
+            newest_first,
+            "{key}"
+        );
+    }
+    let hidden = Vec::from_iter(created.iter().step_by(3).cloned());
+    assert_eq!(search(&node, "hidden=true&sort=created").await, hidden);
     let odd = Vec::from_iter(newest_first.iter().step_by(2).cloned());
     assert_eq!(search(&node, "by=owner&q=p1").await, odd);
     assert_eq!(search(&node, "by=tag&q=t3").await, &created[3..4]);
     let by_id = format!("q={}", created[9]);
     assert_eq!(search(&node, &by_id).await, &created[9..10]);
-    for query in ["q=ebian", "q=Debians", "q=%00%ff", "by=status&q=none"] {
+    for query in [
+        "status=active",
+        "unused_for=7d",
+        "copies=short",
+        "q=Debians",
+        "q=%00%ff",
+        "by=status&q=none",
+    ] {
         assert!(search(&node, query).await.is_empty(), "{query}");
     }
 
@@ -227,6 +267,11 @@ async fn search_returns_each_image_once() {
     for (route, status) in [
         ("images?by=size&q=1".to_owned(), 400),
         (format!("images?q={}", "x".repeat(256)), 400),
+        ("images?sort=owner".to_owned(), 400),
+        ("images?status=none".to_owned(), 400),
+        ("images?unused_for=long".to_owned(), 400),
+        (format!("image?id={}", created[1]), 404),
+        ("doctor/nothing".to_owned(), 404),
         ("images?marker=x".to_owned(), 400),
         (format!("images?marker={}", created[1]), 404),
         ("image?id=x".to_owned(), 400),
@@ -235,6 +280,104 @@ async fn search_returns_each_image_once() {
         let path = format!("/console/api/{route}");
         node.admin().get(&path).await.expect(status);
     }
+}
+
+#[tokio::test]
+async fn filters_combine_with_sorting() {
+    let node = Node::start().await;
+    let client = node.client();
+    let public = json!({"visibility": "public"});
+    let ids = [
+        client
+            .create_active(json!({"os_hidden": true}), "longer")
+            .await,
+        client.create_active(public.clone(), "data").await,
+        client.create_queued(public).await,
+    ];
+    assert_eq!(search(&node, "sort=-size").await, ids);
+    assert_eq!(search(&node, "sort=-size&status=active").await, &ids[..2]);
+    assert_eq!(search(&node, "sort=-size&hidden=false").await, &ids[1..]);
+    assert_eq!(
+        search(&node, "visibility=public&status=active").await,
+        &ids[1..2]
+    );
+}
+
+#[tokio::test]
+async fn image_view_shows_properties_members_holds_and_last_use() {
+    let node = Setup::trusted().start().await;
+    let owner = node.client_of(&Persona::member("owner"));
+    let attributes = json!({"long": "é".repeat(2001), "source": "http://me:secret@localhost/a"});
+    let id = owner.create_active(attributes, "data").await;
+    let route = format!("image?id={id}");
+    assert!(read(&node.admin(), &route).await["last_used"].is_null());
+    owner.share(&id, "guest").await.expect(200);
+    let token = acquire_hold(&owner, &id).await;
+    owner.download(&id).await.expect(200);
+    let image = eventually("the use is recorded", async || {
+        let image = read(&node.admin(), &route).await;
+        image["last_used"].is_u64().then_some(image)
+    })
+    .await;
+    let properties = image["properties"].as_array().unwrap();
+    assert!(properties.contains(&json!({"name": "long", "value": "é".repeat(2000) + "…"})));
+    assert!(properties.contains(&json!({"name": "source", "value": "http://localhost/a"})));
+    assert_eq!(
+        image["members"],
+        json!([{"project": "guest", "status": "pending"}])
+    );
+    assert_eq!(image["holds"][0]["project"], "owner");
+    assert!(!image.to_string().contains(&token));
+}
+
+#[tokio::test]
+async fn summary_and_doctor_show_paused_backups() {
+    let node = Setup::new()
+        .set("workers.snapshotter.schedule", "0 0 29 2 *")
+        .set("workers.snapshotter.store", "local")
+        .start()
+        .await;
+    let admin = node.admin();
+    eventually("the first backup is shown", async || {
+        let summary = read(&admin, "summary").await;
+        let backup = &summary["backup"];
+        (backup["taken_at"].is_u64() && backup["problem"].is_null()).then_some(())
+    })
+    .await;
+    admin
+        .post("/workers/snapshotter/pause", json!({}))
+        .await
+        .expect(200);
+    assert_eq!(read(&admin, "summary").await["backup"]["problem"], "paused");
+    let report = read(&admin, "doctor/workers").await;
+    assert_eq!(report["well"], false);
+    assert!(report.to_string().contains("worker resume snapshotter"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_nodes_make_copies_unreadable_and_absence_unknown() {
+    let mut nodes = start_each(3, || with_long_election_timeout(Setup::new())).await;
+    let id = nodes[2].client().create_active(json!({}), "data").await;
+    nodes[0].client().download(&id).await.expect(200);
+    let admin = nodes[0].admin();
+    nodes[1].kill();
+    nodes[2].kill();
+    eventually("the list counts only reachable copies", async || {
+        let list = read(&admin, "images?copies=short").await;
+        let count = &list["images"][0]["copy_count"];
+        (count["readable"].as_u64()? < 2 && count["recorded"].as_u64()? >= 2).then_some(())
+    })
+    .await;
+    eventually("the use of images is unknown", async || {
+        let unused = admin.get("/console/api/images?unused_for=1s").await;
+        (unused.status == 409).then_some(())
+    })
+    .await;
+    eventually("the node cannot say that an image is absent", async || {
+        let path = "/console/api/image?id=00000000-0000-4000-8000-000000000000";
+        (admin.get(path).await.status == 503).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
