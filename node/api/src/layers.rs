@@ -8,7 +8,7 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use futures_util::{FutureExt as _, future::BoxFuture};
-use glimpse_auth::{AuthRequest, Context};
+use glimpse_auth::{AuthRequest, Context, temp_urls};
 use glimpse_cache::Mappings;
 use glimpse_host::metrics::Metrics;
 use glimpse_http::{
@@ -176,6 +176,15 @@ async fn handle_request(
 ) -> ApiResult {
     framing::check(&request)?;
     cors::check_origin(&api.app.config.api, request.method(), request.headers())?;
+    let temp_url_config = &api.app.config.api.temp_urls;
+    let temp_url = temp_urls::requested_image(temp_url_config, request.method(), request.uri());
+    if let Some(id) = temp_url {
+        entry.route = temp_urls::ROUTE;
+        entry.image = Some(id);
+        let (mut head, _) = request.into_parts();
+        temp_urls::accept(temp_url_config, id, &mut head)?;
+        request = Request::from_parts(head, Body::empty());
+    }
     let options = request.method() == Method::OPTIONS;
     let uri = request.uri().clone();
     // Decode the path before splitting it, so that an escaped slash is also a separator.
@@ -219,6 +228,7 @@ async fn handle_request(
     entry.route = match &negotiated {
         Negotiated::Versions(_) => "/versions",
         Negotiated::Root => "/v2",
+        Negotiated::Resource(_) if temp_url.is_some() => temp_urls::ROUTE,
         Negotiated::Resource(_) => resource.map_or("unknown", |resource| resource.route.label),
     };
     entry.image = resource.and_then(Resource::image_id);
@@ -267,7 +277,13 @@ async fn handle_request(
     };
     let is_upload = matches!(*call.method, Method::PUT | Method::PATCH)
         && resource.is_some_and(Resource::accepts_image_data);
-    let authenticated = caller::authenticate_caller(&api.app, resource, &call).await;
+    let authenticated = match temp_url {
+        Some(_) => Ok(Arc::new(temp_urls::context(
+            temp_url_config,
+            &api.app.policy,
+        ))),
+        None => caller::authenticate_caller(&api.app, resource, &call).await,
+    };
     let context = match authenticated {
         Err(error) if is_upload => {
             let expects_continue = request.headers().contains_key(header::EXPECT);
@@ -280,6 +296,10 @@ async fn handle_request(
     entry.caller = Some(context.clone());
     let mut grant = None;
     let response = router::route_request(api, &context, resource, request, &mut grant).await?;
+    if temp_url.is_some() {
+        // The grant is dropped, because a prepared read would not check the URL's expiry.
+        return temp_urls::adapt_response(response);
+    }
     if let Some(candidate) = candidate {
         candidate.granted = grant.map(|grant| (context, grant));
     }

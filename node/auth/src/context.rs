@@ -24,7 +24,8 @@ pub struct Context {
     pub foreign_scope: bool,
     /// Whether Keystone has an admin project and the token is not scoped to it. It makes `is_admin_project` false.
     pub outside_admin_project: bool,
-    /// Whether the caller is barred from making changes, as anonymous callers are.
+    /// Whether the caller is barred from making changes, as anonymous callers and temporary URLs are. Such a caller
+    /// cannot download deactivated images either.
     pub read_only: bool,
 }
 

@@ -19,6 +19,8 @@ pub mod reload;
 mod request;
 mod responses;
 pub mod signatures;
+#[doc(hidden)]
+pub mod temp_urls;
 pub mod tokens;
 mod trusted_headers;
 

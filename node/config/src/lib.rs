@@ -31,6 +31,8 @@ mod validate;
 mod warnings;
 
 use self::problems::Problems;
+#[doc(hidden)]
+pub use self::sections::temp_urls::TempUrlsConfig;
 pub use self::{
     config::{Config, Override, cache_config},
     live::{LiveConfig, is_live},

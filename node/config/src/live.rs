@@ -78,6 +78,7 @@ impl LiveConfig {
         for path in self.reloadable_keys() {
             next.copy_key(new, &Vec::from_iter(path.split('.')));
         }
+        next.api.temp_urls.keys.clone_from(&new.api.temp_urls.keys);
         next.overrides.clone_from(&new.overrides);
         next
     }

@@ -119,6 +119,7 @@ impl Config {
             })?;
         let Problems(mut problems) = config.read_secrets();
         problems.extend(config.read_notification_secrets().0);
+        problems.extend(config.api.temp_urls.read_keys().0);
         problems.extend(config.read_properties().err());
         config.fill_derived_defaults();
         if let Some(keys) = nova_keys.filter(|_| config.edge.is_on()) {

@@ -6,7 +6,7 @@ use glimpse_host::values::Secret;
 use glimpse_text::section::{Key, Section as _, dotted};
 use toml::{Table, Value};
 
-use crate::{Config, Problem};
+use crate::{Config, Problem, sections::temp_urls::KEY_FILES};
 
 /// The declarations of all keys and tables. The keys of a list's entries appear once, without an index.
 pub(crate) static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
@@ -65,6 +65,9 @@ fn list_secrets(config: &Config) -> Vec<(String, Secret)> {
             secrets.push((key.path(), secret.clone()));
         }
     });
+    for (index, key) in config.api.temp_urls.keys.iter().enumerate() {
+        secrets.push((format!("{KEY_FILES}[{index}]"), key.clone()));
+    }
     secrets
 }
 

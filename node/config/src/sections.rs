@@ -22,6 +22,7 @@ pub(crate) mod registry;
 pub(crate) mod remote;
 pub(crate) mod sites;
 pub(crate) mod store;
+pub(crate) mod temp_urls;
 pub(crate) mod tracing;
 pub(crate) mod uri_filter;
 pub(crate) mod workers;

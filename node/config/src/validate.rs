@@ -42,6 +42,7 @@ impl Config {
         self.check_notifications(&mut found);
         self.check_socket_and_nbd(&mut found);
         self.check_nova(&mut found);
+        self.check_temp_urls(&mut found);
         self.check_formats(&mut found);
         self.check_import(&mut found);
         self.check_cors_and_healthcheck(&mut found);

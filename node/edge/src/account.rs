@@ -1,5 +1,5 @@
-//! The logins of the edge itself. An NBD listener and `[edge.nova]` have no client whose token they could use, so each
-//! logs in with its own credentials and is then authorized like any other client.
+//! The logins of the edge itself. NBD listeners, `[edge.nova]` and temporary URLs have no client whose token they could
+//! use, so each logs in with its own credentials and is then authorized like any other client.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -26,7 +26,7 @@ pub(crate) struct Account {
 /// The token from one of an account's logins, and the time of that login.
 #[derive(Clone)]
 pub(crate) struct Session {
-    logged_in: Instant,
+    pub(crate) logged_in: Instant,
     pub(crate) caller: Arc<Caller>,
 }
 

@@ -10,12 +10,15 @@ use std::{
 };
 
 use axum::body::Body;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::headers::{copy_secret, via_edges};
+use crate::{
+    error::EdgeError,
+    headers::{copy_secret, via_edges},
+};
 
 const CREDENTIALS: [&str; 4] = [
     "x-auth-token",
@@ -44,6 +47,8 @@ pub(crate) struct Caller {
     pub(crate) address: IpAddr,
     /// True if the credential headers are too large. The edge makes no requests of its own on behalf of such a client.
     pub(crate) is_oversized: bool,
+    /// True if the credentials are the edge's own, used for the client of a temporary URL.
+    pub(crate) is_temp_url: bool,
     /// The client's project. An authorization sets it, if the project is known.
     pub(crate) project: OnceLock<Project>,
     /// The continuation token of the download that the client started with this request, and when the edge last
@@ -74,11 +79,33 @@ impl Caller {
         Arc::new(Self {
             key: hash.finalize().into(),
             is_oversized: hash.count() > MAX_CREDENTIAL_BYTES as u64,
+            is_temp_url: false,
             address,
             project: OnceLock::new(),
             continuation: Mutex::default(),
             headers: kept,
         })
+    }
+
+    /// Returns the caller that serves temporary URLs with these credentials. It has its own cached authorizations.
+    pub(crate) fn for_temp_url(&self) -> Arc<Self> {
+        Arc::new(Self {
+            key: blake3::keyed_hash(&self.key, b"temporary URL").into(),
+            is_temp_url: true,
+            project: OnceLock::new(),
+            continuation: Mutex::default(),
+            headers: self.headers.clone(),
+            ..*self
+        })
+    }
+
+    /// Denies a temporary URL the image with this record if it is deactivated. The upstream would serve an admin.
+    pub(crate) fn check_image_status(&self, record: &[u8]) -> Result<(), EdgeError> {
+        let is_deactivated = |record: Value| record["status"] == "deactivated";
+        if self.is_temp_url && serde_json::from_slice(record).is_ok_and(is_deactivated) {
+            return Err(EdgeError::UpstreamStatus(StatusCode::FORBIDDEN));
+        }
+        Ok(())
     }
 
     /// Returns true if both clients count against the same limits: they are in one project, or have the same

@@ -9,7 +9,7 @@
 //! | `run`, `service`, `peer_service`, `admin` | The listeners and request routing. |
 //! | `doctor` | The checks of `glimpse doctor`. |
 //! | `reload`, `audit` | Reloading the configuration, and the background audit of the cache. |
-//! | `download`, `offline`, `prefetch` | The requests that the edge answers itself. |
+//! | `download`, `offline`, `prefetch`, `temp_urls` | The requests that the edge answers itself. |
 //! | `nbd_exports` | The edge's cached images as NBD exports. |
 //! | `nova` | Seeded and lazy images in the image cache of Nova. |
 //! | `account` | The edge's own logins. |
@@ -50,6 +50,7 @@ mod reload;
 mod run;
 mod service;
 mod state_file;
+mod temp_urls;
 mod upstream;
 
 use std::{ops::Deref, sync::Arc};
@@ -64,6 +65,8 @@ use self::{authorization::Authorizer, data::EdgePlane};
 pub(crate) struct Edge {
     plane: Arc<EdgePlane>,
     authorizer: Arc<Authorizer>,
+    /// The login with which temporary URLs download.
+    temp_url_account: account::Account,
     /// This edge's name in `Via` headers, which is unique to this process.
     pseudonym: String,
     overload: OverloadDetector,

@@ -29,7 +29,9 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    Edge, admin, audit,
+    Edge,
+    account::Account,
+    admin, audit,
     authorization::{self, Authorizer, OfflineAuthorizer},
     clock,
     data::{
@@ -249,7 +251,9 @@ fn build(
     let audit_settings = plane.config.cache.audit_settings();
     let audit = CacheAudit::new(Arc::clone(&plane.cache), audit_settings, clock::now());
     let authorizer = Authorizer::new(Arc::clone(&plane), offline);
+    let login = plane.config.api.temp_urls.clone();
     let edge = Edge {
+        temp_url_account: Account::new(&plane, "api.temp_urls", move || login.load_cloud()),
         nova: NovaCache::new(&plane, &authorizer),
         authorizer,
         plane,

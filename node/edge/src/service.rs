@@ -9,6 +9,7 @@ use std::{
 };
 
 use axum::{body::Body, response::Response};
+use glimpse_auth::temp_urls;
 use glimpse_config::{AuthMode, Unverified};
 use glimpse_host::telemetry;
 use glimpse_http::{
@@ -34,6 +35,7 @@ use crate::{
     headers::{CACHE_STATUS, VERIFIED, via_edges},
     offline, prefetch,
     proxy::{self, fields},
+    temp_urls::{Download, serve_temp_url},
     upstream::Priority,
 };
 
@@ -144,6 +146,18 @@ async fn handle_request(
     }
     let client = line.client.as_ref();
     let address = client.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), Client::address);
+    let temp_url_config = &edge.config.api.temp_urls;
+    if let Some(id) = temp_urls::requested_image(temp_url_config, &head.method, &head.uri) {
+        line.route = temp_urls::ROUTE;
+        line.image = Some(id);
+        temp_urls::accept(temp_url_config, id, &mut head)?;
+        check_overload(edge, LocalRoute::File, &head)?;
+        let response = match Box::pin(serve_temp_url(edge, id, &head, address)).await? {
+            Download::Local(response) => response,
+            Download::Proxied(response) => apply_unverified_policy(edge, &head, response)?,
+        };
+        return temp_urls::adapt_response(response);
+    }
     let local = LocalRoute::from_request(&head, &body);
     line.route = local.map_or("proxied", |(local, _)| local.template());
     let Some((local, id)) = local else {
@@ -151,12 +165,7 @@ async fn handle_request(
         return apply_unverified_policy(edge, &head, response);
     };
     line.image = Some(id);
-    if edge.overload.should_reject(edge.config.limits.max_lateness)
-        && !(local == LocalRoute::File && range::is_small(&head.headers))
-    {
-        edge.metrics.refuse_download("overload");
-        return Err(ApiError::busy("requests"));
-    }
+    check_overload(edge, local, &head)?;
     let caller = edge.identify_caller(&head.headers, address);
     match serve(edge, &caller, local, id, &head).await {
         Err(failure) if failure.should_proxy() && local != LocalRoute::Prefetch => {}
@@ -171,6 +180,17 @@ async fn handle_request(
         .headers_mut()
         .append(CACHE_STATUS, HeaderValue::from_static("edge; fwd=bypass"));
     apply_unverified_policy(edge, &head, response)
+}
+
+/// Fails with 503 if the edge is overloaded, unless the request is for a small range.
+fn check_overload(edge: &Edge, local: LocalRoute, head: &Parts) -> Result<(), ApiError> {
+    if edge.overload.should_reject(edge.config.limits.max_lateness)
+        && !(local == LocalRoute::File && range::is_small(&head.headers))
+    {
+        edge.metrics.refuse_download("overload");
+        return Err(ApiError::busy("requests"));
+    }
+    Ok(())
 }
 
 /// Asks the upstream, with a CORS preflight, whether it allows the request's `Origin`. Just forwarding the request
@@ -201,7 +221,9 @@ fn apply_unverified_policy(
 ) -> Result<Response, ApiError> {
     let has_data = [StatusCode::OK, StatusCode::PARTIAL_CONTENT].contains(&response.status());
     let is_file = |parts: &[&str]| matches!(parts, ["images", _, file] if file.starts_with("file"));
-    if head.method != Method::GET || !has_data || !with_path_segments(head, is_file) {
+    let is_download =
+        || with_path_segments(head, is_file) || temp_urls::image_in_path(&head.uri).is_some();
+    if head.method != Method::GET || !has_data || !is_download() {
         return Ok(response);
     }
     if edge.config.edge.unverified == Unverified::Hold {

@@ -27,6 +27,7 @@ const SERVICES: &[&str] = &[
     NOVA,
     "cinder==29.0.0",
     "ironic==39.0.0",
+    "ironic-python-agent==13.0.0",
     "horizon==27.0.0",
     GLANCE_CLIENT,
     "openstacksdk==4.27.0",

@@ -9,7 +9,7 @@ pub(crate) mod holds;
 mod large_site;
 mod link;
 mod mock_upstream;
-mod nbd;
+pub(crate) mod nbd;
 mod node_endpoints;
 mod nova;
 mod offline;
@@ -104,7 +104,7 @@ async fn status(edge: &Node) -> Value {
     edge.admin().get("/status").await.expect(200).json()["edge"].take()
 }
 
-async fn wait_for_offline_state(edge: &Node, wanted: bool) {
+pub(crate) async fn wait_for_offline_state(edge: &Node, wanted: bool) {
     eventually("the edge knows how its link is", || async {
         (status(edge).await["offline_seconds"].is_number() == wanted).then_some(())
     })

@@ -12,5 +12,6 @@ mod quotas;
 mod resumable;
 mod signatures;
 mod stage;
+mod temp_urls;
 mod upload;
 mod web_download;

@@ -346,9 +346,9 @@ fn check_download_access(
     unknown.map_or(Ok(()), |name| Err(unknown_store_error(name)))
 }
 
-/// Fails with 403 if the image is deactivated and the caller is not an admin.
+/// Fails with 403 if the image is deactivated, and the caller is not an admin or uses a temporary URL.
 pub(crate) fn check_not_deactivated(context: &Context, image: &Image) -> ApiResult<()> {
-    if image.status == Status::Deactivated && !context.is_admin {
+    if image.status == Status::Deactivated && (!context.is_admin || context.read_only) {
         return Err(ApiError::forbidden(
             "the image has been deactivated; its data cannot be downloaded",
         ));

@@ -12,6 +12,7 @@ mod resume;
 mod source;
 mod upload;
 mod upload_state;
+mod url;
 
 use clap::{Args, Subcommand};
 use glimpse_registry::image::ImageId;
@@ -58,6 +59,9 @@ enum ImageAction {
     /// Download an image's data to a file and verify the hash
     #[command(after_help = "Example:\n  glimpse image download debian-13 debian-13.qcow2")]
     Download(download::Download),
+    /// Print a temporary URL that downloads an image without a token
+    #[command(after_help = "Example:\n  glimpse image url debian-13 --expires 1h")]
+    Url(url::TempUrl),
     /// Import data into an image on the server, or copy an image to more stores
     #[command(after_help = "Examples:\n  \
         glimpse image import debian-13 --uri https://example.org/debian-13.qcow2 --wait\n  \
@@ -92,6 +96,7 @@ pub fn run(command: &ImageCommand) -> CommandResult {
         ImageAction::Create(record) => Ok(show(&record.create(client, None, None).await?, output)),
         ImageAction::Upload(upload) => Ok(show(&upload.run(client).await?, output)),
         ImageAction::Download(download) => download.run(client, output).await,
+        ImageAction::Url(url) => url.run(client, server).await,
         ImageAction::Import(import) => import.run(client, output).await,
         ImageAction::Delete { images } => {
             let delete = async |image: &str| {

@@ -7,7 +7,7 @@ use glimpse_protocol::hashes::Algorithm;
 use glimpse_registry::query::{Filter, ListQuery, TextColumn};
 use serde::{Deserialize, Serialize};
 
-use crate::{ApiTls, CorsConfig};
+use crate::{ApiTls, CorsConfig, TempUrlsConfig};
 
 glimpse_text::section! {
     /// The `[api]` section of the configuration.
@@ -58,6 +58,9 @@ glimpse_text::section! {
         pub hold_ttl: Duration = Duration::from_secs(6 * 3600), with "values::duration_or_zero";
         /// Streams that tell edges to recheck an authorization before `edge.authorization_ttl` ends. See docs/edge.md.
         pub events: EventsConfig => table;
+        /// Signed URLs in Swift's format, with which Ironic's agents and other clients download without a token.
+        #[doc(hidden)]
+        pub temp_urls: TempUrlsConfig => table;
     }
 }
 

@@ -114,6 +114,7 @@ impl Authorizer {
             && let Some(context) = offline.authenticate(caller, id).await
             && let Some(latest) = plane.authorizations.cached_grant(id, caller, grace, true)
         {
+            caller.check_image_status(&latest.record)?;
             let grants = plane.authorizations.table.lock().latest_by_roles(id, grace);
             record = offline.authorize(&context, id, &latest.record, &grants)?;
             let project = Some(context.project_id.as_deref().unwrap_or_default().into());

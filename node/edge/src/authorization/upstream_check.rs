@@ -75,14 +75,15 @@ async fn request_authorization(
     let plane = &authorizer.plane;
     let began = Instant::now();
     // Reuse the image record of the client's previous authorization only if offline authorization is off. With it on,
-    // other clients are authorized from that record, so it must be refetched every time.
+    // other clients are authorized from that record, so it must be refetched every time. A temporary URL needs the
+    // current status from it.
     let table = &plane.authorizations.table;
     let previous = table.lock().grant(id, &caller.key).cloned();
     let known_project = previous.as_ref().and_then(|grant| grant.project.clone());
     let known_roles = previous.as_ref().and_then(|grant| grant.roles.clone());
     let known_ticket = table.lock().ticket(id);
     let previous = previous
-        .filter(|grant| !grant.invalidated && authorizer.offline.is_none())
+        .filter(|grant| !grant.invalidated && authorizer.offline.is_none() && !caller.is_temp_url)
         .and_then(|grant| Some((plane.images.get(id, &grant.tag)?, grant)));
     let (download, mut record, image) = match previous {
         Some((image, grant)) => {
@@ -118,6 +119,7 @@ async fn request_authorization(
     if authorizer.offline.is_some() && ticket != known_ticket.as_deref() {
         record = fetch_record(plane, caller, id).await?;
     }
+    caller.check_image_status(&record)?;
     let image = match image {
         Some(image) => image,
         None => data::get_or_add_image(plane, caller, id, &record, &download).await?,

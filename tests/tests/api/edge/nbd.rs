@@ -1,6 +1,6 @@
 //! Tests for an edge's local interfaces: NBD, and the API on a Unix socket. `tests/boot.rs` covers real clients.
 
-mod access;
+pub(crate) mod access;
 mod client;
 mod protocol;
 mod socket;

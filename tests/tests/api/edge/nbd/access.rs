@@ -83,7 +83,7 @@ async fn single_image_listener_exports_only_that_image() {
 
 /// Starts a mock Keystone whose tokens are numbers. Tokens below the returned counter are invalid. Every token belongs
 /// to a member of project `p`, except the token `stranger`.
-async fn start_mock_keystone() -> (String, Arc<AtomicUsize>) {
+pub(crate) async fn start_mock_keystone() -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let valid_from = Arc::new(AtomicUsize::new(0));
