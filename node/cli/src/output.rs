@@ -126,9 +126,10 @@ pub(crate) async fn run_each<E: Display>(
         });
     }
     let code = u8::from(lines.iter().any(|line| line.result == "failed"));
+    let width = done.len().max(9);
     let row = |line: &Line<'_>| {
         let subject = with_cause(line.asked, &line.cause);
-        format!("{:9}  {}\n", line.result, escape_inline(&subject))
+        format!("{:width$}  {}\n", line.result, escape_inline(&subject))
     };
     Ok(output.print(&lines, code, || lines.iter().map(row).collect()))
 }

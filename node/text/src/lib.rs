@@ -11,6 +11,8 @@
 pub mod configparser;
 pub mod ini;
 #[doc(hidden)]
+pub mod pattern;
+#[doc(hidden)]
 pub mod section;
 pub mod terminal;
 pub mod yaml;

@@ -1,8 +1,8 @@
 //! Stage `differential`: sends the same generated requests to Glance and to a node, and compares the responses.
 //!
 //! `tests/differential` contains the generator and the list of intended differences. The stage also replicates images
-//! from and to Glance, and runs the load harness against Glance, because the harness must work with any Image API
-//! service.
+//! from and to Glance, and runs `glimpse image` and the load harness against Glance, because they must work with any
+//! Image API service.
 
 use std::process::Command;
 
@@ -45,6 +45,13 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
             compare(Some(seed))?;
         }
     }
+    let mut client = Command::new("python3");
+    client
+        .arg(workspace.path("tests/differential/client.py"))
+        .arg(workspace.binary())
+        .arg(&venv)
+        .arg(&work);
+    command::run(&mut client)?;
     let mut replicate = rust_tests::black_box_command(workspace);
     replicate
         .args(["--test", "replicate", "--", "--include-ignored"])

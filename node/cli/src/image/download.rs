@@ -30,7 +30,7 @@ use crate::{
 
 #[derive(Debug, Args)]
 pub(super) struct Download {
-    /// Image name or ID
+    /// Image name, ID or ID prefix
     image: String,
     /// File to write, or `-` for standard output
     file: PathBuf,

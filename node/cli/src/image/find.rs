@@ -1,35 +1,119 @@
-//! Looks up images by name or ID.
+//! Looks up images by ID, name or the prefix of an ID.
 
 use glimpse_client::{Client, escape};
 use serde_json::Value;
 
-/// Finds an image by ID, or else by name, which must be unique. Hidden and community images are searched only if no
-/// normally listed image has the name.
+use super::pages::{PAGE_SIZE, Page};
+use crate::output::CommandError;
+
+/// The shortest prefix of an ID. With fewer characters, the name of a deleted image, such as `2024`, could easily
+/// select an unrelated one.
+const MIN_PREFIX_LENGTH: usize = 6;
+
+/// The number of matches after which the search for an ambiguous name or prefix stops.
+const MAX_MATCHES: usize = 10;
+
+/// Finds an image by ID, or else by name, or else by a prefix of its ID. A name or prefix must be unique. Hidden and
+/// community images are searched by name only if no normally listed image has the name.
 pub async fn find(client: &Client, image: &str) -> Result<Value, String> {
-    if uuid::Uuid::try_parse(image).is_ok()
-        && let Some(found) = client.find(&format!("/v2/images/{image}")).await?
-    {
+    let scopes = ["", "&os_hidden=true", "&visibility=community"];
+    let found = find_in(client, image, &scopes).await;
+    found.map_err(|error| error.to_string())
+}
+
+/// Finds an image as [`find()`] does, but searches for its name with each of the query suffixes in `scopes`.
+pub(super) async fn find_in(
+    client: &Client,
+    image: &str,
+    scopes: &[&str],
+) -> Result<Value, CommandError> {
+    let is_id = uuid::Uuid::try_parse(image).is_ok();
+    if is_id && let Some(found) = client.find(&format!("/v2/images/{image}")).await? {
         return Ok(found);
     }
-    for more in ["", "&os_hidden=true", "&visibility=community"] {
-        let path = format!("/v2/images?name=eq:{}{more}", escape(image));
-        let mut found = client.list(&path, "images", 10).await?;
-        match found.len() {
-            0 => {}
-            1 => return Ok(found.remove(0)),
-            _ => {
-                let ids: Vec<&str> = found.iter().map(id).collect();
-                return Err(format!(
-                    "several images have the name {image}; use one of these IDs: {}",
-                    ids.join(", ")
-                ));
-            }
+    for scope in scopes {
+        let path = format!("/v2/images?name=eq:{}{scope}", escape(image));
+        let found = client.list(&path, "images", MAX_MATCHES).await?;
+        if let Some(found) = only_match(found, "name", image)? {
+            return Ok(found);
         }
     }
-    Err(format!("there is no image {image}"))
+    let missing = format!("there is no image {image}");
+    if is_id
+        || !image
+            .chars()
+            .all(|symbol| symbol.is_ascii_hexdigit() || symbol == '-')
+    {
+        return Err(missing.into());
+    }
+    if image.len() < MIN_PREFIX_LENGTH {
+        return Err(format!(
+            "{missing}; an ID prefix needs at least {MIN_PREFIX_LENGTH} characters"
+        )
+        .into());
+    }
+    let found = find_by_prefix(client, &image.to_ascii_lowercase()).await?;
+    only_match(found, "ID prefix", image)?.ok_or_else(|| missing.into())
+}
+
+fn only_match(
+    mut found: Vec<Value>,
+    kind: &str,
+    image: &str,
+) -> Result<Option<Value>, CommandError> {
+    if found.len() > 1 {
+        let ids = Vec::from_iter(found.iter().map(id)).join(", ");
+        return Err(
+            format!("several images have the {kind} {image}; use one of these IDs: {ids}").into(),
+        );
+    }
+    Ok(found.pop())
+}
+
+/// Returns the images whose IDs start with `prefix`.
+///
+/// The API has no such filter, and a marker must be an existing image. The newest images are a random sample of IDs,
+/// so a list sorted by ID can start at the closest of them. Among a million images, that is about one page away.
+async fn find_by_prefix(client: &Client, prefix: &str) -> Result<Vec<Value>, CommandError> {
+    let lowercase_id = |image: &Value| id(image).to_ascii_lowercase();
+    let is_before = |image: &Value| lowercase_id(image).as_str() < prefix;
+    let is_match = |image: &Value| lowercase_id(image).starts_with(prefix);
+    let mut found = Vec::new();
+    for hidden in [false, true] {
+        let path = format!(
+            "/v2/images?limit={PAGE_SIZE}&visibility=all&member_status=all&os_hidden={hidden}"
+        );
+        let sample = Page::fetch(client, &path).await?;
+        if sample.next.is_none() {
+            found.extend(sample.images.into_iter().filter(is_match));
+            continue;
+        }
+        let closest = sample
+            .images
+            .iter()
+            .filter(|image| is_before(image))
+            .map(id)
+            .max();
+        let marker = closest.map_or_else(String::new, |id| format!("&marker={id}"));
+        let sorted = Page::fetch(client, &format!("{path}&sort=id:asc{marker}")).await?;
+        let collect = |image: Value| {
+            if !is_match(&image) {
+                return is_before(&image);
+            }
+            found.push(image);
+            found.len() < MAX_MATCHES
+        };
+        sorted.visit_while(client, collect).await?;
+    }
+    Ok(found)
 }
 
 /// Returns the ID from an image record.
 pub fn id(image: &Value) -> &str {
     image["id"].as_str().unwrap_or_default()
+}
+
+/// Returns the API path of an image record.
+pub(super) fn image_path(image: &Value) -> String {
+    format!("/v2/images/{}", id(image))
 }

@@ -58,6 +58,38 @@ pub(super) struct Import {
     wait: bool,
 }
 
+/// Requests an import and returns its task. There may be none: other Image API services may not show tasks, and an
+/// import with nothing to do creates none.
+pub(super) async fn start(
+    client: &Client,
+    image: &Value,
+    body: &Value,
+) -> Result<Option<Value>, CommandError> {
+    let known = task::image_tasks(client, id(image)).await?;
+    let path = format!("/v2/images/{}/import", id(image));
+    client.change(Method::POST, &path, Some(body)).await?;
+    let tasks = task::image_tasks(client, id(image)).await?;
+    Ok(tasks
+        .into_iter()
+        .find(|task| !known.iter().any(|old| old["id"] == task["id"])))
+}
+
+/// Waits for an import's task to end, and turns its failure into an error.
+pub(super) async fn wait_for_success(
+    client: &Client,
+    image: &Value,
+    task: Value,
+) -> Result<(), CommandError> {
+    let task = task::wait_for_task(client, id(image), task).await?;
+    if task["status"] == "failure" {
+        return Err(task["message"]
+            .as_str()
+            .unwrap_or("the import failed")
+            .into());
+    }
+    Ok(())
+}
+
 impl Import {
     pub(super) async fn run(&self, client: &Client, output: Output) -> CommandResult {
         let image = find(client, &self.image).await?;
@@ -65,24 +97,8 @@ impl Import {
         if let Some(file) = &self.file {
             upload::stage(client, &image, file).await?;
         }
-        let known = task::image_tasks(client, id(&image)).await?;
-        let body = self.request_body(&image);
-        let import = format!("{path}/import");
-        client.change(Method::POST, &import, Some(&body)).await?;
-        let tasks = task::image_tasks(client, id(&image)).await?;
-        // There may be no new task: other Image API services may not show tasks, and an import with nothing to do
-        // creates none.
-        let new = tasks
-            .into_iter()
-            .find(|task| !known.iter().any(|old| old["id"] == task["id"]));
-        match new {
-            Some(new) if self.wait => {
-                let task = task::wait_for_task(client, id(&image), new).await?;
-                if task["status"] == "failure" {
-                    let why = task["message"].as_str().unwrap_or("the import failed");
-                    return Err(CommandError::Failed(why.to_owned()));
-                }
-            }
+        match start(client, &image, &self.request_body(&image)).await? {
+            Some(new) if self.wait => wait_for_success(client, &image, new).await?,
             Some(new) if output == Output::Json => return Ok(show(&new, output)),
             _ => {}
         }

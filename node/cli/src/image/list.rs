@@ -1,21 +1,39 @@
 //! `glimpse image list` and `glimpse image deleted`.
 
-use std::process::ExitCode;
+use std::{process::ExitCode, time::Duration};
 
 use clap::Args;
 use glimpse_client::Client;
+use glimpse_host::values::parse_duration;
+use glimpse_text::pattern::matches_pattern;
 use indicatif::BinaryBytes;
 use serde_json::Value;
 
-use super::mislabeled;
-use crate::output::{CommandResult, Output, columns_with_header};
-
-/// The requested page size. Servers may return fewer images.
-const PAGE_SIZE: usize = 1000;
+use super::{
+    last_use, mislabeled,
+    pages::{PAGE_SIZE, Page},
+};
+use crate::{
+    json::{items, text, u64_or_zero},
+    output::{CommandError, CommandResult, Output, columns_with_header, print_message},
+    progress::WaitNotice,
+};
 
 /// The filters and the sort order of an image list.
 #[derive(Debug, Args)]
 pub(super) struct ListFilter {
+    /// Only images whose name contains this text, or matches it if it has `*` or `?`. Ignores case
+    pattern: Option<String>,
+    /// Also show the owner, format, stores, tags, creation time and, to admins of Glimpse, the last use
+    #[arg(short, long, conflicts_with = "mislabeled")]
+    long: bool,
+    /// Only images that have not been used for this long, such as 90d (for admins of Glimpse). Nova's own image cache
+    /// and RBD clones can use an image unseen
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    unused_for: Option<Duration>,
+    /// Only images with fewer healthy, reachable copies than required (for admins of Glimpse)
+    #[arg(long)]
+    short_of_copies: bool,
     /// Only images with this name
     #[arg(long)]
     name: Option<String>,
@@ -41,7 +59,8 @@ pub(super) struct ListFilter {
     /// each raw image. Exit code 1 if any cannot be read
     #[arg(long)]
     mislabeled: bool,
-    /// Sort order, such as `name:asc` or `size:desc,name:asc`
+    /// Sort order, such as `name:asc` or `size:desc,name:asc`. The default direction is `desc`. Admins of Glimpse can
+    /// also sort by `last_use` alone
     #[arg(long, value_name = "KEY:DIRECTION,...")]
     sort: Option<String>,
     /// Maximum number of images to list
@@ -70,7 +89,6 @@ impl ListFilter {
             ("status", &self.status),
             ("visibility", &self.visibility),
             ("owner", &self.owner),
-            ("sort", &self.sort),
         ] {
             if let Some(value) = value {
                 query.append_pair(name, value);
@@ -81,15 +99,93 @@ impl ListFilter {
         if self.hidden {
             query.append_pair("os_hidden", "true");
         }
+        if let Some(direction) = self.last_use_order() {
+            query.append_pair("os_glance_last_use", direction);
+        } else if let Some(sort) = &self.sort {
+            query.append_pair("sort", sort);
+        }
+        if let Some(period) = self.unused_for {
+            query.append_pair("os_glance_unused_for", &period.as_secs().to_string());
+        }
+        if self.short_of_copies {
+            query.append_pair("os_glance_short_of_copies", "true");
+        }
         format!("/v2/images?{}", query.finish())
+    }
+
+    fn last_use_order(&self) -> Option<&str> {
+        let sort = self.sort.as_deref()?;
+        let (key, direction) = sort.split_once(':').unwrap_or((sort, "desc"));
+        matches!(key, "last_use" | "last-use").then_some(direction)
+    }
+
+    fn needs_last_use(&self) -> bool {
+        self.unused_for.is_some() || self.last_use_order().is_some()
+    }
+
+    fn matches_name(&self, image: &Value) -> bool {
+        self.pattern.as_deref().is_none_or(|pattern| {
+            let pattern = pattern.to_lowercase();
+            let name = text(&image["name"]).to_lowercase();
+            if pattern.contains(['*', '?']) {
+                matches_pattern(&pattern, &name)
+            } else {
+                name.contains(&pattern)
+            }
+        })
+    }
+
+    async fn first_page(&self, client: &Client, size: usize) -> Result<Page, CommandError> {
+        let path = self.request_path(size);
+        let needs_glimpse = self.needs_last_use() || self.short_of_copies;
+        // `--long` does without the last use if the server lacks it or denies it to this user.
+        if self.long
+            && !needs_glimpse
+            && let Ok(page) = Page::fetch(client, &format!("{path}&os_glance_last_use=show")).await
+            && page.last_use.is_some()
+        {
+            return Ok(page);
+        }
+        let page = Page::fetch(client, &path).await?;
+        // Other servers take Glimpse's parameters for property filters, and wrongly report that nothing matches.
+        if needs_glimpse && page.last_use.is_none() {
+            let message = "this server does not track the use or the copies of images: --unused-for, \
+                --short-of-copies and --sort last_use do not work with Glance or older versions of Glimpse";
+            return Err(message.into());
+        }
+        Ok(page)
+    }
+
+    /// Returns at most `limit` matching images, and the `last_use` field of the first page.
+    async fn fetch(
+        &self,
+        client: &Client,
+        limit: usize,
+    ) -> Result<(Vec<Value>, Option<Value>), CommandError> {
+        let _notice = WaitNotice::start("the list of images");
+        let size = if self.pattern.is_some() {
+            PAGE_SIZE
+        } else {
+            limit
+        };
+        let mut page = self.first_page(client, size).await?;
+        let coverage = page.last_use.take();
+        let mut images = Vec::new();
+        let collect = |image: Value| {
+            if images.len() < limit && self.matches_name(&image) {
+                images.push(image);
+            }
+            images.len() < limit
+        };
+        page.visit_while(client, collect).await?;
+        Ok((images, coverage))
     }
 }
 
 pub(super) async fn run(client: &Client, filter: &ListFilter, output: Output) -> CommandResult {
     let limit = filter.limit.unwrap_or(usize::MAX);
     if filter.mislabeled {
-        let path = filter.request_path(usize::MAX);
-        let images = client.list(&path, "images", usize::MAX).await?;
+        let (images, _) = filter.fetch(client, usize::MAX).await?;
         let found = mislabeled::search(client, images, limit).await;
         let keys = ["id", "name", "owner", "size", "detected_format"];
         let code = print_images(&found.images, &keys, output);
@@ -99,11 +195,31 @@ pub(super) async fn run(client: &Client, filter: &ListFilter, output: Output) ->
             code
         });
     }
-    let images = client
-        .list(&filter.request_path(limit), "images", limit)
-        .await?;
-    let keys = ["id", "name", "status", "visibility", "size"];
-    Ok(print_images(&images, &keys, output))
+    let (images, coverage) = filter.fetch(client, limit).await?;
+    let mut keys = vec!["id", "name", "status", "visibility", "size"];
+    if filter.long {
+        keys.extend(["owner", "disk_format", "stores", "tags", "created_at"]);
+    }
+    let shows_last_use = filter.long || filter.needs_last_use();
+    if shows_last_use {
+        keys.push("last_use");
+    }
+    let code = print_images(&images, &keys, output);
+    if output == Output::Table {
+        print_total(&images);
+    }
+    if shows_last_use && let Some(coverage) = coverage {
+        last_use::print_limits(&coverage, filter.unused_for);
+    }
+    Ok(code)
+}
+
+/// Prints the total on standard error, so that a script can take every line below the header for an image.
+fn print_total(images: &[Value]) {
+    let sizes = images.iter().map(|image| u64_or_zero(&image["size"]));
+    let size = BinaryBytes(sizes.fold(0, u64::saturating_add));
+    let noun = if images.len() == 1 { "image" } else { "images" };
+    print_message(&format!("listed {} {noun}, {size} in total", images.len()));
 }
 
 pub(super) async fn list_deleted(client: &Client, output: Output) -> CommandResult {
@@ -113,15 +229,24 @@ pub(super) async fn list_deleted(client: &Client, output: Output) -> CommandResu
     Ok(print_images(&images, &keys, output))
 }
 
+fn format_cell(image: &Value, key: &str) -> String {
+    let value = &image[key];
+    if key == "last_use" {
+        last_use::describe(image).to_owned()
+    } else if let Some(size) = value.as_u64() {
+        BinaryBytes(size).to_string()
+    } else if items(value).next().is_some() {
+        Vec::from_iter(items(value).map(text)).join(",")
+    } else {
+        value.as_str().unwrap_or("-").to_owned()
+    }
+}
+
 /// Prints images as JSON, or as a table with one column per key.
 fn print_images(images: &[Value], keys: &[&str], output: Output) -> ExitCode {
-    let rows = images.iter().map(|image| {
-        let cell = |key: &&str| match image[*key].as_u64() {
-            Some(size) => BinaryBytes(size).to_string(),
-            None => image[*key].as_str().unwrap_or("-").to_owned(),
-        };
-        Vec::from_iter(keys.iter().map(cell))
-    });
+    let rows = images
+        .iter()
+        .map(|image| Vec::from_iter(keys.iter().map(|key| format_cell(image, key))));
     let header = keys.join(" ").to_uppercase();
     output.print(&images, 0, || columns_with_header(&header, rows))
 }

@@ -1,15 +1,20 @@
 //! `glimpse image`: an operator's client for any Image API. Uploads and downloads are verified, and interrupted
 //! transfers are resumed.
 
+mod change;
 mod data;
 mod download;
 pub mod find;
 mod import;
+mod last_use;
 pub(crate) mod list;
+mod members;
 mod mislabeled;
+mod pages;
 mod record;
 mod resume;
 mod source;
+mod stores;
 mod upload;
 mod upload_state;
 
@@ -38,12 +43,14 @@ enum ImageAction {
     /// List images, newest first
     #[command(after_help = "Examples:\n  \
         glimpse image list --status active --sort name:asc\n  \
+        glimpse image list 'debian-*' --long --sort size\n  \
+        glimpse image list --unused-for 90d\n  \
         glimpse image list --tag stable -o json")]
     List(list::ListFilter),
     /// Show an image
     #[command(after_help = "Example:\n  glimpse image show debian-13")]
     Show {
-        /// Image name or ID
+        /// Image name, ID or ID prefix
         image: String,
     },
     /// Create an image record without data. Add the data with `upload --image` or `import`
@@ -63,10 +70,58 @@ enum ImageAction {
         glimpse image import debian-13 --uri https://example.org/debian-13.qcow2 --wait\n  \
         glimpse image import debian-13 --method copy-image --stores ceph")]
     Import(import::Import),
+    /// Change an image's attributes, and add properties and tags
+    #[command(after_help = "Example:\n  \
+        glimpse image set debian-13 --min-disk 10 --property os_distro=debian --tag stable")]
+    Set(change::SetArgs),
+    /// Reset an image's attributes, and remove properties and tags
+    #[command(after_help = "Example:\n  glimpse image unset debian-12 --protected --tag stable")]
+    Unset(change::UnsetArgs),
+    /// Make images public. `set --visibility` reverses it
+    #[command(after_help = "Example:\n  glimpse image publish debian-13")]
+    Publish(change::ImageNames),
+    /// Leave images out of ordinary lists. They can still be used by ID
+    #[command(after_help = "Example:\n  glimpse image hide debian-12")]
+    Hide(change::ImageNames),
+    /// Return hidden images to ordinary lists
+    #[command(after_help = "Example:\n  glimpse image unhide debian-12")]
+    Unhide(change::ImageNames),
+    /// Block downloads of images for everyone but admins
+    #[command(after_help = "Example:\n  glimpse image deactivate debian-12")]
+    Deactivate(change::ImageNames),
+    /// Allow downloads of deactivated images again
+    #[command(after_help = "Example:\n  glimpse image reactivate debian-12")]
+    Reactivate(change::ImageNames),
+    /// Let other projects use an image. It appears in their lists once they accept it
+    #[command(after_help = "Example:\n  \
+        glimpse image share debian-13 8a1f0c5e2b7d4e39a6c4d2f1b0e9c873")]
+    Share(members::ShareArgs),
+    /// Stop sharing an image with projects
+    #[command(after_help = "Example:\n  \
+        glimpse image unshare debian-13 8a1f0c5e2b7d4e39a6c4d2f1b0e9c873")]
+    Unshare(members::ShareArgs),
+    /// List the projects that an image is shared with
+    #[command(after_help = "Example:\n  glimpse image members debian-13")]
+    Members {
+        /// Image name, ID or ID prefix
+        image: String,
+    },
+    /// Add an image that another project has shared to your project's lists
+    #[command(after_help = "Example:\n  glimpse image accept debian-13")]
+    Accept(members::MembershipArgs),
+    /// Leave an image that another project has shared out of your project's lists
+    #[command(after_help = "Example:\n  glimpse image reject debian-13")]
+    Reject(members::MembershipArgs),
+    /// Copy an image's data to another store, and wait until the copy is complete
+    #[command(after_help = "Example:\n  glimpse image copy debian-13 --to ceph")]
+    Copy(stores::CopyArgs),
+    /// Copy an image's data to another store, and then remove it from the old one
+    #[command(after_help = "Example:\n  glimpse image move debian-12 --from ceph --to archive")]
+    Move(stores::MoveArgs),
     /// Delete images. Exit code 1 if any deletion fails
     #[command(after_help = "Example:\n  glimpse image delete debian-12")]
     Delete {
-        /// Image names or IDs
+        /// Image names, IDs or ID prefixes
         #[arg(required = true, value_name = "IMAGE")]
         images: Vec<String>,
     },
@@ -93,6 +148,32 @@ pub fn run(command: &ImageCommand) -> CommandResult {
         ImageAction::Upload(upload) => Ok(show(&upload.run(client).await?, output)),
         ImageAction::Download(download) => download.run(client, output).await,
         ImageAction::Import(import) => import.run(client, output).await,
+        ImageAction::Set(args) => Ok(show(&args.run(client).await?, output)),
+        ImageAction::Unset(args) => Ok(show(&args.run(client).await?, output)),
+        ImageAction::Publish(args) => {
+            args.set(client, "visibility", "public", "published", output)
+                .await
+        }
+        ImageAction::Hide(args) => args.set(client, "os_hidden", true, "hidden", output).await,
+        ImageAction::Unhide(args) => {
+            args.set(client, "os_hidden", false, "unhidden", output)
+                .await
+        }
+        ImageAction::Deactivate(args) => {
+            args.request(client, "deactivate", "deactivated", output)
+                .await
+        }
+        ImageAction::Reactivate(args) => {
+            args.request(client, "reactivate", "reactivated", output)
+                .await
+        }
+        ImageAction::Share(args) => args.share(client, output).await,
+        ImageAction::Unshare(args) => args.unshare(client, output).await,
+        ImageAction::Members { image } => members::list(client, image, output).await,
+        ImageAction::Accept(args) => args.set_status(client, "accepted", output).await,
+        ImageAction::Reject(args) => args.set_status(client, "rejected", output).await,
+        ImageAction::Copy(args) => Ok(show(&args.run(client).await?, output)),
+        ImageAction::Move(args) => Ok(show(&args.run(client).await?, output)),
         ImageAction::Delete { images } => {
             let delete = async |image: &str| {
                 let path = format!("/v2/images/{}", id(&find(client, image).await?));

@@ -1,6 +1,8 @@
 //! Tests for `glimpse image` and `glimpse task` against a node without authentication. `tests/keystone/commands.rs`
 //! covers logging in.
 
+mod daily;
+
 use std::fs;
 
 use glimpse_tests::{

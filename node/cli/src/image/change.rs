@@ -1,0 +1,210 @@
+//! The commands that change an image's record. Each sends one request per image, so it changes all or nothing.
+
+use std::collections::BTreeSet;
+
+use clap::Args;
+use glimpse_client::Client;
+use reqwest::{Method, header::CONTENT_TYPE};
+use serde_json::{Value, json};
+
+use super::{
+    find::{find, image_path},
+    list::parse_pair,
+};
+use crate::{
+    json::{items, text},
+    output::{CommandError, CommandResult, Output, run_each},
+};
+
+const PATCH_TYPE: &str = "application/openstack-images-v2.1-json-patch";
+
+#[derive(Debug, Args)]
+pub(super) struct SetArgs {
+    /// Image name, ID or ID prefix
+    image: String,
+    /// New name
+    #[arg(long)]
+    name: Option<String>,
+    /// Visibility: public, community, shared or private
+    #[arg(long)]
+    visibility: Option<String>,
+    /// Project ID of the new owner (for admins)
+    #[arg(long, value_name = "PROJECT")]
+    owner: Option<String>,
+    /// Disk format of an image without data
+    #[arg(long, value_name = "FORMAT")]
+    disk_format: Option<String>,
+    /// Container format of an image without data
+    #[arg(long, value_name = "FORMAT")]
+    container_format: Option<String>,
+    /// Minimum disk size to boot the image, in GiB
+    #[arg(long, value_name = "GIB")]
+    min_disk: Option<u32>,
+    /// Minimum memory to boot the image, in MiB
+    #[arg(long, value_name = "MIB")]
+    min_ram: Option<u32>,
+    /// Protect the image from deletion
+    #[arg(long)]
+    protected: bool,
+    /// Set a property. Can be repeated
+    #[arg(long = "property", value_name = "NAME=VALUE", value_parser = parse_pair)]
+    properties: Vec<(String, String)>,
+    /// Add a tag. Can be repeated
+    #[arg(long = "tag", value_name = "TAG")]
+    tags: Vec<String>,
+}
+
+impl SetArgs {
+    pub(super) async fn run(&self, client: &Client) -> Result<Value, CommandError> {
+        let image = find(client, &self.image).await?;
+        let mut changes = Vec::new();
+        for (name, value) in &self.properties {
+            changes.push(json!({"op": "add", "path": pointer(name), "value": value}));
+        }
+        for (name, value) in [
+            ("name", json!(self.name)),
+            ("visibility", json!(self.visibility)),
+            ("owner", json!(self.owner)),
+            ("disk_format", json!(self.disk_format)),
+            ("container_format", json!(self.container_format)),
+            ("min_disk", json!(self.min_disk)),
+            ("min_ram", json!(self.min_ram)),
+            ("protected", json!(self.protected.then_some(true))),
+        ] {
+            if !value.is_null() {
+                changes.push(replacement(name, &value));
+            }
+        }
+        if !self.tags.is_empty() {
+            let mut tags = current_tags(&image);
+            tags.extend(self.tags.iter().map(String::as_str));
+            changes.push(replacement("tags", &json!(tags)));
+        }
+        patch(client, &image, &changes).await
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct UnsetArgs {
+    /// Image name, ID or ID prefix
+    image: String,
+    /// Remove the name
+    #[arg(long)]
+    name: bool,
+    /// Require no minimum disk size
+    #[arg(long)]
+    min_disk: bool,
+    /// Require no minimum memory
+    #[arg(long)]
+    min_ram: bool,
+    /// Allow the image to be deleted
+    #[arg(long)]
+    protected: bool,
+    /// Remove a property. Can be repeated
+    #[arg(long = "property", value_name = "NAME")]
+    properties: Vec<String>,
+    /// Remove a tag. Can be repeated
+    #[arg(long = "tag", value_name = "TAG")]
+    tags: Vec<String>,
+}
+
+impl UnsetArgs {
+    pub(super) async fn run(&self, client: &Client) -> Result<Value, CommandError> {
+        let image = find(client, &self.image).await?;
+        let mut changes = Vec::new();
+        for name in BTreeSet::from_iter(&self.properties) {
+            changes.push(json!({"op": "remove", "path": pointer(name)}));
+        }
+        for (is_selected, name, default) in [
+            (self.name, "name", Value::Null),
+            (self.min_disk, "min_disk", json!(0)),
+            (self.min_ram, "min_ram", json!(0)),
+            (self.protected, "protected", json!(false)),
+        ] {
+            if is_selected {
+                changes.push(replacement(name, &default));
+            }
+        }
+        if !self.tags.is_empty() {
+            let mut tags = current_tags(&image);
+            for tag in BTreeSet::from_iter(&self.tags) {
+                if !tags.remove(tag.as_str()) {
+                    return Err(format!("the image has no tag {tag}").into());
+                }
+            }
+            changes.push(replacement("tags", &json!(tags)));
+        }
+        patch(client, &image, &changes).await
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ImageNames {
+    /// Image names, IDs or ID prefixes
+    #[arg(required = true, value_name = "IMAGE")]
+    images: Vec<String>,
+}
+
+impl ImageNames {
+    /// Sets one attribute of each image, and prints `done` for each success.
+    pub(super) async fn set(
+        &self,
+        client: &Client,
+        name: &str,
+        value: impl Into<Value>,
+        done: &'static str,
+        output: Output,
+    ) -> CommandResult {
+        let changes = [replacement(name, &value.into())];
+        let set = async |image: &str| -> Result<(), CommandError> {
+            let image = find(client, image).await?;
+            patch(client, &image, &changes).await.map(drop)
+        };
+        run_each(&self.images, done, output, set).await
+    }
+
+    /// Requests an action for each image, and prints `done` for each success.
+    pub(super) async fn request(
+        &self,
+        client: &Client,
+        action: &str,
+        done: &'static str,
+        output: Output,
+    ) -> CommandResult {
+        let request = async |image: &str| {
+            let path = format!(
+                "{}/actions/{action}",
+                image_path(&find(client, image).await?)
+            );
+            client.change(Method::POST, &path, None).await.map(drop)
+        };
+        run_each(&self.images, done, output, request).await
+    }
+}
+
+fn current_tags(image: &Value) -> BTreeSet<&str> {
+    items(&image["tags"]).map(text).collect()
+}
+
+/// Returns the JSON pointer (RFC 6901) of an attribute or property.
+fn pointer(name: &str) -> String {
+    format!("/{}", name.replace('~', "~0").replace('/', "~1"))
+}
+
+fn replacement(name: &str, value: &Value) -> Value {
+    json!({"op": "replace", "path": pointer(name), "value": value})
+}
+
+async fn patch(client: &Client, image: &Value, changes: &[Value]) -> Result<Value, CommandError> {
+    if changes.is_empty() {
+        let message = "nothing to change; --help lists the options";
+        return Err(CommandError::Usage(message.to_owned()));
+    }
+    let path = image_path(image);
+    let response = client.call(Method::PATCH, &path, |request| {
+        request
+            .header(CONTENT_TYPE, PATCH_TYPE)
+            .body(json!(changes).to_string())
+    });
+    Ok(response.await?.json()?)
+}

@@ -1,0 +1,145 @@
+//! `glimpse image copy` and `glimpse image move`.
+//!
+//! The server copies and verifies the data. A move removes the source only after that import has ended and the record
+//! lists the new copy, so an interrupted move leaves the source in place.
+
+use clap::Args;
+use glimpse_client::{Client, escape};
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use super::{
+    find::{find, image_path},
+    import,
+};
+use crate::{json::text, output::CommandError, progress::poll_until_done};
+
+#[derive(Debug, Args)]
+pub(super) struct CopyArgs {
+    /// Image name, ID or ID prefix
+    image: String,
+    /// Destination store
+    #[arg(long, value_name = "STORE")]
+    to: String,
+}
+
+impl CopyArgs {
+    pub(super) async fn run(&self, client: &Client) -> Result<Value, CommandError> {
+        let image = self.find_image(client).await?;
+        self.ensure_copy(client, &image).await
+    }
+
+    async fn find_image(&self, client: &Client) -> Result<Value, CommandError> {
+        let image = find(client, &self.image).await?;
+        let status = text(&image["status"]);
+        if status != "active" {
+            return Err(format!(
+                "the image is {status}; only an active image can be copied or moved"
+            )
+            .into());
+        }
+        if client.find("/v2/info/stores").await?.is_none() {
+            return Err(
+                "this server does not support multiple stores; Glance needs enabled_backends"
+                    .into(),
+            );
+        }
+        Ok(image)
+    }
+
+    /// Returns the image's record once the destination has a finished copy.
+    async fn ensure_copy(&self, client: &Client, image: &Value) -> Result<Value, CommandError> {
+        let to = self.to.as_str();
+        if !stores(image).contains(&to) {
+            let body = json!({"method": {"name": "copy-image"}, "stores": [to]});
+            if let Some(task) = import::start(client, image, &body).await? {
+                import::wait_for_success(client, image, task).await?;
+            }
+        }
+        // The task may be invisible or someone else's. Until it ends, it can still take back a listed copy.
+        let path = image_path(image);
+        let finished = poll_until_done(async |_| {
+            let image = client.get(&path).await?;
+            let keys = ["os_glance_import_task", "os_glance_importing_to_stores"];
+            let has_ended = keys.iter().all(|key| text(&image[*key]).is_empty());
+            Ok(has_ended.then_some(image))
+        });
+        let image = finished.await?;
+        if !stores(&image).contains(&to) {
+            return Err(format!(
+                "the import has ended, but the server shows no copy in store {to}"
+            )
+            .into());
+        }
+        Ok(image)
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct MoveArgs {
+    #[command(flatten)]
+    copy: CopyArgs,
+    /// Store to remove the image from [default: the only other store that has it]
+    #[arg(long, value_name = "STORE")]
+    from: Option<String>,
+    /// Rely on a copy that the destination already has. Glimpse checks that a whole copy remains; Glance does not
+    #[arg(long)]
+    use_existing: bool,
+}
+
+impl MoveArgs {
+    pub(super) async fn run(&self, client: &Client) -> Result<Value, CommandError> {
+        let to = self.copy.to.as_str();
+        if self.from.as_deref() == Some(to) {
+            return Err(CommandError::Usage(
+                "--from and --to name the same store".to_owned(),
+            ));
+        }
+        let image = self.copy.find_image(client).await?;
+        if stores(&image) == [to] {
+            return Ok(image);
+        }
+        let from = self.source_store(&image)?;
+        if stores(&image).contains(&to) && !self.use_existing {
+            return Err(CommandError::Failed(format!(
+                "store {to} already has a copy, which this command cannot verify; pass --use-existing to rely on it"
+            )));
+        }
+        let copied = self.copy.ensure_copy(client, &image).await?;
+        let path = format!("/v2/stores/{}/{}", escape(from), text(&image["id"]));
+        // A store is listed once for each of its locations, and a request removes one location.
+        for _ in stores(&copied).into_iter().filter(|store| *store == from) {
+            let removed = client.change(Method::DELETE, &path, None).await;
+            removed.map_err(|cause| {
+                format!("the image is in store {to}, but its removal from {from} failed: {cause}")
+            })?;
+        }
+        let moved = client.get(&image_path(&image)).await?;
+        if stores(&moved).contains(&from) {
+            return Err(
+                format!("the image is in store {to}, but also still in store {from}").into(),
+            );
+        }
+        Ok(moved)
+    }
+
+    fn source_store<'a>(&'a self, image: &'a Value) -> Result<&'a str, CommandError> {
+        let mut others = stores(image);
+        others.retain(|store| *store != self.copy.to);
+        others.dedup();
+        match (self.from.as_deref(), others.as_slice()) {
+            (_, []) => Err("the server does not show which other store has the image".into()),
+            (Some(from), _) if others.contains(&from) => Ok(from),
+            (Some(from), _) => Err(format!("the image is not in store {from}").into()),
+            (None, &[only]) => Ok(only),
+            (None, _) => Err(CommandError::Usage(format!(
+                "the image is in the stores {}; choose one with --from",
+                others.join(", ")
+            ))),
+        }
+    }
+}
+
+fn stores(image: &Value) -> Vec<&str> {
+    text(&image["stores"]).split_terminator(',').collect()
+}

@@ -1,0 +1,237 @@
+//! Tests for the commands that search, change, share and move images. `tests/differential/client.py` runs them against
+//! Glance.
+
+use std::fs;
+
+use glimpse_tests::{Output, Setup, eventually, random_bytes};
+use serde_json::{Value, json};
+
+use super::{ImageCli, assert_fails, image_names, json_output};
+
+impl ImageCli {
+    /// Runs `glimpse image` with the words of `line`.
+    async fn image(&self, line: &str) -> Output {
+        self.run(&Vec::from_iter(
+            ["image"].into_iter().chain(line.split(' ')),
+        ))
+        .await
+    }
+
+    async fn image_json(&self, line: &str) -> Value {
+        json_output(&self.image(&format!("{line} -o json")).await)
+    }
+}
+
+fn small_pages() -> Setup {
+    Setup::new()
+        .set("limits.api_limit_max", 2)
+        .set("limits.limit_param_default", 2)
+}
+
+#[tokio::test]
+async fn set_and_unset_change_all_or_nothing() {
+    let cli = ImageCli::new().await;
+    cli.node
+        .client()
+        .create_queued(json!({"name": "old", "tags": ["kept"], "k": "1"}))
+        .await;
+    let image = cli.image_json("set old --name new --min-ram 5 --protected --property k=2 --property a/~b=c=d --tag ..").await;
+    let fields = |image: &Value| {
+        Value::from_iter(
+            ["name", "min_ram", "protected", "k", "a/~b"].map(|key| image[key].clone()),
+        )
+    };
+    assert_eq!(fields(&image), json!(["new", 5, true, "2", "c=d"]));
+    assert_eq!(image["tags"].as_array().unwrap().len(), 2);
+    for (line, code, message) in [
+        ("set new", 2, "nothing to change"),
+        ("set new --name other --visibility x", 1, "400"),
+        ("unset new --protected --property absent", 1, "409"),
+        ("unset new --protected --tag absent", 1, "no tag absent"),
+    ] {
+        assert_fails(&cli.image(line).await, code, message);
+    }
+    assert_eq!(fields(&cli.image_json("show new").await), fields(&image));
+    let image = cli
+        .image_json("unset new --name --min-ram --protected --property a/~b --tag ..")
+        .await;
+    assert_eq!(fields(&image), json!([null, 0, false, "2", null]));
+    assert_eq!(image["tags"], json!(["kept"]));
+}
+
+#[tokio::test]
+async fn state_commands_continue_after_failure() {
+    let cli = ImageCli::new().await;
+    cli.node
+        .client()
+        .create_active(json!({"name": "one"}), "x")
+        .await;
+    for (verb, key, expected) in [
+        ("publish", "visibility", json!("public")),
+        ("hide", "os_hidden", json!(true)),
+        ("unhide", "os_hidden", json!(false)),
+        ("deactivate", "status", json!("deactivated")),
+        ("reactivate", "status", json!("active")),
+    ] {
+        assert_fails(
+            &cli.image(&format!("{verb} absent one")).await,
+            1,
+            "no image absent",
+        );
+        assert_eq!(cli.image_json("show one").await[key], expected);
+    }
+}
+
+#[tokio::test]
+async fn shared_image_is_accepted_and_unshared() {
+    let cli = ImageCli::new().await;
+    cli.node
+        .client()
+        .create_queued(json!({"name": "one", "visibility": "private"}))
+        .await;
+    assert_fails(&cli.image("share one p1").await, 1, "--visibility shared");
+    cli.image_json("set one --visibility shared").await;
+    assert_fails(&cli.image("accept one").await, 1, "not shared with any");
+    cli.image_json("share one p1 p2").await;
+    assert_fails(&cli.image("accept one").await, 2, "--project");
+    assert_fails(
+        &cli.image("unshare one ..").await,
+        2,
+        "expected a project ID",
+    );
+    cli.image_json("reject one --project p2").await;
+    cli.image_json("unshare one p1").await;
+    assert_eq!(cli.image_json("members one").await[0]["status"], "rejected");
+    cli.image_json("accept one").await;
+    assert!(cli.image("members one").await.stdout.contains("accepted"));
+}
+
+#[tokio::test]
+async fn unique_id_prefix_selects_image() {
+    let cli = ImageCli::from_setup(small_pages()).await;
+    let client = cli.node.client();
+    let starts = [
+        "abcdef01", "abcdef02", "11111111", "ffffffff", "33333333", "22222222", "eeeeeeee",
+    ];
+    let full = |start: &str| format!("{start}-0000-4000-8000-000000000000");
+    for start in starts {
+        client
+            .create_queued(json!({"id": full(start), "os_hidden": start == "abcdef02"}))
+            .await;
+    }
+    for start in starts {
+        let found = cli
+            .image_json(&format!("show {}", start.to_uppercase()))
+            .await;
+        assert_eq!(found["id"], full(start));
+    }
+    assert_fails(&cli.image("delete abcdef").await, 1, "several images");
+    assert_fails(&cli.image("delete 1111").await, 1, "at least 6");
+    assert_fails(&cli.image("delete 444444").await, 1, "no image");
+    let named = client.create_queued(json!({"name": "111111"})).await;
+    assert_eq!(cli.image_json("show 111111").await["id"], named);
+}
+
+#[tokio::test]
+async fn list_matches_patterns_across_pages() {
+    let cli = ImageCli::from_setup(small_pages()).await;
+    for (name, data) in [
+        ("Debian-12", "xxx"),
+        ("debian-13", "x"),
+        ("old-debian", "xx"),
+        ("other", "x"),
+    ] {
+        cli.node
+            .client()
+            .create_active(json!({"name": name, "tags": ["a\u{1b}[31m\nb"]}), data)
+            .await;
+    }
+    for (line, expected) in [
+        (
+            "list debian --sort size",
+            &["Debian-12", "old-debian", "debian-13"][..],
+        ),
+        ("list debian-1?", &["debian-13", "Debian-12"]),
+        ("list debian* --limit 1", &["debian-13"]),
+    ] {
+        assert_eq!(image_names(&cli.image_json(line).await), expected);
+    }
+    let long = cli.image("list debian --long").await;
+    assert_eq!(long.stdout.lines().count(), 4, "{long:?}");
+    assert!(
+        long.stdout.contains(" local ") && !long.stdout.contains('\u{1b}'),
+        "{long:?}"
+    );
+    assert!(long.stderr.contains("3 images, 6 B in total"), "{long:?}");
+}
+
+#[tokio::test]
+async fn list_reports_last_use_and_its_limits() {
+    let cli = ImageCli::new().await;
+    let client = cli.node.client();
+    client.create_active(json!({"name": "idle"}), "x").await;
+    let used = client.create_active(json!({"name": "busy"}), "x").await;
+    eventually("both images are unused", async || {
+        let table = cli.image("list --unused-for 2s").await.stdout;
+        (table.matches("not seen").count() == 2).then_some(())
+    })
+    .await;
+    client.download(&used).await.expect(200);
+    eventually("the download counts", async || {
+        let table = cli.image("list --sort last_use --limit 1").await.stdout;
+        (table.contains("busy") && !table.contains("not seen")).then_some(())
+    })
+    .await;
+    let oldest = cli.image("list --sort last_use:asc --limit 1").await;
+    assert!(oldest.stdout.contains("idle"), "{oldest:?}");
+    let none = cli.image("list --unused-for 90d").await;
+    for note in ["listed 0 images", "unused for that long", "RBD clones"] {
+        assert!(none.stderr.contains(note), "{none:?}");
+    }
+    assert_eq!(cli.image_json("list --short-of-copies").await, json!([]));
+}
+
+#[tokio::test]
+async fn image_moves_between_stores() {
+    let cli = ImageCli::from_setup(Setup::new().add_file_store("b").add_file_store("c")).await;
+    let client = cli.node.client();
+    let data = random_bytes(100_000, 1);
+    let id = client
+        .create_active(json!({"name": "one"}), data.clone())
+        .await;
+    for _ in 0..2 {
+        assert_eq!(cli.image_json("move one --to b").await["stores"], "b");
+    }
+    cli.image_json("copy one --to c").await;
+    for (line, code, message) in [
+        ("move one --to local", 2, "--from"),
+        ("move one --from b --to b", 2, "same store"),
+        ("move one --from local --to c", 1, "not in store local"),
+        ("move one --from b --to absent", 1, "absent"),
+        ("move one --to c", 1, "--use-existing"),
+    ] {
+        assert_fails(&cli.image(line).await, code, message);
+    }
+    assert_eq!(
+        cli.image_json("move one --to c --use-existing").await["stores"],
+        "c"
+    );
+    assert!(client.download(&id).await.expect(200).body == data);
+}
+
+#[tokio::test]
+async fn move_keeps_source_without_whole_copy() {
+    let cli = ImageCli::from_setup(Setup::new().add_file_store("b")).await;
+    cli.node
+        .client()
+        .create_active(json!({"name": "one"}), "data")
+        .await;
+    cli.image_json("copy one --to b").await;
+    // Otherwise the node could repair the copy before the move looks at it.
+    cli.node
+        .command_ok(&["worker", "pause", "replicator"])
+        .await;
+    fs::remove_file(&cli.node.files_in_store("b")[0]).unwrap();
+    assert_fails(&cli.image("move one --to b --use-existing").await, 1, "409");
+    assert_eq!(fs::read(&cli.node.stored_files()[0]).unwrap(), b"data");
+}
