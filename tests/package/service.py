@@ -160,6 +160,8 @@ def upgrade(debian: Debian, deb: Path) -> None:
     for config in (CONFIG, "/etc/glimpse/edge.toml"):
         status = json.loads(debian.run(f"glimpse status --config {config} -o json"))
         expect(version.startswith(f"{status['version']}-"), f"the process of {config} runs the new version")
+    # These commands find the packaged files, although the edge and the data are not where the defaults expect them.
+    debian.run("glimpse edge status; runuser -u glimpse -- glimpse backup /var/lib/glimpse/found.snapshot")
     for unit, process in before.items():
         expect(debian.show(unit, "ActiveState") == "active", f"{unit} runs")
         is_restarted = debian.show(unit, "MainPID") != process

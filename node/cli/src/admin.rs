@@ -21,6 +21,7 @@ use crate::{
     arguments::{ConfigFile, OutputFormat},
     edge::status::is_edge_status,
     output::{CommandError, Output},
+    packaged::{EDGE_FILE, NODE_FILE, admin_is_listening, find_usable},
 };
 
 /// The timeout for each step of an admin request: connecting, writing and, by default, reading.
@@ -58,18 +59,24 @@ impl AdminOptions {
 
     /// Returns the listener that `--endpoint` or else the configuration names.
     pub(crate) fn listener(&self) -> Result<AdminListener, CommandError> {
-        self.select_listener(ConfigFile::load)
+        self.select_listener(
+            ConfigFile::load,
+            &[NODE_FILE, EDGE_FILE],
+            admin_is_listening,
+        )
     }
 
     /// Returns the admin listener of an edge. Without `--endpoint` or `--config`, it is taken from the configuration
     /// file that `glimpse edge up` wrote.
     pub(crate) fn edge_listener(&self) -> Result<AdminListener, CommandError> {
-        self.select_listener(ConfigFile::load_edge)
+        self.select_listener(ConfigFile::load_edge, &[EDGE_FILE], edge_is_running)
     }
 
     fn select_listener(
         &self,
         load: fn(&ConfigFile) -> Result<Config, ConfigError>,
+        packaged: &[&str],
+        is_running: fn(&Config) -> bool,
     ) -> Result<AdminListener, CommandError> {
         let config = load(&self.config);
         let mut listener = match &self.endpoint {
@@ -79,11 +86,17 @@ impl AdminOptions {
                 listener.token.data_dir = config.ok().map(|config| config.node.data_dir);
                 listener
             }
-            None => AdminListener::from_config(&config?),
+            None => AdminListener::from_config(&find_usable(config?, packaged, is_running)),
         };
         listener.token.file.clone_from(&self.token_file);
         Ok(listener)
     }
+}
+
+fn edge_is_running(config: &Config) -> bool {
+    let response =
+        AdminListener::from_config(config).call_node_or_edge("GET /status", ADMIN_TIMEOUT);
+    response.is_ok_and(|(_, status)| is_edge_status(&status))
 }
 
 /// The admin listener of a node or an edge.

@@ -13,15 +13,23 @@ pub const EXIT_USAGE: u8 = 2;
 /// The `--config` argument.
 #[derive(Debug, Args)]
 pub struct ConfigFile {
-    /// Configuration file of the node (TOML) [default: built-in settings]
+    /// Configuration file of the node (TOML) [default: GLIMPSE_CONFIG, then the built-in settings, then the files in
+    /// /etc/glimpse if the command needs a node and those settings lead to none]
     #[arg(short, long, value_name = "FILE", global = true)]
     pub config: Option<PathBuf>,
 }
 
 impl ConfigFile {
+    /// Returns the file that `--config` or else `GLIMPSE_CONFIG` names.
+    #[doc(hidden)]
+    pub fn path(&self) -> Option<PathBuf> {
+        let variable = std::env::var_os("GLIMPSE_CONFIG").filter(|path| !path.is_empty());
+        self.config.clone().or(variable.map(PathBuf::from))
+    }
+
     /// Loads the configuration from the file, if one is given, and from the environment.
     pub fn load(&self) -> Result<Config, ConfigError> {
-        Config::load(self.config.as_deref(), std::env::vars_os())
+        Config::load(self.path().as_deref(), std::env::vars_os())
     }
 
     /// Loads the configuration for a command that needs a registry, stores or a cluster. Fails for an edge.
@@ -39,7 +47,7 @@ impl ConfigFile {
     /// the current directory, if it exists.
     pub fn load_edge(&self) -> Result<Config, ConfigError> {
         let written = Some(Path::new(CONFIG_FILE)).filter(|file| file.exists());
-        Config::load(self.config.as_deref().or(written), std::env::vars_os())
+        Config::load(self.path().as_deref().or(written), std::env::vars_os())
     }
 }
 

@@ -12,6 +12,7 @@ use crate::{
     admin::is_admin_listener,
     arguments::{ConfigFile, OutputFormat},
     output::{CommandError, CommandResult, Output, print_cloud_warnings},
+    packaged::{EDGE_FILE, NODE_FILE, api_is_listening, find_usable},
 };
 
 /// The options that select an Image API and the credentials for it.
@@ -119,7 +120,11 @@ impl ServerOptions {
 
     /// Returns the API URL of the local node, according to its configuration.
     fn local_api_url(&self) -> Result<String, CommandError> {
-        let config = self.config.load()?;
+        let config = find_usable(
+            self.config.load()?,
+            &[NODE_FILE, EDGE_FILE],
+            api_is_listening,
+        );
         let scheme = match config.api.tls.files() {
             Some(_) => "https",
             None => "http",

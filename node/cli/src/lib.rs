@@ -17,6 +17,8 @@ pub mod image;
 pub mod json;
 pub mod metadefs;
 pub mod output;
+#[doc(hidden)]
+pub mod packaged;
 pub mod policy;
 pub mod progress;
 pub mod reload;

@@ -127,6 +127,7 @@ pub fn run(command: &PolicyCommand) -> CommandResult {
 
 /// Loads the configured rules or, if `file` is given, the defaults overridden by that file alone.
 fn load_rules(config: &ConfigFile, file: Option<&PathBuf>) -> Result<Rules, CommandError> {
+    config.mention_packaged();
     let config = config.load()?;
     let mut sources = Sources::from_config(&config.auth);
     if let Some(file) = file {

@@ -1,11 +1,13 @@
 //! `glimpse status` and `glimpse edge status`: query the admin listener of a running node.
 
+mod node;
+
 use serde_json::{Value, json};
 
 use crate::{
     admin::{ADMIN_TIMEOUT, AdminListener, AdminOptions},
     edge::status as edge_status,
-    output::{CommandError, CommandResult, Output, print_json, table},
+    output::{CommandError, CommandResult, Output, print_json},
     progress::WaitNotice,
 };
 
@@ -42,7 +44,7 @@ fn print_status(status: Result<Value, CommandError>, output: Output) -> CommandR
         if edge_status::is_edge_status(&status) {
             edge_status::format_status(&status)
         } else {
-            table(&status)
+            node::format_status(&status)
         }
     };
     Ok(output.print(&status, u8::from(status["ready"] != true), text))

@@ -18,6 +18,9 @@ use crate::{
 /// The prefix of all variable names. A variable with this prefix that matches no key is an error.
 const PREFIX: &str = "GLIMPSE_";
 
+/// The one variable with the prefix that sets no key. Commands read the path of the configuration file from it.
+const FILE_VARIABLE: &str = "GLIMPSE_CONFIG";
+
 /// Applies the variables to `table`. Returns the keys that they set, and the errors for unknown names, values of the
 /// wrong type and keys that are set under both their old and their new name.
 pub(crate) fn apply_variables<E>(
@@ -33,7 +36,7 @@ where
     let mut variables: Vec<(String, OsString)> = environment
         .into_iter()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value)))
-        .filter(|(name, _)| name.starts_with(PREFIX))
+        .filter(|(name, _)| name.starts_with(PREFIX) && name != FILE_VARIABLE)
         .collect();
     // Sort so that a whole table is set before its individual keys, and so that errors have a stable order.
     variables.sort();

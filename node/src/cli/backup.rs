@@ -12,6 +12,7 @@ use glimpse_cli::{
     arguments::{ConfigAndOutput, OutputFormat},
     client::runtime,
     output::{CommandError, CommandResult, Output, show},
+    packaged::{NODE_FILE, admin_is_listening, find_usable},
 };
 use glimpse_config::Config;
 use glimpse_host::{clock::SystemClock, timestamp};
@@ -95,18 +96,25 @@ pub(super) fn run(command: &SnapshotCommand) -> CommandResult {
     match command {
         SnapshotCommand::Inspect { file, output } => inspect(file, output.output),
         SnapshotCommand::List { common } => {
-            scheduled_snapshots::list(&common.config.load_node()?, common.output())
+            scheduled_snapshots::list(&common.config.or_packaged().load_node()?, common.output())
         }
-        SnapshotCommand::Fetch { name, file, common } => {
-            scheduled_snapshots::fetch(&common.config.load_node()?, name, file, common.output())
-        }
+        SnapshotCommand::Fetch { name, file, common } => scheduled_snapshots::fetch(
+            &common.config.or_packaged().load_node()?,
+            name,
+            file,
+            common.output(),
+        ),
         SnapshotCommand::Save {
             file,
             salvage,
             skip_damaged,
             common,
         } => {
-            let config = common.config.load_node()?;
+            let config = if *salvage {
+                common.config.or_packaged().load_node()?
+            } else {
+                find_usable(common.config.load_node()?, &[NODE_FILE], admin_is_listening)
+            };
             if *skip_damaged {
                 return salvage_damaged(&config, file, now, common.output());
             }

@@ -1,6 +1,6 @@
 //! `glimpse cluster`: shows and changes cluster membership.
 
-mod setup;
+pub(super) mod setup;
 
 use std::time::Instant;
 
@@ -121,7 +121,8 @@ pub(super) fn run(command: &ClusterCommand) -> CommandResult {
     match command {
         ClusterCommand::Snapshot(command) => {
             if let SnapshotCommand::Restore { common, .. } = command {
-                setup::prepare_restore(common)?;
+                common.config.mention_packaged();
+                setup::prepare_restore(&common.config)?;
             }
             backup::run(command)
         }
@@ -162,7 +163,7 @@ pub(super) fn run(command: &ClusterCommand) -> CommandResult {
 }
 
 async fn show_status(common: &ConfigAndOutput) -> CommandResult {
-    let config = common.config.load_node()?;
+    let config = common.config.or_packaged().load_node()?;
     let notice = WaitNotice::start("this node and the leader to report the status");
     let status = request_local_status(&config, AdminRequest::Status).await?;
     drop(notice);
@@ -185,7 +186,7 @@ async fn change_membership(
     node: Option<&str>,
     result: &str,
 ) -> CommandResult {
-    let config = common.config.load_node()?;
+    let config = common.config.or_packaged().load_node()?;
     let _notice =
         WaitNotice::start("the cluster to carry out the change, which needs a quorum and a leader");
     request_local_status(&config, request).await?;
@@ -199,7 +200,7 @@ async fn remove_node(common: &ConfigAndOutput, node: &str, lose_data: bool) -> C
         let request = AdminRequest::Remove(node.to_owned());
         return change_membership(common, request, Some(node), "removed").await;
     }
-    let config = common.config.load_node()?;
+    let config = common.config.or_packaged().load_node()?;
     let notice = WaitNotice::start(format!("the check of which images only {node} has"));
     let warning = match request_sole_data(&config, node).await {
         Ok(None) => None,
@@ -231,7 +232,7 @@ async fn drain_node(
         let request = AdminRequest::Drain(node.to_owned(), false);
         return change_membership(common, request, Some(node), "cancelled").await;
     }
-    let (config, output) = (common.config.load_node()?, common.output());
+    let (config, output) = (common.config.or_packaged().load_node()?, common.output());
     let _notice = WaitNotice::start(format!("the cluster to drain {node}, which needs a quorum"));
     request_local_status(&config, AdminRequest::Drain(node.to_owned(), true)).await?;
 

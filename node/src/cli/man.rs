@@ -34,12 +34,15 @@ const EXIT_STATUS: Section = (
 
 const ENVIRONMENT: Section = (
     "ENVIRONMENT",
-    &[(
-        "GLIMPSE_SECTION__KEY",
-        "Overrides a configuration key: GLIMPSE_API__LISTEN overrides listen in [api]. Write a list as \"a,b\" or \
+    &[
+        ("GLIMPSE_CONFIG", "The default for --config."),
+        (
+            "GLIMPSE_SECTION__KEY",
+            "Overrides a configuration key: GLIMPSE_API__LISTEN overrides listen in [api]. Write a list as \"a,b\" or \
          as a TOML array, and a table as a TOML inline table. A variable with this prefix that matches no key is \
          an error. check and serve report the overridden keys.",
-    )],
+        ),
+    ],
 );
 
 const FILES: Section = (
@@ -49,6 +52,10 @@ const FILES: Section = (
             "FILE",
             "The configuration file, in TOML, as given by --config. configuration.md, which comes with Glimpse, \
              describes every key and its default.",
+        ),
+        (
+            "/etc/glimpse/glimpse.toml, /etc/glimpse/edge.toml",
+            "Used by a command that needs a node, if no file or key is given and the built-in settings lead to none.",
         ),
         (
             "./glimpse-data",

@@ -32,13 +32,26 @@ use self::serve::serve;
 /// The text of `--version`. `-V` prints only the version number.
 static LONG_VERSION: LazyLock<String> = LazyLock::new(glimpse_host::build::description);
 
+/// The commands that the help lists first. The others follow in alphabetical order.
+const DAILY_COMMANDS: [&str; 8] = [
+    "image", "status", "usage", "doctor", "catalog", "backup", "restore", "serve",
+];
+
+fn set_help_order(command: clap::Command) -> clap::Command {
+    let position = DAILY_COMMANDS
+        .iter()
+        .position(|name| *name == command.get_name());
+    command.display_order(position.unwrap_or(DAILY_COMMANDS.len()))
+}
+
 /// Glimpse: an OpenStack Image API v2 service
 ///
 /// Without a command, runs a node with the default settings: on 127.0.0.1:9292, without
 /// authentication, and with its data in ./glimpse-data. An environment variable can override any
-/// configuration key: GLIMPSE_API__LISTEN overrides api.listen.
+/// configuration key: GLIMPSE_API__LISTEN overrides api.listen. GLIMPSE_CONFIG is the default for --config.
 #[derive(Debug, Parser)]
 #[command(name = "glimpse", version, long_version = LONG_VERSION.as_str(), max_term_width = 100)]
+#[command(mut_subcommands = set_help_order)]
 #[command(after_help = "Examples:
   glimpse serve -c glimpse.toml
   glimpse status -c glimpse.toml
@@ -80,6 +93,28 @@ enum Command {
     /// Check, back up and compare metadata, or move it between a database and the replicated registry
     #[command(after_help = "Example:\n  glimpse registry check -c glimpse.toml")]
     Registry(registry::RegistryCommand),
+    /// Save all metadata to a file while the node runs
+    ///
+    /// The file contains no image data, so back up the stores separately. Run it on a node's machine, as a user who can
+    /// access the data directory.
+    #[command(after_help = "Example:\n  glimpse backup glimpse.snapshot")]
+    Backup {
+        /// The file to create; it must not exist
+        file: PathBuf,
+        #[command(flatten)]
+        options: registry::RegistryOptions,
+    },
+    /// Create a new cluster from a backup or a snapshot
+    ///
+    /// The node must have no data directory, or one that contains only stores. A database must be empty. The new
+    /// cluster takes over the configured stores, so nodes of the old cluster can no longer use them.
+    #[command(after_help = "Example:\n  glimpse restore glimpse.snapshot")]
+    Restore {
+        /// A file written by `backup` or `cluster snapshot`
+        file: PathBuf,
+        #[command(flatten)]
+        options: registry::RegistryOptions,
+    },
     /// Set up and manage an edge, a caching proxy in front of an Image API
     #[command(subcommand)]
     #[command(after_help = "Examples:
@@ -180,11 +215,16 @@ pub fn run(cli: &Cli) -> ExitCode {
 fn dispatch(command: &Command) -> CommandResult {
     match command {
         Command::Serve(file) => Ok(serve(file.load()?)),
-        Command::Check(common) => Ok(check::run(common.config.load(), common.output())),
+        Command::Check(common) => {
+            common.config.mention_packaged();
+            Ok(check::run(common.config.load(), common.output()))
+        }
         Command::Status(common) => status::run(common),
         Command::Reload(common) => Ok(reload::run(common)),
         Command::Cluster(command) => cluster::run(command),
         Command::Registry(command) => registry::run(command),
+        Command::Backup { file, options } => registry::run_backup(file, options),
+        Command::Restore { file, options } => registry::run_restore(file, options),
         Command::Edge(command) => edge::run(command),
         Command::Mount(command) => command.run(),
         Command::Policy(command) => policy::run(command),

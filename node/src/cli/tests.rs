@@ -86,7 +86,7 @@ fn manual_pages_are_written_for_every_command() {
 }
 
 #[test]
-fn status_prints_one_line_per_value() {
+fn table_prints_one_line_per_value() {
     let status = json!({
         "name": "node-1",
         "registry": {"applied": 7},

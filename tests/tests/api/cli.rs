@@ -3,6 +3,7 @@
 mod cache_explain;
 mod commands;
 mod common_options;
+mod configuration;
 mod doctor;
 mod edge;
 mod from_glance;

@@ -7,7 +7,7 @@ use std::{
 
 use clap::{ArgGroup, Args};
 use glimpse_cli::{
-    arguments::ConfigAndOutput,
+    arguments::{ConfigAndOutput, ConfigFile},
     output::{CommandError, CommandResult, print_message},
     progress::WaitNotice,
 };
@@ -49,7 +49,8 @@ pub(in crate::cli) struct Join {
 
 /// Loads the configuration of a node that is about to get the cluster's CA.
 fn load_without_ca(common: &ConfigAndOutput) -> Result<Config, ConfigError> {
-    Config::load_without_cluster_ca(common.config.config.as_deref(), std::env::vars_os())
+    let file = common.config.or_packaged().path();
+    Config::load_without_cluster_ca(file.as_deref(), std::env::vars_os())
 }
 
 pub(super) fn init_cluster(common: &ConfigAndOutput, replace_ca: bool) -> CommandResult {
@@ -68,9 +69,10 @@ pub(super) fn init_cluster(common: &ConfigAndOutput, replace_ca: bool) -> Comman
 
 /// Creates a CA for the new cluster that `snapshot restore` begins, if the node needs one. A snapshot contains no CA,
 /// and a new one keeps the old cluster's nodes and tokens out.
-pub(super) fn prepare_restore(common: &ConfigAndOutput) -> Result<(), CommandError> {
-    if common.config.load().is_err() {
-        create_ca(&load_without_ca(common)?, false)?;
+pub(in crate::cli) fn prepare_restore(file: &ConfigFile) -> Result<(), CommandError> {
+    if file.load().is_err() {
+        let config = Config::load_without_cluster_ca(file.path().as_deref(), std::env::vars_os())?;
+        create_ca(&config, false)?;
         print_message(
             "created a new cluster CA: run `glimpse cluster token` for each node that is to join",
         );
@@ -91,7 +93,7 @@ fn print_tokens(
 ) -> CommandResult {
     let JoinTokens { tokens, expires } = create_tokens(config, count)?;
     let expires_at = timestamp::text(Timestamp(expires.saturating_mul(1_000_000)));
-    let file = common.config.config.as_ref();
+    let file = common.config.path();
     let option = file.map_or_else(String::new, |file| format!(" --config {}", file.display()));
     let command = |token: &String| format!("  glimpse cluster join --token {token}{option}\n");
     let commands: String = tokens.iter().map(command).collect();
@@ -115,7 +117,7 @@ impl Join {
     pub(super) async fn run(&self) -> CommandResult {
         let (config, message) = match &self.member {
             Some(member) => {
-                let config = self.common.config.load()?;
+                let config = self.common.config.or_packaged().load()?;
                 check_data_dir(&config)?;
                 let _notice = WaitNotice::start(ADMISSION);
                 let message = join(&config, member, self.replace).await?;

@@ -7,6 +7,7 @@ use clap::Args;
 use glimpse_cli::{
     arguments::ConfigAndOutput,
     output::{CommandError, CommandResult, print_message},
+    packaged::{EDGE_FILE, find_usable},
 };
 use glimpse_config::peer_tls::revocations::{self, MAX_REVOCATIONS, Revocations};
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
@@ -29,6 +30,7 @@ pub(in crate::cli) struct Revoke {
 impl Revoke {
     pub(super) fn run(&self) -> CommandResult {
         let config = self.common.config.load_edge()?;
+        let config = find_usable(config, &[EDGE_FILE], |config| config.edge.is_on());
         if config.edge.site.listen.is_empty() {
             let message = "edge.site.listen is empty: run this command on an edge of the site, with its --config";
             return Err(CommandError::Usage(message.to_owned()));

@@ -3,11 +3,17 @@
 mod inspection;
 mod migrate;
 
-use std::{io::IsTerminal as _, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
+use std::{
+    io::IsTerminal as _,
+    path::{Path, PathBuf},
+    process::ExitCode,
+    sync::Arc,
+    time::Duration,
+};
 
 use clap::{Args, Subcommand};
 use glimpse_cli::{
-    arguments::ConfigAndOutput,
+    arguments::{ConfigAndOutput, ConfigFile},
     client::runtime,
     output::{CommandError, CommandResult, Output, print, print_json, print_message, show},
     progress,
@@ -19,13 +25,19 @@ use glimpse_text::terminal::escape_inline;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
-use super::backup;
+use super::{backup, cluster::setup::prepare_restore};
 use crate::migration::{Error, Result, socket::Client};
 
 #[derive(Debug, Args)]
 pub(super) struct RegistryCommand {
     #[command(subcommand)]
     action: Action,
+    #[command(flatten)]
+    options: RegistryOptions,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct RegistryOptions {
     /// Timeout for each SQL statement and each response from the node
     #[arg(long, global = true, default_value = "2m", value_parser = parse_duration)]
     timeout: Duration,
@@ -179,8 +191,35 @@ impl CommandContext {
 }
 
 pub(super) fn run(command: &RegistryCommand) -> CommandResult {
-    let config = command.common.config.load_node()?;
-    let mismatch = match (&command.action, config.registry.is_database()) {
+    let RegistryCommand { action, options } = command;
+    let config = &options.common.config;
+    // These actions need no existing node, so they work with the built-in settings.
+    if matches!(
+        action,
+        Action::Import(_) | Action::Restore { .. } | Action::Compare { .. }
+    ) {
+        config.mention_packaged();
+        return run_with(action, config, options);
+    }
+    run_with(action, &config.or_packaged(), options)
+}
+
+/// Runs `glimpse backup`.
+pub(super) fn run_backup(file: &Path, options: &RegistryOptions) -> CommandResult {
+    let action = Action::Backup { file: file.into() };
+    run_with(&action, &options.common.config.or_packaged(), options)
+}
+
+/// Runs `glimpse restore`.
+pub(super) fn run_restore(file: &Path, options: &RegistryOptions) -> CommandResult {
+    let config = options.common.config.or_packaged();
+    prepare_restore(&config)?;
+    run_with(&Action::Restore { file: file.into() }, &config, options)
+}
+
+fn run_with(action: &Action, file: &ConfigFile, options: &RegistryOptions) -> CommandResult {
+    let config = file.load_node()?;
+    let mismatch = match (action, config.registry.is_database()) {
         (Action::Migrate { .. } | Action::Unmigrate { .. }, false) => {
             "\"replicated\", but this command needs a database"
         }
@@ -192,7 +231,7 @@ pub(super) fn run(command: &RegistryCommand) -> CommandResult {
     if !mismatch.is_empty() {
         return Err(CommandError::Usage(format!("registry.type is {mismatch}")));
     }
-    let timeout = command.timeout;
+    let timeout = options.timeout;
     let bar = progress::spinner("the registry");
     let context = CommandContext {
         config,
@@ -201,9 +240,9 @@ pub(super) fn run(command: &RegistryCommand) -> CommandResult {
     };
     let result = runtime()
         .map_err(Error::from)
-        .and_then(|it| it.block_on(run_action(&command.action, &context)));
+        .and_then(|it| it.block_on(run_action(action, &context)));
     context.bar.finish_and_clear();
-    let output = command.common.output();
+    let output = options.common.output();
     let message = match result {
         Ok(CommandOutput::Record(record)) => return Ok(show(&record, output)),
         Ok(CommandOutput::Findings(all, noun)) => return Ok(print_findings(&all, noun, output)),
@@ -215,7 +254,7 @@ pub(super) fn run(command: &RegistryCommand) -> CommandResult {
         Err(Error::Database(cause)) if cause.lacks_password() => {
             format!("{cause}; pass --password-file or set registry.password_file")
         }
-        Err(Error::Database(cause)) => match (&command.action, context.configured_database()) {
+        Err(Error::Database(cause)) => match (action, context.configured_database()) {
             (Action::Compare { .. }, _) | (_, Ok(None) | Err(_)) => {
                 format!("the database: {cause}")
             }

@@ -67,6 +67,7 @@ enum Action {
 }
 
 pub(super) fn run(command: &StoreCommand) -> CommandResult {
+    command.common.config.mention_packaged();
     let config = command.common.config.load_node()?;
     let mut stores = Vec::from_iter(&config.stores);
     stores.sort_by_key(|store| Reverse(store.weight));

@@ -77,12 +77,14 @@ fn commands_share_standard_flags() {
         "replicate",
     ];
     let needs_files = [
+        "backup",
         "check",
         "cluster",
         "edge revoke",
         "edge up",
         "policy",
         "registry",
+        "restore",
         "serve",
         "store",
     ];

@@ -282,7 +282,7 @@ async fn status_reports_whether_node_is_running() {
         .lines()
         .map(|line| line.split_whitespace().collect())
         .collect();
-    assert!(rows.contains(&vec!["registry.images", "1"]), "{rows:?}");
+    assert!(rows.contains(&vec!["images", "1"]), "{rows:?}");
     node.stop().await;
     let output = glimpse(&folder, &args[..3], &[]).await;
     assert_eq!(output.code, Some(1));

@@ -1,0 +1,143 @@
+//! Finds the configuration files that the packages install, for a command that was given none.
+//!
+//! A packaged file is used only where the built-in settings lead to no node. Installing a package therefore never
+//! redirects a command that works without it.
+
+use std::{
+    env,
+    net::{TcpStream, ToSocketAddrs},
+    path::Path,
+    time::Duration,
+};
+
+use glimpse_config::Config;
+
+use crate::{arguments::ConfigFile, output::print_message};
+
+/// The configuration of `glimpse.service`.
+pub const NODE_FILE: &str = "/etc/glimpse/glimpse.toml";
+
+/// The configuration of `glimpse-edge.service`.
+pub const EDGE_FILE: &str = "/etc/glimpse/edge.toml";
+
+/// The timeout for testing whether a local address has a listener.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns `config` if the user chose it or it is usable. Otherwise returns the first usable configuration in `files`,
+/// or else the first valid one, so that an error names the address at which the node should be.
+pub fn find_usable(config: Config, files: &[&str], is_usable: fn(&Config) -> bool) -> Config {
+    if !is_built_in(&config) {
+        return config;
+    }
+    let load = |file: &&str| Config::load(Some(Path::new(file)), []).ok();
+    let packaged: Vec<Config> = files.iter().filter_map(load).collect();
+    if packaged.is_empty() || is_usable(&config) {
+        return config;
+    }
+    let index = packaged.iter().position(is_usable).unwrap_or(0);
+    packaged.into_iter().nth(index).unwrap_or(config)
+}
+
+/// Returns true if the admin address of `config` accepts connections.
+pub fn admin_is_listening(config: &Config) -> bool {
+    is_listening(&config.admin.listen)
+}
+
+/// Returns true if the API address of `config` accepts connections.
+pub(crate) fn api_is_listening(config: &Config) -> bool {
+    is_listening(&config.api.listen)
+}
+
+fn is_listening(address: &impl ToSocketAddrs) -> bool {
+    let mut addresses = address.to_socket_addrs().into_iter().flatten();
+    addresses.any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
+}
+
+fn is_built_in(config: &Config) -> bool {
+    config.file.is_none() && config.overrides.is_empty()
+}
+
+/// Returns true if `file` exists, and the default data directory is either absent or the one that `file` names.
+fn replaces_defaults(file: &Path, default_data_dir: &Path) -> bool {
+    let Ok(existing) = default_data_dir.canonicalize() else {
+        return file.exists();
+    };
+    Config::load_without_cluster_ca(Some(file), [])
+        .is_ok_and(|config| config.node.data_dir.canonicalize().ok() == Some(existing))
+}
+
+impl ConfigFile {
+    /// Selects the packaged node, unless the user chose a configuration or the current directory has another node.
+    #[doc(hidden)]
+    pub fn or_packaged(&self) -> Self {
+        let packaged = || self.means_packaged_node().then(|| NODE_FILE.into());
+        Self {
+            config: self.path().or_else(packaged),
+        }
+    }
+
+    /// Points out the packaged file to the user of a command that works with the built-in settings.
+    #[doc(hidden)]
+    pub fn mention_packaged(&self) {
+        if self.means_packaged_node() {
+            print_message(&format!(
+                "using the built-in settings; to use {NODE_FILE}, pass --config or set GLIMPSE_CONFIG"
+            ));
+        }
+    }
+
+    fn means_packaged_node(&self) -> bool {
+        self.path().is_none()
+            && Config::load(None, env::vars_os()).is_ok_and(|config| {
+                is_built_in(&config)
+                    && replaces_defaults(Path::new(NODE_FILE), &config.node.data_dir)
+            })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn packaged_file_replaces_only_unusable_defaults() {
+        let folder = tempfile::tempdir().unwrap();
+        let paths = ["absent", "first", "second"].map(|name| folder.path().join(name));
+        fs::write(&paths[1], "node.name = 'first'").unwrap();
+        fs::write(&paths[2], "node.name = 'second'").unwrap();
+        let files = paths.each_ref().map(|path| path.to_str().unwrap());
+        let defaults = || Config::load(None, []).unwrap();
+        let is_second = |config: &Config| config.node.name == "second";
+
+        assert_eq!(find_usable(defaults(), &files, |_| true).file, None);
+        assert_eq!(find_usable(defaults(), &files[..1], |_| false).file, None);
+        assert_eq!(
+            find_usable(defaults(), &files, is_second).node.name,
+            "second"
+        );
+        assert_eq!(
+            find_usable(defaults(), &files, |_| false).node.name,
+            "first"
+        );
+        let named = Config::load(Some(paths[1].as_path()), []).unwrap();
+        assert_eq!(find_usable(named, &files, is_second).node.name, "first");
+        let variables = [("GLIMPSE_NODE__NAME".into(), "mine".into())];
+        let overridden = Config::load(None, variables).unwrap();
+        assert_eq!(find_usable(overridden, &files, is_second).node.name, "mine");
+    }
+
+    #[test]
+    fn data_directory_of_another_node_keeps_defaults() {
+        let folder = tempfile::tempdir().unwrap();
+        let [file, own, other] = ["file", "own", "other"].map(|name| folder.path().join(name));
+        assert!(!replaces_defaults(&file, &other));
+        fs::write(&file, format!("node.data_dir = '{}'", own.display())).unwrap();
+        assert!(replaces_defaults(&file, &other));
+        fs::create_dir(&own).unwrap();
+        fs::create_dir(&other).unwrap();
+        assert!(replaces_defaults(&file, &own));
+        assert!(!replaces_defaults(&file, &other));
+    }
+}
