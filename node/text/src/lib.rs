@@ -13,6 +13,8 @@ pub mod ini;
 #[doc(hidden)]
 pub mod messages;
 #[doc(hidden)]
+pub mod pattern;
+#[doc(hidden)]
 pub mod section;
 pub mod terminal;
 pub mod yaml;
