@@ -252,7 +252,7 @@ pub(crate) const IMAGES_MATCHING_ALL_FILTERS: usize = 30;
 
 /// Returns the attributes of image `i` of `count`. Each of the `list-flat` benchmark's three filters matches about one
 /// image in 90, and [`IMAGES_MATCHING_ALL_FILTERS`] images match all of them.
-fn image_attributes(i: usize, count: usize, owners: usize) -> Attributes {
+pub(crate) fn image_attributes(i: usize, count: usize, owners: usize) -> Attributes {
     let all = i.is_multiple_of(count / IMAGES_MATCHING_ALL_FILTERS)
         && i / (count / IMAGES_MATCHING_ALL_FILTERS) < IMAGES_MATCHING_ALL_FILTERS;
     let marked = |rest: usize| all || i % 90 == rest;

@@ -10,6 +10,7 @@ mod console;
 pub(crate) mod doctor;
 pub(crate) mod holds;
 mod scrape;
+mod usage;
 mod workers;
 
 use std::{
@@ -281,6 +282,7 @@ impl Admin {
             .route("/doctor/{check}", post(doctor::run_check))
             .route("/holds", get(holds::list_holds))
             .route("/holds/{image}/end", post(holds::end_holds))
+            .route("/usage", get(usage::show_usage))
             .route("/workers", get(workers::list_workers))
             .route("/workers/{name}", get(workers::show_worker))
             .route("/workers/{name}/{order}", post(workers::run_command));

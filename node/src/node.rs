@@ -186,6 +186,8 @@ impl Node {
         tokio::spawn(clock::watch(app.registry.clone(), stopping.clone()));
         tokio::spawn(cache_space::share_disk(Arc::clone(&app), stopping.clone()));
         tokio::spawn(watch_load(Arc::clone(&app), stopping.clone()));
+        let usage = glimpse_data::usage::run(Arc::clone(&app.services));
+        tokio::spawn(stopping.clone().run_until_cancelled_owned(usage));
         if let Some(certificate) = app.certificate.clone() {
             let interval = app.config.api.tls.reload_interval;
             tokio::spawn(certificate.watch(interval, stopping.clone()));

@@ -106,6 +106,15 @@ impl Location {
         std::iter::once(first).chain(others).collect()
     }
 
+    /// Iterates over the holders of [`Location::copies`], without building the copies.
+    pub(crate) fn all_holders(&self) -> impl Iterator<Item = Option<&str>> {
+        let others = self
+            .metadata
+            .keys()
+            .filter_map(|key| key.strip_prefix(COPY_URL_PREFIX));
+        std::iter::once(self.holder()).chain(others.map(Some))
+    }
+
     /// Merges copies in one store into a single location: the inverse of [`Location::copies`]. Returns `None` if there
     /// are no copies, or if a copy other than the first does not name the node that holds it.
     pub fn of_copies(copies: &[Self]) -> Option<Self> {

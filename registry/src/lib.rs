@@ -66,6 +66,8 @@ pub mod task;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+#[doc(hidden)]
+pub mod totals;
 pub mod upkeep;
 mod verified;
 mod view;

@@ -20,6 +20,7 @@ use crate::{
     postings::{Kind, Posting, encode_rows},
     query::Direction,
     tables::{DEDUP_HISTORY, META, META_KEY, Meta, POSTINGS, TableSpec},
+    totals::RunningTotals,
 };
 
 /// The tables at one moment. Cloning is nearly free, but makes the next changes slightly more expensive (copy on
@@ -41,6 +42,8 @@ pub(crate) struct State {
     pub(crate) outbox: Outbox,
     /// The recently deleted images that a listing may still name as its marker.
     pub(crate) deleted_markers: Arc<DeletedMarkers>,
+    /// The number and size of the copies in each store.
+    pub(crate) totals: Arc<RunningTotals>,
 }
 
 impl State {
@@ -55,6 +58,7 @@ impl State {
             closed: None,
             outbox: Outbox::default(),
             deleted_markers: Arc::default(),
+            totals: Arc::default(),
         }
     }
 
@@ -100,6 +104,7 @@ impl State {
         self.meta = copy.meta;
         self.closed = copy.closed.take();
         std::mem::swap(&mut self.outbox, &mut copy.outbox);
+        std::mem::swap(&mut self.totals, &mut copy.totals);
         copy
     }
 

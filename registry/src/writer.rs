@@ -19,6 +19,7 @@ use crate::{
     state::State,
     tables::{self, CLOSED, Counters, UploadState, Usage},
     task::{Task, TaskId},
+    totals::RunningTotals,
 };
 
 /// Applies one change to the tables.
@@ -27,6 +28,7 @@ pub(crate) fn apply_change(state: &mut State, change: Change) -> Result<(), Faul
         Change::PutImage { before, after } => {
             let key = tables::row_key(after.row);
             state.put(tables::RECORDS, &key, Some(encode(&*after)?));
+            RunningTotals::update(&mut state.totals, before.as_deref(), Some(&after));
             if before.is_none() {
                 let entry = append_checksum(key.to_vec());
                 state.put(tables::IDS, &after.id.0, Some(entry));
@@ -40,6 +42,7 @@ pub(crate) fn apply_change(state: &mut State, change: Change) -> Result<(), Faul
                 remove_member(state, image.row, member);
             }
             state.put(tables::RECORDS, &tables::row_key(image.row), None);
+            RunningTotals::update(&mut state.totals, Some(&image), None);
             state.put(tables::IDS, &image.id.0, None);
             let at = at.0.to_be_bytes().to_vec();
             state.put(tables::TOMBSTONES, &image.id.0, Some(at));

@@ -21,14 +21,14 @@ use crate::{
     service::{Outcome, Service},
 };
 
-const DEFAULT_ROUNDS: usize = 300;
+const DEFAULT_ROUNDS: usize = 324;
 
 /// A run with at least this many rounds must flip a bit in every byte of the last log frame.
 const FULL_ROUNDS: usize = 10_000;
 
 /// The minimum number of rounds for a cluster, enough for every action on every kind of file. Cluster rounds are slow
 /// because they wait for elections.
-const MIN_CLUSTER_ROUNDS: usize = 73;
+const MIN_CLUSTER_ROUNDS: usize = 79;
 
 /// Runs the rounds of one scenario, and counts their outcomes.
 async fn run(

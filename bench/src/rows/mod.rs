@@ -30,6 +30,7 @@ mod traces;
 mod training;
 mod two_copies;
 mod upload;
+mod usage;
 mod workers;
 
 pub(crate) use api::api;
@@ -79,6 +80,7 @@ pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
         members::ROW,
         instructions::ROW,
         "list-flat",
+        usage::ROW,
         "memory",
         "restart",
         "reconnect",
@@ -125,6 +127,7 @@ pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
     record(members::ROW, members::run(options, &mut rows));
     record(instructions::ROW, instructions::run(options, &mut rows));
     record("list-flat", list_flat::run(options, &mut rows));
+    record(usage::ROW, usage::run(options, &mut rows));
     record("memory", memory::run(options, &reference_memory, &mut rows));
     record("restart", restart::run(options, &mut rows));
     record("reconnect", reconnect::run(options, &mut rows));

@@ -4,6 +4,7 @@ pub(crate) mod actions;
 pub(crate) mod deleted;
 pub(crate) mod image_view;
 pub(crate) mod import;
+pub(crate) mod last_use;
 pub(crate) mod location_access;
 pub(crate) mod location_patch;
 pub(crate) mod locations;
@@ -21,7 +22,7 @@ use glimpse_auth::{
     Context,
     policy::{self, image::check_project},
 };
-use glimpse_data::key_deletion;
+use glimpse_data::{key_deletion, usage};
 use glimpse_http::error::ApiError;
 use glimpse_protocol::{
     attribute,
@@ -44,6 +45,7 @@ use crate::{
     create_rate::CreateRateLimiter,
     discovery::info,
     images::{
+        last_use::UseListing,
         location_access::LocationAuthorizer,
         location_patch::{LocationChange, LocationPatcher},
         patch::Change,
@@ -149,11 +151,15 @@ pub(crate) async fn list_images(
     let scope = authorize::visibility_scope(&context);
     let mut listing = list_query::parse(query, scope, &app.config.limits)?;
     check_project(&app.policy, "get_images", &context)?;
+    let uses = match last_use::take_parameters(&mut listing.query.filters)? {
+        Some(wanted) => Some(Box::pin(UseListing::prepare(app, &context, wanted)).await?),
+        None => None,
+    };
     protection::mask_unreadable_filters(&app.policy, &context, &mut listing.query.filters);
     glimpse_config::apply_name_match(&mut listing.query, app.config.api.name_match);
-    if listing.is_cheap() {
+    if listing.is_cheap() && uses.is_none() {
         let (view, age) = staleness::read_view(app, headers).await?;
-        return Ok(age.add_header(list_page(app, &context, &view, &listing)?));
+        return Ok(age.add_header(list_page(app, &context, &view, &listing, None)?));
     }
     // Take the permit before building the page, so that waiting requests use little memory.
     let share = shares::acquire_project_permit(app, &app.shares.pages, &context).await?;
@@ -163,14 +169,24 @@ pub(crate) async fn list_images(
     let page = run_blocking(move || {
         // The work continues if the client disconnects, so it must own the permits.
         let _permits = (share, permit);
-        list_page(&app, &context, &view, &listing)
+        list_page(&app, &context, &view, &listing, uses.as_ref())
     });
     Ok(age.add_header(page.await??))
 }
 
 /// Builds one page of the image list as JSON. If the images are large, the page ends early with a `next` link.
-fn list_page(app: &ApiState, context: &Arc<Context>, view: &View, listing: &Listing) -> ApiResult {
-    let page = match view.list_allowing_deleted_marker(&listing.query) {
+fn list_page(
+    app: &ApiState,
+    context: &Arc<Context>,
+    view: &View,
+    listing: &Listing,
+    uses: Option<&UseListing>,
+) -> ApiResult {
+    let page = match uses {
+        Some(uses) => uses.query.list(app, view, &listing.query, &uses.coverage),
+        None => view.list_allowing_deleted_marker(&listing.query),
+    };
+    let page = match page {
         Err(Rejected(Rejection::ImageNotFound)) => {
             let marker = listing.query.marker.map(|id| id.to_string());
             return Err(BadQuery::Marker(marker.unwrap_or_default()).into());
@@ -194,6 +210,9 @@ fn list_page(app: &ApiState, context: &Arc<Context>, view: &View, listing: &List
             out.push(b',');
         }
         image_view::write_image(&mut out, app, context, image);
+        if let Some(uses) = uses {
+            uses.extend_image(&mut out, app, image);
+        }
         last = Some(image.id);
     }
     out.extend_from_slice(b"],\"first\":\"");
@@ -205,6 +224,9 @@ fn list_page(app: &ApiState, context: &Arc<Context>, view: &View, listing: &List
         out.extend_from_slice(b",\"next\":\"");
         listing.write_next(&mut out, last);
         out.push(b'"');
+    }
+    if let Some(uses) = uses {
+        uses.write_coverage(&mut out);
     }
     out.push(b'}');
     budgeted_json(app.memory.reservation_for(Some(Arc::clone(context))), out)
@@ -232,6 +254,9 @@ pub(crate) async fn show_image(
     check_show_access(app, context, &image)?;
     let render = || show_response(app, context, &image, app.memory.reservation());
     let response = precondition::respond_if_modified(headers, image.version, render)?;
+    if last_use::is_show_a_use(app, context, &image, headers) {
+        usage::last_use::record(app, image.id);
+    }
     *grant = Some(ReadGrant {
         image,
         recheck: |app, context, image| check_show_access(app, context, image).is_ok(),

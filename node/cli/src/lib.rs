@@ -23,4 +23,6 @@ pub mod reload;
 pub mod replicate;
 pub mod status;
 pub mod task;
+#[doc(hidden)]
+pub mod usage;
 pub mod worker;

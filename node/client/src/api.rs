@@ -40,6 +40,8 @@ pub struct Client {
     base: String,
     token: Mutex<Option<HeaderValue>>,
     keystone: Option<Box<Keystone>>,
+    /// Whether the requests count as uses of their images. Those of replication do not.
+    pub(crate) counts_as_use: bool,
 }
 
 impl Client {
@@ -77,6 +79,7 @@ impl Client {
             base: base.to_owned(),
             token: Mutex::new(token),
             keystone,
+            counts_as_use: true,
         })
     }
 
@@ -88,7 +91,10 @@ impl Client {
     /// Starts building a request for a path of the API, with the current token if there is one.
     pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
         let url = format!("{}{path}", self.base);
-        let request = self.transport.request(method, &url);
+        let mut request = self.transport.request(method, &url);
+        if !self.counts_as_use {
+            request = request.header(glimpse_protocol::image_use::HEADER, "?0");
+        }
         match &*self.token.lock() {
             Some(token) => request.header("x-auth-token", token.clone()),
             None => request,

@@ -14,6 +14,7 @@
 //! - `peers` exchanges chunks with other nodes, so that one node reads from a store for the whole cluster.
 //! - `stores` opens the configured stores, limits reads from them and tracks their health.
 //! - `cached` tracks cached images, pins and the prefetch queue.
+//! - `usage` reports used and free space, and tracks when each image was last used.
 //! - `imports` and `worker_state` contain what the API shares with the workers in memory.
 //! - The folder `records` has what is kept in or of the registry, and is part of no transfer: `holds`, `key_deletion`,
 //!   `stored_boots` and the scheduled `snapshots`.
@@ -39,6 +40,8 @@ pub mod services;
 mod state;
 pub mod stores;
 pub mod upload;
+#[doc(hidden)]
+pub mod usage;
 pub mod worker_state;
 
 // These modules keep their released paths, which are also their log targets.

@@ -2,8 +2,8 @@
 
 use std::{
     collections::{BTreeSet, HashMap},
-    sync::Arc,
-    time::Duration,
+    sync::{Arc, OnceLock},
+    time::{Duration, UNIX_EPOCH},
 };
 
 use glimpse_config::CacheConfig;
@@ -27,6 +27,7 @@ use crate::{
     manifests::ManifestCache,
     peers::inventories::PeerInventories,
     stores::read_limiter::ReadLimiter,
+    usage::{last_use::UseTracker, listing::CopyTestBuilder},
     worker_state::SharedWorkerState,
 };
 
@@ -41,6 +42,12 @@ pub struct DataState {
     pub bases: BaseIndexes,
     /// Access statistics, pins and the prefetch queue of the cache.
     pub cached: CachedImageTracker,
+    /// When each image was last used.
+    #[doc(hidden)]
+    pub last_use: Arc<UseTracker>,
+    /// Lets listings find the images that are short of copies. It is set when the workers start.
+    #[doc(hidden)]
+    pub copy_test: OnceLock<CopyTestBuilder>,
     /// Limits concurrent verifications of cached chunks.
     pub checks: Arc<ReadLimiter>,
     /// The most recent downloads.
@@ -80,10 +87,13 @@ pub struct DataState {
 impl DataState {
     /// Creates the state and loads the cache statistics from the data directory `dir`. Blocks.
     pub fn new(config: &CacheConfig, dir: &std::path::Path) -> Self {
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         Self {
             manifests: ManifestCache::new(config),
             bases: BaseIndexes::new(config),
             cached: CachedImageTracker::open(dir, config),
+            last_use: Arc::new(UseTracker::open(dir, now)),
+            copy_test: OnceLock::new(),
             checks: ReadLimiter::new(config.max_fills),
             recents: RecentDownloads::new(config.explained_downloads),
             outages: Outages::new(config.outage_pause),

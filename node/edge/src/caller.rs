@@ -10,6 +10,7 @@ use std::{
 };
 
 use axum::body::Body;
+use glimpse_protocol::{image_use, tickets::boolean_value};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, header};
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -101,7 +102,7 @@ impl Caller {
     }
 }
 
-/// Builds a request from the edge itself, without credentials.
+/// Builds a request from the edge itself, without credentials. It does not count as a use of an image.
 pub(crate) fn anonymous_request(method: Method, path: &str) -> Request<Body> {
     let mut request = Request::new(Body::empty());
     *request.method_mut() = method;
@@ -109,6 +110,9 @@ pub(crate) fn anonymous_request(method: Method, path: &str) -> Request<Body> {
     *request.uri_mut() = Uri::try_from(path).unwrap_or_default();
     let agent = HeaderValue::from_static(concat!("glimpse-edge/", env!("CARGO_PKG_VERSION")));
     request.headers_mut().insert(header::USER_AGENT, agent);
+    request
+        .headers_mut()
+        .insert(image_use::HEADER, boolean_value(false));
     request
 }
 

@@ -20,7 +20,7 @@ use futures_util::{
 use glimpse_cache::{overlapping_chunks, range_in_chunk};
 use glimpse_http::{delivery::Delivery, range::RequestedRange, slots::Slot};
 use glimpse_protocol::{
-    batch, delta_base,
+    batch, delta_base, image_use,
     tickets::{HEADER as TICKET, HIDES_PROPERTIES, PROJECT, SUBSCRIBER, boolean_value},
 };
 use http::{HeaderValue, Method, StatusCode, header, request::Parts};
@@ -53,6 +53,9 @@ pub(crate) async fn serve_file(
     let headers = &head.headers;
     let mut reader = Reader::new(plane, caller, granted.image, Priority::Bulk);
     reader.image.touch();
+    if image_use::is_use(&head.method, &head.headers) {
+        reader.record_use();
+    }
     match head.method {
         Method::HEAD => reader.image.check_not_corrupt()?,
         _ => reader.wait_until_servable().await?,
@@ -295,6 +298,9 @@ pub(crate) async fn serve_chunks(mut reader: Reader, head: &Parts) -> Result<Res
     };
     reader.priority = priority.lower_if_requested(&head.headers);
     reader.image.touch();
+    if image_use::is_use(&head.method, &head.headers) {
+        reader.record_use();
+    }
     let chunks = ChunkStream::new(reader.clone(), indexes);
     let state = (reader.acquire_download_slot()?, chunks, reader);
     let frames = stream::try_unfold(state, |(slot, mut chunks, reader)| async move {

@@ -113,6 +113,7 @@ impl CachedDisk {
     ) -> Result<Vec<Bytes>, EdgeError> {
         let reader = &self.open_reader(caller).await?;
         reader.image.touch();
+        reader.record_use();
         reader.record_boot_read(range.clone());
         let retry_timeout = reader.plane.config.edge.link.patience;
         let piece = |(index, within): (u32, Range<usize>)| async move {

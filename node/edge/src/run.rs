@@ -35,6 +35,7 @@ use crate::{
     data::{
         EdgePlane, ImageTable, boots,
         site::{self, Site},
+        use_reports,
     },
     documents::Documents,
     grants::AuthorizationCache,
@@ -134,6 +135,7 @@ impl RunningEdge {
         tasks.spawn(authorization::listen_for_changes(Arc::clone(&edge.plane)));
         tasks.spawn(boots::learn_periodically(Arc::clone(&edge.plane)));
         tasks.spawn(Arc::clone(&state_saver).run(Arc::clone(&edge.plane)));
+        tasks.spawn(use_reports::report_periodically(Arc::clone(&edge.plane)));
         tasks.spawn(audit::run(Arc::clone(&edge)));
         if let Some(nova) = &edge.nova {
             tasks.spawn(Arc::clone(nova).run(stopping.clone()));

@@ -12,6 +12,7 @@
 //! SOCKET        the name of the socket on which the most recently started node serves `glimpse registry`
 //! STORES        every directory that each store has ever used, since image locations may still refer to them
 //! ADMIN_TOKEN   the admin listener's secret, for a POST and the console; written when the listener starts
+//! USAGE         when each image was last used, and the history of used space
 //! registry/     the Raft log and the metadata tables
 //! cache/        the disk cache
 //! manifests/    the manifests (lists of chunk digests) of images

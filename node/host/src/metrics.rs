@@ -67,6 +67,18 @@ metrics! {
     pub disk_reserved: Family<DiskLabel, Gauge> = "disk_reserved_bytes",
         "Free space that uploads leave unused: node.keep_free on the file system of a node's data directory, \
          otherwise 0";
+    #[doc(hidden)]
+    pub usage_used: Family<Vec<(&'static str, String)>, Gauge> = "usage_used_bytes",
+        "Size of all copies in a store (with an empty node label), and in each node's part of it";
+    #[doc(hidden)]
+    pub usage_free: Family<Vec<(&'static str, String)>, Gauge> = "usage_free_bytes",
+        "Space that uploads can still use in a file store, and in each node's part of it. Absent if unknown";
+    #[doc(hidden)]
+    pub usage_full: Family<Vec<(&'static str, String)>, Gauge> = "usage_full_timestamp_seconds",
+        "When a store or a node's part of it is expected to be full. Absent if it is not growing, or if unknown";
+    #[doc(hidden)]
+    pub usage_project: Family<Vec<(&'static str, String)>, Gauge> = "usage_project_bytes",
+        "Stored bytes of each of the 20 largest projects, as their quota counts them";
     pub log_dropped_lines: Counter = "log_dropped_lines_total",
         "Log lines dropped because the log reader was too slow or had exited, or the log file was not writable";
 

@@ -16,6 +16,8 @@ pub mod expected;
 pub mod hashes;
 pub mod hold;
 pub mod image_format;
+#[doc(hidden)]
+pub mod image_use;
 pub mod list_query;
 pub mod properties;
 pub mod rendezvous;

@@ -63,6 +63,12 @@ enum Command {
   glimpse status -c glimpse.toml
   glimpse status --endpoint http://127.0.0.1:9295 -o json")]
     Status(AdminOptions),
+    /// Show used and free space by store, node and project
+    ///
+    /// The date on which a store is full follows from its growth over the last two weeks, and is unknown for the first
+    /// six hours. Free space is known only for file stores. Run it on the machine of a node.
+    #[command(after_help = "Example:\n  glimpse usage -c glimpse.toml")]
+    Usage(AdminOptions),
     /// Reload the configuration of a running node or edge
     ///
     /// Lists the changed keys that were applied and those that need a restart. If the configuration is invalid,
@@ -192,6 +198,7 @@ fn dispatch(command: &Command) -> CommandResult {
         Command::Cache(command) => cache::run(command),
         Command::Store(command) => store::run(command),
         Command::Worker(command) => worker::run(command),
+        Command::Usage(common) => glimpse_cli::usage::run(common),
         Command::Hold(command) => hold::run(command),
         Command::Doctor(command) => doctor::run(command),
         Command::Replicate(command) => replicate::run(command),

@@ -91,6 +91,7 @@ impl Node {
         }
         let app = Arc::clone(&self.app);
         let checkpoint = tokio::task::spawn_blocking(move || {
+            app.data.last_use.save();
             let saved = app.data.cached.save();
             saved.unwrap_or_else(|cause| {
                 tracing::warn!(

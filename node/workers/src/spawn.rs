@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use glimpse_data::{services::Services, stores::health};
+use glimpse_data::{services::Services, stores::health, usage::listing::CopyTest};
+use glimpse_registry::{View, image::Image};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -127,6 +128,7 @@ pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> Work
     spawner.spawn(store_auditor::StoreAuditor::new(Arc::clone(&storage)));
     spawner.spawn(store_auditor::StoreScanner::new(Arc::clone(&storage)));
     spawner.spawn(replicator::Replicator::new(Arc::clone(&storage)));
+    services.data.copy_test.get_or_init(|| build_copy_test);
     spawner.spawn_each(heartbeat::HeartbeatWorker::new(storage));
     spawner.spawn(importer::Importer::from_services(shared()));
     spawner.spawn(registry_auditor::RegistryAuditor::from_services(shared()));
@@ -158,4 +160,12 @@ pub async fn release_leases(services: &Services) {
             tracing::debug!(%error, "cannot release this node's singleton leases; they will expire");
         }
     }
+}
+
+fn build_copy_test(services: &Arc<Services>, view: &View) -> glimpse_registry::Result<CopyTest> {
+    let counter = replicator::CopyCounter::new(services, view)?;
+    Ok(Box::new(move |image: &Image| {
+        let count = counter.count(image);
+        count.short || count.lost
+    }))
 }

@@ -9,3 +9,4 @@ mod reload;
 mod renamed_keys;
 mod systemd;
 pub(crate) mod traces;
+pub(crate) mod usage;

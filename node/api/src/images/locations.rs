@@ -39,6 +39,9 @@ pub(crate) async fn list_locations(app: &ApiState, context: &Context, id: &str) 
     let image = authorize::find_allowed_image(app, context, id, "fetch_image_location").await?;
     let withheld = image.status == Status::Deactivated && !context.is_admin;
     let locations = image_view::sort_by_weight(app, image.locations.clone());
+    if !withheld && !locations.is_empty() {
+        glimpse_data::usage::last_use::record(app, image.id);
+    }
     let visible = locations.iter().filter(|_| !withheld);
     let mut out = Vec::with_capacity(256);
     out.push(b'[');

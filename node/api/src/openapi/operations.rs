@@ -59,6 +59,18 @@ const OPERATIONS: &[Operation] = &[
             Query("member_status", "accepted, pending, rejected or all"),
             Query("protected", "true or false"),
             Query("os_hidden", "true or false"),
+            Query(
+                "os_glance_last_use",
+                "For admins: show the last use, or also sort by it (show, asc or desc)",
+            ),
+            Integer(
+                "os_glance_unused_for",
+                "For admins: only images that are unused for this many seconds",
+            ),
+            Query(
+                "os_glance_short_of_copies",
+                "For admins: true selects the images that lack copies",
+            ),
             Query("tag", "Only images with this tag; may be repeated"),
             Integer("size_min", "Minimum size in bytes"),
             Integer("size_max", "Maximum size in bytes"),
@@ -70,7 +82,7 @@ const OPERATIONS: &[Operation] = &[
             MAX_STALE,
         ])
         .with_response(200, Json("images"))
-        .with_errors(&[400, 403]),
+        .with_errors(&[400, 403, 409]),
     op(POST, "images", "add_image")
         .with_summary("Create an image")
         .with_body(Json("image"))

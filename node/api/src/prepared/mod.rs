@@ -16,6 +16,7 @@ use glimpse_data::{
     stores::location_repair,
 };
 use glimpse_http::{access::AccessLogEntry, serve::Client};
+use glimpse_protocol::image_use;
 use glimpse_registry::image::ImageId;
 use http::{HeaderValue, Request, header};
 use http_body::Body as _;
@@ -24,7 +25,12 @@ use self::{
     decision::Decision,
     reads::{Content, PreparedImageRead},
 };
-use crate::{authorize::ReadGrant, images::image_view, service::Api, transfer::cache_status};
+use crate::{
+    authorize::ReadGrant,
+    images::{image_view, last_use},
+    service::Api,
+    transfer::cache_status,
+};
 
 /// Size limit for the image record that a prepared read keeps, and for the record's JSON. It is small because idle
 /// connections keep both, outside of any memory budget.
@@ -155,6 +161,11 @@ impl Candidate {
             Some((tokens, _)) => Some(tokens.cached_token(headers, &context)?),
             None => None,
         };
+        let is_use = if self.is_range {
+            image_use::is_use(self.request.method(), headers)
+        } else {
+            last_use::is_show_a_use(app, &context, image, headers)
+        };
         let decision = Decision {
             grant,
             context,
@@ -174,6 +185,7 @@ impl Candidate {
             request: self.request,
             decision,
             content,
+            is_use,
         })
     }
 }

@@ -4,7 +4,7 @@ use std::{io, panic::AssertUnwindSafe, pin::pin, sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
-use glimpse_data::download::cached_ranges::CachedRanges;
+use glimpse_data::{download::cached_ranges::CachedRanges, usage::last_use};
 use glimpse_host::{metrics::RouteMetrics, telemetry::AccessLog};
 use glimpse_http::{
     access::AccessLogEntry,
@@ -28,6 +28,8 @@ pub(super) struct PreparedImageRead {
     pub(super) metrics: RouteMetrics,
     pub(super) decision: Decision,
     pub(super) content: Content,
+    /// Whether the request counts as a use of the image.
+    pub(super) is_use: bool,
 }
 
 /// Where the response bodies come from.
@@ -101,6 +103,9 @@ impl PreparedImageRead {
                     )
                 }
             };
+            if self.is_use {
+                last_use::record(app, self.decision.grant.image.id);
+            }
             recording::record_request(app, &self.metrics, started.elapsed());
             app.metrics.http_prepared_responses.inc();
             if let Some(token) = &self.decision.token {

@@ -12,6 +12,7 @@ use glimpse_data::{
     download::open::DownloadOptions,
     stores::{location_repair, named::NamedStore, projects::ensure_trust},
     upload::{self, UploadJob, pipeline::TransferError},
+    usage::last_use,
 };
 use glimpse_http::{
     conditional,
@@ -20,7 +21,11 @@ use glimpse_http::{
     serve::Client,
     slots::{Slot, SlotsExhausted},
 };
-use glimpse_protocol::{chunk_use::ChunkUse, tickets::CONTINUATION};
+use glimpse_protocol::{
+    chunk_use::ChunkUse,
+    image_use,
+    tickets::{CONTINUATION, HEADER as TICKET},
+};
 use glimpse_registry::{
     Registry,
     image::{Image, MemberStatus},
@@ -252,6 +257,12 @@ pub(crate) async fn download_with_grant(
     let Some(download) = app.open_download(&image, options).await? else {
         return Ok(age.add_header(StatusCode::NO_CONTENT.into_response()));
     };
+    // Without the chunk API, edges report no uses, so their authorization checks count instead.
+    if image_use::is_use(&request.method, &request.headers)
+        || (!app.config.api.chunks && request.headers.contains_key(TICKET))
+    {
+        last_use::record(app, image.id);
+    }
 
     let delivery = Delivery {
         length: download.length(),

@@ -46,8 +46,9 @@ impl Endpoint {
     pub async fn connect(cloud: &Cloud, url: Option<&str>) -> Result<Self, ClientSetupError> {
         let login = Login::from_cloud(cloud).map_err(ClientSetupError::Settings)?;
         let url = url.or_else(|| login.endpoint(cloud)).map(str::to_owned);
-        let client = Client::new(cloud, login, url, StallPolicy::CallerManaged);
-        client.await.map(Self)
+        let mut client = Client::new(cloud, login, url, StallPolicy::CallerManaged).await?;
+        client.counts_as_use = false;
+        Ok(Self(client))
     }
 
     /// Lists the images visible to the user, fetching the newest first. Stops requesting pages once it has `limit`

@@ -23,6 +23,7 @@ use crate::{
         named::NamedStore,
         objects,
     },
+    usage::exchange,
 };
 
 async fn serve_data(
@@ -53,6 +54,10 @@ async fn serve_data(
         "image-reports" => {
             let image = name.parse().map_err(|_| unsupported_request_error())?;
             let report = reports::local_image_report(plane, image).await;
+            return Ok(json(StatusCode::OK, &report));
+        }
+        "usage" => {
+            let report = exchange::respond_to_peer(plane, &name).await;
             return Ok(json(StatusCode::OK, &report));
         }
         "manifests" => return serve_manifest(plane, &name).await,

@@ -23,10 +23,11 @@ use crate::{
 /// How long a peer may take to send a report. It is short because an operator or the importer is waiting.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Maximum size of a report in bytes. The longest chunk map is about half of this.
-const MAX_REPORT_BYTES: usize = 1 << 20;
+/// Maximum size of a report in bytes. A full table of last uses is about two thirds of this.
+const MAX_REPORT_BYTES: usize = 16 << 20;
 
 const NO_RESPONSE: &str = "the node does not respond";
+pub(crate) const EARLIER_VERSION: &str = "the node runs an earlier version";
 
 /// What one node has of an image.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -122,7 +123,7 @@ async fn collect_peer_reports<T: DeserializeOwned>(
     join_all(peers.map(|peer| fetch_report_with_timeout(cluster, peer, path))).await
 }
 
-async fn fetch_report_with_timeout<T: DeserializeOwned>(
+pub(crate) async fn fetch_report_with_timeout<T: DeserializeOwned>(
     cluster: &Arc<Cluster>,
     peer: Peer,
     path: &str,
@@ -142,7 +143,7 @@ async fn fetch_report<T: DeserializeOwned>(
         StatusCode::OK => {}
         // An earlier version does not know the path.
         StatusCode::BAD_REQUEST | StatusCode::NOT_FOUND => {
-            return Err("the node runs an earlier version");
+            return Err(EARLIER_VERSION);
         }
         _ => return Err("the node is not serving"),
     }

@@ -3,7 +3,10 @@
 
 use std::{
     collections::HashMap,
-    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -19,7 +22,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{delta::DeltaState, sweep::Sweep, verification::VerificationTask};
-use crate::{clock, error::EdgeError, upstream::Priority};
+use crate::{caller::Caller, clock, error::EdgeError, upstream::Priority};
 
 /// A hash of an image's id and `DataAttributes`. It tells the image's data from that of an earlier or later image with
 /// the same id, and is the same on all edges.
@@ -134,6 +137,8 @@ pub(crate) struct Image {
     pub(crate) project: std::sync::OnceLock<crate::caller::Project>,
     /// When the image was last requested, in Unix seconds. It is used only to sort images by most recent use.
     last_used: AtomicU64,
+    /// The latest client, if the upstream has not been told of its use yet.
+    pub(super) unreported_user: Mutex<Option<Arc<Caller>>>,
     unsaved: AtomicBool,
 }
 
@@ -171,6 +176,7 @@ impl Image {
             boot_set: Mutex::default(),
             project: std::sync::OnceLock::new(),
             last_used: AtomicU64::new(clock::unix_seconds()),
+            unreported_user: Mutex::default(),
             unsaved: AtomicBool::new(true),
         }
     }

@@ -17,7 +17,7 @@ use glimpse_cache::{
     Cache, ChunkName, ChunkRef, Damage, FillError, Keep, Permit, Source, Turn, Work,
 };
 use glimpse_config::Unverified;
-use glimpse_protocol::tickets::CONTINUATION;
+use glimpse_protocol::{image_use, tickets::CONTINUATION};
 use glimpse_trace::{Span, TraceContext};
 use http::{Method, Request, Response};
 use parking_lot::Mutex;
@@ -94,6 +94,9 @@ impl Reader {
         let mut request = self.caller.request(Method::GET, path);
         let priority = self.priority.header_value();
         request.headers_mut().insert("priority", priority);
+        if self.priority != Priority::Prefetch {
+            request.headers_mut().remove(image_use::HEADER);
+        }
         request
     }
 

@@ -5,12 +5,14 @@ mod changes;
 mod connections;
 mod reader;
 
+use std::time::{Duration, Instant};
+
 use glimpse_tests::{Node, Persona, Setup, eventually};
 use serde_json::{Value, json};
 
 pub(crate) use self::reader::prepared_response_count;
 use self::reader::{MIB, Reader, Response, any_image, identity_headers, warm_image};
-use crate::operations::traces::Collector;
+use crate::operations::{traces::Collector, usage::last_use};
 
 const REQUEST_ID: &str = "X-OpenStack-Request-ID: req-same\r\n";
 
@@ -284,4 +286,21 @@ async fn prepared_range_counts_against_project_limit() {
     assert!(refused.header("retry-after").is_some());
     assert_eq!(node.metric("download_refused_total").await, 1.0);
     assert!(unaffected.probe(&node).await.1);
+}
+
+#[tokio::test]
+async fn prepared_reads_count_as_use() {
+    let node = Node::start().await;
+    let (id, _) = any_image(&node).await;
+    let mut reader = Reader::for_download(&node, &id, "").await;
+    reader.prepare(&node).await;
+    let deadline = Instant::now() + Duration::from_secs(60);
+    loop {
+        let before = last_use(&node, &id).await;
+        let (_, is_prepared) = reader.probe(&node).await;
+        if is_prepared && last_use(&node, &id).await != before {
+            break;
+        }
+        assert!(Instant::now() < deadline, "the last use does not advance");
+    }
 }

@@ -20,6 +20,7 @@ use glimpse_data::{
     },
     manifests::LoadedManifest,
     stores::read_limiter::{ReadPriority, Reader},
+    usage::last_use,
 };
 use glimpse_http::{error::ApiError, serve::Client};
 use glimpse_protocol::{
@@ -27,6 +28,7 @@ use glimpse_protocol::{
     blocks::BlockIndex,
     chunk_use::ChunkUse,
     delta_base::{self, BaseOffer},
+    image_use,
     tickets::CONTINUATION,
 };
 use glimpse_registry::image::Image;
@@ -84,6 +86,9 @@ pub(super) async fn send_chunks(
             "'at' must list 1 to {max} chunk indexes below {count}"
         ))
     })?;
+    if image_use::is_use(&request.method, &request.headers) {
+        last_use::record(app, image.id);
+    }
     let client = Reader {
         class: if indexes.len() as u64 * CHUNK_LEN <= SMALL_PART {
             ReadPriority::Part

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::{body::Body, response::Response};
 use glimpse_auth::Context;
 use glimpse_cache::CHUNK_SIZE;
-use glimpse_data::stored_boots::StoredBoots;
+use glimpse_data::{stored_boots::StoredBoots, usage::last_use};
 use glimpse_http::error::ApiError;
 use glimpse_protocol::boot_set::MAX_BOOT_CHUNKS;
 use glimpse_registry::image::Image;
@@ -56,6 +56,7 @@ pub(crate) async fn add(
     if !boots.add(context.project_id.as_deref(), chunks, count) {
         return Err(invalid());
     }
+    last_use::record(app, image.id);
     if boots != before {
         boots.save(&app.registry, image.id).await?;
     }

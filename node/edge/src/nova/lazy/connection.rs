@@ -98,6 +98,9 @@ pub(super) async fn serve(
     let Ok(filler) = opened else {
         return stream.write_all(&Answer::Refused.encode()).await;
     };
+    if let Some(filler) = &filler {
+        filler.record_use();
+    }
     boot.add_wait(began.elapsed(), bytes);
     stream.write_all(&Answer::Opened.encode()).await?;
     answer_requests(stream, &image, filler, &boot).await

@@ -194,6 +194,12 @@ impl Filler {
         Reader::new(&self.nova.plane, caller, Arc::clone(&self.image), priority)
     }
 
+    /// Notes that a guest has opened the image.
+    pub(super) fn record_use(&self) {
+        self.reader(&self.login.caller(), Priority::Boot)
+            .record_use();
+    }
+
     /// Adds a guest's read of a chunk to the recording from which boot sets are learned.
     pub(super) fn record_read(&self, index: u32) {
         let reader = self.reader(&self.login.caller(), Priority::Boot);

@@ -1,0 +1,120 @@
+//! The parameters and fields of `GET /v2/images` that concern an image's last use and its copies. Their names have the
+//! reserved prefix `os_glance_`, so no property has them, and a server that does not know them lists nothing.
+
+use std::time::Duration;
+
+use glimpse_auth::Context;
+use glimpse_data::usage::{
+    last_use::{self, Coverage},
+    listing::UseQuery,
+};
+use glimpse_host::timestamp;
+use glimpse_http::error::ApiError;
+use glimpse_protocol::image_use;
+use glimpse_registry::{
+    image::Image,
+    query::{Direction, Filter},
+    status::Status,
+};
+use http::{HeaderMap, Method};
+use serde_json::json;
+
+use crate::{ApiResult, authorize, state::ApiState};
+
+const LAST_USE: &str = "os_glance_last_use";
+const UNUSED_FOR: &str = "os_glance_unused_for";
+const SHORT_OF_COPIES: &str = "os_glance_short_of_copies";
+
+/// Removes this module's parameters from `filters`, where the parser has put them as properties. Returns `None` if
+/// there are none.
+pub(super) fn take_parameters(filters: &mut Vec<Filter>) -> ApiResult<Option<UseQuery>> {
+    let mut taken = filters.extract_if(.., |filter| {
+        matches!(filter, Filter::Property(name, _) if [LAST_USE, UNUSED_FOR, SHORT_OF_COPIES].contains(&name.as_str()))
+    });
+    let mut wanted: Option<UseQuery> = None;
+    while let Some(Filter::Property(name, value)) = taken.next() {
+        let query = wanted.get_or_insert_default();
+        let invalid = |expected: &str| {
+            ApiError::bad_request(format!(
+                "Invalid value '{value}' for '{name}'. It must be {expected}."
+            ))
+        };
+        match (name.as_str(), value.as_str()) {
+            (LAST_USE, "show") => {}
+            (LAST_USE, "asc") => query.order = Some(Direction::Ascending),
+            (LAST_USE, "desc") => query.order = Some(Direction::Descending),
+            (LAST_USE, _) => return Err(invalid("show, asc or desc")),
+            (UNUSED_FOR, text) => {
+                let seconds = text.parse().map_err(|_| invalid("a number of seconds"))?;
+                query.unused_for = Some(Duration::from_secs(seconds));
+            }
+            (_, "true") => query.short_of_copies = true,
+            _ => return Err(invalid("true")),
+        }
+    }
+    Ok(wanted)
+}
+
+/// A listing that asks for the last use.
+pub(super) struct UseListing {
+    pub(super) query: UseQuery,
+    pub(super) coverage: Coverage,
+}
+
+impl UseListing {
+    /// Authorizes the listing, and fetches the latest uses from the other nodes.
+    pub(super) async fn prepare(
+        app: &ApiState,
+        context: &Context,
+        query: UseQuery,
+    ) -> ApiResult<Self> {
+        if !context.is_admin {
+            return Err(ApiError::forbidden(
+                "Only administrators may list images by their last use or their copies.",
+            ));
+        }
+        let coverage = last_use::sync_with_peers(app).await;
+        if query.unused_for.is_some() && coverage.tracked_since.is_none() {
+            return Err(ApiError::conflict(format!(
+                "It is unknown which images are unused, because these nodes are unreachable or run an earlier version: {}.",
+                coverage.missing_nodes.join(", ")
+            )));
+        }
+        Ok(Self { query, coverage })
+    }
+
+    /// Adds the times to the image's JSON object, with which `out` must end.
+    pub(super) fn extend_image(&self, out: &mut Vec<u8>, app: &ApiState, image: &Image) {
+        let used = app.data.last_use.get(image);
+        let times = [used, self.coverage.unused_since(image, used)];
+        let [used, since] = times.map(|time| json!(time.map(timestamp::text)));
+        let fields =
+            format!(",\"os_glance_last_used_at\":{used},\"os_glance_unused_since\":{since}}}");
+        out.pop();
+        out.extend_from_slice(fields.as_bytes());
+    }
+
+    /// Appends the page's member `last_use`.
+    pub(super) fn write_coverage(&self, out: &mut Vec<u8>) {
+        let coverage = json!({
+            "tracked_since": self.coverage.tracked_since.map(timestamp::text),
+            "missing_nodes": self.coverage.missing_nodes,
+        });
+        out.extend_from_slice(format!(",\"last_use\":{coverage}").as_bytes());
+    }
+}
+
+/// Returns true if showing the image counts as a use, because its record hands out a location.
+pub(crate) fn is_show_a_use(
+    app: &ApiState,
+    context: &Context,
+    image: &Image,
+    headers: &HeaderMap,
+) -> bool {
+    let api = &app.config.api;
+    (api.show_image_direct_url || api.show_multiple_locations)
+        && !image.locations.is_empty()
+        && (image.status != Status::Deactivated || context.is_admin)
+        && image_use::is_use(&Method::GET, headers)
+        && authorize::may_see_locations(&app.policy, context, image)
+}

@@ -1,0 +1,145 @@
+//! `GET /usage/{incarnation}-{version}` on the peer port: a node's free space, and the uses that it has learned of since
+//! the caller last asked.
+
+use std::{collections::BTreeMap, os::unix::fs::MetadataExt as _, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use glimpse_cluster::{Cluster, Peer};
+use glimpse_config::StoreConfig;
+use glimpse_host::disk_space::DiskSpace;
+use serde::{Deserialize, Serialize};
+use tokio::{sync::Semaphore, task::spawn_blocking, time::timeout};
+
+use super::{last_use::UseList, unix_seconds};
+use crate::{
+    peers::reports::{EARLIER_VERSION, fetch_report_with_timeout},
+    plane::DataPlane,
+    stores::{reserved_bytes, same_file_system},
+};
+
+/// How long the disks may take to tell their free space.
+const DISK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Allows one measurement at a time, so that a hung disk blocks only one thread.
+static MEASURING: Semaphore = Semaphore::const_new(1);
+
+/// A process's incarnation, and a version of its table of uses.
+pub(super) type Cursor = (u128, u64);
+
+/// The size of a store's file systems, and the bytes that uploads can still use.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct Capacity {
+    pub(super) free: u64,
+    pub(super) total: u64,
+}
+
+impl Capacity {
+    pub(super) fn plus(self, other: Self) -> Self {
+        Self {
+            free: self.free.saturating_add(other.free),
+            total: self.total.saturating_add(other.total),
+        }
+    }
+}
+
+/// The capacities of the stores that one node could measure, by name.
+pub(super) type Capacities = BTreeMap<String, Capacity>;
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct PeerUsage {
+    cursor: Cursor,
+    uses: UseList,
+    stores: Capacities,
+}
+
+/// Builds the response to a peer. A cursor of another process gets all uses.
+pub(crate) async fn respond_to_peer(plane: &Arc<DataPlane>, cursor: &str) -> PeerUsage {
+    let stores = measure_stores(plane).await;
+    let incarnation = plane.registry.incarnation();
+    let version = cursor.strip_prefix(&format!("{incarnation}-"));
+    let version = version.and_then(|text| text.parse().ok()).unwrap_or(0);
+    let tracker = &plane.data.last_use;
+    // The version is read first, so that a concurrent use is sent twice rather than never.
+    let cursor = (incarnation, tracker.version());
+    PeerUsage {
+        cursor,
+        uses: tracker.changes_after(version),
+        stores,
+    }
+}
+
+/// Merges the uses of all peers. Returns their capacities by node name, with `None` for a peer that gave no report.
+pub(super) async fn ask_peers(plane: &DataPlane) -> BTreeMap<String, Option<Capacities>> {
+    let Some(cluster) = &plane.cluster else {
+        return BTreeMap::new();
+    };
+    let peers = cluster.others(None).into_iter();
+    BTreeMap::from_iter(join_all(peers.map(|peer| ask_peer(plane, cluster, peer))).await)
+}
+
+async fn ask_peer(
+    plane: &DataPlane,
+    cluster: &Arc<Cluster>,
+    peer: Peer,
+) -> (String, Option<Capacities>) {
+    let tracker = &plane.data.last_use;
+    let raft_id = peer.raft_id;
+    let (incarnation, version) = tracker
+        .cursors
+        .lock()
+        .get(&raft_id)
+        .copied()
+        .unwrap_or_default();
+    let path = format!("/usage/{incarnation}-{version}");
+    let (name, report) = fetch_report_with_timeout::<PeerUsage>(cluster, peer, &path).await;
+    match &report {
+        Ok(report) => {
+            tracker.merge(&report.uses);
+            tracker.cursors.lock().insert(raft_id, report.cursor);
+        }
+        // That node's uses stay unknown, even if it is removed instead of upgraded.
+        Err(cause) if *cause == EARLIER_VERSION => {
+            tracker.note_missed_until(unix_seconds(plane.registry.clock()));
+        }
+        Err(_) => {}
+    }
+    (name, report.ok().map(|report| report.stores))
+}
+
+/// Measures this node's file stores. Returns nothing if a disk hangs.
+pub(super) async fn measure_stores(plane: &Arc<DataPlane>) -> Capacities {
+    let plane = Arc::clone(plane);
+    let measure = async move {
+        let permit = MEASURING.acquire().await;
+        let task = spawn_blocking(move || {
+            let _permit = permit;
+            let stores = plane.config.stores.iter();
+            let measured =
+                stores.filter_map(|it| Some((it.name.clone(), measure_store(&plane, it)?)));
+            Capacities::from_iter(measured)
+        });
+        task.await.unwrap_or_default()
+    };
+    timeout(DISK_TIMEOUT, measure).await.unwrap_or_default()
+}
+
+fn measure_store(plane: &DataPlane, store: &StoreConfig) -> Option<Capacity> {
+    // The directory of an unmounted disk would show the space of another file system.
+    if plane.stores.get(&store.name)?.store.problem().is_some() {
+        return None;
+    }
+    let data_dir = &plane.config.node.data_dir;
+    let mut by_device = BTreeMap::new();
+    for (path, _) in store.weighted_directories() {
+        let DiskSpace {
+            mut free, total, ..
+        } = DiskSpace::of(path).ok().filter(|it| it.total > 0)?;
+        // The disk cache gives its space back when a store needs it.
+        if same_file_system(path, &data_dir.join("cache")) {
+            free = total.min(free.saturating_add(plane.cache.releasable_bytes()));
+        }
+        free = free.saturating_sub(reserved_bytes(&plane.config, path, data_dir));
+        by_device.insert(path.metadata().ok()?.dev(), Capacity { free, total });
+    }
+    by_device.into_values().reduce(Capacity::plus)
+}

@@ -1,0 +1,72 @@
+//! How full the stores are, and when each image was last used.
+//!
+//! Nothing here writes to the registry. Each node notes uses in memory (`last_use`), saves them in a file (`file`),
+//! and merges those of its peers (`exchange`). `space` and `forecast` build the report of `glimpse usage`, and
+//! `listing` filters and sorts images by their use.
+
+pub(crate) mod exchange;
+mod file;
+mod forecast;
+pub mod last_use;
+pub mod listing;
+pub mod space;
+
+use std::{sync::Arc, time::Duration};
+
+use glimpse_registry::image::Timestamp;
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep, timeout},
+};
+
+use crate::services::Services;
+
+/// The shortest pause between two saves.
+const MIN_SAVE_PAUSE: Duration = Duration::from_secs(1);
+
+/// The pause after a save, as a multiple of the time that the save took.
+const SAVE_PAUSE_FACTOR: u32 = 100;
+
+/// A registry with more images than this is counted at startup, so that the first report need not wait for it.
+const MAX_IMAGES_COUNTED_ON_DEMAND: u64 = 10_000;
+
+/// Saves the uses, merges those of the peers and updates the metrics, every `cache.stats_save_interval`. It is not a
+/// worker, because operators can pause those. The future is safe to cancel at any point.
+pub async fn run(services: Arc<Services>) {
+    tokio::join!(save_periodically(&services), report_periodically(&services));
+}
+
+async fn save_periodically(services: &Services) {
+    let tracker = &services.data.last_use;
+    loop {
+        let started = Instant::now();
+        let saved = Arc::clone(tracker);
+        drop(spawn_blocking(move || saved.save()).await);
+        let interval = services.config.cache.accounts_interval;
+        let pause = interval.min(started.elapsed() * SAVE_PAUSE_FACTOR);
+        sleep(pause.max(MIN_SAVE_PAUSE)).await;
+        let _ = timeout(interval - pause, tracker.save_soon.notified()).await;
+    }
+}
+
+async fn report_periodically(services: &Arc<Services>) {
+    if services.registry.read_local().image_count() > MAX_IMAGES_COUNTED_ON_DEMAND {
+        let view = services.registry.read_local();
+        drop(spawn_blocking(move || view.copy_totals()).await);
+    }
+    loop {
+        let interval = services.config.cache.accounts_interval;
+        sleep(interval).await;
+        if let Err(error) = space::report(services).await {
+            tracing::warn!(%error, "cannot measure the used space");
+        }
+    }
+}
+
+fn unix_seconds(time: Timestamp) -> u64 {
+    time.0 / 1_000_000
+}
+
+fn from_unix_seconds(seconds: u64) -> Timestamp {
+    Timestamp(seconds.saturating_mul(1_000_000))
+}

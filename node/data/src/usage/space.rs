@@ -1,0 +1,207 @@
+//! Reports used and free space by store, node and project. It reads the local copy of the registry, so it also works
+//! without a quorum. `None` always means unknown.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use glimpse_host::metrics::Metrics;
+use glimpse_registry::{Result, View, totals::CopyTotals};
+use glimpse_replication::Fault;
+use serde::Serialize;
+
+use super::{
+    exchange::{self, Capacities, Capacity},
+    forecast, unix_seconds,
+};
+use crate::{copies::roster::Roster, services::Services};
+
+/// The most projects in a report.
+const MAX_PROJECTS: usize = 1000;
+
+/// The most projects in the metrics.
+const MAX_PROJECT_SERIES: usize = 20;
+
+/// The response of `GET /usage`.
+#[derive(Debug, Default, Serialize)]
+pub struct UsageReport {
+    images: u64,
+    used_bytes: u64,
+    missing_nodes: Vec<String>,
+    stores: Vec<SpaceRow>,
+    nodes: Vec<SpaceRow>,
+    projects: Vec<ProjectRow>,
+    project_count: usize,
+}
+
+/// A store, or one node's part of a store.
+#[derive(Debug, Serialize)]
+struct SpaceRow {
+    name: String,
+    /// The store, if `name` is that of a node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    store: Option<String>,
+    copies: u64,
+    used_bytes: u64,
+    free_bytes: Option<u64>,
+    total_bytes: Option<u64>,
+    growth_bytes_per_day: Option<i64>,
+    full_at: Option<u64>,
+}
+
+#[derive(Debug, Serialize)]
+struct ProjectRow {
+    id: Option<String>,
+    images: u64,
+    used_bytes: u64,
+}
+
+/// Builds the report, and updates the metrics and the history of used space from it.
+pub async fn report(services: &Arc<Services>) -> Result<UsageReport> {
+    let plane = &services.plane;
+    let (own, mut nodes) =
+        tokio::join!(exchange::measure_stores(plane), exchange::ask_peers(plane));
+    nodes.insert(services.config.node.name.clone(), Some(own));
+    let services = Arc::clone(services);
+    let built = tokio::task::spawn_blocking(move || build_report(&services, &nodes)).await;
+    built.map_err(|error| Fault::new("measuring the used space", error))?
+}
+
+fn build_report(
+    services: &Services,
+    nodes: &BTreeMap<String, Option<Capacities>>,
+) -> Result<UsageReport> {
+    let view = services.registry.read_local();
+    let totals = view.copy_totals()?;
+    let own_name = services.config.node.name.as_str();
+    let me = services.cluster.is_some().then_some(own_name);
+    let roster = Roster::read(&view, me, &BTreeMap::new())?;
+    let missing = nodes.iter().filter(|(_, stores)| stores.is_none());
+    let mut report = UsageReport {
+        images: view.image_count(),
+        missing_nodes: missing.map(|(name, _)| name.clone()).collect(),
+        ..UsageReport::default()
+    };
+    report.add_projects(&view)?;
+
+    // Records may name a store that is not configured, and a node that has left.
+    let recorded = totals.keys().map(|(store, _)| store);
+    for store in BTreeSet::from_iter(services.stores.by_name.keys().chain(recorded)) {
+        let capacity_on = |node: &str| nodes.get(node)?.as_ref()?.get(store).copied();
+        let capacity = if roster.is_per_node_store(store) {
+            let holders = totals.keys().filter(|(name, _)| name == store);
+            let holders = holders.filter_map(|(_, node)| node.as_ref());
+            for node in BTreeSet::from_iter(nodes.keys().chain(holders)) {
+                report.nodes.push(SpaceRow::new(
+                    &totals,
+                    store,
+                    Some(node.as_str()),
+                    capacity_on(node),
+                ));
+            }
+            nodes.keys().try_fold(Capacity::default(), |sum, node| {
+                Some(sum.plus(capacity_on(node)?))
+            })
+        } else {
+            // Until the nodes have announced their disks, it is unknown whether they share this one.
+            capacity_on(own_name).filter(|_| nodes.len() == 1 || roster.is_shared(store))
+        };
+        let row = SpaceRow::new(&totals, store, None, capacity);
+        report.used_bytes = report.used_bytes.saturating_add(row.used_bytes);
+        report.stores.push(row);
+    }
+
+    // The lock also keeps two reports from mixing their metrics.
+    let mut history = services.data.last_use.history.lock();
+    let now = unix_seconds(services.registry.clock());
+    history.expire(now);
+    for row in report.stores.iter_mut().chain(&mut report.nodes) {
+        let key = format!("{}/{}", row.store.as_deref().unwrap_or_default(), row.name);
+        let growth = history.observe(key, now, row.used_bytes);
+        row.growth_bytes_per_day = growth;
+        row.full_at = row
+            .free_bytes
+            .and_then(|free| forecast::full_at(now, free, growth));
+    }
+    report.update_metrics(&services.metrics);
+    Ok(report)
+}
+
+impl SpaceRow {
+    fn new(
+        totals: &CopyTotals,
+        store: &str,
+        node: Option<&str>,
+        capacity: Option<Capacity>,
+    ) -> Self {
+        let parts = totals.iter().filter(|((name, holder), _)| {
+            name == store && (node.is_none() || holder.as_deref() == node)
+        });
+        let copies: i128 = parts.clone().map(|(_, total)| total.copies).sum();
+        let bytes: i128 = parts.map(|(_, total)| total.bytes).sum();
+        Self {
+            name: node.unwrap_or(store).to_owned(),
+            store: node.map(|_| store.to_owned()),
+            copies: u64::try_from(copies).unwrap_or(u64::MAX),
+            used_bytes: u64::try_from(bytes).unwrap_or(u64::MAX),
+            free_bytes: capacity.map(|capacity| capacity.free),
+            total_bytes: capacity.map(|capacity| capacity.total),
+            growth_bytes_per_day: None,
+            full_at: None,
+        }
+    }
+}
+
+impl UsageReport {
+    fn add_projects(&mut self, view: &View) -> Result<()> {
+        let mut owners = view.usage_by_owner()?;
+        owners.retain(|(_, usage)| usage.images > 0);
+        owners.sort_by_key(|(_, usage)| Reverse(usage.live));
+        self.project_count = owners.len();
+        for (id, usage) in owners.into_iter().take(MAX_PROJECTS) {
+            self.projects.push(ProjectRow {
+                id,
+                images: usage.images,
+                used_bytes: usage.live,
+            });
+        }
+        Ok(())
+    }
+
+    /// Replaces all series. An unknown value has no series.
+    fn update_metrics(&self, metrics: &Metrics) {
+        // The encoder does not escape label values.
+        let label = |text: &str| text.replace(['"', '\\', '\n'], "_");
+        let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+        let families = [
+            &metrics.usage_used,
+            &metrics.usage_free,
+            &metrics.usage_full,
+        ];
+        for family in families {
+            family.clear();
+        }
+        for row in self.stores.iter().chain(&self.nodes) {
+            let labels = match &row.store {
+                Some(store) => vec![("store", label(store)), ("node", label(&row.name))],
+                None => vec![("store", label(&row.name)), ("node", String::new())],
+            };
+            let values = [Some(row.used_bytes), row.free_bytes, row.full_at];
+            for (family, value) in families.into_iter().zip(values) {
+                if let Some(value) = value {
+                    family.get_or_create(&labels).set(signed(value));
+                }
+            }
+        }
+        metrics.usage_project.clear();
+        for project in self.projects.iter().take(MAX_PROJECT_SERIES) {
+            let labels = vec![("project", label(project.id.as_deref().unwrap_or_default()))];
+            metrics
+                .usage_project
+                .get_or_create(&labels)
+                .set(signed(project.used_bytes));
+        }
+    }
+}
