@@ -44,6 +44,8 @@ pub struct Client {
     token: Mutex<Option<HeaderValue>>,
     keystone: Option<Box<Keystone>>,
     on_slow_response: Option<fn()>,
+    /// Whether the requests count as uses of their images. Those of replication do not.
+    pub(crate) counts_as_use: bool,
 }
 
 impl Client {
@@ -82,6 +84,7 @@ impl Client {
             token: Mutex::new(token),
             keystone,
             on_slow_response: None,
+            counts_as_use: true,
         })
     }
 
@@ -100,7 +103,10 @@ impl Client {
     /// Starts building a request for a path of the API, with the current token if there is one.
     pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
         let url = format!("{}{path}", self.base);
-        let request = self.transport.request(method, &url);
+        let mut request = self.transport.request(method, &url);
+        if !self.counts_as_use {
+            request = request.header(glimpse_protocol::image_use::HEADER, "?0");
+        }
         match &*self.token.lock() {
             Some(token) => request.header("x-auth-token", token.clone()),
             None => request,

@@ -11,6 +11,7 @@ use std::{
 
 use axum::body::Body;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
+use glimpse_protocol::{image_use, tickets::boolean_value};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -128,7 +129,7 @@ impl Caller {
     }
 }
 
-/// Builds a request from the edge itself, without credentials.
+/// Builds a request from the edge itself, without credentials. It does not count as a use of an image.
 pub(crate) fn anonymous_request(method: Method, path: &str) -> Request<Body> {
     let mut request = Request::new(Body::empty());
     *request.method_mut() = method;
@@ -136,6 +137,9 @@ pub(crate) fn anonymous_request(method: Method, path: &str) -> Request<Body> {
     *request.uri_mut() = Uri::try_from(path).unwrap_or_default();
     let agent = HeaderValue::from_static(concat!("glimpse-edge/", env!("CARGO_PKG_VERSION")));
     request.headers_mut().insert(header::USER_AGENT, agent);
+    request
+        .headers_mut()
+        .insert(image_use::HEADER, boolean_value(false));
     request
 }
 
