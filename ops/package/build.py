@@ -106,6 +106,7 @@ def build_deb(build: Build, tree: Path) -> Path:
     files = sorted(str(path.relative_to(tree)) for path in tree.rglob("*") if path.is_file())
     configuration = [path for path in files if path.startswith("etc/")]
     write(control / "control", build.fill("deb/control", ARCHITECTURE=architecture, LIBRARIES=libraries, SIZE=size))
+    # Never edit the packaged configurations, not even a comment: dpkg would stop an unattended upgrade to ask.
     write(control / "conffiles", "".join(f"/{path}\n" for path in configuration))
     write(control / "md5sums", run("md5sum", *(path for path in files if path not in configuration), cwd=tree) + "\n")
     for script in ("postinst", "prerm", "postrm"):
