@@ -8,6 +8,8 @@ pub mod attribute;
 pub mod batch;
 pub mod blocks;
 pub mod boot_set;
+#[doc(hidden)]
+pub mod checksum;
 pub mod chunk_use;
 pub mod delta;
 pub mod delta_base;

@@ -7,6 +7,7 @@ use axum::{body::Body, response::IntoResponse as _};
 use glimpse_auth::{Context, signatures};
 use glimpse_data::{copies::writer, imports::Caller, stores::projects::ensure_trust};
 use glimpse_http::error::ApiError;
+use glimpse_protocol::checksum::Checksum;
 use glimpse_registry::{
     Error::Rejected,
     image::{Image, ImageId},
@@ -256,6 +257,14 @@ fn parse_import_request(app: &ApiState, body: &Value) -> ApiResult<ImportRequest
             return bad(&format!("Unknown import method name '{name}'."));
         }
     };
+    if let Some(checksum) = method.get("checksum") {
+        if !matches!(source, Source::Web { .. }) {
+            return bad("Only the web-download import method takes a 'checksum'.");
+        }
+        if checksum.as_str().and_then(Checksum::parse).is_none() {
+            return bad("'checksum' must be a SHA-256 or SHA-512 digest in hexadecimal.");
+        }
+    }
     let flag = |key: &str, default| match body.get(key) {
         None => Ok(default),
         Some(Value::Bool(value)) => Ok(*value),
@@ -335,9 +344,10 @@ fn parse_store_names(value: &Value) -> ApiResult<Vec<String>> {
 
 /// Returns the recognized keys of the `method` object, checking that each is a string within the size limit.
 fn extract_method_fields(method: &Value) -> ApiResult<Value> {
-    const KEYS: [&str; 5] = [
+    const KEYS: [&str; 6] = [
         "name",
         "uri",
+        "checksum",
         "glance_region",
         "glance_image_id",
         "glance_service_interface",

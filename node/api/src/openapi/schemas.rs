@@ -136,6 +136,11 @@ fn other_schemas() -> Value {
             "method": object_schema(&["name"], json!({
                 "name": {"type": "string"},
                 "uri": {"type": "string"},
+                "checksum": {
+                    "type": "string",
+                    "description": "For web-download: the SHA-256 or SHA-512 digest that the download must match, \
+                        as HEX, sha256:HEX or sha512:HEX.",
+                },
                 "glance_region": {"type": "string"},
                 "glance_image_id": {"type": "string"},
                 "glance_service_interface": {"type": "string"},

@@ -13,13 +13,17 @@ use glimpse_data::upload::{
 };
 use glimpse_format::Inspector;
 use glimpse_http::outbound::{Fetch, FetchError};
-use glimpse_protocol::hashes::Algorithm;
+use glimpse_protocol::{
+    checksum::{Checksum, VERIFIED_CHECKSUM},
+    hashes::Algorithm,
+};
 use glimpse_registry::{
     command::UploadedData,
     image::Image,
     outcome::{CountedThing, Rejection},
     task::{ImageChange, Staged, Step, Task},
 };
+use serde_json::Value;
 
 use super::{
     ImportJob, JobFailure,
@@ -39,6 +43,22 @@ pub(super) struct ExpectedData {
     pub(super) hash: Option<(Algorithm, String)>,
     /// Changes to apply to the image once the data is staged.
     pub(super) change: ImageChange,
+}
+
+impl ExpectedData {
+    /// Returns what the request of a `web-download` expects. The checksum is kept in the task's input and not in its
+    /// plan, so that older nodes can still read the task.
+    pub(super) fn from_web_download(task: &Task) -> Self {
+        let input: Value = serde_json::from_str(&task.made.input).unwrap_or_default();
+        let checksum = input["import_req"]["method"]["checksum"].as_str();
+        let mut expected = Self::default();
+        if let Some(Checksum { algorithm, digest }) = checksum.and_then(Checksum::parse) {
+            let properties = &mut expected.change.properties;
+            properties.insert(VERIFIED_CHECKSUM.to_owned(), digest.clone());
+            expected.hash = Some((algorithm, digest));
+        }
+        expected
+    }
 }
 
 /// Checks that incoming data, counted once per target store, fits in the owner's remaining quota. Nothing is reserved

@@ -74,7 +74,7 @@ impl ImportJob {
     }
 
     /// Returns the target store and source URI if the task can skip staging: it is a web download to a single store,
-    /// with no plugin to run.
+    /// with no plugin to run and no checksum to verify.
     fn direct_download_target<'a>(
         &self,
         task: &'a Task,
@@ -88,7 +88,8 @@ impl ImportJob {
         let is_staged = image.import.as_ref().is_some_and(|i| i.staged.is_some());
         let plugins = &self.services.config.import.plugins;
         let idle = plugins.iter().all(|plugin| plugin == "no_op");
-        Ok((idle && !is_staged).then_some((store, uri)))
+        let has_checksum = ExpectedData::from_web_download(task).hash.is_some();
+        Ok((idle && !is_staged && !has_checksum).then_some((store, uri)))
     }
 
     /// Determines where to read the data for the stores. Data from an external source is first fetched into staging,
@@ -105,7 +106,7 @@ impl ImportJob {
             (_, Some(staged)) if staged.node == node => (task, staged),
             (Source::Web { uri }, None) => {
                 let fetch = self.open_download(uri).await?;
-                self.stage_download(&task, fetch, ExpectedData::default())
+                self.stage_download(&task, fetch, ExpectedData::from_web_download(&task))
                     .await?
             }
             (

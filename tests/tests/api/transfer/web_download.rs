@@ -3,7 +3,7 @@
 mod servers;
 
 use glimpse_tests::{
-    Node, Origin, Persona, Setup, WebPage, WebServer, eventually, random_bytes, samples,
+    Node, Origin, Persona, Setup, WebPage, WebServer, eventually, random_bytes, samples, sha512_hex,
 };
 use serde_json::{Value, json};
 
@@ -29,6 +29,58 @@ async fn wait_until_nothing_stored(node: &Node) {
         (node.staged_files().is_empty() && node.stored_files().is_empty()).then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn download_must_match_expected_checksum() {
+    let node = allowing_loopback().start().await;
+    let client = node.client_of(&Persona::member("alpha"));
+    let data = random_bytes(MIB + 3, 1);
+    let digest = sha512_hex(&data);
+    let web = WebServer::serve(WebPage {
+        cuts: 1,
+        ..WebPage::new(data)
+    })
+    .await;
+    let request = |checksum: Value| json!({"method": {"name": "web-download", "uri": web.url(), "checksum": checksum}});
+    for (checksum, status, verified) in [
+        (digest.clone(), "active", json!(digest)),
+        (
+            format!("sha512:{digest}").to_uppercase(),
+            "active",
+            json!(digest),
+        ),
+        ("0".repeat(64), "queued", Value::Null),
+        ("0".repeat(128), "queued", Value::Null),
+    ] {
+        let id = client.create_queued(json!({})).await;
+        client
+            .import(&id, request(json!(checksum)))
+            .await
+            .expect(202);
+        let task = client.wait_for_task(&id).await;
+        let image = client.show(&id).await.json();
+        assert_eq!(image["status"], status, "{task}");
+        assert_eq!(image["os_glance_verified_checksum"], verified);
+        client.remove(&id).await.expect(204);
+        wait_until_nothing_stored(&node).await;
+    }
+    let id = client.create_queued(json!({})).await;
+    for invalid in [
+        json!(""),
+        json!(5),
+        json!("0".repeat(32)),
+        json!("g".repeat(64)),
+        json!(format!("sha256:{digest}")),
+    ] {
+        client.import(&id, request(invalid)).await.expect(400);
+    }
+    let staged = json!({"method": {"name": "glance-direct", "checksum": digest}});
+    client.import(&id, staged).await.expect(400);
+    client
+        .create(json!({"os_glance_verified_checksum": digest}))
+        .await
+        .expect(403);
 }
 
 #[tokio::test]
