@@ -30,6 +30,8 @@ COMPLETIONS = {
 FILES = {
     "package/config/*.toml": "etc/glimpse",
     "*.service": "usr/lib/systemd/system",
+    "*.timer": "usr/lib/systemd/system",
+    "catalog/*.toml": "usr/share/glimpse/catalog",
     "glimpse.example.toml": "usr/share/glimpse",
     "../docs/reference/configuration.md": "usr/share/glimpse",
     "examples/*.toml": "usr/share/glimpse/examples",

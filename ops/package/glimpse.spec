@@ -15,6 +15,7 @@ Requires: ca-certificates
 Requires: /usr/bin/kill
 Requires(pre): /usr/sbin/useradd /usr/sbin/groupadd
 Recommends: qemu-img
+Recommends: gnupg2
 Suggests: librbd1
 Suggests: fuse3
 Provides: user(glimpse) group(glimpse)
@@ -39,6 +40,7 @@ getent passwd glimpse >/dev/null ||
 
 %preun
 if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
+    systemctl disable --now glimpse-catalog.timer glimpse-catalog.service || :
     systemctl disable --now glimpse.service glimpse-edge.service glimpse-edge-nova.service glimpse-mount.service || :
 fi
 
@@ -54,6 +56,7 @@ fi
 %config(noreplace) %attr(0640, root, glimpse) /etc/glimpse/*.toml
 /usr/bin/glimpse
 /usr/lib/systemd/system/*.service
+/usr/lib/systemd/system/*.timer
 /usr/share/glimpse
 /usr/share/bash-completion/completions/glimpse
 /usr/share/fish/vendor_completions.d/glimpse.fish

@@ -112,6 +112,7 @@ def install(debian: Debian) -> None:
     expect(debian.run(f"ps -o user= {debian.show('glimpse', 'MainPID')}") == "glimpse", "the node runs as its user")
     debian.expect_image("first", "disk.qcow2")
     debian.run("systemctl reload glimpse; systemd-analyze verify --man=no /lib/systemd/system/glimpse*.service")
+    debian.run("systemd-analyze verify --man=no /lib/systemd/system/glimpse-catalog.timer")
 
 
 def convert(debian: Debian) -> None:

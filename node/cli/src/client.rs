@@ -80,18 +80,15 @@ impl ServerOptions {
         }
     }
 
-    /// Logs in and returns a client for `endpoint`, or for the endpoint that the options select if it is `None`.
-    pub async fn client_at(&self, endpoint: Option<&str>) -> Result<Client, CommandError> {
-        let endpoint = endpoint.or(self.endpoint.as_deref());
-        let is_local = self.config.config.is_some();
+    /// Returns the settings of the selected cloud. `endpoint` overrides `--endpoint`.
+    pub(crate) fn cloud(&self, endpoint: Option<&str>) -> Result<cloud::Cloud, CommandError> {
         let mut cloud = cloud::find(
             self.os_cloud.as_deref(),
             self.os_region_name.as_deref(),
-            endpoint.is_some() || is_local,
+            endpoint.is_some() || self.endpoint.is_some() || self.config.config.is_some(),
             &cloud::environment(),
         )
         .map_err(CommandError::Usage)?;
-        print_cloud_warnings(&cloud);
         if let Some(interface) = &self.os_interface {
             cloud.set("interface", interface);
         }
@@ -99,6 +96,15 @@ impl ServerOptions {
             cloud.set("cacert", &path.to_string_lossy());
         }
         cloud.skips_verification |= self.insecure;
+        Ok(cloud)
+    }
+
+    /// Logs in and returns a client for `endpoint`, or for the endpoint that the options select if it is `None`.
+    pub async fn client_at(&self, endpoint: Option<&str>) -> Result<Client, CommandError> {
+        let endpoint = endpoint.or(self.endpoint.as_deref());
+        let is_local = self.config.config.is_some();
+        let cloud = self.cloud(endpoint)?;
+        print_cloud_warnings(&cloud);
         let login = Login::from_cloud(&cloud).map_err(CommandError::Usage)?;
         // `None` means that the endpoint must be looked up in the service catalog.
         let endpoint = match (endpoint, login.endpoint(&cloud), &login) {

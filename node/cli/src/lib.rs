@@ -7,6 +7,8 @@
 pub mod admin;
 pub mod arguments;
 pub mod cache;
+#[doc(hidden)]
+pub mod catalog;
 pub mod client;
 pub mod doctor;
 pub mod edge;

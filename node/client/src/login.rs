@@ -1,5 +1,7 @@
 //! Logs in to Keystone with a cloud's settings, and finds the Image API endpoint in the service catalog.
 
+use std::collections::BTreeMap;
+
 use glimpse_config::cloud::{Cloud, credentials::Credentials};
 use glimpse_keystone::{
     catalog::{EndpointFilter, Region},
@@ -10,7 +12,7 @@ use reqwest::Method;
 use serde_json::Value;
 
 use crate::{
-    api::{ClientSetupError, format_error_response},
+    api::{Client, ClientSetupError, format_error_response},
     transport::{
         HttpTransport, RESPONSE_TIMEOUT, StallPolicy, format_request_error, read_response,
     },
@@ -79,6 +81,62 @@ impl Login {
             Self::Keystone(_) => known,
             Self::Ready(_) => known.or_else(|| cloud.text(&["endpoint", "url"])),
         }
+    }
+
+    /// Logs in and returns a client for Nova in every region of the service catalog, with the region's name. Fails
+    /// rather than omit a region.
+    #[doc(hidden)]
+    pub async fn compute_clients(
+        &self,
+        cloud: &Cloud,
+    ) -> Result<Vec<(String, Client)>, ClientSetupError> {
+        let Self::Keystone(keystone) = self else {
+            return Err(ClientSetupError::Settings(
+                "finding Nova needs a Keystone login".to_owned(),
+            ));
+        };
+        let (token, catalog) = keystone.fetch_token_and_catalog().await?;
+        let filter = EndpointFilter {
+            service_type: "compute",
+            service_name: None,
+            region: Region::IdOrName(""),
+        };
+        let mut regions = BTreeMap::<&str, Vec<&str>>::new();
+        for endpoint in filter.endpoints(&catalog) {
+            let region = endpoint["region_id"]
+                .as_str()
+                .or(endpoint["region"].as_str());
+            let urls = regions.entry(region.unwrap_or_default()).or_default();
+            if keystone
+                .interfaces
+                .iter()
+                .any(|name| endpoint["interface"] == *name)
+            {
+                urls.extend(endpoint["url"].as_str());
+            }
+        }
+        let missing = |place: &str| {
+            let interfaces = keystone.interfaces.join(" or ");
+            ClientSetupError::Login(format!(
+                "Keystone has no {interfaces} endpoint of Nova in {place}"
+            ))
+        };
+        if regions.is_empty() {
+            return Err(missing("any region"));
+        }
+        let mut clients = Vec::new();
+        for (region, urls) in regions {
+            if urls.is_empty() {
+                return Err(missing(&format!("region {region}")));
+            }
+            for url in urls {
+                let login = Self::Ready(Some(token.clone()));
+                let client =
+                    Client::new(cloud, login, Some(url.to_owned()), StallPolicy::Disconnect);
+                clients.push((region.to_owned(), client.await?));
+            }
+        }
+        Ok(clients)
     }
 
     /// Returns the token to send, if any. Gets a new one from Keystone if the settings allow that.

@@ -130,6 +130,7 @@ fn render_manual_page(command: &Command, out: &mut impl io::Write) -> io::Result
     let name = command.get_display_name().unwrap_or_default();
     let uses_cloud = [
         "image",
+        "catalog",
         "task",
         "metadefs",
         "mount",

@@ -21,7 +21,7 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use glimpse_cli::{
     admin::AdminOptions,
     arguments::{ConfigAndOutput, ConfigFile, OutputFormat},
-    cache, doctor, from_glance, hold, image, metadefs,
+    cache, catalog, doctor, from_glance, hold, image, metadefs,
     output::{CommandResult, fail, print},
     policy, reload, replicate, status, task, worker,
 };
@@ -103,6 +103,11 @@ enum Command {
   glimpse image upload disk.qcow2
   glimpse image list --os-cloud production")]
     Image(image::ImageCommand),
+    /// Keep public images current with their distributions
+    #[command(after_help = "Examples:
+  glimpse catalog init debian-13 > catalog.toml
+  glimpse catalog sync catalog.toml")]
+    Catalog(catalog::CatalogCommand),
     /// Inspect the cache, and prefetch, pin or evict images
     #[command(after_help = "Examples:
   glimpse cache list
@@ -189,6 +194,7 @@ fn dispatch(command: &Command) -> CommandResult {
         Command::Mount(command) => command.run(),
         Command::Policy(command) => policy::run(command),
         Command::Image(command) => image::run(command),
+        Command::Catalog(command) => catalog::run(command),
         Command::Cache(command) => cache::run(command),
         Command::Store(command) => store::run(command),
         Command::Worker(command) => worker::run(command),

@@ -114,6 +114,9 @@ pub(crate) fn with_tools(workspace: &Workspace, _budget: Budget) -> Result<Outco
 pub(crate) fn run_with_tools(api: &mut Command) -> Result<()> {
     for (name, package) in [
         ("curl", "curl"),
+        ("gpg", "gpg"),
+        ("gpg-agent", "gpg-agent"),
+        ("gpgv", "gpgv"),
         ("zip", "zip"),
         ("xz", "xz-utils"),
         ("zstd", "zstd"),

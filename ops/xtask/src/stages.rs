@@ -101,7 +101,7 @@ pub(crate) const STAGES: &[Stage] = &[
     },
     Stage {
         name: "tools",
-        description: "the unit and API tests that run git, curl, zip and qemu-img",
+        description: "the unit and API tests that run git, gpg, curl, zip and qemu-img",
         kind: Kind::Tools,
         seconds: 240,
         setup_seconds: 30,
@@ -111,6 +111,8 @@ pub(crate) const STAGES: &[Stage] = &[
             "ops/xtask/src/git.rs",
             "ops/xtask/src/runner.rs",
             "tests/tests/api/transfer/plugins",
+            "node/cli/src/catalog/",
+            "tests/tests/api/cli/catalog",
             "tests/tests/api/http/tls.rs",
         ],
         run: rust_tests::with_tools,

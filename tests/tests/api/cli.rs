@@ -1,6 +1,7 @@
 //! Tests for the `glimpse` commands.
 
 mod cache_explain;
+mod catalog;
 mod commands;
 mod common_options;
 mod doctor;

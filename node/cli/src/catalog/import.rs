@@ -1,0 +1,155 @@
+//! Imports a build as a private candidate, and proves that its data is the upstream file.
+
+use std::time::Duration;
+
+use futures_util::TryStreamExt as _;
+use glimpse_client::{
+    Client,
+    transfer::{Hashes, TransferError, open_download, stream_body},
+};
+use glimpse_protocol::checksum::{Checksum, VERIFIED_CHECKSUM};
+use glimpse_text::terminal::escape_inline;
+use reqwest::Method;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::{
+    file::Entry,
+    upstream::{Build, public_url},
+    versions::{CHECKSUM, ENTRY, TAG, delete, image_path, list_candidates},
+};
+use crate::{
+    image::id,
+    json::text,
+    output::{CommandError, with_cause},
+    progress::{WaitNotice, poll_until_done},
+    task::image_tasks,
+};
+
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+
+/// Returns an active, verified candidate with the build's data. A candidate that fails is removed.
+pub(super) async fn import_verified(
+    client: &Client,
+    entry: &Entry,
+    build: &Build,
+) -> Result<Value, CommandError> {
+    // The new record also tells which project this client acts for, whatever kind of login it has.
+    let record = new_record(entry, build);
+    let mut candidate = client
+        .change(Method::POST, "/v2/images", Some(&record))
+        .await?;
+    let candidates = list_candidates(client, &entry.name, &candidate["owner"]).await?;
+    let interrupted = candidates.into_iter().find(|image| {
+        image[CHECKSUM] == build.checksum.digest
+            && matches!(text(&image["status"]), "importing" | "active")
+    });
+    if let Some(interrupted) = interrupted {
+        delete(client, &candidate).await?;
+        candidate = interrupted;
+    }
+    let imported = fill_and_verify(client, &candidate, build).await;
+    if imported.is_err() {
+        // If this fails too, a later run finds the candidate.
+        drop(delete(client, &candidate).await);
+    }
+    imported
+}
+
+fn new_record(entry: &Entry, build: &Build) -> Value {
+    let mut record = json!({
+        "name": format!("{} (unpublished)", entry.name),
+        "visibility": "private",
+        "os_hidden": true,
+        "tags": [TAG],
+        "disk_format": entry.disk_format,
+        "container_format": "bare",
+        "min_ram": entry.min_ram,
+        "image_source": public_url(&build.url),
+        ENTRY: entry.name,
+        CHECKSUM: build.checksum.digest,
+    });
+    for (key, value) in &entry.properties {
+        record[key] = value.as_str().into();
+    }
+    record
+}
+
+async fn fill_and_verify(
+    client: &Client,
+    candidate: &Value,
+    build: &Build,
+) -> Result<Value, CommandError> {
+    if candidate["status"] == "queued" {
+        let method = json!({"name": "web-download", "uri": build.url.as_str(), "checksum": build.checksum.digest});
+        let path = format!("{}/import", image_path(candidate));
+        client
+            .change(Method::POST, &path, Some(&json!({"method": method})))
+            .await?;
+    }
+    let hours = IMPORT_TIMEOUT.as_secs() / 3600;
+    let image = timeout(IMPORT_TIMEOUT, wait_until_active(client, candidate))
+        .await
+        .map_err(|_| format!("the import did not finish in {hours} hours"))??;
+    if !has_checksum(client, &image, &build.checksum).await? {
+        let cause = "the stored data does not match the checksum: the download is wrong, or the server has converted \
+            or decompressed it without verifying it";
+        return Err(cause.into());
+    }
+    Ok(image)
+}
+
+async fn wait_until_active(client: &Client, candidate: &Value) -> Result<Value, CommandError> {
+    let ended = poll_until_done(async |bar| {
+        let Some(image) = client.find(&image_path(candidate)).await? else {
+            return Ok(Some(Err(CommandError::from(
+                "the image was deleted during its import",
+            ))));
+        };
+        if image["status"] == "active" {
+            return Ok(Some(Ok(image)));
+        }
+        let tasks = image_tasks(client, id(candidate)).await?;
+        let task = tasks.into_iter().next().unwrap_or_default();
+        let message = text(&task["message"]);
+        bar.set_message(escape_inline(&with_cause(text(&image[ENTRY]), message)));
+        // Old releases of Glance do not show an image's tasks.
+        let has_failed = task["status"] == "failure"
+            || (task.is_null() && !text(&image["os_glance_failed_import"]).is_empty());
+        Ok(has_failed.then(|| {
+            Err(CommandError::Failed(with_cause(
+                "the import failed",
+                message,
+            )))
+        }))
+    });
+    ended.await?
+}
+
+/// Returns whether the image's data has the checksum. A successful import does not prove that, because Glance and older
+/// nodes ignore the expected checksum. If the record has no proof either, the data is read back.
+async fn has_checksum(
+    client: &Client,
+    image: &Value,
+    checksum: &Checksum,
+) -> Result<bool, CommandError> {
+    if image[VERIFIED_CHECKSUM] == checksum.digest {
+        return Ok(true);
+    }
+    let algorithm = checksum.algorithm.as_str();
+    if image["os_hash_algo"] == algorithm {
+        return Ok(image["os_hash_value"] == checksum.digest);
+    }
+    let _notice = WaitNotice::start("the imported data, to verify it");
+    let response = open_download(client, &format!("{}/file", image_path(image)), None).await?;
+    if !response.status().is_success() {
+        return Err(TransferError::from_response(response).await.into());
+    }
+    let expected = json!({"os_hash_algo": algorithm, "os_hash_value": checksum.digest});
+    let mut hashes = Hashes::start(&expected)?;
+    let mut body = stream_body(response, 0);
+    while let Some(piece) = body.try_next().await? {
+        hashes.update(&piece).await?;
+    }
+    Ok(matches!(hashes.verify(&expected).await, Ok(true)))
+}

@@ -1,0 +1,174 @@
+//! `glimpse catalog`: keeps public images current with the files that their distributions publish.
+//!
+//! The command has no state of its own. The image records carry all of it (`versions.rs`), so any run on any machine
+//! completes the work of one that was interrupted.
+
+mod checksums;
+mod file;
+mod import;
+mod nova;
+mod prune;
+mod signature;
+mod sync;
+mod upstream;
+mod versions;
+
+use std::{path::PathBuf, process::ExitCode};
+
+use clap::{Args, Subcommand, builder::PossibleValuesParser};
+use glimpse_client::Client;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use self::{file::Catalog, nova::Clouds};
+use crate::{
+    client::ServerOptions,
+    json::text,
+    output::{CommandResult, Output, format_columns},
+};
+
+macro_rules! example {
+    ($name:literal) => {
+        (
+            $name,
+            include_str!(concat!("../../../../ops/catalog/", $name, ".toml")),
+        )
+    };
+}
+
+/// The name and text of each packaged example.
+const EXAMPLES: [(&str, &str); 4] = [
+    example!("centos-stream-9"),
+    example!("debian-13"),
+    example!("rocky-9"),
+    example!("ubuntu-24.04"),
+];
+
+/// The arguments of `glimpse catalog`.
+#[derive(Debug, Args)]
+pub struct CatalogCommand {
+    #[command(subcommand)]
+    task: CatalogTask,
+    #[command(flatten)]
+    server: ServerOptions,
+}
+
+#[derive(Debug, Subcommand)]
+enum CatalogTask {
+    /// Print a catalog file made from the packaged examples
+    #[command(
+        after_help = "Example:\n  glimpse catalog init ubuntu-24.04 debian-13 > catalog.toml"
+    )]
+    Init {
+        /// Examples to include [default: all]
+        #[arg(value_name = "EXAMPLE", value_parser = PossibleValuesParser::new(EXAMPLES.map(|(name, _)| name)))]
+        examples: Vec<String>,
+    },
+    /// Import, verify and publish new builds, and hide the old ones. Exit code 1 if any image fails
+    #[command(after_help = "Examples:\n  \
+        glimpse catalog sync catalog.toml --dry-run\n  \
+        glimpse catalog sync catalog.toml --prune")]
+    Sync {
+        /// Catalog file
+        file: PathBuf,
+        /// Show what would be done, and change nothing
+        #[arg(long)]
+        dry_run: bool,
+        /// Delete versions past `keep` that have been hidden for 30 days, if no region's Nova has a server that uses them
+        #[arg(long)]
+        prune: bool,
+    },
+    /// Publish the previous version of an image again, and never import the current build again
+    #[command(after_help = "Example:\n  glimpse catalog rollback \"Ubuntu 24.04\"")]
+    Rollback {
+        /// Name of the image in the catalog file
+        name: String,
+    },
+}
+
+/// Runs `glimpse catalog`.
+pub fn run(command: &CatalogCommand) -> CommandResult {
+    let server = &command.server;
+    let output = server.output();
+    match &command.task {
+        CatalogTask::Init { examples } => {
+            let chosen = EXAMPLES.into_iter().filter(|(name, _)| {
+                examples.is_empty() || examples.iter().any(|example| example == name)
+            });
+            let file = Vec::from_iter(chosen.map(|(_, entry)| entry)).join("\n");
+            Ok(output.print(&json!({"catalog": file}), 0, || file.clone()))
+        }
+        CatalogTask::Sync {
+            file,
+            dry_run,
+            prune,
+        } => {
+            let catalog = Catalog::load(file)?;
+            let clouds = Clouds::load(server, &catalog.other_clouds)?;
+            server.with_client(async |client| {
+                let mut run = CatalogRun::new(client, *dry_run);
+                for entry in &catalog.entries {
+                    if let Err(error) = run.sync(entry, &clouds, *prune).await {
+                        run.report(&json!({"name": entry.name}), FAILED, &error.to_string());
+                    }
+                }
+                Ok(run.print(output))
+            })
+        }
+        CatalogTask::Rollback { name } => server.with_client(async |client| {
+            let mut run = CatalogRun::new(client, false);
+            run.roll_back(name).await?;
+            Ok(run.print(output))
+        }),
+    }
+}
+
+/// The action that makes the exit code 1.
+const FAILED: &str = "failed";
+
+#[derive(Serialize)]
+struct ReportLine {
+    name: String,
+    id: Value,
+    action: &'static str,
+    detail: String,
+}
+
+/// One run of `sync` or `rollback`, with what it has done so far.
+struct CatalogRun<'a> {
+    client: &'a Client,
+    is_dry_run: bool,
+    lines: Vec<ReportLine>,
+}
+
+impl<'a> CatalogRun<'a> {
+    fn new(client: &'a Client, is_dry_run: bool) -> Self {
+        Self {
+            client,
+            is_dry_run,
+            lines: Vec::new(),
+        }
+    }
+
+    fn report(&mut self, image: &Value, action: &'static str, detail: &str) {
+        self.lines.push(ReportLine {
+            name: text(&image["name"]).to_owned(),
+            id: image["id"].clone(),
+            action,
+            detail: detail.to_owned(),
+        });
+    }
+
+    fn print(&self, output: Output) -> ExitCode {
+        let code = u8::from(self.lines.iter().any(|line| line.action == FAILED));
+        let row = |line: &ReportLine| {
+            vec![
+                line.name.clone(),
+                line.action.to_owned(),
+                line.detail.clone(),
+            ]
+        };
+        let rows = Vec::from_iter(self.lines.iter().map(row));
+        output.print(&self.lines, code, || format_columns(&rows))
+    }
+}

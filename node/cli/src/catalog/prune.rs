@@ -1,0 +1,138 @@
+//! Decides which old images may be deleted. Whatever is unknown or unreadable keeps an image.
+
+use jiff::{Timestamp, tz::TimeZone};
+use serde_json::Value;
+
+use super::{
+    CatalogRun, FAILED,
+    file::{Entry, parse_date, parse_last},
+    nova::Clouds,
+    versions::{HIDDEN_AT, Versions, delete, list_candidates},
+};
+use crate::{image::id, json::text, output::CommandError};
+
+/// How long a version stays hidden before it may be deleted. Nova does not know of IDs in templates and scripts.
+const MIN_HIDDEN_DAYS: i64 = 30;
+
+impl CatalogRun<'_> {
+    /// Reports the versions past `keep` and the candidates of interrupted runs, and deletes those that may go.
+    pub(super) async fn prune(
+        &mut self,
+        entry: &Entry,
+        versions: &Versions,
+        clouds: &Clouds,
+        may_delete: bool,
+    ) -> Result<(), CommandError> {
+        let subject = format!("past keep = {}", entry.keep);
+        let mut newer = 0;
+        for image in &versions.published {
+            if newer >= entry.keep {
+                match reason_to_keep(image, newer, Timestamp::now()) {
+                    Some(reason) => self.report(image, "keep", &format!("{subject}, but {reason}")),
+                    None => {
+                        self.delete_if_unused(image, &subject, clouds, may_delete)
+                            .await
+                    }
+                }
+            }
+            // A build that was rolled back does not push out a good one.
+            newer += u32::from(!versions.is_skipped(image));
+        }
+        let Some(current) = versions.current() else {
+            return Ok(());
+        };
+        for image in list_candidates(self.client, &entry.name, &current["owner"]).await? {
+            if image["status"] == "active" {
+                self.delete_if_unused(&image, "never published", clouds, may_delete)
+                    .await;
+            } else if image["status"] == "queued" {
+                self.delete_image(&image, "an empty record from an interrupted run")
+                    .await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn delete_if_unused(
+        &mut self,
+        image: &Value,
+        subject: &str,
+        clouds: &Clouds,
+        may_delete: bool,
+    ) {
+        let (action, reason) = match clouds.find_region_using(id(image)).await {
+            Ok(None) if may_delete => {
+                return self
+                    .delete_image(image, &format!("{subject}, and no server uses it"))
+                    .await;
+            }
+            Ok(None) => ("keep", "deleting it needs --prune".to_owned()),
+            Ok(Some(region)) => ("keep", format!("a server in region {region} uses it")),
+            Err(cause) => (
+                if may_delete { FAILED } else { "keep" },
+                format!("its use is unknown: {cause}"),
+            ),
+        };
+        self.report(image, action, &format!("{subject}, but {reason}"));
+    }
+
+    async fn delete_image(&mut self, image: &Value, reason: &str) {
+        if !self.is_dry_run
+            && let Err(cause) = delete(self.client, image).await
+        {
+            self.report(image, FAILED, &format!("cannot delete it: {cause}"));
+        } else {
+            self.report(image, "delete", reason);
+        }
+    }
+}
+
+/// Returns what in its record forbids deleting a version that has `newer` successors.
+fn reason_to_keep(image: &Value, newer: u32, now: Timestamp) -> Option<String> {
+    if image["protected"] == true {
+        return Some("it is protected".to_owned());
+    }
+    // The promise that the image was published with holds, even if the catalog file has changed since.
+    let validity = text(&image["uuid_validity"]);
+    let has_expired = validity == "none"
+        || parse_last(validity).is_some_and(|count| newer >= count)
+        || parse_date(validity).is_some_and(|last| last < TimeZone::UTC.to_datetime(now).date());
+    if !has_expired {
+        return Some(format!("its uuid_validity is \"{validity}\""));
+    }
+    let Ok(hidden_at) = text(&image[HIDDEN_AT]).parse::<Timestamp>() else {
+        return Some(format!("it has no valid {HIDDEN_AT}"));
+    };
+    let days = (now.as_second() - hidden_at.as_second()) / 86_400;
+    (days < MIN_HIDDEN_DAYS)
+        .then(|| format!("it has been hidden for only {days} of {MIN_HIDDEN_DAYS} days"))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn promises_and_recent_hiding_keep_a_version() {
+        let now: Timestamp = "2026-01-31T00:00:00Z".parse().unwrap();
+        for (key, value, is_kept) in [
+            ("uuid_validity", json!("last-3"), false),
+            ("uuid_validity", json!("last-4"), true),
+            ("uuid_validity", json!("2026-01-30"), false),
+            ("uuid_validity", json!("2026-01-31"), true),
+            ("uuid_validity", json!("notice"), true),
+            ("uuid_validity", json!("forever"), true),
+            ("uuid_validity", Value::Null, true),
+            ("protected", json!(false), false),
+            ("protected", json!(true), true),
+            (HIDDEN_AT, json!("2026-01-01T00:00:01Z"), true),
+            (HIDDEN_AT, Value::Null, true),
+        ] {
+            let mut image = json!({"uuid_validity": "none", HIDDEN_AT: "2026-01-01T00:00:00Z"});
+            image[key] = value;
+            assert_eq!(reason_to_keep(&image, 3, now).is_some(), is_kept, "{image}");
+        }
+    }
+}

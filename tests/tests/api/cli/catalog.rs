@@ -1,0 +1,274 @@
+//! Tests for `glimpse catalog` against a local mirror.
+
+mod fixture;
+mod with_tools;
+
+use std::io::Write as _;
+
+use flate2::{Compression, write::GzEncoder};
+use glimpse_tests::sha512_hex;
+use serde_json::{Value, json};
+
+use self::fixture::{CatalogFixture, NAME, checksums, disk, id, sha256_hex};
+
+/// Checks the public records of the fixture's entry against the requirements of SCS-0102, version 1.1.
+fn assert_scs_0102(images: &[Value]) {
+    for image in images {
+        let text = |key: &str| image[key].as_str().unwrap_or_default();
+        for (key, value) in [
+            ("architecture", "x86_64"),
+            ("os_distro", "debian"),
+            ("os_version", "13"),
+            ("os_purpose", "generic"),
+            ("hw_disk_bus", "scsi"),
+            ("replace_frequency", "monthly"),
+            ("uuid_validity", "last-3"),
+            ("provided_until", "none"),
+            ("image_description", NAME),
+            ("image_build_date", "2023-11-14 22:13:20"),
+            ("image_original_user", "debian"),
+            ("os_hash_algo", "sha512"),
+            ("visibility", "public"),
+        ] {
+            assert_eq!(text(key), value, "{key}: {image}");
+        }
+        assert_eq!(image["min_ram"], 512);
+        assert_eq!(image["min_disk"], 4, "the virtual size, rounded up");
+        assert_eq!(image["tags"], json!(["managed_by_glimpse"]));
+        assert!(text("image_build_date") < text("created_at"));
+        let source = text("image_source");
+        assert!(
+            source.starts_with("http://127.0.0.1:") && source.ends_with("/disk.img"),
+            "{source}"
+        );
+        let name = if image["os_hidden"] == true {
+            "Debian 13 20231114"
+        } else {
+            NAME
+        };
+        assert_eq!(text("name"), name);
+    }
+    let visible = images.iter().filter(|image| image["os_hidden"] == false);
+    assert_eq!(visible.count(), 1, "one generic image for each system");
+}
+
+#[tokio::test]
+async fn rotated_records_meet_scs_0102() {
+    let fixture = CatalogFixture::start("").await;
+    fixture.publish(1).await;
+    fixture.publish(2).await;
+    let images = fixture.all_images().await;
+    assert_eq!(images.len(), 2);
+    assert_scs_0102(&images);
+    fixture.sync(&[], 0, "checksum only, no signature").await;
+    fixture.release(1);
+    fixture.sync(&[], 0, "an earlier version").await;
+    assert_eq!(fixture.all_images().await, images);
+}
+
+#[tokio::test]
+async fn dry_run_predicts_the_run_and_changes_nothing() {
+    let fixture = CatalogFixture::start("keep = 2").await;
+    fixture.publish(1).await;
+    fixture.publish(2).await;
+    fixture.age_hidden_versions().await;
+    fixture.release(3);
+    let before = fixture.all_images().await;
+    let planned = fixture.sync(&["--prune", "--dry-run"], 0, "delete").await;
+    assert_eq!(fixture.all_images().await, before);
+    assert_eq!(
+        fixture.sync(&["--prune"], 0, "hide").await.stdout,
+        planned.stdout
+    );
+}
+
+#[tokio::test]
+async fn wrong_data_is_never_published() {
+    let fixture = CatalogFixture::start("").await;
+    for (version, ignores_checksum, digest) in [
+        (1, false, sha256_hex(&disk(1))),
+        (2, true, sha256_hex(&disk(2))),
+        (3, true, sha512_hex(&disk(3))),
+    ] {
+        fixture.mock.state.lock().ignores_checksum = ignores_checksum;
+        let before = fixture.all_images().await;
+        fixture.serve("/SUMS", format!("{digest}  disk.img"));
+        fixture.serve("/disk.img", disk(99));
+        fixture.sync(&[], 1, "does not match").await;
+        assert_eq!(fixture.all_images().await, before);
+        fixture.serve("/disk.img", disk(version));
+        fixture.sync(&[], 0, "import").await;
+        fixture.assert_current(version).await;
+    }
+}
+
+#[tokio::test]
+async fn decompressed_image_needs_a_verifying_server() {
+    let fixture = CatalogFixture::start("").await;
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::none());
+    encoder.write_all(&disk(1)).unwrap();
+    let packed = encoder.finish().unwrap();
+    fixture.serve("/SUMS", format!("{}  disk.img", sha256_hex(&packed)));
+    fixture.serve("/disk.img", packed);
+    fixture.mock.state.lock().ignores_checksum = true;
+    fixture.sync(&[], 1, "without verifying").await;
+    fixture.mock.state.lock().ignores_checksum = false;
+    fixture.sync(&[], 0, "import").await;
+    fixture.assert_current(1).await;
+}
+
+#[tokio::test]
+async fn checksums_are_read_again_after_a_mismatch() {
+    let fixture = CatalogFixture::start("").await;
+    fixture.release(2);
+    fixture.serve("/SUMS", checksums(1));
+    fixture.mock.state.lock().next_checksums = Some(checksums(2));
+    fixture.sync(&[], 0, "import").await;
+    fixture.assert_current(2).await;
+}
+
+#[tokio::test]
+async fn files_saved_on_windows_work() {
+    let fixture = CatalogFixture::start("").await;
+    let saved = |text: &str| format!("\u{feff}{}", text.replace('\n', "\r\n"));
+    fixture.write("catalog.toml", &saved(&fixture.catalog("")));
+    fixture.release(1);
+    let digest = sha256_hex(&disk(1)).to_uppercase();
+    fixture.serve("/SUMS", saved(&format!("SHA256 (disk.img) = {digest}\n")));
+    fixture.sync(&[], 0, "import").await;
+    fixture.release(1);
+    fixture.sync(&[], 0, "current").await;
+}
+
+#[tokio::test]
+async fn interrupted_rotation_is_repaired_without_the_mirror() {
+    let fixture = CatalogFixture::start("").await;
+    fixture.publish(1).await;
+    fixture.release(2);
+    // The writes create, import, publish and hide.
+    fixture.run_and_kill(&["sync", "catalog.toml"], 5).await;
+    fixture.mock.state.lock().files.remove("/SUMS");
+    fixture.sync(&[], 1, "hide").await;
+    let current = fixture.assert_current(2).await;
+    fixture.node.client().remove(id(&current)).await.expect(204);
+    fixture.sync(&[], 1, "restore").await;
+    fixture.assert_current(1).await;
+}
+
+#[tokio::test]
+async fn rolled_back_build_stays_skipped() {
+    let fixture = CatalogFixture::start("").await;
+    fixture.run(&["rollback", NAME], 1, "has no image").await;
+    fixture.publish(1).await;
+    fixture.publish(2).await;
+    let bad = fixture.publish(3).await;
+    fixture.run_and_kill(&["rollback", NAME], 1).await;
+    fixture.run(&["rollback", NAME], 0, "hide").await;
+    fixture.assert_current(2).await;
+    fixture.node.client().remove(id(&bad)).await.expect(204);
+    fixture.sync(&[], 0, "rolled back").await;
+    fixture.run(&["rollback", NAME], 0, "restore").await;
+    fixture.run(&["rollback", NAME], 1, "no earlier").await;
+    fixture.assert_current(1).await;
+    assert_scs_0102(&fixture.all_images().await);
+    fixture.publish(4).await;
+}
+
+#[tokio::test]
+async fn prune_needs_an_answer_from_every_region() {
+    let fixture = CatalogFixture::start("keep = 1").await;
+    let old = fixture.publish(1).await;
+    fixture.publish(2).await;
+    fixture.sync(&["--prune"], 0, "0 of 30 days").await;
+    fixture.age_hidden_versions().await;
+    fixture.sync(&[], 0, "needs --prune").await;
+    let internal = json!([{"interface": "internal", "region_id": "west"}]);
+    let down = json!({"services": [{"status": "UNKNOWN"}]});
+    for (path, body, message) in [
+        ("/west/servers", "{}".to_owned(), "region west"),
+        ("/west/os-services", down.to_string(), "a cell is down"),
+        ("/v3/auth/tokens", fixture.token(&json!([])), "any region"),
+        ("/v3/auth/tokens", fixture.token(&internal), "region west"),
+    ] {
+        fixture.serve(path, body);
+        fixture.sync(&["--prune"], 1, message).await;
+        fixture.reset_cloud();
+    }
+    fixture.mock.state.lock().files.remove("/east/servers");
+    fixture.sync(&["--prune"], 1, "404").await;
+    fixture.reset_cloud();
+    let catalog = fixture.catalog("keep = 1");
+    fixture.write(
+        "two.toml",
+        &format!("other_clouds = ['anonymous']\n{catalog}"),
+    );
+    fixture
+        .run(
+            &["sync", "two.toml", "--prune"],
+            1,
+            "needs a Keystone login",
+        )
+        .await;
+    fixture.mock.state.lock().used_image = id(&old).to_owned();
+    fixture
+        .sync(&["--prune"], 0, "a server in region west")
+        .await;
+    fixture.node.client().show(id(&old)).await.expect(200);
+    fixture.mock.state.lock().used_image.clear();
+    fixture.sync(&["--prune"], 0, "delete").await;
+    fixture.node.client().show(id(&old)).await.expect(404);
+}
+
+#[tokio::test]
+async fn other_images_are_left_alone() {
+    let fixture = CatalogFixture::start("").await;
+    let client = fixture.node.client();
+    let copy = json!({
+        "owner": "tenant", "visibility": "private", "os_hidden": true, "tags": ["managed_by_glimpse"],
+        "glimpse_catalog": NAME, "upstream_checksum": sha256_hex(&disk(1)),
+    });
+    let copy = client.create_active(copy, "data").await;
+    let before = client.show(&copy).await.json();
+    fixture.release(1);
+    let generic = json!({"os_distro": "debian", "os_version": "13", "architecture": "x86_64", "os_purpose": "generic"});
+    for mut record in [json!({"name": NAME}), generic] {
+        record["visibility"] = json!("public");
+        let other = client.create_active(record, "data").await;
+        fixture.sync(&[], 1, &other).await;
+        client
+            .replace(&other, "os_hidden", json!(true))
+            .await
+            .expect(200);
+    }
+    fixture.sync(&["--prune"], 0, "import").await;
+    assert_eq!(client.show(&copy).await.json(), before);
+}
+
+#[tokio::test]
+async fn invalid_catalog_is_a_usage_error() {
+    let fixture = CatalogFixture::start("").await;
+    for (setting, message) in [
+        ("kep = 3", "kep"),
+        ("keep = 0", "at least 1"),
+        ("keep = 'all'", "a whole number"),
+        ("signature = 'SUMS.gpg'", "needs a keyring"),
+        ("properties.visibility = 'public'", "cannot set visibility"),
+        ("properties.replace_frequency = 'often'", "one of yearly"),
+        ("properties.uuid_validity = 'long'", "last-N"),
+        ("[images.other]", "url is missing"),
+    ] {
+        fixture.write("catalog.toml", &fixture.catalog(setting));
+        fixture.sync(&[], 2, message).await;
+    }
+}
+
+#[tokio::test]
+async fn init_prints_the_chosen_examples() {
+    let fixture = CatalogFixture::start("").await;
+    let output = fixture
+        .run(&["init", "ubuntu-24.04", "debian-13"], 0, NAME)
+        .await;
+    let file: toml::Table = output.stdout.parse().unwrap();
+    assert_eq!(file["images"].as_table().unwrap().len(), 2);
+    fixture.run(&["init", "plan-9"], 2, "debian-13").await;
+}
