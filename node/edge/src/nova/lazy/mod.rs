@@ -130,8 +130,8 @@ impl LazyImages {
             LazyImage::load(&shared, &file_name)
         });
         Arc::new(Self {
-            shared,
             images: Mutex::new(images.map(|image| (image.name, image)).collect()),
+            shared,
             measurements: Mutex::default(),
             changing: Mutex::new(()),
             boots: BootHistory::default(),
