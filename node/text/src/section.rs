@@ -71,7 +71,10 @@ macro_rules! section {
     (@copy $to:expr, $from:expr, $path:ident, table $($option:ident)*) => {
         $crate::section::Section::copy_key(&mut $to, &$from, &$path[1..])
     };
-    (@copy $to:expr, $from:expr, $path:ident, $($option:ident)*) => { $to.clone_from(&$from) };
+    (@copy $to:expr, $from:expr, $path:ident, $other:ident $($option:ident)*) => {
+        $crate::section!(@copy $to, $from, $path, $($option)*)
+    };
+    (@copy $to:expr, $from:expr, $path:ident,) => { $to.clone_from(&$from) };
 }
 
 /// Receives a key and its value.

@@ -341,7 +341,7 @@ async fn authorize_download(
 
 /// Applies all access rules for downloading an image that is visible to the caller. Prepared reads run it too. The
 /// order decides which error the client sees.
-fn check_download_access(
+pub(super) fn check_download_access(
     app: &ApiState,
     context: &Context,
     image: &Image,

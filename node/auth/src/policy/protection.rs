@@ -253,6 +253,6 @@ impl Rules {
                     Permission::Everybody
                 )
             })
-            .any(|section| section.pattern.as_str() == ".*")
+            .any(|section| matches!(section.pattern.as_str(), ".*" | "^.*"))
     }
 }

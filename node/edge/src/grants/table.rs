@@ -248,7 +248,8 @@ impl GrantTable {
         let entry = self.images.entry(id).or_default();
         let is_new = entry.ticket != ticket;
         for other in entry.grants.values_mut() {
-            other.invalidated |= is_new || other.tag != grant.tag;
+            let predates_protections = grant.hides_properties == Some(true) && other.hides_properties == Some(false);
+            other.invalidated |= is_new || other.tag != grant.tag || predates_protections;
             // Save memory by sharing one buffer among clients that got identical image records.
             if other.record == grant.record {
                 grant.record = other.record.clone();

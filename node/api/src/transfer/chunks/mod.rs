@@ -100,8 +100,8 @@ async fn find_downloadable(
     context: &Context,
     id: &str,
 ) -> ApiResult<Option<Arc<Image>>> {
-    let image = authorize::find_allowed_image(app, context, id, "download_image").await?;
-    image_data::check_not_deactivated(context, &image)?;
+    let image = authorize::find_current_image(app, context, id).await?;
+    image_data::check_download_access(app, context, &image, &[])?;
     let image = location_repair::repair_and_save(app, image).await;
     Ok(Some(image).filter(|image| !image.locations.is_empty() && image.status != Status::Queued))
 }
