@@ -14,6 +14,7 @@ use http::{StatusCode, request::Parts};
 use crate::{
     Edge,
     account::{AccountError, Session},
+    authorization::fetch_record,
     download,
     error::EdgeError,
     proxy,
@@ -91,6 +92,8 @@ async fn start_download(
         Err(EdgeError::TooManyNewCallers) => return Err(EdgeError::Busy),
         result => return result.map(Download::Local),
     }
+    // The edge remembers that an image is uncacheable, and is not told when such an image changes.
+    caller.check_image_status(&fetch_record(&edge.plane, &caller, id).await?)?;
     let mut head = head.clone();
     head.headers.extend(caller.headers());
     let response = proxy::proxy_request(edge, &head, Body::empty(), None).await?;

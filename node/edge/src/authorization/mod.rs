@@ -24,7 +24,9 @@ use crate::{
     upstream,
 };
 
-pub(crate) use self::{events::listen_for_changes, offline_auth::OfflineAuthorizer};
+pub(crate) use self::{
+    events::listen_for_changes, offline_auth::OfflineAuthorizer, upstream_check::fetch_record,
+};
 
 /// Maximum number of authorizations that are revalidated concurrently in the background.
 const MAX_CONCURRENT_REVALIDATIONS: usize = 4;

@@ -215,7 +215,12 @@ fn data_fingerprint(headers: &HeaderMap) -> [u8; 32] {
     blake3::hash(format!("{values:?}").as_bytes()).into()
 }
 
-async fn fetch_record(plane: &EdgePlane, caller: &Caller, id: ImageId) -> Result<Bytes, EdgeError> {
+/// Fetches the image record as `caller` sees it.
+pub(crate) async fn fetch_record(
+    plane: &EdgePlane,
+    caller: &Caller,
+    id: ImageId,
+) -> Result<Bytes, EdgeError> {
     let path = format!("/v2/images/{id}");
     let request = || caller.request(Method::GET, &path);
     plane

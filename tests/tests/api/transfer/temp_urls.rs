@@ -393,3 +393,18 @@ async fn command_prints_only_working_urls() {
     client.post_action(&id, "deactivate").await.expect(204);
     assert!(run("--key-file key0").await.stderr.contains("deactivated"));
 }
+
+#[tokio::test]
+async fn edge_refuses_deactivated_image_that_it_cannot_cache() {
+    let node = Node::start().await;
+    let edge = with_keys(edge_setup(&url(&node)), &[KEY]).set("limits.image_size_cap", "1MiB");
+    let edge = edge.start().await;
+    let admin = node.client();
+    let id = admin
+        .create_active(json!({}), random_bytes(2 << 20, 1))
+        .await;
+    let path = link(KEY, &id);
+    edge.client().get(&path).await.expect(200);
+    admin.post_action(&id, "deactivate").await.expect(204);
+    edge.client().get(&path).await.expect(403);
+}
