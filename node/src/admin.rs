@@ -22,7 +22,7 @@ use std::{
 
 use axum::{
     Router,
-    extract::State,
+    extract::{Request, State},
     response::Response,
     routing::{get, post},
 };
@@ -32,7 +32,7 @@ use glimpse_host::{
     build,
     data_dir::{Identity, read_store_roots},
 };
-use glimpse_http::admin::{blocking, error_response, json, metrics_response};
+use glimpse_http::admin::{blocking, console::has_token, error_response, json, metrics_response};
 use glimpse_workers::WorkerControl;
 use http::StatusCode;
 use serde::Serialize;
@@ -291,7 +291,8 @@ impl Admin {
     }
 }
 
-async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
+async fn metrics(State(admin): State<Arc<Admin>>, request: Request) -> Response {
+    let may_name_projects = has_token(&request);
     let Found { reasons, warnings } = admin.disks.check_directories().await;
     let ready = admin.not_ready_reasons(reasons).is_empty();
     admin.app.metrics.node_ready.set(ready.into());
@@ -306,6 +307,7 @@ async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
         let _scraping = scrape::SCRAPING.lock();
         app.metrics.observe(app);
         scrape::observe_workers(&app.metrics, &admin.workers, &app.registry);
+        glimpse_data::usage::space::observe(app, may_name_projects);
         metrics_response(&app.metrics)
     })
     .await

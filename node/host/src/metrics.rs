@@ -78,7 +78,7 @@ metrics! {
         "When a store or a node's part of it is expected to be full. Absent if it is not growing, or if unknown";
     #[doc(hidden)]
     pub usage_project: Family<Vec<(&'static str, String)>, Gauge> = "usage_project_bytes",
-        "Stored bytes of each of the 20 largest projects, as their quota counts them";
+        "Stored bytes of each of the 20 largest projects, as their quota counts them. Needs the admin token";
     pub log_dropped_lines: Counter = "log_dropped_lines_total",
         "Log lines dropped because the log reader was too slow or had exited, or the log file was not writable";
 

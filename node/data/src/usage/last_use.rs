@@ -17,7 +17,9 @@ use super::{
     exchange::{self, Cursor},
     file::UsageFile,
     forecast::SpaceHistory,
-    from_unix_seconds, unix_seconds,
+    from_unix_seconds,
+    space::UsageReport,
+    unix_seconds,
 };
 use crate::plane::DataPlane;
 
@@ -72,6 +74,7 @@ pub struct UseTracker {
     table: RwLock<UseTable>,
     file: Mutex<UsageFile>,
     pub(super) history: Mutex<SpaceHistory>,
+    pub(super) latest_report: Mutex<UsageReport>,
     /// How much of each peer's table has been merged, by Raft ID.
     pub(super) cursors: Mutex<BTreeMap<u64, Cursor>>,
     pub(super) save_soon: Notify,
@@ -90,6 +93,7 @@ impl UseTracker {
             }),
             file: Mutex::new(file),
             history: Mutex::default(),
+            latest_report: Mutex::default(),
             cursors: Mutex::default(),
             save_soon: Notify::new(),
         };

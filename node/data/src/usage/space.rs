@@ -25,7 +25,7 @@ const MAX_PROJECTS: usize = 1000;
 const MAX_PROJECT_SERIES: usize = 20;
 
 /// The response of `GET /usage`.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 pub struct UsageReport {
     images: u64,
     used_bytes: u64,
@@ -37,7 +37,7 @@ pub struct UsageReport {
 }
 
 /// A store, or one node's part of a store.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Clone, Serialize)]
 struct SpaceRow {
     name: String,
     /// The store, if `name` is that of a node.
@@ -51,14 +51,20 @@ struct SpaceRow {
     full_at: Option<u64>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Clone, Serialize)]
 struct ProjectRow {
     id: Option<String>,
     images: u64,
     used_bytes: u64,
 }
 
-/// Builds the report, and updates the metrics and the history of used space from it.
+/// Copies the latest report into the metrics. The caller must keep other scrapes out until it has encoded them.
+pub fn observe(services: &Services, may_name_projects: bool) {
+    let report = services.data.last_use.latest_report.lock();
+    report.update_metrics(&services.metrics, may_name_projects);
+}
+
+/// Builds the report, keeps it for the metrics, and updates the history of used space from it.
 pub async fn report(services: &Arc<Services>) -> Result<UsageReport> {
     let plane = &services.plane;
     let (own, mut nodes) =
@@ -113,7 +119,6 @@ fn build_report(
         report.stores.push(row);
     }
 
-    // The lock also keeps two reports from mixing their metrics.
     let mut history = services.data.last_use.history.lock();
     let now = unix_seconds(services.registry.clock());
     history.expire(now);
@@ -125,7 +130,12 @@ fn build_report(
             .free_bytes
             .and_then(|free| forecast::full_at(now, free, growth));
     }
-    report.update_metrics(&services.metrics);
+    services
+        .data
+        .last_use
+        .latest_report
+        .lock()
+        .clone_from(&report);
     Ok(report)
 }
 
@@ -171,7 +181,7 @@ impl UsageReport {
     }
 
     /// Replaces all series. An unknown value has no series.
-    fn update_metrics(&self, metrics: &Metrics) {
+    fn update_metrics(&self, metrics: &Metrics, may_name_projects: bool) {
         // The encoder does not escape label values.
         let label = |text: &str| text.replace(['"', '\\', '\n'], "_");
         let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
@@ -196,6 +206,9 @@ impl UsageReport {
             }
         }
         metrics.usage_project.clear();
+        if !may_name_projects {
+            return;
+        }
         for project in self.projects.iter().take(MAX_PROJECT_SERIES) {
             let labels = vec![("project", label(project.id.as_deref().unwrap_or_default()))];
             metrics

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use glimpse_tests::{Node, Persona, Setup, eventually};
+use glimpse_tests::{Client, Node, Persona, Setup, eventually};
 use serde_json::{Value, json};
 
 use crate::{cluster, edge};
@@ -70,6 +70,9 @@ async fn usage_follows_uploads_deletions_and_restarts() {
             .await,
         100.0
     );
+    let anonymous = Client::new(&format!("http://{}", node.admin_address()));
+    let metrics = anonymous.get("/metrics").await.expect(200).text();
+    assert!(metrics.contains("usage_used_bytes{") && !metrics.contains("usage_project_bytes{"));
 }
 
 #[tokio::test]
