@@ -195,6 +195,7 @@ impl RunningEdge {
         if let Some(nova) = &self.edge.nova {
             nova.wait_for_link_removal().await;
         }
+        use_reports::report_before_stop(&self.edge.plane).await;
         self.tasks.shutdown().await;
         let edge = self.edge;
         let state_saver = self.state_saver;

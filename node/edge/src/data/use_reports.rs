@@ -1,12 +1,15 @@
 //! Tells a Glimpse upstream which images the edge has served, so that cached images do not look unused there. A report
 //! is a `HEAD` request with the credentials of the image's latest client.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use glimpse_protocol::{image_use, tickets::boolean_value};
 use http::Method;
 
 use super::{EdgePlane, FetchMethod, Reader};
+
+/// How long the reports may delay a shutdown.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Reader {
     /// Notes that the client uses the image.
@@ -21,27 +24,37 @@ pub(crate) async fn report_periodically(plane: Arc<EdgePlane>) {
         let interval = plane.config.cache.accounts_interval;
         tokio::time::sleep(interval).await;
         plane.upstream.wait_until_online().await;
-        for image in plane.images.all() {
-            let caller = image.unreported_user.lock().take();
-            let Some(caller) = caller.filter(|_| image.fetch_method() == FetchMethod::Chunks)
-            else {
-                continue;
-            };
-            let path = format!("/v2/images/{}/file", image.id);
-            let make = || {
-                let mut request = caller.request(Method::HEAD, &path);
-                request
-                    .headers_mut()
-                    .insert(image_use::HEADER, boolean_value(true));
-                request
-            };
-            let response = plane.upstream.request(make).await;
-            if response
-                .ok()
-                .is_none_or(|response| response.status().is_server_error())
-            {
-                image.unreported_user.lock().get_or_insert(caller);
-            }
+        report_uses(&plane).await;
+    }
+}
+
+/// Reports the remaining uses, which a restart would lose.
+pub(crate) async fn report_before_stop(plane: &EdgePlane) {
+    if !plane.upstream.is_offline() {
+        let _ = tokio::time::timeout(STOP_TIMEOUT, report_uses(plane)).await;
+    }
+}
+
+async fn report_uses(plane: &EdgePlane) {
+    for image in plane.images.all() {
+        let caller = image.unreported_user.lock().take();
+        let Some(caller) = caller.filter(|_| image.fetch_method() == FetchMethod::Chunks) else {
+            continue;
+        };
+        let path = format!("/v2/images/{}/file", image.id);
+        let make = || {
+            let mut request = caller.request(Method::HEAD, &path);
+            request
+                .headers_mut()
+                .insert(image_use::HEADER, boolean_value(true));
+            request
+        };
+        let response = plane.upstream.request(make).await;
+        if response
+            .ok()
+            .is_none_or(|response| response.status().is_server_error())
+        {
+            image.unreported_user.lock().get_or_insert(caller);
         }
     }
 }

@@ -232,3 +232,20 @@ async fn edge_reports_cached_downloads_but_no_prefetch() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn stopping_edge_reports_its_uses() {
+    let node = Node::start().await;
+    let setup = edge::edge_setup(&edge::url(&node));
+    let mut edge = setup.set("cache.stats_save_interval", "1h").start().await;
+    let id = node.client().create_active(json!({}), "data").await;
+    let path = format!("/v2/images/{id}/glimpse/v1/prefetch");
+    edge.client().call("POST", &path).send().await.expect(200);
+    edge.client().download(&id).await.expect(200);
+    assert!(last_use(&node, &id).await.is_null());
+    edge.stop().await;
+    eventually("the edge's report", async || {
+        last_use(&node, &id).await.is_string().then_some(())
+    })
+    .await;
+}
