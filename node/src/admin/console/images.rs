@@ -124,6 +124,10 @@ fn describe_details(app: &App, view: &View, image: &Image) -> Result<Value> {
         let mut value = value.clone().unwrap_or_default();
         if !value.contains(char::is_whitespace) {
             value = without_credentials(&value).into_owned();
+            // The query of a signed URL is a credential too.
+            if let Some(start) = value.find('?').filter(|at| value[..*at].contains("://")) {
+                value.replace_range(start.., "?…");
+            }
         }
         if let Some((end, _)) = value.char_indices().nth(MAX_VALUE_CHARACTERS) {
             value.replace_range(end.., "…");

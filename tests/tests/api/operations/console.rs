@@ -307,7 +307,8 @@ async fn filters_combine_with_sorting() {
 async fn image_view_shows_properties_members_holds_and_last_use() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("owner"));
-    let attributes = json!({"long": "é".repeat(2001), "source": "http://me:secret@localhost/a"});
+    let attributes =
+        json!({"long": "é".repeat(2001), "source": "http://me:secret@localhost/a?sig=1"});
     let id = owner.create_active(attributes, "data").await;
     let route = format!("image?id={id}");
     assert!(read(&node.admin(), &route).await["last_used"].is_null());
@@ -321,7 +322,7 @@ async fn image_view_shows_properties_members_holds_and_last_use() {
     .await;
     let properties = image["properties"].as_array().unwrap();
     assert!(properties.contains(&json!({"name": "long", "value": "é".repeat(2000) + "…"})));
-    assert!(properties.contains(&json!({"name": "source", "value": "http://localhost/a"})));
+    assert!(properties.contains(&json!({"name": "source", "value": "http://localhost/a?…"})));
     assert_eq!(
         image["members"],
         json!([{"project": "guest", "status": "pending"}])
