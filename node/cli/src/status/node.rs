@@ -37,6 +37,12 @@ pub(super) fn format_status(status: &Value) -> String {
             row(name, count(&status["images"][key]));
         }
     }
+    if status["images"]["current"] == false {
+        row(
+            "copies",
+            "unknown: the replicator has no current count".to_owned(),
+        );
+    }
     let cluster = &status["cluster"];
     if cluster["quorum"].is_object() {
         row("cluster", format_quorum(status));
@@ -105,4 +111,19 @@ fn format_cache(cache: &Value) -> String {
         line += &format!(", {corrupt} corrupt chunks found");
     }
     line
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::format_status;
+
+    #[test]
+    fn outdated_copy_counts_are_unknown() {
+        for current in [true, false] {
+            let text = format_status(&json!({"images": {"current": current}}));
+            assert_eq!(text.contains("no current count"), !current, "{text}");
+        }
+    }
 }
