@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use glimpse_tests::{Node, Persona, Setup, eventually};
+use glimpse_tests::{Client, Node, Persona, Setup, eventually};
 use serde_json::{Value, json};
 
 use crate::{cluster, edge};
@@ -70,6 +70,9 @@ async fn usage_follows_uploads_deletions_and_restarts() {
             .await,
         100.0
     );
+    let anonymous = Client::new(&format!("http://{}", node.admin_address()));
+    let metrics = anonymous.get("/metrics").await.expect(200).text();
+    assert!(metrics.contains("usage_used_bytes{") && !metrics.contains("usage_project_bytes{"));
 }
 
 #[tokio::test]
@@ -224,6 +227,23 @@ async fn edge_reports_cached_downloads_but_no_prefetch() {
     assert!(last_use(&node, &id).await.is_null());
     let download = client.download(&id).await.expect(200);
     assert_eq!(download.header("cache-status"), Some("edge; hit"));
+    eventually("the edge's report", async || {
+        last_use(&node, &id).await.is_string().then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn stopping_edge_reports_its_uses() {
+    let node = Node::start().await;
+    let setup = edge::edge_setup(&edge::url(&node));
+    let mut edge = setup.set("cache.stats_save_interval", "1h").start().await;
+    let id = node.client().create_active(json!({}), "data").await;
+    let path = format!("/v2/images/{id}/glimpse/v1/prefetch");
+    edge.client().call("POST", &path).send().await.expect(200);
+    edge.client().download(&id).await.expect(200);
+    assert!(last_use(&node, &id).await.is_null());
+    edge.stop().await;
     eventually("the edge's report", async || {
         last_use(&node, &id).await.is_string().then_some(())
     })
