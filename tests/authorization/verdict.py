@@ -6,7 +6,7 @@ from pathlib import Path
 from differential import accepted
 
 HERE = Path(__file__).resolve().parent
-DOCUMENTATION = HERE.parents[1] / "docs/differences.md"
+DOCUMENTATION = HERE.parents[1] / "docs/reference/differences.md"
 
 ALLOWS = "Only Glimpse allows"
 SHOWS = "Only Glimpse shows"
@@ -42,13 +42,13 @@ def abridged(names, most=4):
 
 
 def load_documented():
-    """Reads documented.toml, and exits unless docs/differences.md has each of its reasons in bold."""
+    """Reads documented.toml, and exits unless docs/reference/differences.md has each of its reasons in bold."""
     documented = accepted.Accepted(HERE / "documented.toml")
     text = DOCUMENTATION.read_text()
     for entry in documented.entries:
         if f"**{entry.table['reason']}**" not in text:
             raise SystemExit(
-                f"documented.toml: docs/differences.md does not have this in bold: {entry.table['reason']}"
+                f"documented.toml: docs/reference/differences.md does not have this in bold: {entry.table['reason']}"
             )
     return documented
 

@@ -23,7 +23,8 @@ DEBIAN_FRONTEND=noninteractive RUNLEVEL=1 "${apt[@]}" install -y --no-install-re
 "$tools/venv/bin/pip" install -q uv
 "$tools/venv/bin/uv" pip install -q --no-cache --python "$tools/venv/bin/python" \
     nova==34.0.0 keystone==30.0.0 openstack-placement==16.0.0 cinder==29.0.0 glance==33.0.0 glance_store==5.7.0 \
-    tempest==47.0.0 openstacksdk==4.26.0 pytest==9.2.0 libvirt-python pymysql cheroot uwsgi setuptools
+    tempest==47.0.0 openstacksdk==4.26.0 python-openstackclient==10.5.0 \
+    pytest==9.2.0 libvirt-python pymysql cheroot uwsgi setuptools
 # The user nova cannot save bytecode, and would compile these at each start.
 "$tools/venv/bin/python" -W ignore -c 'import eventlet, nova.objects; nova.objects.register_all()
 import nova.compute.manager, nova.virt.libvirt.driver, oslo_privsep.daemon, libvirt'

@@ -149,7 +149,7 @@ def start_mysql(stack, work, conda, port):
         sys.exit(f"mysqld could not create its data directory:\n{log.read_text()[-3000:]}")
     # The socket's path is relative to the data directory, because an absolute one can be too long.
     command += ["--bind-address=127.0.0.1", f"--port={port}", "--socket=mysql.sock", "--mysqlx=OFF"]
-    # docs/database.md asks for this variable on a server with a binary log.
+    # docs/reference/database.md asks for this variable on a server with a binary log.
     server = subprocess.Popen([*command, "--skip-name-resolve", "--log-bin-trust-function-creators=ON"])
     stack.callback(server.wait)
     stack.callback(server.kill)

@@ -1,6 +1,7 @@
 """Stage `lint-links`: checks the relative links and anchors of every Markdown file, without using the network.
 
 Targets are looked up in git's list of files, so a link to an ignored file fails here as it would in a fresh clone.
+The pages that source files name must exist too, and the manual must keep within its bounds.
 """
 
 import posixpath
@@ -16,7 +17,13 @@ from urllib.parse import unquote, urlsplit
 from markdown import ROOT, Page, read_page
 
 # In these pages, code spans that begin with a top-level directory must also exist.
-PAGES_WITH_PATHS = ("ARCHITECTURE.md", "CONTRIBUTING.md")
+PAGES_WITH_PATHS = ("ARCHITECTURE.md", "CONTRIBUTING.md", "tests/STAGES.md")
+
+# Words are counted as by `wc -w`. The guide is the pages directly in docs/.
+MAX_DOCS_WORDS = 85_000
+MAX_GUIDE_WORDS = 25_000
+MAX_GUIDE_PAGE_WORDS = 3_000
+MAX_LINES = {"README.md": 109, "docs/performance.md": 150}
 
 CODE_SPAN = re.compile(r"(?<!`)(`+)(?!`)((?:[^\n]|\n(?!\n))+?)(?<!`)\1(?!`)")
 # An inline link or image, a link definition, or an HTML attribute.
@@ -68,6 +75,39 @@ def broken_paths(page: Page, paths: set[str]) -> Iterator[tuple[int, str]]:
             yield span.start(), f"path {word} does not exist"
 
 
+def missing_pages(paths: set[str]) -> Iterator[str]:
+    """Checks the pages that messages, alert rules and comments name. The fixtures of releases never change."""
+    command = ["git", "grep", "-InoE", r"docs/[a-z/-]+\.md", "--", ":!*.md", ":!tests/released"]
+    for line in subprocess.check_output(command, cwd=ROOT, text=True).splitlines():
+        place, _, page = line.rpartition(":")
+        if page not in paths:
+            yield f"{place}: {page} does not exist"
+
+
+def exceeded_bounds(manual: dict[str, str]) -> Iterator[str]:
+    words = {path: len(text.split()) for path, text in manual.items() if path.startswith("docs/")}
+    guide = {path: count for path, count in words.items() if posixpath.dirname(path) == "docs"}
+    sizes = [
+        ("docs/", "words", sum(words.values()), MAX_DOCS_WORDS),
+        ("the guide", "words", sum(guide.values()), MAX_GUIDE_WORDS),
+        *((path, "words", count, MAX_GUIDE_PAGE_WORDS) for path, count in guide.items()),
+        *((path, "lines", len(manual[path].splitlines()), limit) for path, limit in MAX_LINES.items()),
+    ]
+    for name, unit, size, limit in sizes:
+        if size > limit:
+            yield f"{name} has {size} {unit}, but may have only {limit}"
+
+
+def named_releases(manual: dict[str, str], paths: set[str]) -> Iterator[str]:
+    """Only the upgrade page and the line under the benchmark tables may name the commit of a release."""
+    commits = [found[1] for path in paths if (found := re.fullmatch(r"tests/released/([0-9a-f]{7})[0-9a-f]*", path))]
+    for path, text in manual.items():
+        for number, line in enumerate(text.splitlines(), 1):
+            is_allowed = path == "docs/upgrade.md" or (path == "docs/performance.md" and line.startswith("Builds:"))
+            if not is_allowed and any(commit in line for commit in commits):
+                yield f"{path}:{number}: what concerns an older release belongs in docs/upgrade.md"
+
+
 def main() -> int:
     paths = repository_paths()
     pages = {path: read_page(path) for path in sorted(paths) if path.endswith(".md")}
@@ -76,8 +116,12 @@ def main() -> int:
     for page, offset, problem in problems:
         line = page.prose.count("\n", 0, offset) + 1
         print(f"{page.path}:{line}: {problem}", file=sys.stderr)
-    print(f"checked {len(pages)} pages: {len(problems)} broken links and paths")
-    return 1 if problems else 0
+    manual = {path: (ROOT / path).read_text("utf-8") for path in pages if path.startswith(("docs/", "README.md"))}
+    others = [*missing_pages(paths), *exceeded_bounds(manual), *named_releases(manual, paths)]
+    for problem in others:
+        print(problem, file=sys.stderr)
+    print(f"checked {len(pages)} pages: {len(problems) + len(others)} problems")
+    return 1 if problems or others else 0
 
 
 if __name__ == "__main__":

@@ -1,4 +1,5 @@
-//! The share of one project in resources of the API that have no slots of their own. `docs/sizing.md` lists all shares.
+//! The share of one project in resources of the API that have no slots of their own. `docs/reference/sizing.md` lists
+//! all shares.
 
 use axum::body::Body;
 use glimpse_auth::Context;

@@ -16,51 +16,52 @@ use crate::{
 glimpse_text::section! {
     /// The whole configuration.
     pub struct Config {
-        /// The node's identity and data directory. See docs/concepts.md.
+        /// The node's identity and data directory. See docs/install.md.
         pub node: NodeConfig => table;
-        /// The Image API listener. See docs/api.md and docs/load-balancer.md.
+        /// The Image API listener. See docs/reference/api.md and docs/openstack.md.
         pub api: ApiConfig => table;
         /// The listener for monitoring and operator commands. See docs/monitoring.md.
         pub admin: AdminConfig => table;
-        /// Authentication, policy and property protections. See docs/auth.md.
+        /// Authentication, policy and property protections. See docs/reference/auth.md.
         pub auth: AuthConfig => table;
         /// Barbican, called with the caller's token, holds signing certificates and the encryption keys that are
-        /// deleted with their images. See docs/auth.md.
+        /// deleted with their images. See docs/reference/auth.md.
         pub key_manager: KeyManagerConfig => table;
         /// Communication between nodes. See docs/cluster.md.
         pub cluster: ClusterConfig => table;
-        /// The metadata backend. See docs/concepts.md, and docs/database.md for SQL backends.
+        /// The metadata backend. See docs/install.md, and docs/reference/database.md for SQL backends.
         pub registry: RegistryConfig => table;
         /// Where image data is stored, one table per store. Any entry replaces the default store. Remote stores are
         /// rbd, s3 and swift. See docs/stores.md.
         pub stores: Vec<StoreConfig> = vec![StoreConfig { default: true, ..StoreConfig::default() }] => list;
         /// How many copies are kept, and where. Every rule whose conditions an image meets applies. Keep equal on all
-        /// nodes. See docs/copies.md.
+        /// nodes. See docs/stores.md.
         pub placement: Vec<Placement> => list;
-        /// Other Image APIs that `[[placement]]` rules replicate to. Keep equal on all nodes. See docs/sites.md.
+        /// Other Image APIs that `[[placement]]` rules replicate to. Keep equal on all nodes. See
+        /// docs/reference/sites.md.
         pub sites: Vec<SiteConfig> => list;
-        /// The chunk cache: a memory tier and a disk tier (the "pool"). See docs/cache.md.
+        /// The chunk cache: a memory tier and a disk tier (the "pool"). See docs/reference/cache.md.
         pub cache: CacheConfig => table;
         /// Run as a caching proxy for another Image API, without registry or stores. See docs/edge.md.
         pub edge: EdgeConfig => table;
-        /// Quotas, limits and timeouts for API clients. See docs/configure.md and docs/api.md.
+        /// Quotas, limits and timeouts for API clients. See docs/reference/sizing.md.
         pub limits: Limits => table;
-        /// Allowed image formats, and validation of image data and properties. See docs/api.md.
+        /// Allowed image formats, and validation of image data and properties. See docs/reference/api.md.
         pub image_format: ImageFormatConfig => table;
-        /// Image import. See docs/import.md.
+        /// Image import. See docs/reference/import.md.
         pub import: ImportConfig => table;
-        /// Image data that is added by URL (`POST /v2/images/{id}/locations`). See docs/api.md.
+        /// Image data that is added by URL (`POST /v2/images/{id}/locations`). See docs/reference/api.md.
         pub locations: LocationsConfig => table;
-        /// Fetches from external servers. Proxy environment variables are ignored. See docs/import.md.
+        /// Fetches from external servers. Proxy environment variables are ignored. See docs/reference/import.md.
         pub outbound: OutboundConfig => table;
-        /// Throttling, retries and leases for all background workers. See docs/workers.md.
+        /// Throttling, retries and leases for all background workers. See docs/reference/workers.md.
         pub workers: WorkersConfig => table;
         /// Events about images, tasks and metadata definitions; off without a broker or webhook. Keep equal on all
-        /// nodes. See docs/notifications.md.
+        /// nodes. See docs/reference/notifications.md.
         pub notifications: NotificationsConfig => table;
         /// Logging to standard error, a file or the journal. See docs/monitoring.md.
         pub log: LogConfig => table;
-        /// OpenTelemetry traces of API requests, on nodes and edges. See docs/tracing.md.
+        /// OpenTelemetry traces of API requests, on nodes and edges. See docs/reference/telemetry.md.
         pub tracing: TracingConfig => table;
     }
     skipped {

@@ -1,6 +1,6 @@
 //! Access logging. Each request produces one log line, written when the response completes, is interrupted, or is
-//! abandoned because the client disconnected. `docs/monitoring.md` lists the fields. The server span of a sampled
-//! request has the same lifetime and the same facts, so it is kept here too.
+//! abandoned because the client disconnected. `docs/reference/telemetry.md` lists the fields. The server span of a
+//! sampled request has the same lifetime and the same facts, so it is kept here too.
 
 use std::{
     pin::Pin,

@@ -148,7 +148,7 @@ async fn check_node(admin: &Admin) -> CheckResult {
     ));
     found.extend(problems_to_findings(
         Vec::from_iter(admin.app.full_registry_warning()),
-        "see \"A full disk\" in docs/sizing.md",
+        "see \"A full disk\" in docs/reference/sizing.md",
     ));
     found.extend(problems_to_findings(
         admin.app.outages(),

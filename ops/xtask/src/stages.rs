@@ -423,7 +423,7 @@ pub(crate) const STAGES: &[Stage] = &[
         seconds: 240,
         setup_seconds: 740,
         paths: &[
-            "docs/containers.md",
+            "docs/reference/containers.md",
             "docs/install.md",
             "docs/upgrade.md",
             "node/src/systemd.rs",
@@ -534,6 +534,8 @@ pub(crate) const STAGES: &[Stage] = &[
             "node/config/src/sections/nova",
             "ops/xtask/src/cloud.rs",
             "tests/cloud/",
+            "docs/openstack.md",
+            "docs/daily.md",
         ],
         run: crate::cloud::run,
     },

@@ -33,7 +33,7 @@ pub enum Error {
     /// The database lacks commits that this node has seen.
     #[error(
         "the database is missing committed changes: it is at change {has} and lacks change {seen}, which this node \
-         has seen. If it is a replica, let it catch up. Otherwise see docs/database.md, \"When the database goes back \
+         has seen. If it is a replica, let it catch up. Otherwise see docs/reference/database.md, \"When the database goes back \
          in time\""
     )]
     WentBack {

@@ -152,7 +152,7 @@ impl Caller {
 }
 
 /// Returns whether a write took effect, or `None` if that is unknown. A 404 shows only that the image no longer exists
-/// (`docs/guarantees.md`, "Consistency in a cluster").
+/// (`docs/reference/guarantees.md`, "Consistency in a cluster").
 fn took_effect(response: &TestResponse, yes: u16, no: u16) -> Option<bool> {
     match response.status {
         status if status == yes => Some(true),

@@ -5,7 +5,7 @@
 //! the minimum that the rate limit allows. The recheck delay is one second.
 //!
 //! Then a node is destroyed. The time until the other nodes have two copies of everything again is compared with the
-//! guarantee in `docs/guarantees.md`.
+//! guarantee in `docs/reference/guarantees.md`.
 
 use std::{fs, io::Read as _, path::PathBuf};
 

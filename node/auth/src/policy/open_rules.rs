@@ -26,7 +26,7 @@ impl Rules {
         let names: Vec<_> = open.iter().map(|rule| format!("`{}`", rule.name)).collect();
         let warning = format!(
             "these rules allow every user, whatever the role: {}. Changes to an image stay limited to the users of its \
-             project. Delete the rules from the file to get the defaults (docs/auth.md)",
+             project. Delete the rules from the file to get the defaults (docs/reference/auth.md)",
             names.join(", ")
         );
         Some((place, warning))

@@ -235,7 +235,7 @@ fn warn_about_location_rule(options: &Options, rules: &Rules, draft: &mut Draft)
     {
         let why = format!(
             "Glimpse applies {RULE} when it shows or lists images, and Glance 33 does not; remove the rule if Nova \
-             or Cinder must see the locations of other projects' images (docs/auth.md)"
+             or Cinder must see the locations of other projects' images (docs/reference/auth.md)"
         );
         draft.report_note(rule.place.to_string(), why);
     }

@@ -53,7 +53,7 @@ fn add_connection(url: &str, is_wanted: bool, draft: &mut Draft) {
         draft.set("api.name_match", "mysql", &source);
     }
     if !is_wanted {
-        let why = "the node starts without Glance's images: add --with-database to serve them (docs/database.md)";
+        let why = "the node starts without Glance's images: add --with-database to serve them (docs/migrate.md)";
         return draft.report_lost(source, why);
     }
     let url = remove_option_file(&Target::encode_login(url), &source, draft);
@@ -64,7 +64,7 @@ fn add_connection(url: &str, is_wanted: bool, draft: &mut Draft) {
     };
     draft.set("registry.type", kind, &source);
     draft.set("registry.url", url, &source);
-    let why = "run `glimpse registry migrate` before the first start (docs/database.md)";
+    let why = "run `glimpse registry migrate` before the first start (docs/migrate.md)";
     draft.report_note(source, why);
 }
 

@@ -29,9 +29,9 @@ glimpse_text::section! {
         pub healthcheck_allowed_sources: Vec<String>;
         /// Return 404 for health checks with `X-Forwarded-*` headers.
         pub healthcheck_ignore_proxied: bool = false;
-        /// Access for web pages from other origins, such as dashboards. See docs/configure.md.
+        /// Access for web pages from other origins, such as dashboards. See docs/openstack.md.
         pub cors: CorsConfig => table;
-        /// TLS 1.2 and 1.3 for the API. See docs/configure.md.
+        /// TLS 1.2 and 1.3 for the API. See docs/openstack.md.
         pub tls: ApiTls => table;
         /// Show `direct_url` to all who see the image, unless the policy overrides `get_image_location`. Unsafe if end
         /// users reach this listener.
@@ -54,9 +54,10 @@ glimpse_text::section! {
         /// chunk. "0s" disables it.
         pub continuation_ttl: Duration = Duration::from_secs(24 * 3600), with "values::duration_or_zero";
         /// How long an edge can still read its guests' image once it is deleted, deactivated or made private. Its data
-        /// stays that long. "0s" disables it. See docs/nova.md.
+        /// stays that long. "0s" disables it. See docs/reference/nova.md.
         pub hold_ttl: Duration = Duration::from_secs(6 * 3600), with "values::duration_or_zero";
-        /// Streams that tell edges to recheck an authorization before `edge.authorization_ttl` ends. See docs/edge.md.
+        /// Streams that tell edges to recheck an authorization before `edge.authorization_ttl` ends. See
+        /// docs/reference/edge.md.
         pub events: EventsConfig => table;
     }
 }

@@ -25,7 +25,7 @@ glimpse_text::section! {
         /// What `property_protection_file` names: "roles" or "policies".
         pub property_protection_rule_format: RuleFormat = RuleFormat::Roles => node_reloads;
         /// Policy rules of the form `http(s)://host/path`, which pass only if the server responds `True` in time. See
-        /// docs/auth.md.
+        /// docs/reference/auth.md.
         pub remote: RemoteConfig => table;
         /// How often policy and protection files are reread. Invalid changes are logged and ignored.
         pub reread_interval: Duration = Duration::from_secs(1), with "values::duration";
@@ -33,7 +33,7 @@ glimpse_text::section! {
         pub allow_insecure: bool = false;
         /// Let unauthenticated callers read public resources, as the policy allows a `reader` without a project.
         pub allow_anonymous: bool = false;
-        /// The connection to Keystone, for `auth.mode` "keystone". See docs/auth.md.
+        /// The connection to Keystone, for `auth.mode` "keystone". See docs/reference/auth.md.
         pub keystone: KeystoneConfig => table;
     }
 }

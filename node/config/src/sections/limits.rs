@@ -35,7 +35,7 @@ glimpse_text::section! {
         /// How long unified limits are cached.
         pub unified_cache_time: Duration = Duration::from_secs(60), with "values::duration_or_zero";
         /// The account for unified limits in any `auth.mode`, like Glance's `[oslo_limit]`. Timeouts, retries and
-        /// `service_type` come from `[auth.keystone]`. See docs/auth.md.
+        /// `service_type` come from `[auth.keystone]`. See docs/reference/auth.md.
         pub keystone: LimitsKeystoneConfig => table;
         /// Images that a project may create per minute (429 with Retry-After). Admins and the role `service` are
         /// exempt. 0 means unlimited, as in Glance.

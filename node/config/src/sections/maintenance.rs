@@ -72,7 +72,7 @@ glimpse_text::section! {
     /// The `[workers.purger]` section of the configuration.
     pub struct PurgerConfig {
         /// How long deleted images' IDs stay reserved: at least "30d", or "0s" for forever. See the risks in
-        /// docs/workers.md.
+        /// docs/reference/workers.md.
         // The node needs the ID to recognize leftover data in the stores. Also, external caches are keyed by image ID,
         // so a reused ID could serve the wrong data (OSSN-0075).
         pub keep_ids: Duration = Duration::ZERO, with "values::duration_or_zero"

@@ -31,7 +31,7 @@ glimpse_text::section! {
         /// Maximum concurrent connections.
         pub connections: usize = 64 => min(1);
         /// Whether a POST needs the data directory's ADMIN_TOKEN: "token", "none", or "auto" (yes, unless an earlier
-        /// version created the directory). See docs/admin-token.md.
+        /// version created the directory). See docs/reference/auth.md.
         pub auth: AdminAuth = AdminAuth::Auto;
     }
 }

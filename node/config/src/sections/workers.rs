@@ -43,12 +43,12 @@ glimpse_text::section! {
         /// Downtime after which others take over a node's copies and work.
         pub absence: Duration = Duration::from_secs(600),
             key "node_down_timeout", was "absence", with "values::duration";
-        /// Fetches queued and pinned images into the cache. See docs/cache.md.
+        /// Fetches queued and pinned images into the cache. See docs/stores.md.
         pub prefetcher: PrefetcherConfig => table;
-        /// Cleans and prunes the cache, which keeps to its size regardless. See docs/cache.md.
+        /// Cleans and prunes the cache, which keeps to its size regardless. See docs/stores.md.
         pub cleaner: CleanerConfig => table;
         /// Deletes the data of deleted images and failed uploads, and orphans (objects without an image). See
-        /// docs/copies.md.
+        /// docs/reference/copies.md.
         pub reaper: ReaperConfig => table;
         /// Finds inconsistencies in the registry, and repairs indexes and counters.
         pub registry_auditor: RegistryAuditorConfig => table;
@@ -56,11 +56,12 @@ glimpse_text::section! {
         pub updater: UpdaterConfig => table;
         /// Deletes the encryption keys of deleted images, and optionally frees their IDs.
         pub purger: PurgerConfig => table;
-        /// Copies images to `[[sites]]`. See docs/sites.md.
+        /// Copies images to `[[sites]]`. See docs/reference/sites.md.
         pub site_replicator: SiteReplicatorConfig => table;
-        /// Reads and verifies every stored copy. Check what your provider charges for reads. See docs/copies.md.
+        /// Reads and verifies every stored copy. Check what your provider charges for reads. See
+        /// docs/reference/copies.md.
         pub store_auditor: StoreAuditorConfig => table;
-        /// Repairs defective copies and applies `[[placement]]`. See docs/copies.md.
+        /// Repairs defective copies and applies `[[placement]]`. See docs/reference/copies.md.
         pub replicator: ReplicatorConfig => table;
         /// Saves scheduled snapshots of the metadata. See docs/backup.md.
         pub snapshotter: SnapshotterConfig => table;

@@ -25,7 +25,7 @@ const PAGE_HEADING: &str = "\
 
 Most deployments need only the [common keys](#common-keys), which are also in
 [glimpse.example.toml](../../ops/glimpse.example.toml). [Advanced keys](#advanced-keys) and [old names](#old-names)
-follow. [configure.md](../configure.md) explains values and environment variables.
+follow. [Configure](../install.md#configure) explains values and environment variables.
 
 - A change needs a restart, unless the key says where it *reloads* with `glimpse reload`.
 - A number such as (503) is the HTTP status of a request that exceeds the limit.
@@ -179,7 +179,7 @@ fn render_page() -> String {
             }
         }
     }
-    page += "\n## Old names\n\nThese [still work](../configure.md#renamed-keys).\n";
+    page += "\n## Old names\n\nThese [still work](../upgrade.md#renamed-keys).\n";
     page += "\n| Old name | New name |\n| --- | --- |\n";
     for (section, old, new) in renamed_keys() {
         page += &format!("| `{section}.{old}` | `{new}` |\n");

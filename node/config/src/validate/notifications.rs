@@ -89,7 +89,7 @@ fn check_event_types(key: &str, names: &[String], found: &mut Problems) {
     for name in names {
         if !EVENT_TYPES.iter().any(|it| is_in_group(it, name)) {
             let message = format!(
-                "{name:?} is neither an event type nor a group of them (docs/notifications.md)"
+                "{name:?} is neither an event type nor a group of them (docs/reference/notifications.md)"
             );
             found.add(key, message);
         }

@@ -1,7 +1,7 @@
 //! Decides which clients may download which images. The upstream makes these decisions, and `grants` remembers them for
 //! a limited time.
 //!
-//! The guarantees are in `docs/edge.md`, under "Authorization" and "Offline operation".
+//! The guarantees are in `docs/reference/edge.md`, under "Authorization" and "Offline operation".
 
 mod events;
 mod offline_auth;

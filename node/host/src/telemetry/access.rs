@@ -28,7 +28,7 @@ struct AccessSink {
     enabled: AtomicBool,
 }
 
-/// The fields of an access log line. `docs/monitoring.md` documents their names and values.
+/// The fields of an access log line. `docs/reference/telemetry.md` documents their names and values.
 #[derive(Debug)]
 pub struct Access<'a> {
     /// The request ID (`X-Openstack-Request-Id`).

@@ -67,7 +67,7 @@ fn help_examples_parse_successfully() {
 
 #[test]
 fn commands_share_standard_flags() {
-    // The commands that are exempt from the conventions below. docs/cli.md lists the same ones.
+    // The commands that are exempt from the conventions below. docs/reference/cli.md lists the same ones.
     let without_result = ["serve", "completions"];
     let without_node = [
         "cluster snapshot inspect",

@@ -14,7 +14,7 @@ use crate::cli::{
 const INTRODUCTION: &str = "# Commands
 
 A test generates this page from the definitions behind `glimpse COMMAND --help`. To update it, run
-`UPDATE_REFERENCE=1 cargo test -p glimpse-node reference`. [cli.md](../cli.md) explains how to select a node and the
+`UPDATE_REFERENCE=1 cargo test -p glimpse-node reference`. [cli.md](cli.md) explains how to select a node and the
 output format.
 
 Each option is described once. The options of a command group apply to all of its commands.

@@ -10,7 +10,8 @@ use glimpse_registry::image::Image;
 use crate::Finding;
 
 const KEY: &str = "cluster.copies";
-const REMEDY: &str = "set cluster.copies = 2 on all nodes and restart them (docs/copies.md)";
+const REMEDY: &str =
+    "set cluster.copies = 2 on all nodes and restart them (docs/reference/copies.md)";
 
 /// Returns true if the image exists only on the disk of one node, although the cluster has several.
 pub(super) fn has_one_copy(roster: &Roster, image: &Image) -> bool {

@@ -152,7 +152,7 @@ fn partly_shared_stores(roster: &Roster) -> Vec<Finding> {
         Finding::new(
             format!("store {store}"),
             "is shared by only some nodes or directories, so an image on a node's own disk has one copy",
-            "mount the same directories on all nodes, or give each node its own (docs/copies.md)",
+            "mount the same directories on all nodes, or give each node its own (docs/reference/copies.md)",
         )
     };
     stores
@@ -201,7 +201,7 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
         for image in page? {
             single += usize::from(single_copies::has_one_copy(&roster, &image));
             if image.is_lost() && !image.is_deleted() {
-                let remedy = "unless a cache still has the data, restore an object from a backup (docs/copies.md)";
+                let remedy = "unless a cache still has the data, restore an object from a backup (docs/reference/copies.md)";
                 lost.push(Finding::for_image(
                     image.id,
                     "no healthy copy is left",

@@ -1,4 +1,4 @@
-//! Checks every cell of the table in `docs/edge.md` that says which callers may read what at an edge.
+//! Checks every cell of the table in `docs/reference/edge.md` that says which callers may read what at an edge.
 
 use glimpse_tests::{Client, Fault, Persona, eventually};
 use serde_json::json;
@@ -198,7 +198,7 @@ async fn offline_access_matches_table_with_plain_upstream() {
 
 #[test]
 fn offline_access_table_matches_documentation() {
-    let document = include_str!("../../../../docs/edge.md");
+    let document = include_str!("../../../../docs/reference/edge.md");
     for Row {
         name,
         before,

@@ -2,7 +2,7 @@
 //!
 //! Nodes and edges are processes of the binary under test, and only the links are simulated. The benchmark runs once
 //! for each of several sizes, and fails if the store sends a chunk twice or another count grows faster than the number
-//! of edges. All processes share this machine, so no time has a target. docs/scale.md describes the method.
+//! of edges. All processes share this machine, so no time has a target. bench/README.md describes the method.
 
 mod fleet;
 mod upstream;

@@ -6,7 +6,7 @@
 //! - No healthy copy is deleted or marked as defective (`oracle`).
 //! - No image is lost if each of its chunks survived somewhere.
 //! - An operator's command loses no image that it has not named (`operator`).
-//! - Every inconsistency is repaired within the time that docs/guarantees.md states (`time_limits`).
+//! - Every inconsistency is repaired within the time that docs/reference/guarantees.md states (`time_limits`).
 
 mod clients;
 mod node;

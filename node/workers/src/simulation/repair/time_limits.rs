@@ -1,5 +1,5 @@
-//! The workers' configuration in the simulation, and the repair time that docs/guarantees.md ("Time to repair") guarantees for
-//! it.
+//! The workers' configuration in the simulation, and the repair time that docs/reference/guarantees.md ("Time to
+//! repair") guarantees for it.
 
 use std::time::Duration;
 
