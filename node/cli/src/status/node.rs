@@ -33,7 +33,12 @@ pub(super) fn format_status(status: &Value) -> String {
         ("unavailable", "unavailable images"),
         ("short_of_reachable_copies", "short of copies"),
     ] {
-        if status["images"][key] != 0 {
+        if status["images"]["current"] == false {
+            row(
+                name,
+                "unknown; `glimpse doctor copies` counts now".to_owned(),
+            );
+        } else if status["images"][key] != 0 {
             row(name, count(&status["images"][key]));
         }
     }

@@ -163,3 +163,12 @@ async fn doctor_names_images_and_gives_remedy_once() {
     assert!(subjects.iter().all(|it| text.contains(it)), "{text}");
     assert_eq!(text.matches("rebuilds the copy").count(), 1, "{text}");
 }
+
+#[tokio::test]
+async fn status_reports_outdated_counts_as_unknown() {
+    let node = Node::start().await;
+    node.command_ok(&["worker", "pause", "replicator"]).await;
+    let text = node.command_ok(&["status"]).await;
+    let line = text.lines().find(|line| line.starts_with("lost images"));
+    assert!(line.is_some_and(|line| line.contains("unknown")), "{text}");
+}
