@@ -4,11 +4,15 @@ use glimpse_client::{Client, escape};
 use serde_json::Value;
 
 use super::pages::{PAGE_SIZE, Page};
-use crate::output::CommandError;
+use crate::{json::text, output::CommandError};
 
 /// The shortest prefix of an ID. With fewer characters, the name of a deleted image, such as `2024`, could easily
 /// select an unrelated one.
 const MIN_PREFIX_LENGTH: usize = 6;
+
+/// The shortest prefix by which an image is deleted. A script that deletes a name such as `202412` or a commit hash
+/// twice must not hit an unrelated image. A prefix of this length includes a hyphen, which such names lack.
+const MIN_DELETE_PREFIX_LENGTH: usize = 12;
 
 /// The number of matches after which the search for an ambiguous name or prefix stops.
 const MAX_MATCHES: usize = 10;
@@ -19,6 +23,21 @@ pub async fn find(client: &Client, image: &str) -> Result<Value, String> {
     let scopes = ["", "&os_hidden=true", "&visibility=community"];
     let found = find_in(client, image, &scopes).await;
     found.map_err(|error| error.to_string())
+}
+
+/// Finds an image as [`find()`] does, but requires a longer prefix.
+pub(super) async fn find_to_delete(client: &Client, image: &str) -> Result<Value, CommandError> {
+    let found = find(client, image).await?;
+    let is_name = text(&found["name"]).eq_ignore_ascii_case(image);
+    let is_prefix = id(&found)
+        .get(..image.len())
+        .is_some_and(|start| start.eq_ignore_ascii_case(image));
+    if is_prefix && !is_name && image.len() < MIN_DELETE_PREFIX_LENGTH {
+        return Err(CommandError::Failed(format!(
+            "there is no image {image}; deleting by an ID prefix needs at least {MIN_DELETE_PREFIX_LENGTH} characters"
+        )));
+    }
+    Ok(found)
 }
 
 /// Finds an image as [`find()`] does, but searches for its name with each of the query suffixes in `scopes`.

@@ -25,7 +25,7 @@ use reqwest::Method;
 
 use crate::{
     client::ServerOptions,
-    output::{CommandResult, run_each, show},
+    output::{CommandError, CommandResult, run_each, show},
 };
 
 pub use find::{find, id};
@@ -125,7 +125,7 @@ enum ImageAction {
     /// Delete images. Exit code 1 if any deletion fails
     #[command(after_help = "Example:\n  glimpse image delete debian-12")]
     Delete {
-        /// Image names, IDs or ID prefixes
+        /// Image names, IDs, or ID prefixes of at least 12 characters
         #[arg(required = true, value_name = "IMAGE")]
         images: Vec<String>,
     },
@@ -181,8 +181,9 @@ pub fn run(command: &ImageCommand) -> CommandResult {
         ImageAction::Move(args) => Ok(show(&args.run(client).await?, output)),
         ImageAction::Delete { images } => {
             let delete = async |image: &str| {
-                let path = format!("/v2/images/{}", id(&find(client, image).await?));
-                client.change(Method::DELETE, &path, None).await.map(drop)
+                let path = find::image_path(&find::find_to_delete(client, image).await?);
+                client.change(Method::DELETE, &path, None).await?;
+                Ok::<(), CommandError>(())
             };
             run_each(images, "deleted", output, delete).await
         }

@@ -130,6 +130,10 @@ async fn unique_id_prefix_selects_image() {
     assert_fails(&cli.image("delete 444444").await, 1, "no image");
     let named = client.create_queued(json!({"name": "111111"})).await;
     assert_eq!(cli.image_json("show 111111").await["id"], named);
+    cli.image_json("delete 111111").await;
+    assert_fails(&cli.image("delete 111111").await, 1, "at least 12");
+    cli.image_json("delete 11111111-000").await;
+    assert_fails(&cli.image("show 111111").await, 1, "no image");
 }
 
 #[tokio::test]
