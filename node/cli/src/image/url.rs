@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use clap::Args;
 use glimpse_auth::temp_urls;
 use glimpse_client::Client;
-use glimpse_config::TempUrlsConfig;
+use glimpse_config::{Config, TempUrlsConfig};
 use glimpse_host::values::parse_duration;
 use jiff::Timestamp;
 use reqwest::Method;
@@ -15,12 +15,13 @@ use super::{find, id};
 use crate::{
     client::ServerOptions,
     output::{CommandError, CommandResult},
+    packaged::{EDGE_FILE, NODE_FILE, api_is_listening, find_usable},
 };
 
 /// The arguments of `glimpse image url`.
 #[derive(Debug, Args)]
 pub(super) struct TempUrl {
-    /// Image name or ID
+    /// Image name, ID or ID prefix
     image: String,
     /// How long a download can be started with the URL
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_duration)]
@@ -37,9 +38,12 @@ impl TempUrl {
             TempUrlsConfig::read_key(file)
                 .map_err(|cause| CommandError::Usage(cause.to_string()))?
         } else {
-            let api = server.config_file().load()?.api;
+            let config = server.config_file().load()?;
+            let is_local = base.ends_with(&format!("//{}", config.api.listen));
+            let api = find_usable(config, &[NODE_FILE, EDGE_FILE], serves_temp_urls).api;
+            let is_local = is_local || base.ends_with(&format!("//{}", api.listen));
             // Other machines may be unable to reach the address on which the local node listens.
-            if base.ends_with(&format!("//{}", api.listen)) && !api.public_endpoint.is_empty() {
+            if is_local && !api.public_endpoint.is_empty() {
                 base = api.public_endpoint.trim_end_matches('/').to_owned();
             }
             let message = "there is no key to sign with: use --key-file, or --config with api.temp_urls.key_files";
@@ -63,6 +67,10 @@ impl TempUrl {
     }
 }
 
+fn serves_temp_urls(config: &Config) -> bool {
+    !config.api.temp_urls.keys.is_empty() && api_is_listening(config)
+}
+
 /// Fails with the likely reason if the server does not serve the temporary URL `path`.
 async fn check_url(client: &Client, path: &str) -> Result<(), CommandError> {
     let response = client.open(Method::HEAD, path, |request| request).await?;
@@ -77,4 +85,20 @@ async fn check_url(client: &Client, path: &str) -> Result<(), CommandError> {
         _ => "see its log",
     };
     Err(format!("{} answered the URL with {status}: {reason}", client.base()).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn listening_address_without_key_is_not_usable() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let config = Config::load(None, [("GLIMPSE_API__LISTEN".into(), address.into())]).unwrap();
+        assert!(api_is_listening(&config));
+        assert!(!serves_temp_urls(&config));
+    }
 }
