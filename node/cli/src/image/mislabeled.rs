@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use glimpse_client::{Client, transfer::TransferError};
 use glimpse_format::virtual_disk_format;
+use glimpse_protocol::image_use;
 use glimpse_text::terminal::escape_inline;
 use http::header;
 use reqwest::{Method, RequestBuilder};
@@ -71,6 +72,7 @@ async fn read_head(client: &Client, id: &str) -> Result<Vec<u8>, TransferError> 
     let with_range = |request: RequestBuilder| {
         request
             .header(header::RANGE, range.as_str())
+            .header(image_use::HEADER, "?0")
             .timeout(READ_TIMEOUT)
     };
     let response = client.open(Method::GET, &path, with_range).await;

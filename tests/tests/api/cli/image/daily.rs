@@ -239,3 +239,17 @@ async fn move_keeps_source_without_whole_copy() {
     assert_fails(&cli.image("move one --to b --use-existing").await, 1, "409");
     assert_eq!(fs::read(&cli.node.stored_files()[0]).unwrap(), b"data");
 }
+
+#[tokio::test]
+async fn search_for_mislabeled_images_is_no_use() {
+    let cli = ImageCli::new().await;
+    let id = cli
+        .node
+        .client()
+        .create_active(json!({"disk_format": "raw"}), vec![1_u8; 1024])
+        .await;
+    assert_eq!(cli.image_json("list --mislabeled").await, json!([]));
+    let images = cli.image_json("list --long").await;
+    assert_eq!(images[0]["id"], id);
+    assert_eq!(images[0].get("os_glance_last_used_at"), Some(&Value::Null));
+}
