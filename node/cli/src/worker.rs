@@ -180,7 +180,7 @@ pub(crate) fn format_findings(all: &[Value]) -> String {
     }
     let row = |finding: &Value| {
         vec![
-            format_cell(&finding["subject"]),
+            format_cell(finding.get("named_subject").unwrap_or(&finding["subject"])),
             reword(json::text(&finding["wrong"])),
         ]
     };

@@ -180,7 +180,7 @@ export interface Usage {
   project_count: number;
 }
 
-export interface Finding { subject: string; wrong: string; remedy: string }
+export interface Finding { subject: string; named_subject?: string; wrong: string; remedy: string }
 export interface CheckReport { well: boolean; found: number; findings: Finding[] }
 
 export interface Worker {

@@ -23,6 +23,7 @@ use glimpse_workers::{
     store_auditor::StoreAuditor, updater::Updater,
 };
 use http::StatusCode;
+use serde::Serialize;
 use tokio::sync::Semaphore;
 
 use super::{Admin, NO_LEADER, unavailable_response, workers::is_operator};
@@ -111,24 +112,36 @@ pub(super) async fn run_check(
     }
 }
 
+/// A finding with a subject for people. Scripts match the plain `subject`, so it has no names.
+#[derive(Serialize)]
+struct NamedFinding {
+    #[serde(flatten)]
+    finding: Finding,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    named_subject: Option<String>,
+}
+
 /// Completes the findings of a check with what it could not examine, and with the names of images.
-fn build_report(admin: &Admin, check: &str, found: Vec<Finding>) -> CheckReport<Finding> {
+fn build_report(admin: &Admin, check: &str, found: Vec<Finding>) -> CheckReport<NamedFinding> {
     let mut findings = coverage::skipped_stores(admin, check);
     findings.extend(found);
+    let mut kind = check;
     if findings.is_empty() {
         // Like advice, warnings do not fail the check.
-        return CheckReport::new(
-            ADVICE,
-            coverage::warnings(admin, check),
-            Report::MOST_FINDINGS,
-        );
+        kind = ADVICE;
+        findings = coverage::warnings(admin, check);
     }
+    let mut named = Vec::from_iter(findings.into_iter().map(|finding| NamedFinding {
+        finding,
+        named_subject: None,
+    }));
     let view = admin.app.registry.read_local();
-    for finding in findings.iter_mut().take(Report::MOST_FINDINGS) {
-        finding.subject = add_image_names(&view, &finding.subject);
-        finding.wrong = add_image_names(&view, &finding.wrong);
+    for entry in named.iter_mut().take(Report::MOST_FINDINGS) {
+        let subject = add_image_names(&view, &entry.finding.subject);
+        entry.named_subject = (subject != entry.finding.subject).then_some(subject);
+        entry.finding.wrong = add_image_names(&view, &entry.finding.wrong);
     }
-    CheckReport::new(check, findings, Report::MOST_FINDINGS)
+    CheckReport::new(kind, named, Report::MOST_FINDINGS)
 }
 
 /// Adds the image's name after each word of `text` that is the ID of an image with a name.

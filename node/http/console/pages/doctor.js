@@ -55,7 +55,7 @@ function findings(name) {
   if (!report?.found) return false;
   const note = report.findings.length < report.found && `the first ${report.findings.length} of ${count(report.found)}`;
   return panel(name, note, table(report.findings, "", [
-    ["Subject", ({ subject }) => subject, "prose"],
+    ["Subject", (finding) => finding.named_subject ?? finding.subject, "prose"],
     ["Problem", ({ wrong }) => wrong, "prose"],
     ["Remedy", ({ remedy }) => remedy, "prose"],
   ]));

@@ -162,6 +162,14 @@ async fn doctor_names_images_and_gives_remedy_once() {
     let text = node.command(&["doctor", "objects"]).await.stdout;
     assert!(subjects.iter().all(|it| text.contains(it)), "{text}");
     assert_eq!(text.matches("rebuilds the copy").count(), 1, "{text}");
+    let report = node
+        .admin()
+        .call("POST", "/doctor/objects")
+        .send()
+        .await
+        .json();
+    let subject = report["findings"][0]["subject"].as_str().unwrap();
+    assert!(!subject.contains('"'), "{subject}");
 }
 
 #[tokio::test]
