@@ -36,6 +36,7 @@ const REPLICATED_ONLY_TESTS: &[&str] = &[
     "corrupt_registry_record_is_never_served",
     "startup_failure_is_logged",
     "lost_registry_prevents_startup_without_data_loss",
+    "restore_recovers_backup",
     // These tests join new nodes to a node that started standalone.
     "grown_cluster_survives_removal_of_founder",
     "drain_preserves_required_copies_of_standalone_data",
@@ -44,8 +45,14 @@ const REPLICATED_ONLY_TESTS: &[&str] = &[
     "renamed_store_keeps_its_data",
 ];
 
-/// API tests that use names differing only in case. They are skipped on MySQL, whose keys treat such names as equal.
-const CASE_SENSITIVE_TESTS: &[&str] = &["tags_support_crud_operations"];
+/// API tests that are skipped on MySQL.
+const NON_MYSQL_TESTS: &[&str] = &[
+    // MySQL's keys treat names that differ only in case as equal.
+    "tags_support_crud_operations",
+    // A node without `cluster.listen` cannot know which images the other nodes on its database have used.
+    "list_reports_last_use_and_its_limits",
+    "search_returns_each_image_once",
+];
 
 /// Starts the given number of MariaDB servers. They run until the returned value is dropped.
 pub(crate) fn start_mariadb(workspace: &Workspace, servers: &str) -> Result<Servers> {
@@ -91,7 +98,7 @@ fn run_api_tests(
     let areas = budget.select((areas, &[]));
     let skipped = REPLICATED_ONLY_TESTS
         .iter()
-        .chain(CASE_SENSITIVE_TESTS.iter().filter(|_| backend == "mysql"));
+        .chain(NON_MYSQL_TESTS.iter().filter(|_| backend == "mysql"));
     api.args(areas)
         .args(skipped.flat_map(|name| ["--skip", name]));
     command::run_tests(&mut api, budget.select((15, 600)), areas)?;
