@@ -130,6 +130,10 @@ async fn unique_id_prefix_selects_image() {
     assert_fails(&cli.image("delete 444444").await, 1, "no image");
     let named = client.create_queued(json!({"name": "111111"})).await;
     assert_eq!(cli.image_json("show 111111").await["id"], named);
+    cli.image_json("delete 111111").await;
+    assert_fails(&cli.image("delete 111111").await, 1, "at least 12");
+    cli.image_json("delete 11111111-000").await;
+    assert_fails(&cli.image("show 111111").await, 1, "no image");
 }
 
 #[tokio::test]
@@ -234,4 +238,18 @@ async fn move_keeps_source_without_whole_copy() {
     fs::remove_file(&cli.node.files_in_store("b")[0]).unwrap();
     assert_fails(&cli.image("move one --to b --use-existing").await, 1, "409");
     assert_eq!(fs::read(&cli.node.stored_files()[0]).unwrap(), b"data");
+}
+
+#[tokio::test]
+async fn search_for_mislabeled_images_is_no_use() {
+    let cli = ImageCli::new().await;
+    let id = cli
+        .node
+        .client()
+        .create_active(json!({"disk_format": "raw"}), vec![1_u8; 1024])
+        .await;
+    assert_eq!(cli.image_json("list --mislabeled").await, json!([]));
+    let images = cli.image_json("list --long").await;
+    assert_eq!(images[0]["id"], id);
+    assert_eq!(images[0].get("os_glance_last_used_at"), Some(&Value::Null));
 }
