@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_differing_only_by_peer_are_merged() {
+    fn baseline_merges_rows_differing_only_by_peer() {
         let baseline = [
             sample_measurement("download, reference", "s", 1.0),
             sample_measurement("download, nginx", "s", 1.0),

@@ -579,7 +579,7 @@ async fn train(binary: &str, folder: &Path) -> RunOutput {
 }
 
 #[tokio::test]
-async fn training_workload_succeeds_without_leftovers() {
+async fn pgo_training_succeeds_without_leftover_files() {
     let folder = tempfile::tempdir().unwrap();
     let ran = train(&std::env::var("GLIMPSE_BIN").unwrap(), folder.path()).await;
     assert_eq!(ran.code, Some(0), "{}", ran.output);
@@ -587,7 +587,7 @@ async fn training_workload_succeeds_without_leftovers() {
 }
 
 #[tokio::test]
-async fn training_fails_on_abnormal_node_exit() {
+async fn pgo_training_fails_on_abnormal_node_exit() {
     let folder = tempfile::tempdir().unwrap();
     let wrapper = folder.path().join("glimpse");
     let binary = std::env::var("GLIMPSE_BIN").unwrap();

@@ -401,13 +401,13 @@ impl Cache {
     /// if the cache is too small for that. Blocks.
     #[doc(hidden)]
     pub fn make_room(&self, bytes: u64) {
-        self.pool.make_room(bytes, false);
+        self.pool.free_disk_space(bytes, false);
     }
 
     /// Gives up disk space as [`Cache::make_room`] does, also if less than `bytes` will then be free. Blocks.
     #[doc(hidden)]
     pub fn make_room_up_to(&self, bytes: u64) {
-        self.pool.make_room(bytes, true);
+        self.pool.free_disk_space(bytes, true);
     }
 
     /// Returns the most disk space that [`Cache::make_room`] can free.

@@ -86,7 +86,7 @@ impl FillError {
 }
 
 /// Maps the error that a file does not exist to `None`.
-pub(crate) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub(crate) fn none_if_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         other => other.map(Some),
@@ -95,7 +95,7 @@ pub(crate) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 
 /// Returns true for a transient error, such as a resource shortage in the process or on the disk, which says nothing
 /// about the file itself.
-pub(crate) fn is_transient(error: &io::Error) -> bool {
+pub(crate) fn is_transient_io_error(error: &io::Error) -> bool {
     matches!(
         Errno::from_io_error(error),
         Some(

@@ -174,8 +174,8 @@ impl Manifest {
             return Some(());
         }
         let kind = match chunk {
-            ChunkRef::Zero => self.push_zero(),
-            ChunkRef::Data(name) => self.push_data(name, count),
+            ChunkRef::Zero => self.run_kind_for_zeros(),
+            ChunkRef::Data(name) => self.push_data_digest(name, count),
         };
         match kind {
             Some(kind) => self.runs.push(Run { end, kind }),
@@ -185,14 +185,14 @@ impl Manifest {
     }
 
     /// Returns the kind of run that a chunk of zeros starts, or `None` if it extends the manifest's last run.
-    fn push_zero(&self) -> Option<RunKind> {
+    fn run_kind_for_zeros(&self) -> Option<RunKind> {
         let kind = self.runs.last().map(|run| run.kind);
         (kind != Some(RunKind::Zero)).then_some(RunKind::Zero)
     }
 
     /// Returns the kind of run that a data chunk starts, or `None` if it extends the manifest's last run. If it equals
     /// the last chunk of an `Each` run, that earlier chunk moves into the new `Repeat` run.
-    fn push_data(&mut self, name: ChunkName, count: u32) -> Option<RunKind> {
+    fn push_data_digest(&mut self, name: ChunkName, count: u32) -> Option<RunKind> {
         let last = self.runs.last().map(|run| run.kind);
         let same = self.names.last() == Some(&name);
         match last {

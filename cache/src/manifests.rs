@@ -14,7 +14,7 @@ use std::{
 use parking_lot::Mutex;
 
 use crate::{
-    errors::{Error, if_exists, is_transient},
+    errors::{Error, is_transient_io_error, none_if_not_found},
     manifest::{Manifest, ManifestName},
 };
 
@@ -69,7 +69,9 @@ impl Manifests {
         match fs::read(subdir.join(file)) {
             Ok(body) => Manifest::decode(name, &body).map(Some),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) if is_transient(&error) => Err(Error::from_disk_error("manifest", &error)),
+            Err(error) if is_transient_io_error(&error) => {
+                Err(Error::from_disk_error("manifest", &error))
+            }
             Err(error) => {
                 tracing::warn!(manifest = ?name, %error, "a manifest cannot be read");
                 Err(Error::BadManifest)
@@ -123,7 +125,7 @@ impl Manifests {
     }
 
     fn list_subdirectory(&self, prefix: u8) -> io::Result<Vec<ManifestName>> {
-        let entries = if_exists(fs::read_dir(self.dir.join(format!("{prefix:02x}"))))?;
+        let entries = none_if_not_found(fs::read_dir(self.dir.join(format!("{prefix:02x}"))))?;
         let mut names = Vec::new();
         for entry in entries.into_iter().flatten() {
             let name = entry?.file_name();
@@ -141,7 +143,7 @@ impl Manifests {
     fn time_since_stored(&self, name: ManifestName) -> io::Result<Option<Duration>> {
         let (subdir, file) = self.dir_and_file_name(name);
         let modified = fs::metadata(subdir.join(file)).and_then(|found| found.modified());
-        Ok(if_exists(modified)?.map(|time| time.elapsed().unwrap_or_default()))
+        Ok(none_if_not_found(modified)?.map(|time| time.elapsed().unwrap_or_default()))
     }
 
     fn write(&self, name: ManifestName, body: &[u8]) -> io::Result<()> {

@@ -275,7 +275,7 @@ impl Admin {
 
     /// Builds the router for the admin listener.
     pub fn router(self) -> Router {
-        let routes = console::router(&self.app)
+        let routes = console::console_router(&self.app)
             .route("/reload", post(reload))
             .route("/snapshot", post(write_snapshot))
             .route("/doctor", get(doctor::list_checks))
@@ -306,7 +306,7 @@ async fn metrics(State(admin): State<Arc<Admin>>, request: Request) -> Response 
         let app = &admin.app;
         let _scraping = scrape::SCRAPING.lock();
         app.metrics.observe(app);
-        scrape::observe_workers(&app.metrics, &admin.workers, &app.registry);
+        scrape::update_worker_metrics(&app.metrics, &admin.workers, &app.registry);
         glimpse_data::usage::space::observe(app, may_name_projects);
         metrics_response(&app.metrics)
     })

@@ -146,7 +146,7 @@ pub fn write(
 }
 
 /// Opens a backup and returns its header and a reader for the snapshot that follows.
-pub(crate) fn open(path: &Path) -> Result<(Head, impl Read + use<>), BackupError> {
+pub(crate) fn open_backup(path: &Path) -> Result<(Head, impl Read + use<>), BackupError> {
     let mut from =
         BufReader::with_capacity(BUFFER_BYTES, File::open(path).map_err(io_error_at(path))?);
     let head = Head::read(&mut from).map_err(io_error_at(path))?;
@@ -158,7 +158,7 @@ pub(crate) fn open(path: &Path) -> Result<(Head, impl Read + use<>), BackupError
 
 /// Reads and verifies a whole backup, and returns its header and a summary. Blocks.
 pub fn inspect(path: &Path) -> Result<(Head, Summary), BackupError> {
-    let (head, mut from) = open(path)?;
+    let (head, mut from) = open_backup(path)?;
     let summary = snapshot::inspect(&mut from).map_err(|cause| BackupError::Damaged {
         path: path.to_owned(),
         cause,
@@ -192,7 +192,7 @@ pub async fn restore(
     }
     // Verify the backup before creating anything.
     inspect(path)?;
-    let (head, mut from) = open(path)?;
+    let (head, mut from) = open_backup(path)?;
     let stores = config.stores.iter();
     let directories = stores.flat_map(|store| {
         store
@@ -246,12 +246,12 @@ pub async fn restore(
     };
     let mut restore =
         |dir: &Path| snapshot::restore(dir, raft_id, rand::random(), &mut from, &mut collect_root);
-    let failed = |error: migration::Error| BackupError::Database(error.with_findings());
+    let failed = |error: migration::Error| BackupError::Database(error.format_with_findings());
     let mut filled = None;
     let (made, spared) = match database {
         Some(database) => {
             let scratch = ScratchDir::new(config).map_err(|cause| failed(cause.into()))?;
-            let (export, spared) = fill_database(&scratch, database, &cluster_id, restore)
+            let (export, spared) = restore_into_database(&scratch, database, &cluster_id, restore)
                 .await
                 .map_err(failed)?;
             filled = Some((export, scratch));
@@ -337,7 +337,7 @@ async fn fence_remote_stores(
 
 /// Has `restore` build a registry in a scratch directory, and copies that registry into an empty database. Nodes cannot
 /// use the database until the caller calls `open` on the returned export.
-async fn fill_database<T>(
+async fn restore_into_database<T>(
     scratch: &ScratchDir,
     database: &glimpse_sql::Config,
     cluster_id: &str,
@@ -360,7 +360,7 @@ pub fn salvage(config: &Config, path: &Path, now: Duration) -> Result<u64, Backu
         let salvaged = snapshot::salvage(dir, &scratch.join(glimpse_registry::TABLES))?;
         Ok((salvaged, ()))
     };
-    salvage_with(config, path, now, open).map(|(size, ())| size)
+    write_salvaged_backup(config, path, now, open).map(|(size, ())| size)
 }
 
 /// Writes a backup from a stopped node as [`salvage`] does, but skips damaged table rows and reports them. Blocks.
@@ -369,12 +369,13 @@ pub fn salvage_damaged(
     path: &Path,
     now: Duration,
 ) -> Result<snapshot::RescueLosses, BackupError> {
-    salvage_with(config, path, now, snapshot::salvage_damaged).map(|(_, left_out)| left_out)
+    write_salvaged_backup(config, path, now, snapshot::salvage_damaged)
+        .map(|(_, left_out)| left_out)
 }
 
 /// Writes a backup of the registry that `open` salvages. `open` receives the registry directory and an empty private
 /// scratch directory next to `path`.
-fn salvage_with<T>(
+fn write_salvaged_backup<T>(
     config: &Config,
     path: &Path,
     now: Duration,

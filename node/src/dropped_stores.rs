@@ -18,16 +18,16 @@ use crate::migration::{self, ScratchDir, socket::Client};
 /// Number of image records that are read at a time.
 const PAGE: usize = 1000;
 
-fn is_configured(config: &Config, name: &str) -> bool {
+fn is_store_configured(config: &Config, name: &str) -> bool {
     config.stores.iter().any(|store| store.name == name)
 }
 
 fn has_dropped_store(config: &Config, known: &StoreRoots) -> bool {
-    known.keys().any(|name| !is_configured(config, name))
+    known.keys().any(|name| !is_store_configured(config, name))
 }
 
 /// Returns true if `store` is the location's store under a new name.
-fn is_renamed(store: &StoreConfig, location: &Location, known: &StoreRoots) -> bool {
+fn is_renamed_store(store: &StoreConfig, location: &Location, known: &StoreRoots) -> bool {
     match location.url.strip_prefix("file://") {
         Some(file) => {
             let directory = std::path::Path::new(file).parent();
@@ -56,7 +56,7 @@ pub(crate) fn find_dropped_stores(
     }
     let has_store = |location: &Location| {
         let mut stores = config.stores.iter();
-        stores.any(|store| store.name == location.store || is_renamed(store, location, known))
+        stores.any(|store| store.name == location.store || is_renamed_store(store, location, known))
     };
     let mut counts = BTreeMap::<String, u64>::new();
     for page in view.pages(PAGE) {
@@ -93,7 +93,7 @@ pub(crate) fn find_dropped_stores(
 }
 
 /// Returns [`find_dropped_stores`] for a node that may be running or stopped. It reads a temporary copy of the registry. Blocks.
-pub(crate) fn check(config: &Config) -> migration::Result<Vec<Problem>> {
+pub(crate) fn check_dropped_stores(config: &Config) -> migration::Result<Vec<Problem>> {
     let root = &config.node.data_dir;
     // `glimpse check` reports an unreadable data directory by itself.
     let known = read_store_roots(root).unwrap_or_default();

@@ -164,8 +164,10 @@ impl Node {
             cluster.serve(&handler_slot, Arc::new(handler), app.cache.mappings());
         }
         let peers = peers.or_else(|| serve_peers(&app.registry));
-        let socket =
-            migration::socket::serve(Arc::clone(&app), data_dir.identity().cluster_id.clone());
+        let socket = migration::socket::serve_migration_socket(
+            Arc::clone(&app),
+            data_dir.identity().cluster_id.clone(),
+        );
         let stopping = service.stopping();
         let workers = glimpse_workers::spawn_all(&app, &stopping);
         let admin = admin.map(|server| {
@@ -178,13 +180,16 @@ impl Node {
                 stopping: stopping.clone(),
                 disks: Disks::from_config(&app.config).with_stores(&app.stores),
                 saving: tokio::sync::Mutex::default(),
-                examining: crate::admin::doctor::check_semaphore(),
+                examining: crate::admin::doctor::new_doctor_semaphore(),
                 workers: workers.controls(),
             };
             glimpse_http::admin::spawn(server, routes.router())
         });
         tokio::spawn(clock::watch(app.registry.clone(), stopping.clone()));
-        tokio::spawn(cache_space::share_disk(Arc::clone(&app), stopping.clone()));
+        tokio::spawn(cache_space::yield_cache_space_on_demand(
+            Arc::clone(&app),
+            stopping.clone(),
+        ));
         tokio::spawn(watch_load(Arc::clone(&app), stopping.clone()));
         let usage = glimpse_data::usage::run(Arc::clone(&app.services));
         tokio::spawn(stopping.clone().run_until_cancelled_owned(usage));
@@ -238,10 +243,10 @@ impl Node {
             tracing::warn!(key = warning.key, "{}", warning.message);
         }
         let pool = self.app.config.cache.size;
-        if let Some(message) = host_checks::check_disk_size(self.data_dir.root(), pool) {
+        if let Some(message) = host_checks::check_cache_fits_disk(self.data_dir.root(), pool) {
             tracing::warn!(key = "cache.size", "{message}");
         }
-        if let Some(message) = host_checks::check_memory(self.app.config.cache.memory) {
+        if let Some(message) = host_checks::check_cache_fits_memory(self.app.config.cache.memory) {
             tracing::warn!(key = "cache.memory", "{message}");
         }
     }

@@ -15,24 +15,24 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Sets the line that `systemctl status` shows.
-pub(crate) async fn report_status(status: &'static str) {
-    send(vec![NotifyState::Status(status)]).await;
+pub(crate) async fn notify_systemd_status(status: &'static str) {
+    send_to_systemd(vec![NotifyState::Status(status)]).await;
 }
 
 /// Ends the start of the unit.
-pub(crate) async fn report_ready(status: &'static str) {
-    send(vec![NotifyState::Ready, NotifyState::Status(status)]).await;
+pub(crate) async fn notify_systemd_ready(status: &'static str) {
+    send_to_systemd(vec![NotifyState::Ready, NotifyState::Status(status)]).await;
 }
 
 /// Reports that the process has begun to shut down.
-pub(crate) async fn report_stopping(status: &'static str) {
-    send(vec![NotifyState::Stopping, NotifyState::Status(status)]).await;
+pub(crate) async fn notify_systemd_stopping(status: &'static str) {
+    send_to_systemd(vec![NotifyState::Stopping, NotifyState::Status(status)]).await;
 }
 
 /// Reports that a node has started, and then each time that its registry becomes available or unavailable. Never
 /// returns if systemd listens.
-pub(crate) async fn report_node(registry: &Registry) {
-    if !is_listening() {
+pub(crate) async fn report_availability_to_systemd(registry: &Registry) {
+    if !has_systemd_socket() {
         return;
     }
     let describe = || {
@@ -44,23 +44,23 @@ pub(crate) async fn report_node(registry: &Registry) {
         }
     };
     let mut reported = describe();
-    report_ready(reported).await;
+    notify_systemd_ready(reported).await;
     loop {
         tokio::time::sleep(STATUS_INTERVAL).await;
         let current = describe();
         if current != reported {
-            report_status(current).await;
+            notify_systemd_status(current).await;
             reported = current;
         }
     }
 }
 
-fn is_listening() -> bool {
+fn has_systemd_socket() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
-async fn send(states: Vec<NotifyState<'static>>) {
-    if !is_listening() {
+async fn send_to_systemd(states: Vec<NotifyState<'static>>) {
+    if !has_systemd_socket() {
         return;
     }
     let sending = tokio::task::spawn_blocking(move || {

@@ -82,7 +82,9 @@ impl TraceExport {
         let interval = settings.export_interval;
         let thread = std::thread::Builder::new().name("trace-export".to_owned());
         let thread = thread.spawn(move || {
-            runtime.block_on(export_loop(exporter, queue, interval, stopping));
+            runtime.block_on(export_spans_periodically(
+                exporter, queue, interval, stopping,
+            ));
             drop(running);
         });
         thread.map_err(no_thread)?;
@@ -105,7 +107,7 @@ impl Drop for TraceExport {
 }
 
 /// Empties the queue after each `interval`, and once more when `stop` is cancelled.
-async fn export_loop(
+async fn export_spans_periodically(
     exporter: SpanExporter,
     queue: SpanQueue,
     interval: Duration,

@@ -7,7 +7,7 @@ use redb::{Database, ReadOnlyTable, ReadableDatabase as _, ReadableTableMetadata
 
 use crate::{
     changes::KeyRange,
-    encoding::{decode, fault},
+    encoding::{decode_table_value, fault},
     image::{Image, ImageId},
     layers::{Layer, Value},
     query::Direction,
@@ -28,7 +28,10 @@ pub(crate) struct Base {
 
 impl Base {
     /// Opens the most recently committed state of the tables.
-    pub(crate) fn open(database: &Database, cache: &Arc<ReadCache>) -> Result<Self, Fault> {
+    pub(crate) fn open_last_checkpoint(
+        database: &Database,
+        cache: &Arc<ReadCache>,
+    ) -> Result<Self, Fault> {
         const WHAT: &str = "opening the tables";
         let transaction = database.begin_read().map_err(fault(WHAT))?;
         let tables = tables::ALL.iter();
@@ -40,12 +43,12 @@ impl Base {
         };
         let meta = base.row(META, META_KEY)?;
         let meta = meta.ok_or_else(|| fault(WHAT)("the state record is missing"))?;
-        base.meta = decode(WHAT, &meta)?;
+        base.meta = decode_table_value(WHAT, &meta)?;
         Ok(base)
     }
 
     /// Returns the index of the last log entry in this checkpoint.
-    pub(crate) const fn applied(&self) -> LogIndex {
+    pub(crate) const fn last_applied_index(&self) -> LogIndex {
         self.meta.applied
     }
 
@@ -75,7 +78,7 @@ impl Base {
     }
 
     /// Returns the number of rows in a table.
-    pub(crate) fn count(&self, table: TableSpec) -> Result<u64, Fault> {
+    pub(crate) fn row_count(&self, table: TableSpec) -> Result<u64, Fault> {
         self.tables[table.number]
             .len()
             .map_err(fault(table.read_context))
@@ -83,14 +86,14 @@ impl Base {
 
     /// Returns an image's row number, using the read cache.
     pub(crate) fn find_row_number(&self, id: ImageId) -> Result<Option<u32>, Fault> {
-        if let Some(row) = self.cache.row(self.applied(), id) {
+        if let Some(row) = self.cache.cached_row_number(self.last_applied_index(), id) {
             return Ok(Some(row));
         }
         let Some(value) = self.row(IDS, &id.0)? else {
             return Ok(None);
         };
         let row = tables::decode_id_entry(&value)?;
-        self.cache.insert_row(self.applied(), id, row);
+        self.cache.insert_row(self.last_applied_index(), id, row);
         Ok(Some(row))
     }
 
@@ -108,8 +111,8 @@ impl Base {
     }
 
     /// Returns the image with this row number, using the read cache. Its `upload` field is not filled in.
-    pub(crate) fn record(&self, row: u32) -> Result<Option<Arc<Image>>, Fault> {
-        if let Some(image) = self.cache.record(self.applied(), row) {
+    pub(crate) fn image_at_row(&self, row: u32) -> Result<Option<Arc<Image>>, Fault> {
+        if let Some(image) = self.cache.record(self.last_applied_index(), row) {
             return Ok(Some(image));
         }
         let Some(value) = self.row(RECORDS, &tables::row_key(row))? else {
@@ -117,7 +120,7 @@ impl Base {
         };
         let image = tables::decode_record(&value)?;
         if value.len() <= MAX_RECORD_BYTES {
-            self.cache.insert_record(self.applied(), &image);
+            self.cache.insert_record(self.last_applied_index(), &image);
         }
         Ok(Some(image))
     }

@@ -118,7 +118,7 @@ impl Changes {
     }
 
     /// Records the new value of an image's numeric attribute, such as its size, for the bit-sliced index `kind`.
-    pub(crate) fn put_number(&mut self, kind: Kind, row: u32, number: u128) {
+    pub(crate) fn put_numeric_attribute(&mut self, kind: Kind, row: u32, number: u128) {
         if self.numbers.insert((kind, row), number).is_none() {
             self.bytes += ENTRY_OVERHEAD_BYTES;
         }
@@ -163,7 +163,7 @@ impl Changes {
             for (bit, rows) in (0..).zip(ones) {
                 let added = set(rows);
                 let removed = &changed - &added;
-                let key = Posting::bit(kind, bit).chunk_key(chunk);
+                let key = Posting::for_numeric_bit(kind, bit).chunk_key(chunk);
                 let delta = BitmapDelta::Many(Arc::new(AddedAndRemoved { added, removed }));
                 all.deltas.insert(key, delta);
             }

@@ -7,7 +7,7 @@ use redb::{Database, ReadableTable as _, WriteTransaction};
 use crate::{
     changes::{ALL, Changes},
     encoding::fault,
-    postings::{decode_rows, encode_rows},
+    postings::{decode_row_bitmap, encode_row_bitmap},
     tables::{self, POSTINGS, TableSpec},
 };
 
@@ -17,36 +17,40 @@ const WRITING: &str = "writing the tables";
 type Table<'t> = redb::Table<'t, &'static [u8], &'static [u8]>;
 
 /// Writes `changes` to the tables. They are durable when this returns. Returns by how many bytes the values grew.
-pub(crate) fn write(database: &Database, changes: &Changes) -> Result<i64, Fault> {
-    let transaction = begin(database)?;
+pub(crate) fn write_changes_durably(database: &Database, changes: &Changes) -> Result<i64, Fault> {
+    let transaction = begin_write_transaction(database)?;
     let mut growth = 0;
     for table in tables::ALL {
         let mut rows = changes.rows(table, ALL).peekable();
         if rows.peek().is_some() {
-            let mut stored = open(&transaction, table, OPENING)?;
+            let mut stored = open_table_for_write(&transaction, table, OPENING)?;
             for (key, value) in rows {
-                growth += put(&mut stored, key, value.as_deref())?;
+                growth += put_or_remove_row(&mut stored, key, value.as_deref())?;
             }
         }
     }
-    let mut stored = open(&transaction, POSTINGS, OPENING)?;
+    let mut stored = open_table_for_write(&transaction, POSTINGS, OPENING)?;
     for (key, delta) in changes.with_bit_slices().deltas(ALL) {
         let before = stored.get(&**key).map_err(fault(WRITING))?;
-        let before = before.map(|rows| decode_rows(rows.value())).transpose()?;
+        let before = before
+            .map(|rows| decode_row_bitmap(rows.value()))
+            .transpose()?;
         let before = before.unwrap_or_default();
         let mut rows = before.clone();
         delta.apply(&mut rows);
         if rows != before {
-            let rows = (!rows.is_empty()).then(|| encode_rows(rows)).transpose()?;
-            growth += put(&mut stored, key, rows.as_deref())?;
+            let rows = (!rows.is_empty())
+                .then(|| encode_row_bitmap(rows))
+                .transpose()?;
+            growth += put_or_remove_row(&mut stored, key, rows.as_deref())?;
         }
     }
     drop(stored);
-    commit(transaction).map(|()| growth)
+    commit_durably(transaction).map(|()| growth)
 }
 
 /// Opens a table for writing. `what` describes the operation in a fault.
-pub(crate) fn open<'t>(
+pub(crate) fn open_table_for_write<'t>(
     transaction: &'t WriteTransaction,
     table: TableSpec,
     what: &'static str,
@@ -56,7 +60,11 @@ pub(crate) fn open<'t>(
 }
 
 /// Writes or removes a row, and returns by how many bytes its value grew.
-fn put(stored: &mut Table<'_>, key: &[u8], value: Option<&[u8]>) -> Result<i64, Fault> {
+fn put_or_remove_row(
+    stored: &mut Table<'_>,
+    key: &[u8],
+    value: Option<&[u8]>,
+) -> Result<i64, Fault> {
     let before = match value {
         Some(value) => stored.insert(key, value),
         None => stored.remove(key),
@@ -68,14 +76,14 @@ fn put(stored: &mut Table<'_>, key: &[u8], value: Option<&[u8]>) -> Result<i64, 
 }
 
 /// Begins a write transaction.
-pub(crate) fn begin(database: &Database) -> Result<WriteTransaction, Fault> {
+pub(crate) fn begin_write_transaction(database: &Database) -> Result<WriteTransaction, Fault> {
     database
         .begin_write()
         .map_err(fault("beginning a transaction"))
 }
 
 /// Commits durably, with redb's quick repair enabled so that the next start takes only milliseconds.
-pub(crate) fn commit(mut transaction: WriteTransaction) -> Result<(), Fault> {
+pub(crate) fn commit_durably(mut transaction: WriteTransaction) -> Result<(), Fault> {
     transaction.set_quick_repair(true);
     transaction.commit().map_err(fault("checkpointing"))
 }

@@ -70,9 +70,9 @@ pub(crate) fn find_equal_name_postings(view: &View, wanted: &str) -> Result<Vec<
             break;
         };
         if names_equal(&name, wanted) {
-            found.push(Posting::text(TextColumn::Name, &name));
+            found.push(Posting::for_text_column(TextColumn::Name, &name));
         }
-        next = next_prefix(&name, wanted);
+        next = next_skip_scan_prefix(&name, wanted);
     }
     Ok(found)
 }
@@ -110,7 +110,7 @@ impl View {
                 next = Some(format!("{name}\0"));
                 found.push(name);
             } else {
-                next = next_prefix(&name, prefix);
+                next = next_skip_scan_prefix(&name, prefix);
             }
         }
         Ok(found)
@@ -119,7 +119,7 @@ impl View {
 
 /// Returns the lowest image name that does not sort before `from`.
 fn first_name_from(view: &View, from: &str) -> Result<Option<String>> {
-    let start = Posting::text(TextColumn::Name, from).chunk_key(0);
+    let start = Posting::for_text_column(TextColumn::Name, from).chunk_key(0);
     let end = [Kind::Name as u8 + 1];
     let span = (Bound::Included(&start[..]), Bound::Excluded(&end[..]));
     let mut sets = view.state().bitmaps(span, Direction::Ascending)?;
@@ -134,7 +134,7 @@ fn first_name_from(view: &View, from: &str) -> Result<Option<String>> {
 
 /// Returns where the skip scan seeks next: the lowest string after `name` that is a prefix of a name equal to `wanted`
 /// under the collation.
-fn next_prefix(name: &str, wanted: &str) -> Option<String> {
+fn next_skip_scan_prefix(name: &str, wanted: &str) -> Option<String> {
     let padded = wanted.chars().chain(std::iter::repeat(' '));
     // `None` is the end of the name, which sorts before every character.
     let characters = name

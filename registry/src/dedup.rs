@@ -12,7 +12,7 @@ use glimpse_replication::{Fault, LogIndex};
 use crate::{
     changes::ALL,
     command::CommandId,
-    encoding::{decode, encode, fault},
+    encoding::{decode_table_value, encode_table_value, fault},
     layers::Value,
     outcome::Remembered,
     query::Direction,
@@ -76,7 +76,7 @@ impl DedupIndex {
             let (key, value) = entry?;
             newest = OpenDedupGroup {
                 group_number: decode_group_number(&key)?,
-                commands: decode(FAULT_CONTEXT, &value)?,
+                commands: decode_table_value(FAULT_CONTEXT, &value)?,
             };
             let ids = newest.commands.iter();
             groups.extend(ids.map(|(id, _)| (*id, newest.group_number)));
@@ -107,7 +107,7 @@ impl DedupIndex {
         if *number == state.open_dedup_group.group_number {
             return Ok(in_group(&state.open_dedup_group.commands));
         }
-        let group: Option<DedupGroup> = state.get(DEDUP_HISTORY, &number.to_be_bytes())?;
+        let group: Option<DedupGroup> = state.decoded_row(DEDUP_HISTORY, &number.to_be_bytes())?;
         Ok(group.as_ref().and_then(in_group))
     }
 
@@ -135,12 +135,12 @@ impl DedupIndex {
     /// deduplication history is within its limits.
     fn close_group(&mut self, state: &mut State) -> Result<(), Fault> {
         let newest = std::mem::take(&mut state.open_dedup_group);
-        let value = encode(&newest.commands)?;
+        let value = encode_table_value(&newest.commands)?;
         let meta = &mut state.meta;
         meta.remembered += newest.commands.len() as u64;
         meta.remembered_bytes += row_bytes(&value);
         let key = newest.group_number.to_be_bytes();
-        state.put(DEDUP_HISTORY, &key, Some(value));
+        state.put_row(DEDUP_HISTORY, &key, Some(value));
         while state.meta.remembered > self.limits.entries
             || state.meta.remembered_bytes > self.limits.bytes
         {
@@ -148,13 +148,13 @@ impl DedupIndex {
                 break;
             };
             let number = decode_group_number(&key)?;
-            let group: DedupGroup = decode(FAULT_CONTEXT, &value)?;
+            let group: DedupGroup = decode_table_value(FAULT_CONTEXT, &value)?;
             for (id, _) in &group {
                 if self.groups.get(id) == Some(&number) {
                     self.groups.remove(id);
                 }
             }
-            state.put(DEDUP_HISTORY, &key, None);
+            state.put_row(DEDUP_HISTORY, &key, None);
             self.oldest = number + 1;
             let meta = &mut state.meta;
             meta.remembered = meta.remembered.saturating_sub(group.len() as u64);

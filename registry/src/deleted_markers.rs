@@ -123,7 +123,7 @@ impl State {
                 && after.is_deleted()
             {
                 // Unreadable members only lose the marker, which is no reason to stop applying commands.
-                let members = tables::members(self, before.row).unwrap_or_default();
+                let members = tables::read_image_members(self, before.row).unwrap_or_default();
                 self.deleted_markers.insert(before, &members);
             }
         }

@@ -52,7 +52,9 @@ impl DiskBudget {
     fn measure_unused(&self, database: &Database) -> Result<u64, Fault> {
         const WHAT: &str = "measuring the tables";
         let on_disk = self.path.metadata().map_err(fault(WHAT))?.blocks() * 512;
-        let stats = checkpoint::begin(database)?.stats().map_err(fault(WHAT))?;
+        let stats = checkpoint::begin_write_transaction(database)?
+            .stats()
+            .map_err(fault(WHAT))?;
         Ok(on_disk.saturating_sub(stats.allocated_pages() * stats.page_size() as u64))
     }
 

@@ -26,12 +26,15 @@ pub(crate) fn fault<E: Display>(what: &'static str) -> impl Fn(E) -> Fault {
 }
 
 /// Encodes a table value, with a version byte and a checksum.
-pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, Fault> {
+pub(crate) fn encode_table_value<T: Serialize>(value: &T) -> Result<Vec<u8>, Fault> {
     encode_versioned(RECORD_FORMAT, value).map(append_checksum)
 }
 
 /// Verifies and decodes a table value.
-pub(crate) fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, Fault> {
+pub(crate) fn decode_table_value<T: DeserializeOwned>(
+    what: &'static str,
+    bytes: &[u8],
+) -> Result<T, Fault> {
     decode_versioned(RECORD_FORMAT, what, verify_checksum(what, bytes)?)
 }
 

@@ -107,7 +107,11 @@ fn filter_number_range(
     if low > high {
         return Ok(RoaringBitmap::new());
     }
-    let slice = |bit| view.state().bitmap(&Posting::bit(kind, bit), chunk)?.rows();
+    let slice = |bit| {
+        view.state()
+            .bitmap(&Posting::for_numeric_bit(kind, bit), chunk)?
+            .rows()
+    };
     let present = if nullable {
         slice(PRESENT_BIT)? & within
     } else {

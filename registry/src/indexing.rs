@@ -25,7 +25,7 @@ impl Changes {
             .zip(indexed_numbers(after))
         {
             if before != after {
-                self.put_number(kind, row, after);
+                self.put_numeric_attribute(kind, row, after);
             }
         }
     }
@@ -36,7 +36,7 @@ pub(crate) fn all_postings(image: &Image) -> Vec<Posting> {
     let mut all = postings_difference(image, None);
     for (kind, number) in indexed_numbers(Some(image)) {
         let ones = (0..=PRESENT_BIT).filter(|bit| number >> bit & 1 == 1);
-        all.extend(ones.map(|bit| Posting::bit(kind, bit)));
+        all.extend(ones.map(|bit| Posting::for_numeric_bit(kind, bit)));
     }
     all
 }
@@ -80,7 +80,7 @@ fn postings_difference(image: &Image, other: Option<&Image>) -> Vec<Posting> {
         if let Some(text) = value(image)
             && other.and_then(value) != Some(text)
         {
-            all.push(Posting::text(column, text));
+            all.push(Posting::for_text_column(column, text));
         }
     };
     text_column(TextColumn::Checksum, |it| it.checksum.as_deref());

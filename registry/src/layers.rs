@@ -9,7 +9,7 @@ use roaring::RoaringBitmap;
 
 use crate::{
     changes::{BitmapDelta, Key},
-    postings::decode_rows,
+    postings::decode_row_bitmap,
     query::Direction,
 };
 
@@ -125,7 +125,11 @@ impl LayeredBitmap<'_> {
 
     /// Returns the bitmap's current rows, which may be empty.
     pub(crate) fn rows(&self) -> Result<RoaringBitmap, Fault> {
-        let written = self.checkpointed.as_deref().map(decode_rows).transpose()?;
+        let written = self
+            .checkpointed
+            .as_deref()
+            .map(decode_row_bitmap)
+            .transpose()?;
         let mut rows = written.unwrap_or_default();
         for delta in self.deltas.iter().flatten() {
             delta.apply(&mut rows);

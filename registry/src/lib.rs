@@ -155,7 +155,7 @@ impl OpenError {
         }
     }
 
-    fn tables(error: impl std::fmt::Display) -> Self {
+    fn from_table_error(error: impl std::fmt::Display) -> Self {
         Self::Tables(error.to_string())
     }
 }

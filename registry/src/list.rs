@@ -16,7 +16,7 @@ use crate::{
     image::Image,
     outcome::Rejection,
     plan::plan_query,
-    postings::{Kind, Posting, chunk_number, sort_kind, sort_posting},
+    postings::{Kind, Posting, chunk_number, sort_index_kind, sort_posting},
     query::{Direction, ListQuery, SortKey},
     tables::{IDS, decode_id_entry},
     view::View,
@@ -125,7 +125,7 @@ impl Page<'_> {
             narrowed = candidates.intersect_with(driver);
             &narrowed
         };
-        match sort_kind(*key) {
+        match sort_index_kind(*key) {
             Some(kind) => self.fill_by_value(kind, *direction, rest, candidates, marker),
             None => self.fill_by_id(*direction, candidates, marker),
         }
@@ -175,7 +175,7 @@ impl Page<'_> {
                     Direction::Descending => rows.next_back(),
                 };
                 let Some(row) = row else { break };
-                self.push(self.view.record(row)?);
+                self.push(self.view.image_at_row(row)?);
             }
         }
         Ok(())
@@ -195,7 +195,7 @@ impl Page<'_> {
             }
             let row = decode_id_entry(&entry?.1)?;
             if candidates.contains(row)? {
-                self.push(self.view.record(row)?);
+                self.push(self.view.image_at_row(row)?);
             }
         }
         Ok(())
@@ -276,7 +276,7 @@ impl Page<'_> {
         let mut budget = self.query.weight.saturating_mul(MAX_SORTED_PAGES);
         let mut images = Vec::with_capacity(found.len());
         for row in found {
-            let image = self.view.record(row)?;
+            let image = self.view.image_at_row(row)?;
             budget = match budget.checked_sub(image.weight()) {
                 Some(budget) => budget,
                 None if images.is_empty() => 0,

@@ -172,7 +172,7 @@ pub fn decide(
     if let Some(remembered) = view.remembered(envelope.id)?
         && !is_planted("a command is applied as often as it comes")
     {
-        return Ok((Vec::new(), repeated_outcome(view, remembered)?));
+        return Ok((Vec::new(), duplicate_command_outcome(view, remembered)?));
     }
     let mut counters = view.counters();
     counters.time = envelope
@@ -234,7 +234,10 @@ fn image_outcome(image: Arc<Image>, upload: Option<Upload>) -> Outcome {
 }
 
 /// Builds the outcome of a repeated command: the current state of the item that the first attempt changed.
-fn repeated_outcome(view: &impl StateView, remembered: Remembered) -> Result<Outcome, Fault> {
+fn duplicate_command_outcome(
+    view: &impl StateView,
+    remembered: Remembered,
+) -> Result<Outcome, Fault> {
     let current = match remembered {
         Remembered::Image(id) => match view.image(id)? {
             Some(image) if image.status.has_upload() => {
@@ -378,7 +381,7 @@ impl<V: StateView> CommandContext<'_, V> {
             Command::Cluster(command) => self.apply_cluster(command),
             Command::Upkeep(command) => self.apply_maintenance(command),
             Command::Copies(command) => self.apply_copies(command),
-            Command::Events(command) => self.apply_events(command_id, command),
+            Command::Events(command) => self.apply_event_command(command_id, command),
         }
     }
 
@@ -488,7 +491,7 @@ impl<V: StateView> CommandContext<'_, V> {
 
     /// Rejects the command if `requested` more bytes would exceed the owner's storage quota. The `released` bytes that
     /// the command frees do not count as used.
-    fn check_storage(
+    fn check_storage_quota(
         &self,
         owner: Option<&str>,
         released: u64,

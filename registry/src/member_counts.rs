@@ -27,7 +27,7 @@ impl MemberCounts {
         if let Some(count) = counts.get(&row) {
             return Ok(*count);
         }
-        let count = count_rows(state, row)?;
+        let count = count_member_rows(state, row)?;
         if count >= MIN_MEMBERS {
             if counts.len() >= MAX_IMAGES {
                 counts.clear();
@@ -57,7 +57,7 @@ impl MemberCounts {
     }
 }
 
-fn count_rows(state: &State, row: u32) -> Result<u64, Fault> {
+fn count_member_rows(state: &State, row: u32) -> Result<u64, Fault> {
     let prefix = tables::row_key(row);
     let mut count = 0;
     let span = (Bound::Included(&prefix[..]), Bound::Unbounded);

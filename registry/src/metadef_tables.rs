@@ -3,7 +3,7 @@
 use glimpse_replication::Fault;
 
 use crate::{
-    encoding::{append_checksum, encode, fault, verify_checksum},
+    encoding::{append_checksum, encode_table_value, fault, verify_checksum},
     machine::{MetadefChange, MetadefView},
     metadef::{Definition, Kind, Namespace, NamespaceId, ResourceType},
     state::State,
@@ -21,7 +21,7 @@ impl MetadefView for State {
     }
 
     fn namespace(&self, id: NamespaceId) -> Result<Option<Namespace>, Fault> {
-        self.get(NAMESPACES, &id.0.to_be_bytes())
+        self.decoded_row(NAMESPACES, &id.0.to_be_bytes())
     }
 
     fn namespace_count(&self) -> Result<u64, Fault> {
@@ -34,7 +34,7 @@ impl MetadefView for State {
         kind: Kind,
         name: &str,
     ) -> Result<Option<Definition>, Fault> {
-        self.get(DEFINITIONS, &definition_key(id, kind, name))
+        self.decoded_row(DEFINITIONS, &definition_key(id, kind, name))
     }
 
     fn definitions(&self, id: NamespaceId, kind: Kind) -> Result<Vec<Definition>, Fault> {
@@ -42,7 +42,7 @@ impl MetadefView for State {
     }
 
     fn resource_type(&self, name: &str) -> Result<Option<ResourceType>, Fault> {
-        self.get(RESOURCE_TYPES, name.as_bytes())
+        self.decoded_row(RESOURCE_TYPES, name.as_bytes())
     }
 
     fn resource_type_count(&self) -> Result<u64, Fault> {
@@ -56,36 +56,40 @@ impl State {
         match change {
             MetadefChange::PutNamespace { renamed, after } => {
                 if let Some(name) = renamed {
-                    self.put(NAMES, name.as_bytes(), None);
+                    self.put_row(NAMES, name.as_bytes(), None);
                 }
                 let id = after.id.0.to_be_bytes();
                 let name = after.attributes.name.as_bytes();
-                self.put(NAMES, name, Some(append_checksum(id.to_vec())));
-                self.put(NAMESPACES, &id, Some(encode(&*after)?));
+                self.put_row(NAMES, name, Some(append_checksum(id.to_vec())));
+                self.put_row(NAMESPACES, &id, Some(encode_table_value(&*after)?));
             }
             MetadefChange::RemoveNamespace(namespace) => {
                 // A mirror receives database records in any order, so the name may already belong to another namespace.
                 if self.namespace_named(&namespace.attributes.name)? == Some(namespace.id) {
-                    self.put(NAMES, namespace.attributes.name.as_bytes(), None);
+                    self.put_row(NAMES, namespace.attributes.name.as_bytes(), None);
                 }
-                self.put(NAMESPACES, &namespace.id.0.to_be_bytes(), None);
+                self.put_row(NAMESPACES, &namespace.id.0.to_be_bytes(), None);
                 for kind in Kind::ALL {
                     for definition in self.definitions(namespace.id, kind)? {
                         let key = definition_key(namespace.id, kind, &definition.name);
-                        self.put(DEFINITIONS, &key, None);
+                        self.put_row(DEFINITIONS, &key, None);
                     }
                 }
             }
             MetadefChange::PutDefinition(id, kind, definition) => {
                 let key = definition_key(id, kind, &definition.name);
-                self.put(DEFINITIONS, &key, Some(encode(&definition)?));
+                self.put_row(DEFINITIONS, &key, Some(encode_table_value(&definition)?));
             }
             MetadefChange::RemoveDefinition(id, kind, name) => {
-                self.put(DEFINITIONS, &definition_key(id, kind, &name), None);
+                self.put_row(DEFINITIONS, &definition_key(id, kind, &name), None);
             }
             MetadefChange::PutResourceType(resource_type) => {
                 let key = resource_type.name.as_bytes();
-                self.put(RESOURCE_TYPES, key, Some(encode(&resource_type)?));
+                self.put_row(
+                    RESOURCE_TYPES,
+                    key,
+                    Some(encode_table_value(&resource_type)?),
+                );
             }
         }
         Ok(())

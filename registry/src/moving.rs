@@ -17,7 +17,7 @@ use crate::{
     changes::ALL,
     cluster::{ClusterCommand, LEVEL_CLOSING},
     command::Command,
-    encoding::{decode, encode, fault},
+    encoding::{decode_table_value, encode_table_value, fault},
     image::ImageId,
     metadef::NamespaceId,
     mirror::Mark,
@@ -55,12 +55,12 @@ pub struct Records {
 impl Records {
     /// Encodes the batch with a format version and a checksum.
     pub fn encode(&self) -> Result<Vec<u8>, Fault> {
-        encode(self)
+        encode_table_value(self)
     }
 
     /// Verifies and decodes an encoded batch.
     pub fn decode(bytes: &[u8]) -> Result<Self, Fault> {
-        decode(FOLLOWING, bytes)
+        decode_table_value(FOLLOWING, bytes)
     }
 }
 

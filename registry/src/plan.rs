@@ -9,7 +9,7 @@ use crate::{
     encoding::fault,
     expr::Expr,
     image::{Image, ImageId, MemberStatus, Visibility},
-    postings::{Kind, Posting, number_kind, whole_seconds},
+    postings::{Kind, Posting, number_index_kind, whole_seconds},
     query::{Comparison, Filter, ListQuery, MemberFilter, Scope, TimeColumn, VisibilityFilter},
     tables,
     view::View,
@@ -101,9 +101,11 @@ fn union_of_postings(postings: impl Iterator<Item = Posting>) -> Expr {
 fn filter_expr(view: &View, filter: &Filter) -> Result<Expr> {
     Ok(match filter {
         Filter::Text(column, values) => {
-            union_of_postings(values.iter().map(|v| Posting::text(*column, v)))
+            union_of_postings(values.iter().map(|v| Posting::for_text_column(*column, v)))
         }
-        Filter::Number(column, low, high) => Expr::Between(number_kind(*column), *low..=*high),
+        Filter::Number(column, low, high) => {
+            Expr::Between(number_index_kind(*column), *low..=*high)
+        }
         Filter::Time(TimeColumn::CreatedAt, comparison, time) => {
             created_at_expr(view, *comparison, whole_seconds(*time))?
         }
@@ -178,7 +180,7 @@ fn created_at_expr(view: &View, comparison: Comparison, second: u64) -> Result<E
 fn first_row_created_since(view: &View, second: u64, unordered: &RoaringBitmap) -> Result<u64> {
     const WHAT: &str = "searching by creation time";
     let mut low = 0;
-    let mut high = u64::from(view.next_row());
+    let mut high = u64::from(view.next_row_number());
     while low < high {
         let middle = low.midpoint(high);
         let from = u32::try_from(middle).map_err(fault(WHAT))?;

@@ -90,7 +90,7 @@ impl Posting {
     }
 
     /// Returns the posting for a nullable value. Null sorts first.
-    pub(crate) fn nullable(kind: Kind, value: Option<&[u8]>) -> Self {
+    pub(crate) fn for_nullable_value(kind: Kind, value: Option<&[u8]>) -> Self {
         let Some(value) = value else {
             return Self::value(kind, &[]);
         };
@@ -118,7 +118,7 @@ impl Posting {
     }
 
     /// Returns the posting for the images in which this bit of the numeric attribute `kind` is set.
-    pub(crate) fn bit(kind: Kind, bit: u8) -> Self {
+    pub(crate) fn for_numeric_bit(kind: Kind, bit: u8) -> Self {
         Self::value(kind, &[bit])
     }
 
@@ -129,13 +129,13 @@ impl Posting {
     }
 
     /// Returns the posting for a value of a text column.
-    pub(crate) fn text(column: TextColumn, value: &str) -> Self {
-        Self::nullable(text_kind(column), Some(value.as_bytes()))
+    pub(crate) fn for_text_column(column: TextColumn, value: &str) -> Self {
+        Self::for_nullable_value(text_index_kind(column), Some(value.as_bytes()))
     }
 
     /// Returns the posting for an owner, or for images without one.
     pub(crate) fn owner(owner: Option<&str>) -> Self {
-        Self::nullable(Kind::Owner, owner.map(str::as_bytes))
+        Self::for_nullable_value(Kind::Owner, owner.map(str::as_bytes))
     }
 
     /// Returns the posting for a visibility.
@@ -154,7 +154,7 @@ impl Posting {
             .map(|(posting, _)| Self(Key::from_slice(posting)))
     }
 
-    /// Extracts the text from the full key of a text column: the inverse of [`Posting::text`].
+    /// Extracts the text from the full key of a text column: the inverse of [`Posting::for_text_column`].
     pub(crate) fn text_from_key(key: &[u8]) -> Option<String> {
         let (posting, _chunk) = key.split_last_chunk::<2>()?;
         let [_kind, 1, escaped @ .., 0, 0] = posting else {
@@ -195,7 +195,7 @@ impl Posting {
 }
 
 /// Returns the kind under which a text column is indexed.
-pub(crate) const fn text_kind(column: TextColumn) -> Kind {
+pub(crate) const fn text_index_kind(column: TextColumn) -> Kind {
     match column {
         TextColumn::Name => Kind::Name,
         TextColumn::Owner => Kind::Owner,
@@ -208,7 +208,7 @@ pub(crate) const fn text_kind(column: TextColumn) -> Kind {
 }
 
 /// Returns the kind under which a numeric column is indexed.
-pub(crate) const fn number_kind(column: NumberColumn) -> Kind {
+pub(crate) const fn number_index_kind(column: NumberColumn) -> Kind {
     match column {
         NumberColumn::Size => Kind::SizeBits,
         NumberColumn::VirtualSize => Kind::VirtualSizeBits,
@@ -218,7 +218,7 @@ pub(crate) const fn number_kind(column: NumberColumn) -> Kind {
 }
 
 /// Returns the index that orders images by this sort key, or `None` if the id table or the row order does that.
-pub(crate) const fn sort_kind(key: SortKey) -> Option<Kind> {
+pub(crate) const fn sort_index_kind(key: SortKey) -> Option<Kind> {
     match key {
         SortKey::Name => Some(Kind::Name),
         SortKey::Status => Some(Kind::Status),
@@ -233,8 +233,9 @@ pub(crate) const fn sort_kind(key: SortKey) -> Option<Kind> {
 /// Returns an image's posting in the index for a sort key.
 pub(crate) fn sort_posting(kind: Kind, image: &Image) -> Posting {
     let a = &image.attributes;
-    let text =
-        |value: &Option<String>| Posting::nullable(kind, value.as_ref().map(|v| v.as_bytes()));
+    let text = |value: &Option<String>| {
+        Posting::for_nullable_value(kind, value.as_ref().map(|v| v.as_bytes()))
+    };
     if kind == Kind::Name {
         text(&a.name)
     } else if kind == Kind::ContainerFormat {
@@ -243,7 +244,7 @@ pub(crate) fn sort_posting(kind: Kind, image: &Image) -> Posting {
         text(&a.disk_format)
     } else if kind == Kind::Size {
         let size = image.size.map(u64::to_be_bytes);
-        Posting::nullable(kind, size.as_ref().map(<[u8; 8]>::as_slice))
+        Posting::for_nullable_value(kind, size.as_ref().map(<[u8; 8]>::as_slice))
     } else if kind == Kind::UpdatedAt {
         Posting::value(kind, &image.updated_at.0.to_be_bytes())
     } else {
@@ -268,13 +269,13 @@ pub(crate) const fn chunk_rows(chunk: u16) -> RangeInclusive<u32> {
 }
 
 /// Verifies and decodes a stored bitmap.
-pub(crate) fn decode_rows(bytes: &[u8]) -> Result<RoaringBitmap, Fault> {
+pub(crate) fn decode_row_bitmap(bytes: &[u8]) -> Result<RoaringBitmap, Fault> {
     const WHAT: &str = "decoding an index";
     RoaringBitmap::deserialize_from(verify_checksum(WHAT, bytes)?).map_err(fault(WHAT))
 }
 
 /// Encodes a bitmap canonically: equal sets produce equal bytes, however they were built.
-pub(crate) fn encode_rows(mut rows: RoaringBitmap) -> Result<Vec<u8>, Fault> {
+pub(crate) fn encode_row_bitmap(mut rows: RoaringBitmap) -> Result<Vec<u8>, Fault> {
     rows.remove_run_compression();
     rows.optimize();
     let mut encoded = Vec::with_capacity(rows.serialized_size() + size_of::<u32>());

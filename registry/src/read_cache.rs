@@ -78,7 +78,7 @@ impl ReadCache {
     }
 
     /// Returns the cached row number of an image, if it is valid for the checkpoint at `index`.
-    pub(crate) fn row(&self, index: LogIndex, id: ImageId) -> Option<u32> {
+    pub(crate) fn cached_row_number(&self, index: LogIndex, id: ImageId) -> Option<u32> {
         self.rows.get(&id, || self.is_current(index))
     }
 
@@ -89,7 +89,7 @@ impl ReadCache {
 
     /// Advances to the checkpoint at `index`, and invalidates the records and ids that it changed. Must be called
     /// before any reader can see that checkpoint.
-    pub(crate) fn advance(
+    pub(crate) fn advance_to_checkpoint(
         &self,
         index: LogIndex,
         records: impl IntoIterator<Item = u32>,

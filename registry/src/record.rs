@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     cluster::Cluster,
-    encoding::{decode, encode, fault},
+    encoding::{decode_table_value, encode_table_value, fault},
     image::{Image, ImageId, Member, PendingDelete, Timestamp},
     machine::{Change, MetadefChange, MetadefView as _},
     metadef::{Definition, Kind, Namespace, NamespaceId, ResourceType},
@@ -85,12 +85,12 @@ impl ImageRecord {
 impl Record {
     /// Encodes the record with a format version and a checksum.
     pub fn encode(&self) -> Result<Vec<u8>, Fault> {
-        encode(self)
+        encode_table_value(self)
     }
 
     /// Verifies and decodes an encoded record.
     pub fn decode(bytes: &[u8]) -> Result<Self, Fault> {
-        decode("decoding a record", bytes)
+        decode_table_value("decoding a record", bytes)
     }
 
     /// Returns the contents of an image record, or `None` for any other kind.
@@ -188,7 +188,9 @@ impl State {
     pub(crate) fn record(&self, key: &Key) -> Result<Option<Record>, Fault> {
         Ok(match key {
             Key::Image(id) => self.image_record(*id)?.into_record(),
-            Key::Task(id) => tables::task(self, *id)?.map(Box::new).map(Record::Task),
+            Key::Task(id) => tables::find_task(self, *id)?
+                .map(Box::new)
+                .map(Record::Task),
             Key::Delete(sequence) => tables::pending_delete(self, *sequence)?.map(Record::Delete),
             Key::ResourceType(name) => self.resource_type(name)?.map(Record::ResourceType),
             Key::Namespace(id) => {
@@ -200,20 +202,24 @@ impl State {
                 let namespace = self.namespace(*id)?;
                 namespace.map(|namespace| Record::Namespace(Box::new(namespace), all))
             }
-            Key::Cluster => (self.get(tables::META, tables::CLUSTER_KEY)?).map(Record::Cluster),
-            Key::Note(key) => (self.get(tables::META, &tables::note_key(key))?).map(Record::Note),
+            Key::Cluster => {
+                (self.decoded_row(tables::META, tables::CLUSTER_KEY)?).map(Record::Cluster)
+            }
+            Key::Note(key) => {
+                (self.decoded_row(tables::META, &tables::note_key(key))?).map(Record::Note)
+            }
         })
     }
 
     fn image_record(&self, id: ImageId) -> Result<ImageRecord, Fault> {
         let mut record = ImageRecord {
             deleted_at: recount::deleted_at(self, id)?,
-            upload: self.get(tables::UPLOADS, &id.0)?,
+            upload: self.decoded_row(tables::UPLOADS, &id.0)?,
             ..ImageRecord::default()
         };
         if let Some(row) = tables::find_row_number(self, id)? {
             record.image = recount::read_image_uncached(self, row)?;
-            record.members = tables::members(self, row)?;
+            record.members = tables::read_image_members(self, row)?;
             let note = self.row(tables::META, &tables::out_of_order_key(row))?;
             record.out_of_order = note.is_some();
         }
@@ -231,7 +237,8 @@ impl State {
         let span = (Bound::Included(&*first), Bound::Included(&*last));
         let mut rows = RoaringBitmap::new();
         for entry in self.rows(tables::META, span, Direction::Ascending)? {
-            let (row, created_at): (u32, _) = decode(tables::META.read_context, &entry?.1)?;
+            let (row, created_at): (u32, _) =
+                decode_table_value(tables::META.read_context, &entry?.1)?;
             rows.extend(wanted(created_at).then_some(row));
         }
         Ok(rows)

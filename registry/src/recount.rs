@@ -19,7 +19,7 @@ use crate::{
 
 /// Reads the image in a row, if any. Bypasses the record cache, which is meant for client reads.
 pub(crate) fn read_image_uncached(state: &State, row: u32) -> Result<Option<Image>, Fault> {
-    state.get(tables::RECORDS, &tables::row_key(row))
+    state.decoded_row(tables::RECORDS, &tables::row_key(row))
 }
 
 /// Recomputes an owner's usage. Returns `None` if the owner has more than `limit` images.
@@ -49,7 +49,7 @@ pub(crate) fn recompute_usage(
         }
     }
     for sequence in open_tasks(state)? {
-        if let Some(task) = state.get::<Task>(tables::TASKS, &sequence.to_be_bytes())?
+        if let Some(task) = state.decoded_row::<Task>(tables::TASKS, &sequence.to_be_bytes())?
             && task.run.owner.as_deref() == owner
         {
             usage.add_task(&task);
@@ -85,7 +85,7 @@ fn last_key<const N: usize>(state: &State, table: TableSpec) -> Result<Option<[u
 
 /// Returns the keys of the index bitmaps that should contain a row, based on its image and members.
 pub(crate) fn expected_postings(state: &State, row: u32) -> Result<BTreeSet<Posting>, Fault> {
-    let members = tables::members(state, row)?.into_iter();
+    let members = tables::read_image_members(state, row)?.into_iter();
     let members = members.map(|member| Posting::member(&member.member_id, member.status));
     let own = read_image_uncached(state, row)?.map(|image| indexing::all_postings(&image));
     Ok(own.into_iter().flatten().chain(members).collect())
@@ -109,7 +109,7 @@ pub(crate) fn reindex(state: &mut State, row: u32, stale: Option<&[u8]>) -> Resu
         }
     }
     for (kind, number) in indexing::indexed_numbers(read_image_uncached(state, row)?.as_ref()) {
-        state.changes_mut().put_number(kind, row, number);
+        state.changes_mut().put_numeric_attribute(kind, row, number);
     }
     Ok(())
 }

@@ -103,7 +103,7 @@ impl Registry {
 
     /// Returns the reason if the registry is closed, according to this node's local state.
     pub fn closed(&self) -> Option<Arc<str>> {
-        self.reader.closed()
+        self.reader.close_reason()
     }
 
     /// Returns the sync latency statistics of the log's disk. They are empty for a simulated disk.
@@ -115,7 +115,7 @@ impl Registry {
     pub async fn propose(&self, command: Command) -> Result<Outcome> {
         if self.reader.event_signals().is_active() {
             // Box the future, since otherwise it would enlarge the future of every write.
-            Box::pin(self.prepare_events(&command)).await?;
+            Box::pin(self.write_event_prerequisites(&command)).await?;
         }
         self.submit(command, self.limits, self.expected_version)
             .await
@@ -140,7 +140,7 @@ impl Registry {
             bounds,
             only_at,
         };
-        let mut span = write_span(&envelope.command);
+        let mut span = start_write_span(&envelope.command);
         let applied = self.backend.apply(envelope).await;
         let outcome = span.record(applied)?;
         if let Outcome::Rejected(rejection) = outcome {
@@ -244,7 +244,7 @@ fn closed_error(reason: Option<Arc<str>>) -> Unavailable {
 }
 
 /// Starts the span of a write. It has only the name of the command's variant, because the fields may contain secrets.
-fn write_span(command: &Command) -> Span {
+fn start_write_span(command: &Command) -> Span {
     let mut span = Span::child("registry write");
     if span.is_sampled() {
         let text = format!("{command:?}");

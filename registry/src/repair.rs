@@ -7,7 +7,7 @@
 use glimpse_replication::Fault;
 
 use crate::{
-    encoding::{append_checksum, decode, encode},
+    encoding::{append_checksum, decode_table_value, encode_table_value},
     image::{Image, Member, PendingDelete},
     postings::{Posting, chunk_number},
     recount,
@@ -45,16 +45,20 @@ pub(crate) fn missing_index_entries(
 ) -> Result<Vec<IndexEntry>, Fault> {
     let what = table.read_context;
     let wanted = match table {
-        RECORDS => Vec::from_iter(missing_id_entry(state, key, &decode(what, value)?)?),
+        RECORDS => Vec::from_iter(missing_id_entry(
+            state,
+            key,
+            &decode_table_value(what, value)?,
+        )?),
         TASKS => {
-            let task: Task = decode(what, value)?;
-            let sequence = encode(&task.sequence)?;
+            let task: Task = decode_table_value(what, value)?;
+            let sequence = encode_table_value(&task.sequence)?;
             let entry = |key| (TASK_INDEX, key, sequence.clone());
             tables::task_keys(&task).map(entry).into()
         }
         PENDING_DELETES => {
-            let pending: PendingDelete = decode(what, value)?;
-            let key = tables::delete_key(pending.image_id, pending.sequence);
+            let pending: PendingDelete = decode_table_value(what, value)?;
+            let key = tables::pending_delete_key(pending.image_id, pending.sequence);
             vec![(DELETES_BY_IMAGE, key, Vec::new())]
         }
         _ => Vec::new(),
@@ -86,18 +90,18 @@ pub(crate) fn is_orphaned(
     Ok(match table {
         IDS => is_deleted(key, tables::decode_id_entry(value)?)?,
         MEMBERS => {
-            let member: Member = decode(what, value)?;
-            is_deleted(&member.image_id.0, tables::member_row(key)?)?
+            let member: Member = decode_table_value(what, value)?;
+            is_deleted(&member.image_id.0, tables::row_from_member_key(key)?)?
         }
         TASK_INDEX => {
-            let sequence: u64 = decode(what, value)?;
-            let task: Option<Task> = state.get(TASKS, &sequence.to_be_bytes())?;
+            let sequence: u64 = decode_table_value(what, value)?;
+            let task: Option<Task> = state.decoded_row(TASKS, &sequence.to_be_bytes())?;
             task.is_none_or(|task| !tables::task_keys(&task).iter().any(|own| own == key))
         }
         DELETES_BY_IMAGE => {
             let sequence = key.last_chunk().copied().unwrap_or([0; 8]);
-            let pending: Option<PendingDelete> = state.get(PENDING_DELETES, &sequence)?;
-            pending.is_none_or(|it| tables::delete_key(it.image_id, it.sequence) != key)
+            let pending: Option<PendingDelete> = state.decoded_row(PENDING_DELETES, &sequence)?;
+            pending.is_none_or(|it| tables::pending_delete_key(it.image_id, it.sequence) != key)
         }
         _ => false,
     })
@@ -112,13 +116,13 @@ pub(crate) fn repair_row(state: &mut State, table: usize, key: &[u8]) -> Result<
         return Ok(());
     };
     for (index, key, value) in missing_index_entries(state, table, key, &value)? {
-        state.put(index, &key, Some(value));
+        state.put_row(index, &key, Some(value));
     }
     if is_orphaned(state, table, key, &value)? {
-        state.put(table, key, None);
+        state.put_row(table, key, None);
         if table == MEMBERS {
-            let member: Member = decode(table.read_context, &value)?;
-            let row = tables::member_row(key)?;
+            let member: Member = decode_table_value(table.read_context, &value)?;
+            let row = tables::row_from_member_key(key)?;
             let set =
                 Posting::member(&member.member_id, member.status).chunk_key(chunk_number(row));
             recount::reindex(state, row, Some(&set))?;

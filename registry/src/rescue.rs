@@ -15,7 +15,7 @@ use redb::{Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMet
 use crate::{
     changes::ALL,
     checkpoint,
-    encoding::{append_checksum, decode, encode, fault, verify_checksum},
+    encoding::{append_checksum, decode_table_value, encode_table_value, fault, verify_checksum},
     image::{Image, ImageId, Member, PendingDelete},
     postings::Posting,
     query::Direction,
@@ -49,7 +49,7 @@ pub struct RescueLosses {
 /// Fills the empty `store` from the tables at `damaged`. Opening that file may change it, so it must be a copy. Blocks,
 /// and holds one table at a time in memory.
 ///
-/// The ids of lost images stay reserved until [`release_ids`]. Otherwise, replaying the log could accept a command for
+/// The ids of lost images stay reserved until [`release_lost_image_ids`]. Otherwise, replaying the log could accept a command for
 /// such an id, such as a create, that was originally rejected.
 pub(crate) fn copy_intact_rows(damaged: &Path, store: &mut Store) -> Result<RescueLosses, Fault> {
     let open = || {
@@ -61,7 +61,7 @@ pub(crate) fn copy_intact_rows(damaged: &Path, store: &mut Store) -> Result<Resc
         .ok_or_else(|| fault(FAULT_CONTEXT)("the file cannot be opened"))?
         .map_err(fault(FAULT_CONTEXT))?;
     let mut losses = RescueLosses::default();
-    let copied = store.replace(|transaction| {
+    let copied = store.replace_tables(|transaction| {
         let mut rows_by_id = BTreeMap::new();
         for table in tables::ALL
             .into_iter()
@@ -73,9 +73,9 @@ pub(crate) fn copy_intact_rows(damaged: &Path, store: &mut Store) -> Result<Resc
                     "the record of the last applied log entry is also damaged",
                 ));
             }
-            let mut stored = checkpoint::open(transaction, table, FAULT_CONTEXT)?;
+            let mut stored = checkpoint::open_table_for_write(transaction, table, FAULT_CONTEXT)?;
             for (key, value) in rows {
-                if let Some(key) = expected_key(table, key, &value, &mut rows_by_id) {
+                if let Some(key) = expected_key_for_value(table, key, &value, &mut rows_by_id) {
                     stored
                         .insert(&*key, &*value)
                         .map_err(fault(FAULT_CONTEXT))?;
@@ -102,7 +102,7 @@ pub(crate) fn copy_intact_rows(damaged: &Path, store: &mut Store) -> Result<Resc
     rebuild_derived_tables(view.state(), &mut rebuilt)?;
     drop(view);
     for id in &losses.images {
-        rebuilt.put(TOMBSTONES, &id.0, Some(u64::MAX.to_be_bytes().into()));
+        rebuilt.put_row(TOMBSTONES, &id.0, Some(u64::MAX.to_be_bytes().into()));
     }
     store.adopt_changes(rebuilt);
     Ok(losses)
@@ -110,10 +110,10 @@ pub(crate) fn copy_intact_rows(damaged: &Path, store: &mut Store) -> Result<Resc
 
 /// Frees the ids of the lost images, so that the operator can create them again and the reaper leaves their objects
 /// alone.
-pub(crate) fn release_ids(store: &mut Store, losses: &RescueLosses) {
+pub(crate) fn release_lost_image_ids(store: &mut Store, losses: &RescueLosses) {
     let mut state = store.reader().view().state().clone();
     for id in &losses.images {
-        state.put(TOMBSTONES, &id.0, None);
+        state.put_row(TOMBSTONES, &id.0, None);
     }
     store.adopt_changes(state);
 }
@@ -162,7 +162,7 @@ fn read_intact_rows(database: &Database, table: TableSpec) -> (Rows, Option<u64>
 }
 
 /// Returns the key that `value` belongs under, or `None` if it does not decode or belongs to a lost image.
-fn expected_key(
+fn expected_key_for_value(
     table: TableSpec,
     key: Vec<u8>,
     value: &[u8],
@@ -170,20 +170,20 @@ fn expected_key(
 ) -> Option<Vec<u8>> {
     Some(match table {
         RECORDS => {
-            let image: Image = decode(FAULT_CONTEXT, value).ok()?;
+            let image: Image = decode_table_value(FAULT_CONTEXT, value).ok()?;
             rows_by_id.insert(image.id, image.row);
             tables::row_key(image.row).into()
         }
         MEMBERS => {
-            let member: Member = decode(FAULT_CONTEXT, value).ok()?;
+            let member: Member = decode_table_value(FAULT_CONTEXT, value).ok()?;
             tables::member_key(*rows_by_id.get(&member.image_id)?, &member.member_id)
         }
         PENDING_DELETES => {
-            let pending: PendingDelete = decode(FAULT_CONTEXT, value).ok()?;
+            let pending: PendingDelete = decode_table_value(FAULT_CONTEXT, value).ok()?;
             pending.sequence.to_be_bytes().into()
         }
         TASKS => {
-            let task: Task = decode(FAULT_CONTEXT, value).ok()?;
+            let task: Task = decode_table_value(FAULT_CONTEXT, value).ok()?;
             task.sequence.to_be_bytes().into()
         }
         _ => key,
@@ -197,25 +197,29 @@ fn rebuild_derived_tables(copied: &State, state: &mut State) -> Result<(), Fault
         for entry in copied.rows(table, ALL, Direction::Ascending)? {
             let (key, value) = entry?;
             for (index, key, value) in repair::missing_index_entries(state, table, &key, &value)? {
-                state.put(index, &key, Some(value));
+                state.put_row(index, &key, Some(value));
             }
             match table {
                 RECORDS => {
-                    let image: Image = decode(FAULT_CONTEXT, &value)?;
-                    state.put(IDS, &image.id.0, Some(append_checksum(key.to_vec())));
+                    let image: Image = decode_table_value(FAULT_CONTEXT, &value)?;
+                    state.put_row(IDS, &image.id.0, Some(append_checksum(key.to_vec())));
                     // An intact record takes precedence over a tombstone, which has no checksum.
-                    state.put(TOMBSTONES, &image.id.0, None);
+                    state.put_row(TOMBSTONES, &image.id.0, None);
                     state.changes_mut().update_indexes(None, Some(&image));
                     owners.insert(image.attributes.owner);
                 }
                 MEMBERS => {
-                    let member: Member = decode(FAULT_CONTEXT, &value)?;
+                    let member: Member = decode_table_value(FAULT_CONTEXT, &value)?;
                     let set = Posting::member(&member.member_id, member.status);
-                    let row = tables::member_row(&key)?;
+                    let row = tables::row_from_member_key(&key)?;
                     state.changes_mut().update_posting(&set, row, true);
                 }
-                UPLOADS => drop(owners.insert(decode::<UploadState>(FAULT_CONTEXT, &value)?.owner)),
-                TASKS => drop(owners.insert(decode::<Task>(FAULT_CONTEXT, &value)?.run.owner)),
+                UPLOADS => drop(
+                    owners.insert(decode_table_value::<UploadState>(FAULT_CONTEXT, &value)?.owner),
+                ),
+                TASKS => drop(
+                    owners.insert(decode_table_value::<Task>(FAULT_CONTEXT, &value)?.run.owner),
+                ),
                 _ => {}
             }
         }
@@ -223,8 +227,8 @@ fn rebuild_derived_tables(copied: &State, state: &mut State) -> Result<(), Fault
     for owner in owners {
         let usage = recount::recompute_usage(state, owner.as_deref(), u64::MAX)?;
         let usage = usage.filter(|usage| *usage != tables::Usage::default());
-        let value = usage.map(|usage| encode(&usage)).transpose()?;
-        state.put(USAGE, &tables::owner_key(owner.as_deref()), value);
+        let value = usage.map(|usage| encode_table_value(&usage)).transpose()?;
+        state.put_row(USAGE, &tables::owner_key(owner.as_deref()), value);
     }
     state.meta.counters = recount::recompute_counters(state)?;
     Ok(())

@@ -20,7 +20,7 @@ pub use crate::rescue::RescueLosses;
 use crate::{
     OpenError, checkpoint,
     cluster::Cluster,
-    encoding::{decode, encode, fault},
+    encoding::{decode_table_value, encode_table_value, fault},
     image::{Location, PendingDelete, Timestamp},
     query::Direction,
     rescue,
@@ -243,7 +243,7 @@ impl<'r> PieceReader<'r> {
 
 /// Replaces all tables with those of a snapshot. The applied index becomes `index`, or the snapshot's own if that is
 /// `None`. Nothing is committed here, so a snapshot that turns out to be damaged changes nothing.
-pub(crate) fn import(
+pub(crate) fn import_snapshot(
     transaction: &WriteTransaction,
     index: Option<LogIndex>,
     from: &mut dyn io::Read,
@@ -264,11 +264,11 @@ pub(crate) fn import(
         end.close().map_err(fault(IMPORT))?;
     }
     pieces.expect_end()?;
-    let mut table = checkpoint::open(transaction, META, IMPORT)?;
+    let mut table = checkpoint::open_table_for_write(transaction, META, IMPORT)?;
     let mut meta: Meta = {
         let value = table.get(META_KEY).map_err(fault(IMPORT))?;
         let value = value.ok_or_else(|| fault(IMPORT)("its state record is missing"))?;
-        decode(IMPORT, value.value())?
+        decode_table_value(IMPORT, value.value())?
     };
     let index = index.unwrap_or(meta.applied);
     if meta.applied > index {
@@ -279,7 +279,7 @@ pub(crate) fn import(
     }
     meta.applied = index;
     table
-        .insert(META_KEY, encode(&meta)?.as_slice())
+        .insert(META_KEY, encode_table_value(&meta)?.as_slice())
         .map_err(fault(IMPORT))?;
     Ok(())
 }
@@ -291,9 +291,9 @@ pub(crate) fn detach_from_backend(
     transaction: &WriteTransaction,
     keep_nodes: bool,
 ) -> Result<(), Fault> {
-    let mut table = checkpoint::open(transaction, META, IMPORT)?;
+    let mut table = checkpoint::open_table_for_write(transaction, META, IMPORT)?;
     let mut cluster: Cluster = match table.get(CLUSTER_KEY).map_err(fault(IMPORT))? {
-        Some(value) => decode(IMPORT, value.value())?,
+        Some(value) => decode_table_value(IMPORT, value.value())?,
         None => Cluster::default(),
     };
     for key in [MARK_KEY, &note_key(CLOSED)] {
@@ -308,22 +308,22 @@ pub(crate) fn detach_from_backend(
         node.removed |= !keep_nodes;
     }
     table
-        .insert(CLUSTER_KEY, encode(&cluster)?.as_slice())
+        .insert(CLUSTER_KEY, encode_table_value(&cluster)?.as_slice())
         .map_err(fault(IMPORT))?;
     Ok(())
 }
 
 /// Empties the queue of pending deletes and returns them. After a restore they must not be carried out: the old cluster
 /// kept running after the snapshot was taken, so these locations may hold new data by now.
-fn take_deletes(transaction: &WriteTransaction) -> Result<Vec<PendingDelete>, Fault> {
-    let open = |table| checkpoint::open(transaction, table, IMPORT);
+fn take_pending_deletes(transaction: &WriteTransaction) -> Result<Vec<PendingDelete>, Fault> {
+    let open = |table| checkpoint::open_table_for_write(transaction, table, IMPORT);
     open(DELETES_BY_IMAGE)?
         .retain(|_, _| false)
         .map_err(fault(IMPORT))?;
     let mut queue = open(PENDING_DELETES)?;
     let mut taken = Vec::new();
     while let Some((_, pending)) = queue.pop_first().map_err(fault(IMPORT))? {
-        taken.push(decode(IMPORT, pending.value())?);
+        taken.push(decode_table_value(IMPORT, pending.value())?);
     }
     Ok(taken)
 }
@@ -349,7 +349,7 @@ pub fn inspect(from: &mut dyn io::Read) -> Result<Summary, Fault> {
         for _ in 0..rows {
             let (key, value) = pieces.read_row()?;
             if definition.name == META.name && key == META_KEY {
-                meta = Some(decode::<Meta>(IMPORT, value)?);
+                meta = Some(decode_table_value::<Meta>(IMPORT, value)?);
             }
         }
         tables.push((definition.name, rows));
@@ -395,15 +395,15 @@ pub fn restore(
     std::fs::create_dir_all(dir).map_err(failed)?;
     let mut store = Store::open(&path, OFFLINE_CACHE_BYTES, Remember::STANDARD)?;
     let mut deletes = Vec::new();
-    let replaced = store.replace(|transaction| {
-        import(transaction, None, from)?;
-        deletes = take_deletes(transaction)?;
+    let replaced = store.replace_tables(|transaction| {
+        import_snapshot(transaction, None, from)?;
+        deletes = take_pending_deletes(transaction)?;
         detach_from_backend(transaction, false)
     });
-    replaced.map_err(OpenError::tables)?;
+    replaced.map_err(OpenError::from_table_error)?;
     let index = store.durable_index();
     for page in store.reader().view().pages(IMAGES_PER_BATCH) {
-        for image in page.map_err(OpenError::tables)? {
+        for image in page.map_err(OpenError::from_table_error)? {
             image.locations.iter().for_each(&mut *visit);
         }
     }
@@ -432,9 +432,10 @@ pub fn salvage_damaged(dir: &Path, scratch: &Path) -> Result<(Salvaged, RescueLo
     copy_tables(dir, &damaged)?;
     let path = scratch.join(crate::TABLES);
     let mut store = Store::open(&path, OFFLINE_CACHE_BYTES, Remember::STANDARD)?;
-    let losses = rescue::copy_intact_rows(&damaged, &mut store).map_err(OpenError::tables)?;
+    let losses =
+        rescue::copy_intact_rows(&damaged, &mut store).map_err(OpenError::from_table_error)?;
     replay_log(dir, &mut store)?;
-    rescue::release_ids(&mut store, &losses);
+    rescue::release_lost_image_ids(&mut store, &losses);
     Ok((Salvaged::new(store)?, losses))
 }
 

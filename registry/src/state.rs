@@ -14,10 +14,10 @@ use crate::{
     changes::{ALL, Changes, Key, KeyRange},
     dedup::OpenDedupGroup,
     deleted_markers::DeletedMarkers,
-    encoding::{decode, encode},
+    encoding::{decode_table_value, encode_table_value},
     events::stored::Outbox,
     layers::{Layer, LayeredBitmap, Layers, Value},
-    postings::{Kind, Posting, encode_rows},
+    postings::{Kind, Posting, encode_row_bitmap},
     query::Direction,
     tables::{DEDUP_HISTORY, META, META_KEY, Meta, POSTINGS, TableSpec},
     totals::RunningTotals,
@@ -63,7 +63,7 @@ impl State {
     }
 
     /// Returns the tables as of the last checkpoint.
-    pub(crate) const fn base(&self) -> &Arc<Base> {
+    pub(crate) const fn checkpointed_tables(&self) -> &Arc<Base> {
         &self.base
     }
 
@@ -109,19 +109,23 @@ impl State {
     }
 
     /// Records a change to a row. `None` deletes the row.
-    pub(crate) fn put(&mut self, table: TableSpec, key: &[u8], value: Option<Vec<u8>>) {
+    pub(crate) fn put_row(&mut self, table: TableSpec, key: &[u8], value: Option<Vec<u8>>) {
         self.changes_mut().put(table, key, value);
     }
 
     /// Records the counters and the newest deduplication group as rows. They are normally kept outside the tables,
     /// because every command changes them.
     fn put_meta(&mut self) -> Result<(), Fault> {
-        let meta = encode(&self.meta)?;
-        self.put(META, META_KEY, Some(meta));
+        let meta = encode_table_value(&self.meta)?;
+        self.put_row(META, META_KEY, Some(meta));
         let newest = Arc::clone(&self.open_dedup_group);
         if !newest.commands.is_empty() {
             let key = newest.group_number.to_be_bytes();
-            self.put(DEDUP_HISTORY, &key, Some(encode(&newest.commands)?));
+            self.put_row(
+                DEDUP_HISTORY,
+                &key,
+                Some(encode_table_value(&newest.commands)?),
+            );
         }
         Ok(())
     }
@@ -137,8 +141,8 @@ impl State {
             let (key, mut set) = entry?;
             set.checkpointed = self.base.row(POSTINGS, &key)?;
             let rows = set.rows()?;
-            let rows = (!rows.is_empty()).then(|| encode_rows(rows));
-            all.put(POSTINGS, &key, rows.transpose()?);
+            let rows = (!rows.is_empty()).then(|| encode_row_bitmap(rows));
+            all.put_row(POSTINGS, &key, rows.transpose()?);
         }
         Ok(all)
     }
@@ -169,13 +173,14 @@ impl State {
     }
 
     /// Reads and decodes a row.
-    pub(crate) fn get<T: DeserializeOwned>(
+    pub(crate) fn decoded_row<T: DeserializeOwned>(
         &self,
         table: TableSpec,
         key: &[u8],
     ) -> Result<Option<T>, Fault> {
         let row = self.row(table, key)?;
-        row.map(|row| decode(table.read_context, &row)).transpose()
+        row.map(|row| decode_table_value(table.read_context, &row))
+            .transpose()
     }
 
     /// Iterates over the current rows in a key range, in the given direction.
@@ -230,14 +235,14 @@ impl State {
             if !key.starts_with(prefix) {
                 break;
             }
-            found.push(decode(table.read_context, &value)?);
+            found.push(decode_table_value(table.read_context, &value)?);
         }
         Ok(found)
     }
 
     /// Returns the current number of rows in a table.
     pub(crate) fn count(&self, table: TableSpec) -> Result<u64, Fault> {
-        let mut count = self.base.count(table)?;
+        let mut count = self.base.row_count(table)?;
         let changed = [&self.frozen, &self.changes].map(|changes| {
             let rows = changes.rows(table, ALL);
             changes_to_layer(rows, Direction::Ascending, Option::is_some)

@@ -29,7 +29,7 @@ use crate::{
     checkpoint,
     dedup::DedupIndex,
     disk_budget::DiskBudget,
-    encoding::{decode_envelope, encode, fault},
+    encoding::{decode_envelope, encode_table_value, fault},
     events::{
         signals::EventSignals,
         stored::{Outbox, QUEUE_KEY, SPAN_KEYS},
@@ -91,16 +91,17 @@ struct Shared {
 impl Shared {
     /// Writes a checkpoint of `changes` and switches readers over to it.
     fn write_checkpoint(&self, changes: &Changes) -> Result<(), Fault> {
-        let growth = checkpoint::write(&self.database, changes)?;
+        let growth = checkpoint::write_changes_durably(&self.database, changes)?;
         if let Some(budget) = self.disk_budget.get() {
             budget.record_checkpoint(growth);
         }
-        let base = Arc::new(Base::open(&self.database, &self.cache)?);
+        let base = Arc::new(Base::open_last_checkpoint(&self.database, &self.cache)?);
         let rows = changes.rows(RECORDS, ALL);
-        let rows = rows.filter_map(|(key, _)| tables::decode_row(key).ok());
+        let rows = rows.filter_map(|(key, _)| tables::decode_row_number(key).ok());
         let ids = changes.rows(IDS, ALL);
         let ids = ids.filter_map(|(key, _)| key.as_slice().try_into().ok().map(ImageId));
-        self.cache.advance(base.applied(), rows, ids);
+        self.cache
+            .advance_to_checkpoint(base.last_applied_index(), rows, ids);
         let previous = self.current.write().finish_checkpoint(base);
         // The old state may be large, so drop it outside the lock.
         drop(previous);
@@ -115,7 +116,10 @@ impl Shared {
         key: &[u8],
     ) -> (Option<Option<Value>>, Arc<Base>) {
         let current = self.current.read();
-        (current.changed_row(table, key), Arc::clone(current.base()))
+        (
+            current.changed_row(table, key),
+            Arc::clone(current.checkpointed_tables()),
+        )
     }
 }
 
@@ -136,7 +140,7 @@ impl Reader {
     }
 
     /// Returns the reason if the registry is closed. See [`crate::Registry::closed`].
-    pub(crate) fn closed(&self) -> Option<Arc<str>> {
+    pub(crate) fn close_reason(&self) -> Option<Arc<str>> {
         self.0.current.read().closed.clone()
     }
 
@@ -190,7 +194,7 @@ impl Reader {
                 image.transpose()?
             }
             // The record is missing if the image was deleted after its row number was read.
-            (None, base) => base.record(row)?,
+            (None, base) => base.image_at_row(row)?,
         };
         match image {
             // The upload is in another table, so use a view to read both at the same moment.
@@ -214,8 +218,8 @@ impl Store {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
                 Err(_) | Ok(()) => {}
             }
-            let database = Database::create(&new).map_err(OpenError::tables)?;
-            create_tables(&database).map_err(OpenError::tables)?;
+            let database = Database::create(&new).map_err(OpenError::from_table_error)?;
+            create_tables(&database).map_err(OpenError::from_table_error)?;
             drop(database);
             fs::rename(&new, path).map_err(failed)?;
             let directory = path.parent().unwrap_or_else(|| Path::new("."));
@@ -226,7 +230,7 @@ impl Store {
         let open = || {
             let mut options = fs::OpenOptions::new();
             let file = options.read(true).write(true).open(path).map_err(failed)?;
-            let backend = FileBackend::new(file).map_err(OpenError::tables)?;
+            let backend = FileBackend::new(file).map_err(OpenError::from_table_error)?;
             let second_handle = options.open(path).map_err(failed)?;
             let pacing = Arc::new(Pacing::default());
             pacing.is_urgent.store(true, Ordering::Relaxed);
@@ -239,8 +243,8 @@ impl Store {
         // Commit an empty transaction to save redb's allocator state, which the integrity check on opening invalidated.
         // Without that state, redb refuses to open a damaged file, and `rescue` could not read it.
         let store = open()?;
-        if checkpoint::begin(&store.shared.database)
-            .and_then(checkpoint::commit)
+        if checkpoint::begin_write_transaction(&store.shared.database)
+            .and_then(checkpoint::commit_durably)
             .is_ok()
         {
             return Ok(store);
@@ -292,8 +296,8 @@ impl Store {
         let backend = VerifyingBackend::new(backend, Arc::clone(&damage));
         let database = builder
             .create_with_backend(backend)
-            .map_err(OpenError::tables)?;
-        match stored_format(&database).map_err(OpenError::tables)? {
+            .map_err(OpenError::from_table_error)?;
+        match stored_format(&database).map_err(OpenError::from_table_error)? {
             Some(TABLE_FORMAT) => {}
             Some(found) => {
                 return Err(OpenError::Format {
@@ -301,17 +305,17 @@ impl Store {
                     known: TABLE_FORMAT,
                 });
             }
-            None => create_tables(&database).map_err(OpenError::tables)?,
+            None => create_tables(&database).map_err(OpenError::from_table_error)?,
         }
         let cache = Arc::new(ReadCache::for_memory_budget(memory_bytes));
-        let mut state = open_state(&database, &cache).map_err(OpenError::tables)?;
+        let mut state = open_state(&database, &cache).map_err(OpenError::from_table_error)?;
         if is_planted("an entry is skipped after a restart") && state.meta.applied > 0 {
             state.meta.applied += 1;
         }
         let event_signals = EventSignals::default();
         event_signals.update(&state.outbox);
         Ok(Self {
-            dedup: DedupIndex::load(&mut state, remember).map_err(OpenError::tables)?,
+            dedup: DedupIndex::load(&mut state, remember).map_err(OpenError::from_table_error)?,
             member_counts: MemberCounts::default(),
             shared: Arc::new(Shared {
                 current: RwLock::new(state),
@@ -365,7 +369,7 @@ impl Store {
 
     /// Skips row numbers, to simulate many deleted images.
     #[cfg(test)]
-    pub(crate) fn skip_rows(&mut self, rows: u32) {
+    pub(crate) fn skip_row_numbers(&mut self, rows: u32) {
         self.shared.current.write().meta.counters.next_row += rows;
     }
 
@@ -376,23 +380,23 @@ impl Store {
     }
 
     /// Replaces all tables atomically and durably.
-    pub(crate) fn replace(
+    pub(crate) fn replace_tables(
         &mut self,
         import: impl FnOnce(&WriteTransaction) -> Result<(), Fault>,
     ) -> Result<(), Fault> {
         self.wait_for_checkpoint()?;
         let database = &self.shared.database;
         if is_planted("a snapshot is installed in two steps") {
-            let transaction = checkpoint::begin(database)?;
+            let transaction = checkpoint::begin_write_transaction(database)?;
             for table in tables::ALL {
                 let deleted = transaction.delete_table(table.redb_definition());
                 deleted.map_err(fault("replacing the tables"))?;
             }
-            checkpoint::commit(transaction)?;
+            checkpoint::commit_durably(transaction)?;
         }
-        let transaction = checkpoint::begin(database)?;
+        let transaction = checkpoint::begin_write_transaction(database)?;
         import(&transaction)?;
-        checkpoint::commit(transaction)?;
+        checkpoint::commit_durably(transaction)?;
         if let Some(budget) = self.shared.disk_budget.get() {
             budget.record_checkpoint(0);
         }
@@ -528,7 +532,11 @@ impl StateMachine for Store {
     }
 
     fn durable_index(&self) -> LogIndex {
-        self.shared.current.read().base().applied()
+        self.shared
+            .current
+            .read()
+            .checkpointed_tables()
+            .last_applied_index()
     }
 
     fn begin_checkpoint(&mut self) -> Result<(), Fault> {
@@ -545,7 +553,9 @@ impl StateMachine for Store {
         }
         let mut current = self.shared.current.write();
         // Check for unwritten rows too, because a database mirror can change without advancing the applied index.
-        if current.meta.applied == current.base().applied() && current.count_unwritten() == 0 {
+        if current.meta.applied == current.checkpointed_tables().last_applied_index()
+            && current.count_unwritten() == 0
+        {
             return Ok(());
         }
         let changes = current.freeze_changes()?;
@@ -579,19 +589,21 @@ impl StateMachine for Store {
 
     fn restore(&mut self, index: LogIndex, snapshot: &dyn Snapshot) -> Result<(), Fault> {
         let mut from = snapshot.read().map_err(fault("reading a snapshot"))?;
-        self.replace(|transaction| snapshot::import(transaction, Some(index), &mut *from))
+        self.replace_tables(|transaction| {
+            snapshot::import_snapshot(transaction, Some(index), &mut *from)
+        })
     }
 }
 
 fn open_state(database: &Database, cache: &Arc<ReadCache>) -> Result<State, Fault> {
-    let base = Base::open(database, cache)?;
-    cache.clear(base.applied());
+    let base = Base::open_last_checkpoint(database, cache)?;
+    cache.clear(base.last_applied_index());
     let mut state = State::new(Arc::new(base));
-    let closed: Option<String> = state.get(META, &tables::note_key(CLOSED))?;
+    let closed: Option<String> = state.decoded_row(META, &tables::note_key(CLOSED))?;
     state.closed = closed.map(Into::into);
     for key in SPAN_KEYS.into_iter().chain([QUEUE_KEY]) {
-        let value: Option<String> = state.get(META, &tables::note_key(key))?;
-        state.outbox.update(key, value.as_deref())?;
+        let value: Option<String> = state.decoded_row(META, &tables::note_key(key))?;
+        state.outbox.apply_note_change(key, value.as_deref())?;
     }
     Ok(state)
 }
@@ -607,21 +619,21 @@ fn stored_format(database: &Database) -> Result<Option<u32>, Fault> {
     };
     let format = table.get(FORMAT_KEY).map_err(fault(WHAT))?;
     let format = format.ok_or_else(|| fault(WHAT)("the format version is missing"))?;
-    tables::decode_row(format.value()).map(Some)
+    tables::decode_row_number(format.value()).map(Some)
 }
 
 /// Creates empty tables and commits them durably.
 fn create_tables(database: &Database) -> Result<(), Fault> {
     const WHAT: &str = "creating the tables";
-    let transaction = checkpoint::begin(database)?;
+    let transaction = checkpoint::begin_write_transaction(database)?;
     for table in tables::ALL {
-        checkpoint::open(&transaction, table, WHAT)?;
+        checkpoint::open_table_for_write(&transaction, table, WHAT)?;
     }
-    let mut table = checkpoint::open(&transaction, META, WHAT)?;
+    let mut table = checkpoint::open_table_for_write(&transaction, META, WHAT)?;
     let format = TABLE_FORMAT.to_be_bytes();
-    let meta = encode(&Meta::default())?;
+    let meta = encode_table_value(&Meta::default())?;
     table.insert(FORMAT_KEY, &format[..]).map_err(fault(WHAT))?;
     table.insert(META_KEY, &meta[..]).map_err(fault(WHAT))?;
     drop(table);
-    checkpoint::commit(transaction)
+    checkpoint::commit_durably(transaction)
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     cluster::Cluster,
-    encoding::{decode, fault, verify_checksum},
+    encoding::{decode_table_value, fault, verify_checksum},
     image::{Image, ImageId, Member, PendingDelete, Timestamp, Upload},
     query::Direction,
     state::State,
@@ -225,8 +225,8 @@ pub(crate) fn member_key(row: u32, member: &str) -> Vec<u8> {
 }
 
 /// Extracts the image's row number from a key of [`MEMBERS`].
-pub(crate) fn member_row(key: &[u8]) -> Result<u32, Fault> {
-    decode_row(key.get(..size_of::<u32>()).unwrap_or(key))
+pub(crate) fn row_from_member_key(key: &[u8]) -> Result<u32, Fault> {
+    decode_row_number(key.get(..size_of::<u32>()).unwrap_or(key))
 }
 
 /// Returns the key of an owner's row in the usage table. `None` and an empty owner name get different keys.
@@ -265,20 +265,20 @@ pub(crate) fn task_keys(task: &Task) -> [Vec<u8>; 3] {
 }
 
 /// Returns the task with this id.
-pub(crate) fn task(state: &State, id: TaskId) -> Result<Option<Task>, Fault> {
-    match state.get::<u64>(TASK_INDEX, &task_id_key(id))? {
-        Some(sequence) => state.get(TASKS, &sequence.to_be_bytes()),
+pub(crate) fn find_task(state: &State, id: TaskId) -> Result<Option<Task>, Fault> {
+    match state.decoded_row::<u64>(TASK_INDEX, &task_id_key(id))? {
+        Some(sequence) => state.decoded_row(TASKS, &sequence.to_be_bytes()),
         None => Ok(None),
     }
 }
 
-pub(crate) fn delete_key(id: ImageId, sequence: u64) -> Vec<u8> {
+pub(crate) fn pending_delete_key(id: ImageId, sequence: u64) -> Vec<u8> {
     [&id.0[..], &sequence.to_be_bytes()].concat()
 }
 
 /// Returns the cluster's nodes and singleton task leases.
-pub(crate) fn cluster(state: &State) -> Result<Cluster, Fault> {
-    Ok(state.get(META, CLUSTER_KEY)?.unwrap_or_default())
+pub(crate) fn read_cluster(state: &State) -> Result<Cluster, Fault> {
+    Ok(state.decoded_row(META, CLUSTER_KEY)?.unwrap_or_default())
 }
 
 /// Returns true if the id is still reserved for a deleted image.
@@ -290,17 +290,17 @@ pub(crate) fn has_tombstone(state: &State, id: ImageId) -> Result<bool, Fault> {
 pub(crate) fn find_row_number(state: &State, id: ImageId) -> Result<Option<u32>, Fault> {
     match state.changed_row(IDS, &id.0) {
         Some(row) => row.map(|row| decode_id_entry(&row)).transpose(),
-        None => state.base().find_row_number(id),
+        None => state.checkpointed_tables().find_row_number(id),
     }
 }
 
 /// Decodes the row number in a value of [`IDS`].
 pub(crate) fn decode_id_entry(value: &[u8]) -> Result<u32, Fault> {
-    decode_row(verify_checksum(IDS.read_context, value)?)
+    decode_row_number(verify_checksum(IDS.read_context, value)?)
 }
 
 /// Decodes a row number as it is stored in keys.
-pub(crate) fn decode_row(bytes: &[u8]) -> Result<u32, Fault> {
+pub(crate) fn decode_row_number(bytes: &[u8]) -> Result<u32, Fault> {
     bytes
         .try_into()
         .map(u32::from_be_bytes)
@@ -309,27 +309,31 @@ pub(crate) fn decode_row(bytes: &[u8]) -> Result<u32, Fault> {
 
 /// Decodes a value of [`RECORDS`].
 pub(crate) fn decode_record(record: &[u8]) -> Result<Arc<Image>, Fault> {
-    decode(RECORDS.read_context, record).map(Arc::new)
+    decode_table_value(RECORDS.read_context, record).map(Arc::new)
 }
 
 /// Returns the image in a row, without its upload. The row must exist.
 pub(crate) fn record(state: &State, row: u32) -> Result<Arc<Image>, Fault> {
     let found = match state.changed_row(RECORDS, &row_key(row)) {
-        Some(record) => record.map(|record| state.base().decode_changed_record(row, &record)),
-        None => state.base().record(row).transpose(),
+        Some(record) => record.map(|record| {
+            state
+                .checkpointed_tables()
+                .decode_changed_record(row, &record)
+        }),
+        None => state.checkpointed_tables().image_at_row(row).transpose(),
     };
     // If an index points to a row that has no record, the tables are damaged.
     found.ok_or_else(|| fault(RECORDS.read_context)(format!("row {row} has no record")))?
 }
 
 /// Returns all members of the image in a row, ordered by member id.
-pub(crate) fn members(state: &State, row: u32) -> Result<Vec<Member>, Fault> {
+pub(crate) fn read_image_members(state: &State, row: u32) -> Result<Vec<Member>, Fault> {
     state.scan_prefix(MEMBERS, &row_key(row))
 }
 
 /// Returns the sequence numbers of an image's pending deletes.
 pub(crate) fn pending_delete_sequences(state: &State, id: ImageId) -> Result<Vec<u64>, Fault> {
-    let (first, last) = (delete_key(id, 0), delete_key(id, u64::MAX));
+    let (first, last) = (pending_delete_key(id, 0), pending_delete_key(id, u64::MAX));
     let span = (Bound::Included(&*first), Bound::Included(&*last));
     let rows = state.rows(DELETES_BY_IMAGE, span, Direction::Ascending)?;
     rows.map(|entry| {
@@ -341,7 +345,7 @@ pub(crate) fn pending_delete_sequences(state: &State, id: ImageId) -> Result<Vec
 }
 
 pub(crate) fn pending_delete(state: &State, sequence: u64) -> Result<Option<PendingDelete>, Fault> {
-    state.get(PENDING_DELETES, &sequence.to_be_bytes())
+    state.decoded_row(PENDING_DELETES, &sequence.to_be_bytes())
 }
 
 /// Returns true if data of the image is still queued for deletion from `store`.

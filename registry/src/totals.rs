@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use crate::{
     Result, View,
     changes::ALL,
-    encoding::decode,
+    encoding::decode_table_value,
     image::Image,
     query::Direction,
     tables::{RECORDS, USAGE, Usage},
@@ -49,13 +49,13 @@ impl RunningTotals {
         }
         for (image, sign) in [(before, -1), (after, 1)] {
             if let Some(image) = image {
-                add_image(&mut Arc::make_mut(this).changes, image, sign);
+                add_image_to_totals(&mut Arc::make_mut(this).changes, image, sign);
             }
         }
     }
 }
 
-fn add_image(totals: &mut CopyTotals, image: &Image, sign: i128) {
+fn add_image_to_totals(totals: &mut CopyTotals, image: &Image, sign: i128) {
     for location in &image.locations {
         for holder in location.all_holders() {
             let key = (location.store.clone(), holder.map(str::to_owned));
@@ -84,8 +84,8 @@ impl View {
         if at_opening.is_none() {
             let mut totals = CopyTotals::new();
             for entry in self.state().rows(RECORDS, ALL, Direction::Ascending)? {
-                let image: Image = decode(RECORDS.read_context, &entry?.1)?;
-                add_image(&mut totals, &image, 1);
+                let image: Image = decode_table_value(RECORDS.read_context, &entry?.1)?;
+                add_image_to_totals(&mut totals, &image, 1);
             }
             add_totals(&mut totals, &running.changes, -1);
             *at_opening = Some(totals);
@@ -105,7 +105,7 @@ impl View {
             let owner = key
                 .split_first()
                 .map(|(_, name)| String::from_utf8_lossy(name).into_owned());
-            owners.push((owner, decode(USAGE.read_context, &value)?));
+            owners.push((owner, decode_table_value(USAGE.read_context, &value)?));
         }
         Ok(owners)
     }

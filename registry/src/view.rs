@@ -8,7 +8,7 @@ use crate::{
     Result,
     changes::{ALL, KeyRange},
     cluster::Cluster,
-    encoding::{decode, fault},
+    encoding::{decode_table_value, fault},
     image::{Image, ImageId, Location, Member, PendingDelete, Timestamp, UploadRow, Visibility},
     machine::MetadefView as _,
     metadef::{Definition, Kind, Namespace, NamespaceId, ResourceType},
@@ -40,7 +40,7 @@ impl View {
     /// false for every caller.
     pub fn image(&self, id: ImageId) -> Result<Option<Arc<Image>>> {
         match tables::find_row_number(&self.0, id)? {
-            Some(row) => self.record(row).map(Some),
+            Some(row) => self.image_at_row(row).map(Some),
             None => Ok(None),
         }
     }
@@ -90,7 +90,7 @@ impl View {
                 if due.len() >= limit {
                     return Ok(due);
                 }
-                due.extend(Some(self.record(row)?).filter(|image| image.updated_at < until));
+                due.extend(Some(self.image_at_row(row)?).filter(|image| image.updated_at < until));
             }
         }
         Ok(due)
@@ -107,7 +107,7 @@ impl View {
     /// Returns all members of an image, ordered by member id.
     pub fn members(&self, id: ImageId) -> Result<Vec<Member>> {
         match tables::find_row_number(&self.0, id)? {
-            Some(row) => Ok(tables::members(&self.0, row)?),
+            Some(row) => Ok(tables::read_image_members(&self.0, row)?),
             None => Ok(Vec::new()),
         }
     }
@@ -121,7 +121,7 @@ impl View {
     /// Returns all of an owner's usage counters.
     pub fn usage_counters(&self, owner: &str) -> Result<Usage> {
         let key = tables::owner_key(Some(owner));
-        Ok(self.0.get(tables::USAGE, &key)?.unwrap_or_default())
+        Ok(self.0.decoded_row(tables::USAGE, &key)?.unwrap_or_default())
     }
 
     /// The released name of [`Self::usage_counters`].
@@ -175,7 +175,7 @@ impl View {
                 break;
             }
             for row in entry?.1.rows()? {
-                images.push(self.record(row)?);
+                images.push(self.image_at_row(row)?);
             }
         }
         Ok(images)
@@ -192,7 +192,7 @@ impl View {
             .map(|entry| {
                 let (key, value) = entry?;
                 let image_id = ImageId((*key).try_into().map_err(fault(WHAT))?);
-                let state: UploadState = decode(WHAT, &value)?;
+                let state: UploadState = decode_table_value(WHAT, &value)?;
                 Ok(UploadRow {
                     image_id,
                     upload: state.upload,
@@ -204,7 +204,7 @@ impl View {
 
     /// Returns the task with this id.
     pub fn task(&self, id: TaskId) -> Result<Option<Task>> {
-        Ok(tables::task(&self.0, id)?)
+        Ok(tables::find_task(&self.0, id)?)
     }
 
     /// Returns the newest `limit` tasks of an image, ordered oldest first. The image may have been deleted.
@@ -251,7 +251,7 @@ impl View {
                 break;
             }
             let (_, value) = entry?;
-            let task: Task = decode(tables::TASKS.read_context, &value)?;
+            let task: Task = decode_table_value(tables::TASKS.read_context, &value)?;
             if wanted(&task) {
                 found.push(task);
             }
@@ -270,7 +270,7 @@ impl View {
         let span = (Bound::Included(from), Bound::Excluded(to));
         let sequences: Vec<u64> = self.read_range(tables::TASK_INDEX, span, direction, limit)?;
         let tasks = sequences.iter().map(|sequence| sequence.to_be_bytes());
-        let tasks = tasks.filter_map(|key| self.0.get(tables::TASKS, &key).transpose());
+        let tasks = tasks.filter_map(|key| self.0.decoded_row(tables::TASKS, &key).transpose());
         Ok(tasks.collect::<Result<_, Fault>>()?)
     }
 
@@ -336,12 +336,12 @@ impl View {
 
     /// Returns the cluster's nodes and singleton task leases.
     pub fn cluster(&self) -> Result<Cluster> {
-        Ok(tables::cluster(&self.0)?)
+        Ok(tables::read_cluster(&self.0)?)
     }
 
     /// Returns the value that [`crate::Registry::put_note`] stored under `key`.
     pub fn note(&self, key: &str) -> Result<Option<String>> {
-        Ok(self.0.get(tables::META, &tables::note_key(key))?)
+        Ok(self.0.decoded_row(tables::META, &tables::note_key(key))?)
     }
 
     /// Returns up to `limit` ids of deleted images that follow `after`, in id order. Each is paired with whether
@@ -396,7 +396,10 @@ impl View {
         Ok(rows.map(move |entry| {
             let (key, note) = entry?;
             let rest = String::from_utf8_lossy(key.strip_prefix(&*prefix).unwrap_or(&key));
-            Ok((rest.into_owned(), decode(table.read_context, &note)?))
+            Ok((
+                rest.into_owned(),
+                decode_table_value(table.read_context, &note)?,
+            ))
         }))
     }
 
@@ -416,24 +419,24 @@ impl View {
     }
 
     /// Returns the row number for the next new image, which is above all existing rows.
-    pub(crate) fn next_row(&self) -> u32 {
+    pub(crate) fn next_row_number(&self) -> u32 {
         self.0.meta.counters.next_row
     }
 
     /// Returns the image in a row that an index points to, including its upload.
-    pub(crate) fn record(&self, row: u32) -> Result<Arc<Image>> {
+    pub(crate) fn image_at_row(&self, row: u32) -> Result<Arc<Image>> {
         self.with_upload(tables::record(&self.0, row)?)
     }
 
     fn member_of_row(&self, row: u32, member: &str) -> Result<Option<Member>> {
         let key = tables::member_key(row, member);
-        Ok(self.0.get(tables::MEMBERS, &key)?)
+        Ok(self.0.decoded_row(tables::MEMBERS, &key)?)
     }
 
     /// Attaches the image's upload, which is stored separately from its record.
     fn with_upload(&self, mut image: Arc<Image>) -> Result<Arc<Image>> {
         if image.status.has_upload() {
-            let state: Option<UploadState> = self.0.get(tables::UPLOADS, &image.id.0)?;
+            let state: Option<UploadState> = self.0.decoded_row(tables::UPLOADS, &image.id.0)?;
             Arc::make_mut(&mut image).upload = state.map(|state| state.upload);
         }
         Ok(image)
@@ -448,7 +451,7 @@ impl View {
         limit: usize,
     ) -> Result<Vec<T>> {
         let rows = self.0.rows(table, span, direction)?.take(limit);
-        let rows = rows.map(|entry| decode(table.read_context, &entry?.1));
+        let rows = rows.map(|entry| decode_table_value(table.read_context, &entry?.1));
         Ok(rows.collect::<Result<_, Fault>>()?)
     }
 }

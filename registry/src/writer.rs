@@ -9,7 +9,7 @@ use crate::{
     cluster::Cluster,
     command::CommandId,
     dedup::DedupIndex,
-    encoding::{append_checksum, encode},
+    encoding::{append_checksum, encode_table_value},
     image::{Image, ImageId, Member, Timestamp},
     machine::{Change, MetadefView, Outbox, StateView},
     member_counts::MemberCounts,
@@ -27,11 +27,11 @@ pub(crate) fn apply_change(state: &mut State, change: Change) -> Result<(), Faul
     match change {
         Change::PutImage { before, after } => {
             let key = tables::row_key(after.row);
-            state.put(tables::RECORDS, &key, Some(encode(&*after)?));
+            state.put_row(tables::RECORDS, &key, Some(encode_table_value(&*after)?));
             RunningTotals::update(&mut state.totals, before.as_deref(), Some(&after));
             if before.is_none() {
                 let entry = append_checksum(key.to_vec());
-                state.put(tables::IDS, &after.id.0, Some(entry));
+                state.put_row(tables::IDS, &after.id.0, Some(entry));
             }
             state
                 .changes_mut()
@@ -41,11 +41,11 @@ pub(crate) fn apply_change(state: &mut State, change: Change) -> Result<(), Faul
             for member in &members {
                 remove_member(state, image.row, member);
             }
-            state.put(tables::RECORDS, &tables::row_key(image.row), None);
+            state.put_row(tables::RECORDS, &tables::row_key(image.row), None);
             RunningTotals::update(&mut state.totals, Some(&image), None);
-            state.put(tables::IDS, &image.id.0, None);
+            state.put_row(tables::IDS, &image.id.0, None);
             let at = at.0.to_be_bytes().to_vec();
-            state.put(tables::TOMBSTONES, &image.id.0, Some(at));
+            state.put_row(tables::TOMBSTONES, &image.id.0, Some(at));
             if !is_planted("indexes keep what was deleted") {
                 state.changes_mut().update_indexes(Some(&image), None);
             }
@@ -58,58 +58,66 @@ pub(crate) fn apply_change(state: &mut State, change: Change) -> Result<(), Faul
             let posting = Posting::member(&after.member_id, after.status);
             state.changes_mut().update_posting(&posting, row, true);
             let key = tables::member_key(row, &after.member_id);
-            state.put(tables::MEMBERS, &key, Some(encode(&after)?));
+            state.put_row(tables::MEMBERS, &key, Some(encode_table_value(&after)?));
         }
         Change::RemoveMember { row, member } => remove_member(state, row, &member),
         Change::PutUpload(id, upload) => {
-            state.put(tables::UPLOADS, &id.0, Some(encode(&upload)?));
+            state.put_row(tables::UPLOADS, &id.0, Some(encode_table_value(&upload)?));
         }
-        Change::RemoveUpload(id) => state.put(tables::UPLOADS, &id.0, None),
+        Change::RemoveUpload(id) => state.put_row(tables::UPLOADS, &id.0, None),
         Change::PutTask { before, after } => {
             if let Some(before) = before {
                 remove_task(state, &before);
             }
-            let sequence = encode(&after.sequence)?;
+            let sequence = encode_table_value(&after.sequence)?;
             for key in tables::task_keys(&after) {
-                state.put(tables::TASK_INDEX, &key, Some(sequence.clone()));
+                state.put_row(tables::TASK_INDEX, &key, Some(sequence.clone()));
             }
             let key = after.sequence.to_be_bytes();
-            state.put(tables::TASKS, &key, Some(encode(&after)?));
+            state.put_row(tables::TASKS, &key, Some(encode_table_value(&after)?));
         }
         Change::RemoveTask(task) => remove_task(state, &task),
         Change::PutUsage(owner, usage) => {
-            let value = (usage != Usage::default()).then(|| encode(&usage));
+            let value = (usage != Usage::default()).then(|| encode_table_value(&usage));
             let key = tables::owner_key(owner.as_deref());
-            state.put(tables::USAGE, &key, value.transpose()?);
+            state.put_row(tables::USAGE, &key, value.transpose()?);
         }
         Change::PutPendingDelete(pending) => {
-            let key = tables::delete_key(pending.image_id, pending.sequence);
-            state.put(tables::DELETES_BY_IMAGE, &key, Some(Vec::new()));
+            let key = tables::pending_delete_key(pending.image_id, pending.sequence);
+            state.put_row(tables::DELETES_BY_IMAGE, &key, Some(Vec::new()));
             let key = pending.sequence.to_be_bytes();
-            state.put(tables::PENDING_DELETES, &key, Some(encode(&pending)?));
+            state.put_row(
+                tables::PENDING_DELETES,
+                &key,
+                Some(encode_table_value(&pending)?),
+            );
         }
         Change::RemovePendingDelete(sequence) => {
             if let Some(pending) = tables::pending_delete(state, sequence)? {
-                let key = tables::delete_key(pending.image_id, sequence);
-                state.put(tables::DELETES_BY_IMAGE, &key, None);
-                state.put(tables::PENDING_DELETES, &sequence.to_be_bytes(), None);
+                let key = tables::pending_delete_key(pending.image_id, sequence);
+                state.put_row(tables::DELETES_BY_IMAGE, &key, None);
+                state.put_row(tables::PENDING_DELETES, &sequence.to_be_bytes(), None);
             }
         }
         Change::Metadef(change) => state.apply_metadef_change(change)?,
         Change::PutCluster(cluster) => {
-            state.put(tables::META, tables::CLUSTER_KEY, Some(encode(&cluster)?));
+            state.put_row(
+                tables::META,
+                tables::CLUSTER_KEY,
+                Some(encode_table_value(&cluster)?),
+            );
         }
         Change::PutNote(key, note) => {
             if key == CLOSED {
                 state.closed = note.as_deref().map(Into::into);
             }
-            state.outbox.update(&key, note.as_deref())?;
-            let note = note.as_ref().map(encode).transpose()?;
-            state.put(tables::META, &tables::note_key(&key), note);
+            state.outbox.apply_note_change(&key, note.as_deref())?;
+            let note = note.as_ref().map(encode_table_value).transpose()?;
+            state.put_row(tables::META, &tables::note_key(&key), note);
         }
         Change::Reindex(row, stale) => recount::reindex(state, row, stale.as_deref())?,
         Change::Mend(table, key) => repair::repair_row(state, table, &key)?,
-        Change::RemoveTombstone(id) => state.put(tables::TOMBSTONES, &id.0, None),
+        Change::RemoveTombstone(id) => state.put_row(tables::TOMBSTONES, &id.0, None),
         Change::PutCounters(counters) => state.meta.counters = counters,
         // Only `Store` has a deduplication history, and it records the outcome there itself.
         Change::Remember(..) => {}
@@ -121,14 +129,14 @@ fn remove_member(state: &mut State, row: u32, member: &Member) {
     let posting = Posting::member(&member.member_id, member.status);
     state.changes_mut().update_posting(&posting, row, false);
     let key = tables::member_key(row, &member.member_id);
-    state.put(tables::MEMBERS, &key, None);
+    state.put_row(tables::MEMBERS, &key, None);
 }
 
 fn remove_task(state: &mut State, task: &Task) {
     for key in tables::task_keys(task) {
-        state.put(tables::TASK_INDEX, &key, None);
+        state.put_row(tables::TASK_INDEX, &key, None);
     }
-    state.put(tables::TASKS, &task.sequence.to_be_bytes(), None);
+    state.put_row(tables::TASKS, &task.sequence.to_be_bytes(), None);
 }
 
 /// Everything that the state machine reads: the tables and the deduplication history.
@@ -164,11 +172,11 @@ impl StateView for MachineState<'_> {
 
     fn member(&self, row: u32, member: &str) -> Result<Option<Member>, Fault> {
         let key = tables::member_key(row, member);
-        self.state.get(tables::MEMBERS, &key)
+        self.state.decoded_row(tables::MEMBERS, &key)
     }
 
     fn members(&self, row: u32) -> Result<Vec<Member>, Fault> {
-        tables::members(self.state, row)
+        tables::read_image_members(self.state, row)
     }
 
     fn member_count(&self, row: u32) -> Result<u64, Fault> {
@@ -176,7 +184,7 @@ impl StateView for MachineState<'_> {
     }
 
     fn upload(&self, id: ImageId) -> Result<Option<UploadState>, Fault> {
-        self.state.get(tables::UPLOADS, &id.0)
+        self.state.decoded_row(tables::UPLOADS, &id.0)
     }
 
     fn is_leaving(&self, id: ImageId, store: &str) -> Result<bool, Fault> {
@@ -184,11 +192,13 @@ impl StateView for MachineState<'_> {
     }
 
     fn task(&self, id: TaskId) -> Result<Option<Task>, Fault> {
-        tables::task(self.state, id)
+        tables::find_task(self.state, id)
     }
 
     fn usage(&self, owner: Option<&str>) -> Result<Usage, Fault> {
-        let usage = self.state.get(tables::USAGE, &tables::owner_key(owner))?;
+        let usage = self
+            .state
+            .decoded_row(tables::USAGE, &tables::owner_key(owner))?;
         Ok(usage.unwrap_or_default())
     }
 
@@ -197,7 +207,7 @@ impl StateView for MachineState<'_> {
     }
 
     fn cluster(&self) -> Result<Cluster, Fault> {
-        tables::cluster(self.state)
+        tables::read_cluster(self.state)
     }
 
     fn recounted_usage(&self, owner: Option<&str>, limit: u64) -> Result<Option<Usage>, Fault> {
@@ -222,6 +232,6 @@ impl StateView for MachineState<'_> {
     }
 
     fn note(&self, key: &str) -> Result<Option<String>, Fault> {
-        self.state.get(tables::META, &tables::note_key(key))
+        self.state.decoded_row(tables::META, &tables::note_key(key))
     }
 }

@@ -121,7 +121,7 @@ fn duration_to_ticks(time: Duration, tick: Duration) -> u64 {
 }
 
 impl<M: StateMachine> Core<M> {
-    fn with_deadline<T>(&self, responder: Responder<T>) -> Waiter<T> {
+    fn waiter_with_deadline<T>(&self, responder: Responder<T>) -> Waiter<T> {
         let timeout_ticks = duration_to_ticks(self.config.timeout, self.config.tick);
         Waiter {
             responder,
@@ -140,11 +140,11 @@ impl<M: StateMachine> Core<M> {
     /// Queues a membership change, and responds as [`Core::propose`] does. Raft refuses the change while another one is
     /// in progress, which the caller may see only as a timeout.
     pub fn change_members(&mut self, change: &MemberChange, responder: Responder<M::Outcome>) {
-        self.enqueue_proposal(members::change_entry(change), responder);
+        self.enqueue_proposal(members::membership_change_entry(change), responder);
     }
 
     pub(crate) fn enqueue_proposal(&mut self, proposal: Entry, responder: Responder<M::Outcome>) {
-        let waiter = self.with_deadline(responder);
+        let waiter = self.waiter_with_deadline(responder);
         self.proposals.enqueue(proposal, waiter);
     }
 
@@ -167,7 +167,7 @@ impl<M: StateMachine> Core<M> {
     /// Queues a linearizable read. The response is an index that is applied on this node and covers every write
     /// acknowledged before this call.
     pub fn read(&mut self, responder: Responder<LogIndex>) {
-        let waiter = self.with_deadline(responder);
+        let waiter = self.waiter_with_deadline(responder);
         self.reads.enqueue(waiter);
     }
 

@@ -86,7 +86,7 @@ impl<M: StateMachine> Driver<M> {
 }
 
 /// Runs the loop until a stop is requested or a fault occurs.
-pub(crate) fn run<M: StateMachine>(
+pub(crate) fn run_raft_loop<M: StateMachine>(
     mut driver: Driver<M>,
     shared: &Shared<M::Outcome>,
 ) -> Result<(), Fault> {

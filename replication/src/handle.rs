@@ -104,7 +104,7 @@ pub fn start<M: StateMachine>(
     let shared = Arc::clone(&handle.0.shared);
     let thread = Builder::new().name("raft".to_owned()).spawn(move || {
         // raft-rs panics where its invariants are broken; that must stop the node, not hang it.
-        let result = catch_unwind(AssertUnwindSafe(|| driver::run(driver, &shared)));
+        let result = catch_unwind(AssertUnwindSafe(|| driver::run_raft_loop(driver, &shared)));
         shared.mark_stopped(result.unwrap_or_else(|panic| {
             let cause = panic_message(panic.as_ref());
             Err(Fault::new("the Raft thread panicked", cause))
@@ -175,7 +175,9 @@ impl<O: Send + 'static> Handle<O> {
     /// Proposes a membership change and waits until it is applied on this node. See
     /// [`crate::core::Core::change_members`].
     pub async fn change_members(&self, change: &MemberChange) -> Result<(), Unavailable> {
-        self.submit(members::change_entry(change)).await.map(drop)
+        self.submit(members::membership_change_entry(change))
+            .await
+            .map(drop)
     }
 
     async fn submit(&self, proposal: Entry) -> Result<O, Unavailable> {
@@ -238,7 +240,7 @@ impl<O: Send + 'static> Handle<O> {
             return Ok(applied);
         }
         let (sender, receiver) = oneshot::channel();
-        if self.0.shared.inbox.read(sender)? {
+        if self.0.shared.inbox.enqueue_read(sender)? {
             self.wake_soon();
         }
         self.await_response(receiver).await
@@ -271,7 +273,7 @@ impl<O: Send + 'static> Handle<O> {
 
     /// Queues a message from a peer, or drops it if the queue is full.
     pub fn receive(&self, message: Message) {
-        self.0.shared.inbox.receive(message);
+        self.0.shared.inbox.enqueue_peer_message(message);
     }
 
     /// Returns the status that the Raft thread last published.

@@ -111,7 +111,7 @@ impl<O> Inbox<O> {
 
     /// Queues a read without waking the thread. Returns true if it is the only queued read, in which case the caller
     /// must wake the thread.
-    pub(crate) fn read(&self, responder: Responder<LogIndex>) -> Result<bool, Unavailable> {
+    pub(crate) fn enqueue_read(&self, responder: Responder<LogIndex>) -> Result<bool, Unavailable> {
         self.enqueue_request(|input| {
             input.reads.push(responder);
             input.reads.len() == 1
@@ -124,7 +124,7 @@ impl<O> Inbox<O> {
     }
 
     /// Queues a peer's message, or drops it if the inbox is closed or full.
-    pub(crate) fn receive(&self, message: Message) {
+    pub(crate) fn enqueue_peer_message(&self, message: Message) {
         let mut state = self.state.lock();
         if state.closed.is_some() {
             return;

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use slog::{Drain, Key, Level, Logger, Never, OwnedKVList, Record, Serializer};
 
 /// Returns a logger for raft-rs. Its info level maps to debug, because one election logs a dozen lines.
-pub(crate) fn logger() -> Logger {
+pub(crate) fn raft_logger() -> Logger {
     Logger::root(TracingDrain, slog::o!())
 }
 

@@ -6,7 +6,7 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, Entry
 use crate::MemberChange;
 
 /// Returns the log entry that makes `change`.
-pub(crate) fn change_entry(change: &MemberChange) -> Entry {
+pub(crate) fn membership_change_entry(change: &MemberChange) -> Entry {
     let parts = [
         (ConfChangeType::AddNode, &change.voters),
         (ConfChangeType::AddLearnerNode, &change.learners),

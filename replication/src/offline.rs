@@ -11,7 +11,7 @@ const BATCH: usize = 1000;
 /// Applies every entry in the log to `machine`, including entries that only this member may have. Without the other
 /// members it is impossible to know whether those were acknowledged. Does not write to the log.
 pub fn salvage<M: StateMachine>(disk: &dyn Disk, machine: &mut M) -> Result<(), StartError> {
-    let scanned = scan::scan(disk, machine.applied_index())?;
+    let scanned = scan::scan_log_segments(disk, machine.applied_index())?;
     let state = scanned
         .ok_or_else(|| StartError::Damaged("there is no log".to_owned()))?
         .state;

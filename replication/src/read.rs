@@ -89,7 +89,7 @@ impl Reads {
 
     /// Abandons the current ReadIndex round and queues its reads for the next one. Used when a message may have been
     /// lost or the leader has changed.
-    pub(crate) fn restart(&mut self) {
+    pub(crate) fn restart_round(&mut self) {
         if let Some(round) = self.round.take() {
             self.waiting.extend(round.readers);
         }
@@ -99,7 +99,7 @@ impl Reads {
     pub(crate) fn tick(&mut self, now: u64, max_age: u64, reason: &Unavailable) {
         let is_stale = |round: &Round| now.saturating_sub(round.started_at) >= max_age;
         if self.round.as_ref().is_some_and(is_stale) {
-            self.restart();
+            self.restart_round();
         }
         let is_late = |reader: &mut PendingRead| reader.deadline <= now;
         let finished = self.awaiting_apply.iter_mut();
@@ -111,7 +111,7 @@ impl Reads {
 
     /// Fails all pending reads.
     pub(crate) fn fail_all(&mut self, reason: &Unavailable) {
-        self.restart();
+        self.restart_round();
         let finished = self.awaiting_apply.drain(..);
         let unapplied = finished.flat_map(|(_, readers)| readers);
         for reader in self.waiting.drain(..).chain(unapplied) {

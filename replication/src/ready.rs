@@ -28,9 +28,9 @@ impl<M: StateMachine> Core<M> {
     /// Processes Raft's next `Ready`: sends, persists and applies its contents.
     pub(crate) fn handle_ready(&mut self) -> Result<(), Fault> {
         let mut ready = self.raw.ready();
-        self.send(ready.take_messages())?;
+        self.send_raft_messages(ready.take_messages())?;
 
-        self.persist(&mut ready)?;
+        self.persist_ready(&mut ready)?;
 
         if let Some(soft) = ready.ss() {
             let change = match soft.leader_id {
@@ -44,34 +44,34 @@ impl<M: StateMachine> Core<M> {
                 "{change}"
             );
             // Raft forgets a ReadIndex request when the leader changes, so queue its reads again.
-            self.reads.restart();
+            self.reads.restart_round();
         }
         for state in ready.take_read_states() {
             self.reads.finish_round(&state.request_ctx, state.index);
         }
-        self.send(ready.take_persisted_messages())?;
+        self.send_raft_messages(ready.take_persisted_messages())?;
 
         let mut committed = ready.take_committed_entries();
         let mut light = self.raw.advance_append(ready);
         if let Some(commit) = light.commit_index() {
             self.raw.mut_store().set_commit(commit);
         }
-        self.send(light.take_messages())?;
+        self.send_raft_messages(light.take_messages())?;
 
         committed.append(&mut light.take_committed_entries());
-        self.apply(committed)?;
+        self.apply_committed_entries(committed)?;
         self.raw.advance_apply();
         Ok(())
     }
 
-    fn persist(&mut self, ready: &mut Ready) -> Result<(), Fault> {
+    fn persist_ready(&mut self, ready: &mut Ready) -> Result<(), Fault> {
         let snapshot = ready.snapshot();
         let installed = if snapshot.is_empty() {
             None
         } else {
             let snapshot = snapshot.clone();
             self.install_snapshot(&snapshot)?;
-            Some(Log::installed_record(&snapshot))
+            Some(Log::snapshot_installed_record(&snapshot))
         };
         let entries = ready.take_entries();
         for entry in &entries {
@@ -105,7 +105,7 @@ impl<M: StateMachine> Core<M> {
         Ok(())
     }
 
-    fn apply(&mut self, entries: Vec<Entry>) -> Result<(), Fault> {
+    fn apply_committed_entries(&mut self, entries: Vec<Entry>) -> Result<(), Fault> {
         let Some(last) = entries.last().map(|entry| entry.index) else {
             return Ok(());
         };
@@ -179,7 +179,7 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    fn send(&mut self, messages: Vec<Message>) -> Result<(), Fault> {
+    fn send_raft_messages(&mut self, messages: Vec<Message>) -> Result<(), Fault> {
         if messages.is_empty() {
             return Ok(());
         }

@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn significant_or_one_sided_results_cross_limits() {
+    fn regression_or_missing_statistic_exceeds_comparison_limit() {
         let row = |figure: &str, low| ComparisonRow {
             statistic: figure.to_owned(),
             before: 1.0,

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn machine_delays_are_not_hidden_stalls() {
+    fn self_check_tells_busy_machine_from_hidden_stalls() {
         assert_eq!(compare_p99(190.0, 192.0, 3.0), Verdict::Passed);
         assert_eq!(compare_p99(190.0, 230.0, 3.0), Verdict::MachineBusy);
         assert_eq!(compare_p99(190.0, 3.0, 3.0), Verdict::StallsHidden);

@@ -40,7 +40,7 @@ impl Cache {
                 Tier::Disk => self.pool.slot_table.find(name),
             };
             let Some(slot) = slot else { continue };
-            let Some(permit) = self.acquire_permit(&fill, &*source, Work::Check).await else {
+            let Some(permit) = self.acquire_fill_permit(&fill, &*source, Work::Check).await else {
                 return;
             };
             match self.verify_slot(tier, slot, &*source).await {
@@ -59,14 +59,14 @@ impl Cache {
         let mut heap_permit = None;
         let mut waited = false;
         let filled = loop {
-            let Some(permit) = self.acquire_permit(&fill, &*source, Work::Read).await else {
+            let Some(permit) = self.acquire_fill_permit(&fill, &*source, Work::Read).await else {
                 return;
             };
             let filled = self
                 .fill_from_source(name, len, &*source, heap_permit, &fill)
                 .await;
             drop(permit);
-            if waited || !lacks_room(&filled) || fill.close_if_prefetch_only() {
+            if waited || !is_no_room_error(&filled) || fill.close_if_prefetch_only() {
                 break filled;
             }
             // Wait until the heap budget has room for the chunk, without holding its bytes or a fill permit.
@@ -80,7 +80,7 @@ impl Cache {
                 () = fill.wait_until_abandoned() => return,
             };
         };
-        if lacks_room(&filled) && !fill.close_if_prefetch_only() {
+        if is_no_room_error(&filled) && !fill.close_if_prefetch_only() {
             add_to_counter(&self.counters.refused_unpooled, 1);
         }
         let mut to_write = None;
@@ -98,7 +98,7 @@ impl Cache {
     }
 
     /// Waits for a permit to do `work`. Returns `None` if no reader is waiting for the fill any more.
-    async fn acquire_permit<S: Source>(
+    async fn acquire_fill_permit<S: Source>(
         &self,
         fill: &Fill,
         source: &S,
@@ -207,7 +207,7 @@ impl Cache {
                 return Ok(filled);
             }
             let stored = spawn_blocking(move || {
-                let pieces = fetched.verify()?;
+                let pieces = fetched.verified_pieces()?;
                 Some(cache.store_in_tiers(name, pieces.to_vec(), keep))
             });
             let stored = stored
@@ -222,7 +222,7 @@ impl Cache {
                 Ok(filled) => filled,
                 Err(_) if fill.close_if_prefetch_only() => return Err(Error::NoRoom.into()),
                 Err(pieces) => Filled {
-                    bytes: self.wrap_unpooled(pieces, len, heap_permit)?,
+                    bytes: self.charge_heap_budget(pieces, len, heap_permit)?,
                     pooled: false,
                     unwritten_slot: None,
                 },
@@ -235,7 +235,7 @@ impl Cache {
 
     /// Charges a chunk that neither tier stored to the heap budget until its bytes are dropped. Fails if there is no
     /// room.
-    fn wrap_unpooled(
+    fn charge_heap_budget(
         &self,
         pieces: Vec<Bytes>,
         len: u32,
@@ -259,7 +259,7 @@ impl Cache {
     }
 }
 
-fn lacks_room(filled: &Result<Filled, FillError>) -> bool {
+fn is_no_room_error(filled: &Result<Filled, FillError>) -> bool {
     matches!(filled, Err(FillError::Cache(Error::NoRoom)))
 }
 
@@ -273,7 +273,7 @@ pub(super) struct Fetched {
 
 impl Fetched {
     /// Returns the bytes if they match the digest. The first call blocks while it computes the hash.
-    pub(super) fn verify(&self) -> Option<&[Bytes]> {
+    pub(super) fn verified_pieces(&self) -> Option<&[Bytes]> {
         let compare = || ChunkName::of(&self.pieces) == self.name;
         let is_intact = *self.is_intact.get_or_init(compare);
         is_intact.then_some(self.pieces.as_slice())

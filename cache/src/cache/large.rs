@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::{
     Cache, Keep,
     fill_task::Fetched,
-    tiers::{Filled, record_write_failure},
+    tiers::{Filled, log_cache_write_failure},
 };
 use crate::{
     chunk::ChunkName,
@@ -43,7 +43,7 @@ impl Cache {
         let fetched = Arc::clone(fetched);
         let write = spawn_blocking(move || {
             let _permit = permit;
-            cache.admit_to_disk(name, fetched.verify()?, victims)
+            cache.admit_to_disk(name, fetched.verified_pieces()?, victims)
         });
         timeout(MAX_WRITE_WAIT, write).await.ok()?.ok()?
     }
@@ -51,7 +51,7 @@ impl Cache {
     /// Stores verified bytes in the disk tier, through the page cache. Blocks.
     fn admit_to_disk(&self, name: ChunkName, pieces: &[Bytes], victims: Victims) -> Option<Filled> {
         let written = self.pool.write_unnamed(pieces, victims);
-        let unnamed = written.inspect_err(record_write_failure).ok()??;
+        let unnamed = written.inspect_err(log_cache_write_failure).ok()??;
         Some(Filled {
             bytes: self.pool.publish_and_pin(unnamed, name)?,
             pooled: true,

@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::{Cache, tiers::record_write_failure};
+use super::{Cache, tiers::log_cache_write_failure};
 use crate::{
     chunk::is_zero,
     eviction::Victims,
@@ -67,7 +67,7 @@ impl PendingChunks {
                 Ok(None) => {}
                 Err(error) => {
                     pending.writes.close();
-                    record_write_failure(&error);
+                    log_cache_write_failure(&error);
                 }
             }
         }));
@@ -91,7 +91,7 @@ impl PendingChunks {
                 manifest.filter(|manifest| manifest.chunk_len(index) == slot.chunk_len());
             match manifest.and_then(|manifest| manifest.chunk(index).name()) {
                 Some(name) => self.cache.pool.publish_unread(slot, name),
-                None => self.cache.pool.discard(slot),
+                None => self.cache.pool.discard_unnamed_slot(slot),
             }
         }
     }

@@ -67,7 +67,7 @@ impl Cache {
             return Err(pieces);
         }
         let stored = self.pool.store_and_pin(name, &pieces);
-        let stored = stored.inspect_err(record_write_failure).ok().flatten();
+        let stored = stored.inspect_err(log_cache_write_failure).ok().flatten();
         Ok(Filled {
             bytes: stored.ok_or(pieces)?,
             pooled: true,
@@ -86,20 +86,20 @@ impl Cache {
 
     /// Copies a slot of the memory tier to the disk tier. Blocks.
     pub(super) fn write_to_disk(&self, slot: &Arc<Slot>) {
-        match self.pool.store_copy(slot) {
+        match self.pool.copy_from_memory_tier(slot) {
             // The chunk was dropped from the cache during the write, so remove the new disk copy too.
             Ok(Some(copy)) if !self.memory.slot_table.is_current(slot) => self.pool.remove(&copy),
             Ok(Some(_)) => {}
             Ok(None) => add_to_counter(&self.counters.unwritten, 1),
             Err(error) => {
                 add_to_counter(&self.counters.unwritten, 1);
-                record_write_failure(&error);
+                log_cache_write_failure(&error);
             }
         }
         self.pending_writes.lock().remove(&slot.name());
     }
 }
 
-pub(super) fn record_write_failure(error: &io::Error) {
+pub(super) fn log_cache_write_failure(error: &io::Error) {
     tracing::warn!(%error, "a chunk could not be written to the cache");
 }

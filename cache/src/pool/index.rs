@@ -20,7 +20,7 @@ use redb::{Database, ReadableDatabase as _, ReadableTable as _, TableDefinition}
 
 use crate::{
     chunk::{CHUNK_SIZE, ChunkName},
-    errors::{Error, if_exists, is_transient},
+    errors::{Error, is_transient_io_error, none_if_not_found},
 };
 
 /// The index's rows. Each covers a group of [`SLOTS_PER_GROUP`] consecutive slots, and holds for each slot its chunk's
@@ -84,7 +84,7 @@ struct Changes {
 impl Index {
     /// Opens the index and reads all of it. Also returns the recorded contents of at most the first `slots` slots.
     pub(super) fn open(path: &Path, slots: u32) -> Result<(Self, Vec<Option<IndexEntry>>), Error> {
-        let (db, entries, was_clean) = match open_and_load(path, slots) {
+        let (db, entries, was_clean) = match open_and_load_index(path, slots) {
             Ok(opened) => opened,
             Err(redb::Error::DatabaseAlreadyOpen) => return Err(Error::InUse),
             Err(error) if is_transient_shortage(&error) => {
@@ -92,9 +92,9 @@ impl Index {
             }
             Err(error) => {
                 tracing::warn!(%error, "the cache's index is unreadable; starting with an empty one");
-                if_exists(fs::remove_file(path))
+                none_if_not_found(fs::remove_file(path))
                     .map_err(|error| Error::from_disk_error("index", &error))?;
-                open_and_load(path, slots).map_err(|error| Error::Disk(error.to_string()))?
+                open_and_load_index(path, slots).map_err(|error| Error::Disk(error.to_string()))?
             }
         };
         let index = Self {
@@ -143,7 +143,7 @@ impl Index {
         if groups.is_empty() && priorities.is_none() {
             return Ok(());
         }
-        let written = self.write_groups(&groups, contents, priorities);
+        let written = self.commit_slot_groups(&groups, contents, priorities);
         if written.is_err() {
             self.failed_writes.fetch_add(1, Ordering::Relaxed);
             self.changes.lock().groups.extend(groups);
@@ -182,7 +182,7 @@ impl Index {
         self.changed.notify_all();
     }
 
-    fn write_groups(
+    fn commit_slot_groups(
         &self,
         groups: &BTreeSet<u32>,
         contents: impl Fn(u32) -> Option<SlotContents>,
@@ -223,13 +223,13 @@ impl Index {
 
 type Loaded = (Database, Vec<Option<IndexEntry>>, bool);
 
-fn open_and_load(path: &Path, slots: u32) -> Result<Loaded, redb::Error> {
+fn open_and_load_index(path: &Path, slots: u32) -> Result<Loaded, redb::Error> {
     let db = Database::builder()
         .set_cache_size(REDB_CACHE)
         // Report a corrupt file as an error here, instead of panicking later.
         .set_check_integrity_on_open(true)
         .create(path)?;
-    let (entries, was_clean) = load_entries(&db, slots)?;
+    let (entries, was_clean) = load_index_entries(&db, slots)?;
     // Clear the clean-shutdown flag. After a crash it is already clear, so startup need not wait for a disk write.
     if was_clean {
         let mut transaction = db.begin_write()?;
@@ -240,7 +240,10 @@ fn open_and_load(path: &Path, slots: u32) -> Result<Loaded, redb::Error> {
     Ok((db, entries, was_clean))
 }
 
-fn load_entries(db: &Database, slots: u32) -> Result<(Vec<Option<IndexEntry>>, bool), redb::Error> {
+fn load_index_entries(
+    db: &Database,
+    slots: u32,
+) -> Result<(Vec<Option<IndexEntry>>, bool), redb::Error> {
     let transaction = db.begin_read()?;
     let priorities = match table_if_exists(transaction.open_table(PRIORITIES))? {
         Some(table) => table.get(())?.map(|priorities| priorities.value().to_vec()),
@@ -260,7 +263,7 @@ fn load_entries(db: &Database, slots: u32) -> Result<(Vec<Option<IndexEntry>>, b
             let slots = entries.iter_mut().enumerate().skip(first);
             for ((number, slot), entry) in slots.zip(encoded) {
                 let priority = priorities.get(number).copied().unwrap_or(0);
-                *slot = read_entry(entry).map(|contents| IndexEntry { contents, priority });
+                *slot = parse_index_entry(entry).map(|contents| IndexEntry { contents, priority });
             }
         }
     }
@@ -279,7 +282,7 @@ fn table_if_exists<T>(opened: Result<T, redb::TableError>) -> Result<Option<T>, 
     }
 }
 
-fn read_entry(entry: &[u8; ENTRY_BYTES]) -> Option<SlotContents> {
+fn parse_index_entry(entry: &[u8; ENTRY_BYTES]) -> Option<SlotContents> {
     let name = ChunkName(*entry.first_chunk()?);
     let len = u32::from_le_bytes(*entry.last_chunk()?);
     (1..=CHUNK_SIZE)
@@ -297,5 +300,5 @@ fn is_transient_shortage(error: &redb::Error) -> bool {
         error.kind(),
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded
     );
-    is_transient(error) && !full
+    is_transient_io_error(error) && !full
 }

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     chunk::{CHUNK_SIZE, chunk_index, chunk_offset},
-    errors::{Error, if_exists},
+    errors::{Error, none_if_not_found},
 };
 
 /// The disk tier format version that this build writes, and the only one it reads.
@@ -55,7 +55,7 @@ impl Layout {
         sendfile: bool,
     ) -> Result<Self, Error> {
         let disk = |error: io::Error| Error::from_disk_error("pool", &error);
-        let known = match check_format(&dir)? {
+        let known = match check_pool_format(&dir)? {
             DirContents::Damaged => {
                 tracing::warn!(
                     pool = %dir.display(),
@@ -70,9 +70,9 @@ impl Layout {
         let lock = acquire_lock_file(&dir.join("LOCK"))?;
         if !known {
             remove_pool_files(&dir).map_err(disk)?;
-            write_format(&dir).map_err(disk)?;
+            write_format_file(&dir).map_err(disk)?;
         }
-        if let Err(error) = remove_quarantined(&dir) {
+        if let Err(error) = remove_quarantined_segments(&dir) {
             tracing::warn!(%error, "cannot remove quarantined cache segments");
         }
         let mut shared = SegmentContext {
@@ -92,7 +92,7 @@ impl Layout {
     }
 
     /// Returns the maximum number of slots in the pool.
-    pub(super) fn slots(&self) -> u32 {
+    pub(super) fn max_slots(&self) -> u32 {
         self.slots
     }
 
@@ -104,7 +104,7 @@ impl Layout {
 
     /// Returns the size of a segment's file, or `None` if it does not exist.
     pub(super) fn segment_file_size(&self, segment: u32) -> io::Result<Option<u64>> {
-        Ok(if_exists(fs::metadata(self.segment_path(segment)))?.map(|file| file.len()))
+        Ok(none_if_not_found(fs::metadata(self.segment_path(segment)))?.map(|file| file.len()))
     }
 
     /// Returns how many slots the segment can have now, given that its file has `found` bytes: all of its slots if the
@@ -149,7 +149,7 @@ impl Layout {
     }
 
     /// Renames whatever is at a segment's path, so that the segment can be created again.
-    pub(super) fn quarantine(&self, segment: u32) -> io::Result<()> {
+    pub(super) fn quarantine_segment(&self, segment: u32) -> io::Result<()> {
         fs::rename(self.segment_path(segment), self.quarantine_path(segment))
     }
 
@@ -208,16 +208,16 @@ impl Layout {
 /// Fails if [`crate::Cache::open`] would reject `dir` because it holds a pool of another format or something else.
 /// Changes nothing, so a caller can check this before it opens other resources.
 pub fn check_pool(dir: &Path) -> Result<(), Error> {
-    match check_format(dir) {
+    match check_pool_format(dir) {
         Err(error) if !error.is_disk_fault() => Err(error),
         Ok(_) | Err(_) => Ok(()),
     }
 }
 
 /// Inspects the pool directory and fails if it cannot be used as a pool.
-fn check_format(dir: &Path) -> Result<DirContents, Error> {
+fn check_pool_format(dir: &Path) -> Result<DirContents, Error> {
     let known = POOL_FORMAT;
-    match inspect_dir(dir).map_err(|error| Error::from_disk_error("pool", &error))? {
+    match inspect_pool_dir(dir).map_err(|error| Error::from_disk_error("pool", &error))? {
         DirContents::Version(found) if found != known => Err(Error::Format { found, known }),
         DirContents::Foreign => Err(Error::Format { found: 0, known }),
         fine @ (DirContents::Version(_) | DirContents::Damaged | DirContents::Empty) => Ok(fine),
@@ -236,8 +236,8 @@ enum DirContents {
     Foreign,
 }
 
-fn inspect_dir(dir: &Path) -> io::Result<DirContents> {
-    let format = if_exists(fs::read(dir.join("FORMAT")))?;
+fn inspect_pool_dir(dir: &Path) -> io::Result<DirContents> {
+    let format = none_if_not_found(fs::read(dir.join("FORMAT")))?;
     let version = format
         .as_deref()
         .and_then(|bytes| std::str::from_utf8(bytes).ok()?.strip_prefix(FORMAT_LINE))
@@ -245,7 +245,7 @@ fn inspect_dir(dir: &Path) -> io::Result<DirContents> {
     if let Some(version) = version {
         return Ok(DirContents::Version(version));
     }
-    let Some(entries) = if_exists(fs::read_dir(dir))? else {
+    let Some(entries) = none_if_not_found(fs::read_dir(dir))? else {
         return Ok(DirContents::Empty);
     };
     // Without a `FORMAT` file, accept only what an interrupted first start can leave behind.
@@ -290,11 +290,11 @@ fn remove_pool_files(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir.join("segments"))? {
         fs::remove_file(entry?.path())?;
     }
-    if_exists(fs::remove_file(dir.join("index.redb"))).map(drop)
+    none_if_not_found(fs::remove_file(dir.join("index.redb"))).map(drop)
 }
 
 /// Removes the unreadable segment files that an earlier start quarantined, since they use space beyond the size limit.
-fn remove_quarantined(dir: &Path) -> io::Result<()> {
+fn remove_quarantined_segments(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name();
@@ -335,7 +335,7 @@ fn acquire_lock_file(path: &Path) -> Result<File, Error> {
     }
 }
 
-fn write_format(dir: &Path) -> io::Result<()> {
+fn write_format_file(dir: &Path) -> io::Result<()> {
     let temporary = dir.join("FORMAT.tmp");
     let mut file = File::create(&temporary)?;
     writeln!(file, "{FORMAT_LINE}{POOL_FORMAT}")?;

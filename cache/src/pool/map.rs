@@ -131,7 +131,7 @@ pub(super) fn open_segment(
         shared
             .mappings
             .insert(segment.address_range(), file, shared.sendfile);
-        Ok(slot_handles(&segment, first, slots))
+        Ok(create_slot_handles(&segment, first, slots))
     };
     open().inspect_err(|_| {
         if new {
@@ -146,7 +146,7 @@ pub(super) fn open_segment(
 /// The memory tier's bytes are copied into sockets. Its pages are too small for `sendfile` to save anything, and with
 /// `sendfile` every fill would need new pages (see [`SlotHandle::prepare_overwrite`]), which cost six times as much as
 /// the fill.
-pub(super) fn open_memory(slots: u32) -> io::Result<(Vec<SlotHandle>, bool)> {
+pub(super) fn create_memory_segment(slots: u32) -> io::Result<(Vec<SlotHandle>, bool)> {
     let file: File = memfd_create("glimpse-cache", MemfdFlags::CLOEXEC)?.into();
     file.set_len(u64::from(slots) * u64::from(CHUNK_SIZE))?;
     let shared = SegmentContext {
@@ -177,7 +177,7 @@ pub(super) fn open_memory(slots: u32) -> io::Result<(Vec<SlotHandle>, bool)> {
     // Only mapped pages are locked, and kernels before 5.14 cannot map a slot's pages when it is written.
     let can_populate = segment.map.advise_range(Advice::PopulateRead, 0, 0).is_ok();
     let is_locked = locked == 0 && can_populate;
-    Ok((slot_handles(&segment, 0, slots), is_locked))
+    Ok((create_slot_handles(&segment, 0, slots), is_locked))
 }
 
 /// Returns the options for mapping a file of `slots` slots.
@@ -186,7 +186,7 @@ fn mmap_options(slots: u32) -> MmapOptions {
 }
 
 /// Creates exactly one handle for each slot of a new segment.
-fn slot_handles(segment: &Arc<Segment>, first: u32, slots: u32) -> Vec<SlotHandle> {
+fn create_slot_handles(segment: &Arc<Segment>, first: u32, slots: u32) -> Vec<SlotHandle> {
     let handle = |at: u32| SlotHandle {
         segment: Arc::clone(segment),
         index: at,

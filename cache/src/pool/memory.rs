@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::{
     checksum,
     index::SlotContents,
-    map::open_memory,
+    map::create_memory_segment,
     slot::{Slot, VerifyIntervals},
     slot_table::{Reach, SlotTable},
 };
@@ -28,7 +28,7 @@ impl Memory {
     pub(crate) fn open(size: u64, intervals: VerifyIntervals) -> Self {
         let opened = match chunk_index(size) {
             0 => Ok((Vec::new(), false)),
-            slots => open_memory(slots),
+            slots => create_memory_segment(slots),
         };
         let (handles, is_locked) = opened.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot allocate the memory cache (cache.memory); continuing without it");

@@ -51,7 +51,7 @@ pub(crate) use self::{
 };
 use crate::{
     chunk::ChunkName,
-    errors::{Error, is_transient},
+    errors::{Error, is_transient_io_error},
     eviction::Victims,
     sync::Mutex,
 };
@@ -112,7 +112,7 @@ impl Pool {
             intervals,
         } = settings;
         let layout = Layout::open(dir, size, keep_free, sendfile)?;
-        let slots = layout.slots();
+        let slots = layout.max_slots();
         let unreadable = |error| Error::from_disk_error("segments", &error);
         let excess = layout.excess_segments().map_err(unreadable)?;
         let all_slots = slots.max(excess.end.saturating_mul(SEGMENT_SLOTS));
@@ -193,7 +193,7 @@ impl Pool {
 
     /// Copies a chunk from the memory tier into a slot, bypassing the page cache if the disk supports that. In that
     /// case the copy is only on disk, and is verified again when it is read back.
-    pub(crate) fn store_copy(&self, slot: &Slot) -> io::Result<Option<Arc<Slot>>> {
+    pub(crate) fn copy_from_memory_tier(&self, slot: &Slot) -> io::Result<Option<Arc<Slot>>> {
         self.fill_free_slot(slot.contents(), slot.checksum(), |handle| {
             slot.copy_to(handle)
         })
@@ -301,7 +301,7 @@ impl Pool {
         if let Some(disk) = &self.disk {
             let contents = |number| self.slot_contents(number);
             disk.index
-                .run_writer_loop(contents, || self.slot_table.priorities());
+                .run_writer_loop(contents, || self.slot_table.eviction_priorities());
         }
     }
 
@@ -313,12 +313,12 @@ impl Pool {
 
     /// Returns the number of occupied slots and the total number of slots.
     pub(crate) fn usage(&self) -> (u64, u64) {
-        let slots = self.disk.as_ref().map_or(0, |disk| disk.layout.slots());
+        let slots = self.disk.as_ref().map_or(0, |disk| disk.layout.max_slots());
         (self.slot_table.occupied_slot_count(), slots.into())
     }
 
     /// Returns how often a slot was skipped because the kernel was still sending from it.
-    pub(crate) fn busy_slots(&self) -> u64 {
+    pub(crate) fn busy_slot_skips(&self) -> u64 {
         self.busy_slots.load(Ordering::Relaxed)
     }
 
@@ -330,7 +330,7 @@ impl Pool {
     }
 
     /// Returns how often the pool failed to grow.
-    pub(crate) fn refused_growth(&self) -> u64 {
+    pub(crate) fn growth_failure_count(&self) -> u64 {
         self.refused_growth.load(Ordering::Relaxed)
     }
 
@@ -397,7 +397,7 @@ impl Pool {
             return true;
         }
         if !growth.released.is_empty() {
-            return self.restore_slots(disk, &mut growth.released);
+            return self.reuse_released_slots(disk, &mut growth.released);
         }
         let segment = growth.next_segment;
         let in_backoff = growth
@@ -462,7 +462,7 @@ fn open_segments(
         }
         let mut was_recreated = false;
         let opened = open(number, false, slots).or_else(|error| {
-            if is_transient(&error) {
+            if is_transient_io_error(&error) {
                 return Err(error);
             }
             tracing::warn!(
@@ -471,7 +471,7 @@ fn open_segments(
                 "cannot open a cache segment; quarantining it and discarding its chunks"
             );
             was_recreated = true;
-            layout.quarantine(number)?;
+            layout.quarantine_segment(number)?;
             open(number, true, slots).inspect_err(|_| layout.undo_quarantine(number))
         });
         let handles = opened?;

@@ -12,17 +12,17 @@ const RESTORED_SLOTS: usize = 16;
 impl Pool {
     /// Releases slots until the disk has `wanted` bytes free, evicting chunks if necessary. Does nothing if the pool is
     /// too small for that to succeed, unless `allow_partial`. Blocks.
-    pub(crate) fn make_room(&self, wanted: u64, allow_partial: bool) {
+    pub(crate) fn free_disk_space(&self, wanted: u64, allow_partial: bool) {
         let Some(Disk { layout, .. }) = &self.disk else {
             return;
         };
         let lacking = || wanted.saturating_sub(layout.free_bytes().unwrap_or(u64::MAX));
         if lacking() > 0 && (allow_partial || lacking() <= self.releasable_bytes()) {
-            self.release_while(Victims::Any, || lacking() > 0);
+            self.release_slots_while(Victims::Any, || lacking() > 0);
         }
     }
 
-    /// Returns the most disk space that [`Self::make_room`] can free.
+    /// Returns the most disk space that [`Self::free_disk_space`] can free.
     pub(crate) fn releasable_bytes(&self) -> u64 {
         let Some(Disk { layout, .. }) = &self.disk else {
             return 0;
@@ -34,10 +34,10 @@ impl Pool {
 
     /// Releases every slot that holds no chunk. Blocks.
     pub(crate) fn release_free_slots(&self) {
-        self.release_while(Victims::None, || true);
+        self.release_slots_while(Victims::None, || true);
     }
 
-    fn release_while(&self, victims: Victims, is_needed: impl Fn() -> bool) {
+    fn release_slots_while(&self, victims: Victims, is_needed: impl Fn() -> bool) {
         // Bound the work, because fills can restore slots meanwhile.
         let mut remaining = self.releasable_bytes() / u64::from(CHUNK_SIZE);
         let mut busy = Vec::new();
@@ -62,7 +62,7 @@ impl Pool {
     }
 
     /// Puts some released slots back into use, if the disk has room for them beyond `keep_free`.
-    pub(super) fn restore_slots(&self, disk: &Disk, released: &mut Vec<SlotHandle>) -> bool {
+    pub(super) fn reuse_released_slots(&self, disk: &Disk, released: &mut Vec<SlotHandle>) -> bool {
         let count = released.len().min(RESTORED_SLOTS);
         let bytes = count as u64 * u64::from(CHUNK_SIZE);
         if !disk.layout.may_grow_by(bytes).unwrap_or(false) {

@@ -88,7 +88,7 @@ impl SlotTable {
         let free = Arc::new(FreeList::new(slots));
         for (handle, entry) in handles {
             let left = match entry {
-                Some(entry) => state.restore(handle, entry, &free),
+                Some(entry) => state.restore_indexed_slot(handle, entry, &free),
                 None => Some(handle),
             };
             if let Some(handle) = left {
@@ -197,7 +197,7 @@ impl SlotTable {
                 self.free.lock().push_back(handle);
                 return slot;
             }
-            state.insert(handle, contents, &self.free)
+            state.insert_slot(handle, contents, &self.free)
         };
         slot.set_checksum(sum);
         if let Some(at) = resident_at {
@@ -211,7 +211,7 @@ impl SlotTable {
         let removed = {
             let mut state = self.state.write();
             let number = state.current_slot_number(slot)?;
-            state.remove(number)?
+            state.remove_slot(number)?
         };
         Some(removed.number())
     }
@@ -226,7 +226,7 @@ impl SlotTable {
         let removed = {
             let mut state = self.state.write();
             let number = *state.by_name.get(&name)?;
-            state.remove(number)?
+            state.remove_slot(number)?
         };
         Some((removed.number(), removed.contents().len))
     }
@@ -249,7 +249,7 @@ impl SlotTable {
                     ..candidate
                 })
             });
-            state.remove(chosen?.slot)?
+            state.remove_slot(chosen?.slot)?
         };
         self.evictions.fetch_add(1, Ordering::Relaxed);
         Some(removed.number())
@@ -300,7 +300,7 @@ impl SlotTable {
     }
 
     /// Returns the eviction priority of each slot's chunk, as stored in [`IndexEntry`], indexed by slot number.
-    pub(super) fn priorities(&self) -> Vec<u8> {
+    pub(super) fn eviction_priorities(&self) -> Vec<u8> {
         let state = self.state.read();
         let priority = |slot: &Arc<Slot>| {
             if state.pinned.contains(&slot.name().short_digest()) {
@@ -409,7 +409,7 @@ impl State {
         self.by_number.get(number as usize)?.as_ref()
     }
 
-    fn insert(
+    fn insert_slot(
         &mut self,
         handle: SlotHandle,
         contents: SlotContents,
@@ -441,7 +441,7 @@ impl State {
 
     /// Restores a slot from its index entry. If another slot already holds the same chunk, returns `handle` so that it
     /// can be freed.
-    fn restore(
+    fn restore_indexed_slot(
         &mut self,
         handle: SlotHandle,
         entry: IndexEntry,
@@ -474,7 +474,7 @@ impl State {
     }
 
     /// Removes a slot from the table. It becomes free when its last owner drops it.
-    fn remove(&mut self, number: u32) -> Option<Arc<Slot>> {
+    fn remove_slot(&mut self, number: u32) -> Option<Arc<Slot>> {
         let slot = self.by_number.get_mut(number as usize)?.take()?;
         self.by_name.remove(&slot.contents().name);
         Some(slot)

@@ -468,7 +468,7 @@ fn slot_is_not_reused_during_sendfile() {
         .collect();
     // No slot has a reader, but the kernel is sending from all of them.
     assert!(store(4).is_none());
-    assert_eq!((pool.usage(), pool.busy_slots()), ((0, 4), 4));
+    assert_eq!((pool.usage(), pool.busy_slot_skips()), ((0, 4), 4));
     assert!(store(5).is_none());
     // Finish the send from one slot.
     let mut received = Vec::new();
@@ -521,7 +521,7 @@ fn slots_in_large_folios_can_be_reused() {
     assert!(store(0));
     fs::write(disk(&pool).layout.segment_path(0), vec![1; 8 << 20]).unwrap();
     assert!((1..20).all(store));
-    assert_eq!((pool.usage(), pool.busy_slots()), ((8, 8), 0));
+    assert_eq!((pool.usage(), pool.busy_slot_skips()), ((8, 8), 0));
 }
 
 #[test]

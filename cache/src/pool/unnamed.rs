@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::{Pool, Slot, checksum, index::SlotContents, map::SlotHandle, slot::PoolMillis};
 use crate::{chunk::ChunkName, eviction::Victims};
 
-/// A slot that has a chunk's bytes but no digest. It must be passed to [`Pool::publish`] or [`Pool::discard`].
+/// A slot that has a chunk's bytes but no digest. It must be passed to [`Pool::publish_chunk`] or [`Pool::discard_unnamed_slot`].
 pub(crate) struct UnnamedSlot {
     handle: SlotHandle,
     len: u32,
@@ -44,7 +44,7 @@ impl Pool {
 
     /// Makes a written chunk readable. `name` must be the digest of the bytes that were written, which count as
     /// verified at the time of the write. If the chunk is cached already, returns its existing slot.
-    pub(crate) fn publish(&self, unnamed: UnnamedSlot, name: ChunkName) -> Arc<Slot> {
+    pub(crate) fn publish_chunk(&self, unnamed: UnnamedSlot, name: ChunkName) -> Arc<Slot> {
         let UnnamedSlot {
             handle,
             len,
@@ -64,7 +64,7 @@ impl Pool {
     /// `None` if another slot already has the chunk and needs verification.
     pub(crate) fn publish_and_pin(&self, unnamed: UnnamedSlot, name: ChunkName) -> Option<Bytes> {
         let number = unnamed.handle.number();
-        let slot = self.publish(unnamed, name);
+        let slot = self.publish_chunk(unnamed, name);
         if slot.number() == number {
             Some(slot.pin())
         } else {
@@ -89,14 +89,14 @@ impl Pool {
     /// Publishes a chunk that no client has asked for. For eviction, its first read then counts like a fill.
     pub(crate) fn publish_unread(&self, unnamed: UnnamedSlot, name: ChunkName) {
         let number = unnamed.handle.number();
-        let slot = self.publish(unnamed, name);
+        let slot = self.publish_chunk(unnamed, name);
         if slot.number() == number {
             slot.eviction_counter().set_unread();
         }
     }
 
     /// Frees a slot without ever making its bytes readable.
-    pub(crate) fn discard(&self, unnamed: UnnamedSlot) {
+    pub(crate) fn discard_unnamed_slot(&self, unnamed: UnnamedSlot) {
         self.slot_table.return_unused(unnamed.handle);
     }
 }

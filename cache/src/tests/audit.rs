@@ -52,7 +52,7 @@ async fn audit_finds_corruption_in_memory() {
 }
 
 #[tokio::test]
-async fn audit_spares_readers_from_verification() {
+async fn audited_chunks_are_read_without_reverification() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(Config {
         audit_interval: Duration::from_secs(1),

@@ -190,7 +190,7 @@ async fn failed_shared_fill_retries_with_own_source() {
 }
 
 #[tokio::test]
-async fn typed_error_reaches_only_its_own_reader() {
+async fn only_fill_starter_gets_typed_source_error() {
     struct Denied;
     impl Source for Denied {
         async fn read(&self, _len: u32) -> Result<Vec<Bytes>, String> {

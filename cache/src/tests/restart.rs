@@ -108,7 +108,7 @@ async fn corrupt_index_causes_only_misses() {
 }
 
 #[tokio::test]
-async fn outstanding_bytes_keep_pool_locked() {
+async fn borrowed_chunk_prevents_reopening_pool() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 4)).unwrap();
     let again = Cache::open(config(dir.path(), 4)).map(drop);

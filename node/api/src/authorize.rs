@@ -128,7 +128,7 @@ pub(crate) fn may_see_locations(policy: &Policy, context: &Context, image: &Imag
 }
 
 /// Checks a policy rule that applies to one member of an image.
-pub(crate) fn check_member(
+pub(crate) fn check_member_policy(
     policy: &Policy,
     rule: &str,
     context: &Context,
@@ -140,7 +140,7 @@ pub(crate) fn check_member(
 }
 
 /// Checks whether the caller may change the image's visibility to `wanted`.
-pub(crate) fn check_visibility(
+pub(crate) fn authorize_visibility_change(
     policy: &Policy,
     context: &Context,
     image: &Image,

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Returns whether `Accept-Encoding` allows gzip. An explicit `gzip` entry overrides `*` (RFC 9110 12.5.3).
-pub(crate) fn is_accepted(request: &HeaderMap) -> bool {
+pub(crate) fn client_accepts_gzip(request: &HeaderMap) -> bool {
     let lines = request.get_all(header::ACCEPT_ENCODING).iter();
     let lines = lines.filter_map(|line| line.to_str().ok());
     let mut by_wildcard = false;
@@ -59,10 +59,10 @@ pub(crate) async fn compress_response(
     let plain = to_bytes(body, usize::MAX).await;
     let plain = plain.map_err(|error| ApiError::unavailable(error.to_string()))?;
     let compressed = if plain.len() <= memory::MAX_UNCOUNTED_BYTES {
-        compress(&plain)
+        gzip_bytes(&plain)
     } else {
         let plain = plain.clone();
-        concurrency::run_blocking(move || compress(&plain)).await?
+        concurrency::run_blocking(move || gzip_bytes(&plain)).await?
     };
     let mut reserved = memory.reservation();
     let body = match compressed {
@@ -89,7 +89,7 @@ fn is_compressible(response: &Response) -> bool {
         && !headers.contains_key(header::CONTENT_ENCODING)
 }
 
-fn compress(plain: &[u8]) -> std::io::Result<Vec<u8>> {
+fn gzip_bytes(plain: &[u8]) -> std::io::Result<Vec<u8>> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
     encoder.write_all(plain)?;
     encoder.finish()

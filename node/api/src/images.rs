@@ -57,7 +57,7 @@ use crate::{
         precondition,
         staleness::{self, Age},
     },
-    responses::{budgeted_json, created_with_location, no_content},
+    responses::{budgeted_json_response, created_with_location, no_content},
     shares,
     state::ApiState,
 };
@@ -83,7 +83,7 @@ pub(crate) async fn handle_create_image(
         ));
     };
     let (image, reserved) = create_image(app, context, &members).await?;
-    let response = show_response(app, context, &image, reserved)?;
+    let response = image_response_with_etag(app, context, &image, reserved)?;
     let mut response = created_with_location(response, format!("{base}/v2/images/{}", image.id));
     let headers = response.headers_mut();
     let methods = app.config.import.methods.join(",");
@@ -110,11 +110,11 @@ pub(crate) async fn create_image(
     let project = context.project_id.as_deref();
     let new = new_image::parse_new_image(members, project, &config.image_format, &config.limits)?;
     authorize_create(app, context, &new)?;
-    protection::check_create(&app.policy, context, &new.attributes)?;
+    protection::authorize_new_properties(&app.policy, context, &new.attributes)?;
     let id = new
         .id
         .unwrap_or_else(|| ImageId::from_random(rand::random()));
-    let reserved = reserve_response(app, &new.attributes)?;
+    let reserved = reserve_response_memory(app, &new.attributes)?;
     CreateRateLimiter::check_create_rate(app, context)?;
     let allowed = app.allowed(new.attributes.owner.as_deref()).await?;
     let registry = app.registry.within(allowed.bounds);
@@ -151,15 +151,17 @@ pub(crate) async fn list_images(
     let scope = authorize::visibility_scope(&context);
     let mut listing = list_query::parse(query, scope, &app.config.limits)?;
     check_project(&app.policy, "get_images", &context)?;
-    let uses = match last_use::take_parameters(&mut listing.query.filters)? {
-        Some(wanted) => Some(Box::pin(UseListing::prepare(app, &context, wanted)).await?),
+    let uses = match last_use::take_last_use_parameters(&mut listing.query.filters)? {
+        Some(wanted) => {
+            Some(Box::pin(UseListing::authorize_and_fetch_uses(app, &context, wanted)).await?)
+        }
         None => None,
     };
     protection::mask_unreadable_filters(&app.policy, &context, &mut listing.query.filters);
     glimpse_config::apply_name_match(&mut listing.query, app.config.api.name_match);
     if listing.is_cheap() && uses.is_none() {
         let (view, age) = staleness::read_view(app, headers).await?;
-        return Ok(age.add_header(list_page(app, &context, &view, &listing, None)?));
+        return Ok(age.add_header(render_image_page(app, &context, &view, &listing, None)?));
     }
     // Take the permit before building the page, so that waiting requests use little memory.
     let share = shares::acquire_project_permit(app, &app.shares.pages, &context).await?;
@@ -169,13 +171,13 @@ pub(crate) async fn list_images(
     let page = run_blocking(move || {
         // The work continues if the client disconnects, so it must own the permits.
         let _permits = (share, permit);
-        list_page(&app, &context, &view, &listing, uses.as_ref())
+        render_image_page(&app, &context, &view, &listing, uses.as_ref())
     });
     Ok(age.add_header(page.await??))
 }
 
 /// Builds one page of the image list as JSON. If the images are large, the page ends early with a `next` link.
-fn list_page(
+fn render_image_page(
     app: &ApiState,
     context: &Arc<Context>,
     view: &View,
@@ -209,9 +211,9 @@ fn list_page(
             }
             out.push(b',');
         }
-        image_view::write_image(&mut out, app, context, image);
+        image_view::write_image_json(&mut out, app, context, image);
         if let Some(uses) = uses {
-            uses.extend_image(&mut out, app, image);
+            uses.append_use_times(&mut out, app, image);
         }
         last = Some(image.id);
     }
@@ -229,7 +231,7 @@ fn list_page(
         uses.write_coverage(&mut out);
     }
     out.push(b'}');
-    budgeted_json(app.memory.reservation_for(Some(Arc::clone(context))), out)
+    budgeted_json_response(app.memory.reservation_for(Some(Arc::clone(context))), out)
 }
 
 /// `GET /v2/images/{id}`
@@ -247,14 +249,14 @@ pub(crate) async fn show_image(
             Age::default(),
         ),
         Some(max_age) => {
-            let (view, age) = staleness::read_within(&app.registry, max_age).await?;
+            let (view, age) = staleness::read_view_within_age(&app.registry, max_age).await?;
             (authorize::find_visible_image(&view, context, id)?, age)
         }
     };
     check_show_access(app, context, &image)?;
-    let render = || show_response(app, context, &image, app.memory.reservation());
+    let render = || image_response_with_etag(app, context, &image, app.memory.reservation());
     let response = precondition::respond_if_modified(headers, image.version, render)?;
-    if last_use::is_show_a_use(app, context, &image, headers) {
+    if last_use::show_counts_as_use(app, context, &image, headers) {
         usage::last_use::record(app, image.id);
     }
     *grant = Some(ReadGrant {
@@ -288,8 +290,8 @@ pub(crate) async fn update_image(
     let changes = patch::parse_patch(media, document, &app.config.image_format)?;
     if changes.is_empty() {
         let image = authorize::find_allowed_image(app, context, id, "get_image").await?;
-        precondition::check_write(&headers, image.version)?;
-        return show_response(app, context, &image, app.memory.reservation());
+        precondition::check_write_preconditions(&headers, image.version)?;
+        return image_response_with_etag(app, context, &image, app.memory.reservation());
     }
     let mut queued = None;
     let mut patcher = LocationPatcher::new(context);
@@ -299,7 +301,9 @@ pub(crate) async fn update_image(
         // stale data, so in that case repeat the checks after an up-to-date read.
         let mut prepared = None;
         if let Some(image) = authorize::find_local_image(app, context, id) {
-            match apply_changes(app, context, &headers, &image, &changes, &mut patcher).await {
+            match authorize_and_apply_patch(app, context, &headers, &image, &changes, &mut patcher)
+                .await
+            {
                 Ok(changed) => prepared = Some((image, changed)),
                 Err(error) if error.status.is_server_error() => return Err(error),
                 Err(_) => {}
@@ -309,8 +313,15 @@ pub(crate) async fn update_image(
             Some(prepared) => prepared,
             None => {
                 let image = authorize::find_current_image(app, context, id).await?;
-                let changed =
-                    apply_changes(app, context, &headers, &image, &changes, &mut patcher).await?;
+                let changed = authorize_and_apply_patch(
+                    app,
+                    context,
+                    &headers,
+                    &image,
+                    &changes,
+                    &mut patcher,
+                )
+                .await?;
                 (image, changed)
             }
         };
@@ -340,7 +351,7 @@ pub(crate) async fn update_image(
                     // The patch may have removed a location, so wake the reaper to delete its data.
                     app.data.reaper_wake.send_replace(());
                 }
-                return show_response(app, context, &image, reserved);
+                return image_response_with_etag(app, context, &image, reserved);
             }
         }
     }
@@ -370,7 +381,7 @@ fn authorize_change(
         "visibility" => {
             let wanted = change.value().and_then(Value::as_str);
             if let Some(wanted) = wanted.and_then(Visibility::parse) {
-                authorize::check_visibility(policy, context, image, wanted)?;
+                authorize::authorize_visibility_change(policy, context, image, wanted)?;
             }
         }
         _ => {}
@@ -393,7 +404,7 @@ pub(crate) async fn delete_image(
     let conditional = precondition::is_conditional(headers);
     for _ in 0..MAX_ATTEMPTS {
         let image = authorize::find_allowed_image(app, context, id, "delete_image").await?;
-        precondition::check_write(headers, image.version)?;
+        precondition::check_write_preconditions(headers, image.version)?;
         let expected = conditional.then_some(image.version);
         if !image.attributes.protected {
             glimpse_data::stores::objects::refuse_cloned(app, &image.locations).await?;
@@ -401,7 +412,7 @@ pub(crate) async fn delete_image(
         if !conditional && let Some(host) = stage_host::find_stage_host(app, &image, headers) {
             let request = (Method::DELETE, "");
             let forwarded =
-                stage_host::forward_request(app, (host, &image), request, headers, None);
+                stage_host::forward_to_stage_host(app, (host, &image), request, headers, None);
             match Box::pin(forwarded).await {
                 Ok(done) => return Ok(done),
                 Err(error) => tracing::warn!(
@@ -452,7 +463,7 @@ pub(crate) async fn delete_image(
 
 /// Authorizes `changes` and applies them to a copy of the image's attributes and its `ImageData` (locations, size and
 /// hashes). Also reserves memory for the response.
-async fn apply_changes(
+async fn authorize_and_apply_patch(
     app: &ApiState,
     context: &Context,
     headers: &HeaderMap,
@@ -465,7 +476,7 @@ async fn apply_changes(
         // changed (RFC 9110 13.2.1).
         authorize_change(app, context, image, first)?;
     }
-    precondition::check_write(headers, image.version)?;
+    precondition::check_write_preconditions(headers, image.version)?;
     let mut attributes = image.attributes.clone();
     let mut data = ImageData::from_image(image);
     let is_location = |change: &Change| matches!(change, Change::Locations(_));
@@ -485,7 +496,7 @@ async fn apply_changes(
                 .await?;
             continue;
         }
-        protection::check_change(&app.policy, context, &attributes, change)?;
+        protection::authorize_property_change(&app.policy, context, &attributes, change)?;
         let formats = &app.config.image_format;
         patch::apply_change(change, &mut attributes, image.status, formats)?;
     }
@@ -496,28 +507,31 @@ async fn apply_changes(
         let disk_format = attributes.disk_format.as_deref();
         patcher.reject_truncated(app, disk_format, &data).await?;
     }
-    let reserved = reserve_response(app, &attributes)?;
+    let reserved = reserve_response_memory(app, &attributes)?;
     Ok((attributes, data, reserved))
 }
 
 /// Reserves memory for the response to a write. This is done before the write, so that a client rejected for lack of
 /// memory can safely retry.
-fn reserve_response(app: &ApiState, attributes: &Attributes) -> ApiResult<MemoryReservation> {
+fn reserve_response_memory(
+    app: &ApiState,
+    attributes: &Attributes,
+) -> ApiResult<MemoryReservation> {
     let mut reserved = app.memory.reservation();
-    reserved.resize(image_view::max_json_bytes(attributes))?;
+    reserved.resize(image_view::max_image_json_bytes(attributes))?;
     Ok(reserved)
 }
 
 /// Builds a 200 response with the image and its `ETag`.
-fn show_response(
+fn image_response_with_etag(
     app: &ApiState,
     context: &Context,
     image: &Image,
     reserved: MemoryReservation,
 ) -> ApiResult {
     let mut out = Vec::with_capacity(image_view::TYPICAL_JSON_BYTES);
-    image_view::write_image(&mut out, app, context, image);
-    let response = budgeted_json(reserved, out)?;
+    image_view::write_image_json(&mut out, app, context, image);
+    let response = budgeted_json_response(reserved, out)?;
     Ok(precondition::with_etag(response, image.version))
 }
 

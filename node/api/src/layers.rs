@@ -71,7 +71,7 @@ async fn serve_request(api: &Api, mut request: Request<Body>) -> Response {
     // This comes first, because a candidate must note the configuration's version before anything reads a setting.
     let mut candidate = client
         .as_ref()
-        .and_then(|client| Candidate::from_request(api, client, &request));
+        .and_then(|client| Candidate::from_repeated_request(api, client, &request));
     let method = request.method().clone();
     let accept = request.headers().get(header::ACCEPT).cloned();
     let limit = api.app.config.limits.max_request_id_length;
@@ -87,7 +87,7 @@ async fn serve_request(api: &Api, mut request: Request<Body>) -> Response {
     entry.client = client;
     let cors_headers = cors::cors_headers(&api.app.config.api.cors, &method, request.headers());
     let uses_gzip = api.app.config.api.gzip;
-    let accepts_gzip = uses_gzip && gzip::is_accepted(request.headers());
+    let accepts_gzip = uses_gzip && gzip::client_accepts_gzip(request.headers());
     let trace = entry.start_span(&request);
     let result = match refused {
         None => {
@@ -205,8 +205,8 @@ async fn handle_request(
         let client = entry.client.as_ref().map(Client::address);
         let (method, headers) = (request.method(), request.headers());
         let config = &api.app.config.api;
-        let failure = healthcheck::node_failure(&api.app);
-        return healthcheck::handle_request(method, headers, client, config, failure).await;
+        let failure = healthcheck::unhealthy_reason(&api.app);
+        return healthcheck::handle_healthcheck(method, headers, client, config, failure).await;
     }
     if path == openapi::PATH {
         entry.route = openapi::PATH;

@@ -110,6 +110,6 @@ fn conditional_response(
 /// Checks `If-Match` and `If-None-Match` against a record's `version`. Returns the version that the record must still
 /// have when the write is applied, or `None` for an unconditional request.
 fn expected_version(headers: &HeaderMap, version: u64) -> ApiResult<Option<u64>> {
-    precondition::check_write(headers, version)?;
+    precondition::check_write_preconditions(headers, version)?;
     Ok(precondition::is_conditional(headers).then_some(version))
 }

@@ -17,7 +17,10 @@ use crate::{
 
 /// Builds a 200 response with a JSON body of any size. The body counts against the memory budget until it has been
 /// sent.
-pub(crate) fn budgeted_json(mut reserved: MemoryReservation, mut out: Vec<u8>) -> ApiResult {
+pub(crate) fn budgeted_json_response(
+    mut reserved: MemoryReservation,
+    mut out: Vec<u8>,
+) -> ApiResult {
     if out.capacity() > memory::MAX_UNCOUNTED_BYTES {
         out.shrink_to_fit();
     }
@@ -27,7 +30,7 @@ pub(crate) fn budgeted_json(mut reserved: MemoryReservation, mut out: Vec<u8>) -
 
 /// Serializes `value` into a response that counts against the memory budget.
 pub(crate) fn budgeted_value(app: &ApiState, value: &Value) -> ApiResult {
-    budgeted_json(app.memory.reservation(), value.to_string().into_bytes())
+    budgeted_json_response(app.memory.reservation(), value.to_string().into_bytes())
 }
 
 /// Builds a 200 JSON response outside the memory budget. The body must be small or shared between responses.

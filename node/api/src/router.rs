@@ -50,11 +50,15 @@ pub(crate) async fn route_request(
             "A body is not expected with this request.",
         ));
     }
-    if resource.has_flag(Flag::ImageFile) && tickets::is_requested(app, headers) {
-        Box::pin(tickets::ensure_key(&app.registry, &api.edges)).await;
+    if resource.has_flag(Flag::ImageFile) && tickets::is_ticket_requested(app, headers) {
+        Box::pin(tickets::ensure_ticket_key(&app.registry, &api.edges)).await;
     }
-    if resource.has_flag(Flag::ImageFile) && continuation::is_requested(app, headers) {
-        Box::pin(continuation_keys::rotate(&app.registry, &api.edges)).await;
+    if resource.has_flag(Flag::ImageFile) && continuation::is_continuation_requested(app, headers) {
+        Box::pin(continuation_keys::rotate_continuation_keys(
+            &app.registry,
+            &api.edges,
+        ))
+        .await;
     }
     if app.stores.has_multi_tenant()
         && (method != Method::GET || resource.has_flag(Flag::NeedsTrust))
@@ -83,7 +87,7 @@ pub(crate) async fn route_request(
         None => handler.await,
     };
     match relayed {
-        Some(head) => Box::pin(cache::relay_change(app, resource, &head, result)).await,
+        Some(head) => Box::pin(cache::relay_cache_change(app, resource, &head, result)).await,
         None => result,
     }
 }

@@ -123,42 +123,42 @@ routes! {
         PUT: ImageData [Transfer] => image_data::start_upload(app, caller, id, request),
     }
     images/{id}/uploads/{upload}: Token {
-        GET | HEAD: Refused => resumable::handle_request(app, caller, id, upload, request),
-        PATCH: ImageData => resumable::handle_request(app, caller, id, upload, request),
-        DELETE: Refused => resumable::handle_request(app, caller, id, upload, request),
+        GET | HEAD: Refused => resumable::handle_resumable_request(app, caller, id, upload, request),
+        PATCH: ImageData => resumable::handle_resumable_request(app, caller, id, upload, request),
+        DELETE: Refused => resumable::handle_resumable_request(app, caller, id, upload, request),
     }
     images/{id}/glimpse/v1/manifest: Token [ChunkApi, NeedsTrust] {
-        GET: Refused => chunks::manifest(app, caller, id, Some(query)),
+        GET: Refused => chunks::serve_image_manifest(app, caller, id, Some(query)),
     }
     images/{id}/glimpse/v1/delta: Token [ChunkApi] {
-        PUT: ImageData [Transfer] => chunks::delta(app, caller, id, request),
+        PUT: ImageData [Transfer] => chunks::receive_delta_upload(app, caller, id, request),
     }
     images/{id}/glimpse/v1/chunks: TokenOrContinuation [ChunkApi, Download, NeedsTrust] {
-        GET: Refused => chunks::batch(app, &api.edges, caller, id, &into_head(request)),
+        GET: Refused => chunks::serve_chunk_batch(app, &api.edges, caller, id, &into_head(request)),
     }
     images/{id}/glimpse/v1/bootset: Token [ChunkApi] {
-        GET: Refused => chunks::boot_sets::show(app, caller, id),
-        POST: Allowed => chunks::boot_sets::add(app, &api.edges, caller, id, request),
+        GET: Refused => chunks::boot_sets::show_boot_set(app, caller, id),
+        POST: Allowed => chunks::boot_sets::record_boot_report(app, &api.edges, caller, id, request),
     }
     images/{id}/glimpse/v1/hold: Token [ChunkApi, HoldApi] {
-        POST: Refused => chunks::holds::grant(app, &api.edges, caller, id),
+        POST: Refused => chunks::holds::grant_image_hold(app, &api.edges, caller, id),
     }
     images/{id}/glimpse/v1/hold/chunks: ByHandler [ChunkApi, HoldApi, Download] {
-        GET: Refused => chunks::holds::chunks(app, &api.edges, id, &into_head(request)),
+        GET: Refused => chunks::holds::serve_held_chunks(app, &api.edges, id, &into_head(request)),
     }
     glimpse/v1/events: ByHandler [ChunkApi] { POST: Allowed => chunks::events(app, &api.edges, request) }
     images/{id}/stage: Token { PUT: ImageData [Transfer] => image_data::stage_image_data(app, caller, id, request) }
     images/{id}/import: Token { POST: Allowed [Transfer] => import::start_import(app, caller, id, request) }
-    images/{id}/tasks: Token { GET: Refused => tasks::list_for_image(app, caller, id) }
+    images/{id}/tasks: Token { GET: Refused => tasks::list_image_tasks(app, caller, id) }
     images/{id}/locations: Token {
         GET: Allowed => locations::list_locations(app, caller, id),
         POST: Allowed [Transfer] => locations::add_location(app, caller, id, request),
     }
     images/{id}/actions/deactivate: Token {
-        POST: Refused [Change] => actions::set_active(app, caller, id, headers, false),
+        POST: Refused [Change] => actions::deactivate_or_reactivate_image(app, caller, id, headers, false),
     }
     images/{id}/actions/reactivate: Token {
-        POST: Refused [Change] => actions::set_active(app, caller, id, headers, true),
+        POST: Refused [Change] => actions::deactivate_or_reactivate_image(app, caller, id, headers, true),
     }
     images/{id}/actions/restore: Token { POST: Refused => actions::restore_image(app, caller, id) }
     deleted_images: Token { GET: Refused => deleted::list_deleted_images(app, caller, query) }
@@ -190,16 +190,16 @@ routes! {
     }
     tasks/{id}: Token [TaskId] {
         GET: Allowed => tasks::show_task(app, caller, id),
-        DELETE: Allowed => ready(tasks::reject_deletion(app, caller)),
+        DELETE: Allowed => ready(tasks::reject_task_deletion(app, caller)),
     }
     tasks/{id}/actions/cancel: Token [TaskId] { POST: Refused => tasks::cancel_task(app, caller, id) }
 
     cache: Token {
-        GET: Refused => cache::list_contents(app, caller, &into_head(request)),
+        GET: Refused => cache::list_cache_contents(app, caller, &into_head(request)),
         DELETE: Allowed [CacheChange] => cache::clear_cache_or_queue(app, caller, headers),
     }
     cache/clean: Token { POST: Allowed [CacheChange] => cache::evict_deleted_images(app, caller) }
-    cache/prune: Token { POST: Allowed [CacheChange] => ready(cache::prune_cache(app, caller)) }
+    cache/prune: Token { POST: Allowed [CacheChange] => ready(cache::report_nothing_pruned(app, caller)) }
     cache/{id}: Token {
         PUT: Allowed [CacheChange] => cache::queue_image(app, caller, id),
         DELETE: Allowed [CacheChange] => cache::evict_image(app, caller, id),
@@ -216,8 +216,8 @@ routes! {
     }
     cached_images/{id}: Token [LegacyCacheApi] { DELETE: Allowed [CacheChange] => legacy::drop_cached(app, id) }
     queued_images: Token [LegacyCacheApi] {
-        GET: Allowed => legacy::list_queued(app, &into_head(request)),
-        DELETE: Allowed [CacheChange] => legacy::clear_queue(app, &into_head(request)),
+        GET: Allowed => legacy::list_queued_images(app, &into_head(request)),
+        DELETE: Allowed [CacheChange] => legacy::clear_prefetch_queue(app, &into_head(request)),
     }
     queued_images/{id}: Token [LegacyCacheApi] {
         PUT: Allowed [CacheChange] => legacy::enqueue_image(app, caller, id),
@@ -250,7 +250,7 @@ routes! {
     }
     metadefs/namespaces/{namespace}/tags: Token as DEFINITIONS {
         GET: Refused => Definitions::new(app, caller, namespace, Kind::Tag).list_definitions(query),
-        POST: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Tag).add_tags(request),
+        POST: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Tag).replace_or_append_tags(request),
         DELETE: Allowed [Change] => Definitions::new(app, caller, namespace, Kind::Tag).clear_definitions(),
     }
     metadefs/namespaces/{namespace}/resource_types/{name}: Token as DEFINITION {

@@ -11,7 +11,7 @@ use crate::{ApiResult, responses};
 mod metadefs;
 pub(crate) mod schema_check;
 
-pub(crate) use metadefs::{MetadefBodies, bodies as metadef_bodies};
+pub(crate) use metadefs::{MetadefBodies, request_body_schemas as metadef_bodies};
 
 /// The schema documents by name, such as `image` or `metadefs/tags`.
 pub(crate) struct Schemas(Vec<(&'static str, Bytes)>);
@@ -20,9 +20,9 @@ impl Schemas {
     /// Generates all schema documents.
     pub(crate) fn new(formats: &ImageFormatConfig) -> Self {
         let image = image_schema(formats);
-        let member = named_schema("member", member_properties());
-        let task = named_schema("task", task_properties());
-        let mut stub = task_properties();
+        let member = named_schema("member", member_field_schemas());
+        let task = named_schema("task", task_field_schemas());
+        let mut stub = task_field_schemas();
         if let Value::Object(fields) = &mut stub {
             fields.retain(|name, _| !matches!(name.as_str(), "input" | "result" | "message"));
         }
@@ -96,32 +96,32 @@ fn unpaged_list_schema(name: &str, item: Value) -> Value {
     })
 }
 
-fn typed_field(kind: &str, description: &str) -> Value {
+fn typed_field_schema(kind: &str, description: &str) -> Value {
     json!({"type": kind, "description": description})
 }
 
-fn nullable_field(kind: &str, description: &str) -> Value {
+fn nullable_field_schema(kind: &str, description: &str) -> Value {
     json!({"type": ["null", kind], "description": description})
 }
 
-fn nullable_text(max_length: u32, description: &str) -> Value {
+fn nullable_text_schema(max_length: u32, description: &str) -> Value {
     json!({"type": ["null", "string"], "description": description, "maxLength": max_length})
 }
 
-fn enum_field(values: &[&str], description: &str) -> Value {
+fn enum_field_schema(values: &[&str], description: &str) -> Value {
     json!({"type": "string", "description": description, "enum": values})
 }
 
-fn read_only(mut field: Value) -> Value {
+fn mark_schema_read_only(mut field: Value) -> Value {
     field["readOnly"] = true.into();
     field
 }
 
-fn read_only_text(description: &str) -> Value {
-    read_only(typed_field("string", description))
+fn read_only_text_schema(description: &str) -> Value {
+    mark_schema_read_only(typed_field_schema("string", description))
 }
 
-fn uuid_field(description: &str) -> Value {
+fn uuid_field_schema(description: &str) -> Value {
     json!({"type": "string", "description": description, "pattern": UUID_PATTERN})
 }
 
@@ -131,7 +131,7 @@ fn image_schema(formats: &ImageFormatConfig) -> Value {
         values.extend(names.iter().map(|name| Value::from(name.as_str())));
         json!({"type": ["null", "string"], "description": description, "enum": values})
     };
-    let mut properties = image_properties();
+    let mut properties = image_field_schemas();
     properties["container_format"] = format(&formats.container_formats, "Format of the container");
     properties["disk_format"] = format(&formats.disk_formats, "Format of the disk");
     if let Value::Object(fields) = &mut properties {
@@ -154,10 +154,10 @@ fn image_schema(formats: &ImageFormatConfig) -> Value {
     image
 }
 
-fn image_properties() -> Value {
+fn image_field_schemas() -> Value {
     json!({
-        "id": uuid_field("An identifier for the image"),
-        "name": nullable_text(255, "Descriptive name for the image"),
+        "id": uuid_field_schema("An identifier for the image"),
+        "name": nullable_text_schema(255, "Descriptive name for the image"),
         "status": {
             "type": "string",
             "readOnly": true,
@@ -167,35 +167,35 @@ fn image_properties() -> Value {
                 "pending_delete", "deactivated",
             ],
         },
-        "visibility": enum_field(&["community", "public", "private", "shared"], "Scope of image accessibility"),
-        "protected": typed_field("boolean", "If true, image will not be deletable."),
-        "os_hidden": typed_field("boolean", "If true, image will not appear in default image list response."),
-        "checksum": read_only(nullable_text(32, "md5 hash of image contents.")),
-        "os_hash_algo": read_only(nullable_text(64, "Algorithm to calculate the os_hash_value")),
-        "os_hash_value": read_only(nullable_text(
+        "visibility": enum_field_schema(&["community", "public", "private", "shared"], "Scope of image accessibility"),
+        "protected": typed_field_schema("boolean", "If true, image will not be deletable."),
+        "os_hidden": typed_field_schema("boolean", "If true, image will not appear in default image list response."),
+        "checksum": mark_schema_read_only(nullable_text_schema(32, "md5 hash of image contents.")),
+        "os_hash_algo": mark_schema_read_only(nullable_text_schema(64, "Algorithm to calculate the os_hash_value")),
+        "os_hash_value": mark_schema_read_only(nullable_text_schema(
             128,
             "Hexdigest of the image contents using the algorithm specified by the os_hash_algo",
         )),
-        "owner": nullable_text(255, "Owner of the image"),
-        "size": read_only(nullable_field("integer", "Size of image file in bytes")),
-        "virtual_size": read_only(nullable_field("integer", "Virtual size of image in bytes")),
-        "created_at": read_only_text("Date and time of image registration"),
-        "updated_at": read_only_text("Date and time of the last image modification"),
+        "owner": nullable_text_schema(255, "Owner of the image"),
+        "size": mark_schema_read_only(nullable_field_schema("integer", "Size of image file in bytes")),
+        "virtual_size": mark_schema_read_only(nullable_field_schema("integer", "Virtual size of image in bytes")),
+        "created_at": read_only_text_schema("Date and time of image registration"),
+        "updated_at": read_only_text_schema("Date and time of the last image modification"),
         "tags": {
             "type": "array",
             "description": "List of strings related to the image",
             "items": {"type": "string", "maxLength": 255},
         },
-        "direct_url": read_only_text("URL to access the image file kept in external store"),
-        "min_ram": typed_field("integer", "Amount of ram (in MB) required to boot image."),
-        "min_disk": typed_field("integer", "Amount of disk space (in GB) required to boot image."),
-        "self": read_only_text("An image self url"),
-        "file": read_only_text("An image file url"),
-        "stores": read_only_text(
+        "direct_url": read_only_text_schema("URL to access the image file kept in external store"),
+        "min_ram": typed_field_schema("integer", "Amount of ram (in MB) required to boot image."),
+        "min_disk": typed_field_schema("integer", "Amount of disk space (in GB) required to boot image."),
+        "self": read_only_text_schema("An image self url"),
+        "file": read_only_text_schema("An image file url"),
+        "stores": read_only_text_schema(
             "Store in which image data resides.  Only present when the operator has enabled \
              multiple stores.  May be a comma-separated list of store identifiers.",
         ),
-        "schema": read_only_text("An image schema url"),
+        "schema": read_only_text_schema("An image schema url"),
         "locations": locations_schema(),
     })
 }
@@ -229,39 +229,39 @@ fn locations_schema() -> Value {
     })
 }
 
-fn member_properties() -> Value {
+fn member_field_schemas() -> Value {
     json!({
-        "member_id": typed_field("string", "An identifier for the image member (tenantId)"),
-        "image_id": uuid_field("An identifier for the image"),
-        "created_at": typed_field("string", "Date and time of image member creation"),
-        "updated_at": typed_field("string", "Date and time of last modification of image member"),
-        "status": enum_field(&["pending", "accepted", "rejected"], "The status of this image member"),
+        "member_id": typed_field_schema("string", "An identifier for the image member (tenantId)"),
+        "image_id": uuid_field_schema("An identifier for the image"),
+        "created_at": typed_field_schema("string", "Date and time of image member creation"),
+        "updated_at": typed_field_schema("string", "Date and time of last modification of image member"),
+        "status": enum_field_schema(&["pending", "accepted", "rejected"], "The status of this image member"),
         "schema": {"readOnly": true, "type": "string"},
     })
 }
 
-fn task_properties() -> Value {
+fn task_field_schemas() -> Value {
     json!({
-        "id": uuid_field("An identifier for the task"),
-        "type": enum_field(
+        "id": uuid_field_schema("An identifier for the task"),
+        "type": enum_field_schema(
             &["import", "api_image_import", "location_import"],
             "The type of task represented by this content",
         ),
-        "status": enum_field(&["pending", "processing", "success", "failure"], "The current status of this task"),
-        "input": nullable_field("object", "The parameters required by task, JSON blob"),
-        "result": nullable_field("object", "The result of current task, JSON blob"),
-        "owner": typed_field("string", "An identifier for the owner of this task"),
+        "status": enum_field_schema(&["pending", "processing", "success", "failure"], "The current status of this task"),
+        "input": nullable_field_schema("object", "The parameters required by task, JSON blob"),
+        "result": nullable_field_schema("object", "The result of current task, JSON blob"),
+        "owner": typed_field_schema("string", "An identifier for the owner of this task"),
         "message": {
             "description": "Human-readable informative message only included when appropriate \
                             (usually on failure)",
             "type": "string",
         },
-        "image_id": typed_field("string", "Image associated with the task"),
-        "request_id": typed_field("string", "Human-readable informative request-id"),
-        "user_id": typed_field("string", "User associated with the task"),
-        "expires_at": nullable_field("string", "Datetime when this resource would be subject to removal"),
-        "created_at": typed_field("string", "Datetime when this resource was created"),
-        "updated_at": typed_field("string", "Datetime when this resource was updated"),
+        "image_id": typed_field_schema("string", "Image associated with the task"),
+        "request_id": typed_field_schema("string", "Human-readable informative request-id"),
+        "user_id": typed_field_schema("string", "User associated with the task"),
+        "expires_at": nullable_field_schema("string", "Datetime when this resource would be subject to removal"),
+        "created_at": typed_field_schema("string", "Datetime when this resource was created"),
+        "updated_at": typed_field_schema("string", "Datetime when this resource was updated"),
         "self": {"readOnly": true, "type": "string"},
         "schema": {"readOnly": true, "type": "string"},
     })

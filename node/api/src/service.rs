@@ -24,7 +24,7 @@ impl Api {
     pub fn from_state(app: Arc<ApiState>) -> Self {
         let schemas = Schemas::new(&app.config.image_format);
         Self {
-            openapi: openapi::build_document(&app.config, &schemas),
+            openapi: openapi::build_openapi_document(&app.config, &schemas),
             edges: Arc::new(EdgeApiState::new(&app.config)),
             app,
             schemas,

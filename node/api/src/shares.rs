@@ -101,7 +101,7 @@ impl Shares {
         let registry = &app.registry;
         // Count the events first, because an upload that fails has some too.
         if registry.may_store_events()
-            && !registry.admit_change_events(project, write.events, write.event_bytes(app))
+            && !registry.admit_change_events(project, write.events, write.estimate_event_bytes(app))
         {
             return Err(ApiError::unavailable(
                 "Too many notifications about this project's changes are waiting for delivery. Try again later.",
@@ -159,7 +159,7 @@ impl Write {
             Effect::Transfer => EVENTS_PER_TRANSFER,
             Effect::CacheChange => return None,
         };
-        let project = limited_project(app, context)?;
+        let project = project_subject_to_shares(app, context)?;
         let announced = if rules.body == BodyRule::ImageData {
             Some(0)
         } else {
@@ -175,14 +175,17 @@ impl Write {
     }
 
     /// Estimates the size of one event, which contains the image's whole record.
-    fn event_bytes(&self, app: &ApiState) -> u64 {
+    fn estimate_event_bytes(&self, app: &ApiState) -> u64 {
         let image = self.image.and_then(|id| app.registry.image_local(id).ok()?);
         self.length.unwrap_or(0) + image.map_or(0, |image| image.weight() as u64)
     }
 }
 
 /// Returns the project whose shares of tasks, registry space and events limit the caller. They do not limit admins.
-pub(crate) fn limited_project<'a>(app: &ApiState, context: &'a Context) -> Option<&'a str> {
+pub(crate) fn project_subject_to_shares<'a>(
+    app: &ApiState,
+    context: &'a Context,
+) -> Option<&'a str> {
     let is_exempt = context.is_admin || !app.config.auth.has_project_shares();
     context.project_id.as_deref().filter(|_| !is_exempt)
 }
@@ -214,7 +217,7 @@ pub(crate) async fn acquire_project_permit(
 
 /// Runs `check`, which resolves a host name, with a permit of the caller's project. The check continues if the client
 /// disconnects, because the lookup does too.
-pub(crate) async fn check_url<T: Send + 'static>(
+pub(crate) async fn run_url_check_with_permit<T: Send + 'static>(
     app: &ApiState,
     context: &Context,
     check: impl Future<Output = T> + Send + 'static,
@@ -224,5 +227,5 @@ pub(crate) async fn check_url<T: Send + 'static>(
         let _permit = permit;
         check.await
     }));
-    concurrency::join(task).await
+    concurrency::join_propagating_panic(task).await
 }

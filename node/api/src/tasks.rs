@@ -60,7 +60,7 @@ pub(crate) async fn list_tasks(app: &ApiState, context: &Context, query: &str) -
         None => None,
         Some(id) => {
             let missing = || ApiError::bad_request(format!("No task found with ID {id}"));
-            let marker = find_visible(&view, context, id)?;
+            let marker = find_visible_task(&view, context, id)?;
             Some(marker.ok_or_else(missing)?.sequence)
         }
     };
@@ -71,7 +71,7 @@ pub(crate) async fn list_tasks(app: &ApiState, context: &Context, query: &str) -
             && (query.owner.is_none() || task.made.owner == query.owner)
     })?;
     let mut page = json!({
-        "tasks": tasks.iter().map(|task| Value::Object(task_view::render_summary(task))).collect::<Vec<_>>(),
+        "tasks": tasks.iter().map(|task| Value::Object(task_view::render_task_summary(task))).collect::<Vec<_>>(),
         "first": page_link("/v2/tasks", &query.rest, None),
         "schema": "/v2/schemas/tasks",
     });
@@ -155,7 +155,7 @@ pub(crate) async fn create_task(
             "You are not permitted to import into an image that you do not own.",
         ));
     }
-    import::check_uri(app, context, uri).await?;
+    import::check_web_download_uri(app, context, uri).await?;
     let mut properties = properties.clone();
     for (key, value) in [("disk_format", format), ("container_format", "bare")] {
         properties.entry(key).or_insert_with(|| value.into());
@@ -176,7 +176,7 @@ pub(crate) async fn create_task(
         stores: vec![app.stores.default.clone()],
         must_succeed: true,
     };
-    let begun = import::create_task(app, context, &image, spec, &headers).await;
+    let begun = import::create_import_task(app, context, &image, spec, &headers).await;
     let task = match begun {
         Ok(task) => task,
         Err(error) => {
@@ -185,7 +185,7 @@ pub(crate) async fn create_task(
             return Err(error);
         }
     };
-    let response = responses::json(task_view::render_full(&task).to_string());
+    let response = responses::json(task_view::render_full_task(&task).to_string());
     let url = format!("{base}/v2/tasks/{}", task.id);
     Ok(responses::created_with_location(response, url))
 }
@@ -194,11 +194,13 @@ pub(crate) async fn create_task(
 pub(crate) async fn show_task(app: &ApiState, context: &Context, id: &str) -> ApiResult {
     check_tasks_access(app, context)?;
     let task = find_task(app, context, id).await?;
-    Ok(responses::json(task_view::render_full(&task).to_string()))
+    Ok(responses::json(
+        task_view::render_full_task(&task).to_string(),
+    ))
 }
 
 /// `DELETE /v2/tasks/{id}`: always rejected, because tasks expire automatically.
-pub(crate) fn reject_deletion(app: &ApiState, context: &Context) -> ApiResult {
+pub(crate) fn reject_task_deletion(app: &ApiState, context: &Context) -> ApiResult {
     check_tasks_access(app, context)?;
     Err(ApiError::new(
         StatusCode::METHOD_NOT_ALLOWED,
@@ -225,7 +227,7 @@ pub(crate) async fn cancel_task(app: &ApiState, context: &Context, id: &str) -> 
 
 /// `GET /v2/images/{id}/tasks`: lists the image's most recent tasks. A task is visible only to the task's project and
 /// to admins, because its input may contain secrets such as a download URL.
-pub(crate) async fn list_for_image(app: &ApiState, context: &Context, id: &str) -> ApiResult {
+pub(crate) async fn list_image_tasks(app: &ApiState, context: &Context, id: &str) -> ApiResult {
     let image = authorize::find_current_image(app, context, id).await?;
     if !authorize::policy_allows(&app.policy, "get_image", context, &image) {
         return Err(ApiError::no_image(id));
@@ -242,10 +244,10 @@ async fn find_task(app: &ApiState, context: &Context, id: &str) -> ApiResult<Tas
     let none = || ApiError::not_found(format!("No task found with ID {id}"));
     let parsed = id.parse::<TaskId>().map_err(|_| none())?;
     let view = app.registry.read().await?;
-    find_visible(&view, context, parsed)?.ok_or_else(none)
+    find_visible_task(&view, context, parsed)?.ok_or_else(none)
 }
 
-fn find_visible(view: &View, context: &Context, id: TaskId) -> ApiResult<Option<Task>> {
+fn find_visible_task(view: &View, context: &Context, id: TaskId) -> ApiResult<Option<Task>> {
     Ok(view.task(id)?.filter(|task| may_see_task(context, task)))
 }
 

@@ -127,7 +127,7 @@ async fn image_json_fits_reserved_size() {
             .insert(format!("{at}{}", "\u{2}".repeat(250)));
     }
     attributes.name = Some("\u{3}".repeat(255));
-    let most = super::images::image_view::max_json_bytes(&attributes);
+    let most = super::images::image_view::max_image_json_bytes(&attributes);
     let id = ImageId::from_random(rand::random());
     let registry = &node.api.app.registry;
     registry.create_image(id, attributes).await.unwrap();
@@ -166,7 +166,7 @@ async fn queue_timeout_gives_503() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn expensive_requests_have_project_shares() {
+async fn expensive_requests_are_limited_per_project() {
     let node = Node::with_config(|config| {
         config.auth.mode = glimpse_config::AuthMode::TrustedHeaders;
         config.limits.turn_timeout = Duration::from_millis(10);
@@ -204,7 +204,7 @@ fn take_all_permits(semaphores: &ProjectSemaphores) -> OwnedSemaphorePermit {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_writes_have_project_shares() {
+async fn large_writes_are_limited_per_project() {
     let node =
         Node::with_config(|config| config.auth.mode = glimpse_config::AuthMode::TrustedHeaders);
     let all = take_all_permits(&node.api.app.shares.large_writes);

@@ -81,7 +81,7 @@ impl Auth {
         let caller = match &self.mode {
             Mode::None => return Ok(none::ADMIN.clone()),
             Mode::Keystone(tokens) => tokens.authenticate(call, policy).await,
-            Mode::TrustedHeaders => trusted_headers::parse_context(call.headers, policy)
+            Mode::TrustedHeaders => trusted_headers::parse_identity_headers(call.headers, policy)
                 .map(Arc::new)
                 .map_err(AuthError::from),
         };

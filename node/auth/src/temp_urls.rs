@@ -33,11 +33,14 @@ const KEPT_HEADERS: [&str; 4] = ["range", "if-range", "if-match", "if-none-match
 pub fn sign(key: &Secret, id: &str, expires: u64) -> String {
     let path = format!("/v1/AUTH_glimpse/images/{id}");
     let key = hmac::Key::new(hmac::HMAC_SHA256, key.reveal().as_bytes());
-    let signature = hex::encode(hmac::sign(&key, &signed_text("GET", expires, &path)));
+    let signature = hex::encode(hmac::sign(
+        &key,
+        &temp_url_string_to_sign("GET", expires, &path),
+    ));
     format!("{path}?temp_url_sig={signature}&temp_url_expires={expires}")
 }
 
-fn signed_text(method: &str, expires: u64, path: &str) -> Vec<u8> {
+fn temp_url_string_to_sign(method: &str, expires: u64, path: &str) -> Vec<u8> {
     format!("{method}\n{expires}\n{path}").into_bytes()
 }
 
@@ -57,14 +60,16 @@ pub fn accept(config: &TempUrlsConfig, id: ImageId, head: &mut Parts) -> Result<
     if !matches!(head.method, Method::GET | Method::HEAD) {
         return Err(ApiError::method_not_allowed("GET, HEAD"));
     }
-    let expires = verified_expiry(&config.keys, head)
-        .ok_or_else(|| unauthorized("has no valid temp_url_sig and temp_url_expires"))?;
+    let expires = verified_temp_url_expiry(&config.keys, head)
+        .ok_or_else(|| invalid_temp_url_error("has no valid temp_url_sig and temp_url_expires"))?;
     let lifetime = expires
         .checked_sub(UNIX_EPOCH.elapsed().unwrap_or_default())
-        .ok_or_else(|| unauthorized("has expired"))?;
+        .ok_or_else(|| invalid_temp_url_error("has expired"))?;
     if lifetime.saturating_sub(MAX_CLOCK_SKEW) > config.max_lifetime {
         let limit = format_duration(config.max_lifetime);
-        return Err(unauthorized(&format!("must expire within {limit}")));
+        return Err(invalid_temp_url_error(&format!(
+            "must expire within {limit}"
+        )));
     }
     // Parsing cannot fail, because the only variable part is an ID.
     head.uri = Uri::try_from(format!("/v2/images/{id}/file")).unwrap_or_default();
@@ -78,7 +83,7 @@ pub fn accept(config: &TempUrlsConfig, id: ImageId, head: &mut Parts) -> Result<
 }
 
 /// Returns the URL's expiry as a Unix time, if one of `keys` has signed the URL. Compares in constant time.
-fn verified_expiry(keys: &[Secret], head: &Parts) -> Option<Duration> {
+fn verified_temp_url_expiry(keys: &[Secret], head: &Parts) -> Option<Duration> {
     let query = head.uri.query()?.as_bytes();
     let parameter = |wanted: &str| {
         form_urlencoded::parse(query).find_map(|(name, value)| (name == wanted).then_some(value))
@@ -93,7 +98,8 @@ fn verified_expiry(keys: &[Secret], head: &Parts) -> Option<Duration> {
     };
     let path = percent_decode_str(head.uri.path()).decode_utf8().ok()?;
     // A signature for GET also allows HEAD.
-    let texts = ["GET", head.method.as_str()].map(|method| signed_text(method, expires, &path));
+    let texts =
+        ["GET", head.method.as_str()].map(|method| temp_url_string_to_sign(method, expires, &path));
     let is_signed = keys.iter().any(|key| {
         let key = hmac::Key::new(algorithm, key.reveal().as_bytes());
         texts
@@ -103,7 +109,7 @@ fn verified_expiry(keys: &[Secret], head: &Parts) -> Option<Duration> {
     is_signed.then_some(Duration::from_secs(expires))
 }
 
-fn unauthorized(reason: &str) -> ApiError {
+fn invalid_temp_url_error(reason: &str) -> ApiError {
     let message = format!("The temporary URL {reason}.");
     let challenge = HeaderValue::from_static("Swift realm=\"glimpse\"");
     ApiError::new(StatusCode::UNAUTHORIZED, message)

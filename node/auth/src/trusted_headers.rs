@@ -29,7 +29,10 @@ pub const NAMES: [&str; 12] = [
 ];
 
 /// Builds the caller's context from the identity headers. Empty values are treated as absent.
-pub(crate) fn parse_context(headers: &HeaderMap, policy: &Policy) -> Result<Context, Unauthorized> {
+pub(crate) fn parse_identity_headers(
+    headers: &HeaderMap,
+    policy: &Policy,
+) -> Result<Context, Unauthorized> {
     let identity = IdentityHeaders::read(headers)?;
     let header = |name: &str| identity.non_empty(name);
     if header("x-identity-status") != Some("Confirmed") {

@@ -136,16 +136,16 @@ impl AdminListener {
     /// Returns the listener at a URL. Reads its status first, so that no command is sent to another kind of server.
     fn from_url(endpoint: &str) -> Result<Self, CommandError> {
         // The error omits the URL, which may contain credentials.
-        let url = listener_url(endpoint).ok_or_else(|| {
+        let url = parse_listener_url(endpoint).ok_or_else(|| {
             let message = "--endpoint must be the URL of an admin listener, such as http://127.0.0.1:9295: \
                            plain HTTP, without a path or credentials";
             CommandError::Usage(message.to_owned())
         })?;
         let name = url.origin().ascii_serialization();
         let _notice = crate::progress::WaitNotice::start(format!("a response from {name}"));
-        let (address, stream) =
-            connect(&url, ADMIN_TIMEOUT).map_err(|cause| no_response(&name, &cause))?;
-        match send_request(stream, "GET /status", "", ADMIN_TIMEOUT).and_then(parse_body) {
+        let (address, stream) = connect_to_first_address(&url, ADMIN_TIMEOUT)
+            .map_err(|cause| no_response_message(&name, &cause))?;
+        match send_admin_request(stream, "GET /status", "", ADMIN_TIMEOUT).and_then(parse_body) {
             Ok((200, status)) if status["not_ready"].is_array() => Ok(Self {
                 address: Some(address),
                 name,
@@ -154,7 +154,7 @@ impl AdminListener {
                 token: TokenSource::default(),
             }),
             Err(cause) if matches!(cause.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock) => {
-                Err(no_response(&name, &cause).into())
+                Err(no_response_message(&name, &cause).into())
             }
             Ok(_) | Err(_) => Err(CommandError::Usage(format!(
                 "{name} did not respond like an admin listener. This command needs the address in admin.listen \
@@ -187,10 +187,10 @@ impl AdminListener {
             let stream = TcpStream::connect_timeout(&address, ADMIN_TIMEOUT)?;
             let (local, peer) = (stream.local_addr()?, stream.peer_addr()?);
             let (status, body) =
-                send_request(stream, request, &header, timeout).and_then(parse_body)?;
+                send_admin_request(stream, request, &header, timeout).and_then(parse_body)?;
             Ok((status, body, local, peer))
         };
-        let failed = |cause: io::Error| no_response(&self.name, &cause);
+        let failed = |cause: io::Error| no_response_message(&self.name, &cause);
         let challenge = format!("{:032x}", rand::random::<u128>());
         let (status, body, local, peer) =
             attempt(format!("{CHALLENGE_HEADER}: {challenge}\r\n")).map_err(failed)?;
@@ -216,7 +216,7 @@ impl fmt::Display for AdminListener {
     }
 }
 
-fn no_response(name: &str, cause: &io::Error) -> String {
+fn no_response_message(name: &str, cause: &io::Error) -> String {
     // A socket reports the end of its read timeout as "Resource temporarily unavailable".
     let cause = if cause.kind() == ErrorKind::WouldBlock {
         "timed out".to_owned()
@@ -227,7 +227,7 @@ fn no_response(name: &str, cause: &io::Error) -> String {
 }
 
 /// Parses `endpoint`, or returns `None` if an admin listener cannot have such a URL.
-fn listener_url(endpoint: &str) -> Option<Url> {
+fn parse_listener_url(endpoint: &str) -> Option<Url> {
     Url::parse(endpoint).ok().filter(|url| {
         let is_bare = url.username().is_empty() && url.password().is_none();
         url.scheme() == "http" && is_bare && url.path() == "/" && url.query().is_none()
@@ -237,15 +237,15 @@ fn listener_url(endpoint: &str) -> Option<Url> {
 /// Returns true if `endpoint`, which the user gave as an Image API URL, is really an admin listener.
 pub(crate) fn is_admin_listener(endpoint: &str) -> bool {
     let base = endpoint.trim_end_matches('/').trim_end_matches("/v2");
-    listener_url(base).is_some_and(|url| {
-        connect(&url, PROBE_TIMEOUT)
-            .and_then(|(_, stream)| send_request(stream, "GET /live", "", PROBE_TIMEOUT))
+    parse_listener_url(base).is_some_and(|url| {
+        connect_to_first_address(&url, PROBE_TIMEOUT)
+            .and_then(|(_, stream)| send_admin_request(stream, "GET /live", "", PROBE_TIMEOUT))
             .is_ok_and(|(status, body)| status == 200 && body == "alive\n")
     })
 }
 
 /// Connects to the first address of the URL's host that accepts the connection.
-fn connect(url: &Url, timeout: Duration) -> io::Result<(SocketAddr, TcpStream)> {
+fn connect_to_first_address(url: &Url, timeout: Duration) -> io::Result<(SocketAddr, TcpStream)> {
     let mut last_error = io::Error::other("the host has no address");
     for address in url.socket_addrs(|| None)? {
         match TcpStream::connect_timeout(&address, timeout) {
@@ -260,13 +260,13 @@ fn connect(url: &Url, timeout: Duration) -> io::Result<(SocketAddr, TcpStream)> 
 /// the read timeout.
 pub fn exchange(address: SocketAddr, request: &str, timeout: Duration) -> io::Result<(u16, Value)> {
     let stream = TcpStream::connect_timeout(&address, ADMIN_TIMEOUT)?;
-    send_request(stream, request, "", timeout).and_then(parse_body)
+    send_admin_request(stream, request, "", timeout).and_then(parse_body)
 }
 
 /// Sends one request, and returns the status code and the body. Each line of `headers` ends with CRLF.
 ///
 /// It uses HTTP/1.0, where the response ends with the connection, so no HTTP client library is needed.
-fn send_request(
+fn send_admin_request(
     mut stream: TcpStream,
     request: &str,
     headers: &str,

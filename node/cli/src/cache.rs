@@ -13,7 +13,10 @@ use crate::{
     client::ServerOptions,
     image::{find, id},
     json::{items, text, u64_or_zero},
-    output::{CommandError, CommandResult, Output, columns_with_header, print_message, run_each},
+    output::{
+        CommandError, CommandResult, Output, columns_with_header, print_message,
+        run_and_report_each,
+    },
     progress,
 };
 
@@ -100,21 +103,26 @@ pub fn run(command: &CacheCommand) -> CommandResult {
             CacheAction::List => caches.list(output).await,
             CacheAction::Fetch { images, no_wait } => {
                 let done = if *no_wait { "queued" } else { "fetched" };
-                let fetch = async |image: &str| caches.fetch("", image, *no_wait).await;
-                run_each(images, done, output, fetch).await
+                let fetch =
+                    async |image: &str| caches.queue_and_await_caching("", image, *no_wait).await;
+                run_and_report_each(images, done, output, fetch).await
             }
             CacheAction::Pin { images, no_wait } => {
-                let pin = async |image: &str| caches.fetch("/pins", image, *no_wait).await;
-                run_each(images, "pinned", output, pin).await
+                let pin = async |image: &str| {
+                    caches
+                        .queue_and_await_caching("/pins", image, *no_wait)
+                        .await
+                };
+                run_and_report_each(images, "pinned", output, pin).await
             }
             CacheAction::Unpin { images } => {
                 let unpin = async |image: &str| caches.delete("/pins", image).await;
-                run_each(images, "unpinned", output, unpin).await
+                run_and_report_each(images, "unpinned", output, unpin).await
             }
-            CacheAction::Explain { what } => caches.explain(what, output).await,
+            CacheAction::Explain { what } => caches.print_explanation(what, output).await,
             CacheAction::Drop { images } => {
                 let evict = async |image: &str| caches.delete("", image).await;
-                run_each(images, "dropped", output, evict).await
+                run_and_report_each(images, "dropped", output, evict).await
             }
             CacheAction::Clear => {
                 caches.request(Method::DELETE, "?").await?;
@@ -159,7 +167,12 @@ impl CacheClient<'_> {
     }
 
     /// Queues an image for caching and, unless `no_wait` is set, waits for the fetch to finish.
-    async fn fetch(&self, path: &str, image: &str, no_wait: bool) -> Result<(), CommandError> {
+    async fn queue_and_await_caching(
+        &self,
+        path: &str,
+        image: &str,
+        no_wait: bool,
+    ) -> Result<(), CommandError> {
         let image = self.send_image_request(Method::PUT, path, image).await?;
         if no_wait {
             Ok(())
@@ -190,7 +203,7 @@ impl CacheClient<'_> {
         Ok(id)
     }
 
-    async fn explain(&self, what: &str, output: Output) -> CommandResult {
+    async fn print_explanation(&self, what: &str, output: Output) -> CommandResult {
         let what = if what.starts_with("req-") {
             what.to_owned()
         } else {
@@ -204,7 +217,7 @@ impl CacheClient<'_> {
 
     async fn list(&self, output: Output) -> CommandResult {
         let state = self.request(Method::GET, "?detail=true").await?;
-        Ok(output.print(&state, 0, || format_list(&state)))
+        Ok(output.print(&state, 0, || format_cache_list(&state)))
     }
 
     /// Shows the progress of a fetch until it finishes.
@@ -239,7 +252,7 @@ fn format_explanation(report: &Value) -> String {
     if let Some(cached_chunks) = report["held"].as_u64() {
         lines += &format!(
             ", {}",
-            describe_hits(cached_chunks, report["missed"].as_u64())
+            describe_cache_hits(cached_chunks, report["missed"].as_u64())
         );
     } else if let Some(missed) = report["missed"].as_u64() {
         // Older nodes report only the number of misses.
@@ -267,7 +280,7 @@ fn format_explanation(report: &Value) -> String {
 }
 
 /// Formats a table of the cached, queued and failed images.
-fn format_list(state: &Value) -> String {
+fn format_cache_list(state: &Value) -> String {
     let mut rows = Vec::new();
     for (list, name) in [("cached_images", "cached"), ("partial_images", "partial")] {
         rows.extend(items(&state[list]).map(|row| {
@@ -300,7 +313,7 @@ fn format_list(state: &Value) -> String {
 }
 
 /// Describes how many chunks of a download were cache hits. `missed` is `None` if the download bypassed the cache.
-fn describe_hits(cached_chunks: u64, missed: Option<u64>) -> String {
+fn describe_cache_hits(cached_chunks: u64, missed: Option<u64>) -> String {
     match (cached_chunks, missed) {
         (_, None) => "bypassed the cache".to_owned(),
         (1, Some(0)) => "its only chunk was a cache hit".to_owned(),

@@ -45,17 +45,19 @@ pub fn run(command: &DoctorCommand) -> CommandResult {
         return Err(CommandError::Usage(message));
     }
     checks.retain(|name| command.checks.is_empty() || command.checks.contains(name));
-    let results = run_checks(&admin, &checks, command.timeout);
+    let results = run_doctor_checks(&admin, &checks, command.timeout);
     let is_healthy = results.values().all(|result| result["well"] == true);
     let report = json!({"well": is_healthy, "checks": results});
-    let sections = results.iter().map(|(name, it)| format_section(name, it));
+    let sections = results
+        .iter()
+        .map(|(name, it)| format_check_result(name, it));
     let output = command.common.output();
     Ok(output.print(&report, u8::from(!is_healthy), || sections.collect()))
 }
 
 /// Runs the checks in parallel and returns their results by name. On a terminal, a spinner lists the checks that are
 /// still running.
-fn run_checks<'a>(
+fn run_doctor_checks<'a>(
     admin: &AdminListener,
     checks: &'a [String],
     timeout: Duration,
@@ -66,7 +68,9 @@ fn run_checks<'a>(
         let (sender, receiver) = mpsc::sync_channel(checks.len());
         for name in checks {
             let sender = sender.clone();
-            threads.spawn(move || sender.send((name.as_str(), run_check(admin, name, timeout))));
+            threads.spawn(move || {
+                sender.send((name.as_str(), run_doctor_check(admin, name, timeout)))
+            });
         }
         drop(sender);
         bar.set_message(checks.join(", "));
@@ -81,7 +85,7 @@ fn run_checks<'a>(
     results
 }
 
-fn run_check(admin: &AdminListener, check: &str, timeout: Duration) -> Value {
+fn run_doctor_check(admin: &AdminListener, check: &str, timeout: Duration) -> Value {
     let error = match admin.call_node_or_edge(&format!("POST /doctor/{check}"), timeout) {
         Ok((200, result)) => return result,
         Ok((_, refusal)) => format_cell(&refusal["error"]),
@@ -90,7 +94,7 @@ fn run_check(admin: &AdminListener, check: &str, timeout: Duration) -> Value {
     json!({"well": false, "error": error})
 }
 
-fn format_section(name: &str, result: &Value) -> String {
+fn format_check_result(name: &str, result: &Value) -> String {
     let Some(shown) = result["findings"].as_array() else {
         let error = escape_inline(&format_cell(&result["error"]));
         return format!("{name}: NOT CHECKED: {error}\n");

@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use crate::{
     client::ServerOptions,
-    output::{CommandError, CommandResult, Output, with_cause},
+    output::{CommandError, CommandResult, Output, append_cause},
 };
 
 const NAMESPACES: &str = "/v2/metadefs/namespaces";
@@ -100,12 +100,12 @@ pub fn run(command: &MetadefsCommand) -> CommandResult {
             existing,
             server,
         } => server.with_client(async |client| {
-            let lines = load::run(client, paths, existing).await?;
-            Ok(print_results(&lines, server.output()))
+            let lines = load::load_namespace_files(client, paths, existing).await?;
+            Ok(print_namespace_results(&lines, server.output()))
         }),
         MetadefsCommand::Export { path, server } => server.with_client(async |client| {
-            let lines = export::run(client, path).await?;
-            Ok(print_results(&lines, server.output()))
+            let lines = export::export_namespaces(client, path).await?;
+            Ok(print_namespace_results(&lines, server.output()))
         }),
     }
 }
@@ -120,14 +120,14 @@ fn namespace_path(namespace: &str, rest: &[&str]) -> String {
     path
 }
 
-fn print_results(lines: &[NamespaceResult], output: Output) -> ExitCode {
+fn print_namespace_results(lines: &[NamespaceResult], output: Output) -> ExitCode {
     let failed = lines.iter().any(|line| line.result == "failed");
     let row = |line: &NamespaceResult| {
         let name = match line.namespace.as_str() {
             "" => &line.file,
             name => name,
         };
-        let subject = escape_inline(&with_cause(name, &line.cause));
+        let subject = escape_inline(&append_cause(name, &line.cause));
         format!("{:8}  {subject}\n", line.result)
     };
     output.print(&lines, u8::from(failed), || lines.iter().map(row).collect())

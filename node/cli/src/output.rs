@@ -103,7 +103,7 @@ impl From<ClientSetupError> for CommandError {
 
 /// Runs `work` on each item and prints each result, as the `done` label or as "failed". A failure does not stop the
 /// other items, but makes the exit code 1.
-pub(crate) async fn run_each<E: Display>(
+pub(crate) async fn run_and_report_each<E: Display>(
     items: &[String],
     done: &'static str,
     output: Output,
@@ -131,14 +131,14 @@ pub(crate) async fn run_each<E: Display>(
     let code = u8::from(lines.iter().any(|line| line.result == "failed"));
     let width = done.len().max(9);
     let row = |line: &Line<'_>| {
-        let subject = with_cause(line.asked, &line.cause);
+        let subject = append_cause(line.asked, &line.cause);
         format!("{:width$}  {}\n", line.result, escape_inline(&subject))
     };
     Ok(output.print(&lines, code, || lines.iter().map(row).collect()))
 }
 
 /// Appends `: cause` to `subject`, unless the cause is empty.
-pub(crate) fn with_cause(subject: &str, cause: &str) -> String {
+pub(crate) fn append_cause(subject: &str, cause: &str) -> String {
     match cause {
         "" => subject.to_owned(),
         cause => format!("{subject}: {cause}"),

@@ -26,7 +26,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Returns `config` if the user chose it or it is usable. Otherwise returns the first usable configuration in `files`,
 /// or else the first valid one, so that an error names the address at which the node should be.
 pub fn find_usable(config: Config, files: &[&str], is_usable: fn(&Config) -> bool) -> Config {
-    if !is_built_in(&config) {
+    if !is_default_config(&config) {
         return config;
     }
     let load = |file: &&str| Config::load(Some(Path::new(file)), []).ok();
@@ -53,12 +53,12 @@ fn is_listening(address: &impl ToSocketAddrs) -> bool {
     addresses.any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
 }
 
-fn is_built_in(config: &Config) -> bool {
+fn is_default_config(config: &Config) -> bool {
     config.file.is_none() && config.overrides.is_empty()
 }
 
 /// Returns true if `file` exists, and the default data directory is either absent or the one that `file` names.
-fn replaces_defaults(file: &Path, default_data_dir: &Path) -> bool {
+fn should_use_packaged_config(file: &Path, default_data_dir: &Path) -> bool {
     let Ok(existing) = default_data_dir.canonicalize() else {
         return file.exists();
     };
@@ -70,7 +70,7 @@ impl ConfigFile {
     /// Selects the packaged node, unless the user chose a configuration or the current directory has another node.
     #[doc(hidden)]
     pub fn or_packaged(&self) -> Self {
-        let packaged = || self.means_packaged_node().then(|| NODE_FILE.into());
+        let packaged = || self.defaults_to_packaged_config().then(|| NODE_FILE.into());
         Self {
             config: self.path().or_else(packaged),
         }
@@ -79,18 +79,18 @@ impl ConfigFile {
     /// Points out the packaged file to the user of a command that works with the built-in settings.
     #[doc(hidden)]
     pub fn mention_packaged(&self) {
-        if self.means_packaged_node() {
+        if self.defaults_to_packaged_config() {
             print_message(&format!(
                 "using the built-in settings; to use {NODE_FILE}, pass --config or set GLIMPSE_CONFIG"
             ));
         }
     }
 
-    fn means_packaged_node(&self) -> bool {
+    fn defaults_to_packaged_config(&self) -> bool {
         self.path().is_none()
             && Config::load(None, env::vars_os()).is_ok_and(|config| {
-                is_built_in(&config)
-                    && replaces_defaults(Path::new(NODE_FILE), &config.node.data_dir)
+                is_default_config(&config)
+                    && should_use_packaged_config(Path::new(NODE_FILE), &config.node.data_dir)
             })
     }
 }
@@ -129,15 +129,15 @@ mod tests {
     }
 
     #[test]
-    fn data_directory_of_another_node_keeps_defaults() {
+    fn packaged_config_is_ignored_for_other_data_dir() {
         let folder = tempfile::tempdir().unwrap();
         let [file, own, other] = ["file", "own", "other"].map(|name| folder.path().join(name));
-        assert!(!replaces_defaults(&file, &other));
+        assert!(!should_use_packaged_config(&file, &other));
         fs::write(&file, format!("node.data_dir = '{}'", own.display())).unwrap();
-        assert!(replaces_defaults(&file, &other));
+        assert!(should_use_packaged_config(&file, &other));
         fs::create_dir(&own).unwrap();
         fs::create_dir(&other).unwrap();
-        assert!(replaces_defaults(&file, &own));
-        assert!(!replaces_defaults(&file, &other));
+        assert!(should_use_packaged_config(&file, &own));
+        assert!(!should_use_packaged_config(&file, &other));
     }
 }

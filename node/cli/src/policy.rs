@@ -108,16 +108,16 @@ struct ExplainOutput<'a> {
 /// Runs `glimpse policy`.
 pub fn run(command: &PolicyCommand) -> CommandResult {
     match command {
-        PolicyCommand::List(common) => Ok(print_rules(
-            &load_rules(&common.config, None)?,
+        PolicyCommand::List(common) => Ok(print_policy_rules(
+            &load_policy_rules(&common.config, None)?,
             common.output(),
         )),
-        PolicyCommand::Check { file, common } => Ok(print_check_result(
-            load_rules(&common.config, file.as_ref()),
+        PolicyCommand::Check { file, common } => Ok(print_policy_problems(
+            load_policy_rules(&common.config, file.as_ref()),
             common.output(),
         )),
         PolicyCommand::Explain { rule, args, common } => explain_rule(
-            &load_rules(&common.config, None)?,
+            &load_policy_rules(&common.config, None)?,
             rule,
             args,
             common.output(),
@@ -126,7 +126,7 @@ pub fn run(command: &PolicyCommand) -> CommandResult {
 }
 
 /// Loads the configured rules or, if `file` is given, the defaults overridden by that file alone.
-fn load_rules(config: &ConfigFile, file: Option<&PathBuf>) -> Result<Rules, CommandError> {
+fn load_policy_rules(config: &ConfigFile, file: Option<&PathBuf>) -> Result<Rules, CommandError> {
     config.mention_packaged();
     let config = config.load()?;
     let mut sources = Sources::from_config(&config.auth);
@@ -142,7 +142,7 @@ fn load_rules(config: &ConfigFile, file: Option<&PathBuf>) -> Result<Rules, Comm
     rules.map_err(|cause| CommandError::Usage(escape_inline(&cause)))
 }
 
-fn print_rules(rules: &Rules, output: Output) -> ExitCode {
+fn print_policy_rules(rules: &Rules, output: Output) -> ExitCode {
     let rows: Vec<ListedRule<'_>> = rules
         .iter()
         .map(|rule| ListedRule {
@@ -158,7 +158,7 @@ fn print_rules(rules: &Rules, output: Output) -> ExitCode {
     output.print(&rows, 0, || rows.iter().map(entry).collect())
 }
 
-fn print_check_result(rules: Result<Rules, CommandError>, output: Output) -> ExitCode {
+fn print_policy_problems(rules: Result<Rules, CommandError>, output: Output) -> ExitCode {
     let (problems, warnings) = match rules {
         Ok(rules) => (Vec::new(), rules.warnings().to_vec()),
         Err(error) => (

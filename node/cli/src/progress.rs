@@ -9,7 +9,7 @@ use std::{
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::output::{CommandError, print_message, with_cause};
+use crate::output::{CommandError, append_cause, print_message};
 
 /// How long a command waits before it says for what.
 const FIRST_NOTICE: Duration = Duration::from_secs(2);
@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const POLL_FAILURE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Creates a progress bar for a transfer of `total` bytes, or a plain byte counter if the total is unknown.
-pub(crate) fn bytes_bar(total: Option<u64>) -> ProgressBar {
+pub(crate) fn byte_progress_bar(total: Option<u64>) -> ProgressBar {
     let (bar, template) = match total {
         Some(total) => (
             ProgressBar::new(total),
@@ -32,7 +32,7 @@ pub(crate) fn bytes_bar(total: Option<u64>) -> ProgressBar {
             "{spinner} {binary_bytes}, {binary_bytes_per_sec} {msg}",
         ),
     };
-    with_template(bar, template)
+    style_progress_bar(bar, template)
 }
 
 /// Says on standard error what a command is waiting for, if that takes more than a moment. Dropping it ends the wait.
@@ -46,7 +46,7 @@ impl WaitNotice {
     pub fn start(subject: impl Into<String>) -> Self {
         let subject = subject.into();
         let (sender, receiver) = mpsc::channel::<()>();
-        print_notices(move |delay| {
+        spawn_wait_notices(move |delay| {
             let is_waiting = receiver.recv_timeout(delay) == Err(RecvTimeoutError::Timeout);
             is_waiting.then(|| subject.clone())
         });
@@ -55,7 +55,7 @@ impl WaitNotice {
 }
 
 /// Prints notices from a new thread. `wait` blocks for the given time, and returns the subject if the wait goes on.
-fn print_notices(wait: impl Fn(Duration) -> Option<String> + Send + 'static) {
+fn spawn_wait_notices(wait: impl Fn(Duration) -> Option<String> + Send + 'static) {
     let started = Instant::now();
     // If no thread can be started, the command works without notices.
     drop(thread::Builder::new().spawn(move || {
@@ -72,14 +72,14 @@ fn print_notices(wait: impl Fn(Duration) -> Option<String> + Send + 'static) {
 /// those of a [`WaitNotice`] for `subject`.
 pub fn spinner(subject: &'static str) -> ProgressBar {
     let template = format!("{{spinner}} {{elapsed}} waiting for {subject} {{msg}}");
-    let bar = with_template(ProgressBar::no_length(), &template);
+    let bar = style_progress_bar(ProgressBar::no_length(), &template);
     bar.enable_steady_tick(POLL_INTERVAL);
     if bar.is_hidden() {
         let weak = bar.downgrade();
-        print_notices(move |delay| {
+        spawn_wait_notices(move |delay| {
             thread::sleep(delay);
             let bar = weak.upgrade().filter(|bar| !bar.is_finished())?;
-            Some(with_cause(subject, &bar.message()))
+            Some(append_cause(subject, &bar.message()))
         });
     }
     bar
@@ -103,7 +103,7 @@ pub(crate) async fn poll_until_done<T>(
     }
 }
 
-fn with_template(bar: ProgressBar, template: &str) -> ProgressBar {
+fn style_progress_bar(bar: ProgressBar, template: &str) -> ProgressBar {
     match ProgressStyle::with_template(template) {
         Ok(style) => bar.with_style(style.progress_chars("=> ")),
         Err(_) => bar,

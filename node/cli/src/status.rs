@@ -42,9 +42,9 @@ fn print_status(status: Result<Value, CommandError>, output: Output) -> CommandR
     };
     let text = || {
         if edge_status::is_edge_status(&status) {
-            edge_status::format_status(&status)
+            edge_status::format_edge_status(&status)
         } else {
-            node::format_status(&status)
+            node::format_node_status(&status)
         }
     };
     Ok(output.print(&status, u8::from(status["ready"] != true), text))

@@ -10,7 +10,7 @@ use crate::{
     client::ServerOptions,
     image,
     json::{items, text},
-    output::{CommandError, CommandResult, Output, columns_with_header, run_each, show},
+    output::{CommandError, CommandResult, Output, columns_with_header, run_and_report_each, show},
     progress,
 };
 
@@ -76,7 +76,7 @@ pub fn run(command: &TaskCommand) -> CommandResult {
                 let path = format!("/v2/tasks/{}/actions/cancel", escape(task));
                 client.change(Method::POST, &path, None).await.map(drop)
             };
-            run_each(tasks, "cancelled", output, cancel).await
+            run_and_report_each(tasks, "cancelled", output, cancel).await
         }
     })
 }

@@ -33,7 +33,7 @@ pub fn run(options: &AdminOptions) -> CommandResult {
         200 => {
             return Ok(options
                 .output()
-                .print(&report, 0, || format_report(&report)));
+                .print(&report, 0, || format_usage_report(&report)));
         }
         404 => "this is an edge, or a node whose version does not report usage",
         _ => text(&report["error"]),
@@ -41,7 +41,7 @@ pub fn run(options: &AdminOptions) -> CommandResult {
     Err(CommandError::Failed(message.to_owned()))
 }
 
-fn format_report(report: &Value) -> String {
+fn format_usage_report(report: &Value) -> String {
     let mut sections = vec![format!(
         "Images: {}, using {} with all copies\n",
         report["images"],

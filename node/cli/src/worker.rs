@@ -119,7 +119,7 @@ fn format_workers(workers: &[Value]) -> String {
         vec![
             format_cell(&worker["name"]),
             format_cell(&worker["store"]),
-            format_state(worker),
+            format_worker_state(worker),
             format_cell(&report["last_pass"]),
             format_cell(&report["next_pass"]),
             format_cell(&report["found"]),
@@ -132,7 +132,7 @@ fn format_workers(workers: &[Value]) -> String {
     columns_with_header(header, workers.iter().map(row))
 }
 
-fn format_state(worker: &Value) -> String {
+fn format_worker_state(worker: &Value) -> String {
     let mut state = format_cell(&worker["activity"]);
     if worker["paused"] == true && state != "paused" {
         state += ", pausing";

@@ -75,7 +75,7 @@ impl<'a> ResumableUpload<'a> {
             let cause = "the server did not return a valid upload offset";
             return Err(TransferError::Refused(cause.to_owned()));
         };
-        let is_open = length.is_some() && is_open(&response.headers);
+        let is_open = length.is_some() && is_upload_resumable(&response.headers);
         Ok(Some(UploadStatus { offset, is_open }))
     }
 
@@ -101,6 +101,6 @@ impl<'a> ResumableUpload<'a> {
 }
 
 /// Returns true if the response headers say that the upload can be resumed.
-pub(crate) fn is_open(headers: &HeaderMap) -> bool {
+pub(crate) fn is_upload_resumable(headers: &HeaderMap) -> bool {
     header_text(headers, "upload-complete") == Some("?0")
 }

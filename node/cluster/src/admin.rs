@@ -214,7 +214,7 @@ pub(crate) async fn handle_admin_request(
         let (tls, limit) = (cluster.tls_configs(), cluster.config.timeout);
         let mut reply = send_request(&leader.name, &leader.address, tls, limit, wants).await;
         if let Ok(Reply::Status(status)) = &mut reply {
-            add_health(status, cluster, registry, handler, &known);
+            add_health_to_status(status, cluster, registry, handler, &known);
         }
         if reply.is_ok() || question != AdminRequest::Status {
             return reply;
@@ -228,8 +228,8 @@ pub(crate) async fn handle_admin_request(
     match question {
         AdminRequest::Status => {
             let latencies = measure_latencies(cluster, registry, &known).await;
-            let mut status = build_status(cluster, registry, &known, &latencies);
-            add_health(&mut status, cluster, registry, handler, &known);
+            let mut status = build_cluster_status(cluster, registry, &known, &latencies);
+            add_health_to_status(&mut status, cluster, registry, handler, &known);
             Ok(Reply::Status(status))
         }
         AdminRequest::Pace => Ok(Reply::Pace(disk_latency(registry))),
@@ -325,7 +325,7 @@ async fn measure_latencies(cluster: &Cluster, registry: &Registry, known: &Known
 }
 
 /// Asks `member` whether it knows `raft_id` as a member. Returns `None` if it does not answer.
-pub(crate) async fn query_membership(
+pub(crate) async fn peer_knows_member(
     cluster: &Cluster,
     member: &Node,
     raft_id: u64,
@@ -351,7 +351,7 @@ type NodeLatencies = BTreeMap<u64, (DiskLatency, Duration)>;
 
 /// Returns the ways in which a node is slow. A node that does not respond is not reported as slow, because the cluster
 /// does not wait for it.
-fn slow_reasons(measured: Option<&(DiskLatency, Duration)>) -> Vec<SlowReason> {
+fn classify_slow_node(measured: Option<&(DiskLatency, Duration)>) -> Vec<SlowReason> {
     let disk = measured.is_some_and(|(latency, _)| latency.sync_ms >= SLOW_FSYNC_MS);
     let network = measured.is_some_and(|(_, took)| *took >= SLOW_ROUND_TRIP);
     let disk = disk.then_some(SlowReason::Disk).into_iter();
@@ -359,7 +359,7 @@ fn slow_reasons(measured: Option<&(DiskLatency, Duration)>) -> Vec<SlowReason> {
 }
 
 /// Builds the cluster status from this node's point of view.
-fn build_status(
+fn build_cluster_status(
     cluster: &Cluster,
     registry: &Registry,
     known: &Known,
@@ -389,7 +389,7 @@ fn build_status(
                 .map(|member| status.committed.saturating_sub(member.matched)),
             silent_ms: member.and_then(|member| member.silent).map(millis),
             sync_ms: latencies.get(&raft_id).map(|(latency, _)| latency.sync_ms),
-            slow: slow_reasons(latencies.get(&raft_id)),
+            slow: classify_slow_node(latencies.get(&raft_id)),
             feature_level: None,
             unreachable: false,
             far_behind: false,
@@ -417,7 +417,7 @@ fn build_status(
 
 /// Adds what this node knows about the health of the cluster. The status may come from an older leader that reports
 /// none of it.
-fn add_health(
+fn add_health_to_status(
     status: &mut ClusterStatus,
     cluster: &Cluster,
     registry: &Registry,
@@ -448,7 +448,7 @@ pub async fn request_local_status(
     config: &Config,
     question: AdminRequest,
 ) -> Result<Option<ClusterStatus>, String> {
-    match request_local(config, question).await {
+    match request_local_node(config, question).await {
         Ok(Reply::Status(status)) => Ok(Some(status)),
         Ok(Reply::Done) => Ok(None),
         Ok(_) => Err(UNEXPECTED_REPLY.to_owned()),
@@ -458,7 +458,7 @@ pub async fn request_local_status(
 
 /// Asks the local node (at `cluster.listen`) how much data `node` must still move to other nodes to be drained.
 pub async fn request_drain_backlog(config: &Config, node: &str) -> Result<DrainBacklog, String> {
-    match request_local(config, AdminRequest::Left(node.to_owned())).await {
+    match request_local_node(config, AdminRequest::Left(node.to_owned())).await {
         Ok(Reply::Left(backlog)) => Ok(backlog),
         Ok(_) => Err(UNEXPECTED_REPLY.to_owned()),
         Err(error) => Err(error.to_string()),
@@ -469,13 +469,13 @@ pub async fn request_drain_backlog(config: &Config, node: &str) -> Result<DrainB
 #[doc(hidden)]
 pub async fn request_sole_data(config: &Config, node: &str) -> Result<Option<SoleData>> {
     let question = AdminRequest::SoleData(node.to_owned());
-    let Reply::SoleData(images) = request_local(config, question).await? else {
+    let Reply::SoleData(images) = request_local_node(config, question).await? else {
         bail!(UNEXPECTED_REPLY);
     };
     Ok(images)
 }
 
-async fn request_local(config: &Config, question: AdminRequest) -> Result<Reply> {
+async fn request_local_node(config: &Config, question: AdminRequest) -> Result<Reply> {
     let listen = &config.cluster.listen;
     if listen.is_empty() {
         bail!(
@@ -525,7 +525,7 @@ async fn send_request(
 ) -> Result<Reply> {
     let uses_tls = tls.is_some();
     let tls = tls.map(|tls| tls.client);
-    let exchange = connection::connect(name, address, tls, limit, || wants);
+    let exchange = connection::connect_to_node(name, address, tls, limit, || wants);
     match timeout(limit, exchange).await {
         Ok(Ok((_, Reply::Refused(cause)))) => bail!(cause),
         Ok(Ok((_, reply))) => Ok(reply),
@@ -568,12 +568,12 @@ mod tests {
     fn high_latencies_are_reported_as_slow() {
         let measured = |sync_ms, took_ms| {
             let measured = (DiskLatency { sync_ms }, Duration::from_millis(took_ms));
-            slow_reasons(Some(&measured))
+            classify_slow_node(Some(&measured))
         };
         assert_eq!(measured(5, 1), []);
         assert_eq!(measured(150, 1), [SlowReason::Disk]);
         assert_eq!(measured(150, 300), [SlowReason::Disk, SlowReason::Network]);
         // A node that does not respond is not slow, because the cluster does not wait for it.
-        assert_eq!(slow_reasons(None), []);
+        assert_eq!(classify_slow_node(None), []);
     }
 }

@@ -44,7 +44,7 @@ impl PeerIdentity {
 
 /// Connects to the node `name`, states the connection's purpose and reads the reply. The connection fails if the peer
 /// accepts no data for `timeout`.
-pub(crate) async fn connect(
+pub(crate) async fn connect_to_node(
     name: &str,
     address: &str,
     tls: Option<Arc<ClientConfig>>,
@@ -92,7 +92,7 @@ pub(crate) async fn begins_with_tls(stream: &TcpStream) -> bool {
 
 /// Sets up an incoming connection, including the TLS handshake if TLS is configured, and returns it with the peer's
 /// identity.
-pub(crate) async fn accept(
+pub(crate) async fn accept_peer_connection(
     stream: TcpStream,
     tls: Option<TlsConfigs>,
     timeout: Duration,

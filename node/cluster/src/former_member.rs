@@ -38,7 +38,7 @@ pub async fn is_called_by_members(config: &Config) -> bool {
             tokio::select! {
                 accepted = listener.accept() => {
                     if let Ok((stream, _)) = accepted {
-                        callers.spawn(is_member(stream, tls.clone()));
+                        callers.spawn(is_caller_cluster_member(stream, tls.clone()));
                     }
                 }
                 Some(caller) = callers.join_next() => {
@@ -52,13 +52,13 @@ pub async fn is_called_by_members(config: &Config) -> bool {
     timeout(LISTEN_TIME, member_calls).await.is_ok()
 }
 
-async fn is_member(stream: TcpStream, tls: Option<TlsConfigs>) -> bool {
+async fn is_caller_cluster_member(stream: TcpStream, tls: Option<TlsConfigs>) -> bool {
     // The cluster's CA may have been on the lost disk, so a caller whose TLS this node cannot complete counts too.
     let uses_tls = connection::begins_with_tls(&stream).await;
     if uses_tls && tls.is_none() {
         return true;
     }
-    let Ok((stream, _)) = connection::accept(stream, tls, LISTEN_TIME).await else {
+    let Ok((stream, _)) = connection::accept_peer_connection(stream, tls, LISTEN_TIME).await else {
         return uses_tls;
     };
     let hello = wire::read_json_line(&mut BufReader::new(stream)).await;

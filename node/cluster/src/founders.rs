@@ -22,7 +22,7 @@ pub(crate) fn new_founder_marker() -> String {
 
 /// Returns the cluster id, or `None` while no node has registered. A cluster founded by release 8c8fe7e has no proposal
 /// and keeps the id that is `derived` from `cluster.bootstrap`.
-pub(crate) fn agreed_id(known: &Known, derived: &str) -> Option<String> {
+pub(crate) fn agreed_cluster_id(known: &Known, derived: &str) -> Option<String> {
     let proposal = known.nodes.first()?.disk.strip_prefix(PROPOSAL_PREFIX);
     Some(proposal.unwrap_or(derived).to_owned())
 }
@@ -33,14 +33,14 @@ pub(crate) fn nodes_with_founders(members: &Members, registry: &Registry) -> Res
     for peer in registry.status().members.iter() {
         let is_known = known.nodes.iter().any(|node| node.raft_id == peer.raft_id);
         if let Some(member) = members.get(peer.raft_id).filter(|_| !is_known) {
-            known.nodes.push(placeholder_node(member));
+            known.nodes.push(unregistered_founder_record(member));
         }
     }
     Ok(known)
 }
 
 /// Builds a placeholder record for a founding node that has not registered.
-fn placeholder_node(member: Member) -> Node {
+fn unregistered_founder_record(member: Member) -> Node {
     Node {
         raft_id: member.raft_id,
         name: member.name,
@@ -80,10 +80,10 @@ mod tests {
         let id = |marks: &[&str]| {
             let node = |mark: &&str| Node {
                 disk: (*mark).to_owned(),
-                ..placeholder_node(Member::new(7, "any", "a:1"))
+                ..unregistered_founder_record(Member::new(7, "any", "a:1"))
             };
             let nodes = marks.iter().map(node).collect();
-            agreed_id(
+            agreed_cluster_id(
                 &Known {
                     nodes,
                     ..Known::default()
@@ -102,11 +102,11 @@ mod tests {
         let config =
             testing::single_node_config(dir.path().join("registry"), Duration::from_secs(300), 1);
         let registry = &Registry::open(config, Arc::new(SystemClock::default())).unwrap();
-        let absent = placeholder_node(Member::new(7, "away", "a:1"));
+        let absent = unregistered_founder_record(Member::new(7, "away", "a:1"));
         let present = Node {
             disk: "its own".to_owned(),
             features: FEATURES,
-            ..placeholder_node(Member::new(8, "came", "b:1"))
+            ..unregistered_founder_record(Member::new(8, "came", "b:1"))
         };
         registry.put_node(present, false).await.unwrap();
         register_absent_founder(registry, &absent).await.unwrap();

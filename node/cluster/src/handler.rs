@@ -55,7 +55,7 @@ pub trait PeerHandler: Send + Sync {
 pub type HandlerSlot = Arc<SetOnce<Arc<dyn PeerHandler>>>;
 
 /// Serves HTTP requests on a connection from the peer `from` until the connection closes.
-pub(crate) async fn serve(
+pub(crate) async fn serve_peer_http(
     stream: impl Io + 'static,
     from: u64,
     cluster: &Arc<Cluster>,

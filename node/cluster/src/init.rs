@@ -17,7 +17,7 @@ pub struct JoinTokens {
 }
 
 /// Checks that the configuration allows a cluster that issues its own certificates.
-pub(crate) fn check_config(config: &Config) -> Result<()> {
+pub(crate) fn check_cluster_ca_config(config: &Config) -> Result<()> {
     let cluster = &config.cluster;
     let problem = if cluster.listen.is_empty() {
         "cluster.listen is empty: set it so that the other nodes can reach this node"
@@ -43,7 +43,7 @@ pub fn create_ca(config: &Config, replaces: bool) -> Result<(), String> {
 }
 
 fn write_new_ca(config: &Config, replaces: bool) -> Result<()> {
-    check_config(config)?;
+    check_cluster_ca_config(config)?;
     let root = &config.node.data_dir;
     DataDir::inspect(root)?;
     if !replaces {
@@ -63,11 +63,11 @@ fn write_new_ca(config: &Config, replaces: bool) -> Result<()> {
 
 /// Creates `count` tokens for joining through this node.
 pub fn create_tokens(config: &Config, count: usize) -> Result<JoinTokens, String> {
-    issue_tokens(config, count).map_err(|error| error.to_string())
+    issue_join_tokens(config, count).map_err(|error| error.to_string())
 }
 
-fn issue_tokens(config: &Config, count: usize) -> Result<JoinTokens> {
-    check_config(config)?;
+fn issue_join_tokens(config: &Config, count: usize) -> Result<JoinTokens> {
+    check_cluster_ca_config(config)?;
     let root = &config.node.data_dir;
     let ca = ClusterCa::read(root)?;
     let ca = ca.with_context(|| {

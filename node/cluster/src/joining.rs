@@ -37,7 +37,7 @@ const TOKEN_USED: &str = "the token has already been used: run `glimpse cluster 
 
 /// Verifies the join token of a new connection, and rejects a TLS connection that has neither a token nor a
 /// certificate. Returns the CA that the token's holder receives once it has joined.
-pub(crate) fn authenticate(
+pub(crate) fn authenticate_peer(
     cluster: &Cluster,
     identity: &PeerIdentity,
     wants: &ConnectionPurpose,
@@ -60,7 +60,7 @@ pub(crate) fn authenticate(
     }
 }
 
-/// Handles a join request: validates the new node and records it in the registry. `ca` is from [`authenticate`].
+/// Handles a join request: validates the new node and records it in the registry. `ca` is from [`authenticate_peer`].
 pub(crate) async fn handle_join(
     cluster: &Cluster,
     registry: &Registry,
@@ -120,7 +120,7 @@ pub(crate) async fn handle_join(
         if !replaces {
             bail!("{}", Rejection::NodeNameTaken);
         }
-        let reply = admin::query_membership(cluster, other, node.raft_id).await;
+        let reply = admin::peer_knows_member(cluster, other, node.raft_id).await;
         if reply.is_some() {
             bail!("node {name:?} is still running: stop it first, or remove it");
         }
@@ -154,7 +154,7 @@ pub(crate) async fn handle_join(
 /// Joins this node to the cluster of the member `through` (`name@host:port`) and creates its data directory. Returns a
 /// message for the operator.
 pub async fn join(config: &Config, through: &str, replaces: bool) -> Result<String, String> {
-    let joined = join_through(config, through, None, replaces).await;
+    let joined = join_through_member(config, through, None, replaces).await;
     joined.map_err(|error| error.to_string())
 }
 
@@ -165,23 +165,23 @@ pub async fn join_with_token(
     token: &str,
     replaces: bool,
 ) -> Result<String, String> {
-    let token = JoinToken::find(token).ok_or(
+    let token = JoinToken::find_in_text(token).ok_or(
         "this is not a complete join token: copy it from the output of `glimpse cluster init` or \
          `glimpse cluster token`",
     )?;
-    init::check_config(config).map_err(|error| error.to_string())?;
+    init::check_cluster_ca_config(config).map_err(|error| error.to_string())?;
     if DataDir::is_database_at(&config.node.data_dir) {
         return Err("a node that has used a database keeps its ID, so it cannot join with a token: copy the file \
             CLUSTER_CA from a member's data directory into its own, and run `glimpse cluster join NAME@HOST:PORT`"
             .to_owned());
     }
-    let joined = join_through(config, &token.member, Some(&token), replaces).await;
+    let joined = join_through_member(config, &token.member, Some(&token), replaces).await;
     joined.map_err(|error| error.to_string())
 }
 
 /// Sends a join request to the member that `token` names. The request, with the token's secret, is sent only after the
 /// member has proved that it belongs to the token's cluster.
-async fn redeem_token(
+async fn redeem_join_token(
     config: &Config,
     token: &JoinToken,
     (name, address): (&str, &str),
@@ -190,7 +190,7 @@ async fn redeem_token(
     let tls = token.client_config()?;
     // The member waits for the Raft leader twice, so allow for registry timeouts too.
     let limit = config.cluster.timeout + config.registry.timeout * 3;
-    let request = connection::connect(name, address, Some(tls), limit, || wants);
+    let request = connection::connect_to_node(name, address, Some(tls), limit, || wants);
     let error = match timeout(limit, request).await {
         Ok(Ok((_, Reply::Refused(cause)))) => bail!(cause),
         Ok(Ok((_, reply))) => return Ok(reply),
@@ -214,7 +214,7 @@ async fn redeem_token(
     bail!("{name} ({address}): {error}. {advice}")
 }
 
-async fn join_through(
+async fn join_through_member(
     config: &Config,
     through: &str,
     token: Option<&JoinToken>,
@@ -271,7 +271,7 @@ async fn join_through(
         token: token.map(|token| token.secret.clone()),
     };
     let reply = match token {
-        Some(token) => redeem_token(config, token, (name, address), wants).await?,
+        Some(token) => redeem_join_token(config, token, (name, address), wants).await?,
         None => request_node(config, name, address, wants).await?,
     };
     let Reply::Joined {

@@ -153,12 +153,13 @@ impl Cluster {
         let own = status.members.iter().find(|peer| peer.raft_id == own_id);
         let last = own.map(|own| own.matched);
         let incarnation = registry.incarnation();
-        self.members.record_start(status.run, last, incarnation);
+        self.members
+            .record_process_start(status.run, last, incarnation);
         let registry = self.registry.get_or_init(|| registry).clone();
         tokio::join!(
             listener.run(Arc::clone(&self), registry.clone(), served),
-            membership_controller::confirm_periodically(registry.clone()),
-            membership_controller::run(Arc::clone(&self), registry),
+            membership_controller::confirm_registry_freshness_loop(registry.clone()),
+            membership_controller::run_membership_controller(Arc::clone(&self), registry),
         );
     }
 
@@ -170,7 +171,7 @@ impl Cluster {
 
     /// Returns the cluster id that the founding members have agreed on, or `None` if they have not agreed yet.
     pub fn agreed_id(&self, known: &Known) -> Option<String> {
-        founders::agreed_id(known, self.members.cluster_id())
+        founders::agreed_cluster_id(known, self.members.cluster_id())
     }
 
     /// Switches to the agreed cluster id. The id must already be persisted in the data directory.
@@ -181,7 +182,7 @@ impl Cluster {
     /// Registers this node in the database backend, so that the other nodes can find it before it stores any data. If
     /// this fails, the membership controller retries and logs the error.
     pub async fn register_in_database(self: &Arc<Self>, registry: &Registry) {
-        drop(membership_controller::reconcile_once(self, registry).await);
+        drop(membership_controller::reconcile_membership(self, registry).await);
     }
 
     /// Refreshes the member list from the local registry. Blocks on disk I/O in the rare case that the list has
@@ -265,7 +266,8 @@ impl Cluster {
         let others = known
             .live()
             .filter(|one| one.raft_id != self.members.own_id);
-        let replies = join_all(others.map(|one| admin::query_membership(self, one, raft_id))).await;
+        let replies =
+            join_all(others.map(|one| admin::peer_knows_member(self, one, raft_id))).await;
         let replies: Vec<bool> = replies.into_iter().flatten().collect();
         replies.is_empty() || replies.contains(&true)
     }

@@ -135,13 +135,13 @@ async fn serve_connection(
                 "the caller uses TLS, but this node does not",
             ));
         }
-        let (stream, identity) = connection::accept(stream, tls, limit).await?;
+        let (stream, identity) = connection::accept_peer_connection(stream, tls, limit).await?;
         let mut stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
         let hello: Hello = wire::read_json_line(&mut stream).await?;
         io::Result::Ok((stream, identity, hello))
     };
     let (mut stream, identity, hello) = timeout(limit, greeted).await??;
-    let ca = match joining::authenticate(cluster, &identity, &hello.wants) {
+    let ca = match joining::authenticate_peer(cluster, &identity, &hello.wants) {
         Ok(ca) => ca,
         Err(cause) => return timeout(limit, send_final_reply(stream, Err(anyhow!(cause)))).await?,
     };
@@ -235,7 +235,7 @@ async fn serve_connection(
             PeerIdentity::Unauthenticated => Arc::default(),
         };
         let stream = FileReads { stream, mappings };
-        return handler::serve(stream, from, cluster, registry, served).await;
+        return handler::serve_peer_http(stream, from, cluster, registry, served).await;
     }
     let messages = async {
         while let Some(body) = wire::read_message(&mut stream, cluster.config.max_message).await? {

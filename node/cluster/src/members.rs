@@ -175,7 +175,7 @@ pub fn founder(
         return Ok(None);
     }
     let (cluster_id, mut members) = derive_founders(config);
-    let raft_id = find_by_name(&mut members, &node.name)?.raft_id;
+    let raft_id = find_member_by_name(&mut members, &node.name)?.raft_id;
     Ok(Some(InitialIdentity {
         cluster_id,
         raft_id,
@@ -183,11 +183,14 @@ pub fn founder(
     }))
 }
 
-fn find_by_id(members: &mut [Member], raft_id: u64) -> Option<&mut Member> {
+fn find_member_by_id(members: &mut [Member], raft_id: u64) -> Option<&mut Member> {
     members.iter_mut().find(|member| member.raft_id == raft_id)
 }
 
-fn find_by_name<'m>(members: &'m mut [Member], name: &str) -> Result<&'m mut Member, MembersError> {
+fn find_member_by_name<'m>(
+    members: &'m mut [Member],
+    name: &str,
+) -> Result<&'m mut Member, MembersError> {
     let named = members.iter_mut().find(|member| member.name == name);
     named.ok_or_else(|| MembersError::Unnamed {
         name: name.to_owned(),
@@ -222,7 +225,7 @@ impl Members {
                 } else {
                     derive_founders(config)
                 };
-                let own = find_by_name(&mut members, &node.name)?;
+                let own = find_member_by_name(&mut members, &node.name)?;
                 if (&cluster_id, own.raft_id) != (&identity.cluster_id, identity.raft_id) {
                     return Err(MembersError::OtherList);
                 }
@@ -254,7 +257,8 @@ impl Members {
             changes: watch::Sender::default(),
         };
         members.modify_members::<MembersError>(|persisted| {
-            let own = find_by_id(persisted, identity.raft_id).ok_or(MembersError::OtherList)?;
+            let own =
+                find_member_by_id(persisted, identity.raft_id).ok_or(MembersError::OtherList)?;
             own.name.clone_from(&node.name);
             config.advertised().clone_into(&mut own.address);
             Ok(())
@@ -290,8 +294,8 @@ impl Members {
 
     /// Records this process's start, which peers check to detect a rolled-back disk. `run` is the start's sequence
     /// number, and `last` is the index of the last entry in this node's Raft log, if known.
-    pub(crate) fn record_start(&self, run: u64, last: Option<u64>, incarnation: u128) {
-        if let Some(own) = find_by_id(&mut self.persisted.lock().members, self.own_id) {
+    pub(crate) fn record_process_start(&self, run: u64, last: Option<u64>, incarnation: u128) {
+        if let Some(own) = find_member_by_id(&mut self.persisted.lock().members, self.own_id) {
             own.start = Some(ProcessStart {
                 run,
                 last,
@@ -302,7 +306,7 @@ impl Members {
 
     /// Returns the member with this Raft id.
     pub(crate) fn get(&self, raft_id: u64) -> Option<Member> {
-        find_by_id(&mut self.persisted.lock().members, raft_id).cloned()
+        find_member_by_id(&mut self.persisted.lock().members, raft_id).cloned()
     }
 
     /// Waits until the node with this Raft id is no longer a member.
@@ -352,10 +356,10 @@ impl Members {
                 if node.raft_id == self.own_id || left.contains(&node.raft_id) {
                     continue;
                 }
-                if find_by_id(members, node.raft_id).is_none() {
+                if find_member_by_id(members, node.raft_id).is_none() {
                     members.push(Member::new(node.raft_id, &node.name, &node.address));
                 }
-                let Some(member) = find_by_id(members, node.raft_id) else {
+                let Some(member) = find_member_by_id(members, node.raft_id) else {
                     continue;
                 };
                 member.name.clone_from(&node.name);
@@ -426,7 +430,7 @@ impl Members {
         let has_log = |one: &Member| one.start.as_ref().is_some_and(|start| start.run > 0);
         let is_in_group = self.get(self.own_id).as_ref().is_some_and(has_log);
         self.modify_members(|members| {
-            let Some(member) = find_by_id(members, from.raft_id) else {
+            let Some(member) = find_member_by_id(members, from.raft_id) else {
                 if !is_new {
                     bail!("the node is not a member of the cluster; if it was removed, stop it");
                 }

@@ -25,7 +25,7 @@ const INTERVAL: Duration = Duration::from_millis(200);
 pub const FRESHNESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the membership controller for as long as the future is polled.
-pub(crate) async fn run(cluster: Arc<Cluster>, registry: Registry) {
+pub(crate) async fn run_membership_controller(cluster: Arc<Cluster>, registry: Registry) {
     let mut interval = tokio::time::interval(INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last_error = None;
@@ -33,8 +33,8 @@ pub(crate) async fn run(cluster: Arc<Cluster>, registry: Registry) {
     loop {
         cluster.peers.sync_members(&cluster);
         interval.tick().await;
-        leader_log.update(&cluster);
-        let result = reconcile_once(&cluster, &registry).await;
+        leader_log.log_leader_change(&cluster);
+        let result = reconcile_membership(&cluster, &registry).await;
         let failed = result.err().map(|error| error.to_string());
         // Log only when the error changes.
         if let Some(cause) = failed.as_ref().filter(|_| failed != last_error) {
@@ -46,7 +46,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>, registry: Registry) {
 
 /// Periodically confirms with the Raft group that the local registry is up to date. API reads that tolerate more
 /// staleness than `FRESHNESS_INTERVAL` then need no other node. Runs for as long as the future is polled.
-pub(crate) async fn confirm_periodically(registry: Registry) {
+pub(crate) async fn confirm_registry_freshness_loop(registry: Registry) {
     let mut interval = tokio::time::interval(FRESHNESS_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -67,7 +67,10 @@ pub(crate) async fn sync_members(cluster: &Cluster, registry: &Registry) -> Resu
 }
 
 /// Updates the local member list once, registers this node if needed and, on the leader, adjusts the Raft group.
-pub(crate) async fn reconcile_once(cluster: &Arc<Cluster>, registry: &Registry) -> Result<()> {
+pub(crate) async fn reconcile_membership(
+    cluster: &Arc<Cluster>,
+    registry: &Registry,
+) -> Result<()> {
     let known = sync_members(cluster, registry).await?;
     let myself = own_record(cluster);
     let reconciled = reconcile(registry, &known, myself, cluster.config.timeout).await;
@@ -88,7 +91,7 @@ pub async fn reconcile(
         return Ok(());
     }
     // This comes first, because registering may raise the feature level, which hides that the cluster was upgraded.
-    match mark_as_upgraded(registry, known).await {
+    match mark_cluster_upgraded(registry, known).await {
         Ok(()) | Err(Error::Rejected(_)) => {}
         Err(Error::Unavailable(_)) => return Ok(()),
         Err(error @ Error::Fault(_)) => return Err(error.to_string()),
@@ -99,7 +102,7 @@ pub async fn reconcile(
             Err(error) => return Err(format!("this node cannot register itself: {error}")),
         }
     }
-    match plan::next_step(own, known, &status, timeout) {
+    match plan::next_membership_step(own, known, &status, timeout) {
         MembershipStep::Nothing => Ok(()),
         MembershipStep::TransferLeadership => {
             registry.hand_over(None, timeout).await;
@@ -129,7 +132,7 @@ pub async fn reconcile(
 }
 
 /// Writes [`UPGRADED_NOTE`] if the cluster has several nodes and some of them keep one copy of each image by default.
-async fn mark_as_upgraded(registry: &Registry, known: &Known) -> Result<(), Error> {
+async fn mark_cluster_upgraded(registry: &Registry, known: &Known) -> Result<(), Error> {
     let is_old = known.features < LEVEL_STREAMED_COPIES && known.live().count() > 1;
     if is_old && registry.read_local().note(UPGRADED_NOTE)?.is_none() {
         registry

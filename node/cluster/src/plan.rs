@@ -25,7 +25,7 @@ pub(crate) enum MembershipStep {
 
 /// Decides the next step. `own` is the leader's Raft id and `status` its Raft status. A peer that has been silent for
 /// longer than `timeout` counts as down.
-pub(crate) fn next_step(
+pub(crate) fn next_membership_step(
     own: u64,
     cluster: &Cluster,
     status: &Status,
@@ -127,7 +127,7 @@ mod tests {
             members: members.into(),
             ..Status::default()
         };
-        next_step(1, &cluster, &status, PEER_TIMEOUT)
+        next_membership_step(1, &cluster, &status, PEER_TIMEOUT)
     }
 
     fn live_nodes(ids: std::ops::RangeInclusive<u64>) -> Vec<Node> {
@@ -184,7 +184,7 @@ mod tests {
                 members: members.into(),
                 ..Status::default()
             };
-            let next = next_step(1, &cluster, &status, PEER_TIMEOUT);
+            let next = next_membership_step(1, &cluster, &status, PEER_TIMEOUT);
             assert_eq!(next == voters(&[2, 3]), votes, "{matched}: {next:?}");
         }
     }

@@ -115,7 +115,7 @@ fn encode_reason(reason: &str) -> Option<HeaderValue> {
 }
 
 /// Returns why the peer that sent these headers serves no requests.
-fn decode_reason(headers: &HeaderMap) -> Option<String> {
+fn decode_reason_header(headers: &HeaderMap) -> Option<String> {
     let text = |name: HeaderName| headers.get(name)?.to_str().ok();
     let stopped = text(STOPPED_HEADER).map(|why| format!("its registry has stopped: {why}"));
     stopped.or_else(|| {
@@ -126,16 +126,16 @@ fn decode_reason(headers: &HeaderMap) -> Option<String> {
 /// Probes a peer for as long as it is a member.
 pub(crate) async fn probe_periodically(raft_id: u64, cluster: Arc<Cluster>) {
     while cluster.members.get(raft_id).is_some() {
-        probe(&cluster, raft_id).await;
+        probe_peer(&cluster, raft_id).await;
         sleep(INTERVAL).await;
     }
     cluster.probes.0.lock().remove(&raft_id);
 }
 
-async fn probe(cluster: &Arc<Cluster>, raft_id: u64) {
+async fn probe_peer(cluster: &Arc<Cluster>, raft_id: u64) {
     let sent_at = Instant::now();
     let committed = cluster.status().committed;
-    let answer = timeout(cluster.config.timeout, request_headers(cluster, raft_id)).await;
+    let answer = timeout(cluster.config.timeout, send_probe_request(cluster, raft_id)).await;
     let (headers, error) = match answer {
         Ok(Ok(headers)) => (headers, None),
         Ok(Err(error)) => (HeaderMap::new(), Some(error.to_string())),
@@ -155,13 +155,13 @@ async fn probe(cluster: &Arc<Cluster>, raft_id: u64) {
         sent_at,
         error,
         lag: applied.map(|applied| Lag::measure(before, applied, committed, sent_at)),
-        not_serving: decode_reason(&headers),
+        not_serving: decode_reason_header(&headers),
         is_stopped: headers.contains_key(STOPPED_HEADER),
     };
     probes.insert(raft_id, probe);
 }
 
-async fn request_headers(cluster: &Arc<Cluster>, raft_id: u64) -> io::Result<HeaderMap> {
+async fn send_probe_request(cluster: &Arc<Cluster>, raft_id: u64) -> io::Result<HeaderMap> {
     let request = Request::head("/").body(Body::empty());
     let request = request.map_err(io::Error::other)?;
     let response = cluster
@@ -177,13 +177,13 @@ impl Cluster {
     /// Probes all peers now, so that [`Cluster::health`] is up to date. Takes at most `cluster.timeout`.
     pub async fn probe_peers(self: &Arc<Self>) {
         let peers = self.others(None);
-        join_all(peers.iter().map(|peer| probe(self, peer.raft_id))).await;
+        join_all(peers.iter().map(|peer| probe_peer(self, peer.raft_id))).await;
     }
 
     /// Probes a peer now, and returns true if it answers within `cluster.timeout`.
     #[doc(hidden)]
     pub async fn answers_probe(self: &Arc<Self>, peer: &Peer) -> bool {
-        probe(self, peer.raft_id).await;
+        probe_peer(self, peer.raft_id).await;
         !self.has_failed_probe(peer)
     }
 
@@ -208,15 +208,15 @@ mod tests {
     #[test]
     fn failure_reasons_survive_header_encoding() {
         let mut headers = HeaderMap::new();
-        assert_eq!(decode_reason(&headers), None);
+        assert_eq!(decode_reason_header(&headers), None);
         headers.insert(UNAVAILABLE_HEADER, encode_reason("no\nroute").unwrap());
         assert_eq!(
-            decode_reason(&headers).unwrap(),
+            decode_reason_header(&headers).unwrap(),
             "its registry is unavailable: no route"
         );
         headers.insert(STOPPED_HEADER, encode_reason("disk\u{e9}error").unwrap());
         assert_eq!(
-            decode_reason(&headers).unwrap(),
+            decode_reason_header(&headers).unwrap(),
             "its registry has stopped: disk error"
         );
     }

@@ -112,7 +112,7 @@ async fn send_queued_messages(
             Ok(stream) => {
                 tracing::info!(peer.name, peer.id = raft_id, "connected to a peer");
                 (delays, last_error) = (RECONNECT_BACKOFF.build(), String::new());
-                match send_all(stream, &mut queue).await {
+                match write_message_batches(stream, &mut queue).await {
                     Ok(()) => return,
                     Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                         let error = "the peer closed the connection";
@@ -147,7 +147,8 @@ pub(crate) async fn connect_to_member(
     let tls = cluster.tls_configs().map(|tls| tls.client);
     let limit = cluster.config.timeout;
     let wants = || wants(cluster.greeting(peer.raft_id));
-    let (stream, reply) = connection::connect(&peer.name, &peer.address, tls, limit, wants).await?;
+    let (stream, reply) =
+        connection::connect_to_node(&peer.name, &peer.address, tls, limit, wants).await?;
     if let Reply::Refused(cause) = reply {
         let cause = format!("the peer rejected this node: {cause}");
         return Err(io::Error::other(cause));
@@ -172,7 +173,10 @@ pub(crate) async fn connect_to_member(
 
 /// Sends messages from the queue, batching those that are already waiting. Returns as soon as the peer closes the
 /// connection, because anything written after that would be lost.
-async fn send_all(stream: Box<dyn Io>, queue: &mut mpsc::Receiver<Message>) -> io::Result<()> {
+async fn write_message_batches(
+    stream: Box<dyn Io>,
+    queue: &mut mpsc::Receiver<Message>,
+) -> io::Result<()> {
     let (mut reader, out) = tokio::io::split(stream);
     let mut out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, out);
     loop {

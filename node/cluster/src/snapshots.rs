@@ -130,7 +130,7 @@ async fn send_snapshot(
     let message = message.clone();
     let rate = cluster.config.snapshot_rate;
     spawn_blocking(move || {
-        if let Err(error) = read_payload(&message, offset, rate, &pieces) {
+        if let Err(error) = stream_snapshot_payload(&message, offset, rate, &pieces) {
             // An error in the body aborts the request and closes the connection.
             drop(pieces.blocking_send(Err(error)));
         }
@@ -155,7 +155,7 @@ async fn send_snapshot(
 }
 
 /// Reads the payload from `offset` onward into `pieces`, at no more than `rate` bytes per second.
-fn read_payload(
+fn stream_snapshot_payload(
     message: &Message,
     offset: u64,
     rate: u64,
@@ -186,7 +186,7 @@ fn read_payload(
 }
 
 /// Fails if the disk may lack the space to install the snapshot in `file`. A failed write would stop the node.
-fn check_space(file: &Path) -> io::Result<()> {
+fn check_snapshot_disk_space(file: &Path) -> io::Result<()> {
     // The new tables are written beside the old ones, and their pages are not full.
     let needed = 3 * file.metadata()?.len() + (1 << 20);
     let disk = glimpse_host::disk_space::DiskSpace::of(file)?;
@@ -243,8 +243,8 @@ impl Cluster {
                 let path = receiver.path.clone();
                 let to = self.members.own_id;
                 let loaded = spawn_blocking(move || {
-                    check_space(&path)?;
-                    load_message(&path, from, to)
+                    check_snapshot_disk_space(&path)?;
+                    load_snapshot_message(&path, from, to)
                 })
                 .await;
                 loaded.map_err(io::Error::other).flatten()
@@ -323,7 +323,11 @@ impl SnapshotReceiver {
 
 /// Verifies the received snapshot and turns it into a Raft message. Also returns a channel that closes when Raft no
 /// longer needs the snapshot. Blocks.
-fn load_message(path: &Path, from: u64, to: u64) -> io::Result<(Message, oneshot::Receiver<()>)> {
+fn load_snapshot_message(
+    path: &Path,
+    from: u64,
+    to: u64,
+) -> io::Result<(Message, oneshot::Receiver<()>)> {
     /// Maximum size of the Raft message that precedes the snapshot data. The message only lists a few members.
     const MAX_MESSAGE_BYTES: u32 = 1 << 20;
     let mut file = fs::File::options().read(true).write(true).open(path)?;

@@ -46,7 +46,7 @@ impl JoinSecret {
     /// Checks that this cluster made the token for the node `raft_id`, and that it has not expired.
     pub(crate) fn verify(&self, authority: &Authority, raft_id: u64) -> Result<(), &'static str> {
         // Comparing a `blake3::Hash` takes constant time.
-        if compute_mac(authority, raft_id, self.expires) != self.mac {
+        if compute_join_token_mac(authority, raft_id, self.expires) != self.mac {
             return Err("the token is not valid for this cluster");
         }
         if UnixTime::now().as_secs() <= self.expires {
@@ -57,7 +57,7 @@ impl JoinSecret {
     }
 }
 
-fn compute_mac(authority: &Authority, raft_id: u64, expires: u64) -> blake3::Hash {
+fn compute_join_token_mac(authority: &Authority, raft_id: u64, expires: u64) -> blake3::Hash {
     let key = authority.derive_secret("glimpse 2026-12 join token");
     blake3::keyed_hash(
         &key,
@@ -80,7 +80,7 @@ impl JoinToken {
     /// Creates a token for joining through `member`. `expires` is in seconds since the Unix epoch.
     pub(crate) fn new(authority: &Authority, member: String, expires: u64) -> Self {
         let raft_id = new_raft_id();
-        let mac = compute_mac(authority, raft_id, expires).into();
+        let mac = compute_join_token_mac(authority, raft_id, expires).into();
         Self {
             member,
             raft_id,
@@ -102,7 +102,7 @@ impl JoinToken {
     }
 
     /// Returns the first token in `text`, which may be the whole output of `glimpse cluster token`.
-    pub(crate) fn find(text: &str) -> Option<Self> {
+    pub(crate) fn find_in_text(text: &str) -> Option<Self> {
         text.split(|c: char| c.is_whitespace() || c == '"')
             .find_map(Self::decode)
     }

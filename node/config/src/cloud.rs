@@ -70,7 +70,7 @@ fn nonempty_variable<'e>(environment: &'e Environment, name: &str) -> Option<&'e
 
 /// Loads the cloud `name` from the file at `path`, ignoring other files and the environment. Without a file, the cloud
 /// has no settings.
-pub(crate) fn load_from_file(path: Option<&Path>, name: &str) -> anyhow::Result<Cloud> {
+pub(crate) fn load_cloud_from_file(path: Option<&Path>, name: &str) -> anyhow::Result<Cloud> {
     let Some(path) = path else {
         return Ok(Cloud::default());
     };
@@ -100,8 +100,11 @@ pub fn find(
     if nonempty_variable(environment, "OS_PROFILE").is_some() {
         warnings.push("OS_PROFILE is not supported and has no effect".to_owned());
     }
-    let from_variables =
-        settings::resolve_cloud_settings(&entry_from_variables(environment), &Value::Null, region);
+    let from_variables = settings::resolve_cloud_settings(
+        &cloud_entry_from_environment(environment),
+        &Value::Null,
+        region,
+    );
     let from_variables = from_variables.map_err(|cause| format!("OS_* variables: {cause}"))?;
     let variables_name = nonempty_variable(environment, "OS_CLOUD_NAME").unwrap_or("envvars");
     let is_defined_by_variables = from_variables
@@ -113,7 +116,7 @@ pub fn find(
     }) {
         Ok(None)
     } else {
-        find_in_files(name, region, &from_variables, environment, &mut warnings)
+        find_cloud_in_files(name, region, &from_variables, environment, &mut warnings)
     };
     match found {
         Ok(cloud) => {
@@ -131,7 +134,7 @@ pub fn find(
 
 /// Loads the cloud `name`, or else the only cloud in the files, and takes missing settings from `from_variables`,
 /// which holds the values of the `OS_*` variables. Returns `None` if no cloud is named and the files have none.
-fn find_in_files(
+fn find_cloud_in_files(
     name: Option<&str>,
     region: Option<&str>,
     from_variables: &Cloud,
@@ -203,7 +206,7 @@ pub fn find_without_variables(name: &str, environment: &Environment) -> Result<C
 }
 
 /// Returns the `OS_*` variables in the form of an entry of `clouds.yaml`.
-fn entry_from_variables(environment: &Environment) -> Value {
+fn cloud_entry_from_environment(environment: &Environment) -> Value {
     let settings = environment.iter().filter_map(|(name, value)| {
         let name = name.strip_prefix("OS_")?.to_ascii_lowercase();
         Some((name, Value::from(value.as_str())))

@@ -23,7 +23,7 @@ const FILE_VARIABLE: &str = "GLIMPSE_CONFIG";
 
 /// Applies the variables to `table`. Returns the keys that they set, and the errors for unknown names, values of the
 /// wrong type and keys that are set under both their old and their new name.
-pub(crate) fn apply_variables<E>(
+pub(crate) fn apply_environment_overrides<E>(
     known: &Table,
     table: &mut Table,
     environment: E,
@@ -43,13 +43,13 @@ where
     let mut seen_spellings: Vec<(Spelling, String)> = Vec::new();
     for (variable, value) in variables {
         let applied = match value.into_string() {
-            Ok(text) => apply_variable(known, table, &variable, &text),
+            Ok(text) => apply_environment_override(known, table, &variable, &text),
             Err(_) => Err(anyhow!("the value is not valid UTF-8")),
         };
         match applied {
             Ok((key, spellings)) => {
                 for spelling in spellings {
-                    problems.extend(name_conflict(&seen_spellings, &spelling, &variable));
+                    problems.extend(find_alias_conflict(&seen_spellings, &spelling, &variable));
                     seen_spellings.push((spelling, variable.clone()));
                 }
                 overrides.push(Override { key, variable });
@@ -61,7 +61,7 @@ where
 }
 
 /// Returns an error if `variable` sets a renamed key that an earlier variable has already set under its other name.
-fn name_conflict(
+fn find_alias_conflict(
     earlier: &[(Spelling, String)],
     spelling: &Spelling,
     variable: &str,
@@ -100,7 +100,7 @@ fn unknown_variable_message(known: &Table, path: &str) -> String {
 
 /// Stores one environment variable's value in `table`. Returns the dotted key that it sets and, for each renamed key in
 /// the value, whether the old or the new name was used.
-fn apply_variable(
+fn apply_environment_override(
     all: &Table,
     table: &mut Table,
     name: &str,
@@ -115,12 +115,13 @@ fn apply_variable(
     let mut section = String::new();
     let mut parts = path.split("__").peekable();
     while let Some(part) = parts.next() {
-        let current = renamed::current_name(&section, part);
+        let current = renamed::resolve_renamed_key(&section, part);
         let Some(default) = known.get(current) else {
             bail!(unknown_variable_message(all, &path));
         };
         if parts.peek().is_none() {
-            let mut given = Table::from_iter([(part.to_owned(), parse_typed(default, text)?)]);
+            let mut given =
+                Table::from_iter([(part.to_owned(), parse_as_type_of_default(default, text)?)]);
             let mut problems = Vec::new();
             let spellings = renamed::replace_old_names(&mut given, &section, &mut problems);
             problems.extend(match (default, given.get(current)) {
@@ -152,7 +153,7 @@ fn apply_variable(
 }
 
 /// Parses `text` as a value of the same type as `default`.
-fn parse_typed(default: &Value, text: &str) -> anyhow::Result<Value> {
+fn parse_as_type_of_default(default: &Value, text: &str) -> anyhow::Result<Value> {
     match default {
         Value::String(_) => Ok(Value::String(text.to_owned())),
         Value::Integer(_) => text
@@ -172,7 +173,7 @@ fn parse_typed(default: &Value, text: &str) -> anyhow::Result<Value> {
                 .cloned()
                 .unwrap_or(Value::String(String::new()));
             text.split(',')
-                .map(|item| parse_typed(&item_default, item.trim()))
+                .map(|item| parse_as_type_of_default(&item_default, item.trim()))
                 .collect::<Result<_, _>>()
                 .map(Value::Array)
         }

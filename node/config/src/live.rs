@@ -22,7 +22,7 @@ const MAX_VERSIONS: usize = 1024;
 /// all others. A renamed key may be given by either name.
 pub fn is_live(key: &str) -> bool {
     let (section, name) = key.rsplit_once('.').unwrap_or(("", key));
-    let name = renamed::current_name(section, name);
+    let name = renamed::resolve_renamed_key(section, name);
     let is_for_edge = key.starts_with("edge.");
     KEYS.iter()
         .filter(|key| key.section == section && key.name == name)

@@ -50,7 +50,7 @@ impl Config {
     where
         E: IntoIterator<Item = (std::ffi::OsString, std::ffi::OsString)>,
     {
-        Self::load_ignoring(file, environment, |_| false)
+        Self::load_ignoring_problems(file, environment, |_| false)
     }
 
     /// Loads the configuration as [`Config::load`] does, but accepts cluster addresses that need certificates although
@@ -62,10 +62,10 @@ impl Config {
     where
         E: IntoIterator<Item = (std::ffi::OsString, std::ffi::OsString)>,
     {
-        Self::load_ignoring(file, environment, Problem::is_missing_cluster_ca)
+        Self::load_ignoring_problems(file, environment, Problem::is_missing_cluster_ca)
     }
 
-    fn load_ignoring<E>(
+    fn load_ignoring_problems<E>(
         file: Option<&Path>,
         environment: E,
         is_ignored: fn(&Problem) -> bool,
@@ -77,16 +77,17 @@ impl Config {
             Some(path) => read_toml_file(path)?,
             None => toml::Table::new(),
         };
-        let known = schema::default_table();
+        let known = schema::default_config_table();
         let mut problems = Vec::new();
         let in_file = renamed::replace_old_names(&mut table, "", &mut problems);
         problems.extend(schema::unknown_keys(&known, &table));
-        let (overrides, invalid) = environment::apply_variables(&known, &mut table, environment);
+        let (overrides, invalid) =
+            environment::apply_environment_overrides(&known, &mut table, environment);
         problems.extend(invalid);
         if !problems.is_empty() {
             return Err(ConfigError::Invalid(problems));
         }
-        let config = Self::from_table_ignoring(table, is_ignored).map_err(|problems| {
+        let config = Self::from_table_ignoring_problems(table, is_ignored).map_err(|problems| {
             let annotate = |problem| annotate_with_source(problem, &overrides, &in_file);
             ConfigError::Invalid(problems.into_iter().map(annotate).collect())
         })?;
@@ -99,16 +100,19 @@ impl Config {
 
     /// Builds a configuration from a TOML table, with the same validation as for a file.
     pub fn from_table(table: toml::Table) -> Result<Self, Vec<Problem>> {
-        Self::from_table_ignoring(table, |_| false)
+        Self::from_table_ignoring_problems(table, |_| false)
     }
 
-    fn from_table_ignoring(
+    fn from_table_ignoring_problems(
         mut table: toml::Table,
         is_ignored: fn(&Problem) -> bool,
     ) -> Result<Self, Vec<Problem>> {
         let mut misnamed = Vec::new();
         renamed::replace_old_names(&mut table, "", &mut misnamed);
-        misnamed.extend(schema::unknown_keys(&schema::default_table(), &table));
+        misnamed.extend(schema::unknown_keys(
+            &schema::default_config_table(),
+            &table,
+        ));
         if !misnamed.is_empty() {
             return Err(misnamed);
         }
@@ -121,7 +125,7 @@ impl Config {
         let Problems(mut problems) = config.read_secrets();
         problems.extend(config.read_notification_secrets().0);
         problems.extend(config.api.temp_urls.read_keys().0);
-        problems.extend(config.read_properties().err());
+        problems.extend(config.load_property_schema().err());
         config.fill_derived_defaults();
         if let Some(keys) = nova_keys.filter(|_| config.edge.is_on()) {
             config
@@ -177,7 +181,7 @@ impl Config {
     }
 
     /// Loads the definitions of custom image properties from `image_format.schema_file`, if it is set.
-    fn read_properties(&mut self) -> Result<(), Problem> {
+    fn load_property_schema(&mut self) -> Result<(), Problem> {
         if let Some(path) = &self.image_format.schema_file {
             self.image_format.properties = Properties::read(path)
                 .map_err(|message| Problem::new("image_format.schema_file", message))?;

@@ -77,15 +77,17 @@ impl NovaSettings {
         }
         let mut options = Options::new();
         for path in &files {
-            options.read(path).map_err(|cause| failed(path, cause))?;
+            options
+                .read_ini_file(path)
+                .map_err(|cause| failed(path, cause))?;
         }
-        Ok(options.settings())
+        Ok(options.to_nova_settings())
     }
 }
 
 impl Default for NovaSettings {
     fn default() -> Self {
-        Options::new().settings()
+        Options::new().to_nova_settings()
     }
 }
 
@@ -109,7 +111,7 @@ impl Options {
         self.0.get(&format!("{group}.{name}"))
     }
 
-    fn read(&mut self, path: &Path) -> io::Result<()> {
+    fn read_ini_file(&mut self, path: &Path) -> io::Result<()> {
         let text = glimpse_text::read(path)?;
         let assignments = ini::parse(&text).map_err(io::Error::other)?;
         // An option's deprecated name overrides earlier files, but not its current name in the same file.
@@ -128,17 +130,23 @@ impl Options {
     }
 
     fn get(&self, group: &str, name: &str) -> Option<String> {
-        Some(self.expand(group, self.raw(group, name)?, &mut 0))
+        Some(self.expand_option_references(group, self.raw(group, name)?, &mut 0))
     }
 
     /// Expands `$name`, `${name}` and `${group.name}` in a value of `group`, and counts them in `references`.
-    fn expand(&self, group: &str, value: &str, references: &mut usize) -> String {
-        let resolve = |key: &str| Ok::<_, Infallible>(self.resolve(group, key, references));
+    fn expand_option_references(&self, group: &str, value: &str, references: &mut usize) -> String {
+        let resolve =
+            |key: &str| Ok::<_, Infallible>(self.resolve_option_reference(group, key, references));
         let Ok(text) = ini::expand_references(value, resolve);
         text
     }
 
-    fn resolve(&self, group: &str, key: &str, references: &mut usize) -> Option<String> {
+    fn resolve_option_reference(
+        &self,
+        group: &str,
+        key: &str,
+        references: &mut usize,
+    ) -> Option<String> {
         *references += 1;
         let (group, name) = match key.split_once('.') {
             Some(qualified) => qualified,
@@ -146,10 +154,11 @@ impl Options {
             None => (DEFAULT, key),
         };
         let value = self.raw(group, name)?;
-        (*references <= MAX_REFERENCES).then(|| self.expand(group, value, references))
+        (*references <= MAX_REFERENCES)
+            .then(|| self.expand_option_references(group, value, references))
     }
 
-    fn settings(&self) -> NovaSettings {
+    fn to_nova_settings(&self) -> NovaSettings {
         let text = |group: &str, name: &str| self.get(group, name).unwrap_or_default();
         let boolean = |group: &str, name: &str| ini::boolean(&text(group, name));
         let images_type = text(LIBVIRT, "images_type");

@@ -144,7 +144,7 @@ pub fn read(files: &ClusterTls) -> Result<TlsConfigs, TlsError> {
     })
 }
 
-fn unusable_ca(files: &ClusterTls) -> TlsError {
+fn unusable_ca_error(files: &ClusterTls) -> TlsError {
     TlsError::NotPem {
         path: files.ca.clone(),
         what: "certificate",
@@ -153,17 +153,17 @@ fn unusable_ca(files: &ClusterTls) -> TlsError {
 
 /// Loads the certificates of the cluster's CA.
 fn load_ca_certificates(files: &ClusterTls) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let pem = glimpse_host::tls::read_pem(&files.ca).map_err(|_| unusable_ca(files))?;
+    let pem = glimpse_host::tls::read_pem(&files.ca).map_err(|_| unusable_ca_error(files))?;
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
     let certificates = certificates.ok().filter(|all| !all.is_empty());
-    certificates.ok_or_else(|| unusable_ca(files))
+    certificates.ok_or_else(|| unusable_ca_error(files))
 }
 
 /// Loads the certificates of the cluster's CA as trust anchors.
 fn load_ca_roots(files: &ClusterTls) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     for signer in load_ca_certificates(files)? {
-        roots.add(signer).map_err(|_| unusable_ca(files))?;
+        roots.add(signer).map_err(|_| unusable_ca_error(files))?;
     }
     Ok(roots)
 }

@@ -26,15 +26,15 @@ pub(crate) struct Spelling {
 }
 
 /// Returns the old and new names in a section. Indexes, as in `stores[0]`, are ignored.
-fn renames_in(section: &str) -> Vec<(&'static str, &'static str)> {
+fn renamed_keys_in_section(section: &str) -> Vec<(&'static str, &'static str)> {
     let section: String = section.split(['[', ']']).step_by(2).collect();
     let rows = renamed_keys().filter(|row| row.0 == section);
     rows.map(|(_, old, new)| (old, new)).collect()
 }
 
 /// Returns the new name if `name` is an old name in `section`, and `name` otherwise.
-pub(crate) fn current_name<'a>(section: &str, name: &'a str) -> &'a str {
-    let mut renames = renames_in(section).into_iter();
+pub(crate) fn resolve_renamed_key<'a>(section: &str, name: &'a str) -> &'a str {
+    let mut renames = renamed_keys_in_section(section).into_iter();
     match renames.find(|(old, _)| *old == name) {
         Some((_, new)) => new,
         None => name,
@@ -49,7 +49,7 @@ pub(crate) fn replace_old_names(
     problems: &mut Vec<Problem>,
 ) -> Vec<Spelling> {
     let mut spellings = Vec::new();
-    for (old, new) in renames_in(section) {
+    for (old, new) in renamed_keys_in_section(section) {
         let key = dotted(section, new);
         let is_old = table.contains_key(old);
         if let Some(value) = table.remove(old)
@@ -101,7 +101,7 @@ fn add_old_names(json: &mut Json, section: &str) {
         for (name, field) in fields.iter_mut() {
             add_old_names(field, &dotted(section, name));
         }
-        for (old, new) in renames_in(section) {
+        for (old, new) in renamed_keys_in_section(section) {
             if let Some(value) = fields.get(new).cloned() {
                 fields.insert(old.to_owned(), value);
             }

@@ -17,7 +17,7 @@ pub(crate) static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
 });
 
 /// Returns every key with its default, as a TOML table.
-pub(crate) fn default_table() -> Table {
+pub(crate) fn default_config_table() -> Table {
     // The defaults can always be represented in TOML; a test verifies this.
     Table::try_from(Config::default()).unwrap_or_default()
 }

@@ -57,7 +57,7 @@ fn serialized_defaults_match_last_release() {
     // These defaults were raised on purpose.
     expected["limits"]["upload_drain_size"] = "1TiB".into();
     expected["limits"]["upload_drain_timeout"] = "1h".into();
-    let defaults = sorted_assignments(&schema::default_table());
+    let defaults = sorted_assignments(&schema::default_config_table());
     for line in sorted_assignments(&expected) {
         assert!(defaults.contains(&line), "{line} is not the default");
     }
@@ -66,7 +66,7 @@ fn serialized_defaults_match_last_release() {
 #[test]
 fn declarations_cover_every_serialized_key() {
     let example: toml::Table = reference::render_all_keys().parse().unwrap();
-    let mut known = schema::default_table();
+    let mut known = schema::default_config_table();
     // TOML cannot append `[[name]]` tables to a list written as `name = []`, so the example file shows empty lists of
     // tables only in comments. Leave them out of the comparison.
     known.retain(|_, value| value.as_array().is_none_or(|list| !list.is_empty()));

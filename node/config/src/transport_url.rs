@@ -40,11 +40,11 @@ impl fmt::Display for Broker {
 impl AmqpConfig {
     /// Returns the brokers of `transport_url`, of which there is at least one.
     pub fn brokers(&self) -> Result<Vec<Broker>, &'static str> {
-        parse(self.transport_url.reveal())
+        parse_transport_url(self.transport_url.reveal())
     }
 }
 
-fn parse(url: &str) -> Result<Vec<Broker>, &'static str> {
+fn parse_transport_url(url: &str) -> Result<Vec<Broker>, &'static str> {
     let rest = url.strip_prefix("rabbit://");
     let rest = rest.ok_or("must begin with rabbit://, because only RabbitMQ is supported")?;
     if rest.contains(['?', '#']) {
@@ -109,7 +109,8 @@ mod tests {
     #[test]
     fn brokers_have_separate_connection_settings() {
         let brokers =
-            parse("rabbit://a:p%2Fw@x@one:5671,b%40c:q:r@[::1],d:@two/my%2Fhost").unwrap();
+            parse_transport_url("rabbit://a:p%2Fw@x@one:5671,b%40c:q:r@[::1],d:@two/my%2Fhost")
+                .unwrap();
         let found = brokers.iter().map(|it| {
             let password = it.password.reveal();
             format!("{} {password} {it} {}", it.username, it.vhost)
@@ -125,7 +126,7 @@ mod tests {
     #[test]
     fn default_virtual_host_accepts_four_spellings() {
         for path in ["", "/", "//", "/%2F"] {
-            let brokers = parse(&format!("rabbit://a:b@host{path}")).unwrap();
+            let brokers = parse_transport_url(&format!("rabbit://a:b@host{path}")).unwrap();
             assert_eq!(brokers[0].vhost, "/", "{path}");
         }
     }
@@ -145,7 +146,7 @@ mod tests {
             "rabbit://a:%FF@host",
             "rabbit://a:b@host/?ssl=1",
         ] {
-            assert!(parse(url).is_err(), "{url}");
+            assert!(parse_transport_url(url).is_err(), "{url}");
         }
     }
 }

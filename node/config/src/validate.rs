@@ -25,7 +25,7 @@ impl Config {
     pub fn problems(&self) -> Vec<Problem> {
         let mut found = Problems::default();
         self.check_node(&mut found);
-        self.check_remote(&mut found);
+        self.check_remote_policy_settings(&mut found);
         self.check_proxies(&mut found);
         self.check_listeners(&mut found);
         self.check_keystone(&mut found);
@@ -72,7 +72,7 @@ impl Config {
         found.require_readable("auth.policy_file", self.auth.policy_file.as_deref());
     }
 
-    fn check_remote(&self, found: &mut Problems) {
+    fn check_remote_policy_settings(&self, found: &mut Problems) {
         let remote = &self.auth.remote;
         if remote.ssl_client_crt_file.is_some() != remote.ssl_client_key_file.is_some() {
             let message = "must be set together with auth.remote.ssl_client_key_file";

@@ -58,7 +58,7 @@ impl DataPlane {
                 let base = Arc::clone(base);
                 async move {
                     let is_related = share_enough_blocks(&plane, &image, &base).await == Some(true);
-                    let is_usable = is_related && ensure_index(&plane, &base, key).await;
+                    let is_usable = is_related && ensure_base_block_index(&plane, &base, key).await;
                     plane.data.bases.pairs.insert(pair, is_usable);
                 }
             };
@@ -70,7 +70,7 @@ impl DataPlane {
 }
 
 /// Indexes `base` unless its index is cached under `key`. Returns false if the image cannot be read.
-async fn ensure_index(plane: &Arc<DataPlane>, base: &Arc<Image>, key: Key) -> bool {
+async fn ensure_base_block_index(plane: &Arc<DataPlane>, base: &Arc<Image>, key: Key) -> bool {
     let bases = &plane.data.bases;
     let cached = || bases.indexes.get(&key).map(|_| true);
     let start = || {
@@ -159,7 +159,7 @@ async fn index_chunks(reader: &ImageReader, chunks: Vec<DataChunk>) -> Option<Bl
     let mut blocks = Vec::with_capacity(chunks.len() * BLOCKS_PER_CHUNK as usize);
     let reads = chunks
         .into_iter()
-        .map(|chunk| read_blocks(reader.clone(), chunk.index));
+        .map(|chunk| hash_chunk_blocks(reader.clone(), chunk.index));
     let mut reads = stream::iter(reads)
         .buffer_unordered(MAX_CONCURRENT_READS)
         .boxed();
@@ -171,7 +171,7 @@ async fn index_chunks(reader: &ImageReader, chunks: Vec<DataChunk>) -> Option<Bl
         .ok()
 }
 
-async fn read_blocks(reader: ImageReader, index: u32) -> Option<Vec<Block>> {
+async fn hash_chunk_blocks(reader: ImageReader, index: u32) -> Option<Vec<Block>> {
     let pieces = reader.read_unverified(index).await?;
     let hash = move || match pieces.as_slice() {
         [only] => blocks_of(index, only),

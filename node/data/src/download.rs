@@ -145,13 +145,13 @@ impl ChunkBody {
     /// Waits for the first chunk, so that an immediate failure can still be reported with an HTTP status.
     pub async fn first(&mut self) -> Result<(), Error> {
         if !self.range.is_empty() {
-            accounting::record_request(&self.chunks, self.sequential_stream.get());
+            accounting::record_range_request(&self.chunks, self.sequential_stream.get());
             std::future::poll_fn(|cx| self.poll_front(cx))
                 .await
                 .inspect_err(|error| self.record_failure(error))?;
         }
         self.response_started = true;
-        accounting::record_start(&self.reader.plane);
+        accounting::record_download_start(&self.reader.plane);
         Ok(())
     }
 
@@ -241,7 +241,7 @@ impl ChunkBody {
         // Fast path: a cache hit needs neither a `ChunkSource` nor a future.
         if let ChunkDigests::Known(known) = &self.reader.digests
             && let Some(bytes) =
-                accounting::read_hit(&self.reader.plane, known, index, &self.chunks)
+                accounting::read_cached_chunk(&self.reader.plane, known, index, &self.chunks)
         {
             return QueuedChunk::Ready(bytes);
         }
@@ -264,7 +264,11 @@ impl ChunkBody {
                     (found, None)
                 }
                 ChunkRef::Data(name) => {
-                    let source = Arc::new(reader.source(name, index).with_run_end(run_end));
+                    let source = Arc::new(
+                        reader
+                            .chunk_source(name, index)
+                            .with_multi_chunk_end(run_end),
+                    );
                     let cache = &reader.plane.cache;
                     let fill = cache.chunk(name, len, Arc::clone(&source), turn);
                     (fill.await?, source.supplier_name())
@@ -334,7 +338,7 @@ impl ChunkBody {
         }
         self.may_split_chunk = false;
         self.range.start += part.len() as u64;
-        accounting::record_sent(&self.reader.plane, self.sequential_stream.get(), part.len());
+        accounting::record_bytes_sent(&self.reader.plane, self.sequential_stream.get(), part.len());
         Ok(part)
     }
 
@@ -448,6 +452,6 @@ impl Drop for ChunkBody {
         }
         let reader = &self.reader;
         let manifest = reader.digests.manifest();
-        accounting::record_end(reader, manifest, &self.chunks, self.response_started);
+        accounting::record_download_end(reader, manifest, &self.chunks, self.response_started);
     }
 }

@@ -60,12 +60,12 @@ impl ManifestCache {
         let name = ManifestName(reference.name);
         let loading = self
             .decoded
-            .get_or_fetch(&name, || load_from_disk(name, Arc::clone(files)));
+            .get_or_fetch(&name, || load_manifest_from_disk(name, Arc::clone(files)));
         let entry = loading.await.map_err(|error| {
             let cause = error.downcast_ref::<ManifestError>().cloned();
             cause.unwrap_or_else(|| ManifestError::Task(error.to_string()))
         })?;
-        check_against_record(entry.value(), reference)
+        check_manifest_sizes(entry.value(), reference)
     }
 
     /// Returns a manifest if it is in memory.
@@ -74,7 +74,7 @@ impl ManifestCache {
         reference: &ManifestRef,
     ) -> Option<Result<Arc<LoadedManifest>, ManifestError>> {
         let entry = self.decoded.get(&ManifestName(reference.name))?;
-        Some(check_against_record(entry.value(), reference))
+        Some(check_manifest_sizes(entry.value(), reference))
     }
 
     /// Caches a manifest that was just computed or loaded.
@@ -86,7 +86,7 @@ impl ManifestCache {
 }
 
 /// Reads and verifies a stored manifest on the blocking pool.
-async fn load_from_disk(
+async fn load_manifest_from_disk(
     name: ManifestName,
     files: Arc<Manifests>,
 ) -> Result<Arc<LoadedManifest>, ManifestError> {
@@ -98,7 +98,7 @@ async fn load_from_disk(
 }
 
 /// Returns the manifest if its length and chunk size agree with the image record. A correct digest is not enough.
-fn check_against_record(
+fn check_manifest_sizes(
     loaded: &Arc<LoadedManifest>,
     reference: &ManifestRef,
 ) -> Result<Arc<LoadedManifest>, ManifestError> {

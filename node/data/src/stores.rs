@@ -85,7 +85,7 @@ pub fn open(
                     window: config.workers.reaper.late_delete_window,
                     registry: Arc::clone(registry),
                 };
-                server::open_for_node(store, cluster_id, late_deletes)
+                server::open_fenced_store(store, cluster_id, late_deletes)
                     .map_err(|error| refused(error.into()))?
             }
         };
@@ -102,7 +102,7 @@ pub fn open(
             .then(|| Health::new(store, cluster_id));
         let meter = Arc::<Meter>::default();
         let opened = traced(around(opened, Arc::clone(&meter)), &store.name);
-        let shares = read_metadata_file(store)
+        let shares = read_store_shares(store)
             .map_err(|problem| refused(anyhow!("metadata_file {problem}")))?;
         let is_remote = opened.capabilities().is_remote();
         let elsewhere = cluster.filter(|_| !is_remote).map(|cluster| {
@@ -124,7 +124,7 @@ pub fn open(
             shares,
             health: Arc::new(health.unwrap_or_default()),
             meter,
-            keep: cache_tiers(store, is_remote),
+            keep: cache_tiers_for_store(store, is_remote),
             trusted: store.cache == StoreCache::Trust,
             description: store.description.clone(),
             weight: store.weight,
@@ -144,12 +144,12 @@ pub fn open(
 
 /// Returns why a store's `metadata_file` is unusable, or `None` if it is valid or not configured.
 pub fn metadata_problem(store: &StoreConfig) -> Option<String> {
-    read_metadata_file(store)
+    read_store_shares(store)
         .err()
         .map(|problem| problem.to_string())
 }
 
-fn read_metadata_file(store: &StoreConfig) -> anyhow::Result<Shares> {
+fn read_store_shares(store: &StoreConfig) -> anyhow::Result<Shares> {
     let Some(file) = &store.metadata_file else {
         return Ok(Shares::default());
     };
@@ -176,7 +176,7 @@ const NETWORK_FILE_SYSTEMS: [i64; 13] = [
 ];
 
 /// Decides which cache tiers keep data read from a store.
-fn cache_tiers(store: &StoreConfig, is_remote: bool) -> Keep {
+fn cache_tiers_for_store(store: &StoreConfig, is_remote: bool) -> Keep {
     let near = |(path, _): (&Path, i64)| {
         // Require the store's marker file. Without it, the directory may be a network share that is not mounted yet.
         let is_there = path.join(file::MARKER).exists();
@@ -222,7 +222,7 @@ fn open_file_store(
     let before = roots.clone();
     let mut opened = Vec::new();
     for (path, weight) in store.weighted_directories() {
-        let directory = open_directory(config, store, path, &before, data_dir)?;
+        let directory = open_store_directory(config, store, path, &before, data_dir)?;
         for root in directory.roots() {
             if !roots.contains(root) {
                 roots.push(root.clone());
@@ -238,7 +238,7 @@ fn open_file_store(
 }
 
 /// Opens one directory of a file store. `roots` lists the directories that the store used before this start.
-fn open_directory(
+fn open_store_directory(
     config: &Config,
     store: &StoreConfig,
     path: &Path,
@@ -251,7 +251,7 @@ fn open_directory(
     };
     match owner.claim(path, !roots.is_empty()) {
         Ok(()) => {}
-        Err(NotOurs::Other { owner: other, .. }) if is_renamed(config, &owner, &other) => {
+        Err(NotOurs::Other { owner: other, .. }) if is_store_renamed(config, &owner, &other) => {
             tracing::warn!(
                 store = store.name,
                 before = other.store,
@@ -295,7 +295,7 @@ pub fn file_config(
         earlier_roots: earlier.cloned().collect(),
         thin_provisioning: store.thin_provisioning,
         file_mode: store.file_mode,
-        keep_free: reserved_bytes(config, path, data_dir),
+        keep_free: bytes_to_keep_free(config, path, data_dir),
         threads: store.threads,
         timeout: store.timeout,
     }
@@ -315,14 +315,16 @@ pub fn directory_problem(
         store: store.name.clone(),
     };
     match owner.claimable(path, known) {
-        Err(NotOurs::Other { owner: other, .. }) if is_renamed(config, &owner, &other) => None,
+        Err(NotOurs::Other { owner: other, .. }) if is_store_renamed(config, &owner, &other) => {
+            None
+        }
         result => Some(result.err()?.to_string()),
     }
 }
 
 /// Returns whether a directory that is marked as belonging to the store `other` was left by renaming that store. This
 /// is assumed if `other` belongs to this cluster and is no longer configured.
-fn is_renamed(config: &Config, owner: &Owner, other: &Owner) -> bool {
+fn is_store_renamed(config: &Config, owner: &Owner, other: &Owner) -> bool {
     let configured = |name: &String| config.stores.iter().any(|store| store.name == *name);
     other.cluster == owner.cluster && !configured(&other.store)
 }
@@ -342,7 +344,7 @@ fn warn_about_unconfigured_stores(config: &Config, known: &StoreRoots) {
 }
 
 /// Returns how many bytes writes to `path` must leave free for the data directory.
-pub(crate) fn reserved_bytes(config: &Config, path: &Path, data_dir: &Path) -> u64 {
+pub(crate) fn bytes_to_keep_free(config: &Config, path: &Path, data_dir: &Path) -> u64 {
     if same_file_system(path, data_dir) {
         config.node.keep_free
     } else {

@@ -25,7 +25,7 @@ pub(crate) fn is_cpu_supported() -> bool {
 
 /// Updates both hash states with whole blocks.
 #[target_feature(enable = "avx512f,avx512vl,avx2,bmi1")]
-pub(crate) fn compress(
+pub(crate) fn compress_md5_and_sha512(
     md5_state: &mut [u32; 4],
     sha512_state: &mut [u64; 8],
     blocks: &[[u8; BLOCK]],
@@ -34,7 +34,7 @@ pub(crate) fn compress(
     let mut sha512 = Sha512::new(*sha512_state);
     let mut schedule = sha512_rounds::Schedule::new();
     for group in blocks.chunks(LANES) {
-        let sums = schedule.compute(group);
+        let sums = schedule.expand_sha512_blocks(group);
         for (lane, block) in group.iter().enumerate() {
             let sha512_before = sha512;
             // Each half is one MD5 block of 64 steps, and 40 SHA-512 rounds.
@@ -50,7 +50,7 @@ pub(crate) fn compress(
                     ($tens:literal: $($ones:literal)*) => {$(
                         let round = $tens + $ones;
                         for step in round * 8 / 5..(round + 1) * 8 / 5 {
-                            md5 = md5_steps::run_step(md5, words, step);
+                            md5 = md5_steps::run_md5_step(md5, words, step);
                         }
                         sha512.run_round(sums[round * LANES]);
                     )*};

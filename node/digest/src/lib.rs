@@ -21,7 +21,7 @@ mod timing;
 
 use bytemuck::cast;
 
-use compress::{BLOCK, compress, is_cpu_supported};
+use compress::{BLOCK, compress_md5_and_sha512, is_cpu_supported};
 pub use timing::{SAMPLE_BYTES, Timings};
 
 /// An incremental hasher that computes both MD5 and SHA-512.
@@ -66,12 +66,12 @@ impl OnePass {
                 return;
             }
             let rest = std::mem::take(&mut self.buffered);
-            self.compress(rest.as_chunks().0);
+            self.hash_blocks(rest.as_chunks().0);
             self.buffered = rest;
             self.buffered.clear();
         }
         let (blocks, rest) = data.as_chunks();
-        self.compress(blocks);
+        self.hash_blocks(blocks);
         self.buffered.extend_from_slice(rest);
     }
 
@@ -100,9 +100,9 @@ impl OnePass {
         (cast(md5.map(u32::to_le)), cast(sha512.map(u64::to_be)))
     }
 
-    fn compress(&mut self, blocks: &[[u8; BLOCK]]) {
+    fn hash_blocks(&mut self, blocks: &[[u8; BLOCK]]) {
         // SAFETY: `Self` can only be created by `new`, which checks that the CPU has all required features.
-        unsafe { compress(&mut self.md5, &mut self.sha512, blocks) }
+        unsafe { compress_md5_and_sha512(&mut self.md5, &mut self.sha512, blocks) }
     }
 }
 

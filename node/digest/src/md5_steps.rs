@@ -20,8 +20,8 @@ const ROTATIONS: [[u32; 4]; 4] = [
 
 /// Performs step `at` of a block's 64. Only `b` comes from the previous step, so it is used as late as possible.
 #[inline(always)]
-pub(crate) fn run_step([a, b, c, d]: [u32; 4], words: &Words, at: usize) -> [u32; 4] {
-    let a = optimization_barrier(a.wrapping_add(words[at / 16][word_index(at)]));
+pub(crate) fn run_md5_step([a, b, c, d]: [u32; 4], words: &Words, at: usize) -> [u32; 4] {
+    let a = optimization_barrier(a.wrapping_add(words[at / 16][md5_word_index(at)]));
     let sum = match at / 16 {
         0 => a.wrapping_add(d ^ (b & optimization_barrier(c ^ d))),
         // The two terms of `(c & !d) | (b & d)` have no bit in common, so they can be added separately.
@@ -60,7 +60,7 @@ pub(crate) fn add_round_constants(block: &[u8; 64]) -> Words {
 }
 
 /// Returns the index of the block word that step `at` uses.
-const fn word_index(at: usize) -> usize {
+const fn md5_word_index(at: usize) -> usize {
     let word = match at / 16 {
         0 => at,
         1 => 5 * at + 1,
@@ -76,7 +76,7 @@ const CONSTANTS_BY_WORD: [[u32; 16]; 4] = {
     let mut ordered = [[0; 16]; 4];
     let mut at = 0;
     while at < 64 {
-        ordered[at / 16][word_index(at)] = CONSTANTS[at] - (at >= 48) as u32;
+        ordered[at / 16][md5_word_index(at)] = CONSTANTS[at] - (at >= 48) as u32;
         at += 1;
     }
     ordered

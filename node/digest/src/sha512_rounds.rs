@@ -124,7 +124,7 @@ impl Schedule {
     /// empty.
     #[inline]
     #[target_feature(enable = "avx512f,avx512vl,avx2")]
-    pub(crate) fn compute(&mut self, blocks: &[[u8; 128]]) -> &[u64] {
+    pub(crate) fn expand_sha512_blocks(&mut self, blocks: &[[u8; 128]]) -> &[u64] {
         // Shuffle mask that reverses the bytes of each 64-bit word.
         let swap = cast(0x0706_0504_0302_0100_0f0e_0d0c_0b0a_0908_u128.to_be_bytes());
         let swap = _mm256_set_m128i(swap, swap);

@@ -28,10 +28,10 @@ struct Admin {
     stopping: CancellationToken,
 }
 
-pub(crate) fn router(edge: Arc<Edge>, stopping: CancellationToken) -> Router {
+pub(crate) fn admin_router(edge: Arc<Edge>, stopping: CancellationToken) -> Router {
     let status = get(async |State(admin)| blocking_json_response(admin, Admin::status).await);
     let sets = get(async |State(admin)| blocking_json_response(admin, Admin::boot_sets).await);
-    let routes = console::router(&edge)
+    let routes = console::console_router(&edge)
         .fallback(async || error_response(StatusCode::NOT_FOUND, NO_SUCH_ROUTE))
         .route("/reload", post(reload_configuration))
         .route("/doctor", get(list_checks))
@@ -84,7 +84,7 @@ async fn serve_metrics(State(admin): State<Arc<Admin>>) -> Response {
 }
 
 async fn reload_configuration(State(admin): State<Arc<Admin>>) -> Response {
-    blocking(move || match reload::reload(&admin.edge) {
+    blocking(move || match reload::reload_config_and_tls(&admin.edge) {
         Ok(report) => glimpse_http::admin::json(StatusCode::OK, &report),
         Err(cause) => error_response(StatusCode::BAD_REQUEST, cause),
     })
@@ -92,7 +92,7 @@ async fn reload_configuration(State(admin): State<Arc<Admin>>) -> Response {
 }
 
 async fn list_checks() -> Response {
-    glimpse_http::admin::json(StatusCode::OK, &doctor::check_names())
+    glimpse_http::admin::json(StatusCode::OK, &doctor::doctor_check_names())
 }
 
 async fn run_check(State(admin): State<Arc<Admin>>, Path(name): Path<String>) -> Response {
@@ -171,11 +171,11 @@ impl Admin {
                 "boot_sets": sets.len(),
                 "boot_sets_held": sets.iter().filter(|(_, is_held)| *is_held).count(),
                 "transfers": transfers.collect::<Vec<_>>(),
-                "cache_audit": audit::status(&self.edge),
+                "cache_audit": audit::cache_audit_status(&self.edge),
                 "nova": self.edge.nova.as_ref().map(|nova| nova.status()),
                 "corrupt_chunks": self.edge.cache.stats().corrupt_slots,
             },
-            "warnings": reload::warnings(&self.edge),
+            "warnings": reload::config_and_policy_warnings(&self.edge),
         })
     }
 }

@@ -17,7 +17,7 @@ use crate::{Edge, clock};
 
 /// Audits the cache for as long as the edge runs. Like a node's worker, it stays within `cache.audit_rate` and pauses
 /// longer while clients keep the edge busy.
-pub(crate) async fn run(edge: Arc<Edge>) {
+pub(crate) async fn audit_cache_loop(edge: Arc<Edge>) {
     let Some(audit) = &edge.audit else {
         return;
     };
@@ -45,7 +45,7 @@ pub(crate) async fn run(edge: Arc<Edge>) {
 }
 
 /// Describes the audit for `/status`. Returns null if auditing is disabled.
-pub(crate) fn status(edge: &Edge) -> Value {
+pub(crate) fn cache_audit_status(edge: &Edge) -> Value {
     let Some(audit) = &edge.audit else {
         return Value::Null;
     };

@@ -10,8 +10,8 @@ use std::{
 };
 
 use axum::body::Body;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
 use glimpse_protocol::{image_use, tickets::boolean_value};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::Instant;

@@ -17,7 +17,7 @@ const CHECKS: &[(&str, CheckFn)] = &[
 ];
 
 /// Returns the names of all checks.
-pub(crate) fn check_names() -> Vec<&'static str> {
+pub(crate) fn doctor_check_names() -> Vec<&'static str> {
     CHECKS.iter().map(|(name, _)| *name).collect()
 }
 
@@ -29,7 +29,7 @@ pub(crate) fn run_check(edge: &Edge, name: &str) -> Option<CheckReport<Finding>>
 
 fn check_configuration(edge: &Edge) -> Vec<Finding> {
     let remedy = "change the setting, unless it is intentional";
-    let warnings = reload::warnings(edge).into_iter();
+    let warnings = reload::config_and_policy_warnings(edge).into_iter();
     let mut found = Vec::from_iter(warnings.map(|it| Finding::new(it.key, it.message, remedy)));
     if edge.metrics.config_stale.get() > 0 {
         let problem = "rejected its last reload, and still uses the previous configuration";
@@ -49,7 +49,7 @@ fn check_upstream(edge: &Edge) -> Vec<Finding> {
         .endpoints
         .iter()
         .filter(|endpoint| !endpoint.is_up());
-    let mut found = Vec::from_iter(down.map(|endpoint| down_finding(endpoint, remedy)));
+    let mut found = Vec::from_iter(down.map(|endpoint| endpoint_down_finding(endpoint, remedy)));
     if edge.upstream.is_offline() {
         let problem = "is offline, and serves only cached images within edge.offline_grace";
         let remedy = "restore the connection to the upstream";
@@ -62,7 +62,7 @@ fn check_site(edge: &Edge) -> Vec<Finding> {
     let remedy = "start that edge and check its certificate, or remove it from edge.site.peers";
     let peers = edge.site.iter().flat_map(|site| site.other_peers());
     let down = peers.filter(|(_, is_up)| !is_up);
-    down.map(|(peer, _)| down_finding(&peer.endpoint, remedy))
+    down.map(|(peer, _)| endpoint_down_finding(&peer.endpoint, remedy))
         .collect()
 }
 
@@ -71,7 +71,7 @@ fn check_nova(edge: &Edge) -> Vec<Finding> {
     found.collect()
 }
 
-fn down_finding(endpoint: &Endpoint, remedy: &str) -> Finding {
+fn endpoint_down_finding(endpoint: &Endpoint, remedy: &str) -> Finding {
     let problem = match endpoint.down_reason() {
         Some(cause) => format!("is down: {cause}"),
         None => "has not responded yet".to_owned(),

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// Binds one NBD listener, and returns a future that serves it until the future is dropped.
-pub(crate) async fn bind(
+pub(crate) async fn bind_nbd_listener(
     edge: &Arc<Edge>,
     config: &NbdConfig,
 ) -> io::Result<impl Future<Output = ()> + use<>> {

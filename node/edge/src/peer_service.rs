@@ -93,7 +93,7 @@ async fn serve_peer_chunk(edge: &Edge, head: &Parts) -> Option<Bytes> {
         let image = edge.images.get(id, &tag);
         image
             .filter(|image| index < image.chunk_count())?
-            .chunk(index)
+            .known_chunk_entry(index)
     };
     match name.map(ChunkRef::Data).or_else(known) {
         Some(ChunkRef::Zero) if head.method == Method::HEAD => return Some(Bytes::new()),
@@ -120,5 +120,5 @@ async fn serve_peer_chunk(edge: &Edge, head: &Parts) -> Option<Bytes> {
     let priority = Priority::Boot.lower_if_requested(&head.headers);
     let mut reader = Reader::new(&edge.plane, &caller, image, priority);
     reader.for_peer = true;
-    reader.try_with_digest(index, name).await.ok()
+    reader.try_chunk_with_digest(index, name).await.ok()
 }

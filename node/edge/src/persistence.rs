@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     data::EdgePlane,
-    state_file::{read, write},
+    state_file::{read_checksummed_json, write_checksummed_json},
 };
 
 pub(crate) const AUTHORIZATIONS_FILE: &str = "RIGHTS";
@@ -36,17 +36,17 @@ const MIN_SAVE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Creates the edge's state directory inside `data_dir` and returns its path. State from a different upstream is
 /// deleted.
-pub(crate) fn open(data_dir: &Path, upstream: &str) -> PathBuf {
+pub(crate) fn prepare_state_directory(data_dir: &Path, upstream: &str) -> PathBuf {
     let folder = data_dir.join("edge");
     let create = || {
-        if read::<String>(&folder, UPSTREAM).as_deref() == Some(upstream) {
+        if read_checksummed_json::<String>(&folder, UPSTREAM).as_deref() == Some(upstream) {
             return Ok(());
         }
         drop(std::fs::remove_dir_all(&folder));
         for path in [&folder, &folder.join(IMAGES)] {
             glimpse_store::file::disk::make_folder(path, 0o700)?;
         }
-        write(&folder, UPSTREAM, &upstream)
+        write_checksummed_json(&folder, UPSTREAM, &upstream)
     };
     if let Err(cause) = create() {
         tracing::error!(
@@ -107,6 +107,8 @@ impl StateSaver {
     }
 
     fn write_if_changed(&self, name: &str, changed: Option<impl Serialize>) -> io::Result<()> {
-        changed.map_or(Ok(()), |value| write(&self.folder, name, &value))
+        changed.map_or(Ok(()), |value| {
+            write_checksummed_json(&self.folder, name, &value)
+        })
     }
 }

@@ -64,7 +64,7 @@ pub(crate) async fn serve_prefetch(reader: Reader, head: &Parts) -> Result<Respo
     let counted = Arc::clone(&done);
     let work = AbortOnDropHandle::new(tokio::spawn(glimpse_trace::propagate(async move {
         let _slot = slot;
-        fetch(&reader, &indexes, rate, &counted).await?;
+        prefetch_chunks(&reader, &indexes, rate, &counted).await?;
         if reader.count_cached(indexes.iter().copied()) < indexes.len() {
             return Err(EdgeError::Uncacheable("not all of it fits into cache.size"));
         }
@@ -101,7 +101,7 @@ pub(crate) async fn serve_prefetch(reader: Reader, head: &Parts) -> Result<Respo
 
 /// Fetches the chunks at `indexes`, at no more than `rate` bytes per second. A `rate` of 0 means as fast as the link
 /// allows.
-async fn fetch(
+async fn prefetch_chunks(
     reader: &Reader,
     indexes: &[u32],
     rate: u64,

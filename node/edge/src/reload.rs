@@ -10,27 +10,27 @@ use glimpse_config::Problem;
 use crate::Edge;
 
 /// Reloads the configuration, the policy and the TLS certificate, and logs the result. Blocks on disk I/O.
-pub(crate) fn reload(edge: &Edge) -> Result<Reloaded, ReloadError> {
+pub(crate) fn reload_config_and_tls(edge: &Edge) -> Result<Reloaded, ReloadError> {
     let _reloading = edge.reloading.lock();
     let targets = ReloadTargets {
         config: &edge.config,
         metrics: &edge.metrics,
-        policy: policy(edge),
+        policy: offline_policy(edge),
         certificate: edge.certificate.as_deref(),
     };
-    let result = targets.reload(|| warnings(edge));
+    let result = targets.reload(|| config_and_policy_warnings(edge));
     edge.upstream.link.reconfigure(&edge.config.edge.link);
     result
 }
 
 /// Returns warnings about the configuration and the policy that are in effect.
-pub(crate) fn warnings(edge: &Edge) -> Vec<Problem> {
+pub(crate) fn config_and_policy_warnings(edge: &Edge) -> Vec<Problem> {
     let mut found = edge.config.warnings();
-    found.extend(policy(edge).into_iter().flat_map(Policy::warnings));
+    found.extend(offline_policy(edge).into_iter().flat_map(Policy::warnings));
     found
 }
 
-fn policy(edge: &Edge) -> Option<&Policy> {
+fn offline_policy(edge: &Edge) -> Option<&Policy> {
     edge.authorizer
         .offline
         .as_ref()

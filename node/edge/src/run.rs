@@ -87,7 +87,7 @@ impl RunningEdge {
             .as_ref()
             .map(|keys| Site::new(data_dir.identity().raft_id, keys.clone()));
         let built = tokio::task::spawn_blocking(move || {
-            build(config, metrics, site, &data_dir).map(|built| (built, data_dir))
+            build_edge(config, metrics, site, &data_dir).map(|built| (built, data_dir))
         });
         let ((edge, state_saver), data_dir) = built.await??;
         let config = &edge.config;
@@ -115,7 +115,7 @@ impl RunningEdge {
             })?;
         }
         for export in &config.edge.nbd {
-            let bound = nbd_exports::bind(&edge, export).await;
+            let bound = nbd_exports::bind_nbd_listener(&edge, export).await;
             tasks.spawn(bound.map_err(|cause| ListenError {
                 key: "edge.nbd",
                 address: match &export.socket {
@@ -127,7 +127,10 @@ impl RunningEdge {
         }
         let token = glimpse_http::admin::listener_token(config, &data_dir)?;
         let admin = glimpse_http::admin::bind(config, token)?.map(|server| {
-            glimpse_http::admin::spawn(server, admin::router(Arc::clone(&edge), stopping.clone()))
+            glimpse_http::admin::spawn(
+                server,
+                admin::admin_router(Arc::clone(&edge), stopping.clone()),
+            )
         });
         for endpoint in &edge.upstream.endpoints {
             tasks.spawn(monitor_upstream(Arc::clone(&edge), Arc::clone(endpoint)));
@@ -135,10 +138,12 @@ impl RunningEdge {
         tasks.spawn(site::monitor_peers(Arc::clone(&edge.plane)));
         tasks.spawn(authorization::revalidate_loop(Arc::clone(&edge.authorizer)));
         tasks.spawn(authorization::listen_for_changes(Arc::clone(&edge.plane)));
-        tasks.spawn(boots::learn_periodically(Arc::clone(&edge.plane)));
+        tasks.spawn(boots::learn_boot_sets_periodically(Arc::clone(&edge.plane)));
         tasks.spawn(Arc::clone(&state_saver).run(Arc::clone(&edge.plane)));
-        tasks.spawn(use_reports::report_periodically(Arc::clone(&edge.plane)));
-        tasks.spawn(audit::run(Arc::clone(&edge)));
+        tasks.spawn(use_reports::report_image_uses_periodically(Arc::clone(
+            &edge.plane,
+        )));
+        tasks.spawn(audit::audit_cache_loop(Arc::clone(&edge)));
         if let Some(nova) = &edge.nova {
             tasks.spawn(Arc::clone(nova).run(stopping.clone()));
         }
@@ -177,7 +182,7 @@ impl RunningEdge {
     /// Returns a function that reloads the configuration and logs the result. The function blocks on disk I/O.
     pub fn reloader(&self) -> impl Fn() + Clone + Send + use<> {
         let edge = Arc::clone(&self.edge);
-        move || drop(reload::reload(&edge))
+        move || drop(reload::reload_config_and_tls(&edge))
     }
 
     /// Serves until `shutdown` completes, then gives running transfers `limits.drain_timeout` to finish.
@@ -215,14 +220,14 @@ async fn watch_load(edge: Arc<Edge>, stopping: CancellationToken) {
 }
 
 /// Builds the edge's components. Blocks on disk I/O.
-fn build(
+fn build_edge(
     config: Config,
     metrics: Arc<Metrics>,
     site: Option<Site>,
     data_dir: &DataDir,
 ) -> Result<(Arc<Edge>, Arc<StateSaver>), StartError> {
     let pseudonym = headers::generate_pseudonym();
-    let folder = persistence::open(data_dir.root(), &config.edge.upstream);
+    let folder = persistence::prepare_state_directory(data_dir.root(), &config.edge.upstream);
     let offline = match config.auth.mode {
         AuthMode::Keystone => Some(OfflineAuthorizer {
             auth: Auth::new(&config.auth, &metrics)?,
@@ -240,10 +245,13 @@ fn build(
         cache: Cache::open(glimpse_config::cache_config(&config, data_dir))?,
         authorizations: AuthorizationCache::new(
             &config,
-            state_file::read(&folder, persistence::AUTHORIZATIONS_FILE),
+            state_file::read_checksummed_json(&folder, persistence::AUTHORIZATIONS_FILE),
         ),
         images: ImageTable::open(&config, folder.join(persistence::IMAGES)),
-        documents: Documents::new(state_file::read(&folder, persistence::DOCUMENTS)),
+        documents: Documents::new(state_file::read_checksummed_json(
+            &folder,
+            persistence::DOCUMENTS,
+        )),
         boots: boots::BootRecorder::default(),
         downloads: Slots::for_edge(&config),
         encoder: Encoder::default(),

@@ -52,7 +52,7 @@ impl LocalRoute {
     /// Recognizes a request that the edge may answer itself. Only the canonical form matches, and any other spelling is
     /// left to the upstream to interpret.
     fn from_request(head: &Parts, body: &Body) -> Option<(Self, ImageId)> {
-        let (id, rest) = image_path(head)?;
+        let (id, rest) = parse_image_path(head)?;
         let local = match (&head.method, rest) {
             // Only a node can issue the continuation token that a downstream edge asks for.
             (&Method::HEAD, "file") if head.headers.contains_key(CONTINUATION) => return None,
@@ -77,7 +77,7 @@ impl LocalRoute {
     }
 }
 
-fn image_path(head: &Parts) -> Option<(ImageId, &str)> {
+fn parse_image_path(head: &Parts) -> Option<(ImageId, &str)> {
     let path = head.uri.path().strip_prefix("/v2/images/")?;
     let (id, rest) = path.split_once('/')?;
     Some((id.parse().ok()?, rest))
@@ -129,7 +129,7 @@ async fn handle_request(
 ) -> Result<Response, ApiError> {
     framing::check(&request)?;
     let (mut head, body) = request.into_parts();
-    check_target(&head)?;
+    validate_request_target(&head)?;
     if via_edges(&head.headers).any(|hop| hop == edge.pseudonym) {
         return Err(ApiError::new(
             StatusCode::LOOP_DETECTED,
@@ -161,13 +161,13 @@ async fn handle_request(
     let local = LocalRoute::from_request(&head, &body);
     line.route = local.map_or("proxied", |(local, _)| local.template());
     let Some((local, id)) = local else {
-        let response = Box::pin(forward(edge, &head, body, address)).await?;
+        let response = Box::pin(proxy_and_invalidate(edge, &head, body, address)).await?;
         return apply_unverified_policy(edge, &head, response);
     };
     line.image = Some(id);
     check_overload(edge, local, &head)?;
     let caller = edge.identify_caller(&head.headers, address);
-    match serve(edge, &caller, local, id, &head).await {
+    match serve_local_route(edge, &caller, local, id, &head).await {
         Err(failure) if failure.should_proxy() && local != LocalRoute::Prefetch => {}
         served => return Ok(served?),
     }
@@ -239,7 +239,7 @@ fn apply_unverified_policy(
 
 /// Rejects a request target that is not a path, or that could escape the upstream's path prefix, however the upstream's
 /// server interprets it.
-fn check_target(head: &Parts) -> Result<(), ApiError> {
+fn validate_request_target(head: &Parts) -> Result<(), ApiError> {
     let path = percent_decode_str(head.uri.path()).decode_utf8_lossy();
     let escapes = path
         .split(['/', '\\'])
@@ -253,7 +253,7 @@ fn check_target(head: &Parts) -> Result<(), ApiError> {
     }
 }
 
-async fn serve(
+async fn serve_local_route(
     edge: &Edge,
     caller: &Arc<Caller>,
     local: LocalRoute,
@@ -274,14 +274,14 @@ async fn serve(
 
 /// Proxies a request. After a successful write, invalidates the image's authorizations and keeps any uploaded data in
 /// the cache.
-async fn forward(
+async fn proxy_and_invalidate(
     edge: &Edge,
     head: &Parts,
     body: Body,
     address: IpAddr,
 ) -> Result<Response, EdgeError> {
     let caller = || edge.identify_caller(&head.headers, address);
-    let upload = image_path(head)
+    let upload = parse_image_path(head)
         .filter(|(_, rest)| head.method == Method::PUT && matches!(*rest, "file" | "stage"));
     let tee = upload.and_then(|_| Tee::new(&edge.plane));
     let response = match proxy::proxy_request(edge, head, body, tee.as_ref()).await {
@@ -291,7 +291,7 @@ async fn forward(
     if head.method.is_safe() || !response.status().is_success() {
         return Ok(response);
     }
-    if let Some(id) = changed_image(head) {
+    if let Some(id) = image_modified_by_request(head) {
         edge.authorizations.invalidate_image(id);
     }
     if let (Some(tee), Some((id, _))) = (tee, upload) {
@@ -304,7 +304,7 @@ async fn forward(
 
 /// Returns the id of the image that a write request modifies, for cache invalidation (RFC 9111 4.4). Ids at other
 /// positions in the path are ignored, because any client could put one there.
-fn changed_image(head: &Parts) -> Option<ImageId> {
+fn image_modified_by_request(head: &Parts) -> Option<ImageId> {
     with_path_segments(head, |parts| match parts {
         ["images", _, "glimpse", _, "bootset" | "hold"] => None,
         ["images", id, ..] | ["stores", _, id] => id.parse().ok(),

@@ -5,7 +5,7 @@ use std::{io, path::Path};
 use glimpse_host::data_dir;
 use serde::{Serialize, de::DeserializeOwned};
 
-pub(crate) fn read<T: DeserializeOwned>(folder: &Path, name: &str) -> Option<T> {
+pub(crate) fn read_checksummed_json<T: DeserializeOwned>(folder: &Path, name: &str) -> Option<T> {
     let text = std::fs::read_to_string(folder.join(name)).ok()?;
     let (hash, json) = text.split_once('\n')?;
     serde_json::from_str(json)
@@ -13,7 +13,11 @@ pub(crate) fn read<T: DeserializeOwned>(folder: &Path, name: &str) -> Option<T> 
         .filter(|_| blake3::hash(json.as_bytes()).to_hex().as_str() == hash)
 }
 
-pub(crate) fn write(folder: &Path, name: &str, value: &impl Serialize) -> io::Result<()> {
+pub(crate) fn write_checksummed_json(
+    folder: &Path,
+    name: &str,
+    value: &impl Serialize,
+) -> io::Result<()> {
     let json = serde_json::to_string(value)?;
     let text = format!("{}\n{json}", blake3::hash(json.as_bytes()).to_hex());
     data_dir::replace(folder, name, &text).map_err(io::Error::other)

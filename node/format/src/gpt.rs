@@ -29,7 +29,7 @@ const KERNEL_MAGIC: usize = 514;
 /// Captures the first sector, and the bytes after it where a kernel has its magic number.
 struct BootSector(Region);
 
-pub(crate) fn new_detector() -> Box<dyn Detector> {
+pub(crate) fn boot_sector_detector() -> Box<dyn Detector> {
     Box::new(BootSector(Region::new(0, KERNEL_MAGIC + 4)))
 }
 
@@ -43,11 +43,11 @@ impl Detector for BootSector {
         if !self.0.is_complete() {
             return Step::NeedMore;
         }
-        parse(self.0.data()).map_or(Step::NoMatch, Step::Match)
+        parse_boot_sector(self.0.data()).map_or(Step::NoMatch, Step::Match)
     }
 
     fn finish(&mut self) -> Option<Detection> {
-        parse(self.0.data())
+        parse_boot_sector(self.0.data())
     }
 
     fn buffered_bytes(&self) -> usize {
@@ -55,7 +55,7 @@ impl Detector for BootSector {
     }
 }
 
-fn parse(head: &[u8]) -> Option<Detection> {
+fn parse_boot_sector(head: &[u8]) -> Option<Detection> {
     let [fats] = bytes_at(head, FAT_COUNT)?;
     let [media] = bytes_at(head, FAT_MEDIA)?;
     let fat = fats == 2 && media == FIXED_DISK;

@@ -13,7 +13,7 @@ const PRIMARY: u8 = 1;
 const VOLUME_BLOCKS: usize = 80;
 const BLOCK_SIZE: usize = 128;
 
-pub(crate) fn new_detector() -> Box<dyn Detector> {
+pub(crate) fn iso_detector() -> Box<dyn Detector> {
     HeaderDetector::boxed("iso", DESCRIPTOR, 2048, b"", |descriptor| {
         let [kind, signature @ ..] = bytes_at::<6>(descriptor, 0)?;
         if !matches!(&signature, b"CD001" | b"BEA01" | b"NSR02" | b"NSR03") {

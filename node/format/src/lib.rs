@@ -102,16 +102,16 @@ pub fn virtual_disk_format(head: &[u8]) -> Option<&'static str> {
 /// Returns a detector for each format that is recognized by its beginning.
 fn detectors(vmdk_types: &[String]) -> Vec<Box<dyn Detector>> {
     vec![
-        qcow2::new_detector(),
-        qcow2::version_1_detector(),
-        qed::new_detector(),
-        vhd::new_detector(),
-        vhdx::new_detector(),
-        vmdk::new_detector(vmdk_types),
-        vdi::new_detector(),
-        iso::new_detector(),
-        gpt::new_detector(),
-        luks::new_detector(),
+        qcow2::qcow2_detector(),
+        qcow2::qcow1_detector(),
+        qed::qed_detector(),
+        vhd::vhd_detector(),
+        vhdx::vhdx_detector(),
+        vmdk::vmdk_detector(vmdk_types),
+        vdi::vdi_detector(),
+        iso::iso_detector(),
+        gpt::boot_sector_detector(),
+        luks::luks_detector(),
     ]
 }
 
@@ -259,7 +259,7 @@ impl Inspector {
         rules.require_match &= rules.container_format == "bare";
         let mut undecided = detectors(&rules.vmdk_allowed_types);
         if rules.disk_format == "vhd" {
-            undecided.push(vhd::fixed_detector());
+            undecided.push(vhd::fixed_vhd_detector());
         }
         Self {
             rules,

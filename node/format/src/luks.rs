@@ -8,7 +8,7 @@ const MAGIC: &[u8] = b"LUKS\xba\xbe";
 const LENGTH: usize = 592;
 const PAYLOAD_OFFSET: usize = 104;
 
-pub(crate) fn new_detector() -> Box<dyn Detector> {
+pub(crate) fn luks_detector() -> Box<dyn Detector> {
     HeaderDetector::boxed("luks", 0, LENGTH, MAGIC, |header| {
         let version = u16::from_be_bytes(bytes_at(header, MAGIC.len())?);
         let sectors = u32::from_be_bytes(bytes_at(header, PAYLOAD_OFFSET)?);

@@ -19,17 +19,17 @@ const INCOMPATIBLE_FEATURES: usize = 72;
 const HARMLESS_FEATURES: u64 = 0b1_1011;
 const DATA_FILE_FEATURE: u64 = 0b0100;
 
-pub(crate) fn new_detector() -> Box<dyn Detector> {
-    HeaderDetector::boxed("qcow2", 0, 512, MAGIC, parse)
+pub(crate) fn qcow2_detector() -> Box<dyn Detector> {
+    HeaderDetector::boxed("qcow2", 0, 512, MAGIC, parse_qcow2_header)
 }
 
-pub(crate) fn version_1_detector() -> Box<dyn Detector> {
-    HeaderDetector::boxed("qcow", 0, 512, b"", parse_version_1)
+pub(crate) fn qcow1_detector() -> Box<dyn Detector> {
+    HeaderDetector::boxed("qcow", 0, 512, b"", parse_qcow1_header)
 }
 
 /// Parses a version 1 header. It has the backing file and the size at the same offsets as version 2, and no other way
 /// to refer to a file.
-fn parse_version_1(header: &[u8]) -> Option<Detection> {
+fn parse_qcow1_header(header: &[u8]) -> Option<Detection> {
     let [cluster_bits, l2_bits] = bytes_at(header, V1_CLUSTER_BITS)?;
     let is_valid = header.starts_with(b"QFI\xfb\0\0\0\x01")
         && (9..=16).contains(&cluster_bits)
@@ -44,15 +44,15 @@ fn parse_version_1(header: &[u8]) -> Option<Detection> {
     Some(Detection::from_size(be64(header, SIZE)?).with_check(check))
 }
 
-fn parse(header: &[u8]) -> Option<Detection> {
-    if parse_version_1(header).is_some() {
+fn parse_qcow2_header(header: &[u8]) -> Option<Detection> {
+    if parse_qcow1_header(header).is_some() {
         return None;
     }
     let size = be64(header, SIZE)?;
-    Some(Detection::from_size(size).with_check(check_header(header)?))
+    Some(Detection::from_size(size).with_check(check_qcow2_safety(header)?))
 }
 
-fn check_header(header: &[u8]) -> Option<Result<(), Violation>> {
+fn check_qcow2_safety(header: &[u8]) -> Option<Result<(), Violation>> {
     let version = u32::from_be_bytes(bytes_at(header, MAGIC.len())?);
     let backing_file = be64(header, BACKING_FILE_OFFSET)?;
     let features = match version {

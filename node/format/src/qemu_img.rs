@@ -86,7 +86,7 @@ impl QemuImg<'_> {
         let info: Value =
             serde_json::from_slice(&json).map_err(|_| "The image cannot be inspected.")?;
         Ok(InspectedImage {
-            virtual_size: validate_info(&info, format, vmdk_allowed)
+            virtual_size: validate_qemu_img_info(&info, format, vmdk_allowed)
                 .map_err(|error| error.to_string())?,
             input,
             format: format.to_owned(),
@@ -156,7 +156,11 @@ fn qemu_format_name(format: &str) -> &str {
 
 /// Validates the output of `qemu-img info` and returns the virtual size in bytes. Fails if the image refers to another
 /// file, is not in the declared format, or has a VMDK type that is not allowed.
-fn validate_info(info: &Value, source: &str, vmdk_allowed: &[String]) -> anyhow::Result<u64> {
+fn validate_qemu_img_info(
+    info: &Value,
+    source: &str,
+    vmdk_allowed: &[String],
+) -> anyhow::Result<u64> {
     if info.get("format").and_then(Value::as_str) != Some(source) {
         bail!("The image is not in the declared format.");
     }
@@ -237,7 +241,7 @@ mod tests {
     #[test]
     fn external_file_references_are_rejected() {
         let allowed = ["streamOptimized".to_owned()];
-        let validate = |info: &Value, source| validate_info(info, source, &allowed);
+        let validate = |info: &Value, source| validate_qemu_img_info(info, source, &allowed);
         let good = json!({"format": "qcow2", "virtual-size": 7});
         assert_eq!(validate(&good, "qcow2").unwrap(), 7);
         assert!(validate(&good, "raw").is_err());

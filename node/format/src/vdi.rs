@@ -9,7 +9,7 @@ use crate::{
 const SIGNATURE: usize = 0x40;
 const DISK_SIZE: usize = 0x170;
 
-pub(crate) fn new_detector() -> Box<dyn Detector> {
+pub(crate) fn vdi_detector() -> Box<dyn Detector> {
     HeaderDetector::boxed("vdi", 0, 512, b"", |header| {
         if le32(header, SIGNATURE)? != 0xbeda_107f {
             return None;

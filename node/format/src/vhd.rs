@@ -35,7 +35,7 @@ struct FixedVhd {
     length: u64,
 }
 
-pub(crate) fn fixed_detector() -> Box<dyn Detector> {
+pub(crate) fn fixed_vhd_detector() -> Box<dyn Detector> {
     Box::new(FixedVhd {
         start: Region::new(0, MAGIC.len()),
         footer: Tail::new(FOOTER),
@@ -77,7 +77,7 @@ impl Detector for FixedVhd {
     }
 }
 
-pub(crate) fn new_detector() -> Box<dyn Detector> {
+pub(crate) fn vhd_detector() -> Box<dyn Detector> {
     Box::new(Vhd {
         copy: Region::new(0, FOOTER),
         footer: Tail::new(FOOTER),

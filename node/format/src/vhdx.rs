@@ -49,7 +49,7 @@ enum Vhdx {
     Items { parameters: Region, size: Region },
 }
 
-pub(crate) fn new_detector() -> Box<dyn Detector> {
+pub(crate) fn vhdx_detector() -> Box<dyn Detector> {
     Box::new(Vhdx::Magic(Region::new(0, MAGIC.len())))
 }
 
@@ -72,7 +72,7 @@ impl Detector for Vhdx {
                 }
                 Self::Metadata { start, table } => parse_metadata_table(*start, table.data()),
                 Self::Items { parameters, size } => {
-                    Err(detection_from_items(parameters.data(), size.data()))
+                    Err(detection_from_vhdx_metadata(parameters.data(), size.data()))
                 }
             };
             match next {
@@ -153,14 +153,14 @@ fn metadata_region(table: &[u8]) -> Option<u64> {
         return None;
     }
     let count = usize::try_from(u32::from_le_bytes(bytes_at(table, 8)?)).ok()?;
-    let entry = find_entry(table, REGION_ENTRIES, count, METADATA_REGION)?;
+    let entry = find_entry_by_guid(table, REGION_ENTRIES, count, METADATA_REGION)?;
     let start = le64(entry?, 16)?;
     // The metadata region must come after both region tables, because the stream cannot be rewound to read it.
     (start >= REGION_TABLE_2 + TABLE_LENGTH as u64).then_some(start)
 }
 
 fn parse_metadata_table(start: u64, table: &[u8]) -> Result<Vhdx, Detection> {
-    let item = |guid| locate_item(start, table, guid).ok_or_else(reject_invalid_tables);
+    let item = |guid| locate_metadata_item(start, table, guid).ok_or_else(reject_invalid_tables);
     if item(PARENT_LOCATOR)?.is_some() {
         return Err(reject_parent_disk());
     }
@@ -172,12 +172,12 @@ fn parse_metadata_table(start: u64, table: &[u8]) -> Result<Vhdx, Detection> {
 
 /// Returns a region for the first eight bytes of a metadata item. Returns `None` if the table is invalid, and
 /// `Some(None)` if it has no such item.
-fn locate_item(start: u64, table: &[u8], guid: [u8; 16]) -> Option<Option<Region>> {
+fn locate_metadata_item(start: u64, table: &[u8], guid: [u8; 16]) -> Option<Option<Region>> {
     if !table.starts_with(b"metadata") {
         return None;
     }
     let count = u16::from_le_bytes(bytes_at(table, 10)?);
-    let Some(entry) = find_entry(table, METADATA_ENTRIES, count.into(), guid)? else {
+    let Some(entry) = find_entry_by_guid(table, METADATA_ENTRIES, count.into(), guid)? else {
         return Some(None);
     };
     let offset = u32::from_le_bytes(bytes_at(entry, 16)?);
@@ -188,7 +188,7 @@ fn locate_item(start: u64, table: &[u8], guid: [u8; 16]) -> Option<Option<Region
     Some(Some(Region::new(start, 8)))
 }
 
-fn detection_from_items(parameters: &[u8], size: &[u8]) -> Detection {
+fn detection_from_vhdx_metadata(parameters: &[u8], size: &[u8]) -> Detection {
     let flags = bytes_at(parameters, 4).map(u32::from_le_bytes);
     match (flags, bytes_at(size, 0)) {
         (Some(flags), _) if flags & HAS_PARENT != 0 => reject_parent_disk(),
@@ -199,7 +199,12 @@ fn detection_from_items(parameters: &[u8], size: &[u8]) -> Detection {
 
 /// Finds the table entry with this GUID, or returns `Some(None)` if there is none. Returns `None` if the entry count is
 /// too large, or if the GUID occurs twice, because a reader might use either entry.
-fn find_entry(table: &[u8], first: usize, count: usize, guid: [u8; 16]) -> Option<Option<&[u8]>> {
+fn find_entry_by_guid(
+    table: &[u8],
+    first: usize,
+    count: usize,
+    guid: [u8; 16],
+) -> Option<Option<&[u8]>> {
     if count > MAX_ENTRIES {
         return None;
     }

@@ -66,7 +66,7 @@ struct SparseHeader {
 
 /// Creates a VMDK detector. `types` lists the allowed createType values. Any type other than the two sparse ones is
 /// rejected even if it is listed.
-pub(crate) fn new_detector(types: &[String]) -> Box<dyn Detector> {
+pub(crate) fn vmdk_detector(types: &[String]) -> Box<dyn Detector> {
     Box::new(Vmdk::Start {
         header: Region::new(0, HEADER_LENGTH),
         types: types.iter().map(|name| name.to_ascii_lowercase()).collect(),
@@ -94,11 +94,13 @@ impl Detector for Vmdk {
                     }
                     if !data.starts_with(MAGIC) {
                         if text::starts_like_descriptor(data) {
-                            return reject_with(standalone_violation());
+                            return reject_with(standalone_descriptor_violation());
                         }
                         let mut word = KeywordScanner::new();
                         match word.scan(0, data) {
-                            ScanResult::Found => return reject_with(standalone_violation()),
+                            ScanResult::Found => {
+                                return reject_with(standalone_descriptor_violation());
+                            }
                             ScanResult::Ended => return Step::NoMatch,
                             ScanResult::NeedMore => *self = Self::Text(word),
                         }
@@ -112,7 +114,7 @@ impl Detector for Vmdk {
                 Self::Text(word) => {
                     return match word.scan(at, piece) {
                         ScanResult::NeedMore => Step::NeedMore,
-                        ScanResult::Found => reject_with(standalone_violation()),
+                        ScanResult::Found => reject_with(standalone_descriptor_violation()),
                         ScanResult::Ended => Step::NoMatch,
                     };
                 }
@@ -130,7 +132,7 @@ impl Detector for Vmdk {
                 let data = header.data();
                 (text::starts_like_descriptor(data)
                     || KeywordScanner::new().scan(0, data) == ScanResult::Found)
-                    .then(|| Detection::rejected(standalone_violation()))
+                    .then(|| Detection::rejected(standalone_descriptor_violation()))
             }
             Self::Text(_) => None,
             Self::Sparse(sparse) => Some(sparse.finish()),
@@ -153,7 +155,7 @@ fn reject_with(violation: Violation) -> Step {
     Step::Match(Detection::rejected(violation))
 }
 
-fn standalone_violation() -> Violation {
+fn standalone_descriptor_violation() -> Violation {
     descriptor_violation("a descriptor without its data is not allowed")
 }
 
@@ -258,7 +260,7 @@ fn check_footer(header: &SparseHeader, tail: &[u8]) -> Result<(), Violation> {
     let (marker, rest) = tail.split_at_checked(512).ok_or_else(invalid)?;
     let (sector, end) = rest.split_at_checked(512).ok_or_else(invalid)?;
     let found = SparseHeader::parse(sector).ok_or_else(invalid)?;
-    if !sector.starts_with(MAGIC) && !is_marker(marker, MARKER_FOOTER) {
+    if !sector.starts_with(MAGIC) && !is_vmdk_marker_sector(marker, MARKER_FOOTER) {
         return Err(footer_violation(
             "it is truncated: at least the end of its footer is missing",
         ));
@@ -273,18 +275,18 @@ fn check_footer(header: &SparseHeader, tail: &[u8]) -> Result<(), Violation> {
     if same != *header {
         return Err(footer_violation("it differs from the header"));
     }
-    if !is_marker(marker, MARKER_FOOTER) {
+    if !is_vmdk_marker_sector(marker, MARKER_FOOTER) {
         return Err(footer_violation("its marker is invalid"));
     }
     // In the end-of-stream marker, the first field (the value) must also be 0.
-    if !is_marker(end, MARKER_END) || bytes_at(end, 0) != Some([0; 8]) {
+    if !is_vmdk_marker_sector(end, MARKER_END) || bytes_at(end, 0) != Some([0; 8]) {
         return Err(footer_violation("the end-of-stream marker is invalid"));
     }
     Ok(())
 }
 
 /// Returns true if `sector` is a marker of type `kind`, with a size of 0 and only zeros after the type.
-fn is_marker(sector: &[u8], kind: u32) -> bool {
+fn is_vmdk_marker_sector(sector: &[u8], kind: u32) -> bool {
     bytes_at(sector, 8) == Some([0; 4])
         && bytes_at(sector, 12) == Some(kind.to_le_bytes())
         && sector.iter().skip(16).all(|byte| *byte == 0)
@@ -292,7 +294,7 @@ fn is_marker(sector: &[u8], kind: u32) -> bool {
 
 /// Returns true if `text` has only the characters allowed in the key of a `key=value` descriptor line. With whitespace
 /// in a key, QEMU could parse the line as an extent, which names a data file.
-fn is_key(text: &str) -> bool {
+fn is_descriptor_key(text: &str) -> bool {
     text.bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-'))
 }
@@ -351,7 +353,10 @@ fn check_descriptor(data: &[u8], types: &[String]) -> Result<(), Violation> {
         if line.is_empty() || line.starts_with('#') || line.starts_with("ddb") {
             continue;
         }
-        if line.split_once('=').is_some_and(|(key, _)| is_key(key)) {
+        if line
+            .split_once('=')
+            .is_some_and(|(key, _)| is_descriptor_key(key))
+        {
             continue;
         }
         let access = line.split(' ').next().unwrap_or_default();

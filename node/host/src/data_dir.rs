@@ -42,8 +42,11 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use self::{
     error::path_error,
-    files::{make_folder, none_if_missing, read_toml, remove_durably, sync_folder, write_toml},
-    identity::{read_identity, supported_formats},
+    files::{
+        create_private_directory, none_if_missing, read_toml, remove_durably, sync_folder,
+        write_toml,
+    },
+    identity::{read_identity, supported_format_versions},
     lock::lock,
 };
 pub use self::{
@@ -133,7 +136,7 @@ impl DataDir {
         initial: Option<InitialIdentity>,
     ) -> Result<Self, DataDirError> {
         // Run all checks before writing, so that a directory of an unknown format stays untouched.
-        match check_owner(root) {
+        match check_data_dir_owner(root) {
             // Accept a directory that belongs to another user if the files that this process creates there get the same
             // owner. Some file systems give all files one owner.
             Err(DataDirError::Owner { owner, .. }) if creates_files_as(root, owner) => {}
@@ -141,7 +144,7 @@ impl DataDir {
         }
         if read_identity(root)?.is_none() {
             check_no_foreign_files(root)?;
-            make_folder(root)?;
+            create_private_directory(root)?;
         }
         let lock = lock(root)?;
         // Another process may have initialized the directory between the first check and the lock.
@@ -159,10 +162,10 @@ impl DataDir {
         }
         // Recreate missing subdirectories, with access for the owner only.
         for folder in ["registry", "manifests"] {
-            make_folder(&root.join(folder))?;
+            create_private_directory(&root.join(folder))?;
         }
         // Ignore errors here: the cache reports them when it opens, and can run without its disk tier.
-        let _ = make_folder(&root.join("cache"));
+        let _ = create_private_directory(&root.join("cache"));
         Ok(Self {
             root: root.to_owned(),
             identity,
@@ -174,7 +177,7 @@ impl DataDir {
     /// Runs the checks of [`DataDir::open`] without locking or writing. Returns the identity and the recorded store
     /// directories, or `None` if the directory is not initialized yet.
     pub fn inspect(root: &Path) -> Result<Option<(Identity, StoreRoots)>, DataDirError> {
-        check_owner(root)?;
+        check_data_dir_owner(root)?;
         let Some(identity) = read_identity(root)? else {
             check_no_foreign_files(root)?;
             return Ok(None);
@@ -283,7 +286,7 @@ impl DataDir {
     /// Durably saves the state of a registry import. Call this before `root` is initialized as a data directory, or a
     /// node that starts meanwhile could create an empty registry there.
     pub fn save_import(root: &Path, state: &impl Serialize) -> Result<(), DataDirError> {
-        make_folder(root)?;
+        create_private_directory(root)?;
         write_toml(root, IMPORT, state)
     }
 
@@ -333,14 +336,14 @@ impl DataDir {
         members: &impl Serialize,
     ) -> Result<(), DataDirError> {
         check_no_foreign_files(root)?;
-        make_folder(root)?;
+        create_private_directory(root)?;
         Self::save_members(root, members)?;
         Self::create_or_open(root, now, Some(initial)).map(drop)
     }
 
     /// Durably saves the cluster's CA in `root`, which need not exist or be initialized yet.
     pub fn save_cluster_ca(root: &Path, pem: &str) -> Result<(), DataDirError> {
-        make_folder(root)?;
+        create_private_directory(root)?;
         replace(root, CLUSTER_CA, pem)
     }
 
@@ -368,7 +371,11 @@ impl DataDir {
             // The likely cause is a path that is not valid Unicode.
             cause: format!("cannot record the store directories: {cause}"),
         })?;
-        replace(&self.root, "STORES", &checksum::prepend(&text))
+        replace(
+            &self.root,
+            "STORES",
+            &checksum::prepend_checksum_line(&text),
+        )
     }
 
     /// The released name of [`Self::save_store_roots`].
@@ -417,7 +424,7 @@ fn check_registry_present(root: &Path) -> Result<(), DataDirError> {
 }
 
 /// Rejects a directory whose `FORMAT` belongs to another user.
-fn check_owner(root: &Path) -> Result<(), DataDirError> {
+fn check_data_dir_owner(root: &Path) -> Result<(), DataDirError> {
     let path = root.join("FORMAT");
     let ours = rustix::process::geteuid().as_raw();
     match none_if_missing(&path, fs::metadata(&path))?.map(|found| found.uid()) {
@@ -468,7 +475,7 @@ fn initialize_directory(
     initial: Option<InitialIdentity>,
 ) -> Result<Identity, DataDirError> {
     for folder in FOLDERS {
-        make_folder(&root.join(folder))?;
+        create_private_directory(&root.join(folder))?;
     }
     let initial = initial.unwrap_or_else(InitialIdentity::of_new_cluster);
     let identity = Identity {
@@ -478,7 +485,7 @@ fn initialize_directory(
         raft_id: initial.raft_id,
         created_at: now.as_secs(),
         requires_admin_token: true,
-        formats: supported_formats(),
+        formats: supported_format_versions(),
     };
     write_toml(root, "FORMAT", &identity)?;
     Ok(identity)

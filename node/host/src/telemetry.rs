@@ -87,9 +87,9 @@ pub fn start(config: &LogConfig) -> Result<FlushGuard, String> {
         LogFormat::Json => false,
         LogFormat::Auto => is_terminal,
     };
-    let filter = build_filter(config).map_err(|cause| format!("log.level: {cause}"))?;
+    let filter = build_log_filter(config).map_err(|cause| format!("log.level: {cause}"))?;
     let logs_access = filter.would_enable(ACCESS, &Level::INFO);
-    let sink = open_sink(config).map_err(|error| error.to_string())?;
+    let sink = open_log_sink(config).map_err(|error| error.to_string())?;
     let (writer, guard) = LogWriter::start(config.buffer, sink);
     let shared = Arc::clone(&writer.0);
     let layer = tracing_subscriber::fmt::layer().with_writer(writer);
@@ -106,7 +106,7 @@ pub fn start(config: &LogConfig) -> Result<FlushGuard, String> {
     if set.is_err() {
         tracing::debug!("logging is already set up");
     } else {
-        access::install(shared, human, logs_access);
+        access::install_access_log(shared, human, logs_access);
         let _: Result<(), _> = FILTER.set(handle);
     }
     Ok(guard)
@@ -128,7 +128,7 @@ impl<'w> FormatFields<'w> for EscapedFields {
 }
 
 /// Opens the destination of the log.
-fn open_sink(config: &LogConfig) -> anyhow::Result<Box<dyn Write + Send>> {
+fn open_log_sink(config: &LogConfig) -> anyhow::Result<Box<dyn Write + Send>> {
     Ok(match &config.file {
         Some(path) => Box::new(file::FileSink::open(path)?),
         None if config.journal => Box::new(journal::JournalSink::open(&config.journal_socket)?),
@@ -151,7 +151,7 @@ impl FailureReporter {
         }
     }
 
-    fn record(&mut self, result: &io::Result<usize>) {
+    fn report_first_failure(&mut self, result: &io::Result<usize>) {
         if let Err(cause) = result
             && !self.is_failing
         {
@@ -166,7 +166,7 @@ impl FailureReporter {
 }
 
 /// Builds the event filter from `log.level` and `log.access`.
-fn build_filter(config: &LogConfig) -> anyhow::Result<Targets> {
+fn build_log_filter(config: &LogConfig) -> anyhow::Result<Targets> {
     let filter = parse_level(&config.level).map_err(anyhow::Error::msg)?;
     Ok(if config.access {
         filter
@@ -180,7 +180,7 @@ static FILTER: OnceLock<reload::Handle<Targets, tracing_subscriber::Registry>> =
 
 /// Applies new values of `log.level` and `log.access`. Does nothing if they are invalid.
 pub fn update_filter(config: &LogConfig) {
-    if let (Ok(filter), Some(handle)) = (build_filter(config), FILTER.get()) {
+    if let (Ok(filter), Some(handle)) = (build_log_filter(config), FILTER.get()) {
         access_log().set_enabled(filter.would_enable(ACCESS, &Level::INFO));
         // This fails only if the subscriber is gone.
         let _ = handle.reload(filter);

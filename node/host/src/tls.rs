@@ -59,7 +59,7 @@ fn load_server_config(
     cert: &Path,
     key: &Path,
 ) -> (blake3::Hash, Result<Arc<ServerConfig>, TlsError>) {
-    let (chain, secret) = match read_files(cert, key) {
+    let (chain, secret) = match read_cert_and_key(cert, key) {
         Ok(files) => files,
         Err(error) => return (blake3::hash(b""), Err(error)),
     };
@@ -82,11 +82,11 @@ pub fn read_pair(
     cert: &Path,
     key: &Path,
 ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TlsError> {
-    let (chain, secret) = read_files(cert, key)?;
-    parse_pair(cert, &chain, key, &secret)
+    let (chain, secret) = read_cert_and_key(cert, key)?;
+    parse_cert_and_key(cert, &chain, key, &secret)
 }
 
-fn read_files(cert: &Path, key: &Path) -> Result<(Vec<u8>, Vec<u8>), TlsError> {
+fn read_cert_and_key(cert: &Path, key: &Path) -> Result<(Vec<u8>, Vec<u8>), TlsError> {
     let read = |path: &Path| {
         read_pem(path).map_err(|cause| TlsError::Unreadable {
             path: path.to_owned(),
@@ -96,7 +96,7 @@ fn read_files(cert: &Path, key: &Path) -> Result<(Vec<u8>, Vec<u8>), TlsError> {
     Ok((read(cert)?, read(key)?))
 }
 
-fn parse_pair(
+fn parse_cert_and_key(
     cert: &Path,
     chain: &[u8],
     key: &Path,
@@ -121,8 +121,8 @@ fn build_server_config(
     key: &Path,
     secret: &[u8],
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    let (chain, secret) = parse_pair(cert, chain, key, secret)?;
-    let mut config = ServerConfig::builder_with_provider(Arc::new(listener_provider()))
+    let (chain, secret) = parse_cert_and_key(cert, chain, key, secret)?;
+    let mut config = ServerConfig::builder_with_provider(Arc::new(listener_crypto_provider()))
         .with_safe_default_protocol_versions()
         .and_then(|config| config.with_no_client_auth().with_single_cert(chain, secret))
         .map_err(|cause| TlsError::Refused {
@@ -137,7 +137,7 @@ fn build_server_config(
 
 /// Returns ring's algorithms with the AES-128-GCM suites first. Encryption is the largest cost of a download, and
 /// AES-128 has 10 rounds where AES-256, which most clients list first, has 14.
-fn listener_provider() -> CryptoProvider {
+fn listener_crypto_provider() -> CryptoProvider {
     let preferred = [
         CipherSuite::TLS13_AES_128_GCM_SHA256,
         CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,

@@ -157,7 +157,9 @@ enum RawDuration {
     Text(String),
 }
 
-fn duration_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+fn deserialize_duration_text<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<String, D::Error> {
     Ok(match RawDuration::deserialize(deserializer)? {
         RawDuration::Number(number) => number.to_string(),
         RawDuration::Text(text) => text,
@@ -211,7 +213,8 @@ pub mod size_or_off {
 /// Durations, for `#[serde(with)]`.
 pub mod duration {
     use super::{
-        Deserializer, Duration, Serializer, duration_text, format_duration, parse_duration,
+        Deserializer, Duration, Serializer, deserialize_duration_text, format_duration,
+        parse_duration,
     };
     use serde::de::Error as _;
 
@@ -222,21 +225,21 @@ pub mod duration {
 
     /// Deserializes a duration, rejecting zero.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
-        let text = duration_text(deserializer)?;
+        let text = deserialize_duration_text(deserializer)?;
         parse_duration(&text).map_err(D::Error::custom)
     }
 }
 
 /// Durations that may be 0, for `#[serde(with)]`.
 pub mod duration_or_zero {
-    use super::{Deserializer, Duration, duration_text, parse_duration_or_zero};
+    use super::{Deserializer, Duration, deserialize_duration_text, parse_duration_or_zero};
     use serde::de::Error as _;
 
     pub use super::duration::serialize;
 
     /// Deserializes a duration, accepting zero.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
-        let text = duration_text(deserializer)?;
+        let text = deserialize_duration_text(deserializer)?;
         parse_duration_or_zero(&text).map_err(D::Error::custom)
     }
 }
@@ -290,7 +293,8 @@ pub mod optional_path {
 /// Durations where "" means none, for `#[serde(with)]`.
 pub mod optional_duration {
     use super::{
-        Deserializer, Duration, Serializer, duration_text, format_duration, parse_duration,
+        Deserializer, Duration, Serializer, deserialize_duration_text, format_duration,
+        parse_duration,
     };
     use serde::de::Error as _;
 
@@ -306,7 +310,7 @@ pub mod optional_duration {
     pub fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Option<Duration>, D::Error> {
-        match duration_text(deserializer)?.as_str() {
+        match deserialize_duration_text(deserializer)?.as_str() {
             "" => Ok(None),
             text => parse_duration(text).map(Some).map_err(D::Error::custom),
         }

@@ -21,7 +21,7 @@ pub fn evaluate(method: &Method, headers: &HeaderMap, current: Option<&str>) -> 
     if !if_match_holds(headers, current) {
         return Condition::Failed;
     }
-    if list_contains(headers, header::IF_NONE_MATCH, current, false) {
+    if etag_list_matches(headers, header::IF_NONE_MATCH, current, false) {
         return if matches!(*method, Method::GET | Method::HEAD) {
             Condition::NotModified
         } else {
@@ -46,7 +46,7 @@ pub fn is_unconditional(headers: &HeaderMap) -> bool {
 /// Evaluates only `If-Match`. Returns true if the header is absent or matches.
 pub fn if_match_holds(headers: &HeaderMap, current: Option<&str>) -> bool {
     !headers.contains_key(header::IF_MATCH)
-        || list_contains(headers, header::IF_MATCH, current, true)
+        || etag_list_matches(headers, header::IF_MATCH, current, true)
 }
 
 /// Returns true if `Range` should be honored: either there is no `If-Range`, or it equals the current strong entity tag
@@ -62,7 +62,7 @@ pub fn if_range_holds(headers: &HeaderMap, current: &str) -> bool {
 
 /// Returns true if the tag list in the header `name` contains `current`, or is `*` and the resource exists. A weak tag
 /// never matches in a strong comparison. A malformed list is ignored from the first error onward.
-fn list_contains(
+fn etag_list_matches(
     headers: &HeaderMap,
     name: header::HeaderName,
     current: Option<&str>,
@@ -76,7 +76,7 @@ fn list_contains(
         if rest == b"*" {
             return true;
         }
-        while let Some((tag, weak, after)) = next_tag(rest) {
+        while let Some((tag, weak, after)) = split_next_etag(rest) {
             if tag == current.as_bytes() && !(weak && strongly) {
                 return true;
             }
@@ -88,7 +88,7 @@ fn list_contains(
 
 /// Splits the next entity tag off a list. Returns the tag with its quotes but without `W/`, whether it is weak, and the
 /// rest of the list.
-fn next_tag(list: &[u8]) -> Option<(&[u8], bool, &[u8])> {
+fn split_next_etag(list: &[u8]) -> Option<(&[u8], bool, &[u8])> {
     let mut list = list.trim_ascii_start();
     while let [b',', rest @ ..] = list {
         list = rest.trim_ascii_start();

@@ -41,9 +41,9 @@ pub enum RangeError {
 /// Parses the range headers of a request for a representation of `length` bytes. `Range` takes precedence over the
 /// legacy `Content-Range`.
 pub fn requested_range(headers: &HeaderMap, length: u64) -> Result<RequestedRange, RangeError> {
-    let part = if let Some(value) = single_value(headers, header::RANGE)? {
+    let part = if let Some(value) = single_range_header(headers, header::RANGE)? {
         parse_range(value, length)
-    } else if let Some(value) = single_value(headers, header::CONTENT_RANGE)? {
+    } else if let Some(value) = single_range_header(headers, header::CONTENT_RANGE)? {
         parse_content_range(value, length)
     } else {
         return Ok(RequestedRange::Whole);
@@ -103,7 +103,10 @@ pub fn unsatisfied_range(length: u64) -> HeaderValue {
 
 /// Returns the single value of a range header. Several values, on one line or on many, are an error because they are
 /// several ranges.
-fn single_value(headers: &HeaderMap, name: header::HeaderName) -> Result<Option<&str>, RangeError> {
+fn single_range_header(
+    headers: &HeaderMap,
+    name: header::HeaderName,
+) -> Result<Option<&str>, RangeError> {
     let mut values = headers.get_all(name).iter();
     let Some(first) = values.next() else {
         return Ok(None);

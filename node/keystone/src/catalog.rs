@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn region_variants_compare_their_own_field() {
+    fn catalog_region_matches_by_id_or_name() {
         for (region, expected) in [
             (Region::IdIgnoringCase(""), Some("first")),
             (Region::IdIgnoringCase("NORTH"), Some("first")),

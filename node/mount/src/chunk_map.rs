@@ -109,7 +109,7 @@ impl ChunkMap {
         let mut words = [[0; 8]; 2];
         file.read_exact_at(words.as_flattened_mut(), 0)?;
         let map = Self::new(file, u64::from_le_bytes(words[1]))?;
-        if words[0] == *MAGIC && length == entry_offset(map.chunk_count) {
+        if words[0] == *MAGIC && length == chunk_entry_offset(map.chunk_count) {
             Ok(map)
         } else {
             Err(invalid_data_error(
@@ -164,7 +164,8 @@ impl ChunkMap {
     pub fn get(&self, index: u32) -> io::Result<ChunkState> {
         let mut byte = [0];
         if index < self.chunk_count && self.state()? == MapState::Current {
-            self.file.read_exact_at(&mut byte, entry_offset(index))?;
+            self.file
+                .read_exact_at(&mut byte, chunk_entry_offset(index))?;
         }
         Ok(ChunkState::from_byte(byte[0]))
     }
@@ -172,15 +173,15 @@ impl ChunkMap {
     /// Returns true if the map is current and lists all of `chunks`, which must not be empty. The answer cannot be
     /// cached, because the edge may fail the image or take back a corrupt chunk. Entries in the file's first page are
     /// read together with the header, in one system call. Other entries need a second one.
-    pub(crate) fn lists_all(&self, chunks: Range<u32>) -> io::Result<bool> {
+    pub(crate) fn has_all_chunks(&self, chunks: Range<u32>) -> io::Result<bool> {
         if chunks.end > self.chunk_count {
             return Ok(false);
         }
         let is_listed = |byte: &u8| ChunkState::from_byte(*byte) != ChunkState::Missing;
-        let start = entry_offset(chunks.start);
+        let start = chunk_entry_offset(chunks.start);
         let mut page = [0; 4096];
         if self.was_current.load(Ordering::Acquire)
-            && let Some(bytes) = page.get_mut(..entry_offset(chunks.end) as usize)
+            && let Some(bytes) = page.get_mut(..chunk_entry_offset(chunks.end) as usize)
         {
             self.file.read_exact_at(bytes, 0)?;
             return Ok(
@@ -212,7 +213,8 @@ impl ChunkMap {
         if index >= self.chunk_count {
             return Err(invalid_data_error("the chunk is past the end of the image"));
         }
-        self.file.write_all_at(&[state as u8], entry_offset(index))
+        self.file
+            .write_all_at(&[state as u8], chunk_entry_offset(index))
     }
 
     /// Marks the image as failed, so that the mount refuses further opens and reads.
@@ -225,7 +227,7 @@ impl ChunkMap {
     /// file are written, so that `set` needs no more disk space.
     pub fn reset(&self) -> io::Result<()> {
         let zeros = [0; 4096];
-        let end = entry_offset(self.chunk_count);
+        let end = chunk_entry_offset(self.chunk_count);
         for offset in (FAILED_AT..end).step_by(zeros.len()) {
             let length = (end - offset).min(zeros.len() as u64) as usize;
             self.file.write_all_at(&zeros[..length], offset)?;
@@ -270,7 +272,7 @@ pub(crate) fn read_boot_id() -> io::Result<[u8; BOOT_ID_LEN]> {
         .ok_or_else(|| invalid_data_error("the kernel has no boot ID"))
 }
 
-fn entry_offset(index: u32) -> u64 {
+fn chunk_entry_offset(index: u32) -> u64 {
     HEADER_LEN + u64::from(index)
 }
 
@@ -305,10 +307,10 @@ mod tests {
         assert!(map.set(3, Data).is_err());
         assert_eq!(reader.entries().unwrap(), [Data, Missing, Zero]);
         for (chunks, is_listed) in [(0..1, true), (2..3, true), (0..2, false), (2..4, false)] {
-            assert_eq!(reader.lists_all(chunks).unwrap(), is_listed);
+            assert_eq!(reader.has_all_chunks(chunks).unwrap(), is_listed);
         }
         map.mark_failed().unwrap();
-        assert!(!reader.lists_all(0..1).unwrap());
+        assert!(!reader.has_all_chunks(0..1).unwrap());
         assert_eq!(reader.state().unwrap(), MapState::Failed);
         assert_eq!(reader.get(0).unwrap(), Missing);
     }

@@ -97,7 +97,7 @@ impl<S: Source> ImageFilesystem<S> {
     }
 
     /// Adds a file that was opened while an earlier process served the connection.
-    pub(crate) fn restore(
+    pub(crate) fn restore_open_file(
         &self,
         handle: FileHandle,
         inode: INodeNo,
@@ -113,7 +113,7 @@ impl<S: Source> ImageFilesystem<S> {
         self.inodes.lock().get(inode)
     }
 
-    fn find(&self, parent: INodeNo, name: &OsStr) -> io::Result<FileAttr> {
+    fn look_up_child(&self, parent: INodeNo, name: &OsStr) -> io::Result<FileAttr> {
         let name = name.to_str().ok_or(rustix::io::Errno::NOENT)?;
         let (node, attributes) = self.source.lookup(&self.node(parent)?, name)?;
         Ok(file_attr(
@@ -166,7 +166,7 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
     }
 
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        match self.find(parent, name) {
+        match self.look_up_child(parent, name) {
             Ok(attr) => reply.entry(&TTL, &attr, Generation(0)),
             Err(error) => reply.error(error.into()),
         }
@@ -311,7 +311,7 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
         match self
             .files
             .get(handle)
-            .and_then(|file| seek(&*file.image, offset, whence))
+            .and_then(|file| seek_data_or_hole(&*file.image, offset, whence))
         {
             Ok(found) => reply.offset(found as i64),
             Err(error) => reply.error(error.into()),
@@ -410,7 +410,7 @@ fn file_attr(ino: INodeNo, attributes: &Attributes) -> FileAttr {
 }
 
 /// Implements `SEEK_DATA` and `SEEK_HOLE`. The holes are the chunks known to be zeros, and the end of the file.
-fn seek(image: &impl OpenImage, offset: i64, whence: i32) -> io::Result<u64> {
+fn seek_data_or_hole(image: &impl OpenImage, offset: i64, whence: i32) -> io::Result<u64> {
     use rustix::io::Errno;
     let offset = u64::try_from(offset)
         .ok()

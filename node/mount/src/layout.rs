@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn only_view_links_are_recognized() {
+    fn only_symlinks_into_mount_identify_images() {
         let name = NAME.parse().unwrap();
         assert_eq!(linked_image(&link_target(name)), Some(name));
         assert_eq!(linked_image(&Path::new("../other").join(NAME)), None);

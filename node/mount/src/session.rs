@@ -72,7 +72,7 @@ impl MountPoint {
         directory: &Path,
         options: MountOptions,
     ) -> io::Result<(Session<ImageFilesystem<S>>, Self)> {
-        let _lock = claim_directory(directory)?;
+        let _lock = claim_mount_point(directory)?;
         let directory = directory.canonicalize()?;
         let filesystem = ImageFilesystem::new(source, Handle::current());
         let session =
@@ -90,7 +90,7 @@ impl MountPoint {
     /// Unmounts the file system of a process that has died. Open files keep their connection.
     pub(crate) fn detach(&self) -> io::Result<()> {
         if self.is_mounted() {
-            detach_stale(&self.directory)?;
+            detach_stale_mount(&self.directory)?;
         }
         Ok(())
     }
@@ -170,10 +170,10 @@ impl Drop for Mount {
 
 /// Removes the mount of a dead process and checks that the directory is free. The returned lock keeps a process that
 /// starts at the same time from mounting too.
-fn claim_directory(directory: &Path) -> io::Result<File> {
+fn claim_mount_point(directory: &Path) -> io::Result<File> {
     if is_fuse_mount(directory).is_err_and(|error| error.kind() == io::ErrorKind::NotConnected) {
         tracing::warn!(directory = %directory.display(), "removing the mount of a process that has died");
-        detach_stale(directory)?;
+        detach_stale_mount(directory)?;
     }
     if !fs::metadata(directory)?.is_dir() {
         return Err(io::ErrorKind::NotADirectory.into());
@@ -188,7 +188,7 @@ fn claim_directory(directory: &Path) -> io::Result<File> {
     }
 }
 
-fn detach_stale(directory: &Path) -> io::Result<()> {
+fn detach_stale_mount(directory: &Path) -> io::Result<()> {
     // Only root may unmount directly. Other users need FUSE's setuid helper.
     let run_helper = |helper: &str| {
         let output = Command::new(helper)

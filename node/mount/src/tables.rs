@@ -19,7 +19,7 @@ use rustix::{
 };
 
 /// Returns a number above all that an earlier process can have used on the same connection: the uptime in microseconds.
-fn first_number() -> u64 {
+fn initial_id_from_uptime() -> u64 {
     let uptime = clock_gettime(ClockId::Monotonic);
     uptime.tv_sec as u64 * 1_000_000 + uptime.tv_nsec as u64 / 1000
 }
@@ -37,7 +37,7 @@ impl<N: Clone + Eq + Hash> Inodes<N> {
         Self {
             numbers: HashMap::new(),
             nodes: HashMap::from([(INodeNo::ROOT, (root, u64::MAX))]),
-            last: first_number(),
+            last: initial_id_from_uptime(),
         }
     }
 
@@ -82,7 +82,7 @@ impl<T> Handles<T> {
     pub(crate) fn new() -> Self {
         Self {
             open: RwLock::default(),
-            next: AtomicU64::new(first_number()),
+            next: AtomicU64::new(initial_id_from_uptime()),
         }
     }
 

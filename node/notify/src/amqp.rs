@@ -32,7 +32,7 @@ enum Error {
 
 impl Error {
     /// Returns the reason that the broker gave for closing the channel or the connection.
-    fn reply_text(&self) -> Option<&str> {
+    fn broker_close_reason(&self) -> Option<&str> {
         if let Self::Amqp(error) = self
             && let lapin::ErrorKind::ProtocolError(reply) = error.kind()
         {
@@ -43,13 +43,13 @@ impl Error {
 
     /// Returns true if the broker creates only durable queues, as RabbitMQ does from version 4.3 on.
     fn requires_durable_queues(&self) -> bool {
-        self.reply_text()
+        self.broker_close_reason()
             .is_some_and(|text| text.contains("transient_nonexcl_queues"))
     }
 
     /// Returns the limit from RabbitMQ's `message size 70000 is larger than configured max size 65536`.
     fn max_message_bytes(&self) -> Option<usize> {
-        let (_, sizes) = self.reply_text()?.split_once("message size ")?;
+        let (_, sizes) = self.broker_close_reason()?.split_once("message size ")?;
         sizes.split_once("max size ")?.1.parse().ok()
     }
 }

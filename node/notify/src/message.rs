@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 /// Returns the message as JSON. Driver `messaging` and webhooks send it as it is.
-pub(crate) fn format_message(event: &Event, publisher_id: &str, unique_id: Uuid) -> String {
+pub(crate) fn format_event_json(event: &Event, publisher_id: &str, unique_id: Uuid) -> String {
     format!(
         concat!(
             r#"{{"message_id":"{}","publisher_id":{},"event_type":{},"priority":"{}","#,
@@ -17,7 +17,7 @@ pub(crate) fn format_message(event: &Event, publisher_id: &str, unique_id: Uuid)
         Value::from(event.event_type.as_str()),
         event.priority.as_str(),
         event.payload,
-        format_time(event.time),
+        format_python_datetime(event.time),
         unique_id.simple(),
     )
 }
@@ -28,7 +28,7 @@ pub(crate) fn wrap_in_envelope(message: &str) -> String {
 }
 
 /// Formats a time as Python prints a `datetime` in UTC: `2026-01-31 23:59:59.000250`.
-fn format_time(time: Timestamp) -> String {
+fn format_python_datetime(time: Timestamp) -> String {
     let text = timestamp::text(time).replace('T', " ");
     format!("{}.{:06}", text.trim_end_matches('Z'), time.0 % 1_000_000)
 }
@@ -50,7 +50,7 @@ mod tests {
             image: None,
             payload: r#""the store is full""#.to_owned(),
         };
-        let envelope = wrap_in_envelope(&format_message(&event, "a \"quoted\" host", event.id));
+        let envelope = wrap_in_envelope(&format_event_json(&event, "a \"quoted\" host", event.id));
         let envelope: Value = serde_json::from_str(&envelope).unwrap();
         assert_eq!(envelope["oslo.version"], "2.0");
         let message: Value =

@@ -11,7 +11,7 @@ use glimpse_registry::events::Event;
 use http::{HeaderMap, HeaderValue};
 use ring::hmac;
 
-use crate::{Delivery, message::format_message};
+use crate::{Delivery, message::format_event_json};
 
 /// After this time, [`Webhook::send`] starts no further request, so that the worker can record its progress.
 const MAX_SEND_TIME: Duration = Duration::from_secs(1);
@@ -71,7 +71,7 @@ impl Webhook {
         delivery: &mut Delivery,
     ) -> Result<()> {
         let id = event.id.to_string();
-        let body = format_message(event, &self.publisher_id, event.id);
+        let body = format_event_json(event, &self.publisher_id, event.id);
         // The header has the time of this attempt, not of the event, because receivers reject old requests as replays.
         let now = SystemTime::UNIX_EPOCH
             .elapsed()
@@ -80,7 +80,7 @@ impl Webhook {
         let mut headers = HeaderMap::new();
         for (name, value) in [
             ("content-type", "application/json".to_owned()),
-            ("webhook-signature", sign(key, &id, now, &body)),
+            ("webhook-signature", sign_webhook(key, &id, now, &body)),
             ("webhook-timestamp", now.to_string()),
             ("webhook-id", id),
         ] {
@@ -103,7 +103,7 @@ impl Webhook {
 }
 
 /// Returns the value of the `webhook-signature` header.
-fn sign(key: &hmac::Key, id: &str, timestamp: u64, body: &str) -> String {
+fn sign_webhook(key: &hmac::Key, id: &str, timestamp: u64, body: &str) -> String {
     let tag = hmac::sign(key, format!("{id}.{timestamp}.{body}").as_bytes());
     format!("v1,{}", STANDARD.encode(tag))
 }
@@ -119,6 +119,6 @@ mod tests {
         let id = "msg_p5jXN8AQM9LWM0D4loKWxJek";
         let body = r#"{"test": 2432232314}"#;
         let expected = "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=";
-        assert_eq!(sign(&key, id, 1_614_265_330, body), expected);
+        assert_eq!(sign_webhook(&key, id, 1_614_265_330, body), expected);
     }
 }

@@ -168,9 +168,12 @@ pub fn set(
         }
         "protected" => attributes.protected = parse_boolean(name, value)?,
         "os_hidden" => attributes.os_hidden = parse_boolean(name, value)?,
-        "disk_format" => attributes.disk_format = parse_format(name, value, &formats.disk_formats)?,
+        "disk_format" => {
+            attributes.disk_format = parse_allowed_image_format(name, value, &formats.disk_formats)?
+        }
         "container_format" => {
-            attributes.container_format = parse_format(name, value, &formats.container_formats)?;
+            attributes.container_format =
+                parse_allowed_image_format(name, value, &formats.container_formats)?;
         }
         "min_disk" => attributes.min_disk = parse_integer(name, value)?,
         "min_ram" => attributes.min_ram = parse_integer(name, value)?,
@@ -211,16 +214,16 @@ pub fn check_quotas(
         .iter()
         .any(|tag| before.is_none_or(|before| !before.tags.contains(tag)));
     if added_property {
-        check_count("properties", after.properties.len(), quotas.properties)?;
+        check_count_quota("properties", after.properties.len(), quotas.properties)?;
     }
     if added_tag {
-        check_count("tags", after.tags.len(), quotas.tags)?;
+        check_count_quota("tags", after.tags.len(), quotas.tags)?;
     }
-    check_lengths(before, after, quotas)
+    check_property_sizes(before, after, quotas)
 }
 
 /// Checks the size limits on custom properties. They exist because listing images holds up to 1000 records in memory.
-fn check_lengths(
+fn check_property_sizes(
     before: Option<&Attributes>,
     after: &Attributes,
     quotas: Quotas,
@@ -233,12 +236,12 @@ fn check_lengths(
         if before.is_none_or(|before| before.properties.get(key) != Some(value)) {
             changed = true;
             let what = || format!("custom property {key}");
-            check_size(what, length, quotas.property_bytes)?;
+            check_size_limit(what, length, quotas.property_bytes)?;
         }
     }
     if changed {
         let what = || "all custom properties".to_owned();
-        check_size(what, total, quotas.total_property_bytes)?;
+        check_size_limit(what, total, quotas.total_property_bytes)?;
     }
     Ok(())
 }
@@ -250,13 +253,13 @@ pub fn check_locations(
     quotas: impl Into<Quotas>,
 ) -> Result<(), AttributeError> {
     if after > before {
-        check_count("locations", after, quotas.into().locations)
+        check_count_quota("locations", after, quotas.into().locations)
     } else {
         Ok(())
     }
 }
 
-fn check_size(
+fn check_size_limit(
     what: impl FnOnce() -> String,
     attempted: usize,
     limit: usize,
@@ -271,7 +274,7 @@ fn check_size(
     })
 }
 
-fn check_count(
+fn check_count_quota(
     what: &'static str,
     attempted: usize,
     limit: Option<u64>,
@@ -340,7 +343,7 @@ fn parse_integer(name: &str, value: &Value) -> Result<u32, AttributeError> {
     }
 }
 
-fn parse_format(
+fn parse_allowed_image_format(
     name: &str,
     value: &Value,
     allowed: &[String],

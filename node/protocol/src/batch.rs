@@ -136,9 +136,9 @@ impl Encoder {
         base: Arc<BlockIndex>,
         offer: Arc<BaseOffer>,
     ) -> Option<[Bytes; 2]> {
-        let encode = move || base.encode(&chunk, |source| offer.holds(source));
+        let encode = move || base.encode_chunk_as_delta(&chunk, |source| offer.holds(source));
         let delta = self.run_with_permit(encode).await.ok()??;
-        Some(with_header(index, DELTA, delta.into()))
+        Some(prepend_frame_header(index, DELTA, delta.into()))
     }
 
     async fn run_with_permit<T: Send + 'static>(
@@ -182,11 +182,11 @@ impl Payload {
             Self::Zstd(bytes) => (ZSTD, bytes.clone()),
             Self::Zeros => (ZEROS, Bytes::new()),
         };
-        with_header(index, coding, bytes)
+        prepend_frame_header(index, coding, bytes)
     }
 }
 
-fn with_header(index: u32, coding: u8, payload: Bytes) -> [Bytes; 2] {
+fn prepend_frame_header(index: u32, coding: u8, payload: Bytes) -> [Bytes; 2] {
     let mut head = BytesMut::with_capacity(HEADER_BYTES);
     head.put_u32_le(index);
     head.put_u8(coding);
@@ -230,7 +230,7 @@ pub fn is_delta(frame: &[u8]) -> bool {
 }
 
 /// Decodes exactly one frame, which must hold a block delta for the `len` bytes of the chunk at `index`.
-fn decode_delta(frame: &[u8], index: u32, len: u32) -> Result<PartialChunk, BadFrame> {
+fn parse_delta_frame(frame: &[u8], index: u32, len: u32) -> Result<PartialChunk, BadFrame> {
     match split_frame(frame, index, len)? {
         (DELTA, delta) => PartialChunk::decode(delta, len as usize).ok_or(BadFrame),
         _ => Err(BadFrame),
@@ -257,7 +257,7 @@ pub async fn rebuild<E, F: Future<Output = Result<Bytes, E>>>(
     digest: ChunkName,
     mut read_base: impl FnMut(u32) -> F,
 ) -> Result<(Bytes, u64), DeltaError<E>> {
-    let decoded = spawn_blocking(move || decode_delta(&frame, index, len).ok()).await;
+    let decoded = spawn_blocking(move || parse_delta_frame(&frame, index, len).ok()).await;
     let Ok(Some(mut partial)) = decoded else {
         return Err(DeltaError::Malformed);
     };

@@ -100,7 +100,11 @@ impl BlockIndex {
 
     /// Encodes `chunk` as a delta that copies only from the base chunks for which `is_held` is true. Returns `None` if
     /// there is too little to copy. Takes milliseconds.
-    pub(crate) fn encode(&self, chunk: &[u8], is_held: impl Fn(u32) -> bool) -> Option<Vec<u8>> {
+    pub(crate) fn encode_chunk_as_delta(
+        &self,
+        chunk: &[u8],
+        is_held: impl Fn(u32) -> bool,
+    ) -> Option<Vec<u8>> {
         let source_of = |block: &[u8]| {
             if is_zero(block) {
                 ZEROS
@@ -288,7 +292,7 @@ mod tests {
             damage in vec((0..300_usize, any::<u8>()), 1..4),
         ) {
             let (chunk, is_held) = (chunk_of(&pieces, tail), |index: u32| index != missing);
-            let mut delta = BASE.1.encode(&chunk, is_held).unwrap();
+            let mut delta = BASE.1.encode_chunk_as_delta(&chunk, is_held).unwrap();
             prop_assert!(rebuild(&delta, &chunk, is_held).unwrap() == chunk);
             for (at, byte) in damage {
                 let at = at % delta.len();
@@ -301,11 +305,15 @@ mod tests {
     #[test]
     fn only_related_chunks_get_small_deltas() {
         let shifted = BASE.0.slice(3 * BLOCK_BYTES..CHUNK + 3 * BLOCK_BYTES);
-        let delta = BASE.1.encode(&shifted, |_| true).unwrap();
+        let delta = BASE.1.encode_chunk_as_delta(&shifted, |_| true).unwrap();
         assert!(delta.len() < 32);
         assert!(rebuild(&delta, &shifted, |_| true) == Some(shifted.clone()));
         assert!(PartialChunk::decode(&delta, CHUNK / 2).is_none());
-        assert!(BASE.1.encode(&shifted, |_| false).is_none());
-        assert!(BASE.1.encode(&random_bytes(CHUNK, 2), |_| true).is_none());
+        assert!(BASE.1.encode_chunk_as_delta(&shifted, |_| false).is_none());
+        assert!(
+            BASE.1
+                .encode_chunk_as_delta(&random_bytes(CHUNK, 2), |_| true)
+                .is_none()
+        );
     }
 }

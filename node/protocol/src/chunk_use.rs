@@ -121,7 +121,7 @@ impl ChunkUse {
         self.origins
             .lock()
             .misses
-            .add(chunk, cause_name(cause), from);
+            .add(chunk, miss_cause_name(cause), from);
     }
 
     /// Records that a needed chunk could not be fetched.
@@ -139,7 +139,7 @@ impl ChunkUse {
     pub fn is_hit(&self) -> bool {
         // A cached chunk that only had to be verified still counts as a hit, but one that never arrived does not.
         matches!(
-            cause_name(self.worst.load(Ordering::Relaxed)),
+            miss_cause_name(self.worst.load(Ordering::Relaxed)),
             "hit" | "check"
         )
     }
@@ -150,7 +150,7 @@ impl ChunkUse {
             return None;
         }
         let missed = self.miss_count.load(Ordering::Relaxed);
-        Some((cause_name(self.worst.load(Ordering::Relaxed)), missed))
+        Some((miss_cause_name(self.worst.load(Ordering::Relaxed)), missed))
     }
 
     /// The released name of [`Self::worst_outcome`].
@@ -215,7 +215,7 @@ impl ChunkRuns {
     }
 }
 
-fn cause_name(cause: u8) -> &'static str {
+fn miss_cause_name(cause: u8) -> &'static str {
     CAUSES.get(usize::from(cause)).copied().unwrap_or_default()
 }
 
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_include_cache_hits() {
+    fn recorded_chunk_runs_include_cache_hits() {
         let all = record_chunks(&[2]);
         all.record_hit(0, None);
         all.record_hit(1, Some(Whereabouts::Memory));

@@ -39,7 +39,7 @@ struct Rule {
 impl Default for Properties {
     fn default() -> Self {
         // The empty fallback is never used: a test checks that the built-in definitions parse.
-        Self::parse(default_definitions()).unwrap_or(Self {
+        Self::parse(default_property_schemas()).unwrap_or(Self {
             definitions: Map::new(),
             rules: BTreeMap::new(),
             required: Vec::new(),
@@ -205,7 +205,7 @@ fn parse_length(keyword: &str, value: &Value) -> anyhow::Result<usize> {
 }
 
 /// Returns the default definitions, which are those of Glance's `schema-image.json`.
-fn default_definitions() -> Value {
+fn default_property_schemas() -> Value {
     const KEYS: &str = "https://docs.openstack.org/python-glanceclient/latest/cli/\
                         property-keys.html";
     json!({
@@ -270,7 +270,7 @@ mod tests {
 
     #[test]
     fn default_definitions_are_valid() {
-        let shipped = Properties::parse(default_definitions()).unwrap();
+        let shipped = Properties::parse(default_property_schemas()).unwrap();
         assert_eq!(shipped.definitions.len(), 9);
         assert!(shipped.is_nullable("kernel_id") && !shipped.is_nullable("os_distro"));
         assert!(shipped.required.is_empty());

@@ -21,7 +21,7 @@ use serde_json::Value;
 use super::{Admin, doctor, unavailable_response, usage};
 use crate::app::App;
 
-pub(super) fn router(app: &Arc<App>) -> Router<Arc<Admin>> {
+pub(super) fn console_router(app: &Arc<App>) -> Router<Arc<Admin>> {
     let public = Router::new()
         .route("/console/api/summary", get(summary::show_node_summary))
         .route("/console/api/workers", get(summary::list_workers));

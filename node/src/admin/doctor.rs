@@ -26,7 +26,7 @@ use http::StatusCode;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
-use super::{Admin, NO_LEADER, unavailable_response, workers::is_operator};
+use super::{Admin, NO_LEADER, unavailable_response, workers::is_local_request};
 use crate::readiness::Found;
 
 type CheckResult = Result<Vec<Finding>, StepError>;
@@ -78,7 +78,7 @@ const CHECKS: &[(&str, CheckFn)] = &[
 
 /// Creates the semaphore that limits concurrent checks, which may read entire stores. It has enough permits for one
 /// full `glimpse doctor` run plus one that was just aborted.
-pub(crate) fn check_semaphore() -> Semaphore {
+pub(crate) fn new_doctor_semaphore() -> Semaphore {
     Semaphore::new(2 * CHECKS.len())
 }
 
@@ -92,7 +92,7 @@ pub(super) async fn run_check(
     Path(name): Path<String>,
     request: Request,
 ) -> Response {
-    if !is_operator(&admin, &request) {
+    if !is_local_request(&admin, &request) {
         let message = "checks can be run only from the node's own machine";
         return error_response(StatusCode::FORBIDDEN, message);
     }
@@ -104,7 +104,7 @@ pub(super) async fn run_check(
     };
     match admin.stopping.run_until_cancelled(examine(&admin)).await {
         Some(Ok(findings)) => {
-            let body = build_report(&admin, &name, findings);
+            let body = build_doctor_report(&admin, &name, findings);
             json(StatusCode::OK, &body)
         }
         Some(Err(error)) => unavailable_response(error),
@@ -122,14 +122,18 @@ struct NamedFinding {
 }
 
 /// Completes the findings of a check with what it could not examine, and with the names of images.
-fn build_report(admin: &Admin, check: &str, found: Vec<Finding>) -> CheckReport<NamedFinding> {
-    let mut findings = coverage::skipped_stores(admin, check);
+fn build_doctor_report(
+    admin: &Admin,
+    check: &str,
+    found: Vec<Finding>,
+) -> CheckReport<NamedFinding> {
+    let mut findings = coverage::skipped_store_findings(admin, check);
     findings.extend(found);
     let mut kind = check;
     if findings.is_empty() {
         // Like advice, warnings do not fail the check.
         kind = ADVICE;
-        findings = coverage::warnings(admin, check);
+        findings = coverage::incomplete_check_warnings(admin, check);
     }
     let mut named = Vec::from_iter(findings.into_iter().map(|finding| NamedFinding {
         finding,

@@ -19,7 +19,7 @@ use http::StatusCode;
 use indicatif::HumanBytes;
 use serde_json::json;
 
-use super::{Admin, unavailable_response, workers::is_operator};
+use super::{Admin, unavailable_response, workers::is_local_request};
 
 /// How many images a warning names.
 const MAX_NAMED_IMAGES: usize = 3;
@@ -30,7 +30,7 @@ fn forbidden_response() -> Response {
 }
 
 pub(super) async fn list_holds(State(admin): State<Arc<Admin>>, request: Request) -> Response {
-    if !is_operator(&admin, &request) {
+    if !is_local_request(&admin, &request) {
         return forbidden_response();
     }
     let registry = &admin.app.registry;
@@ -55,7 +55,7 @@ pub(super) async fn end_holds(
     Path(image): Path<String>,
     request: Request,
 ) -> Response {
-    if !is_operator(&admin, &request) {
+    if !is_local_request(&admin, &request) {
         return forbidden_response();
     }
     let Ok(id) = image.parse() else {

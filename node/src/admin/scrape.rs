@@ -105,7 +105,7 @@ impl MetricsSource for App {
             .set(expiry.unwrap_or(0).cast_signed());
         metrics.observe_cache(&self.cache);
         metrics.observe_process(&self.overload);
-        observe_stores(metrics, &self.stores);
+        update_store_metrics(metrics, &self.stores);
         super::cluster::update_cluster_metrics(self);
         glimpse_workers::notifier::observe_backlog(self);
         let version = env!("CARGO_PKG_VERSION");
@@ -118,7 +118,7 @@ impl MetricsSource for App {
     }
 }
 
-fn observe_stores(metrics: &Metrics, stores: &Stores) {
+fn update_store_metrics(metrics: &Metrics, stores: &Stores) {
     for (name, named) in &stores.by_name {
         let label = StoreLabel {
             store: name.clone(),
@@ -153,7 +153,7 @@ fn observe_stores(metrics: &Metrics, stores: &Stores) {
     }
 }
 
-pub(super) fn observe_workers(
+pub(super) fn update_worker_metrics(
     metrics: &Metrics,
     workers: &[Arc<WorkerControl>],
     registry: &Registry,

@@ -10,10 +10,10 @@ use glimpse_data::usage::space;
 use glimpse_http::admin::{console::has_token, error_response, json};
 use http::StatusCode;
 
-use super::{Admin, unavailable_response, workers::is_operator};
+use super::{Admin, unavailable_response, workers::is_local_request};
 
 pub(super) async fn show_usage(State(admin): State<Arc<Admin>>, request: Request) -> Response {
-    if !is_operator(&admin, &request) && !has_token(&request) {
+    if !is_local_request(&admin, &request) && !has_token(&request) {
         let message = "usage is shown only on the node's own machine and in the console";
         return error_response(StatusCode::FORBIDDEN, message);
     }

@@ -31,7 +31,7 @@ use serde_json::{Value, json};
 use super::{Admin, unavailable_response};
 
 pub(super) async fn list_workers(State(admin): State<Arc<Admin>>) -> Response {
-    status_response(&admin, &admin.workers)
+    worker_status_response(&admin, &admin.workers)
 }
 
 pub(super) async fn show_worker(
@@ -40,7 +40,7 @@ pub(super) async fn show_worker(
 ) -> Response {
     match workers_named(&admin, &name).as_slice() {
         [] => unknown_worker_response(&admin, &name),
-        workers => status_response(&admin, workers),
+        workers => worker_status_response(&admin, workers),
     }
 }
 
@@ -49,7 +49,7 @@ pub(super) async fn run_command(
     Path((name, order)): Path<(String, String)>,
     request: Request,
 ) -> Response {
-    if !is_operator(&admin, &request) {
+    if !is_local_request(&admin, &request) {
         let message = "workers can be controlled only from the node's own machine";
         return error_response(StatusCode::FORBIDDEN, message);
     }
@@ -102,7 +102,7 @@ pub(super) async fn run_command(
     match done {
         Ok(()) => {
             tracing::info!(worker = name, order, "a worker received a command");
-            status_response(&admin, &workers)
+            worker_status_response(&admin, &workers)
         }
         Err(Error::Rejected(Rejection::NodeTooOld)) => {
             conflict("this command is available only after all nodes of the cluster are upgraded")
@@ -163,7 +163,7 @@ fn apply_settings_query(
 }
 
 /// Returns true if the request comes from the local machine.
-pub(super) fn is_operator(admin: &Admin, request: &Request) -> bool {
+pub(super) fn is_local_request(admin: &Admin, request: &Request) -> bool {
     let client = request.extensions().get::<Client>();
     client.is_some_and(|client| is_local_address(client.address(), &admin.app.config.admin.listen))
 }
@@ -197,7 +197,7 @@ fn unknown_worker_response(admin: &Admin, name: &str) -> Response {
     error_response(StatusCode::NOT_FOUND, why)
 }
 
-fn status_response(admin: &Admin, workers: &[Arc<WorkerControl>]) -> Response {
+fn worker_status_response(admin: &Admin, workers: &[Arc<WorkerControl>]) -> Response {
     json(StatusCode::OK, &describe_workers(admin, workers))
 }
 

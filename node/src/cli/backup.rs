@@ -91,19 +91,22 @@ pub(super) enum SnapshotCommand {
     },
 }
 
-pub(super) fn run(command: &SnapshotCommand) -> CommandResult {
+pub(super) fn run_snapshot_command(command: &SnapshotCommand) -> CommandResult {
     let now = SystemClock::default().wall();
     match command {
-        SnapshotCommand::Inspect { file, output } => inspect(file, output.output),
-        SnapshotCommand::List { common } => {
-            scheduled_snapshots::list(&common.config.or_packaged().load_node()?, common.output())
-        }
-        SnapshotCommand::Fetch { name, file, common } => scheduled_snapshots::fetch(
+        SnapshotCommand::Inspect { file, output } => inspect_backup(file, output.output),
+        SnapshotCommand::List { common } => scheduled_snapshots::list_scheduled_snapshots(
             &common.config.or_packaged().load_node()?,
-            name,
-            file,
             common.output(),
         ),
+        SnapshotCommand::Fetch { name, file, common } => {
+            scheduled_snapshots::fetch_scheduled_snapshot(
+                &common.config.or_packaged().load_node()?,
+                name,
+                file,
+                common.output(),
+            )
+        }
         SnapshotCommand::Save {
             file,
             salvage,
@@ -135,7 +138,7 @@ pub(super) fn run(command: &SnapshotCommand) -> CommandResult {
                 return Err(message.to_owned().into());
             }
             let runtime = runtime().map_err(|cause| cause.to_string())?;
-            let (report, text) = runtime.block_on(restore(&config, None, file))?;
+            let (report, text) = runtime.block_on(restore_backup(&config, None, file))?;
             Ok(common.output().print(&report, 0, || text))
         }
     }
@@ -240,7 +243,7 @@ fn save_snapshot(config: &Config, file: &Path) -> Result<(), CommandError> {
 }
 
 /// Restores a backup, and returns the report as JSON and as text.
-pub(super) async fn restore(
+pub(super) async fn restore_backup(
     config: &Config,
     database: Option<&glimpse_sql::Config>,
     file: &Path,
@@ -286,7 +289,7 @@ error.to_string()
     Ok((report, text))
 }
 
-fn inspect(file: &Path, output: Output) -> CommandResult {
+fn inspect_backup(file: &Path, output: Output) -> CommandResult {
     let (head, summary) = backup::inspect(file).map_err(|error| error.to_string())?;
     let time = |seconds: u64| timestamp::text(Timestamp(seconds.saturating_mul(1_000_000)));
     let rows = |name: &str| {

@@ -25,7 +25,7 @@ struct CheckReport<'a> {
     config: Option<&'a Config>,
 }
 
-pub(super) fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCode {
+pub(super) fn run_config_check(loaded: Result<Config, ConfigError>, output: Output) -> ExitCode {
     let (mut problems, config) = match loaded {
         Ok(config) => (Vec::new(), Some(config)),
         Err(ConfigError::Invalid(problems)) => (problems, None),
@@ -45,7 +45,7 @@ pub(super) fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCo
         }
         warnings.extend(notifier::filter_warnings(&config.notifications));
         warnings.extend(host_checks::host_warnings(config));
-        match dropped_stores::check(config) {
+        match dropped_stores::check_dropped_stores(config) {
             Ok(found) => problems.extend(found),
             Err(error) => warnings.push(Problem::new(
                 "stores",

@@ -117,14 +117,14 @@ pub(super) enum ClusterCommand {
     },
 }
 
-pub(super) fn run(command: &ClusterCommand) -> CommandResult {
+pub(super) fn run_cluster_command(command: &ClusterCommand) -> CommandResult {
     match command {
         ClusterCommand::Snapshot(command) => {
             if let SnapshotCommand::Restore { common, .. } = command {
                 common.config.mention_packaged();
-                setup::prepare_restore(&common.config)?;
+                setup::ensure_ca_for_restore(&common.config)?;
             }
-            backup::run(command)
+            backup::run_snapshot_command(command)
         }
         ClusterCommand::Status(common) => block_on(show_status(common)),
         ClusterCommand::Init { replace_ca, common } => setup::init_cluster(common, *replace_ca),
@@ -175,7 +175,7 @@ async fn show_status(common: &ConfigAndOutput) -> CommandResult {
     } else {
         ""
     };
-    let text = || format_status_table(&status) + health_lines(&status).as_str() + advice;
+    let text = || format_status_table(&status) + format_cluster_health(&status).as_str() + advice;
     Ok(common.output().print(&status, code, text))
 }
 
@@ -272,7 +272,7 @@ async fn drain_node(
 }
 
 /// Lists the conditions that apply to a node.
-fn state_cell(conditions: &[(bool, &str)]) -> String {
+fn format_node_conditions(conditions: &[(bool, &str)]) -> String {
     let applying = conditions.iter().filter(|(applies, _)| *applies);
     match Vec::from_iter(applying.map(|(_, name)| *name)).as_slice() {
         [] => "ok".to_owned(),
@@ -281,7 +281,7 @@ fn state_cell(conditions: &[(bool, &str)]) -> String {
 }
 
 /// Formats the margin of the quorum and the numbers of images that lack copies.
-fn health_lines(status: &ClusterStatus) -> String {
+fn format_cluster_health(status: &ClusterStatus) -> String {
     let quorum = status.quorum.map(|it| {
         format!(
             "quorum: {} of {} voters reachable, margin {}\n",
@@ -326,7 +326,7 @@ fn format_status_table(status: &ClusterStatus) -> String {
             },
             node.feature_level
                 .map_or("?".to_owned(), |level| level.to_string()),
-            state_cell(&[
+            format_node_conditions(&[
                 (node.unreachable, "unreachable"),
                 (node.not_serving, "not serving"),
                 (node.far_behind, "far behind"),

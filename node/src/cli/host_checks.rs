@@ -45,14 +45,14 @@ pub(super) fn host_warnings(config: &Config) -> Vec<Problem> {
             }
         }
     }
-    found.extend(check_named_paths(config));
+    found.extend(check_configured_paths(config));
     if let Some(message) = config.log.file.as_deref().and_then(check_log_file) {
         found.push(Problem::new("log.file", message));
     }
-    if let Some(message) = check_disk_size(data_dir, config.cache.size) {
+    if let Some(message) = check_cache_fits_disk(data_dir, config.cache.size) {
         found.push(Problem::new("cache.size", message));
     }
-    if let Some(message) = check_memory(config.cache.memory) {
+    if let Some(message) = check_cache_fits_memory(config.cache.memory) {
         found.push(Problem::new("cache.memory", message));
     }
     for (key, listen) in [
@@ -72,7 +72,7 @@ pub(super) fn host_warnings(config: &Config) -> Vec<Problem> {
 }
 
 /// Returns a warning for each further file, directory or program that the configuration names and that is unusable.
-fn check_named_paths(config: &Config) -> Vec<Problem> {
+fn check_configured_paths(config: &Config) -> Vec<Problem> {
     let mut found = Vec::new();
     let mut warn = |key: &str, problem: Option<String>| {
         found.extend(problem.map(|message| Problem::new(key, message)));
@@ -200,7 +200,7 @@ fn parent_dir(path: &Path) -> &Path {
 }
 
 /// Returns a warning if the disk cache is larger than its whole file system.
-pub(crate) fn check_disk_size(data_dir: &Path, pool: u64) -> Option<String> {
+pub(crate) fn check_cache_fits_disk(data_dir: &Path, pool: u64) -> Option<String> {
     // A directory that does not exist yet will be on the file system of its nearest existing ancestor.
     let path: PathBuf = std::path::absolute(data_dir).ok()?;
     let existing = path.ancestors().find(|path| path.metadata().is_ok())?;
@@ -217,7 +217,7 @@ pub(crate) fn check_disk_size(data_dir: &Path, pool: u64) -> Option<String> {
 }
 
 /// Returns a warning if the memory cache is larger than the machine's memory.
-pub(crate) fn check_memory(cache: u64) -> Option<String> {
+pub(crate) fn check_cache_fits_memory(cache: u64) -> Option<String> {
     let all = std::fs::read_to_string("/proc/meminfo").ok()?;
     let total = all
         .lines()

@@ -27,7 +27,7 @@ use glimpse_cli::{
 };
 use serde_json::json;
 
-use self::serve::serve;
+use self::serve::serve_until_stopped;
 
 /// The text of `--version`. `-V` prints only the version number.
 static LONG_VERSION: LazyLock<String> = LazyLock::new(glimpse_host::build::description);
@@ -219,30 +219,33 @@ enum ConfigCommand {
 /// Runs the selected command and returns its exit code.
 pub fn run(cli: &Cli) -> ExitCode {
     let default = Command::Serve(ConfigFile { config: None });
-    let result = dispatch(cli.command.as_ref().unwrap_or(&default));
+    let result = dispatch_subcommand(cli.command.as_ref().unwrap_or(&default));
     result.unwrap_or_else(|error| fail(error.code(), &error))
 }
 
-fn dispatch(command: &Command) -> CommandResult {
+fn dispatch_subcommand(command: &Command) -> CommandResult {
     match command {
-        Command::Serve(file) => Ok(serve(file.load()?)),
+        Command::Serve(file) => Ok(serve_until_stopped(file.load()?)),
         Command::Check(common) => {
             common.config.mention_packaged();
-            Ok(check::run(common.config.load(), common.output()))
+            Ok(check::run_config_check(
+                common.config.load(),
+                common.output(),
+            ))
         }
         Command::Status(common) => status::run(common),
         Command::Reload(common) => Ok(reload::run(common)),
-        Command::Cluster(command) => cluster::run(command),
-        Command::Registry(command) => registry::run(command),
+        Command::Cluster(command) => cluster::run_cluster_command(command),
+        Command::Registry(command) => registry::run_registry_subcommand(command),
         Command::Backup { file, options } => registry::run_backup(file, options),
         Command::Restore { file, options } => registry::run_restore(file, options),
-        Command::Edge(command) => edge::run(command),
+        Command::Edge(command) => edge::run_edge_command(command),
         Command::Mount(command) => command.run(),
         Command::Policy(command) => policy::run(command),
         Command::Image(command) => image::run(command),
         Command::Catalog(command) => catalog::run(command),
         Command::Cache(command) => cache::run(command),
-        Command::Store(command) => store::run(command),
+        Command::Store(command) => store::run_store_subcommand(command),
         Command::Worker(command) => worker::run(command),
         Command::Usage(common) => glimpse_cli::usage::run(common),
         Command::Hold(command) => hold::run(command),

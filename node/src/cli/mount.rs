@@ -89,7 +89,7 @@ impl MountCommand {
             .server
             .output()
             .print(&report, 0, || format!("Mounted {directory}\n"));
-        systemd::report_ready("Mounted").await;
+        systemd::notify_systemd_ready("Mounted").await;
         let mut is_detached = is_standby();
         loop {
             tokio::select! {
@@ -103,7 +103,8 @@ impl MountCommand {
                     return Err("stopped while files were still open".to_owned().into());
                 },
             }
-            systemd::report_stopping("Serving open files until the last one is closed").await;
+            systemd::notify_systemd_stopping("Serving open files until the last one is closed")
+                .await;
             match mount.detach() {
                 Ok(()) => {
                     tracing::info!(%directory, "unmounted; serving open files until the last one is closed")

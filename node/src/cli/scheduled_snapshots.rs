@@ -14,8 +14,8 @@ use super::store::get;
 use crate::backup;
 
 /// Prints the snapshots of all clusters. Each cluster's newest comes last.
-pub(super) fn list(config: &Config, output: Output) -> CommandResult {
-    with_snapshots(config, async |_, snapshots| {
+pub(super) fn list_scheduled_snapshots(config: &Config, output: Output) -> CommandResult {
+    with_snapshot_listing(config, async |_, snapshots| {
         let listed = Vec::from_iter(snapshots.iter().map(|stored| {
             json!({
                 "name": stored.name.to_string(),
@@ -33,8 +33,13 @@ pub(super) fn list(config: &Config, output: Output) -> CommandResult {
 }
 
 /// Copies the snapshot `name` to a new file and verifies the copy. Leaves no file if either fails.
-pub(super) fn fetch(config: &Config, name: &str, file: &Path, output: Output) -> CommandResult {
-    with_snapshots(config, async |destination, snapshots| {
+pub(super) fn fetch_scheduled_snapshot(
+    config: &Config,
+    name: &str,
+    file: &Path,
+    output: Output,
+) -> CommandResult {
+    with_snapshot_listing(config, async |destination, snapshots| {
         let Some(stored) = snapshots
             .iter()
             .find(|stored| stored.name.to_string() == name)
@@ -45,7 +50,8 @@ pub(super) fn fetch(config: &Config, name: &str, file: &Path, output: Output) ->
             )
             .into());
         };
-        get::run(destination.store.as_ref(), &stored.url, stored.size, file).await?;
+        get::download_object_to_file(destination.store.as_ref(), &stored.url, stored.size, file)
+            .await?;
         if let Err(error) = backup::inspect(file) {
             drop(std::fs::remove_file(file));
             return Err(format!("{error}; the file was removed: fetch an older snapshot").into());
@@ -56,7 +62,7 @@ pub(super) fn fetch(config: &Config, name: &str, file: &Path, output: Output) ->
 }
 
 /// Opens and lists the destination, and runs `action` on it.
-fn with_snapshots(
+fn with_snapshot_listing(
     config: &Config,
     action: impl AsyncFnOnce(Destination, Vec<StoredSnapshot>) -> CommandResult,
 ) -> CommandResult {

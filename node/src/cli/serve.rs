@@ -9,7 +9,7 @@ use glimpse_host::telemetry;
 use crate::node::{self, StartError};
 
 /// Serves with `config` until the process is told to stop, and returns the exit code.
-pub(super) fn serve(config: Config) -> ExitCode {
+pub(super) fn serve_until_stopped(config: Config) -> ExitCode {
     let log = match telemetry::start(&config.log) {
         Ok(guard) => Arc::new(guard),
         Err(cause) => return fail(EXIT_USAGE, &cause),

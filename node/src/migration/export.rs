@@ -44,7 +44,7 @@ pub(crate) struct Exported {
 }
 
 /// Exports a node's registry to the database `to`. Blocks the thread on the node's socket and on disk I/O.
-pub(crate) async fn run(
+pub(crate) async fn export_registry_to_database(
     mut node: Client,
     to: &glimpse_sql::Config,
     scratch: &ScratchDir,
@@ -83,7 +83,7 @@ pub(crate) async fn run(
         .push(("copying_and_comparing", started.elapsed()));
     for _ in 0..MAX_CATCH_UP_ROUNDS {
         let started = Instant::now();
-        catch_up(&mut node, &mut export).await?;
+        export_remaining_changes(&mut node, &mut export).await?;
         if started.elapsed() < CAUGHT_UP_ROUND_TIME {
             break;
         }
@@ -102,10 +102,10 @@ pub(crate) async fn run(
 async fn cut_over(mut node: Client, mut export: Export, why: &str) -> Result<()> {
     let in_doubt = |error| {
         let advice = "the registry may be closed now: run this command again, or run `glimpse registry reopen`";
-        Error::Refused(format!("{}\n{advice}", Error::with_findings(&error)))
+        Error::Refused(format!("{}\n{advice}", Error::format_with_findings(&error)))
     };
     node.set_closed(Some(why)).map_err(in_doubt)?;
-    if let Err(error) = catch_up(&mut node, &mut export).await {
+    if let Err(error) = export_remaining_changes(&mut node, &mut export).await {
         // Reopen the replicated registry only if the database is certainly not in use yet. Another export may have
         // opened the database, and the two must never serve at the same time.
         let is_undone = export.is_still_held().await && node.set_closed(None).is_ok();
@@ -138,7 +138,7 @@ pub(crate) async fn copy_and_verify(
 }
 
 /// Copies changed records to the database until no changes are left.
-async fn catch_up(node: &mut Client, export: &mut Export) -> Result<()> {
+async fn export_remaining_changes(node: &mut Client, export: &mut Export) -> Result<()> {
     loop {
         let records = node.fetch_changes()?;
         let more = records.more;

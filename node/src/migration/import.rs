@@ -60,7 +60,7 @@ pub(crate) struct Imported {
 
 /// Copies the database records that the data directory does not have yet and, if requested, makes the data directory
 /// the live registry. Blocks the thread on disk I/O.
-pub(crate) async fn run(
+pub(crate) async fn import_registry_from_database(
     config: &Config,
     from: &glimpse_sql::Config,
     options: ImportOptions,
@@ -113,7 +113,7 @@ pub(crate) async fn run(
         done.flaws = flaws;
         done.times.push(("comparing", started.elapsed()));
     }
-    let unreached = unreachable_stores(config, &import.view())?;
+    let unreached = find_stores_missing_files(config, &import.view())?;
     done.flaws.extend(unreached.clone());
     done.counts = import.counts()?;
     if own_record.is_none() && import.view().cluster()?.live().next().is_some() {
@@ -149,7 +149,7 @@ pub(crate) async fn run(
 
 /// Reports file stores in which this node finds none of the files of the oldest images. Locations that name another
 /// node as their holder are ignored. Also reports images that have copies only in unsupported stores.
-pub(crate) fn unreachable_stores(config: &Config, view: &View) -> Result<Vec<Finding>> {
+pub(crate) fn find_stores_missing_files(config: &Config, view: &View) -> Result<Vec<Finding>> {
     let images = view.images_from(0, config.registry.page)?;
     let mut is_found = BTreeMap::new();
     for location in images.iter().flat_map(|image| &image.locations) {
@@ -234,8 +234,10 @@ pub(crate) async fn wait_for_import(config: &Config) {
         || !config.registry.is_database() && DataDir::is_importing(&config.node.data_dir);
     if is_in_progress() {
         tracing::info!("waiting for `glimpse registry import --cut-over` to end");
-        crate::systemd::report_ready("Waiting for `glimpse registry import --cut-over` to end")
-            .await;
+        crate::systemd::notify_systemd_ready(
+            "Waiting for `glimpse registry import --cut-over` to end",
+        )
+        .await;
     }
     while is_in_progress() {
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -47,7 +47,7 @@ pub(crate) enum Error {
 
 impl Error {
     /// Formats the error followed by its findings, one per line.
-    pub(crate) fn with_findings(&self) -> String {
+    pub(crate) fn format_with_findings(&self) -> String {
         let Self::Findings(findings, _) = self else {
             return self.to_string();
         };

@@ -68,7 +68,10 @@ fn check_peer_user(stream: &UnixStream, data_dir: &Path) -> io::Result<()> {
 }
 
 /// Binds the socket immediately and returns a future that serves requests for as long as it is polled.
-pub(crate) fn serve(app: Arc<App>, cluster_id: String) -> impl Future<Output = ()> {
+pub(crate) fn serve_migration_socket(
+    app: Arc<App>,
+    cluster_id: String,
+) -> impl Future<Output = ()> {
     let listen = || {
         // The name is random so that no other process can bind it first.
         let name = format!("glimpse/{:032x}", rand::random::<u128>());

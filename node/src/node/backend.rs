@@ -26,7 +26,7 @@ fn database_error(database: &glimpse_sql::Config) -> impl FnOnce(glimpse_sql::Er
     move |cause| StartError::Database { url, cause }
 }
 
-async fn is_open(database: &glimpse_sql::Config) -> Result<bool, StartError> {
+async fn is_database_registry_open(database: &glimpse_sql::Config) -> Result<bool, StartError> {
     let closed = glimpse_sql::closed(database).await;
     Ok(closed.map_err(database_error(database))?.is_none())
 }
@@ -71,10 +71,14 @@ impl MetadataBackend {
                 let is_same = *id == data_dir.identity().cluster_id;
                 if !data_dir.has_registry() && !is_same {
                     "another database"
-                } else if data_dir.has_registry() && !(is_same && is_open(database).await?) {
+                } else if data_dir.has_registry()
+                    && !(is_same && is_database_registry_open(database).await?)
+                {
                     "a replicated registry"
                 } else {
-                    if DataDir::is_importing(data_dir.root()) && is_open(database).await? {
+                    if DataDir::is_importing(data_dir.root())
+                        && is_database_registry_open(database).await?
+                    {
                         data_dir.forget_import()?;
                     }
                     // Mark the directory as using a database, even if it held a replicated registry that was exported

@@ -51,10 +51,15 @@ pub(super) async fn wait_for_cluster_id(
     let _stops = stop.clone().drop_guard();
     serve_until_bootstrapped("api.listen", api, Unavailable, &stop)?;
     if let Some(admin) = admin {
-        serve_until_bootstrapped("admin.listen", admin, admin_routes(cluster), &stop)?;
+        serve_until_bootstrapped(
+            "admin.listen",
+            admin,
+            bootstrap_admin_routes(cluster),
+            &stop,
+        )?;
     }
     tracing::info!("waiting for a quorum of the nodes in cluster.bootstrap");
-    systemd::report_ready("Waiting for a quorum of the nodes in cluster.bootstrap").await;
+    systemd::notify_systemd_ready("Waiting for a quorum of the nodes in cluster.bootstrap").await;
     loop {
         let known = registry.read_local().cluster();
         let known = known.map_err(|error| StartError::Home(error.to_string()))?;
@@ -94,7 +99,7 @@ impl Service for Unavailable {
     }
 }
 
-fn admin_routes(cluster: &Arc<Cluster>) -> Router {
+fn bootstrap_admin_routes(cluster: &Arc<Cluster>) -> Router {
     let respond = |status, body: fn(String, String) -> serde_json::Value| {
         let cluster = Arc::clone(cluster);
         any(async move || {

@@ -14,7 +14,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const SLACK_BYTES: u64 = 8 << 20;
 
 /// Lets file stores take space from the cache, and keeps `node.keep_free` free for the registry until `stopping`.
-pub(super) async fn share_disk(app: Arc<App>, stopping: CancellationToken) {
+pub(super) async fn yield_cache_space_on_demand(app: Arc<App>, stopping: CancellationToken) {
     let root = &app.config.node.data_dir;
     let cache_dir = root.join("cache");
     let shares_with_registry = same_file_system(&cache_dir, &root.join("registry"));

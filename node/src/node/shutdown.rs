@@ -60,7 +60,7 @@ impl Node {
         let leaderless = AbortOnDropHandle::new(tokio::spawn(stop_if_leaderless(self.app.clone())));
         let mut result = Ok(());
         if let Err(cause) = self.api.drain().await {
-            record_error(&mut result, "the API listener", cause);
+            record_shutdown_error(&mut result, "the API listener", cause);
         }
         let deadline = Instant::now() + max_wait;
         let half = max_wait / 2;
@@ -72,7 +72,7 @@ impl Node {
             tracing::warn!("some uploads are still being aborted; the reaper will clean them up");
         }
         if let Err(late) = workers {
-            record_error(&mut result, "the workers", late);
+            record_shutdown_error(&mut result, "the workers", late);
         }
         let registry = self.app.registry.status();
         // Release the workers' leases only if another node could take them and the registry can be written.
@@ -86,8 +86,8 @@ impl Node {
         drop(leaderless);
         match timeout_at(deadline, self.app.registry.stop()).await {
             Ok(Ok(())) => {}
-            Ok(Err(cause)) => record_error(&mut result, "the registry", cause),
-            Err(late) => record_error(&mut result, "the registry", late),
+            Ok(Err(cause)) => record_shutdown_error(&mut result, "the registry", cause),
+            Err(late) => record_shutdown_error(&mut result, "the registry", late),
         }
         let app = Arc::clone(&self.app);
         let checkpoint = tokio::task::spawn_blocking(move || {
@@ -102,14 +102,14 @@ impl Node {
         });
         match timeout_at(deadline, checkpoint).await {
             Ok(Ok(Ok(()))) => {}
-            Ok(Ok(Err(cause))) => record_error(&mut result, "the cache", cause),
-            Ok(Err(cause)) => record_error(&mut result, "the cache", cause),
-            Err(late) => record_error(&mut result, "the cache", late),
+            Ok(Ok(Err(cause))) => record_shutdown_error(&mut result, "the cache", cause),
+            Ok(Err(cause)) => record_shutdown_error(&mut result, "the cache", cause),
+            Err(late) => record_shutdown_error(&mut result, "the cache", late),
         }
         if let Some(admin) = self.admin
             && let Err(cause) = admin.stop().await
         {
-            record_error(&mut result, "the admin listener", cause);
+            record_shutdown_error(&mut result, "the admin listener", cause);
         }
         drop(self.socket.await);
         tracing::info!("stopped");
@@ -144,7 +144,7 @@ async fn stop_if_leaderless(app: Arc<App>) {
 }
 
 /// Logs a shutdown error, and stores it in `result` if it is the first.
-fn record_error(
+fn record_shutdown_error(
     result: &mut Result<(), RunError>,
     part: &'static str,
     cause: impl std::fmt::Display,

@@ -24,7 +24,7 @@ pub async fn serve(
     let mut interrupt = signal(SignalKind::interrupt())?;
     let hangup = signal(SignalKind::hangup())?;
     open_files::fit_connection_limits(&mut config);
-    systemd::report_status("Starting").await;
+    systemd::notify_systemd_status("Starting").await;
     let stop = CancellationToken::new();
     let on_signal = stop.clone();
     tokio::spawn(async move {
@@ -38,7 +38,7 @@ pub async fn serve(
                 log.flush(Duration::from_secs(1));
                 std::process::exit(1);
             }
-            systemd::report_stopping("Stopping").await;
+            systemd::notify_systemd_stopping("Stopping").await;
             on_signal.cancel();
         }
     });
@@ -48,7 +48,7 @@ pub async fn serve(
             .map_err(StartError::from);
         let edge = edge.inspect_err(|cause| tracing::error!(%cause, "the edge failed to start"))?;
         let _hangups = reload_on_hangup(hangup, edge.reloader());
-        stop.run_until_cancelled(systemd::report_ready("Serving"))
+        stop.run_until_cancelled(systemd::notify_systemd_ready("Serving"))
             .await;
         let part = "the cache";
         let stopped = edge.run(stop.cancelled()).await;
@@ -69,7 +69,7 @@ pub async fn serve(
     let until = stop.clone();
     let _reports = AbortOnDropHandle::new(tokio::spawn(async move {
         until
-            .run_until_cancelled(systemd::report_node(&registry))
+            .run_until_cancelled(systemd::report_availability_to_systemd(&registry))
             .await;
     }));
     let app = Arc::clone(&node.app);

@@ -251,7 +251,7 @@ async fn unknown_data_directory_format_prevents_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lost_registry_is_not_recreated() {
+async fn start_fails_if_registry_directory_is_missing() {
     for kept in ["STORES", "manifests"] {
         let temp = tempfile::tempdir().unwrap();
         with_node(Config::for_tests(temp.path()), async |api| {

@@ -58,7 +58,7 @@ fn systemd_does_not_restart_on_invalid_config() {
 }
 
 #[test]
-fn denied_system_call_spares_qemu_img() {
+fn denied_system_call_does_not_kill_qemu_img() {
     assert_eq!(unit_values("SystemCallErrorNumber"), ["EPERM"]);
 }
 

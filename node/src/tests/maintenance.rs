@@ -183,7 +183,7 @@ async fn immediate_recheck_repairs_nothing() {
 }
 
 #[tokio::test]
-async fn updater_completes_image_records() {
+async fn updater_fills_missing_image_fields() {
     let rig = TestNode::with_config(|config| config.workers.updater.slice = MIB as u64);
     let data = random_bytes(1, 3 * MIB);
     let whole = rig.record(upload_with_edited_record(&rig, &data, |_| {}).await);
@@ -264,7 +264,7 @@ async fn scheduled_pass_resumes_after_restart() {
 }
 
 #[tokio::test]
-async fn old_ids_are_purged_only_if_configured() {
+async fn deleted_image_ids_are_purged_only_if_configured() {
     for keep in [0, 30] {
         let rig = TestNode::with_config(|config| {
             config.workers.purger.keep_ids = Duration::from_secs(keep * DAY);

@@ -31,7 +31,7 @@ pub(crate) struct Block {
 
 impl Block {
     /// Creates a block of `size` bytes. Memory is allocated on the first fill.
-    pub(crate) fn new(size: usize) -> Self {
+    pub(crate) fn with_size(size: usize) -> Self {
         Self {
             memory: Vec::new(),
             start: 0,
@@ -43,7 +43,7 @@ impl Block {
     /// Returns an empty block of `size` bytes for a direct read, and reuses an idle one if possible.
     pub(crate) fn for_read(size: usize) -> Self {
         let idle = (size == BLOCK).then(|| IDLE_READ_BLOCKS.lock().pop());
-        idle.flatten().unwrap_or_else(|| Self::new(size))
+        idle.flatten().unwrap_or_else(|| Self::with_size(size))
     }
 
     /// Returns the first `len` bytes, which a read must have overwritten. The block becomes idle when they are dropped.
@@ -126,7 +126,7 @@ impl Buffers {
             }
             Err(_) => self.free.recv().await,
         };
-        let block = block.unwrap_or_else(|| Block::new(self.size));
+        let block = block.unwrap_or_else(|| Block::with_size(self.size));
         let pool = self.pool.clone();
         Buffer { block, pool }
     }
@@ -174,7 +174,7 @@ impl AsRef<[u8]> for BorrowedBlock {
 
 impl Drop for BorrowedBlock {
     fn drop(&mut self) {
-        let mut block = std::mem::replace(&mut self.block, Block::new(0));
+        let mut block = std::mem::replace(&mut self.block, Block::with_size(0));
         block.clear();
         if let Some(pool) = &self.pool {
             // Ignore a failure, which only means that the upload has ended and dropped its pool.
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn aligned_block_fills_only_to_capacity() {
-        let mut block = Block::new(BLOCK);
+        let mut block = Block::with_size(BLOCK);
         let mut data = Bytes::from(vec![7; BLOCK + 5]);
         block.fill(&mut data);
         assert_eq!(data.len(), 5);

@@ -145,7 +145,7 @@ pub fn expand_references<E>(
     let mut text = String::new();
     while let Some((before, after)) = rest.split_once('$') {
         text.push_str(before);
-        if let Some((key, tail)) = split_reference(after)
+        if let Some((key, tail)) = split_variable_reference(after)
             && let Some(resolved) = resolve(key)?
         {
             text.push_str(&resolved);
@@ -159,7 +159,7 @@ pub fn expand_references<E>(
 }
 
 /// Splits the text after a `$` into the reference and the rest. Dots belong to the reference, with or without braces.
-fn split_reference(text: &str) -> Option<(&str, &str)> {
+fn split_variable_reference(text: &str) -> Option<(&str, &str)> {
     let braced = text.strip_prefix('{');
     let text = braced.unwrap_or(text);
     if !text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') {

@@ -35,16 +35,16 @@ pub fn read(path: impl AsRef<Path>) -> io::Result<String> {
 
 /// Reads and [`decode`]s a text file of at most `max_bytes`. The error does not name the file. Does blocking I/O.
 pub fn read_at_most(path: impl AsRef<Path>, max_bytes: u64) -> io::Result<String> {
-    decode(&read_bytes(path.as_ref(), max_bytes)?)
+    decode(&read_file_within_limit(path.as_ref(), max_bytes)?)
 }
 
 /// Reads a PEM file as text. Invalid UTF-8 is replaced, because the text around a PEM block may be in any encoding.
 pub fn read_pem(path: impl AsRef<Path>) -> io::Result<String> {
-    let bytes = read_bytes(path.as_ref(), MAX_BYTES)?;
+    let bytes = read_file_within_limit(path.as_ref(), MAX_BYTES)?;
     decode(&bytes).or_else(|_| decode(String::from_utf8_lossy(&bytes).as_bytes()))
 }
 
-fn read_bytes(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
+fn read_file_within_limit(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let mut file = File::open(path)?.take(max_bytes.saturating_add(1));
     if file.read_to_end(&mut bytes)? as u64 > max_bytes {

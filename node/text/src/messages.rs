@@ -54,12 +54,12 @@ pub fn reword(message: &str) -> String {
     if let Some(start) = text.strip_suffix("expected a map") {
         text = format!("{start}expected a table");
     }
-    let text = replace_with_word(&text, "expected struct ", "", "expected a table");
-    replace_with_word(&text, " (os error ", ")", "")
+    let text = replace_delimited_words(&text, "expected struct ", "", "expected a table");
+    replace_delimited_words(&text, " (os error ", ")", "")
 }
 
 /// Replaces each `before`, together with the word and the `after` that follow it.
-fn replace_with_word(text: &str, before: &str, after: &str, replacement: &str) -> String {
+fn replace_delimited_words(text: &str, before: &str, after: &str, replacement: &str) -> String {
     let mut parts = text.split(before);
     let mut result = parts.next().unwrap_or_default().to_owned();
     for part in parts {

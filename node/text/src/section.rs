@@ -197,10 +197,10 @@ impl<'a, T: Any> Entry<'a, T> {
 
     /// Rejects a value with `message` unless it is valid.
     pub fn require(self, is_valid: fn(&T) -> bool, message: &'static str) -> Self {
-        self.check(Bound::Other(message), is_valid)
+        self.check_bound(Bound::Other(message), is_valid)
     }
 
-    fn check(mut self, bound: Bound, is_valid: impl Fn(&T) -> bool) -> Self {
+    fn check_bound(mut self, bound: Bound, is_valid: impl Fn(&T) -> bool) -> Self {
         if !is_valid(self.value) {
             self.key.violated_bound = Some(bound);
         }
@@ -232,7 +232,7 @@ impl<T: Any + Copy + TryInto<u64>> Entry<'_, T> {
     }
 
     fn check_number(self, bound: Bound, is_valid: impl Fn(u64) -> bool) -> Self {
-        self.check(bound, |&value| value.try_into().is_ok_and(&is_valid))
+        self.check_bound(bound, |&value| value.try_into().is_ok_and(&is_valid))
     }
 }
 

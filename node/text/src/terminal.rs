@@ -6,7 +6,7 @@ fn is_unsafe(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-fn replace_unsafe(text: &str, escape: fn(char) -> String) -> String {
+fn escape_unsafe_characters(text: &str, escape: fn(char) -> String) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
         if is_unsafe(c) {
@@ -20,12 +20,12 @@ fn replace_unsafe(text: &str, escape: fn(char) -> String) -> String {
 
 /// Escapes text that must stay within one line or table cell.
 pub fn escape_inline(text: &str) -> String {
-    replace_unsafe(text, |c| c.escape_default().to_string())
+    escape_unsafe_characters(text, |c| c.escape_default().to_string())
 }
 
 /// Escapes the whole output of a command, except its line ends and tabs. JSON keeps its meaning.
 pub fn escape_output(text: &str) -> String {
-    replace_unsafe(text, |c| match c {
+    escape_unsafe_characters(text, |c| match c {
         '\n' | '\t' => c.to_string(),
         _ => format!("\\u{:04x}", u32::from(c)),
     })

@@ -129,7 +129,7 @@ impl<'t> Reader<'t> {
             Event::Alias(anchor) => {
                 let node = self.anchors.get(&anchor).cloned();
                 let node = node.ok_or_else(|| self.error("an alias refers to itself"))?;
-                self.count_copy(&node, depth)?;
+                self.count_alias_expansion(&node, depth)?;
                 return Ok(Node { line, ..node });
             }
             Event::Scalar(text, style, anchor, tag) => {
@@ -137,7 +137,7 @@ impl<'t> Reader<'t> {
                 if style != ScalarStyle::Plain || is_str {
                     (anchor, tag, Kind::Text(text.into_owned()))
                 } else {
-                    (anchor, tag, resolve_unquoted(text.into_owned()))
+                    (anchor, tag, resolve_plain_yaml_scalar(text.into_owned()))
                 }
             }
             Event::SequenceStart(anchor, tag) => {
@@ -155,11 +155,11 @@ impl<'t> Reader<'t> {
             | Event::MappingEnd => return Err(self.error("a value is missing")),
         };
         let mut node = Node { line, kind };
-        if !is_supported_tag(tag.as_deref()) {
+        if !is_supported_yaml_tag(tag.as_deref()) {
             node.kind = Kind::Tagged;
         }
         if anchor > 0 {
-            self.count_copy(&node, depth)?;
+            self.count_alias_expansion(&node, depth)?;
             self.anchors.insert(anchor, node.clone());
         }
         Ok(node)
@@ -229,7 +229,7 @@ impl<'t> Reader<'t> {
     }
 
     /// Adds the size of `node`, which is copied for an anchor or alias, to the total. Fails if too large or too deep.
-    fn count_copy(&mut self, node: &Node, depth: usize) -> Result<(), Error> {
+    fn count_alias_expansion(&mut self, node: &Node, depth: usize) -> Result<(), Error> {
         self.check_depth(depth)?;
         self.copied_bytes += size_of::<Member>();
         match &node.kind {
@@ -237,13 +237,13 @@ impl<'t> Reader<'t> {
             Kind::Bool(_, text) | Kind::Text(text) => self.copied_bytes += text.len(),
             Kind::List(items) => {
                 for item in items {
-                    self.count_copy(item, depth + 1)?;
+                    self.count_alias_expansion(item, depth + 1)?;
                 }
             }
             Kind::Map(members) => {
                 for member in members {
                     self.copied_bytes += member.key.len();
-                    self.count_copy(&member.value, depth + 1)?;
+                    self.count_alias_expansion(&member.value, depth + 1)?;
                 }
             }
         }
@@ -255,7 +255,7 @@ impl<'t> Reader<'t> {
     }
 }
 
-fn is_supported_tag(tag: Option<&Tag>) -> bool {
+fn is_supported_yaml_tag(tag: Option<&Tag>) -> bool {
     const KNOWN: [&str; 7] = ["str", "int", "float", "bool", "null", "seq", "map"];
     tag.is_none_or(|tag| {
         if tag.is_yaml_core_schema() {
@@ -277,7 +277,7 @@ pub fn reject_tags(value: &Value) -> Result<(), Error> {
     items.chain(members).try_for_each(reject_tags)
 }
 
-fn resolve_unquoted(text: String) -> Kind {
+fn resolve_plain_yaml_scalar(text: String) -> Kind {
     match text.as_str() {
         "" | "~" | "null" | "Null" | "NULL" => Kind::Null,
         "true" | "True" | "TRUE" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => {

@@ -53,7 +53,7 @@ pub(crate) fn is_signed_by(
     issuer.subject() == fields.issuer()
         && matches!(issuer.get_extension::<NameConstraints>(), Ok(None))
         && algorithms.iter().any(|algorithm| {
-            is_algorithm(fields.signature(), &algorithm.signature_alg_id())
+            matches_algorithm_identifier(fields.signature(), &algorithm.signature_alg_id())
                 && is_valid_signature(*algorithm, key, &message, signature)
         })
 }
@@ -66,12 +66,12 @@ pub(crate) fn is_valid_signature(
     signature: &[u8],
 ) -> bool {
     let bits = key.subject_public_key.raw_bytes();
-    is_algorithm(&key.algorithm, &algorithm.public_key_alg_id())
+    matches_algorithm_identifier(&key.algorithm, &algorithm.public_key_alg_id())
         && algorithm.verify_signature(bits, message, signature).is_ok()
 }
 
 /// Compares an algorithm identifier with one from rustls, which is DER without the outer tag and length.
-fn is_algorithm(identifier: &AlgorithmIdentifier, wanted: &[u8]) -> bool {
+fn matches_algorithm_identifier(identifier: &AlgorithmIdentifier, wanted: &[u8]) -> bool {
     Any::encode_from(identifier).is_ok_and(|encoded| encoded.value() == wanted)
 }
 

@@ -96,7 +96,7 @@ pub fn client_config(
         return Ok(builder.with_no_client_auth());
     };
     let chain = read_certificates(certificate, Error::Certificate)?;
-    let key = read_key(key)?;
+    let key = read_private_key(key)?;
     let config = builder.with_client_auth_cert(chain, key);
     config.map_err(|cause| Error::Certificate(describe_file_error(certificate, cause)))
 }
@@ -126,7 +126,7 @@ fn read_certificates(
     found.ok_or_else(|| error(describe_file_error(path, cause)))
 }
 
-fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
+fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
     let text = glimpse_text::read_pem(path)
         .map_err(|cause| Error::Key(describe_file_error(path, cause)))?;
     let cause = "the file contains no unencrypted private key in PEM format";

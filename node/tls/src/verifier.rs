@@ -86,7 +86,7 @@ impl Verifier {
 }
 
 /// The key of an X.509 version 1 certificate, which rustls cannot parse. `None` for any other certificate.
-fn version_1_key(der: &CertificateDer<'_>) -> Option<SubjectPublicKeyInfo> {
+fn x509_v1_public_key(der: &CertificateDer<'_>) -> Option<SubjectPublicKeyInfo> {
     let certificate = Certificate::from_der(der).ok()?;
     let fields = certificate.tbs_certificate();
     (fields.version() == Version::V1).then(|| fields.subject_public_key_info().clone())
@@ -120,11 +120,14 @@ impl ServerCertVerifier for Verifier {
         verify_tls12_signature(message, der, signed, &self.algorithms).or_else(|error| {
             let mut schemes = self.algorithms.mapping.iter();
             let scheme = schemes.find(|(scheme, _)| *scheme == signed.scheme);
-            let is_valid = version_1_key(der).zip(scheme).is_some_and(|(key, scheme)| {
-                let mut algorithms = scheme.1.iter();
-                algorithms
-                    .any(|it| lenient::is_valid_signature(*it, &key, message, signed.signature()))
-            });
+            let is_valid = x509_v1_public_key(der)
+                .zip(scheme)
+                .is_some_and(|(key, scheme)| {
+                    let mut algorithms = scheme.1.iter();
+                    algorithms.any(|it| {
+                        lenient::is_valid_signature(*it, &key, message, signed.signature())
+                    })
+                });
             is_valid
                 .then(HandshakeSignatureValid::assertion)
                 .ok_or(error)
@@ -141,7 +144,7 @@ impl ServerCertVerifier for Verifier {
             return Ok(HandshakeSignatureValid::assertion());
         }
         verify_tls13_signature(message, der, signed, &self.algorithms).or_else(|error| {
-            let key = version_1_key(der).and_then(|key| key.to_der().ok());
+            let key = x509_v1_public_key(der).and_then(|key| key.to_der().ok());
             let key = SubjectPublicKeyInfoDer::from(key.ok_or(error)?);
             verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms)
         })

@@ -54,12 +54,12 @@ impl TraceParent {
     /// Returns the remote span, with the `tracestate` of `headers` if that is valid.
     pub(crate) fn with_state(self, headers: &HeaderMap) -> SpanContext {
         let flags = TraceFlags::default().with_sampled(self.is_sampled);
-        let state = read_state(headers).unwrap_or_default();
+        let state = parse_tracestate(headers).unwrap_or_default();
         SpanContext::new(self.trace_id, self.span_id, flags, true, state)
     }
 }
 
-fn read_state(headers: &HeaderMap) -> Option<TraceState> {
+fn parse_tracestate(headers: &HeaderMap) -> Option<TraceState> {
     let values = headers.get_all(TRACESTATE).iter();
     let values: Option<Vec<&str>> = values.map(|value| value.to_str().ok()).collect();
     let text = values?.join(",");
@@ -78,15 +78,15 @@ pub fn inject(headers: &mut HeaderMap) {
         return;
     }
     if let Some(current) = TraceContext::current().0 {
-        write_context(&current, headers);
+        write_trace_headers(&current, headers);
     } else if let Some(mut forwarded) = TraceParent::from_headers(headers) {
         forwarded.is_sampled = false;
-        write_context(&forwarded.with_state(headers), headers);
+        write_trace_headers(&forwarded.with_state(headers), headers);
     }
 }
 
 /// Replaces the trace context in `headers`.
-fn write_context(context: &SpanContext, headers: &mut HeaderMap) {
+fn write_trace_headers(context: &SpanContext, headers: &mut HeaderMap) {
     let (trace_id, span_id) = (context.trace_id(), context.span_id());
     let parent = format!(
         "00-{trace_id}-{span_id}-0{}",
@@ -121,7 +121,7 @@ mod tests {
 
     fn rewritten(mut headers: HeaderMap) -> HeaderMap {
         let parent = TraceParent::from_headers(&headers).unwrap();
-        write_context(&parent.with_state(&headers), &mut headers);
+        write_trace_headers(&parent.with_state(&headers), &mut headers);
         headers
     }
 

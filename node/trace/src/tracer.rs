@@ -82,12 +82,12 @@ impl Tracer {
     pub(crate) fn should_sample(&self, flag: Option<bool>) -> bool {
         match flag.filter(|_| self.settings.trust_sampled_flag) {
             Some(false) => false,
-            Some(true) if self.admit_trusted(Instant::now()) => true,
+            Some(true) if self.admit_client_sampled_trace(Instant::now()) => true,
             Some(true) | None => rand::random::<f64>() < self.settings.sample_ratio,
         }
     }
 
-    fn admit_trusted(&self, now: Instant) -> bool {
+    fn admit_client_sampled_trace(&self, now: Instant) -> bool {
         let mut trusted = self.trusted.lock();
         let (since, count) = &mut *trusted;
         if now.duration_since(*since) >= Duration::from_secs(1) {
@@ -136,7 +136,9 @@ mod tests {
         let start = Instant::now();
         for (millis, expected) in [(1000, 3), (1999, 0), (2000, 3)] {
             let now = start + Duration::from_millis(millis);
-            let count = (0..10).filter(|_| tracer.admit_trusted(now)).count();
+            let count = (0..10)
+                .filter(|_| tracer.admit_client_sampled_trace(now))
+                .count();
             assert_eq!(count, expected, "{millis}");
         }
     }

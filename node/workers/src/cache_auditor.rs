@@ -29,7 +29,9 @@ impl Worker for CacheAuditor {
     async fn step(&mut self) -> Result<Progress, StepError> {
         let audited = match self.audit.next_batch(self.services.registry.clock()) {
             // The blocking task can fail if the runtime is shutting down. No slot then counts as audited.
-            Some(batch) => cpu_throttle::spawn_charged(batch).await.unwrap_or_default(),
+            Some(batch) => cpu_throttle::spawn_blocking_metered(batch)
+                .await
+                .unwrap_or_default(),
             None => Audited::default(),
         };
         self.audit.record(audited, &self.services.metrics);

@@ -39,7 +39,12 @@ impl Cleaner {
 
 /// Returns true if a cached image is neither pinned nor queued and has been unused for `max_unread`. Timestamps are
 /// in microseconds.
-fn is_unread(stats: &AccessStats, is_wanted: bool, now: u64, max_unread: Duration) -> bool {
+fn is_idle_and_unwanted(
+    stats: &AccessStats,
+    is_wanted: bool,
+    now: u64,
+    max_unread: Duration,
+) -> bool {
     let unread = Duration::from_micros(now.saturating_sub(stats.accessed.max(stats.modified)));
     !is_wanted && !max_unread.is_zero() && unread >= max_unread
 }
@@ -52,7 +57,7 @@ async fn select_evictions(services: &Services) -> Result<BTreeMap<ImageId, Strin
     let wanted = [cached.pins(), cached.queue()].concat();
     let mut evictions = BTreeMap::new();
     for (id, stats) in cached.accounts() {
-        if is_unread(&stats, wanted.contains(&id), now.0, max_unread) {
+        if is_idle_and_unwanted(&stats, wanted.contains(&id), now.0, max_unread) {
             let reason = format!("was not read for {}", format_duration(max_unread));
             evictions.insert(id, reason);
         }
@@ -140,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_idle_unpinned_images_are_pruned() {
+    fn only_idle_unpinned_images_leave_cache() {
         for (accessed, modified, is_wanted, max_idle, expected) in [
             (40, 40, false, 60, true),
             (41, 40, false, 60, false),
@@ -156,7 +161,7 @@ mod tests {
             };
             let max_idle = Duration::from_micros(max_idle);
             assert_eq!(
-                is_unread(&access, is_wanted, 100, max_idle),
+                is_idle_and_unwanted(&access, is_wanted, 100, max_idle),
                 expected,
                 "{access:?}"
             );

@@ -65,7 +65,7 @@ impl Importer {
                 tracing::error!(%error, "an import job ended unexpectedly");
             }
         }
-        let open = self.open_tasks()?;
+        let open = self.list_open_tasks()?;
         self.backlog = open.iter().map(|task| task.created_at).collect();
         if open.is_empty() {
             return Ok(());
@@ -85,7 +85,8 @@ impl Importer {
                 continue;
             }
             let node = self.services.registry.node();
-            if !may_claim(&task, node, view.time().0) || !can_reach_staged_data(&view, &task, node)?
+            if !may_claim_task(&task, node, view.time().0)
+                || !can_reach_staged_data(&view, &task, node)?
             {
                 continue;
             }
@@ -97,7 +98,7 @@ impl Importer {
     }
 
     /// Returns the open tasks of all nodes, and discards the tokens of the tasks that have ended.
-    fn open_tasks(&self) -> Result<Vec<Task>, StepError> {
+    fn list_open_tasks(&self) -> Result<Vec<Task>, StepError> {
         let view = self.services.registry.read_local();
         let is_open = |id| view.task(id).ok()?.map(|task| task.is_open());
         self.services.data.jobs.forget_callers(is_open);
@@ -146,7 +147,7 @@ impl Importer {
 
     /// Quarantines the unused staged files that the next sweep will remove, except those whose image has data or was
     /// deleted. A file that cannot be quarantined is dropped from `suspects`, so that it is not removed.
-    async fn quarantine_suspects(&mut self) -> Result<(), StepError> {
+    async fn quarantine_unused_staged_files(&mut self) -> Result<(), StepError> {
         let services = &self.services;
         let staging = &self.services.staging.named;
         for suspect in std::mem::take(&mut self.suspects) {
@@ -171,7 +172,7 @@ impl Importer {
         let staging = self.services.staging.clone();
         let unfinished = staging.named.store.remove_unfinished().await;
         let unfinished = unfinished.map_err(|error| StepError::store("staging", error))?;
-        self.quarantine_suspects().await?;
+        self.quarantine_unused_staged_files().await?;
         let registry = &self.services.registry;
         let max_age = self.services.config.limits.resumable_max_age;
         let removed = staging
@@ -188,7 +189,7 @@ impl Importer {
         let interval = self.services.config.workers.reaper.sweep_interval;
         if !self.suspects.is_empty() {
             // Sweep again soon to remove the unused files: uploads need the space, and no other node is involved.
-            self.schedule.run_after(interval.min(POLL_INTERVAL));
+            self.schedule.schedule_in(interval.min(POLL_INTERVAL));
         }
         self.removed_files += (unfinished + removed) as u64;
         Ok(())
@@ -197,7 +198,7 @@ impl Importer {
 
 /// Returns true if this node may try to claim the task: it is unclaimed, belongs to this node, or its lease has
 /// expired. The registry makes the final decision.
-fn may_claim(task: &Task, node: u64, now: u64) -> bool {
+fn may_claim_task(task: &Task, node: u64, now: u64) -> bool {
     let run = &task.run;
     run.incarnation == 0 || run.node == node || now > run.lease_until.0
 }

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 pub use self::health::{
     backlog_warnings, diagnose_notifications, filter_warnings, observe_backlog,
 };
-pub(crate) use self::settings::{start_recording, stop_recording};
+pub(crate) use self::settings::{start_recording_events, stop_recording_events};
 use crate::{
     Progress, Report, StepError, Work, Worker, framework::singleton_lease::SingletonLease,
 };
@@ -38,7 +38,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(100);
 const MAX_BATCH_BYTES: usize = 4 << 20;
 
 /// Returns the interval at which a standby node checks whether the publishing node's lease has expired.
-fn standby_interval(config: &Config) -> Duration {
+fn lease_poll_interval(config: &Config) -> Duration {
     (config.workers.duty_lease / 10).max(POLL_INTERVAL)
 }
 
@@ -58,7 +58,7 @@ pub(crate) struct Notifier {
 
 impl Notifier {
     /// Creates a worker for each configured destination.
-    pub(crate) fn all(services: &Arc<Services>) -> Vec<Self> {
+    pub(crate) fn for_all_destinations(services: &Arc<Services>) -> Vec<Self> {
         let new = |destination: Destination| {
             let name = destination.name().to_owned();
             Self {
@@ -162,7 +162,7 @@ impl Worker for Notifier {
             // A node without notifications may have stopped the recording while this one was unreachable.
             if registry.event_settings().is_none() {
                 registry
-                    .configure_events(settings::from_config(config))
+                    .configure_events(settings::event_settings_from_config(config))
                     .await?;
             }
             return Ok(Progress::Idle);
@@ -184,7 +184,7 @@ impl Worker for Notifier {
 
     async fn wait(&mut self) {
         if !self.lease.is_held() {
-            sleep(standby_interval(&self.services.config)).await;
+            sleep(lease_poll_interval(&self.services.config)).await;
         } else if self.stored.is_some() {
             let new_event = self.services.registry.wait_for_event(self.position);
             drop(timeout(POLL_INTERVAL, new_event).await);
@@ -194,7 +194,7 @@ impl Worker for Notifier {
     }
 
     /// Limits the runner's backoff to `notifications.max_backoff`, and to the duration of the lease. After a longer
-    /// time without a renewal, [`stop_recording`] on another node would conclude that no node publishes.
+    /// time without a renewal, [`stop_recording_events`] on another node would conclude that no node publishes.
     fn max_backoff(&self) -> Duration {
         let lease = self.lease.duration().unwrap_or(Duration::MAX);
         self.services.config.notifications.max_backoff.min(lease)

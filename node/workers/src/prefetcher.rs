@@ -101,7 +101,7 @@ impl Prefetcher {
     }
 
     /// Does one step of work on the first image in the queue.
-    async fn fetch(&mut self) -> Result<Progress, StepError> {
+    async fn step_first_queued_image(&mut self) -> Result<Progress, StepError> {
         let Some(id) = self.services.data.cached.next() else {
             self.job = None;
             self.attempts.clear();
@@ -109,7 +109,7 @@ impl Prefetcher {
         };
         // Read the record on every step, because the image may have been deleted or its data moved.
         let image = self.services.registry.read().await?.image(id)?;
-        let advanced = self.advance(image).await;
+        let advanced = self.fetch_next_chunks(image).await;
         let bytes = self.job.as_ref().map_or(0, |job| job.read);
         match advanced {
             Ok(false) => {}
@@ -122,7 +122,7 @@ impl Prefetcher {
                 self.fetched += 1;
                 self.services.metrics.cache_prefetched_images.inc();
                 tracing::info!(image.id = %id, "fetched into the cache");
-                self.save().await?;
+                self.save_cache_state().await?;
             }
             Err(cause) => {
                 self.job = None;
@@ -133,7 +133,7 @@ impl Prefetcher {
     }
 
     /// During a dry run, returns a finding for each image that the prefetcher would have fetched or pinned.
-    fn would_fetch(&self) -> Vec<Finding> {
+    fn dry_run_findings(&self) -> Vec<Finding> {
         let Some(unpinned) = &self.would_pin else {
             return Vec::new();
         };
@@ -164,16 +164,19 @@ impl Prefetcher {
     }
 
     /// Fetches the next chunks of an image. Returns true once the image is complete.
-    async fn advance(&mut self, image: Option<Arc<Image>>) -> Result<bool, PrefetchError> {
+    async fn fetch_next_chunks(
+        &mut self,
+        image: Option<Arc<Image>>,
+    ) -> Result<bool, PrefetchError> {
         let Some(image) = image.filter(|image| image.status == Status::Active) else {
             let cause = "the image is no longer active";
             return Err(PrefetchError::Permanent(cause.to_owned()));
         };
         let mut job = match self.job.take() {
             Some(job) if job.image.version == image.version => job,
-            _ => self.begin(image).await?,
+            _ => self.open_prefetch_job(image).await?,
         };
-        let mut done = job.step(&self.services).await;
+        let mut done = job.fetch_chunk_batch(&self.services).await;
         // The file on this node's disk is missing or damaged, so fetch from the other locations.
         if done.is_err()
             && let Some(local) = &job.local_url
@@ -181,14 +184,14 @@ impl Prefetcher {
         {
             let mut others = Image::clone(&job.image);
             others.locations.retain(|location| location.url != *local);
-            job = self.begin(Arc::new(others)).await?;
+            job = self.open_prefetch_job(Arc::new(others)).await?;
             done = Ok(false);
         }
         self.job = Some(job);
         done
     }
 
-    async fn begin(&self, image: Arc<Image>) -> Result<PrefetchJob, PrefetchError> {
+    async fn open_prefetch_job(&self, image: Arc<Image>) -> Result<PrefetchJob, PrefetchError> {
         let services = &self.services;
         let reader = ImageReader::open(services, &image, Reader::BACKGROUND).await;
         let mut reader = reader.map_err(transient)?;
@@ -200,7 +203,7 @@ impl Prefetcher {
         };
         if services.data.cached.pins().contains(&image.id) {
             // Pin again, because this image's chunks are known only from its manifest, which may have just loaded.
-            self.pin().await.map_err(transient)?;
+            self.pin_chunks().await.map_err(transient)?;
         }
         if local_url.is_none() && reader.digests.manifest.names().len() as u64 > slots {
             let cause = format!("the image is larger than the cache ({key})");
@@ -241,14 +244,14 @@ impl Prefetcher {
                 tracing::warn!(image.id = %id, cause, "gave up fetching an image into the cache");
                 cached.note_failed(id, cause, self.services.registry.clock());
                 self.services.metrics.cache_prefetch_failures.inc();
-                self.save().await?;
+                self.save_cache_state().await?;
                 Ok(Progress::Busy)
             }
         }
     }
 
     /// Tells the cache to keep the chunks of the pinned images.
-    async fn pin(&self) -> Result<(), StepError> {
+    async fn pin_chunks(&self) -> Result<(), StepError> {
         let services = Arc::clone(&self.services);
         let known = services.data.cached.pins();
         if known.is_empty() {
@@ -258,7 +261,7 @@ impl Prefetcher {
         run_blocking(move || cached::apply_pins(&services, &view, &known)).await
     }
 
-    async fn save(&self) -> Result<(), StepError> {
+    async fn save_cache_state(&self) -> Result<(), StepError> {
         let saved = cached::save(&self.services).await;
         saved.map_err(StepError::CachedImages)
     }
@@ -276,7 +279,7 @@ fn transient(cause: impl ToString) -> PrefetchError {
 }
 
 impl PrefetchJob {
-    async fn step(&mut self, services: &Arc<Services>) -> Result<bool, PrefetchError> {
+    async fn fetch_chunk_batch(&mut self, services: &Arc<Services>) -> Result<bool, PrefetchError> {
         let reader = &self.reader;
         let manifest = &reader.digests.manifest;
         let end = manifest
@@ -317,7 +320,7 @@ impl Worker for Prefetcher {
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         if Instant::now() >= self.next_pinning {
-            self.pin().await?;
+            self.pin_chunks().await?;
             self.next_pinning = Instant::now() + self.services.config.cache.accounts_interval;
         }
         let is_dry = notes::settings(&self.services.registry, Self::NAME).dry_run;
@@ -327,7 +330,7 @@ impl Worker for Prefetcher {
         }
         if self.schedule.is_due(self.services.registry.clock()) {
             match &mut self.would_pin {
-                Some(unpinned) => *unpinned = sets::find_unpinned_images(&self.services).await?,
+                Some(unpinned) => *unpinned = sets::find_images_to_pin(&self.services).await?,
                 None => sets::sync_pinned_sets(&self.services).await?,
             }
             self.schedule.record_pass(self.services.registry.clock());
@@ -336,7 +339,7 @@ impl Worker for Prefetcher {
         if is_dry {
             return Ok(Progress::Idle);
         }
-        let progress = self.fetch().await;
+        let progress = self.step_first_queued_image().await;
         self.update_backlog();
         progress
     }
@@ -374,7 +377,9 @@ impl Worker for Prefetcher {
             format!("image {id}: {} of {chunks} chunks", job.next)
         };
         let failures = self.services.data.cached.failures().into_iter();
-        let findings = failures.map(abandoned_finding).chain(self.would_fetch());
+        let findings = failures
+            .map(abandoned_finding)
+            .chain(self.dry_run_findings());
         Report {
             cursor: self.job.as_ref().map(cursor),
             found: self.queued,

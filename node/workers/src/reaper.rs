@@ -83,7 +83,8 @@ pub struct Reaper {
 impl Reaper {
     /// Creates all reapers of a node.
     pub fn all(services: &Arc<Services>) -> impl Iterator<Item = Self> {
-        let collectors = Collector::all(&StorageContext::from_services(services)).into_iter();
+        let collectors =
+            Collector::for_all_stores(&StorageContext::from_services(services)).into_iter();
         collectors.map(|collector| Self::with_collector(Arc::clone(services), collector))
     }
 
@@ -141,7 +142,7 @@ impl Reaper {
                 break;
             }
             for image in &due {
-                if !self.collector.may_remove() {
+                if !self.collector.may_remove_more() {
                     return Ok(());
                 }
                 self.collector.step_removals += 1;
@@ -176,7 +177,7 @@ impl Reaper {
         }
         let mut outcome = Ok(());
         for mut dead in dead {
-            if !self.collector.may_remove() {
+            if !self.collector.may_remove_more() {
                 break;
             }
             // Copying the object into quarantine may take longer than the reaper's lease lasts, so keep renewing it.
@@ -240,7 +241,7 @@ impl Reaper {
                 let live = self.services.data.is_live(upload.id);
                 let parts = self.services.staging.parts.holds(row.image_id, upload.id);
                 let of_this_node = me == Some(upload.node);
-                let state = decide::classify_upload(&UploadFacts {
+                let state = decide::classify_upload_liveness(&UploadFacts {
                     from_this_node: of_this_node,
                     from_this_process: upload.incarnation == self.services.registry.incarnation(),
                     is_running: live,
@@ -268,19 +269,21 @@ impl Reaper {
     }
 
     /// Deletes the objects in staging whose quarantine has ended.
-    async fn sweep_staging(&mut self) -> Result<(), StepError> {
+    async fn purge_staging_quarantine(&mut self) -> Result<(), StepError> {
         if !self.staging_sweeps.is_interval_over() {
             return Ok(());
         }
         self.staging_sweeps.start_pass();
         let staging = &self.services.staging.named;
-        let mut objects = quarantined::list_in_staging(staging).await?;
-        self.collector.delete_expired(staging, &mut objects).await
+        let mut objects = quarantined::list_quarantined_in_staging(staging).await?;
+        self.collector
+            .delete_expired_quarantined(staging, &mut objects)
+            .await
     }
 
     /// Removes the registry's records of delete requests that a store's server never answered, once they are so old
     /// that the server cannot still carry them out. Also removes expired holds.
-    async fn forget_expired_records(&self) -> Result<(), StepError> {
+    async fn forget_expired_late_deletes(&self) -> Result<(), StepError> {
         if self.store().is_none() {
             late_deletes::forget_expired(&self.services.registry).await?;
             let ttl = self.services.config.api.hold_ttl;
@@ -290,15 +293,15 @@ impl Reaper {
     }
 
     /// Removes the orphaned objects that uploads have reported because they occupy the key that the upload needs.
-    async fn remove_leftovers(&mut self) -> Result<(), StepError> {
+    async fn remove_reported_orphans(&mut self) -> Result<(), StepError> {
         let mut outcome = Ok(());
         let data = &self.services.data;
         let mut left = data.take_leftovers(|store| self.collector.handles_store(store));
-        while self.collector.may_remove()
+        while self.collector.may_remove_more()
             && let Some((name, id)) = left.pop_first()
         {
             self.collector.step_removals += 1;
-            match self.collector.remove_leftover(&name, id).await {
+            match self.collector.remove_reported_orphan(&name, id).await {
                 Err(error @ StepError::Registry(_)) => {
                     left.insert((name, id));
                     data.return_leftovers(left);
@@ -319,12 +322,12 @@ impl Worker for Reaper {
     async fn step(&mut self) -> Result<Progress, StepError> {
         // Every kind of cleanup runs even if an earlier one fails. All share one limit on removals per step, so the
         // earlier ones have priority.
-        let mut results = vec![self.remove_leftovers().await];
+        let mut results = vec![self.remove_reported_orphans().await];
         if self.store().is_none() && !self.collector.is_suspended() {
             results.extend([
-                self.free_cache().await,
+                self.evict_deleted_images().await,
                 self.sweep_manifests().await,
-                self.sweep_staging().await,
+                self.purge_staging_quarantine().await,
             ]);
         }
         results.push(self.collector.sweep_orphans(SweepScope::PerNode).await);
@@ -335,11 +338,11 @@ impl Worker for Reaper {
                 self.clean_up_uploads().await,
                 self.collector.process_deletes().await,
                 self.collector.sweep_orphans(SweepScope::Shared).await,
-                self.forget_expired_records().await,
+                self.forget_expired_late_deletes().await,
             ]),
             Err(error) => results.push(Err(error)),
         }
-        let is_cut_short = !self.collector.may_remove();
+        let is_cut_short = !self.collector.may_remove_more();
         let progress = self.collector.end_step();
         match results.into_iter().collect::<Result<(), _>>() {
             // The step stopped with work left. Log the error but report progress, so that the backoff for one recurring

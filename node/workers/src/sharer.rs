@@ -153,7 +153,11 @@ fn allowed_readers(view: &View, image: &Image) -> Result<Readers, Error> {
 
 /// Sends an object's read permissions to its store and schedules the next update. If the store is unavailable, does
 /// nothing, so that the update stays due.
-async fn update_readers(services: &Services, object: &SharedObject, wanted: &mut DesiredReaders) {
+async fn update_object_acl(
+    services: &Services,
+    object: &SharedObject,
+    wanted: &mut DesiredReaders,
+) {
     let Some(projects) = healthy_project_store(services, object) else {
         return;
     };
@@ -170,12 +174,14 @@ async fn update_readers(services: &Services, object: &SharedObject, wanted: &mut
     } else {
         wanted.stale_since = None;
     }
-    wanted.due =
-        Some(Instant::now() + next_delay(&services.config.workers, &result, &mut wanted.failures));
+    wanted.due = Some(
+        Instant::now()
+            + next_acl_update_delay(&services.config.workers, &result, &mut wanted.failures),
+    );
 }
 
 /// Returns the delay until an object's read permissions are sent to its store again, and updates `failures`.
-fn next_delay(
+fn next_acl_update_delay(
     config: &WorkersConfig,
     result: &Result<(), StoreError>,
     failures: &mut u32,
@@ -224,7 +230,7 @@ impl Worker for Sharer {
             let updates = join_all(
                 batch
                     .iter_mut()
-                    .map(|(object, wanted)| update_readers(services, object, wanted)),
+                    .map(|(object, wanted)| update_object_acl(services, object, wanted)),
             );
             let result = self
                 .lease
@@ -261,7 +267,7 @@ mod tests {
     fn failed_acl_updates_use_backoff() {
         let config = WorkersConfig::default();
         let mut failures = 0;
-        let mut after = |outcome| next_delay(&config, &outcome, &mut failures);
+        let mut after = |outcome| next_acl_update_delay(&config, &outcome, &mut failures);
         assert_eq!(after(Err(StoreError::NotFound)), config.first_backoff);
         assert_eq!(after(Err(StoreError::Full)), config.first_backoff * 2);
         assert_eq!(after(Ok(())), config.reaper.sweep_interval);

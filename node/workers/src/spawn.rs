@@ -87,7 +87,10 @@ impl Spawner<'_> {
 
 /// Runs a worker forever in the simulation, without client load or operator commands.
 #[cfg(test)]
-pub(crate) async fn simulate<W: Worker>(worker: W, storage: Arc<storage_context::StorageContext>) {
+pub(crate) async fn run_simulated_worker<W: Worker>(
+    worker: W,
+    storage: Arc<storage_context::StorageContext>,
+) {
     let control = WorkerControl::for_worker(&worker);
     let shutdown = CancellationToken::new();
     let conditions = || Conditions {
@@ -103,7 +106,7 @@ pub(crate) async fn simulate<W: Worker>(worker: W, storage: Arc<storage_context:
 
 /// Starts every worker of the node; they end when `shutdown` is cancelled.
 pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> WorkersHandle {
-    notifier::start_recording(services);
+    notifier::start_recording_events(services);
     let shared = || Arc::clone(services);
     let loaded = shared();
     let client_load = move || loaded.overload.client_cpu_share();
@@ -128,7 +131,10 @@ pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> Work
     spawner.spawn(store_auditor::StoreAuditor::new(Arc::clone(&storage)));
     spawner.spawn(store_auditor::StoreScanner::new(Arc::clone(&storage)));
     spawner.spawn(replicator::Replicator::new(Arc::clone(&storage)));
-    services.data.copy_test.get_or_init(|| build_copy_test);
+    services
+        .data
+        .copy_test
+        .get_or_init(|| short_of_copies_predicate);
     spawner.spawn_each(heartbeat::HeartbeatWorker::new(storage));
     spawner.spawn(importer::Importer::from_services(shared()));
     spawner.spawn(registry_auditor::RegistryAuditor::from_services(shared()));
@@ -137,9 +143,9 @@ pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> Work
     spawner.spawn_each(snapshotter::Snapshotter::from_services(shared()));
     spawner.spawn_each(sharer::Sharer::from_services(shared()));
     spawner.spawn_each(site_replicator::SiteReplicator::all(services));
-    spawner.spawn_each(notifier::Notifier::all(services));
+    spawner.spawn_each(notifier::Notifier::for_all_destinations(services));
     if !services.config.notifications.is_on() {
-        spawner.spawn_task(notifier::stop_recording(shared()));
+        spawner.spawn_task(notifier::stop_recording_events(shared()));
     }
     // Store health probes are plain tasks, not workers: a probe may be cancelled at any point, and must not wait for
     // another store's probe.
@@ -162,7 +168,10 @@ pub async fn release_leases(services: &Services) {
     }
 }
 
-fn build_copy_test(services: &Arc<Services>, view: &View) -> glimpse_registry::Result<CopyTest> {
+fn short_of_copies_predicate(
+    services: &Arc<Services>,
+    view: &View,
+) -> glimpse_registry::Result<CopyTest> {
     let counter = replicator::CopyCounter::new(services, view)?;
     Ok(Box::new(move |image: &Image| {
         let count = counter.count(image);

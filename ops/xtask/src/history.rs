@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn history_reloads_unless_corrupt() {
+    fn ci_history_reloads_unless_corrupt() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("stages.json");
         fs::write(&path, "{\"crash\": {\"fail").unwrap();

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_or_empty_profile_is_error() {
+    fn missing_or_empty_pgo_profile_is_error() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("1.profraw");
         assert!(raw_profiles(folder.path()).is_err());

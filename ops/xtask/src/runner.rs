@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn gap_fails_stage_unless_allowed() {
+    fn skipped_check_fails_stage_unless_allowed() {
         assert_eq!(verdict(Ok(Outcome::Passed), &[]), Passed);
         assert_eq!(verdict(Err(anyhow!("no")), &["lint"]), Failed);
         assert_eq!(verdict(outcome_with_gaps(&["qemu"]), &[]), Failed);

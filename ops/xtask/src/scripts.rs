@@ -103,7 +103,7 @@ mod tests {
 
     /// A stale entry would exempt a new file of that name.
     #[test]
-    fn every_exempt_file_exists() {
+    fn every_lint_exempt_file_exists() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         for file in UNLINTED.lines().filter(|line| !line.starts_with('#')) {
             assert!(root.join(file).is_file(), "remove {file} from unlinted.txt");

@@ -95,7 +95,7 @@ impl Shared {
 
     /// Returns true if the database was last found to have lost commits, or to have the wrong schema or cluster ID. A
     /// read replica cannot confirm that this has been fixed, so reads must then be checked against the primary.
-    pub(crate) fn is_invalid(&self) -> bool {
+    pub(crate) fn is_database_invalid(&self) -> bool {
         self.is_invalid.load(Ordering::Relaxed)
     }
 
@@ -107,7 +107,7 @@ impl Shared {
         }
     }
 
-    pub(crate) fn record_durable(&self, version: u64) {
+    pub(crate) fn record_durable_version(&self, version: u64) {
         self.durable.store(version, Ordering::Relaxed);
     }
 }
@@ -151,8 +151,8 @@ pub fn open(
         drop(opened.send(Ok(session.mirror.reader())));
         let mark = Arc::clone(&session.mark);
         tokio::select! {
-            ended = writes::run(&mut session, &mut requests_out, shared) => ended?,
-            () = reads::run(config, mark, &mut reads_out, shared) => {}
+            ended = writes::serve_write_requests(&mut session, &mut requests_out, shared) => ended?,
+            () = reads::serve_queued_reads(config, mark, &mut reads_out, shared) => {}
         }
         session.db.close().await;
         session.mirror.checkpoint()

@@ -21,7 +21,7 @@ use crate::{
     glance::{RecordChange, cache},
     id_range::IdRange,
     ledger,
-    migrate::{connect, identify, retry_on_conflict, verify_schema},
+    migrate::{connect_existing_database, identify, retry_on_conflict, verify_schema},
     schema::{CACHE_TABLES, GLANCE_TABLES, GLIMPSE_TABLES, IMAGE, METADEFS, TASK},
     session::Session,
 };
@@ -45,7 +45,7 @@ pub async fn check(
     clock: Arc<dyn Clock>,
 ) -> Result<Vec<Finding>> {
     let mut session = Session::new(config, &identify(config).await?, scratch, clock)?;
-    let report = session.check().await?;
+    let report = session.sync_and_verify_mirror().await?;
     session.db.close().await;
     let mut findings = [report.stale_records, report.inconsistencies].concat();
     findings.extend(UnsupportedStores::from_records(&session.mirror.view())?.findings());
@@ -70,9 +70,9 @@ impl Session {
     /// The rows are split between two connections, because the server uses only one core per connection. Each half is
     /// read from one snapshot. After a lost connection or a conflict the check restarts, at most `retries` times in
     /// total, even if the mirror made progress in between. A lost connection also reduces the page size.
-    pub(crate) async fn check(&mut self) -> Result<CheckReport> {
+    pub(crate) async fn sync_and_verify_mirror(&mut self) -> Result<CheckReport> {
         for _ in 0..self.config.retries {
-            match self.check_once().await {
+            match self.verify_mirror_once().await {
                 Err(error @ (Error::Lost(_) | Error::Conflict(_))) => {
                     self.roll_back_after_error(&error).await;
                     tokio::time::sleep(self.config.retry_interval).await;
@@ -80,10 +80,10 @@ impl Session {
                 done => return done,
             }
         }
-        self.check_once().await
+        self.verify_mirror_once().await
     }
 
-    async fn check_once(&mut self) -> Result<CheckReport> {
+    async fn verify_mirror_once(&mut self) -> Result<CheckReport> {
         let first = self.start_snapshot().await?;
         let second = self.start_snapshot().await?;
         let recorded = second.view.notes_under(FLAW, MAX_FINDINGS)?;
@@ -91,8 +91,8 @@ impl Session {
         let [lower, upper] = IdRange::HALVES;
         let scan = RowScan::new(&self.config, self.page_size, self.now());
         let (mut checked, second_report) = tokio::try_join!(
-            first.check(&scan, &lower, &flaws),
-            second.check(&scan, &upper, &flaws),
+            first.compare_with_rows(&scan, &lower, &flaws),
+            second.compare_with_rows(&scan, &upper, &flaws),
         )?;
         checked.stale_records.extend(second_report.stale_records);
         checked
@@ -122,7 +122,7 @@ impl Session {
 }
 
 impl CheckSnapshot {
-    async fn check(
+    async fn compare_with_rows(
         mut self,
         scan: &RowScan<'_>,
         range: &IdRange,
@@ -156,11 +156,11 @@ impl CheckSnapshot {
 
 /// Returns the row count of each table, preceded by the current version of the records under the name `changes`.
 pub async fn stats(config: &Config) -> Result<Vec<(&'static str, u64)>> {
-    let mut db = connect(config).await?;
+    let mut db = connect_existing_database(config).await?;
     let head =
         retry_on_conflict(&mut db, config, async |db| verify_schema(db, config).await).await?;
     let mut counts = vec![("changes", head.mark.version)];
-    let has_cache_tables = cache::has_tables(&mut db).await?;
+    let has_cache_tables = cache::has_glance_cache_tables(&mut db).await?;
     db.begin_snapshot().await?;
     for table in GLANCE_TABLES.iter().chain(GLIMPSE_TABLES) {
         if !has_cache_tables && CACHE_TABLES.contains(&table.name) {

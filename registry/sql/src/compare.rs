@@ -31,7 +31,10 @@ use crate::{
     id_range::IdRange,
     id_scan::{IdScan, ScanOrder, retain_ids_without_rows},
     ledger,
-    migrate::{check_encryption_key, check_head, connect, verify_glance},
+    migrate::{
+        check_encryption_key, check_revision_and_key, connect_existing_database,
+        verify_glance_schema,
+    },
     schema::{GLANCE_TABLES, IMAGE, METADEFS, TASK},
     soft_deleted::{self, ScanPosition, SoftDeletedTracker},
 };
@@ -111,7 +114,10 @@ impl<'c> RowScan<'c> {
             is_last = page.is_none();
             if let Some((kind, ids)) = page {
                 compare_rows(db, Subjects::from_consecutive_ids(kind, &ids)).await?;
-                compared.extend(ids.iter().filter_map(|id| lowercase_key(kind, id)));
+                compared.extend(
+                    ids.iter()
+                        .filter_map(|id| key_from_lowercase_uuid(kind, id)),
+                );
                 let more = ids.len() as u64;
                 let total = seen.fetch_add(more, Relaxed) + more;
                 (config.progress)("images and tasks compared", total);
@@ -157,7 +163,7 @@ impl<'c> RowScan<'c> {
 }
 
 /// Returns the key of the image or task whose row has this ID, if the ID is a UUID in lower case.
-fn lowercase_key(kind: &str, id: &str) -> Option<Key> {
+fn key_from_lowercase_uuid(kind: &str, id: &str) -> Option<Key> {
     match kind {
         _ if id.bytes().any(|byte| byte.is_ascii_uppercase()) => None,
         IMAGE => id.parse().ok().map(Key::Image),
@@ -183,13 +189,13 @@ fn dry_run_changes(rows: &LoadedRows, view: &View, now: Timestamp) -> Result<Vec
 /// Connects to a Glance database and starts a snapshot transaction. Also returns whether the database has Glimpse's own
 /// tables.
 async fn open_snapshot(config: &Config) -> Result<(Connection, bool)> {
-    let mut db = connect(config).await?;
+    let mut db = connect_existing_database(config).await?;
     let tables = db.schema_object_names("table").await?;
-    verify_glance(&mut db, &tables).await?;
+    verify_glance_schema(&mut db, &tables).await?;
     db.begin_snapshot().await?;
     let is_migrated = tables.contains("glimpse_head");
     if is_migrated {
-        check_head(&ledger::read_head(&mut db, false).await?, config)?
+        check_revision_and_key(&ledger::read_head(&mut db, false).await?, config)?
     } else {
         check_encryption_key(&mut db).await?
     }
@@ -206,7 +212,9 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
         let mut has_more = true;
         while has_more {
             let mut draft = mirror.draft()?;
-            has_more = ledger::read_page(&mut db, &mut draft, &mut cursor, config.page).await?;
+            has_more =
+                ledger::read_records_into_draft(&mut db, &mut draft, &mut cursor, config.page)
+                    .await?;
             if !has_more {
                 draft.advance_to(ledger::read_head(&mut db, false).await?.mark)?;
             }
@@ -228,7 +236,7 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
         page = scan.next_page(&mut db).await?;
     }
     let mut draft = mirror.draft()?;
-    for (key, note) in diff_cache_rows(&mirror.view(), &cache::load(&mut db).await?)? {
+    for (key, note) in diff_cache_rows(&mirror.view(), &cache::load_cache_rows(&mut db).await?)? {
         draft.adopt(&key, note, now)?;
     }
     mirror.publish(draft)?;
@@ -318,7 +326,7 @@ pub async fn compare(
     for (row, wrong) in flaws {
         findings.push(Finding::new(row, format!("is invalid: {wrong}")));
     }
-    for (key, after) in diff_cache_rows(view, &cache::load(&mut db).await?)? {
+    for (key, after) in diff_cache_rows(view, &cache::load_cache_rows(&mut db).await?)? {
         let before = view.record_of(&key)?;
         RecordChange { key, before, after }.report_difference(names, &mut findings);
     }

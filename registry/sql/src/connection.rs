@@ -328,17 +328,17 @@ impl Connection {
     /// Runs one or more statements without bound values.
     pub(crate) async fn execute_script(&mut self, sql: &str) -> Result<()> {
         let timeout = self.timeout;
-        let open = self.checked_connection(sql, &[])?;
+        let open = self.connection_if_statement_fits(sql, &[])?;
         let script = sqlx::raw_sql(AssertSqlSafe(sql));
         let result = async { with_raw!(open, it => script.execute(it).await.map(drop)) };
         let result = with_timeout(timeout, result).await;
-        self.handle_result(result)
+        self.update_state_from_result(result)
     }
 
     /// Runs a statement and returns the number of rows it matched.
     pub(crate) async fn execute(&mut self, sql: &str, values: &[Cell]) -> Result<u64> {
         let timeout = self.timeout;
-        let open = self.checked_connection(sql, values)?;
+        let open = self.connection_if_statement_fits(sql, values)?;
         let result = async {
             with_raw!(open, it => Ok(bound!(sql, values).execute(it).await?.rows_affected()))
         };
@@ -350,13 +350,13 @@ impl Connection {
             // duplicate key may then come from the winning transaction, and a parent row may have been rolled back.
             self.check_not_rolled_back().await?;
         }
-        self.handle_result(result)
+        self.update_state_from_result(result)
     }
 
     /// Runs a query and returns all rows. Time columns must be cast to text in the query.
     pub(crate) async fn query(&mut self, sql: &str, values: &[Cell]) -> Result<Vec<Row>> {
         let timeout = self.timeout;
-        let open = self.checked_connection(sql, values)?;
+        let open = self.connection_if_statement_fits(sql, values)?;
         let rows = async {
             with_raw!(open, it => {
                 // Decode each row as it arrives, while the server produces the next.
@@ -365,7 +365,7 @@ impl Connection {
             })
         };
         let rows = with_timeout(timeout, rows).await;
-        self.handle_result(rows)
+        self.update_state_from_result(rows)
     }
 
     /// Runs a query and returns its first row, if any.
@@ -423,7 +423,11 @@ impl Connection {
 
     /// Returns the open connection if the statement fits the packet limit. The size is checked here because a server
     /// closes the connection on an oversized statement.
-    fn checked_connection(&mut self, sql: &str, values: &[Cell]) -> Result<&mut RawConnection> {
+    fn connection_if_statement_fits(
+        &mut self,
+        sql: &str,
+        values: &[Cell],
+    ) -> Result<&mut RawConnection> {
         let size: usize = values.iter().map(Cell::size).sum();
         let limit = self.max_packet;
         if size.max(sql.len()) >= limit {
@@ -437,7 +441,7 @@ impl Connection {
 
     /// Updates the connection's state from a statement's result. Drops the connection if it is lost or the server is
     /// read-only, because after a failover only a new connection to the same address reaches the new primary.
-    fn handle_result<T>(&mut self, result: Result<T>) -> Result<T> {
+    fn update_state_from_result<T>(&mut self, result: Result<T>) -> Result<T> {
         if matches!(result, Err(Error::Lost(_) | Error::ReadOnly(_))) {
             self.disconnect();
         }

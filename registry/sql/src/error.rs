@@ -77,7 +77,7 @@ impl From<sqlx::Error> for Error {
             let is_lost = matches!(&error, sqlx::Error::Io(it) if it.kind() != ErrorKind::InvalidData)
                 || matches!(error, sqlx::Error::Protocol(_) | sqlx::Error::WorkerCrashed);
             let kind = if is_lost { Self::Lost } else { Self::Refused };
-            return kind(with_advice(error.to_string()));
+            return kind(append_error_advice(error.to_string()));
         };
         let kind = match reported.try_downcast_ref::<MySqlDatabaseError>() {
             Some(reported) => classify_mysql(reported.number(), reported.message()),
@@ -88,7 +88,7 @@ impl From<sqlx::Error> for Error {
                     .unwrap_or(0),
             ),
         };
-        kind(with_advice(reported.message().to_owned()))
+        kind(append_error_advice(reported.message().to_owned()))
     }
 }
 
@@ -110,7 +110,7 @@ const ADVICE: [(&str, &str); 3] = [
     ),
 ];
 
-fn with_advice(message: String) -> String {
+fn append_error_advice(message: String) -> String {
     match ADVICE.iter().find(|(words, _)| message.contains(*words)) {
         Some((_, advice)) => format!("{message}. {advice}"),
         None => message,

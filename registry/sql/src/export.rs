@@ -30,7 +30,8 @@ use crate::{
     import::IMPORTED_BY,
     ledger,
     migrate::{
-        connect, key_fingerprint, migrate, retry_on_conflict, verify_glance, with_connection,
+        connect_existing_database, key_fingerprint, migrate, retry_on_conflict,
+        verify_glance_schema, with_connection,
     },
     put::{Put, note_record},
     session::Session,
@@ -82,7 +83,7 @@ impl Export {
         if matches!(&config.target.0, Address::File(path) if !path.exists()) {
             return Ok(Readiness::Empty);
         }
-        let mut db = connect(config).await?;
+        let mut db = connect_existing_database(config).await?;
         // Check the trigger privilege early: the cut-over drops a trigger after the source has been closed.
         retry_on_conflict(&mut db, config, fence::check_trigger_privilege).await?;
         let tables = db.schema_object_names("table").await?;
@@ -112,7 +113,7 @@ impl Export {
                     is_empty &= !(tables.contains(table) && db.has_row(&sql, &[]).await?);
                 }
                 if tables.contains("alembic_version") && !tables.contains("glimpse_head") {
-                    verify_glance(&mut db, &tables).await?;
+                    verify_glance_schema(&mut db, &tables).await?;
                 }
                 is_empty
                     .then_some(Readiness::Empty)
@@ -171,7 +172,7 @@ impl Export {
             note_record(CLOSED, Some(&reason)),
             note_record(IMPORTED_BY, importer.as_deref()),
         ];
-        session.put(&notes, source.mark(), &guard).await?;
+        session.put_records(&notes, source.mark(), &guard).await?;
         session.block_glance_writes().await?;
         session.catch_up().await?;
         Ok(Self {
@@ -242,7 +243,7 @@ impl Export {
         let notes = saved_cache_rows(source)?;
         let store = async |session: &mut Session| {
             session.db.begin(Isolation::ReadCommitted).await?;
-            cache::store(&mut session.db, &notes).await?;
+            cache::restore_cache_rows(&mut session.db, &notes).await?;
             session.db.commit().await
         };
         retry_transaction(&mut self.session, None, store).await
@@ -317,7 +318,10 @@ impl Export {
         let mut batches = vec![records];
         while let Some(batch) = batches.pop().filter(|batch| !batch.is_empty()) {
             let guard = require_close_reason(&self.close_reason);
-            match (self.session.put(batch, self.source, &guard).await, batch) {
+            match (
+                self.session.put_records(batch, self.source, &guard).await,
+                batch,
+            ) {
                 (Ok(written), _) => self.written += written as u64,
                 (Err(error), _) if !error.is_caused_by_values() => return Err(error),
                 (Err(error), [(key, _)]) => {
@@ -340,7 +344,7 @@ impl Export {
     /// stored.
     pub async fn open(mut self) -> Result<()> {
         let guard = require_close_reason(&self.close_reason);
-        self.session.reopen(self.source, &guard).await?;
+        self.session.reopen_for_writes(self.source, &guard).await?;
         self.session.db.close().await;
         Ok(())
     }
@@ -348,7 +352,7 @@ impl Export {
 
 /// Assigns an empty database to a cluster. Stores identify their owner by this cluster ID.
 async fn claim_database(config: &Config, cluster_id: &str, source: &View) -> Result<()> {
-    let mut db = connect(config).await?;
+    let mut db = connect_existing_database(config).await?;
     retry_on_conflict(&mut db, config, fence::create_fence).await?;
     // Check again that the database is empty, because Glance could write until the fence trigger was created.
     if let Err(error) = Export::check_readiness(config, cluster_id, source).await {

@@ -24,7 +24,7 @@ use crate::{
     export::EXPORT_IN_PROGRESS,
     glance::cache,
     ledger,
-    migrate::{connect, identify, require_trigger_privilege},
+    migrate::{connect_existing_database, identify, require_trigger_privilege},
     put::note_record,
     session::{Batch, Session},
     soft_deleted::{COUNT_LABEL, ScanPosition, SoftDeletedTracker},
@@ -93,7 +93,7 @@ impl Import {
     /// # Errors
     /// [`Error::InTheWay`] if something else has closed it.
     pub async fn has_closed(config: &Config, name: &str) -> Result<bool> {
-        let mut db = connect(config).await?;
+        let mut db = connect_existing_database(config).await?;
         let reason = ledger::read_note(&mut db, CLOSED).await?;
         let importer = ledger::read_note(&mut db, IMPORTED_BY).await?;
         db.close().await;
@@ -114,7 +114,7 @@ impl Import {
     /// Compares the mirror with every row. Returns the differences and the inconsistent rows. Also copies the
     /// soft-deleted rows again where they differ, because Glance may have purged them.
     pub async fn compare(&mut self) -> Result<[Vec<Finding>; 2]> {
-        let report = self.session.check().await?;
+        let report = self.session.sync_and_verify_mirror().await?;
         self.scan_soft_deleted().await?;
         Ok([report.stale_records, report.inconsistencies])
     }
@@ -129,10 +129,10 @@ impl Import {
         let session = &mut self.session;
         let guard = |view: &View| check_can_close(view, &self.name);
         session.catch_up().await?;
-        let rows = cache::load(&mut session.db).await?;
+        let rows = cache::load_cache_rows(&mut session.db).await?;
         let changes = diff_cache_rows(&session.mirror.view(), &rows)?;
         for page in changes.chunks(session.config.page) {
-            session.put(page, Mark::default(), &guard).await?;
+            session.put_records(page, Mark::default(), &guard).await?;
         }
         for _ in 0..MAX_CATCH_UP_ROUNDS {
             let begun = Instant::now();
@@ -200,7 +200,7 @@ impl Import {
         }];
         let mut batch = Batch::new(&command, false);
         let outcomes = retry_transaction(&mut self.session, None, async |session| {
-            session.write(&mut batch, None).await
+            session.commit_batch(&mut batch, None).await
         })
         .await?;
         let reason = match outcomes.first() {
@@ -230,7 +230,7 @@ impl Import {
             note_record(CLOSED, Some(reason)),
             note_record(IMPORTED_BY, Some(&self.name)),
         ];
-        session.put(&notes, Mark::default(), &guard).await?;
+        session.put_records(&notes, Mark::default(), &guard).await?;
         self.fetch_changes().await?;
         self.session.db.close().await;
         self.save_soft_deleted_cursor(None)
@@ -270,7 +270,7 @@ pub async fn reopen(config: &Config, scratch: (&Path, usize), clock: Arc<dyn Clo
         ))),
         _ => Ok(()),
     };
-    session.reopen(Mark::default(), &guard).await?;
+    session.reopen_for_writes(Mark::default(), &guard).await?;
     session.db.close().await;
     Ok(())
 }

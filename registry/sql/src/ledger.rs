@@ -209,7 +209,7 @@ pub(crate) type RecordCursor = (u64, String);
 
 /// Puts up to `limit` records after `cursor` into `draft`, and advances the cursor. Returns true if there may
 /// be more.
-pub(crate) async fn read_page(
+pub(crate) async fn read_records_into_draft(
     db: &mut Connection,
     draft: &mut Draft,
     cursor: &mut RecordCursor,

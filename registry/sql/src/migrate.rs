@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Builds the error for a `problem` that a migration fixes.
-fn needs_migration(problem: &str) -> Error {
+fn migration_needed_error(problem: &str) -> Error {
     Error::Schema(format!("{problem}: run `glimpse registry migrate`"))
 }
 
@@ -48,10 +48,12 @@ pub async fn identify(config: &Config) -> Result<String> {
 
 /// Verifies that the database has Glance's schema, with or without Glimpse's tables.
 pub async fn require_glance(config: &Config) -> Result<()> {
-    let mut db = connect(config).await?;
+    let mut db = connect_existing_database(config).await?;
     let tables = db.schema_object_names("table").await?;
-    let verified =
-        retry_on_conflict(&mut db, config, async |db| verify_glance(db, &tables).await).await;
+    let verified = retry_on_conflict(&mut db, config, async |db| {
+        verify_glance_schema(db, &tables).await
+    })
+    .await;
     db.close().await;
     verified
 }
@@ -64,7 +66,7 @@ pub async fn require_trigger_privilege(config: &Config) -> Result<()> {
 
 /// Returns the reason why the registry in the database is closed, or `None` if it is open.
 pub async fn closed(config: &Config) -> Result<Option<String>> {
-    let mut db = connect(config).await?;
+    let mut db = connect_existing_database(config).await?;
     let reason = ledger::read_note(&mut db, CLOSED).await;
     db.close().await;
     reason
@@ -75,7 +77,7 @@ pub(crate) async fn with_connection<T>(
     config: &Config,
     work: impl AsyncFnMut(&mut Connection) -> Result<T>,
 ) -> Result<T> {
-    let mut db = connect(config).await?;
+    let mut db = connect_existing_database(config).await?;
     let result = retry_on_conflict(&mut db, config, work).await;
     db.close().await;
     result
@@ -98,11 +100,11 @@ pub(crate) async fn retry_on_conflict<T>(
     work(db).await
 }
 
-pub(crate) async fn connect(config: &Config) -> Result<Connection> {
+pub(crate) async fn connect_existing_database(config: &Config) -> Result<Connection> {
     if let Address::File(path) = &config.target.0
         && !path.exists()
     {
-        return Err(needs_migration("the database file does not exist"));
+        return Err(migration_needed_error("the database file does not exist"));
     }
     let mut db = Connection::new(&config.target, config);
     db.connect().await?;
@@ -112,19 +114,19 @@ pub(crate) async fn connect(config: &Config) -> Result<Connection> {
 pub(crate) async fn verify_schema(db: &mut Connection, config: &Config) -> Result<Head> {
     let tables = db.schema_object_names("table").await?;
     if !tables.contains("images") {
-        return Err(needs_migration("the database has no images table"));
+        return Err(migration_needed_error("the database has no images table"));
     }
-    verify_glance(db, &tables).await?;
+    verify_glance_schema(db, &tables).await?;
     if let Some(table) = GLIMPSE_TABLES.iter().find(|it| !tables.contains(it.name)) {
-        return Err(needs_migration(&format!(
+        return Err(migration_needed_error(&format!(
             "the database has no table {}",
             table.name
         )));
     }
     let head = ledger::read_head(db, false).await?;
-    check_head(&head, config)?;
+    check_revision_and_key(&head, config)?;
     match missing_triggers(db).await?.first() {
-        Some((name, _)) => Err(needs_migration(&format!(
+        Some((name, _)) => Err(migration_needed_error(&format!(
             "the database has no trigger {name}, so Glance's writes would be missed"
         ))),
         None => Ok(head),
@@ -133,9 +135,11 @@ pub(crate) async fn verify_schema(db: &mut Connection, config: &Config) -> Resul
 
 /// Verifies that Glimpse's tables are fully migrated, have a revision that this version supports, and use the
 /// configured encryption key.
-pub(crate) fn check_head(head: &Head, config: &Config) -> Result<()> {
+pub(crate) fn check_revision_and_key(head: &Head, config: &Config) -> Result<()> {
     if head.revision == 0 {
-        return Err(needs_migration("the database migration has not finished"));
+        return Err(migration_needed_error(
+            "the database migration has not finished",
+        ));
     }
     check_compatible(head, config)
 }
@@ -164,7 +168,10 @@ pub(crate) fn key_fingerprint(config: &Config, cluster_id: &str) -> String {
     fingerprint.unwrap_or_default()
 }
 
-pub(crate) async fn verify_glance(db: &mut Connection, tables: &BTreeSet<String>) -> Result<()> {
+pub(crate) async fn verify_glance_schema(
+    db: &mut Connection,
+    tables: &BTreeSet<String>,
+) -> Result<()> {
     if tables.is_empty() {
         return Err(Error::Schema(
             "the database is empty; check that the URL names the right database".to_owned(),
@@ -243,7 +250,7 @@ async fn run_migration(db: &mut Connection, config: &Config, all: bool) -> Resul
     let is_empty = GLANCE_TABLES.iter().all(|it| !tables.contains(it.name));
     let made_schema = is_unfinished && !has_revision && (is_empty || head.is_some());
     if !made_schema {
-        verify_glance(db, &tables).await?;
+        verify_glance_schema(db, &tables).await?;
     }
     match &head {
         Some(head) => check_compatible(head, config)?,
@@ -338,7 +345,7 @@ async fn enqueue_all_rows(db: &mut Connection, config: &Config) -> Result<u64> {
 
 /// Drops Glimpse's triggers and tables, which loses all data that only nodes use. Glance's tables are not changed.
 pub async fn remove(config: &Config) -> Result<()> {
-    let mut db = connect(config).await?;
+    let mut db = connect_existing_database(config).await?;
     // Drop the triggers first: without the inbox table they would make Glance's writes fail.
     for (name, _) in all_triggers(db.dialect()) {
         let sql = format!("DROP TRIGGER IF EXISTS {name}");

@@ -41,19 +41,24 @@ impl Session {
     ///
     /// `source` holds the version and counters of the registry that the records come from. This registry's version, row
     /// numbers and sequence numbers continue from there.
-    pub(crate) async fn put(
+    pub(crate) async fn put_records(
         &mut self,
         records: &[Put],
         source: Mark,
         guard: Guard<'_>,
     ) -> Result<usize> {
         retry_transaction(self, None, async |it| {
-            it.try_put(records, source, guard).await
+            it.try_put_records(records, source, guard).await
         })
         .await
     }
 
-    async fn try_put(&mut self, records: &[Put], source: Mark, guard: Guard<'_>) -> Result<usize> {
+    async fn try_put_records(
+        &mut self,
+        records: &[Put],
+        source: Mark,
+        guard: Guard<'_>,
+    ) -> Result<usize> {
         let head = self.begin_locked_transaction().await?;
         let mut draft = self.mirror.draft()?;
         let mut changes = Vec::new();
@@ -78,7 +83,7 @@ impl Session {
         let last_inbox_id = self.bypass_fence().await?;
         let subjects = Subjects::from_changes(&changes, false);
         let rows = LoadedRows::load(&mut self.db, subjects, true).await?;
-        rows.store(&mut self.db, &self.config, &changes, mark.time)
+        rows.write_changes(&mut self.db, &self.config, &changes, mark.time)
             .await?;
         let mut records = EncodedRecords::new();
         for change in &changes {
@@ -91,7 +96,7 @@ impl Session {
         ledger::write_commit(&mut self.db, records, mark).await?;
         self.restore_fence(last_inbox_id, &draft.view()).await?;
         self.db.commit().await?;
-        self.publish(draft, mark)?;
+        self.publish_draft(draft, mark)?;
         Ok(changes.len())
     }
 
@@ -106,7 +111,7 @@ impl Session {
             let view = session.mirror.view();
             guard(&view)?;
             let last_inbox_id = session.bypass_fence().await?;
-            let rejected = soft_deleted::restore(&mut session.db, saved).await?;
+            let rejected = soft_deleted::restore_soft_deleted_rows(&mut session.db, saved).await?;
             session.restore_fence(last_inbox_id, &view).await?;
             session.db.commit().await.map(|()| rejected)
         };
@@ -140,14 +145,14 @@ impl Session {
     }
 
     /// Reopens the database, first to the nodes and then to Glance.
-    pub(crate) async fn reopen(&mut self, source: Mark, guard: Guard<'_>) -> Result<()> {
-        self.put(&[note_record(CLOSED, None)], source, guard)
+    pub(crate) async fn reopen_for_writes(&mut self, source: Mark, guard: Guard<'_>) -> Result<()> {
+        self.put_records(&[note_record(CLOSED, None)], source, guard)
             .await?;
         retry_on_conflict(&mut self.db, &self.config, fence::drop_fence).await
     }
 
     /// Brings the mirror up to date with everything committed before this call. There is no deadline.
     pub(crate) async fn catch_up(&mut self) -> Result<()> {
-        retry_transaction(self, None, async |it| it.refresh(None).await).await
+        retry_transaction(self, None, async |it| it.refresh_mirror(None).await).await
     }
 }

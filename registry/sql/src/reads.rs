@@ -31,7 +31,7 @@ pub(crate) fn respond_to_all(reads: Vec<PendingRead>, result: &Result<LogIndex, 
 }
 
 /// Serves queued reads until the future is dropped. `mark` is the mirror's current position.
-pub(crate) async fn run(
+pub(crate) async fn serve_queued_reads(
     config: Config,
     mark: Arc<Mutex<Mark>>,
     reads: &mut mpsc::Receiver<PendingRead>,
@@ -56,7 +56,7 @@ pub(crate) async fn run(
             let is_behind = config.replica.is_some() && at.0 < now.version;
             is_behind || [before, now].iter().any(|it| (it.version, it.stamp) == *at)
         };
-        if !shared.is_invalid()
+        if !shared.is_database_invalid()
             && found
                 .as_ref()
                 .is_ok_and(|at| at.as_ref().is_some_and(is_mirrored))

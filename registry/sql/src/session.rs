@@ -24,7 +24,7 @@ use crate::{
     error::{Error, Result},
     glance::{LoadedRows, RecordChange, Subjects},
     ledger::{self, EncodedRecords, Head, InboxEntry, RecordCursor},
-    migrate::check_head,
+    migrate::check_revision_and_key,
 };
 
 /// Maximum number of times that a batch of commands is evaluated. It is evaluated again when the rows that it affects
@@ -104,7 +104,7 @@ impl Session {
 
     /// Brings the mirror up to date with everything that any writer committed before this call. Takes no lock unless
     /// the inbox has entries.
-    pub(crate) async fn refresh(&mut self, until: Option<Instant>) -> Result<()> {
+    pub(crate) async fn refresh_mirror(&mut self, until: Option<Instant>) -> Result<()> {
         // Reconnect if this connection leads to a demoted primary.
         ledger::poll_head(&mut self.db, false).await?;
         self.db.begin_snapshot().await?;
@@ -139,7 +139,7 @@ impl Session {
             let (draft, changed) = self.load_inbox_entries(&entries).await?;
             let mark = self.write_commit(&head, &draft, changed).await?;
             self.db.commit().await?;
-            self.publish(draft, mark)?;
+            self.publish_draft(draft, mark)?;
             if is_last {
                 return Ok(());
             }
@@ -172,7 +172,7 @@ impl Session {
     }
 
     /// Applies the batch after everything committed before this call, and returns the commands' outcomes.
-    pub(crate) async fn write(
+    pub(crate) async fn commit_batch(
         &mut self,
         batch: &mut Batch<'_>,
         until: Option<Instant>,
@@ -217,7 +217,7 @@ impl Session {
             }
             return Err(error);
         }
-        self.publish(draft, mark)?;
+        self.publish_draft(draft, mark)?;
         Ok(outcomes)
     }
 
@@ -283,7 +283,7 @@ impl Session {
             }
             if !changes.is_empty() {
                 let now = trial.view().time();
-                rows.store(&mut self.db, &self.config, &changes, now)
+                rows.write_changes(&mut self.db, &self.config, &changes, now)
                     .await?;
             }
             *draft = trial;
@@ -300,7 +300,7 @@ impl Session {
             let cause = "the database belongs to a different cluster than when this node started";
             return Err(Error::Schema(cause.to_owned()));
         }
-        check_head(head, &self.config)?;
+        check_revision_and_key(head, &self.config)?;
         let local = *self.mark.lock();
         if local.version == 0 && (self.mirror.applied() > 0 || head.mark.version > 0) {
             return self.fill_mirror(head).await;
@@ -318,7 +318,7 @@ impl Session {
                 .checked_sub(self.page_size as u64)
                 .ok_or(Error::Forgotten)?;
         }
-        self.publish(draft, head.mark)
+        self.publish_draft(draft, head.mark)
     }
 
     /// Reads all records into an empty mirror, page by page. Resumes an earlier attempt that was interrupted.
@@ -333,7 +333,7 @@ impl Session {
         loop {
             let mut draft = self.mirror.draft()?;
             if !self.read_page(&mut draft, &mut place).await? {
-                return self.publish(draft, head.mark);
+                return self.publish_draft(draft, head.mark);
             }
             draft.pause(&Halfway {
                 began,
@@ -362,13 +362,14 @@ impl Session {
     }
 
     async fn read_page(&mut self, draft: &mut Draft, cursor: &mut RecordCursor) -> Result<bool> {
-        let is_full = ledger::read_page(&mut self.db, draft, cursor, self.page_size).await?;
+        let is_full =
+            ledger::read_records_into_draft(&mut self.db, draft, cursor, self.page_size).await?;
         self.db.check_not_rolled_back().await?;
         self.grow_page_size();
         Ok(is_full)
     }
 
-    pub(crate) fn publish(&mut self, mut draft: Draft, mark: Mark) -> Result<()> {
+    pub(crate) fn publish_draft(&mut self, mut draft: Draft, mark: Mark) -> Result<()> {
         draft.advance_to(mark)?;
         self.mirror.publish(draft)?;
         *self.mark.lock() = mark;

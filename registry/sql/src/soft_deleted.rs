@@ -36,14 +36,16 @@ pub fn counts(view: &View) -> Result<Vec<(&'static str, u64)>> {
 
 fn count_saved_rows(view: &View) -> Result<u64> {
     let notes = view.notes(REMAINS, "")?;
-    notes.map(|it| Ok(count_rows(&decode(&it?.1)?))).sum()
+    notes
+        .map(|it| Ok(count_rows(&decode_saved_rows(&it?.1)?)))
+        .sum()
 }
 
 fn count_rows(remains: &SoftDeletedRows) -> u64 {
     remains.values().map(|rows| rows.len() as u64).sum()
 }
 
-fn decode(note: &str) -> Result<SoftDeletedRows, Fault> {
+fn decode_saved_rows(note: &str) -> Result<SoftDeletedRows, Fault> {
     // Discard the parser's message, because it may quote stored values.
     serde_json::from_str(note).map_err(|_| {
         Fault::new(
@@ -65,7 +67,7 @@ pub(crate) fn read_saved_page(
     let mut bytes = 0;
     for note in view.notes(REMAINS, &from)?.take(limit) {
         let (owner, note) = note?;
-        page.push((owner.parse()?, decode(&note)?));
+        page.push((owner.parse()?, decode_saved_rows(&note)?));
         bytes += note.len();
         if bytes > PAGE_BYTES {
             break;
@@ -184,13 +186,17 @@ impl SoftDeletedTracker {
         mirror: &mut Mirror,
         owners: &[Key],
     ) -> Result<()> {
-        let found = soft_deleted::load(db, owners).await?;
+        let found = soft_deleted::load_soft_deleted_rows(db, owners).await?;
         let view = mirror.view();
         let mut notes = Vec::new();
         for owner in owners {
             let key = remains_of(owner);
             let after = found.get(owner);
-            let before = view.note(&key)?.as_deref().map(decode).transpose()?;
+            let before = view
+                .note(&key)?
+                .as_deref()
+                .map(decode_saved_rows)
+                .transpose()?;
             if before.as_ref() != after {
                 self.rows += after.map_or(0, count_rows);
                 self.rows -= before.as_ref().map_or(0, count_rows);
@@ -203,7 +209,7 @@ impl SoftDeletedTracker {
 
 /// Writes the `saved` rows that the database lacks, and returns those still missing afterwards. A rejected row is not
 /// an error, because the operator has no way to change it.
-pub(crate) async fn restore<'r>(
+pub(crate) async fn restore_soft_deleted_rows<'r>(
     db: &mut Connection,
     saved: &'r [(Key, SoftDeletedRows)],
 ) -> Result<Vec<MissingRow<'r>>> {
@@ -211,12 +217,12 @@ pub(crate) async fn restore<'r>(
     if missing.is_empty() {
         return Ok(missing);
     }
-    if !try_store(db, &missing).await? {
+    if !try_write_missing_rows(db, &missing).await? {
         // If a task's row is rejected, skip its `task_info` row, which depends on it.
         let mut refused_tasks = BTreeSet::<&Key>::new();
         for row in soft_deleted::find_missing_rows(db, saved).await? {
             let owner = row.owner;
-            if !refused_tasks.contains(owner) && !try_store(db, &[row]).await? {
+            if !refused_tasks.contains(owner) && !try_write_missing_rows(db, &[row]).await? {
                 refused_tasks.extend(matches!(owner, Key::Task(_)).then_some(owner));
             }
         }
@@ -224,8 +230,8 @@ pub(crate) async fn restore<'r>(
     soft_deleted::find_missing_rows(db, saved).await
 }
 
-async fn try_store(db: &mut Connection, rows: &[MissingRow<'_>]) -> Result<bool> {
-    match soft_deleted::store(db, rows).await {
+async fn try_write_missing_rows(db: &mut Connection, rows: &[MissingRow<'_>]) -> Result<bool> {
+    match soft_deleted::write_missing_rows(db, rows).await {
         Err(error) if error.is_caused_by_values() => Ok(false),
         stored => stored.map(|()| true),
     }

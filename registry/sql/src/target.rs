@@ -80,7 +80,7 @@ impl Target {
     /// unencoded, because it reads the password up to the next `@`.
     pub fn encode_login(url: &str) -> String {
         const RESERVED: &AsciiSet = &CONTROLS.add(b'/').add(b'?').add(b'#').add(b'@');
-        match split_login(url) {
+        match split_url_credentials(url) {
             Some((scheme, login, rest)) => {
                 format!("{scheme}://{}{rest}", utf8_percent_encode(login, RESERVED))
             }
@@ -98,7 +98,7 @@ impl Target {
 }
 
 /// Splits a URL into its scheme, its `user:password`, and the rest from `@` on. Returns `None` if it has no password.
-fn split_login(url: &str) -> Option<(&str, &str, &str)> {
+fn split_url_credentials(url: &str) -> Option<(&str, &str, &str)> {
     let (scheme, rest) = url.split_once("://")?;
     let (user, after_user) = rest.split_once(':')?;
     let (password, after) = after_user.split_once('@')?;

@@ -22,14 +22,17 @@ pub(crate) fn format_time(time: Timestamp, dialect: Dialect) -> String {
 }
 
 /// Parses a time column. Returns `None` for an invalid time, such as MySQL's zero date, or a time before 1970.
-pub(crate) fn parse(text: &str) -> Option<Timestamp> {
+pub(crate) fn parse_time_column(text: &str) -> Option<Timestamp> {
     let moment = Offset::UTC.to_timestamp(text.parse::<DateTime>().ok()?);
     moment.ok()?.as_microsecond().try_into().ok().map(Timestamp)
 }
 
 /// Returns `known` if it is in the same second as the row's time `stored`, and otherwise `stored`. This preserves the
 /// precision that the row lacks.
-pub(crate) fn with_known_precision(stored: Timestamp, known: Option<Timestamp>) -> Timestamp {
+pub(crate) fn restore_subsecond_precision(
+    stored: Timestamp,
+    known: Option<Timestamp>,
+) -> Timestamp {
     let same = known.filter(|known| known.0 / SECOND == stored.0 / SECOND);
     same.unwrap_or(stored)
 }
@@ -46,7 +49,7 @@ mod tests {
             format_time(time, Dialect::Sqlite),
             "1970-01-02 00:00:00.999000"
         );
-        assert_eq!(parse("1970-01-02 00:00:00.999000"), Some(time));
-        assert_eq!(parse("0000-00-00 00:00:00"), None);
+        assert_eq!(parse_time_column("1970-01-02 00:00:00.999000"), Some(time));
+        assert_eq!(parse_time_column("0000-00-00 00:00:00"), None);
     }
 }

@@ -9,7 +9,7 @@ use crate::{
     Config, Finding,
     connection::Connection,
     error::{Error, Result},
-    migrate::connect,
+    migrate::connect_existing_database,
     value::cells,
 };
 
@@ -44,7 +44,7 @@ impl AffectedImages {
     }
 }
 
-fn unsupported_type(url: &str) -> Option<&'static str> {
+fn unsupported_store_type(url: &str) -> Option<&'static str> {
     match url.split_once("://")?.0 {
         "cinder" => Some("cinder"),
         "vsphere" => Some("vmware"),
@@ -70,7 +70,7 @@ impl UnsupportedStores {
 
     /// Counts the images in Glance's tables. The database needs no migration, and is not changed.
     pub async fn from_database(config: &Config) -> Result<Self> {
-        let mut db = connect(config).await?;
+        let mut db = connect_existing_database(config).await?;
         let found = Self::scan_rows(&mut db).await;
         db.close().await;
         found
@@ -116,7 +116,7 @@ impl UnsupportedStores {
 
     fn count_image<'a>(&mut self, id: &impl ToString, urls: impl Iterator<Item = &'a str>) {
         // One location in a supported store makes this `None`.
-        let kinds: Option<BTreeSet<_>> = urls.map(unsupported_type).collect();
+        let kinds: Option<BTreeSet<_>> = urls.map(unsupported_store_type).collect();
         for kind in kinds.unwrap_or_default() {
             let images = self.0.entry(kind).or_default();
             images.count += 1;

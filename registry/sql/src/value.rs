@@ -115,7 +115,7 @@ impl Row {
     }
 
     pub(crate) fn time(&mut self) -> Option<Timestamp> {
-        times::parse(&self.text()?)
+        times::parse_time_column(&self.text()?)
     }
 }
 

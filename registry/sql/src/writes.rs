@@ -38,7 +38,7 @@ pub(crate) enum SessionRequest {
 }
 
 /// Processes requests until it receives a stop request or the mirror becomes unusable.
-pub(crate) async fn run(
+pub(crate) async fn serve_write_requests(
     session: &mut Session,
     requests: &mut mpsc::Receiver<SessionRequest>,
     shared: &Shared,
@@ -68,9 +68,10 @@ pub(crate) async fn run(
             }
         }
         // Refresh the mirror for the waiting reads, unless a successful write has just done so.
-        if !write_all(session, writes, shared).await? && !reads.is_empty() {
+        if !apply_writes_and_respond(session, writes, shared).await? && !reads.is_empty() {
             let until = reads.iter().map(|read| read.deadline).max();
-            let fresh = retry_transaction(session, until, async |it| it.refresh(until).await).await;
+            let fresh =
+                retry_transaction(session, until, async |it| it.refresh_mirror(until).await).await;
             if let Err(error) = shared.record_health(fresh, true)? {
                 respond_to_all(std::mem::take(&mut reads), &Err(error.to_read_error()));
             }
@@ -81,13 +82,13 @@ pub(crate) async fn run(
             session.mirror.begin_checkpoint()?;
             written = Instant::now();
         }
-        shared.record_durable(session.mirror.durable());
+        shared.record_durable_version(session.mirror.durable());
     }
     Ok(())
 }
 
 /// Applies the writes and responds to each of them. Returns true if the last transaction succeeded.
-async fn write_all(
+async fn apply_writes_and_respond(
     session: &mut Session,
     writes: Vec<PendingWrite>,
     shared: &Shared,
@@ -120,8 +121,10 @@ async fn write_batch(
     mut batch: Batch<'_>,
     until: Option<Instant>,
 ) -> (Result<Vec<Outcome>>, bool) {
-    let done =
-        retry_transaction(session, until, async |it| it.write(&mut batch, until).await).await;
+    let done = retry_transaction(session, until, async |it| {
+        it.commit_batch(&mut batch, until).await
+    })
+    .await;
     (done, batch.may_have_committed())
 }
 

@@ -314,7 +314,7 @@ async fn events_persist_until_acknowledged(storage: TestStorage) {
 }
 
 #[tokio::test]
-async fn download_batch_advances_many_history_versions() {
+async fn batched_download_events_advance_applied_index() {
     let storage = TestStorage::sqlite().await;
     let registry = storage.open("first").await;
     registry.require_event_settings(event_settings());

@@ -53,7 +53,7 @@ impl Audit {
         (self.stage, self.after) = (stage, bookmark.after.map(Key::from_vec));
         self.owners.from = bookmark.owner;
         for flaw in bookmark.flaws {
-            self.report(&flaw.subject, flaw.wrong, flaw.remedy);
+            self.add_finding(&flaw.subject, flaw.wrong, flaw.remedy);
         }
     }
 

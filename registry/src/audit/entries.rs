@@ -86,8 +86,8 @@ impl Audit {
         wrong: &str,
         repair: Remedy,
     ) -> Result<(), Fault> {
-        match tables::cluster(&self.state)?.live().count() {
-            0 | 1 => self.report(subject, wrong, repair),
+        match tables::read_cluster(&self.state)?.live().count() {
+            0 | 1 => self.add_finding(subject, wrong, repair),
             _ => self.report_damage(subject, wrong),
         }
         Ok(())

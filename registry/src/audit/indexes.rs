@@ -12,7 +12,7 @@ use roaring::RoaringBitmap;
 use super::{Audit, Remedy};
 use crate::{
     changes::Key,
-    encoding::decode,
+    encoding::decode_table_value,
     image::{Image, Member},
     indexing,
     postings::{Posting, chunk_number},
@@ -71,7 +71,7 @@ impl Indexes {
 
 impl Audit {
     pub(super) fn collect_image_postings(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let image: Image = decode(tables::RECORDS.read_context, value)?;
+        let image: Image = decode_table_value(tables::RECORDS.read_context, value)?;
         for posting in indexing::all_postings(&image) {
             self.indexes.expect_row_in_bitmap(posting, image.row);
         }
@@ -83,10 +83,10 @@ impl Audit {
         key: &[u8],
         value: &[u8],
     ) -> Result<(), Fault> {
-        let member: Member = decode(tables::MEMBERS.read_context, value)?;
+        let member: Member = decode_table_value(tables::MEMBERS.read_context, value)?;
         let posting = Posting::member(&member.member_id, member.status);
         self.indexes
-            .expect_row_in_bitmap(posting, tables::member_row(key)?);
+            .expect_row_in_bitmap(posting, tables::row_from_member_key(key)?);
         Ok(())
     }
 
@@ -169,6 +169,6 @@ impl Audit {
 
     fn report_misindexed(&mut self, row: u32, wrong: &str, stale: Option<Vec<u8>>) {
         let remedy = Remedy::Command(UpkeepCommand::Reindex { row, stale });
-        self.report(&format!("row {row}"), wrong, remedy);
+        self.add_finding(&format!("row {row}"), wrong, remedy);
     }
 }

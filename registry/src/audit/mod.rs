@@ -171,7 +171,7 @@ impl Audit {
             terms,
             stage: 0,
             after: None,
-            indexes: Indexes::new(view.next_row()),
+            indexes: Indexes::new(view.next_row_number()),
             owners: Owners::default(),
             findings: Vec::new(),
             reported: HashMap::new(),
@@ -252,7 +252,7 @@ impl Audit {
         let stored = self.state.meta.counters;
         let expected = recount::recompute_counters(&self.state)?;
         if stored != expected {
-            self.report(
+            self.add_finding(
                 "the counters",
                 format!("found {stored:?}, expected {expected:?}"),
                 Remedy::Command(UpkeepCommand::RecountTotals),
@@ -262,10 +262,10 @@ impl Audit {
     }
 
     fn report_damage(&mut self, subject: &str, wrong: impl Into<String>) {
-        self.report(subject, wrong, Remedy::OtherTables);
+        self.add_finding(subject, wrong, Remedy::OtherTables);
     }
 
-    fn report(&mut self, subject: &str, wrong: impl Into<String>, remedy: Remedy) {
+    fn add_finding(&mut self, subject: &str, wrong: impl Into<String>, remedy: Remedy) {
         let count = self.reported.entry(discriminant(&remedy)).or_default();
         let flaw = Flaw {
             subject: subject.to_owned(),

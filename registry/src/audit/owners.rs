@@ -6,7 +6,7 @@ use glimpse_replication::Fault;
 
 use super::{Audit, Remedy, manual_remedy};
 use crate::{
-    encoding::decode,
+    encoding::decode_table_value,
     image::Image,
     tables::{self, UploadState, Usage},
     task::Task,
@@ -31,7 +31,7 @@ struct Sums {
 }
 
 impl Audit {
-    fn update_sums(&mut self, owner: &Owner, add: impl FnOnce(&mut Sums)) {
+    fn update_owner_usage_sums(&mut self, owner: &Owner, add: impl FnOnce(&mut Sums)) {
         let Owners { from, until, sums } = &mut self.owners;
         if *owner < *from || until.as_ref().is_some_and(|until| owner >= until) {
             return;
@@ -43,31 +43,31 @@ impl Audit {
     }
 
     pub(super) fn add_image_usage(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let image: Image = decode(tables::RECORDS.read_context, value)?;
-        self.update_sums(&image.attributes.owner, |sums| {
+        let image: Image = decode_table_value(tables::RECORDS.read_context, value)?;
+        self.update_owner_usage_sums(&image.attributes.owner, |sums| {
             sums.actual.add_image(&image)
         });
         Ok(())
     }
 
     pub(super) fn add_upload_usage(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let state: UploadState = decode(tables::UPLOADS.read_context, value)?;
-        self.update_sums(&state.owner, |sums| sums.actual.add_upload(&state.upload));
+        let state: UploadState = decode_table_value(tables::UPLOADS.read_context, value)?;
+        self.update_owner_usage_sums(&state.owner, |sums| sums.actual.add_upload(&state.upload));
         Ok(())
     }
 
     pub(super) fn add_task_usage(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let task: Task = decode(tables::TASKS.read_context, value)?;
+        let task: Task = decode_table_value(tables::TASKS.read_context, value)?;
         if task.is_ours_to_do() {
-            self.update_sums(&task.run.owner, |sums| sums.actual.add_task(&task));
+            self.update_owner_usage_sums(&task.run.owner, |sums| sums.actual.add_task(&task));
         }
         Ok(())
     }
 
     pub(super) fn load_stored_usage(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let counted = decode(tables::USAGE.read_context, value)?;
+        let counted = decode_table_value(tables::USAGE.read_context, value)?;
         let name = key.get(1..).map(String::from_utf8_lossy);
-        self.update_sums(&name.map(String::from), |sums| sums.counted = counted);
+        self.update_owner_usage_sums(&name.map(String::from), |sums| sums.counted = counted);
         Ok(())
     }
 
@@ -88,7 +88,7 @@ impl Audit {
                     "raise workers.registry_auditor.max_recount above the owner's number of images",
                 )
             };
-            self.report(
+            self.add_finding(
                 &subject,
                 format!("found {counted:?}, expected {actual:?}"),
                 remedy,

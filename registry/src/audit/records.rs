@@ -5,7 +5,7 @@ use glimpse_replication::Fault;
 use super::{Audit, Remedy, entries::repair_remedy, manual_remedy};
 use crate::{
     cluster::Cluster,
-    encoding::{decode, fault},
+    encoding::{decode_table_value, fault},
     image::{Image, ImageId, Location, Member, PendingDelete},
     recount, repair,
     status::Status,
@@ -47,7 +47,7 @@ fn invalid_state_reason(image: &Image, has_upload: bool) -> Option<&'static str>
 
 impl Audit {
     pub(super) fn check_image(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let image: Image = decode(tables::RECORDS.read_context, value)?;
+        let image: Image = decode_table_value(tables::RECORDS.read_context, value)?;
         let id = image.id;
         let subject = format!("image {}", image.id);
         if repair::missing_id_entry(&self.state, key, &image)?.is_some() {
@@ -63,16 +63,16 @@ impl Audit {
         let has_upload = self.state.row(tables::UPLOADS, &id.0)?.is_some();
         // A service that shares the database, such as Glance, writes no upload record. In a mirror, an image
         // that is receiving data may therefore lack one.
-        let may_be_foreign = image.status.transfers() && self.state.mark()?.is_some();
+        let may_be_foreign = image.status.transfers() && self.state.mirrored_position()?.is_some();
         if let Some(reason) = invalid_state_reason(&image, has_upload).filter(|_| !may_be_foreign) {
             let wrong = format!("it is {} {reason}", image.status.as_str());
-            self.report(&subject, wrong, RECREATE_IMAGE);
+            self.add_finding(&subject, wrong, RECREATE_IMAGE);
         }
         if let Some(holder) = image.lock_holder()
-            && !tables::task(&self.state, holder)?.is_some_and(|task| task.is_open())
+            && !tables::find_task(&self.state, holder)?.is_some_and(|task| task.is_open())
         {
             let wrong = format!("it is locked by task {holder}, which has ended or does not exist");
-            self.report(&subject, wrong, RECREATE_IMAGE);
+            self.add_finding(&subject, wrong, RECREATE_IMAGE);
         }
         if matches!(image.status, Status::Active | Status::Deactivated) {
             self.check_locations(&subject, id, &image.locations);
@@ -86,45 +86,47 @@ impl Audit {
             if !self.terms.stores.contains(store) {
                 let wrong = format!("it is not configured, but image {id} has a location there");
                 let remedy = "configure a store that matches the location URLs; the updater then reassigns them";
-                self.report(&format!("store {store:?}"), wrong, manual_remedy(remedy));
+                self.add_finding(&format!("store {store:?}"), wrong, manual_remedy(remedy));
             }
             if let Some(named) = location.metadata.get("store").filter(|it| *it != store) {
                 let wrong =
                     format!("the metadata of its location in {store:?} names store {named:?}");
-                self.report(subject, wrong, Remedy::NameStores(id));
+                self.add_finding(subject, wrong, Remedy::NameStores(id));
             }
             if locations.iter().take(index).any(|other| other == location) {
                 let wrong = format!("it has a duplicate location in {store:?}");
                 let remedy = manual_remedy("remove the duplicate location");
-                self.report(subject, wrong, remedy);
+                self.add_finding(subject, wrong, remedy);
             }
         }
     }
 
     pub(super) fn check_member(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let member: Member = decode(tables::MEMBERS.read_context, value)?;
+        let member: Member = decode_table_value(tables::MEMBERS.read_context, value)?;
         let remedy = if repair::is_orphaned(&self.state, tables::MEMBERS, key, value)? {
             // Removing the member is safe even in a cluster: the state machine never reads the members of a deleted
             // image, so they cannot have made this node diverge.
             repair_remedy(tables::MEMBERS, key)
-        } else if self.find_row_uncached(member.image_id)? != Some(tables::member_row(key)?) {
+        } else if self.find_row_uncached(member.image_id)?
+            != Some(tables::row_from_member_key(key)?)
+        {
             Remedy::OtherTables
         } else {
             return Ok(());
         };
         let subject = format!("image {}", member.image_id);
-        self.report(&subject, "it has a member but no record", remedy);
+        self.add_finding(&subject, "it has a member but no record", remedy);
         Ok(())
     }
 
     pub(super) fn check_upload(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let what = tables::UPLOADS.read_context;
-        decode::<UploadState>(what, value)?;
+        decode_table_value::<UploadState>(what, value)?;
         self.check_record_or_tombstone(ImageId(key.try_into().map_err(fault(what))?), "an upload")
     }
 
     pub(super) fn check_task(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let task: Task = decode(tables::TASKS.read_context, value)?;
+        let task: Task = decode_table_value(tables::TASKS.read_context, value)?;
         let subject = format!("task {}", task.id);
         if !repair::missing_index_entries(&self.state, tables::TASKS, key, value)?.is_empty() {
             self.report_missing_entry(&subject, tables::TASKS, key)?;
@@ -138,13 +140,14 @@ impl Audit {
                 .is_some_and(|it| it.lock_holder() != Some(task.id))
         {
             let wrong = "it is unfinished but does not hold the lock on its image";
-            self.report(&subject, wrong, manual_remedy("cancel the task"));
+            self.add_finding(&subject, wrong, manual_remedy("cancel the task"));
         }
         self.check_record_or_tombstone(task.image, "a task")
     }
 
     pub(super) fn check_pending_delete(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
-        let pending: PendingDelete = decode(tables::PENDING_DELETES.read_context, value)?;
+        let pending: PendingDelete =
+            decode_table_value(tables::PENDING_DELETES.read_context, value)?;
         let id = pending.image_id;
         let table = tables::PENDING_DELETES;
         if !repair::missing_index_entries(&self.state, table, key, value)?.is_empty() {
@@ -155,28 +158,28 @@ impl Audit {
 
     pub(super) fn check_lease_or_note(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         if key == tables::CLUSTER_KEY {
-            let cluster: Cluster = decode(tables::META.read_context, value)?;
+            let cluster: Cluster = decode_table_value(tables::META.read_context, value)?;
             for duty in cluster.duties {
                 if duty.lease_until < self.state.meta.counters.time {
                     let subject = format!("singleton task {}", duty.name);
                     let wrong = format!("the lease of node {} has expired", duty.node);
                     let remedy = Remedy::Command(UpkeepCommand::DropDuty(duty));
-                    self.report(&subject, wrong, remedy);
+                    self.add_finding(&subject, wrong, remedy);
                 }
             }
         } else if let Some(rows) = key.strip_prefix(&*tables::note_key(tables::FLAW)) {
-            let wrong: String = decode(tables::META.read_context, value)?;
+            let wrong: String = decode_table_value(tables::META.read_context, value)?;
             let remedy = manual_remedy("correct the row in the database");
-            self.report(&String::from_utf8_lossy(rows), wrong, remedy);
+            self.add_finding(&String::from_utf8_lossy(rows), wrong, remedy);
         } else if let Some(note) = key.strip_prefix(&*tables::note_key(""))
             && let Ok(note) = str::from_utf8(note)
             && let Some(Ok(node)) = note.split_once('/').map(|(_, id)| id.parse::<u64>())
             // Skip this node's own records: after a restore from a backup, it may have the id of a removed node.
             && node != self.terms.node
         {
-            let nodes = tables::cluster(&self.state)?.nodes;
+            let nodes = tables::read_cluster(&self.state)?.nodes;
             if nodes.iter().any(|it| it.raft_id == node && it.removed) {
-                self.report(
+                self.add_finding(
                     &format!("internal record {note}"),
                     "its node was removed",
                     Remedy::DropNote(note.to_owned()),

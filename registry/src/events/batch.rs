@@ -33,7 +33,7 @@ impl EventBatch<'_> {
             deleted,
             deleted_at: deleted.then_some(IsoTime(self.now)),
         };
-        self.encode(event_type, Priority::Info, image, &payload)
+        self.append_encoded_event(event_type, Priority::Info, image, &payload)
     }
 
     pub(crate) fn add_image(&mut self, event_type: &str, image: &Image) -> Result<(), Fault> {
@@ -41,7 +41,11 @@ impl EventBatch<'_> {
     }
 
     /// Adds the event that precedes the writing of an image's data to a store.
-    pub(crate) fn add_prepare(&mut self, image: &Image, store: &str) -> Result<(), Fault> {
+    pub(crate) fn add_upload_prepare_event(
+        &mut self,
+        image: &Image,
+        store: &str,
+    ) -> Result<(), Fault> {
         let payload = TransferPayload::new(image, Some(store));
         self.add("image.prepare", Some(image.id), payload)
     }
@@ -60,10 +64,10 @@ impl EventBatch<'_> {
     /// Adds the error that follows a failed write to a store.
     pub(crate) fn add_failed_upload(&mut self, image: ImageId, store: &str) -> Result<(), Fault> {
         let message = format!("Failed to upload image data for image {image} to store {store}");
-        self.encode("image.upload", Priority::Error, Some(image), &message)
+        self.append_encoded_event("image.upload", Priority::Error, Some(image), &message)
     }
 
-    fn encode(
+    fn append_encoded_event(
         &mut self,
         event_type: &str,
         priority: Priority,

@@ -40,7 +40,7 @@ pub(crate) const READING: &str = "reading the event queue";
 pub(crate) const WRITING: &str = "recording an event";
 
 /// Returns the part of an event's key that follows its log's prefix. The keys sort by index.
-pub(crate) fn key_suffix(index: u64) -> String {
+pub(crate) fn event_key_suffix(index: u64) -> String {
     format!("{index:016x}")
 }
 
@@ -119,7 +119,11 @@ pub struct Outbox {
 
 impl Outbox {
     /// Follows a change of any internal key-value record.
-    pub(crate) fn update(&mut self, key: &str, value: Option<&str>) -> Result<(), Fault> {
+    pub(crate) fn apply_note_change(
+        &mut self,
+        key: &str,
+        value: Option<&str>,
+    ) -> Result<(), Fault> {
         if key == QUEUE_KEY {
             let queue = value.map(serde_json::from_str::<Queue>).transpose();
             self.queue = queue.map_err(fault(READING))?.map(Arc::new);

@@ -54,7 +54,7 @@ impl<V: StateView> CommandContext<'_, V> {
         if from == Status::Queued && to != Status::Queued && !formats_set {
             return Err(Rejection::FormatsUnset.into());
         }
-        super::images::check_formats(&before, attributes)?;
+        super::images::check_format_change_allowed(&before, attributes)?;
         let has_data = matches!(to, Status::Active | Status::Deactivated);
         if has_data && data.locations.is_empty() && !before.locations.is_empty() {
             return Err(Rejection::LastLocation.into());
@@ -77,7 +77,7 @@ impl<V: StateView> CommandContext<'_, V> {
         let bytes = quota_bytes(&after);
         let added = bytes.saturating_sub(quota_bytes(&before));
         if added > 0 {
-            self.check_storage(attributes.owner.as_deref(), 0, added, quota)?;
+            self.check_storage_quota(attributes.owner.as_deref(), 0, added, quota)?;
         }
         self.update_storage_usage(&before, attributes.owner.as_deref(), bytes)?;
         for location in &before.locations {

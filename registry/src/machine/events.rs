@@ -30,7 +30,7 @@ impl<V: StateView> CommandContext<'_, V> {
             now: self.now,
             encoded: Vec::new(),
         };
-        add_events(&mut events, view, &envelope.command, &self.changes)?;
+        add_command_events(&mut events, view, &envelope.command, &self.changes)?;
         if !events.encoded.is_empty() {
             let events = events.encoded.into_iter().map(|text| (CHANGES, text));
             self.append_events(queue, outbox, events)?;
@@ -40,14 +40,14 @@ impl<V: StateView> CommandContext<'_, V> {
 }
 
 /// Adds the events of a command. `view` shows the state before the `changes`.
-fn add_events(
+fn add_command_events(
     events: &mut EventBatch<'_>,
     view: &impl StateView,
     command: &Command,
     changes: &[Change],
 ) -> Result<(), Fault> {
     if let Command::Metadef(command) = command {
-        return metadef_events::add_events(events, view.metadefs(), command, changes);
+        return metadef_events::add_metadef_events(events, view.metadefs(), command, changes);
     }
     // Glance announces the addition of a tag even if the image has it already.
     if let Command::AddTag { id, .. } = command
@@ -62,13 +62,13 @@ fn add_events(
             && let Command::Task { command, .. } = command
             && !matches!(command, TaskCommand::End { .. })
         {
-            add_task(events, before.as_deref(), after)?;
+            add_task_status_events(events, before.as_deref(), after)?;
         }
     }
     for change in changes {
         if let Change::PutImage { before, after } = change {
             match before {
-                Some(before) => add_image_change(events, view, command, before, after)?,
+                Some(before) => add_image_change_events(events, view, command, before, after)?,
                 None => events.add_image("image.create", after)?,
             }
         } else if let Change::RemoveImage { image, at, .. } = change {
@@ -100,13 +100,13 @@ fn add_events(
             && let Command::Task { command, .. } = command
             && matches!(command, TaskCommand::End { .. })
         {
-            add_task(events, before.as_deref(), after)?;
+            add_task_status_events(events, before.as_deref(), after)?;
         }
     }
     Ok(())
 }
 
-fn add_image_change(
+fn add_image_change_events(
     events: &mut EventBatch<'_>,
     view: &impl StateView,
     command: &Command,
@@ -134,7 +134,7 @@ fn add_image_change(
     if let Command::Task { id, command } = command
         && let Some(task) = view.task(*id)?
     {
-        return add_import_progress(events, &task, command, before, after);
+        return add_import_progress_events(events, &task, command, before, after);
     }
     if matches!(command, Command::FinishUpload { .. }) && after.status == Status::Active {
         events.add_upload(after, true)?;
@@ -143,7 +143,7 @@ fn add_image_change(
     if let Command::BeginUpload { store, .. } = command
         && store != STAGING
     {
-        events.add_prepare(after, store)?;
+        events.add_upload_prepare_event(after, store)?;
     }
     Ok(())
 }
@@ -151,7 +151,7 @@ fn add_image_change(
 /// Adds the events of a change that a running task makes to its image. `task` is the record before the command.
 ///
 /// The registry learns of a write to a store when it has ended, so `image.prepare` is recorded only then.
-fn add_import_progress(
+fn add_import_progress_events(
     events: &mut EventBatch<'_>,
     task: &Task,
     command: &TaskCommand,
@@ -167,7 +167,7 @@ fn add_import_progress(
     if let TaskCommand::Step { step, .. } = command {
         match step {
             Step::Stored { data } => {
-                events.add_prepare(before, &data.location.store)?;
+                events.add_upload_prepare_event(before, &data.location.store)?;
                 // If all stores must succeed, the end of the task adds the data and announces the last upload.
                 if task.made.plan.must_succeed && task.remaining().count() <= 1 {
                     return Ok(());
@@ -179,7 +179,7 @@ fn add_import_progress(
                 events.add_upload(&written, activates)?;
             }
             Step::StoreFailed { store } => {
-                events.add_prepare(before, store)?;
+                events.add_upload_prepare_event(before, store)?;
                 events.add_failed_upload(before.id, store)?;
             }
             Step::Staged { .. } | Step::Sized { .. } | Step::Progress { .. } => {
@@ -204,7 +204,11 @@ fn add_import_progress(
 }
 
 /// Adds the events of a task's creation or new status. Heartbeats and progress messages have none.
-fn add_task(events: &mut EventBatch<'_>, before: Option<&Task>, after: &Task) -> Result<(), Fault> {
+fn add_task_status_events(
+    events: &mut EventBatch<'_>,
+    before: Option<&Task>,
+    after: &Task,
+) -> Result<(), Fault> {
     let Some(before) = before else {
         return add_task_event(events, "task.create", after);
     };

@@ -57,7 +57,7 @@ impl<V: StateView> CommandContext<'_, V> {
         attributes: &Attributes,
     ) -> Decision {
         let before = self.image_at_version(id, expected)?;
-        check_formats(&before, attributes)?;
+        check_format_change_allowed(&before, attributes)?;
         self.update_storage_usage(&before, attributes.owner.as_deref(), quota_bytes(&before))?;
         let upload = if before.status.has_upload() {
             self.view.upload(id)?
@@ -197,7 +197,7 @@ impl<V: StateView> CommandContext<'_, V> {
 }
 
 /// Rejects a change of disk or container format that the image's status does not allow.
-pub(super) fn check_formats(before: &Image, attributes: &Attributes) -> Decision<()> {
+pub(super) fn check_format_change_allowed(before: &Image, attributes: &Attributes) -> Decision<()> {
     let frozen = |old: &Option<String>, new: &Option<String>| {
         old != new && !before.status.takes_format(old.is_some())
     };

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// Adds the events of a command. `view` shows the state before the `changes`.
-pub(super) fn add_events(
+pub(super) fn add_metadef_events(
     events: &mut EventBatch<'_>,
     view: &dyn MetadefView,
     command: &MetadefCommand,

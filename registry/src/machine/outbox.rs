@@ -23,7 +23,11 @@ use crate::{
 const MAX_REMOVALS: usize = 2048;
 
 impl<V: StateView> CommandContext<'_, V> {
-    pub(super) fn apply_events(&mut self, id: CommandId, command: &EventCommand) -> Decision {
+    pub(super) fn apply_event_command(
+        &mut self,
+        id: CommandId,
+        command: &EventCommand,
+    ) -> Decision {
         let outbox = self.view.outbox().cloned().unwrap_or_default();
         let view = self.view;
         let before = outbox.queue.as_deref();
@@ -106,14 +110,14 @@ impl<V: StateView> CommandContext<'_, V> {
         }
         let mut spans = before.spans;
         for (log, new) in new.into_iter().enumerate() {
-            spans[log] = self.update_log(queue, log, spans[log], new)?;
+            spans[log] = self.append_and_trim_log(queue, log, spans[log], new)?;
         }
         Ok(spans)
     }
 
     /// Appends events to a log, and removes its oldest while they are delivered or the log exceeds the bounds. Returns
     /// what the log then holds.
-    fn update_log(
+    fn append_and_trim_log(
         &mut self,
         queue: &Queue,
         log: usize,

@@ -119,7 +119,7 @@ impl<V: StateView> CommandContext<'_, V> {
             Some(old) if old.owner == owner => old.reserved,
             Some(_) | None => 0,
         });
-        self.check_storage(owner.as_deref(), freed, reserved, quota)?;
+        self.check_storage_quota(owner.as_deref(), freed, reserved, quota)?;
         self.change_reserved(owner.as_deref(), freed, reserved)?;
         if let Some(old) = stolen.filter(|old| old.owner != owner) {
             self.change_reserved(old.owner.as_deref(), old.reserved, 0)?;
@@ -232,7 +232,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 sized.size = Some(*size);
                 self.put_image(image, sized)?;
             }
-            Step::Stored { data } => self.record_stored(&mut after, image, data)?,
+            Step::Stored { data } => self.record_stored_location(&mut after, image, data)?,
             Step::StoreFailed { store } if before.run.failed.contains(store) => {}
             Step::StoreFailed { store } => {
                 after.run.failed.push(store.clone());
@@ -298,13 +298,13 @@ impl<V: StateView> CommandContext<'_, V> {
         let stores = u64::try_from(task.remaining().count()).unwrap_or(u64::MAX);
         let old = task.run.reserved;
         let reserved = size.saturating_mul(stores);
-        self.check_storage(task.run.owner.as_deref(), old, reserved, quota)?;
+        self.check_storage_quota(task.run.owner.as_deref(), old, reserved, quota)?;
         self.change_reserved(task.run.owner.as_deref(), old, reserved)?;
         task.run.reserved = reserved;
         Ok(())
     }
 
-    fn record_stored(
+    fn record_stored_location(
         &mut self,
         task: &mut Task,
         before: Arc<Image>,
@@ -323,7 +323,7 @@ impl<V: StateView> CommandContext<'_, V> {
         if task.made.plan.must_succeed {
             task.run.held.push(data.clone());
         } else {
-            add_data(&mut after, data);
+            add_image_location(&mut after, data);
             let added = quota_bytes(&after).saturating_sub(quota_bytes(&before));
             let freed = added.min(task.run.reserved);
             task.run.reserved -= freed;
@@ -373,7 +373,7 @@ impl<V: StateView> CommandContext<'_, V> {
         }
         if success {
             for data in &held {
-                add_data(&mut changed, data);
+                add_image_location(&mut changed, data);
             }
         }
         match (changed.status, success) {
@@ -459,7 +459,7 @@ impl<V: StateView> CommandContext<'_, V> {
 }
 
 /// Adds a location to the image. The first location also sets the size and hashes, and makes an importing image active.
-pub(super) fn add_data(image: &mut Image, data: &UploadedData) {
+pub(super) fn add_image_location(image: &mut Image, data: &UploadedData) {
     if image.locations.is_empty() {
         image.size = Some(data.size);
         image.virtual_size = data.virtual_size;

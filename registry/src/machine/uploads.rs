@@ -11,7 +11,8 @@
 use std::sync::Arc;
 
 use super::{
-    Change, CommandContext, Decision, StateView, UploadState, image_outcome, tasks::add_data,
+    Change, CommandContext, Decision, StateView, UploadState, image_outcome,
+    tasks::add_image_location,
 };
 use crate::{
     command::UploadedData,
@@ -57,7 +58,7 @@ impl<V: StateView> CommandContext<'_, V> {
             return Err(Rejection::FormatsUnset.into());
         }
         let owner = attributes.owner.clone();
-        self.check_storage(owner.as_deref(), 0, upload.reserved, quota)?;
+        self.check_storage_quota(owner.as_deref(), 0, upload.reserved, quota)?;
         self.change_upload_reservation(owner.as_deref(), &upload, 0, upload.reserved)?;
         let state = UploadState {
             upload: upload.clone(),
@@ -93,7 +94,7 @@ impl<V: StateView> CommandContext<'_, V> {
         let reserved = previous.max(reserve);
         // Check the quota only when the reservation grows, so that a lowered quota does not block a lease renewal.
         if reserved > previous {
-            self.check_storage(state.owner.as_deref(), previous, reserved, quota)?;
+            self.check_storage_quota(state.owner.as_deref(), previous, reserved, quota)?;
         }
         self.change_upload_reservation(state.owner.as_deref(), &state.upload, previous, reserved)?;
         state.upload.reserved = reserved;
@@ -119,7 +120,7 @@ impl<V: StateView> CommandContext<'_, V> {
         }
         self.check_transition(before.status, Status::Active)?;
         let reserved = state.upload.reserved;
-        self.check_storage(state.owner.as_deref(), reserved, data.size, quota)?;
+        self.check_storage_quota(state.owner.as_deref(), reserved, data.size, quota)?;
         self.update_usage(state.owner.as_deref(), |usage| {
             usage.reserved = usage.reserved.saturating_sub(reserved);
             usage.live = usage.live.saturating_add(data.size);
@@ -128,7 +129,7 @@ impl<V: StateView> CommandContext<'_, V> {
         let mut after = Image::clone(&before);
         after.status = Status::Active;
         after.locations.clear();
-        add_data(&mut after, data);
+        add_image_location(&mut after, data);
         self.put_image(before, after).map(Outcome::Image)
     }
 
@@ -141,7 +142,7 @@ impl<V: StateView> CommandContext<'_, V> {
         quota: Option<u64>,
     ) -> Decision {
         let (reserved, owner) = (state.upload.reserved, state.owner.as_deref());
-        self.check_storage(owner, reserved, data.size, quota)?;
+        self.check_storage_quota(owner, reserved, data.size, quota)?;
         self.change_reserved(owner, reserved, data.size)?;
         self.update_usage(owner, |usage| {
             // Stop counting the upload's reservation as staged: from now on, the image's size is counted instead.

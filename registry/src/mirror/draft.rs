@@ -8,7 +8,7 @@ use super::{Halfway, Mark};
 use crate::{
     View,
     command::{Command, Envelope},
-    encoding::{encode, fault},
+    encoding::{encode_table_value, fault},
     image::Timestamp,
     machine::{Change, decide},
     member_counts::MemberCounts,
@@ -41,7 +41,7 @@ impl Draft {
     pub fn over(view: &View) -> Result<Self, Fault> {
         let state = view.state().clone();
         Ok(Self {
-            newest: state.mark()?.unwrap_or_default().newest,
+            newest: state.mirrored_position()?.unwrap_or_default().newest,
             state,
         })
     }
@@ -189,7 +189,8 @@ impl Draft {
 
     /// Saves the progress of a new mirror's initial load.
     pub fn pause(&mut self, halfway: &Halfway) -> Result<(), Fault> {
-        self.state.put(META, HALFWAY_KEY, Some(encode(halfway)?));
+        self.state
+            .put_row(META, HALFWAY_KEY, Some(encode_table_value(halfway)?));
         Ok(())
     }
 
@@ -205,9 +206,10 @@ impl Draft {
         };
         self.newest = mark.newest;
         if self.state.row(META, MARK_KEY)?.is_none() {
-            self.state.put(META, HALFWAY_KEY, None);
+            self.state.put_row(META, HALFWAY_KEY, None);
         }
-        self.state.put(META, MARK_KEY, Some(encode(&mark)?));
+        self.state
+            .put_row(META, MARK_KEY, Some(encode_table_value(&mark)?));
         Ok(())
     }
 

@@ -71,7 +71,7 @@ impl Mirror {
 
     /// Replaces the mirror's contents with a snapshot taken from either kind of backend. Blocks.
     pub fn load(&mut self, from: &mut dyn io::Read) -> Result<(), Fault> {
-        (self.0).replace(|transaction| snapshot::import(transaction, None, from))
+        (self.0).replace_tables(|transaction| snapshot::import_snapshot(transaction, None, from))
     }
 
     /// Converts the mirror into the registry of a new Raft group whose only voter is `raft_id`. Blocks.
@@ -85,14 +85,14 @@ impl Mirror {
         id: u64,
     ) -> Result<(), OpenError> {
         let failed = OpenError::io(from);
-        self.checkpoint().map_err(OpenError::tables)?;
+        self.checkpoint().map_err(OpenError::from_table_error)?;
         // Rename the file first, because it is no longer a valid mirror once it has been changed.
         fs::rename(from, from.with_file_name(crate::TABLES)).map_err(failed)?;
         let dir = from.parent().unwrap_or(from);
         (fs::File::open(dir).and_then(|dir| dir.sync_all())).map_err(failed)?;
         self.0
-            .replace(|transaction| snapshot::detach_from_backend(transaction, true))
-            .map_err(OpenError::tables)?;
+            .replace_tables(|transaction| snapshot::detach_from_backend(transaction, true))
+            .map_err(OpenError::from_table_error)?;
         let log = dir.join("log");
         if log.exists() {
             fs::remove_dir_all(&log).map_err(failed)?;
@@ -120,12 +120,12 @@ impl Mirror {
 
     /// Returns the last database state that the mirror holds completely.
     pub fn mark(&self) -> Result<Mark, Fault> {
-        Ok(self.view().state().mark()?.unwrap_or_default())
+        Ok(self.view().state().mirrored_position()?.unwrap_or_default())
     }
 
     /// Returns the progress of the initial load, if it has started and not finished.
     pub fn halfway(&self) -> Result<Option<Halfway>, Fault> {
-        self.view().state().get(META, HALFWAY_KEY)
+        self.view().state().decoded_row(META, HALFWAY_KEY)
     }
 
     /// Returns the version of the newest change that the mirror holds. During the initial load this is later than
@@ -193,8 +193,8 @@ impl View {
 
 impl State {
     /// Returns the database state that these tables mirror, or `None` if they are not a mirror.
-    pub(crate) fn mark(&self) -> Result<Option<Mark>, Fault> {
-        self.get(META, MARK_KEY)
+    pub(crate) fn mirrored_position(&self) -> Result<Option<Mark>, Fault> {
+        self.decoded_row(META, MARK_KEY)
     }
 }
 

@@ -6,7 +6,7 @@ use glimpse_replication::{Fault, LogIndex};
 
 use super::Draft;
 use crate::{
-    encoding::encode,
+    encoding::encode_table_value,
     image::{Image, ImageId, Timestamp},
     machine::{Change, MetadefChange},
     record::{ImageRecord, Key, Record},
@@ -56,7 +56,7 @@ impl Draft {
         match (key, record) {
             (Key::Image(id), Record::Image(record)) => {
                 if let Some(image) = record.image {
-                    (self.state).put(META, &tables::out_of_order_key(image.row), None);
+                    (self.state).put_row(META, &tables::out_of_order_key(image.row), None);
                     self.apply_change(Change::RemoveImage {
                         image: Arc::new(image),
                         members: record.members,
@@ -72,7 +72,7 @@ impl Draft {
                 self.apply_change(Change::Metadef(MetadefChange::RemoveNamespace(namespace)))
             }
             (_, Record::ResourceType(it)) => {
-                self.state.put(RESOURCE_TYPES, it.name.as_bytes(), None);
+                self.state.put_row(RESOURCE_TYPES, it.name.as_bytes(), None);
                 Ok(())
             }
             (Key::Note(key), _) => self.apply_change(Change::PutNote(key.clone(), None)),
@@ -115,7 +115,7 @@ impl Draft {
     fn insert_image(&mut self, id: ImageId, record: ImageRecord) -> Result<(), Fault> {
         if let Some(at) = record.deleted_at {
             let at = at.0.to_be_bytes().to_vec();
-            self.state.put(TOMBSTONES, &id.0, Some(at));
+            self.state.put_row(TOMBSTONES, &id.0, Some(at));
         }
         if let Some(upload) = record.upload {
             self.apply_change(Change::PutUpload(id, upload))?;
@@ -125,8 +125,8 @@ impl Draft {
         };
         let row = image.row;
         if record.out_of_order {
-            let note = encode(&(row, image.created_at))?;
-            (self.state).put(META, &tables::out_of_order_key(row), Some(note));
+            let note = encode_table_value(&(row, image.created_at))?;
+            (self.state).put_row(META, &tables::out_of_order_key(row), Some(note));
         }
         for after in record.members {
             let before = None;
@@ -170,7 +170,10 @@ impl Draft {
         let mut delta = Usage::default();
         add(&mut delta);
         let key = tables::owner_key(owner);
-        let current: Usage = self.state.get(tables::USAGE, &key)?.unwrap_or_default();
+        let current: Usage = self
+            .state
+            .decoded_row(tables::USAGE, &key)?
+            .unwrap_or_default();
         let usage = Usage {
             live: op(current.live, delta.live),
             reserved: op(current.reserved, delta.reserved),

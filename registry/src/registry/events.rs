@@ -91,7 +91,8 @@ impl View {
             let index = indexes[log];
             let last = self.state().outbox.spans[log].last;
             if index < last {
-                let notes = self.notes(EVENT_PREFIXES[log], &stored::key_suffix(index + 1))?;
+                let notes =
+                    self.notes(EVENT_PREFIXES[log], &stored::event_key_suffix(index + 1))?;
                 let events = notes.map(|note| -> Result<Event, Fault> {
                     let event = stored::decode_event(&note?.1);
                     event.ok_or_else(|| fault(READING)("an event is malformed"))

@@ -121,7 +121,9 @@ impl Registry {
         loop {
             let written = async {
                 let has_settings = self.store_required_settings().await?;
-                self.flush(u64::MAX).await.map(|()| has_settings)
+                self.flush_event_reports(u64::MAX)
+                    .await
+                    .map(|()| has_settings)
             };
             let cause = match written.await {
                 Ok(true) => None,
@@ -145,7 +147,7 @@ impl Registry {
     }
 
     /// Writes what must precede a command's events: the required settings, and the reports of the command's image.
-    pub(super) async fn prepare_events(&self, command: &Command) -> Result<()> {
+    pub(super) async fn write_event_prerequisites(&self, command: &Command) -> Result<()> {
         if matches!(command, Command::Cluster(_) | Command::Upkeep(_)) {
             return Ok(());
         }
@@ -156,7 +158,7 @@ impl Registry {
         });
         if let Some(number) = newest {
             // A failure only delays the reports, so the command goes ahead.
-            drop(tokio::time::timeout(FLUSH_TIMEOUT, self.flush(number)).await);
+            drop(tokio::time::timeout(FLUSH_TIMEOUT, self.flush_event_reports(number)).await);
         }
         Ok(())
     }
@@ -168,7 +170,7 @@ impl Registry {
         }
         let written = async {
             self.store_required_settings().await?;
-            self.flush(u64::MAX).await
+            self.flush_event_reports(u64::MAX).await
         };
         drop(tokio::time::timeout(FLUSH_TIMEOUT, written).await);
         let waiting = self.unwritten.reports.lock();
@@ -195,7 +197,7 @@ impl Registry {
     }
 
     /// Writes the reports that exist now, up to the one with the number `until`.
-    async fn flush(&self, until: u64) -> Result<()> {
+    async fn flush_event_reports(&self, until: u64) -> Result<()> {
         let _writing = self.unwritten.writing.lock().await;
         let until = until.min(self.unwritten.reports.lock().last_number);
         let mut limit = MAX_BATCH;

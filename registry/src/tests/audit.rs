@@ -8,7 +8,7 @@ use crate::{
     audit::Remedy,
     cluster::{ClusterCommand, Duty},
     command::Command,
-    encoding::{append_checksum, encode},
+    encoding::{append_checksum, encode_table_value},
     image::{Attributes, Image, Member, Timestamp},
     postings::{Kind, Posting},
     state::State,
@@ -56,8 +56,8 @@ fn rewrite_image(state: &mut State, row: u32, change: impl FnOnce(&mut Image)) {
     let before = tables::record(state, row).unwrap();
     let mut after = Image::clone(&before);
     change(&mut after);
-    let record = Some(encode(&after).unwrap());
-    state.put(tables::RECORDS, &tables::row_key(row), record);
+    let record = Some(encode_table_value(&after).unwrap());
+    state.put_row(tables::RECORDS, &tables::row_key(row), record);
     state
         .changes_mut()
         .update_indexes(Some(&before), Some(&after));
@@ -69,7 +69,7 @@ fn repairs_change_only_damaged_node() {
         |state| {
             let owner = Posting::owner(Some("c"));
             state.changes_mut().update_posting(&owner, 2, false);
-            state.put(tables::USAGE, &tables::owner_key(Some("c")), None);
+            state.put_row(tables::USAGE, &tables::owner_key(Some("c")), None);
         },
         |state| {
             state
@@ -81,7 +81,11 @@ fn repairs_change_only_damaged_node() {
                 .changes_mut()
                 .update_posting(&Posting::from_kind(Kind::All), 4, true)
         },
-        |state| state.changes_mut().put_number(Kind::SizeBits, 0, 3),
+        |state| {
+            state
+                .changes_mut()
+                .put_numeric_attribute(Kind::SizeBits, 0, 3)
+        },
         |state| {
             let pending = Posting::member("m", crate::image::MemberStatus::Pending);
             state.changes_mut().update_posting(&pending, 0, false);
@@ -92,7 +96,11 @@ fn repairs_change_only_damaged_node() {
                 ..Usage::default()
             };
             let key = tables::owner_key(Some("nobody"));
-            state.put(tables::USAGE, &key, Some(encode(&usage).unwrap()));
+            state.put_row(
+                tables::USAGE,
+                &key,
+                Some(encode_table_value(&usage).unwrap()),
+            );
         },
         |state| state.meta.counters.images += 1,
         |state| state.meta.counters.open_tasks += 1,
@@ -169,36 +177,46 @@ fn node_with_task(nodes: u64) -> Node {
 }
 
 fn lose_task_keys(state: &mut State) {
-    for key in tables::task_keys(&tables::task(state, TASK).unwrap().unwrap()) {
-        state.put(tables::TASK_INDEX, &key, None);
+    for key in tables::task_keys(&tables::find_task(state, TASK).unwrap().unwrap()) {
+        state.put_row(tables::TASK_INDEX, &key, None);
     }
 }
 
 fn leave_member_of_deleted_image(state: &mut State) {
     let member = Member {
         image_id: image_id(4),
-        ..tables::members(state, 0).unwrap().remove(0)
+        ..tables::read_image_members(state, 0).unwrap().remove(0)
     };
     let posting = Posting::member("m", member.status);
     state.changes_mut().update_posting(&posting, 4, true);
     let key = tables::member_key(4, "m");
-    state.put(tables::MEMBERS, &key, Some(encode(&member).unwrap()));
+    state.put_row(
+        tables::MEMBERS,
+        &key,
+        Some(encode_table_value(&member).unwrap()),
+    );
 }
 
 #[test]
 fn index_repair_requires_node_without_peers() {
     fn key(sequence: u64) -> Vec<u8> {
-        tables::delete_key(image_id(4), sequence)
+        tables::pending_delete_key(image_id(4), sequence)
     }
     let damages: [Damage; 8] = [
         leave_member_of_deleted_image,
-        |s| s.put(tables::IDS, &image_id(0).0, None),
-        |s| s.put(tables::IDS, &image_id(3).0, None),
-        |s| s.put(tables::IDS, &image_id(4).0, id_entry(4)),
+        |s| s.put_row(tables::IDS, &image_id(0).0, None),
+        |s| s.put_row(tables::IDS, &image_id(3).0, None),
+        |s| s.put_row(tables::IDS, &image_id(4).0, id_entry(4)),
         lose_task_keys,
-        |s| s.put(tables::TASK_INDEX, b"x", Some(encode(&9u64).unwrap())),
-        |s| s.put(tables::DELETES_BY_IMAGE, &key(1), None),
-        |s| s.put(tables::DELETES_BY_IMAGE, &key(9), Some(Vec::new())),
+        |s| {
+            s.put_row(
+                tables::TASK_INDEX,
+                b"x",
+                Some(encode_table_value(&9u64).unwrap()),
+            )
+        },
+        |s| s.put_row(tables::DELETES_BY_IMAGE, &key(1), None),
+        |s| s.put_row(tables::DELETES_BY_IMAGE, &key(9), Some(Vec::new())),
     ];
     for (case, damage) in damages.into_iter().enumerate() {
         let [mut damaged, mut sound, mut member] =
@@ -241,12 +259,12 @@ fn resumed_audit_reports_same_findings() {
     node.store.modify_state_directly(|state| {
         rewrite_image(state, 1, |it| it.locations[0].store = "old".to_owned());
         leave_member_of_deleted_image(state);
-        state.put(tables::IDS, &image_id(4).0, id_entry(4));
+        state.put_row(tables::IDS, &image_id(4).0, id_entry(4));
         state
             .changes_mut()
             .update_posting(&Posting::tag("t"), 1, true);
         for owner in ["a", "c"] {
-            state.put(tables::USAGE, &tables::owner_key(Some(owner)), None);
+            state.put_row(tables::USAGE, &tables::owner_key(Some(owner)), None);
         }
     });
     let whole = node.audit_findings();
@@ -275,36 +293,36 @@ fn resumed_audit_reports_same_findings() {
 fn unrepairable_damage_is_reported() {
     let cases: [(Damage, &str); 12] = [
         (
-            |s| s.put(tables::IDS, &image_id(1).0, id_entry(2)),
+            |s| s.put_row(tables::IDS, &image_id(1).0, id_entry(2)),
             "does not point to its record",
         ),
         (
-            |s| s.put(tables::RECORDS, &tables::row_key(1), None),
+            |s| s.put_row(tables::RECORDS, &tables::row_key(1), None),
             "its record is missing",
         ),
         (
-            |s| s.put(tables::RECORDS, &tables::row_key(1), Some(vec![0; 9])),
+            |s| s.put_row(tables::RECORDS, &tables::row_key(1), Some(vec![0; 9])),
             "is damaged",
         ),
         (
             |s| {
-                s.put(tables::IDS, &image_id(0).0, None);
-                s.put(tables::RECORDS, &tables::row_key(0), None);
+                s.put_row(tables::IDS, &image_id(0).0, None);
+                s.put_row(tables::RECORDS, &tables::row_key(0), None);
             },
             "a member but no record",
         ),
         (
-            |s| s.put(tables::UPLOADS, &image_id(3).0, None),
+            |s| s.put_row(tables::UPLOADS, &image_id(3).0, None),
             "saving without an upload",
         ),
         (
-            |s| s.put(tables::TOMBSTONES, &image_id(4).0, None),
+            |s| s.put_row(tables::TOMBSTONES, &image_id(4).0, None),
             "a pending delete but neither",
         ),
         (
             |s| {
-                s.put(tables::IDS, &image_id(1).0, None);
-                s.put(tables::TOMBSTONES, &image_id(1).0, Some(vec![0; 8]));
+                s.put_row(tables::IDS, &image_id(1).0, None);
+                s.put_row(tables::TOMBSTONES, &image_id(1).0, Some(vec![0; 8]));
             },
             "does not point to its record",
         ),

@@ -14,7 +14,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::{
     cluster::{Cluster, ClusterCommand, Duty, Node},
     command::{Bounds, Command, CommandId, CopyCommand, Envelope, ImageData, UploadedData},
-    encoding::{decode, decode_envelope, encode, encode_command},
+    encoding::{decode_envelope, decode_table_value, encode_command, encode_table_value},
     events::{EventCommand, EventSettings, Priority, Report},
     image::{
         Attributes, Image, ImageId, Location, ManifestRef, Member, MemberStatus, PendingDelete,
@@ -521,8 +521,8 @@ impl Golden {
         name: &str,
         value: &T,
     ) {
-        let bytes = encode(value).unwrap();
-        assert_eq!(&decode::<T>("a sample", &bytes).unwrap(), value);
+        let bytes = encode_table_value(value).unwrap();
+        assert_eq!(&decode_table_value::<T>("a sample", &bytes).unwrap(), value);
         self.add_line(name, &bytes);
     }
 
@@ -802,7 +802,7 @@ fn values_without_appended_fields_still_decode() {
             .map(|pair| u8::from_str_radix(pair, 16).unwrap())
             .collect()
     };
-    let usage: Usage = decode("a sample", &bytes("012e2f3031b4312606")).unwrap();
+    let usage: Usage = decode_table_value("a sample", &bytes("012e2f3031b4312606")).unwrap();
     assert_eq!((usage.live, usage.transfers, usage.staged), (46, 49, 0));
     let tag = "012021222304a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a103746167010b012400";
     let envelope = decode_envelope(&bytes(tag)).unwrap();
@@ -815,12 +815,12 @@ fn values_without_appended_fields_still_decode() {
 
 #[test]
 fn flipped_bit_fails_decoding() {
-    let bytes = encode(&attributes()).unwrap();
+    let bytes = encode_table_value(&attributes()).unwrap();
     for bit in 0..bytes.len() * 8 {
         let mut changed = bytes.clone();
         changed[bit / 8] ^= 1 << (bit % 8);
         assert!(
-            decode::<Attributes>("a sample", &changed).is_err(),
+            decode_table_value::<Attributes>("a sample", &changed).is_err(),
             "bit {bit}"
         );
     }

@@ -72,7 +72,7 @@ fn populate_images(
                 members.insert((member.image_id, member.member_id.clone()), member);
             }
         }
-        node.store.skip_rows(GAP);
+        node.store.skip_row_numbers(GAP);
     }
     members
 }
@@ -261,7 +261,7 @@ fn skip_scan_finds_all_equal_names() {
 }
 
 #[test]
-fn only_recent_deletions_remain_valid_markers() {
+fn only_recent_deletions_work_as_page_markers() {
     let mut node = Node::new();
     let image = node.create(1, random_attributes(&mut seeded_rng()));
     let markers = DeletedMarkers::default();
@@ -282,7 +282,7 @@ fn only_recent_deletions_remain_valid_markers() {
 }
 
 #[test]
-fn mirror_accepts_externally_deleted_marker() {
+fn mirror_paginates_after_externally_deleted_image() {
     let mut node = Node::new();
     let attributes = Attributes {
         os_hidden: false,

@@ -8,7 +8,7 @@ use super::fixture::{Node, assert_same_state, attributes, image_id, snapshot_byt
 use crate::{
     command::Command,
     recount,
-    rescue::{RescueLosses, copy_intact_rows, release_ids},
+    rescue::{RescueLosses, copy_intact_rows, release_lost_image_ids},
     store::{Remember, Store},
 };
 
@@ -50,7 +50,7 @@ fn rescue_from_bytes(file: &[u8]) -> Option<(Node, RescueLosses)> {
     fs::write(&damaged, file).unwrap();
     let mut store = open(&folder.path().join("new"));
     let left_out = copy_intact_rows(&damaged, &mut store).ok()?;
-    release_ids(&mut store, &left_out);
+    release_lost_image_ids(&mut store, &left_out);
     Some((Node::from_store(store), left_out))
 }
 

@@ -74,7 +74,7 @@ impl<M: StateMachine> Core<M> {
             raft_id: config.raft_id,
             run: log.run_id(),
         };
-        let raw = RawNode::new(&raft_config, log, &logger::logger()).map_err(invalid)?;
+        let raw = RawNode::new(&raft_config, log, &logger::raft_logger()).map_err(invalid)?;
         let mut core = Self {
             checkpoint: Checkpoint {
                 tick: 0,

@@ -43,7 +43,7 @@ impl SyncedFrame {
 }
 
 /// Reads the marker. Returns `None` if it is missing, too short or damaged.
-pub(super) fn read(disk: &dyn Disk) -> io::Result<Option<SyncedFrame>> {
+pub(super) fn read_sync_marker(disk: &dyn Disk) -> io::Result<Option<SyncedFrame>> {
     let file = match disk.open(SYNC_MARKER, false) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file?,

@@ -115,7 +115,7 @@ impl Log {
                 segment.last_index = segment.last_index.max(entry.index);
             }
             self.state
-                .apply(record)
+                .apply_log_record(record)
                 .map_err(|cause| Fault::new("appending to the log", cause))?;
         }
         Ok(())
@@ -292,7 +292,7 @@ impl Log {
     }
 
     /// Returns the record that resets the log once the state machine holds `snapshot`.
-    pub(crate) fn installed_record(snapshot: &Snapshot) -> Record {
+    pub(crate) fn snapshot_installed_record(snapshot: &Snapshot) -> Record {
         let (at, members) = snapshot_metadata(snapshot);
         Record::Snapshot(at, members)
     }

@@ -34,7 +34,7 @@ impl Log {
     /// Opens the log on `disk`, or creates it. Nothing is written until everything has been validated.
     pub(crate) fn open(disk: Arc<dyn Disk>, options: &Options<'_>) -> Result<Self, StartError> {
         let applied = options.applied;
-        let Some(scanned) = scan::scan(disk.as_ref(), applied)? else {
+        let Some(scanned) = scan::scan_log_segments(disk.as_ref(), applied)? else {
             let founders = match options.beginning {
                 Beginning::Group(founders) => founders.as_slice(),
                 Beginning::Joining => &[],
@@ -92,7 +92,7 @@ impl Log {
         // Remove the preallocated next segment. It may hold part of a frame, and replaying the log may need its space.
         remove_if_present(disk.as_ref(), format::SPARE_SEGMENT)?;
         if let Some((segment, offset)) = scanned.torn {
-            let file = torn::save(disk.as_ref(), segment, offset, scanned.sequence)?;
+            let file = torn::save_torn_write(disk.as_ref(), segment, offset, scanned.sequence)?;
             tracing::warn!(
                 segment = format::segment_name(segment),
                 offset,
@@ -222,6 +222,6 @@ fn add_voter_entry(voter: u64, index: u64) -> Entry {
     Entry {
         term: FIRST_TERM,
         index,
-        ..members::change_entry(&change)
+        ..members::membership_change_entry(&change)
     }
 }

@@ -182,7 +182,10 @@ fn classify_tail(file: &dyn File, from: u64, log: Option<u64>, bad: u64) -> io::
 
 /// Reads the log. Returns `None` if there is none, or if its creation was interrupted before the first frame. `applied`
 /// is the last entry that the state machine has applied.
-pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, StartError> {
+pub(crate) fn scan_log_segments(
+    disk: &dyn Disk,
+    applied: u64,
+) -> Result<Option<Scanned>, StartError> {
     let numbers = segment_numbers(disk)?;
     let Some(&first) = numbers.first() else {
         return Ok(None);
@@ -240,7 +243,7 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
                     segment.last_index = segment.last_index.max(entry.index);
                 }
                 state
-                    .apply(record)
+                    .apply_log_record(record)
                     .map_err(|what| damage_error(format!("{name}: frame {sequence}: {what}")))?;
             }
             sequence = sequence
@@ -277,7 +280,7 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
             )))
         };
     };
-    let synced = marker::read(disk)?;
+    let synced = marker::read_sync_marker(disk)?;
     if let Some(synced) = synced.filter(|synced| synced.log == log && synced.sequence >= sequence) {
         let last = segments.last().map_or(first, |segment| segment.number);
         // If the state machine has applied entries that the log has lost, the node cannot start from what is left of

@@ -1,5 +1,5 @@
 //! The in-memory contents of the log, built by applying its records in order. Writing and replaying use the same
-//! [`State::apply`], so a restart cannot reach a different state.
+//! [`State::apply_log_record`], so a restart cannot reach a different state.
 //!
 //! Entries stay in memory until they are compacted. Their size is limited by the log written between checkpoints
 //! (`checkpoint_bytes`) plus what is kept for slow followers (`keep_entries`, `keep_bytes`).
@@ -30,7 +30,7 @@ pub(crate) struct State {
     compacted: u64,
 }
 
-fn offset(from: u64, to: u64) -> Option<usize> {
+fn index_distance(from: u64, to: u64) -> Option<usize> {
     usize::try_from(to.checked_sub(from)?).ok()
 }
 
@@ -48,7 +48,7 @@ impl State {
     /// Returns the entry at `index`, unless it is compacted or beyond the end.
     pub(crate) fn entry(&self, index: u64) -> Option<&Entry> {
         self.entries
-            .get(offset(self.base.index.checked_add(1)?, index)?)
+            .get(index_distance(self.base.index.checked_add(1)?, index)?)
     }
 
     /// The term at `index`, if it is known.
@@ -84,15 +84,15 @@ impl State {
     }
 
     /// Applies one record. The error explains why the record is inconsistent with the state.
-    pub(crate) fn apply(&mut self, record: Record) -> Result<()> {
+    pub(crate) fn apply_log_record(&mut self, record: Record) -> Result<()> {
         match record {
-            Record::Entry(entry) => self.append(entry)?,
+            Record::Entry(entry) => self.append_entry(entry)?,
             Record::HardState(hard) => self.hard = hard,
             Record::Membership(index, members) => {
                 self.members.retain(|(since, _)| *since < index);
                 self.members.push((index, members));
             }
-            Record::Compacted(at) => self.compact(at)?,
+            Record::Compacted(at) => self.compact_entries(at)?,
             Record::Snapshot(at, members) => {
                 self.entries.clear();
                 self.base = at;
@@ -105,7 +105,7 @@ impl State {
         Ok(())
     }
 
-    fn append(&mut self, entry: Entry) -> Result<()> {
+    fn append_entry(&mut self, entry: Entry) -> Result<()> {
         let next = self
             .last_position()
             .index
@@ -128,7 +128,7 @@ impl State {
         } else if entry.index < next {
             let first = self.base.index.checked_add(1);
             let keep = first
-                .and_then(|first| offset(first, entry.index))
+                .and_then(|first| index_distance(first, entry.index))
                 .with_context(|| format!("entry {} was compacted before", entry.index))?;
             self.entries.truncate(keep);
         }
@@ -136,9 +136,9 @@ impl State {
         Ok(())
     }
 
-    fn compact(&mut self, at: Position) -> Result<()> {
+    fn compact_entries(&mut self, at: Position) -> Result<()> {
         self.compacted = self.compacted.max(at.index);
-        let Some(count) = offset(self.base.index, at.index) else {
+        let Some(count) = index_distance(self.base.index, at.index) else {
             return Ok(());
         };
         ensure!(

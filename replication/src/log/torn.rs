@@ -16,7 +16,7 @@ const PREFIX: &str = "torn-";
 
 /// Copies the non-zero bytes of a segment from `offset` on into a durable file, and returns its name. `sequence` is the number
 /// of the frame that belongs at `offset`. On a full disk the file may stay incomplete.
-pub(super) fn save(
+pub(super) fn save_torn_write(
     disk: &dyn Disk,
     segment: u64,
     offset: u64,

@@ -201,7 +201,7 @@ async fn database_outage_allows_only_stale_reads() {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn database_missing_commits_is_not_used() {
+async fn node_refuses_database_that_lost_commits() {
     let database = Database::mysql().migrated();
     let proxy = SqlFaultProxy::start(database.ports()[0]).await;
     let node = with_short_timeout(&database)

@@ -57,7 +57,7 @@ async fn no_update_is_lost_without_causal_reads() {
 
 #[tokio::test]
 #[ignore = "needs Galera: cargo xtask test --servers --stage database"]
-async fn certification_failure_is_retried() {
+async fn galera_certification_failure_is_retried() {
     let database = Database::mysql().migrated();
     let nodes = join_all(
         database.ports()[..2]

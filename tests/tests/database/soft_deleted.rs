@@ -182,7 +182,7 @@ async fn delete_during_cutover_is_migrated() {
 
 #[tokio::test]
 #[ignore = "needs sqlite3: cargo xtask test --servers --stage database"]
-async fn rows_of_id_variants_stay_separate() {
+async fn deleted_rows_of_id_case_variants_stay_separate() {
     let database = with_soft_deleted_rows(Database::sqlite());
     database.sql(&new_image(
         &id(1).to_uppercase(),

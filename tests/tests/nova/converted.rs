@@ -104,7 +104,7 @@ async fn qcow2_image_is_seeded_as_sparse_raw_file() {
 
 #[tokio::test]
 #[ignore = "needs qemu-img: stage nova"]
-async fn entry_format_changes_only_when_unused() {
+async fn nova_cache_entry_changes_format_only_when_unused() {
     let mut host = Host::start(&sparse_disk(), false).await;
     host.wait_for_state("seeded").await;
     assert!(fs::read(&host.entry).unwrap() == host.qcow2);

@@ -151,7 +151,7 @@ async fn touching_lazy_image_fills_it() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn image_held_for_verification_gets_no_link() {
+async fn strict_edge_offers_no_unverifiable_lazy_image() {
     let mut host = host_without_manifests().await;
     let earlier = host
         .upload_to_nova_cache("lazy", "raw", &random_bytes(MIB, 7))

@@ -111,7 +111,7 @@ async fn only_needed_qcow2_clusters_are_fetched() {
 
 #[tokio::test]
 #[ignore = "needs qemu-img, FUSE and root"]
-async fn budget_counts_mapped_size_plus_tables() {
+async fn qcow2_disk_budget_counts_mapped_size_plus_tables() {
     let mut host = host_without_completion().await;
     reconfigure_edge(&mut host, "edge.nova.budget", "12MiB").await;
     let image = to_qcow2(&mixed_disk_data(), "-c");

@@ -38,7 +38,7 @@ async fn wait_for_updates(host: &Host) {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn unused_links_are_removed_while_unservable() {
+async fn unused_lazy_links_are_removed_while_unservable() {
     let mut host = Host::start(true).await;
     let unused = host
         .upload_to_nova_cache("lazy", "raw", &random_bytes(MIB, 1))
@@ -72,7 +72,7 @@ async fn unused_links_are_removed_while_unservable() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn copied_link_survives_image_deletion() {
+async fn copied_lazy_link_survives_image_deletion() {
     let mut host = Host::start(true).await;
     let data = random_bytes(MIB, 1);
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
@@ -127,7 +127,7 @@ async fn doctor_reports_that_selinux_keeps_qemu_from_mount() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn one_failed_listing_keeps_unused_links() {
+async fn one_failed_image_listing_keeps_lazy_links() {
     let mut host = Host::start(true).await;
     let id = host
         .upload_to_nova_cache("lazy", "raw", &random_bytes(MIB, 1))
@@ -145,7 +145,7 @@ async fn one_failed_listing_keeps_unused_links() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn different_boot_ids_prevent_links() {
+async fn kernel_boot_id_mismatch_prevents_lazy_links() {
     let script = "id=$(mktemp); printf %036d 0 >$id; \
                   mount --bind $id /proc/sys/kernel/random/boot_id; rm $id; exec \"$@\"";
     let setup = Setup::on_disk().wrapped_in(&["unshare", "--mount", "sh", "-ec", script, "sh"]);

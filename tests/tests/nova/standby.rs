@@ -107,7 +107,7 @@ async fn readers_survive_mount_or_standby_kills() {
 
 #[tokio::test]
 #[ignore = "needs FUSE, Linux 6.9 and root"]
-async fn deleted_image_survives_mount_kill() {
+async fn open_deleted_image_stays_readable_after_mount_kill() {
     let mut host = Host::start(true).await;
     reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
     let data = random_bytes(16 * MIB, 2);

@@ -14,7 +14,7 @@ use crate::{
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn used_object_cannot_join_second_image() {
+async fn store_object_cannot_be_added_to_second_image() {
     let backends = TestBackend::create_all().await;
     let node = setup(&backends).start().await;
     let client = node.client();

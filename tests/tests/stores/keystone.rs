@@ -81,7 +81,7 @@ async fn readiness_with_broken_store(backend: &TestBackend) -> String {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn node_logs_in_by_password_or_application_credential() {
+async fn swift_login_accepts_password_or_application_credential() {
     let tenant = Tenant::new(shared_swift().await, "logins").await;
     let mut backend = tenant.create_container().await;
     assert_stores_image(&backend).await;
@@ -149,7 +149,7 @@ async fn upload_across(tenant: &Tenant<'_>, backend: &TestBackend, meanwhile: im
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn upload_outlasts_revocation_of_its_token() {
+async fn upload_survives_swift_token_revocation() {
     let tenant = Tenant::new(shared_swift().await, "revoked").await;
     // Setting a password revokes all of the user's tokens.
     upload_across(&tenant, &tenant.create_container().await, async || {

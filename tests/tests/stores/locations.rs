@@ -148,7 +148,7 @@ async fn cluster_reads_added_location_once() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn format_2_clones_allow_parent_deletion() {
+async fn rbd_v2_clones_allow_parent_deletion() {
     let (rbd, vms) = tokio::join!(TestBackend::rbd(), TestBackend::rbd());
     let node = setup([&rbd]).start().await;
     let client = node.client();

@@ -65,7 +65,7 @@ async fn download_hedges_against_hung_store() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn hung_pool_blocks_neither_downloads_nor_shutdown() {
+async fn hung_rbd_pool_blocks_neither_downloads_nor_shutdown() {
     let rbd = TestBackend::rbd()
         .await
         .with_setting("weight", 1)

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn boot_trace_matches_its_description() {
+    fn synthetic_boot_trace_has_expected_read_sizes() {
         let trace = BootTrace::from_size(FULL_SIZE);
         assert_eq!(trace.chunks(), 179);
         assert!((BYTES..BYTES + MAX_READ_BYTES).contains(&trace.bytes()));

@@ -10,7 +10,7 @@ use glimpse_registry::image::ImageId;
 use http::{Method, request::Parts};
 use serde::{Deserialize, Serialize};
 
-use super::{fan_out::PeerResponses, scan_cache};
+use super::{fan_out::PeerResponses, run_with_scan_permit};
 use crate::{ApiResult, state::ApiState};
 
 /// The response body of `GET /v2/cache?detail=true`.
@@ -59,7 +59,7 @@ struct FailedFetch {
 
 /// If the request has `everywhere=true`, adds each peer's cached and queued images to `contents`. Each peer is sent a
 /// GET for the path `list` with the caller's credentials.
-pub(super) async fn merge_peers(
+pub(super) async fn merge_peer_cache_contents(
     mut contents: CacheContents,
     app: &ApiState,
     request: &Parts,
@@ -78,7 +78,7 @@ pub(super) async fn merge_peers(
 }
 
 /// Lists only the images that are queued for caching on this node, which avoids the cost of scanning the cache.
-pub(super) fn local_queue(app: &ApiState) -> CacheContents {
+pub(super) fn list_local_prefetch_queue(app: &ApiState) -> CacheContents {
     let queue = app.data.cached.queue();
     CacheContents {
         queued_images: queue.iter().map(ImageId::to_string).collect(),
@@ -87,12 +87,12 @@ pub(super) fn local_queue(app: &ApiState) -> CacheContents {
 }
 
 /// Lists this node's cached, partly cached and queued images, and its failed fetches.
-pub(super) async fn local_contents(app: &Arc<ApiState>) -> ApiResult<CacheContents> {
+pub(super) async fn list_local_cache_contents(app: &Arc<ApiState>) -> ApiResult<CacheContents> {
     // Read the queue before the cache, so that an image fetched in between is listed twice rather than not at all.
-    let queued = local_queue(app);
+    let queued = list_local_prefetch_queue(app);
     let view = app.registry.read().await?;
     let local = cached::verified_local_images(app, &view).await?;
-    let survey = scan_cache(app, move |app| cached::survey(app, &view, &local)).await??;
+    let survey = run_with_scan_permit(app, move |app| cached::survey(app, &view, &local)).await??;
     let node = &app.config.node.name;
     let entries =
         |images: Vec<CachedImage>| images.iter().map(|i| Entry::from_cached(i, node)).collect();
@@ -114,8 +114,8 @@ pub(super) async fn local_contents(app: &Arc<ApiState>) -> ApiResult<CacheConten
 impl CacheContents {
     /// Adds the cached, partly cached, queued and failed images that another node reported.
     fn merge(&mut self, other: Self) {
-        merge_entries(&mut self.cached_images, other.cached_images);
-        merge_entries(&mut self.partial_images, other.partial_images);
+        merge_entries_by_image(&mut self.cached_images, other.cached_images);
+        merge_entries_by_image(&mut self.partial_images, other.partial_images);
         let whole = self.cached_images.iter();
         let whole: HashSet<&str> = whole.map(|entry| entry.image_id.as_str()).collect();
         self.partial_images
@@ -147,7 +147,7 @@ impl Entry {
     }
 }
 
-fn merge_entries(merged: &mut Vec<Entry>, incoming: Vec<Entry>) {
+fn merge_entries_by_image(merged: &mut Vec<Entry>, incoming: Vec<Entry>) {
     let ids = merged.iter().map(|entry| entry.image_id.clone());
     let indexes: HashMap<String, usize> = ids.zip(0..).collect();
     for entry in incoming {

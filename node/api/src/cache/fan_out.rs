@@ -86,7 +86,7 @@ impl PeerResponses {
                 Ok(response) => results.bodies.extend(response),
                 Err(error) => {
                     let error = error.to_string();
-                    results.record_miss(&peer.name, &error);
+                    results.record_missed_node(&peer.name, &error);
                     tracing::warn!(
                         peer.name = peer.name,
                         path,
@@ -100,7 +100,7 @@ impl PeerResponses {
     }
 
     /// Records that a node did not carry out the request.
-    pub(super) fn record_miss(&mut self, node: &str, cause: &str) {
+    pub(super) fn record_missed_node(&mut self, node: &str, cause: &str) {
         self.missed.push(format!("{node}: {cause}"));
     }
 
@@ -120,7 +120,10 @@ impl PeerResponses {
     pub(super) fn json_response(&self, app: &ApiState, found: &impl Serialize) -> ApiResult {
         let text = serde_json::to_vec(found);
         let text = text.map_err(|error| ApiError::unavailable(error.to_string()))?;
-        Ok(self.with_missed_header(responses::budgeted_json(app.memory.reservation(), text)?))
+        Ok(self.with_missed_header(responses::budgeted_json_response(
+            app.memory.reservation(),
+            text,
+        )?))
     }
 
     /// Adds `x-glimpse-missed-nodes` to a response if any node did not carry out the request.

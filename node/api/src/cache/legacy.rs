@@ -49,13 +49,13 @@ pub(crate) async fn drop_cached(app: &Arc<ApiState>, id: &str) -> ApiResult {
 }
 
 /// `GET /v2/queued_images`
-pub(crate) async fn list_queued(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
+pub(crate) async fn list_queued_images(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
     let (contents, peers) = collect_queued_images(app, request).await;
     peers.json_response(app, &json!({ "queued_images": contents.queued_images }))
 }
 
 /// `DELETE /v2/queued_images`
-pub(crate) async fn clear_queue(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
+pub(crate) async fn clear_prefetch_queue(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
     let (contents, _) = collect_queued_images(app, request).await;
     app.data.cached.clear_queue();
     save_cache_state(app).await?;
@@ -83,13 +83,13 @@ async fn collect_cached_images(
     app: &Arc<ApiState>,
     request: &Parts,
 ) -> ApiResult<(CacheContents, PeerResponses)> {
-    let own = contents::local_contents(app).await?;
-    Ok(contents::merge_peers(own, app, request, "/v2/cached_images").await)
+    let own = contents::list_local_cache_contents(app).await?;
+    Ok(contents::merge_peer_cache_contents(own, app, request, "/v2/cached_images").await)
 }
 
 async fn collect_queued_images(app: &ApiState, request: &Parts) -> (CacheContents, PeerResponses) {
-    let own = contents::local_queue(app);
-    contents::merge_peers(own, app, request, "/v2/queued_images").await
+    let own = contents::list_local_prefetch_queue(app);
+    contents::merge_peer_cache_contents(own, app, request, "/v2/queued_images").await
 }
 
 fn deleted_count_response(count: usize) -> Response {

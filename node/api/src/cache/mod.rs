@@ -38,7 +38,7 @@ const LIST_PATH: &str = "/v2/cache?detail=true";
 const CLEAR_TARGET_HEADER: &str = "x-image-cache-clear-target";
 
 /// Relays a request that changes the cache to the peers, if it asks for that. `changed` is this node's result.
-pub(crate) async fn relay_change(
+pub(crate) async fn relay_cache_change(
     app: &ApiState,
     resource: &Resource<'_>,
     request: &Parts,
@@ -64,7 +64,7 @@ pub(crate) async fn relay_change(
     match changed {
         Err(error) if !peers.bodies.is_empty() => {
             if is_full(&error) {
-                peers.record_miss(&app.config.node.name, &error.message);
+                peers.record_missed_node(&app.config.node.name, &error.message);
             }
             Ok(peers.with_missed_header(responses::no_content()))
         }
@@ -78,14 +78,14 @@ fn path_with_id(template: &str, id: &str) -> String {
 }
 
 /// `GET /v2/cache`. With `detail=true`, the response includes lists that Glance does not have.
-pub(crate) async fn list_contents(
+pub(crate) async fn list_cache_contents(
     app: &Arc<ApiState>,
     context: &Context,
     request: &Parts,
 ) -> ApiResult {
     check_cache_access(app, context, "cache_list")?;
-    let own = contents::local_contents(app).await?;
-    let (contents, peers) = contents::merge_peers(own, app, request, LIST_PATH).await;
+    let own = contents::list_local_cache_contents(app).await?;
+    let (contents, peers) = contents::merge_peer_cache_contents(own, app, request, LIST_PATH).await;
     let query = request.uri.query().unwrap_or_default();
     if query.split('&').any(|pair| pair == "detail=true") {
         return peers.json_response(app, &contents);
@@ -128,21 +128,21 @@ pub(crate) async fn clear_cache_or_queue(
 
 /// `PUT /v2/cache/{id}`
 pub(crate) async fn queue_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
-    let image = find_cacheable(app, context, id).await?;
+    let image = find_cacheable_image(app, context, id).await?;
     enqueue_prefetch(app, &image).await?;
     Ok(StatusCode::ACCEPTED.into_response())
 }
 
 /// `DELETE /v2/cache/{id}`
 pub(crate) async fn evict_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
-    let id = find_evictable(app, context, id).await?;
+    let id = resolve_evictable_image_id(app, context, id).await?;
     evict_images(app, vec![id]).await?;
     Ok(responses::no_content())
 }
 
 /// `PUT /v2/cache/pins/{id}`: queues the image for fetching and protects it from eviction.
 pub(crate) async fn pin_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
-    let image = find_cacheable(app, context, id).await?;
+    let image = find_cacheable_image(app, context, id).await?;
     if Locations::of(&image, &app.stores, &[]).keep() == Keep::Memory {
         return Err(ApiError::conflict(
             "The image cannot be pinned, because its store is excluded from the disk cache.",
@@ -167,7 +167,7 @@ pub(crate) async fn pin_image(app: &Arc<ApiState>, context: &Context, id: &str) 
 
 /// `DELETE /v2/cache/pins/{id}`: makes the image evictable again.
 pub(crate) async fn unpin_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
-    let id = find_evictable(app, context, id).await?;
+    let id = resolve_evictable_image_id(app, context, id).await?;
     app.data.cached.pin(id, false);
     apply_pins(app).await?;
     save_cache_state(app).await?;
@@ -184,7 +184,9 @@ pub(crate) async fn list_caching_nodes(
     check_cache_access(app, context, "list_cached_nodes")?;
     let image = authorize::find_current_image(app, context, id).await?;
     let image = image.id.to_string();
-    let own = contents::local_contents(app).await?.cached_images;
+    let own = contents::list_local_cache_contents(app)
+        .await?
+        .cached_images;
     let mut nodes: Vec<String> = Vec::new();
     if own.iter().any(|entry| entry.image_id == image) {
         nodes.push(app.node_base_url(&request.headers));
@@ -210,7 +212,7 @@ pub(crate) async fn evict_deleted_images(app: &Arc<ApiState>, context: &Context)
 
 /// `POST /v2/cache/prune`: does nothing. Pruning would shrink the cache to `cache.size`, but that is a hard limit that
 /// the cache never exceeds.
-pub(crate) fn prune_cache(app: &ApiState, context: &Context) -> ApiResult {
+pub(crate) fn report_nothing_pruned(app: &ApiState, context: &Context) -> ApiResult {
     check_cache_access(app, context, "cache_prune")?;
     Ok(responses::json(
         "{\"total_files_pruned\":0,\"total_bytes_pruned\":0}",
@@ -220,11 +222,11 @@ pub(crate) fn prune_cache(app: &ApiState, context: &Context) -> ApiResult {
 /// Fails with 403 if the policy denies `rule`, or otherwise with 404 if the cache API is disabled.
 fn check_cache_access(app: &ApiState, context: &Context, rule: &str) -> ApiResult<()> {
     check_project(&app.policy, rule, context)?;
-    check_api_enabled(app, context, rule)
+    check_cache_api_enabled(app, context, rule)
 }
 
 /// Fails if the cache API is disabled: with 404 if the policy rule `rule` allows the caller, and otherwise with 403.
-fn check_api_enabled(app: &ApiState, context: &Context, rule: &str) -> ApiResult<()> {
+fn check_cache_api_enabled(app: &ApiState, context: &Context, rule: &str) -> ApiResult<()> {
     if app.config.cache.api {
         return Ok(());
     }
@@ -235,8 +237,12 @@ fn check_api_enabled(app: &ApiState, context: &Context, rule: &str) -> ApiResult
 }
 
 /// Looks up an active image that the caller is allowed to cache.
-async fn find_cacheable(app: &ApiState, context: &Context, id: &str) -> ApiResult<Arc<Image>> {
-    check_api_enabled(app, context, "cache_image")?;
+async fn find_cacheable_image(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+) -> ApiResult<Arc<Image>> {
+    check_cache_api_enabled(app, context, "cache_image")?;
     let image = authorize::find_allowed_image(app, context, id, "cache_image").await?;
     check_active(&image)?;
     Ok(image)
@@ -252,8 +258,12 @@ fn check_active(image: &Image) -> ApiResult<()> {
 }
 
 /// Resolves the ID of an image that the caller may evict. The image must exist or still be tracked by the cache.
-async fn find_evictable(app: &ApiState, context: &Context, id: &str) -> ApiResult<ImageId> {
-    check_api_enabled(app, context, "cache_delete")?;
+async fn resolve_evictable_image_id(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+) -> ApiResult<ImageId> {
+    check_cache_api_enabled(app, context, "cache_delete")?;
     let view = app.registry.read().await?;
     let found = authorize::find_visible_image(&view, context, id);
     match &found {
@@ -275,7 +285,7 @@ async fn enqueue_prefetch(app: &Arc<ApiState>, image: &Image) -> ApiResult<()> {
 }
 
 /// Runs `scan` on a blocking thread, with a permit to scan the whole cache.
-async fn scan_cache<T: Send + 'static>(
+async fn run_with_scan_permit<T: Send + 'static>(
     app: &Arc<ApiState>,
     scan: impl FnOnce(&ApiState) -> T + Send + 'static,
 ) -> ApiResult<T> {
@@ -292,7 +302,7 @@ async fn scan_cache<T: Send + 'static>(
 
 async fn evict_images(app: &Arc<ApiState>, images: Vec<ImageId>) -> ApiResult<()> {
     drop(app.registry.read().await?);
-    scan_cache(app, move |app| cached::evict_images(app, &images)).await??;
+    run_with_scan_permit(app, move |app| cached::evict_images(app, &images)).await??;
     apply_pins(app).await?;
     save_cache_state(app).await
 }

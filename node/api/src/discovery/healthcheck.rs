@@ -31,7 +31,7 @@ const MAX_ELECTION_TIMEOUTS: u32 = 4;
 
 /// Returns why the node cannot serve requests. It reads only local state. The reasons name no details, because the
 /// caller has no token.
-pub(crate) fn node_failure(plane: &DataPlane) -> Option<&'static str> {
+pub(crate) fn unhealthy_reason(plane: &DataPlane) -> Option<&'static str> {
     let (registry, config) = (&plane.registry, &plane.config.registry);
     let status = registry.status();
     let ticks = u32::try_from(config.election_ticks).unwrap_or(u32::MAX);
@@ -79,7 +79,7 @@ pub(crate) fn node_failure(plane: &DataPlane) -> Option<&'static str> {
 /// Responds to a health check with 200 in the format that `Accept` selects, or 204 for HEAD. Both become 503 while the
 /// configured marker files disable the node, or if `failure` says why it cannot serve. Clients that the configuration
 /// excludes get 404.
-pub(crate) async fn handle_request(
+pub(crate) async fn handle_healthcheck(
     method: &Method,
     headers: &HeaderMap,
     client: Option<IpAddr>,
@@ -167,7 +167,7 @@ mod tests {
         if let Some(accept) = accept {
             headers.insert(header::ACCEPT, HeaderValue::from_static(accept));
         }
-        handle_request(&method, &headers, None, &ApiConfig::default(), None).await
+        handle_healthcheck(&method, &headers, None, &ApiConfig::default(), None).await
     }
 
     async fn read_body(accept: Option<&'static str>) -> String {

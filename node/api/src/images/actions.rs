@@ -20,7 +20,7 @@ pub(crate) async fn restore_image(app: &ApiState, context: &Context, id: &str) -
 
 /// Deactivates an image, so that only admins can download it, or reactivates it. Also returns 204 if the image already
 /// has that status.
-pub(crate) async fn set_active(
+pub(crate) async fn deactivate_or_reactivate_image(
     app: &ApiState,
     context: &Context,
     id: &str,
@@ -41,7 +41,7 @@ pub(crate) async fn set_active(
             image.status.as_str()
         )));
     }
-    precondition::guarded_registry(&app.registry, headers, &image)?
+    precondition::registry_with_if_match(&app.registry, headers, &image)?
         .set_status(image.id, to)
         .await
         .map_err(|error| ApiError::from_status_change(error, StatusCode::FORBIDDEN))?;

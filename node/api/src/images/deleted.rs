@@ -37,8 +37,7 @@ pub(crate) async fn list_deleted_images(
     let view = app.registry.read().await?;
     let limit = limit.min(limits.api_limit_max);
     let page = view.pending_delete_images_from(first, Timestamp(u64::MAX), limit)?;
-    let mut body =
-        json!({"images": Value::from_iter(page.iter().map(|image| render_deleted(app, image)))});
+    let mut body = json!({"images": Value::from_iter(page.iter().map(|image| render_deleted_image(app, image)))});
     if let Some(last) = page.last().filter(|_| page.len() == limit) {
         let marker = last.row.saturating_add(1);
         body["next"] = format!("/v2/deleted_images?limit={limit}&marker={marker}").into();
@@ -46,7 +45,7 @@ pub(crate) async fn list_deleted_images(
     responses::budgeted_value(app, &body)
 }
 
-fn render_deleted(app: &ApiState, image: &Image) -> Value {
+fn render_deleted_image(app: &ApiState, image: &Image) -> Value {
     let kept_until = image
         .updated_at
         .plus(app.config.workers.reaper.keep_deleted);

@@ -23,7 +23,7 @@ pub(crate) const TYPICAL_JSON_BYTES: usize = 1024;
 
 /// Returns an upper bound on the bytes that [`write()`] appends for an image with these attributes, assuming locations
 /// of typical size.
-pub(crate) fn max_json_bytes(attributes: &Attributes) -> usize {
+pub(crate) fn max_image_json_bytes(attributes: &Attributes) -> usize {
     /// Allowance for the fields that have their own limits (names, tags, hashes, locations) and for JSON punctuation.
     const REST: usize = 16 << 10;
     /// Worst-case expansion of one byte: a control character is escaped like `\u0001`.
@@ -37,7 +37,12 @@ pub(crate) fn max_json_bytes(attributes: &Attributes) -> usize {
 }
 
 /// Appends the image as JSON, omitting what the caller may not see.
-pub(crate) fn write_image(out: &mut Vec<u8>, app: &ApiState, context: &Context, image: &Image) {
+pub(crate) fn write_image_json(
+    out: &mut Vec<u8>,
+    app: &ApiState,
+    context: &Context,
+    image: &Image,
+) {
     let attributes = &image.attributes;
     let mut id = [0; uuid::fmt::Hyphenated::LENGTH];
     let id = uuid::Uuid::from_bytes(image.id.0)
@@ -82,7 +87,9 @@ pub(crate) fn write_image(out: &mut Vec<u8>, app: &ApiState, context: &Context, 
     out.extend_from_slice(b"\",\"updated_at\":\"");
     timestamp::write(out, image.updated_at);
     out.extend_from_slice(b"\",\"tags\":[");
-    write_separated(out, &attributes.tags, |out, tag| write_string(out, tag));
+    write_separated(out, &attributes.tags, |out, tag| {
+        write_json_string(out, tag)
+    });
     out.extend_from_slice(b"],\"self\":\"/v2/images/");
     out.extend_from_slice(id);
     out.extend_from_slice(b"\",\"file\":\"/v2/images/");
@@ -97,29 +104,29 @@ pub(crate) fn write_image(out: &mut Vec<u8>, app: &ApiState, context: &Context, 
             continue;
         }
         out.push(b',');
-        write_string(out, name);
+        write_json_string(out, name);
         out.push(b':');
         write_optional_string(out, value.as_deref());
     }
     if let Some(import) = &image.import {
         write_import_properties(out, context, image, import);
     }
-    if image.is_lost() && is_owner(context, image) {
-        write_data_error(out, image);
+    if image.is_lost() && is_owner_or_admin(context, image) {
+        write_data_error_property(out, image);
     }
     write_locations(out, app, context, image);
     out.push(b'}');
 }
 
 /// Returns whether the caller owns the image or is an admin.
-fn is_owner(context: &Context, image: &Image) -> bool {
+fn is_owner_or_admin(context: &Context, image: &Image) -> bool {
     let owner = &image.attributes.owner;
     context.is_admin || owner.is_some() && *owner == context.project_id
 }
 
 /// Appends the property `os_glance_data_error`, which tells clients that no intact copy of an active image is left. The
 /// image's other fields are shown unchanged, because a copy may still be restored.
-fn write_data_error(out: &mut Vec<u8>, image: &Image) {
+fn write_data_error_property(out: &mut Vec<u8>, image: &Image) {
     out.extend_from_slice(b",\"os_glance_data_error\":\"No intact copy of the data is left: ");
     write_separated(out, &image.locations, |out, location| {
         write_escaped(out, location.defect().unwrap_or_default());
@@ -146,15 +153,15 @@ fn write_import_properties(out: &mut Vec<u8>, context: &Context, image: &Image, 
     }
     if let Some(task) = import.task {
         out.extend_from_slice(b",\"os_glance_import_task\":");
-        write_string(out, &task.to_string());
+        write_json_string(out, &task.to_string());
     }
     if let Some(failure) = &import.failure
-        && is_owner(context, image)
+        && is_owner_or_admin(context, image)
     {
         out.extend_from_slice(b",\"");
         out.extend_from_slice(LAST_IMPORT_ERROR.as_bytes());
         out.extend_from_slice(b"\":");
-        write_string(out, failure);
+        write_json_string(out, failure);
     }
 }
 
@@ -191,7 +198,7 @@ fn write_locations(out: &mut Vec<u8>, app: &ApiState, context: &Context, image: 
         && let Some(best) = locations.first()
     {
         out.extend_from_slice(b",\"direct_url\":");
-        write_string(out, &without_credentials(&best.url));
+        write_json_string(out, &without_credentials(&best.url));
     }
     if api.show_multiple_locations {
         out.extend_from_slice(b",\"locations\":[");
@@ -215,18 +222,18 @@ fn location_sort_key(app: &ApiState, location: &Location) -> Reverse<i64> {
 /// Appends `{"url":..., "metadata":{...}}`.
 pub(crate) fn write_location(out: &mut Vec<u8>, location: &Location) {
     out.extend_from_slice(b"{\"url\":");
-    write_string(out, &without_credentials(&location.url));
+    write_json_string(out, &without_credentials(&location.url));
     out.extend_from_slice(b",\"metadata\":{\"store\":");
-    write_string(out, &location.store);
+    write_json_string(out, &location.store);
     for (name, value) in location
         .metadata
         .iter()
         .filter(|(name, _)| *name != "store" && !is_internal(name))
     {
         out.push(b',');
-        write_string(out, name);
+        write_json_string(out, name);
         out.push(b':');
-        write_string(out, value);
+        write_json_string(out, value);
     }
     out.extend_from_slice(b"}}");
 }
@@ -246,7 +253,7 @@ pub(crate) fn write_separated<T>(
 }
 
 /// Appends a JSON string.
-pub(crate) fn write_string(out: &mut Vec<u8>, text: &str) {
+pub(crate) fn write_json_string(out: &mut Vec<u8>, text: &str) {
     out.push(b'"');
     write_escaped(out, text);
     out.push(b'"');
@@ -282,7 +289,7 @@ fn write_escaped(out: &mut Vec<u8>, text: &str) {
 
 fn write_optional_string(out: &mut Vec<u8>, text: Option<&str>) {
     match text {
-        Some(text) => write_string(out, text),
+        Some(text) => write_json_string(out, text),
         None => out.extend_from_slice(b"null"),
     }
 }
@@ -303,7 +310,7 @@ mod tests {
         #[test]
         fn json_strings_round_trip(text in any::<String>()) {
             let mut out = Vec::new();
-            write_string(&mut out, &text);
+            write_json_string(&mut out, &text);
             let read: String = serde_json::from_slice(&out).unwrap();
             prop_assert_eq!(read, text);
         }
@@ -312,7 +319,7 @@ mod tests {
     #[test]
     fn control_characters_are_escaped() {
         let mut out = Vec::new();
-        write_string(&mut out, "a\"\\\n\r\t\u{1}\u{1f}é");
+        write_json_string(&mut out, "a\"\\\n\r\t\u{1}\u{1f}é");
         assert_eq!(
             String::from_utf8(out).unwrap(),
             "\"a\\\"\\\\\\n\\r\\t\\u0001\\u001fé\""

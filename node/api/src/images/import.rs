@@ -55,7 +55,7 @@ pub(crate) async fn start_import(
     let import = parse_import_request(app, &body)?;
     let image = authorize::find_current_image(app, context, id).await?;
     check_storage_limit(app, &image).await?;
-    check_image_status(&image, &import.source)?;
+    check_image_importable(&image, &import.source)?;
     let rule = if import.source == Source::Store {
         "copy_image"
     } else {
@@ -67,13 +67,19 @@ pub(crate) async fn start_import(
         return Ok(StatusCode::ACCEPTED.into_response());
     };
     if let Some(host) = stage_host::find_stage_host(app, &image, &headers) {
-        precondition::check_write(&headers, image.version)?;
+        precondition::check_write_preconditions(&headers, image.version)?;
         let request = (Method::POST, "/import");
-        return stage_host::forward_request(app, (host, &image), request, &headers, Some(&body))
-            .await;
+        return stage_host::forward_to_stage_host(
+            app,
+            (host, &image),
+            request,
+            &headers,
+            Some(&body),
+        )
+        .await;
     }
     if let Source::Web { uri } = &import.source {
-        check_uri(app, context, uri).await?;
+        check_web_download_uri(app, context, uri).await?;
     }
     if import.must_succeed {
         for store in stores.iter().filter_map(|name| app.stores.get(name)) {
@@ -92,7 +98,7 @@ pub(crate) async fn start_import(
         stores,
         must_succeed: import.must_succeed,
     };
-    create_task(app, context, &image, spec, &headers).await?;
+    create_import_task(app, context, &image, spec, &headers).await?;
     Ok(StatusCode::ACCEPTED.into_response())
 }
 
@@ -119,12 +125,16 @@ async fn check_storage_limit(app: &ApiState, image: &Image) -> ApiResult<()> {
 }
 
 /// Checks that the node may fetch a `web-download` URI. Every rejection gives the same 400, whatever the reason.
-pub(crate) async fn check_uri(app: &ApiState, context: &Context, uri: &str) -> ApiResult<()> {
+pub(crate) async fn check_web_download_uri(
+    app: &ApiState,
+    context: &Context,
+    uri: &str,
+) -> ApiResult<()> {
     let invalid = || ApiError::bad_request("URI for web-download does not pass filtering");
     let outbound = Arc::clone(&app.outbound);
     let uri = uri.to_owned();
     let check = async move { outbound.check(&uri).await };
-    let checked = shares::check_url(app, context, check).await?;
+    let checked = shares::run_url_check_with_permit(app, context, check).await?;
     checked.map_err(|refused| invalid().with_cause(refused))
 }
 
@@ -143,7 +153,7 @@ pub(crate) struct ImportTaskSpec {
 }
 
 /// Creates an import task and wakes the job runner.
-pub(crate) async fn create_task(
+pub(crate) async fn create_import_task(
     app: &ApiState,
     context: &Context,
     image: &Image,
@@ -181,7 +191,7 @@ pub(crate) async fn create_task(
         },
     };
     let id = TaskId::from_random(rand::random());
-    let registry = precondition::guarded_registry(&app.registry, headers, image)?;
+    let registry = precondition::registry_with_if_match(&app.registry, headers, image)?;
     let region = matches!(task.plan.origin(), Source::Region { .. });
     let allowed = app.allowed(image.attributes.owner.as_deref()).await?;
     let _permit = shares::acquire_project_permit(app, &app.shares.task_creations, context).await?;
@@ -221,7 +231,7 @@ pub(crate) async fn create_task(
 /// gets half of the room that other projects leave.
 fn max_open_tasks(app: &ApiState, context: &Context) -> ApiResult<u64> {
     let mut limit = app.config.import.max_jobs;
-    if shares::limited_project(app, context).is_some() {
+    if shares::project_subject_to_shares(app, context).is_some() {
         let open = app.registry.read_local().open_tasks()?;
         let own = open
             .iter()
@@ -370,7 +380,7 @@ fn extract_method_fields(method: &Value) -> ApiResult<Value> {
 }
 
 /// Fails with 409 if the image's status does not suit the import method, or if its formats are not set.
-fn check_image_status(image: &Image, source: &Source) -> ApiResult<()> {
+fn check_image_importable(image: &Image, source: &Source) -> ApiResult<()> {
     let (status, refusal) = match source {
         Source::Store => (
             Status::Active,

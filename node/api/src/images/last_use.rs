@@ -27,7 +27,7 @@ const SHORT_OF_COPIES: &str = "os_glance_short_of_copies";
 
 /// Removes this module's parameters from `filters`, where the parser has put them as properties. Returns `None` if
 /// there are none.
-pub(super) fn take_parameters(filters: &mut Vec<Filter>) -> ApiResult<Option<UseQuery>> {
+pub(super) fn take_last_use_parameters(filters: &mut Vec<Filter>) -> ApiResult<Option<UseQuery>> {
     let mut taken = filters.extract_if(.., |filter| {
         matches!(filter, Filter::Property(name, _) if [LAST_USE, UNUSED_FOR, SHORT_OF_COPIES].contains(&name.as_str()))
     });
@@ -63,7 +63,7 @@ pub(super) struct UseListing {
 
 impl UseListing {
     /// Authorizes the listing, and fetches the latest uses from the other nodes.
-    pub(super) async fn prepare(
+    pub(super) async fn authorize_and_fetch_uses(
         app: &ApiState,
         context: &Context,
         query: UseQuery,
@@ -84,7 +84,7 @@ impl UseListing {
     }
 
     /// Adds the times to the image's JSON object, with which `out` must end.
-    pub(super) fn extend_image(&self, out: &mut Vec<u8>, app: &ApiState, image: &Image) {
+    pub(super) fn append_use_times(&self, out: &mut Vec<u8>, app: &ApiState, image: &Image) {
         let used = app.data.last_use.get(image);
         let times = [used, self.coverage.unused_since(image, used)];
         let [used, since] = times.map(|time| json!(time.map(timestamp::text)));
@@ -105,7 +105,7 @@ impl UseListing {
 }
 
 /// Returns true if showing the image counts as a use, because its record hands out a location.
-pub(crate) fn is_show_a_use(
+pub(crate) fn show_counts_as_use(
     app: &ApiState,
     context: &Context,
     image: &Image,

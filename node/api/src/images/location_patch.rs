@@ -111,9 +111,12 @@ pub(crate) enum LocationChange {
 
 impl LocationChange {
     /// Parses an `add` at `position`, or a `replace` if there is no position.
-    pub(crate) fn parse_write(position: Option<&str>, value: &Value) -> Result<Self, BadLocation> {
+    pub(crate) fn parse_add_or_replace(
+        position: Option<&str>,
+        value: &Value,
+    ) -> Result<Self, BadLocation> {
         if let Some(position) = position {
-            let at = parse_index(position)?;
+            let at = parse_location_index(position)?;
             return Ok(Self::Add(at, RequestedLocation::parse(value)?));
         }
         let values = value
@@ -128,7 +131,9 @@ impl LocationChange {
 
     /// Parses a `remove` at `position`.
     pub(crate) fn parse_remove(position: Option<&str>) -> Result<Self, BadLocation> {
-        Ok(Self::Remove(parse_index(position.unwrap_or_default())?))
+        Ok(Self::Remove(parse_location_index(
+            position.unwrap_or_default(),
+        )?))
     }
 
     /// Returns the number of locations after this change, given that there are `now` before it.
@@ -141,7 +146,7 @@ impl LocationChange {
     }
 }
 
-fn parse_index(position: &str) -> Result<Option<usize>, BadLocation> {
+fn parse_location_index(position: &str) -> Result<Option<usize>, BadLocation> {
     match position {
         "-" => Ok(None),
         // An index that overflows is simply past the end of the list.
@@ -285,7 +290,7 @@ impl<'a> LocationPatcher<'a> {
                         data.locations.push(location);
                     }
                 } else {
-                    data.locations = replace_metadata(&data.locations, wanted)?;
+                    data.locations = replace_location_metadata(&data.locations, wanted)?;
                 }
             }
         }
@@ -308,7 +313,7 @@ impl<'a> LocationPatcher<'a> {
         {
             let url = location.url.clone();
             let check = async move { external::check_length(&store, &url, size).await };
-            shares::check_url(app, self.caller, check)
+            shares::run_url_check_with_permit(app, self.caller, check)
                 .await?
                 .map_err(|refused| ApiError::new(StatusCode::BAD_REQUEST, refused.to_string()))?;
         }
@@ -325,7 +330,7 @@ impl<'a> LocationPatcher<'a> {
             let store = store.clone();
             let url = url.to_owned();
             let query = async move { external::size_at(&plane, &store, &url).await };
-            shares::check_url(app, self.caller, query).await?
+            shares::run_url_check_with_permit(app, self.caller, query).await?
         };
         Ok(size.ok_or(BadLocation::Invalid)?)
     }
@@ -375,7 +380,7 @@ impl<'a> LocationPatcher<'a> {
 
 /// Applies a `replace` to an image that already has locations, which may change only their order and metadata. A URL
 /// matches with or without its credentials, and each location keeps its store.
-fn replace_metadata(
+fn replace_location_metadata(
     before: &[Location],
     wanted: &[RequestedLocation],
 ) -> Result<Vec<Location>, BadLocation> {

@@ -47,7 +47,7 @@ pub(crate) async fn list_locations(app: &ApiState, context: &Context, id: &str) 
     out.push(b'[');
     write_separated(&mut out, visible, image_view::write_location);
     out.push(b']');
-    responses::budgeted_json(app.memory.reservation(), out)
+    responses::budgeted_json_response(app.memory.reservation(), out)
 }
 
 /// `POST /v2/images/{id}/locations`: creates a task that adds the location.
@@ -88,7 +88,7 @@ pub(crate) async fn add_location(
         let url = url.clone();
         async move { external::check_outbound_filter(&plane, &store, &url).await }
     };
-    if let Err(refused) = shares::check_url(app, context, check).await? {
+    if let Err(refused) = shares::run_url_check_with_permit(app, context, check).await? {
         let message = "URI for add location does not pass filtering";
         return Err(ApiError::bad_request(message).with_cause(refused));
     }
@@ -109,7 +109,7 @@ pub(crate) async fn add_location(
         stores: Vec::new(),
         must_succeed: true,
     };
-    import::create_task(app, context, &image, spec, &headers).await?;
+    import::create_import_task(app, context, &image, spec, &headers).await?;
     Ok(StatusCode::ACCEPTED.into_response())
 }
 
@@ -175,7 +175,7 @@ pub(crate) async fn remove_from_store(
     for _ in 0..images::MAX_ATTEMPTS {
         let image = authorize::find_allowed_image(app, context, id, "get_image_location").await?;
         authorize::check_policy(&app.policy, "delete_image_location", context, &image)?;
-        precondition::guarded_registry(&app.registry, headers, &image)?;
+        precondition::registry_with_if_match(&app.registry, headers, &image)?;
         if image.status != Status::Active {
             return Err(ApiError::conflict(
                 "It's not allowed to remove image data from store if image status is not 'active'",

@@ -18,7 +18,7 @@ use serde_json::Value;
 
 use crate::{
     ApiResult, authorize,
-    images::image_view::{write_separated, write_string},
+    images::image_view::{write_json_string, write_separated},
     request::{body, precondition},
     responses,
     state::ApiState,
@@ -31,7 +31,7 @@ const MAX_MEMBER_LENGTH: usize = 255;
 pub(crate) async fn list_members(app: &ApiState, context: &Context, id: &str) -> ApiResult {
     let view = app.registry.read().await?;
     let image = authorize::find_visible_image(&view, context, id)?;
-    check_shared(app, context, &image)?;
+    require_shared_image(app, context, &image)?;
     authorize::check_policy(&app.policy, "get_members", context, &image)?;
     let members = view.members(image.id)?;
     let mut out = Vec::with_capacity(64 + members.len() * 256);
@@ -39,9 +39,9 @@ pub(crate) async fn list_members(app: &ApiState, context: &Context, id: &str) ->
     let visible = members
         .iter()
         .filter(|member| may_see_member(app, context, &image, &member.member_id));
-    write_separated(&mut out, visible, write_member);
+    write_separated(&mut out, visible, write_member_json);
     out.extend_from_slice(b"],\"schema\":\"/v2/schemas/members\"}");
-    responses::budgeted_json(app.memory.reservation(), out)
+    responses::budgeted_json_response(app.memory.reservation(), out)
 }
 
 /// `POST .../members`
@@ -64,10 +64,10 @@ pub(crate) async fn add_member(
     }
     attribute::reject_4_byte_chars(&member)?;
     let image = authorize::find_current_image(app, context, id).await?;
-    check_shared(app, context, &image)?;
+    require_shared_image(app, context, &image)?;
     authorize::check_policy(&app.policy, "add_member", context, &image)?;
     let quota = app.config.limits.image_member_quota;
-    let added = precondition::guarded_registry(&app.registry, &headers, &image)?
+    let added = precondition::registry_with_if_match(&app.registry, &headers, &image)?
         .add_member(image.id, member.clone(), quota)
         .await;
     match added {
@@ -92,7 +92,7 @@ pub(crate) async fn show_member(
 ) -> ApiResult {
     let view = app.registry.read().await?;
     let image = authorize::find_visible_image(&view, context, id)?;
-    check_shared(app, context, &image)
+    require_shared_image(app, context, &image)
         .and_then(|()| find_visible_member(app, context, &view, &image, member))
         .map(|found| member_response(&found))
         .map_err(|error| match error.status {
@@ -112,14 +112,14 @@ pub(crate) async fn update_member(
     let headers = request.headers().clone();
     let expected = "Expected a status in the form: {\"status\": \"status\"}";
     let status = read_string_field(app, request, "status", expected).await?;
-    let image = find_with_member(app, context, id, member).await?;
-    authorize::check_member(&app.policy, "modify_member", context, &image, member)?;
+    let image = find_image_with_member(app, context, id, member).await?;
+    authorize::check_member_policy(&app.policy, "modify_member", context, &image, member)?;
     let status = MemberStatus::parse(&status).ok_or_else(|| {
         ApiError::bad_request(
             "Incorrect request: Status must be \"pending\", \"accepted\" or \"rejected\".",
         )
     })?;
-    let updated = precondition::guarded_registry(&app.registry, &headers, &image)?
+    let updated = precondition::registry_with_if_match(&app.registry, &headers, &image)?
         .set_member_status(image.id, member.to_owned(), status)
         .await?;
     Ok(member_response(&updated))
@@ -133,16 +133,16 @@ pub(crate) async fn delete_member(
     member: &str,
     headers: &HeaderMap,
 ) -> ApiResult {
-    let image = find_with_member(app, context, id, member).await?;
-    authorize::check_member(&app.policy, "delete_member", context, &image, member)?;
-    precondition::guarded_registry(&app.registry, headers, &image)?
+    let image = find_image_with_member(app, context, id, member).await?;
+    authorize::check_member_policy(&app.policy, "delete_member", context, &image, member)?;
+    precondition::registry_with_if_match(&app.registry, headers, &image)?
         .remove_member(image.id, member.to_owned())
         .await?;
     Ok(responses::no_content())
 }
 
 /// Looks up a shared image and checks that it has this member and that the caller may see the member.
-async fn find_with_member(
+async fn find_image_with_member(
     app: &ApiState,
     context: &Context,
     id: &str,
@@ -150,7 +150,7 @@ async fn find_with_member(
 ) -> ApiResult<Arc<Image>> {
     let view = app.registry.read().await?;
     let image = authorize::find_visible_image(&view, context, id)?;
-    check_shared(app, context, &image)?;
+    require_shared_image(app, context, &image)?;
     // Like Glance, return 403 before looking up the member, so that the response does not reveal whether it exists.
     authorize::check_policy(&app.policy, "get_member", context, &image)?;
     find_visible_member(app, context, &view, &image, member)?;
@@ -180,12 +180,12 @@ fn find_visible_member(
 /// Returns whether the caller may see this member of the image. The owner and admins see all members, and any other
 /// project only itself. As in Glance, the policy rule `get_member` can hide more members but not reveal more.
 fn may_see_member(app: &ApiState, context: &Context, image: &Image, member: &str) -> bool {
-    authorize::check_member(&app.policy, "get_member", context, image, member).is_ok()
+    authorize::check_member_policy(&app.policy, "get_member", context, image, member).is_ok()
 }
 
 /// Fails with 403 unless the image is shared. `get_image` is checked first, so that the error reveals nothing about an
 /// image that the caller may not see.
-fn check_shared(app: &ApiState, context: &Context, image: &Image) -> ApiResult<()> {
+fn require_shared_image(app: &ApiState, context: &Context, image: &Image) -> ApiResult<()> {
     authorize::check_policy(&app.policy, "get_image", context, image)?;
     if image.attributes.visibility == Visibility::Shared {
         Ok(())
@@ -213,13 +213,13 @@ async fn read_string_field(
 
 fn member_response(member: &Member) -> Response {
     let mut out = Vec::with_capacity(256);
-    write_member(&mut out, member);
+    write_member_json(&mut out, member);
     responses::json(out)
 }
 
-fn write_member(out: &mut Vec<u8>, member: &Member) {
+fn write_member_json(out: &mut Vec<u8>, member: &Member) {
     out.extend_from_slice(b"{\"member_id\":");
-    write_string(out, &member.member_id);
+    write_json_string(out, &member.member_id);
     out.extend_from_slice(b",\"image_id\":\"");
     out.extend_from_slice(member.image_id.to_string().as_bytes());
     out.extend_from_slice(b"\",\"status\":\"");

@@ -200,7 +200,7 @@ fn parse_operation(
                 malformed_error("The operation requires a member named \"value\".")
             })?;
             if name == "locations" {
-                Change::Locations(LocationChange::parse_write(position, &value)?)
+                Change::Locations(LocationChange::parse_add_or_replace(position, &value)?)
             } else if kind == Operation::Add {
                 let fresh = media == MediaType::V20;
                 Change::Add { name, value, fresh }

@@ -11,7 +11,7 @@ use glimpse_registry::{image::Attributes, query::Filter};
 use crate::images::patch::Change;
 
 /// Fails with 403, naming the property, unless the caller may create every custom property of a new image.
-pub(crate) fn check_create(
+pub(crate) fn authorize_new_properties(
     policy: &Policy,
     context: &Context,
     attributes: &Attributes,
@@ -25,7 +25,7 @@ pub(crate) fn check_create(
 
 /// Fails with 403 if `change` concerns a custom property and the caller may not make it. Replacing or removing a
 /// property that the caller may not read gives the same 409 as for a missing property.
-pub(crate) fn check_change(
+pub(crate) fn authorize_property_change(
     policy: &Policy,
     context: &Context,
     attributes: &Attributes,

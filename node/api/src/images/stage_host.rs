@@ -40,7 +40,7 @@ pub(crate) fn find_stage_host<'i>(
 /// # Errors
 /// 504 if the worker does not respond within the `outbound` timeouts, or the worker's own status if it rejects the
 /// request.
-pub(crate) async fn forward_request(
+pub(crate) async fn forward_to_stage_host(
     app: &ApiState,
     (host, image): (&str, &Image),
     (method, rest): (Method, &str),

@@ -18,7 +18,7 @@ pub(crate) async fn add_tag(
 ) -> ApiResult {
     attribute::check_tag(tag)?;
     let image = authorize::find_allowed_image(app, context, id, "modify_image").await?;
-    let registry = precondition::guarded_registry(&app.registry, headers, &image)?;
+    let registry = precondition::registry_with_if_match(&app.registry, headers, &image)?;
     let quota = app.config.limits.image_tag_quota;
     match registry.add_tag(image.id, tag.to_owned(), quota).await {
         Err(Rejected(Rejection::CountQuota {
@@ -40,7 +40,7 @@ pub(crate) async fn remove_tag(
     headers: &HeaderMap,
 ) -> ApiResult {
     let image = authorize::find_allowed_image(app, context, id, "modify_image").await?;
-    let registry = precondition::guarded_registry(&app.registry, headers, &image)?;
+    let registry = precondition::registry_with_if_match(&app.registry, headers, &image)?;
     registry.remove_tag(image.id, tag.to_owned()).await?;
     Ok(responses::no_content())
 }

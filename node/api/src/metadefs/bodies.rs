@@ -49,7 +49,7 @@ pub(super) async fn parse_namespace(
 ) -> ApiResult<NewNamespace> {
     let (mut children, reserved) =
         read_validated_object(app, request, &READ_ONLY, &SCHEMAS.namespace).await?;
-    let attributes = take_attributes(&mut children, project)?;
+    let attributes = take_namespace_attributes(&mut children, project)?;
     let definitions = extract_definitions(&mut children)?;
     Ok(NewNamespace {
         attributes,
@@ -87,7 +87,7 @@ pub(super) async fn parse_tags(
 
 /// Builds a tag definition, or fails with 400 if the name is invalid.
 pub(super) fn tag_definition(name: &str) -> ApiResult<NewDefinition> {
-    check_name(name)?;
+    check_metadef_name(name)?;
     Ok(NewDefinition {
         kind: Kind::Tag,
         name: name.to_owned(),
@@ -116,7 +116,7 @@ async fn read_validated_object(
 }
 
 /// Removes the namespace's own attributes from the JSON object and returns them.
-fn take_attributes(
+fn take_namespace_attributes(
     members: &mut Map<String, Value>,
     project: Option<&str>,
 ) -> ApiResult<NamespaceAttributes> {
@@ -132,7 +132,7 @@ fn take_attributes(
         owner: text("owner")?.or_else(|| project.map(str::to_owned)),
         protected: members.remove("protected") == Some(Value::Bool(true)),
     };
-    check_name(&attributes.name)?;
+    check_metadef_name(&attributes.name)?;
     Ok(attributes)
 }
 
@@ -155,7 +155,7 @@ fn extract_definitions(members: &mut Map<String, Value>) -> ApiResult<Vec<NewDef
     }
     if let Some(Value::Object(properties)) = members.get("properties") {
         for (name, definition) in properties {
-            check_name(name)?;
+            check_metadef_name(name)?;
             found.push(NewDefinition {
                 kind: Kind::Property,
                 name: name.clone(),
@@ -187,7 +187,7 @@ fn to_definition(kind: Kind, mut body: Map<String, Value>) -> ApiResult<NewDefin
     let Some(Value::String(name)) = name else {
         return Err(ApiError::bad_request("'name' is a required property"));
     };
-    check_name(&name)?;
+    check_metadef_name(&name)?;
     if let Some(Value::String(description)) = body.get("description") {
         attribute::reject_4_byte_chars(description)?;
     }
@@ -199,7 +199,7 @@ fn to_definition(kind: Kind, mut body: Map<String, Value>) -> ApiResult<NewDefin
 }
 
 /// Validates a name. Empty names and names with a slash are rejected, because no URL path could address them.
-fn check_name(name: &str) -> ApiResult<()> {
+fn check_metadef_name(name: &str) -> ApiResult<()> {
     attribute::reject_4_byte_chars(name)
         .map_err(|_| ApiError::bad_request("Name can't contain 4 byte unicode characters."))?;
     if name.is_empty() || name.contains('/') {

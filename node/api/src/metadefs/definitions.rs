@@ -35,7 +35,7 @@ struct KindRules {
     remove: &'static str,
 }
 
-const fn kind_rules(kind: Kind) -> KindRules {
+const fn policy_rules_for_kind(kind: Kind) -> KindRules {
     match kind {
         Kind::Object => KindRules {
             label: "metadata object",
@@ -99,7 +99,7 @@ impl<'a> Definitions<'a> {
     /// `GET .../{part}`
     pub(crate) async fn list_definitions(&self, query: &str) -> ApiResult {
         let kind = self.kind;
-        let rules = kind_rules(self.kind);
+        let rules = policy_rules_for_kind(self.kind);
         let listing = match kind {
             Kind::Tag => Some(Listing::for_tags(query)?),
             // The query is validated but otherwise ignored: all objects are returned.
@@ -121,14 +121,14 @@ impl<'a> Definitions<'a> {
         if hides && check_namespace_policy(self.app, rules.get, self.context, &namespace).is_err() {
             found.clear();
         }
-        budgeted_value(self.app, &render_list(&namespace, kind, &found))
+        budgeted_value(self.app, &render_definition_list(&namespace, kind, &found))
     }
 
     /// `POST .../{part}` for every kind except tags.
     pub(crate) async fn add_definition(&self, request: Request<Body>) -> ApiResult {
         let definition = bodies::parse_definition(self.app, request, self.kind).await?;
         let (_, namespace) = self
-            .find_allowed_namespace(kind_rules(self.kind).add)
+            .find_allowed_namespace(policy_rules_for_kind(self.kind).add)
             .await?;
         self.create_definition(&namespace, "", definition).await
     }
@@ -143,7 +143,7 @@ impl<'a> Definitions<'a> {
 
     /// `POST .../tags`: replaces all tags, or appends to them if `X-Openstack-Append` is true. As in Glance, an empty
     /// list changes nothing.
-    pub(crate) async fn add_tags(&self, request: Request<Body>) -> ApiResult {
+    pub(crate) async fn replace_or_append_tags(&self, request: Request<Body>) -> ApiResult {
         let append = header_text(request.headers(), "x-openstack-append").is_some_and(is_true);
         let definitions = bodies::parse_tags(self.app, request).await?;
         let (_, namespace) = self.find_allowed_namespace("add_metadef_tags").await?;
@@ -171,7 +171,9 @@ impl<'a> Definitions<'a> {
         let resource_type = query.iter().rev().find(|(name, value)| {
             kind == Kind::Property && name == "resource_type" && !value.is_empty()
         });
-        let (view, namespace) = self.find_allowed_namespace(kind_rules(kind).get).await?;
+        let (view, namespace) = self
+            .find_allowed_namespace(policy_rules_for_kind(kind).get)
+            .await?;
         let mut wanted = item;
         if let Some((_, name)) = resource_type {
             check_namespace_policy(app, "get_metadef_resource_type", self.context, &namespace)?;
@@ -198,7 +200,7 @@ impl<'a> Definitions<'a> {
         let headers = request.headers().clone();
         let definition = bodies::parse_definition(self.app, request, self.kind).await?;
         let (view, namespace) = self
-            .find_allowed_namespace(kind_rules(self.kind).modify)
+            .find_allowed_namespace(policy_rules_for_kind(self.kind).modify)
             .await?;
         let found = find_definition(&view, &namespace, self.kind, item)?;
         let command = MetadefCommand::UpdateDefinition {
@@ -214,7 +216,7 @@ impl<'a> Definitions<'a> {
     /// `DELETE .../{part}/{name}`
     pub(crate) async fn remove(&self, item: &str, headers: &HeaderMap) -> ApiResult {
         let (view, namespace) = self
-            .find_allowed_namespace(kind_rules(self.kind).remove)
+            .find_allowed_namespace(policy_rules_for_kind(self.kind).remove)
             .await?;
         let found = find_definition(&view, &namespace, self.kind, item)?;
         let command = MetadefCommand::RemoveDefinition {
@@ -287,12 +289,12 @@ impl<'a> Definitions<'a> {
     fn change_error(&self, error: RegistryError, namespace: &Namespace, item: &str) -> ApiError {
         let namespace = &namespace.attributes.name;
         if let Rejected(Rejection::DefinitionNotFound) = error {
-            return not_found(self.kind, item);
+            return definition_not_found(self.kind, item);
         }
         if let Rejected(Rejection::DefinitionExists { name }) = error {
             return ApiError::conflict(format!(
                 "A {} with name={name} already exists in namespace={namespace}.",
-                kind_rules(self.kind).label
+                policy_rules_for_kind(self.kind).label
             ));
         }
         map_registry_error(error, namespace)
@@ -306,7 +308,7 @@ fn find_definition(
     name: &str,
 ) -> ApiResult<Definition> {
     let found = view.definition(namespace.id, kind, name)?;
-    found.ok_or_else(|| not_found(kind, name))
+    found.ok_or_else(|| definition_not_found(kind, name))
 }
 
 /// Parses a boolean header value the way Glance does.
@@ -315,7 +317,7 @@ fn is_true(text: &str) -> bool {
     words.any(|word| word.eq_ignore_ascii_case(text.trim()))
 }
 
-fn render_list(namespace: &Namespace, kind: Kind, found: &[Definition]) -> Value {
+fn render_definition_list(namespace: &Namespace, kind: Kind, found: &[Definition]) -> Value {
     match kind {
         Kind::Object => {
             let show = |object: &Definition| render::object_json(namespace, object, "");
@@ -344,6 +346,9 @@ fn render_definition(namespace: &Namespace, kind: Kind, definition: &Definition)
     }
 }
 
-fn not_found(kind: Kind, name: &str) -> ApiError {
-    ApiError::not_found(format!("Could not find {} {name}", kind_rules(kind).label))
+fn definition_not_found(kind: Kind, name: &str) -> ApiError {
+    ApiError::not_found(format!(
+        "Could not find {} {name}",
+        policy_rules_for_kind(kind).label
+    ))
 }

@@ -55,7 +55,7 @@ pub(crate) async fn list_namespaces(app: &ApiState, context: &Context, query: &s
             break;
         }
         let mut item = render::namespace_json(namespace);
-        add_associations(&view, namespace, &mut item)?;
+        insert_associations_json(&view, namespace, &mut item)?;
         let item = Value::Object(item);
         bytes += item.to_string().len();
         rendered.push(item);
@@ -156,12 +156,16 @@ pub(crate) async fn show_namespace(
         }
         None => None,
     };
-    let rendered = render_full(&view, &namespace, &prefix.unwrap_or_default())?;
+    let rendered = render_full_namespace(&view, &namespace, &prefix.unwrap_or_default())?;
     conditional_response(app, headers, namespace.version, &Value::Object(rendered))
 }
 
 /// Renders a namespace with all its definitions, prepending `prefix` to property names.
-fn render_full(view: &View, namespace: &Namespace, prefix: &str) -> ApiResult<Map<String, Value>> {
+fn render_full_namespace(
+    view: &View,
+    namespace: &Namespace,
+    prefix: &str,
+) -> ApiResult<Map<String, Value>> {
     let mut rendered = render::namespace_json(namespace);
     let id = namespace.id;
     let objects = view.definitions(id, Kind::Object)?;
@@ -180,11 +184,11 @@ fn render_full(view: &View, namespace: &Namespace, prefix: &str) -> ApiResult<Ma
         let names = tags.iter().rev().map(|tag| tag.name.as_str());
         rendered.insert("tags".to_owned(), render::tags_json(names));
     }
-    add_associations(view, namespace, &mut rendered)?;
+    insert_associations_json(view, namespace, &mut rendered)?;
     Ok(rendered)
 }
 
-fn add_associations(
+fn insert_associations_json(
     view: &View,
     namespace: &Namespace,
     rendered: &mut Map<String, Value>,

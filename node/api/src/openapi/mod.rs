@@ -24,7 +24,7 @@ pub(crate) const PATH: &str = "/openapi.json";
 const COMMON_ERROR_STATUSES: [u16; 2] = [401, 503];
 
 /// Generates the OpenAPI document for a node with this configuration.
-pub(crate) fn build_document(config: &Config, schemas: &Schemas) -> Bytes {
+pub(crate) fn build_openapi_document(config: &Config, schemas: &Schemas) -> Bytes {
     let mut paths = Map::new();
     for path in PATHS {
         if Resource::from_path(path).is_some_and(|resource| resource.is_disabled(config)) {
@@ -69,7 +69,7 @@ fn describe_operation(op: &Operation) -> Value {
         responses.insert(status.to_string(), response);
     }
     for status in op.error_statuses.iter().chain(&COMMON_ERROR_STATUSES) {
-        responses.insert(status.to_string(), error_response(*status));
+        responses.insert(status.to_string(), describe_error_response(*status));
     }
     let parameters: Vec<Value> = op.parameters.iter().map(describe_parameter).collect();
     let mut rendered = json!({
@@ -109,7 +109,7 @@ fn schema_reference(name: &str) -> Value {
 }
 
 /// Describes an error response in each format that `Accept` can select.
-fn error_response(status: u16) -> Value {
+fn describe_error_response(status: u16) -> Value {
     json!({
         "description": status_reason(status),
         "content": {
@@ -174,7 +174,7 @@ fn add_unversioned_paths(paths: &mut Map<String, Value>) {
     add(
         "/healthcheck",
         "Check whether the node should receive requests",
-        json!({"200": error_response(200), "503": error_response(503)}),
+        json!({"200": describe_error_response(200), "503": describe_error_response(503)}),
     );
     let document = json_response(200, json!({"type": "object"}));
     add(PATH, "Get this OpenAPI document", json!({"200": document}));
@@ -214,7 +214,7 @@ mod tests {
             assert!(rules.any(|rule| rule.name == op.rule), "{}", op.rule);
         }
         let schemas = Schemas::new(&ImageFormatConfig::default());
-        let document = build_document(&Config::default(), &schemas);
+        let document = build_openapi_document(&Config::default(), &schemas);
         let document: Value = serde_json::from_slice(&document).unwrap();
         let mut pending = vec![&document];
         while let Some(value) = pending.pop() {

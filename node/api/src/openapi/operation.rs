@@ -48,7 +48,11 @@ pub(super) enum Parameter {
 }
 
 /// Creates an operation with no summary, parameters, body or responses.
-pub(super) const fn op(method: &'static str, path: &'static str, rule: &'static str) -> Operation {
+pub(super) const fn new_operation(
+    method: &'static str,
+    path: &'static str,
+    rule: &'static str,
+) -> Operation {
     Operation {
         method,
         path,

@@ -23,7 +23,7 @@ pub(super) fn component_schemas(schemas: &Schemas) -> Value {
         }
         all.insert(name, schema);
     }
-    for more in [other_schemas(), cache_schemas(), edge_schemas()] {
+    for more in [general_api_schemas(), cache_schemas(), edge_schemas()] {
         if let Value::Object(more) = more {
             all.extend(more);
         }
@@ -37,7 +37,7 @@ fn object_schema(required: &[&str], properties: Value) -> Value {
 }
 
 /// Builds the schema of an object with one property, which is required.
-fn wrapper_schema(name: &str, property: Value) -> Value {
+fn single_property_schema(name: &str, property: Value) -> Value {
     object_schema(&[name], json!({name: property}))
 }
 
@@ -49,13 +49,13 @@ fn edge_schemas() -> Value {
     let index = json!({"type": "integer", "minimum": 0});
     let chunks = json!({"type": "array", "items": index, "minItems": 1});
     json!({
-        "boot": wrapper_schema("chunks", chunks.clone()),
-        "boot_set": wrapper_schema("boots", array_schema(chunks.clone())),
+        "boot": single_property_schema("chunks", chunks.clone()),
+        "boot_set": single_property_schema("boots", array_schema(chunks.clone())),
         "hold": object_schema(&["token", "expires_in"], json!({
             "token": {"type": "string"},
             "expires_in": {"type": "integer", "minimum": 0},
         })),
-        "tickets": wrapper_schema("tickets", json!({
+        "tickets": single_property_schema("tickets", json!({
             "type": "object",
             "maxProperties": 1024,
             "propertyNames": {"type": "string", "format": "uuid"},
@@ -87,10 +87,10 @@ fn cache_schemas() -> Value {
             "failed_images": array_schema(json!({"type": "object"})),
             "images_left_out": {"type": "integer"},
         })),
-        "cached_images": wrapper_schema("cached_images", images.clone()),
-        "queued_images": wrapper_schema("queued_images", ids.clone()),
+        "cached_images": single_property_schema("cached_images", images.clone()),
+        "queued_images": single_property_schema("queued_images", ids.clone()),
         "nodes": array_schema(json!({"type": "string"})),
-        "explained": wrapper_schema("explained", array_schema(object_schema(&["node", "image_id", "chunks"], json!({
+        "explained": single_property_schema("explained", array_schema(object_schema(&["node", "image_id", "chunks"], json!({
             "node": {"type": "string"},
             "image_id": {"type": "string"},
             "ended_at": {"type": "number"},
@@ -108,11 +108,11 @@ fn cache_schemas() -> Value {
             "total_files_pruned": {"type": "integer"},
             "total_bytes_pruned": {"type": "integer"},
         })),
-        "deleted": wrapper_schema("num_deleted", json!({"type": "integer"})),
+        "deleted": single_property_schema("num_deleted", json!({"type": "integer"})),
     })
 }
 
-fn other_schemas() -> Value {
+fn general_api_schemas() -> Value {
     json!({
         "any": {},
         "null": {"type": "null"},
@@ -122,7 +122,7 @@ fn other_schemas() -> Value {
             "code": {"type": "string"},
             "title": {"type": "string"},
         })),
-        "versions": wrapper_schema("versions", array_schema(object_schema(&["id", "status", "links"], json!({
+        "versions": single_property_schema("versions", array_schema(object_schema(&["id", "status", "links"], json!({
             "id": {"type": "string"},
             "status": {"enum": ["CURRENT", "SUPPORTED"]},
             "links": {"type": "array"},
@@ -149,7 +149,7 @@ fn other_schemas() -> Value {
             "all_stores": {"type": "boolean"},
             "all_stores_must_succeed": {"type": "boolean"},
         })),
-        "image_tasks": wrapper_schema("tasks", array_schema(json!({"type": "object"}))),
+        "image_tasks": single_property_schema("tasks", array_schema(json!({"type": "object"}))),
         "location": object_schema(&["url"], json!({
             "url": {"type": "string"},
             "validation_data": {
@@ -164,10 +164,10 @@ fn other_schemas() -> Value {
             "url": {"type": "string"},
             "metadata": {"type": "object"},
         }))),
-        "new_member": wrapper_schema("member", json!({"type": "string"})),
-        "member_status": wrapper_schema("status", json!({"enum": ["accepted", "rejected", "pending"]})),
-        "import_methods": wrapper_schema("import-methods", json!({"type": "object"})),
-        "stores": wrapper_schema("stores", array_schema(object_schema(&["id"], json!({
+        "new_member": single_property_schema("member", json!({"type": "string"})),
+        "member_status": single_property_schema("status", json!({"enum": ["accepted", "rejected", "pending"]})),
+        "import_methods": single_property_schema("import-methods", json!({"type": "object"})),
+        "stores": single_property_schema("stores", array_schema(object_schema(&["id"], json!({
             "id": {"type": "string"},
             "description": {"type": "string"},
             "default": {"const": "true"},
@@ -176,7 +176,7 @@ fn other_schemas() -> Value {
             "weight": {"type": "integer"},
             "properties": {"type": "object"},
         })))),
-        "usage": wrapper_schema("usage", json!({"type": "object"})),
+        "usage": single_property_schema("usage", json!({"type": "object"})),
         "new_task": object_schema(&["type", "input"], json!({
             "type": {"type": "string"},
             "input": {"type": "object"},
@@ -188,6 +188,6 @@ fn other_schemas() -> Value {
             })),
             "next": {"type": "string"},
         })),
-        "metadef_tags": wrapper_schema("tags", array_schema(wrapper_schema("name", json!({"type": "string"})))),
+        "metadef_tags": single_property_schema("tags", array_schema(single_property_schema("name", json!({"type": "string"})))),
     })
 }

@@ -62,7 +62,7 @@ pub(crate) struct Candidate {
 
 impl Candidate {
     /// Returns `None` unless the connection is repeating a show or a range request that could be prepared.
-    pub(crate) fn from_request(
+    pub(crate) fn from_repeated_request(
         api: &Api,
         client: &Client,
         request: &Request<Body>,
@@ -87,7 +87,7 @@ impl Candidate {
         }
         client.record_attempt();
         Some(Box::new(Self {
-            request: copy_head(request)?,
+            request: copy_request_head(request)?,
             is_range: file.is_some(),
             config_version: app.config.version(),
             rules: app.policy.rules(),
@@ -153,7 +153,7 @@ impl Candidate {
                 return None;
             }
             let mut json = Vec::with_capacity(length as usize);
-            image_view::write_image(&mut json, app, &context, image);
+            image_view::write_image_json(&mut json, app, &context, image);
             (json.len() as u64 == length).then(|| Content::Record(json.into()))?
         };
         let headers = self.request.headers();
@@ -164,7 +164,7 @@ impl Candidate {
         let is_use = if self.is_range {
             image_use::is_use(self.request.method(), headers)
         } else {
-            last_use::is_show_a_use(app, &context, image, headers)
+            last_use::show_counts_as_use(app, &context, image, headers)
         };
         let decision = Decision {
             grant,
@@ -191,7 +191,7 @@ impl Candidate {
 }
 
 /// Copies the head of a request. A clone would keep the connection's whole read buffer in memory.
-fn copy_head(request: &Request<Body>) -> Option<Request<()>> {
+fn copy_request_head(request: &Request<Body>) -> Option<Request<()>> {
     let mut head = Request::new(());
     *head.uri_mut() = request.uri().to_string().parse().ok()?;
     *head.version_mut() = request.version();

@@ -42,10 +42,10 @@ pub(crate) async fn read_json(
     request: Request<Body>,
     app: &ApiState,
 ) -> ApiResult<(Value, MemoryReservation)> {
-    read_bounded(request, &app.config.limits, &app.memory).await
+    read_json_within_limits(request, &app.config.limits, &app.memory).await
 }
 
-async fn read_bounded(
+async fn read_json_within_limits(
     request: Request<Body>,
     limits: &Limits,
     memory: &Arc<MemoryBudget>,
@@ -54,7 +54,7 @@ async fn read_bounded(
         return Err(ApiError::bad_request("Body expected in request."));
     }
     let mut reserved = memory.reservation();
-    let read = read_bytes(request.into_body(), limits.json_body_bytes, &mut reserved);
+    let read = read_body_within_budget(request.into_body(), limits.json_body_bytes, &mut reserved);
     let timed_out = |_| incomplete_body_error("The request body did not arrive in time.");
     let read = timeout(limits.json_timeout, read).await;
     let bytes = read.map_err(timed_out)??;
@@ -69,7 +69,7 @@ async fn read_bounded(
     }
 }
 
-async fn read_bytes(
+async fn read_body_within_budget(
     mut body: Body,
     limit: usize,
     reserved: &mut MemoryReservation,
@@ -159,7 +159,7 @@ mod tests {
 
     /// Reads a JSON body with an ample memory budget.
     async fn read_with_limits(request: Request<Body>, limits: &Limits) -> Result<Value, ApiError> {
-        let read = read_bounded(request, limits, &MemoryBudget::new(64 << 20)).await;
+        let read = read_json_within_limits(request, limits, &MemoryBudget::new(64 << 20)).await;
         read.map(|(value, _)| value)
     }
 
@@ -237,25 +237,26 @@ mod tests {
         };
         // A body that stalls keeps the reservation for what it has sent so far.
         let begun = stream::iter([piece(), piece()]).chain(stream::pending());
-        let standing = read_bounded(request(Body::from_stream(begun)), &limits, &memory);
+        let standing = read_json_within_limits(request(Body::from_stream(begun)), &limits, &memory);
         let mut standing = Box::pin(standing);
         assert!(futures_util::poll!(&mut standing).is_pending());
         let held = memory.held();
         assert!(held >= 3 * MAX_UNCOUNTED_BYTES as u64, "{held}");
         // Another large body is read to its end and rejected, but a small one is accepted.
         let large = stream::iter([piece(), Ok(b"{}".to_vec())]);
-        let error = read_bounded(request(Body::from_stream(large)), &limits, &memory)
+        let error = read_json_within_limits(request(Body::from_stream(large)), &limits, &memory)
             .await
             .unwrap_err();
         assert_eq!(error.status, 503);
         assert!(error.retry_after.is_some());
         assert_eq!(memory.held(), held);
-        let small = read_bounded(request(Body::from("{}")), &limits, &memory).await;
+        let small = read_json_within_limits(request(Body::from("{}")), &limits, &memory).await;
         assert_eq!(small.unwrap().0, serde_json::json!({}));
         drop(standing);
         assert_eq!(memory.held(), 0);
         let large = stream::iter([piece(), Ok(b"{}".to_vec())]);
-        let read = read_bounded(request(Body::from_stream(large)), &limits, &memory).await;
+        let read =
+            read_json_within_limits(request(Body::from_stream(large)), &limits, &memory).await;
         // The reservation lasts until the result is dropped.
         assert!(memory.held() > 0);
         drop(read.unwrap());

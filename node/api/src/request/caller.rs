@@ -23,9 +23,11 @@ pub(crate) async fn authenticate_caller(
 ) -> ApiResult<Arc<Context>> {
     let without_token = resource.and_then(|resource| match resource.route.authentication {
         Authentication::Token => None,
-        Authentication::TokenOrContinuation => {
-            continuation::authenticate(app, resource.id_parameter(), call.headers)
-        }
+        Authentication::TokenOrContinuation => continuation::authenticate_continuation_token(
+            app,
+            resource.id_parameter(),
+            call.headers,
+        ),
         Authentication::ByHandler => Some(Arc::default()),
     });
     if let Some(context) = without_token {

@@ -48,7 +48,10 @@ pub(crate) fn respond_if_modified(
 }
 
 /// Evaluates the preconditions of a PATCH or DELETE.
-pub(crate) fn check_write(headers: &HeaderMap, version: Version) -> Result<(), PreconditionFailed> {
+pub(crate) fn check_write_preconditions(
+    headers: &HeaderMap,
+    version: Version,
+) -> Result<(), PreconditionFailed> {
     match evaluate_conditions(&Method::PATCH, headers, version) {
         Condition::Proceed => Ok(()),
         Condition::NotModified | Condition::Failed => Err(PreconditionFailed),
@@ -58,12 +61,12 @@ pub(crate) fn check_write(headers: &HeaderMap, version: Version) -> Result<(), P
 /// Returns the registry handle for a write to an image's subresource (members, tags, data or actions). With `If-Match`,
 /// the handle writes only while the record is still at the version that the client knows. `If-None-Match` is ignored,
 /// because it would refer to the subresource, which has no `ETag`.
-pub(crate) fn guarded_registry(
+pub(crate) fn registry_with_if_match(
     registry: &Registry,
     headers: &HeaderMap,
     image: &Image,
 ) -> Result<Registry, PreconditionFailed> {
-    check_subresource_write(headers, image)?;
+    check_subresource_if_match(headers, image)?;
     Ok(match headers.get(header::IF_MATCH) {
         Some(tags) if tags != "*" => registry.with_expected_version(image.id, image.version),
         Some(_) | None => registry.clone(),
@@ -72,7 +75,7 @@ pub(crate) fn guarded_registry(
 
 /// Checks `If-Match` once, before a write to an image's subresource. The registry does not check the version again when
 /// it applies the write, so use this only if nothing else can change the image's record in the meantime.
-pub(crate) fn check_subresource_write(
+pub(crate) fn check_subresource_if_match(
     headers: &HeaderMap,
     image: &Image,
 ) -> Result<(), PreconditionFailed> {
@@ -140,7 +143,11 @@ mod tests {
             ("\"77\"", false),
         ] {
             let headers = headers(&[(header::IF_MATCH, value)]);
-            assert_eq!(check_write(&headers, 7).is_ok(), holds, "{value}");
+            assert_eq!(
+                check_write_preconditions(&headers, 7).is_ok(),
+                holds,
+                "{value}"
+            );
             assert_eq!(read_status(&headers, 7).is_ok(), holds, "{value}");
         }
     }
@@ -156,14 +163,18 @@ mod tests {
             let headers = headers(&[(header::IF_NONE_MATCH, value)]);
             let expected = if matches { 304 } else { 200 };
             assert_eq!(read_status(&headers, 7), Ok(expected), "{value}");
-            assert_eq!(check_write(&headers, 7).is_err(), matches, "{value}");
+            assert_eq!(
+                check_write_preconditions(&headers, 7).is_err(),
+                matches,
+                "{value}"
+            );
         }
     }
 
     #[test]
     fn etags_match_across_header_lines() {
         let both = headers(&[(header::IF_MATCH, "\"1\""), (header::IF_MATCH, "\"7\"")]);
-        assert_eq!(check_write(&both, 7), Ok(()));
+        assert_eq!(check_write_preconditions(&both, 7), Ok(()));
     }
 
     #[test]

@@ -33,12 +33,15 @@ impl Age {
 pub(crate) async fn read_view(app: &ApiState, headers: &HeaderMap) -> ApiResult<(View, Age)> {
     match allowed_staleness(headers, app.config.limits.max_staleness) {
         None => Ok((app.registry.read().await?, Age::default())),
-        Some(max_age) => read_within(&app.registry, max_age).await,
+        Some(max_age) => read_view_within_age(&app.registry, max_age).await,
     }
 }
 
 /// Returns a registry view that is stale by no more than `max_age`.
-pub(crate) async fn read_within(registry: &Registry, max_age: Duration) -> ApiResult<(View, Age)> {
+pub(crate) async fn read_view_within_age(
+    registry: &Registry,
+    max_age: Duration,
+) -> ApiResult<(View, Age)> {
     let (view, since) = registry.read_within(max_age).await?;
     Ok((view, Age(Some(since))))
 }

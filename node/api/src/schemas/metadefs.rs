@@ -2,27 +2,35 @@
 
 use serde_json::{Value, json};
 
-use super::{enum_field, paged_list_schema, typed_field};
+use super::{enum_field_schema, paged_list_schema, typed_field_schema};
 
 /// Returns all metadefs schema documents with their paths below `/v2/schemas/`.
 pub(super) fn schema_documents() -> [(&'static str, Value); 10] {
-    let namespace = closed_schema("namespace", &["namespace"], namespace_fields());
-    let object = closed_schema("object", &["name"], object_fields());
-    let property = closed_schema("property", &["type", "title", "name"], property_fields());
-    let unnamed = closed_schema("property", &["type", "title"], self::property_fields());
-    let tag = closed_schema("tag", &["name"], tag_fields());
+    let namespace = closed_schema("namespace", &["namespace"], namespace_field_schemas());
+    let object = closed_schema("object", &["name"], object_field_schemas());
+    let property = closed_schema(
+        "property",
+        &["type", "title", "name"],
+        property_field_schemas(),
+    );
+    let unnamed = closed_schema(
+        "property",
+        &["type", "title"],
+        self::property_field_schemas(),
+    );
+    let tag = closed_schema("tag", &["name"], tag_field_schemas());
     let resource_type = closed_schema(
         "resource_type_association",
         &["name"],
-        resource_type_fields(),
+        resource_type_field_schemas(),
     );
     let mut properties = paged_list_schema("properties", Value::Null);
     properties["properties"]["properties"] =
         json!({"type": "object", "additionalProperties": unnamed});
     let namespaces = paged_list_schema("namespaces", namespace.clone());
     let objects = paged_list_schema("objects", object.clone());
-    let with_objects = |schema| with_definitions(schema, object_definitions());
-    let with_properties = |schema| with_definitions(schema, property_definitions());
+    let with_objects = |schema| with_definitions(schema, object_schema_definitions());
+    let with_properties = |schema| with_definitions(schema, property_schema_definitions());
     [
         ("metadefs/namespaces", with_objects(namespaces)),
         ("metadefs/namespace", with_objects(namespace)),
@@ -54,7 +62,7 @@ pub(crate) struct MetadefBodies {
 }
 
 /// Builds the schemas for request bodies.
-pub(crate) fn bodies() -> MetadefBodies {
+pub(crate) fn request_body_schemas() -> MetadefBodies {
     let item = |properties: Value| {
         json!({
             "type": "object",
@@ -63,18 +71,18 @@ pub(crate) fn bodies() -> MetadefBodies {
             "required": ["name"],
         })
     };
-    let mut definition = property_fields();
+    let mut definition = property_field_schemas();
     definition["confidential"] = json!({"type": "boolean"});
     definition["items"]["additionalProperties"] = json!(false);
-    let mut definitions = object_definitions();
+    let mut definitions = object_schema_definitions();
     let properties = &mut definitions["property"]["additionalProperties"];
     properties["properties"] = definition.clone();
     properties["additionalProperties"] = json!(false);
-    let mut whole = namespace_fields();
+    let mut whole = namespace_field_schemas();
     for (part, properties) in [
-        ("objects", object_fields()),
-        ("tags", tag_fields()),
-        ("resource_type_associations", resource_type_fields()),
+        ("objects", object_field_schemas()),
+        ("tags", tag_field_schemas()),
+        ("resource_type_associations", resource_type_field_schemas()),
     ] {
         whole[part]["items"] = item(properties);
     }
@@ -85,14 +93,14 @@ pub(crate) fn bodies() -> MetadefBodies {
             definitions.clone(),
         ),
         object: with_definitions(
-            closed_schema("object", &["name"], object_fields()),
+            closed_schema("object", &["name"], object_field_schemas()),
             definitions,
         ),
         property: with_definitions(
             closed_schema("property", &["type", "title", "name"], definition),
-            property_definitions(),
+            property_schema_definitions(),
         ),
-        tag: closed_schema("tag", &["name"], tag_fields()),
+        tag: closed_schema("tag", &["name"], tag_field_schemas()),
         tags: closed_schema(
             "tags",
             &["tags"],
@@ -101,7 +109,7 @@ pub(crate) fn bodies() -> MetadefBodies {
         resource_type: closed_schema(
             "resource_type_association",
             &["name"],
-            resource_type_fields(),
+            resource_type_field_schemas(),
         ),
     }
 }
@@ -121,11 +129,11 @@ fn with_definitions(mut schema: Value, definitions: Value) -> Value {
     schema
 }
 
-fn text_field(max_length: u32, description: &str) -> Value {
+fn text_field_schema(max_length: u32, description: &str) -> Value {
     json!({"type": "string", "description": description, "maxLength": max_length})
 }
 
-fn timestamp_field(description: &str) -> Value {
+fn timestamp_field_schema(description: &str) -> Value {
     json!({
         "type": "string",
         "readOnly": true,
@@ -140,16 +148,16 @@ fn json_type_names() -> Value {
     ])
 }
 
-fn namespace_fields() -> Value {
+fn namespace_field_schemas() -> Value {
     json!({
-        "namespace": text_field(80, "The unique namespace text."),
-        "display_name": text_field(80, "The user friendly name for the namespace. Used by UI if available."),
-        "description": text_field(500, "Provides a user friendly description of the namespace."),
-        "visibility": enum_field(&["public", "private"], "Scope of namespace accessibility."),
-        "protected": typed_field("boolean", "If true, namespace will not be deletable."),
-        "owner": text_field(255, "Owner of the namespace."),
-        "created_at": timestamp_field("Date and time of namespace creation"),
-        "updated_at": timestamp_field("Date and time of the last namespace modification"),
+        "namespace": text_field_schema(80, "The unique namespace text."),
+        "display_name": text_field_schema(80, "The user friendly name for the namespace. Used by UI if available."),
+        "description": text_field_schema(500, "Provides a user friendly description of the namespace."),
+        "visibility": enum_field_schema(&["public", "private"], "Scope of namespace accessibility."),
+        "protected": typed_field_schema("boolean", "If true, namespace will not be deletable."),
+        "owner": text_field_schema(255, "Owner of the namespace."),
+        "created_at": timestamp_field_schema("Date and time of namespace creation"),
+        "updated_at": timestamp_field_schema("Date and time of the last namespace modification"),
         "schema": {"readOnly": true, "type": "string"},
         "self": {"readOnly": true, "type": "string"},
         "resource_type_associations": {
@@ -183,7 +191,7 @@ fn namespace_fields() -> Value {
     })
 }
 
-fn object_fields() -> Value {
+fn object_field_schemas() -> Value {
     json!({
         "name": {"type": "string", "maxLength": 80},
         "description": {"type": "string"},
@@ -191,12 +199,12 @@ fn object_fields() -> Value {
         "properties": {"$ref": "#/definitions/property"},
         "schema": {"readOnly": true, "type": "string"},
         "self": {"readOnly": true, "type": "string"},
-        "created_at": timestamp_field("Date and time of object creation"),
-        "updated_at": timestamp_field("Date and time of the last object modification"),
+        "created_at": timestamp_field_schema("Date and time of object creation"),
+        "updated_at": timestamp_field_schema("Date and time of the last object modification"),
     })
 }
 
-fn property_fields() -> Value {
+fn property_field_schemas() -> Value {
     json!({
         "name": {"type": "string", "maxLength": 80},
         "title": {"type": "string"},
@@ -226,15 +234,15 @@ fn property_fields() -> Value {
     })
 }
 
-fn tag_fields() -> Value {
+fn tag_field_schemas() -> Value {
     json!({
         "name": {"type": "string", "maxLength": 80},
-        "created_at": timestamp_field("Date and time of tag creation"),
-        "updated_at": timestamp_field("Date and time of the last tag modification"),
+        "created_at": timestamp_field_schema("Date and time of tag creation"),
+        "updated_at": timestamp_field_schema("Date and time of the last tag modification"),
     })
 }
 
-fn resource_type_fields() -> Value {
+fn resource_type_field_schemas() -> Value {
     json!({
         "name": {
             "type": "string",
@@ -260,14 +268,14 @@ fn resource_type_fields() -> Value {
                             remove the ambiguity.",
             "maxLength": 80,
         },
-        "created_at": timestamp_field("Date and time of resource type association"),
-        "updated_at": timestamp_field("Date and time of the last resource type association modification"),
+        "created_at": timestamp_field_schema("Date and time of resource type association"),
+        "updated_at": timestamp_field_schema("Date and time of the last resource type association modification"),
     })
 }
 
 /// Returns the `definitions` section for schemas that embed property definitions, namely namespaces and objects.
-fn object_definitions() -> Value {
-    let mut definitions = integer_definitions();
+fn object_schema_definitions() -> Value {
+    let mut definitions = integer_schema_definitions();
     definitions["stringArray"] =
         json!({"type": "array", "items": {"type": "string"}, "uniqueItems": true});
     definitions["property"] = json!({
@@ -275,15 +283,15 @@ fn object_definitions() -> Value {
         "additionalProperties": {
             "type": "object",
             "required": ["title", "type"],
-            "properties": property_fields(),
+            "properties": property_field_schemas(),
         },
     });
     definitions
 }
 
 /// Returns the `definitions` section for the schema of a single property.
-fn property_definitions() -> Value {
-    let mut definitions = integer_definitions();
+fn property_schema_definitions() -> Value {
+    let mut definitions = integer_schema_definitions();
     definitions["stringArray"] = json!({
         "type": "array",
         "items": {"type": "string"},
@@ -293,7 +301,7 @@ fn property_definitions() -> Value {
     definitions
 }
 
-fn integer_definitions() -> Value {
+fn integer_schema_definitions() -> Value {
     json!({
         "positiveInteger": {"type": "integer", "minimum": 0},
         "positiveIntegerDefault0": {

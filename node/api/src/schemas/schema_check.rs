@@ -32,7 +32,7 @@ impl RootSchema<'_> {
         }
         let mismatch = |problem: &str| format!("{at}{} {problem}", quote_value(value));
         let kind = string_field(schema, "type");
-        if !kind.is_empty() && !has_type(kind, value) {
+        if !kind.is_empty() && !has_json_type(kind, value) {
             return self.reject_body(mismatch(&format!("is not of type '{kind}'")));
         }
         let allowed = array_field(schema, "enum");
@@ -131,7 +131,7 @@ fn strip_trailing_colon(at: &str) -> &str {
     at.strip_suffix(": ").unwrap_or(at)
 }
 
-fn has_type(kind: &str, value: &Value) -> bool {
+fn has_json_type(kind: &str, value: &Value) -> bool {
     match value {
         Value::Null => kind == "null",
         Value::Bool(_) => kind == "boolean",

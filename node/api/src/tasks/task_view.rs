@@ -8,7 +8,7 @@ use glimpse_registry::{
 use serde_json::{Map, Value, json};
 
 /// Renders the summary used in task lists, which omits the input, result and message.
-pub(crate) fn render_summary(task: &Task) -> Map<String, Value> {
+pub(crate) fn render_task_summary(task: &Task) -> Map<String, Value> {
     let mut rendered = Map::new();
     let mut put = |key: &str, value: Value| rendered.insert(key.to_owned(), value);
     put("id", task.id.to_string().into());
@@ -26,11 +26,11 @@ pub(crate) fn render_summary(task: &Task) -> Map<String, Value> {
 }
 
 /// Renders a task in full.
-pub(crate) fn render_full(task: &Task) -> Value {
-    let mut rendered = render_summary(task);
+pub(crate) fn render_full_task(task: &Task) -> Value {
+    let mut rendered = render_task_summary(task);
     let mut put = |key: &str, value: Value| rendered.insert(key.to_owned(), value);
-    put("input", render_input(task));
-    put("result", render_result(task));
+    put("input", render_task_input(task));
+    put("result", render_task_result(task));
     put("message", task.message.as_str().into());
     put("image_id", task.image.to_string().into());
     if let Some(request) = &task.made.request {
@@ -57,17 +57,17 @@ pub(crate) fn render_row(task: &Task) -> Value {
         "image_id": task.image.to_string(),
         "request_id": task.made.request,
         "user_id": task.made.user,
-        "input": render_input(task),
-        "result": render_result(task),
+        "input": render_task_input(task),
+        "result": render_task_result(task),
         "message": task.message,
     })
 }
 
-fn render_input(task: &Task) -> Value {
+fn render_task_input(task: &Task) -> Value {
     serde_json::from_str(&task.made.input).unwrap_or_default()
 }
 
-fn render_result(task: &Task) -> Value {
+fn render_task_result(task: &Task) -> Value {
     match task.status {
         TaskStatus::Success => json!({"image_id": task.image.to_string()}),
         TaskStatus::Pending | TaskStatus::Processing | TaskStatus::Failure => Value::Null,

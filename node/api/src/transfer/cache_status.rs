@@ -16,7 +16,7 @@ const MAX_CHUNKS: u64 = 4096;
 pub(crate) const HIT: &str = "glimpse; hit";
 
 /// Returns the `Cache-Status` value for a byte range of an image.
-pub(crate) fn header_value(
+pub(crate) fn cache_status_header(
     app: &ApiState,
     names: &ChunkDigests,
     bytes: &Range<u64>,

@@ -58,7 +58,7 @@ pub(crate) async fn start_upload(
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
-    if resumable::is_requested(request.headers()) {
+    if resumable::starts_resumable_upload(request.headers()) {
         return Box::pin(resumable::create_upload(app, context, id, request)).await;
     }
     upload(app, context, id, request).await
@@ -101,7 +101,8 @@ async fn receive_upload(
     let (parts, body) = request.into_parts();
     let expects_continue = parts.headers.contains_key(header::EXPECT);
     let declared = declared_size(&parts.headers);
-    let accepted = accept_upload(app, context, id, &parts.headers, declared, target).await;
+    let accepted =
+        check_upload_before_body(app, context, id, &parts.headers, declared, target).await;
     match accepted {
         Ok(accepted) => store_upload(app, id, accepted, body, expects_continue).await,
         Err(error) => reject_unread_body(app, context, error, body, expects_continue),
@@ -147,7 +148,7 @@ pub(crate) struct AcceptedUpload {
 
 /// Runs all upload checks that do not need the body. Their order matters, because it decides which error the client
 /// sees.
-pub(crate) async fn accept_upload(
+pub(crate) async fn check_upload_before_body(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
@@ -172,7 +173,7 @@ pub(crate) async fn accept_upload(
         UploadTarget::Staging => ("modify_image", Status::Uploading),
     };
     let image = authorize::find_allowed_image(app, context, id, rule).await?;
-    let registry = precondition::guarded_registry(&app.registry, headers, &image)?;
+    let registry = precondition::registry_with_if_match(&app.registry, headers, &image)?;
     let store = match target {
         UploadTarget::Store => target_store(app, headers)?,
         UploadTarget::Staging => app.staging.named.clone(),
@@ -275,7 +276,7 @@ pub(crate) async fn download_with_grant(
             let status = if context.read_only {
                 None
             } else {
-                cache_status::header_value(app, &range.names, &range.bytes, &range.locations)
+                cache_status::cache_status_header(app, &range.names, &range.bytes, &range.locations)
             };
             let chunks = request.extensions.get::<Arc<ChunkUse>>();
             let body = if request.method == Method::HEAD {
@@ -308,15 +309,15 @@ async fn authorize_download(
 ) -> ApiResult<(Arc<Image>, staleness::Age, HeaderMap)> {
     let (view, age) = staleness::read_view(app, headers).await?;
     let image = authorize::find_visible_image(&view, context, id)?;
-    let issuer = tickets::is_requested(app, headers).then(|| TicketIssuer::new(app, view));
+    let issuer = tickets::is_ticket_requested(app, headers).then(|| TicketIssuer::new(app, view));
     check_download_access(app, context, &image, prefer)?;
-    let wants_continuation = continuation::is_requested(app, headers);
+    let wants_continuation = continuation::is_continuation_requested(app, headers);
     if issuer.is_none() && !wants_continuation && prefer.is_empty() {
         *grant = Some(ReadGrant {
             image: Arc::clone(&image),
             recheck: |app, context, image| {
                 check_download_access(app, context, image, &[]).is_ok()
-                    && has_rejected(app, context, image) == Ok(false)
+                    && has_member_rejected_image(app, context, image) == Ok(false)
             },
         });
     }
@@ -324,15 +325,16 @@ async fn authorize_download(
         Some(issuer) => issuer?.headers(app, context, image.id)?,
         None => HeaderMap::new(),
     };
-    edge_headers.extend(tickets::protection_header(app, headers));
+    edge_headers.extend(tickets::property_protection_header(app, headers));
     let image = location_repair::repair_and_save(app, image).await;
     // As in Glance, such a download is allowed. Each one is logged, so a prepared read must not repeat it.
-    if has_rejected(app, context, &image)? {
+    if has_member_rejected_image(app, context, &image)? {
         let project = context.project_id.as_deref();
         tracing::info!(image.id = %image.id, project.id = project, "a member is downloading an image it rejected");
     }
     if wants_continuation
-        && let Some(token) = Box::pin(continuation::issue(app, &image, headers)).await
+        && let Some(token) =
+            Box::pin(continuation::issue_continuation_token(app, &image, headers)).await
     {
         edge_headers.insert(CONTINUATION, token);
     }
@@ -367,7 +369,7 @@ pub(crate) fn check_not_deactivated(context: &Context, image: &Image) -> ApiResu
 }
 
 /// Returns whether the caller's project is a member that has rejected the image.
-fn has_rejected(app: &ApiState, context: &Context, image: &Image) -> ApiResult<bool> {
+fn has_member_rejected_image(app: &ApiState, context: &Context, image: &Image) -> ApiResult<bool> {
     let project = context.project_id.as_deref();
     let Some(project) = project.filter(|_| authorize::is_member(context, image)) else {
         return Ok(false);

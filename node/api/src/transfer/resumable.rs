@@ -56,12 +56,12 @@ const CURRENT: &str = "current";
 
 /// Returns whether a `PUT` of image data starts a resumable upload. As the draft requires, a request that carries all
 /// the data but declares another interop version is a regular upload.
-pub(crate) fn is_requested(headers: &HeaderMap) -> bool {
+pub(crate) fn starts_resumable_upload(headers: &HeaderMap) -> bool {
     fields::boolean(headers, &COMPLETE)
-        .is_some_and(|complete| !complete || is_supported_version(headers))
+        .is_some_and(|complete| !complete || is_supported_interop_version(headers))
 }
 
-fn is_supported_version(headers: &HeaderMap) -> bool {
+fn is_supported_interop_version(headers: &HeaderMap) -> bool {
     fields::integer(headers, &VERSION).is_none_or(|version| version == INTEROP_VERSION)
 }
 
@@ -84,7 +84,7 @@ pub(crate) async fn create_upload(
     let append = part.into_append_request(0, signature);
     let outcome = resumable::append(Arc::clone(app), upload, append, body, slot).await;
     let outcome = outcome.map_err(|error| with_connection_close(staging_error(app, error, id)))?;
-    append_response(&app.config, outcome, 0, Some(&url))
+    build_append_response(&app.config, outcome, 0, Some(&url))
 }
 
 /// Sends a 104 interim response with the upload's URL before the data is read, if the client declared the supported
@@ -118,15 +118,21 @@ async fn begin_upload(
     head: &Parts,
     part: &PartHeaders,
 ) -> ApiResult<(Arc<parts::ResumableUpload>, Option<Arc<Signature>>, Slot)> {
-    if !is_supported_version(&head.headers) {
+    if !is_supported_interop_version(&head.headers) {
         return Err(ApiError::bad_request(format!(
             "Only Upload-Draft-Interop-Version {INTEROP_VERSION} is supported."
         )));
     }
     let length = part.length.clone();
-    let accepted =
-        image_data::accept_upload(app, context, id, &head.headers, length, UploadTarget::Store)
-            .await?;
+    let accepted = image_data::check_upload_before_body(
+        app,
+        context,
+        id,
+        &head.headers,
+        length,
+        UploadTarget::Store,
+    )
+    .await?;
     part.validate_part(&app.config)?;
     // Resumable uploads stay open for a long time, so one owner may use only about three quarters of the node's limit.
     let (parts, limit) = (&app.staging.parts, app.config.limits.resumable_uploads);
@@ -141,7 +147,7 @@ async fn begin_upload(
 }
 
 /// Handles `/v2/images/{id}/uploads/{upload}`, relaying the request if another node holds the data received so far.
-pub(crate) async fn handle_request(
+pub(crate) async fn handle_resumable_request(
     app: &Arc<ApiState>,
     context: &Arc<Context>,
     id: &str,
@@ -150,7 +156,7 @@ pub(crate) async fn handle_request(
 ) -> ApiResult {
     if let Some(cluster) = &app.cluster
         && request.extensions().get::<Relayed>().is_none()
-        && let Some(node) = owning_node(app, id, name).await?
+        && let Some(node) = find_upload_node(app, id, name).await?
         && cluster.others(None).iter().any(|peer| peer.raft_id == node)
     {
         // Rewrite the path to start with `/v2/`, because the client may have selected the API version in another way.
@@ -170,7 +176,7 @@ pub(crate) async fn handle_request(
 }
 
 /// Returns the ID of the node that holds an upload's parts.
-async fn owning_node(app: &ApiState, id: &str, name: &str) -> ApiResult<Option<u64>> {
+async fn find_upload_node(app: &ApiState, id: &str, name: &str) -> ApiResult<Option<u64>> {
     if name != CURRENT {
         return Ok(parse_upload_id(name).map(resumable::node_of));
     }
@@ -209,7 +215,7 @@ async fn append_part(
             return Err(ApiError::bad_request("Upload-Complete must be ?0 or ?1"));
         }
         let (image, found) = find_upload(app, context, id, name).await?;
-        precondition::check_subresource_write(&head.headers, &image)?;
+        precondition::check_subresource_if_match(&head.headers, &image)?;
         if part.length.clone()?.is_none() && part.is_delta {
             return Err(ApiError::bad_request("A delta requires Upload-Length."));
         }
@@ -242,7 +248,7 @@ async fn append_part(
             match (outcome, refusal.try_recv()) {
                 // If expanding the delta failed, the upload saw only a broken body, so report the expansion's error.
                 (Ok(AppendOutcome::Failed(_)), Ok(error)) => {
-                    Ok(AppendOutcome::Failed(to_failure(error)))
+                    Ok(AppendOutcome::Failed(upload_failure_response(error)))
                 }
                 (outcome, _) => outcome,
             }
@@ -258,7 +264,7 @@ async fn append_part(
         }
     };
     let outcome = outcome.map_err(|error| with_connection_close(staging_error(app, error, id)))?;
-    append_response(&app.config, outcome, offset, None)
+    build_append_response(&app.config, outcome, offset, None)
 }
 
 /// `GET` and `HEAD`: reports an upload's offset and whether it is complete.
@@ -273,11 +279,11 @@ async fn upload_status(app: &ApiState, context: &Context, id: &str, name: &str) 
     let mut response = responses::no_content();
     let headers = response.headers_mut();
     headers.insert(OFFSET, state.offset.into());
-    headers.insert(COMPLETE, complete_header(state.ended.is_some()));
+    headers.insert(COMPLETE, upload_complete_header(state.ended.is_some()));
     if let Some(length) = state.length {
         headers.insert(LENGTH, length.into());
     }
-    headers.insert(LIMIT, limit_header(&app.config, left));
+    headers.insert(LIMIT, upload_limit_header(&app.config, left));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     if let Ok(url) = HeaderValue::try_from(upload_url("", image.id, state.upload)) {
         headers.insert(header::CONTENT_LOCATION, url);
@@ -294,7 +300,7 @@ async fn cancel_upload(
     headers: &HeaderMap,
 ) -> ApiResult {
     let (image, found) = find_upload(app, context, id, name).await?;
-    precondition::check_subresource_write(headers, &image)?;
+    precondition::check_subresource_if_match(headers, &image)?;
     let cancelled = match found {
         FoundUpload::Open(part) => resumable::cancel(app, &part).await,
         FoundUpload::Ended(_) => Ok(false),
@@ -303,13 +309,13 @@ async fn cancel_upload(
         Ok(responses::no_content())
     } else {
         Err(ApiError::conflict("The upload has already ended.")
-            .with_header(COMPLETE, complete_header(true)))
+            .with_header(COMPLETE, upload_complete_header(true)))
     }
 }
 
 /// Returns the `Upload-Limit` header value that applies to a new upload.
 pub(crate) fn new_upload_limits(config: &Config) -> HeaderValue {
-    limit_header(config, config.limits.resumable_max_age)
+    upload_limit_header(config, config.limits.resumable_max_age)
 }
 
 /// Looks up the upload named in the path, checking that the caller may upload to the image.
@@ -388,7 +394,7 @@ impl PartHeaders {
             length: if lengths.all(|other| Some(other) == length) {
                 Ok(length)
             } else {
-                Err(inconsistent_length())
+                Err(inconsistent_length_error())
             },
             part_size,
             expects_continue: headers.contains_key(header::EXPECT),
@@ -430,13 +436,13 @@ impl PartHeaders {
             signature,
             expected: self.expected.flatten(),
             is_delta: self.is_delta,
-            tell: |error| to_failure(ApiError::from_upload(error, "of the upload")),
+            tell: |error| upload_failure_response(ApiError::from_upload(error, "of the upload")),
         }
     }
 }
 
 /// Converts an error into the status and message that report a failed upload to the client.
-fn to_failure(error: ApiError) -> FinalResponse {
+fn upload_failure_response(error: ApiError) -> FinalResponse {
     FinalResponse {
         status: error.status.as_u16(),
         message: error.message,
@@ -445,7 +451,7 @@ fn to_failure(error: ApiError) -> FinalResponse {
 
 /// Builds the response to an append. `created` is the upload's URL if this request started it, and `offset` is the
 /// offset at which the request appended.
-fn append_response(
+fn build_append_response(
     config: &Config,
     outcome: AppendOutcome,
     offset: u64,
@@ -459,7 +465,7 @@ fn append_response(
                 *response.status_mut() = StatusCode::CREATED;
             }
             let headers = response.headers_mut();
-            headers.insert(COMPLETE, complete_header(false));
+            headers.insert(COMPLETE, upload_complete_header(false));
             headers.insert(OFFSET, offset.into());
             headers.insert(LIMIT, new_upload_limits(config));
             let media_types = HeaderValue::try_from(format!("{MEDIA_TYPE}, {}", delta::MEDIA_TYPE));
@@ -469,7 +475,7 @@ fn append_response(
         }
         AppendOutcome::Ended(response) if response == FinalResponse::done() => {
             let response = responses::no_content();
-            let complete = complete_header(true);
+            let complete = upload_complete_header(true);
             return Ok(responses::with_header(response, COMPLETE, complete));
         }
         AppendOutcome::Ended(response) => (failure_to_error(response), true),
@@ -479,9 +485,9 @@ fn append_response(
                         then retry.";
             (ApiError::conflict(text), false)
         }
-        AppendOutcome::Elsewhere(expected) => (offset_mismatch(expected, offset), false),
+        AppendOutcome::Elsewhere(expected) => (offset_mismatch_error(expected, offset), false),
         AppendOutcome::TooMuch => (too_large_error(config), false),
-        AppendOutcome::Length => (inconsistent_length(), false),
+        AppendOutcome::Length => (inconsistent_length_error(), false),
         AppendOutcome::NoHashes => {
             let text = format!(
                 "The last part of an upload with a delta requires {}.",
@@ -492,7 +498,8 @@ fn append_response(
         AppendOutcome::Over => (ApiError::conflict("The upload is complete."), false),
         AppendOutcome::Gone => (upload_not_found(), true),
     };
-    let mut error = with_connection_close(error).with_header(COMPLETE, complete_header(complete));
+    let mut error =
+        with_connection_close(error).with_header(COMPLETE, upload_complete_header(complete));
     if let Some(url) = location.filter(|_| !complete) {
         error = error.with_header(header::LOCATION, url);
     }
@@ -512,7 +519,7 @@ fn too_large_error(config: &Config) -> ApiError {
 }
 
 /// Builds the 409 with the draft's `mismatching-upload-offset` problem type.
-fn offset_mismatch(expected: u64, provided: u64) -> ApiError {
+fn offset_mismatch_error(expected: u64, provided: u64) -> ApiError {
     let title = "offset from request does not match offset of resource";
     let mut error = ApiError::conflict(title).with_header(OFFSET, expected.into());
     error.problem = Some(json!({
@@ -526,9 +533,10 @@ fn offset_mismatch(expected: u64, provided: u64) -> ApiError {
 }
 
 /// Builds the 400 with the draft's `inconsistent-upload-length` problem type.
-fn inconsistent_length() -> ApiError {
+fn inconsistent_length_error() -> ApiError {
     let title = "inconsistent length values for upload";
-    let mut error = ApiError::bad_request(title).with_header(COMPLETE, complete_header(false));
+    let mut error =
+        ApiError::bad_request(title).with_header(COMPLETE, upload_complete_header(false));
     error.problem = Some(json!({
         "type": "https://iana.org/assignments/http-problem-types#inconsistent-upload-length",
         "title": title,
@@ -537,12 +545,12 @@ fn inconsistent_length() -> ApiError {
     error
 }
 
-fn complete_header(complete: bool) -> HeaderValue {
+fn upload_complete_header(complete: bool) -> HeaderValue {
     HeaderValue::from_static(if complete { "?1" } else { "?0" })
 }
 
 /// Builds the `Upload-Limit` header value for an upload that expires after `age`.
-fn limit_header(config: &Config, age: Duration) -> HeaderValue {
+fn upload_limit_header(config: &Config, age: Duration) -> HeaderValue {
     /// The largest integer that an HTTP structured field can hold.
     const MAX_INTEGER: u64 = 999_999_999_999_999;
     let limits = &config.limits;

@@ -68,7 +68,7 @@ impl fmt::Debug for OwnToken {
 
 /// Refers to a user or project by ID if there is one, or else by name and domain. The domain's ID likewise overrides
 /// its name.
-fn id_or_name<'a>(
+fn reference_by_id_or_name<'a>(
     id: &'a str,
     name: &'a str,
     domain_id: &'a str,
@@ -82,7 +82,7 @@ fn id_or_name<'a>(
 }
 
 fn user_reference(config: &KeystoneConfig) -> Reference<'_> {
-    id_or_name(
+    reference_by_id_or_name(
         &config.user_id,
         &config.username,
         &config.user_domain_id,
@@ -101,7 +101,7 @@ impl OwnToken {
             };
             return Self::from_login(identity, None);
         }
-        let project = id_or_name(
+        let project = reference_by_id_or_name(
             &config.project_id,
             &config.project_name,
             &config.project_domain_id,

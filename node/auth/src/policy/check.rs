@@ -178,7 +178,7 @@ impl Attribute {
             Self::Visibility => target.visibility.map(Cow::Borrowed),
             Self::MemberId => target.member_id.map(Cow::Borrowed),
             Self::Id => target.id.map(|id| id.to_string().into()),
-            Self::Image(name) => image_value(target.image?, name),
+            Self::Image(name) => image_attribute_text(target.image?, name),
         }
     }
 
@@ -197,28 +197,28 @@ impl Attribute {
 }
 
 /// Returns the value of one of [`Attribute::IMAGE_ATTRIBUTES`] or of a custom property, as Python would print it.
-pub(super) fn image_value<'a>(image: &'a Image, name: &str) -> Option<Cow<'a, str>> {
-    fn text(text: Option<&String>) -> Option<Cow<'_, str>> {
+pub(super) fn image_attribute_text<'a>(image: &'a Image, name: &str) -> Option<Cow<'a, str>> {
+    fn borrow_optional_text(text: Option<&String>) -> Option<Cow<'_, str>> {
         text.map(|text| Cow::Borrowed(text.as_str()))
     }
     let number = |number: u64| Some(Cow::from(number.to_string()));
     let boolean = |value: bool| Some(Cow::Borrowed(python_bool(value)));
     let attributes = &image.attributes;
     match name {
-        "name" => text(attributes.name.as_ref()),
+        "name" => borrow_optional_text(attributes.name.as_ref()),
         "status" => Some(image.status.as_str().into()),
-        "disk_format" => text(attributes.disk_format.as_ref()),
-        "container_format" => text(attributes.container_format.as_ref()),
+        "disk_format" => borrow_optional_text(attributes.disk_format.as_ref()),
+        "container_format" => borrow_optional_text(attributes.container_format.as_ref()),
         "min_disk" => number(attributes.min_disk.into()),
         "min_ram" => number(attributes.min_ram.into()),
         "size" => image.size.and_then(number),
         "virtual_size" => image.virtual_size.and_then(number),
-        "checksum" => text(image.checksum.as_ref()),
-        "os_hash_algo" => text(image.os_hash_algo.as_ref()),
-        "os_hash_value" => text(image.os_hash_value.as_ref()),
+        "checksum" => borrow_optional_text(image.checksum.as_ref()),
+        "os_hash_algo" => borrow_optional_text(image.os_hash_algo.as_ref()),
+        "os_hash_value" => borrow_optional_text(image.os_hash_value.as_ref()),
         "protected" => boolean(attributes.protected),
         "os_hidden" => boolean(attributes.os_hidden),
-        property => text(attributes.properties.get(property)?.as_ref()),
+        property => borrow_optional_text(attributes.properties.get(property)?.as_ref()),
     }
 }
 

@@ -78,7 +78,7 @@ impl DefaultRule {
     }
 }
 
-const fn rule(
+const fn project_scoped_rule(
     name: &'static str,
     check: &'static str,
     description: &'static str,
@@ -102,11 +102,11 @@ const fn base_rule(
 ) -> DefaultRule {
     DefaultRule {
         project_scoped: false,
-        ..rule(name, check, description, &[])
+        ..project_scoped_rule(name, check, description, &[])
     }
 }
 
-pub(super) fn find(name: &str) -> Option<&'static DefaultRule> {
+pub(super) fn find_default_rule(name: &str) -> Option<&'static DefaultRule> {
     RULES.iter().find(|rule| rule.name == name)
 }
 
@@ -124,75 +124,75 @@ pub const RULES: [DefaultRule; 67] = [
         ROLE_SERVICE,
         "Defines who may make service-to-service calls",
     ),
-    rule(
+    project_scoped_rule(
         "add_image",
         ADMIN_OR_MEMBER_CREATES,
         "Create an image",
         &["POST /v2/images"],
     )
     .with_legacy(DEFAULT),
-    rule(
+    project_scoped_rule(
         "delete_image",
         ADMIN_OR_MEMBER,
         "Delete an image",
         &["DELETE /v2/images/{image_id}"],
     )
     .with_legacy(DEFAULT),
-    rule(
+    project_scoped_rule(
         "get_image",
         ADMIN_OR_READER_SEES,
         "Show an image",
         &["GET /v2/images/{image_id}"],
     )
     .with_legacy(DEFAULT),
-    rule(
+    project_scoped_rule(
         "get_images",
         ADMIN_OR_READER,
         "List images",
         &["GET /v2/images"],
     )
     .with_legacy(DEFAULT),
-    rule(
+    project_scoped_rule(
         "modify_image",
         ADMIN_OR_MEMBER,
         "Update an image",
         &["PATCH /v2/images/{image_id}"],
     )
     .with_legacy(DEFAULT),
-    rule(
+    project_scoped_rule(
         "publicize_image",
         ADMIN,
         "Make an image public",
         &["POST /v2/images", "PATCH /v2/images/{image_id}"],
     ),
-    rule(
+    project_scoped_rule(
         "communitize_image",
         ADMIN_OR_MEMBER,
         "Set the visibility of an image to community",
         &["POST /v2/images", "PATCH /v2/images/{image_id}"],
     )
     .with_legacy(DEFAULT),
-    rule(
+    project_scoped_rule(
         "download_image",
         ADMIN_OR_MEMBER_SEES,
         "Download the data of an image",
         &["GET /v2/images/{image_id}/file"],
     )
     .with_legacy(DEFAULT),
-    rule(
+    project_scoped_rule(
         "download_from_store",
         ADMIN_OR_MEMBER_SEES,
         "Choose the store to download from",
         &["GET /v2/images/{image_id}/file"],
     ),
-    rule(
+    project_scoped_rule(
         "upload_image",
         ADMIN_OR_MEMBER,
         "Upload the data of an image",
         &["PUT /v2/images/{image_id}/file"],
     )
     .with_legacy(DEFAULT),
-    rule(
+    project_scoped_rule(
         "delete_image_location",
         ADMIN,
         "Remove a location of an image",
@@ -202,122 +202,122 @@ pub const RULES: [DefaultRule; 67] = [
         ],
     )
     .with_legacy(DEFAULT),
-    rule(
+    project_scoped_rule(
         "get_image_location",
         ADMIN_OR_READER,
         "Read the locations of an image",
         &["GET /v2/images/{image_id}"],
     )
     .with_legacy(DEFAULT),
-    rule(
+    project_scoped_rule(
         "set_image_location",
         ADMIN_OR_MEMBER,
         "Set a location of an image",
         &["PATCH /v2/images/{image_id}"],
     )
     .with_legacy(DEFAULT),
-    rule(
+    project_scoped_rule(
         "add_image_location",
         SERVICE_OR_MEMBER,
         "Add a location to an image",
         &["POST /v2/images/{image_id}/locations"],
     ),
-    rule(
+    project_scoped_rule(
         "fetch_image_location",
         SERVICE,
         "List the locations of an image",
         &["GET /v2/images/{image_id}/locations"],
     ),
-    rule(
+    project_scoped_rule(
         "add_member",
         ADMIN_OR_MEMBER,
         "Share an image",
         &["POST /v2/images/{image_id}/members"],
     )
     .with_legacy(DEFAULT),
-    rule(
+    project_scoped_rule(
         "delete_member",
         ADMIN_OR_MEMBER,
         "Unshare an image",
         &["DELETE /v2/images/{image_id}/members/{member_id}"],
     )
     .with_legacy(DEFAULT),
-    rule(
+    project_scoped_rule(
         "get_member",
         ADMIN_OR_READER_OR_SHARED,
         "Show a member of an image",
         &["GET /v2/images/{image_id}/members/{member_id}"],
     )
     .with_legacy(DEFAULT),
-    rule(
+    project_scoped_rule(
         "get_members",
         ADMIN_OR_READER_OR_SHARED,
         "List the members of an image",
         &["GET /v2/images/{image_id}/members"],
     )
     .with_legacy(DEFAULT),
-    rule(
+    project_scoped_rule(
         "modify_member",
         ADMIN_OR_SHARED,
         "Accept or reject a shared image",
         &["PUT /v2/images/{image_id}/members/{member_id}"],
     )
     .with_legacy(DEFAULT),
-    rule("manage_image_cache", ADMIN, "Manage the image cache", &[]),
-    rule(
+    project_scoped_rule("manage_image_cache", ADMIN, "Manage the image cache", &[]),
+    project_scoped_rule(
         "deactivate",
         ADMIN_OR_MEMBER,
         "Deactivate an image",
         &["POST /v2/images/{image_id}/actions/deactivate"],
     )
     .with_legacy(DEFAULT),
-    rule(
+    project_scoped_rule(
         "reactivate",
         ADMIN_OR_MEMBER,
         "Reactivate an image",
         &["POST /v2/images/{image_id}/actions/reactivate"],
     )
     .with_legacy(DEFAULT),
-    rule(
+    project_scoped_rule(
         "copy_image",
         ADMIN,
         "Copy an image to other stores",
         &["POST /v2/images/{image_id}/import"],
     ),
-    rule(
+    project_scoped_rule(
         "list_cached_nodes",
         ADMIN,
         "List the nodes that have an image cached",
         &["GET /v2/cache/nodes/{image_id}"],
     ),
-    rule(
+    project_scoped_rule(
         "get_task",
         DEFAULT,
         "Show a task (checked inside other operations)",
         &["GET /v2/tasks/{task_id}"],
     )
     .with_legacy(DEFAULT),
-    rule(
+    project_scoped_rule(
         "get_tasks",
         DEFAULT,
         "List tasks (checked inside other operations)",
         &["GET /v2/tasks"],
     )
     .with_legacy(DEFAULT),
-    rule(
+    project_scoped_rule(
         "add_task",
         DEFAULT,
         "Create a task (checked inside other operations)",
         &["POST /v2/tasks"],
     )
     .with_legacy(DEFAULT),
-    rule(
+    project_scoped_rule(
         "modify_task",
         DEFAULT,
         "Not used",
         &["DELETE /v2/tasks/{task_id}"],
     ),
-    rule(
+    project_scoped_rule(
         "tasks_api_access",
         ADMIN,
         "Access the task API",
@@ -338,206 +338,206 @@ pub const RULES: [DefaultRule; 67] = [
         ADMIN,
         "Defines who may manage metadata definitions",
     ),
-    rule(
+    project_scoped_rule(
         "get_metadef_namespace",
         ADMIN_OR_READER_SEES_METADEF,
         "Show a namespace",
         &["GET /v2/metadefs/namespaces/{namespace_name}"],
     )
     .with_legacy(METADEF_DEFAULT),
-    rule(
+    project_scoped_rule(
         "get_metadef_namespaces",
         ADMIN_OR_READER,
         "List namespaces",
         &["GET /v2/metadefs/namespaces"],
     )
     .with_legacy(METADEF_DEFAULT),
-    rule(
+    project_scoped_rule(
         "modify_metadef_namespace",
         METADEF_ADMIN,
         "Update a namespace",
         &["PUT /v2/metadefs/namespaces/{namespace_name}"],
     ),
-    rule(
+    project_scoped_rule(
         "add_metadef_namespace",
         METADEF_ADMIN,
         "Create a namespace",
         &["POST /v2/metadefs/namespaces"],
     ),
-    rule(
+    project_scoped_rule(
         "delete_metadef_namespace",
         METADEF_ADMIN,
         "Delete a namespace",
         &["DELETE /v2/metadefs/namespaces/{namespace_name}"],
     ),
-    rule(
+    project_scoped_rule(
         "get_metadef_object",
         ADMIN_OR_READER_SEES_METADEF,
         "Show an object of a namespace",
         &["GET /v2/metadefs/namespaces/{namespace_name}/objects/{object_name}"],
     )
     .with_legacy(METADEF_DEFAULT),
-    rule(
+    project_scoped_rule(
         "get_metadef_objects",
         ADMIN_OR_READER_SEES_METADEF,
         "List the objects of a namespace",
         &["GET /v2/metadefs/namespaces/{namespace_name}/objects"],
     )
     .with_legacy(METADEF_DEFAULT),
-    rule(
+    project_scoped_rule(
         "modify_metadef_object",
         METADEF_ADMIN,
         "Update an object of a namespace",
         &["PUT /v2/metadefs/namespaces/{namespace_name}/objects/{object_name}"],
     ),
-    rule(
+    project_scoped_rule(
         "add_metadef_object",
         METADEF_ADMIN,
         "Create an object of a namespace",
         &["POST /v2/metadefs/namespaces/{namespace_name}/objects"],
     ),
-    rule(
+    project_scoped_rule(
         "delete_metadef_object",
         METADEF_ADMIN,
         "Delete an object of a namespace",
         &["DELETE /v2/metadefs/namespaces/{namespace_name}/objects/{object_name}"],
     ),
-    rule(
+    project_scoped_rule(
         "list_metadef_resource_types",
         ADMIN_OR_READER_SEES_METADEF,
         "List resource types",
         &["GET /v2/metadefs/resource_types"],
     )
     .with_legacy(METADEF_DEFAULT),
-    rule(
+    project_scoped_rule(
         "get_metadef_resource_type",
         ADMIN_OR_READER_SEES_METADEF,
         "Show resource types of a namespace",
         &["GET /v2/metadefs/namespaces/{namespace_name}/resource_types"],
     )
     .with_legacy(METADEF_DEFAULT),
-    rule(
+    project_scoped_rule(
         "add_metadef_resource_type_association",
         METADEF_ADMIN,
         "Create a resource type association",
         &["POST /v2/metadefs/namespaces/{namespace_name}/resource_types"],
     ),
-    rule(
+    project_scoped_rule(
         "remove_metadef_resource_type_association",
         METADEF_ADMIN,
         "Remove a resource type association",
         &["DELETE /v2/metadefs/namespaces/{namespace_name}/resource_types/{name}"],
     ),
-    rule(
+    project_scoped_rule(
         "get_metadef_property",
         ADMIN_OR_READER_SEES_METADEF,
         "Show a property definition",
         &["GET /v2/metadefs/namespaces/{namespace_name}/properties/{property_name}"],
     )
     .with_legacy(METADEF_DEFAULT),
-    rule(
+    project_scoped_rule(
         "get_metadef_properties",
         ADMIN_OR_READER_SEES_METADEF,
         "List property definitions",
         &["GET /v2/metadefs/namespaces/{namespace_name}/properties"],
     )
     .with_legacy(METADEF_DEFAULT),
-    rule(
+    project_scoped_rule(
         "modify_metadef_property",
         METADEF_ADMIN,
         "Update a property definition",
         &["PUT /v2/metadefs/namespaces/{namespace_name}/properties/{property_name}"],
     ),
-    rule(
+    project_scoped_rule(
         "add_metadef_property",
         METADEF_ADMIN,
         "Create a property definition",
         &["POST /v2/metadefs/namespaces/{namespace_name}/properties"],
     ),
-    rule(
+    project_scoped_rule(
         "remove_metadef_property",
         METADEF_ADMIN,
         "Remove a property definition",
         &["DELETE /v2/metadefs/namespaces/{namespace_name}/properties/{property_name}"],
     ),
-    rule(
+    project_scoped_rule(
         "get_metadef_tag",
         ADMIN_OR_READER_SEES_METADEF,
         "Show a tag definition",
         &["GET /v2/metadefs/namespaces/{namespace_name}/tags/{tag_name}"],
     )
     .with_legacy(METADEF_DEFAULT),
-    rule(
+    project_scoped_rule(
         "get_metadef_tags",
         ADMIN_OR_READER_SEES_METADEF,
         "List tag definitions",
         &["GET /v2/metadefs/namespaces/{namespace_name}/tags"],
     )
     .with_legacy(METADEF_DEFAULT),
-    rule(
+    project_scoped_rule(
         "modify_metadef_tag",
         METADEF_ADMIN,
         "Update a tag definition",
         &["PUT /v2/metadefs/namespaces/{namespace_name}/tags/{tag_name}"],
     ),
-    rule(
+    project_scoped_rule(
         "add_metadef_tag",
         METADEF_ADMIN,
         "Create a tag definition",
         &["POST /v2/metadefs/namespaces/{namespace_name}/tags/{tag_name}"],
     ),
-    rule(
+    project_scoped_rule(
         "add_metadef_tags",
         METADEF_ADMIN,
         "Create tag definitions",
         &["POST /v2/metadefs/namespaces/{namespace_name}/tags"],
     ),
-    rule(
+    project_scoped_rule(
         "delete_metadef_tag",
         METADEF_ADMIN,
         "Delete a tag definition",
         &["DELETE /v2/metadefs/namespaces/{namespace_name}/tags/{tag_name}"],
     ),
-    rule(
+    project_scoped_rule(
         "delete_metadef_tags",
         METADEF_ADMIN,
         "Delete tag definitions",
         &["DELETE /v2/metadefs/namespaces/{namespace_name}/tags"],
     ),
-    rule(
+    project_scoped_rule(
         "cache_image",
         ADMIN,
         "Queue an image for caching",
         &["PUT /v2/cache/{image_id}"],
     )
     .with_legacy(MANAGE_IMAGE_CACHE),
-    rule(
+    project_scoped_rule(
         "cache_list",
         ADMIN,
         "Show the state of the cache",
         &["GET /v2/cache"],
     )
     .with_legacy(MANAGE_IMAGE_CACHE),
-    rule(
+    project_scoped_rule(
         "cache_delete",
         ADMIN,
         "Remove images from the cache or its queue",
         &["DELETE /v2/cache", "DELETE /v2/cache/{image_id}"],
     )
     .with_legacy(MANAGE_IMAGE_CACHE),
-    rule(
+    project_scoped_rule(
         "cache_clean",
         ADMIN,
         "Remove invalid and stalled images from the cache",
         &["POST /v2/cache/clean"],
     ),
-    rule(
+    project_scoped_rule(
         "cache_prune",
         ADMIN,
         "Shrink the cache",
         &["POST /v2/cache/prune"],
     ),
-    rule(
+    project_scoped_rule(
         "stores_info_detail",
         ADMIN_OR_SERVICE,
         "Show details of the stores",

@@ -72,10 +72,10 @@ impl RulesBuilder {
         let extra_text = defaults::legacy_ownership_check(name).filter(|_| self.legacy_defaults);
         let mut intern = |reference: &str| self.intern_rule_name(reference, Some(index));
         let check = match text {
-            RuleText::Text(text) => language::parse(text, &mut intern),
-            RuleText::List(list) => language::parse_list(list, &mut intern),
+            RuleText::Text(text) => language::parse_rule_text(text, &mut intern),
+            RuleText::List(list) => language::parse_list_form_rule(list, &mut intern),
         };
-        let extra_check = extra_text.map(|text| language::parse(text, &mut intern));
+        let extra_check = extra_text.map(|text| language::parse_rule_text(text, &mut intern));
         let syntax_error = |source| PolicyError::Syntax {
             place: place.into(),
             rule: name.into(),
@@ -85,7 +85,8 @@ impl RulesBuilder {
             name: name.into(),
             text: text.to_string().into(),
             place: place.into(),
-            project_scoped: defaults::find(name).is_some_and(|rule| rule.project_scoped),
+            project_scoped: defaults::find_default_rule(name)
+                .is_some_and(|rule| rule.project_scoped),
             check: check.map_err(syntax_error)?,
             extra_check: extra_check.transpose().map_err(syntax_error)?,
         });
@@ -113,13 +114,13 @@ impl RulesBuilder {
         let mut warnings = Vec::new();
         for pending in self.rules {
             if let Some(rule) = pending.definition {
-                warnings.extend(find_mistakes(&rule, pending.referrer.is_some()));
+                warnings.extend(find_rule_mistakes(&rule, pending.referrer.is_some()));
                 rules.push(rule);
             }
         }
         let mut lengths = vec![None; rules.len()];
         for index in 0..rules.len() {
-            chain_length(&rules, index, &mut Vec::new(), &mut lengths)?;
+            longest_reference_chain(&rules, index, &mut Vec::new(), &mut lengths)?;
         }
         let mut counts = vec![None; rules.len()];
         for (index, rule) in rules.iter().enumerate() {
@@ -157,7 +158,7 @@ fn count_checks(rules: &[Rule], check: &Check, counts: &mut [Option<usize>]) -> 
 
 /// Returns the length of the longest reference chain that starts at the rule `index`. `path` is the chain that led to
 /// the rule, for detecting cycles, and `lengths` caches the result for each rule.
-fn chain_length(
+fn longest_reference_chain(
     rules: &[Rule],
     index: usize,
     path: &mut Vec<usize>,
@@ -182,7 +183,7 @@ fn chain_length(
         if let Check::Rule(reference) = check {
             // Stop recursing at `MAX_CHAIN`, so that a very long chain cannot overflow the stack.
             length = if path.len() < MAX_CHAIN {
-                length.max(1 + chain_length(rules, *reference, path, lengths)?)
+                length.max(1 + longest_reference_chain(rules, *reference, path, lengths)?)
             } else {
                 MAX_CHAIN + 1
             };
@@ -200,10 +201,10 @@ fn chain_length(
 }
 
 /// Returns warnings about likely mistakes in a rule.
-fn find_mistakes(rule: &Rule, is_referenced: bool) -> Vec<String> {
+fn find_rule_mistakes(rule: &Rule, is_referenced: bool) -> Vec<String> {
     let subject = format!("{}: rule `{}`", rule.place, rule.name);
     let mut warnings = Vec::new();
-    if !is_referenced && defaults::find(&rule.name).is_none() {
+    if !is_referenced && defaults::find_default_rule(&rule.name).is_none() {
         let names = defaults::RULES.iter().map(|default| default.name);
         let hint = nearest_name(names, &rule.name)
             .map(|name| format!("; did you mean `{name}`?"))

@@ -48,7 +48,9 @@ impl Rules {
             ""
         };
         let checks = found.extra_check.iter().chain([&found.check]);
-        let below: Vec<Explanation> = checks.map(|check| explain(check, &eval)).collect();
+        let below: Vec<Explanation> = checks
+            .map(|check| explain_policy_check(check, &eval))
+            .collect();
         let denied = foreign || below.iter().any(|check| check.holds == Some(false));
         let undecided = below.iter().any(|check| check.holds.is_none());
         Some(Explanation {
@@ -63,14 +65,19 @@ impl Rules {
     }
 }
 
-fn explain(check: &Check, eval: &EvalContext<'_>) -> Explanation {
+fn explain_policy_check(check: &Check, eval: &EvalContext<'_>) -> Explanation {
     let mut below: Vec<Explanation> = Vec::new();
     if let Check::Rule(index) = check
         && let Some(rule) = eval.rules.rule(*index)
     {
-        below.push(explain(&rule.check, eval));
+        below.push(explain_policy_check(&rule.check, eval));
     }
-    below.extend(check.children().iter().map(|child| explain(child, eval)));
+    below.extend(
+        check
+            .children()
+            .iter()
+            .map(|child| explain_policy_check(child, eval)),
+    );
     Explanation {
         check: check.label(eval.rules),
         holds: check.evaluate(eval),

@@ -39,7 +39,7 @@ impl std::fmt::Display for RuleText {
 }
 
 /// Parses the entries in file order, including repeated names. An empty file has no entries.
-pub(super) fn read(text: &str) -> Result<Vec<FileEntry>, Error> {
+pub(super) fn parse_policy_entries(text: &str) -> Result<Vec<FileEntry>, Error> {
     let Node { line, kind } = yaml::read(text)?;
     match kind {
         Kind::Null => Ok(Vec::new()),
@@ -60,7 +60,7 @@ fn read_entry(member: Member) -> Result<FileEntry, Error> {
         let alternatives = items.into_iter().map(read_alternative);
         RuleText::List(alternatives.collect::<Result<_, _>>()?)
     } else {
-        RuleText::Text(read_text(value, &format!("rule `{name}`"))?)
+        RuleText::Text(require_rule_text(value, &format!("rule `{name}`"))?)
     };
     Ok(FileEntry { line, name, rule })
 }
@@ -68,16 +68,18 @@ fn read_entry(member: Member) -> Result<FileEntry, Error> {
 /// Reads one item of a rule in the list form: the checks that must all hold. oslo.policy skips an empty item.
 fn read_alternative(node: Node) -> Result<Vec<String>, Error> {
     if let Kind::List(items) = node.kind {
-        let checks = items.into_iter().map(|item| read_text(item, "a check"));
+        let checks = items
+            .into_iter()
+            .map(|item| require_rule_text(item, "a check"));
         return checks.collect();
     }
-    let check = read_text(node, "a check")?;
+    let check = require_rule_text(node, "a check")?;
     Ok(Vec::from_iter((!check.is_empty()).then_some(check)))
 }
 
 /// Reads a rule's text and rejects a YAML null. oslo.policy treats null as "always allow", but it usually comes from an
 /// unquoted `!`, by which the author meant "never allow".
-fn read_text(node: Node, what: &str) -> Result<String, Error> {
+fn require_rule_text(node: Node, what: &str) -> Result<String, Error> {
     let problem = match node.kind {
         Kind::Bool(_, text) | Kind::Text(text) => return Ok(text),
         Kind::Tagged => return Err(Error::new(node.line, yaml::UNSUPPORTED_TAG)),

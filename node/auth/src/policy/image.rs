@@ -81,7 +81,7 @@ pub fn is_listed(policy: &Policy, context: &Context, image: &Image, is_member: b
         && policy.allows(
             VISIBILITY_RULE,
             context,
-            &image_target(context, image, is_member),
+            &image_policy_target(context, image, is_member),
         )
 }
 
@@ -93,7 +93,11 @@ pub fn allows(
     image: &Image,
     is_member: bool,
 ) -> bool {
-    policy.allows(rule, context, &image_target(context, image, is_member))
+    policy.allows(
+        rule,
+        context,
+        &image_policy_target(context, image, is_member),
+    )
 }
 
 /// Enforces a rule on an image, such as `get_image`, `modify_image`, `download_image` or `add_member`. Rules about a
@@ -157,10 +161,10 @@ pub fn check_create(
         visibility: Some(visibility.as_str()),
         ..Target::default()
     };
-    enforce(policy, "add_image", context, &target)?;
+    enforce_policy_rule(policy, "add_image", context, &target)?;
     let is_own = owner.is_none() || owner == context.project_id.as_deref();
     match visibility_rule(visibility) {
-        Some(rule) => enforce(policy, rule, context, &target),
+        Some(rule) => enforce_policy_rule(policy, rule, context, &target),
         None if is_own || context.is_admin => Ok(()),
         // As in Glance, whatever the rules say, nobody creates an image that they could not see.
         None => Err(Denied::Forbidden(
@@ -177,7 +181,7 @@ pub fn check_project(policy: &Policy, rule: &str, context: &Context) -> Result<(
         owner: context.project_id.as_deref().filter(|_| has_target),
         ..Target::default()
     };
-    enforce(policy, rule, context, &target)
+    enforce_policy_rule(policy, rule, context, &target)
 }
 
 /// Enforces `get_member`, `modify_member` or `delete_member` on the member record of `member_id`. The result is 404
@@ -191,17 +195,17 @@ pub fn check_member(
     member_id: &str,
 ) -> Result<(), Denied> {
     check(policy, VISIBILITY_RULE, context, image, is_member)?;
-    let target = image_target(context, image, is_member);
+    let target = image_policy_target(context, image, is_member);
     let project = context.project_id.as_deref();
     let is_involved = project == Some(member_id) || (project.is_some() && project == target.owner);
     if !((context.is_admin || is_involved) && policy.allows("get_member", context, &target)) {
         return Err(Denied::NotFound);
     }
-    enforce(policy, rule, context, &target)
+    enforce_policy_rule(policy, rule, context, &target)
 }
 
 /// Fails with 403 unless the rule holds.
-fn enforce(
+fn enforce_policy_rule(
     policy: &Policy,
     rule: &str,
     context: &Context,
@@ -235,7 +239,7 @@ const fn visibility_rule(visibility: Visibility) -> Option<&'static str> {
 
 /// Builds the policy target for an image. `%(member_id)s` is the caller's project if another project shares the
 /// image with it. An ownerless image has no `%(project_id)s`, so ownership checks never hold for it.
-fn image_target<'a>(context: &'a Context, image: &'a Image, is_member: bool) -> Target<'a> {
+fn image_policy_target<'a>(context: &'a Context, image: &'a Image, is_member: bool) -> Target<'a> {
     let attributes = &image.attributes;
     let member = (is_member || context.is_admin)
         && attributes.visibility == Visibility::Shared

@@ -60,7 +60,7 @@ pub enum SyntaxError {
 pub(super) type Intern<'a> = dyn FnMut(&str) -> usize + 'a;
 
 /// Parses a rule in text form.
-pub(super) fn parse(text: &str, intern: &mut Intern<'_>) -> Result<Check, SyntaxError> {
+pub(super) fn parse_rule_text(text: &str, intern: &mut Intern<'_>) -> Result<Check, SyntaxError> {
     if text.is_empty() {
         return Ok(Check::Always);
     }
@@ -96,7 +96,7 @@ pub(super) fn find_quoted_check(text: &str) -> Option<&str> {
 
 /// Parses a rule in list form. The outer list is joined by `or` and each inner list by `and`; each string is a single
 /// check.
-pub(super) fn parse_list(
+pub(super) fn parse_list_form_rule(
     alternatives: &[Vec<String>],
     intern: &mut Intern<'_>,
 ) -> Result<Check, SyntaxError> {
@@ -238,13 +238,16 @@ fn parse_check(text: &str, intern: &mut Intern<'_>) -> Result<Check, SyntaxError
         None | Some(("", _) | ("rule", "")) => Err(SyntaxError::NotACheck(text.into())),
         Some(("rule", name)) => Ok(Check::Rule(intern(name))),
         Some(("role", name)) => Ok(Check::Role(parse_template(name)?)),
-        Some(("http" | "https", _)) => parse_remote(text),
-        Some((kind, matched)) => Ok(Check::Equal(parse_subject(kind)?, parse_template(matched)?)),
+        Some(("http" | "https", _)) => parse_remote_check(text),
+        Some((kind, matched)) => Ok(Check::Equal(
+            parse_check_subject(kind)?,
+            parse_template(matched)?,
+        )),
     }
 }
 
 /// Parses an `http:` or `https:` check. The host must be a literal; only what follows it may depend on the target.
-fn parse_remote(text: &str) -> Result<Check, SyntaxError> {
+fn parse_remote_check(text: &str) -> Result<Check, SyntaxError> {
     let bad = || SyntaxError::Remote(text.into());
     let url = parse_template(text)?;
     let Some(Part::Literal(fixed)) = url.0.first() else {
@@ -262,7 +265,7 @@ fn parse_remote(text: &str) -> Result<Check, SyntaxError> {
 
 /// Parses the left side of `kind:match`: a quoted literal, `True`, `False`, `None`, an integer or an attribute of the
 /// caller.
-fn parse_subject(kind: &str) -> Result<Subject, SyntaxError> {
+fn parse_check_subject(kind: &str) -> Result<Subject, SyntaxError> {
     if let Some(text) = unquote(kind) {
         return Ok(Subject::Literal(text.into()));
     }

@@ -170,7 +170,10 @@ impl Policy {
     #[cfg(test)]
     pub(crate) fn parse(text: &str, path: &std::path::Path) -> Result<Self, PolicyError> {
         let sources = Sources::none();
-        let rules = Rules::from_entries(&sources::parse(text, path, &mut Vec::new())?, &sources)?;
+        let rules = Rules::from_entries(
+            &sources::parse_policy_rules(text, path, &mut Vec::new())?,
+            &sources,
+        )?;
         Ok(Self {
             rules: ArcSwap::from_pointee(rules),
             ..Self::defaults()

@@ -75,7 +75,7 @@ impl Protections {
         let Some((path, format)) = &sources.protection else {
             return Ok(None);
         };
-        let text = sources::read(path).map_err(|cause| PolicyError::Protection {
+        let text = sources::read_policy_file(path).map_err(|cause| PolicyError::Protection {
             place: path.display().to_string(),
             message: if let PolicyError::Unreadable { source, .. } = &cause {
                 source.to_string()
@@ -92,7 +92,7 @@ impl Protections {
             pattern: compile_pattern(RESERVED_PREFIX, place(0))?,
             permissions: std::array::from_fn(|_| Permission::Everybody),
         }];
-        for section in read_sections(&text, invalid)? {
+        for section in parse_protection_sections(&text, invalid)? {
             let name = &section.name;
             if name.starts_with(RESERVED_PREFIX) {
                 continue;
@@ -109,7 +109,7 @@ impl Protections {
                 let Some(Entry { value, line, .. }) = entry.cloned() else {
                     return Err(invalid(section.line, format!("[{name}] has no `{action}`")));
                 };
-                let names = split_names(&value, *format)
+                let names = split_role_or_rule_names(&value, *format)
                     .map_err(|message| invalid(line, format!("[{name}] {action}: {message}")))?;
                 *permission = match names.as_slice() {
                     _ if names.is_empty() || names.contains(&"!") => Permission::Nobody,
@@ -138,7 +138,7 @@ impl Protections {
 
 /// Parses the file, rejects repeated names, and appends the entries of `[DEFAULT]` to every other section. `invalid`
 /// builds an error from a line number and a message.
-fn read_sections(
+fn parse_protection_sections(
     text: &str,
     invalid: impl Fn(usize, String) -> PolicyError,
 ) -> Result<Vec<Section>, PolicyError> {
@@ -178,7 +178,7 @@ fn read_sections(
 }
 
 /// Splits a value of the protection file into role or rule names, which may include `@` (everybody) or `!` (nobody).
-fn split_names(value: &str, format: RuleFormat) -> Result<Vec<&str>, &'static str> {
+fn split_role_or_rule_names(value: &str, format: RuleFormat) -> Result<Vec<&str>, &'static str> {
     let names = value.split([',', '\n']).map(str::trim);
     let names: Vec<&str> = names.filter(|name| !name.is_empty()).collect();
     if names.contains(&"@") && names.contains(&"!") {

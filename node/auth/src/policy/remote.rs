@@ -19,7 +19,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::check::{Attribute, EvalContext, image_value};
+use super::check::{Attribute, EvalContext, image_attribute_text};
 use crate::encoding::url_encode;
 
 /// How long a policy server is not called after it timed out. Listing images makes one call per image, and would
@@ -125,7 +125,7 @@ impl RemoteChecker {
     fn request_body(&self, eval: &EvalContext<'_>) -> (&'static str, String) {
         let parts = [
             ("rule", Value::from(eval.rule)),
-            ("target", target_json(eval)),
+            ("target", policy_target_json(eval)),
             ("credentials", credentials_json(eval)),
         ];
         match self.config.content_type {
@@ -153,7 +153,7 @@ fn credentials_json(eval: &EvalContext<'_>) -> Value {
     })
 }
 
-fn target_json(eval: &EvalContext<'_>) -> Value {
+fn policy_target_json(eval: &EvalContext<'_>) -> Value {
     let target = eval.target;
     let id = target.id.map(|id| id.to_string());
     let mut all = Map::from_iter([
@@ -166,7 +166,8 @@ fn target_json(eval: &EvalContext<'_>) -> Value {
     if let Some(image) = target.image {
         let properties = image.attributes.properties.keys().map(String::as_str);
         for name in Attribute::IMAGE_ATTRIBUTES.into_iter().chain(properties) {
-            all.entry(name).or_insert(json!(image_value(image, name)));
+            all.entry(name)
+                .or_insert(json!(image_attribute_text(image, name)));
         }
     }
     Value::Object(all)

@@ -156,7 +156,7 @@ impl Rules {
         let defaults = defaults::RULES.iter();
         let defaults = defaults.filter_map(|default| self.named(default.name));
         let own = self.rules.iter();
-        defaults.chain(own.filter(|rule| defaults::find(&rule.name).is_none()))
+        defaults.chain(own.filter(|rule| defaults::find_default_rule(&rule.name).is_none()))
     }
 
     /// Returns warnings about likely mistakes, such as unused rules and `%(name)s` placeholders that name no image

@@ -89,7 +89,7 @@ impl Sources {
                 ));
                 continue;
             }
-            let found = parse(&read(&path)?, &path, warnings)?;
+            let found = parse_policy_rules(&read_policy_file(&path)?, &path, warnings)?;
             all.retain(|old| !found.iter().any(|new| new.name == old.name));
             all.extend(found);
         }
@@ -143,7 +143,7 @@ fn list_files(dir: &Path) -> Result<Vec<PathBuf>, PolicyError> {
 }
 
 /// Reads a file of at most [`file::MAX_BYTES`].
-pub(super) fn read(path: &Path) -> Result<String, PolicyError> {
+pub(super) fn read_policy_file(path: &Path) -> Result<String, PolicyError> {
     let max = file::MAX_BYTES;
     glimpse_text::read_at_most(path, max).map_err(|source| {
         let file = path.to_owned();
@@ -157,12 +157,12 @@ pub(super) fn read(path: &Path) -> Result<String, PolicyError> {
 
 /// Parses the rules in `text`, the content of the file at `path`. If a name is defined more than once, the last
 /// definition applies and the others produce warnings.
-pub(super) fn parse(
+pub(super) fn parse_policy_rules(
     text: &str,
     path: &Path,
     warnings: &mut Vec<String>,
 ) -> Result<Vec<SourcedRule>, PolicyError> {
-    let found = file::read(text).map_err(|error| PolicyError::Malformed {
+    let found = file::parse_policy_entries(text).map_err(|error| PolicyError::Malformed {
         file: path.to_owned(),
         line: error.line,
         message: error.message,

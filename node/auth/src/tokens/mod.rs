@@ -111,7 +111,12 @@ impl TokenValidator {
         // user's own calls, not those that the service needs to make.
         if let Some(rules) = &validated.access_rules
             && !is_service
-            && !rules::allows_request(rules, &self.0.config.service_type, call.method, call.path)
+            && !rules::access_rules_allow(
+                rules,
+                &self.0.config.service_type,
+                call.method,
+                call.path,
+            )
         {
             return Err(Unauthorized::AccessRules.into());
         }

@@ -6,7 +6,7 @@ use crate::keystone::AccessRule;
 
 /// Returns true if any rule allows the call. `path` must be the decoded path that is used for routing, so that the
 /// rules are checked against the operation that is actually performed.
-pub(super) fn allows_request(
+pub(super) fn access_rules_allow(
     rules: &[AccessRule],
     service: &str,
     method: &Method,
@@ -30,7 +30,7 @@ enum TemplateElement {
 }
 
 /// Splits a template into its first element and the remainder.
-fn split_element(template: &[u8]) -> Option<(TemplateElement, &[u8])> {
+fn split_first_template_element(template: &[u8]) -> Option<(TemplateElement, &[u8])> {
     let (first, rest) = template.split_first()?;
     if let Some(rest) = template.strip_prefix(b"**") {
         return Some((TemplateElement::Rest, rest));
@@ -51,7 +51,7 @@ fn split_element(template: &[u8]) -> Option<(TemplateElement, &[u8])> {
 fn matches_path_template(mut template: &[u8], path: &[u8]) -> bool {
     let mut ends = vec![false; path.len() + 1];
     ends[0] = true;
-    while let Some((element, rest)) = split_element(template) {
+    while let Some((element, rest)) = split_first_template_element(template) {
         template = rest;
         let mut next = vec![false; ends.len()];
         let mut open = false;
@@ -118,7 +118,7 @@ mod tests {
             path: "/v2/images".to_owned(),
         };
         let asked =
-            |rules: &[AccessRule]| allows_request(rules, "image", &Method::GET, "/v2/images");
+            |rules: &[AccessRule]| access_rules_allow(rules, "image", &Method::GET, "/v2/images");
         assert!(asked(&[rule("image", "POST"), rule("image", "GET")]));
         assert!(!asked(&[rule("image", "POST"), rule("compute", "GET")]));
         assert!(!asked(&[]));

@@ -50,7 +50,7 @@ impl TokenSource {
         let mut failure = None;
         for path in named.into_iter().chain(configured.as_deref()) {
             match AdminToken::read_regular_file(path) {
-                Ok(token) if refusal.proves_token(&token) => return Ok(token),
+                Ok(token) if refusal.proves_server_knows_token(&token) => return Ok(token),
                 Ok(_) => {
                     failure.get_or_insert_with(|| {
                         format!(
@@ -77,7 +77,7 @@ impl TokenSource {
 }
 
 impl Refusal<'_> {
-    fn proves_token(&self, token: &AdminToken) -> bool {
+    fn proves_server_knows_token(&self, token: &AdminToken) -> bool {
         let listen = self.body["listen"]
             .as_str()
             .and_then(|text| text.parse::<SocketAddr>().ok());
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proof_requires_connected_socket() {
+    fn connection_must_reach_claimed_listen_address() {
         for (local, peer, listen, expected) in [
             ("127.0.0.1:9", "127.0.0.1:1", "127.0.0.1:1", true),
             ("127.0.0.1:9", "127.0.0.1:2", "127.0.0.1:1", false),

@@ -21,7 +21,7 @@ use super::{
 use crate::{
     image::id,
     json::text,
-    output::{CommandError, with_cause},
+    output::{CommandError, append_cause},
     progress::{WaitNotice, poll_until_done},
     task::image_tasks,
 };
@@ -112,12 +112,12 @@ async fn wait_until_active(client: &Client, candidate: &Value) -> Result<Value, 
         let tasks = image_tasks(client, id(candidate)).await?;
         let task = tasks.into_iter().next().unwrap_or_default();
         let message = text(&task["message"]);
-        bar.set_message(escape_inline(&with_cause(text(&image[ENTRY]), message)));
+        bar.set_message(escape_inline(&append_cause(text(&image[ENTRY]), message)));
         // Old releases of Glance do not show an image's tasks.
         let has_failed = task["status"] == "failure"
             || (task.is_null() && !text(&image["os_glance_failed_import"]).is_empty());
         Ok(has_failed.then(|| {
-            Err(CommandError::Failed(with_cause(
+            Err(CommandError::Failed(append_cause(
                 "the import failed",
                 message,
             )))

@@ -54,7 +54,7 @@ pub fn run(command: &BootSetCommand) -> CommandResult {
             return Err(format!("this edge has no boot set for image {image}").into());
         }
     }
-    let table = || format_sets(&sets, image.is_some());
+    let table = || format_boot_sets(&sets, image.is_some());
     Ok(common.output().print(&sets, 0, table))
 }
 
@@ -67,7 +67,7 @@ fn query_edge(admin: &AdminListener, request: &str) -> Result<Value, CommandErro
     }
 }
 
-fn format_sets(sets: &[&Value], with_chunks: bool) -> String {
+fn format_boot_sets(sets: &[&Value], with_chunks: bool) -> String {
     let rows = sets.iter().map(|set| {
         vec![
             text(&set["image"]).to_owned(),

@@ -25,8 +25,8 @@ use crate::{
     image::id,
     json::{text, u64_or_zero},
     output::{
-        CommandError, CommandResult, Output, columns_with_header, print, print_json, print_message,
-        with_cause,
+        CommandError, CommandResult, Output, append_cause, columns_with_header, print, print_json,
+        print_message,
     },
     progress,
 };
@@ -123,7 +123,7 @@ impl Prefetch {
                 .map(|edge| self.run_at_edge(*edge, part, &bars));
             let outcomes: Result<Vec<_>, _> = join_all(runs).await.into_iter().collect();
             let outcomes: Vec<_> = outcomes?.into_iter().flatten().collect();
-            Ok(print_outcomes(&outcomes, self.server.output()))
+            Ok(print_prefetch_outcomes(&outcomes, self.server.output()))
         });
         self.server.explain_wrong_listener(&self.edges, result)
     }
@@ -151,7 +151,7 @@ impl Prefetch {
             };
             outcomes.retain(|outcome| outcome.result != NO_BOOT_SET);
             if !outcomes.is_empty() {
-                bars.suspend(|| print_outcomes(&outcomes, self.server.output()));
+                bars.suspend(|| print_prefetch_outcomes(&outcomes, self.server.output()));
             }
             sleep(interval).await;
         }
@@ -178,7 +178,9 @@ impl Prefetch {
             if done.contains(&id) {
                 continue;
             }
-            let bar = bars.add(progress::bytes_bar(Some(u64_or_zero(&image["size"]))));
+            let bar = bars.add(progress::byte_progress_bar(Some(u64_or_zero(
+                &image["size"],
+            ))));
             bar.set_message(escape_inline(&format!("{name} at {edge}")));
             let (result, bytes, cause) =
                 match prefetch_image(client, &self.prefetch_path(&id, part), &bar).await {
@@ -260,7 +262,7 @@ async fn prefetch_image(
 }
 
 /// Prints the results, and returns exit code 1 if any prefetch failed.
-fn print_outcomes(outcomes: &[PrefetchOutcome], output: Output) -> ExitCode {
+fn print_prefetch_outcomes(outcomes: &[PrefetchOutcome], output: Output) -> ExitCode {
     let code = u8::from(outcomes.iter().any(|outcome| outcome.result == FAILED));
     if output == Output::Json {
         return print_json(&outcomes, code);
@@ -278,7 +280,7 @@ fn print_outcomes(outcomes: &[PrefetchOutcome], output: Output) -> ExitCode {
             it.image.clone(),
             it.name.clone(),
             BinaryBytes(it.bytes).to_string(),
-            with_cause(result, &it.cause),
+            append_cause(result, &it.cause),
         ]
     });
     let table = columns_with_header("EDGE IMAGE NAME SIZE RESULT", rows);

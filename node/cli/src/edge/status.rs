@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::{
     json::{items, text, u64_or_zero},
-    output::{format_columns, with_cause},
+    output::{append_cause, format_columns},
 };
 
 pub(crate) fn is_edge_status(status: &Value) -> bool {
@@ -26,7 +26,7 @@ pub(crate) fn add_hit_ratio(status: &mut Value) {
     }
 }
 
-pub(crate) fn format_status(status: &Value) -> String {
+pub(crate) fn format_edge_status(status: &Value) -> String {
     let edge = &status["edge"];
     let (link, site) = (&edge["link"], &edge["site"]);
     let mut rows = Vec::new();
@@ -45,35 +45,35 @@ pub(crate) fn format_status(status: &Value) -> String {
         row("not ready", text(cause).to_owned());
     }
     for upstream in items(&edge["upstream"]) {
-        row("upstream", format_health(upstream));
+        row("upstream", format_server_health(upstream));
     }
-    row("offline", format_offline(&edge["offline_seconds"]));
+    row("offline", format_offline_time(&edge["offline_seconds"]));
     let limit = match u64_or_zero(&link["rate"]) {
         0 => "no rate limit".to_owned(),
         rate => format!("at most {}/s", BinaryBytes(rate)),
     };
     let [now, max, waiting] =
         ["in_flight", "parallel", "waiting"].map(|key| u64_or_zero(&link[key]));
-    let received = byte_size(&link["bytes"]);
+    let received = json_byte_size(&link["bytes"]);
     row(
         "link",
         format!("{received} received, {limit}; {now} of {max} chunks in flight, {waiting} waiting"),
     );
     for peer in items(&site["peers"]) {
-        row("peer", format_health(peer));
+        row("peer", format_server_health(peer));
     }
     if items(&site["peers"]).next().is_some() {
         let (received, sent) = (
-            byte_size(&site["received_bytes"]),
-            byte_size(&site["sent_bytes"]),
+            json_byte_size(&site["received_bytes"]),
+            json_byte_size(&site["sent_bytes"]),
         );
         row("site", format!("{received} received, {sent} sent"));
     }
-    row("served", byte_size(&edge["served_bytes"]).to_string());
+    row("served", json_byte_size(&edge["served_bytes"]).to_string());
     let percent = |ratio: f64| format!("{:.1} % of bytes", ratio * 100.0);
     let hit_ratio = edge["hit_ratio"].as_f64();
     row("hit ratio", hit_ratio.map_or("-".to_owned(), percent));
-    row("saved", byte_size(&edge["saved_bytes"]).to_string());
+    row("saved", json_byte_size(&edge["saved_bytes"]).to_string());
     row("images", u64_or_zero(&edge["images"]).to_string());
     row("authorizations", u64_or_zero(&edge["rights"]).to_string());
     let (held, known) = (
@@ -81,20 +81,20 @@ pub(crate) fn format_status(status: &Value) -> String {
         u64_or_zero(&edge["boot_sets"]),
     );
     row("boot sets", format!("{held} of {known} cached"));
-    row("cache audit", format_audit(&edge["cache_audit"]));
+    row("cache audit", format_audit_progress(&edge["cache_audit"]));
     row(
         "corrupt chunks",
         format!("{} dropped", u64_or_zero(&edge["corrupt_chunks"])),
     );
     for transfer in items(&edge["transfers"]) {
         let (held, size) = (
-            byte_size(&transfer["held_bytes"]),
-            byte_size(&transfer["size"]),
+            json_byte_size(&transfer["held_bytes"]),
+            json_byte_size(&transfer["size"]),
         );
         let image = text(&transfer["image"]);
         row("transfer", format!("{image}: {held} of {size}"));
     }
-    for (name, value) in nova_rows(&edge["nova"]) {
+    for (name, value) in nova_status_rows(&edge["nova"]) {
         row(name, value);
     }
     for warning in items(&status["warnings"]) {
@@ -105,13 +105,13 @@ pub(crate) fn format_status(status: &Value) -> String {
 }
 
 /// Returns the rows for `[edge.nova]`, or none if it is off.
-fn nova_rows(nova: &Value) -> Vec<(&'static str, String)> {
+fn nova_status_rows(nova: &Value) -> Vec<(&'static str, String)> {
     if !nova.is_object() {
         return Vec::new();
     }
     let (used, budget) = (
-        byte_size(&nova["disk_bytes"]),
-        byte_size(&nova["budget_bytes"]),
+        json_byte_size(&nova["disk_bytes"]),
+        json_byte_size(&nova["budget_bytes"]),
     );
     let mount = if nova["mounted"] == true {
         "mounted"
@@ -133,15 +133,15 @@ fn nova_rows(nova: &Value) -> Vec<(&'static str, String)> {
         };
         let line = format!(
             "{title} {state}, {} on disk",
-            byte_size(&image["disk_bytes"])
+            json_byte_size(&image["disk_bytes"])
         );
-        rows.push(("nova image", with_cause(&line, reason)));
+        rows.push(("nova image", append_cause(&line, reason)));
     }
     for boot in items(&nova["boots"]) {
         let started = jiff::Timestamp::from_second(u64_or_zero(&boot["started_at"]).cast_signed())
             .unwrap_or_default();
         let seconds = boot["waited_seconds"].as_f64().unwrap_or(0.0);
-        let waited = byte_size(&boot["waited_bytes"]);
+        let waited = json_byte_size(&boot["waited_bytes"]);
         let image = text(&boot["image"]);
         rows.push((
             "nova boot",
@@ -151,16 +151,16 @@ fn nova_rows(nova: &Value) -> Vec<(&'static str, String)> {
     rows
 }
 
-fn format_health(server: &Value) -> String {
+fn format_server_health(server: &Value) -> String {
     let url = text(&server["url"]);
     if server["up"] == true {
         format!("{url} is up")
     } else {
-        with_cause(&format!("{url} is down"), text(&server["cause"]))
+        append_cause(&format!("{url} is down"), text(&server["cause"]))
     }
 }
 
-fn format_audit(audit: &Value) -> String {
+fn format_audit_progress(audit: &Value) -> String {
     if audit.is_null() {
         return "off".to_owned();
     }
@@ -179,7 +179,7 @@ fn format_audit(audit: &Value) -> String {
     line
 }
 
-fn format_offline(seconds: &Value) -> String {
+fn format_offline_time(seconds: &Value) -> String {
     let Some(time) = seconds.as_u64().map(Duration::from_secs) else {
         return "no".to_owned();
     };
@@ -187,6 +187,6 @@ fn format_offline(seconds: &Value) -> String {
     format!("since {since:.0} ({})", HumanDuration(time))
 }
 
-fn byte_size(value: &Value) -> BinaryBytes {
+fn json_byte_size(value: &Value) -> BinaryBytes {
     BinaryBytes(u64_or_zero(value))
 }

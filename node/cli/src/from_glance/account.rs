@@ -25,17 +25,17 @@ pub(super) fn auth_section_groups(options: &Options) -> Vec<String> {
     let named = groups.filter_map(|group| options.get_non_empty(group, "auth_section"));
     let named = named.map(|group| normalize_group(&group));
     named
-        .filter(|group| !super::table::has_group(group))
+        .filter(|group| !super::table::is_glance_option_group(group))
         .collect()
 }
 
 /// Fills `[auth.keystone]` with the credentials of the account that validates tokens.
 pub(super) fn convert_authtoken_account(options: &Options, draft: &mut Draft) {
     let group = options.get_or(AUTHTOKEN_GROUP, "auth_section", AUTHTOKEN_GROUP);
-    add_login(options, &group, "auth.keystone", true, draft);
+    convert_keystone_credentials(options, &group, "auth.keystone", true, draft);
     if options.get_non_empty(&group, "system_scope").is_some() {
         let why = "the node validates tokens with a project-scoped token";
-        draft.report_lost(option_label(&group, "system_scope"), why);
+        draft.report_lost_option(option_label(&group, "system_scope"), why);
     }
 }
 
@@ -46,19 +46,19 @@ pub(super) fn convert_limits_account(options: &Options, draft: &mut Draft) {
     let has_account = is_on && options.get_non_empty(&group, "auth_url").is_some();
     if has_account {
         let has_project = options.get_non_empty(&group, "system_scope").is_none();
-        add_login(options, &group, "limits.keystone", has_project, draft);
+        convert_keystone_credentials(options, &group, "limits.keystone", has_project, draft);
     }
-    for name in options.names(LIMITS_GROUP) {
+    for name in options.names_in_group(LIMITS_GROUP) {
         let Some(value) = options.get_non_empty(LIMITS_GROUP, &name) else {
             continue;
         };
         let source = option_label(LIMITS_GROUP, &name);
         match name.as_str() {
-            _ if !is_on => draft.report_dropped(source, "use_keystone_limits is off"),
+            _ if !is_on => draft.report_dropped_option(source, "use_keystone_limits is off"),
             "endpoint_service_type" if value == "image" => {}
             "endpoint_service_type" => {
                 let why = "the node reads the limits of auth.keystone.service_type";
-                draft.report_lost(source, why);
+                draft.report_lost_option(source, why);
             }
             "endpoint_region_name" if has_account => {
                 draft.set("limits.keystone.region_name", value, &source);
@@ -66,11 +66,11 @@ pub(super) fn convert_limits_account(options: &Options, draft: &mut Draft) {
             "endpoint_region_name" => draft.set("auth.keystone.region_name", value, &source),
             "endpoint_id" if !has_account => {
                 let why = "limits of all regions count: set auth.keystone.region_name to the endpoint's region";
-                draft.report_lost(source, why);
+                draft.report_lost_option(source, why);
             }
             _ if !has_account => {
                 let why = "without auth_url, the account of [keystone_authtoken] reads the limits";
-                draft.report_dropped(source, why);
+                draft.report_dropped_option(source, why);
             }
             "endpoint_id" | "cafile" | "certfile" | "keyfile" => {
                 draft.set(&format!("limits.keystone.{name}"), value, &source);
@@ -80,7 +80,7 @@ pub(super) fn convert_limits_account(options: &Options, draft: &mut Draft) {
             _ => {
                 let why =
                     "the node calls Keystone at auth_url, with the timeouts of [auth.keystone]";
-                draft.report_dropped(source, why);
+                draft.report_dropped_option(source, why);
             }
         }
     }
@@ -92,7 +92,13 @@ pub(super) fn is_login_option(name: &str) -> bool {
 }
 
 /// Copies the Keystone credentials in Glance's option group `group` to the Glimpse configuration section `table`.
-fn add_login(options: &Options, group: &str, table: &str, has_project: bool, draft: &mut Draft) {
+fn convert_keystone_credentials(
+    options: &Options,
+    group: &str,
+    table: &str,
+    has_project: bool,
+    draft: &mut Draft,
+) {
     let get = |name: &str| options.get_non_empty(group, name);
     let mut names = vec!["auth_url", "username", "user_id"];
     match get("auth_type").as_deref().unwrap_or("password") {
@@ -107,7 +113,7 @@ fn add_login(options: &Options, group: &str, table: &str, has_project: bool, dra
         ]),
         _ => {
             let why = "only password and v3applicationcredential are supported";
-            draft.report_lost(option_label(group, "auth_type"), why);
+            draft.report_lost_option(option_label(group, "auth_type"), why);
         }
     }
     for name in names {
@@ -128,7 +134,7 @@ fn add_login(options: &Options, group: &str, table: &str, has_project: bool, dra
     for name in ["domain_id", "domain_name", "trust_id"] {
         if get(name).is_some() {
             let why = "tokens scoped to a domain or a trust are not supported";
-            draft.report_lost(option_label(group, name), why);
+            draft.report_lost_option(option_label(group, name), why);
         }
     }
 }

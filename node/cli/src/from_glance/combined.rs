@@ -27,22 +27,22 @@ pub(super) fn convert_combined_options(
     pipeline: Pipeline,
     draft: &mut Draft,
 ) {
-    let address = convert_listen(options, draft);
-    convert_auth(options, pipeline, address, draft);
-    convert_cache(options, pipeline, draft);
-    convert_staging(options, draft);
+    let address = convert_listen_address(options, draft);
+    convert_auth_mode(options, pipeline, address, draft);
+    convert_cache_options(options, pipeline, draft);
+    convert_staging_dir(options, draft);
     convert_delayed_delete(options, draft);
     convert_logging(options, draft);
-    convert_policy(options, files, draft);
+    convert_policy_options(options, files, draft);
     convert_cors(options, draft);
     convert_page_sizes(options, draft);
-    convert_schema(files, draft);
+    adopt_image_schema_file(files, draft);
     convert_healthcheck(options, pipeline, address, draft);
-    check_key_manager(options, draft);
+    report_unsupported_key_manager(options, draft);
 }
 
 /// Converts `bind_host` and `bind_port`, which default to 0.0.0.0:9292 in Glance.
-fn convert_listen(options: &Options, draft: &mut Draft) -> Option<SocketAddr> {
+fn convert_listen_address(options: &Options, draft: &mut Draft) -> Option<SocketAddr> {
     let source = option_label(DEFAULT, "bind_host");
     let host = options.get_or(DEFAULT, "bind_host", "0.0.0.0");
     let port = options.get_or(DEFAULT, "bind_port", "9292");
@@ -58,18 +58,18 @@ fn convert_listen(options: &Options, draft: &mut Draft) -> Option<SocketAddr> {
             Some(address)
         }
         (Err(_), _) => {
-            draft.report_lost(source, "must be an IP address");
+            draft.report_lost_option(source, "must be an IP address");
             None
         }
         (_, None) => {
-            draft.report_lost(option_label(DEFAULT, "bind_port"), "must be a port number");
+            draft.report_lost_option(option_label(DEFAULT, "bind_port"), "must be a port number");
             None
         }
     }
 }
 
 /// Sets the auth mode according to whether the paste pipeline requires tokens.
-fn convert_auth(
+fn convert_auth_mode(
     options: &Options,
     pipeline: Pipeline,
     listen: Option<SocketAddr>,
@@ -91,7 +91,7 @@ fn convert_auth(
 
 /// Converts the cache options. Glance offers the cache API whenever `image_cache_dir` is set, whatever its paste
 /// flavor. Glimpse always has a cache, so only `cache.api`, `cache.legacy_api` and `cache.size` are set.
-fn convert_cache(options: &Options, pipeline: Pipeline, draft: &mut Draft) {
+fn convert_cache_options(options: &Options, pipeline: Pipeline, draft: &mut Draft) {
     let source = option_label(DEFAULT, "image_cache_dir");
     let is_enabled = options.get_non_empty(DEFAULT, "image_cache_dir").is_some();
     draft.set("cache.api", is_enabled, &source);
@@ -101,7 +101,7 @@ fn convert_cache(options: &Options, pipeline: Pipeline, draft: &mut Draft) {
         return;
     }
     let why = "the cache is always `cache` in node.data_dir; mount a cache disk there";
-    draft.report_dropped(source, why);
+    draft.report_dropped_option(source, why);
     let source = option_label(DEFAULT, "image_cache_max_size");
     let size = options.get_or(DEFAULT, "image_cache_max_size", "10737418240");
     draft.set_converted("cache.size", converters::bytes(&size), &source);
@@ -109,7 +109,7 @@ fn convert_cache(options: &Options, pipeline: Pipeline, draft: &mut Draft) {
 
 /// Converts the staging directory. Glance uses a reserved store for it in multi-store setups, and `node_staging_uri`
 /// otherwise.
-fn convert_staging(options: &Options, draft: &mut Draft) {
+fn convert_staging_dir(options: &Options, draft: &mut Draft) {
     let group = "os_glance_staging_store";
     let name = "filesystem_store_datadir";
     if let Some(path) = options.get_non_empty(group, name) {
@@ -151,7 +151,7 @@ fn convert_logging(options: &Options, draft: &mut Draft) {
         (_, Some(_)) => option_label(DEFAULT, "log_file"),
     };
     if uses_journal {
-        draft.report_dropped(
+        draft.report_dropped_option(
             source,
             "Glimpse logs to one destination, and use_journal is set",
         );
@@ -165,10 +165,10 @@ fn convert_logging(options: &Options, draft: &mut Draft) {
 
 /// Converts the policy and property protection files, which are looked up next to the main file. As in Glance, a
 /// missing policy file contributes no rules.
-fn convert_policy(options: &Options, files: &FileLocator, draft: &mut Draft) {
+fn convert_policy_options(options: &Options, files: &FileLocator, draft: &mut Draft) {
     let group = "oslo_policy";
     let file = options.get_non_empty(group, "policy_file");
-    let found = files.find(file.as_deref().unwrap_or("policy.yaml"));
+    let found = files.find_option_file(file.as_deref().unwrap_or("policy.yaml"));
     match &found {
         Some(path) => {
             let source = option_label(group, "policy_file");
@@ -180,15 +180,18 @@ fn convert_policy(options: &Options, files: &FileLocator, draft: &mut Draft) {
         }
         None => {
             // Report an old `policy.json` but do not use it: such files often have empty rules, which allow everyone.
-            if files.find("policy.json").is_some() {
+            if files.find_option_file("policy.json").is_some() {
                 let why = "older releases of Glance read this file by default and Glance 33 does not; to keep its rules, \
                            set [oslo_policy] policy_file = policy.json";
-                draft.report_lost("policy.json", why);
+                draft.report_lost_option("policy.json", why);
             }
         }
     }
     let mut folders = options.values(group, "policy_dirs");
-    if folders.iter().any(|folder| files.find(folder).is_none()) {
+    if folders
+        .iter()
+        .any(|folder| files.find_option_file(folder).is_none())
+    {
         let why = "a directory was not found, so its rules do not apply";
         draft.report_note(option_label(group, "policy_dirs"), why);
     }
@@ -197,7 +200,7 @@ fn convert_policy(options: &Options, files: &FileLocator, draft: &mut Draft) {
     }
     let folders: Vec<String> = folders
         .iter()
-        .filter_map(|folder| files.find(folder))
+        .filter_map(|folder| files.find_option_file(folder))
         .map(|folder| folder.to_string_lossy().into_owned())
         .collect();
     let sources = Sources {
@@ -218,7 +221,7 @@ fn convert_policy(options: &Options, files: &FileLocator, draft: &mut Draft) {
     }
     let name = "property_protection_file";
     if let Some(file) = options.get_non_empty(DEFAULT, name) {
-        let path = files.find(&file);
+        let path = files.find_option_file(&file);
         let path = path.map_or(file, |path| path.to_string_lossy().into_owned());
         let source = option_label(DEFAULT, name);
         draft.set("auth.property_protection_file", path, &source);
@@ -264,22 +267,22 @@ fn convert_page_sizes(options: &Options, draft: &mut Draft) {
 
 /// Picks up `schema-image.json`, which defines custom properties. Glance finds it next to the main file; no option
 /// refers to it.
-fn convert_schema(files: &FileLocator, draft: &mut Draft) {
+fn adopt_image_schema_file(files: &FileLocator, draft: &mut Draft) {
     let name = "schema-image.json";
-    if let Some(path) = files.find(name) {
+    if let Some(path) = files.find_option_file(name) {
         let path = path.to_string_lossy().into_owned();
         draft.set("image_format.schema_file", path, name);
     }
 }
 
 /// Reports key manager backends other than Barbican, which may be given by its name or its class.
-fn check_key_manager(options: &Options, draft: &mut Draft) {
+fn report_unsupported_key_manager(options: &Options, draft: &mut Draft) {
     let group = "key_manager";
     for name in ["backend", "api_class"] {
         let backend = options.get_non_empty(group, name);
         if backend.is_some_and(|name| name != "barbican" && !name.ends_with("BarbicanKeyManager")) {
             let why = "Barbican is the only supported key manager";
-            draft.report_lost(option_label(group, name), why);
+            draft.report_lost_option(option_label(group, name), why);
         }
     }
 }
@@ -325,7 +328,7 @@ fn convert_healthcheck(
             }
             _ => {
                 let why = "only disable_by_file, disable_by_files_ports and enable_by_files are supported";
-                draft.report_lost(source("backends"), why);
+                draft.report_lost_option(source("backends"), why);
             }
         }
     }

@@ -24,29 +24,29 @@ pub(super) fn convert_database_options(
     draft: &mut Draft,
 ) {
     if let Some(url) = options.get_non_empty("database", "connection") {
-        add_connection(&url, arguments.with_database, draft);
+        convert_database_url(&url, arguments.with_database, draft);
     } else if arguments.with_database {
         let why = "is not set, so --with-database has no effect";
-        draft.report_lost(option_label("database", "connection"), why);
+        draft.report_lost_option(option_label("database", "connection"), why);
     }
     let name = "metadata_encryption_key";
     let source = option_label(DEFAULT, name);
     let key = options.get_non_empty(DEFAULT, name);
     match (key, &arguments.encryption_key_file) {
-        (Some(key), Some(path)) => match write_key(&key, path) {
+        (Some(key), Some(path)) => match write_key_file(&key, path) {
             Ok(path) => draft.set("registry.encryption_key_file", path, &source),
-            Err(cause) => draft.report_lost(source, format!("{}: {cause}", path.display())),
+            Err(cause) => draft.report_lost_option(source, format!("{}: {cause}", path.display())),
         },
         (Some(_), None) => {
             let why = "locations in Glance's database cannot be read without it: add --encryption-key-file";
-            draft.report_lost(source, why);
+            draft.report_lost_option(source, why);
         }
         (None, Some(_)) => draft.report_note(source, "is not set, so no key file is written"),
         (None, None) => {}
     }
 }
 
-fn add_connection(url: &str, is_wanted: bool, draft: &mut Draft) {
+fn convert_database_url(url: &str, is_wanted: bool, draft: &mut Draft) {
     let source = option_label("database", "connection");
     // Clients rely on how MySQL compares names, so keep that behaviour with any registry backend.
     if matches!(url.split([':', '+']).next(), Some("mysql" | "mariadb")) {
@@ -54,13 +54,13 @@ fn add_connection(url: &str, is_wanted: bool, draft: &mut Draft) {
     }
     if !is_wanted {
         let why = "the node starts without Glance's images: add --with-database to serve them (docs/migrate.md)";
-        return draft.report_lost(source, why);
+        return draft.report_lost_option(source, why);
     }
-    let url = remove_option_file(&Target::encode_login(url), &source, draft);
+    let url = strip_option_file_params(&Target::encode_login(url), &source, draft);
     let kind = match Target::parse(&url, None).map(|target| target.dialect()) {
         Ok(Dialect::MySql) => "mysql",
         Ok(Dialect::Sqlite) => "sqlite",
-        Err(why) => return draft.report_lost(source, why),
+        Err(why) => return draft.report_lost_option(source, why),
     };
     draft.set("registry.type", kind, &source);
     draft.set("registry.url", url, &source);
@@ -69,7 +69,7 @@ fn add_connection(url: &str, is_wanted: bool, draft: &mut Draft) {
 }
 
 /// Removes and reports the parameters that make PyMySQL read a MySQL option file.
-fn remove_option_file(url: &str, source: &str, draft: &mut Draft) -> String {
+fn strip_option_file_params(url: &str, source: &str, draft: &mut Draft) -> String {
     let Some((base, query)) = url.split_once('?') else {
         return url.to_owned();
     };
@@ -81,7 +81,7 @@ fn remove_option_file(url: &str, source: &str, draft: &mut Draft) -> String {
                     "{name} is left out, because the node reads no MySQL option file: add that file's TLS settings to \
                      registry.url"
                 );
-                draft.report_lost(source, why);
+                draft.report_lost_option(source, why);
             }
             _ => kept.push(parameter),
         }
@@ -95,7 +95,7 @@ fn remove_option_file(url: &str, source: &str, draft: &mut Draft) -> String {
 
 /// Writes the key to a new file that only its owner can read, and returns the absolute path. If the file exists, it
 /// must already contain the key.
-fn write_key(key: &str, path: &Path) -> io::Result<String> {
+fn write_key_file(key: &str, path: &Path) -> io::Result<String> {
     if Cipher::new(key.as_bytes()).is_none() {
         return Err(io::Error::other("the key must have 16, 24 or 32 bytes"));
     }

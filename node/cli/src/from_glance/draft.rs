@@ -104,18 +104,18 @@ impl Draft {
     ) {
         match value {
             Ok(value) => self.set(key, value, option),
-            Err(why) => self.report_lost(option, why),
+            Err(why) => self.report_lost_option(option, why),
         }
     }
 
     /// Reports a Glance option that is not converted, and whose absence makes the node behave differently from Glance.
-    pub(super) fn report_lost(&mut self, option: impl Into<String>, why: impl ToString) {
+    pub(super) fn report_lost_option(&mut self, option: impl Into<String>, why: impl ToString) {
         self.report
             .insert((Severity::Lost, option.into(), why.to_string()));
     }
 
     /// Reports a Glance option that is not converted, and whose absence clients will not notice.
-    pub(super) fn report_dropped(&mut self, option: impl Into<String>, why: impl ToString) {
+    pub(super) fn report_dropped_option(&mut self, option: impl Into<String>, why: impl ToString) {
         self.report
             .insert((Severity::Dropped, option.into(), why.to_string()));
     }
@@ -132,7 +132,7 @@ impl Draft {
         while let Err(problems) = Config::from_table(self.to_table()) {
             if !problems.iter().any(|problem| self.remove_setting(problem)) {
                 for Problem { key, message } in problems {
-                    self.report_lost(key, message);
+                    self.report_lost_option(key, message);
                 }
                 return;
             }
@@ -176,10 +176,10 @@ impl Draft {
             let is_vital =
                 matches!(below, "name" | "type" | "path" | "directories") || below.contains('.');
             match store.keys.remove(below) {
-                Some((_, option)) if !is_vital => self.report_lost(option, why),
+                Some((_, option)) if !is_vital => self.report_lost_option(option, why),
                 _ => {
                     let group = self.stores.remove(index).group;
-                    self.report_lost(group, format!("the store is left out: {why}"));
+                    self.report_lost_option(group, format!("the store is left out: {why}"));
                 }
             }
             return true;
@@ -199,7 +199,7 @@ impl Draft {
                     "store {:?} is the default instead",
                     name.unwrap_or_default()
                 );
-                self.report_lost(source, why);
+                self.report_lost_option(source, why);
             }
             return previous.is_none();
         }
@@ -213,7 +213,7 @@ impl Draft {
             items.retain(|item| !is_rejected(item));
             if items.len() < before {
                 let option = option.clone();
-                self.report_lost(option, format!("{key}: {message}"));
+                self.report_lost_option(option, format!("{key}: {message}"));
                 return true;
             }
         }
@@ -227,7 +227,7 @@ impl Draft {
         let found = Vec::from_iter(self.keys.keys().filter(|set| overlaps(set)).cloned());
         for key in &found {
             if let Some((_, option)) = self.keys.remove(key) {
-                self.report_lost(option, why(key));
+                self.report_lost_option(option, why(key));
             }
         }
         !found.is_empty()
@@ -235,8 +235,11 @@ impl Draft {
 
     /// Builds the configuration as a TOML table.
     fn to_table(&self) -> Table {
-        let mut table = nest_keys(&self.keys);
-        let stores = self.stores.iter().map(|store| nest_keys(&store.keys));
+        let mut table = nest_dotted_keys(&self.keys);
+        let stores = self
+            .stores
+            .iter()
+            .map(|store| nest_dotted_keys(&store.keys));
         let stores: Vec<Value> = stores.map(Value::Table).collect();
         if !stores.is_empty() {
             table.insert("stores".to_owned(), Value::Array(stores));
@@ -253,7 +256,7 @@ impl Draft {
         Ok(if escape_output(&text) == text {
             text
         } else {
-            format_assignments(&table).join("\n") + "\n"
+            format_toml_assignments(&table).join("\n") + "\n"
         })
     }
 
@@ -283,7 +286,7 @@ impl Draft {
     }
 
     /// Returns true if an omitted option changes the node's behaviour.
-    pub(super) fn has_lost(&self) -> bool {
+    pub(super) fn has_lost_options(&self) -> bool {
         self.report
             .iter()
             .any(|(severity, ..)| *severity == Severity::Lost)
@@ -305,7 +308,7 @@ fn split_store_key(key: &str) -> Option<(usize, &str)> {
 }
 
 /// Formats each entry of a TOML table as `key = value`.
-fn format_assignments(table: &Table) -> Vec<String> {
+fn format_toml_assignments(table: &Table) -> Vec<String> {
     let assignment = |(key, value): (&String, &Value)| format!("{key} = {}", format_inline(value));
     table.iter().map(assignment).collect()
 }
@@ -318,7 +321,7 @@ fn format_inline(value: &Value) -> String {
             let items: Vec<String> = items.iter().map(format_inline).collect();
             format!("[{}]", items.join(", "))
         }
-        Value::Table(table) => format!("{{ {} }}", format_assignments(table).join(", ")),
+        Value::Table(table) => format!("{{ {} }}", format_toml_assignments(table).join(", ")),
         Value::Integer(_) | Value::Float(_) | Value::Boolean(_) | Value::Datetime(_) => {
             value.to_string()
         }
@@ -326,15 +329,15 @@ fn format_inline(value: &Value) -> String {
 }
 
 /// Converts dotted keys into nested tables.
-fn nest_keys(keys: &Keys) -> Table {
+fn nest_dotted_keys(keys: &Keys) -> Table {
     let mut table = Table::new();
     for (key, (value, _)) in keys {
-        insert_nested(&mut table, key, value.clone());
+        insert_dotted_key(&mut table, key, value.clone());
     }
     table
 }
 
-fn insert_nested(table: &mut Table, key: &str, value: Value) {
+fn insert_dotted_key(table: &mut Table, key: &str, value: Value) {
     match key.split_once('.') {
         None => {
             table.insert(key.to_owned(), value);
@@ -344,7 +347,7 @@ fn insert_nested(table: &mut Table, key: &str, value: Value) {
                 .entry(first)
                 .or_insert_with(|| Value::Table(Table::new()));
             if let Value::Table(below) = below {
-                insert_nested(below, rest, value);
+                insert_dotted_key(below, rest, value);
             }
         }
     }

@@ -9,7 +9,7 @@ use super::{
 };
 
 /// Sets the options that the variables name. As in oslo.config, only upper-case variable names are recognized.
-pub(super) fn apply_overrides(
+pub(super) fn apply_env_overrides(
     options: &mut Options,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     draft: &mut Draft,
@@ -22,7 +22,7 @@ pub(super) fn apply_overrides(
     // Apply `[DEFAULT]` first, because `enabled_backends` defines further groups.
     variables.sort_by_key(|(variable, _)| !variable.starts_with("OS_DEFAULT__"));
     for (variable, value) in variables {
-        let found = known_groups(options).into_iter().find_map(|group| {
+        let found = known_option_groups(options).into_iter().find_map(|group| {
             let name = variable.strip_prefix(&format!("OS_{}__", group.to_uppercase()))?;
             Some((group, name.to_lowercase()))
         });
@@ -35,15 +35,15 @@ pub(super) fn apply_overrides(
             let why = format!("is taken from the environment variable {variable}");
             draft.report_note(source, why);
         } else {
-            draft.report_lost(source, format!("{variable} is not valid UTF-8"));
+            draft.report_lost_option(source, format!("{variable} is not valid UTF-8"));
         }
     }
 }
 
-fn known_groups(options: &Options) -> BTreeSet<String> {
+fn known_option_groups(options: &Options) -> BTreeSet<String> {
     let in_files = options.iter_names().map(|(group, _)| group.to_owned());
-    let known = table::all_rows().map(|row| row.group.to_owned());
-    let stores = stores::list_stores(options).unwrap_or_default();
+    let known = table::all_option_rows().map(|row| row.group.to_owned());
+    let stores = stores::list_glance_stores(options).unwrap_or_default();
     let of_stores = stores.into_iter().map(|store| store.group);
     in_files.chain(known).chain(of_stores).collect()
 }

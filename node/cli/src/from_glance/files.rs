@@ -45,7 +45,7 @@ pub(super) struct FileLocator {
 impl FileLocator {
     /// Finds the file that an option names. `name` can be an absolute path, a path relative to the directory of a
     /// configuration file, or the name of a file on the command line.
-    pub(super) fn find(&self, name: &str) -> Option<PathBuf> {
+    pub(super) fn find_option_file(&self, name: &str) -> Option<PathBuf> {
         let path = Path::new(name);
         let absolute = path.is_absolute().then(|| path.to_owned());
         let beside = self.folders.iter().map(|folder| folder.join(path));
@@ -73,17 +73,17 @@ pub(super) fn read_config_files(
     arguments: &[PathBuf],
     draft: &mut Draft,
 ) -> anyhow::Result<(Options, FileLocator)> {
-    let paths = reading_order(arguments, draft)?;
+    let paths = ordered_config_files(arguments, draft)?;
     if paths.len() > MAX_FILES {
         bail!("there are more than {MAX_FILES} files to read");
     }
-    report_unread(&paths, draft);
+    report_unread_config_files(&paths, draft);
     let mut texts = Vec::new();
     let mut referred: Vec<PathBuf> = Vec::new();
     for path in paths {
         let text = glimpse_text::read_at_most(&path, MAX_FILE_BYTES);
         let text = text.with_context(|| path.display().to_string())?;
-        referred.extend(referred_files(&text));
+        referred.extend(files_named_in_config(&text));
         texts.push((path, text));
     }
     let mut options = Options::default();
@@ -96,7 +96,7 @@ pub(super) fn read_config_files(
         {
             files.others.push(path);
         } else {
-            let result = options.read(&text);
+            let result = options.merge_ini_text(&text);
             result.with_context(|| path.display().to_string())?;
             files.folders.extend(path.parent().map(Path::to_owned));
         }
@@ -117,7 +117,7 @@ pub(super) fn read_config_files(
 }
 
 /// Returns the absolute paths of all files in reading order. A later file overrides an earlier one.
-fn reading_order(arguments: &[PathBuf], draft: &mut Draft) -> anyhow::Result<Vec<PathBuf>> {
+fn ordered_config_files(arguments: &[PathBuf], draft: &mut Draft) -> anyhow::Result<Vec<PathBuf>> {
     let mut arguments = arguments.to_vec();
     arguments.sort_by_key(|path| !READ_FIRST.contains(&file_name(path)));
     let mut paths: Vec<PathBuf> = Vec::new();
@@ -127,7 +127,7 @@ fn reading_order(arguments: &[PathBuf], draft: &mut Draft) -> anyhow::Result<Vec
             paths.push(path);
             continue;
         }
-        let found = list_directory(&path)?;
+        let found = sorted_conf_files(&path)?;
         if found.is_empty() {
             let why = "the directory has no *.conf file";
             draft.report_note(path.display().to_string(), why);
@@ -140,7 +140,7 @@ fn reading_order(arguments: &[PathBuf], draft: &mut Draft) -> anyhow::Result<Vec
     let mut drop_ins: Vec<PathBuf> = Vec::new();
     for folder in DROP_INS.map(|name| main.with_file_name(name)) {
         if folder.is_dir() {
-            drop_ins.extend(list_directory(&folder)?);
+            drop_ins.extend(sorted_conf_files(&folder)?);
         }
     }
     let has_import = paths.iter().any(|path| file_name(path) == IMPORT);
@@ -173,7 +173,7 @@ fn drop_in_parent(folder: &Path) -> Option<&Path> {
 }
 
 /// Reports files in Glance's configuration directory that Glance may read and that are not among `paths`.
-fn report_unread(paths: &[PathBuf], draft: &mut Draft) {
+fn report_unread_config_files(paths: &[PathBuf], draft: &mut Draft) {
     let folders = paths.iter().filter_map(|path| match file_name(path) {
         MAIN => path.parent(),
         _ => drop_in_parent(path.parent()?),
@@ -190,14 +190,14 @@ fn report_unread(paths: &[PathBuf], draft: &mut Draft) {
 }
 
 /// Lists the `*.conf` files in a directory, sorted by name. Stops early once the file limit is exceeded.
-fn list_directory(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
+fn sorted_conf_files(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
     ini::list_conf_files(folder, MAX_FILES + 1).with_context(|| folder.display().to_string())
 }
 
 /// Returns the files in other formats that a configuration file refers to, or nothing if `text` cannot be parsed.
-fn referred_files(text: &str) -> Vec<PathBuf> {
+fn files_named_in_config(text: &str) -> Vec<PathBuf> {
     let mut options = Options::default();
-    if options.read(text).is_err() {
+    if options.merge_ini_text(text).is_err() {
         return Vec::new();
     }
     let names_a_file = |(group, name): &(&str, &str)| {

@@ -89,14 +89,14 @@ pub fn run(arguments: &Arguments) -> CommandResult {
     let mut draft = Draft::default();
     let read = files::read_config_files(&arguments.files, &mut draft);
     let (mut options, files) = read.map_err(|error| CommandError::Usage(format!("{error:#}")))?;
-    environment::apply_overrides(&mut options, std::env::vars_os(), &mut draft);
-    convert(&mut options, &files, arguments, &mut draft);
+    environment::apply_env_overrides(&mut options, std::env::vars_os(), &mut draft);
+    convert_glance_options(&mut options, &files, arguments, &mut draft);
     let text = draft.to_toml().map_err(|cause| cause.to_string())?;
     let text = format!(
         "# Written by `glimpse config from-glance`. It may contain passwords, so make it readable\n\
          # only by the node (chmod 0600).\n\n{text}"
     );
-    let code = if draft.has_lost() {
+    let code = if draft.has_lost_options() {
         EXIT_LOST_OPTIONS
     } else {
         0
@@ -112,33 +112,43 @@ pub fn run(arguments: &Arguments) -> CommandResult {
     Ok(print(&text, code))
 }
 
-fn convert(options: &mut Options, files: &FileLocator, arguments: &Arguments, draft: &mut Draft) {
-    let pipeline = paste::read_pipeline(options, files, draft);
-    stores::adopt_old_options(options, draft);
-    let stores = stores::list_stores(options).unwrap_or_else(|why| {
-        draft.report_lost(option_label(ini::DEFAULT, "enabled_backends"), why);
+fn convert_glance_options(
+    options: &mut Options,
+    files: &FileLocator,
+    arguments: &Arguments,
+    draft: &mut Draft,
+) {
+    let pipeline = paste::read_paste_pipeline(options, files, draft);
+    stores::move_legacy_store_options(options, draft);
+    let stores = stores::list_glance_stores(options).unwrap_or_else(|why| {
+        draft.report_lost_option(option_label(ini::DEFAULT, "enabled_backends"), why);
         Vec::new()
     });
     notifications::convert_notifications(options, draft);
-    add_single_options(options, &stores, draft);
+    convert_independent_options(options, &stores, draft);
     combined::convert_combined_options(options, files, pipeline, draft);
     account::convert_limits_account(options, draft);
     database::convert_database_options(options, arguments, draft);
     stores::convert_stores(options, &stores, files, draft);
-    unsupported_stores::report(options, &stores, draft);
+    unsupported_stores::report_unsupported_stores(options, &stores, draft);
     files.report_unused(draft);
     draft.remove_invalid_settings();
     draft.report_unusable_values();
 }
 
 /// Converts or reports each option that does not depend on other options.
-fn add_single_options(options: &Options, stores: &[stores::GlanceStore], draft: &mut Draft) {
+fn convert_independent_options(
+    options: &Options,
+    stores: &[stores::GlanceStore],
+    draft: &mut Draft,
+) {
     let logins = account::auth_section_groups(options);
     for (group, name) in options.iter_names() {
         let source = option_label(group, name);
         let is_read_elsewhere = stores.iter().any(|store| store.uses_option(group, name))
             || account::is_login_option(name) && logins.iter().any(|login| login == group);
-        let row = table::find(group, name).filter(|_| table::has_group(group));
+        let row =
+            table::find_option_row(group, name).filter(|_| table::is_glance_option_group(group));
         let is_converted = row.is_some_and(|row| {
             matches!(row.conversion, Conversion::Key(..) | Conversion::Combined)
         });
@@ -146,13 +156,13 @@ fn add_single_options(options: &Options, stores: &[stores::GlanceStore], draft: 
             && let Some(cause) = options.reference_error(group, name)
         {
             let why = format!("{cause}; the value is used literally");
-            draft.report_lost(&source, why);
+            draft.report_lost_option(&source, why);
         }
         if is_read_elsewhere {
             continue;
         }
         let Some(row) = row else {
-            report_unknown(group, name, draft);
+            report_unknown_option(group, name, draft);
             continue;
         };
         let value = options.get(group, name).unwrap_or_default();
@@ -162,13 +172,13 @@ fn add_single_options(options: &Options, stores: &[stores::GlanceStore], draft: 
     }
 }
 
-fn report_unknown(group: &str, name: &str, draft: &mut Draft) {
+fn report_unknown_option(group: &str, name: &str, draft: &mut Draft) {
     let source = option_label(group, name);
     if group.starts_with("cors.") {
-        draft.report_lost(source, "all origins share the settings of [api.cors]");
-    } else if store_table::find(name).is_some() {
-        draft.report_dropped(source, "no enabled store reads it in this group");
+        draft.report_lost_option(source, "all origins share the settings of [api.cors]");
+    } else if store_table::find_store_option(name).is_some() {
+        draft.report_dropped_option(source, "no enabled store reads it in this group");
     } else {
-        draft.report_dropped(source, "is not a Glance option in this group");
+        draft.report_dropped_option(source, "is not a Glance option in this group");
     }
 }

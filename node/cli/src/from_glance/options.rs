@@ -29,7 +29,7 @@ pub(super) struct Options {
 impl Options {
     /// Adds the options of a file. They override those of earlier files, even if they use an option's old name. Within
     /// one file, the current name takes precedence.
-    pub(super) fn read(&mut self, text: &str) -> Result<(), IniError> {
+    pub(super) fn merge_ini_text(&mut self, text: &str) -> Result<(), IniError> {
         let mut renamed = Vec::new();
         for assignment in ini::parse(text)? {
             self.assignments += 1;
@@ -38,7 +38,7 @@ impl Options {
                 return Err(IniError::new(assignment.line, reason));
             }
             let group = normalize_group(assignment.group);
-            let (age, group, name) = table::current_name(&group, assignment.name);
+            let (age, group, name) = table::resolve_deprecated_name(&group, assignment.name);
             renamed.push((age, group.to_owned(), name.to_owned(), assignment.value));
         }
         renamed.sort_by_key(|(age, ..)| Reverse(*age));
@@ -95,7 +95,7 @@ impl Options {
         from: &str,
         wanted: impl Fn(&str) -> bool,
     ) {
-        for name in self.names(from) {
+        for name in self.names_in_group(from) {
             if wanted(&name) && !self.is_set(group, &name) {
                 let values = self.values(from, &name);
                 self.set_literal(group, &name, values);
@@ -112,7 +112,7 @@ impl Options {
     }
 
     /// Returns the names that are set in a group.
-    pub(super) fn names(&self, group: &str) -> Vec<String> {
+    pub(super) fn names_in_group(&self, group: &str) -> Vec<String> {
         let names = self.groups.get(&normalize_group(group));
         names.map_or_else(Vec::new, |names| names.keys().cloned().collect())
     }
@@ -169,14 +169,16 @@ impl Options {
             1
         };
         let mut values = entry.values.iter().rev().take(count);
-        values.find_map(|value| substitute::expand(self, &normalize_group(group), value).err())
+        values.find_map(|value| {
+            substitute::expand_option_references(self, &normalize_group(group), value).err()
+        })
     }
 
     fn expand(&self, group: &str, value: &str, is_literal: bool) -> String {
         if is_literal {
             return value.to_owned();
         }
-        substitute::expand(self, &normalize_group(group), value)
+        substitute::expand_option_references(self, &normalize_group(group), value)
             .unwrap_or_else(|_| value.to_owned())
     }
 }

@@ -83,7 +83,7 @@ pub(super) struct Pipeline {
 }
 
 /// Reads the paste file, if there is one, and applies its settings to `options`.
-pub(super) fn read_pipeline(
+pub(super) fn read_paste_pipeline(
     options: &mut Options,
     files: &FileLocator,
     draft: &mut Draft,
@@ -100,15 +100,18 @@ pub(super) fn read_pipeline(
     let mut give_up = |source: String, why: &str, draft: &mut Draft| {
         assumed.needs_tokens = true;
         let why = format!("{why}, so the pipeline is not converted and tokens are required");
-        draft.report_lost(source, why);
+        draft.report_lost_option(source, why);
     };
-    if let Some(path) = files.find(wanted).or_else(|| files.find(base_name)) {
+    if let Some(path) = files
+        .find_option_file(wanted)
+        .or_else(|| files.find_option_file(base_name))
+    {
         let found = Sections::read(&path).and_then(|file| {
-            let sections = reachable_sections(&file, &flavor, draft)?;
+            let sections = reachable_paste_sections(&file, &flavor, draft)?;
             Ok((file, sections))
         });
         match found {
-            Ok((file, sections)) => return apply_pipeline(&file, &sections, options, draft),
+            Ok((file, sections)) => return apply_paste_pipeline(&file, &sections, options, draft),
             Err(why) => give_up(path.display().to_string(), &why.to_string(), draft),
         }
     } else if !FLAVORS.contains(&flavor.as_str()) {
@@ -125,7 +128,7 @@ pub(super) fn read_pipeline(
 }
 
 /// Returns the paste file's sections for the filters and applications that a request can reach, each one once.
-fn reachable_sections(
+fn reachable_paste_sections(
     file: &Sections,
     flavor: &str,
     draft: &mut Draft,
@@ -147,7 +150,7 @@ fn reachable_sections(
             continue;
         }
         pending.extend(file.get(&section, "filter-with").map(|name| (FILTER, name)));
-        let factory = factory_name(file, &section);
+        let factory = paste_factory_name(file, &section);
         let is_pipeline = section.starts_with("pipeline:");
         if is_pipeline || factory == "glance.api:pipelinefactory" {
             let key = if is_pipeline {
@@ -167,7 +170,7 @@ fn reachable_sections(
                 pending.extend(file.get(&section, path).map(|name| (APP, name)));
                 if !matches!(path, "/" | "/v1" | "/v2" | "/healthcheck") {
                     let why = "the node does not serve this path";
-                    draft.report_lost(option_label(&section, path), why);
+                    draft.report_lost_option(option_label(&section, path), why);
                 }
             }
         } else {
@@ -177,28 +180,28 @@ fn reachable_sections(
     Ok(reached)
 }
 
-fn is_factory_key(key: &str) -> bool {
+fn is_paste_factory_key(key: &str) -> bool {
     key == "use" || key.starts_with("paste.")
 }
 
 /// Returns the name of the Python factory that a paste section uses, in lower case and without underscores.
-fn factory_name(file: &Sections, section: &str) -> String {
+fn paste_factory_name(file: &Sections, section: &str) -> String {
     let keys = file.keys(section);
-    let key = keys.iter().find(|key| is_factory_key(key));
+    let key = keys.iter().find(|key| is_paste_factory_key(key));
     let name = key.and_then(|key| file.get(section, key));
     let name = name.unwrap_or_default();
     let name = name.trim_start_matches("egg:").trim_start_matches("call:");
     name.to_lowercase().replace('_', "")
 }
 
-fn section_role(file: &Sections, section: &str) -> Option<Role> {
-    let factory = factory_name(file, section);
+fn paste_section_role(file: &Sections, section: &str) -> Option<Role> {
+    let factory = paste_factory_name(file, section);
     let is_known = PACKAGES.iter().any(|package| factory.starts_with(package));
     let found = ROLES.iter().find(|(part, _)| factory.contains(part));
     found.filter(|_| is_known).map(|(_, role)| *role)
 }
 
-fn apply_pipeline(
+fn apply_paste_pipeline(
     file: &Sections,
     sections: &[String],
     options: &mut Options,
@@ -206,14 +209,16 @@ fn apply_pipeline(
 ) -> Pipeline {
     let mut roles = Vec::new();
     for section in sections {
-        let role = section_role(file, section);
+        let role = paste_section_role(file, section);
         match role {
-            Some(Role::Configured(group)) => copy_settings(file, section, group, options, draft),
+            Some(Role::Configured(group)) => {
+                copy_paste_section_options(file, section, group, options, draft)
+            }
             Some(Role::Gzip) => draft.set("api.gzip", true, &format!("[{section}]")),
             Some(Role::NoTokens | Role::CacheManagement | Role::BuiltIn) => {}
             None => {
                 let why = "the node cannot run this part of the pipeline, and requires tokens";
-                draft.report_lost(format!("[{section}]"), why);
+                draft.report_lost_option(format!("[{section}]"), why);
             }
         }
         roles.push(role);
@@ -221,17 +226,17 @@ fn apply_pipeline(
     let has = |role: Role| roles.contains(&Some(role));
     for group in ["cors", "healthcheck", "oslo_middleware"] {
         if !has(Role::Configured(group)) {
-            for name in options.names(group) {
+            for name in options.names_in_group(group) {
                 options.remove(group, &name);
                 let why = "no middleware in the pipeline reads it";
-                draft.report_dropped(option_label(group, &name), why);
+                draft.report_dropped_option(option_label(group, &name), why);
             }
         }
     }
     let checks_tokens = has(Role::Configured(AUTHTOKEN_GROUP));
     if !checks_tokens && !has(Role::NoTokens) {
         let why = "the pipeline has neither authtoken nor unauthenticated-context, so tokens are required";
-        draft.report_lost(option_label(GROUP, "flavor"), why);
+        draft.report_lost_option(option_label(GROUP, "flavor"), why);
     }
     Pipeline {
         needs_tokens: checks_tokens || !has(Role::NoTokens) || roles.contains(&None),
@@ -241,7 +246,7 @@ fn apply_pipeline(
 }
 
 /// Overrides Glance's options in `group` with the settings in one section of the paste file and in its `[DEFAULT]`.
-fn copy_settings(
+fn copy_paste_section_options(
     file: &Sections,
     section: &str,
     group: &str,
@@ -249,19 +254,19 @@ fn copy_settings(
     draft: &mut Draft,
 ) {
     let shared = file.keys(DEFAULT).into_iter();
-    let shared = shared.filter(|key| table::find(group, key).is_some());
+    let shared = shared.filter(|key| table::find_option_row(group, key).is_some());
     for key in file.keys(section).into_iter().chain(shared) {
         let skipped = ["filter-with", "oslo_config_project", "oslo_config_program"];
-        if is_factory_key(key) || skipped.contains(&key) {
+        if is_paste_factory_key(key) || skipped.contains(&key) {
             continue;
         }
         let value = file.get(section, key).unwrap_or_default();
         if key == "oslo_config_file" || key.contains(' ') || value.contains("%(") {
             let why = "oslo_config_file, set, get and nested or unknown %(name)s are not supported";
-            draft.report_lost(option_label(section, key), why);
+            draft.report_lost_option(option_label(section, key), why);
             continue;
         }
-        let (_, group, name) = table::current_name(group, key);
+        let (_, group, name) = table::resolve_deprecated_name(group, key);
         if options.get(group, name).is_some_and(|old| old != value) {
             let why = format!("[{section}] of the paste file overrides it");
             draft.report_note(option_label(group, name), why);

@@ -15,7 +15,7 @@ const CHECKSUMS: Conversion = Dropped("every part is sent with its checksum (sto
 const PROJECT: Conversion = Dropped("the user or application credential determines the project");
 
 /// Returns the row for a store option, whatever the store type.
-pub(super) fn find(name: &str) -> Option<&'static OptionRow> {
+pub(super) fn find_store_option(name: &str) -> Option<&'static OptionRow> {
     TABLE.iter().find(|row| row.matches(name))
 }
 

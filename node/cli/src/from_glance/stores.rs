@@ -48,26 +48,28 @@ impl GlanceStore {
         UnsupportedStores::TYPES.contains(&self.kind.as_str())
     }
 
-    fn is_backend(&self) -> bool {
+    fn is_multi_store_backend(&self) -> bool {
         self.group != STORE_GROUP
     }
 
     fn option_row(&self, name: &str) -> Option<&'static OptionRow> {
-        let row = store_table::find(name);
+        let row = store_table::find_store_option(name);
         row.filter(|row| row.group == self.kind || row.group == "store")
     }
 
     /// Whether this store reads an option.
     pub(super) fn uses_option(&self, group: &str, name: &str) -> bool {
         match group {
-            BACKEND_DEFAULTS_GROUP => self.is_backend() && table::find(&self.kind, name).is_some(),
+            BACKEND_DEFAULTS_GROUP => {
+                self.is_multi_store_backend() && table::find_option_row(&self.kind, name).is_some()
+            }
             _ => group == self.group && self.option_row(name).is_some(),
         }
     }
 }
 
 /// Returns the stores of `enabled_backends`, or else those of `[glance_store] stores` and `default_store`.
-pub(super) fn list_stores(options: &Options) -> Result<Vec<GlanceStore>, ValueError> {
+pub(super) fn list_glance_stores(options: &Options) -> Result<Vec<GlanceStore>, ValueError> {
     let backends = options.get(DEFAULT, "enabled_backends");
     let mut pairs = types::parse_dictionary(&backends.unwrap_or_default())?;
     let has_backends = !pairs.is_empty();
@@ -113,23 +115,27 @@ fn store_type(name: &str) -> &str {
 
 /// Moves store options from `[DEFAULT]`, where old Glance releases had them, to `[glance_store]`. If `[glance_store]`
 /// is not empty, they go to the conversion report instead. Does nothing if `enabled_backends` is set.
-pub(super) fn adopt_old_options(options: &mut Options, draft: &mut Draft) {
+pub(super) fn move_legacy_store_options(options: &mut Options, draft: &mut Draft) {
     if options.get_non_empty(DEFAULT, "enabled_backends").is_some() {
         return;
     }
-    let is_modern = !options.names(STORE_GROUP).is_empty();
-    for old in options.names(DEFAULT) {
+    let is_modern = !options.names_in_group(STORE_GROUP).is_empty();
+    for old in options.names_in_group(DEFAULT) {
         let name = match old.as_str() {
             "known_stores" => "stores",
             name @ ("stores" | "default_store") => name,
-            name if store_table::find(name).is_some_and(|row| row.group != "store") => name,
+            name if store_table::find_store_option(name)
+                .is_some_and(|row| row.group != "store") =>
+            {
+                name
+            }
             _ => continue,
         };
         if is_modern {
             options.remove(DEFAULT, &old);
             let why =
                 "Glance 33 ignores it in this group; move it to [glance_store] if it should apply";
-            draft.report_lost(option_label(DEFAULT, &old), why);
+            draft.report_lost_option(option_label(DEFAULT, &old), why);
         } else if !options.is_set(STORE_GROUP, name) {
             options.rename((DEFAULT, &old), (STORE_GROUP, name));
             let why = "is read as in old releases of Glance; Glance 33 ignores it in this group";
@@ -147,7 +153,7 @@ pub(super) fn convert_stores(
 ) {
     let mut accounts = swift::Accounts::default();
     for store in stores.iter().filter(|store| !store.is_cinder_or_vmware()) {
-        let source = match store.is_backend() {
+        let source = match store.is_multi_store_backend() {
             true => option_label(DEFAULT, "enabled_backends"),
             false if store.is_default => option_label(STORE_GROUP, "default_store"),
             false => option_label(STORE_GROUP, "stores"),
@@ -157,7 +163,7 @@ pub(super) fn convert_stores(
                 "stores of type {:?} are not supported ({source})",
                 store.kind
             );
-            draft.report_lost(format!("[{}]", store.group), why);
+            draft.report_lost_option(format!("[{}]", store.group), why);
             continue;
         }
         options.inherit_from_group(&store.group, BACKEND_DEFAULTS_GROUP, |name| {
@@ -170,20 +176,20 @@ pub(super) fn convert_stores(
             draft.set_store_key("default", true, "[glance_store] default_backend");
         }
         match store.kind.as_str() {
-            "file" => add_directories(options, &store.group, draft),
-            "http" => add_http_settings(options, &store.group, draft),
-            "s3" => add_s3_endpoint(options, &store.group, draft),
-            "swift" => accounts.add_account(options, files, &store.group, draft),
+            "file" => convert_store_directories(options, &store.group, draft),
+            "http" => convert_http_store_options(options, &store.group, draft),
+            "s3" => convert_s3_endpoint(options, &store.group, draft),
+            "swift" => accounts.convert_swift_account(options, files, &store.group, draft),
             _ => {}
         }
-        add_options(options, store, draft);
+        convert_store_options(options, store, draft);
     }
     accounts.report_unused(draft);
 }
 
 /// Converts `s3_store_host`. An AWS host name also implies the region; an explicit region option is applied later and
 /// overrides it.
-fn add_s3_endpoint(options: &Options, group: &str, draft: &mut Draft) {
+fn convert_s3_endpoint(options: &Options, group: &str, draft: &mut Draft) {
     let name = "s3_store_host";
     let Some(host) = options.get_non_empty(group, name) else {
         return;
@@ -203,7 +209,7 @@ fn aws_region(endpoint: &str) -> Option<&str> {
 }
 
 /// Converts a file store's directories: either a single path, or several in the form `path:priority`.
-fn add_directories(options: &Options, group: &str, draft: &mut Draft) {
+fn convert_store_directories(options: &Options, group: &str, draft: &mut Draft) {
     let name = "filesystem_store_datadirs";
     let several: Vec<Value> = options
         .values(group, name)
@@ -214,7 +220,7 @@ fn add_directories(options: &Options, group: &str, draft: &mut Draft) {
                 Some((path, priority)) => (path.trim(), priority.trim().parse().unwrap_or(0)),
                 None => (each.trim(), 0),
             };
-            warn_if_not_empty(Path::new(path), group, draft);
+            note_nonempty_store_dir(Path::new(path), group, draft);
             let directory = [("path", path.into()), ("weight", Value::Integer(weight))];
             let directory = directory.map(|(key, value)| (key.to_owned(), value));
             Value::Table(directory.into_iter().collect())
@@ -226,12 +232,12 @@ fn add_directories(options: &Options, group: &str, draft: &mut Draft) {
     let name = "filesystem_store_datadir";
     let path = options.get(group, name);
     let path = path.unwrap_or_else(|| DATADIR.to_owned());
-    warn_if_not_empty(Path::new(&path), group, draft);
+    note_nonempty_store_dir(Path::new(&path), group, draft);
     draft.set_store_key("path", path, &option_label(group, name));
 }
 
 /// Converts an HTTP store's proxy settings, and notes the different default for certificate verification.
-fn add_http_settings(options: &Options, group: &str, draft: &mut Draft) {
+fn convert_http_store_options(options: &Options, group: &str, draft: &mut Draft) {
     // Glance accepts any certificate by default.
     let name = "https_insecure";
     if options.get(group, name).is_none() {
@@ -242,20 +248,20 @@ fn add_http_settings(options: &Options, group: &str, draft: &mut Draft) {
     let source = option_label(group, name);
     let proxies = match types::parse_dictionary(&options.get_or(group, name, "")) {
         Ok(proxies) => proxies,
-        Err(why) => return draft.report_lost(source, why),
+        Err(why) => return draft.report_lost_option(source, why),
     };
     for (scheme, proxy) in proxies {
         if matches!(scheme.as_str(), "http" | "https") {
             let key = format!("outbound.{scheme}_proxy");
             draft.set(&key, with_scheme("http", &proxy), &source);
         } else {
-            draft.report_lost(&source, "only http and https proxies are supported");
+            draft.report_lost_option(&source, "only http and https proxies are supported");
         }
     }
 }
 
 /// Adds a note if a store directory already contains files, presumably Glance's, and has no marker file.
-fn warn_if_not_empty(path: &Path, group: &str, draft: &mut Draft) {
+fn note_nonempty_store_dir(path: &Path, group: &str, draft: &mut Draft) {
     let has_files = std::fs::read_dir(path).is_ok_and(|mut files| files.next().is_some());
     if has_files && !path.join(MARKER).exists() {
         let why = format!(
@@ -266,8 +272,8 @@ fn warn_if_not_empty(path: &Path, group: &str, draft: &mut Draft) {
     }
 }
 
-fn add_options(options: &Options, store: &GlanceStore, draft: &mut Draft) {
-    for name in options.names(&store.group) {
+fn convert_store_options(options: &Options, store: &GlanceStore, draft: &mut Draft) {
+    for name in options.names_in_group(&store.group) {
         let source = option_label(&store.group, &name);
         if let (Some(row), Some(value)) =
             (store.option_row(&name), options.get(&store.group, &name))

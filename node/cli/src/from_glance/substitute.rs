@@ -47,7 +47,11 @@ pub(super) enum Error {
 }
 
 /// Expands the references in `value`, which belongs to an option of `group`.
-pub(super) fn expand(options: &Options, group: &str, value: &str) -> Result<String, Error> {
+pub(super) fn expand_option_references(
+    options: &Options,
+    group: &str,
+    value: &str,
+) -> Result<String, Error> {
     let mut expansion = Expansion {
         options,
         references: 0,
@@ -77,13 +81,13 @@ impl Expansion<'_> {
         };
         let found = groups
             .into_iter()
-            .find_map(|group| Some((group, find_definition(options, group, name)?)));
+            .find_map(|group| Some((group, find_option_definition(options, group, name)?)));
         let (group, row) = found.ok_or(Error::Unknown)?;
-        if is_collection(row) {
+        if is_collection_option(row) {
             return Err(Error::Collection);
         }
-        let default = default_value(row);
-        let unset = default.filter(|_| table::has_group(group));
+        let default = glance_option_default(row);
+        let unset = default.filter(|_| table::is_glance_option_group(group));
         let raw = options
             .raw_value(group, name)
             .or(unset.map(|text| (text, true)));
@@ -104,18 +108,25 @@ impl Expansion<'_> {
 
 /// Returns the conversion table's row for an option, or `None` if Glance does not define the option in this group. An
 /// option that Glance has removed, or that matches only a wildcard row, counts as defined only if it is set.
-fn find_definition(options: &Options, group: &str, name: &str) -> Option<&'static OptionRow> {
+fn find_option_definition(
+    options: &Options,
+    group: &str,
+    name: &str,
+) -> Option<&'static OptionRow> {
     let row = match group {
-        stores::STORE_GROUP => table::find(group, name).or_else(|| store_table::find(name)),
-        _ if table::has_group(group) => table::find(group, name),
+        stores::STORE_GROUP => {
+            table::find_option_row(group, name).or_else(|| store_table::find_store_option(name))
+        }
+        _ if table::is_glance_option_group(group) => table::find_option_row(group, name),
         // The group has an operator-chosen name, so it describes a store or is an `auth_section`.
-        _ => store_table::find(name).or_else(|| table::find(AUTHTOKEN_GROUP, name)),
+        _ => store_table::find_store_option(name)
+            .or_else(|| table::find_option_row(AUTHTOKEN_GROUP, name)),
     }?;
     let is_current = row.name == name && !matches!(row.conversion, Conversion::Removed);
     (is_current || options.is_set(group, name)).then_some(row)
 }
 
-fn is_collection(row: &OptionRow) -> bool {
+fn is_collection_option(row: &OptionRow) -> bool {
     if let Conversion::Key(_, convert) = row.conversion {
         let gives_array = |empty: &str| convert(empty).is_ok_and(|value| value.is_array());
         return gives_array("") || gives_array("[]");
@@ -125,7 +136,7 @@ fn is_collection(row: &OptionRow) -> bool {
 
 /// Returns Glance's default for an option, or `None` if it is unknown. Some defaults are spelled out here because the
 /// conversion table leaves out those of options that are always converted or always dropped.
-fn default_value(row: &OptionRow) -> Option<&'static str> {
+fn glance_option_default(row: &OptionRow) -> Option<&'static str> {
     match (row.name, row.default) {
         ("filesystem_store_datadir", "") => Some(stores::DATADIR),
         ("https_insecure", _) => Some("true"),

@@ -27,7 +27,7 @@ pub(super) struct Accounts {
 
 impl Accounts {
     /// Adds the Swift account that the options in `group` select to the store that was last added to the draft.
-    pub(super) fn add_account(
+    pub(super) fn convert_swift_account(
         &mut self,
         options: &Options,
         files: &FileLocator,
@@ -39,18 +39,18 @@ impl Accounts {
         draft.set_store_key("swift.reference", &*reference, &source);
         let single = |name: &str| options.get_non_empty(group, &format!("swift_store_{name}"));
         let Some(file) = options.get_non_empty(group, FILE) else {
-            return add_login(single, group, draft);
+            return convert_swift_credentials(single, group, draft);
         };
-        let references = match self.read_references(files, &file, &reference) {
+        let references = match self.read_swift_references_file(files, &file, &reference) {
             Ok(references) => references,
-            Err(why) => return draft.report_lost(option_label(group, FILE), why),
+            Err(why) => return draft.report_lost_option(option_label(group, FILE), why),
         };
         let singles = ["auth_address", "user", "key"]
             .into_iter()
             .chain(APPLICATION);
         for name in singles.filter(|name| single(name).is_some()) {
             let option = option_label(group, &format!("swift_store_{name}"));
-            draft.report_dropped(option, format!("the account in {FILE} is used instead"));
+            draft.report_dropped_option(option, format!("the account in {FILE} is used instead"));
         }
         let lookup = |name: &str| match references.get(&reference, name) {
             Some(value) if !value.is_empty() => {
@@ -58,18 +58,18 @@ impl Accounts {
             }
             _ => single(name).filter(|_| name == "auth_version"),
         };
-        add_login(lookup, group, draft);
+        convert_swift_credentials(lookup, group, draft);
     }
 
     /// Reads a Swift references file, and fails if it has no section for the account named `reference`.
-    fn read_references(
+    fn read_swift_references_file(
         &mut self,
         files: &FileLocator,
         file: &str,
         reference: &str,
     ) -> anyhow::Result<Sections> {
         let path = files
-            .find(file)
+            .find_option_file(file)
             .context("the file was not found; pass a copy of it as an argument")?;
         let references = Sections::read(&path)?;
         let names = references.section_names();
@@ -88,14 +88,18 @@ impl Accounts {
     pub(super) fn report_unused(&self, draft: &mut Draft) {
         for (_, name) in self.found.difference(&self.used) {
             let why = "no store uses this account; add a store for it to serve its images";
-            draft.report_lost(format!("[{name}] of {FILE}"), why);
+            draft.report_lost_option(format!("[{name}] of {FILE}"), why);
         }
     }
 }
 
 /// Adds an account's credentials to the draft's most recent store. `lookup` finds a value by its key in the references
 /// file.
-fn add_login(lookup: impl Fn(&str) -> Option<String>, group: &str, draft: &mut Draft) {
+fn convert_swift_credentials(
+    lookup: impl Fn(&str) -> Option<String>,
+    group: &str,
+    draft: &mut Draft,
+) {
     let source = option_label(group, REFERENCE);
     let address = lookup("auth_address").unwrap_or_default();
     // Ignore `auth_version` if the address ends in `/v3`. Current Glance supports only version 3, so it may be stale.

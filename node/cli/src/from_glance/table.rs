@@ -66,11 +66,11 @@ impl OptionRow {
         match self.conversion {
             Combined if is_boolean => {
                 if let Err(why) = boolean(value) {
-                    draft.report_lost(source, why);
+                    draft.report_lost_option(source, why);
                 }
             }
             Combined => {}
-            Removed => draft.report_dropped(source, REMOVED),
+            Removed => draft.report_dropped_option(source, REMOVED),
             Key(..) | Dropped(_) | Lost(_) if is_default => {}
             Key(key, convert) => match convert(value) {
                 Ok(value) if convert(self.default).is_ok_and(|default| default == value) => {}
@@ -84,13 +84,13 @@ impl OptionRow {
                     } else {
                         why.to_string()
                     };
-                    draft.report_lost(source, why);
+                    draft.report_lost_option(source, why);
                     return list.ok().map(|list| (key, list));
                 }
-                Err(why) => draft.report_lost(source, why),
+                Err(why) => draft.report_lost_option(source, why),
             },
-            Dropped(why) => draft.report_dropped(source, why),
-            Lost(why) => draft.report_lost(source, why),
+            Dropped(why) => draft.report_dropped_option(source, why),
+            Lost(why) => draft.report_lost_option(source, why),
         }
         None
     }
@@ -118,25 +118,28 @@ pub(super) const fn row(
 }
 
 /// Iterates over all rows, including those for per-store options.
-pub(super) fn all_rows() -> impl Iterator<Item = &'static OptionRow> {
+pub(super) fn all_option_rows() -> impl Iterator<Item = &'static OptionRow> {
     ROWS.iter().chain(store_table::TABLE)
 }
 
 /// Returns the row for an option, preferring an exact match to a wildcard.
-pub(super) fn find(group: &str, name: &str) -> Option<&'static OptionRow> {
-    let of_group = || all_rows().filter(|row| row.group == group);
+pub(super) fn find_option_row(group: &str, name: &str) -> Option<&'static OptionRow> {
+    let of_group = || all_option_rows().filter(|row| row.group == group);
     let exact = of_group().find(|row| row.name == name);
     exact.or_else(|| of_group().find(|row| row.matches(name)))
 }
 
 /// Returns true if Glance defines a group with this name. Store groups are named by the operator and do not count.
-pub(super) fn has_group(group: &str) -> bool {
+pub(super) fn is_glance_option_group(group: &str) -> bool {
     ROWS.iter().any(|row| row.group == group)
 }
 
 /// Returns a rank and the current group and name for an option that may be given by a deprecated name. The rank is 0 if
 /// the given name is current, and higher if it is deprecated.
-pub(super) fn current_name<'a>(group: &'a str, name: &'a str) -> (usize, &'a str, &'a str) {
+pub(super) fn resolve_deprecated_name<'a>(
+    group: &'a str,
+    name: &'a str,
+) -> (usize, &'a str, &'a str) {
     for (index, (old, new)) in RENAMED.iter().enumerate() {
         if old.1 == name && old.0 == group {
             return (index + 1, new.0, new.1);

@@ -52,11 +52,11 @@ const INVENTORY: &[(&str, &str, &str)] = &[
 ];
 
 #[test]
-fn every_glance_option_has_row() {
+fn conversion_table_covers_every_glance_option() {
     let mut lacking = Vec::new();
     for (section, group, names) in INVENTORY {
         for name in names.split_whitespace() {
-            if table::find(group, name).is_none() {
+            if table::find_option_row(group, name).is_none() {
                 lacking.push(format!("{section}: [{group}] {name}"));
             }
         }
@@ -84,8 +84,10 @@ fn log_destination_is_converted() {
 }
 
 #[test]
-fn no_option_has_two_rows() {
-    let mut names: Vec<_> = table::all_rows().map(|row| (row.group, row.name)).collect();
+fn conversion_table_has_no_duplicate_options() {
+    let mut names: Vec<_> = table::all_option_rows()
+        .map(|row| (row.group, row.name))
+        .collect();
     let all = names.len();
     names.sort_unstable();
     names.dedup();
@@ -95,16 +97,18 @@ fn no_option_has_two_rows() {
 /// Converts a configuration, and returns the result, the report and whether anything was lost.
 fn run_conversion(text: &str) -> (toml::Table, Vec<String>, bool) {
     let mut options = Options::default();
-    options.read(&format!("[DEFAULT]\n{text}")).unwrap();
+    options
+        .merge_ini_text(&format!("[DEFAULT]\n{text}"))
+        .unwrap();
     let mut draft = Draft::default();
-    convert(
+    convert_glance_options(
         &mut options,
         &FileLocator::default(),
         &Arguments::default(),
         &mut draft,
     );
     let table = draft.to_toml().unwrap().parse().unwrap();
-    (table, draft.report_lines(), draft.has_lost())
+    (table, draft.report_lines(), draft.has_lost_options())
 }
 
 fn config_value<'a>(table: &'a toml::Table, key: &str) -> Option<&'a toml::Value> {
@@ -372,7 +376,7 @@ fn service_account_converts_in_every_form() {
 fn environment_overrides_files() {
     let mut options = Options::default();
     options
-        .read("[DEFAULT]\nbind_port = 1\n[Store1]\nweight = 1\n")
+        .merge_ini_text("[DEFAULT]\nbind_port = 1\n[Store1]\nweight = 1\n")
         .unwrap();
     let mut draft = Draft::default();
     let variables = [
@@ -382,7 +386,7 @@ fn environment_overrides_files() {
         ("OS_AUTH_URL", "x"),
     ];
     let variables = variables.map(|(name, value)| (name.into(), value.into()));
-    environment::apply_overrides(&mut options, variables, &mut draft);
+    environment::apply_env_overrides(&mut options, variables, &mut draft);
     assert_eq!(options.get("DEFAULT", "bind_port").unwrap(), "2");
     assert_eq!(options.get("Store1", "weight").unwrap(), "3");
     assert_eq!(options.get("cors", "max_age").unwrap(), "5");

@@ -7,25 +7,29 @@ use super::{draft::Draft, ini::DEFAULT, options::Options, stores::GlanceStore};
 use crate::{client::block_on, output::CommandError};
 
 /// Reports each such store. Reads Glance's database only if there is one and the draft uses that database.
-pub(super) fn report(options: &Options, stores: &[GlanceStore], draft: &mut Draft) {
+pub(super) fn report_unsupported_stores(
+    options: &Options,
+    stores: &[GlanceStore],
+    draft: &mut Draft,
+) {
     let mut counted = None;
     for store in stores.iter().filter(|store| store.is_cinder_or_vmware()) {
         let source = format!("[{}]", store.group);
         let why = format!("stores of type {:?} are not supported", store.kind);
         if store.is_default {
-            draft.report_lost(
+            draft.report_lost_option(
                 &source,
                 "is the default store, so uploads go to another one",
             );
         }
-        let images = counted.get_or_insert_with(|| count_images(options, draft));
+        let images = counted.get_or_insert_with(|| count_unsupported_store_images(options, draft));
         match images.as_ref().map(|images| images.describe(&store.kind)) {
-            Ok(None) => draft.report_dropped(
+            Ok(None) => draft.report_dropped_option(
                 source,
                 format!("{why}, and no image has its only copy in one"),
             ),
-            Ok(Some(advice)) => draft.report_lost(source, format!("{why}; {advice}")),
-            Err(cause) => draft.report_lost(
+            Ok(Some(advice)) => draft.report_lost_option(source, format!("{why}; {advice}")),
+            Err(cause) => draft.report_lost_option(
                 source,
                 format!("{why}, and their images were not counted: {cause}"),
             ),
@@ -33,7 +37,10 @@ pub(super) fn report(options: &Options, stores: &[GlanceStore], draft: &mut Draf
     }
 }
 
-fn count_images(options: &Options, draft: &Draft) -> Result<UnsupportedStores, CommandError> {
+fn count_unsupported_store_images(
+    options: &Options,
+    draft: &Draft,
+) -> Result<UnsupportedStores, CommandError> {
     let Some(url) = draft.get_string("registry.url") else {
         let advice =
             "add --with-database, or run `glimpse registry import --dry-run` (docs/migrate.md)";

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     json::{items, text},
-    output::{CommandError, CommandResult, Output, run_each},
+    output::{CommandError, CommandResult, Output, run_and_report_each},
 };
 
 const PATCH_TYPE: &str = "application/openstack-images-v2.1-json-patch";
@@ -59,7 +59,7 @@ impl SetArgs {
         let image = find(client, &self.image).await?;
         let mut changes = Vec::new();
         for (name, value) in &self.properties {
-            changes.push(json!({"op": "add", "path": pointer(name), "value": value}));
+            changes.push(json!({"op": "add", "path": json_pointer(name), "value": value}));
         }
         for (name, value) in [
             ("name", json!(self.name)),
@@ -72,15 +72,15 @@ impl SetArgs {
             ("protected", json!(self.protected.then_some(true))),
         ] {
             if !value.is_null() {
-                changes.push(replacement(name, &value));
+                changes.push(patch_replace_op(name, &value));
             }
         }
         if !self.tags.is_empty() {
             let mut tags = current_tags(&image);
             tags.extend(self.tags.iter().map(String::as_str));
-            changes.push(replacement("tags", &json!(tags)));
+            changes.push(patch_replace_op("tags", &json!(tags)));
         }
-        patch(client, &image, &changes).await
+        patch_image(client, &image, &changes).await
     }
 }
 
@@ -113,7 +113,7 @@ impl UnsetArgs {
         let image = find(client, &self.image).await?;
         let mut changes = Vec::new();
         for name in BTreeSet::from_iter(&self.properties) {
-            changes.push(json!({"op": "remove", "path": pointer(name)}));
+            changes.push(json!({"op": "remove", "path": json_pointer(name)}));
         }
         for (is_selected, name, default) in [
             (self.name, "name", Value::Null),
@@ -122,7 +122,7 @@ impl UnsetArgs {
             (self.protected, "protected", json!(false)),
         ] {
             if is_selected {
-                changes.push(replacement(name, &default));
+                changes.push(patch_replace_op(name, &default));
             }
         }
         if !self.tags.is_empty() {
@@ -132,9 +132,9 @@ impl UnsetArgs {
                     return Err(format!("the image has no tag {tag}").into());
                 }
             }
-            changes.push(replacement("tags", &json!(tags)));
+            changes.push(patch_replace_op("tags", &json!(tags)));
         }
-        patch(client, &image, &changes).await
+        patch_image(client, &image, &changes).await
     }
 }
 
@@ -147,7 +147,7 @@ pub(super) struct ImageNames {
 
 impl ImageNames {
     /// Sets one attribute of each image, and prints `done` for each success.
-    pub(super) async fn set(
+    pub(super) async fn set_attribute_on_each(
         &self,
         client: &Client,
         name: &str,
@@ -155,16 +155,16 @@ impl ImageNames {
         done: &'static str,
         output: Output,
     ) -> CommandResult {
-        let changes = [replacement(name, &value.into())];
+        let changes = [patch_replace_op(name, &value.into())];
         let set = async |image: &str| -> Result<(), CommandError> {
             let image = find(client, image).await?;
-            patch(client, &image, &changes).await.map(drop)
+            patch_image(client, &image, &changes).await.map(drop)
         };
-        run_each(&self.images, done, output, set).await
+        run_and_report_each(&self.images, done, output, set).await
     }
 
     /// Requests an action for each image, and prints `done` for each success.
-    pub(super) async fn request(
+    pub(super) async fn request_action_on_each(
         &self,
         client: &Client,
         action: &str,
@@ -178,7 +178,7 @@ impl ImageNames {
             );
             client.change(Method::POST, &path, None).await.map(drop)
         };
-        run_each(&self.images, done, output, request).await
+        run_and_report_each(&self.images, done, output, request).await
     }
 }
 
@@ -187,15 +187,19 @@ fn current_tags(image: &Value) -> BTreeSet<&str> {
 }
 
 /// Returns the JSON pointer (RFC 6901) of an attribute or property.
-fn pointer(name: &str) -> String {
+fn json_pointer(name: &str) -> String {
     format!("/{}", name.replace('~', "~0").replace('/', "~1"))
 }
 
-fn replacement(name: &str, value: &Value) -> Value {
-    json!({"op": "replace", "path": pointer(name), "value": value})
+fn patch_replace_op(name: &str, value: &Value) -> Value {
+    json!({"op": "replace", "path": json_pointer(name), "value": value})
 }
 
-async fn patch(client: &Client, image: &Value, changes: &[Value]) -> Result<Value, CommandError> {
+async fn patch_image(
+    client: &Client,
+    image: &Value,
+    changes: &[Value],
+) -> Result<Value, CommandError> {
     if changes.is_empty() {
         let message = "nothing to change; --help lists the options";
         return Err(CommandError::Usage(message.to_owned()));

@@ -53,9 +53,9 @@ impl Download {
             verify_hashes(hashes, &image).await?;
             return Ok(ExitCode::SUCCESS);
         }
-        self.check_target()?;
+        self.check_output_file()?;
         let image = find(client, &self.image).await?;
-        let part = partial_path(&self.file, id(&image));
+        let part = partial_download_path(&self.file, id(&image));
         let partial_file_error = |cause: std::io::Error| format!("{}: {cause}", part.display());
         let mut file = tokio::fs::File::from_std(open_partial_file(&part)?);
         let mut hashes = Hashes::from_file(&image, &mut file, &part).await?;
@@ -77,7 +77,7 @@ impl Download {
             return Err(cause);
         }
         file.sync_all().await.map_err(partial_file_error)?;
-        self.check_target()?;
+        self.check_output_file()?;
         std::fs::rename(&part, &self.file).map_err(partial_file_error)?;
         let path = self.file.display().to_string();
         let report = json!({"image": id(&image), "file": path, "size": image["size"]});
@@ -86,7 +86,7 @@ impl Download {
     }
 
     /// Fails if the target is not a regular file, or if it exists and `--force` is not given.
-    fn check_target(&self) -> Result<(), CommandError> {
+    fn check_output_file(&self) -> Result<(), CommandError> {
         let path = self.file.display();
         match std::fs::metadata(&self.file) {
             // Renaming the partial file to this path would replace a device node instead of writing to the device.
@@ -110,10 +110,10 @@ impl Download {
     ) -> Result<(), CommandError> {
         let size = image["size"].as_u64();
         let path = format!("/v2/images/{}/file", id(image));
-        let bar = progress::bytes_bar(size);
+        let bar = progress::byte_progress_bar(size);
         let mut attempts = self.retry.start_attempts();
         while hashes.offset == 0 || size != Some(hashes.offset) {
-            match fetch_once(client, &path, out, hashes, &mut attempts, &bar).await {
+            match download_remainder_once(client, &path, out, hashes, &mut attempts, &bar).await {
                 Ok(()) if size.is_none_or(|size| hashes.offset == size) => break,
                 Ok(()) => {
                     let received = hashes.offset;
@@ -128,7 +128,7 @@ impl Download {
 }
 
 /// Returns the path of the partial file, which is next to the target and includes the image ID.
-fn partial_path(file: &Path, id: &str) -> PathBuf {
+fn partial_download_path(file: &Path, id: &str) -> PathBuf {
     let mut name = file.as_os_str().to_owned();
     name.push(format!(".{id}.part"));
     PathBuf::from(name)
@@ -152,7 +152,7 @@ fn open_partial_file(part: &Path) -> Result<File, CommandError> {
 }
 
 /// Makes one request for the remaining data, and writes and hashes the response.
-async fn fetch_once(
+async fn download_remainder_once(
     client: &Client,
     path: &str,
     out: &mut tokio::fs::File,

@@ -21,7 +21,7 @@ const MAX_MATCHES: usize = 10;
 /// community images are searched by name only if no normally listed image has the name.
 pub async fn find(client: &Client, image: &str) -> Result<Value, String> {
     let scopes = ["", "&os_hidden=true", "&visibility=community"];
-    let found = find_in(client, image, &scopes).await;
+    let found = find_image_in_scopes(client, image, &scopes).await;
     found.map_err(|error| error.to_string())
 }
 
@@ -41,7 +41,7 @@ pub(super) async fn find_to_delete(client: &Client, image: &str) -> Result<Value
 }
 
 /// Finds an image as [`find()`] does, but searches for its name with each of the query suffixes in `scopes`.
-pub(super) async fn find_in(
+pub(super) async fn find_image_in_scopes(
     client: &Client,
     image: &str,
     scopes: &[&str],
@@ -53,7 +53,7 @@ pub(super) async fn find_in(
     for scope in scopes {
         let path = format!("/v2/images?name=eq:{}{scope}", escape(image));
         let found = client.list(&path, "images", MAX_MATCHES).await?;
-        if let Some(found) = only_match(found, "name", image)? {
+        if let Some(found) = reject_ambiguous_match(found, "name", image)? {
             return Ok(found);
         }
     }
@@ -71,11 +71,11 @@ pub(super) async fn find_in(
         )
         .into());
     }
-    let found = find_by_prefix(client, &image.to_ascii_lowercase()).await?;
-    only_match(found, "ID prefix", image)?.ok_or_else(|| missing.into())
+    let found = find_images_by_id_prefix(client, &image.to_ascii_lowercase()).await?;
+    reject_ambiguous_match(found, "ID prefix", image)?.ok_or_else(|| missing.into())
 }
 
-fn only_match(
+fn reject_ambiguous_match(
     mut found: Vec<Value>,
     kind: &str,
     image: &str,
@@ -93,7 +93,10 @@ fn only_match(
 ///
 /// The API has no such filter, and a marker must be an existing image. The newest images are a random sample of IDs,
 /// so a list sorted by ID can start at the closest of them. Among a million images, that is about one page away.
-async fn find_by_prefix(client: &Client, prefix: &str) -> Result<Vec<Value>, CommandError> {
+async fn find_images_by_id_prefix(
+    client: &Client,
+    prefix: &str,
+) -> Result<Vec<Value>, CommandError> {
     let lowercase_id = |image: &Value| id(image).to_ascii_lowercase();
     let is_before = |image: &Value| lowercase_id(image).as_str() < prefix;
     let is_match = |image: &Value| lowercase_id(image).starts_with(prefix);

@@ -60,7 +60,7 @@ pub(super) struct Import {
 
 /// Requests an import and returns its task. There may be none: other Image API services may not show tasks, and an
 /// import with nothing to do creates none.
-pub(super) async fn start(
+pub(super) async fn start_import(
     client: &Client,
     image: &Value,
     body: &Value,
@@ -75,7 +75,7 @@ pub(super) async fn start(
 }
 
 /// Waits for an import's task to end, and turns its failure into an error.
-pub(super) async fn wait_for_success(
+pub(super) async fn wait_for_import(
     client: &Client,
     image: &Value,
     task: Value,
@@ -95,10 +95,10 @@ impl Import {
         let image = find(client, &self.image).await?;
         let path = format!("/v2/images/{}", id(&image));
         if let Some(file) = &self.file {
-            upload::stage(client, &image, file).await?;
+            upload::stage_file(client, &image, file).await?;
         }
-        match start(client, &image, &self.request_body(&image)).await? {
-            Some(new) if self.wait => wait_for_success(client, &image, new).await?,
+        match start_import(client, &image, &self.request_body(&image)).await? {
+            Some(new) if self.wait => wait_for_import(client, &image, new).await?,
             Some(new) if output == Output::Json => return Ok(show(&new, output)),
             _ => {}
         }

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// Returns the cell of an image in the column `LAST_USE`.
-pub(super) fn describe(image: &Value) -> &str {
+pub(super) fn describe_last_use(image: &Value) -> &str {
     match image["os_glance_last_used_at"].as_str() {
         Some(time) => time,
         None if image["os_glance_unused_since"].is_string() => "not seen",
@@ -20,7 +20,7 @@ pub(super) fn describe(image: &Value) -> &str {
 }
 
 /// Prints what the server cannot know, given the `last_use` field of a page and the value of `--unused-for`.
-pub(super) fn print_limits(coverage: &Value, unused_for: Option<Duration>) {
+pub(super) fn print_last_use_caveats(coverage: &Value, unused_for: Option<Duration>) {
     for node in items(&coverage["missing_nodes"]) {
         print_message(&format!("use on node {} is unknown", text(node)));
     }

@@ -157,7 +157,7 @@ impl ListFilter {
     }
 
     /// Returns at most `limit` matching images, and the `last_use` field of the first page.
-    async fn fetch(
+    async fn fetch_matching_images(
         &self,
         client: &Client,
         limit: usize,
@@ -182,11 +182,15 @@ impl ListFilter {
     }
 }
 
-pub(super) async fn run(client: &Client, filter: &ListFilter, output: Output) -> CommandResult {
+pub(super) async fn list_images(
+    client: &Client,
+    filter: &ListFilter,
+    output: Output,
+) -> CommandResult {
     let limit = filter.limit.unwrap_or(usize::MAX);
     if filter.mislabeled {
-        let (images, _) = filter.fetch(client, usize::MAX).await?;
-        let found = mislabeled::search(client, images, limit).await;
+        let (images, _) = filter.fetch_matching_images(client, usize::MAX).await?;
+        let found = mislabeled::find_mislabeled_images(client, images, limit).await;
         let keys = ["id", "name", "owner", "size", "detected_format"];
         let code = print_images(&found.images, &keys, output);
         return Ok(if found.is_incomplete {
@@ -195,7 +199,7 @@ pub(super) async fn run(client: &Client, filter: &ListFilter, output: Output) ->
             code
         });
     }
-    let (images, coverage) = filter.fetch(client, limit).await?;
+    let (images, coverage) = filter.fetch_matching_images(client, limit).await?;
     let mut keys = vec!["id", "name", "status", "visibility", "size"];
     if filter.long {
         keys.extend(["owner", "disk_format", "stores", "tags", "created_at"]);
@@ -206,23 +210,23 @@ pub(super) async fn run(client: &Client, filter: &ListFilter, output: Output) ->
     }
     let code = print_images(&images, &keys, output);
     if output == Output::Table {
-        print_total(&images);
+        print_image_total(&images);
     }
     if shows_last_use && let Some(coverage) = coverage {
-        last_use::print_limits(&coverage, filter.unused_for);
+        last_use::print_last_use_caveats(&coverage, filter.unused_for);
     }
     Ok(code)
 }
 
 /// Prints the total on standard error, so that a script can take every line below the header for an image.
-fn print_total(images: &[Value]) {
+fn print_image_total(images: &[Value]) {
     let sizes = images.iter().map(|image| u64_or_zero(&image["size"]));
     let size = BinaryBytes(sizes.fold(0, u64::saturating_add));
     let noun = if images.len() == 1 { "image" } else { "images" };
     print_message(&format!("listed {} {noun}, {size} in total", images.len()));
 }
 
-pub(super) async fn list_deleted(client: &Client, output: Output) -> CommandResult {
+pub(super) async fn list_deleted_images(client: &Client, output: Output) -> CommandResult {
     let path = format!("/v2/deleted_images?limit={PAGE_SIZE}");
     let images = client.list(&path, "images", usize::MAX).await?;
     let keys = ["id", "name", "owner", "size", "deleted_at", "kept_until"];
@@ -232,7 +236,7 @@ pub(super) async fn list_deleted(client: &Client, output: Output) -> CommandResu
 fn format_cell(image: &Value, key: &str) -> String {
     let value = &image[key];
     if key == "last_use" {
-        last_use::describe(image).to_owned()
+        last_use::describe_last_use(image).to_owned()
     } else if let Some(size) = value.as_u64() {
         BinaryBytes(size).to_string()
     } else if items(value).next().is_some() {

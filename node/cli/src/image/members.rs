@@ -5,10 +5,10 @@ use glimpse_client::{Client, escape};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::find::{find, find_in, id, image_path};
+use super::find::{find, find_image_in_scopes, id, image_path};
 use crate::{
     json::text,
-    output::{CommandError, CommandResult, Output, columns_with_header, run_each},
+    output::{CommandError, CommandResult, Output, columns_with_header, run_and_report_each},
 };
 
 #[derive(Debug, Args)]
@@ -30,7 +30,7 @@ impl ShareArgs {
                 .await
                 .map(drop)
         };
-        run_each(&self.projects, "shared", output, add).await
+        run_and_report_each(&self.projects, "shared", output, add).await
     }
 
     pub(super) async fn unshare(&self, client: &Client, output: Output) -> CommandResult {
@@ -39,7 +39,7 @@ impl ShareArgs {
             let member = format!("{path}/{}", escape(project));
             client.change(Method::DELETE, &member, None).await.map(drop)
         };
-        run_each(&self.projects, "unshared", output, remove).await
+        run_and_report_each(&self.projects, "unshared", output, remove).await
     }
 }
 
@@ -64,10 +64,10 @@ impl MembershipArgs {
             "&visibility=shared&member_status=all",
             "&visibility=shared&member_status=all&os_hidden=true",
         ];
-        let path = members_path(&find_in(client, &self.image, &scopes).await?)?;
+        let path = members_path(&find_image_in_scopes(client, &self.image, &scopes).await?)?;
         let project = match &self.project {
             Some(project) => project.clone(),
-            None => only_member(client, &path).await?,
+            None => sole_visible_member(client, &path).await?,
         };
         let body = json!({"status": status});
         let update = async |project: &str| {
@@ -77,12 +77,12 @@ impl MembershipArgs {
                 .await
                 .map(drop)
         };
-        run_each(&[project], status, output, update).await
+        run_and_report_each(&[project], status, output, update).await
     }
 }
 
 /// Returns the one member that the caller can see. A member sees only its own project.
-async fn only_member(client: &Client, path: &str) -> Result<String, CommandError> {
+async fn sole_visible_member(client: &Client, path: &str) -> Result<String, CommandError> {
     match client.list(path, "members", 2).await?.as_slice() {
         [] => Err("the image is not shared with any project".into()),
         [member] => Ok(text(&member["member_id"]).to_owned()),
@@ -92,7 +92,11 @@ async fn only_member(client: &Client, path: &str) -> Result<String, CommandError
     }
 }
 
-pub(super) async fn list(client: &Client, image: &str, output: Output) -> CommandResult {
+pub(super) async fn list_image_members(
+    client: &Client,
+    image: &str,
+    output: Output,
+) -> CommandResult {
     let path = members_path(&find(client, image).await?)?;
     let members = client.list(&path, "members", usize::MAX).await?;
     let keys = ["member_id", "status", "updated_at"];

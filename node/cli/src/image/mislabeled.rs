@@ -31,10 +31,14 @@ pub(super) struct Mislabeled {
 }
 
 /// Returns up to `limit` mislabeled images among `images`, and reports those that cannot be read on standard error.
-pub(super) async fn search(client: &Client, images: Vec<Value>, limit: usize) -> Mislabeled {
+pub(super) async fn find_mislabeled_images(
+    client: &Client,
+    images: Vec<Value>,
+    limit: usize,
+) -> Mislabeled {
     let mut heads = stream::iter(images.into_iter().filter(has_raw_data))
         .map(|image| async move {
-            let head = read_head(client, id(&image)).await;
+            let head = download_first_bytes(client, id(&image)).await;
             (image, head)
         })
         .buffered(MAX_CONCURRENT_READS);
@@ -66,7 +70,7 @@ fn has_raw_data(image: &Value) -> bool {
             .is_none_or(|size| size >= HEAD_BYTES as u64)
 }
 
-async fn read_head(client: &Client, id: &str) -> Result<Vec<u8>, TransferError> {
+async fn download_first_bytes(client: &Client, id: &str) -> Result<Vec<u8>, TransferError> {
     let path = format!("/v2/images/{id}/file");
     let range = format!("bytes=0-{}", HEAD_BYTES - 1);
     let with_range = |request: RequestBuilder| {

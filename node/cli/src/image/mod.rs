@@ -25,7 +25,7 @@ use reqwest::Method;
 
 use crate::{
     client::ServerOptions,
-    output::{CommandError, CommandResult, run_each, show},
+    output::{CommandError, CommandResult, run_and_report_each, show},
 };
 
 pub use find::{find, id};
@@ -146,7 +146,7 @@ enum ImageAction {
 pub fn run(command: &ImageCommand) -> CommandResult {
     let (server, output) = (&command.server, command.server.output());
     server.with_client(async |client| match &command.task {
-        ImageAction::List(filter) => list::run(client, filter, output).await,
+        ImageAction::List(filter) => list::list_images(client, filter, output).await,
         ImageAction::Show { image } => Ok(show(&find(client, image).await?, output)),
         ImageAction::Create(record) => Ok(show(&record.create(client, None, None).await?, output)),
         ImageAction::Upload(upload) => Ok(show(&upload.run(client).await?, output)),
@@ -156,25 +156,28 @@ pub fn run(command: &ImageCommand) -> CommandResult {
         ImageAction::Set(args) => Ok(show(&args.run(client).await?, output)),
         ImageAction::Unset(args) => Ok(show(&args.run(client).await?, output)),
         ImageAction::Publish(args) => {
-            args.set(client, "visibility", "public", "published", output)
+            args.set_attribute_on_each(client, "visibility", "public", "published", output)
                 .await
         }
-        ImageAction::Hide(args) => args.set(client, "os_hidden", true, "hidden", output).await,
+        ImageAction::Hide(args) => {
+            args.set_attribute_on_each(client, "os_hidden", true, "hidden", output)
+                .await
+        }
         ImageAction::Unhide(args) => {
-            args.set(client, "os_hidden", false, "unhidden", output)
+            args.set_attribute_on_each(client, "os_hidden", false, "unhidden", output)
                 .await
         }
         ImageAction::Deactivate(args) => {
-            args.request(client, "deactivate", "deactivated", output)
+            args.request_action_on_each(client, "deactivate", "deactivated", output)
                 .await
         }
         ImageAction::Reactivate(args) => {
-            args.request(client, "reactivate", "reactivated", output)
+            args.request_action_on_each(client, "reactivate", "reactivated", output)
                 .await
         }
         ImageAction::Share(args) => args.share(client, output).await,
         ImageAction::Unshare(args) => args.unshare(client, output).await,
-        ImageAction::Members { image } => members::list(client, image, output).await,
+        ImageAction::Members { image } => members::list_image_members(client, image, output).await,
         ImageAction::Accept(args) => args.set_status(client, "accepted", output).await,
         ImageAction::Reject(args) => args.set_status(client, "rejected", output).await,
         ImageAction::Copy(args) => Ok(show(&args.run(client).await?, output)),
@@ -185,9 +188,9 @@ pub fn run(command: &ImageCommand) -> CommandResult {
                 client.change(Method::DELETE, &path, None).await?;
                 Ok::<(), CommandError>(())
             };
-            run_each(images, "deleted", output, delete).await
+            run_and_report_each(images, "deleted", output, delete).await
         }
-        ImageAction::Deleted => list::list_deleted(client, output).await,
+        ImageAction::Deleted => list::list_deleted_images(client, output).await,
         ImageAction::Restore { images } => {
             let restore = async |image: &str| {
                 let id: ImageId = image
@@ -196,7 +199,7 @@ pub fn run(command: &ImageCommand) -> CommandResult {
                 let path = format!("/v2/images/{id}/actions/restore");
                 client.change(Method::POST, &path, None).await.map(drop)
             };
-            run_each(images, "restored", output, restore).await
+            run_and_report_each(images, "restored", output, restore).await
         }
     })
 }

@@ -9,7 +9,7 @@ use http::StatusCode;
 
 use super::{
     data::wait_for_retry,
-    source::{UploadSource, with_store},
+    source::{UploadSource, with_store_header},
 };
 
 /// Sends the input of `glimpse image upload` in as many requests as needed.
@@ -47,7 +47,7 @@ impl ResumableSender<'_> {
             return Ok(status.offset);
         }
         let add_headers =
-            |request| with_store(request, self.store).header("upload-length", self.size);
+            |request| with_store_header(request, self.store).header("upload-length", self.size);
         self.upload.begin(add_headers).await?.require_success()?;
         Ok(0)
     }

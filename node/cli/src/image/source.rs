@@ -55,7 +55,7 @@ impl UploadSource {
             size,
             expects_raw: image["disk_format"] == "raw",
             hashes: Hashes::start(image)?,
-            bar: progress::bytes_bar(size),
+            bar: progress::byte_progress_bar(size),
         })
     }
 
@@ -182,7 +182,7 @@ fn read_error(cause: std::io::Error) -> TransferError {
 }
 
 /// Adds the header that selects the store of an upload.
-pub(super) fn with_store(request: RequestBuilder, store: Option<&str>) -> RequestBuilder {
+pub(super) fn with_store_header(request: RequestBuilder, store: Option<&str>) -> RequestBuilder {
     match store {
         Some(store) => request.header("x-image-meta-store", store),
         None => request,

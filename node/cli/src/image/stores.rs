@@ -50,10 +50,10 @@ impl CopyArgs {
     /// Returns the image's record once the destination has a finished copy.
     async fn ensure_copy(&self, client: &Client, image: &Value) -> Result<Value, CommandError> {
         let to = self.to.as_str();
-        if !stores(image).contains(&to) {
+        if !image_store_names(image).contains(&to) {
             let body = json!({"method": {"name": "copy-image"}, "stores": [to]});
-            if let Some(task) = import::start(client, image, &body).await? {
-                import::wait_for_success(client, image, task).await?;
+            if let Some(task) = import::start_import(client, image, &body).await? {
+                import::wait_for_import(client, image, task).await?;
             }
         }
         // The task may be invisible or someone else's. Until it ends, it can still take back a listed copy.
@@ -65,7 +65,7 @@ impl CopyArgs {
             Ok(has_ended.then_some(image))
         });
         let image = finished.await?;
-        if !stores(&image).contains(&to) {
+        if !image_store_names(&image).contains(&to) {
             return Err(format!(
                 "the import has ended, but the server shows no copy in store {to}"
             )
@@ -96,11 +96,11 @@ impl MoveArgs {
             ));
         }
         let image = self.copy.find_image(client).await?;
-        if stores(&image) == [to] {
+        if image_store_names(&image) == [to] {
             return Ok(image);
         }
         let from = self.source_store(&image)?;
-        if stores(&image).contains(&to) && !self.use_existing {
+        if image_store_names(&image).contains(&to) && !self.use_existing {
             return Err(CommandError::Failed(format!(
                 "store {to} already has a copy, which this command cannot verify; pass --use-existing to rely on it"
             )));
@@ -108,14 +108,17 @@ impl MoveArgs {
         let copied = self.copy.ensure_copy(client, &image).await?;
         let path = format!("/v2/stores/{}/{}", escape(from), text(&image["id"]));
         // A store is listed once for each of its locations, and a request removes one location.
-        for _ in stores(&copied).into_iter().filter(|store| *store == from) {
+        for _ in image_store_names(&copied)
+            .into_iter()
+            .filter(|store| *store == from)
+        {
             let removed = client.change(Method::DELETE, &path, None).await;
             removed.map_err(|cause| {
                 format!("the image is in store {to}, but its removal from {from} failed: {cause}")
             })?;
         }
         let moved = client.get(&image_path(&image)).await?;
-        if stores(&moved).contains(&from) {
+        if image_store_names(&moved).contains(&from) {
             return Err(
                 format!("the image is in store {to}, but also still in store {from}").into(),
             );
@@ -124,7 +127,7 @@ impl MoveArgs {
     }
 
     fn source_store<'a>(&'a self, image: &'a Value) -> Result<&'a str, CommandError> {
-        let mut others = stores(image);
+        let mut others = image_store_names(image);
         others.retain(|store| *store != self.copy.to);
         others.dedup();
         match (self.from.as_deref(), others.as_slice()) {
@@ -140,6 +143,6 @@ impl MoveArgs {
     }
 }
 
-fn stores(image: &Value) -> Vec<&str> {
+fn image_store_names(image: &Value) -> Vec<&str> {
     text(&image["stores"]).split_terminator(',').collect()
 }

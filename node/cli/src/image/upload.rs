@@ -16,7 +16,7 @@ use super::{
     find::{find, id},
     record::NewImageArgs,
     resume::ResumableSender,
-    source::{UploadSource, is_stdin, open_input, with_store},
+    source::{UploadSource, is_stdin, open_input, with_store_header},
     upload_state::UploadStateFile,
 };
 use crate::{json::text, output::CommandError, progress};
@@ -169,7 +169,11 @@ async fn image_of_earlier_run(
 }
 
 /// Stages a file for import.
-pub(super) async fn stage(client: &Client, image: &Value, file: &Path) -> Result<(), CommandError> {
+pub(super) async fn stage_file(
+    client: &Client,
+    image: &Value,
+    file: &Path,
+) -> Result<(), CommandError> {
     let (file, size) = open_input(file).await?;
     let mut source = UploadSource::new(file, size, image)?;
     let path = format!("/v2/images/{}/stage", id(image));
@@ -183,7 +187,7 @@ async fn upload_in_one_request(
     store: Option<&str>,
     source: &mut UploadSource,
 ) -> Result<(), TransferError> {
-    let request = with_store(client.request(Method::PUT, path), store)
+    let request = with_store_header(client.request(Method::PUT, path), store)
         .header(header::CONTENT_TYPE, "application/octet-stream");
     let all = 0..source.size.unwrap_or(u64::MAX);
     let response = source.send_range(request, all).await?;

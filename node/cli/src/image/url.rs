@@ -60,7 +60,7 @@ impl TempUrl {
         let expires_at = Timestamp::from_second(seconds)
             .map_err(|_| CommandError::Usage("--expires is too long".to_owned()))?;
         let path = temp_urls::sign(&key, id(&image), seconds.unsigned_abs());
-        check_url(client, &path).await?;
+        probe_temp_url(client, &path).await?;
         let url = format!("{base}{path}");
         let result = json!({"url": url, "expires_at": expires_at.to_string()});
         Ok(server.output().print(&result, 0, || format!("{url}\n")))
@@ -72,7 +72,7 @@ fn serves_temp_urls(config: &Config) -> bool {
 }
 
 /// Fails with the likely reason if the server does not serve the temporary URL `path`.
-async fn check_url(client: &Client, path: &str) -> Result<(), CommandError> {
+async fn probe_temp_url(client: &Client, path: &str) -> Result<(), CommandError> {
     let response = client.open(Method::HEAD, path, |request| request).await?;
     let status = response.status();
     let reason = match status.as_u16() {

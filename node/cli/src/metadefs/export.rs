@@ -9,7 +9,7 @@ use super::{NamespaceResult, READ_ONLY, namespace_path};
 use crate::output::CommandError;
 
 /// Writes each namespace that is visible to the caller to its own file.
-pub(super) async fn run(
+pub(super) async fn export_namespaces(
     client: &Client,
     directory: &Path,
 ) -> Result<Vec<NamespaceResult>, CommandError> {
@@ -21,7 +21,7 @@ pub(super) async fn run(
     for name in list_namespace_names(client).await? {
         let file = directory.join(unique_file_name(&name, &mut taken));
         let written = match client.find(&namespace_path(&name, &[])).await? {
-            Some(Value::Object(namespace)) => write_namespace(&file, namespace),
+            Some(Value::Object(namespace)) => write_namespace_file(&file, namespace),
             Some(_) => Err("the response is not a JSON object".into()),
             // The namespace was deleted after it was listed.
             None => continue,
@@ -59,7 +59,10 @@ fn unique_file_name(namespace: &str, taken: &mut BTreeSet<String>) -> String {
 }
 
 /// Writes a namespace to a file atomically, without its server-generated fields.
-fn write_namespace(file: &Path, mut namespace: Map<String, Value>) -> Result<(), CommandError> {
+fn write_namespace_file(
+    file: &Path,
+    mut namespace: Map<String, Value>,
+) -> Result<(), CommandError> {
     namespace.retain(|name, _| !READ_ONLY.contains(&name.as_str()));
     for part in ["objects", "resource_type_associations"] {
         let items = namespace.get_mut(part).and_then(Value::as_array_mut);

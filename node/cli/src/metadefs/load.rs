@@ -19,14 +19,14 @@ use crate::{
 const MAX_FILE_BYTES: u64 = 16 << 20;
 
 /// Loads each file independently, so that a failure does not stop the others.
-pub(super) async fn run(
+pub(super) async fn load_namespace_files(
     client: &Client,
     paths: &[PathBuf],
     existing: &ConflictArgs,
 ) -> Result<Vec<NamespaceResult>, CommandError> {
     let mut lines = Vec::new();
     for file in list_json_files(paths)? {
-        let (namespace, result) = match read_namespace(&file) {
+        let (namespace, result) = match read_namespace_file(&file) {
             Ok(body) => {
                 let name = text(&body["namespace"]).to_owned();
                 (
@@ -67,7 +67,7 @@ fn list_json_files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, CommandError> {
 }
 
 /// Reads a namespace, which is always a JSON object.
-fn read_namespace(file: &Path) -> Result<Value, CommandError> {
+fn read_namespace_file(file: &Path) -> Result<Value, CommandError> {
     let json =
         glimpse_text::read_at_most(file, MAX_FILE_BYTES).map_err(|cause| cause.to_string())?;
     let value: Value = serde_json::from_str(&json).map_err(|cause| cause.to_string())?;
@@ -95,7 +95,7 @@ async fn load_namespace(
     existing: &ConflictArgs,
 ) -> Result<&'static str, CommandError> {
     let Some(current) = client.find(&namespace_path(name, &[])).await? else {
-        post(client, NAMESPACES, &body).await?;
+        post_json(client, NAMESPACES, &body).await?;
         return Ok("created");
     };
     if !current.is_object() {
@@ -121,15 +121,15 @@ async fn overwrite_namespace(
     mut body: Value,
 ) -> Result<(), CommandError> {
     let temporary = format!("glimpse-load-{:016x}", rand::random::<u64>());
-    let attributes = replacement_attributes(&body, current);
+    let attributes = attributes_keeping_owner(&body, current);
     body["namespace"] = temporary.as_str().into();
-    post(client, NAMESPACES, &body).await?;
-    unprotect(client, name, current).await?;
+    post_json(client, NAMESPACES, &body).await?;
+    unprotect_namespace(client, name, current).await?;
     let renamed = match client
         .change(Method::DELETE, &namespace_path(name, &[]), None)
         .await
     {
-        Ok(_) => put(client, &namespace_path(&temporary, &[]), &attributes).await,
+        Ok(_) => put_json(client, &namespace_path(&temporary, &[]), &attributes).await,
         Err(cause) => Err(cause.into()),
     };
     renamed.map_err(|cause| {
@@ -156,7 +156,7 @@ async fn merge_namespace(
             Some(old) if prefer_new && differs(old, new) => {
                 // An association cannot be updated, so delete and recreate it. Deleting needs an unprotected namespace.
                 if !unprotected {
-                    unprotect(client, name, current).await?;
+                    unprotect_namespace(client, name, current).await?;
                     unprotected = true;
                 }
                 let path = namespace_path(name, &["resource_types", item]);
@@ -165,16 +165,16 @@ async fn merge_namespace(
             Some(_) => continue,
             None => {}
         }
-        post(client, &namespace_path(name, &["resource_types"]), new).await?;
+        post_json(client, &namespace_path(name, &["resource_types"]), new).await?;
     }
     for new in json_objects(&new["objects"]) {
         let item = text(&new["name"]);
         match find_named(&current["objects"], item) {
             Some(_) if prefer_new => {
-                put(client, &namespace_path(name, &["objects", item]), new).await?
+                put_json(client, &namespace_path(name, &["objects", item]), new).await?
             }
             Some(_) => {}
-            None => post(client, &namespace_path(name, &["objects"]), new).await?,
+            None => post_json(client, &namespace_path(name, &["objects"]), new).await?,
         }
     }
     for (item, definition) in new["properties"].as_object().into_iter().flatten() {
@@ -183,10 +183,10 @@ async fn merge_namespace(
         new["name"] = item.into();
         match current["properties"].get(item) {
             Some(_) if prefer_new => {
-                put(client, &namespace_path(name, &["properties", item]), &new).await?
+                put_json(client, &namespace_path(name, &["properties", item]), &new).await?
             }
             Some(_) => {}
-            None => post(client, &namespace_path(name, &["properties"]), &new).await?,
+            None => post_json(client, &namespace_path(name, &["properties"]), &new).await?,
         }
     }
     let missing: Value = json_objects(&new["tags"])
@@ -201,34 +201,38 @@ async fn merge_namespace(
     });
     response.await?.json()?;
     if prefer_new {
-        let attributes = replacement_attributes(new, current);
-        put(client, &namespace_path(name, &[]), &attributes).await?;
+        let attributes = attributes_keeping_owner(new, current);
+        put_json(client, &namespace_path(name, &[]), &attributes).await?;
     }
     Ok(())
 }
 
-async fn post(client: &Client, path: &str, body: &Value) -> Result<(), CommandError> {
+async fn post_json(client: &Client, path: &str, body: &Value) -> Result<(), CommandError> {
     client.change(Method::POST, path, Some(body)).await?;
     Ok(())
 }
 
-async fn put(client: &Client, path: &str, body: &Value) -> Result<(), CommandError> {
+async fn put_json(client: &Client, path: &str, body: &Value) -> Result<(), CommandError> {
     client.change(Method::PUT, path, Some(body)).await?;
     Ok(())
 }
 
 /// Clears a namespace's `protected` flag, so that it or its items can be deleted.
-async fn unprotect(client: &Client, name: &str, current: &Value) -> Result<(), CommandError> {
+async fn unprotect_namespace(
+    client: &Client,
+    name: &str,
+    current: &Value,
+) -> Result<(), CommandError> {
     if current["protected"] != true {
         return Ok(());
     }
-    let mut attributes = own_attributes(current);
+    let mut attributes = namespace_attributes(current);
     attributes["protected"] = false.into();
-    put(client, &namespace_path(name, &[]), &attributes).await
+    put_json(client, &namespace_path(name, &[]), &attributes).await
 }
 
 /// Returns a namespace's own attributes, without the items it contains.
-fn own_attributes(namespace: &Value) -> Value {
+fn namespace_attributes(namespace: &Value) -> Value {
     let names = [
         "namespace",
         "display_name",
@@ -243,8 +247,8 @@ fn own_attributes(namespace: &Value) -> Value {
 
 /// Returns the attributes with which namespace `new` replaces the existing `current`. The owner is kept if `new` has
 /// none.
-fn replacement_attributes(new: &Value, current: &Value) -> Value {
-    let mut attributes = own_attributes(new);
+fn attributes_keeping_owner(new: &Value, current: &Value) -> Value {
+    let mut attributes = namespace_attributes(new);
     attributes["owner"] = new.get("owner").unwrap_or(&current["owner"]).clone();
     attributes
 }

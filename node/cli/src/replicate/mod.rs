@@ -276,7 +276,7 @@ pub fn run(command: &ReplicateCommand) -> CommandResult {
         match command {
             ReplicateCommand::Size { source, scope } => run::print_total_size(source, scope).await,
             ReplicateCommand::Compare { sites, form, scope } => {
-                run::compare(sites, form, scope).await
+                run::compare_sites(sites, form, scope).await
             }
             ReplicateCommand::Dump {
                 source,
@@ -290,7 +290,7 @@ pub fn run(command: &ReplicateCommand) -> CommandResult {
                 } else {
                     VerifyMode::Hash
                 };
-                run::dump(source, directory, mode, pace, scope).await
+                run::dump_site(source, directory, mode, pace, scope).await
             }
             ReplicateCommand::Load {
                 directory,
@@ -298,7 +298,7 @@ pub fn run(command: &ReplicateCommand) -> CommandResult {
                 form,
                 uploads,
                 scope,
-            } => run::load(directory, target, form, uploads, scope).await,
+            } => run::load_dump_into_site(directory, target, form, uploads, scope).await,
             ReplicateCommand::Livecopy {
                 sites,
                 form,

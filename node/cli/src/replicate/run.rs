@@ -36,7 +36,7 @@ pub(super) async fn print_total_size(source: &str, common: &CommonArgs) -> Comma
     Ok(show(&summary, common.output.output))
 }
 
-pub(super) async fn compare(
+pub(super) async fn compare_sites(
     sites: &Sites,
     copy_args: &CopyArgs,
     common: &CommonArgs,
@@ -46,7 +46,7 @@ pub(super) async fn compare(
     let (mut lines, _, others) = sync_sites(sites, copy_args, &uploads, 0, common).await?;
     let extra = others.values().filter(|image| common.filter.matches(image));
     lines.extend(extra.map(|image| ImageReport::new(image, Outcome::Extra, "")));
-    Ok(print_report(lines, 0, common, |outcome| {
+    Ok(print_replication_report(lines, 0, common, |outcome| {
         outcome != Outcome::Equal
     }))
 }
@@ -60,10 +60,15 @@ pub(super) async fn livecopy(
 ) -> CommandResult {
     let (lines, transferred_bytes, _) =
         sync_sites(sites, copy_args, uploads, chunks, common).await?;
-    Ok(print_report(lines, transferred_bytes, common, is_failure))
+    Ok(print_replication_report(
+        lines,
+        transferred_bytes,
+        common,
+        is_failure,
+    ))
 }
 
-pub(super) async fn dump(
+pub(super) async fn dump_site(
     source: &str,
     directory: &Path,
     mode: VerifyMode,
@@ -81,11 +86,16 @@ pub(super) async fn dump(
         dump.sync_image(&source, &image, &meter, options, mode)
             .await
     };
-    let lines = process_images(images, Some(&source), &meter, common, sync).await;
-    Ok(print_report(lines, meter.transferred(), common, is_failure))
+    let lines = sync_images_concurrently(images, Some(&source), &meter, common, sync).await;
+    Ok(print_replication_report(
+        lines,
+        meter.transferred(),
+        common,
+        is_failure,
+    ))
 }
 
-pub(super) async fn load(
+pub(super) async fn load_dump_into_site(
     directory: &Path,
     target: &str,
     copy_args: &CopyArgs,
@@ -97,7 +107,7 @@ pub(super) async fn load(
     images.retain(|image| common.filter.matches(image));
     lines.retain(|line| common.filter.may_match(&line.id));
     let target = common.connect(target).await?;
-    let at_target = list_site(&target, "target", common).await?;
+    let at_target = list_site_images(&target, "target", common).await?;
     let copier = Copier::new(
         target,
         copy_args.copy_options(),
@@ -109,8 +119,8 @@ pub(super) async fn load(
         let options = common.run_options(&uploads.pace);
         copier.sync_image(&dump, &image, existing, options).await
     };
-    lines.extend(process_images(images, None, &copier.meter, common, sync).await);
-    Ok(print_report(
+    lines.extend(sync_images_concurrently(images, None, &copier.meter, common, sync).await);
+    Ok(print_replication_report(
         lines,
         copier.meter.transferred(),
         common,
@@ -129,8 +139,8 @@ async fn sync_sites(
 ) -> Result<(Vec<ImageReport>, u64, BTreeMap<ImageId, Record>), CommandError> {
     let source = common.connect(&sites.source).await?;
     let target = common.connect(&sites.target).await?;
-    let at_source = list_site(&source, "source", common).await?;
-    let at_target = list_site(&target, "target", common).await?;
+    let at_source = list_site_images(&source, "source", common).await?;
+    let at_target = list_site_images(&target, "target", common).await?;
     let (at_target, others): (BTreeMap<_, _>, _) = at_target
         .into_iter()
         .partition(|(id, _)| at_source.contains_key(id));
@@ -143,7 +153,7 @@ async fn sync_sites(
         let options = common.run_options(&uploads.pace);
         copier.sync_image(&source, &image, existing, options).await
     };
-    let lines = process_images(images, Some(&source), &copier.meter, common, sync).await;
+    let lines = sync_images_concurrently(images, Some(&source), &copier.meter, common, sync).await;
     Ok((lines, copier.meter.transferred(), others))
 }
 
@@ -151,13 +161,15 @@ async fn selected_images(
     source: &Endpoint,
     common: &CommonArgs,
 ) -> Result<Vec<Record>, CommandError> {
-    let images = list_site(source, "source", common).await?.into_values();
+    let images = list_site_images(source, "source", common)
+        .await?
+        .into_values();
     Ok(images
         .filter(|image| common.filter.matches(image))
         .collect())
 }
 
-async fn list_site(
+async fn list_site_images(
     site: &Endpoint,
     role: &str,
     common: &CommonArgs,
@@ -170,7 +182,7 @@ async fn list_site(
 
 /// Runs `sync` on the images concurrently, oldest first. If `--members` is given and the source is a site
 /// rather than a dump, each image's members are fetched from it first.
-async fn process_images(
+async fn sync_images_concurrently(
     mut images: Vec<Record>,
     source: Option<&Endpoint>,
     meter: &Meter,
@@ -202,7 +214,7 @@ async fn process_images(
         }
         sync(image).await
     };
-    let bar = progress::bytes_bar(None);
+    let bar = progress::byte_progress_bar(None);
     let all = lines.len() + images.len();
     let running = stream::iter(images).map(&process_image);
     let mut running = pin!(running.buffer_unordered(common.concurrency.get()));
@@ -220,7 +232,7 @@ fn is_failure(outcome: Outcome) -> bool {
 }
 
 /// Prints the number of images per outcome, and lists each image that was not already the same on both sides.
-fn print_report(
+fn print_replication_report(
     mut lines: Vec<ImageReport>,
     transferred_bytes: u64,
     common: &CommonArgs,

@@ -7,10 +7,10 @@ use serde_json::Value;
 
 use crate::{
     json::{items, text, u64_or_zero},
-    output::{format_columns, with_cause},
+    output::{append_cause, format_columns},
 };
 
-pub(super) fn format_status(status: &Value) -> String {
+pub(super) fn format_node_status(status: &Value) -> String {
     let mut rows = Vec::new();
     let mut row = |name: &str, value: String| rows.push(vec![name.to_owned(), value]);
     row("name", text(&status["name"]).to_owned());
@@ -18,7 +18,7 @@ pub(super) fn format_status(status: &Value) -> String {
     if let Some(commit) = status["commit"].as_str() {
         row("commit", commit.to_owned());
     }
-    row("feature level", count(&status["feature_level"]));
+    row("feature level", format_count(&status["feature_level"]));
     row("ready", status["ready"].to_string());
     for cause in items(&status["not_ready"]) {
         row("not ready", text(cause).to_owned());
@@ -27,7 +27,7 @@ pub(super) fn format_status(status: &Value) -> String {
     row("uptime", HumanDuration(uptime).to_string());
     row("api", text(&status["api"]).to_owned());
     row("data directory", text(&status["data_dir"]).to_owned());
-    row("images", count(&status["registry"]["images"]));
+    row("images", format_count(&status["registry"]["images"]));
     for (key, name) in [
         ("lost", "lost images"),
         ("unavailable", "unavailable images"),
@@ -39,7 +39,7 @@ pub(super) fn format_status(status: &Value) -> String {
                 "unknown; `glimpse doctor copies` counts now".to_owned(),
             );
         } else if status["images"][key] != 0 {
-            row(name, count(&status["images"][key]));
+            row(name, format_count(&status["images"][key]));
         }
     }
     if status["images"]["current"] == false {
@@ -58,21 +58,24 @@ pub(super) fn format_status(status: &Value) -> String {
     for name in items(&cluster["draining"]) {
         row("draining", text(name).to_owned());
     }
-    row("cache", format_cache(&status["cache"]));
+    row("cache", format_cache_stats(&status["cache"]));
     for name in ["connections", "uploads", "downloads"] {
-        let limit = count(&status["load"][format!("max_{name}")]);
-        row(name, format!("{} of {limit}", count(&status["load"][name])));
+        let limit = format_count(&status["load"][format!("max_{name}")]);
+        row(
+            name,
+            format!("{} of {limit}", format_count(&status["load"][name])),
+        );
     }
     for warning in items(&status["warnings"]) {
         row(
             "warning",
-            with_cause(text(&warning["key"]), text(&warning["message"])),
+            append_cause(text(&warning["key"]), text(&warning["message"])),
         );
     }
     format_columns(&rows)
 }
 
-fn count(value: &Value) -> String {
+fn format_count(value: &Value) -> String {
     value
         .as_u64()
         .map_or("unknown".to_owned(), |count| count.to_string())
@@ -85,15 +88,15 @@ fn format_quorum(status: &Value) -> String {
         _ => "another node is the leader",
     };
     let [reachable, voters] =
-        ["reachable", "voters"].map(|key| count(&status["cluster"]["quorum"][key]));
+        ["reachable", "voters"].map(|key| format_count(&status["cluster"]["quorum"][key]));
     format!("{reachable} of {voters} voters reachable; {leader}")
 }
 
 fn format_peer(name: &str, peer: &Value) -> String {
     if peer["reachable"] != true {
-        with_cause(&format!("{name} is unreachable"), text(&peer["error"]))
+        append_cause(&format!("{name} is unreachable"), text(&peer["error"]))
     } else if let Some(cause) = peer["not_serving"].as_str() {
-        with_cause(&format!("{name} is not serving"), cause)
+        append_cause(&format!("{name} is not serving"), cause)
     } else if peer["far_behind"] == true {
         format!("{name} is far behind")
     } else {
@@ -101,7 +104,7 @@ fn format_peer(name: &str, peer: &Value) -> String {
     }
 }
 
-fn format_cache(cache: &Value) -> String {
+fn format_cache_stats(cache: &Value) -> String {
     let [used, slots, hits, misses, corrupt] =
         ["used_slots", "slots", "hits", "misses", "corrupt"].map(|key| u64_or_zero(&cache[key]));
     let percent = |part: u64, whole: u64| part.saturating_mul(100).checked_div(whole);
@@ -122,12 +125,12 @@ fn format_cache(cache: &Value) -> String {
 mod tests {
     use serde_json::json;
 
-    use super::format_status;
+    use super::format_node_status;
 
     #[test]
     fn outdated_copy_counts_are_unknown() {
         for current in [true, false] {
-            let text = format_status(&json!({"images": {"current": current}}));
+            let text = format_node_status(&json!({"images": {"current": current}}));
             assert_eq!(text.contains("no current count"), !current, "{text}");
         }
     }

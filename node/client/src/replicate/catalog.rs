@@ -190,7 +190,7 @@ impl Delta<'_> {
     /// Removes from the catalog the chunks of the images that the target's error message names. The target could not
     /// read a chunk from such an image, so the image is deleted or damaged, and later deltas must refer to other
     /// images.
-    pub(super) fn forget_failed_holders(&self, refusal: &str) {
+    pub(super) fn forget_unreadable_images(&self, refusal: &str) {
         let holder = |entry: &DeltaEntry| match entry {
             DeltaEntry::Reference(_, holder) => Some(holder.image),
             DeltaEntry::Zeros

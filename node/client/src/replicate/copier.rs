@@ -12,7 +12,7 @@ use super::{
     catalog::ChunkCatalog,
     endpoint::{Endpoint, Extensions},
     meter::Meter,
-    plan::{CopyConflict, CopyOptions, Step, can_resume_upload, plan_steps},
+    plan::{CopyConflict, CopyOptions, Step, can_resume_upload, plan_copy_steps},
     record::Record,
     report::{ImageReport, Outcome},
     retry::{RetryState, RunOptions},
@@ -146,7 +146,7 @@ impl Copier {
                 retries.record_offset(at);
                 existing = existing.as_ref().map(Record::as_queued);
             }
-            let steps = match plan_steps(wanted, existing.as_ref(), &self.options) {
+            let steps = match plan_copy_steps(wanted, existing.as_ref(), &self.options) {
                 Ok(steps) => steps,
                 Err(transient @ CopyConflict::InTransition(_)) if !options.is_dry_run => {
                     return Err(TransferError::Cut(transient.to_string()));
@@ -197,11 +197,11 @@ impl Copier {
         let wanted = transfer.image;
         let id = transfer.image.id;
         match step {
-            Step::Create(attributes) => target.create(id, attributes).await,
+            Step::Create(attributes) => target.create_image(id, attributes).await,
             Step::Patch(operations) => target.patch(id, operations).await,
             Step::Data => self.send_data(transfer, upload_offset).await,
-            Step::Deactivate => target.run_action(id, "deactivate").await,
-            Step::Reactivate => target.run_action(id, "reactivate").await,
+            Step::Deactivate => target.run_image_action(id, "deactivate").await,
+            Step::Reactivate => target.run_image_action(id, "reactivate").await,
             Step::Members => {
                 let present = existing.and_then(|image| image.members).unwrap_or_default();
                 let members = wanted.members.clone().unwrap_or_default();
@@ -241,7 +241,7 @@ impl Copier {
         let sent = self.send_to_glimpse(transfer, entries, upload_offset).await;
         match &sent {
             Ok(()) => self.catalog.add_image(image, &manifest),
-            Err(TransferError::Cut(cause)) => delta.forget_failed_holders(cause),
+            Err(TransferError::Cut(cause)) => delta.forget_unreadable_images(cause),
             Err(TransferError::Refused(_)) => {}
         }
         sent
@@ -253,7 +253,7 @@ impl Copier {
         transfer: &Transfer<'_>,
         entries: &[DeltaEntry],
     ) -> Option<ImageId> {
-        if count_missing(entries) < MIN_NEW_CHUNKS {
+        if count_missing_chunks(entries) < MIN_NEW_CHUNKS {
             return None;
         }
         let ranked = self.catalog.rank_bases(transfer.image);
@@ -276,7 +276,7 @@ impl Copier {
         let image = transfer.image;
         if let Some((size, hashes)) = image.size().zip(image.expected_hashes()) {
             let missing = entries.map_or(size, |entries| {
-                size.min(count_missing(entries) as u64 * u64::from(CHUNK_SIZE))
+                size.min(count_missing_chunks(entries) as u64 * u64::from(CHUNK_SIZE))
             });
             if upload_offset.is_none() && missing >= self.resumable_size {
                 let is_accepted = self.target.begin_resumable(image.id, size).await?;
@@ -295,7 +295,7 @@ impl Copier {
 }
 
 /// Counts the chunks that the target lacks.
-fn count_missing(entries: &[DeltaEntry]) -> usize {
+fn count_missing_chunks(entries: &[DeltaEntry]) -> usize {
     let is_sent = |entry: &&DeltaEntry| matches!(entry, DeltaEntry::Inline(_));
     entries.iter().filter(is_sent).count()
 }

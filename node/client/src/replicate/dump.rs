@@ -54,7 +54,7 @@ fn file_error(path: &Path, cause: impl Display) -> TransferError {
 }
 
 /// Returns a function that adds `path` to an I/O error.
-fn path_error(path: &Path) -> impl Fn(io::Error) -> TransferError + Copy {
+fn io_error_with_path(path: &Path) -> impl Fn(io::Error) -> TransferError + Copy {
     move |cause| file_error(path, cause)
 }
 
@@ -68,7 +68,7 @@ impl Dump {
             .create(&self.0);
         let folder = created
             .and_then(|()| std::fs::File::open(&self.0))
-            .map_err(path_error(&self.0))?;
+            .map_err(io_error_with_path(&self.0))?;
         match folder.try_lock() {
             Err(TryLockError::WouldBlock) => Err(file_error(
                 &self.0,
@@ -82,8 +82,14 @@ impl Dump {
     /// Returns the dump's complete images, and a report line for each incomplete or unreadable one.
     pub async fn list(&self) -> Result<(Vec<Record>, Vec<ImageReport>), TransferError> {
         let mut ids = BTreeSet::new();
-        let mut entries = fs::read_dir(&self.0).await.map_err(path_error(&self.0))?;
-        while let Some(entry) = entries.next_entry().await.map_err(path_error(&self.0))? {
+        let mut entries = fs::read_dir(&self.0)
+            .await
+            .map_err(io_error_with_path(&self.0))?;
+        while let Some(entry) = entries
+            .next_entry()
+            .await
+            .map_err(io_error_with_path(&self.0))?
+        {
             let path = entry.path();
             let stem = path.file_stem().and_then(|stem| stem.to_str());
             ids.extend(stem.and_then(|stem| stem.parse::<ImageId>().ok()));
@@ -163,9 +169,13 @@ impl Dump {
         let path = self.path(image.id, "data");
         let mut file = match File::open(&path).await {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(false),
-            opened => opened.map_err(path_error(&path))?,
+            opened => opened.map_err(io_error_with_path(&path))?,
         };
-        let size = file.metadata().await.map_err(path_error(&path))?.len();
+        let size = file
+            .metadata()
+            .await
+            .map_err(io_error_with_path(&path))?
+            .len();
         let size_matches = image.size().is_none_or(|expected| expected == size);
         if !size_matches || mode == VerifyMode::Size {
             return Ok(size_matches);
@@ -193,8 +203,10 @@ impl Dump {
         let mut open = File::options();
         open.write(true).create(true).truncate(true);
         let opened = open.mode(FILE_MODE).open(&new).await;
-        let mut file = opened.map_err(path_error(&new))?;
-        file.write_all(&text).await.map_err(path_error(&new))?;
+        let mut file = opened.map_err(io_error_with_path(&new))?;
+        file.write_all(&text)
+            .await
+            .map_err(io_error_with_path(&new))?;
         self.rename_durably(file, &new, &self.path(image.id, "json"))
             .await
     }
@@ -213,10 +225,10 @@ impl Dump {
         let mut options = File::options();
         options.read(true).append(true).create(true);
         let opened = options.mode(FILE_MODE).open(&part).await;
-        let mut file = opened.map_err(path_error(&part))?;
+        let mut file = opened.map_err(io_error_with_path(&part))?;
         if image.size().is_none() {
             // Without a known size there is no way to tell whether the file is complete, so start over.
-            file.set_len(0).await.map_err(path_error(&part))?;
+            file.set_len(0).await.map_err(io_error_with_path(&part))?;
         }
         let mut hashes = Hashes::from_file(&image.image, &mut file, &part).await?;
         let resume_offset = hashes.offset;
@@ -224,9 +236,11 @@ impl Dump {
             let mut pieces = source.read(image, resume_offset, None).await?;
             while let Some(piece) = pieces.try_next().await? {
                 meter.throttle(piece.len()).await;
-                file.write_all(&piece).await.map_err(path_error(&part))?;
+                file.write_all(&piece)
+                    .await
+                    .map_err(io_error_with_path(&part))?;
                 // Flush so that no write is still in flight when a retry reads the file.
-                file.flush().await.map_err(path_error(&part))?;
+                file.flush().await.map_err(io_error_with_path(&part))?;
                 let hashed = hashes.update(&piece).await;
                 hashed.map_err(TransferError::Refused)?;
                 retries.record_offset(hashes.offset);
@@ -240,7 +254,9 @@ impl Dump {
             None => hashes.verify(&image.image).await,
         };
         if let Err(cause) = verified {
-            fs::remove_file(&part).await.map_err(path_error(&part))?;
+            fs::remove_file(&part)
+                .await
+                .map_err(io_error_with_path(&part))?;
             // If the download was resumed, the bytes from the earlier attempt may have caused the mismatch. They are
             // now deleted, so report a retryable error.
             return Err(if resume_offset > 0 {
@@ -265,7 +281,7 @@ impl Dump {
             fs::rename(from, to).await?;
             File::open(&self.0).await?.sync_all().await
         };
-        published.await.map_err(path_error(to))
+        published.await.map_err(io_error_with_path(to))
     }
 
     async fn read_record(&self, id: ImageId) -> Result<Option<Record>, TransferError> {
@@ -275,7 +291,7 @@ impl Dump {
             glimpse_util::blocking(move || glimpse_text::read_at_most(file, MAX_RECORD_BYTES));
         let text = match read.await {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(None),
-            read => read.map_err(path_error(&path))?,
+            read => read.map_err(io_error_with_path(&path))?,
         };
         let record: Record =
             serde_json::from_str(&text).map_err(|cause| file_error(&path, cause))?;
@@ -300,8 +316,12 @@ impl Source for Dump {
         _end: Option<u64>,
     ) -> Result<DataStream, TransferError> {
         let path = self.path(image.id, "data");
-        let mut file = File::open(&path).await.map_err(path_error(&path))?;
-        let size = file.metadata().await.map_err(path_error(&path))?.len();
+        let mut file = File::open(&path).await.map_err(io_error_with_path(&path))?;
+        let size = file
+            .metadata()
+            .await
+            .map_err(io_error_with_path(&path))?
+            .len();
         if image.size().is_some_and(|expected| expected != size) {
             return Err(file_error(
                 &path,
@@ -310,9 +330,11 @@ impl Source for Dump {
         }
         file.seek(SeekFrom::Start(start))
             .await
-            .map_err(path_error(&path))?;
+            .map_err(io_error_with_path(&path))?;
         let pieces = stream::try_unfold((file, path), |(mut file, path)| async move {
-            let piece = read_piece(&mut file).await.map_err(path_error(&path))?;
+            let piece = read_piece(&mut file)
+                .await
+                .map_err(io_error_with_path(&path))?;
             Ok((!piece.is_empty()).then_some((piece, (file, path))))
         });
         Ok(pieces.boxed())

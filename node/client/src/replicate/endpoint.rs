@@ -108,7 +108,7 @@ impl Endpoint {
         members.ok_or_else(unreadable).map(Some)
     }
 
-    pub(super) async fn create(
+    pub(super) async fn create_image(
         &self,
         id: ImageId,
         attributes: &Map<String, Value>,
@@ -144,7 +144,11 @@ impl Endpoint {
     }
 
     /// Performs an image action: `deactivate` or `reactivate`.
-    pub(super) async fn run_action(&self, id: ImageId, action: &str) -> Result<(), TransferError> {
+    pub(super) async fn run_image_action(
+        &self,
+        id: ImageId,
+        action: &str,
+    ) -> Result<(), TransferError> {
         let path = image_path(id, &format!("/actions/{action}"));
         self.send_change(Method::POST, &path, None).await
     }

@@ -47,7 +47,7 @@ pub enum CopyConflict {
 }
 
 /// Returns, in order, the changes that turn the target's image `existing` into `wanted`. Empty if they already match.
-pub(crate) fn plan_steps(
+pub(crate) fn plan_copy_steps(
     wanted: &Record,
     existing: Option<&Record>,
     options: &CopyOptions,
@@ -111,7 +111,7 @@ pub(crate) fn plan_steps(
 pub(super) fn can_resume_upload(wanted: &Record, existing: &Record, options: &CopyOptions) -> bool {
     existing.status() == "saving"
         && wanted.expected_hashes().is_some()
-        && plan_steps(wanted, Some(&existing.as_queued()), options)
+        && plan_copy_steps(wanted, Some(&existing.as_queued()), options)
             .is_ok_and(|steps| steps.contains(&Step::Data))
 }
 
@@ -171,14 +171,14 @@ mod tests {
 
     fn describe_plan(wanted: &Value, there: &Value, choices: &CopyOptions) -> String {
         let there = there.is_object().then(|| image(there));
-        match plan_steps(&image(wanted), there.as_ref(), choices) {
+        match plan_copy_steps(&image(wanted), there.as_ref(), choices) {
             Ok(steps) => Vec::from_iter(steps.iter().map(Step::to_string)).join(", "),
             Err(obstacle) => format!("{obstacle:?}"),
         }
     }
 
     #[test]
-    fn steps_follow_from_record_differences() {
+    fn copy_plan_follows_image_record_differences() {
         let queued = json!({"status": "queued"});
         let withheld = json!({"status": "deactivated"});
         let shared = |members| json!({"visibility": "shared", "members": members});

@@ -30,7 +30,7 @@ use super::{
     retry::RunOptions,
 };
 use crate::{
-    resumable::is_open,
+    resumable::is_upload_resumable,
     transfer::{Hashes, STALL_TIMEOUT, TransferError},
 };
 
@@ -119,7 +119,7 @@ impl Transfer<'_> {
                 // with the upload still open (only this request was too large, so continue in another).
                 let may_retry = response.status() == StatusCode::NOT_FOUND
                     || response.status() == StatusCode::PAYLOAD_TOO_LARGE
-                        && is_open(response.headers());
+                        && is_upload_resumable(response.headers());
                 match check_upload_response(response).await {
                     Ok(()) => return Ok(()),
                     Err(error) if may_retry => TransferError::Cut(error.cause()),
@@ -188,7 +188,7 @@ impl Transfer<'_> {
             let end = index + run.len() as u32;
             let is_missing = run.iter().any(is_sent);
             if is_missing && let BaseUse::Against(base) = self.delta_base_use() {
-                self.write_frames(out, run, index, base).await?;
+                self.write_block_deltas(out, run, index, base).await?;
             } else if is_missing {
                 let mut pieces = self.range_reader(offset(index), Some(offset(end)));
                 for (entry, index) in run.iter().zip(index..) {
@@ -206,7 +206,7 @@ impl Transfer<'_> {
     }
 
     /// Sends consecutive missing chunks, from the one at index `first`, as frames with block deltas against `base`.
-    async fn write_frames(
+    async fn write_block_deltas(
         &self,
         out: &BodySender,
         run: &[DeltaEntry],

@@ -23,7 +23,10 @@ fn user_reference<'c>(cloud: &'c Cloud, kind: &str) -> Option<Reference<'c>> {
         return Some(Reference::Id(id));
     }
     let name = cloud.text(&["username", "user_name"])?;
-    Some(Reference::Name(name, domain_of("user", cloud, kind)))
+    Some(Reference::Name(
+        name,
+        user_or_project_domain("user", cloud, kind),
+    ))
 }
 
 /// Returns the scope of the token to ask for: a project, a domain, a trust or the system.
@@ -32,7 +35,7 @@ fn login_scope<'c>(cloud: &'c Cloud, kind: &str) -> anyhow::Result<Option<LoginS
     let project_or_domain = if let Some(id) = get("project_id") {
         Some(LoginScope::Project(Reference::Id(id)))
     } else if let Some(name) = get("project_name") {
-        let domain = domain_of("project", cloud, kind);
+        let domain = user_or_project_domain("project", cloud, kind);
         Some(LoginScope::Project(Reference::Name(name, domain)))
     } else if let Some(id) = get("domain_id") {
         Some(LoginScope::Domain(Domain::Id(id)))
@@ -57,7 +60,7 @@ fn login_scope<'c>(cloud: &'c Cloud, kind: &str) -> anyhow::Result<Option<LoginS
 /// Returns the Keystone domain of the user or the project (`owner` is "user" or "project"). As in keystoneauth, an ID
 /// setting overrides a name setting. The last five candidates are fallbacks for cases in which keystoneauth would send
 /// no domain, so that Keystone would reject the login.
-fn domain_of<'c>(owner: &str, cloud: &'c Cloud, kind: &str) -> Domain<'c> {
+fn user_or_project_domain<'c>(owner: &str, cloud: &'c Cloud, kind: &str) -> Domain<'c> {
     let has_project = cloud.text(&["project_id", "project_name"]).is_some();
     let has_default = matches!(kind, "password" | "token");
     let own_id = format!("{owner}_domain_id");
@@ -186,8 +189,8 @@ impl Credentials {
 }
 
 /// Checks that the cloud `name` in `file` has all settings for a login, and that the TLS files it names are usable.
-pub(crate) fn check_login(file: Option<&Path>, name: &str) -> anyhow::Result<()> {
-    let cloud = super::load_from_file(file, name)?;
+pub(crate) fn check_login_settings(file: Option<&Path>, name: &str) -> anyhow::Result<()> {
+    let cloud = super::load_cloud_from_file(file, name)?;
     if let Credentials::Keystone { url, .. } = Credentials::from_settings(&cloud)? {
         tls_config(&cloud, &url).map_err(anyhow::Error::msg)?;
     }

@@ -38,7 +38,7 @@ pub(super) fn read_first_existing_file(
     first: Option<&str>,
     environment: &Environment,
 ) -> anyhow::Result<Option<(PathBuf, Value)>> {
-    let folders = search_folders(environment);
+    let folders = cloud_config_directories(environment);
     let named = folders.iter().flat_map(|folder| {
         ["yaml", "yml", "json"].map(|extension| folder.join(format!("{stem}.{extension}")))
     });
@@ -52,7 +52,7 @@ pub(super) fn read_first_existing_file(
     Ok(None)
 }
 
-fn search_folders(environment: &Environment) -> Vec<PathBuf> {
+fn cloud_config_directories(environment: &Environment) -> Vec<PathBuf> {
     let get = |name: &str| nonempty_variable(environment, name);
     let config = |home: &str| Path::new(home).join(".config");
     let user_config = get("XDG_CONFIG_HOME").map(PathBuf::from);

@@ -47,7 +47,7 @@ const MAX_EXPANDED_BYTES: usize = 64 << 10;
 const UNSUPPORTED: [&str; 3] = ["api_timeout", "timeout", "vendor_hook"];
 
 /// Returns the current name of a setting that may be an alias.
-pub(super) fn current_name(name: &str) -> &str {
+pub(super) fn resolve_setting_alias(name: &str) -> &str {
     let found = NAMES.into_iter().find(|(_, names)| names.contains(&name));
     found.map_or(name, |(current, _)| current)
 }
@@ -109,7 +109,7 @@ pub(super) fn resolve_cloud_settings(
     if !region.is_empty() {
         cloud.set("region_name", &region);
     }
-    decide_verification(&mut cloud);
+    resolve_tls_verification(&mut cloud);
     for name in TEMPLATES {
         if let Some(template) = cloud.text(&[name]) {
             let is_path = matches!(name, "cacert" | "cert" | "key");
@@ -123,7 +123,7 @@ pub(super) fn resolve_cloud_settings(
 }
 
 /// Decides from `insecure`, `verify` and `cacert` whether server certificates are verified, and against which CA file.
-fn decide_verification(cloud: &mut Cloud) {
+fn resolve_tls_verification(cloud: &mut Cloud) {
     let verify = cloud.text(&["verify"]).unwrap_or_default().to_owned();
     let has_ca_file = cloud.text(&["cacert"]).is_some();
     match ini::boolean(&verify) {

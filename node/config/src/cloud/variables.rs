@@ -113,7 +113,7 @@ pub(super) fn list_ignored_variables(
     let is_ignored = |variable: &&String| {
         let name = variable.strip_prefix("OS_").unwrap_or_default();
         let name = name.to_ascii_lowercase();
-        let name = settings::current_name(&name);
+        let name = settings::resolve_setting_alias(&name);
         let is_known = GROUPS.iter().any(|(group, _)| group.contains(&name))
             || ADDRESSES.contains(&name)
             || NEVER_SUPPLIED.contains(&name);

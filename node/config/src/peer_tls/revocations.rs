@@ -44,12 +44,12 @@ pub fn revocations_file(files: &ClusterTls) -> PathBuf {
 
 /// Returns the line that revokes the certificate `id`.
 pub fn revoke(authority: &Authority, id: &str) -> Result<String, String> {
-    let signature = authority.sign(signed_message(id).as_bytes());
+    let signature = authority.sign(revocation_message_to_sign(id).as_bytes());
     let signature = signature.map_err(|cause| cause.to_string())?;
     Ok(format!("{id} {}\n", hex::encode(signature)))
 }
 
-fn signed_message(id: &str) -> String {
+fn revocation_message_to_sign(id: &str) -> String {
     format!("Glimpse site revocation 1: {id}")
 }
 
@@ -102,7 +102,7 @@ impl Revocations {
         let Ok(signature) = hex::decode(signature) else {
             return false;
         };
-        let message = signed_message(id);
+        let message = revocation_message_to_sign(id);
         let algorithms = ring::default_provider()
             .signature_verification_algorithms
             .all;

@@ -84,7 +84,7 @@ impl NovaConfig {
 
     /// Returns the login settings. The file is read on every call, so that secrets can be rotated.
     pub fn cloud(&self) -> Result<Cloud, String> {
-        cloud::load_from_file(self.credentials.as_deref(), &self.cloud)
+        cloud::load_cloud_from_file(self.credentials.as_deref(), &self.cloud)
             .map_err(|cause| cause.to_string())
     }
 

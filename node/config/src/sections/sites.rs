@@ -55,6 +55,6 @@ glimpse_text::section! {
 
 /// Loads a site's login settings. The file is read on every call, so that secrets can be rotated.
 pub fn load_site_cloud(site: &SiteConfig) -> Result<Cloud, String> {
-    cloud::load_from_file(site.credentials.as_deref(), &site.name)
+    cloud::load_cloud_from_file(site.credentials.as_deref(), &site.name)
         .map_err(|cause| cause.to_string())
 }

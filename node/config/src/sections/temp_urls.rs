@@ -10,7 +10,7 @@ use glimpse_host::values::{self, Secret};
 
 use crate::{
     Config, Problems,
-    cloud::{self, Cloud, credentials::check_login},
+    cloud::{self, Cloud, credentials::check_login_settings},
 };
 
 /// The configuration key that counts as changed when the content of a key file changes.
@@ -75,7 +75,7 @@ impl TempUrlsConfig {
 
     /// Returns an edge's login settings. The file is read on every call, so that secrets can be rotated.
     pub fn load_cloud(&self) -> anyhow::Result<Cloud> {
-        cloud::load_from_file(self.credentials.as_deref(), &self.cloud)
+        cloud::load_cloud_from_file(self.credentials.as_deref(), &self.cloud)
     }
 }
 
@@ -102,7 +102,7 @@ impl Config {
             if !self.edge.is_on() {
                 let message = "is only for edges: a node uses project_id and roles";
                 refuse("credentials", message);
-            } else if let Err(cause) = check_login(Some(file), &urls.cloud) {
+            } else if let Err(cause) = check_login_settings(Some(file), &urls.cloud) {
                 refuse("credentials", &cause.to_string());
             }
         }

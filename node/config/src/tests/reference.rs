@@ -204,7 +204,7 @@ fn generated_files_are_current() {
 }
 
 #[test]
-fn common_keys_are_limited() {
+fn common_config_key_count_is_bounded() {
     let count = KEYS.iter().filter(|key| key.is_common).count();
     assert!(count <= MAX_COMMON_KEYS, "{count} keys are common");
 }
@@ -217,7 +217,7 @@ fn every_key_is_described() {
 }
 
 #[test]
-fn page_lists_common_keys_first() {
+fn config_reference_lists_common_keys_first() {
     let page = render_page();
     let (common, advanced) = page.split_once("## Advanced keys").unwrap();
     assert!(common.contains("| `copies` | `1` |"));

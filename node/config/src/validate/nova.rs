@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use glimpse_registry::image::Visibility;
 
-use crate::{Config, Problems, cloud::credentials::check_login, sections::nova::is_directory_name};
+use crate::{
+    Config, Problems, cloud::credentials::check_login_settings, sections::nova::is_directory_name,
+};
 
 /// The longest `completion_delay`. Guests depend on the upstream until their image is complete.
 const MAX_COMPLETION_DELAY: Duration = Duration::from_secs(3600);
@@ -51,7 +53,7 @@ impl Config {
         }
         if nova.credentials.is_some() == nova.cloud.is_empty() {
             refuse("cloud", "must be set together with credentials");
-        } else if let Err(cause) = check_login(nova.credentials.as_deref(), &nova.cloud) {
+        } else if let Err(cause) = check_login_settings(nova.credentials.as_deref(), &nova.cloud) {
             refuse("credentials", &cause.to_string());
         }
         for (index, rule) in nova.images.iter().enumerate() {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::{Config, Problems, cloud::credentials::check_login, problems::is_url};
+use crate::{Config, Problems, cloud::credentials::check_login_settings, problems::is_url};
 
 impl Config {
     pub(super) fn check_sites(&self, found: &mut Problems) {
@@ -24,7 +24,7 @@ impl Config {
                     "must be a URL such as \"https://images.example.org\"",
                 );
             }
-            if let Err(cause) = check_login(site.credentials.as_deref(), &site.name) {
+            if let Err(cause) = check_login_settings(site.credentials.as_deref(), &site.name) {
                 refuse("credentials", &cause.to_string());
             }
         }

@@ -7,7 +7,7 @@ use glimpse_store::{rbd, s3, swift};
 use crate::{Config, Problems, StoreCache, StoreConfig, problems::is_url};
 
 /// Validates the directories of a file store. `taken` collects the directories of all stores checked so far.
-fn check_directories<'a>(
+fn check_store_directories<'a>(
     store: &'a StoreConfig,
     key: &dyn Fn(&str) -> String,
     taken: &mut BTreeSet<&'a Path>,
@@ -34,8 +34,8 @@ impl Config {
         let mut on_servers = BTreeSet::new();
         for (index, store) in self.stores.iter().enumerate() {
             let key = |name: &str| format!("stores[{index}].{name}");
-            check_driver(store, &key, found);
-            if let Some(identity) = remote_identity(store)
+            check_store_driver_settings(store, &key, found);
+            if let Some(identity) = remote_storage_identity(store)
                 && !on_servers.insert(identity)
             {
                 found.add(
@@ -63,7 +63,7 @@ impl Config {
                     "\"trust\" is supported only for stores of type file",
                 );
             }
-            check_directories(store, &key, &mut paths, found);
+            check_store_directories(store, &key, &mut paths, found);
         }
         if self.stores.is_empty() {
             found.add("stores", "must contain at least one store");
@@ -77,7 +77,11 @@ impl Config {
 const MAX_PART_BYTES: u64 = 5 << 30;
 
 /// Validates the settings that depend on the store's type.
-fn check_driver(store: &StoreConfig, key: &dyn Fn(&str) -> String, found: &mut Problems) {
+fn check_store_driver_settings(
+    store: &StoreConfig,
+    key: &dyn Fn(&str) -> String,
+    found: &mut Problems,
+) {
     let mut refuse = |name: &str, message: &str| found.add(key(name), message);
     let (kind, part) = (store.kind.as_str(), store.settings("").part_size);
     match kind {
@@ -137,7 +141,7 @@ fn check_driver(store: &StoreConfig, key: &dyn Fn(&str) -> String, found: &mut P
 
 /// Returns the names that identify where a remote store keeps its objects. They must differ between stores, or one
 /// object would be counted as two copies.
-fn remote_identity(store: &StoreConfig) -> Option<Vec<&str>> {
+fn remote_storage_identity(store: &StoreConfig) -> Option<Vec<&str>> {
     let (kind, rbd, s3, swift) = (&store.kind, &store.rbd, &store.s3, &store.swift);
     let names = match kind.as_str() {
         "rbd" => vec![kind, &rbd.ceph_conf, &rbd.pool],

@@ -17,10 +17,10 @@ impl Config {
         self.warn_likely_mistakes(&mut found);
         self.warn_urls(&mut found);
         self.warn_cors(&mut found);
-        self.warn_images(&mut found);
+        self.warn_image_settings(&mut found);
         self.warn_cluster(&mut found);
-        warn_filter("import", &self.import.uri_filter, &mut found);
-        warn_filter("notifications", &self.notifications.uri_filter, &mut found);
+        warn_ineffective_url_filter("import", &self.import.uri_filter, &mut found);
+        warn_ineffective_url_filter("notifications", &self.notifications.uri_filter, &mut found);
         found.0
     }
 
@@ -101,7 +101,7 @@ impl Config {
         }
     }
 
-    fn warn_images(&self, found: &mut Problems) {
+    fn warn_image_settings(&self, found: &mut Problems) {
         let formats = &self.image_format;
         let import = &self.import;
         let has_plugin = |name: &str| import.plugins.iter().any(|plugin| plugin == name);
@@ -170,7 +170,7 @@ fn warn_base_url(key: &str, url: &str, found: &mut Problems) {
 }
 
 /// Warns about the entries of a URL filter that match nothing, or that another entry overrides.
-fn warn_filter(section: &str, filter: &UriFilter, found: &mut Problems) {
+fn warn_ineffective_url_filter(section: &str, filter: &UriFilter, found: &mut Problems) {
     let mut warn =
         |key: &str, message: String| found.add(format!("{section}.uri_filter.{key}"), message);
     for scheme in &filter.allowed_schemes {
@@ -193,15 +193,15 @@ fn warn_filter(section: &str, filter: &UriFilter, found: &mut Problems) {
     for (kind, is_overridden) in [
         (
             "schemes",
-            overlap(&filter.allowed_schemes, &filter.disallowed_schemes),
+            have_common_item(&filter.allowed_schemes, &filter.disallowed_schemes),
         ),
         (
             "hosts",
-            overlap(&filter.allowed_hosts, &filter.disallowed_hosts),
+            have_common_item(&filter.allowed_hosts, &filter.disallowed_hosts),
         ),
         (
             "ports",
-            overlap(&filter.allowed_ports, &filter.disallowed_ports),
+            have_common_item(&filter.allowed_ports, &filter.disallowed_ports),
         ),
     ] {
         if is_overridden {
@@ -218,6 +218,6 @@ fn is_single_host(host: &str) -> bool {
     is_name || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
 }
 
-fn overlap<T: PartialEq>(first: &[T], second: &[T]) -> bool {
+fn have_common_item<T: PartialEq>(first: &[T], second: &[T]) -> bool {
     first.iter().any(|item| second.contains(item))
 }

@@ -28,12 +28,12 @@ pub struct ChunkStateRun {
 
 /// Returns the states of an image's chunks, or `None` if this node does not have its manifest. Blocks on disk I/O.
 pub fn chunk_runs(plane: &DataPlane, image: &Image) -> Option<Vec<ChunkStateRun>> {
-    list_runs(plane, image, false)
+    list_chunk_state_runs(plane, image, false)
 }
 
 /// Like [`chunk_runs`]. If `has_own_copy`, uncached chunks have the state `store` even if that store is not read
 /// directly.
-pub(crate) fn list_runs(
+pub(crate) fn list_chunk_state_runs(
     plane: &DataPlane,
     image: &Image,
     has_own_copy: bool,

@@ -8,7 +8,7 @@ mod pins;
 mod saving;
 pub(crate) mod tracker;
 
-pub(crate) use self::chunk_map::list_runs;
+pub(crate) use self::chunk_map::list_chunk_state_runs;
 pub use self::{
     chunk_map::{ChunkStateRun, chunk_runs},
     contents::{

@@ -57,7 +57,7 @@ pub async fn plan(
             store: &store.name,
             image,
         };
-        let Some(mut plan) = upload.plan(policy, size, registry.clock()) else {
+        let Some(mut plan) = upload.plan_peer_copies(policy, size, registry.clock()) else {
             return Ok(None);
         };
         let is_unlikely = |peer: &Peer| {
@@ -92,7 +92,12 @@ struct Upload<'a> {
 }
 
 impl Upload<'_> {
-    fn plan(&self, policy: &CopyPolicy, size: Option<u64>, now: Timestamp) -> Option<CopyPlan> {
+    fn plan_peer_copies(
+        &self,
+        policy: &CopyPolicy,
+        size: Option<u64>,
+        now: Timestamp,
+    ) -> Option<CopyPlan> {
         if !self.roster.can_stream_copies
             || self.roster.is_shared(self.store)
             || is_planted("an upload is acknowledged after one copy")
@@ -176,7 +181,7 @@ mod tests {
             store: "local",
             image: &image,
         };
-        let plan = upload.plan(policy, size, image.created_at);
+        let plan = upload.plan_peer_copies(policy, size, image.created_at);
         plan.map_or_else(String::new, |plan| {
             let names = String::from_iter(plan.peers.iter().map(|peer| peer.name.as_str()));
             format!("{} of [{names}]", plan.needed)

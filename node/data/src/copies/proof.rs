@@ -50,7 +50,7 @@ pub async fn prove_whole_copy<F: Future<Output = Result<(), StoreError>>>(
             Some(node) if copy.is_exact() => format!("on {node}"),
             Some(_) | None => format!("in store {}", copy.store),
         };
-        let checked = match surviving_store(stores, &copy, loss) {
+        let checked = match store_view_after_loss(stores, &copy, loss) {
             Ok(_) if is_planted("a recorded copy counts as proof") => Ok(()),
             Ok(store) => check(copy, store).await,
             Err(error) => Err(error),
@@ -83,7 +83,7 @@ pub async fn check_size(
 }
 
 /// Returns a driver that finds `copy` only where it survives `loss`.
-fn surviving_store(
+fn store_view_after_loss(
     stores: &Stores,
     copy: &Location,
     loss: Loss<'_>,

@@ -95,7 +95,7 @@ impl CopyFailure {
     }
 
     /// Returns the status with which a peer refuses a copy.
-    pub(super) fn status(self) -> StatusCode {
+    pub(super) fn http_status(self) -> StatusCode {
         match self {
             Self::NoSpace => StatusCode::INSUFFICIENT_STORAGE,
             Self::Unreachable | Self::Differs | Self::Failed => StatusCode::SERVICE_UNAVAILABLE,

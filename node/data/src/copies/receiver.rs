@@ -81,11 +81,11 @@ impl IncomingCopy {
             Ok(opened) => opened,
             Err(error) => {
                 let failure = self.log_failure(&error.into());
-                return drop(respond.send(failure.status().into_response()));
+                return drop(respond.send(failure.http_status().into_response()));
             }
         };
         // Ignore failures to send: the sender then does not count this copy.
-        let (reply, body) = reply_channel();
+        let (reply, body) = deferred_reply_body();
         drop(respond.send(Response::new(body)));
         let ended = CancellationToken::new();
         let mut writing = pin!(write(writer, ended.clone()));
@@ -222,7 +222,7 @@ impl IncomingCopy {
 }
 
 /// Returns a response body that consists of the reply which is later sent to the channel.
-fn reply_channel() -> (oneshot::Sender<CopyReply>, Body) {
+fn deferred_reply_body() -> (oneshot::Sender<CopyReply>, Body) {
     let (sender, reply) = oneshot::channel();
     let body = stream::once(async move {
         let reply = reply.await.unwrap_or(Err(CopyFailure::Failed));

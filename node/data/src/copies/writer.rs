@@ -151,7 +151,7 @@ pub(crate) async fn receive_copy(
     request: CopyRequest,
     body: Body,
 ) -> Response {
-    let refusal = || CopyFailure::Failed.status().into_response();
+    let refusal = || CopyFailure::Failed.http_status().into_response();
     let store = plane.stores.get(&request.store);
     let Some(store) = store.filter(|store| store.elsewhere.is_some()).cloned() else {
         tracing::warn!(

@@ -12,7 +12,7 @@ use super::{reader::ImageReader, recents::RecentDownload, sequential::Sequential
 use crate::{manifests::LoadedManifest, plane::DataPlane};
 
 /// Returns the chunk at `index` and records the hit, if the chunk is all zeros or ready in the cache.
-pub(super) fn read_hit(
+pub(super) fn read_cached_chunk(
     plane: &DataPlane,
     known: &LoadedManifest,
     index: u32,
@@ -59,7 +59,7 @@ pub(super) fn find_read_ahead_state<D>(
 }
 
 /// Records that the client has requested a non-empty range.
-pub(super) fn record_request(chunks: &ChunkUse, stream: Option<&Arc<SequentialStream>>) {
+pub(super) fn record_range_request(chunks: &ChunkUse, stream: Option<&Arc<SequentialStream>>) {
     chunks.record_request();
     if let Some(stream) = stream {
         stream.record_new_range();
@@ -67,12 +67,16 @@ pub(super) fn record_request(chunks: &ChunkUse, stream: Option<&Arc<SequentialSt
 }
 
 /// Records that a response has started.
-pub(super) fn record_start(plane: &DataPlane) {
+pub(super) fn record_download_start(plane: &DataPlane) {
     plane.data.counters.downloads.add(1);
 }
 
 /// Records that `bytes` were handed to the client.
-pub(super) fn record_sent(plane: &DataPlane, stream: Option<&Arc<SequentialStream>>, bytes: usize) {
+pub(super) fn record_bytes_sent(
+    plane: &DataPlane,
+    stream: Option<&Arc<SequentialStream>>,
+    bytes: usize,
+) {
     plane.data.counters.download_bytes.add(bytes as u64);
     if let Some(stream) = stream {
         stream.record_sent(bytes);
@@ -85,7 +89,7 @@ pub(super) fn record_client_disconnect(plane: &DataPlane) {
 }
 
 /// Records that a download has ended. It counts as a read of the image only if its response has started.
-pub(super) fn record_end<D>(
+pub(super) fn record_download_end<D>(
     reader: &ImageReader<D>,
     manifest: Option<ManifestName>,
     chunks: &Arc<ChunkUse>,

@@ -89,13 +89,13 @@ impl CachedRanges {
         let pieces = self.read_pieces(known, range, &indexes, chunks)?;
         let found = accounting::find_read_ahead_state(reader, range);
         let stream = found.as_ref().map(|(stream, _)| stream);
-        accounting::record_request(chunks, stream);
-        accounting::record_start(plane);
+        accounting::record_range_request(chunks, stream);
+        accounting::record_download_start(plane);
         if let Some((stream, true)) = &found {
             reader.read_ahead(stream, known, indexes.end, stream.window_size());
         }
-        accounting::record_sent(plane, stream, pieces.iter().map(Bytes::len).sum());
-        accounting::record_end(reader, Some(known.name), chunks, true);
+        accounting::record_bytes_sent(plane, stream, pieces.iter().map(Bytes::len).sum());
+        accounting::record_download_end(reader, Some(known.name), chunks, true);
         Some(pieces)
     }
 
@@ -114,7 +114,7 @@ impl CachedRanges {
     ) -> Option<[Bytes; 2]> {
         let manifest = &known.manifest;
         let read = |index: u32| {
-            let chunk = accounting::read_hit(&self.reader.plane, known, index, chunks)?;
+            let chunk = accounting::read_cached_chunk(&self.reader.plane, known, index, chunks)?;
             accounting::trim_to_range(chunk, index, manifest.chunk_len(index), range).ok()
         };
         let (first, last) = (indexes.start, indexes.end.checked_sub(1)?);

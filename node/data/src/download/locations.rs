@@ -141,7 +141,7 @@ impl Locations {
     }
 
     /// Returns whether the image's chunks should go straight to the disk tier, which a trusted store's never do.
-    pub(crate) fn is_large(&self, large_image_size: u64) -> bool {
+    pub(crate) fn should_skip_memory_tier(&self, large_image_size: u64) -> bool {
         self.size > large_image_size && self.trusted().is_none()
     }
 
@@ -174,13 +174,13 @@ impl Locations {
     }
 
     /// Returns the first store's limiter for chunks that this node reads itself.
-    pub(crate) fn local_limiter(&self) -> Option<&Arc<ReadLimiter>> {
+    pub(crate) fn local_read_limiter(&self) -> Option<&Arc<ReadLimiter>> {
         self.limiters.as_ref().map(|(local, _)| local)
     }
 
     /// Waits for a permit to read one chunk from the first location's store.
     pub async fn acquire_permit(&self) -> Option<read_limiter::ReadPermit> {
-        Some(self.local_limiter()?.take(&self.reader).await)
+        Some(self.local_read_limiter()?.take(&self.reader).await)
     }
 
     /// Returns true if no store configured on this node has the data.

@@ -171,8 +171,10 @@ impl DownloadRange<'_> {
                 requested: self.bytes.end - self.bytes.start,
                 sent: 0,
             });
-        if let Some(body) = open_trusted(services, &self.locations, &self.bytes, &chunks).await {
-            return Ok(response_body(body.holding(self.slot), event));
+        if let Some(body) =
+            stream_from_trusted_store(services, &self.locations, &self.bytes, &chunks).await
+        {
+            return Ok(box_download_body(body.holding(self.slot), event));
         }
         let reader = ImageReader {
             plane: Arc::clone(&services.plane),
@@ -183,12 +185,12 @@ impl DownloadRange<'_> {
             .start_body(self.bytes, self.is_part, chunks, self.slot)
             .await
             .map_err(|error| unreadable(services, &error))?;
-        Ok(response_body(body, event))
+        Ok(box_download_body(body, event))
     }
 }
 
 /// Boxes a download's body. With an `event`, the body reports it when it ends.
-fn response_body<B>(body: B, event: Option<DownloadEvent>) -> Body
+fn box_download_body<B>(body: B, event: Option<DownloadEvent>) -> Body
 where
     B: http_body::Body<Data = Bytes> + Send + Unpin + 'static,
     B::Error: Into<BoxError>,
@@ -222,7 +224,7 @@ pub fn unreadable(services: &Services, error: &glimpse_cache::Error) -> ApiError
 
 /// Starts streaming a range directly from a trusted store. Returns `None` if the first location is not trusted or the
 /// read fails, so that the caller can try other locations.
-async fn open_trusted(
+async fn stream_from_trusted_store(
     services: &Services,
     locations: &Locations,
     part: &Range<u64>,

@@ -57,19 +57,19 @@ struct Outage {
 }
 
 impl ChunkRead<'_> {
-    fn server_key(&self) -> OutageKey {
+    fn server_outage_key(&self) -> OutageKey {
         (OutageScope::Server, hash_url(url_origin(self.url)))
     }
 
-    fn object_key(&self) -> OutageKey {
+    fn object_outage_key(&self) -> OutageKey {
         (OutageScope::Object(self.version), hash_url(self.url))
     }
 
-    fn copy_key(&self) -> OutageKey {
+    fn copy_outage_key(&self) -> OutageKey {
         (OutageScope::Copy(self.version), hash_url(self.url))
     }
 
-    fn chunk_key(&self) -> OutageKey {
+    fn chunk_outage_key(&self) -> OutageKey {
         let scope = OutageScope::Chunk(self.version, self.chunk);
         (scope, hash_url(self.url))
     }
@@ -88,7 +88,11 @@ impl Outages {
 
     /// Returns the last error if the server, object or chunk is in backoff, or `None` if the read may be tried.
     pub(crate) fn backoff_reason(&self, read: &ChunkRead) -> Option<String> {
-        let keys = [read.server_key(), read.object_key(), read.chunk_key()];
+        let keys = [
+            read.server_outage_key(),
+            read.object_outage_key(),
+            read.chunk_outage_key(),
+        ];
         let mut outages = keys.iter().filter_map(|key| self.table.get(key));
         let outage = outages.find(|outage| {
             let lasted = outage.last.duration_since(outage.began);
@@ -98,8 +102,8 @@ impl Outages {
     }
 
     /// Returns whether corruption was recently found in this copy, in which case other copies should be tried first.
-    pub(crate) fn is_suspect(&self, read: &ChunkRead) -> bool {
-        let damage = self.table.get(&read.copy_key());
+    pub(crate) fn is_copy_suspect(&self, read: &ChunkRead) -> bool {
+        let damage = self.table.get(&read.copy_outage_key());
         damage.is_some_and(|damage| damage.last.elapsed() < self.max_backoff)
     }
 
@@ -108,17 +112,17 @@ impl Outages {
     pub(crate) fn record(&self, read: &ChunkRead, failure: Option<&StoreError>) {
         match failure {
             Some(error @ StoreError::Unavailable(_)) => {
-                return self.record_outage(read.server_key(), error);
+                return self.record_outage(read.server_outage_key(), error);
             }
             Some(error @ StoreError::Damaged(_)) => {
-                self.record_outage(read.copy_key(), error);
-                self.record_outage(read.chunk_key(), error);
-                self.table.invalidate(&read.object_key());
+                self.record_outage(read.copy_outage_key(), error);
+                self.record_outage(read.chunk_outage_key(), error);
+                self.table.invalidate(&read.object_outage_key());
             }
-            Some(error) => self.record_outage(read.object_key(), error),
-            None => self.table.invalidate(&read.object_key()),
+            Some(error) => self.record_outage(read.object_outage_key(), error),
+            None => self.table.invalidate(&read.object_outage_key()),
         }
-        self.table.invalidate(&read.server_key());
+        self.table.invalidate(&read.server_outage_key());
     }
 
     fn record_outage(&self, key: OutageKey, error: &StoreError) {
@@ -213,8 +217,8 @@ mod tests {
         outages.record(&here, None);
         assert!(outages.backoff_reason(&here).unwrap().contains("wrong"));
         assert_eq!(outages.backoff_reason(&beside), None);
-        assert!(outages.is_suspect(&beside));
-        assert!(!outages.is_suspect(&chunk_read("http://a/y", 1)));
+        assert!(outages.is_copy_suspect(&beside));
+        assert!(!outages.is_copy_suspect(&chunk_read("http://a/y", 1)));
     }
 
     #[test]

@@ -6,14 +6,14 @@ use glimpse_cache::{Manifest, ManifestName};
 use glimpse_registry::image::{Image, Location, ManifestRef};
 use tokio::time::timeout;
 
-use crate::{peers::requests::get_body, plane::DataPlane};
+use crate::{peers::requests::get_body_from_peer, plane::DataPlane};
 
 /// Allowance in bytes for the part of an encoded manifest that is not chunk digests.
 const OVERHEAD: u64 = 64 << 10;
 
 /// Asks the peers for a manifest, starting with the node that stores the image's data. The result is verified against
 /// its digest and saved locally.
-pub(crate) async fn fetch_from_peers(
+pub(crate) async fn fetch_manifest_from_peers(
     plane: &DataPlane,
     image: &Image,
     reference: ManifestRef,
@@ -26,7 +26,7 @@ pub(crate) async fn fetch_from_peers(
     let max_bytes = usize::try_from(OVERHEAD + chunks * 40).ok()?;
     for node in cluster.others(holder) {
         let uri = format!("/manifests/{}", hex::encode(reference.name));
-        let request = get_body(cluster, &node, &uri, max_bytes);
+        let request = get_body_from_peer(cluster, &node, &uri, max_bytes);
         let Ok(Some(body)) = timeout(cluster.request_timeout() * 2, request).await else {
             continue;
         };

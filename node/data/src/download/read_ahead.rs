@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn small_ranges_accumulate_into_chunks() {
+    fn read_ahead_window_sums_small_ranges() {
         let mut ahead = ReadAheadWindow::default();
         let mut now = Instant::now();
         ahead.grow(MAX_WINDOW);

@@ -39,7 +39,7 @@ impl<D> ImageReader<D> {
     }
 
     /// Returns the source of a missing chunk, which in a cluster asks the chunk's owner.
-    pub(super) fn source(&self, name: ChunkName, index: u32) -> ChunkSource {
+    pub(super) fn chunk_source(&self, name: ChunkName, index: u32) -> ChunkSource {
         ChunkSource::from_plane(
             Arc::clone(&self.plane),
             Arc::clone(&self.locations),
@@ -49,7 +49,7 @@ impl<D> ImageReader<D> {
     }
 
     /// Returns a source that never asks another node to read the chunk from its store.
-    fn direct_source(&self, name: ChunkName, offset: u64) -> ChunkSource {
+    fn direct_chunk_source(&self, name: ChunkName, offset: u64) -> ChunkSource {
         let locations = Arc::clone(&self.locations);
         ChunkSource::for_peer(Arc::clone(&self.plane), locations, name, offset)
     }
@@ -61,7 +61,7 @@ impl<D> ImageReader<D> {
         offset: u64,
         len: u32,
     ) -> Result<Bytes, Error> {
-        let source = Arc::new(self.direct_source(name, offset));
+        let source = Arc::new(self.direct_chunk_source(name, offset));
         let found = self.plane.cache.chunk(name, len, source, Turn::Due).await?;
         Ok(found.bytes)
     }
@@ -83,12 +83,12 @@ impl<D> ImageReader<D> {
             if let ChunkRef::Data(name) = manifest.chunk(index)
                 && !self.plane.cache.is_cached_or_filling(name)
             {
-                let limiter = self.locations.local_limiter();
+                let limiter = self.locations.local_read_limiter();
                 // If no prefetch permit is free, stop here. A later call fetches the remaining chunks.
                 let Some(permit) = limiter.and_then(|limiter| limiter.try_prefetch_permit()) else {
                     return;
                 };
-                let source = Arc::new(self.source(name, index).into_prefetch());
+                let source = Arc::new(self.chunk_source(name, index).into_prefetch());
                 let len = manifest.chunk_len(index);
                 let cache = Arc::clone(&self.plane.cache);
                 let stream = Arc::clone(stream);
@@ -121,7 +121,7 @@ impl ImageReader {
     /// Fetches the chunk `name` at `index` into the cache. If the first location is local, it only verifies the chunk
     /// there, because the cache would be no faster.
     pub async fn prefetch(&self, name: ChunkName, index: u32) -> anyhow::Result<()> {
-        let source = self.source(name, index);
+        let source = self.chunk_source(name, index);
         let len = self.digests.manifest.chunk_len(index);
         if self.locations.is_first_local() {
             return source.verify(len).await.map_err(anyhow::Error::msg);
@@ -140,7 +140,7 @@ impl ImageReader {
         if let Some(bytes) = self.plane.cache.get(name) {
             return Some(vec![bytes]);
         }
-        let source = self.direct_source(name, chunk_offset(index));
+        let source = self.direct_chunk_source(name, chunk_offset(index));
         let _permit = source.permit(Work::Read).await;
         source.read(manifest.chunk_len(index)).await.ok()
     }

@@ -64,7 +64,7 @@ impl SequentialReadDetector {
         let now = Instant::now();
         let mut readers = self.shard(&key).lock();
         if readers.len() >= MAX_READERS / SHARDS && !readers.contains_key(&key) {
-            forget_older_half(&mut readers);
+            forget_oldest_readers(&mut readers);
         }
         let recent = readers.entry(key).or_insert(RecentReader {
             at: now,
@@ -74,7 +74,7 @@ impl SequentialReadDetector {
         let streams = &mut recent.streams;
         let before = streams
             .iter()
-            .rposition(|(last, _)| is_continuation(last, range));
+            .rposition(|(last, _)| continues_range(last, range));
         let stream = before.map_or_else(Arc::default, |at| streams.remove(at).1);
         if streams.len() >= MAX_STREAMS_PER_READER {
             streams.remove(0);
@@ -89,7 +89,7 @@ impl SequentialReadDetector {
     }
 }
 
-fn forget_older_half(readers: &mut HashMap<ReaderKey, RecentReader>) {
+fn forget_oldest_readers(readers: &mut HashMap<ReaderKey, RecentReader>) {
     let mut times: Vec<_> = readers.values().map(|recent| recent.at).collect();
     let half = times.len() / 2;
     let (_, median, _) = times.select_nth_unstable(half);
@@ -99,7 +99,7 @@ fn forget_older_half(readers: &mut HashMap<ReaderKey, RecentReader>) {
 
 /// Returns whether `next` continues `last`. Some overlap is allowed, because QEMU requests the end of a range again
 /// when its guest wants those bytes together with the following ones.
-fn is_continuation(last: &Range<u64>, next: &Range<u64>) -> bool {
+fn continues_range(last: &Range<u64>, next: &Range<u64>) -> bool {
     let overlap = (last.end - last.start) / 2;
     (last.end - overlap..=last.end).contains(&next.start) && next.end > last.end
 }

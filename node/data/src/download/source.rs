@@ -115,7 +115,7 @@ impl ChunkSource {
     }
 
     /// Allows the read to start a multi-chunk request (`runs`) that extends to the offset `run_end`.
-    pub(crate) fn with_run_end(self, run_end: u64) -> Self {
+    pub(crate) fn with_multi_chunk_end(self, run_end: u64) -> Self {
         Self { run_end, ..self }
     }
 
@@ -145,7 +145,7 @@ impl ChunkSource {
         if self.failed_verification.load(Ordering::Relaxed) || self.locations.is_first_local() {
             return self.read_stores(len).await;
         }
-        let limiter = self.locations.local_limiter().cloned();
+        let limiter = self.locations.local_read_limiter().cloned();
         let hedge = HedgeTimer::new(limiter, self.plane.config.cache.peer_timeout);
         let wanted = self.chunk_request(len);
         let nodes = pin!(self.fetch_from_peers(&wanted, &hedge));
@@ -165,7 +165,7 @@ impl ChunkSource {
             Either::Left((Some(pieces), _)) => Ok(pieces),
             Either::Left((None, stores)) => stores.await,
             Either::Right((Ok(pieces), _)) => {
-                chunks::mark_slow(&self.plane, hedge.oldest_pending(), &wanted);
+                chunks::mark_peer_slow(&self.plane, hedge.oldest_pending(), &wanted);
                 Ok(pieces)
             }
             Either::Right((Err(error), nodes)) => nodes.await.ok_or(error),
@@ -181,8 +181,8 @@ impl ChunkSource {
         let plane = &self.plane;
         let has_external = self.locations.has_external;
         let request = async {
-            match chunks::fetch_from_owners(plane, &self.owners, wanted, hedge).await {
-                None => chunks::fetch_from_holders(plane, wanted, has_external, hedge).await,
+            match chunks::fetch_from_chunk_owners(plane, &self.owners, wanted, hedge).await {
+                None => chunks::fetch_from_peer_caches(plane, wanted, has_external, hedge).await,
                 fetched => fetched,
             }
         };
@@ -262,7 +262,7 @@ impl ChunkSource {
         order.sort_by_cached_key(|(index, location)| {
             let is_suspect = self
                 .outage_table_for(location)
-                .is_some_and(|(outages, request)| outages.is_suspect(&request));
+                .is_some_and(|(outages, request)| outages.is_copy_suspect(&request));
             let is_damaged = damaged.contains(index);
             (is_damaged, is_suspect, location.health.is_doubtful())
         });
@@ -309,7 +309,7 @@ impl ChunkSource {
         if is_overloaded {
             location.health.note_late();
         }
-        let limiter = self.locations.local_limiter();
+        let limiter = self.locations.local_read_limiter();
         // Report the timing to the adaptive limiter only for the first location, whose store it limits, and only for a
         // full chunk with its own request, so that timings are comparable.
         if let Some(limiter) = limiter.filter(|_| index == 0) {
@@ -462,7 +462,7 @@ impl Source for ChunkSource {
 
     fn is_large(&self) -> bool {
         let large_image_size = self.plane.config.cache.large_image_size;
-        self.locations.is_large(large_image_size)
+        self.locations.should_skip_memory_tier(large_image_size)
     }
 
     fn keep(&self) -> Keep {

@@ -39,7 +39,7 @@ impl ImageReader {
         usage: Arc<ChunkUse>,
         slot: Slot,
     ) -> Result<ChunkStream, Error> {
-        let mut ranges = byte_ranges(indexes, self.digests.manifest.length());
+        let mut ranges = chunk_byte_ranges(indexes, self.digests.manifest.length());
         let first = ranges.pop_front().unwrap_or_default();
         let mut body = self.body(first, usage, slot).await?;
         body.may_split_chunk = false;
@@ -75,7 +75,7 @@ impl ImageReader<ChunkDigests> {
 }
 
 /// Converts chunk indexes to byte ranges, merging consecutive chunks.
-fn byte_ranges(indexes: &[u32], length: u64) -> VecDeque<Range<u64>> {
+fn chunk_byte_ranges(indexes: &[u32], length: u64) -> VecDeque<Range<u64>> {
     let runs = indexes.chunk_by(|index, next| index + 1 == *next);
     let bytes = |run: &[u32]| {
         let end = chunk_offset(run.last()?.saturating_add(1));

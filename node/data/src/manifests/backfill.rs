@@ -19,7 +19,9 @@ use glimpse_registry::{
 };
 use glimpse_store::StoreError;
 
-use super::pass::{choose_hash_algorithm, matches_record, safety_rules, save_manifest};
+use super::pass::{
+    choose_hash_algorithm, digests_match_record, external_inspection_rules, save_manifest,
+};
 use crate::{
     download::locations::{Locations, ReadLocation},
     plane::DataPlane,
@@ -76,7 +78,7 @@ impl HashBackfill {
                 continue;
             };
             let algorithm = choose_hash_algorithm(&image, plane.config.api.hashing_algorithm);
-            let inspector = || Inspector::new(safety_rules(&image, plane));
+            let inspector = || Inspector::new(external_inspection_rules(&image, plane));
             return Ok(Self {
                 location: candidate.clone(),
                 pieces,
@@ -123,7 +125,7 @@ impl HashBackfill {
             |current: &Arc<Image>| current.copies().any(|at| at.url == self.location.url);
         let current = current.filter(has_location).ok_or(Error::Changed)?;
         let length = current.size.ok_or(Error::Changed)?;
-        if !matches_record(&current, current.manifest, length, &digests, self.algorithm) {
+        if !digests_match_record(&current, current.manifest, length, &digests, self.algorithm) {
             return Err(DATA_MISMATCH);
         }
         let mut data = ImageData::from_image(&current);

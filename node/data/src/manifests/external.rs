@@ -83,13 +83,13 @@ pub fn needs_length_check(disk_format: Option<&str>) -> bool {
 #[doc(hidden)]
 pub async fn check_length(store: &NamedStore, url: &str, size: u64) -> Result<(), FormatError> {
     let mut check = LengthCheck::default();
-    let reading = read_tables(store, url, size, &mut check);
+    let reading = inspect_disk_image_tables(store, url, size, &mut check);
     drop(tokio::time::timeout(TABLE_READ_TIMEOUT, reading).await);
     check.finish(size, false)
 }
 
 /// Passes the ranges of a file that contain its tables to `check`.
-async fn read_tables(
+async fn inspect_disk_image_tables(
     store: &NamedStore,
     url: &str,
     size: u64,
@@ -149,7 +149,7 @@ pub(crate) async fn record_manifest(
         let mut data = ImageData::from_image(&current);
         data.manifest = Some(reference);
         if plane.config.locations.do_secure_hash
-            && is_being_added(&view, &current).map_err(failed)?
+            && is_location_being_added(&view, &current).map_err(failed)?
         {
             if digests.md5.is_empty() {
                 // The image's hashes were not computed, because the task that adds the location did not exist when the
@@ -176,7 +176,7 @@ pub(crate) async fn record_manifest(
 }
 
 /// Returns whether the image is locked by a task that is adding a location to it.
-fn is_being_added(view: &View, image: &Image) -> Result<bool, RegistryError> {
+fn is_location_being_added(view: &View, image: &Image) -> Result<bool, RegistryError> {
     let Some(holder) = image.import.as_ref().and_then(|import| import.task) else {
         return Ok(false);
     };

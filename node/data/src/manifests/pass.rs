@@ -53,7 +53,7 @@ pub(crate) struct ManifestPass {
 
 impl ManifestPass {
     /// Waits for a permit, and obtains the manifest from a peer or else by reading each location in turn.
-    pub(crate) async fn run(&self) -> Result<Arc<LoadedManifest>, ManifestError> {
+    pub(crate) async fn fetch_or_compute(&self) -> Result<Arc<LoadedManifest>, ManifestError> {
         let Self {
             plane,
             image,
@@ -92,7 +92,8 @@ impl ManifestPass {
             return known;
         }
         if let Some(reference) = *reference
-            && let Some(manifest) = peer_manifests::fetch_from_peers(plane, image, reference).await
+            && let Some(manifest) =
+                peer_manifests::fetch_manifest_from_peers(plane, image, reference).await
         {
             drop(permit);
             return Ok(manifests.insert(ManifestName(reference.name), manifest));
@@ -109,7 +110,7 @@ impl ManifestPass {
             let read = match stat {
                 Ok(stat) if stat.size == length => {
                     self.log_start();
-                    self.read_location(&locations, location, &stat, algorithm)
+                    self.hash_location(&locations, location, &stat, algorithm)
                         .await
                 }
                 Ok(Stat { size, .. }) => Err(anyhow!("{size} bytes instead of {length}")),
@@ -122,7 +123,7 @@ impl ManifestPass {
             }
             let failure = match read.map_err(|error| error.to_string()) {
                 Ok(Ok(digests))
-                    if matches_record(image, *reference, length, &digests, algorithm) =>
+                    if digests_match_record(image, *reference, length, &digests, algorithm) =>
                 {
                     // Save the manifest to disk before adding it to the image record. A peer that sees it in the record
                     // asks this node for it, and would read all the data again if it were missing.
@@ -190,7 +191,7 @@ impl ManifestPass {
     }
 
     /// Reads and hashes an object whose size the caller has checked. The inner error is the inspector's.
-    async fn read_location(
+    async fn hash_location(
         &self,
         locations: &Locations,
         location: &ReadLocation,
@@ -232,7 +233,7 @@ impl ManifestPass {
         // Data that never had a manifest was added by URL and has never had a safety inspection, so inspect it now.
         let is_new = self.reference.is_none();
         let mut inspector = is_new.then(|| {
-            let rules = safety_rules(image, &self.plane);
+            let rules = external_inspection_rules(image, &self.plane);
             // The stricter checks apply only before an image is active, so that stored images stay readable.
             if image.status == Status::Importing {
                 Inspector::for_new_data(rules)
@@ -332,7 +333,7 @@ impl ManifestPass {
 
 /// Returns the inspection rules for data that was added by URL. These are an upload's safety checks, except that the
 /// data need not match its declared disk format, because Glance does not require that either.
-pub(crate) fn safety_rules(image: &Image, plane: &DataPlane) -> InspectionRules {
+pub(crate) fn external_inspection_rules(image: &Image, plane: &DataPlane) -> InspectionRules {
     InspectionRules {
         require_match: false,
         ..upload::rules(image, &plane.config)
@@ -346,7 +347,7 @@ pub(crate) fn choose_hash_algorithm(image: &Image, configured: Algorithm) -> Alg
 }
 
 /// Returns whether the computed digests match the length, manifest and hashes in the record.
-pub(crate) fn matches_record(
+pub(crate) fn digests_match_record(
     image: &Image,
     reference: Option<ManifestRef>,
     length: u64,
@@ -435,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn data_must_match_all_recorded_values() {
+    fn digests_must_match_image_record() {
         let (image, reference) = record();
         assert_eq!(
             choose_hash_algorithm(&image, Algorithm::Md5),
@@ -443,7 +444,7 @@ mod tests {
         );
         let agrees = |image: &Image, reference: ManifestRef| {
             let algorithm = choose_hash_algorithm(image, Algorithm::Md5);
-            matches_record(
+            digests_match_record(
                 image,
                 Some(reference),
                 reference.length,

@@ -77,11 +77,11 @@ impl Rebuilds {
         tokio::spawn(glimpse_trace::propagate(async move {
             // The guard marks the computation as failed even if it panics.
             let done = PassGuard { pass: &pass, key };
-            let result = pass.run().await;
+            let result = pass.fetch_or_compute().await;
             // Remove the computation from the table, so that the next request is not delayed by a backoff. Do so for an
             // unreachable store too: nothing was read, so a retry is cheap, and the store may be back.
             if matches!(result, Ok(_) | Err(ManifestError::Away)) {
-                done.forget();
+                done.unregister_pass();
             }
             pass.progress.publish_outcome(result);
         }));
@@ -96,7 +96,7 @@ struct PassGuard<'a> {
 }
 
 impl PassGuard<'_> {
-    fn forget(&self) {
+    fn unregister_pass(&self) {
         let rebuilds = &self.pass.plane.data.manifests.rebuilds;
         let mut table = rebuilds.table.lock();
         if table

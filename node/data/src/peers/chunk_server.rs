@@ -10,11 +10,15 @@ use glimpse_cluster::messages;
 use glimpse_registry::image::{Image, ImageId};
 use http::StatusCode;
 
-use super::chunks::{ChunkRequest, Effort, REDIRECT_HEADER, find_cached};
+use super::chunks::{ChunkRequest, Effort, REDIRECT_HEADER, find_cached_chunk};
 use crate::{download::ImageReader, plane::DataPlane};
 
 /// Answers a chunk request from node `from` with the chunk, an empty response or a redirect.
-pub(super) fn handle_request(plane: &Arc<DataPlane>, wanted: ChunkRequest, from: u64) -> Response {
+pub(super) fn serve_chunk_request(
+    plane: &Arc<DataPlane>,
+    wanted: ChunkRequest,
+    from: u64,
+) -> Response {
     let inventories = &plane.data.peer_inventories;
     if matches!(wanted.effort, Effort::ReadStore { insists: false, .. })
         && let Some(other) = inventories.redirect_target(wanted.name, from)
@@ -25,10 +29,10 @@ pub(super) fn handle_request(plane: &Arc<DataPlane>, wanted: ChunkRequest, from:
         response.headers_mut().insert(REDIRECT_HEADER, other.into());
         return response;
     }
-    Response::new(chunk_body(plane, wanted))
+    Response::new(chunk_response_body(plane, wanted))
 }
 
-fn chunk_body(plane: &Arc<DataPlane>, wanted: ChunkRequest) -> Body {
+fn chunk_response_body(plane: &Arc<DataPlane>, wanted: ChunkRequest) -> Body {
     let plane = Arc::clone(plane);
     let chunk = async move {
         let found = read_requested_chunk(&plane, &wanted).await;
@@ -48,7 +52,7 @@ async fn read_requested_chunk(
     wanted: &ChunkRequest,
 ) -> anyhow::Result<Bytes> {
     let Effort::ReadStore { image, offset, .. } = wanted.effort else {
-        return find_cached(plane, wanted).await;
+        return find_cached_chunk(plane, wanted).await;
     };
     let name = wanted.name;
     if let Some(bytes) = plane.cache.get(name) {
@@ -64,7 +68,7 @@ async fn read_requested_chunk(
         None => Err(Error::Source("there is no such image".to_owned())),
     };
     if found.is_err()
-        && let Some(current) = refreshed_image(plane, image, known.as_deref()).await
+        && let Some(current) = reload_image_if_stale(plane, image, known.as_deref()).await
     {
         found = read(current).await;
     }
@@ -72,7 +76,7 @@ async fn read_requested_chunk(
 }
 
 /// Reads the latest image record. Returns it only if this node's copy, `known`, was missing or had other locations.
-async fn refreshed_image(
+async fn reload_image_if_stale(
     plane: &DataPlane,
     id: ImageId,
     known: Option<&Image>,

@@ -125,7 +125,7 @@ impl ChunkRequest {
 
 /// Requests a chunk from `owners`, the peers chosen to read it for the cluster. The next one is asked whenever one
 /// fails or is slow, and the first chunk to arrive wins. After a delay, peers that may have it cached are asked too.
-pub(crate) async fn fetch_from_owners(
+pub(crate) async fn fetch_from_chunk_owners(
     plane: &Arc<DataPlane>,
     owners: &[Peer],
     wanted: &ChunkRequest,
@@ -153,7 +153,7 @@ pub(crate) async fn fetch_from_owners(
             let slow_peer = hedge.record_response(node);
             match result {
                 Ok(Some(chunk)) => {
-                    mark_slow(plane, slow_peer, wanted);
+                    mark_peer_slow(plane, slow_peer, wanted);
                     return Some(chunk);
                 }
                 // The peer could not read the chunk. The failure may be transient, so ask one more peer before this
@@ -168,7 +168,7 @@ pub(crate) async fn fetch_from_owners(
     });
     let from_holders = pin!(async {
         sleep(cluster.peer_timeout() / HEDGE_DIVISOR).await;
-        fetch_from_holders(plane, wanted, false, hedge).await
+        fetch_from_peer_caches(plane, wanted, false, hedge).await
     });
     match select(pending, from_holders).await {
         Either::Left((chunk, _)) => chunk,
@@ -178,7 +178,7 @@ pub(crate) async fn fetch_from_owners(
 }
 
 /// Marks `node` as slow because a source that was asked later delivered the chunk first.
-pub(crate) fn mark_slow(plane: &DataPlane, node: Option<Peer>, wanted: &ChunkRequest) {
+pub(crate) fn mark_peer_slow(plane: &DataPlane, node: Option<Peer>, wanted: &ChunkRequest) {
     // Prefetches have the lowest priority on every node, so their delay says nothing about the peer.
     if wanted.reader.class == ReadPriority::Prefetch {
         return;
@@ -190,7 +190,7 @@ pub(crate) fn mark_slow(plane: &DataPlane, node: Option<Peer>, wanted: &ChunkReq
 
 /// Requests a chunk from peers that appear to have it cached. If the image is on an external server (`has_external`),
 /// the peer chosen to compute its manifest is asked first, because it read the whole image and may still have it.
-pub(crate) async fn fetch_from_holders(
+pub(crate) async fn fetch_from_peer_caches(
     plane: &Arc<DataPlane>,
     wanted: &ChunkRequest,
     has_external: bool,
@@ -232,7 +232,7 @@ pub async fn find_in_caches(
         effort: Effort::CachedOnly,
         reader: Reader::BACKGROUND,
     };
-    if let Ok(bytes) = find_cached(plane, &wanted).await {
+    if let Ok(bytes) = find_cached_chunk(plane, &wanted).await {
         return Some(vec![bytes]);
     }
     let cluster = plane.cluster.as_ref()?;
@@ -254,14 +254,14 @@ async fn request_chunk(
     node: &Peer,
     wanted: &ChunkRequest,
 ) -> io::Result<Option<PeerChunk>> {
-    let result = request_once(cluster, node, wanted).await?;
+    let result = request_chunk_once(cluster, node, wanted).await?;
     let ChunkResponse::Redirect(other) = result else {
         return Ok(result.into_chunk(node));
     };
     let others = cluster.others(None);
     if let Some(other) = others.into_iter().find(|peer| peer.raft_id == other)
         && let Ok(result) =
-            request_once(cluster, &other, &wanted.with_effort(Effort::AwaitFetch)).await
+            request_chunk_once(cluster, &other, &wanted.with_effort(Effort::AwaitFetch)).await
         && let Some(chunk) = result.into_chunk(&other)
     {
         return Ok(Some(chunk));
@@ -271,7 +271,7 @@ async fn request_chunk(
         return Ok(None);
     };
     *insists = true;
-    let result = request_once(cluster, node, &insisted).await?;
+    let result = request_chunk_once(cluster, node, &insisted).await?;
     Ok(result.into_chunk(node))
 }
 
@@ -295,13 +295,14 @@ impl ChunkResponse {
     }
 }
 
-async fn request_once(
+async fn request_chunk_once(
     cluster: &Arc<Cluster>,
     node: &Peer,
     wanted: &ChunkRequest,
 ) -> io::Result<ChunkResponse> {
     let pending = async {
-        let response = requests::get(cluster, node, RequestPurpose::Chunk, &wanted.uri()).await?;
+        let response =
+            requests::get_from_peer(cluster, node, RequestPurpose::Chunk, &wanted.uri()).await?;
         match response.status() {
             StatusCode::OK => {}
             StatusCode::SEE_OTHER => {
@@ -326,7 +327,10 @@ async fn request_once(
 
 /// Returns a chunk from this node's cache without fetching it. Unless the request is [`Effort::CachedOnly`], a fetch
 /// that is in progress counts too.
-pub(super) async fn find_cached(plane: &DataPlane, wanted: &ChunkRequest) -> anyhow::Result<Bytes> {
+pub(super) async fn find_cached_chunk(
+    plane: &DataPlane,
+    wanted: &ChunkRequest,
+) -> anyhow::Result<Bytes> {
     let cache = &plane.cache;
     let name = wanted.name;
     if let Some(bytes) = cache.get(name) {

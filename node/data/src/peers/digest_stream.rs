@@ -106,7 +106,7 @@ async fn receive_digests(
     progress: &PassProgress,
 ) -> io::Result<Option<(Manifest, ManifestName)>> {
     let path = format!("/readings/{image}");
-    let response = requests::get(cluster, node, RequestPurpose::Reading, &path).await?;
+    let response = requests::get_from_peer(cluster, node, RequestPurpose::Reading, &path).await?;
     let mut messages = MessageReader::new(response.into_body(), cluster.peer_timeout());
     let mut found = Manifest::default();
     while let Some(message) = messages.next(MAX_MESSAGE_BYTES).await? {

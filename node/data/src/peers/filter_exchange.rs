@@ -10,7 +10,7 @@ use tokio::{task::spawn_blocking, time::timeout};
 
 use super::{
     inventories::{BloomFilter, PeerInventories},
-    requests::get_body,
+    requests::get_body_from_peer,
 };
 use crate::plane::DataPlane;
 
@@ -60,7 +60,7 @@ impl PeerInventories {
         };
         *self.refreshed_at.lock() = Some(Instant::now());
         let asked = cluster.others(None).into_iter().map(async |node| {
-            let response = get_body(cluster, &node, "/holdings", MAX_FILTER_BYTES);
+            let response = get_body_from_peer(cluster, &node, "/holdings", MAX_FILTER_BYTES);
             let filter = timeout(cluster.request_timeout(), response).await.ok()??;
             Some((node.raft_id, BloomFilter(filter)))
         });
@@ -69,7 +69,7 @@ impl PeerInventories {
     }
 
     /// Returns the Bloom filter of this node's cached chunks for sending to peers, rebuilding it if it is stale.
-    pub(crate) async fn local_filter(&self, plane: &DataPlane) -> Bytes {
+    pub(crate) async fn local_bloom_filter(&self, plane: &DataPlane) -> Bytes {
         let mut own = self.local_filter.lock().await;
         let interval = plane.config.cache.holdings_interval / 2;
         if let Some((built, filter)) = &*own

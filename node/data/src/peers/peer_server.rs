@@ -19,14 +19,14 @@ use crate::{
     copies::{protocol::CopyRequest, writer},
     plane::DataPlane,
     stores::{
-        clustered::{FOREIGN_HEADER, SIZE_HEADER, error_to_status, has_key},
+        clustered::{FOREIGN_HEADER, SIZE_HEADER, error_to_status, store_has_key},
         named::NamedStore,
         objects,
     },
     usage::exchange,
 };
 
-async fn serve_data(
+async fn route_peer_request(
     plane: &Arc<DataPlane>,
     from: u64,
     request: &Parts,
@@ -40,10 +40,10 @@ async fn serve_data(
     if kind == "chunks" {
         let wanted = ChunkRequest::parse(std::iter::from_fn(next));
         let wanted = wanted.ok_or_else(unsupported_request_error)?;
-        return Ok(chunk_server::handle_request(plane, wanted, from));
+        return Ok(chunk_server::serve_chunk_request(plane, wanted, from));
     }
     if kind == "holdings" {
-        let filter = plane.data.peer_inventories.local_filter(plane).await;
+        let filter = plane.data.peer_inventories.local_bloom_filter(plane).await;
         return Ok(Response::new(filter.into()));
     }
     if kind == "import-report" {
@@ -57,7 +57,7 @@ async fn serve_data(
             return Ok(json(StatusCode::OK, &report));
         }
         "usage" => {
-            let report = exchange::respond_to_peer(plane, &name).await;
+            let report = exchange::build_peer_usage(plane, &name).await;
             return Ok(json(StatusCode::OK, &report));
         }
         "manifests" => return serve_manifest(plane, &name).await,
@@ -70,7 +70,8 @@ async fn serve_data(
     let named = plane.stores.get(&name).ok_or(StoreError::NotFound)?;
     let what = next().ok_or_else(unsupported_request_error)?;
     if let ("keys", Ok(id)) = (kind.as_str(), what.parse())
-        && (is_key_in_use(plane, named, id, from).await? || !plane.quarantine(named, id).await?)
+        && (is_object_key_in_use(plane, named, id, from).await?
+            || !plane.quarantine(named, id).await?)
     {
         return Err(StoreError::InUse);
     }
@@ -80,7 +81,7 @@ async fn serve_data(
 /// Returns true if the object under an image's key may belong to the image, or to an upload or import that is still
 /// running. A request to remove what a failed one left may arrive after the next one has begun. The node `from` may
 /// remove the objects of its own import.
-async fn is_key_in_use(
+async fn is_object_key_in_use(
     plane: &DataPlane,
     named: &NamedStore,
     id: ImageId,
@@ -137,7 +138,7 @@ pub async fn serve_store(
         ("objects", &Method::DELETE) => store.delete(what).await?,
         // This cannot be a `HEAD` of "keys", because a request there may quarantine the object, whatever its method.
         ("stored-keys", &Method::HEAD) => {
-            let is_stored = has_key(store.as_ref(), what).await?;
+            let is_stored = store_has_key(store.as_ref(), what).await?;
             is_stored.then_some(()).ok_or(StoreError::NotFound)?;
         }
         ("keys", &Method::DELETE) => drop(objects::remove_key(named, what).await?),
@@ -164,7 +165,7 @@ pub async fn handle_request(plane: &Arc<DataPlane>, from: u64, request: Request<
     if let Some(copy) = CopyRequest::parse(&request) {
         return writer::receive_copy(plane, copy, body).await;
     }
-    serve_data(plane, from, &request)
+    route_peer_request(plane, from, &request)
         .await
         .unwrap_or_else(|error| {
             tracing::debug!(%error, "cannot serve a peer's request");

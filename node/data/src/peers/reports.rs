@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::requests;
 use crate::{
-    cached::{ChunkStateRun, list_runs},
+    cached::{ChunkStateRun, list_chunk_state_runs},
     plane::DataPlane,
 };
 
@@ -88,7 +88,7 @@ pub(super) async fn local_image_report(plane: &Arc<DataPlane>, id: ImageId) -> I
         let mut copies = image.copies();
         let has_own_copy =
             copies.any(|copy| copy.holder() == Some(name) && copy.defect().is_none());
-        list_runs(&plane, &image, has_own_copy)
+        list_chunk_state_runs(&plane, &image, has_own_copy)
     });
     ImageReport {
         runs: runs.await.unwrap_or_default(),
@@ -128,16 +128,16 @@ pub(crate) async fn fetch_report_with_timeout<T: DeserializeOwned>(
     peer: Peer,
     path: &str,
 ) -> NodeReport<T> {
-    let report = tokio::time::timeout(TIMEOUT, fetch_report(cluster, &peer, path)).await;
+    let report = tokio::time::timeout(TIMEOUT, fetch_peer_report(cluster, &peer, path)).await;
     (peer.name, report.unwrap_or(Err(NO_RESPONSE)))
 }
 
-async fn fetch_report<T: DeserializeOwned>(
+async fn fetch_peer_report<T: DeserializeOwned>(
     cluster: &Arc<Cluster>,
     peer: &Peer,
     path: &str,
 ) -> Result<T, &'static str> {
-    let response = requests::get(cluster, peer, RequestPurpose::Data, path).await;
+    let response = requests::get_from_peer(cluster, peer, RequestPurpose::Data, path).await;
     let response = response.map_err(|_| NO_RESPONSE)?;
     match response.status() {
         StatusCode::OK => {}

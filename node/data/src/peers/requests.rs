@@ -11,7 +11,7 @@ use glimpse_cluster::{Cluster, Peer, RequestPurpose};
 use http::Request;
 
 /// Sends a GET request and returns the response, whatever its status.
-pub(super) async fn get(
+pub(super) async fn get_from_peer(
     cluster: &Arc<Cluster>,
     node: &Peer,
     purpose: RequestPurpose,
@@ -23,12 +23,14 @@ pub(super) async fn get(
 }
 
 /// Returns the body of a GET response, or `None` if the request fails or the body exceeds `max_bytes`.
-pub(crate) async fn get_body(
+pub(crate) async fn get_body_from_peer(
     cluster: &Arc<Cluster>,
     node: &Peer,
     path: &str,
     max_bytes: usize,
 ) -> Option<Bytes> {
-    let response = get(cluster, node, RequestPurpose::Data, path).await.ok()?;
+    let response = get_from_peer(cluster, node, RequestPurpose::Data, path)
+        .await
+        .ok()?;
     to_bytes(response.into_body(), max_bytes).await.ok()
 }

@@ -53,7 +53,7 @@ pub async fn find(plane: &DataPlane, node: &str) -> Result<Option<SoleData>, Str
     }))
 }
 
-fn log_images<'a>(node: &str, images: impl IntoIterator<Item = &'a ImageId>, message: &str) {
+fn log_image_ids<'a>(node: &str, images: impl IntoIterator<Item = &'a ImageId>, message: &str) {
     let ids = Vec::from_iter(images.into_iter().map(ToString::to_string));
     for page in ids.chunks(PAGE) {
         tracing::warn!(peer.name = node, ids = page.join(" "), "{message}");
@@ -77,7 +77,7 @@ pub async fn images_only_on(
         unknown: BTreeMap::new(),
     };
     for page in view.pages(PAGE) {
-        check.check_images(page?).await;
+        check.find_sole_copies(page?).await;
         tokio::task::yield_now().await;
     }
     drop(view);
@@ -91,10 +91,10 @@ pub async fn images_only_on(
             break;
         }
         checked_until = view.time();
-        check.check_images(changed).await;
+        check.find_sole_copies(changed).await;
     }
-    log_images(node, &check.found, "only one node has these images");
-    log_images(
+    log_image_ids(node, &check.found, "only one node has these images");
+    log_image_ids(
         node,
         check.unknown.keys(),
         "only one node may have these images",
@@ -144,7 +144,7 @@ struct Check<'a> {
 
 impl Check<'_> {
     /// Checks `images`, and replaces any earlier result for them.
-    async fn check_images(&mut self, images: Vec<Arc<Image>>) {
+    async fn find_sole_copies(&mut self, images: Vec<Arc<Image>>) {
         let mut proofs = Vec::new();
         for image in images {
             self.found.remove(&image.id);

@@ -123,9 +123,12 @@ pub async fn queue_key_deletion(
     token.iter_mut().for_each(|token| token.set_sensitive(true));
     let token = to_delete.token.insert(Arc::new(token));
     let _guard = tokens.record_lock.lock().await;
-    if has_queue_capacity(services, image)? {
+    if may_queue_key_deletion(services, image)? {
         let note = serde_json::to_string(&pending).ok();
-        match registry.put_note(&registry_key(image.id), note).await {
+        match registry
+            .put_note(&key_deletion_note_key(image.id), note)
+            .await
+        {
             Ok(()) => drop(tokens.by_image.lock().insert(image.id, Arc::clone(token))),
             Err(Error::Rejected(Rejection::NodeTooOld)) => {}
             Err(error) => return Err(error),
@@ -138,7 +141,7 @@ pub async fn queue_key_deletion(
 
 /// Returns true if the image's project may queue another key deletion. It must have fewer queued than there are free
 /// slots, so one project gets at most half of the queue, and the next at most half of the rest.
-fn has_queue_capacity(services: &Services, image: &Image) -> Result<bool, Error> {
+fn may_queue_key_deletion(services: &Services, image: &Image) -> Result<bool, Error> {
     let mut all_pending = pending_key_deletions(&services.registry.read_local())?;
     all_pending.remove(&image.id);
     let own = all_pending
@@ -163,7 +166,10 @@ impl KeyToDelete {
             return;
         };
         let defer = || {
-            if !matches!(services.registry.has_note(&registry_key(image)), Ok(true)) {
+            if !matches!(
+                services.registry.has_note(&key_deletion_note_key(image)),
+                Ok(true)
+            ) {
                 tracing::warn!(
                     image.id = %image,
                     %secret,
@@ -176,7 +182,7 @@ impl KeyToDelete {
             return defer();
         }
         let deleted = delete_key_with_token(services, secret, Option::as_ref(token)).await;
-        if let Err(error) = finish_deletion(image, secret, deleted) {
+        if let Err(error) = interpret_key_deletion(image, secret, deleted) {
             tracing::warn!(image.id = %image, %secret, %error, "cannot delete the image's encryption key");
             if matches!(error, key_manager::Error::Unavailable(_)) {
                 return defer();
@@ -244,12 +250,12 @@ impl PendingKeyDeletion {
                 Err(key_manager::Error::Refused)
             }
         };
-        finish_deletion(image, secret, deleted.await)
+        interpret_key_deletion(image, secret, deleted.await)
     }
 }
 
 /// Interprets the result of a key deletion. Nothing is left to do for a key that is already gone or still in use.
-fn finish_deletion(
+fn interpret_key_deletion(
     image: ImageId,
     secret: Uuid,
     deleted: Result<(), key_manager::Error>,
@@ -265,7 +271,7 @@ fn finish_deletion(
     Ok(())
 }
 
-fn registry_key(image: ImageId) -> String {
+fn key_deletion_note_key(image: ImageId) -> String {
     format!("{NOTE_PREFIX}{image}")
 }
 
@@ -274,7 +280,7 @@ pub fn pending_key_deletion(
     view: &View,
     image: ImageId,
 ) -> Result<Option<PendingKeyDeletion>, Error> {
-    let note = view.note(&registry_key(image))?;
+    let note = view.note(&key_deletion_note_key(image))?;
     Ok(note.and_then(|note| serde_json::from_str(&note).ok()))
 }
 
@@ -289,10 +295,10 @@ pub fn pending_key_deletions(view: &View) -> Result<BTreeMap<ImageId, PendingKey
 
 /// Removes the image's pending key deletion and its token, if there is one.
 pub async fn remove_pending_deletion(services: &Services, image: ImageId) -> Result<(), Error> {
-    if services.registry.has_note(&registry_key(image))? {
+    if services.registry.has_note(&key_deletion_note_key(image))? {
         services
             .registry
-            .put_note(&registry_key(image), None)
+            .put_note(&key_deletion_note_key(image), None)
             .await?;
         services.key_manager.tokens.by_image.lock().remove(&image);
     }

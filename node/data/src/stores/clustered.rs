@@ -193,7 +193,7 @@ impl ClusteredFileStore {
             return Ok(true);
         }
         if node == self.node() {
-            return has_key(self.local.as_ref(), key).await;
+            return store_has_key(self.local.as_ref(), key).await;
         }
         let peers = self.cluster.peers(None);
         let peer = peers.iter().find(|peer| peer.name == node);
@@ -291,7 +291,7 @@ impl ClusteredFileStore {
 }
 
 /// Returns whether any directory of `store` has an object under `key`.
-pub(crate) async fn has_key(store: &dyn Store, key: &str) -> Result<bool> {
+pub(crate) async fn store_has_key(store: &dyn Store, key: &str) -> Result<bool> {
     for url in store.urls(key)? {
         if is_found(store.stat(&url).await)? {
             return Ok(true);

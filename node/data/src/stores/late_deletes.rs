@@ -81,7 +81,7 @@ impl LateDeletes {
     }
 }
 
-fn blocked_until(registry: &Registry, key: &str) -> Result<Option<Timestamp>> {
+fn pending_delete_deadline(registry: &Registry, key: &str) -> Result<Option<Timestamp>> {
     let note = registry.read_local().note(key);
     let note = note.map_err(StoreError::unavailable)?;
     Ok(note.and_then(|note| parse_unexpired_deadline(registry, &note)))
@@ -95,7 +95,7 @@ impl Layer for LateDeletes {
         call: &(dyn Fn() -> Call<'a, Box<dyn Write>> + Sync),
     ) -> Result<Box<dyn Write>> {
         if let Some((registry, note)) = self.registry_key_for(key)
-            && let Some(until) = blocked_until(registry, &note)?
+            && let Some(until) = pending_delete_deadline(registry, &note)?
         {
             return Err(StoreError::Unavailable(format!(
                 "an earlier request to delete this image's object got no response and may still take effect: retry in \
@@ -111,7 +111,7 @@ impl Layer for LateDeletes {
         else {
             return call().await;
         };
-        let earlier = blocked_until(registry, &note)?;
+        let earlier = pending_delete_deadline(registry, &note)?;
         let from_now = || Some(registry.clock().plus(self.window));
         let begun = from_now();
         let recorded = save_delete_deadline(registry, &note, begun).await;
@@ -121,7 +121,7 @@ impl Layer for LateDeletes {
         // delete, earlier or concurrent, which may still take effect.
         let until = match deleted {
             Err(StoreError::Unavailable(_)) => from_now(),
-            Ok(()) | Err(_) if blocked_until(registry, &note)? > begun => return deleted,
+            Ok(()) | Err(_) if pending_delete_deadline(registry, &note)? > begun => return deleted,
             Ok(()) | Err(_) => earlier,
         };
         if let Err(error) = save_delete_deadline(registry, &note, until).await {

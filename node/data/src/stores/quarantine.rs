@@ -131,7 +131,7 @@ async fn copy_to_quarantine(
     };
     match copied.await {
         Ok(_) => Ok(key),
-        Err(StoreError::Exists) if is_complete(store, &key, size).await => Ok(key),
+        Err(StoreError::Exists) if has_object_of_size(store, &key, size).await => Ok(key),
         // RBD creates the object when a copy begins. Discard an interrupted copy, which would block every retry.
         Err(StoreError::Exists) => {
             glimpse_store::discard_attempts(store, &key).await?;
@@ -143,7 +143,7 @@ async fn copy_to_quarantine(
     }
 }
 
-async fn is_complete(store: &dyn Store, key: &str, size: u64) -> bool {
+async fn has_object_of_size(store: &dyn Store, key: &str, size: u64) -> bool {
     for url in store.urls(key).unwrap_or_default() {
         if store.stat(&url).await.is_ok_and(|stat| stat.size == size) {
             return true;

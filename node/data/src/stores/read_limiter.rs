@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn reader_round_trips_through_path() {
+    fn reader_identity_round_trips_through_url_path() {
         for reader in [Reader::default(), reader(ReadPriority::Part, "a/b ü", 7)] {
             let path = reader.path();
             let parts = path.split('/').map(|part| {
@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn limit_recovers_after_failures() {
+    fn read_concurrency_limit_recovers_after_failures() {
         let mut limit = AdaptiveLimit::new(16);
         for _ in 0..20 {
             limit.record_failure();

@@ -15,7 +15,7 @@ use crate::stores::named::NamedStore;
 const PAGE: usize = 256;
 
 /// Returns a canonical name for an object, the same for every form of its URL that the store recognizes.
-fn object_name(named: &NamedStore, url: &str) -> String {
+fn canonical_object_name(named: &NamedStore, url: &str) -> String {
     let name = named.store.locate(url).and_then(|located| located.name);
     // `locate` does not parse `swift+config` URLs, so also compare with the URLs that this node would write itself.
     let own = || {
@@ -43,7 +43,7 @@ impl References {
             for image in page? {
                 for location in &image.locations {
                     if image_ids_in_url(&location.url).all(|id| id != image.id) {
-                        let name = object_name(named, &location.url);
+                        let name = canonical_object_name(named, &location.url);
                         found.0.entry(name).or_default().push(image.id);
                     }
                 }
@@ -61,7 +61,7 @@ impl References {
         url: &str,
         except: ImageId,
     ) -> Result<Option<ImageId>, Error> {
-        let name = object_name(named, url);
+        let name = canonical_object_name(named, url);
         let scanned = self.0.get(&name).into_iter().flatten().copied();
         for id in scanned
             .chain(image_ids_in_url(url))
@@ -69,7 +69,7 @@ impl References {
         {
             let image = view.image(id)?;
             let mut locations = image.iter().flat_map(|image| &image.locations);
-            if locations.any(|location| object_name(named, &location.url) == name) {
+            if locations.any(|location| canonical_object_name(named, &location.url) == name) {
                 return Ok(Some(id));
             }
         }
@@ -88,7 +88,7 @@ pub async fn is_taken(
     if !named.store.capabilities().writable {
         return Ok(false);
     }
-    let name = object_name(named, url);
+    let name = canonical_object_name(named, url);
     let mut after = 0;
     loop {
         let queued = view.pending_deletes(after, PAGE)?;
@@ -96,7 +96,7 @@ pub async fn is_taken(
         after = last.sequence;
         if queued
             .iter()
-            .any(|it| object_name(named, &it.location.url) == name)
+            .any(|it| canonical_object_name(named, &it.location.url) == name)
         {
             return Ok(true);
         }

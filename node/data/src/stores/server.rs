@@ -16,17 +16,17 @@ use super::{fence::Fence, late_deletes::LateDeletes};
 /// Opens a store without contacting its server, so that an outage cannot prevent a node from starting. `cluster` is the
 /// ID of the cluster that will own the objects written. Blocks.
 pub fn open(store: &StoreConfig, cluster: &str) -> Result<Arc<dyn Store>, StoreError> {
-    open_with_layers(store, cluster, |driver| driver)
+    open_layered_store(store, cluster, |driver| driver)
 }
 
 /// Opens a store as [`open`] does, and adds two layers that keep a running node from destroying data: `Fence` and
 /// `LateDeletes`. Each retry passes through them.
-pub(super) fn open_for_node(
+pub(super) fn open_fenced_store(
     store: &StoreConfig,
     cluster: &str,
     late_deletes: LateDeletes,
 ) -> Result<Arc<dyn Store>, StoreError> {
-    open_with_layers(store, cluster, |driver| {
+    open_layered_store(store, cluster, |driver| {
         let fence = Fence {
             driver: Arc::clone(&driver),
             cluster_id: cluster.to_owned(),
@@ -35,7 +35,7 @@ pub(super) fn open_for_node(
     })
 }
 
-fn open_with_layers(
+fn open_layered_store(
     store: &StoreConfig,
     cluster: &str,
     layers: impl FnOnce(Arc<dyn Store>) -> Arc<dyn Store>,

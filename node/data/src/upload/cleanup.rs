@@ -23,7 +23,7 @@ impl UploadTask {
             let named = &self.job.store;
             let removed = match url {
                 Some(url) => objects::remove(named.own().as_ref(), url).await.map(drop),
-                None => self.remove_key().await,
+                None => self.remove_object_by_key().await,
             };
             let Err(error) = removed else { return };
             tracing::warn!(image.id = %self.lease.id, %error, "removing uploaded data failed");
@@ -32,7 +32,7 @@ impl UploadTask {
         self.removal_failed = true;
     }
 
-    async fn remove_key(&mut self) -> Result<(), StoreError> {
+    async fn remove_object_by_key(&mut self) -> Result<(), StoreError> {
         let key = self.lease.id.to_string();
         objects::remove_key(&self.job.store, &key).await.map(drop)
     }
@@ -48,7 +48,7 @@ impl UploadTask {
             if self.lease.renew().await.is_err() {
                 return;
             }
-            match self.remove_key().await {
+            match self.remove_object_by_key().await {
                 Ok(()) => {
                     self.removal_failed = false;
                     tracing::info!(image.id = %self.lease.id, "removed uploaded data after a delay");

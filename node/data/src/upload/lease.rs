@@ -127,10 +127,11 @@ impl UploadLease {
     /// Renews the lease now, in case a clock jump has made it expire. Fails if the lease has been lost.
     pub(super) async fn renew(&self) -> Result<(), TransferError> {
         let _guard = self.extend_lock.lock().await;
-        self.extend(self.reserved.load(Ordering::Relaxed)).await
+        self.extend_reservation(self.reserved.load(Ordering::Relaxed))
+            .await
     }
 
-    async fn extend(&self, total: u64) -> Result<(), TransferError> {
+    async fn extend_reservation(&self, total: u64) -> Result<(), TransferError> {
         let extended = self
             .registry()
             .extend_upload(self.id, self.upload, total, self.quota)
@@ -157,11 +158,11 @@ impl QuotaReservation for UploadLease {
         let _guard = self.extend_lock.lock().await;
         let ahead = self.remaining_quota()? / RESERVE_AHEAD_DIVISOR;
         let target = total.saturating_add(ahead.min(self.plane.config.limits.reserve_step));
-        match self.extend(target).await {
+        match self.extend_reservation(target).await {
             // The extra bytes did not fit in the quota, which other uploads have used. Reserve only what is needed now.
             Err(TransferError::Registry(RegistryError::Rejected(
                 Rejection::StorageQuota { .. } | Rejection::CountQuota { .. },
-            ))) => self.extend(total).await,
+            ))) => self.extend_reservation(total).await,
             other => other,
         }
     }

@@ -203,7 +203,7 @@ impl ResumableUploads {
             let file = dir.join(image.to_string());
             if fs::metadata(&file).is_ok_and(|file| file.len() >= state.offset) {
                 space.count(
-                    &reservation_key(image),
+                    &staging_reservation_key(image),
                     state.length.unwrap_or(state.offset),
                 );
                 open.insert(image, ResumableUpload::new(image, state));
@@ -263,7 +263,7 @@ impl ResumableUploads {
         };
         begun
             .await
-            .inspect_err(|_| self.space.release(&reservation_key(image)))?;
+            .inspect_err(|_| self.space.release(&staging_reservation_key(image)))?;
         let part = ResumableUpload::new(image, state);
         self.open.lock().insert(image, Arc::clone(&part));
         Ok(part)
@@ -276,13 +276,13 @@ impl ResumableUploads {
         bytes: u64,
         written: u64,
     ) -> Result<(), StoreError> {
-        if !self.space.take(&reservation_key(image), bytes) {
+        if !self.space.take(&staging_reservation_key(image), bytes) {
             return Err(StoreError::Full);
         }
         let dir = self.dir.clone();
         let needed = self.keep_free.saturating_add(bytes.saturating_sub(written));
         // The cache keeps its space until the data arrives: see `reclaim_ahead`.
-        let (disk, reclaimable) = blocking(move || {
+        let (disk, reclaimable) = run_blocking_io(move || {
             let reclaimable = glimpse_store::file::reclaim_space(&dir, 0);
             Ok((DiskSpace::of(&dir)?, reclaimable))
         })
@@ -297,11 +297,11 @@ impl ResumableUploads {
 
     /// Takes disk space from the cache, if necessary, for a write of `bytes` and the next few. Returns how many bytes
     /// may be written before the next call.
-    pub(super) async fn reclaim_ahead(&self, bytes: u64) -> Result<u64, StoreError> {
+    pub(super) async fn reclaim_cache_space(&self, bytes: u64) -> Result<u64, StoreError> {
         let ahead = bytes.max(RECLAIM_AHEAD_BYTES);
         let needed = self.keep_free.saturating_add(ahead);
         let dir = self.dir.clone();
-        blocking(move || Ok(file::reclaim_space(&dir, needed))).await?;
+        run_blocking_io(move || Ok(file::reclaim_space(&dir, needed))).await?;
         Ok(ahead)
     }
 
@@ -376,7 +376,7 @@ impl ResumableUploads {
         part.has_ended.store(true, Ordering::Relaxed);
         self.save_state(part.image, state).await?;
         self.remove_files(vec![part.image.to_string()]).await?;
-        self.space.release(&reservation_key(part.image));
+        self.space.release(&staging_reservation_key(part.image));
         Ok(())
     }
 
@@ -392,7 +392,7 @@ impl ResumableUploads {
                     .await?
             }
         }
-        self.space.release(&reservation_key(image));
+        self.space.release(&staging_reservation_key(image));
         self.open.lock().remove(&image);
         Ok(())
     }
@@ -438,10 +438,10 @@ impl ResumableUploads {
             }
         }
         let dir = self.dir.clone();
-        let listed = blocking(move || {
+        let listed = run_blocking_io(move || {
             let entries = fs::read_dir(&dir)?.flatten();
             Ok(entries
-                .map(|entry| name_and_expiry(&entry, max_age))
+                .map(|entry| file_name_and_staleness(&entry, max_age))
                 .collect::<Vec<_>>())
         });
         let mut removed = 0;
@@ -463,9 +463,9 @@ impl ResumableUploads {
     /// Writes an upload's state file atomically and durably.
     async fn save_state(&self, image: ImageId, state: &ResumableState) -> Result<(), StoreError> {
         let text = serde_json::to_string(state);
-        let text = with_checksum(&text.map_err(StoreError::unavailable)?);
+        let text = add_checksum_field(&text.map_err(StoreError::unavailable)?);
         let dir = self.dir.clone();
-        blocking(
+        run_blocking_io(
             move || match replace(&dir, &state_file_name(image), &text) {
                 Ok(()) => Ok(()),
                 Err(DataDirError::Io { cause, .. }) => Err(cause),
@@ -478,7 +478,7 @@ impl ResumableUploads {
     /// Durably deletes the named files, ignoring any that do not exist.
     async fn remove_files(&self, names: Vec<String>) -> Result<(), StoreError> {
         let dir = self.dir.clone();
-        blocking(move || {
+        run_blocking_io(move || {
             for name in names {
                 match fs::remove_file(dir.join(name)) {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -491,7 +491,7 @@ impl ResumableUploads {
     }
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking_io<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, StoreError> {
     let done = tokio::task::spawn_blocking(work).await;
@@ -500,7 +500,7 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// Returns the key under which an upload's staging space is reserved.
-fn reservation_key(image: ImageId) -> String {
+fn staging_reservation_key(image: ImageId) -> String {
     format!("{FOLDER}/{image}")
 }
 
@@ -509,7 +509,7 @@ fn state_file_name(image: ImageId) -> String {
 }
 
 /// Inserts a first field into a JSON object, with the CRC-32 of the remaining text. Release 8c8fe7e ignores that field.
-fn with_checksum(object: &str) -> String {
+fn add_checksum_field(object: &str) -> String {
     let members = object.strip_prefix('{').unwrap_or(object);
     let checksum = crc32fast::hash(members.as_bytes());
     format!("{CHECKSUM_PREFIX}{checksum},{members}")
@@ -518,7 +518,7 @@ fn with_checksum(object: &str) -> String {
 fn parse_state_file(bytes: &[u8]) -> anyhow::Result<ResumableState> {
     let text = String::from_utf8_lossy(bytes);
     let (_, members) = text.split_once(',').unwrap_or_default();
-    if text.starts_with(CHECKSUM_PREFIX) && with_checksum(members) != text {
+    if text.starts_with(CHECKSUM_PREFIX) && add_checksum_field(members) != text {
         bail!("the file does not match its checksum");
     }
     Ok(serde_json::from_slice(bytes)?)
@@ -535,7 +535,7 @@ fn read_state_file(dir: &Path, image: ImageId) -> Option<ResumableState> {
 }
 
 /// Returns a file's name and whether it was last modified more than `max_age` ago.
-fn name_and_expiry(entry: &fs::DirEntry, max_age: Duration) -> (String, bool) {
+fn file_name_and_staleness(entry: &fs::DirEntry, max_age: Duration) -> (String, bool) {
     let changed = entry.metadata().and_then(|found| found.modified()).ok();
     let age = changed.and_then(|at| SystemTime::now().duration_since(at).ok());
     let name = entry.file_name().to_string_lossy().into_owned();

@@ -206,7 +206,7 @@ where
     let signed = limits.signature.map(|signature| signature.method());
     let hashers = Hashers::start(limits.algorithm, signed)
         .map_err(|error| TransferError::Fault(format!("cannot start hash threads: {error}")))?;
-    let buffers = create_buffers(&limits);
+    let buffers = create_upload_buffers(&limits);
     let (pieces, mut queue) = mpsc::channel::<Bytes>(MIN_PIECES);
     // Returning closes the queue, which stops the reading of the request body.
     let writing = async move {
@@ -225,7 +225,7 @@ where
             hashers,
             pieces,
         };
-        let size = read_body(body, &mut inspector, limits, quota, &mut out).await?;
+        let size = read_upload_body(body, &mut inspector, limits, quota, &mut out).await?;
         out.flush().await?;
         Ok::<_, TransferError>((size, out.hashers))
     });
@@ -260,7 +260,7 @@ async fn verify_signature(signature: Arc<Signature>, hash: Vec<u8>) -> Result<()
 }
 
 /// Reads the body to its end and returns its size.
-async fn read_body<B>(
+async fn read_upload_body<B>(
     body: &mut B,
     inspector: &mut Inspector,
     limits: UploadLimits<'_>,
@@ -273,7 +273,7 @@ where
 {
     let mut received = 0u64;
     let mut rate_meter = MinRateMeter::default();
-    while let Some(data) = next_data(body, received, &limits, &mut rate_meter).await? {
+    while let Some(data) = next_body_bytes(body, received, &limits, &mut rate_meter).await? {
         received = received.saturating_add(data.len() as u64);
         limits.check(received)?;
         quota.reserve(received).await?;
@@ -292,7 +292,7 @@ where
 
 /// Returns the next bytes of a body, or `None` at its end. `received` is the number of bytes read so far. Fails if the
 /// client is too slow.
-pub(crate) async fn next_data<B>(
+pub(crate) async fn next_body_bytes<B>(
     body: &mut B,
     received: u64,
     limits: &UploadLimits<'_>,
@@ -329,7 +329,7 @@ where
 }
 
 /// Creates as many buffers as fit in `limits.upload_window`. They are smaller if that or the declared size is small.
-fn create_buffers(limits: &UploadLimits<'_>) -> Buffers {
+fn create_upload_buffers(limits: &UploadLimits<'_>) -> Buffers {
     let longest = (limits.window / MIN_PIECES).min(PIECE_BYTES);
     let size = match limits.declared.map(usize::try_from) {
         Some(Ok(declared)) => longest.min(declared),

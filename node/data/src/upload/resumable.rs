@@ -141,7 +141,7 @@ pub async fn begin(
     let tasks = plane.data.tasks.clone();
     // Run in a task, so that a client disconnect cannot leave this half done.
     let begun = tasks.spawn(glimpse_trace::propagate(async move {
-        claim_image(&plane, &registry, &image, store, length).await
+        claim_image_for_upload(&plane, &registry, &image, store, length).await
     }));
     begun.await.unwrap_or(Err(UploadError::Unknown))
 }
@@ -160,7 +160,7 @@ pub async fn append(
         upload: part,
         request,
     };
-    let outcome = tasks.spawn(glimpse_trace::propagate(task.run(body, slot)));
+    let outcome = tasks.spawn(glimpse_trace::propagate(task.append_and_drain(body, slot)));
     outcome.await.map_err(|_| UploadError::Unknown)
 }
 
@@ -231,7 +231,7 @@ pub fn node_of(upload: UploadId) -> u64 {
     (upload.0 >> 64) as u64
 }
 
-async fn claim_image(
+async fn claim_image_for_upload(
     plane: &DataPlane,
     registry: &Registry,
     image: &Image,
@@ -279,7 +279,7 @@ struct AppendTask {
 
 impl AppendTask {
     /// Processes the request, holding `slot` until the outcome is known.
-    async fn run(self, mut body: Body, slot: Slot) -> AppendOutcome {
+    async fn append_and_drain(self, mut body: Body, slot: Slot) -> AppendOutcome {
         let outcome = self.process_append(&mut body, slot).await;
         if !self.request.expects_continue && !body.is_end_stream() {
             drain_for_project(&self.plane, self.upload.owner.as_deref(), body);
@@ -408,9 +408,9 @@ impl AppendTask {
             loop {
                 let received = state.offset.saturating_sub(begun);
                 let next = tokio::select! {
-                    next = pipeline::next_data(body, received, &bounds, &mut rate_meter) => next,
+                    next = pipeline::next_body_bytes(body, received, &bounds, &mut rate_meter) => next,
                     () = lease.lost.cancelled() => Err(TransferError::Lost),
-                    () = wait_for_contender(&mut wanted) => return Ok(BodyEnd::Interrupted),
+                    () = wait_for_competing_request(&mut wanted) => return Ok(BodyEnd::Interrupted),
                 };
                 let Some(data) = next? else {
                     return Ok(BodyEnd::Complete);
@@ -434,7 +434,7 @@ impl AppendTask {
                 }
                 lease.reserve(end).await?;
                 if end > reclaimed_until {
-                    let ahead = parts.reclaim_ahead(bytes).await?;
+                    let ahead = parts.reclaim_cache_space(bytes).await?;
                     reclaimed_until = state.offset.saturating_add(ahead);
                 }
                 let written = file.write_all(&data).await;
@@ -557,7 +557,7 @@ enum BodyEnd {
     Interrupted,
 }
 
-async fn wait_for_contender(wanted: &mut watch::Receiver<usize>) {
+async fn wait_for_competing_request(wanted: &mut watch::Receiver<usize>) {
     // The upload owns the sender, so the channel should never close.
     if wanted.wait_for(|wanted| *wanted > 0).await.is_err() {
         std::future::pending::<()>().await;

@@ -200,7 +200,7 @@ impl UploadTask {
             Ok((data, manifest)) => self.commit(data, manifest, warm).await,
             Err(broken) => {
                 drop(warm);
-                self.report_failure(redacted_failure_cause(&broken));
+                self.emit_failure_event(redacted_failure_cause(&broken));
                 self.discard_body();
                 self.abort_upload().await;
                 if let TransferError::Store(StoreError::Exists) = broken {
@@ -213,7 +213,7 @@ impl UploadTask {
     }
 
     /// Reports the error event `image.upload`. As in Glance, a failure to stage data has none.
-    fn report_failure(&self, cause: &dyn Display) {
+    fn emit_failure_event(&self, cause: &dyn Display) {
         let registry = &self.plane.registry;
         let id = self.lease.id;
         if self.job.store.name != STAGING && registry.records_event("image.upload") {
@@ -330,18 +330,18 @@ impl UploadTask {
                 Err(RegistryError::Fault(_)) => return Err(UploadError::Unknown),
             };
             if let Some(rejection) = rejection
-                && let Some(settled) = self.resolve_rejection(rejection, &data).await
+                && let Some(settled) = self.resolve_rejected_commit(rejection, &data).await
             {
                 match settled {
                     CommitOutcome::Applied => break,
                     CommitOutcome::Failed(error) => {
-                        self.report_failure(&error);
+                        self.emit_failure_event(&error);
                         self.remove_uploaded_object(Some(&data.location.url)).await;
                         self.abort_upload().await;
                         return Err(error);
                     }
                     CommitOutcome::AbortedElsewhere(error) => {
-                        self.report_failure(&error);
+                        self.emit_failure_event(&error);
                         return Err(error);
                     }
                 }
@@ -356,7 +356,8 @@ impl UploadTask {
         }
         let name = ManifestName(data.manifest.name);
         if let Some(warm) = warm {
-            warm.commit(&self.plane, id, name, &manifest).await;
+            warm.publish_cached_chunks(&self.plane, id, name, &manifest)
+                .await;
         }
         self.plane.data.manifests.insert(name, manifest);
         Ok(())
@@ -364,7 +365,7 @@ impl UploadTask {
 
     /// Determines what a rejected commit means. Returns `None` if the registry could not be read and the caller should
     /// retry.
-    async fn resolve_rejection(
+    async fn resolve_rejected_commit(
         &mut self,
         rejection: Rejection,
         data: &UploadedData,

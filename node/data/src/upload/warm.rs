@@ -51,7 +51,7 @@ impl WarmUpload {
     }
 
     /// Makes the chunks readable, and tracks the image so that the cache API can list and evict it.
-    pub(super) async fn commit(
+    pub(super) async fn publish_cached_chunks(
         self,
         plane: &DataPlane,
         image: ImageId,

@@ -14,7 +14,7 @@ use super::{last_use::UseList, unix_seconds};
 use crate::{
     peers::reports::{EARLIER_VERSION, fetch_report_with_timeout},
     plane::DataPlane,
-    stores::{reserved_bytes, same_file_system},
+    stores::{bytes_to_keep_free, same_file_system},
 };
 
 /// How long the disks may take to tell their free space.
@@ -53,8 +53,8 @@ pub(crate) struct PeerUsage {
 }
 
 /// Builds the response to a peer. A cursor of another process gets all uses.
-pub(crate) async fn respond_to_peer(plane: &Arc<DataPlane>, cursor: &str) -> PeerUsage {
-    let stores = measure_stores(plane).await;
+pub(crate) async fn build_peer_usage(plane: &Arc<DataPlane>, cursor: &str) -> PeerUsage {
+    let stores = measure_store_capacities(plane).await;
     let incarnation = plane.registry.incarnation();
     let version = cursor.strip_prefix(&format!("{incarnation}-"));
     let version = version.and_then(|text| text.parse().ok()).unwrap_or(0);
@@ -69,15 +69,15 @@ pub(crate) async fn respond_to_peer(plane: &Arc<DataPlane>, cursor: &str) -> Pee
 }
 
 /// Merges the uses of all peers. Returns their capacities by node name, with `None` for a peer that gave no report.
-pub(super) async fn ask_peers(plane: &DataPlane) -> BTreeMap<String, Option<Capacities>> {
+pub(super) async fn collect_peer_usage(plane: &DataPlane) -> BTreeMap<String, Option<Capacities>> {
     let Some(cluster) = &plane.cluster else {
         return BTreeMap::new();
     };
     let peers = cluster.others(None).into_iter();
-    BTreeMap::from_iter(join_all(peers.map(|peer| ask_peer(plane, cluster, peer))).await)
+    BTreeMap::from_iter(join_all(peers.map(|peer| fetch_peer_usage(plane, cluster, peer))).await)
 }
 
-async fn ask_peer(
+async fn fetch_peer_usage(
     plane: &DataPlane,
     cluster: &Arc<Cluster>,
     peer: Peer,
@@ -99,7 +99,7 @@ async fn ask_peer(
         }
         // That node's uses stay unknown, even if it is removed instead of upgraded.
         Err(cause) if *cause == EARLIER_VERSION => {
-            tracker.note_missed_until(unix_seconds(plane.registry.clock()));
+            tracker.record_tracking_gap(unix_seconds(plane.registry.clock()));
         }
         Err(_) => {}
     }
@@ -107,15 +107,15 @@ async fn ask_peer(
 }
 
 /// Measures this node's file stores. Returns nothing if a disk hangs.
-pub(super) async fn measure_stores(plane: &Arc<DataPlane>) -> Capacities {
+pub(super) async fn measure_store_capacities(plane: &Arc<DataPlane>) -> Capacities {
     let plane = Arc::clone(plane);
     let measure = async move {
         let permit = MEASURING.acquire().await;
         let task = spawn_blocking(move || {
             let _permit = permit;
             let stores = plane.config.stores.iter();
-            let measured =
-                stores.filter_map(|it| Some((it.name.clone(), measure_store(&plane, it)?)));
+            let measured = stores
+                .filter_map(|it| Some((it.name.clone(), measure_store_capacity(&plane, it)?)));
             Capacities::from_iter(measured)
         });
         task.await.unwrap_or_default()
@@ -123,7 +123,7 @@ pub(super) async fn measure_stores(plane: &Arc<DataPlane>) -> Capacities {
     timeout(DISK_TIMEOUT, measure).await.unwrap_or_default()
 }
 
-fn measure_store(plane: &DataPlane, store: &StoreConfig) -> Option<Capacity> {
+fn measure_store_capacity(plane: &DataPlane, store: &StoreConfig) -> Option<Capacity> {
     // The directory of an unmounted disk would show the space of another file system.
     if plane.stores.get(&store.name)?.store.problem().is_some() {
         return None;
@@ -138,7 +138,7 @@ fn measure_store(plane: &DataPlane, store: &StoreConfig) -> Option<Capacity> {
         if same_file_system(path, &data_dir.join("cache")) {
             free = total.min(free.saturating_add(plane.cache.releasable_bytes()));
         }
-        free = free.saturating_sub(reserved_bytes(&plane.config, path, data_dir));
+        free = free.saturating_sub(bytes_to_keep_free(&plane.config, path, data_dir));
         by_device.insert(path.metadata().ok()?.dev(), Capacity { free, total });
     }
     by_device.into_values().reduce(Capacity::plus)

@@ -46,7 +46,7 @@ impl UsageFile {
     /// Returns the content, and whether it has all uses that were ever served from this data directory.
     pub(super) fn load(&self) -> (Option<SavedUsage>, bool) {
         let path = self.dir.join(NAME);
-        match read_file(&path) {
+        match read_usage_file(&path) {
             Ok(saved) => {
                 let is_complete = saved.socket == self.socket_name();
                 (Some(saved), is_complete)
@@ -92,7 +92,7 @@ impl UsageFile {
 
     fn write(&self, content: &SavedUsage) -> io::Result<()> {
         let json = serde_json::to_string(content)?;
-        let text = format!("{}\n{json}", checksum(&json));
+        let text = format!("{}\n{json}", crc32_hex(&json));
         data_dir::replace(&self.dir, NAME, &text).map_err(io::Error::other)
     }
 
@@ -101,10 +101,10 @@ impl UsageFile {
     }
 }
 
-fn read_file(path: &Path) -> io::Result<SavedUsage> {
+fn read_usage_file(path: &Path) -> io::Result<SavedUsage> {
     let text = io::read_to_string(fs::File::open(path)?.take(MAX_BYTES))?;
     let (sum, json) = text.split_once('\n').unwrap_or_default();
-    if sum != checksum(json) {
+    if sum != crc32_hex(json) {
         return Err(io::Error::other("the file is damaged"));
     }
     let saved: SavedUsage = serde_json::from_str(json)?;
@@ -114,6 +114,6 @@ fn read_file(path: &Path) -> io::Result<SavedUsage> {
     Ok(saved)
 }
 
-fn checksum(json: &str) -> String {
+fn crc32_hex(json: &str) -> String {
     format!("{:08x}", crc32fast::hash(json.as_bytes()))
 }

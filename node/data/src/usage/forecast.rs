@@ -26,7 +26,7 @@ impl SpaceHistory {
     }
 
     /// Adds a sample if one is due. Returns the growth in bytes per day, if the history is long enough.
-    pub(super) fn observe(&mut self, key: String, now: u64, used: u64) -> Option<i64> {
+    pub(super) fn sample_daily_growth(&mut self, key: String, now: u64, used: u64) -> Option<i64> {
         let samples = self.0.entry(key).or_default();
         if samples
             .last()
@@ -53,7 +53,7 @@ impl SpaceHistory {
 }
 
 /// Returns when `free` bytes are used up, but at most a century from now. Returns `None` without growth.
-pub(super) fn full_at(now: u64, free: u64, bytes_per_day: Option<i64>) -> Option<u64> {
+pub(super) fn forecast_full_time(now: u64, free: u64, bytes_per_day: Option<i64>) -> Option<u64> {
     if free == 0 {
         return Some(now);
     }
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn growth_follows_the_last_two_weeks() {
+    fn store_growth_rate_uses_last_two_weeks() {
         let mut history = SpaceHistory::default();
         for (now, used, growth) in [
             (0, 100, None),
@@ -78,7 +78,7 @@ mod tests {
         ] {
             history.expire(now);
             assert_eq!(
-                history.observe("local".to_owned(), now, used),
+                history.sample_daily_growth("local".to_owned(), now, used),
                 growth,
                 "{now}"
             );
@@ -86,12 +86,15 @@ mod tests {
     }
 
     #[test]
-    fn only_growing_or_full_stores_have_a_date() {
-        assert_eq!(full_at(5, 300, Some(100)), Some(5 + 3 * DAY));
-        assert_eq!(full_at(5, u64::MAX, Some(1)), Some(5 + 36_500 * DAY));
-        assert_eq!(full_at(5, 0, None), Some(5));
+    fn full_date_forecast_needs_growing_or_full_store() {
+        assert_eq!(forecast_full_time(5, 300, Some(100)), Some(5 + 3 * DAY));
+        assert_eq!(
+            forecast_full_time(5, u64::MAX, Some(1)),
+            Some(5 + 36_500 * DAY)
+        );
+        assert_eq!(forecast_full_time(5, 0, None), Some(5));
         for growth in [None, Some(0), Some(-1)] {
-            assert_eq!(full_at(5, 300, growth), None);
+            assert_eq!(forecast_full_time(5, 300, growth), None);
         }
     }
 }

@@ -168,7 +168,7 @@ impl UseTracker {
                 self.table.write().insert(id, *time);
             }
         }
-        self.note_missed_until(uses.missed_until);
+        self.record_tracking_gap(uses.missed_until);
         let mut table = self.table.write();
         if uses.began < table.began {
             table.began = uses.began;
@@ -176,7 +176,7 @@ impl UseTracker {
         }
     }
 
-    pub(super) fn note_missed_until(&self, time: u64) {
+    pub(super) fn record_tracking_gap(&self, time: u64) {
         let mut table = self.table.write();
         if time > table.missed_until {
             table.missed_until = time;
@@ -215,7 +215,7 @@ impl Coverage {
 
 /// Merges the latest uses of all peers.
 pub async fn sync_with_peers(plane: &DataPlane) -> Coverage {
-    let peers = exchange::ask_peers(plane).await.into_iter();
+    let peers = exchange::collect_peer_usage(plane).await.into_iter();
     let missing = peers.filter(|(_, disks)| disks.is_none());
     let mut missing_nodes = Vec::from_iter(missing.map(|(name, _)| name));
     if plane.cluster.is_none() && plane.config.registry.kind == "mysql" {
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn new_node_adopts_the_start_of_tracking() {
+    fn new_node_adopts_peer_usage_tracking_start() {
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let old = start(dirs[0].path(), 100);
         let new = start(dirs[1].path(), 200);

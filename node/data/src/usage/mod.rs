@@ -33,10 +33,13 @@ const MAX_IMAGES_COUNTED_ON_DEMAND: u64 = 10_000;
 /// Saves the uses, merges those of the peers and updates the metrics, every `cache.stats_save_interval`. It is not a
 /// worker, because operators can pause those. The future is safe to cancel at any point.
 pub async fn run(services: Arc<Services>) {
-    tokio::join!(save_periodically(&services), report_periodically(&services));
+    tokio::join!(
+        save_usage_periodically(&services),
+        report_usage_periodically(&services)
+    );
 }
 
-async fn save_periodically(services: &Services) {
+async fn save_usage_periodically(services: &Services) {
     let tracker = &services.data.last_use;
     loop {
         let started = Instant::now();
@@ -49,7 +52,7 @@ async fn save_periodically(services: &Services) {
     }
 }
 
-async fn report_periodically(services: &Arc<Services>) {
+async fn report_usage_periodically(services: &Arc<Services>) {
     if services.registry.read_local().image_count() > MAX_IMAGES_COUNTED_ON_DEMAND {
         let view = services.registry.read_local();
         drop(spawn_blocking(move || view.copy_totals()).await);

@@ -67,15 +67,17 @@ pub fn observe(services: &Services, may_name_projects: bool) {
 /// Builds the report, keeps it for the metrics, and updates the history of used space from it.
 pub async fn report(services: &Arc<Services>) -> Result<UsageReport> {
     let plane = &services.plane;
-    let (own, mut nodes) =
-        tokio::join!(exchange::measure_stores(plane), exchange::ask_peers(plane));
+    let (own, mut nodes) = tokio::join!(
+        exchange::measure_store_capacities(plane),
+        exchange::collect_peer_usage(plane)
+    );
     nodes.insert(services.config.node.name.clone(), Some(own));
     let services = Arc::clone(services);
-    let built = tokio::task::spawn_blocking(move || build_report(&services, &nodes)).await;
+    let built = tokio::task::spawn_blocking(move || build_usage_report(&services, &nodes)).await;
     built.map_err(|error| Fault::new("measuring the used space", error))?
 }
 
-fn build_report(
+fn build_usage_report(
     services: &Services,
     nodes: &BTreeMap<String, Option<Capacities>>,
 ) -> Result<UsageReport> {
@@ -124,11 +126,11 @@ fn build_report(
     history.expire(now);
     for row in report.stores.iter_mut().chain(&mut report.nodes) {
         let key = format!("{}/{}", row.store.as_deref().unwrap_or_default(), row.name);
-        let growth = history.observe(key, now, row.used_bytes);
+        let growth = history.sample_daily_growth(key, now, row.used_bytes);
         row.growth_bytes_per_day = growth;
         row.full_at = row
             .free_bytes
-            .and_then(|free| forecast::full_at(now, free, growth));
+            .and_then(|free| forecast::forecast_full_time(now, free, growth));
     }
     services
         .data

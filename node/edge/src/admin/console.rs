@@ -27,7 +27,7 @@ const PUBLIC_FIELDS: [&str; 9] = [
     "boot_sets_held",
 ];
 
-pub(super) fn router(edge: &Arc<Edge>) -> Router<Arc<Admin>> {
+pub(super) fn console_router(edge: &Arc<Edge>) -> Router<Arc<Admin>> {
     let cache = get(async |State(admin)| blocking_json_response(admin, cached_images).await);
     let boots = get(async |State(admin)| blocking_json_response(admin, describe_boots).await);
     let public = Router::new().route("/console/api/summary", get(serve_summary));

@@ -29,7 +29,7 @@ pub(crate) async fn listen_for_changes(plane: Arc<EdgePlane>) {
         let tickets = plane.authorizations.table.lock().tickets(MAX_TICKETS);
         if tickets.is_empty() {
             wait_for_new_tickets(&plane).await;
-        } else if let Err(cause) = process_events(&plane, &tickets).await {
+        } else if let Err(cause) = apply_invalidation_events(&plane, &tickets).await {
             tracing::debug!(%cause, "no change events from the upstream; revocations can take up \
                                      to edge.authorization_ttl");
             upstream::sleep_health_interval(&plane.config.edge).await;
@@ -62,7 +62,10 @@ fn confirm_unchanged_images(plane: &EdgePlane, tickets: &[(ImageId, Ticket)]) {
 /// Subscribes to the upstream's events for `tickets`, and invalidates the authorizations of each image that it reports.
 /// Returns `RESUBSCRIBE_DELAY` after the edge's set of invalidation tokens changes, so that even with constant changes
 /// the upstream has time to report the tokens that are already outdated.
-async fn process_events(plane: &EdgePlane, tickets: &[(ImageId, Ticket)]) -> Result<(), EdgeError> {
+async fn apply_invalidation_events(
+    plane: &EdgePlane,
+    tickets: &[(ImageId, Ticket)],
+) -> Result<(), EdgeError> {
     let by_id: HashMap<_, _> = tickets
         .iter()
         .map(|(id, ticket)| (id.to_string(), ticket))

@@ -197,7 +197,7 @@ impl Authorizer {
             let caller = Arc::clone(caller);
             async move {
                 let _slot = slot.transpose().or(Err(EdgeError::Busy))?;
-                upstream_check::check_and_cache(this, caller, id, changes).await
+                upstream_check::fetch_and_cache_authorization(this, caller, id, changes).await
             }
         };
         let flight = self.flights[usize::from(is_known)].run(key.into(), || None, check);

@@ -38,7 +38,7 @@ pub(super) fn effective_roles(user: &Context) -> Roles {
 
 /// Returns the record that `user` would get from the upstream, if it follows from one of `grants`. `latest` is the
 /// newest record of any client, and `target` describes it.
-pub(super) fn derive_record(
+pub(super) fn derive_record_for_user(
     policy: &Policy,
     user: &Context,
     target: &Target<'_>,
@@ -70,7 +70,11 @@ pub(super) fn derive_record(
         record.retain(|key, _| match key.as_str() {
             "direct_url" => sees_locations,
             key if OWNER_PROPERTIES.contains(&key) => is_owner,
-            key => !hides_upstream || !is_property(key) || policy.may(Action::Read, key, user),
+            key => {
+                !hides_upstream
+                    || !is_protectable_property(key)
+                    || policy.may(Action::Read, key, user)
+            }
         });
         if !sees_locations && let Some(Value::Array(locations)) = record.get_mut("locations") {
             locations.clear();
@@ -95,10 +99,10 @@ fn property_names(record: &Record) -> impl Iterator<Item = &str> {
     record
         .keys()
         .map(String::as_str)
-        .filter(|key| is_property(key))
+        .filter(|key| is_protectable_property(key))
 }
 
 /// Returns true for a property that protections can hide.
-fn is_property(key: &str) -> bool {
+fn is_protectable_property(key: &str) -> bool {
     !(BASE_FIELDS.split(' ').any(|field| field == key) || key.starts_with("os_glance"))
 }

@@ -31,7 +31,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Asks the upstream whether `caller` may download the image, and caches the answer. `changes` is the image's change
 /// counter from before the request. If the image has changed since, the authorization is returned but not cached.
-pub(super) async fn check_and_cache(
+pub(super) async fn fetch_and_cache_authorization(
     authorizer: Arc<Authorizer>,
     caller: Arc<Caller>,
     id: ImageId,
@@ -44,7 +44,11 @@ pub(super) async fn check_and_cache(
     match result {
         Ok((authorization, grant)) => {
             if authorizer.offline.is_some() && grant.roles.is_none() {
-                tokio::spawn(add_roles(Arc::clone(&authorizer), Arc::clone(&caller), id));
+                tokio::spawn(add_roles_to_grant(
+                    Arc::clone(&authorizer),
+                    Arc::clone(&caller),
+                    id,
+                ));
             }
             if table.change_count(id) == changes
                 && table.put(id, caller.key, grant, authorization.ticket.clone())
@@ -199,7 +203,7 @@ async fn look_up_in_keystone(
 }
 
 /// Adds a client's roles to its authorization, for a Keystone that takes longer than `LOOKUP_TIMEOUT`.
-async fn add_roles(authorizer: Arc<Authorizer>, caller: Arc<Caller>, id: ImageId) {
+async fn add_roles_to_grant(authorizer: Arc<Authorizer>, caller: Arc<Caller>, id: ImageId) {
     if let Some(offline) = &authorizer.offline
         && let Some(context) = offline.authenticate(&caller, id).await
     {

@@ -73,7 +73,7 @@ struct Queue {
 }
 
 impl Batcher {
-    fn add(self: &Arc<Self>, reader: &Reader, chunk: RequestedChunk) {
+    fn queue_chunk(self: &Arc<Self>, reader: &Reader, chunk: RequestedChunk) {
         let size = reader.plane.upstream.link.batch_size();
         let mut queue = self.0.lock();
         queue.collected.push_back(chunk);
@@ -144,10 +144,10 @@ pub(super) async fn fetch_frame(
             .insert(index, overtaken.clone());
     }
     let (chunk, reply) = RequestedChunk::new(index, permit.take());
-    batcher.add(reader, chunk);
+    batcher.queue_chunk(reader, chunk);
     let frame = tokio::select! {
         biased;
-        frame = receive_reply(reply, permit) => Some(frame),
+        frame = await_chunk_frame(reply, permit) => Some(frame),
         () = overtaken.cancelled() => None,
     };
     image.queued_in_batches.lock().remove(&index);
@@ -168,10 +168,10 @@ pub(super) async fn fetch_unbatched(
 ) -> Result<ChunkFrame, EdgeError> {
     let (chunk, reply) = RequestedChunk::new(index, permit.take());
     request_chunks(reader, VecDeque::from([chunk]), offer).await;
-    receive_reply(reply, permit).await
+    await_chunk_frame(reply, permit).await
 }
 
-async fn receive_reply(
+async fn await_chunk_frame(
     reply: oneshot::Receiver<Reply>,
     permit: &mut Option<LinkPermit>,
 ) -> Result<ChunkFrame, EdgeError> {

@@ -64,7 +64,7 @@ struct BootRecording {
 impl BootRecording {
     /// Returns true if the reads look like a copy made with small ranges, such as by `qemu-img convert`: the client has
     /// read nearly all the data, or has only moved forwards.
-    fn is_copy(&self) -> bool {
+    fn looks_like_full_copy(&self) -> bool {
         if self.order.len() < MIN_COPY_CHUNKS {
             return false;
         }
@@ -182,7 +182,7 @@ impl Reader {
 }
 
 /// Periodically adds finished boot recordings to the boot sets and pins their chunks, for as long as the edge runs.
-pub(crate) async fn learn_periodically(plane: Arc<EdgePlane>) {
+pub(crate) async fn learn_boot_sets_periodically(plane: Arc<EdgePlane>) {
     loop {
         learn_from_recordings(&plane, false).await;
         tokio::time::sleep(LEARN_INTERVAL).await;
@@ -198,7 +198,9 @@ pub(crate) async fn learn_from_recordings(plane: &Arc<EdgePlane>, all: bool) -> 
     let mut ended: Vec<_> = recordings.lock().extract_if(is_over).collect();
     ended.retain(|(_, boot)| {
         let (image, count) = (&boot.reader.image, boot.reader.image.chunk_count());
-        let is_boot = !window.is_zero() && boot.order.len() >= MIN_BOOT_CHUNKS && !boot.is_copy();
+        let is_boot = !window.is_zero()
+            && boot.order.len() >= MIN_BOOT_CHUNKS
+            && !boot.looks_like_full_copy();
         is_boot && image.boot_set.lock().add(boot.order.clone(), count)
     });
     let learned = ended.len();

@@ -35,7 +35,7 @@ impl Reader {
 
     /// Stores the renewed continuation token from the headers of a chunk response, if there is one.
     pub(super) fn store_renewed_continuation(&self, response: &HeaderMap) {
-        if let Some(token) = extract_token(response) {
+        if let Some(token) = extract_continuation_token(response) {
             *self.caller.continuation.lock() = Some((token, Instant::now()));
         }
     }
@@ -83,9 +83,9 @@ async fn fetch_continuation(reader: Reader) -> Result<Option<HeaderValue>, EdgeE
         request
     };
     let response = reader.plane.upstream.request_ok(make).await?;
-    Ok(extract_token(response.headers()))
+    Ok(extract_continuation_token(response.headers()))
 }
 
-fn extract_token(response: &HeaderMap) -> Option<HeaderValue> {
+fn extract_continuation_token(response: &HeaderMap) -> Option<HeaderValue> {
     headers::copy_secret(response.get(CONTINUATION)?, MAX_CONTINUATION_BYTES)
 }

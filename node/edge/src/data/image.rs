@@ -48,7 +48,7 @@ impl DataAttributes {
     /// Returns the tag of an image from its record alone. Without a hash, the tag depends on a download's `ETag`.
     pub(crate) fn tag_by_hash(mut self, id: ImageId) -> Option<DataTag> {
         self.etag = None;
-        self.hash().is_some().then(|| self.tag(id))
+        self.hash().is_some().then(|| self.identity_hash(id))
     }
 
     /// Returns the record's best hash: `os_hash_value` if usable, otherwise the MD5 checksum.
@@ -58,7 +58,7 @@ impl DataAttributes {
         algorithm.zip(self.os_hash_value.as_deref()).or(md5)
     }
 
-    pub(super) fn tag(&self, id: ImageId) -> DataTag {
+    pub(super) fn identity_hash(&self, id: ImageId) -> DataTag {
         let json = serde_json::to_vec(&(id, self)).unwrap_or_default();
         blake3::derive_key("glimpse 2026 edge image v1", &json)
     }
@@ -160,7 +160,7 @@ impl Image {
     pub(super) fn new(id: ImageId, attributes: DataAttributes, method: FetchMethod) -> Self {
         Self {
             id,
-            tag: attributes.tag(id),
+            tag: attributes.identity_hash(id),
             attributes,
             fetch_method: Mutex::new(method),
             digests: RwLock::new(ChunkDigests::Partial(HashMap::new())),
@@ -197,7 +197,7 @@ impl Image {
     }
 
     /// Returns the digest or all-zeros marker of the chunk at `index`, if known. `index` must be below the chunk count.
-    pub(crate) fn chunk(&self, index: u32) -> Option<ChunkRef> {
+    pub(crate) fn known_chunk_entry(&self, index: u32) -> Option<ChunkRef> {
         match &*self.digests.read() {
             ChunkDigests::Verified { manifest, .. } => Some(manifest.chunk(index)),
             ChunkDigests::Partial(names) => names.get(&index).copied(),
@@ -207,12 +207,12 @@ impl Image {
 
     /// Returns the digest of the chunk at `index`, or `None` if the chunk is unknown or all zeros.
     pub(crate) fn chunk_digest(&self, index: u32) -> Option<ChunkName> {
-        self.chunk(index)?.name()
+        self.known_chunk_entry(index)?.name()
     }
 
     /// Returns true if the chunk at `index` is known to be all zeros.
     pub(crate) fn is_zero(&self, index: u32) -> bool {
-        self.chunk(index) == Some(ChunkRef::Zero)
+        self.known_chunk_entry(index) == Some(ChunkRef::Zero)
     }
 
     /// Returns the disk space that a sparse copy needs, which is the size without the chunks known to be zeros.
@@ -261,7 +261,7 @@ impl Image {
 
     /// Records the digest of the chunk at `index`, unless it is already known. Returns true if this call supplied the
     /// image's last missing digest.
-    pub(super) fn record_chunk(&self, index: u32, chunk: ChunkRef) -> bool {
+    pub(super) fn record_chunk_digest(&self, index: u32, chunk: ChunkRef) -> bool {
         let ChunkDigests::Partial(names) = &mut *self.digests.write() else {
             return false;
         };
@@ -275,7 +275,10 @@ impl Image {
     pub(super) fn partial_manifest(&self) -> Manifest {
         let mut manifest = Manifest::default();
         for index in 0..self.chunk_count() {
-            manifest.append(self.chunk(index).unwrap_or(UNKNOWN), self.chunk_len(index));
+            manifest.append(
+                self.known_chunk_entry(index).unwrap_or(UNKNOWN),
+                self.chunk_len(index),
+            );
         }
         manifest
     }
@@ -378,7 +381,7 @@ impl Image {
         } else {
             for index in (0..image.chunk_count()).filter(|index| manifest.chunk(*index) != UNKNOWN)
             {
-                image.record_chunk(index, manifest.chunk(index));
+                image.record_chunk_digest(index, manifest.chunk(index));
             }
         }
         (image.boot_set, image.last_used, image.unsaved) =

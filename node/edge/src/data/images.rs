@@ -62,7 +62,7 @@ impl ImageTable {
     /// Loads the images that are saved in `folder`. Blocks on disk I/O.
     pub(crate) fn open(config: &Config, folder: PathBuf) -> Self {
         let saved = file_names(&folder)
-            .filter_map(|name| Image::restore(state_file::read(&folder, &name)?));
+            .filter_map(|name| Image::restore(state_file::read_checksummed_json(&folder, &name)?));
         Self {
             all: RwLock::new(saved.map(|image| (image.id, Arc::new(image))).collect()),
             capacity: config.edge.max_images,
@@ -94,7 +94,7 @@ impl ImageTable {
         }
         for image in self.all() {
             if let Some(saved) = image.take_unsaved_state() {
-                state_file::write(&self.folder, &image.id.to_string(), &saved)
+                state_file::write_checksummed_json(&self.folder, &image.id.to_string(), &saved)
                     .inspect_err(|_| image.mark_dirty())?;
             }
         }
@@ -192,7 +192,7 @@ pub(crate) async fn get_or_add_image(
             "the data length differs from the size in the image record",
         ));
     }
-    if let Some(known) = plane.images.get(id, &attributes.tag(id)) {
+    if let Some(known) = plane.images.get(id, &attributes.identity_hash(id)) {
         known.update_lineage(record);
         return Ok(known);
     }
@@ -219,7 +219,7 @@ pub(crate) async fn get_or_add_image(
             "it has neither a manifest nor a hash",
         ));
     } else if image.fetch_method() == FetchMethod::Whole {
-        super::sweep::check_size(plane, &image)?;
+        super::sweep::check_fits_in_cache(plane, &image)?;
     }
     Ok(plane.images.add(image))
 }

@@ -95,7 +95,7 @@ impl MemberList {
 
 /// Returns the positions in `peers` of the neighbours of the edge `own_id`. One is the reachable peer with the next
 /// higher id, so that every edge is some edge's neighbour. The others are random, so that news needs few hops.
-pub(super) fn neighbours(own_id: u64, peers: &[Peer]) -> Vec<usize> {
+pub(super) fn neighbour_peer_indexes(own_id: u64, peers: &[Peer]) -> Vec<usize> {
     let is_candidate = |at: &usize| {
         let peer = &peers[*at];
         peer.is_up() && !peer.lacks_member_list && peer.id != Some(own_id)
@@ -115,7 +115,9 @@ fn choose_peers_to_check(own_id: u64, peers: &[Peer]) -> BTreeSet<usize> {
     retried.truncate(MAX_RETRIED_PEERS);
     let is_due = |peer: &Peer| peer.is_disputed || (peer.lacks_member_list && peer.is_up());
     let due = (0..peers.len()).filter(|&at| is_due(&peers[at]));
-    let regular = neighbours(own_id, peers).into_iter().chain(retried);
+    let regular = neighbour_peer_indexes(own_id, peers)
+        .into_iter()
+        .chain(retried);
     regular.chain(due).collect()
 }
 
@@ -123,7 +125,7 @@ fn choose_peers_to_check(own_id: u64, peers: &[Peer]) -> BTreeSet<usize> {
 /// peer's list. Nothing else may change `site.peers` meanwhile.
 pub(super) async fn check_peers(site: &Site, list_timeout: Duration) {
     let peers = site.peers.load_full();
-    let watched = neighbours(site.id, &peers);
+    let watched = neighbour_peer_indexes(site.id, &peers);
     let (peers, checked) = (&peers, &choose_peers_to_check(site.id, &peers));
     // Store each result as soon as it arrives, without waiting for peers that are down to time out.
     let checks = checked.iter().copied().map(|at| async move {

@@ -12,7 +12,7 @@ use super::{FetchMethod, Reader, batches, sweep};
 use crate::{error::EdgeError, upstream::LinkPermit};
 
 /// Fetches the chunk at `index`. Its length is checked, but its content is not verified yet.
-pub(super) async fn fetch(
+pub(super) async fn fetch_upstream_chunk(
     reader: &Reader,
     index: u32,
     mut permit: Option<LinkPermit>,
@@ -76,7 +76,7 @@ async fn fetch_by_range(
     let part = start..start + u64::from(len);
     let path = format!("/v2/images/{}/file", image.id);
     let make = || {
-        let mut request = reader.request(&path);
+        let mut request = reader.build_get_request(&path);
         let range = HeaderValue::try_from(format!("bytes={start}-{}", part.end - 1));
         request
             .headers_mut()

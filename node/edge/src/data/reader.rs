@@ -90,7 +90,7 @@ impl Reader {
     }
 
     /// Builds a `GET` request with the client's credentials and this reader's priority.
-    pub(super) fn request(&self, path: &str) -> Request<Body> {
+    pub(super) fn build_get_request(&self, path: &str) -> Request<Body> {
         let mut request = self.caller.request(Method::GET, path);
         let priority = self.priority.header_value();
         request.headers_mut().insert("priority", priority);
@@ -103,7 +103,8 @@ impl Reader {
     /// Builds a request to a Glimpse upstream's chunk API, with the download's continuation token if there is one.
     pub(super) fn chunk_request(&self, query: &str) -> Request<Body> {
         let id = self.image.id;
-        let mut request = self.request(&format!("/v2/images/{id}/glimpse/v1/chunks?{query}"));
+        let mut request =
+            self.build_get_request(&format!("/v2/images/{id}/glimpse/v1/chunks?{query}"));
         if let Some(token) = self.continuation_token() {
             request.headers_mut().insert(CONTINUATION, token);
         }
@@ -148,7 +149,7 @@ impl Reader {
     /// Returns the chunk at `index` if it is available without waiting.
     pub(crate) fn chunk_if_ready(&self, index: u32) -> Option<Bytes> {
         let len = self.image.chunk_len(index) as usize;
-        match self.image.chunk(index)? {
+        match self.image.known_chunk_entry(index)? {
             ChunkRef::Zero => Some(Cache::zeros(len)),
             ChunkRef::Data(name) => self
                 .plane
@@ -204,12 +205,12 @@ impl Reader {
     pub(crate) async fn try_chunk(&self, index: u32) -> Result<Bytes, EdgeError> {
         match self.chunk_if_ready(index) {
             Some(bytes) => Ok(bytes),
-            None => self.try_with_digest(index, None).await,
+            None => self.try_chunk_with_digest(index, None).await,
         }
     }
 
     /// Makes one attempt to get the chunk at `index`. `digest` is the chunk's digest, if another edge supplied it.
-    pub(crate) async fn try_with_digest(
+    pub(crate) async fn try_chunk_with_digest(
         &self,
         index: u32,
         digest: Option<ChunkName>,
@@ -221,7 +222,7 @@ impl Reader {
         let known = || {
             digest
                 .map(ChunkRef::Data)
-                .or_else(|| self.image.chunk(index))
+                .or_else(|| self.image.known_chunk_entry(index))
         };
         // Wait for the permit to use the upstream link before starting a shared fetch. Otherwise a booting machine's
         // read could join a low-priority fetch that is still waiting for its permit.
@@ -245,7 +246,7 @@ impl Reader {
             Some(ChunkRef::Data(name)) => self.get_by_digest(name, index, permit).await,
             None => {
                 let reader = self.clone();
-                let key = self.fetch_key(index);
+                let key = self.fetch_dedup_key(index);
                 let cached = || self.chunk_if_ready(index).map(Ok);
                 let fill = || async move { reader.fetch_unknown_chunk(index, permit).await };
                 let flight = self.plane.images.fills.run(key, cached, fill);
@@ -263,17 +264,20 @@ impl Reader {
         let reader = self.clone();
         let fetch = || async move {
             let site = reader.plane.site.as_ref().ok_or(EdgeError::Busy)?;
-            let bytes = site.fetch(&reader, index).await.ok_or(EdgeError::Busy)?;
+            let bytes = site
+                .fetch_chunk_from_peers(&reader, index)
+                .await
+                .ok_or(EdgeError::Busy)?;
             let stored = reader.store_chunk(index, bytes.clone()).await;
             stored.map(|()| bytes).or(Err(EdgeError::Busy))
         };
-        let key = blake3::keyed_hash(&self.fetch_key(index), &[self.priority as u8]);
+        let key = blake3::keyed_hash(&self.fetch_dedup_key(index), &[self.priority as u8]);
         let cached = || self.chunk_if_ready(index).map(Ok);
         let flight = self.plane.images.fills.run(key.into(), cached, fetch);
         flight.await.ok()?.ok()
     }
 
-    fn fetch_key(&self, index: u32) -> [u8; 32] {
+    fn fetch_dedup_key(&self, index: u32) -> [u8; 32] {
         let position = [index.to_le_bytes(), self.image.mismatches.to_le_bytes()];
         blake3::keyed_hash(&self.image.tag, position.as_flattened()).into()
     }
@@ -283,7 +287,11 @@ impl Reader {
         match known {
             Some(ChunkRef::Zero) => true,
             Some(ChunkRef::Data(name)) => self.plane.cache.is_cached_or_filling(name),
-            None => self.plane.images.fills.is_in_flight(&self.fetch_key(index)),
+            None => self
+                .plane
+                .images
+                .fills
+                .is_in_flight(&self.fetch_dedup_key(index)),
         }
     }
 
@@ -338,10 +346,10 @@ impl Reader {
     pub(super) async fn store_chunk(&self, index: u32, bytes: Bytes) -> Result<(), EdgeError> {
         let kept = self.plane.cache.keep(vec![bytes], Keep::Both);
         let chunk = kept.await.or(Err(EdgeError::Busy))?;
-        if self.image.record_chunk(index, chunk) {
+        if self.image.record_chunk_digest(index, chunk) {
             self.verify_in_background();
         }
-        if self.image.chunk(index) == Some(chunk) {
+        if self.image.known_chunk_entry(index) == Some(chunk) {
             return Ok(());
         }
         Err(match self.image.verified_by() {
@@ -376,13 +384,13 @@ impl Reader {
             if permit.is_none() && self.image.fetch_method() != FetchMethod::Whole {
                 requested.lock().insert(index, self.priority);
             }
-            let fetched = site.fetch(self, index).await;
+            let fetched = site.fetch_chunk_from_peers(self, index).await;
             requested.lock().remove(&index);
             if let Some(bytes) = fetched {
                 return Ok(bytes);
             }
         }
-        origin::fetch(self, index, permit).await
+        origin::fetch_upstream_chunk(self, index, permit).await
     }
 }
 
@@ -397,7 +405,7 @@ impl EdgePlane {
     pub(crate) fn count_cached(&self, image: &Image, indexes: impl Iterator<Item = u32>) -> usize {
         let mut zeros = 0;
         let mut names = smallvec::SmallVec::<[_; 2]>::new();
-        for chunk in indexes.filter_map(|index| image.chunk(index)) {
+        for chunk in indexes.filter_map(|index| image.known_chunk_entry(index)) {
             match chunk {
                 ChunkRef::Zero => zeros += 1,
                 ChunkRef::Data(name) => names.push(name),

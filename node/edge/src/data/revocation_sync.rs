@@ -36,8 +36,11 @@ impl RevocationSync {
         let limit = plane.config.edge.health_timeout;
         let (peers, own) = (site.peers.load_full(), site.tls.revocations().to_list());
         let mut exchanges = Vec::new();
-        for at in membership::neighbours(site.id, &peers) {
-            exchanges.push(timeout(limit, exchange_lists(&peers[at], own.clone())));
+        for at in membership::neighbour_peer_indexes(site.id, &peers) {
+            exchanges.push(timeout(
+                limit,
+                exchange_revocations(&peers[at], own.clone()),
+            ));
         }
         let lists = join_all(exchanges).await;
         let lists: Vec<String> = lists.into_iter().flatten().flatten().collect();
@@ -95,7 +98,7 @@ fn broadcast_revocations(site: &Site, peers: &[Peer], limit: Duration) {
         if peer.is_up() && peer.id != Some(site.id) {
             let peer = peer.clone();
             let list = list.clone();
-            tokio::spawn(async move { timeout(limit, exchange_lists(&peer, list)).await });
+            tokio::spawn(async move { timeout(limit, exchange_revocations(&peer, list)).await });
         }
     }
 }
@@ -114,7 +117,7 @@ pub(crate) async fn merge_peer_revocations(plane: &EdgePlane, site: &Site, body:
 }
 
 /// Sends `peer` the revocations in `own`, and returns those that `peer` knows. An edge of an older version has none.
-async fn exchange_lists(peer: &Peer, own: String) -> Option<String> {
+async fn exchange_revocations(peer: &Peer, own: String) -> Option<String> {
     let request =
         caller::anonymous_request(Method::POST, REVOCATIONS_PATH).map(|_| Body::from(own));
     let list = peer.endpoint.fetch_body(request, MAX_LIST_BYTES).await?;

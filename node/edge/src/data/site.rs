@@ -81,7 +81,11 @@ impl Site {
     }
 
     /// Fetches a chunk from another edge. Returns `None` if this edge has to fetch it over the link itself.
-    pub(crate) async fn fetch(&self, reader: &Reader, index: u32) -> Option<Bytes> {
+    pub(crate) async fn fetch_chunk_from_peers(
+        &self,
+        reader: &Reader,
+        index: u32,
+    ) -> Option<Bytes> {
         let (peers, above) = self.rank_peers(&reader.image, index);
         let is_offline = reader.plane.upstream.is_offline();
         let mut fetched = None;
@@ -102,7 +106,7 @@ impl Site {
         // Any other edge may still have the chunk, if the image was uploaded through it or it fetched the chunk as a
         // former owner.
         if fetched.is_none()
-            && let Some(holder) = find_holder(&peers, reader, index).await
+            && let Some(holder) = find_peer_with_chunk(&peers, reader, index).await
         {
             fetched = fetch_from_peer(&holder, reader, index, true).await;
         }
@@ -130,7 +134,7 @@ fn build_peer_request(
     let name = name.map_or("-".to_owned(), |name| hex::encode(name.0));
     let path = format!("/v1/chunks/{id}/{tag}/{index}/{name}?{len}");
     if !only_cached {
-        return reader.request(&path);
+        return reader.build_get_request(&path);
     }
     let mut request = caller::anonymous_request(method, &path);
     let directive = HeaderValue::from_static(ONLY_IF_CACHED);
@@ -139,7 +143,11 @@ fn build_peer_request(
 }
 
 /// Returns the first of `peers` to report that it has the chunk cached, waiting at most `cache.peer_timeout`.
-async fn find_holder(peers: &[Peer], reader: &Reader, index: u32) -> Option<Arc<Endpoint>> {
+async fn find_peer_with_chunk(
+    peers: &[Peer],
+    reader: &Reader,
+    index: u32,
+) -> Option<Arc<Endpoint>> {
     let interval = reader.plane.config.edge.health_interval;
     let mut checks = FuturesUnordered::new();
     for peer in peers {
@@ -148,7 +156,10 @@ async fn find_holder(peers: &[Peer], reader: &Reader, index: u32) -> Option<Arc<
         // The request outlives this search, so that a silent peer is found to be down and delays no further searches.
         checks.push(tokio::spawn(glimpse_trace::propagate(async move {
             let sent = endpoint.send(request, PoolKind::Own);
-            let response = endpoint.monitor(interval, sent).await.ok()?;
+            let response = endpoint
+                .await_with_health_checks(interval, sent)
+                .await
+                .ok()?;
             (response.status() == StatusCode::OK).then_some(endpoint)
         })));
     }
@@ -175,10 +186,10 @@ async fn fetch_from_peer(
     let fetched = loop {
         let request = build_peer_request(Method::GET, reader, index, only_cached);
         let sent = peer.send(request, PoolKind::Own);
-        match peer.monitor(interval, sent).await {
+        match peer.await_with_health_checks(interval, sent).await {
             Ok(response) if response.status() == StatusCode::OK => {
                 let body = response.into_body().read_all(len);
-                break peer.monitor(interval, body).await;
+                break peer.await_with_health_checks(interval, body).await;
             }
             Ok(_) => return None,
             // Ask the same edge again. Its full download of the image may not have reached this chunk yet, and a new

@@ -21,7 +21,7 @@ pub(super) struct Sweep(Mutex<Option<ChunkWaiters>>);
 
 /// Rejects an image that is too large to stay in the cache, because each evicted chunk would cost another full
 /// download.
-pub(super) fn check_size(plane: &EdgePlane, image: &Image) -> Result<(), EdgeError> {
+pub(super) fn check_fits_in_cache(plane: &EdgePlane, image: &Image) -> Result<(), EdgeError> {
     let too_large = EdgeError::Uncacheable(
         "the upstream does not support ranges, and the image is larger than half the cache",
     );
@@ -30,7 +30,7 @@ pub(super) fn check_size(plane: &EdgePlane, image: &Image) -> Result<(), EdgeErr
 
 /// Returns the chunk at `index` once a full download of the image reaches it, starting such a download if necessary.
 pub(super) async fn wait_for_chunk(reader: &Reader, index: u32) -> Result<Bytes, EdgeError> {
-    check_size(&reader.plane, &reader.image)?;
+    check_fits_in_cache(&reader.plane, &reader.image)?;
     let (sender, receiver) = oneshot::channel();
     {
         let mut waiting = reader.image.sweep.0.lock();
@@ -39,7 +39,9 @@ pub(super) async fn wait_for_chunk(reader: &Reader, index: u32) -> Result<Bytes,
             return Ok(bytes);
         }
         if waiting.is_none() {
-            tokio::spawn(glimpse_trace::propagate(run(reader.clone())));
+            tokio::spawn(glimpse_trace::propagate(download_for_waiters(
+                reader.clone(),
+            )));
         }
         let waiting = waiting.get_or_insert_default();
         waiting.entry(index).or_default().push(sender);
@@ -47,7 +49,7 @@ pub(super) async fn wait_for_chunk(reader: &Reader, index: u32) -> Result<Bytes,
     receiver.await.unwrap_or(Err(EdgeError::Busy))
 }
 
-async fn run(reader: Reader) {
+async fn download_for_waiters(reader: Reader) {
     let _permit = reader.plane.images.sweeps.acquire().await;
     loop {
         let result = download_whole_image(&reader).await;

@@ -77,7 +77,7 @@ impl Tee {
         {
             // The MD5 matches, but the record's stronger hash uses another algorithm. Verify it from the cached chunks.
             for index in 0..image.chunk_count() {
-                image.record_chunk(index, upload.manifest.chunk(index));
+                image.record_chunk_digest(index, upload.manifest.chunk(index));
             }
             Reader::new(plane, caller, Arc::clone(&image), Priority::Bulk).verify_in_background();
         }

@@ -57,7 +57,7 @@ impl AuthorizationCache {
     /// Drops the authorizations that are older than `grace`, then returns the state to persist, or `None` if it has not
     /// changed.
     pub(crate) fn take_unsaved_state(&self, grace: Duration) -> Option<SavedGrants> {
-        self.table.lock().save(self.salt, grace)
+        self.table.lock().take_unsaved_grants(self.salt, grace)
     }
 
     /// Invalidates all authorizations for an image that has changed. Each client must be checked with the upstream
@@ -100,7 +100,9 @@ impl AuthorizationCache {
         let table = self.table.lock();
         let own = table.grant(id, &caller.key);
         let grant = match own {
-            None if others && table.denial(id, &caller.key).is_none() => table.latest(id),
+            None if others && table.denial(id, &caller.key).is_none() => {
+                table.latest_image_grant(id)
+            }
             own => own,
         };
         grant.filter(|grant| grant.is_valid(grace)).cloned()

@@ -14,7 +14,7 @@ pub(crate) struct SubscriberKeys(Mutex<Vec<HeaderValue>>);
 impl SubscriberKeys {
     pub(crate) fn insert(&self, key: HeaderValue) {
         let mut keys = self.0.lock();
-        keys.retain(|other| project_of(other) != project_of(&key));
+        keys.retain(|other| subscriber_key_project(other) != subscriber_key_project(&key));
         keys.insert(0, key);
         keys.truncate(MAX_SUBSCRIBER_KEYS);
     }
@@ -26,11 +26,11 @@ impl SubscriberKeys {
     pub(crate) fn for_project(&self, project: &[u8]) -> Option<HeaderValue> {
         let keys = self.0.lock();
         keys.iter()
-            .find(|key| project_of(key) == Some(project))
+            .find(|key| subscriber_key_project(key) == Some(project))
             .cloned()
     }
 }
 
-fn project_of(key: &HeaderValue) -> Option<&[u8]> {
+fn subscriber_key_project(key: &HeaderValue) -> Option<&[u8]> {
     key.as_bytes().splitn(2, |byte| *byte == b'.').nth(1)
 }

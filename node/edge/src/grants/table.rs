@@ -163,7 +163,7 @@ impl GrantTable {
         entry.into_iter().flat_map(|entry| &entry.grants)
     }
 
-    pub(super) fn latest(&self, id: ImageId) -> Option<&Grant> {
+    pub(super) fn latest_image_grant(&self, id: ImageId) -> Option<&Grant> {
         let grants = self.images.get(&id)?.grants.values();
         grants.max_by_key(|grant| grant.requested_at)
     }
@@ -248,7 +248,8 @@ impl GrantTable {
         let entry = self.images.entry(id).or_default();
         let is_new = entry.ticket != ticket;
         for other in entry.grants.values_mut() {
-            let predates_protections = grant.hides_properties == Some(true) && other.hides_properties == Some(false);
+            let predates_protections =
+                grant.hides_properties == Some(true) && other.hides_properties == Some(false);
             other.invalidated |= is_new || other.tag != grant.tag || predates_protections;
             // Save memory by sharing one buffer among clients that got identical image records.
             if other.record == grant.record {
@@ -376,7 +377,11 @@ impl GrantTable {
         due.into_iter().map(|(_, entry)| entry).collect()
     }
 
-    pub(super) fn save(&mut self, salt: [u8; 32], grace: Duration) -> Option<SavedGrants> {
+    pub(super) fn take_unsaved_grants(
+        &mut self,
+        salt: [u8; 32],
+        grace: Duration,
+    ) -> Option<SavedGrants> {
         self.retain(|_, _, grant| grant.requested_at.elapsed() < grace);
         if !std::mem::take(&mut self.unsaved) {
             return None;
@@ -459,7 +464,7 @@ mod tests {
         let holds_after = |seconds: i64| {
             let mut table = GrantTable::new(10);
             table.put(IMAGE, [2; 32], grant(), None);
-            let mut saved = table.save([0; 32], HOUR).unwrap();
+            let mut saved = table.take_unsaved_grants([0; 32], HOUR).unwrap();
             saved.at.0 = saved.at.0.saturating_add_signed(-seconds * 1_000_000);
             let mut table = GrantTable::new(10);
             table.restore(saved);

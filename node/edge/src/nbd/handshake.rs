@@ -12,8 +12,9 @@ use glimpse_registry::image::ImageId;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{
-    Disk, DiskError, protocol_string,
+    Disk, DiskError,
     reply::{ALLOCATION_ID, Export},
+    sanitize_nbd_message,
 };
 
 const OPTION_MAGIC: u64 = u64::from_be_bytes(*b"IHAVEOPT");
@@ -108,7 +109,7 @@ impl<'a, D: Disk> Handshake<'a, D> {
             self.option = option;
             if option == OPT_EXPORT_NAME {
                 // NBD defines no error reply for `OPT_EXPORT_NAME`, so a failure closes the connection.
-                let export = self.open(&data).await.map_err(io::Error::other)?;
+                let export = self.open_export(&data).await.map_err(io::Error::other)?;
                 let mut info = size_and_flags(&export);
                 if flags & u32::from(NO_ZEROES) == 0 {
                     info.put_bytes(0, 124);
@@ -122,7 +123,10 @@ impl<'a, D: Disk> Handshake<'a, D> {
                 Err(OptionError::Unsupported) => self.queue_reply(REP_ERR_UNSUP, &[]),
                 Err(OptionError::Invalid) => self.queue_reply(REP_ERR_INVALID, &[]),
                 Err(OptionError::Export(reason)) => {
-                    self.queue_reply(REP_ERR_UNKNOWN, &[&protocol_string(&reason.to_string())]);
+                    self.queue_reply(
+                        REP_ERR_UNKNOWN,
+                        &[&sanitize_nbd_message(&reason.to_string())],
+                    );
                 }
             }
             let written = stream.write_all(&std::mem::take(&mut self.replies)).await;
@@ -170,7 +174,7 @@ impl<'a, D: Disk> Handshake<'a, D> {
         if data.len() != usize::from(requests) * 2 {
             return Err(OptionError::Invalid);
         }
-        let export = self.open(name).await.map_err(OptionError::Export)?;
+        let export = self.open_export(name).await.map_err(OptionError::Export)?;
         let sizes = BLOCK_SIZES.map(u32::to_be_bytes);
         let info = size_and_flags(&export);
         let sizes = sizes.as_flattened();
@@ -216,7 +220,7 @@ impl<'a, D: Disk> Handshake<'a, D> {
         Err(DiskError::Denied(reason.to_owned()))
     }
 
-    async fn open(&self, name: &[u8]) -> Result<Export<D>, DiskError> {
+    async fn open_export(&self, name: &[u8]) -> Result<Export<D>, DiskError> {
         let id = self.export_id(name)?;
         Ok(Export {
             disk: D::open(self.source, id, self.client).await?,

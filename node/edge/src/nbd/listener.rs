@@ -125,6 +125,12 @@ impl<D: Disk> Server<D> {
         let Some(export) = chosen.map_err(|_| ErrorKind::TimedOut)?? else {
             return Ok(());
         };
-        transmission::serve(&mut stream, &export, self.limits.in_flight, &self.counters).await
+        transmission::serve_nbd_requests(
+            &mut stream,
+            &export,
+            self.limits.in_flight,
+            &self.counters,
+        )
+        .await
     }
 }

@@ -65,7 +65,7 @@ pub(crate) fn chunk_spans(range: Range<u64>) -> impl Iterator<Item = (u32, Range
 }
 
 /// Converts an error message to a string that NBD allows, by removing NULs and truncating it to 256 characters.
-fn protocol_string(message: &str) -> Vec<u8> {
+fn sanitize_nbd_message(message: &str) -> Vec<u8> {
     let letters = message.chars().filter(|letter| *letter != '\0');
     letters.take(256).collect::<String>().into_bytes()
 }

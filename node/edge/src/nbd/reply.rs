@@ -7,8 +7,9 @@ use bytes::{BufMut as _, Bytes};
 use glimpse_cache::{CHUNK_SIZE, chunk_index};
 
 use super::{
-    Disk, DiskError, chunk_spans, protocol_string,
+    Disk, DiskError, chunk_spans,
     requests::{Command, MAX_PAYLOAD, Request},
+    sanitize_nbd_message,
 };
 
 const SIMPLE_MAGIC: u32 = 0x6744_6698;
@@ -64,7 +65,7 @@ impl Request {
 
 impl<D: Disk> Export<D> {
     /// Executes a request and returns its success reply.
-    pub(super) async fn execute(&self, request: Request) -> Result<Vec<Bytes>, NbdError> {
+    pub(super) async fn execute_request(&self, request: Request) -> Result<Vec<Bytes>, NbdError> {
         match request.command {
             Command::Read => {
                 let flags = if self.structured { DONT_FRAGMENT } else { 0 };
@@ -99,7 +100,7 @@ impl<D: Disk> Export<D> {
         if !self.structured {
             return simple_reply(request, number);
         }
-        let message = protocol_string(&error.to_string());
+        let message = sanitize_nbd_message(&error.to_string());
         let mut reply = structured_header(request, TYPE_ERROR, true, 6 + message.len());
         reply.put_u32(number);
         reply.put_u16(message.len() as u16);

@@ -27,7 +27,7 @@ const MAX_WRITE_BUFFERS: usize = 64;
 
 /// Serves NBD requests until the client disconnects. To bound memory, stops reading new requests while the replies that
 /// are not yet sent need `in_flight` chunks or more.
-pub(super) async fn serve(
+pub(super) async fn serve_nbd_requests(
     stream: &mut CountedStream,
     export: &Export<impl Disk>,
     in_flight: usize,
@@ -35,11 +35,14 @@ pub(super) async fn serve(
 ) -> io::Result<()> {
     let answer = |request: Request| async move {
         counters.requests.inc();
-        let reply = export.execute(request).await.unwrap_or_else(|cause| {
-            counters.errors.inc();
-            tracing::debug!(?request, %cause, "an NBD request failed");
-            vec![export.error_reply(request, &cause)]
-        });
+        let reply = export
+            .execute_request(request)
+            .await
+            .unwrap_or_else(|cause| {
+                counters.errors.inc();
+                tracing::debug!(?request, %cause, "an NBD request failed");
+                vec![export.error_reply(request, &cause)]
+            });
         (reply, request.buffered_chunk_count())
     };
     let mut requests = RequestParser::new();

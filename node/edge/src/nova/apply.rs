@@ -13,7 +13,7 @@ use std::{
 
 use super::{
     Nova,
-    base::if_exists,
+    base::not_found_as_none,
     lazy::{LazyImages, LazyState},
     plan::{Attachment, FileAction},
     report::State,
@@ -27,7 +27,7 @@ use super::{
 pub(super) type Withdrawals = HashMap<PathBuf, (Instant, SystemTime)>;
 
 /// Carries out `action`. Returns true if an entry was removed.
-pub(super) fn apply(
+pub(super) fn apply_file_action(
     nova: &Nova,
     lazy: &LazyImages,
     found: &ScannedFile<'_>,
@@ -42,7 +42,7 @@ pub(super) fn apply(
         FileAction::Refresh => file.touch_if_old(interval)?,
         FileAction::InstallFile | FileAction::InstallLink => {
             file.touch_if_old(interval)?;
-            let locked = nova.base.lock(file.name.id)?;
+            let locked = nova.base.lock_image_entry(file.name.id)?;
             let is_refused = action == FileAction::InstallLink
                 && lazy
                     .status(file.name)
@@ -71,15 +71,15 @@ pub(super) fn apply(
         }
         FileAction::RemoveLink => return remove_entry(nova, found),
         FileAction::Delete if found.status.is_some() => lazy.withdraw(file.name),
-        FileAction::Delete => if_exists(fs::remove_file(&file.path))?.unwrap_or_default(),
+        FileAction::Delete => not_found_as_none(fs::remove_file(&file.path))?.unwrap_or_default(),
     }
     Ok(false)
 }
 
 fn remove_entry(nova: &Nova, found: &ScannedFile<'_>) -> io::Result<bool> {
     let file = &found.file;
-    let locked = nova.base.lock(found.file.name.id)?;
-    let is_unused = file.attachment(locked.entry()?) == found.facts.attachment
+    let locked = nova.base.lock_image_entry(found.file.name.id)?;
+    let is_unused = file.relation_to_cache_entry(locked.entry()?) == found.facts.attachment
         && fs::metadata(&file.path)?.modified()? == file.modified
         && !Disks::scan(nova).may_use_image(file.name.id);
     if is_unused {
@@ -90,7 +90,7 @@ fn remove_entry(nova: &Nova, found: &ScannedFile<'_>) -> io::Result<bool> {
 
 /// Returns the state of a file's image after `action` has succeeded, with its reason. `no_links` is the reason why the
 /// edge can make no links, if there is one.
-pub(super) fn describe_state(
+pub(super) fn state_after_action(
     found: &ScannedFile<'_>,
     action: FileAction,
     no_links: Option<&str>,

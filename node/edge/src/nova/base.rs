@@ -33,7 +33,7 @@ const FILE_MODE: u32 = 0o644;
 const DIRECTORY_MODE: u32 = 0o755;
 
 /// Returns the name of an image's entry: the SHA-1 of its ID.
-pub(super) fn entry_name(id: ImageId) -> String {
+pub(super) fn nova_cache_file_name(id: ImageId) -> String {
     hex::encode(Sha1::digest(id.to_string().as_bytes()))
 }
 
@@ -75,8 +75,8 @@ impl BaseDirectory {
 
     /// Creates the directories that are missing in the instances directory, which itself must exist.
     pub(super) fn create_directories(&self) -> io::Result<()> {
-        self.check_user()
-            .map_err(|cause| with_path(&self.instances, &cause))?;
+        self.require_nova_user()
+            .map_err(|cause| add_path_to_error(&self.instances, &cause))?;
         let root = self.layout.root().to_owned();
         let images = self.layout.images();
         let seeds = self.seeds_directory();
@@ -87,7 +87,7 @@ impl BaseDirectory {
                     fs::set_permissions(path, Permissions::from_mode(DIRECTORY_MODE))
                 }),
             };
-            created.map_err(|cause| with_path(path, &cause))?;
+            created.map_err(|cause| add_path_to_error(path, &cause))?;
         }
         let base = fs::symlink_metadata(&self.path)?;
         if !base.is_dir() || base.dev() != fs::metadata(root)?.dev() {
@@ -102,7 +102,7 @@ impl BaseDirectory {
 
     /// Fails unless the edge runs as Nova's user. Nova could not open the lock files of another user. Root would also
     /// follow any link that Nova's user puts into these directories, and so write to files that this user cannot.
-    fn check_user(&self) -> io::Result<()> {
+    fn require_nova_user(&self) -> io::Result<()> {
         let user = geteuid();
         let instances = fs::metadata(&self.instances)?;
         let owner = instances.uid();
@@ -132,7 +132,7 @@ impl BaseDirectory {
             };
             // If Nova holds the lock, its download is about to replace the link.
             if !self.layout.backing_file(name).try_exists()?
-                && let Ok(locked) = self.lock(name.id)
+                && let Ok(locked) = self.lock_image_entry(name.id)
                 && locked.entry()? == Entry::Link(name)
             {
                 locked.remove()?;
@@ -143,8 +143,8 @@ impl BaseDirectory {
 
     /// Returns the entry of an image. Nova may change it at any time unless its lock is held.
     pub(super) fn entry(&self, id: ImageId) -> io::Result<Entry> {
-        let path = self.path.join(entry_name(id));
-        let Some(metadata) = if_exists(fs::symlink_metadata(&path))? else {
+        let path = self.path.join(nova_cache_file_name(id));
+        let Some(metadata) = not_found_as_none(fs::symlink_metadata(&path))? else {
             return Ok(Entry::Absent);
         };
         let target = metadata
@@ -156,8 +156,8 @@ impl BaseDirectory {
     }
 
     /// Takes Nova's lock for an image's entry, as oslo.concurrency does. Fails with `WouldBlock` after a short wait.
-    pub(super) fn lock(&self, id: ImageId) -> io::Result<LockedEntry<'_>> {
-        let name = entry_name(id);
+    pub(super) fn lock_image_entry(&self, id: ImageId) -> io::Result<LockedEntry<'_>> {
+        let name = nova_cache_file_name(id);
         let path = self.locks.join(format!("nova-{name}"));
         let began = Instant::now();
         loop {
@@ -203,12 +203,12 @@ impl BaseDirectory {
     /// Replaces the link to a lazy image with its backing file, which must be complete, verified and synced. Changes
     /// nothing if the entry is not that link.
     pub(super) fn replace_link(&self, name: ImageName) -> io::Result<()> {
-        let locked = self.lock(name.id)?;
+        let locked = self.lock_image_entry(name.id)?;
         if locked.entry()? != Entry::Link(name) {
             return Ok(());
         }
         let new = self.layout.root().join("entry.new");
-        if_exists(fs::remove_file(&new))?;
+        not_found_as_none(fs::remove_file(&new))?;
         fs::hard_link(self.layout.backing_file(name), &new)?;
         fs::rename(&new, &locked.path)?;
         locked.sync()
@@ -244,7 +244,7 @@ impl LockedEntry<'_> {
 
     /// Removes the entry, which the caller has checked to be the edge's.
     pub(super) fn remove(&self) -> io::Result<()> {
-        if_exists(fs::remove_file(&self.path))?;
+        not_found_as_none(fs::remove_file(&self.path))?;
         self.sync()
     }
 
@@ -253,7 +253,7 @@ impl LockedEntry<'_> {
     }
 }
 
-fn with_path(path: &Path, cause: &io::Error) -> io::Error {
+fn add_path_to_error(path: &Path, cause: &io::Error) -> io::Error {
     io::Error::new(cause.kind(), format!("{}: {cause}", path.display()))
 }
 
@@ -263,7 +263,7 @@ pub(super) fn disk_usage(metadata: &Metadata) -> u64 {
 }
 
 /// Turns the error for a missing file into `None`.
-pub(super) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub(super) fn not_found_as_none<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
         result => result.map(Some),

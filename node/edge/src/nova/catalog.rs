@@ -24,7 +24,7 @@ use tokio::{
 use super::{
     Nova, blocking,
     format::{self, QCOW2, RAW},
-    settings::fallback_mode,
+    settings::link_fallback_mode,
 };
 use crate::{caller::Caller, data::DataAttributes};
 
@@ -105,7 +105,7 @@ pub(super) async fn poll_upstream(nova: Arc<Nova>, listings: watch::Sender<Listi
                 .is_some_and(|since| since.elapsed() >= nova.config.poll_interval),
             failure: listed.as_ref().err().map(ToString::to_string),
             catalog: listed.ok().map(Arc::new).or(before),
-            has_fallback: fallback_mode(&settings, &nova.config).is_some(),
+            has_fallback: link_fallback_mode(&settings, &nova.config).is_some(),
         });
         let _ = timeout(nova.config.poll_interval, reachability.changed()).await;
     }
@@ -132,12 +132,12 @@ async fn list_images(nova: &Nova, settings: &NovaSettings) -> anyhow::Result<Cat
     }
     let mut found = Records::default();
     for visibility in visibilities {
-        list_visibility(nova, rules, &visibility, &mut found).await?;
+        list_images_with_visibility(nova, rules, &visibility, &mut found).await?;
     }
     for id in &settings.rescue_kernel_and_ramdisk {
         found.copied.extend(id.parse::<ImageId>().ok());
     }
-    let fallback = fallback_mode(settings, &nova.config);
+    let fallback = link_fallback_mode(settings, &nova.config);
     let mut catalog = Catalog::new();
     for (id, (record, mode)) in found.selected {
         let is_lazy = mode == NovaMode::Lazy;
@@ -155,7 +155,7 @@ async fn list_images(nova: &Nova, settings: &NovaSettings) -> anyhow::Result<Cat
     Ok(catalog)
 }
 
-async fn list_visibility(
+async fn list_images_with_visibility(
     nova: &Nova,
     rules: &[NovaRule],
     visibility: &str,

@@ -12,7 +12,7 @@ use std::{
 use bytes::Buf as _;
 use glimpse_mount::layout::linked_image;
 
-use super::base::{entry_name, if_exists};
+use super::base::{not_found_as_none, nova_cache_file_name};
 
 /// How much of a disk is read. QEMU puts the backing file's name right after the header and its few extensions.
 const MAX_HEADER_BYTES: u64 = 8 << 10;
@@ -24,22 +24,22 @@ pub(super) type BackingFiles = HashMap<String, Vec<String>>;
 
 /// Reads the header of every `disk*` file in the directories below `instances`. Fails if one cannot be read, because
 /// that disk may need any entry. Blocks on disk I/O.
-pub(super) fn scan(instances: &Path) -> io::Result<BackingFiles> {
+pub(super) fn scan_instance_disks(instances: &Path) -> io::Result<BackingFiles> {
     let mut found = BackingFiles::new();
     for folder in fs::read_dir(instances)? {
         let folder = folder?.path();
         if !folder.is_dir() || folder.ends_with("lost+found") {
             continue;
         }
-        let files =
-            if_exists(fs::read_dir(&folder)).map_err(|cause| read_error(&folder, &cause))?;
+        let files = not_found_as_none(fs::read_dir(&folder))
+            .map_err(|cause| read_error(&folder, &cause))?;
         for file in files.into_iter().flatten() {
             let file = file?;
             let path = file.path();
             if file.file_type().is_ok_and(|kind| kind.is_symlink())
                 && let Some(name) = fs::read_link(&path).ok().as_deref().and_then(linked_image)
             {
-                let entry = entry_name(name.id);
+                let entry = nova_cache_file_name(name.id);
                 if !path.ends_with(&entry) {
                     found.entry(entry).or_default();
                     found.entry(name.to_string()).or_default();
@@ -52,7 +52,7 @@ pub(super) fn scan(instances: &Path) -> io::Result<BackingFiles> {
             let mut header = Vec::new();
             let read = File::open(&path)
                 .and_then(|disk| disk.take(MAX_HEADER_BYTES).read_to_end(&mut header));
-            if_exists(read).map_err(|cause| read_error(&path, &cause))?;
+            not_found_as_none(read).map_err(|cause| read_error(&path, &cause))?;
             if let Some(name) = backing_name(&header) {
                 found
                     .entry(name)

@@ -106,7 +106,7 @@ impl FormatCheck {
 }
 
 /// Checks a raw or qcow2 image by its first chunk, which holds everything that identifies these formats.
-pub(super) fn check_first_chunk(
+pub(super) fn check_first_chunk_format(
     config: &Config,
     disk_format: &str,
     chunk: &[u8],

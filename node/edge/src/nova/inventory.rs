@@ -19,7 +19,7 @@ use rustix::{
 
 use super::{
     Nova,
-    base::{Entry, disk_usage, if_exists},
+    base::{Entry, disk_usage, not_found_as_none},
     catalog::Offer,
     format::{RAW, qemu_format, raw_disk_name},
     plan::Attachment,
@@ -63,7 +63,7 @@ impl OwnFile {
         (self.name == raw_disk_name(offer.name)).then_some(RAW)
     }
 
-    pub(super) fn attachment(&self, entry: Entry) -> Attachment {
+    pub(super) fn relation_to_cache_entry(&self, entry: Entry) -> Attachment {
         match entry {
             Entry::Absent => Attachment::Absent,
             Entry::Link(name) if name == self.name && self.seeded_as.is_none() => Attachment::Link,
@@ -126,7 +126,8 @@ pub(super) fn list_own_files(nova: &Nova, is_seeding: bool) -> io::Result<(Vec<O
         for found in fs::read_dir(folder)? {
             let found = found?;
             let (path, file_name) = (found.path(), found.file_name());
-            let Some(metadata) = if_exists(found.metadata())?.filter(fs::Metadata::is_file) else {
+            let Some(metadata) = not_found_as_none(found.metadata())?.filter(fs::Metadata::is_file)
+            else {
                 continue;
             };
             let text = file_name.to_str().unwrap_or_default();
@@ -135,7 +136,7 @@ pub(super) fn list_own_files(nova: &Nova, is_seeding: bool) -> io::Result<(Vec<O
                     if is_seeding {
                         partial_usage += disk_usage(&metadata);
                     } else {
-                        if_exists(fs::remove_file(&path))?.unwrap_or_default()
+                        not_found_as_none(fs::remove_file(&path))?.unwrap_or_default()
                     }
                     continue;
                 }
@@ -187,7 +188,7 @@ pub(super) fn has_space_for(nova: &Nova, bytes: u64) -> io::Result<bool> {
 }
 
 /// Locks the edge's directory for as long as the result lives. Hosts may share an instances directory.
-pub(super) fn lock(nova: &Nova) -> io::Result<File> {
+pub(super) fn lock_edge_directory(nova: &Nova) -> io::Result<File> {
     let path = nova.layout.root().join("edge.lock");
     let file = File::options().append(true).create(true).open(path)?;
     match file.try_lock() {

@@ -50,7 +50,7 @@ pub(super) enum FileAction {
     Delete,
 }
 
-pub(super) fn decide_file(file: FileFacts) -> FileAction {
+pub(super) fn choose_file_action(file: FileFacts) -> FileAction {
     let is_unwanted = file.is_wanted == Some(false);
     match file.attachment {
         Attachment::Link if !file.can_link && !file.has_disks => {
@@ -128,7 +128,7 @@ mod tests {
                 };
                 let is_ours = matches!(attachment, Link | File);
                 let may_install = attachment == Absent && is_wanted == Some(true) && suits_disks;
-                let is_allowed = match decide_file(file) {
+                let is_allowed = match choose_file_action(file) {
                     Keep => !(attachment == Link && !can_link && !has_disks),
                     Refresh => is_ours && is_wanted != Some(false),
                     InstallFile => may_install && is_complete,

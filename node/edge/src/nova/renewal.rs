@@ -10,7 +10,10 @@ use super::{Nova, base::Entry, blocking, catalog::Listing, scan::Disks};
 use crate::{account::AccountError, caller::Caller};
 
 /// Authorizes the edge's login for the cached images after each successful listing.
-pub(super) async fn run(nova: Arc<Nova>, mut listings: watch::Receiver<Listing>) {
+pub(super) async fn renew_authorizations_loop(
+    nova: Arc<Nova>,
+    mut listings: watch::Receiver<Listing>,
+) {
     let authorizations = &nova.plane.authorizations;
     let mut authorized = BTreeSet::new();
     while listings.changed().await.is_ok() {

@@ -54,7 +54,7 @@ pub(super) struct ImageReport {
 }
 
 /// Returns the finding for an instances directory that the edge cannot use.
-pub(super) fn unusable_directory(cause: &io::Error) -> Finding {
+pub(super) fn unusable_directory_finding(cause: &io::Error) -> Finding {
     let is_wrong_path = matches!(
         cause.kind(),
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
@@ -162,12 +162,12 @@ impl Report {
 }
 
 /// Adds the problems with the directories' permissions and Nova's settings to `found`. Blocks on disk I/O.
-pub(super) fn check_host(nova: &Nova, found: &mut Vec<Finding>) {
+pub(super) fn check_nova_host_setup(nova: &Nova, found: &mut Vec<Finding>) {
     // The directories in an unusable instances directory would only repeat its problem.
     if !found.iter().any(|known| known.subject == INSTANCES_PATH) {
         found.extend(check_directories(nova));
     }
-    found.extend(settings::check_settings(nova));
+    found.extend(settings::find_incompatible_settings(nova));
 }
 
 fn check_directories(nova: &Nova) -> Vec<Finding> {

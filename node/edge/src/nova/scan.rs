@@ -7,7 +7,7 @@ use glimpse_registry::image::ImageId;
 
 use super::{
     Nova,
-    base::entry_name,
+    base::nova_cache_file_name,
     catalog::{Catalog, Offer},
     disks::{self, BackingFiles},
     inventory::OwnFile,
@@ -20,12 +20,12 @@ pub(super) struct Disks(pub(super) io::Result<BackingFiles>);
 
 impl Disks {
     pub(super) fn scan(nova: &Nova) -> Self {
-        Self(disks::scan(&nova.base.instances))
+        Self(disks::scan_instance_disks(&nova.base.instances))
     }
 
     /// Returns true if a disk may have the image's entry as its backing file.
     pub(super) fn may_use_image(&self, id: ImageId) -> bool {
-        self.may_refer_to(&entry_name(id))
+        self.may_refer_to(&nova_cache_file_name(id))
     }
 
     /// Returns true if an instance may use a file of this name, as a backing file or through its own copy of a link.
@@ -36,7 +36,10 @@ impl Disks {
     /// Returns true if no disk can expect the image's entry in another format than `offer` has.
     pub(super) fn accept_format(&self, offer: &Offer) -> bool {
         self.0.as_ref().is_ok_and(|disks| {
-            let mut formats = disks.get(&entry_name(offer.name.id)).into_iter().flatten();
+            let mut formats = disks
+                .get(&nova_cache_file_name(offer.name.id))
+                .into_iter()
+                .flatten();
             formats.all(|format| format == offer.format)
         })
     }
@@ -96,7 +99,7 @@ pub(super) fn scan_files<'a>(
         let mut found = ScannedFile {
             facts: FileFacts {
                 is_wanted: catalog.map(|_| offer.is_ok()),
-                attachment: file.attachment(nova.base.entry(file.name.id)?),
+                attachment: file.relation_to_cache_entry(nova.base.entry(file.name.id)?),
                 is_complete,
                 is_open: !is_seed
                     && (lazy.is_in_use(file.name) || disks.may_refer_to(&file.name.to_string())),

@@ -55,7 +55,11 @@ pub(super) enum SeedError {
 }
 
 /// Seeds one image, using at most `free_space` bytes of disk space at any time.
-pub(super) async fn run(nova: Arc<Nova>, offer: Offer, free_space: u64) -> Result<(), SeedError> {
+pub(super) async fn seed_image(
+    nova: Arc<Nova>,
+    offer: Offer,
+    free_space: u64,
+) -> Result<(), SeedError> {
     let reader = nova.open_reader(offer.name, Priority::Prefetch).await?;
     let needed = reader.image.needed_bytes();
     if needed > free_space {
@@ -64,7 +68,7 @@ pub(super) async fn run(nova: Arc<Nova>, offer: Offer, free_space: u64) -> Resul
     let seeds = nova.base.seeds_directory();
     let mut path = inventory::partial_path(&nova);
     let mut file = create_file(&nova, &path).await?;
-    download(&nova, &offer, reader, &file).await?;
+    download_and_verify(&nova, &offer, reader, &file).await?;
     if offer.needs_conversion() {
         let source = std::mem::replace(&mut path, inventory::partial_path(&nova));
         let config = &nova.plane.config;
@@ -88,7 +92,7 @@ pub(super) async fn run(nova: Arc<Nova>, offer: Offer, free_space: u64) -> Resul
             .await
             .map_err(conversion_failed)?;
         blocking(move || fs::remove_file(source)).await?;
-        check_converted(&nova, path.clone()).await?;
+        check_converted_is_raw(&nova, path.clone()).await?;
     }
     let finish = move || {
         file.sync_all()?;
@@ -120,7 +124,7 @@ async fn create_file(nova: &Arc<Nova>, path: &Path) -> io::Result<Arc<File>> {
 }
 
 /// Writes the image's data to `file`, and checks the format and the hash of exactly the bytes that it writes.
-async fn download(
+async fn download_and_verify(
     nova: &Arc<Nova>,
     offer: &Offer,
     mut reader: Reader,
@@ -198,7 +202,7 @@ fn write_chunk(nova: &Nova, file: &File, offset: u64, bytes: &[u8]) -> io::Resul
 }
 
 /// Checks that a converted file is raw to Nova too. The virtual disk could itself be an image with a backing file.
-async fn check_converted(nova: &Nova, path: PathBuf) -> Result<(), SeedError> {
+async fn check_converted_is_raw(nova: &Nova, path: PathBuf) -> Result<(), SeedError> {
     let start = blocking(move || {
         let mut start = Vec::new();
         File::open(path)?
@@ -207,6 +211,6 @@ async fn check_converted(nova: &Nova, path: PathBuf) -> Result<(), SeedError> {
         Ok(start)
     });
     let start = start.await?;
-    let checked = format::check_first_chunk(&nova.plane.config, RAW, &start);
+    let checked = format::check_first_chunk_format(&nova.plane.config, RAW, &start);
     checked.map_err(|cause| SeedError::Refused(format!("after the conversion to raw: {cause}")))
 }

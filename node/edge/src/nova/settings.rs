@@ -20,7 +20,7 @@ pub(super) struct Fallback {
 }
 
 /// Returns what the edge does instead of making links, or `None` if links are safe or no rule asks for them.
-pub(super) fn fallback_mode(settings: &NovaSettings, config: &NovaConfig) -> Option<Fallback> {
+pub(super) fn link_fallback_mode(settings: &NovaSettings, config: &NovaConfig) -> Option<Fallback> {
     let instead = |mode, reason| Some(Fallback { mode, reason });
     if !config.has_mode(NovaMode::Lazy) {
         None
@@ -55,7 +55,7 @@ pub(super) fn fallback_mode(settings: &NovaSettings, config: &NovaConfig) -> Opt
 }
 
 /// Returns the settings of Nova and SELinux that do not work with `[edge.nova]`. Blocks on disk I/O.
-pub(super) fn check_settings(nova: &Nova) -> Vec<Finding> {
+pub(super) fn find_incompatible_settings(nova: &Nova) -> Vec<Finding> {
     let mut found = Vec::new();
     let mut makes_links = nova.config.has_mode(NovaMode::Lazy);
     if let Some(path) = &nova.config.nova_config {
@@ -64,8 +64,8 @@ pub(super) fn check_settings(nova: &Nova) -> Vec<Finding> {
         };
         match NovaSettings::read(path) {
             Ok(settings) => {
-                makes_links &= fallback_mode(&settings, &nova.config).is_none();
-                report_conflicts(&settings, nova, add);
+                makes_links &= link_fallback_mode(&settings, &nova.config).is_none();
+                report_setting_conflicts(&settings, nova, add);
             }
             Err(cause) => add(
                 format!("cannot be read: {cause}"),
@@ -93,7 +93,7 @@ fn selinux_denies_fuse() -> bool {
 }
 
 /// Calls `add` with each problem and its remedy.
-fn report_conflicts(
+fn report_setting_conflicts(
     settings: &NovaSettings,
     nova: &Nova,
     mut add: impl FnMut(String, &'static str),
@@ -128,7 +128,7 @@ fn report_conflicts(
             SAME_VALUE,
         );
     }
-    if let Some(Fallback { mode, reason }) = fallback_mode(settings, config) {
+    if let Some(Fallback { mode, reason }) = link_fallback_mode(settings, config) {
         if mode == NovaMode::Seed {
             add(
                 format!("makes the edge seed its lazy images: {reason}"),

@@ -107,7 +107,7 @@ impl Updater {
     }
 
     /// Updates Nova's cache. `no_links` is the reason why the edge can make no links, if there is one.
-    pub(super) fn update(
+    pub(super) fn update_nova_cache(
         &mut self,
         catalog: Option<&Catalog>,
         no_links: Option<&'static str>,
@@ -137,7 +137,7 @@ impl Updater {
         let mut handled = HashSet::new();
         for found in &mut files {
             self.recheck_offer(found, &host, &mut outcome);
-            if self.update_file(found, &host, &mut outcome) {
+            if self.reconcile_cache_file(found, &host, &mut outcome) {
                 handled.insert(found.file.name.id);
             }
         }
@@ -145,7 +145,7 @@ impl Updater {
         for (id, selected) in catalog.into_iter().flatten() {
             if !handled.contains(id) {
                 let (state, reason) = match &selected.offer {
-                    Ok(offer) => self.update_image(offer, &host, &mut outcome)?,
+                    Ok(offer) => self.plan_image_without_file(offer, &host, &mut outcome)?,
                     Err(reason) => (State::Skipped, Some((*reason).to_owned())),
                 };
                 outcome.report.set_state(*id, state, reason);
@@ -229,19 +229,20 @@ impl Updater {
     }
 
     /// Decides on one file and acts. Returns true if its image must not get another file now.
-    fn update_file(
+    fn reconcile_cache_file(
         &mut self,
         found: &ScannedFile<'_>,
         host: &HostFacts,
         outcome: &mut Outcome,
     ) -> bool {
         let id = found.file.name.id;
-        let action = plan::decide_file(found.facts);
-        let applied = apply::apply(&self.nova, &self.lazy, found, action, &mut self.withdrawals);
+        let action = plan::choose_file_action(found.facts);
+        let applied =
+            apply::apply_file_action(&self.nova, &self.lazy, found, action, &mut self.withdrawals);
         let (state, reason) = match applied {
             Ok(has_removed) => {
                 outcome.has_removed |= has_removed;
-                apply::describe_state(found, action, host.no_links)
+                apply::state_after_action(found, action, host.no_links)
             }
             Err(cause) if matches!(cause.kind(), WouldBlock | AlreadyExists) => {
                 (State::Waiting, Some(cause.to_string()))
@@ -264,7 +265,7 @@ impl Updater {
     }
 
     /// Decides on an image that has no file, and returns its state with the reason.
-    fn update_image(
+    fn plan_image_without_file(
         &mut self,
         offer: &Offer,
         host: &HostFacts,

@@ -80,13 +80,13 @@ impl NovaCache {
     /// Returns the findings for `glimpse doctor`. Blocks on disk I/O.
     pub(crate) fn findings(&self) -> Vec<Finding> {
         let mut found = self.report.lock().findings();
-        report::check_host(&self.nova, &mut found);
+        report::check_nova_host_setup(&self.nova, &mut found);
         found
     }
 
     /// Runs until the future is dropped. Removes the links that no disk uses once `stopping` is cancelled.
     pub(crate) async fn run(self: Arc<Self>, stopping: CancellationToken) {
-        let (_lock, lazy, is_on_network) = self.open().await;
+        let (_lock, lazy, is_on_network) = self.acquire_directories().await;
         self.lazy.get_or_init(|| Arc::clone(&lazy));
         let mut tasks = JoinSet::new();
         let (listing_sender, listing_receiver) = watch::channel(Listing::default());
@@ -95,7 +95,7 @@ impl NovaCache {
             listing_sender,
         ));
         if self.nova.authorizer.offline.is_some() {
-            tasks.spawn(renewal::run(
+            tasks.spawn(renewal::renew_authorizations_loop(
                 Arc::clone(&self.nova),
                 listing_receiver.clone(),
             ));
@@ -113,12 +113,12 @@ impl NovaCache {
     }
 
     /// Waits until the edge has its directories to itself. They may appear only after the edge has started.
-    async fn open(&self) -> (File, Arc<LazyImages>, bool) {
+    async fn acquire_directories(&self) -> (File, Arc<LazyImages>, bool) {
         loop {
             let nova = Arc::clone(&self.nova);
             let opened = blocking(move || {
                 nova.base.create_directories()?;
-                let lock = inventory::lock(&nova)?;
+                let lock = inventory::lock_edge_directory(&nova)?;
                 let is_on_network = inventory::is_on_network(&nova.base.instances)?;
                 Ok((lock, LazyImages::open(&nova), is_on_network))
             });
@@ -150,7 +150,7 @@ impl NovaCache {
             let unusable = if is_on_network {
                 Some(ON_NETWORK)
             } else {
-                (!self.listen(lazy, &mut serving)).then_some(NO_SOCKET)
+                (!self.serve_mount_socket(lazy, &mut serving)).then_some(NO_SOCKET)
             };
             let listed = listing.borrow_and_update().clone();
             let mount = check_mount(nova, &mut mount_check).await;
@@ -164,8 +164,12 @@ impl NovaCache {
                 .or(is_stopping.then_some(STOPPING))
                 .or(cannot_fetch.then_some(NO_UPSTREAM));
             let shared = Arc::clone(&updater);
-            let updated =
-                blocking(move || shared.lock().update(catalog.as_deref(), no_links)).await;
+            let updated = blocking(move || {
+                shared
+                    .lock()
+                    .update_nova_cache(catalog.as_deref(), no_links)
+            })
+            .await;
             let mut outcome = updated.unwrap_or_else(|cause| failed_outcome(&cause));
             outcome.report.is_mounted = mount.is_mounted;
             outcome.report.lacks_standby = mount.is_mounted && !mount.has_standby;
@@ -185,7 +189,7 @@ impl NovaCache {
             nova.plane.metrics.nova_updates.inc();
             if let Some((offer, free_space)) = outcome.seed {
                 updater.lock().seeding = Some(offer.clone());
-                seeding.spawn(seed::run(Arc::clone(nova), offer, free_space));
+                seeding.spawn(seed::seed_image(Arc::clone(nova), offer, free_space));
             }
             if offering.is_empty() && !outcome.offers.is_empty() && std::mem::take(&mut may_offer) {
                 offering.spawn(create_backing_files(Arc::clone(lazy), outcome.offers));
@@ -211,9 +215,9 @@ impl NovaCache {
     }
 
     /// Starts serving the mount's socket in `serving`, unless that has been done. Returns true if it is served.
-    fn listen(&self, lazy: &Arc<LazyImages>, serving: &mut JoinSet<()>) -> bool {
+    fn serve_mount_socket(&self, lazy: &Arc<LazyImages>, serving: &mut JoinSet<()>) -> bool {
         if serving.is_empty() {
-            match lazy.bind() {
+            match lazy.bind_mount_socket() {
                 Ok(serve) => drop(serving.spawn(serve)),
                 Err(cause) => {
                     let path = self.nova.layout.socket();
@@ -272,7 +276,7 @@ fn failed_outcome(cause: &io::Error) -> Outcome {
     outcome
         .report
         .problems
-        .push(report::unusable_directory(cause));
+        .push(report::unusable_directory_finding(cause));
     outcome
 }
 

@@ -30,7 +30,7 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
     let named: Vec<_> = named
         .filter_map(|name| HeaderName::from_bytes(name.trim_ascii()).ok())
         .collect();
-    remove_matching(headers, |name| {
+    remove_matching_headers(headers, |name| {
         HOP_BY_HOP.contains(&name.as_str()) || named.contains(name)
     });
 }
@@ -38,7 +38,7 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
 /// Removes the headers in which a proxy describes its client, such as `X-Forwarded-For`, because the upstream may trust
 /// forged ones that come through this edge. Also removes names with `_`, which WSGI treats like `-`.
 pub(crate) fn remove_proxy_only_headers(headers: &mut HeaderMap, passes_identity: bool) {
-    remove_matching(headers, |name| {
+    remove_matching_headers(headers, |name| {
         let name = name.as_str();
         name.contains('_')
             || name.starts_with("x-forwarded-")
@@ -47,7 +47,7 @@ pub(crate) fn remove_proxy_only_headers(headers: &mut HeaderMap, passes_identity
     });
 }
 
-fn remove_matching(headers: &mut HeaderMap, matches: impl Fn(&HeaderName) -> bool) {
+fn remove_matching_headers(headers: &mut HeaderMap, matches: impl Fn(&HeaderName) -> bool) {
     let names: Vec<_> = headers
         .keys()
         .filter(|name| matches(name))

@@ -63,7 +63,7 @@ pub(crate) async fn proxy_request(
             biased;
             Some((status, mut headers)) = interims.recv() => {
                 if status == StatusCode::CONTINUE {
-                    outgoing.iter().for_each(OutgoingBody::release);
+                    outgoing.iter().for_each(OutgoingBody::allow_forwarding);
                 } else if let Some(client) = client.filter(|_| head.version == http::Version::HTTP_11) {
                     fields::remove_hop_by_hop(&mut headers);
                     Links::new(plane, &head.headers).rewrite_locations(&mut headers);
@@ -91,7 +91,8 @@ async fn relay_response(
     }
     head.version = http::Version::HTTP_11;
     fields::remove_hop_by_hop(&mut head.headers);
-    head.headers.append(header::VIA, plane.upstream.via());
+    head.headers
+        .append(header::VIA, plane.upstream.via_header_entry());
     let links = Links::new(plane, &request.headers);
     if head.status.is_redirection() && head.status != StatusCode::MULTIPLE_CHOICES {
         links.rewrite_redirect(&mut head.headers, body.endpoint())?;

@@ -85,7 +85,7 @@ impl OutgoingBody {
     }
 
     /// Lets the client's body be read and forwarded. Call it when the upstream has sent `100 Continue`.
-    pub(super) fn release(&self) {
+    pub(super) fn allow_forwarding(&self) {
         set_gate_if_closed(&self.gate, Gate::Open);
     }
 

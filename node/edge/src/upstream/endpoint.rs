@@ -186,7 +186,7 @@ impl Endpoint {
 
     /// Awaits `exchange` with this endpoint, and checks the endpoint's health whenever it has been silent for
     /// `interval` meanwhile. Without regular checks, nothing else would abort a request to an endpoint that is down.
-    pub(crate) async fn monitor<T>(
+    pub(crate) async fn await_with_health_checks<T>(
         self: &Arc<Self>,
         interval: Duration,
         exchange: impl Future<Output = T>,

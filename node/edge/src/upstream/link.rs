@@ -86,7 +86,7 @@ pub(crate) struct LinkPolicy {
 }
 
 impl LinkPolicy {
-    fn limit(&self) -> usize {
+    fn concurrency_limit(&self) -> usize {
         self.max_concurrency.min(self.concurrency as usize)
     }
 
@@ -105,7 +105,7 @@ impl PermitPolicy for LinkPolicy {
     type Request = (Priority, Option<Project>);
 
     fn can_skip_queue(&self, in_use: usize) -> bool {
-        in_use < self.limit() && self.waiting.iter().all(RoundRobin::is_empty)
+        in_use < self.concurrency_limit() && self.waiting.iter().all(RoundRobin::is_empty)
     }
 
     fn enqueue(&mut self, (priority, project): &Self::Request, waiter: Waiter<Self>) {
@@ -118,9 +118,9 @@ impl PermitPolicy for LinkPolicy {
     }
 
     fn dequeue(&mut self, in_use: usize) -> Option<Waiter<Self>> {
-        let allowed: &[Priority] = if in_use < self.limit() {
+        let allowed: &[Priority] = if in_use < self.concurrency_limit() {
             &Priority::ALL
-        } else if in_use < self.limit() + BOOT_RESERVED_PERMITS {
+        } else if in_use < self.concurrency_limit() + BOOT_RESERVED_PERMITS {
             &[Priority::Boot]
         } else {
             return None;
@@ -191,7 +191,9 @@ impl Link {
 
     /// Returns how many chunks one request should ask for at most.
     pub(crate) fn batch_size(&self) -> usize {
-        let limit = self.permits.with_policy(|policy, _| policy.limit());
+        let limit = self
+            .permits
+            .with_policy(|policy, _| policy.concurrency_limit());
         limit.div_ceil(BATCH_DIVISOR).min(MAX_CHUNKS_PER_REQUEST)
     }
 
@@ -204,7 +206,7 @@ impl Link {
 
     /// Drops the concurrency limit to its minimum after an outage, because the link's capacity is then unknown and all
     /// edges of the site resume their queued fetches at once.
-    pub(super) fn reset(&self) {
+    pub(super) fn reset_concurrency(&self) {
         self.permits.with_policy(|policy, _| {
             (policy.concurrency, policy.fastest) = (MIN_CONCURRENCY, Duration::MAX);
         });
@@ -231,7 +233,7 @@ impl Link {
             let waiting = policy.waiting.iter().flat_map(RoundRobin::queues).flatten();
             LinkStatus {
                 bytes: self.bytes.get(),
-                parallel: policy.limit(),
+                parallel: policy.concurrency_limit(),
                 in_flight,
                 waiting: waiting.filter(|waiter| !waiter.is_closed()).count(),
                 rate: self.rate(),
@@ -318,7 +320,7 @@ mod tests {
         assert_eq!(after(900, 40), 16);
         assert_eq!(after(3000, 30), 2);
         assert_eq!(after(900, 4), 4);
-        link.reset();
+        link.reset_concurrency();
         assert_eq!(link.status().parallel, 2);
     }
 

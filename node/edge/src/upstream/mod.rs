@@ -59,7 +59,7 @@ impl Upstream {
     }
 
     /// Returns the entry that this edge adds to `Via`.
-    pub(crate) fn via(&self) -> HeaderValue {
+    pub(crate) fn via_header_entry(&self) -> HeaderValue {
         self.via.clone()
     }
 
@@ -140,7 +140,9 @@ impl Upstream {
                 return Err(EdgeError::Offline);
             };
             let mut request = make();
-            request.headers_mut().append(header::VIA, self.via());
+            request
+                .headers_mut()
+                .append(header::VIA, self.via_header_entry());
             let is_harmless =
                 request.method().is_safe() && http_body::Body::is_end_stream(request.body());
             let failed = match endpoint.send(request, pool).await {
@@ -158,7 +160,7 @@ impl Upstream {
     /// Checks the health of one address and updates the edge's offline state. Returns the probe's response if this call
     /// sent a probe and it succeeded.
     pub(crate) async fn check_health(&self, endpoint: &Arc<Endpoint>) -> Option<Response<Bytes>> {
-        let response = endpoint.check_health(Some(self.via())).await;
+        let response = endpoint.check_health(Some(self.via_header_entry())).await;
         self.update_reachability();
         response
     }
@@ -175,7 +177,7 @@ impl Upstream {
                     let seconds = since.elapsed().as_secs();
                     tracing::info!(seconds, "the upstream is reachable again");
                     (reach.offline_since, reach.recovered_at) = (None, Some(Instant::now()));
-                    self.link.reset();
+                    self.link.reset_concurrency();
                 }
                 (None, false) | (Some(_), true) => return false,
             }

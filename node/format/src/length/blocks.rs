@@ -13,8 +13,8 @@ const VDI_SIGNATURE: u64 = 0x0001_0001_beda_107f;
 /// The lower of the two entries that mark a VDI block without data.
 const VDI_DISCARDED: u64 = 0xffff_fffe;
 
-pub(super) fn vhd() -> Box<dyn MinLength> {
-    Walk::boxed(0, 512, read_vhd_footer_copy)
+pub(super) fn vhd_length_parser() -> Box<dyn MinLength> {
+    Walk::starting_at_header(0, 512, read_vhd_footer_copy)
 }
 
 fn read_vhd_footer_copy(walk: &mut Walk<Geometry>, _: u64, footer: &[u8]) -> Option<u64> {
@@ -58,8 +58,8 @@ impl BlockMap {
     }
 }
 
-pub(super) fn vdi() -> Box<dyn MinLength> {
-    Walk::boxed(0, 0x188, read_vdi_header)
+pub(super) fn vdi_length_parser() -> Box<dyn MinLength> {
+    Walk::starting_at_header(0, 0x188, read_vdi_header)
 }
 
 fn read_vdi_header(walk: &mut Walk<BlockMap>, _: u64, header: &[u8]) -> Option<u64> {
@@ -86,8 +86,8 @@ fn read_vdi_block(walk: &mut Walk<BlockMap>, index: u64, entry: &[u8]) -> Option
     walk.state.block_end(entry, index)
 }
 
-pub(super) fn ploop() -> Box<dyn MinLength> {
-    Walk::boxed(0, 64, read_ploop_header)
+pub(super) fn ploop_length_parser() -> Box<dyn MinLength> {
+    Walk::starting_at_header(0, 64, read_ploop_header)
 }
 
 fn read_ploop_header(walk: &mut Walk<BlockMap>, _: u64, header: &[u8]) -> Option<u64> {

@@ -31,17 +31,17 @@ impl Default for LengthCheck {
     fn default() -> Self {
         Self {
             formats: vec![
-                ("qcow2", qcow::version_2()),
-                ("qcow", qcow::version_1()),
-                ("vhd", blocks::vhd()),
-                ("vhdx", vhdx::start()),
-                ("vmdk", vmdk::start()),
-                ("vdi", blocks::vdi()),
-                ("ploop", blocks::ploop()),
-                ("luks", raw::luks()),
-                ("tar", raw::tar()),
-                ("iso", raw::iso()),
-                ("gpt", raw::partitions()),
+                ("qcow2", qcow::qcow2_length_parser()),
+                ("qcow", qcow::qcow1_length_parser()),
+                ("vhd", blocks::vhd_length_parser()),
+                ("vhdx", vhdx::vhdx_length_parser()),
+                ("vmdk", vmdk::vmdk_length_parser()),
+                ("vdi", blocks::vdi_length_parser()),
+                ("ploop", blocks::ploop_length_parser()),
+                ("luks", raw::luks_length_parser()),
+                ("tar", raw::tar_length_parser()),
+                ("iso", raw::iso_length_parser()),
+                ("gpt", raw::partitioned_disk_length_parser()),
             ],
         }
     }

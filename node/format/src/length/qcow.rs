@@ -37,11 +37,11 @@ impl Qcow {
     }
 }
 
-pub(super) fn version_2() -> Box<dyn MinLength> {
-    Walk::boxed(0, 104, read_header)
+pub(super) fn qcow2_length_parser() -> Box<dyn MinLength> {
+    Walk::starting_at_header(0, 104, read_qcow2_header)
 }
 
-fn read_header(walk: &mut Walk<Qcow>, _: u64, header: &[u8]) -> Option<u64> {
+fn read_qcow2_header(walk: &mut Walk<Qcow>, _: u64, header: &[u8]) -> Option<u64> {
     let version = be32(header.strip_prefix(b"QFI\xfb")?, 0)?;
     let features = match version {
         2 => 0,
@@ -95,7 +95,7 @@ fn read_refcount(walk: &mut Walk<Qcow>, cluster: u64, count: &[u8]) -> Option<u6
 
 fn read_l1(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Option<u64> {
     let start = entry_offset(entry)?;
-    if walk.has_passed(start) {
+    if walk.has_passed_offset(start) {
         walk.state.has_missed_table = true;
     }
     let clusters = indexes_of_table(index, walk.state.l2_entries)?;
@@ -136,8 +136,8 @@ fn low_bits(value: u64, count: u64) -> u64 {
     value & ((1_u64 << count) - 1)
 }
 
-pub(super) fn version_1() -> Box<dyn MinLength> {
-    Walk::boxed(0, 48, read_v1_header)
+pub(super) fn qcow1_length_parser() -> Box<dyn MinLength> {
+    Walk::starting_at_header(0, 48, read_v1_header)
 }
 
 fn read_v1_header(walk: &mut Walk<Qcow>, _: u64, header: &[u8]) -> Option<u64> {

@@ -8,8 +8,8 @@ use super::{
 const GPT_PROTECTIVE: u8 = 0xee;
 const GPT_ENTRY_BYTES: usize = 128;
 
-pub(super) fn iso() -> Box<dyn MinLength> {
-    Walk::<()>::boxed(32 * 1024, 132, |_, _, descriptor| {
+pub(super) fn iso_length_parser() -> Box<dyn MinLength> {
+    Walk::<()>::starting_at_header(32 * 1024, 132, |_, _, descriptor| {
         let blocks = le32(descriptor, 80)?;
         let block_size = le16(descriptor, 128)?;
         let is_primary = descriptor.starts_with(b"\x01CD001");
@@ -18,8 +18,8 @@ pub(super) fn iso() -> Box<dyn MinLength> {
 }
 
 /// A LUKS header gives the start of the payload, but not its length.
-pub(super) fn luks() -> Box<dyn MinLength> {
-    Walk::<()>::boxed(0, 108, |_, _, header| {
+pub(super) fn luks_length_parser() -> Box<dyn MinLength> {
+    Walk::<()>::starting_at_header(0, 108, |_, _, header| {
         let payload = be32(header, 104)? * SECTOR;
         header.starts_with(b"LUKS\xba\xbe\0\x01").then_some(payload)
     })
@@ -27,8 +27,8 @@ pub(super) fn luks() -> Box<dyn MinLength> {
 
 /// A disk must contain its partitions. The backup GPT is not required, because a disk works without it and images are
 /// often trimmed after their last partition.
-pub(super) fn partitions() -> Box<dyn MinLength> {
-    Walk::boxed(0, 512, read_mbr)
+pub(super) fn partitioned_disk_length_parser() -> Box<dyn MinLength> {
+    Walk::starting_at_header(0, 512, read_mbr)
 }
 
 fn read_mbr(walk: &mut Walk<()>, _: u64, sector: &[u8]) -> Option<u64> {
@@ -64,8 +64,8 @@ fn read_gpt_entry(_: &mut Walk<()>, _: u64, entry: &[u8]) -> Option<u64> {
 }
 
 /// An archive must contain each member whose header it has. The state is the offset of the next header.
-pub(super) fn tar() -> Box<dyn MinLength> {
-    Walk::boxed(0, 512, read_tar_header)
+pub(super) fn tar_length_parser() -> Box<dyn MinLength> {
+    Walk::starting_at_header(0, 512, read_tar_header)
 }
 
 fn read_tar_header(walk: &mut Walk<u64>, _: u64, header: &[u8]) -> Option<u64> {
@@ -76,7 +76,7 @@ fn read_tar_header(walk: &mut Walk<u64>, _: u64, header: &[u8]) -> Option<u64> {
         // Links, devices, directories and pipes have no data.
         b'1'..=b'6' => 0,
         // Files and long names.
-        0 | b'0' | b'K' | b'L' | b'g' | b'x' => tar_size(header.get(124..136)?)?,
+        0 | b'0' | b'K' | b'L' | b'g' | b'x' => parse_tar_size(header.get(124..136)?)?,
         _ => return None,
     };
     let end = walk.state.checked_add(SECTOR)?.checked_add(size)?;
@@ -87,7 +87,7 @@ fn read_tar_header(walk: &mut Walk<u64>, _: u64, header: &[u8]) -> Option<u64> {
 }
 
 /// Parses a size, which is octal text, or binary for 8 GiB and more.
-fn tar_size(field: &[u8]) -> Option<u64> {
+fn parse_tar_size(field: &[u8]) -> Option<u64> {
     if let Some(binary) = field.strip_prefix(b"\x80\0\0\0") {
         return be64(binary, 0);
     }

@@ -32,7 +32,7 @@ struct VhdxTables {
 
 impl VhdxTables {
     /// Returns where the last block ends, or `None` until the BAT and all three sizes are known.
-    fn end(&self) -> Option<u64> {
+    fn last_block_end(&self) -> Option<u64> {
         let (start, index) = self.last_block.filter(|_| self.sector > 0)?;
         // After this many entries for blocks, the BAT has one for a sector bitmap.
         let ratio = (SECTORS_PER_BITMAP * self.sector).checked_div(self.geometry.block)?;
@@ -40,8 +40,8 @@ impl VhdxTables {
     }
 }
 
-pub(super) fn start() -> Box<dyn MinLength> {
-    Walk::boxed(0, 8, read_magic)
+pub(super) fn vhdx_length_parser() -> Box<dyn MinLength> {
+    Walk::starting_at_header(0, 8, read_magic)
 }
 
 fn read_magic(walk: &mut Walk<VhdxTables>, _: u64, magic: &[u8]) -> Option<u64> {
@@ -49,17 +49,22 @@ fn read_magic(walk: &mut Walk<VhdxTables>, _: u64, magic: &[u8]) -> Option<u64> 
         return None;
     }
     walk.require_table(REGION_TABLE, 16, 0..1, |walk, _, header| {
-        walk.require_table(REGION_TABLE + 16, 32, 0..le32(header, 8)?, read_region);
+        walk.require_table(
+            REGION_TABLE + 16,
+            32,
+            0..le32(header, 8)?,
+            read_vhdx_region_entry,
+        );
         None
     });
     Some(HEADER_SECTION)
 }
 
-fn read_region(walk: &mut Walk<VhdxTables>, _: u64, entry: &[u8]) -> Option<u64> {
+fn read_vhdx_region_entry(walk: &mut Walk<VhdxTables>, _: u64, entry: &[u8]) -> Option<u64> {
     let start = le64(entry, 16)?;
     let length = le32(entry, 24)?;
     match bytes_at::<16>(entry, 0)? {
-        BAT_REGION => walk.require_table(start, 8, 0..length / 8, read_block),
+        BAT_REGION => walk.require_table(start, 8, 0..length / 8, read_bat_entry),
         METADATA_REGION => {
             walk.state.metadata = start;
             walk.require_table(start, 32, 0..1, read_metadata_header);
@@ -69,11 +74,11 @@ fn read_region(walk: &mut Walk<VhdxTables>, _: u64, entry: &[u8]) -> Option<u64>
     start.checked_add(length)
 }
 
-fn read_block(walk: &mut Walk<VhdxTables>, index: u64, entry: &[u8]) -> Option<u64> {
+fn read_bat_entry(walk: &mut Walk<VhdxTables>, index: u64, entry: &[u8]) -> Option<u64> {
     let entry = le64(entry, 0).filter(|entry| *entry & STATE_MASK == FULLY_PRESENT)?;
     let block = Some((entry & OFFSET_MASK, index));
     walk.state.last_block = walk.state.last_block.max(block);
-    walk.state.end()
+    walk.state.last_block_end()
 }
 
 fn read_metadata_header(walk: &mut Walk<VhdxTables>, _: u64, header: &[u8]) -> Option<u64> {
@@ -87,15 +92,15 @@ fn read_metadata_entry(walk: &mut Walk<VhdxTables>, _: u64, entry: &[u8]) -> Opt
     match bytes_at::<16>(entry, 0)? {
         FILE_PARAMETERS => walk.read_if_present(start, 4, |walk, _, item| {
             walk.state.geometry.block = le32(item, 0)?;
-            walk.state.end()
+            walk.state.last_block_end()
         }),
         VIRTUAL_DISK_SIZE => walk.read_if_present(start, 8, |walk, _, item| {
             walk.state.geometry.disk = le64(item, 0)?;
-            walk.state.end()
+            walk.state.last_block_end()
         }),
         LOGICAL_SECTOR_SIZE => walk.read_if_present(start, 4, |walk, _, item| {
             walk.state.sector = le32(item, 0)?;
-            walk.state.end()
+            walk.state.last_block_end()
         }),
         _ => {}
     }

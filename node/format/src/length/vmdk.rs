@@ -20,11 +20,11 @@ struct Grains {
     last_marker: u64,
 }
 
-pub(super) fn start() -> Box<dyn MinLength> {
-    Walk::boxed(0, 512, read_header)
+pub(super) fn vmdk_length_parser() -> Box<dyn MinLength> {
+    Walk::starting_at_header(0, 512, read_vmdk_header)
 }
 
-fn read_header(walk: &mut Walk<Grains>, _: u64, header: &[u8]) -> Option<u64> {
+fn read_vmdk_header(walk: &mut Walk<Grains>, _: u64, header: &[u8]) -> Option<u64> {
     if !header.starts_with(b"KDMV") {
         return None;
     }
@@ -42,12 +42,12 @@ fn read_header(walk: &mut Walk<Grains>, _: u64, header: &[u8]) -> Option<u64> {
     };
     let grains = walk.state.geometry.block_count()?;
     let tables = grains.div_ceil(walk.state.per_table);
-    walk.require_table(directory, 4, 0..tables, read_directory);
+    walk.require_table(directory, 4, 0..tables, read_grain_directory_entry);
     // QEMU does not open a file that ends before the place of its first grain.
     in_bytes(64)
 }
 
-fn read_directory(walk: &mut Walk<Grains>, index: u64, entry: &[u8]) -> Option<u64> {
+fn read_grain_directory_entry(walk: &mut Walk<Grains>, index: u64, entry: &[u8]) -> Option<u64> {
     let grains = indexes_of_table(index, walk.state.per_table)?;
     walk.require_table(entry_offset(entry)?, 4, grains, read_grain);
     None
@@ -60,7 +60,7 @@ fn read_grain(walk: &mut Walk<Grains>, index: u64, entry: &[u8]) -> Option<u64> 
     }
     if walk.state.flags & HAS_MARKERS != 0 && start > walk.state.last_marker {
         let earlier = std::mem::replace(&mut walk.state.last_marker, start);
-        walk.cancel(earlier);
+        walk.cancel_table_read(earlier);
         walk.require_table(start, MARKER_BYTES, 0..1, |walk, _, marker| {
             Some(walk.state.last_marker + MARKER_BYTES as u64 + le32(marker, 8)?)
         });

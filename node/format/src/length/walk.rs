@@ -56,7 +56,11 @@ pub(super) struct Walk<S> {
 
 impl<S: Default + Send + 'static> Walk<S> {
     /// Starts with a header of `bytes` bytes at offset `start`.
-    pub(super) fn boxed(start: u64, bytes: usize, read: ReadEntry<S>) -> Box<dyn MinLength> {
+    pub(super) fn starting_at_header(
+        start: u64,
+        bytes: usize,
+        read: ReadEntry<S>,
+    ) -> Box<dyn MinLength> {
         let mut walk = Self::default();
         walk.read_if_present(start, bytes, read);
         Box::new(walk)
@@ -82,12 +86,12 @@ impl<S> Walk<S> {
             read,
         };
         self.min_length = self.min_length.max(table.end());
-        self.schedule(table);
+        self.schedule_table_read(table);
     }
 
     /// Announces a header that is read only if the file is long enough to have it.
     pub(super) fn read_if_present(&mut self, start: u64, bytes: usize, read: ReadEntry<S>) {
-        self.schedule(Table {
+        self.schedule_table_read(Table {
             next: start,
             entry_bytes: bytes,
             indexes: 0..1,
@@ -96,17 +100,17 @@ impl<S> Walk<S> {
     }
 
     /// Gives up reading the table that was announced at `start`.
-    pub(super) fn cancel(&mut self, start: u64) {
+    pub(super) fn cancel_table_read(&mut self, start: u64) {
         self.pending.remove(&start);
     }
 
     /// Returns true if it is too late to read a table at `start`.
-    pub(super) fn has_passed(&self, start: u64) -> bool {
+    pub(super) fn has_passed_offset(&self, start: u64) -> bool {
         start < self.current_end
     }
 
-    fn schedule(&mut self, table: Table<S>) {
-        if !self.has_passed(table.next) && self.pending.len() < MAX_PENDING_TABLES {
+    fn schedule_table_read(&mut self, table: Table<S>) {
+        if !self.has_passed_offset(table.next) && self.pending.len() < MAX_PENDING_TABLES {
             self.pending.entry(table.next).or_insert(table);
         }
     }
@@ -114,7 +118,7 @@ impl<S> Walk<S> {
     fn next_table(&mut self) -> Option<Table<S>> {
         loop {
             let (start, table) = self.pending.pop_first()?;
-            if !self.has_passed(start) {
+            if !self.has_passed_offset(start) {
                 self.current_end = table.end();
                 return Some(table);
             }

@@ -108,7 +108,7 @@ fn stored_data_is_inspected_only_in_bare_containers() {
 }
 
 #[test]
-fn rejection_happens_early() {
+fn bad_image_is_rejected_before_stream_ends() {
     let mut backed = qcow2(3);
     backed[15] = 1;
     let no_descriptor = {

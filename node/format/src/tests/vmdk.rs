@@ -7,7 +7,7 @@ fn rejection_for(descriptor: &str) -> String {
 }
 
 #[test]
-fn invalid_header_is_rejected() {
+fn invalid_vmdk_header_is_rejected() {
     for (offset, bytes, reason) in [
         (4, &0u32.to_le_bytes()[..], "version"),
         (4, &4u32.to_le_bytes(), "version"),
@@ -212,7 +212,7 @@ fn cve_2022_47951_any_separator_is_detected() {
 }
 
 #[test]
-fn cve_2022_47951_a_descriptor_is_seen_wherever_qemu_sees_it() {
+fn cve_2022_47951_detects_qemu_readable_descriptors() {
     let flat = FLAT.as_bytes();
     let with_start = |start: &[u8]| [start, flat].concat();
     for (what, data) in [

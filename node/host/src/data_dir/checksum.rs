@@ -10,14 +10,14 @@ use super::error::{DataDirError, damaged_file_error};
 const PREFIX: &str = "# crc32 ";
 
 /// Returns `text` with its checksum as a new first line.
-pub(super) fn prepend(text: &str) -> String {
+pub(super) fn prepend_checksum_line(text: &str) -> String {
     format!("{PREFIX}{:08x}\n{text}", crc32fast::hash(text.as_bytes()))
 }
 
 /// Fails if the content of the file begins with a checksum that does not match the rest.
-pub(super) fn verify(path: &Path, text: &str) -> Result<(), DataDirError> {
+pub(super) fn verify_checksum_line(path: &Path, text: &str) -> Result<(), DataDirError> {
     let (_, rest) = text.split_once('\n').unwrap_or_default();
-    if !text.starts_with(PREFIX) || prepend(rest) == text {
+    if !text.starts_with(PREFIX) || prepend_checksum_line(rest) == text {
         return Ok(());
     }
     let cause = "it does not match the checksum in its first line (after a deliberate edit, delete that line)";

@@ -52,7 +52,7 @@ pub(super) fn read_toml<T: DeserializeOwned>(
         return Ok(None);
     };
     let value = parse_toml(&path, &text)?;
-    checksum::verify(&path, &text)?;
+    checksum::verify_checksum_line(&path, &text)?;
     Ok(Some(value))
 }
 
@@ -68,7 +68,7 @@ pub(super) fn write_toml(
 ) -> Result<(), DataDirError> {
     let text =
         toml::to_string(value).map_err(|cause| damaged_file_error(&root.join(name), cause))?;
-    replace(root, name, &checksum::prepend(&text))
+    replace(root, name, &checksum::prepend_checksum_line(&text))
 }
 
 /// Durably removes a file from the data directory, if it exists.
@@ -91,7 +91,7 @@ pub fn replace(root: &Path, name: &str, text: &str) -> Result<(), DataDirError> 
 }
 
 /// Durably creates a directory that only its owner can access. Does not create parent directories.
-pub(super) fn make_folder(path: &Path) -> Result<(), DataDirError> {
+pub(super) fn create_private_directory(path: &Path) -> Result<(), DataDirError> {
     glimpse_store::file::disk::make_folder(path, 0o700).map_err(path_error(path))
 }
 

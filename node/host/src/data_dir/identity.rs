@@ -38,7 +38,7 @@ pub struct Identity {
 pub type Formats = BTreeMap<String, u32>;
 
 /// Returns the format versions that this build reads and writes.
-pub(super) fn supported_formats() -> Formats {
+pub(super) fn supported_format_versions() -> Formats {
     [
         ("log", glimpse_replication::LOG_FORMAT),
         ("commands", glimpse_registry::command::COMMAND_FORMAT.into()),
@@ -100,7 +100,7 @@ pub(super) fn read_identity(root: &Path) -> Result<Option<Identity>, DataDirErro
     let found: Versions = parse_toml(&path, &text)?;
     let log = root.join("registry/log");
     let in_log = glimpse_replication::found_log_format(&log).map_err(path_error(&log))?;
-    let unknown = unknown_formats(found.version, found.formats, in_log);
+    let unknown = describe_unsupported_versions(found.version, found.formats, in_log);
     if !unknown.is_empty() {
         return Err(DataDirError::Format {
             dir: root.to_owned(),
@@ -111,7 +111,7 @@ pub(super) fn read_identity(root: &Path) -> Result<Option<Identity>, DataDirErro
     if identity.raft_id == 0 {
         return Err(damaged_file_error(&path, "raft_id is 0"));
     }
-    for name in supported_formats().keys() {
+    for name in supported_format_versions().keys() {
         if !identity.formats.contains_key(name) {
             return Err(damaged_file_error(
                 &path,
@@ -119,14 +119,14 @@ pub(super) fn read_identity(root: &Path) -> Result<Option<Identity>, DataDirErro
             ));
         }
     }
-    checksum::verify(&path, &text)?;
+    checksum::verify_checksum_line(&path, &text)?;
     Ok(Some(identity))
 }
 
 /// Describes each format version that this build does not support. `in_log` is the version found in the log files
 /// themselves.
-fn unknown_formats(layout: u32, found: Formats, in_log: Option<u32>) -> Vec<String> {
-    let mut known = supported_formats();
+fn describe_unsupported_versions(layout: u32, found: Formats, in_log: Option<u32>) -> Vec<String> {
+    let mut known = supported_format_versions();
     known.insert("layout".to_owned(), FORMAT_VERSION);
     let in_log = in_log.map(|version| ("log".to_owned(), version));
     found

@@ -74,7 +74,7 @@ fn lock_error_names_holder_pid() {
 
 #[test]
 fn unknown_format_version_is_rejected() {
-    let known = super::supported_formats().into_keys();
+    let known = super::supported_format_versions().into_keys();
     for name in known.chain(["version".to_owned(), "edges".to_owned()]) {
         let temp = tempfile::tempdir().unwrap();
         drop(DataDir::open(temp.path(), NOW).unwrap());

@@ -52,7 +52,7 @@ impl Metrics {
         dropped.store(telemetry::dropped_lines(), Ordering::Relaxed);
         // Values that Linux does not provide are zero.
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let bytes = |name| status_bytes(&status, name).unwrap_or(0);
+        let bytes = |name| parse_proc_status_size(&status, name).unwrap_or(0);
         let open_files = std::fs::read_dir("/proc/self/fd").map_or(0, |fds| fds.count() as u64);
         for (gauge, value) in [
             (&self.process_resident, bytes("VmRSS:")),
@@ -81,7 +81,7 @@ impl Metrics {
 }
 
 /// Returns the size in the line of `/proc/self/status` that begins with `name`.
-fn status_bytes(status: &str, name: &str) -> Option<u64> {
+fn parse_proc_status_size(status: &str, name: &str) -> Option<u64> {
     let value = status.lines().find_map(|line| line.strip_prefix(name))?;
     let kib: u64 = value.trim().trim_end_matches(" kB").parse().ok()?;
     Some(kib << 10)

@@ -64,7 +64,7 @@ pub fn access_log() -> &'static AccessLog {
 }
 
 /// Installs the process's access log. Later calls have no effect.
-pub(super) fn install(shared: Arc<SharedLog>, human: bool, on: bool) {
+pub(super) fn install_access_log(shared: Arc<SharedLog>, human: bool, on: bool) {
     let sink = AccessSink {
         shared,
         human,
@@ -97,9 +97,9 @@ impl AccessLog {
         // Writing to a vector does not fail.
         shared.append_with(|out| {
             let _ = if *human {
-                write_human(out, now, access)
+                write_human_access_line(out, now, access)
             } else {
-                write_json(out, now, access)
+                write_json_access_line(out, now, access)
             };
         });
     }
@@ -127,7 +127,11 @@ fn write_time(out: &mut Vec<u8>, now: Duration) -> std::io::Result<()> {
 
 /// Writes an access log line as JSON, field by field. Generic formatting would cost as much as the metadata lookup of a
 /// small request.
-fn write_json(out: &mut Vec<u8>, now: Duration, access: &Access<'_>) -> std::io::Result<()> {
+fn write_json_access_line(
+    out: &mut Vec<u8>,
+    now: Duration,
+    access: &Access<'_>,
+) -> std::io::Result<()> {
     fn append_text(out: &mut Vec<u8>, before: &str, text: &str) {
         out.extend_from_slice(before.as_bytes());
         out.extend_from_slice(text.as_bytes());
@@ -172,7 +176,11 @@ fn write_json(out: &mut Vec<u8>, now: Duration, access: &Access<'_>) -> std::io:
     Ok(())
 }
 
-fn write_human(out: &mut Vec<u8>, now: Duration, access: &Access<'_>) -> std::io::Result<()> {
+fn write_human_access_line(
+    out: &mut Vec<u8>,
+    now: Duration,
+    access: &Access<'_>,
+) -> std::io::Result<()> {
     write_time(out, now)?;
     write!(
         out,

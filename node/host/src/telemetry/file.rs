@@ -85,7 +85,7 @@ impl FileSink {
 impl Write for FileSink {
     fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
         let result = self.append(lines);
-        self.failures.record(&result);
+        self.failures.report_first_failure(&result);
         result
     }
 

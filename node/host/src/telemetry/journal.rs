@@ -44,7 +44,7 @@ impl JournalSink {
     }
 
     fn send(&self, line: &[u8]) -> io::Result<usize> {
-        let entry = encode_entry(serde_json::from_slice(line)?);
+        let entry = encode_journal_entry(serde_json::from_slice(line)?);
         loop {
             match self.socket.send_to(entry.as_bytes(), &self.path) {
                 Err(cause) if cause.kind() == io::ErrorKind::Interrupted => {}
@@ -58,7 +58,7 @@ impl Write for JournalSink {
     fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
         for line in lines.split_inclusive(|byte| *byte == b'\n') {
             let result = self.send(line);
-            self.failures.record(&result);
+            self.failures.report_first_failure(&result);
             DROPPED.fetch_add(result.is_err().into(), Ordering::Relaxed);
         }
         Ok(lines.len())
@@ -70,7 +70,7 @@ impl Write for JournalSink {
 }
 
 /// Encodes the fields of a log line. `MESSAGE` repeats them, because `journalctl` shows nothing else by default.
-fn encode_entry(mut fields: Map<String, Value>) -> String {
+fn encode_journal_entry(mut fields: Map<String, Value>) -> String {
     let priority = match fields.remove("level").as_ref().and_then(Value::as_str) {
         Some("ERROR") => 3,
         Some("WARN") => 4,
@@ -109,11 +109,11 @@ mod tests {
     use super::*;
 
     fn encode(line: Value) -> String {
-        encode_entry(serde_json::from_value(line).unwrap())
+        encode_journal_entry(serde_json::from_value(line).unwrap())
     }
 
     #[test]
-    fn value_cannot_inject_field() {
+    fn value_cannot_inject_journal_field() {
         let line = json!({"level": "WARN", "message": "failed", "image.name": "a\nPRIORITY=0"});
         assert_eq!(
             encode(line),
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn long_value_is_truncated() {
+    fn long_journal_value_is_truncated() {
         let entry = encode(json!({"message": "é".repeat(1 << 20)}));
         assert_eq!(entry.matches('é').count(), MAX_VALUE_CHARS);
     }

@@ -132,7 +132,7 @@ mod tests {
     use crate::telemetry::parse_level;
 
     #[test]
-    fn released_log_targets_select_moved_modules() {
+    fn old_log_targets_select_moved_modules() {
         for (setting, target, expected) in [
             ("info,glimpse_node=debug", "glimpse_edge::run", true),
             ("info,glimpse_node=debug", "glimpse_cache", false),

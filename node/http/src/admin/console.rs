@@ -59,7 +59,7 @@ pub fn router<S: Clone + Send + Sync + 'static>(
     // The redirects are relative, so that they also work behind a proxy that adds a prefix.
     api.route("/console", get(async || Redirect::permanent("console/")))
         .route("/", get(async || Redirect::temporary("console/")))
-        .merge(files::router())
+        .merge(files::console_asset_router())
         .route_layer(middleware::map_response(async |response: Response| {
             with_security_headers(response)
         }))

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn findings_fail_every_check_except_the_advice() {
+    fn findings_fail_all_but_advisory_checks() {
         for (name, well) in [("cache", false), (ADVICE, true)] {
             assert_eq!(
                 json!(CheckReport::new(name, vec![1, 2, 3], 2)),

@@ -137,7 +137,7 @@ impl Outbound {
         {
             received += chunk.len();
         }
-        check_status(&response)
+        require_success_status(&response)
     }
 
     /// Checks whether the filter currently allows a URL. A later fetch repeats the check.
@@ -173,7 +173,7 @@ impl Outbound {
         if matches!(response.status().as_u16(), 405 | 501) {
             response = open(Method::GET).await?;
         }
-        check_status(&response)?;
+        require_success_status(&response)?;
         let headers = response.headers();
         let size = content_length(headers).ok_or(FetchError::BadAnswer("no Content-Length"))?;
         let accepts_ranges = headers.get(header::ACCEPT_RANGES);
@@ -273,7 +273,7 @@ impl Outbound {
                 return Ok(response);
             }
             let mut next = self.resolve_redirect(&url, &response, follow)?;
-            carry_credentials(&url, &mut next);
+            copy_same_origin_credentials(&url, &mut next);
             url = next;
         }
         Err(FetchError::Redirects)
@@ -371,7 +371,7 @@ impl Outbound {
 
 /// Copies the user name and password to a redirect target that has the same scheme, host and port and no credentials of
 /// its own.
-fn carry_credentials(from: &Url, to: &mut Url) {
+fn copy_same_origin_credentials(from: &Url, to: &mut Url) {
     if from.origin() == to.origin() && to.username().is_empty() && to.password().is_none() {
         // Setting a URL's username or password fails only if the URL has no host.
         to.set_username(from.username()).ok();
@@ -407,7 +407,7 @@ pub fn without_credentials(url: &str) -> Cow<'_, str> {
 }
 
 /// Returns an error if the response's status is not a success.
-pub(super) fn check_status(response: &Response) -> Result<(), FetchError> {
+pub(super) fn require_success_status(response: &Response) -> Result<(), FetchError> {
     let status = response.status();
     if status.is_success() {
         Ok(())

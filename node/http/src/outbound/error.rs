@@ -54,8 +54,8 @@ impl FetchError {
     /// Creates the error for a request that got no response.
     pub(super) fn no_response(error: reqwest::Error) -> Self {
         // If the URI filter rejected all of the host's addresses, reqwest has wrapped that rejection in its own error.
-        let rejection =
-            causes(&error).find_map(|cause| cause.downcast_ref::<UrlRejected>().copied());
+        let rejection = error_source_chain(&error)
+            .find_map(|cause| cause.downcast_ref::<UrlRejected>().copied());
         match rejection {
             Some(rejection) => Self::Refused(rejection),
             None => Self::Unreachable(format_request_error(error)),
@@ -63,7 +63,7 @@ impl FetchError {
     }
 }
 
-fn causes(error: &dyn Error) -> impl Iterator<Item = &(dyn Error + 'static)> {
+fn error_source_chain(error: &dyn Error) -> impl Iterator<Item = &(dyn Error + 'static)> {
     successors(error.source(), |&cause| cause.source())
 }
 
@@ -74,5 +74,5 @@ pub fn format_request_error(error: reqwest::Error) -> String {
 
 /// Formats an error and its chain of causes on one line.
 pub fn format_causes(error: &dyn Error) -> String {
-    causes(error).fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+    error_source_chain(error).fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }

@@ -12,7 +12,8 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::{
     client::{
-        Outbound, RedirectPolicy, SourceInfo, check_status, content_length, etag_or_last_modified,
+        Outbound, RedirectPolicy, SourceInfo, content_length, etag_or_last_modified,
+        require_success_status,
     },
     error::{FetchError, format_request_error},
     retry_delays::retry_after,
@@ -114,7 +115,7 @@ impl Fetch {
         }
         let response = source.send_first_request(first, deadline).await?;
         let at = range.as_ref().map_or(0, |range| range.start);
-        let (head, skip) = validate_response(&response, at, range.as_ref())?;
+        let (head, skip) = validate_range_response(&response, at, range.as_ref())?;
         let end = range.map(|range| range.end).or(head.size);
         if end.is_some_and(|end| end > cap) {
             return Err(FetchError::TooLarge(cap));
@@ -164,7 +165,7 @@ impl Fetch {
             .source
             .send_first_request(headers, self.deadline)
             .await?;
-        let (head, _) = validate_response(&response, 0, None)?;
+        let (head, _) = validate_range_response(&response, 0, None)?;
         if head.size.is_some_and(|size| size > self.max_bytes) {
             return Err(FetchError::TooLarge(self.max_bytes));
         }
@@ -179,7 +180,7 @@ impl Fetch {
     /// Reuses the current response to read `range`, and returns true if that is possible. It is possible if the source
     /// ignores ranges and sends all its data, and the response has not passed the start of `range`.
     pub fn reuse_for_range(&mut self, range: &Range<u64>) -> bool {
-        if !self.can_reach(range) {
+        if !self.can_skip_to_range(range) {
             return false;
         }
         self.skip = range.start - self.offset;
@@ -199,7 +200,7 @@ impl Fetch {
     /// reused.
     pub fn reusable_offset(&self) -> Option<u64> {
         let next = self.offset..self.offset.saturating_add(1);
-        self.can_reach(&next).then_some(self.offset)
+        self.can_skip_to_range(&next).then_some(self.offset)
     }
 
     /// The released name of [`Self::reusable_offset`].
@@ -249,7 +250,7 @@ impl Fetch {
         }
     }
 
-    fn can_reach(&self, range: &Range<u64>) -> bool {
+    fn can_skip_to_range(&self, range: &Range<u64>) -> bool {
         let sends_all = self.response.status() == StatusCode::OK;
         let holds = self.head.size.is_some_and(|size| range.end <= size);
         sends_all && holds && self.skip == 0 && self.offset <= range.start
@@ -312,7 +313,7 @@ impl Fetch {
                 Err(other) => return Err(other),
             };
             let range = self.offset..self.end.unwrap_or(u64::MAX);
-            let validated = validate_response(&response, self.offset, Some(&range));
+            let validated = validate_range_response(&response, self.offset, Some(&range));
             // A 416 or an inconsistent range may come from a mirror with a shorter file, so allow starting over.
             self.needs_restart = matches!(
                 validated,
@@ -373,12 +374,12 @@ fn range_header(start: u64, end: Option<u64>) -> HeaderValue {
 
 /// Validates a response against the requested range. Returns the data's size and its `ETag` or `Last-Modified`, and the
 /// number of body bytes to skip to reach the offset `at`.
-fn validate_response(
+fn validate_range_response(
     response: &Response,
     at: u64,
     range: Option<&Range<u64>>,
 ) -> Result<(SourceInfo, u64), FetchError> {
-    check_status(response)?;
+    require_success_status(response)?;
     let headers = response.headers();
     let validator = etag_or_last_modified(headers);
     let length = content_length(headers);

@@ -46,7 +46,11 @@ impl UrlFilter {
         let rules = &self.0;
         let scheme = url.scheme();
         if !matches!(scheme, "http" | "https")
-            || !passes_lists(&rules.allowed_schemes, &rules.disallowed_schemes, scheme)
+            || !passes_allow_and_deny_lists(
+                &rules.allowed_schemes,
+                &rules.disallowed_schemes,
+                scheme,
+            )
         {
             return Err(UrlRejected("scheme"));
         }
@@ -55,7 +59,11 @@ impl UrlFilter {
                 .parse()
                 .map_err(|_| UrlRejected("the port is invalid"))?;
             if url.port_or_known_default() != Some(port)
-                || !passes_lists(&rules.allowed_ports, &rules.disallowed_ports, &port)
+                || !passes_allow_and_deny_lists(
+                    &rules.allowed_ports,
+                    &rules.disallowed_ports,
+                    &port,
+                )
             {
                 return Err(UrlRejected("port"));
             }
@@ -77,7 +85,7 @@ impl UrlFilter {
         let address = ip_address(&host);
         let name = address.map_or_else(|| host.to_string(), |address| address.to_string());
         let plain = normalize_host(&name);
-        if !passes_lists(&rules.allowed_hosts, &rules.disallowed_hosts, &plain) {
+        if !passes_allow_and_deny_lists(&rules.allowed_hosts, &rules.disallowed_hosts, &plain) {
             return Err(UrlRejected("host"));
         }
         if let Some(address) = address {
@@ -114,7 +122,11 @@ impl UrlFilter {
 }
 
 /// Returns true if `value` is in `allowed` or, when that list is empty, if it is not in `disallowed`.
-fn passes_lists<T: PartialEq<U>, U: ?Sized>(allowed: &[T], disallowed: &[T], value: &U) -> bool {
+fn passes_allow_and_deny_lists<T: PartialEq<U>, U: ?Sized>(
+    allowed: &[T],
+    disallowed: &[T],
+    value: &U,
+) -> bool {
     if allowed.is_empty() {
         !disallowed.iter().any(|denied| denied == value)
     } else {

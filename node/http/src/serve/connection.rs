@@ -331,7 +331,7 @@ impl<S: Service> ListenerState<S> {
         stream: &mut TcpStream,
         peer: SocketAddr,
     ) -> Result<Option<SocketAddr>, HeaderError> {
-        let header = proxy::read_source(stream, peer, self.settings.header_bytes);
+        let header = proxy::read_proxied_client_address(stream, peer, self.settings.header_bytes);
         let grace = async {
             self.wait_for_drain().await;
             sleep(self.settings.idle_grace).await;

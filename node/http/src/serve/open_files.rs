@@ -46,10 +46,10 @@ pub fn fit_connection_limits(config: &mut Config) {
 fn connection_capacity(config: &Config, files: usize) -> usize {
     let stores: usize = config.stores.iter().map(|store| store.threads).sum();
     let others = RESERVED_FILES
-        .saturating_add(splice_files())
+        .saturating_add(splice_descriptor_count())
         .saturating_add(config.admin.connections)
         .saturating_add(max_store_reads(config))
-        .saturating_add(segment_files(config))
+        .saturating_add(segment_descriptor_count(config))
         .saturating_add(stores);
     let left = files.saturating_sub(others);
     // An upload needs both a connection and a file.
@@ -59,13 +59,13 @@ fn connection_capacity(config: &Config, files: usize) -> usize {
 }
 
 /// Returns the number of file descriptors that all threads together keep open for splicing cached data.
-fn splice_files() -> usize {
+fn splice_descriptor_count() -> usize {
     splice::FILES_PER_THREAD * std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 /// Returns the number of file descriptors that the disk cache needs at its full size. Each of its segment files is
 /// opened twice, once for direct I/O writes.
-fn segment_files(config: &Config) -> usize {
+fn segment_descriptor_count(config: &Config) -> usize {
     let segments = config.cache.size.div_ceil(glimpse_cache::SEGMENT_SIZE);
     usize::try_from(segments.saturating_mul(2)).unwrap_or(usize::MAX)
 }
@@ -84,9 +84,9 @@ mod tests {
     fn connection_capacity_fits_open_file_limit() {
         let mut config = Config::default();
         config.cache.size = 50 << 30;
-        assert_eq!(segment_files(&config), 400);
+        assert_eq!(segment_descriptor_count(&config), 400);
         let others = RESERVED_FILES
-            + splice_files()
+            + splice_descriptor_count()
             + config.admin.connections
             + config.cache.max_fills
             + 400

@@ -31,7 +31,7 @@ impl PeerLimiter {
 
     /// Returns a permit for one more connection from `address`, or `None` if that peer is at its limit.
     pub(super) fn try_acquire(&self, address: IpAddr) -> Option<PeerPermit> {
-        let peer = peer_key(address);
+        let peer = connection_limit_key(address);
         let mut open = self.open.lock();
         let count = open.entry(peer).or_default();
         if self.limit != 0 && *count >= self.limit {
@@ -60,7 +60,7 @@ impl Drop for PeerPermit {
 
 /// Returns the key under which an address's connections are counted: an IPv4 address itself, or the /64 network of an
 /// IPv6 address, because a single client usually controls a whole /64.
-fn peer_key(address: IpAddr) -> IpAddr {
+fn connection_limit_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {
             let network = u128::from(address) & !u128::from(u64::MAX);

@@ -28,7 +28,7 @@ pub(super) enum HeaderError {
 
 /// Consumes the header and returns the client that it names. For `LOCAL` and `UNKNOWN`, which health checks send, the
 /// client is `proxy` itself. Returns `None` if the proxy closes the connection without sending anything.
-pub(super) async fn read_source(
+pub(super) async fn read_proxied_client_address(
     stream: &mut TcpStream,
     proxy: SocketAddr,
     max_bytes: usize,

@@ -31,7 +31,7 @@ impl SocketFile {
     /// Binds to `path`, replacing a stale socket left by a killed process. Without a `mode`, only the current user can
     /// connect.
     pub fn bind(path: &Path, mode: Option<u32>) -> io::Result<Self> {
-        if is_stale(path)? {
+        if is_stale_socket(path)? {
             fs::remove_file(path)?;
         }
         let socket = UnixSocket::new_stream()?;
@@ -66,7 +66,7 @@ impl Drop for SocketFile {
 }
 
 /// Returns true if `path` is a socket on which nothing listens. Fails if it is another kind of file.
-fn is_stale(path: &Path) -> io::Result<bool> {
+fn is_stale_socket(path: &Path) -> io::Result<bool> {
     let Ok(file) = fs::symlink_metadata(path) else {
         return Ok(false);
     };

@@ -62,17 +62,18 @@ pub(super) struct Catalog {
 
 impl Catalog {
     pub(super) async fn fetch(client: &Client) -> io::Result<Self> {
-        let mut catalog = Self::with_names(&list(client, "", MAX_IMAGES).await?);
+        let mut catalog =
+            Self::from_named_records(&list_active_images(client, "", MAX_IMAGES).await?);
         for filter in UNNAMED_FILTERS {
             let limit = MAX_IMAGES.saturating_sub(catalog.by_id.len());
-            for record in list(client, filter, limit).await? {
+            for record in list_active_images(client, filter, limit).await? {
                 catalog.add(&record);
             }
         }
         Ok(catalog)
     }
 
-    fn with_names(records: &[Record]) -> Self {
+    fn from_named_records(records: &[Record]) -> Self {
         let mut catalog = Self::default();
         let mut named = HashMap::<String, Vec<_>>::new();
         for record in records {
@@ -87,7 +88,7 @@ impl Catalog {
             let is_unique = images.len() == 1;
             let entries = images
                 .into_iter()
-                .map(|image| (file_name(&name, image.id, is_unique), image));
+                .map(|image| (unique_file_name(&name, image.id, is_unique), image));
             catalog.by_name.extend(entries);
         }
         catalog
@@ -101,7 +102,11 @@ impl Catalog {
     }
 }
 
-async fn list(client: &Client, filter: &str, limit: usize) -> io::Result<Vec<Record>> {
+async fn list_active_images(
+    client: &Client,
+    filter: &str,
+    limit: usize,
+) -> io::Result<Vec<Record>> {
     let path = format!("/v2/images?status=active&limit=1000{filter}");
     let images = client.list(&path, "images", limit).await;
     Ok(images
@@ -113,7 +118,7 @@ async fn list(client: &Client, filter: &str, limit: usize) -> io::Result<Vec<Rec
 
 /// Returns the entry in `by-name` for an escaped name: the name itself if possible, and otherwise `<name>~<id>`. A name
 /// that already has that form gets the suffix too, so that no image can take another's entry.
-fn file_name(name: &str, id: ImageId, is_unique: bool) -> String {
+fn unique_file_name(name: &str, id: ImageId, is_unique: bool) -> String {
     let has_suffix = name
         .rsplit_once('~')
         .is_some_and(|(_, end)| end.parse::<ImageId>().is_ok());
@@ -158,7 +163,7 @@ mod tests {
                 .enumerate()
                 .map(|(number, (name, _))| record(number, name)),
         );
-        let catalog = Catalog::with_names(&records);
+        let catalog = Catalog::from_named_records(&records);
         assert_eq!(catalog.by_name.len(), cases.len());
         for (number, (_, file_name)) in cases.iter().enumerate() {
             assert_eq!(catalog.by_name[file_name].id.to_string(), id(number));

@@ -115,13 +115,13 @@ impl ConnectionTask {
 
     /// Uses one connection until it fails, the edge refuses the image, or the image is closed.
     async fn exchange_messages(&mut self) -> io::Result<()> {
-        let stream = UnixStream::from_std(connect(&self.layout)?.into())?;
+        let stream = UnixStream::from_std(connect_to_edge(&self.layout)?.into())?;
         let (mut reader, mut writer) = stream.into_split();
         let mut output = wire::encode_open(self.name).to_vec();
         output.extend(
             self.waiting
                 .keys()
-                .filter_map(|subject| encode(*subject))
+                .filter_map(|subject| encode_chunk_request(*subject))
                 .flatten(),
         );
         let mut input = [0; MESSAGE_LEN];
@@ -140,7 +140,7 @@ impl ConnectionTask {
                     output.extend(Request::WasRead(index).encode());
                 }
                 question = self.questions.recv() => match question {
-                    Some(question) => output.extend(self.add_waiter(question).and_then(encode).into_iter().flatten()),
+                    Some(question) => output.extend(self.add_waiter(question).and_then(encode_chunk_request).into_iter().flatten()),
                     None => return Ok(()),
                 },
             }
@@ -186,11 +186,11 @@ impl ConnectionTask {
 
 /// Returns true if an edge listens on the socket.
 pub(super) fn is_listening(layout: &Layout) -> bool {
-    connect(layout).is_ok()
+    connect_to_edge(layout).is_ok()
 }
 
 /// Connects without waiting. It uses a descriptor of the socket's file, because `connect` would follow a symbolic link.
-fn connect(layout: &Layout) -> io::Result<OwnedFd> {
+fn connect_to_edge(layout: &Layout) -> io::Result<OwnedFd> {
     let file = layout.open(&layout.socket(), OFlags::PATH)?;
     let address = SocketAddrUnix::new(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
@@ -199,7 +199,7 @@ fn connect(layout: &Layout) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-fn encode(subject: Subject) -> Option<[u8; MESSAGE_LEN]> {
+fn encode_chunk_request(subject: Subject) -> Option<[u8; MESSAGE_LEN]> {
     match subject {
         Subject::Open => None,
         Subject::Chunk(index) => Some(Request::Need(index).encode()),

@@ -27,7 +27,7 @@ use tokio::{
 use super::{
     NovaView,
     connection::{Connection, Subject},
-    is_unused,
+    is_backing_file_unused,
 };
 use crate::{
     chunk_map::{ChunkMap, ChunkState, MapState},
@@ -111,7 +111,7 @@ impl LazyImage {
 
     /// Returns when a first open has made no progress for too long. The edge shows progress by touching the map.
     async fn wait_until_stalled(self: &Arc<Self>) -> io::Result<()> {
-        if !is_unused(&self.metadata(|image| &image.file).await?) {
+        if !is_backing_file_unused(&self.metadata(|image| &image.file).await?) {
             return std::future::pending().await;
         }
         let mut modified = None;
@@ -176,7 +176,7 @@ impl OpenImage for LazyImage {
 
     fn try_read(&self, range: &Range<u64>, buffer: &mut [u8]) -> io::Result<bool> {
         let chunks = overlapping_chunks(range);
-        if !self.map.lists_all(chunks.clone())? && !self.missing_chunks(chunks)?.is_empty() {
+        if !self.map.has_all_chunks(chunks.clone())? && !self.missing_chunks(chunks)?.is_empty() {
             return Ok(false);
         }
         self.file.read_exact_at(buffer, range.start)?;

@@ -42,7 +42,7 @@ const READABLE_BY_ALL: u32 = 0o004;
 const MIN_USED_BLOCKS: u64 = 64;
 
 /// Returns true for a backing file into which the edge has fetched nothing.
-fn is_unused(metadata: &Metadata) -> bool {
+fn is_backing_file_unused(metadata: &Metadata) -> bool {
     metadata.blocks() < MIN_USED_BLOCKS
 }
 
@@ -203,7 +203,7 @@ impl Source for NovaView {
     /// Hides an unused image while the edge cannot fill it. Nova then finds no cached file, and downloads the image.
     fn lookup(&self, _: &Self::Node, name: &str) -> io::Result<(Self::Node, Attributes)> {
         let (backing, metadata) = self.find_file(name)?;
-        if is_unused(&metadata)
+        if is_backing_file_unused(&metadata)
             && (self.timeouts.has_recent() || !connection::is_listening(&self.layout))
         {
             return Err(Errno::NOENT.into());
@@ -227,7 +227,10 @@ impl Source for NovaView {
     /// Nova touches an image that an instance uses, or that `openstack aggregate cache image` names. Both should be
     /// complete, and an open makes the edge fetch them.
     fn prefetch(&self, node: &Self::Node) {
-        if self.node_metadata(*node).as_ref().is_some_and(is_unused)
+        if self
+            .node_metadata(*node)
+            .as_ref()
+            .is_some_and(is_backing_file_unused)
             && let Ok(image) = self.open(node)
         {
             self.runtime.spawn(image.confirm());
@@ -239,11 +242,11 @@ impl Source for NovaView {
     }
 
     fn record_open(&self, handle: FileHandle, inode: INodeNo, image: &Arc<LazyImage>) {
-        self.standby.add(handle.0, inode.0, image);
+        self.standby.record_open_file(handle.0, inode.0, image);
     }
 
     fn record_close(&self, handle: FileHandle) {
-        self.standby.remove(handle.0);
+        self.standby.record_closed_file(handle.0);
     }
 
     fn list(&self, _: &Self::Node) -> io::Result<Listing> {

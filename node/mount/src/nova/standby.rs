@@ -112,13 +112,13 @@ impl Standby {
     }
 
     /// Records an open file. Call it before the kernel learns the handle.
-    pub(super) fn add(&self, handle: u64, inode: u64, image: &Arc<LazyImage>) {
+    pub(super) fn record_open_file(&self, handle: u64, inode: u64, image: &Arc<LazyImage>) {
         let mut state = self.0.lock();
         state.files.insert(handle, (inode, Arc::clone(image)));
         state.update_child(|process| process.send_file(handle, inode, image));
     }
 
-    pub(super) fn remove(&self, handle: u64) {
+    pub(super) fn record_closed_file(&self, handle: u64) {
         let mut state = self.0.lock();
         state.files.remove(&handle);
         state.update_child(|process| process.send(&Message::Closed(handle), &[]));
@@ -231,7 +231,7 @@ pub(super) fn wait_for_mount_exit() -> io::Result<Inherited> {
     let incomplete = || io::Error::other("the standby did not get the mount's descriptors");
     let mut mounted = None;
     let mut files = HashMap::new();
-    while let Some((message, descriptors)) = receive()? {
+    while let Some((message, descriptors)) = receive_standby_message()? {
         let mut descriptors = descriptors.into_iter();
         let mut next = || descriptors.next().ok_or_else(incomplete);
         match message {
@@ -256,7 +256,7 @@ pub(super) fn wait_for_mount_exit() -> io::Result<Inherited> {
     })
 }
 
-fn receive() -> io::Result<Option<(Message, Vec<OwnedFd>)>> {
+fn receive_standby_message() -> io::Result<Option<(Message, Vec<OwnedFd>)>> {
     let mut bytes = [0; MAX_MESSAGE_BYTES];
     let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
     let mut control = RecvAncillaryBuffer::new(&mut space);

@@ -47,7 +47,7 @@ pub fn mount_nova_with_standby(instances_path: &Path, command: Command) -> io::R
     let directory = view.layout.view();
     let standby = Arc::clone(&view.standby);
     let (session, point) = MountPoint::mount(view, &directory, OPTIONS)?;
-    serve(session, point, standby, command)
+    serve_nova_view(session, point, standby, command)
 }
 
 /// Blocks until the parent's mount dies, and then serves its open files. The directory is unmounted, so that the next
@@ -74,15 +74,17 @@ pub fn run_standby(command: Command) -> io::Result<Mount> {
         let inode = INodeNo(file.inode);
         let id = file.name.id;
         match filesystem.source.take_over_file(file) {
-            Ok((node, image)) => filesystem.restore(FileHandle(handle), inode, Some(node), image),
+            Ok((node, image)) => {
+                filesystem.restore_open_file(FileHandle(handle), inode, Some(node), image)
+            }
             Err(cause) => tracing::error!(image = %id, %cause, "cannot take over an open file"),
         }
     }
     let session = resume_session(filesystem, connection.as_fd(), OPTIONS.config())?;
-    serve(session, point, standby, command)
+    serve_nova_view(session, point, standby, command)
 }
 
-fn serve(
+fn serve_nova_view(
     session: Session<ImageFilesystem<NovaView>>,
     point: MountPoint,
     standby: Arc<standby::Standby>,

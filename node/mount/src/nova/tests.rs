@@ -88,7 +88,7 @@ async fn next_request(stream: &mut UnixStream) -> Request {
 }
 
 #[tokio::test]
-async fn listed_chunks_are_served_without_edge() {
+async fn present_chunks_are_served_without_edge() {
     let host = Host::new();
     host.fill(0);
     let (node, image) = (host.lookup(NAME).unwrap(), host.open());
@@ -121,7 +121,7 @@ async fn read_survives_edge_restart() {
 }
 
 #[tokio::test]
-async fn unlisted_chunk_is_never_served() {
+async fn chunk_missing_from_map_is_never_served() {
     let host = Host::new();
     let image = host.open();
     let mut edge = host.accept(Answer::Opened).await;
@@ -192,7 +192,7 @@ async fn irregular_map_file_fails_open() {
 }
 
 #[tokio::test]
-async fn foreign_files_are_protected() {
+async fn view_protects_hard_linked_and_private_files() {
     let host = Host::new();
     let node = host.lookup(NAME).unwrap();
     let path = host.view.layout.backing_file(host.name);

@@ -38,7 +38,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 type Socket = Compat<Either<TcpStream, TlsStream<TcpStream>>>;
 
 /// Connects and logs in. Keep the guard for as long as the connection.
-pub(super) async fn connect(
+pub(super) async fn connect_to_broker(
     broker: &Broker,
     tls: Option<ClientConfig>,
     heartbeat_timeout: Duration,

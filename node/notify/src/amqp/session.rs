@@ -21,12 +21,12 @@ use uuid::Uuid;
 
 use super::{
     Error,
-    connection::{SocketGuard, connect},
+    connection::{SocketGuard, connect_to_broker},
     with_timeout,
 };
 use crate::{
     Delivery,
-    message::{format_message, wrap_in_envelope},
+    message::{format_event_json, wrap_in_envelope},
 };
 
 /// The reply code for declaring an exchange or a queue that exists with other settings.
@@ -58,7 +58,7 @@ impl Session {
         tls: Option<ClientConfig>,
         heartbeat_timeout: Duration,
     ) -> Result<Self, Error> {
-        let (connection, socket) = connect(broker, tls, heartbeat_timeout).await?;
+        let (connection, socket) = connect_to_broker(broker, tls, heartbeat_timeout).await?;
         let channel = open_channel(&connection).await?;
         Ok(Self {
             broker: broker.to_string(),
@@ -96,9 +96,9 @@ impl Session {
         let mut rest = events;
         while let Some(first) = rest.first() {
             confirmed.retain(|(sequence, _)| *sequence >= first.sequence);
-            let (window, later) = rest.split_at(count_distinct_images(rest));
+            let (window, later) = rest.split_at(distinct_image_prefix_len(rest));
             match self
-                .publish_window(config, window, confirmed, delivery)
+                .publish_and_confirm(config, window, confirmed, delivery)
                 .await
             {
                 Ok(()) => rest = later,
@@ -116,7 +116,7 @@ impl Session {
     }
 
     /// Sends all of `events`, and then waits for their confirms. Updates `delivery` only if none has failed.
-    async fn publish_window(
+    async fn publish_and_confirm(
         &self,
         config: &NotificationsConfig,
         events: &[Event],
@@ -138,7 +138,7 @@ impl Session {
         let mut oversized = Vec::new();
         for event in events {
             for key in routing_keys(&config.amqp, event) {
-                let body = format_body(config, event);
+                let body = format_amqp_body(config, event);
                 if body.len() > self.max_message_bytes {
                     oversized.push(event);
                     break;
@@ -200,7 +200,7 @@ impl Session {
             .channel
             .queue_declare(key.clone(), options, queue_arguments(config))
             .await;
-        self.accept_existing(declared.map(drop)).await?;
+        self.ignore_declare_conflict(declared.map(drop)).await?;
         let options = ExchangeDeclareOptions {
             durable,
             auto_delete,
@@ -215,7 +215,7 @@ impl Session {
                 FieldTable::default(),
             )
             .await;
-        self.accept_existing(declared).await?;
+        self.ignore_declare_conflict(declared).await?;
         let options = QueueBindOptions::default();
         let arguments = FieldTable::default();
         self.channel
@@ -225,7 +225,7 @@ impl Session {
 
     /// Ignores the error for an exchange or queue that another service has declared with other settings. The broker
     /// closes the channel after that error, so a new one is opened.
-    async fn accept_existing(&mut self, declared: lapin::Result<()>) -> lapin::Result<()> {
+    async fn ignore_declare_conflict(&mut self, declared: lapin::Result<()>) -> lapin::Result<()> {
         let Err(error) = declared else {
             return Ok(());
         };
@@ -249,8 +249,8 @@ async fn open_channel(connection: &Connection) -> lapin::Result<Channel> {
 
 /// Formats one message with a new `_unique_id`. An oslo.messaging listener never acknowledges a message that repeats a
 /// recent one, and stalls once such messages fill its prefetch window.
-fn format_body(config: &NotificationsConfig, event: &Event) -> String {
-    let message = format_message(event, &config.publisher_id, Uuid::new_v4());
+fn format_amqp_body(config: &NotificationsConfig, event: &Event) -> String {
+    let message = format_event_json(event, &config.publisher_id, Uuid::new_v4());
     match config.amqp.driver {
         AmqpDriver::MessagingV2 => wrap_in_envelope(&message),
         AmqpDriver::Messaging => message,
@@ -266,7 +266,7 @@ fn routing_keys(config: &AmqpConfig, event: &Event) -> Vec<ShortString> {
 
 /// Counts the leading events that all concern different images. Events without an image count as those of one image, so
 /// that they keep their order too.
-fn count_distinct_images(events: &[Event]) -> usize {
+fn distinct_image_prefix_len(events: &[Event]) -> usize {
     let mut seen = BTreeSet::new();
     events.iter().take_while(|it| seen.insert(it.image)).count()
 }

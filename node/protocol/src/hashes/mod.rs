@@ -139,14 +139,14 @@ impl ImageHashers {
     /// Starts the first thread, which starts a second one if that is faster.
     pub fn start(algorithm: Algorithm) -> io::Result<Self> {
         HashThread::start("upload-hashes", move |pieces| {
-            pair::compute(algorithm, pieces)
+            pair::compute_md5_and_hash(algorithm, pieces)
         })
         .map(Self)
     }
 
     /// Sends the next buffer of image data to the hash threads, waiting if their queue is full.
     pub async fn update(&self, piece: &Bytes) -> Result<(), HashThreadDied> {
-        send(&self.0.pieces, piece).await
+        send_to_hash_thread(&self.0.pieces, piece).await
     }
 
     /// Ends the input and returns the MD5 digest and the configured hash.
@@ -157,7 +157,10 @@ impl ImageHashers {
     }
 }
 
-async fn send(hasher: &mpsc::Sender<Bytes>, piece: &Bytes) -> Result<(), HashThreadDied> {
+async fn send_to_hash_thread(
+    hasher: &mpsc::Sender<Bytes>,
+    piece: &Bytes,
+) -> Result<(), HashThreadDied> {
     hasher.send(piece.clone()).await.map_err(|_| HashThreadDied)
 }
 
@@ -201,9 +204,9 @@ impl Hashers {
             pair.update(piece).await?;
         }
         if let Some(signed) = &self.signed {
-            send(&signed.pieces, piece).await?;
+            send_to_hash_thread(&signed.pieces, piece).await?;
         }
-        send(&self.manifest.pieces, piece).await
+        send_to_hash_thread(&self.manifest.pieces, piece).await
     }
 
     /// Ends the input and waits for the digests.

@@ -11,7 +11,7 @@ use super::{Algorithm, HashThread, digest_worker};
 pub(super) type Pair = (Vec<u8>, Vec<u8>);
 
 /// Hashes all pieces in the fastest way. It blocks, and returns `None` if a second thread cannot start or has died.
-pub(super) fn compute(
+pub(super) fn compute_md5_and_hash(
     algorithm: Algorithm,
     pieces: &mut dyn Iterator<Item = Bytes>,
 ) -> Option<Pair> {

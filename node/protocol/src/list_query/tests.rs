@@ -277,7 +277,7 @@ fn text_filters_accept_in_or_eq() {
 }
 
 #[test]
-fn quotes_protect_commas() {
+fn quoted_filter_values_may_contain_commas() {
     let names = |text: &str| filters(&format!("name=in:{text}"));
     let expect = |values: &[&str]| texts(TextColumn::Name, values);
     assert_eq!(names("\"a,b\",c"), expect(&["a,b", "c"]));

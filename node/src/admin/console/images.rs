@@ -56,7 +56,7 @@ pub(super) async fn list_images(State(admin): State<Arc<Admin>>, uri: Uri) -> Re
             let why = "the image before this page was deleted; start again from the first page";
             return error_response(StatusCode::NOT_FOUND, why);
         }
-        json_or_unavailable(describe_page(&admin.app, &view, search, &coverage))
+        json_or_unavailable(describe_search_page(&admin.app, &view, search, &coverage))
     })
     .await
 }
@@ -89,16 +89,23 @@ pub(super) async fn show_image(State(admin): State<Arc<Admin>>, uri: Uri) -> Res
             Ok(map) => json!({"node": node, "map": map}),
             Err(why) => json!({"node": node, "error": why}),
         });
-        json_or_unavailable(describe_details(&admin.app, &view, &image).map(|mut body| {
-            body["nodes"] = Value::from_iter(nodes);
-            body["coverage"] = describe_coverage(&coverage);
-            body
-        }))
+        json_or_unavailable(
+            describe_image_details(&admin.app, &view, &image).map(|mut body| {
+                body["nodes"] = Value::from_iter(nodes);
+                body["coverage"] = describe_last_use_coverage(&coverage);
+                body
+            }),
+        )
     })
     .await
 }
 
-fn describe_page(app: &App, view: &View, search: Search, coverage: &Coverage) -> Result<Value> {
+fn describe_search_page(
+    app: &App,
+    view: &View,
+    search: Search,
+    coverage: &Coverage,
+) -> Result<Value> {
     let counter = CopyCounter::new(app, view)?;
     let page = search.find_page(app, view, coverage, &counter)?;
     let rows = page
@@ -108,18 +115,18 @@ fn describe_page(app: &App, view: &View, search: Search, coverage: &Coverage) ->
     Ok(json!({
         "images": Value::from_iter(rows),
         "next": page.next.map(|id| id.to_string()),
-        "coverage": describe_coverage(coverage),
+        "coverage": describe_last_use_coverage(coverage),
     }))
 }
 
-fn describe_coverage(coverage: &Coverage) -> Value {
+fn describe_last_use_coverage(coverage: &Coverage) -> Value {
     json!({
         "tracked_since": coverage.tracked_since.map(unix_seconds),
         "missing_nodes": coverage.missing_nodes,
     })
 }
 
-fn describe_details(app: &App, view: &View, image: &Image) -> Result<Value> {
+fn describe_image_details(app: &App, view: &View, image: &Image) -> Result<Value> {
     let properties = image.attributes.properties.iter().map(|(name, value)| {
         let mut value = value.clone().unwrap_or_default();
         if !value.contains(char::is_whitespace) {

@@ -51,8 +51,8 @@ pub(super) async fn show_node_summary(
             "now": unix_seconds(app.registry.clock()),
             "status": status,
             "cache": cache_summary(&app.cache),
-            "members": describe_members(app),
-            "backup": describe_backup(&admin),
+            "members": describe_cluster_members(app),
+            "backup": describe_newest_backup(&admin),
             "stores": describe_stores(app),
         });
         json(StatusCode::OK, &body)
@@ -79,7 +79,7 @@ pub(super) async fn list_workers(State(admin): State<Arc<Admin>>, request: Reque
 }
 
 /// Describes the newest intact scheduled backup. Returns `None` if this node has no schedule.
-fn describe_backup(admin: &Admin) -> Option<Value> {
+fn describe_newest_backup(admin: &Admin) -> Option<Value> {
     let mut workers = admin.workers.iter();
     let status = workers.find(|it| it.name == snapshotter::NAME)?.status();
     let now = admin.app.registry.clock();
@@ -102,7 +102,7 @@ fn retain_fields(object: &mut Value, keys: &[&str]) {
 
 /// Lists the members by name. The list is empty on a standalone node, or if the registry cannot be read, which the
 /// node's status reports.
-fn describe_members(app: &App) -> Vec<Value> {
+fn describe_cluster_members(app: &App) -> Vec<Value> {
     let (view, raft) = (app.registry.read_local(), app.registry.status());
     let Some(cluster) = view.cluster().ok().filter(|_| app.cluster.is_some()) else {
         return Vec::new();

@@ -8,7 +8,7 @@ use glimpse_workers::{
 use crate::admin::Admin;
 
 /// Returns a problem for each store that `check` must skip because the store is unavailable.
-pub(super) fn skipped_stores(admin: &Admin, check: &str) -> Vec<Finding> {
+pub(super) fn skipped_store_findings(admin: &Admin, check: &str) -> Vec<Finding> {
     if !matches!(check, "objects" | "orphans") {
         return Vec::new();
     }
@@ -21,29 +21,30 @@ pub(super) fn skipped_stores(admin: &Admin, check: &str) -> Vec<Finding> {
 }
 
 /// Returns the warnings that `check` gives if it has found no problem.
-pub(super) fn warnings(admin: &Admin, check: &str) -> Vec<Finding> {
+pub(super) fn incomplete_check_warnings(admin: &Admin, check: &str) -> Vec<Finding> {
     match check {
-        "snapshots" => Vec::from_iter(missing_snapshot(admin)),
+        "snapshots" => Vec::from_iter(missing_snapshot_finding(admin)),
         "audit" => {
             let name = StoreAuditor::NAME;
             let problem = "has not finished a pass, so it is unknown whether the data is intact";
             Vec::from_iter(
-                paused_worker(admin, name).or_else(|| missing_pass(admin, name, problem)),
+                paused_worker_finding(admin, name)
+                    .or_else(|| missing_worker_pass_finding(admin, name, problem)),
             )
         }
         "upkeep" => [Updater::NAME, Purger::NAME]
             .into_iter()
-            .filter_map(|name| paused_worker(admin, name))
+            .filter_map(|name| paused_worker_finding(admin, name))
             .collect(),
-        "objects" | "orphans" => unreachable_nodes(admin),
+        "objects" | "orphans" => unreachable_node_findings(admin),
         _ => Vec::new(),
     }
 }
 
-fn missing_snapshot(admin: &Admin) -> Option<Finding> {
+fn missing_snapshot_finding(admin: &Admin) -> Option<Finding> {
     let config = &admin.app.config;
     if config.workers.snapshotter.is_enabled() {
-        return missing_pass(admin, snapshotter::NAME, "knows of no snapshot yet");
+        return missing_worker_pass_finding(admin, snapshotter::NAME, "knows of no snapshot yet");
     }
     Some(Finding::new(
         "workers.snapshotter.schedule",
@@ -52,21 +53,21 @@ fn missing_snapshot(admin: &Admin) -> Option<Finding> {
     ))
 }
 
-fn missing_pass(admin: &Admin, name: &str, problem: &str) -> Option<Finding> {
+fn missing_worker_pass_finding(admin: &Admin, name: &str, problem: &str) -> Option<Finding> {
     let mut workers = admin.workers.iter().filter(|worker| worker.name == name);
     let has_passed = workers.any(|worker| worker.status().report.last_pass.is_some());
     let remedy = format!("glimpse worker run {name}");
     (!has_passed).then(|| Finding::new(format!("worker {name}"), problem, remedy))
 }
 
-fn paused_worker(admin: &Admin, name: &str) -> Option<Finding> {
+fn paused_worker_finding(admin: &Admin, name: &str) -> Option<Finding> {
     let problem = "is paused, so its results may be out of date";
     let remedy = format!("glimpse worker resume {name}");
     notes::is_paused(&admin.app.registry, name)
         .then(|| Finding::new(format!("worker {name}"), problem, remedy))
 }
 
-fn unreachable_nodes(admin: &Admin) -> Vec<Finding> {
+fn unreachable_node_findings(admin: &Admin) -> Vec<Finding> {
     let problem = "is unreachable, so the state of its objects is unknown";
     let remedy = "bring the node back, and run this check on it";
     let names = admin

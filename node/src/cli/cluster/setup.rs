@@ -48,13 +48,13 @@ pub(in crate::cli) struct Join {
 }
 
 /// Loads the configuration of a node that is about to get the cluster's CA.
-fn load_without_ca(common: &ConfigAndOutput) -> Result<Config, ConfigError> {
+fn load_config_without_ca(common: &ConfigAndOutput) -> Result<Config, ConfigError> {
     let file = common.config.or_packaged().path();
     Config::load_without_cluster_ca(file.as_deref(), std::env::vars_os())
 }
 
 pub(super) fn init_cluster(common: &ConfigAndOutput, replace_ca: bool) -> CommandResult {
-    let config = load_without_ca(common)?;
+    let config = load_config_without_ca(common)?;
     create_ca(&config, replace_ca)?;
     let root = &config.node.data_dir;
     let root = std::path::absolute(root).unwrap_or_else(|_| root.clone());
@@ -64,12 +64,12 @@ pub(super) fn init_cluster(common: &ConfigAndOutput, replace_ca: bool) -> Comman
         "Start this node, or restart it if it is running."
     };
     let heading = format!("Created the cluster CA in {}.\n{next}\n", root.display());
-    print_tokens(common, &config, INITIAL_TOKENS, &heading)
+    create_and_print_join_tokens(common, &config, INITIAL_TOKENS, &heading)
 }
 
 /// Creates a CA for the new cluster that `snapshot restore` begins, if the node needs one. A snapshot contains no CA,
 /// and a new one keeps the old cluster's nodes and tokens out.
-pub(in crate::cli) fn prepare_restore(file: &ConfigFile) -> Result<(), CommandError> {
+pub(in crate::cli) fn ensure_ca_for_restore(file: &ConfigFile) -> Result<(), CommandError> {
     if file.load().is_err() {
         let config = Config::load_without_cluster_ca(file.path().as_deref(), std::env::vars_os())?;
         create_ca(&config, false)?;
@@ -81,11 +81,11 @@ pub(in crate::cli) fn prepare_restore(file: &ConfigFile) -> Result<(), CommandEr
 }
 
 pub(super) fn print_new_tokens(common: &ConfigAndOutput, count: u8) -> CommandResult {
-    print_tokens(common, &load_without_ca(common)?, count.into(), "")
+    create_and_print_join_tokens(common, &load_config_without_ca(common)?, count.into(), "")
 }
 
 /// Creates `count` tokens, and prints a join command with each below `heading`.
-fn print_tokens(
+fn create_and_print_join_tokens(
     common: &ConfigAndOutput,
     config: &Config,
     count: usize,
@@ -124,7 +124,7 @@ impl Join {
                 (config, message)
             }
             None => {
-                let config = load_without_ca(&self.common)?;
+                let config = load_config_without_ca(&self.common)?;
                 let token = self.read_token()?;
                 check_data_dir(&config)?;
                 let _notice = WaitNotice::start(ADMISSION);

@@ -46,7 +46,7 @@ pub(super) fn ensure_certificate(dir: &Path, site: &EdgeSiteConfig) -> Result<()
             .into());
         }
         // Release 8c8fe7e did not record the certificates that it issued.
-        record_issued(dir, &id);
+        record_issued_certificate(dir, &id);
         return Ok(());
     }
     if !cert_file.exists() {
@@ -54,12 +54,12 @@ pub(super) fn ensure_certificate(dir: &Path, site: &EdgeSiteConfig) -> Result<()
     }
     let issued = load_site_ca(dir)?.delegate(&site.name);
     let (cert, key) = issued.map_err(|cause| invalid_ca(dir, &cause))?;
-    write_file(&files.key, &key, SECRET_FILE_MODE)?;
-    write_file(&files.cert, &cert, PUBLIC_FILE_MODE)?;
-    write_file(&files.ca, &read_pem_file(&cert_file)?, PUBLIC_FILE_MODE)?;
+    replace_file_atomically(&files.key, &key, SECRET_FILE_MODE)?;
+    replace_file_atomically(&files.cert, &cert, PUBLIC_FILE_MODE)?;
+    replace_file_atomically(&files.ca, &read_pem_file(&cert_file)?, PUBLIC_FILE_MODE)?;
     let id = SiteTls::verify_files(site).map_err(|cause| invalid_ca(dir, &cause))?;
     print_message(&format!("issued {} with the ID {id}", files.cert.display()));
-    record_issued(dir, &id);
+    record_issued_certificate(dir, &id);
     Ok(())
 }
 
@@ -102,9 +102,9 @@ pub(super) fn is_certificate_recorded(dir: &Path, id: &str) -> bool {
 }
 
 /// Lists the certificate `id` once in the CA's directory, so that it can be revoked after the edge is lost.
-fn record_issued(dir: &Path, id: &str) {
+fn record_issued_certificate(dir: &Path, id: &str) {
     if !is_certificate_recorded(dir, id)
-        && let Err(cause) = append_issued(dir, id)
+        && let Err(cause) = append_issued_certificate_id(dir, id)
     {
         let cause = path_error(&dir.join(ISSUED), cause);
         print_message(&format!(
@@ -113,7 +113,7 @@ fn record_issued(dir: &Path, id: &str) {
     }
 }
 
-fn append_issued(dir: &Path, id: &str) -> io::Result<()> {
+fn append_issued_certificate_id(dir: &Path, id: &str) -> io::Result<()> {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let mut file = OpenOptions::new()
         .create(true)
@@ -128,7 +128,11 @@ pub(super) fn read_pem_file(path: &Path) -> Result<String, CommandError> {
 }
 
 /// Replaces a file atomically and durably.
-pub(super) fn write_file(path: &Path, text: &str, mode: u32) -> Result<(), CommandError> {
+pub(super) fn replace_file_atomically(
+    path: &Path,
+    text: &str,
+    mode: u32,
+) -> Result<(), CommandError> {
     let written = write_temp_file(path, text, mode)?.persist(path);
     written.map_err(|cause| path_error(path, cause.error))?;
     sync_parent(path)

@@ -45,10 +45,10 @@ pub(in crate::cli) struct Export {
 impl Export {
     pub(super) fn run(&self) -> CommandResult {
         self.server
-            .explain_wrong_listener(&[], block_on(self.serve()))
+            .explain_wrong_listener(&[], block_on(self.serve_nbd()))
     }
 
-    async fn serve(&self) -> CommandResult {
+    async fn serve_nbd(&self) -> CommandResult {
         let client = self.server.client_at(None).await?;
         let listen_for =
             |kind| signal(kind).map_err(|cause| format!("cannot handle signals: {cause}"));

@@ -47,9 +47,9 @@ pub(super) enum EdgeCommand {
     Revoke(revoke::Revoke),
 }
 
-pub(super) fn run(command: &EdgeCommand) -> CommandResult {
+pub(super) fn run_edge_command(command: &EdgeCommand) -> CommandResult {
     match command {
-        EdgeCommand::Up(up) => up::run(up),
+        EdgeCommand::Up(up) => up::configure_and_start_edge(up),
         EdgeCommand::Prefetch(prefetch) => prefetch.run(PrefetchScope::Whole),
         EdgeCommand::Bootset(command) => boot_sets::run(command),
         EdgeCommand::Status(common) => status::run_for_edge(common),

@@ -35,7 +35,7 @@ impl Revoke {
             let message = "edge.site.listen is empty: run this command on an edge of the site, with its --config";
             return Err(CommandError::Usage(message.to_owned()));
         }
-        let id = self.id()?;
+        let id = self.target_certificate_id()?;
         let files = &config.edge.site.tls;
         let site_ca = authority::load_site_ca(&self.site_ca)?;
         let trusted = authority::read_pem_file(&files.ca)?;
@@ -58,7 +58,7 @@ impl Revoke {
             );
             return Err(cause.into());
         }
-        authority::write_file(&path, &known.to_list(), PUBLIC_FILE_MODE)?;
+        authority::replace_file_atomically(&path, &known.to_list(), PUBLIC_FILE_MODE)?;
         // A certificate's file cannot be mistyped.
         if id == self.certificate && !authority::is_certificate_recorded(&self.site_ca, &id) {
             print_message(&format!(
@@ -74,7 +74,7 @@ impl Revoke {
     }
 
     /// Returns the ID of the certificate to revoke.
-    fn id(&self) -> Result<String, CommandError> {
+    fn target_certificate_id(&self) -> Result<String, CommandError> {
         if revocations::is_certificate_id(&self.certificate) {
             return Ok(self.certificate.clone());
         }

@@ -23,7 +23,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::authority::{self, PUBLIC_FILE_MODE, path_error, write_temp_file};
-use crate::cli::{host_checks, serve::serve};
+use crate::cli::{host_checks, serve::serve_until_stopped};
 
 const HEADING: &str =
     "# Written by `glimpse edge up`. All keys are in docs/reference/configuration.md.\n\n";
@@ -82,14 +82,17 @@ pub(in crate::cli) struct Up {
     output: OutputFormat,
 }
 
-pub(super) fn run(up: &Up) -> CommandResult {
+pub(super) fn configure_and_start_edge(up: &Up) -> CommandResult {
     let report = block_on(up.prepare_config())?;
     // The edge starts even if standard output is closed.
     let code = up.output.output.print(&report, 0, String::new);
     if up.no_start {
         return Ok(code);
     }
-    Ok(serve(Config::load(Some(&up.config), std::env::vars_os())?))
+    Ok(serve_until_stopped(Config::load(
+        Some(&up.config),
+        std::env::vars_os(),
+    )?))
 }
 
 impl Up {

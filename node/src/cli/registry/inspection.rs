@@ -19,7 +19,7 @@ fn now() -> Timestamp {
 }
 
 /// Copies the registry from a database into a local file, and returns the copy and a finding for each invalid row.
-pub(super) async fn copy_database(
+pub(super) async fn mirror_database_locally(
     database: &Database,
     scratch: &ScratchDir,
 ) -> Result<(Mirror, Vec<Finding>)> {
@@ -29,17 +29,19 @@ pub(super) async fn copy_database(
 }
 
 /// Returns a finding if a migration has closed the registry for the reason `why`, because no node will serve it then.
-fn closed_finding(why: Option<String>) -> Option<Finding> {
+fn closed_registry_finding(why: Option<String>) -> Option<Finding> {
     why.map(|why| Finding::new("the registry", format!("it is closed: {why}")))
 }
 
-pub(super) async fn check(context: &CommandContext) -> Result<CommandOutput> {
+pub(super) async fn check_registry_integrity(context: &CommandContext) -> Result<CommandOutput> {
     let config = &context.config;
     let scratch = ScratchDir::new(&context.config)?;
     if let Some(database) = context.configured_database()? {
         let clock = Arc::new(SystemClock::default());
         let mut findings = glimpse_sql::check(&database, scratch.create_mirror()?, clock).await?;
-        findings.extend(closed_finding(glimpse_sql::closed(&database).await?));
+        findings.extend(closed_registry_finding(
+            glimpse_sql::closed(&database).await?,
+        ));
         return Ok(CommandOutput::Findings(findings, "findings"));
     }
     let (_, copy) = context.connect_node()?.snapshot(&scratch)?;
@@ -52,13 +54,13 @@ pub(super) async fn check(context: &CommandContext) -> Result<CommandOutput> {
         if let Some(flaws) = audit.advance(usize::MAX)? {
             let flaws = flaws.into_iter().filter(|flaw| !flaw.remedy.is_routine());
             let findings = flaws.map(|flaw| Finding::new(flaw.subject, flaw.wrong));
-            let findings = findings.chain(closed_finding(copy.view().note(CLOSED)?));
+            let findings = findings.chain(closed_registry_finding(copy.view().note(CLOSED)?));
             return Ok(CommandOutput::Findings(findings.collect(), "findings"));
         }
     }
 }
 
-pub(super) async fn stats(context: &CommandContext) -> Result<CommandOutput> {
+pub(super) async fn show_registry_stats(context: &CommandContext) -> Result<CommandOutput> {
     if let Some(database) = context.configured_database()? {
         let stats = glimpse_sql::stats(&database).await?;
         return Ok(CommandOutput::Record(json_object(stats)));
@@ -70,7 +72,10 @@ pub(super) async fn stats(context: &CommandContext) -> Result<CommandOutput> {
     Ok(CommandOutput::Record(json_object(stats)))
 }
 
-pub(super) async fn backup(context: &CommandContext, file: &Path) -> Result<CommandOutput> {
+pub(super) async fn back_up_registry(
+    context: &CommandContext,
+    file: &Path,
+) -> Result<CommandOutput> {
     if file.exists() {
         return Err(Error::Refused(format!("{} already exists", file.display())));
     }
@@ -79,7 +84,7 @@ pub(super) async fn backup(context: &CommandContext, file: &Path) -> Result<Comm
     let (cluster_id, copy) = match context.configured_database()? {
         Some(database) => (
             glimpse_sql::identify(&database).await?,
-            copy_database(&database, &scratch).await?.0,
+            mirror_database_locally(&database, &scratch).await?.0,
         ),
         None => context.connect_node()?.snapshot(&scratch)?,
     };
@@ -116,7 +121,7 @@ fn open_compared_registry(
         ("this", None) => Side::Copy(Box::new(context.connect_node()?.snapshot(scratch)?.1)),
         _ if name.contains("://") => Side::Database(Box::new(context.database_at(name, secrets)?)),
         _ => {
-            let opened = backup::open(Path::new(name));
+            let opened = backup::open_backup(Path::new(name));
             let (_, mut snapshot) = opened.map_err(|error| Error::Refused(error.to_string()))?;
             let mut copy = scratch.create_mirror()?;
             copy.load(&mut snapshot)?;
@@ -125,7 +130,7 @@ fn open_compared_registry(
     })
 }
 
-pub(super) async fn compare(
+pub(super) async fn compare_registries(
     context: &CommandContext,
     [a, b]: [&String; 2],
     secrets: &Secrets,
@@ -141,9 +146,11 @@ pub(super) async fn compare(
         }
         (Side::Copy(a), Side::Database(b)) => (*a, b, ["A", "B"]),
         (Side::Database(a), Side::Copy(b)) => (*b, a, ["B", "A"]),
-        (Side::Database(a), Side::Database(b)) => {
-            (copy_database(&a, &scratch).await?.0, b, ["A", "B"])
-        }
+        (Side::Database(a), Side::Database(b)) => (
+            mirror_database_locally(&a, &scratch).await?.0,
+            b,
+            ["A", "B"],
+        ),
     };
     let found = glimpse_sql::compare(&copy.view(), &rows, names, now()).await?;
     Ok(CommandOutput::Findings(found, "differences"))

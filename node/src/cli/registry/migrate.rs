@@ -49,26 +49,28 @@ pub(super) struct ExportArgs {
 
 fn step_seconds_json(times: Vec<(&'static str, Duration)>) -> Value {
     let seconds = |took: Duration| took.as_millis() as f64 / 1000.0;
-    json_object(
-        times
-            .into_iter()
-            .map(|(step, took)| (step, seconds(took))),
-    )
+    json_object(times.into_iter().map(|(step, took)| (step, seconds(took))))
 }
 
 fn format_findings(flaws: &[Finding]) -> Vec<String> {
     flaws.iter().map(format_finding).collect()
 }
 
-pub(super) async fn import(context: &CommandContext, args: &ImportArgs) -> Result<CommandOutput> {
+pub(super) async fn run_registry_import(
+    context: &CommandContext,
+    args: &ImportArgs,
+) -> Result<CommandOutput> {
     let from = context.database_at(&args.from, &args.secrets)?;
     if args.dry_run {
         let scratch = ScratchDir::new(&context.config)?;
-        let (copy, mut flaws) = inspection::copy_database(&from, &scratch).await?;
+        let (copy, mut flaws) = inspection::mirror_database_locally(&from, &scratch).await?;
         if let Err(cause) = glimpse_sql::require_trigger_privilege(&from).await {
             flaws.push(Finding::new("triggers", cause.to_string()));
         }
-        flaws.extend(import::unreachable_stores(&context.config, &copy.view())?);
+        flaws.extend(import::find_stores_missing_files(
+            &context.config,
+            &copy.view(),
+        )?);
         let next = "nothing was changed; run this without --dry-run";
         return Ok(CommandOutput::Record(
             json!({"carried": json_object(glimpse_sql::counts(&copy.view())?), "flaws": format_findings(&flaws), "next": next}),
@@ -82,7 +84,7 @@ pub(super) async fn import(context: &CommandContext, args: &ImportArgs) -> Resul
         cut_over: args.cut_over,
         accept_flaws: args.accept_problems,
     };
-    let done = import::run(&context.config, &from, options).await?;
+    let done = import::import_registry_from_database(&context.config, &from, options).await?;
     let next = if done.is_cut_over {
         "the database is closed and this node has the registry. Start this node if it is not already running, then \
              join the other nodes to it"
@@ -95,7 +97,10 @@ pub(super) async fn import(context: &CommandContext, args: &ImportArgs) -> Resul
     })))
 }
 
-pub(super) async fn export(context: &CommandContext, args: &ExportArgs) -> Result<CommandOutput> {
+pub(super) async fn run_registry_export(
+    context: &CommandContext,
+    args: &ExportArgs,
+) -> Result<CommandOutput> {
     let to = context.database_at(&args.to, &args.secrets)?;
     let scratch = ScratchDir::new(&context.config)?;
     let until = match (args.dry_run, args.cut_over) {
@@ -103,7 +108,8 @@ pub(super) async fn export(context: &CommandContext, args: &ExportArgs) -> Resul
         (false, false) => ExportStage::Copied,
         (false, true) => ExportStage::CutOver,
     };
-    let done = export::run(context.connect_node()?, &to, &scratch, until).await?;
+    let done =
+        export::export_registry_to_database(context.connect_node()?, &to, &scratch, until).await?;
     let next = match (done.is_cut_over, args.dry_run) {
         (true, _) => {
             "the database has the registry. START GLANCE NOW if you need it, and restart each node with that database \
@@ -121,7 +127,7 @@ pub(super) async fn export(context: &CommandContext, args: &ExportArgs) -> Resul
     })))
 }
 
-pub(super) async fn reopen(context: &CommandContext) -> Result<CommandOutput> {
+pub(super) async fn reopen_registry(context: &CommandContext) -> Result<CommandOutput> {
     match context.configured_database()? {
         None => context.connect_node()?.set_closed(None)?,
         Some(database) => {

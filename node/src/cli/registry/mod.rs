@@ -25,7 +25,7 @@ use glimpse_text::terminal::escape_inline;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
-use super::{backup, cluster::setup::prepare_restore};
+use super::{backup, cluster::setup::ensure_ca_for_restore};
 use crate::migration::{Error, Result, socket::Client};
 
 #[derive(Debug, Args)]
@@ -190,7 +190,7 @@ impl CommandContext {
     }
 }
 
-pub(super) fn run(command: &RegistryCommand) -> CommandResult {
+pub(super) fn run_registry_subcommand(command: &RegistryCommand) -> CommandResult {
     let RegistryCommand { action, options } = command;
     let config = &options.common.config;
     // These actions need no existing node, so they work with the built-in settings.
@@ -199,25 +199,29 @@ pub(super) fn run(command: &RegistryCommand) -> CommandResult {
         Action::Import(_) | Action::Restore { .. } | Action::Compare { .. }
     ) {
         config.mention_packaged();
-        return run_with(action, config, options);
+        return load_config_and_run_action(action, config, options);
     }
-    run_with(action, &config.or_packaged(), options)
+    load_config_and_run_action(action, &config.or_packaged(), options)
 }
 
 /// Runs `glimpse backup`.
 pub(super) fn run_backup(file: &Path, options: &RegistryOptions) -> CommandResult {
     let action = Action::Backup { file: file.into() };
-    run_with(&action, &options.common.config.or_packaged(), options)
+    load_config_and_run_action(&action, &options.common.config.or_packaged(), options)
 }
 
 /// Runs `glimpse restore`.
 pub(super) fn run_restore(file: &Path, options: &RegistryOptions) -> CommandResult {
     let config = options.common.config.or_packaged();
-    prepare_restore(&config)?;
-    run_with(&Action::Restore { file: file.into() }, &config, options)
+    ensure_ca_for_restore(&config)?;
+    load_config_and_run_action(&Action::Restore { file: file.into() }, &config, options)
 }
 
-fn run_with(action: &Action, file: &ConfigFile, options: &RegistryOptions) -> CommandResult {
+fn load_config_and_run_action(
+    action: &Action,
+    file: &ConfigFile,
+    options: &RegistryOptions,
+) -> CommandResult {
     let config = file.load_node()?;
     let mismatch = match (action, config.registry.is_database()) {
         (Action::Migrate { .. } | Action::Unmigrate { .. }, false) => {
@@ -240,7 +244,7 @@ fn run_with(action: &Action, file: &ConfigFile, options: &RegistryOptions) -> Co
     };
     let result = runtime()
         .map_err(Error::from)
-        .and_then(|it| it.block_on(run_action(action, &context)));
+        .and_then(|it| it.block_on(run_registry_action(action, &context)));
     context.bar.finish_and_clear();
     let output = options.common.output();
     let message = match result {
@@ -265,7 +269,7 @@ fn run_with(action: &Action, file: &ConfigFile, options: &RegistryOptions) -> Co
     Err(CommandError::Failed(message))
 }
 
-async fn run_action(action: &Action, context: &CommandContext) -> Result<CommandOutput> {
+async fn run_registry_action(action: &Action, context: &CommandContext) -> Result<CommandOutput> {
     let database = || {
         context
             .configured_database()?
@@ -285,19 +289,21 @@ async fn run_action(action: &Action, context: &CommandContext) -> Result<Command
             glimpse_sql::remove(&database()?).await?;
             Ok(CommandOutput::Record(json!({"removed": true})))
         }
-        Action::Import(args) => migrate::import(context, args).await,
-        Action::Export(args) => migrate::export(context, args).await,
-        Action::Reopen { .. } => migrate::reopen(context).await,
-        Action::Compare { a, b, secrets } => inspection::compare(context, [a, b], secrets).await,
-        Action::Backup { file } => inspection::backup(context, file).await,
+        Action::Import(args) => migrate::run_registry_import(context, args).await,
+        Action::Export(args) => migrate::run_registry_export(context, args).await,
+        Action::Reopen { .. } => migrate::reopen_registry(context).await,
+        Action::Compare { a, b, secrets } => {
+            inspection::compare_registries(context, [a, b], secrets).await
+        }
+        Action::Backup { file } => inspection::back_up_registry(context, file).await,
         Action::Restore { file } => {
             let database = context.configured_database()?;
-            let restored = backup::restore(&context.config, database.as_ref(), file).await;
+            let restored = backup::restore_backup(&context.config, database.as_ref(), file).await;
             let (report, text) = restored.map_err(|error| Error::Refused(error.to_string()))?;
             Ok(CommandOutput::Report(report, text))
         }
-        Action::Check => inspection::check(context).await,
-        Action::Stats => inspection::stats(context).await,
+        Action::Check => inspection::check_registry_integrity(context).await,
+        Action::Stats => inspection::show_registry_stats(context).await,
     }
 }
 

@@ -49,7 +49,7 @@ struct StoreCheck<'a> {
     stop: &'a CancellationToken,
 }
 
-pub(super) async fn run(stores: &[OpenedStore], output: Output) -> ExitCode {
+pub(super) async fn run_store_checks(stores: &[OpenedStore], output: Output) -> ExitCode {
     let stop = CancellationToken::new();
     let checks = tokio::select! {
         // Install the signal handlers before anything is written.
@@ -117,17 +117,19 @@ impl<'a> StoreCheck<'a> {
             let has_parts = self.run_step(Step::WriteParts, large.write()).await;
             let probe = if has_parts { &*large } else { &*small };
             let size = probe.size();
-            self.run_step(Step::Stat, probe.stat()).await;
-            self.run_step(Step::Read, probe.read(0..size)).await;
+            self.run_step(Step::Stat, probe.verify_size()).await;
+            self.run_step(Step::Read, probe.read_and_verify(0..size))
+                .await;
             if store.capabilities().random_access {
                 // Read a range that crosses the end of the first part.
-                self.run_step(Step::Range, probe.read(size / 8 * 7..size - 1))
+                self.run_step(Step::Range, probe.read_and_verify(size / 8 * 7..size - 1))
                     .await;
             }
             self.run_step(Step::List, probe.find_in_listing(settings.timeout))
                 .await;
             if has_parts && !self.stop.is_cancelled() {
-                self.check_unfinished(store, unfinished).await;
+                self.check_unfinished_upload_cleanup(store, unfinished)
+                    .await;
             }
             let delete = async {
                 small.delete().await?;
@@ -148,7 +150,11 @@ impl<'a> StoreCheck<'a> {
     }
 
     /// Tests the operations needed to clean up a failed upload: listing unfinished uploads and aborting one.
-    async fn check_unfinished(&mut self, store: &dyn Store, probe: &mut ProbeObject<'_>) {
+    async fn check_unfinished_upload_cleanup(
+        &mut self,
+        store: &dyn Store,
+        probe: &mut ProbeObject<'_>,
+    ) {
         let aborted = async {
             let write = probe.begin_upload().await?;
             // Only stores backed by a network service need a separate listing call to find unfinished uploads.

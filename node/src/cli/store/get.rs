@@ -8,7 +8,7 @@ use glimpse_store::{Store, StoreError};
 use tokio::io::AsyncWriteExt as _;
 
 /// Writes the `size` bytes at `url` to a new file, which only its owner can read. Removes the file if that fails.
-pub(in crate::cli) async fn run(
+pub(in crate::cli) async fn download_object_to_file(
     store: &dyn Store,
     url: &str,
     size: u64,

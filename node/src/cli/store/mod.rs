@@ -66,7 +66,7 @@ enum Action {
     },
 }
 
-pub(super) fn run(command: &StoreCommand) -> CommandResult {
+pub(super) fn run_store_subcommand(command: &StoreCommand) -> CommandResult {
     command.common.config.mention_packaged();
     let config = command.common.config.load_node()?;
     let mut stores = Vec::from_iter(&config.stores);
@@ -81,13 +81,13 @@ pub(super) fn run(command: &StoreCommand) -> CommandResult {
     }
     let runtime = Runtime::new().map_err(|cause| format!("cannot start threads: {cause}"))?;
     let _notice = glimpse_cli::progress::WaitNotice::start("the stores");
-    let result = runtime.block_on(run_action(command, &config, &stores));
+    let result = runtime.block_on(run_store_action(command, &config, &stores));
     // Do not wait for blocking calls, because a call to a hung disk or storage cluster may never return.
     runtime.shutdown_background();
     result
 }
 
-async fn run_action(
+async fn run_store_action(
     command: &StoreCommand,
     config: &Config,
     stores: &[&StoreConfig],
@@ -99,7 +99,7 @@ async fn run_action(
     let output = command.common.output();
     match &command.action {
         Action::List => Ok(list_stores(&opened_stores, output).await),
-        Action::Check { .. } => Ok(check::run(&opened_stores, output).await),
+        Action::Check { .. } => Ok(check::run_store_checks(&opened_stores, output).await),
         Action::Stat { url } => {
             let (opened, _, size, clones) = find_object(&opened_stores, url).await?;
             let found = json!({"store": opened.config.name, "type": opened.config.kind, "where": opened.description, "size": size, "clones": clones});
@@ -108,7 +108,7 @@ async fn run_action(
         Action::Get { url, file } => {
             opened_stores.push(OpenedStore::open_staging(config));
             let (_, store, size, _) = find_object(&opened_stores, url).await?;
-            get::run(store, url, size, file).await?;
+            get::download_object_to_file(store, url, size, file).await?;
             let report = json!({"file": file.to_string_lossy(), "bytes": size});
             Ok(output.print(&report, 0, String::new))
         }

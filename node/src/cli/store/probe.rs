@@ -62,7 +62,7 @@ impl<'a> ProbeObject<'a> {
         self.data.len() as u64
     }
 
-    pub(super) async fn stat(&self) -> Result<()> {
+    pub(super) async fn verify_size(&self) -> Result<()> {
         if self.store.stat(&self.url).await?.size != self.size() {
             return Err(mismatch_error(
                 "the object's size differs from the size written",
@@ -71,7 +71,7 @@ impl<'a> ProbeObject<'a> {
         self.store.has_clones(&self.url).await.map(drop)
     }
 
-    pub(super) async fn read(&self, range: Range<u64>) -> Result<()> {
+    pub(super) async fn read_and_verify(&self, range: Range<u64>) -> Result<()> {
         let differs = || mismatch_error("the data read differs from the data written");
         let mut rest = &self.data[range.start as usize..range.end as usize];
         let mut pieces = self.store.get(&self.url, range).await?;

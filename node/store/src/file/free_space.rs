@@ -64,7 +64,7 @@ impl FreeSpace {
         self.keep_free > 0
     }
 
-    /// Like [`Self::check`] for data that a client has only announced. The cache keeps its space until the data arrives.
+    /// Like [`Self::require_space_for`] for data that a client has only announced. The cache keeps its space until the data arrives.
     pub(super) fn check_announced(&self, size: u64) -> io::Result<()> {
         let lacking = self
             .keep_free
@@ -73,14 +73,14 @@ impl FreeSpace {
         if lacking == 0 || lacking <= reclaim_space(&self.path, 0) {
             return Ok(());
         }
-        self.check(size)
+        self.require_space_for(size)
     }
 
     /// Takes space from the cache for a write of `more` bytes, and fails if the write would use the reserve. Without a
     /// reserve the write itself decides, because holes and compressed data need less space than their length.
     pub(super) fn prepare_write(&self, more: u64) -> io::Result<()> {
         if self.has_reserve() {
-            return self.check(more);
+            return self.require_space_for(more);
         }
         let wanted = more.saturating_add(CONCURRENT_WRITE_BYTES);
         if self.disk.free().is_ok_and(|free| free < wanted) {
@@ -90,7 +90,7 @@ impl FreeSpace {
     }
 
     /// Fails if `more` bytes do not fit, or would use the space that must stay free.
-    pub(super) fn check(&self, more: u64) -> io::Result<()> {
+    pub(super) fn require_space_for(&self, more: u64) -> io::Result<()> {
         let needed = self.keep_free.saturating_add(more);
         let mut free = self.disk.free()?;
         if free < needed {

@@ -32,7 +32,7 @@ pub(super) struct Locations {
 }
 
 impl Locations {
-    pub(super) fn new(root: &Path, others: impl IntoIterator<Item = PathBuf>) -> Self {
+    pub(super) fn from_roots(root: &Path, others: impl IntoIterator<Item = PathBuf>) -> Self {
         // Collecting the components removes a trailing slash. Only absolute paths can appear in a URL.
         let others = others.into_iter().filter(|other| other.is_absolute());
         Self {
@@ -42,14 +42,14 @@ impl Locations {
     }
 
     /// Returns the URL of a file in the root directory.
-    pub(super) fn url(&self, name: &str) -> String {
+    pub(super) fn url_for_key(&self, name: &str) -> String {
         let path = self.root.join(name);
         let path = percent_encode(path.as_os_str().as_bytes(), ESCAPED);
         format!("file://{path}")
     }
 
     /// Extracts the key from a URL, or fails if the URL is not a location of this store.
-    pub(super) fn key(&self, url: &str) -> Result<String> {
+    pub(super) fn key_from_url(&self, url: &str) -> Result<String> {
         let path = url
             .strip_prefix("file://")
             .or_else(|| url.strip_prefix("filesystem://"))
@@ -82,18 +82,23 @@ mod tests {
 
     fn locations() -> Locations {
         let others = ["/mnt/disk1/images", "/old/", "relative", ""].map(PathBuf::from);
-        Locations::new(Path::new("/var/lib/glance images/"), others)
+        Locations::from_roots(Path::new("/var/lib/glance images/"), others)
     }
 
     #[test]
     fn key_round_trips_through_url() {
-        let url = locations().url("0ab-1");
+        let url = locations().url_for_key("0ab-1");
         assert_eq!(url, "file:///var/lib/glance%20images/0ab-1");
-        assert_eq!(locations().key(&url).unwrap(), "0ab-1");
+        assert_eq!(locations().key_from_url(&url).unwrap(), "0ab-1");
         let old = "filesystem:///var/lib/glance images/0ab-1";
-        assert_eq!(locations().key(old).unwrap(), "0ab-1");
-        assert_eq!(locations().key("file:///mnt/disk1/images/k").unwrap(), "k");
-        assert_eq!(locations().key("file:///old/k").unwrap(), "k");
+        assert_eq!(locations().key_from_url(old).unwrap(), "0ab-1");
+        assert_eq!(
+            locations()
+                .key_from_url("file:///mnt/disk1/images/k")
+                .unwrap(),
+            "k"
+        );
+        assert_eq!(locations().key_from_url("file:///old/k").unwrap(), "k");
     }
 
     #[test]
@@ -127,7 +132,7 @@ mod tests {
             "http:///var/lib/glance%20images/key",
             "",
         ] {
-            let key = locations().key(url);
+            let key = locations().key_from_url(url);
             assert!(
                 matches!(key, Err(StoreError::BadLocation)),
                 "{url}: {key:?}"
@@ -139,7 +144,7 @@ mod tests {
         #[test]
         fn parsed_url_never_escapes_root(tail in "\\PC{0,40}") {
             for prefix in ["file:///var/lib/glance%20images/", "file://", ""] {
-                if let Ok(key) = locations().key(&format!("{prefix}{tail}")) {
+                if let Ok(key) = locations().key_from_url(&format!("{prefix}{tail}")) {
                     prop_assert!(is_valid_key(&key));
                 }
             }

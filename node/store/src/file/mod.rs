@@ -87,7 +87,11 @@ impl FileStore {
         let real = disk.root().to_owned();
         let store = Self::build(config, [path, real], Arc::new(disk));
         // Log a full disk now rather than at the first upload. Ignore other errors: `problem` reports a missing disk.
-        drop(store.free_space.warn_if_full(store.free_space.check(0)));
+        drop(
+            store
+                .free_space
+                .warn_if_full(store.free_space.require_space_for(0)),
+        );
         Ok(store)
     }
 
@@ -100,7 +104,7 @@ impl FileStore {
     fn build(config: Config, roots: [PathBuf; 2], disk: Arc<dyn Disk>) -> Self {
         let [path, real] = &roots;
         let others = std::iter::once(real).chain(&config.earlier_roots).cloned();
-        let locations = Locations::new(path, others);
+        let locations = Locations::from_roots(path, others);
         Self {
             roots,
             free_space: Arc::new(FreeSpace::new(&config, Arc::clone(&disk))),
@@ -120,7 +124,7 @@ impl FileStore {
 
     /// Returns the location URL for `key`, or `BadLocation` if the key is invalid.
     pub fn url(&self, key: &str) -> Result<String> {
-        Ok(self.locations.url(validate_key(key)?))
+        Ok(self.locations.url_for_key(validate_key(key)?))
     }
 
     /// Checks the directory's owner, and then runs blocking `work` on it.
@@ -150,7 +154,7 @@ impl FileStore {
     }
 
     async fn open_object(&self, url: &str, direct: bool) -> Result<(Arc<dyn File>, u64)> {
-        let key = self.locations.key(url)?;
+        let key = self.locations.key_from_url(url)?;
         let disk = Arc::clone(&self.disk);
         let open = move || {
             let file = disk.open(&key, direct)?;
@@ -231,9 +235,9 @@ impl Store for FileStore {
         let foreign = match since {
             None => false,
             Some(since) => {
-                let key = self.locations.key(url)?;
+                let key = self.locations.key_from_url(url)?;
                 let [_, real] = self.roots.clone();
-                let check_foreign = move || Owner::is_foreign(&real, &key, since);
+                let check_foreign = move || Owner::file_predates_claim(&real, &key, since);
                 self.limiter.run(check_foreign).await?
             }
         };
@@ -245,7 +249,7 @@ impl Store for FileStore {
     }
 
     async fn link(&self, url: &str, key: &str) -> Result<()> {
-        let from = self.locations.key(url)?;
+        let from = self.locations.key_from_url(url)?;
         let to = validate_key(key)?.to_owned();
         let link = move |disk: &dyn Disk| match disk.link(&from, &to) {
             Ok(()) => disk.sync().map(Ok),
@@ -256,7 +260,7 @@ impl Store for FileStore {
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
-        let key = self.locations.key(url)?;
+        let key = self.locations.key_from_url(url)?;
         let remove = move |disk: &dyn Disk| disk.remove(&key).and_then(|()| disk.sync());
         self.run_after_owner_check(remove).await
     }
@@ -305,7 +309,7 @@ fn read_listing_batch(
         };
         batch.push(Listed {
             key: key.to_owned(),
-            url: locations.url(&entry.name),
+            url: locations.url_for_key(&entry.name),
             size: entry.size,
         });
     }

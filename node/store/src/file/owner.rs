@@ -118,7 +118,7 @@ impl Owner {
             return Err(NotOurs::Blank { dir: dir() });
         }
         match Self::parse_marker(&text) {
-            Some(owner) if owner == *self => Ok(recorded_cutoff(&text).unwrap_or(since)),
+            Some(owner) if owner == *self => Ok(marker_cutoff_time(&text).unwrap_or(since)),
             Some(owner) => Err(NotOurs::Other { dir: dir(), owner }),
             None => Err(NotOurs::Unknown { path }),
         }
@@ -155,7 +155,7 @@ impl Owner {
     pub fn claimable(&self, dir: &Path, known: bool) -> Result<bool, NotOurs> {
         match self.check(dir) {
             Ok(_) => Ok(false),
-            Err(NotOurs::Unmarked { .. }) if !known => require_empty(dir).map(|()| true),
+            Err(NotOurs::Unmarked { .. }) if !known => require_empty_directory(dir).map(|()| true),
             Err(NotOurs::Blank { .. }) => Ok(true),
             Err(other) => Err(other),
         }
@@ -179,7 +179,11 @@ impl Owner {
 
     /// Returns true if a file was in the directory before the store claimed it, judging by its modification time. If a
     /// clock error or a copy makes one of the store's own files look that old, it is merely never removed as an orphan.
-    pub(super) fn is_foreign(dir: &Path, name: &str, since: SystemTime) -> io::Result<bool> {
+    pub(super) fn file_predates_claim(
+        dir: &Path,
+        name: &str,
+        since: SystemTime,
+    ) -> io::Result<bool> {
         Ok(fs::symlink_metadata(dir.join(name))?.modified()? <= since)
     }
 
@@ -229,7 +233,7 @@ fn marker_value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
 
 /// Returns the marker's `since` value, the newest file time in the directory when the store claimed it. Older markers
 /// have none, and the caller then uses the marker's own modification time.
-fn recorded_cutoff(text: &str) -> Option<SystemTime> {
+fn marker_cutoff_time(text: &str) -> Option<SystemTime> {
     let nanoseconds = marker_value(text, "since")?.parse().ok()?;
     UNIX_EPOCH.checked_add(Duration::from_nanos(nanoseconds))
 }
@@ -258,7 +262,7 @@ fn io_error_at(path: &Path) -> impl FnOnce(io::Error) -> NotOurs {
     move |cause| NotOurs::Io { path, cause }
 }
 
-fn require_empty(dir: &Path) -> Result<(), NotOurs> {
+fn require_empty_directory(dir: &Path) -> Result<(), NotOurs> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
         // A missing directory will be created.
@@ -371,9 +375,9 @@ mod tests {
         fs::write(temp.path().join(MARKER), "").unwrap();
         owner("a").claim(temp.path(), false).unwrap();
         let since = owner("a").check(temp.path()).unwrap();
-        assert!(Owner::is_foreign(temp.path(), "old", since).unwrap());
+        assert!(Owner::file_predates_claim(temp.path(), "old", since).unwrap());
         fs::write(temp.path().join("new"), "").unwrap();
-        assert!(!Owner::is_foreign(temp.path(), "new", since).unwrap());
+        assert!(!Owner::file_predates_claim(temp.path(), "new", since).unwrap());
     }
 
     #[test]
@@ -386,7 +390,7 @@ mod tests {
         };
         let is_foreign = |name: &str| {
             let since = owner("a").check(temp.path()).unwrap();
-            Owner::is_foreign(temp.path(), name, since).unwrap()
+            Owner::file_predates_claim(temp.path(), name, since).unwrap()
         };
         owner("a").claim(temp.path(), false).unwrap();
         touch(MARKER);

@@ -52,7 +52,7 @@ impl SpreadStore {
     /// case, prefers the first that has the object, and otherwise returns the first match.
     async fn directory_for(&self, url: &str) -> Result<&FileStore> {
         let mut matching = Vec::from_iter(self.stores());
-        matching.retain(|store| store.locations.key(url).is_ok());
+        matching.retain(|store| store.locations.key_from_url(url).is_ok());
         if matching.len() > 1 {
             for store in &matching {
                 if store.stat(url).await.is_ok() {

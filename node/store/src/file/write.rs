@@ -207,7 +207,7 @@ impl FileWrite {
             thin,
             free_space: Arc::clone(&store.free_space),
             allocated: 0,
-            block: Block::new(BLOCK),
+            block: Block::with_size(BLOCK),
             offset: 0,
             writing: None,
             broken: false,
@@ -219,7 +219,7 @@ impl FileWrite {
         self.broken = true;
         let mut free = match self.await_previous_write().await? {
             Some(WriteData::Copied(block)) => block,
-            Some(WriteData::ZeroCopy(_)) | None => Block::new(BLOCK),
+            Some(WriteData::ZeroCopy(_)) | None => Block::with_size(BLOCK),
         };
         free.clear();
         let buffer = match aligned {

@@ -51,7 +51,7 @@ impl Layer for Trace {
             Operation::Get | Operation::Read | Operation::Write => return call.await,
         });
         let result = span.scope(call).await;
-        record_lookup(&mut span, result)
+        record_lookup_in_span(&mut span, result)
     }
 
     async fn put<'a>(
@@ -72,7 +72,7 @@ impl Layer for Trace {
         let mut remaining = range.end.saturating_sub(range.start);
         span.set_number("length", remaining);
         let opened = span.scope(open(range)).await;
-        let mut pieces = record_lookup(&mut span, opened)?;
+        let mut pieces = record_lookup_in_span(&mut span, opened)?;
         // The stream needs the context too, because it may send further requests.
         let pieces = stream::poll_fn(move |cx| {
             let polled = span.context().sync_scope(|| pieces.poll_next_unpin(cx));
@@ -93,7 +93,7 @@ impl Layer for Trace {
 
 /// Records a result in the span. A missing object is not marked as an error, because a node looks in its own store
 /// first even if only a peer has the object.
-fn record_lookup<T>(span: &mut Span, result: Result<T>) -> Result<T> {
+fn record_lookup_in_span<T>(span: &mut Span, result: Result<T>) -> Result<T> {
     if matches!(result, Err(StoreError::NotFound)) {
         span.set_text("store.result", "not found");
         return result;

@@ -2,7 +2,7 @@
 
 use crate::{
     key::is_valid_name,
-    remote::{Problem, problems},
+    remote::{Problem, collect_config_problems},
 };
 
 glimpse_text::section! {
@@ -25,7 +25,7 @@ impl Config {
     /// until they are installed.
     pub fn problems(&self) -> Vec<Problem> {
         let name = "must be a valid name";
-        problems([
+        collect_config_problems([
             (!is_valid_name(&self.pool), ("pool", name)),
             (
                 !self.data_pool.is_empty() && !is_valid_name(&self.data_pool),

@@ -218,7 +218,8 @@ impl Pool {
             }
             let connected = (ceph.rados_connect)(cluster);
             skip_destructors();
-            check_errno(connected).map_err(|error| (keyring::describe_failure(&pool), error))?;
+            check_errno(connected)
+                .map_err(|error| (keyring::describe_connect_failure(&pool), error))?;
             let opened = (ceph.rados_ioctx_create)(cluster, name.as_ptr(), &raw mut pool.io);
             check("opening the Ceph pool", opened)?;
             // Make writes to a full pool fail instead of waiting. This also allows removing images from a full pool.
@@ -228,7 +229,7 @@ impl Pool {
     }
 
     /// Returns the value of a Ceph option, with variables such as `$name` expanded.
-    pub(super) fn option(&self, name: &CStr) -> io::Result<String> {
+    pub(super) fn config_option(&self, name: &CStr) -> io::Result<String> {
         // SAFETY: the handle is live, the name outlives the call, and the buffer is passed with its true length.
         read_c_string(|buffer| unsafe {
             (self.ceph.rados_conf_get)(self.cluster, name.as_ptr(), buffer, STRING_BUFFER_BYTES)
@@ -276,7 +277,7 @@ impl Pool {
     }
 
     /// Fails with `ENOENT` unless Ceph has reserved `name` for an image, which it does first when it creates one.
-    pub(super) fn require_name(&self, name: &str) -> io::Result<()> {
+    pub(super) fn require_image_name_exists(&self, name: &str) -> io::Result<()> {
         let object = CString::new(format!("rbd_id.{name}"))?;
         let mut size = 0;
         // SAFETY: the handle is live, and the name and `size` outlive the call. The time pointer may be null.
@@ -302,7 +303,7 @@ impl Pool {
         }
     }
 
-    pub(super) fn remove(&self, name: &str) -> io::Result<()> {
+    pub(super) fn remove_image(&self, name: &str) -> io::Result<()> {
         let name = CString::new(name)?;
         // SAFETY: the handle is live, and the name outlives the call.
         check_errno(unsafe { (self.ceph.rbd_remove)(self.io, name.as_ptr()) })
@@ -317,7 +318,7 @@ impl Pool {
     /// Opens an image for writing. The image cannot be removed while it is open, nor for half a minute after this
     /// process is killed.
     pub(super) fn open_writable(self: &Arc<Self>, name: &str) -> io::Result<Image> {
-        self.open(self.ceph.rbd_open, name, None)
+        self.open_image(self.ceph.rbd_open, name, None)
     }
 
     /// Opens an image, or one of its snapshots, read-only. Such a handle blocks no other client and is not notified of
@@ -327,10 +328,10 @@ impl Pool {
         name: &str,
         snapshot: Option<&str>,
     ) -> io::Result<Image> {
-        self.open(self.ceph.rbd_open_read_only, name, snapshot)
+        self.open_image(self.ceph.rbd_open_read_only, name, snapshot)
     }
 
-    fn open(
+    fn open_image(
         self: &Arc<Self>,
         open: unsafe extern "C" fn(Handle, CStrPtr, *mut Handle, CStrPtr) -> c_int,
         name: &str,
@@ -476,7 +477,7 @@ impl Image {
         let mut memory = Vec::with_capacity(len);
         let buffer = memory.as_mut_ptr();
         // SAFETY: `buffer` points to `len` heap bytes, which are neither moved nor accessed until the call completes.
-        let read = self.start_async(memory, |call| unsafe {
+        let read = self.start_async_io(memory, |call| unsafe {
             (self.ceph.rbd_aio_read)(self.handle, offset, len, buffer, call)
         });
         async move {
@@ -496,7 +497,7 @@ impl Image {
     ) -> impl Future<Output = io::Result<()>> + use<> {
         let (bytes, len) = (data.as_ptr(), data.len());
         // SAFETY: `data` keeps these bytes alive and unchanged until the call completes.
-        let written = self.start_async(data, |call| unsafe {
+        let written = self.start_async_io(data, |call| unsafe {
             (self.ceph.rbd_aio_write)(self.handle, offset, len, bytes, call)
         });
         async { written.await.map(drop) }
@@ -504,7 +505,7 @@ impl Image {
 
     /// Starts an asynchronous call, which owns `memory` until it completes. The future returns the memory and the byte
     /// count.
-    fn start_async<M: Send + 'static>(
+    fn start_async_io<M: Send + 'static>(
         &self,
         memory: M,
         start: impl FnOnce(Handle) -> c_int,
@@ -557,7 +558,7 @@ struct PendingCall<M> {
 ///
 /// # Safety
 ///
-/// `call` must be the box that [`Image::start_async`] created for this completion, and this function must be called only once
+/// `call` must be the box that [`Image::start_async_io`] created for this completion, and this function must be called only once
 /// with it.
 unsafe extern "C" fn on_completion<M>(completion: Handle, call: *mut c_void) {
     // SAFETY: the caller passes the box for this completion exactly once. A completion may be released by its own

@@ -29,7 +29,7 @@ fn ignore_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 
 /// Returns the [`mark`] that records which upload created the image. Returns `None` if there is none, if the image is
 /// of RBD format 1, which has no metadata, or if the value is too long to be a mark.
-pub(super) fn read_mark(image: &Image) -> io::Result<Option<String>> {
+pub(super) fn read_ownership_mark(image: &Image) -> io::Result<Option<String>> {
     let no_mark = [Errno::NOENT, Errno::OPNOTSUPP, Errno::RANGE];
     ignore_errors(&no_mark, image.metadata(MARK_KEY))
 }
@@ -38,7 +38,7 @@ pub(super) fn read_mark(image: &Image) -> io::Result<Option<String>> {
 ///
 /// Also returns, with an empty ID, the remains of an image whose creation or removal was killed. Such remains cannot be
 /// opened, but they use space or reserve the name.
-pub(super) fn find_attempt(
+pub(super) fn find_unfinished_upload(
     pool: &Arc<Pool>,
     owner: &str,
     key: &str,
@@ -46,14 +46,14 @@ pub(super) fn find_attempt(
     let Some(image) = ignore_missing(pool.open_read_only(key, None))? else {
         let key = key.to_owned();
         let id = String::new();
-        let remains = ignore_missing(pool.require_name(&key))?.is_some()
+        let remains = ignore_missing(pool.require_image_name_exists(&key))?.is_some()
             || pool.list_image_names()?.contains(&key);
         return Ok(remains.then_some(Attempt { key, id }));
     };
     if image.has_snapshot(SNAPSHOT)? {
         return Ok(None);
     }
-    let is_own = match read_mark(&image)? {
+    let is_own = match read_ownership_mark(&image)? {
         // An upload creates an empty image and then sets its mark. If an unmarked image is empty, assume that an upload
         // of this store was killed between the two steps.
         None => image.size()? == 0,
@@ -74,7 +74,7 @@ pub(super) fn remove_own_image(pool: &Arc<Pool>, attempt: &Attempt) -> io::Resul
         // Recheck the image's ID before each step of the removal. While a step stalls, another node may remove the
         // image and create a new one with the same name.
         let is_same = || !matches!(id(), Ok(Some(id)) if id != attempt.id);
-        let removed = remove(pool, &attempt.key, SNAPSHOT, &is_same);
+        let removed = remove_image_and_snapshot(pool, &attempt.key, SNAPSHOT, &is_same);
         ignore_errors(&[Errno::NOENT, Errno::CANCELED], removed)?;
     }
     Ok(())
@@ -94,7 +94,7 @@ pub(super) fn has_only_format_1_clones(image: &Image) -> io::Result<bool> {
 ///
 /// Calls `is_wanted` before each destructive step, and fails with `ECANCELED` if it returns false. A librbd call can
 /// outlast the caller's timeout and its lease on the key, and by then the name may belong to a new image.
-pub(super) fn remove(
+pub(super) fn remove_image_and_snapshot(
     pool: &Arc<Pool>,
     name: &str,
     snapshot: &str,
@@ -119,7 +119,7 @@ pub(super) fn remove(
     check_wanted()?;
     // Even if this call stalls, it cannot remove a newer image of the same name: Ceph refuses to remove an image that
     // is open for an upload or has a snapshot.
-    if ignore_errors(&[Errno::NOTEMPTY], pool.remove(name))?.is_none() {
+    if ignore_errors(&[Errno::NOTEMPTY], pool.remove_image(name))?.is_none() {
         check_wanted()?;
         pool.move_to_trash(name)?;
     }

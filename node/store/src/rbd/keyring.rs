@@ -9,7 +9,7 @@ const AES256K_PREFIXES: [&str; 4] = ["AgA", "AgB", "AgC", "AgD"];
 ///
 /// The error does not show whether the key was the cause: Ceph 16 stops at a key that it cannot parse, but later
 /// versions try to connect without it.
-pub(super) fn describe_failure(pool: &Pool) -> &'static str {
+pub(super) fn describe_connect_failure(pool: &Pool) -> &'static str {
     if has_aes256k_key(pool) {
         "connecting to Ceph with a key of the type aes256k, which needs librbd of Ceph 19.2.6, 20.2.4 or later"
     } else {
@@ -20,7 +20,7 @@ pub(super) fn describe_failure(pool: &Pool) -> &'static str {
 /// Looks at the keys of all users, because one key that the library cannot parse makes it reject the whole keyring.
 fn has_aes256k_key(pool: &Pool) -> bool {
     let [key, key_file, keyrings] =
-        [c"key", c"keyfile", c"keyring"].map(|name| pool.option(name).unwrap_or_default());
+        [c"key", c"keyfile", c"keyring"].map(|name| pool.config_option(name).unwrap_or_default());
     let mut paths = keyrings.split([',', ';', ' ']);
     let keyring = paths.find_map(|path| glimpse_text::read(path).ok());
     let texts = [Some(key), glimpse_text::read(key_file).ok(), keyring];

@@ -74,7 +74,11 @@ impl RbdStore {
     }
 
     /// Returns true if the location's snapshot exists and passes `test`.
-    async fn test_snapshot(&self, url: &str, test: fn(&Image) -> io::Result<bool>) -> Result<bool> {
+    async fn snapshot_satisfies(
+        &self,
+        url: &str,
+        test: fn(&Image) -> io::Result<bool>,
+    ) -> Result<bool> {
         let (session, location) = self.resolve_location(url).await?;
         let query = session.run_blocking(move |pool| {
             test(&pool.open_read_only(&location.image, location.snapshot().or(Some(SNAPSHOT)))?)
@@ -158,7 +162,7 @@ impl Store for RbdStore {
         let stat = session.run_blocking(move |pool| {
             let image = pool.open_read_only(&location.image, location.snapshot())?;
             let size = image.size()?;
-            let mark = images::read_mark(&image)?;
+            let mark = images::read_ownership_mark(&image)?;
             Ok(Stat {
                 size,
                 foreign: !mark::is_own_mark(mark.as_deref(), &owner, &location.image),
@@ -170,11 +174,11 @@ impl Store for RbdStore {
     }
 
     async fn has_clones(&self, url: &str) -> Result<bool> {
-        self.test_snapshot(url, Image::has_clones).await
+        self.snapshot_satisfies(url, Image::has_clones).await
     }
 
     async fn clones_prevent_deletion(&self, url: &str) -> Result<bool> {
-        self.test_snapshot(url, images::has_only_format_1_clones)
+        self.snapshot_satisfies(url, images::has_only_format_1_clones)
             .await
     }
 
@@ -185,7 +189,7 @@ impl Store for RbdStore {
         let waiting = Arc::downgrade(&caller);
         let removed = session.run_blocking(move |pool| {
             let snapshot = location.snapshot().unwrap_or(SNAPSHOT);
-            images::remove(pool, &location.image, snapshot, &|| {
+            images::remove_image_and_snapshot(pool, &location.image, snapshot, &|| {
                 waiting.strong_count() > 0
             })
         });
@@ -210,7 +214,8 @@ impl Store for RbdStore {
         let mut attempts = Vec::new();
         for key in keys {
             let owner = self.0.settings.owner.clone();
-            let found = session.run_blocking(move |pool| images::find_attempt(pool, &owner, &key));
+            let found = session
+                .run_blocking(move |pool| images::find_unfinished_upload(pool, &owner, &key));
             attempts.extend(found.await?);
         }
         Ok(attempts)
@@ -221,10 +226,10 @@ impl Store for RbdStore {
         let owner = self.0.settings.owner.clone();
         let session = self.0.get_or_connect().await?;
         let removed = session.run_blocking(move |pool| {
-            let found = images::find_attempt(pool, &owner, &attempt.key)?;
+            let found = images::find_unfinished_upload(pool, &owner, &attempt.key)?;
             match found {
                 // Ceph refuses the removal if the image is being written or has gained its snapshot in the meantime.
-                Some(found) if found == attempt => pool.remove(&attempt.key),
+                Some(found) if found == attempt => pool.remove_image(&attempt.key),
                 _ => Ok(()),
             }
         });

@@ -176,11 +176,16 @@ fn create_image(client: &Client, pool: &Arc<Pool>, key: &str) -> io::Result<(Ima
     pool.ensure_trash()?;
     pool.create_image(key, order, &client.config.data_pool)?;
     let marked = pool.open_writable(key).and_then(|image| {
-        image.set_metadata(MARK_KEY, &mark::new(&client.settings.owner, key))?;
+        image.set_metadata(
+            MARK_KEY,
+            &mark::new_ownership_mark(&client.settings.owner, key),
+        )?;
         let id = image.id()?;
         Ok((image, id))
     });
-    marked.inspect_err(|_| log_cleanup_failure(pool.remove(key).map_err(StoreError::unavailable)))
+    marked.inspect_err(|_| {
+        log_cleanup_failure(pool.remove_image(key).map_err(StoreError::unavailable))
+    })
 }
 
 #[async_trait]

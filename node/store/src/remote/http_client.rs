@@ -260,7 +260,7 @@ pub(crate) fn required_etag(response: &Response) -> Result<String> {
 }
 
 /// Returns true if `text` is an HTTP(S) URL without user info, query or fragment, which could contain secrets.
-pub(crate) fn is_endpoint(text: &str) -> bool {
+pub(crate) fn is_valid_endpoint_url(text: &str) -> bool {
     (text.starts_with("http://") || text.starts_with("https://"))
         && !text.contains(['@', '?', '#', ' '])
         && Url::parse(text).is_ok()

@@ -5,7 +5,7 @@
 
 /// Creates the unique metadata value (mark) that identifies one upload's object. It includes the key, so that a copy or
 /// clone that inherits the metadata under another name is not mistaken for an object of this store.
-pub(crate) fn new(owner: &str, key: &str) -> String {
+pub(crate) fn new_ownership_mark(owner: &str, key: &str) -> String {
     format!("{owner}/{key}/{:016x}", rand::random::<u64>())
 }
 

@@ -145,7 +145,7 @@ impl Uploads {
         let target = Target {
             server: server.clone(),
             uploads: Arc::clone(self),
-            mark: mark::new(&self.settings.owner, key),
+            mark: mark::new_ownership_mark(&self.settings.owner, key),
             key: key.to_owned(),
             url,
         };

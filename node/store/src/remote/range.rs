@@ -13,11 +13,11 @@ use super::http_client::{self, Request};
 use crate::{Pieces, Result, StoreError};
 
 /// Adds the `Range` header for a non-empty range.
-pub(crate) fn with_range(request: Request, range: &Range<u64>) -> Request {
+pub(crate) fn with_range_header(request: Request, range: &Range<u64>) -> Request {
     request.header("range", format!("bytes={}-{}", range.start, range.end - 1))
 }
 
-/// Validates a successful response to [`with_range`] and streams exactly the requested bytes. If `etag` is given, the response
+/// Validates a successful response to [`with_range_header`] and streams exactly the requested bytes. If `etag` is given, the response
 /// must be for that version of the object.
 pub(crate) fn stream_range(
     response: Response,
@@ -26,7 +26,7 @@ pub(crate) fn stream_range(
 ) -> Result<Pieces> {
     let content_range = http_client::header(&response, "content-range");
     let length = http_client::content_length(&response);
-    validate_response(response.status(), content_range, length, range)?;
+    validate_range_response(response.status(), content_range, length, range)?;
     if etag.is_some_and(|etag| http_client::etag(&response) != Some(etag)) {
         return Err(StoreError::changed());
     }
@@ -50,7 +50,7 @@ pub(crate) fn stream_range(
     Ok(pieces.boxed())
 }
 
-fn validate_response(
+fn validate_range_response(
     status: StatusCode,
     content_range: Option<&str>,
     length: Option<u64>,
@@ -103,12 +103,16 @@ mod tests {
             (200, Some("bytes 5-9/20"), Some(20), 5..10, "again"),
             (200, None, None, 0..20, "again"),
         ] {
-            let found =
-                match validate_response(status.try_into().unwrap(), reported, length, &wanted) {
-                    Ok(()) => "taken",
-                    Err(StoreError::Damaged(_)) => "damaged",
-                    Err(_) => "again",
-                };
+            let found = match validate_range_response(
+                status.try_into().unwrap(),
+                reported,
+                length,
+                &wanted,
+            ) {
+                Ok(()) => "taken",
+                Err(StoreError::Damaged(_)) => "damaged",
+                Err(_) => "again",
+            };
             assert_eq!(found, verdict, "{status} {reported:?} {length:?}");
         }
     }

@@ -21,7 +21,7 @@ use crate::{
     remote::{
         Settings,
         http_client::{HttpClient, Request},
-        read_text,
+        read_credentials_file,
     },
 };
 
@@ -91,7 +91,7 @@ struct ProviderIo(Arc<HttpClient>);
 
 impl FileRead for ProviderIo {
     async fn file_read(&self, path: &str) -> Result<Vec<u8>, Error> {
-        Ok(read_text(path).await?.into_bytes())
+        Ok(read_credentials_file(path).await?.into_bytes())
     }
 }
 

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Secret,
-    remote::{Problem, http_client::is_endpoint, problems},
+    remote::{Problem, collect_config_problems, http_client::is_valid_endpoint_url},
 };
 
 glimpse_text::section! {
@@ -56,9 +56,9 @@ impl Config {
         let plain = "must contain only letters, digits, '-', '_' and '.'";
         let has_key = !self.access_key.is_empty();
         let has_file = !self.credentials_file.is_empty();
-        problems([
+        collect_config_problems([
             (
-                !is_endpoint(&self.endpoint),
+                !is_valid_endpoint_url(&self.endpoint),
                 ("endpoint", "must be http(s)://host[:port]"),
             ),
             (!is_plain(&self.bucket), ("bucket", plain)),

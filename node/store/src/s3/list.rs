@@ -44,7 +44,7 @@ impl S3Store {
         let last = page.contents.last().map_or(marker, |last| last.key.clone());
         page.contents.retain(|object| is_valid_key(&object.key));
         let listed = page.contents.into_iter().map(|Object { key, size }| {
-            let url = location::url(&self.config, &key);
+            let url = location::s3_location_url(&self.config, &key);
             Listed { key, url, size }
         });
         Ok((listed.collect(), page.is_truncated.then_some(last)))

@@ -6,7 +6,7 @@ use super::Config;
 use crate::{Result, StoreError, key::is_valid_name, remote::http_client::without_scheme};
 
 /// Returns the location URL of an object, in the form that Glance writes.
-pub(super) fn url(config: &Config, name: &str) -> String {
+pub(super) fn s3_location_url(config: &Config, name: &str) -> String {
     let scheme = if config.endpoint.starts_with("https://") {
         "s3+https"
     } else {
@@ -17,7 +17,7 @@ pub(super) fn url(config: &Config, name: &str) -> String {
 }
 
 /// Extracts the object name from a location of this store.
-pub(super) fn object_name<'a>(config: &Config, url: &'a str) -> Result<&'a str> {
+pub(super) fn object_name_from_url<'a>(config: &Config, url: &'a str) -> Result<&'a str> {
     let parse = || {
         let (scheme, rest) = url.split_once("://")?;
         // Skip the credentials by splitting at the last `@`, because the secret may contain slashes or any other

@@ -59,15 +59,21 @@ impl S3Store {
     }
 
     fn url(&self, key: &str) -> Result<String> {
-        Ok(location::url(&self.config, key::validate_key(key)?))
+        Ok(location::s3_location_url(
+            &self.config,
+            key::validate_key(key)?,
+        ))
     }
 
     async fn read(&self, url: &str, range: Range<u64>, etag: Option<&str>) -> Result<Pieces> {
-        let request = Request::new(Method::GET, [location::object_name(&self.config, url)?]);
+        let request = Request::new(
+            Method::GET,
+            [location::object_name_from_url(&self.config, url)?],
+        );
         if range.is_empty() {
             return Ok(stream::empty().boxed());
         }
-        let request = range::with_range(request, &range);
+        let request = range::with_range_header(request, &range);
         range::stream_range(self.client.send(&request).await?, &range, etag)
     }
 }
@@ -95,9 +101,9 @@ impl Store for S3Store {
     }
 
     fn locate(&self, url: &str) -> Option<Located> {
-        let name = location::object_name(&self.config, url).ok()?;
+        let name = location::object_name_from_url(&self.config, url).ok()?;
         Some(Located {
-            url: location::url(&self.config, name),
+            url: location::s3_location_url(&self.config, name),
             name: Some(name.to_owned()),
         })
     }
@@ -115,7 +121,7 @@ impl Store for S3Store {
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {
-        let name = location::object_name(&self.config, url)?;
+        let name = location::object_name_from_url(&self.config, url)?;
         let head = self.head(name).await?;
         Ok(head.into_stat(&self.uploads.settings.owner, name))
     }
@@ -128,7 +134,7 @@ impl Store for S3Store {
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
-        let name = location::object_name(&self.config, url)?;
+        let name = location::object_name_from_url(&self.config, url)?;
         // Check first, because DELETE does not report whether the object existed.
         self.head(name).await?;
         let request = Request::new(Method::DELETE, [name]);

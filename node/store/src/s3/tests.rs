@@ -57,7 +57,10 @@ fn location_outside_bucket_is_rejected() {
         "s3://s3.example:8443/images/id?acl",
         "s3://s3.example:8443/images/id\r\nhost: evil",
     ] {
-        assert!(location::object_name(&config(), url).is_err(), "{url}");
+        assert!(
+            location::object_name_from_url(&config(), url).is_err(),
+            "{url}"
+        );
     }
     // A percent sign in a name is itself encoded, so the server does not decode it as an escape.
     let head = Request::new(Method::GET, ["%2e%2e"]).build_parts(&config().bucket_url());

@@ -30,7 +30,10 @@ impl Account {
     }
 
     /// Sends a request and parses its response as a JSON list. An empty response is an empty list.
-    pub(super) async fn list<T: DeserializeOwned>(&self, request: &Request) -> Result<Vec<T>> {
+    pub(super) async fn fetch_json_list<T: DeserializeOwned>(
+        &self,
+        request: &Request,
+    ) -> Result<Vec<T>> {
         let response = self.send(request).await?;
         if response.status() == StatusCode::NO_CONTENT
             || http_client::content_length(&response) == Some(0)

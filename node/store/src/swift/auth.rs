@@ -17,7 +17,7 @@ use crate::{
     Result, StoreError,
     remote::{
         http_client::{self, HttpClient, Request},
-        read_text,
+        read_credentials_file,
     },
 };
 
@@ -42,7 +42,7 @@ pub(super) async fn login(
 ) -> Result<Login> {
     let key = match config.key_file.as_str() {
         "" => config.key.reveal().to_owned(),
-        file => match read_text(file).await {
+        file => match read_credentials_file(file).await {
             Ok(text) => text.trim_end_matches(['\r', '\n']).to_owned(),
             Err(_) => return Err(StoreError::Denied("its key_file cannot be read".to_owned())),
         },

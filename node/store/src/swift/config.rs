@@ -4,7 +4,7 @@ use super::location::is_project_id;
 use crate::{
     Secret,
     key::is_valid_name,
-    remote::{Problem, http_client::is_endpoint, problems},
+    remote::{Problem, collect_config_problems, http_client::is_valid_endpoint_url},
 };
 
 glimpse_text::section! {
@@ -84,12 +84,12 @@ impl Config {
         let is_application = !self.application_credential_id.is_empty();
         let has_user = self.user.contains(':') || self.auth_version == 1 && !self.user.is_empty();
         let is_interface = matches!(self.interface.as_str(), "public" | "internal" | "admin");
-        problems([
+        collect_config_problems([
             (!is_valid_name(&self.reference), ("reference", name)),
             (!is_valid_name(&self.container), ("container", name)),
-            (!is_endpoint(&self.auth_url), ("auth_url", url)),
+            (!is_valid_endpoint_url(&self.auth_url), ("auth_url", url)),
             (
-                !self.endpoint.is_empty() && !is_endpoint(&self.endpoint),
+                !self.endpoint.is_empty() && !is_valid_endpoint_url(&self.endpoint),
                 ("endpoint", url),
             ),
             (

@@ -45,7 +45,7 @@ pub(super) struct Entry {
 
 impl SwiftStore {
     /// Returns `limit` for a multi-tenant store, and no limit otherwise.
-    fn tenant_limit(&self, limit: usize) -> usize {
+    fn limit_if_multi_tenant(&self, limit: usize) -> usize {
         if self.config.multi_tenant {
             limit
         } else {
@@ -67,7 +67,7 @@ impl SwiftStore {
             let request = request.clone().query_if_nonempty("marker", &marker);
             let account = account.clone();
             async move {
-                let page: Vec<Entry> = match account.list(&request).await {
+                let page: Vec<Entry> = match account.fetch_json_list(&request).await {
                     first if marker.is_empty() => first.optional()?.unwrap_or_default(),
                     later => later?,
                 };
@@ -77,7 +77,7 @@ impl SwiftStore {
         });
         // Do not rely on the server to filter by prefix, because callers may delete every object that is listed.
         let prefix = prefix.to_owned();
-        all.take(self.tenant_limit(MAX_TENANT_LISTING))
+        all.take(self.limit_if_multi_tenant(MAX_TENANT_LISTING))
             .try_filter(move |entry| ready(entry.name.starts_with(&prefix)))
             .boxed()
     }
@@ -143,13 +143,13 @@ impl SwiftStore {
         attempts.retain(|attempt| key.is_none_or(|key| key == attempt.key));
         let attempts = Vec::from_iter(attempts);
         let mut unfinished = Vec::new();
-        let limit = self.tenant_limit(self.config.max_leftovers);
+        let limit = self.limit_if_multi_tenant(self.config.max_leftovers);
         for same_key in attempts.chunk_by(|one, other| one.key == other.key) {
             for attempt in same_key.iter().take(limit) {
                 // If the finished object exists and only one upload left segments for its key, assume that they are the
                 // object's segments. This saves a request per image.
                 let is_own = objects.contains(&attempt.key)
-                    && (same_key.len() == 1 || self.is_finished(attempt).await?);
+                    && (same_key.len() == 1 || self.is_upload_finished(attempt).await?);
                 unfinished.extend((!is_own).then(|| attempt.clone()));
             }
         }

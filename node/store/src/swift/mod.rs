@@ -147,7 +147,7 @@ impl Store for SwiftStore {
     }
 
     async fn discard(&self, attempt: &Attempt) -> Result<()> {
-        self.remove_attempt(attempt).await?;
+        self.remove_unfinished_segments(attempt).await?;
         if self.config.multi_tenant {
             let object = Object::from_key(&self.config, &attempt.key);
             self.remove_container(&object).await?;

@@ -237,7 +237,7 @@ impl SwiftStore {
     }
 
     async fn request_range(&self, object: &Object, range: &Range<u64>) -> Result<Response> {
-        let request = range::with_range(object.request(Method::GET), range);
+        let request = range::with_range_header(object.request(Method::GET), range);
         self.account.send(&request).await
     }
 }

@@ -81,7 +81,7 @@ impl SwiftStore {
             Manifest::Static => {
                 let request = object.request(Method::GET).header("x-newest", "true");
                 let request = request.query("multipart-manifest", "get");
-                self.account.list(&request).await
+                self.account.fetch_json_list(&request).await
             }
             Manifest::Dynamic(prefix) => self.list_prefix(prefix).await,
         }
@@ -97,7 +97,7 @@ impl SwiftStore {
     }
 
     /// Returns true if the object under the upload's key consists of that upload's segments.
-    pub(super) async fn is_finished(&self, attempt: &Attempt) -> Result<bool> {
+    pub(super) async fn is_upload_finished(&self, attempt: &Attempt) -> Result<bool> {
         let object = Object::from_key(&self.config, &attempt.key);
         let Some(head) = self.head_newest(&object).await.optional()? else {
             return Ok(false);
@@ -119,9 +119,9 @@ impl SwiftStore {
         })
     }
 
-    pub(super) async fn remove_attempt(&self, attempt: &Attempt) -> Result<()> {
+    pub(super) async fn remove_unfinished_segments(&self, attempt: &Attempt) -> Result<()> {
         let segments = self.list_prefix(&self.segment_prefix(attempt)).await?;
-        if self.is_finished(attempt).await? {
+        if self.is_upload_finished(attempt).await? {
             return Ok(());
         }
         self.remove_segments(segments).await

@@ -40,7 +40,7 @@ const PROBE_NUMBERS: [u32; 2] = [99_998, 99_999];
 const BULK_DELETE_FACTOR: usize = 10;
 
 /// Turns a PUT request into one that stores a static manifest with these entries.
-fn with_manifest(request: Request, entries: Vec<Value>) -> Request {
+fn with_static_manifest_body(request: Request, entries: Vec<Value>) -> Request {
     request
         .query("multipart-manifest", "put")
         .with_timeout_for_parts(entries.len())
@@ -72,7 +72,7 @@ impl SwiftStore {
         let [inner, outer] = PROBE_NUMBERS.map(|number| self.segment_object(attempt, number));
         let first = self.segment_object(attempt, 1);
         let put = |manifest: &Object, segment: &Object| {
-            with_manifest(
+            with_static_manifest_body(
                 manifest.request(Method::PUT),
                 vec![json!({"path": segment.path()})],
             )
@@ -95,7 +95,7 @@ impl SwiftStore {
         let mut manifests = Vec::new();
         for (number, group) in (FIRST_MANIFEST_NUMBER..).zip(groups) {
             let request = self.segment_object(attempt, number).request(Method::PUT);
-            let request = with_manifest(request, self.manifest_entries(attempt, group));
+            let request = with_static_manifest_body(request, self.manifest_entries(attempt, group));
             let etag = http_client::required_etag(&self.account.send(&request).await?)?;
             let size = group.iter().map(|part| part.size).sum();
             manifests.push(UploadedPart { number, size, etag });
@@ -120,7 +120,7 @@ impl SwiftStore {
     }
 
     /// Builds a request that creates the object for `key` and never overwrites an existing one.
-    fn create_request(&self, key: &str, mark: &str) -> Request {
+    fn put_if_absent_request(&self, key: &str, mark: &str) -> Request {
         Object::from_key(&self.config, key)
             .request(Method::PUT)
             .header("if-none-match", "*")
@@ -184,7 +184,7 @@ impl UploadProtocol for SwiftStore {
 
     async fn put_whole(&self, key: &str, mark: &str, part: &Part) -> Result<()> {
         self.require_container(key).await?;
-        let request = part.attach_to(self.create_request(key, mark), CHECKSUM_HEADER);
+        let request = part.attach_to(self.put_if_absent_request(key, mark), CHECKSUM_HEADER);
         self.account.send(&request).await.map(drop)
     }
 
@@ -207,14 +207,14 @@ impl UploadProtocol for SwiftStore {
         mark: &str,
         parts: &[UploadedPart],
     ) -> Result<()> {
-        let request = self.create_request(&attempt.key, mark);
+        let request = self.put_if_absent_request(&attempt.key, mark);
         let request = if parts.len() <= self.config.max_manifest_segments {
-            with_manifest(request, self.manifest_entries(attempt, parts))
+            with_static_manifest_body(request, self.manifest_entries(attempt, parts))
         } else if self.allows_nested_manifests(parts.len())
             && self.supports_nesting(attempt).await?
         {
             let manifests = self.put_nested_manifests(attempt, parts).await?;
-            with_manifest(request, self.manifest_entries(attempt, &manifests))
+            with_static_manifest_body(request, self.manifest_entries(attempt, &manifests))
         } else {
             self.require_listing_limit(attempt, parts.len()).await?;
             self.wait_until_listed(attempt, parts.len()).await?;

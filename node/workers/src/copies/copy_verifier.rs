@@ -111,7 +111,7 @@ impl CopyVerifier {
         slice: u64,
     ) -> Option<VerifyOutcome> {
         let _permit = storage.acquire_read_permit(&self.copy).await;
-        let slice = cpu_throttle::slice_bytes(slice).next_multiple_of(CHUNK_SIZE.into());
+        let slice = cpu_throttle::read_size_per_step(slice).next_multiple_of(CHUNK_SIZE.into());
         let read = self.hash_next_slice(storage, slice);
         read.await
             .unwrap_or_else(|error| Some(classify_store_error(&error)))

@@ -50,10 +50,10 @@ impl HeartbeatWorker {
             has_torn_write,
             zone: self.storage.zone.clone(),
         };
-        notes::write_json(registry, &heartbeat_key(registry.node()), &heartbeat).await
+        notes::write_json_note(registry, &heartbeat_key(registry.node()), &heartbeat).await
     }
 
-    fn track_heartbeats(&self) -> Result<(), Error> {
+    fn track_missed_heartbeats(&self) -> Result<(), Error> {
         let view = self.storage.registry.read_local();
         let mut missed = self.storage.worker_state.missed_heartbeats.lock();
         let mut now = BTreeMap::new();
@@ -88,7 +88,7 @@ impl Worker for HeartbeatWorker {
                 Err(Error::Unavailable(_)) => return Ok(Progress::Idle),
                 written => written?,
             }
-            self.track_heartbeats()?;
+            self.track_missed_heartbeats()?;
             self.has_written = true;
         }
         Ok(Progress::Idle)

@@ -61,7 +61,7 @@ impl Machine for Arc<Services> {
     }
 
     fn chunk_digest(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>> {
-        let hashing = cpu_throttle::spawn_charged(move || chunk_digest(&chunk));
+        let hashing = cpu_throttle::spawn_blocking_metered(move || chunk_digest(&chunk));
         Box::pin(async { hashing.await.map_err(StoreError::unavailable) })
     }
 

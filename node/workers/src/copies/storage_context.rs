@@ -119,7 +119,7 @@ impl StorageContext {
 
     /// Returns true if the workers audit, repair and move the copies of soft-deleted images like any others. Without
     /// `workers.reaper.keep_deleted`, such images belong to Glance's scrubber or are about to be removed.
-    pub(crate) fn maintains_kept_images(&self) -> bool {
+    pub(crate) fn maintains_soft_deleted_images(&self) -> bool {
         !self.config.reaper.keep_deleted.is_zero()
             && self.registry.can_change_kept_copies().unwrap_or(false)
     }

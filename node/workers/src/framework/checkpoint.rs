@@ -32,7 +32,7 @@ impl<T: Serialize + DeserializeOwned + Default + Clone + PartialEq> Checkpoint<T
             registry: registry.clone(),
             key: worker.to_owned(),
             interval,
-            saved: notes::read_json(registry, worker),
+            saved: notes::read_json_note(registry, worker),
             is_uncertain: false,
             saved_at: Instant::now(),
         }
@@ -45,7 +45,7 @@ impl<T: Serialize + DeserializeOwned + Default + Clone + PartialEq> Checkpoint<T
 
     /// Reads the checkpoint again, and returns it if another node or process has changed it.
     pub(crate) fn reload(&mut self) -> Option<T> {
-        let stored = notes::read_json(&self.registry, &self.key);
+        let stored = notes::read_json_note(&self.registry, &self.key);
         (std::mem::replace(&mut self.saved, stored) != self.saved).then(|| self.saved())
     }
 
@@ -65,7 +65,7 @@ impl<T: Serialize + DeserializeOwned + Default + Clone + PartialEq> Checkpoint<T
         let written = if *position == T::default() {
             self.registry.put_note(&self.key, None).await
         } else {
-            notes::write_json(&self.registry, &self.key, position).await
+            notes::write_json_note(&self.registry, &self.key, position).await
         };
         match written {
             Ok(()) => self.saved.clone_from(position),

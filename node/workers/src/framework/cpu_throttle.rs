@@ -42,7 +42,7 @@ impl StepUsage {
 
 /// Returns how many bytes a worker's step should read at once: `configured`, or a single chunk if the step has been
 /// paused for clients. A read holds a `NoPauseGuard` and cannot be paused, so under load it must be short.
-pub(crate) fn slice_bytes(configured: u64) -> u64 {
+pub(crate) fn read_size_per_step(configured: u64) -> u64 {
     match STEP.try_with(|step| step.has_waited.get()) {
         Ok(true) => CHUNK_SIZE.into(),
         Ok(false) | Err(_) => configured,
@@ -137,7 +137,9 @@ fn charge_cpu_time(time: Duration) {
 
 /// Runs `work` with [`spawn_blocking`], and counts its run time as CPU time of the worker step that awaits the result.
 /// The work starts when this is called, not when it is awaited.
-pub(crate) fn spawn_charged<T, F>(work: F) -> impl Future<Output = Result<T, JoinError>> + use<T, F>
+pub(crate) fn spawn_blocking_metered<T, F>(
+    work: F,
+) -> impl Future<Output = Result<T, JoinError>> + use<T, F>
 where
     T: Send + 'static,
     F: FnOnce() -> T + Send + 'static,
@@ -206,7 +208,10 @@ mod tests {
             let throttle = CpuThrottle::new(&WorkersConfig::default(), move || load);
             let reading = async {
                 let _permit = ReadLimiter::new(1).take(&Reader::default()).await;
-                (slice_bytes(8 << 20), simulate_step(Instant::now()).await)
+                (
+                    read_size_per_step(8 << 20),
+                    simulate_step(Instant::now()).await,
+                )
             };
             assert_eq!(
                 throttle.run_throttled(reading).await.0,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// Parses the registry's key-value record under `key`, from this node's local state. Returns the default if the record
 /// is missing or unreadable.
-pub(crate) fn read_json<T: DeserializeOwned + Default>(registry: &Registry, key: &str) -> T {
+pub(crate) fn read_json_note<T: DeserializeOwned + Default>(registry: &Registry, key: &str) -> T {
     let note = match registry.read_local().note(key) {
         Ok(None) => Ok(T::default()),
         Ok(Some(note)) => serde_json::from_str(&note).map_err(|error| error.to_string()),
@@ -26,7 +26,7 @@ pub(crate) fn read_json<T: DeserializeOwned + Default>(registry: &Registry, key:
 }
 
 /// Writes `note` as JSON to the registry's key-value record `key`. Fails in the same cases as [`Registry::put_note`].
-pub(crate) async fn write_json(
+pub(crate) async fn write_json_note(
     registry: &Registry,
     key: &str,
     note: &impl Serialize,
@@ -35,20 +35,23 @@ pub(crate) async fn write_json(
     registry.put_note(key, json).await
 }
 
-fn pause_key(worker: &str) -> String {
+fn worker_pause_key(worker: &str) -> String {
     format!("paused/{worker}")
 }
 
 /// Returns true if an operator has paused the workers with this name, according to this node's local state. A read
 /// error counts as paused.
 pub fn is_paused(registry: &Registry, worker: &str) -> bool {
-    !matches!(registry.read_local().note(&pause_key(worker)), Ok(None))
+    !matches!(
+        registry.read_local().note(&worker_pause_key(worker)),
+        Ok(None)
+    )
 }
 
 /// Pauses or resumes the workers with this name on all nodes.
 pub async fn set_paused(registry: &Registry, worker: &str, paused: bool) -> Result<()> {
     let note = paused.then(|| "{}".to_owned());
-    registry.put_note(&pause_key(worker), note).await
+    registry.put_note(&worker_pause_key(worker), note).await
 }
 
 /// The overrides from `glimpse worker set`, which apply to the workers with one name on all nodes. `None` means that
@@ -66,21 +69,21 @@ pub struct Settings {
     pub dry_run: bool,
 }
 
-fn settings_key(worker: &str) -> String {
+fn worker_settings_key(worker: &str) -> String {
     format!("settings/{worker}")
 }
 
 /// Returns the overrides for the workers with this name, from this node's local state.
 pub fn settings(registry: &Registry, worker: &str) -> Settings {
-    read_json(registry, &settings_key(worker))
+    read_json_note(registry, &worker_settings_key(worker))
 }
 
 /// Returns true if an operator has paused the workers with this name or put them in dry-run mode.
-pub(crate) fn is_suspended(registry: &Registry, worker: &str) -> bool {
+pub(crate) fn is_paused_or_dry_run(registry: &Registry, worker: &str) -> bool {
     is_paused(registry, worker) || settings(registry, worker).dry_run
 }
 
 /// Replaces the overrides for the workers with this name on all nodes.
 pub async fn set_settings(registry: &Registry, worker: &str, settings: &Settings) -> Result<()> {
-    write_json(registry, &settings_key(worker), settings).await
+    write_json_note(registry, &worker_settings_key(worker), settings).await
 }

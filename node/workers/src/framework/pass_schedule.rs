@@ -67,7 +67,7 @@ impl PassSchedule {
     }
 
     /// Replaces the rest of the current interval with `delay`.
-    pub(crate) fn run_after(&mut self, delay: Duration) {
+    pub(crate) fn schedule_in(&mut self, delay: Duration) {
         self.deadline = Instant::now().checked_add(delay);
     }
 
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn stored_time_survives_jumps_in_both_directions() {
+    async fn pass_due_time_tolerates_clock_jumps() {
         for schedule in [hourly_cron(), PassSchedule::delayed(HOUR)] {
             for (last, now, due) in [(60, 61, 120), (60, 9000, 120), (9000, 61, 61)] {
                 assert_eq!(
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn interval_without_checkpoint_ignores_jumps() {
+    async fn interval_without_checkpoint_ignores_clock_jumps() {
         let mut schedule = PassSchedule::immediate(HOUR);
         assert!(schedule.is_due(minute(600)));
         schedule.record_pass(minute(600));

@@ -11,7 +11,8 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     Activity, Progress, Settings, Status, StepError, Work, Worker, WorkerControl,
     framework::{
-        cpu_throttle::CpuThrottle, rate_limit, retries::add_jitter, status::capped_report,
+        cpu_throttle::CpuThrottle, rate_limit, retries::add_jitter,
+        status::report_with_capped_findings,
     },
 };
 
@@ -93,8 +94,8 @@ pub(crate) async fn run_worker<W: Worker>(
         // A worker that an operator cannot pause is not slowed down for clients either, so treat the load as zero.
         let load = if W::CAN_PAUSE { current.load } else { 0.0 };
         let load_delay = config.throttle_delay(begun.elapsed().saturating_sub(paused_for), load);
-        control.status.lock().report = capped_report(&worker);
-        let pause = record_step(&mut control.status.lock(), &result, load_delay, config);
+        control.status.lock().report = report_with_capped_findings(&worker);
+        let pause = record_step_outcome(&mut control.status.lock(), &result, load_delay, config);
         if let Err(error) = &result {
             tracing::warn!(worker = W::NAME, %error, "a worker step failed and will be retried");
         }
@@ -135,7 +136,7 @@ pub(crate) async fn run_worker<W: Worker>(
 
 /// Records a step's outcome in `status` and returns the delay before the next step, or `None` if the worker should wait
 /// until there is work.
-fn record_step(
+fn record_step_outcome(
     status: &mut Status,
     result: &Result<Progress, StepError>,
     load_delay: Duration,
@@ -186,8 +187,8 @@ mod tests {
             })
         };
         let took = Duration::from_millis(7);
-        let first = record_step(&mut status, &failed(), took, &config);
-        let second = record_step(&mut status, &failed(), took, &config);
+        let first = record_step_outcome(&mut status, &failed(), took, &config);
+        let second = record_step_outcome(&mut status, &failed(), took, &config);
         assert_eq!(first, Some(config.first_backoff));
         assert_eq!(second, Some(config.first_backoff * 2));
         assert_eq!((status.failures, status.failures_in_a_row), (2, 2));
@@ -198,11 +199,11 @@ mod tests {
         );
 
         assert_eq!(
-            record_step(&mut status, &Ok(Progress::Busy), took, &config),
+            record_step_outcome(&mut status, &Ok(Progress::Busy), took, &config),
             Some(took)
         );
         assert_eq!(
-            record_step(&mut status, &Ok(Progress::Idle), took, &config),
+            record_step_outcome(&mut status, &Ok(Progress::Idle), took, &config),
             None
         );
         assert_eq!((status.steps, status.failures_in_a_row), (2, 0));
@@ -323,7 +324,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn closed_window_allows_only_requested_runs() {
+    async fn worker_outside_time_window_runs_only_on_request() {
         for (is_requested, items) in [(false, 0), (true, 5)] {
             let conditions = || {
                 let mut conditions = Conditions::default();

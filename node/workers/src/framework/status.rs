@@ -78,7 +78,7 @@ impl WorkerControl {
             pace: worker.pace(),
             meter: Mutex::new(RateMeter::new()),
             status: Mutex::new(Status {
-                report: capped_report(worker),
+                report: report_with_capped_findings(worker),
                 ..Status::default()
             }),
             run_requested: watch::Sender::default(),
@@ -108,7 +108,7 @@ impl WorkerControl {
 }
 
 /// Returns the worker's report, with the number of findings capped.
-pub(crate) fn capped_report(worker: &impl Worker) -> Report {
+pub(crate) fn report_with_capped_findings(worker: &impl Worker) -> Report {
     let mut report = worker.report();
     report.findings.truncate(Report::MOST_FINDINGS);
     report

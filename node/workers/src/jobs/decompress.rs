@@ -47,27 +47,33 @@ pub(super) type Pieces = mpsc::Receiver<Result<Bytes, JobFailure>>;
 pub(super) type Body<'a> = BoxStream<'a, Result<Bytes, JobFailure>>;
 
 /// Reads a file on a blocking thread without decompressing it.
-pub(super) fn read_file(path: PathBuf) -> Pieces {
+pub(super) fn stream_file(path: PathBuf) -> Pieces {
     spawn_decoder(Arc::default(), 0, move |worker| {
         worker.send_all(&mut File::open(path)?)
     })
 }
 
 /// Removes every layer of compression and archiving from a file of `size` bytes. A `max_ratio` of 0 means no limit.
-pub(super) fn expand(path: PathBuf, size: u64, max_ratio: u64) -> Pieces {
+pub(super) fn decompress_file(path: PathBuf, size: u64, max_ratio: u64) -> Pieces {
     spawn_decoder(Arc::new(AtomicU64::new(size)), max_ratio, move |worker| {
         let mut file = File::open(path)?;
         let head = read_at_most(&mut file, MAGIC_BYTES)?;
         if Content::from_magic(&head) == Content::Zip {
             // The archive's own decoder may have a window of 128 MiB.
-            return archive::read_zip(&file, &mut |disk| worker.unpack(disk, 1, Memory::Small));
+            return archive::extract_disk_from_zip(&file, &mut |disk| {
+                worker.unpack(disk, 1, Memory::Small)
+            });
         }
         worker.unpack(&mut Cursor::new(head).chain(file), 0, Memory::Large)
     })
 }
 
 /// Decodes an HTTP body's `Content-Encoding`. Each codec's output is limited to `max_ratio` times the bytes received.
-pub(super) fn decode<'a>(body: Body<'a>, codecs: &[Codec], max_ratio: u64) -> Body<'a> {
+pub(super) fn decode_content_encoding<'a>(
+    body: Body<'a>,
+    codecs: &[Codec],
+    max_ratio: u64,
+) -> Body<'a> {
     let received = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&received);
     let mut body: Body<'a> = body
@@ -80,12 +86,12 @@ pub(super) fn decode<'a>(body: Body<'a>, codecs: &[Codec], max_ratio: u64) -> Bo
         _ => Memory::Small,
     };
     for codec in codecs {
-        body = decode_layer(body, *codec, memory, Arc::clone(&received), max_ratio);
+        body = decompress_body_layer(body, *codec, memory, Arc::clone(&received), max_ratio);
     }
     body
 }
 
-fn decode_layer(
+fn decompress_body_layer(
     mut body: Body<'_>,
     codec: Codec,
     memory: Memory,
@@ -175,7 +181,7 @@ impl DecompressThread {
                 };
                 self.unpack(&mut Decoder::new(codec, memory, input)?, layers + 1, left)
             }
-            Content::Tar => archive::read_tar(&mut input, &mut |disk| {
+            Content::Tar => archive::extract_disk_from_tar(&mut input, &mut |disk| {
                 self.unpack(disk, layers + 1, memory)
             }),
         }

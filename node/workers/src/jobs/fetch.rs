@@ -29,7 +29,7 @@ use super::{
     ImportJob, JobFailure,
     decompress::{self, Body, Codec, Content},
     job_failure,
-    plugins::{is_disk, refuse_archive},
+    plugins::{is_disk_image, refuse_archive},
     put::{WriteSpec, staging_failure, transfer_failure},
     work::{expected_signature, staged_key},
 };
@@ -122,7 +122,7 @@ impl QuotaReservation for QuotaCheck<'_> {
 impl ImportJob {
     /// Runs a `web-download` directly into `store` and records that the store has the data. The data is hashed,
     /// inspected and checked against the signature as it streams.
-    pub(super) async fn download_into(
+    pub(super) async fn download_into_store(
         &self,
         store: &str,
         task: &Task,
@@ -141,7 +141,7 @@ impl ImportJob {
             size: data.size,
             quota: allowed.bytes,
         };
-        self.record_step_within(allowed.bounds, sized).await?;
+        self.record_step_within_quota(allowed.bounds, sized).await?;
         self.record_step(Step::Stored { data }).await
     }
 
@@ -153,12 +153,14 @@ impl ImportJob {
         quota: &QuotaCheck<'_>,
     ) -> Result<UploadedData, JobFailure> {
         let config = &self.services.config;
-        let to = self.store(store)?;
+        let to = self.require_store(store)?;
         let signature = expected_signature(task)?;
         let image = self.image()?;
         let (mut body, size) = self.decode_body(fetch)?;
-        if is_disk(&image) {
-            let (content, whole) = self.unless_cancelled(Content::from_body(body)).await??;
+        if is_disk_image(&image) {
+            let (content, whole) = self
+                .unless_cancelled(Content::classify_body(body))
+                .await??;
             refuse_archive(content)?;
             body = whole;
         }
@@ -239,7 +241,10 @@ impl ImportJob {
             change: expected.change,
             quota: allowed.bytes,
         };
-        Ok((self.record_step_within(allowed.bounds, step).await?, staged))
+        Ok((
+            self.record_step_within_quota(allowed.bounds, step).await?,
+            staged,
+        ))
     }
 
     async fn put_in_staging(
@@ -277,7 +282,7 @@ impl ImportJob {
         &'a self,
         fetch: &'a mut Fetch,
     ) -> Result<(Body<'a>, Option<u64>), JobFailure> {
-        let codecs = codecs_to_remove(&*self.image()?, fetch.content_encoding())?;
+        let codecs = content_encoding_codecs(&*self.image()?, fetch.content_encoding())?;
         let size = fetch.head().size;
         self.expected_bytes
             .store(size.unwrap_or(0), Ordering::Relaxed);
@@ -290,14 +295,17 @@ impl ImportJob {
             }))
         });
         let max_ratio = self.services.config.import.decompression.max_ratio;
-        let body = decompress::decode(pieces.boxed(), &codecs, max_ratio);
+        let body = decompress::decode_content_encoding(pieces.boxed(), &codecs, max_ratio);
         Ok((body, size.filter(|_| codecs.is_empty())))
     }
 }
 
 /// Returns the codecs needed to undo a response's `Content-Encoding`. Some servers declare `.gz` files as gzip-encoded,
 /// so gzip is not undone for images that are normally used as `.gz` files: ramdisks, container images and appliances.
-fn codecs_to_remove(image: &Image, content_encoding: &str) -> Result<Vec<Codec>, JobFailure> {
+fn content_encoding_codecs(
+    image: &Image,
+    content_encoding: &str,
+) -> Result<Vec<Codec>, JobFailure> {
     let container = image.attributes.container_format.as_deref();
     if container == Some("compressed") {
         return Ok(Vec::new());

@@ -63,7 +63,7 @@ impl ImportJob {
             }
         };
         let mut failure = job_failure("no store configured on this node has the data");
-        let to = self.store(store)?;
+        let to = self.require_store(store)?;
         let config = &self.services.config;
         for source in &sources {
             let spec = WriteSpec {

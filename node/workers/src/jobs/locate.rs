@@ -83,7 +83,7 @@ impl ImportJob {
         let allowed = self.quota_limits(task).await?;
         let quota = allowed.bytes;
         let step = Step::Located { data, quota };
-        self.record_step_within(allowed.bounds, step).await?;
+        self.record_step_within_quota(allowed.bounds, step).await?;
         Ok(())
     }
 

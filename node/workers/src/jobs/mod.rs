@@ -253,12 +253,16 @@ impl ImportJob {
 
     /// Records a step of the task, retrying for as long as the registry is unavailable.
     async fn record_step(&self, step: Step) -> Result<Task, JobFailure> {
-        self.record_step_within(Bounds::default(), step).await
+        self.record_step_within_quota(Bounds::default(), step).await
     }
 
     /// Records a step of the task, provided that the project that owns the image stays within the quotas in `bounds`.
     /// Retries for as long as the registry is unavailable.
-    async fn record_step_within(&self, bounds: Bounds, step: Step) -> Result<Task, JobFailure> {
+    async fn record_step_within_quota(
+        &self,
+        bounds: Bounds,
+        step: Step,
+    ) -> Result<Task, JobFailure> {
         let registry = self.services.registry.within(bounds);
         let record = || registry.step_task(self.id, step.clone());
         Ok(self.retry_command(record).await?)

@@ -35,7 +35,7 @@ struct PluginOutput {
 }
 
 /// Returns false for images whose formats say that the data is not a disk, or is meant to stay in its archive.
-pub(super) fn is_disk(image: &Image) -> bool {
+pub(super) fn is_disk_image(image: &Image) -> bool {
     let container = image.attributes.container_format.as_deref();
     !matches!(
         container,
@@ -82,7 +82,7 @@ impl ImportJob {
                 change: output.change,
                 quota: allowed.bytes,
             };
-            task = self.record_step_within(allowed.bounds, step).await?;
+            task = self.record_step_within_quota(allowed.bounds, step).await?;
             if let Some(next) = next {
                 let old = std::mem::replace(&mut staged, next);
                 let store = &self.services.staging.named.store;
@@ -91,7 +91,7 @@ impl ImportJob {
                 }
             }
         }
-        if is_disk(&*self.image()?) {
+        if is_disk_image(&*self.image()?) {
             refuse_archive(self.classify_staged_data(&staged).await?)?;
         }
         Ok((task, staged))
@@ -99,7 +99,7 @@ impl ImportJob {
 
     /// Classifies the staged data. A file that cannot be read is a fault of this node, so the operator is warned too.
     async fn classify_staged_data(&self, staged: &Staged) -> Result<Content, JobFailure> {
-        let content = Content::from_file(self.staged_path(staged)).await;
+        let content = Content::classify_file(self.staged_path(staged)).await;
         content.inspect_err(|error| {
             let cause = error.to_string();
             tracing::warn!(task.id = %self.id, image.id = %self.image, cause, "an import failed because its staged data is unreadable");
@@ -122,7 +122,7 @@ impl ImportJob {
         number: usize,
         quota: &QuotaCheck<'_>,
     ) -> Result<PluginOutput, JobFailure> {
-        if !is_disk(image) {
+        if !is_disk_image(image) {
             return Ok(PluginOutput::default());
         }
         match self.classify_staged_data(staged).await? {
@@ -132,7 +132,7 @@ impl ImportJob {
             }
         }
         let config = &self.services.config.import.decompression;
-        let pieces = decompress::expand(
+        let pieces = decompress::decompress_file(
             self.staged_path(staged),
             staged.manifest.length,
             config.max_ratio,
@@ -174,7 +174,7 @@ impl ImportJob {
         changed.attributes.disk_format = change.disk_format.clone();
         changed.attributes.container_format = change.container_format.clone();
         let inspector = upload::inspector(&changed, &self.services.config);
-        let pieces = decompress::read_file(converted.file.clone());
+        let pieces = decompress::stream_file(converted.file.clone());
         let write =
             self.stage_plugin_output(number, Some(converted.size), pieces, inspector, quota);
         let data = Some(write.await?);
@@ -196,7 +196,7 @@ impl ImportJob {
         }
         let mut rules = upload::rules(image, &self.services.config);
         "bare".clone_into(&mut rules.container_format);
-        rules.require_match = is_disk(image) && declared != "ami";
+        rules.require_match = is_disk_image(image) && declared != "ami";
         if !rules.require_match {
             // Let the partition table checks fail, because kernels and file systems can look like a broken one.
             rules.gpt_nonfatal = GPT_CHECKS.map(str::to_owned).to_vec();
@@ -224,7 +224,7 @@ impl ImportJob {
         rules: InspectionRules,
     ) -> Result<&'static str, JobFailure> {
         let mut inspector = Inspector::for_new_data(rules);
-        let mut pieces = decompress::read_file(self.staged_path(staged));
+        let mut pieces = decompress::stream_file(self.staged_path(staged));
         while let Some(piece) = pieces.recv().await {
             inspector.update(&piece?).map_err(job_failure)?;
         }

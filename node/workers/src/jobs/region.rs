@@ -48,7 +48,8 @@ impl ImportJob {
         let size = record.get("size").and_then(Value::as_u64);
         let size = size.ok_or_else(|| job_failure("The image in the other region has no size."))?;
         let local = self.image()?;
-        let change = remote_image::copy_metadata(&self.services, &context, &local, &record);
+        let change =
+            remote_image::remote_metadata_change(&self.services, &context, &local, &record);
         let expected = ExpectedData {
             size: Some(size),
             hash: expected_hash(&record),

@@ -63,7 +63,7 @@ impl ImportJob {
                 }
             }
             if is_on_server {
-                match self.remove_on_server(named, &key).await {
+                match self.remove_from_shared_store(named, &key).await {
                     // Another process has taken over the task, so leave the rest of the cleanup to it.
                     Err(RegistryError::Rejected(_)) => return Ok(()),
                     removed => removed.map_err(unavailable)?,
@@ -84,7 +84,11 @@ impl ImportJob {
     /// This node may have been partitioned and lost the task, so it renews its lease on the task first and only deletes
     /// within that lease. An object that cannot be deleted in time is left as an orphan for the reaper or the next
     /// import, so that the image does not have to wait for the server.
-    async fn remove_on_server(&self, named: &NamedStore, key: &str) -> Result<(), RegistryError> {
+    async fn remove_from_shared_store(
+        &self,
+        named: &NamedStore,
+        key: &str,
+    ) -> Result<(), RegistryError> {
         let until = Instant::now() + self.services.config.limits.upload_lease / 2;
         self.services.registry.claim_task(self.id).await?;
         let image = self.services.registry.read_local().image(self.image)?;
@@ -153,7 +157,10 @@ mod tests {
                 .unwrap();
             let key = image.to_string();
             let stored = put(&*named.store, &key, None, &"data".into(), 4).await;
-            assert_eq!(job.remove_on_server(named, &key).await.is_err(), stays);
+            assert_eq!(
+                job.remove_from_shared_store(named, &key).await.is_err(),
+                stays
+            );
             assert_eq!(named.store.stat(&stored.unwrap().url).await.is_ok(), stays);
         }
     }

@@ -38,7 +38,7 @@ impl ImportJob {
         let task = if task.remaining().next().is_none() {
             task
         } else if let Some((store, uri)) = self.direct_download_target(&task)? {
-            self.download_into(store, &task, uri).await?
+            self.download_into_store(store, &task, uri).await?
         } else {
             let (task, origin) = self.prepare_source_data(task).await?;
             self.write_to_stores(task, &origin).await?
@@ -68,7 +68,7 @@ impl ImportJob {
     }
 
     /// Returns the store with this name, or fails if it is not configured on this node.
-    pub(super) fn store(&self, name: &str) -> Result<&NamedStore, JobFailure> {
+    pub(super) fn require_store(&self, name: &str) -> Result<&NamedStore, JobFailure> {
         let store = self.services.stores.get(name);
         store.ok_or_else(|| job_failure(format!("store {name:?} is not configured on this node")))
     }

@@ -13,7 +13,7 @@ use super::NAME;
 use crate::{Finding, WorkerControl};
 
 /// Returns each configured destination's name and its state in the registry. Reads nothing if notifications are off.
-fn read_destinations(services: &Services) -> Vec<(String, Option<DestinationStatus>)> {
+fn read_destination_states(services: &Services) -> Vec<(String, Option<DestinationStatus>)> {
     let names = services.config.notifications.destinations();
     if names.is_empty() {
         return Vec::new();
@@ -30,7 +30,7 @@ fn read_destinations(services: &Services) -> Vec<(String, Option<DestinationStat
 /// Copies each destination's backlog into the metrics.
 pub fn observe_backlog(services: &Services) {
     let (metrics, now) = (&services.metrics, services.registry.clock());
-    for (destination, status) in read_destinations(services) {
+    for (destination, status) in read_destination_states(services) {
         let label = DestinationLabel { destination };
         let (backlog, oldest, dropped) =
             status.map_or((0, None, 0), |it| (it.backlog, it.oldest, it.dropped));
@@ -55,13 +55,16 @@ pub fn observe_backlog(services: &Services) {
 /// Returns a warning for each webhook that the filter rejects, and for each destination whose events are late.
 pub fn backlog_warnings(services: &Services) -> Vec<Problem> {
     let mut found = filter_warnings(&services.config.notifications);
-    found.extend(late_destinations(services).iter().map(to_warning));
+    found.extend(overdue_delivery_findings(services).iter().map(to_warning));
     found
 }
 
 /// Returns a warning for each webhook that the filter rejects. It needs no running node.
 pub fn filter_warnings(config: &NotificationsConfig) -> Vec<Problem> {
-    rejected_webhooks(config).iter().map(to_warning).collect()
+    disallowed_webhook_findings(config)
+        .iter()
+        .map(to_warning)
+        .collect()
 }
 
 fn to_warning(found: &Finding) -> Problem {
@@ -73,9 +76,9 @@ fn to_warning(found: &Finding) -> Problem {
 
 /// The check `notifications` of `glimpse doctor`. It sends nothing.
 pub fn diagnose_notifications(services: &Services, workers: &[Arc<WorkerControl>]) -> Vec<Finding> {
-    let mut found = rejected_webhooks(&services.config.notifications);
-    found.extend(late_destinations(services));
-    for (name, status) in read_destinations(services) {
+    let mut found = disallowed_webhook_findings(&services.config.notifications);
+    found.extend(overdue_delivery_findings(services));
+    for (name, status) in read_destination_states(services) {
         if status.is_none() {
             let remedy = "upgrade every node, give all of them the same [notifications], and restart this one";
             found.push(destination_finding(
@@ -105,7 +108,7 @@ fn destination_finding(destination: &str, wrong: String, remedy: &str) -> Findin
     Finding::new(format!("destination {destination}"), wrong, remedy)
 }
 
-fn rejected_webhooks(config: &NotificationsConfig) -> Vec<Finding> {
+fn disallowed_webhook_findings(config: &NotificationsConfig) -> Vec<Finding> {
     let mut found = Vec::new();
     for webhook in &config.webhooks {
         if let Err(UrlRejected(rule)) = UrlFilter::new(&config.uri_filter).url(webhook.url.reveal())
@@ -122,9 +125,9 @@ fn rejected_webhooks(config: &NotificationsConfig) -> Vec<Finding> {
 }
 
 /// Reports the destinations whose oldest event has waited for longer than `notifications.timeout`.
-fn late_destinations(services: &Services) -> Vec<Finding> {
+fn overdue_delivery_findings(services: &Services) -> Vec<Finding> {
     let mut found = Vec::new();
-    for (name, status) in read_destinations(services) {
+    for (name, status) in read_destination_states(services) {
         if let Some(status) = status
             && let Some(oldest) = status.oldest
             && let age = services.registry.clock().since(oldest)

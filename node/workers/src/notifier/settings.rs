@@ -11,9 +11,9 @@ use glimpse_registry::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{NAME, standby_interval};
+use super::{NAME, lease_poll_interval};
 
-pub(super) fn from_config(config: &NotificationsConfig) -> EventSettings {
+pub(super) fn event_settings_from_config(config: &NotificationsConfig) -> EventSettings {
     // An event that no destination wants would only push wanted ones out of the backlog.
     let is_unwanted = |event_type: &&str| {
         !config.amqp.is_on() && !config.webhooks.iter().any(|it| it.wants(event_type))
@@ -31,12 +31,12 @@ pub(super) fn from_config(config: &NotificationsConfig) -> EventSettings {
 }
 
 /// Makes the registry record events if notifications are on. Call it before the node serves requests.
-pub(crate) fn start_recording(services: &Services) {
+pub(crate) fn start_recording_events(services: &Services) {
     let config = &services.config.notifications;
     if config.is_on() {
         services
             .registry
-            .require_event_settings(from_config(config));
+            .require_event_settings(event_settings_from_config(config));
     }
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn start_recording(services: &Services) {
 ///
 /// Other nodes may still have them on. Such a node takes a notifier's lease after about one lease duration and then
 /// keeps renewing it, so recording stops only after those leases have been unchanged for twice that time.
-pub(crate) async fn stop_recording(services: Arc<Services>) {
+pub(crate) async fn stop_recording_events(services: Arc<Services>) {
     let (registry, config) = (&services.registry, &services.config);
     let quiet_time = if config.is_alone() {
         Duration::ZERO
@@ -58,7 +58,7 @@ pub(crate) async fn stop_recording(services: Arc<Services>) {
         // The read is linearizable, because a node that has not caught up may not know of the recording.
         let leases = match registry.read().await {
             Ok(_) if registry.event_settings().is_none() => return,
-            Ok(view) => read_leases(&view),
+            Ok(view) => read_notifier_leases(&view),
             Err(_) => None,
         };
         if leases.is_none() || leases != known {
@@ -75,12 +75,12 @@ pub(crate) async fn stop_recording(services: Arc<Services>) {
                 Err(error) => tracing::debug!(%error, "cannot stop the recording of events yet"),
             }
         }
-        sleep(standby_interval(config)).await;
+        sleep(lease_poll_interval(config)).await;
     }
 }
 
 /// Returns the notifiers' leases, or `None` if they cannot be read.
-fn read_leases(view: &View) -> Option<Vec<Duty>> {
+fn read_notifier_leases(view: &View) -> Option<Vec<Duty>> {
     let mut leases = view.cluster().ok()?.duties;
     leases.retain(|lease| lease.name.starts_with(NAME));
     Some(leases)

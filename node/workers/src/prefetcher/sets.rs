@@ -19,7 +19,7 @@ pub(super) async fn sync_pinned_sets(services: &Arc<Services>) -> Result<(), Ste
     let services = Arc::clone(services);
     run_blocking(move || {
         let cached = &services.data.cached;
-        let members = find_matching_images(&services, &view)?;
+        let members = find_pinned_set_images(&services, &view)?;
         let mut wanted = cached.pin_sets(&members);
         // Also queue the images that the prefetcher had given up on, to try them again.
         wanted.extend(cached.failures().iter().map(|failure| failure.image));
@@ -38,13 +38,13 @@ pub(super) async fn sync_pinned_sets(services: &Arc<Services>) -> Result<(), Ste
 }
 
 /// Returns the images that are in a pinned set but not pinned yet. Changes nothing.
-pub(super) async fn find_unpinned_images(
+pub(super) async fn find_images_to_pin(
     services: &Arc<Services>,
 ) -> Result<Vec<ImageId>, StepError> {
     let view = services.registry.read().await?;
     let services = Arc::clone(services);
     run_blocking(move || {
-        let mut members = find_matching_images(&services, &view)?;
+        let mut members = find_pinned_set_images(&services, &view)?;
         let pins = services.data.cached.pins();
         members.retain(|id| !pins.contains(id));
         Ok(members)
@@ -54,7 +54,7 @@ pub(super) async fn find_unpinned_images(
 
 /// Returns the images that match `workers.prefetcher.pinned_sets`, in the order in which the sets are configured. Cache
 /// space is allocated in that order.
-fn find_matching_images(
+fn find_pinned_set_images(
     services: &Services,
     view: &View,
 ) -> Result<Vec<ImageId>, glimpse_registry::Error> {

@@ -55,7 +55,7 @@ impl ImageState {
     }
 }
 
-fn decide_key_action(state: ImageState, now: Timestamp, config: &PurgerConfig) -> KeyAction {
+fn decide_key_deletion(state: ImageState, now: Timestamp, config: &PurgerConfig) -> KeyAction {
     match state {
         ImageState::SoftDeleted => KeyAction::Wait,
         ImageState::Alive(since) if now.since(since) < config.delete_patience => KeyAction::Wait,
@@ -158,7 +158,7 @@ impl Purger {
         }
         let state = ImageState::load(&view, image, &deletion)?;
         drop(view);
-        let outcome = match decide_key_action(state, now, &self.config) {
+        let outcome = match decide_key_deletion(state, now, &self.config) {
             KeyAction::Wait => Err("the image is not deleted yet".to_owned()),
             KeyAction::Cancel => Ok(()),
             KeyAction::Delete => {
@@ -187,7 +187,7 @@ impl Purger {
 
     /// Frees a batch of deleted images' IDs for reuse, and returns true if there are more to examine. No lease is
     /// needed, because the registry itself checks whether each ID may be freed.
-    async fn free_ids(&mut self) -> Result<bool, Error> {
+    async fn free_deleted_image_ids(&mut self) -> Result<bool, Error> {
         let registry = self.services.registry.clone();
         let keep = self.config.keep_ids;
         if keep.is_zero() || !self.schedule.is_interval_over() {
@@ -229,7 +229,7 @@ impl Worker for Purger {
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         let key = self.process_key_deletion().await;
-        let ids = self.free_ids().await;
+        let ids = self.free_deleted_image_ids().await;
         Ok(if key? | ids? {
             Progress::Did(Work { bytes: 0, items: 1 })
         } else {
@@ -313,7 +313,7 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                decide_key_action(state, now, &config),
+                decide_key_deletion(state, now, &config),
                 expected,
                 "{state:?}"
             );

@@ -12,11 +12,11 @@ use crate::{StepError, cleaner, framework::cpu_throttle};
 
 impl Reaper {
     /// Evicts the chunks of deleted images, except those that other images use.
-    pub(super) async fn free_cache(&self) -> Result<(), StepError> {
+    pub(super) async fn evict_deleted_images(&self) -> Result<(), StepError> {
         let services = &self.services;
         let task_services = Arc::clone(services);
         // This reads hundreds of records, so keep it off the threads that serve requests.
-        let missing = cpu_throttle::spawn_charged(move || {
+        let missing = cpu_throttle::spawn_blocking_metered(move || {
             // List the cached images before reading the registry. Otherwise an image created in between would look
             // deleted.
             let accounts = task_services.data.cached.accounts().into_iter();

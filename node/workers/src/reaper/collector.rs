@@ -67,7 +67,7 @@ fn has_dedicated_reaper(storage: &StorageContext, store: &str) -> bool {
 
 impl Collector {
     /// Creates all collectors of a node.
-    pub(crate) fn all(storage: &Arc<StorageContext>) -> Vec<Self> {
+    pub(crate) fn for_all_stores(storage: &Arc<StorageContext>) -> Vec<Self> {
         let names = storage.stores.by_name.keys();
         let dedicated = names.filter(|name| has_dedicated_reaper(storage, name));
         let stores = dedicated.cloned().map(Some).chain([None]);
@@ -106,13 +106,13 @@ impl Collector {
 
     /// Returns true if an operator has paused the reaper or put it in dry-run mode.
     pub(super) fn is_suspended(&self) -> bool {
-        notes::is_suspended(&self.storage.registry, Reaper::NAME)
+        notes::is_paused_or_dry_run(&self.storage.registry, Reaper::NAME)
     }
 
     /// Returns true if this step may remove another item: it is below its limit, and the reaper is not stopping, paused
     /// or in a dry run. Checked before every removal, because an operator who pauses the reaper may want to save the
     /// very next item.
-    pub(super) fn may_remove(&self) -> bool {
+    pub(super) fn may_remove_more(&self) -> bool {
         self.step_removals < self.config.batch
             && !self.shutdown.is_cancelled()
             && !self.is_suspended()
@@ -139,7 +139,7 @@ impl Collector {
     pub(super) fn report(&self) -> Report {
         let mut report = self.totals.clone();
         // If the deletion queue cannot be read, leave it out of the report.
-        drop(self.report_queue(&mut report));
+        drop(self.report_deletion_queue(&mut report));
         self.failed.report_quarantined(&mut report, |(_, image)| {
             format!("deleted data of image {image}")
         });
@@ -160,7 +160,11 @@ impl Collector {
     ///
     /// The reaper locks the key by starting an upload of its own, which the registry rejects if the image has data or
     /// another upload.
-    pub(super) async fn remove_leftover(&self, name: &str, id: ImageId) -> Result<bool, StepError> {
+    pub(super) async fn remove_reported_orphan(
+        &self,
+        name: &str,
+        id: ImageId,
+    ) -> Result<bool, StepError> {
         let Some(named) = self.storage.stores.get(name) else {
             return Ok(false);
         };

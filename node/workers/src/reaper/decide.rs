@@ -44,7 +44,7 @@ pub(crate) enum Removal {
 }
 
 /// Decides whether an upload is dead, and if so what to remove.
-pub(crate) fn classify_upload(facts: &UploadFacts) -> UploadState {
+pub(crate) fn classify_upload_liveness(facts: &UploadFacts) -> UploadState {
     // A running task cleans up its own upload, even if the lease has expired.
     if facts.is_running {
         return UploadState::Alive;
@@ -150,13 +150,17 @@ mod tests {
                 lease_expired: lease_over,
                 image_has_data: false,
             };
-            assert_eq!(classify_upload(&facts), expected_action, "{facts:?}");
+            assert_eq!(
+                classify_upload_liveness(&facts),
+                expected_action,
+                "{facts:?}"
+            );
             facts.image_has_data = true;
             let kept = match expected_action {
                 Alive => Alive,
                 Dead(_) => Dead(Removal::Row),
             };
-            assert_eq!(classify_upload(&facts), kept, "{facts:?}");
+            assert_eq!(classify_upload_liveness(&facts), kept, "{facts:?}");
         }
     }
 
@@ -172,9 +176,9 @@ mod tests {
             image_has_data: false,
         };
         let dead = UploadState::Dead(Removal::Object);
-        assert_eq!(classify_upload(&facts), UploadState::Alive);
+        assert_eq!(classify_upload_liveness(&facts), UploadState::Alive);
         assert_eq!(
-            classify_upload(&UploadFacts {
+            classify_upload_liveness(&UploadFacts {
                 has_ended: true,
                 ..facts
             }),
@@ -182,7 +186,7 @@ mod tests {
         );
         let lease_over = true;
         assert_eq!(
-            classify_upload(&UploadFacts {
+            classify_upload_liveness(&UploadFacts {
                 lease_expired: lease_over,
                 ..facts
             }),
@@ -195,11 +199,11 @@ mod tests {
             has_ended: true,
             ..facts
         };
-        assert_eq!(classify_upload(&running), UploadState::Alive);
+        assert_eq!(classify_upload_liveness(&running), UploadState::Alive);
     }
 
     #[test]
-    fn orphan_limit_requires_both_thresholds() {
+    fn orphan_limit_requires_both_count_and_share() {
         for (orphans, objects, expected) in [
             (10, 10, false),
             (11, 11, true),

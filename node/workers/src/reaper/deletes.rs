@@ -157,7 +157,7 @@ impl Collector {
                 if !self.handles_store(store) {
                     continue;
                 }
-                if !self.may_remove() {
+                if !self.may_remove_more() {
                     return self.acknowledge_removals().await;
                 }
                 let action = action
@@ -239,7 +239,7 @@ impl Collector {
             }
         };
         named.health.check()?;
-        if !last_copy::prove_or_restore(storage, named, pending).await? {
+        if !last_copy::prove_redundant_or_restore(storage, named, pending).await? {
             return Ok(());
         }
         match objects::remove(named.driver_for(location).as_ref(), &location.url).await {
@@ -315,7 +315,7 @@ impl Collector {
     }
 
     /// Returns this collector's removable entries among the first `workers.reaper.batch` of the deletion queue.
-    pub(super) fn queue_head(&self) -> Result<Vec<PendingDelete>, Error> {
+    pub(super) fn next_pending_deletes(&self) -> Result<Vec<PendingDelete>, Error> {
         let view = self.storage.registry.read_local();
         let mut head = view.pending_deletes(0, self.config.batch)?;
         head.retain(|pending| self.handles_store(&pending.location.store));
@@ -329,7 +329,7 @@ impl Collector {
     fn warn_of_overdue(&mut self) {
         let interval = self.config.sweep_interval;
         if self.warned.is_none_or(|at| at.elapsed() >= interval)
-            && let Some(oldest) = self.queue_head().unwrap_or_default().first()
+            && let Some(oldest) = self.next_pending_deletes().unwrap_or_default().first()
             && self.is_overdue(oldest)
         {
             self.warned = Some(Instant::now());
@@ -339,8 +339,8 @@ impl Collector {
     }
 
     /// Adds the oldest entries of the deletion queue to `report`, as its backlog and findings.
-    pub(super) fn report_queue(&self, report: &mut Report) -> Result<(), Error> {
-        let head = self.queue_head()?;
+    pub(super) fn report_deletion_queue(&self, report: &mut Report) -> Result<(), Error> {
+        let head = self.next_pending_deletes()?;
         report.backlog = head.len() as u64;
         let oldest = head.first();
         report.backlog_since = oldest.map(|oldest| oldest.queued_at);

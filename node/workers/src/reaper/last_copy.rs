@@ -18,7 +18,7 @@ use crate::copies::{copy_verifier::CopyVerifier, storage_context::StorageContext
 
 /// Returns true if the queued object may be deleted. If it is the last copy, this puts it back into the image's record
 /// and returns false. It fails while the other copies cannot be checked.
-pub(super) async fn prove_or_restore(
+pub(super) async fn prove_redundant_or_restore(
     storage: &StorageContext,
     named: &NamedStore,
     pending: &PendingDelete,
@@ -58,14 +58,14 @@ pub(super) async fn prove_or_restore(
                 .is_some_and(|node| copy.holder() != Some(node))
     };
     if matches!(unproven, Unproven::Unknown(_)) || !image.copies().all(is_in_another_place) {
-        return Err(postpone_deletion(&image, &unproven));
+        return Err(postponed_deletion_error(&image, &unproven));
     }
     // A damaged object stays queued too, because some of its chunks may be the last intact ones.
     if check(queued.clone(), named.driver_for(queued))
         .await
         .is_err()
     {
-        return Err(postpone_deletion(&image, &unproven));
+        return Err(postponed_deletion_error(&image, &unproven));
     }
     let locations = image.locations_with(None, Some(queued.clone()));
     let restored = storage.registry.set_copies(&image, locations, None).await;
@@ -79,7 +79,7 @@ pub(super) async fn prove_or_restore(
 }
 
 /// Returns the error that keeps an object queued, without counting as an outage of its store.
-fn postpone_deletion(image: &Image, cause: &Unproven) -> StoreError {
+fn postponed_deletion_error(image: &Image, cause: &Unproven) -> StoreError {
     tracing::warn!(image.id = %image.id, %cause, "kept a removed copy, because it may be the last one");
     StoreError::InUse
 }

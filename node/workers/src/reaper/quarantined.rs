@@ -9,7 +9,7 @@ use glimpse_store::{Listed, Stat, StoreError};
 use super::Collector;
 use crate::{Finding, StepError};
 
-pub(super) fn describe_object(
+pub(super) fn describe_quarantined_object(
     store: &str,
     object: &Listed,
     config: &ReaperConfig,
@@ -33,7 +33,9 @@ pub(super) fn describe_object(
 }
 
 /// Returns the quarantined objects in staging, which the store scans do not cover.
-pub(super) async fn list_in_staging(staging: &NamedStore) -> Result<Vec<Listed>, StepError> {
+pub(super) async fn list_quarantined_in_staging(
+    staging: &NamedStore,
+) -> Result<Vec<Listed>, StepError> {
     let is_quarantined =
         |object: &Listed| std::future::ready(Quarantined::from_key(&object.key).is_some());
     let failed = |error| StepError::store(&staging.name, error);
@@ -44,7 +46,7 @@ pub(super) async fn list_in_staging(staging: &NamedStore) -> Result<Vec<Listed>,
 
 impl Collector {
     /// Deletes those of `objects` whose quarantine is over, and removes them from the list.
-    pub(super) async fn delete_expired(
+    pub(super) async fn delete_expired_quarantined(
         &mut self,
         named: &NamedStore,
         objects: &mut Vec<Listed>,
@@ -57,7 +59,7 @@ impl Collector {
             else {
                 continue;
             };
-            if !self.may_remove() || self.storage.has_torn_write().await? {
+            if !self.may_remove_more() || self.storage.has_torn_write().await? {
                 break;
             }
             // Keep the object if an admin has added it as a location of its image.

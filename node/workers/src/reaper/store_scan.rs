@@ -163,7 +163,7 @@ impl ObjectCount {
 
 impl StoreScan {
     /// Scans a store for orphans, leaving out the directories of other nodes. `before` is the previous scan's result.
-    pub(super) async fn run(
+    pub(super) async fn scan_for_orphans(
         storage: &StorageContext,
         named: &NamedStore,
         before: Option<&Self>,
@@ -362,7 +362,9 @@ impl StoreScan {
         };
         let quarantined = self.quarantined.iter().take(Report::MOST_FINDINGS);
         findings.extend(
-            quarantined.filter_map(|object| quarantined::describe_object(store, object, config)),
+            quarantined.filter_map(|object| {
+                quarantined::describe_quarantined_object(store, object, config)
+            }),
         );
         findings.extend(self.suspects.iter().take(Report::MOST_FINDINGS).map(orphan));
         findings

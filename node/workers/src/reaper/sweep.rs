@@ -49,7 +49,7 @@ impl Collector {
                     Err(_) => self.config.sweep_interval.min(self.config.max_backoff),
                 };
                 let schedule = self.sweeps.entry(name.clone()).or_default();
-                schedule.run_after(pause);
+                schedule.schedule_in(pause);
                 outcome = outcome.and(result);
             }
             if let Some(mut scan) = self.scans.remove(name) {
@@ -73,12 +73,15 @@ impl Collector {
         }
         // Keep the previous results until the whole store has been scanned.
         let before = self.scans.get(name);
-        let mut scan = StoreScan::run(&self.storage, named, before, &self.config).await?;
+        let mut scan =
+            StoreScan::scan_for_orphans(&self.storage, named, before, &self.config).await?;
         let is_new =
             |item: &&StoreItem| before.is_none_or(|before| !before.suspects.contains_key(*item));
         self.totals.found += scan.suspects.keys().filter(is_new).count() as u64;
         self.update_orphan_alarm(name, &scan);
-        let expired = self.delete_expired(named, &mut scan.quarantined).await;
+        let expired = self
+            .delete_expired_quarantined(named, &mut scan.quarantined)
+            .await;
         self.scans.insert(name.clone(), scan);
         self.totals.passes += 1;
         self.totals.last_pass = Some(self.storage.registry.clock());
@@ -120,7 +123,7 @@ impl Collector {
             if !suspect.is_removable || !is_released(suspect) {
                 continue;
             }
-            if !self.may_remove() || named.health.check().is_err() {
+            if !self.may_remove_more() || named.health.check().is_err() {
                 break;
             }
             suspect.is_removable = false;
@@ -196,7 +199,7 @@ impl Collector {
                 .urls(key)
                 .map_err(|error| StepError::store(name, error));
             let blocks_upload = store.projects().is_none() || urls?.contains(url);
-            return Ok(blocks_upload && self.remove_leftover(name, id).await?);
+            return Ok(blocks_upload && self.remove_reported_orphan(name, id).await?);
         }
         drop(view);
         // Delete by the URL that the scan listed. The URL for a key may depend on the owner of the image, which is
@@ -225,7 +228,7 @@ pub async fn diagnose_stores(services: &Arc<Services>) -> Result<Vec<Finding>, S
     drop(services.registry.read().await?);
     for (name, named) in &storage.stores.by_name {
         if named.store.capabilities().writable && named.health.check().is_ok() {
-            let scan = StoreScan::run(&storage, named, None, config).await?;
+            let scan = StoreScan::scan_for_orphans(&storage, named, None, config).await?;
             findings.extend(scan.findings(name, config));
             if let Some(error) = &scan.listing_error {
                 findings.push(Finding::new(
@@ -236,11 +239,11 @@ pub async fn diagnose_stores(services: &Arc<Services>) -> Result<Vec<Finding>, S
             }
         }
     }
-    for collector in Collector::all(&storage) {
-        findings.extend(collector.describe_pending_deletes(&collector.queue_head()?));
+    for collector in Collector::for_all_stores(&storage) {
+        findings.extend(collector.describe_pending_deletes(&collector.next_pending_deletes()?));
     }
     let named = &storage.staging;
-    let objects = quarantined::list_in_staging(named)
+    let objects = quarantined::list_quarantined_in_staging(named)
         .await
         .unwrap_or_else(|error| {
             let problem = format!("was not checked: {error}");
@@ -252,7 +255,11 @@ pub async fn diagnose_stores(services: &Arc<Services>) -> Result<Vec<Finding>, S
             Vec::new()
         });
     for object in objects {
-        findings.extend(quarantined::describe_object(&named.name, &object, config));
+        findings.extend(quarantined::describe_quarantined_object(
+            &named.name,
+            &object,
+            config,
+        ));
     }
     let staged = staging::unneeded_files(named.store.as_ref(), || services.registry.read_local());
     for Listed { key, .. } in staged.await? {

@@ -130,7 +130,7 @@ async fn audit_next_batch(
     let stores = services.stores.by_name.keys().cloned().collect();
     let config = &services.config.workers.registry_auditor;
     let (terms, rows) = (config.terms(services.registry.node(), stores), config.slice);
-    let advanced = cpu_throttle::spawn_charged(move || {
+    let advanced = cpu_throttle::spawn_blocking_metered(move || {
         let mut audit = match from {
             AuditState::InMemory(audit) => *audit,
             AuditState::FromView(view, bookmark) => {

@@ -29,7 +29,7 @@ enum SuspectStage {
 
 /// Returns the next stage of an inconsistency that an audit has just found and that was at stage `before`. `is_old`
 /// says whether it has existed for long enough to count as confirmed.
-fn next_stage(before: SuspectStage, is_old: bool, may_repair: bool) -> SuspectStage {
+fn next_suspect_stage(before: SuspectStage, is_old: bool, may_repair: bool) -> SuspectStage {
     match before {
         _ if !is_old => SuspectStage::Suspected,
         SuspectStage::Suspected | SuspectStage::Confirmed if may_repair => SuspectStage::Repaired,
@@ -65,7 +65,7 @@ impl InconsistencyTracker {
         let own = config.registry_auditor.clone();
         let mut schedule = PassSchedule::delayed(own.interval);
         if own.second_look < own.interval {
-            schedule.run_after(own.second_look);
+            schedule.schedule_in(own.second_look);
         }
         Self {
             schedule,
@@ -93,7 +93,7 @@ impl InconsistencyTracker {
         self.started_at = Instant::now();
         self.schedule.start_pass();
         // An audit that fails stays due.
-        self.schedule.run_after(Duration::ZERO);
+        self.schedule.schedule_in(Duration::ZERO);
         registry.read().await
     }
 
@@ -129,7 +129,7 @@ impl InconsistencyTracker {
             let (before, since) =
                 known.map_or((SuspectStage::Suspected, now), |it| (it.stage, it.since));
             let is_old = since.0 + self.confirmation_delay(&flaw) <= self.started_at;
-            let mut stage = next_stage(before, is_old, may_repair);
+            let mut stage = next_suspect_stage(before, is_old, may_repair);
             let (subject, wrong) = (&flaw.subject, &flaw.wrong);
             if before == SuspectStage::Suspected && is_old {
                 self.found += 1;
@@ -160,7 +160,7 @@ impl InconsistencyTracker {
         self.schedule.restart_interval();
         let mut stages = self.all.iter().map(|it| it.stage);
         if stages.any(|stage| stage != SuspectStage::Confirmed) {
-            self.schedule.run_after(self.config.second_look);
+            self.schedule.schedule_in(self.config.second_look);
         }
     }
 
@@ -231,7 +231,7 @@ pub(super) fn describe_flaw(flaw: &Flaw) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::{SuspectStage::*, next_stage};
+    use super::{SuspectStage::*, next_suspect_stage};
 
     #[test]
     fn repair_requires_second_audit() {
@@ -244,7 +244,11 @@ mod tests {
             ((Confirmed, true, true), Repaired),
             ((Confirmed, true, false), Confirmed),
         ] {
-            assert_eq!(next_stage(facts.0, facts.1, facts.2), stage, "{facts:?}");
+            assert_eq!(
+                next_suspect_stage(facts.0, facts.1, facts.2),
+                stage,
+                "{facts:?}"
+            );
         }
     }
 }

@@ -78,7 +78,7 @@ impl Outages {
     }
 
     /// Returns true if any store has fewer copies of an image than it should.
-    pub(super) fn is_short(&self, stores: &Stores, facts: &[ReplicationFacts]) -> bool {
+    pub(super) fn is_short_of_copies(&self, stores: &Stores, facts: &[ReplicationFacts]) -> bool {
         facts
             .iter()
             .any(|one| survey::describe_missing_copies(stores, one, self).is_some())
@@ -121,12 +121,15 @@ impl CopyCounter {
     /// Counts the copies of an image.
     pub fn count(&self, image: &Image) -> CopyCount {
         let lost = image.is_lost() && !image.is_deleted();
-        let facts = survey::gather_facts(&self.storage, &self.roster, image);
+        let facts = survey::gather_replication_facts(&self.storage, &self.roster, image);
         let readable = image.copies().filter(|copy| self.problem(copy).is_none());
         CopyCount {
             recorded: image.copies().count(),
             readable: readable.count(),
-            short: !lost && self.outages.is_short(&self.storage.stores, &facts),
+            short: !lost
+                && self
+                    .outages
+                    .is_short_of_copies(&self.storage.stores, &facts),
             lost,
         }
     }

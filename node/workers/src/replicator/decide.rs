@@ -43,11 +43,11 @@ pub(super) enum ReplicationJob {
 
 /// Returns the replication jobs for one image, each with its store. The image is removed from the spool only when
 /// nothing else is left to do.
-pub(super) fn decide_jobs<'a>(
+pub(super) fn decide_replication_jobs<'a>(
     facts: &[ReplicationFacts<'a>],
     may_unspool: bool,
 ) -> Vec<(&'a str, ReplicationJob)> {
-    let decided = |facts: &ReplicationFacts<'a>| Some((facts.store, decide_job(facts)?));
+    let decided = |facts: &ReplicationFacts<'a>| Some((facts.store, decide_store_job(facts)?));
     let mut jobs = Vec::from_iter(facts.iter().filter_map(decided));
     if jobs.is_empty()
         && may_unspool
@@ -59,16 +59,16 @@ pub(super) fn decide_jobs<'a>(
 }
 
 /// Returns the job for one store, or `None` if there is nothing to do yet.
-fn decide_job(facts: &ReplicationFacts) -> Option<ReplicationJob> {
+fn decide_store_job(facts: &ReplicationFacts) -> Option<ReplicationJob> {
     if facts.roster.is_per_node_store(facts.store) {
-        decide_per_node_store(facts)
+        decide_per_node_store_job(facts)
     } else {
-        decide_shared_store(facts)
+        decide_shared_store_job(facts)
     }
 }
 
 /// Returns the replication job, if any, for a store in which all nodes see the same objects.
-fn decide_shared_store(facts: &ReplicationFacts) -> Option<ReplicationJob> {
+fn decide_shared_store_job(facts: &ReplicationFacts) -> Option<ReplicationJob> {
     let ReplicationFacts { roster, copies, .. } = facts;
     if copies.is_empty() {
         let is_mine = !facts.requirements.is_empty() && roster.owns(facts.image);
@@ -93,7 +93,7 @@ fn decide_shared_store(facts: &ReplicationFacts) -> Option<ReplicationJob> {
 }
 
 /// Returns the replication job, if any, for a store in which each node has its own directories.
-fn decide_per_node_store(facts: &ReplicationFacts) -> Option<ReplicationJob> {
+fn decide_per_node_store_job(facts: &ReplicationFacts) -> Option<ReplicationJob> {
     let ReplicationFacts { roster, copies, .. } = facts;
     let needs_holder =
         !facts.requirements.is_empty() || roster.members.iter().any(|one| one.is_draining);
@@ -102,7 +102,7 @@ fn decide_per_node_store(facts: &ReplicationFacts) -> Option<ReplicationJob> {
     if let Some(copy) = copies.iter().find(|copy| copy.holder().is_none()) {
         let claim =
             (needs_holder && copy.defect().is_none()).then(|| ReplicationJob::Claim(copy.clone()));
-        return claim.or_else(|| decide_shared_store(facts));
+        return claim.or_else(|| decide_shared_store_job(facts));
     }
     let held_by = |node: &str| copies.iter().find(|copy| copy.holder() == Some(node));
     let healthy_copy_on = |node: &&str| held_by(node).filter(|copy| copy.defect().is_none());
@@ -266,7 +266,8 @@ mod tests {
                 unrecorded_copy: (has == NodeContents::Stray).then(|| parse_copy(me)),
                 is_spooled: matches!(has, NodeContents::Spooled | NodeContents::SpooledLong),
             };
-            let (_, job) = decide_jobs(&[facts], has == NodeContents::SpooledLong).pop()?;
+            let (_, job) =
+                decide_replication_jobs(&[facts], has == NodeContents::SpooledLong).pop()?;
             Some(format!("{me} {}", describe_job(&job)))
         };
         let present = nodes.split(' ').filter(|word| !word.contains('?'));

@@ -48,11 +48,11 @@ impl ReplicaDeficits {
     ) {
         let is_lost = image.is_lost() && !image.is_deleted();
         let no_outages = Outages::default();
-        let is_short = !is_lost && no_outages.is_short(stores, facts);
+        let is_short = !is_lost && no_outages.is_short_of_copies(stores, facts);
         let is_short_now = if self.outages == no_outages {
             is_short
         } else {
-            !is_lost && self.outages.is_short(stores, facts)
+            !is_lost && self.outages.is_short_of_copies(stores, facts)
         };
         let is_unavailable = self
             .outages

@@ -20,11 +20,11 @@ const PAGE: usize = 1000;
 
 /// Counts what the node named `node` still stores on its local disks.
 pub async fn remaining_data(services: &Arc<Services>, node: &str) -> Result<DrainBacklog, String> {
-    let backlog = count_backlog(&StorageContext::from_services(services), node).await;
+    let backlog = count_drain_backlog(&StorageContext::from_services(services), node).await;
     backlog.map_err(|error| error.to_string())
 }
 
-async fn count_backlog(storage: &StorageContext, node: &str) -> Result<DrainBacklog, Error> {
+async fn count_drain_backlog(storage: &StorageContext, node: &str) -> Result<DrainBacklog, Error> {
     let view = storage.registry.read().await?;
     let roster = storage.roster(&view)?;
     // A copy written while its node was standalone names no holder. Until one is recorded, it may be on `node`.
@@ -35,7 +35,7 @@ async fn count_backlog(storage: &StorageContext, node: &str) -> Result<DrainBack
             && (copy.holder() == Some(node) || roster.is_unclaimed(copy))
     };
     let mut left = DrainBacklog::default();
-    let is_suspended = notes::is_suspended(&storage.registry, Replicator::NAME);
+    let is_suspended = notes::is_paused_or_dry_run(&storage.registry, Replicator::NAME);
     let unreachable = storage.machine.unreachable_nodes();
     let is_reachable = |name: &str| roster.is_up(name) && unreachable.iter().all(|it| it != name);
     let mut can_ask = is_reachable(node);
@@ -71,7 +71,7 @@ async fn count_backlog(storage: &StorageContext, node: &str) -> Result<DrainBack
                 "the replicator is paused or in a dry run".to_owned()
             } else if !roster.has_reported(node, &store) {
                 format!("the node has not reported its directory of store {store} as available")
-            } else if image.is_deleted() && !storage.maintains_kept_images() {
+            } else if image.is_deleted() && !storage.maintains_soft_deleted_images() {
                 format!(
                     "image {id} is deleted, but its data is retained on the node. It is moved once all nodes are \
                      upgraded and set workers.reaper.keep_deleted, or after `glimpse image restore`"

@@ -127,7 +127,7 @@ impl JobExecution {
         urls.insert(0, copy.url.clone());
         for url in urls {
             let found = self.pin_to_holder(self.store.location(url));
-            if self.is_healthy(&found, Arc::clone(own)).await? != Some(true) {
+            if self.is_copy_healthy(&found, Arc::clone(own)).await? != Some(true) {
                 continue;
             }
             if found.url != copy.url && self.is_store_alias().await? {
@@ -154,7 +154,7 @@ impl JobExecution {
         if let Some(copy) = defective {
             let pinned = self.pin_to_holder(copy.clone());
             match self
-                .is_healthy(&pinned, self.store.driver_for(&pinned))
+                .is_copy_healthy(&pinned, self.store.driver_for(&pinned))
                 .await?
             {
                 Some(true) => {
@@ -176,7 +176,7 @@ impl JobExecution {
             defective.is_some() || self.roster.is_per_node_store(name) && self.image.is_in(name);
         for url in own.urls(&key)? {
             let found = self.pin_to_holder(self.store.location(url));
-            let Some(is_intact) = self.is_healthy(&found, Arc::clone(own)).await? else {
+            let Some(is_intact) = self.is_copy_healthy(&found, Arc::clone(own)).await? else {
                 continue;
             };
             let is_foreign = own.stat(&found.url).await?.foreign;
@@ -204,7 +204,9 @@ impl JobExecution {
         for attempt in &attempts {
             own.discard(attempt).await?;
         }
-        let made = self.store.location(self.fetch_into(own.as_ref()).await?);
+        let made = self
+            .store
+            .location(self.copy_image_to_store(own.as_ref()).await?);
         if !is_planted("a new copy is not read back") {
             // Do not count the read-back against the rate limit; the bytes were counted when they were written.
             self.meter

@@ -74,7 +74,10 @@ impl JobExecution {
     }
 
     /// Writes the image to `store` under its key, and returns the URL.
-    pub(super) async fn fetch_into(&self, store: &dyn Store) -> Result<String, ReplicationError> {
+    pub(super) async fn copy_image_to_store(
+        &self,
+        store: &dyn Store,
+    ) -> Result<String, ReplicationError> {
         let mut sources = self.sources_without_spool().await?;
         if let Ok(Some((spool, copies))) = self.storage.locate_in_spool(self.image.id).await {
             let copies = copies.into_iter().map(|copy| (copy, Arc::clone(&spool)));
@@ -98,7 +101,8 @@ impl ChunkSources<'_> {
     async fn write_to(&self, writer: &mut dyn Write) -> Result<(), ReplicationError> {
         let mut left = 0..self.manifest.chunk_count();
         while !left.is_empty() {
-            let slice = cpu_throttle::slice_bytes(self.execution.storage.config.replicator.slice);
+            let slice =
+                cpu_throttle::read_size_per_step(self.execution.storage.config.replicator.slice);
             let slice = usize::try_from(slice.div_ceil(CHUNK_SIZE.into())).unwrap_or(usize::MAX);
             // Finish all reads of this batch of chunks before ending the step, because the job may be suspended for a
             // long time between steps.

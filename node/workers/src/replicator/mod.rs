@@ -129,7 +129,7 @@ impl Replicator {
     ) -> Vec<(WorkItem, ReplicationJob)> {
         let is_whole = image.copies().all(|copy| copy.defect().is_none());
         let may_unspool = is_whole && self.storage.is_spooled_too_long(image.id);
-        let jobs = decide::decide_jobs(facts, may_unspool).into_iter();
+        let jobs = decide::decide_replication_jobs(facts, may_unspool).into_iter();
         Vec::from_iter(jobs.map(|(store, job)| ((image.id, store.to_owned()), job)))
     }
 
@@ -142,12 +142,14 @@ impl Replicator {
         }
         let registry = &self.storage.registry;
         let images = self.picker.next_images(&registry.read_local())?;
-        images.iter().for_each(|image| self.check_image(image));
+        images
+            .iter()
+            .for_each(|image| self.queue_jobs_for_image(image));
         if let (pass, true) = self.picker.latest_pass()
             && self.deficits.forget_before(pass)
         {
             let count = self.deficits.images_with_one_copy();
-            single_copies::log_warning(&self.storage.placement, &self.roster, count);
+            single_copies::warn_about_single_copies(&self.storage.placement, &self.roster, count);
         }
         self.deficits.update_metrics(&self.storage);
         Ok(images.len() as u64)
@@ -178,7 +180,7 @@ impl Replicator {
             Some(self.picker.latest_pass().0)
         };
         if self.spool_listed != pass {
-            storage.list_spool().await?;
+            storage.recover_spool().await?;
             self.spool_listed = pass;
         }
         let spooled = Vec::from_iter(storage.worker_state.spooled.lock().keys().copied());
@@ -195,15 +197,15 @@ impl Replicator {
                 {
                     storage.mark_spooled(id);
                 }
-                Some(image) if storage.is_spooled_too_long(id) => self.check_image(&image),
+                Some(image) if storage.is_spooled_too_long(id) => self.queue_jobs_for_image(&image),
                 Some(_) => {}
             }
         }
         Ok(())
     }
 
-    fn check_image(&mut self, image: &Image) {
-        let facts = survey::gather_facts(&self.storage, &self.roster, image);
+    fn queue_jobs_for_image(&mut self, image: &Image) {
+        let facts = survey::gather_replication_facts(&self.storage, &self.roster, image);
         self.deficits.record_image(
             &self.storage.stores,
             &self.roster,
@@ -232,7 +234,7 @@ impl Replicator {
         self.rescan_if_changed(&view)?;
         let image = view.image(item.0)?;
         let job = image.as_ref().and_then(|image| {
-            let facts = survey::gather_facts(&self.storage, &self.roster, image);
+            let facts = survey::gather_replication_facts(&self.storage, &self.roster, image);
             let mut jobs = self.jobs_for(image, &facts).into_iter();
             jobs.find(|(of, _)| *of == item)
         });

@@ -25,7 +25,7 @@ pub(super) fn has_one_copy(roster: &Roster, image: &Image) -> bool {
 }
 
 /// Describes the problem, unless no image has it or the operator has chosen the number of copies.
-fn describe_problem(policy: &CopyPolicy, roster: &Roster, count: usize) -> Option<String> {
+fn describe_single_copy_risk(policy: &CopyPolicy, roster: &Roster, count: usize) -> Option<String> {
     let images = match count {
         0 => return None,
         1 => "1 image has".to_owned(),
@@ -36,13 +36,18 @@ fn describe_problem(policy: &CopyPolicy, roster: &Roster, count: usize) -> Optio
 }
 
 /// Returns the finding of `glimpse doctor` for `count` images with one copy.
-pub(super) fn build_finding(policy: &CopyPolicy, roster: &Roster, count: usize) -> Option<Finding> {
-    describe_problem(policy, roster, count).map(|problem| Finding::new(KEY, problem, REMEDY))
+pub(super) fn single_copy_finding(
+    policy: &CopyPolicy,
+    roster: &Roster,
+    count: usize,
+) -> Option<Finding> {
+    describe_single_copy_risk(policy, roster, count)
+        .map(|problem| Finding::new(KEY, problem, REMEDY))
 }
 
 /// Logs the warning for `count` images with one copy.
-pub(super) fn log_warning(policy: &CopyPolicy, roster: &Roster, count: usize) {
-    if let Some(problem) = describe_problem(policy, roster, count) {
+pub(super) fn warn_about_single_copies(policy: &CopyPolicy, roster: &Roster, count: usize) {
+    if let Some(problem) = describe_single_copy_risk(policy, roster, count) {
         tracing::warn!(images = count, "{problem}: {REMEDY}");
     }
 }
@@ -51,6 +56,7 @@ pub(super) fn log_warning(policy: &CopyPolicy, roster: &Roster, count: usize) {
 pub fn single_copy_warning(services: &Services) -> Option<Problem> {
     let count = usize::try_from(services.metrics.images_with_one_copy.get()).ok()?;
     let roster = Roster::read(&services.registry.read_local(), None, &[].into()).ok()?;
-    let problem = describe_problem(&CopyPolicy::from_config(&services.config), &roster, count)?;
+    let problem =
+        describe_single_copy_risk(&CopyPolicy::from_config(&services.config), &roster, count)?;
     Some(Problem::new(KEY, format!("{problem}: {REMEDY}")))
 }

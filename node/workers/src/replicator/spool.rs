@@ -19,7 +19,7 @@ use crate::copies::storage_context::StorageContext;
 
 impl StorageContext {
     /// Discovers the images that an earlier process spooled, and removes unfinished spool files.
-    pub(super) async fn list_spool(&self) -> Result<(), StoreError> {
+    pub(super) async fn recover_spool(&self) -> Result<(), StoreError> {
         let Some(spool) = self.machine.spool(false).await? else {
             return Ok(());
         };
@@ -95,7 +95,7 @@ impl JobExecution {
         let id = self.image.id;
         if let Some((spool, copies)) = storage.locate_in_spool(id).await? {
             for copy in copies {
-                match self.is_healthy(&copy, Arc::clone(&spool)).await? {
+                match self.is_copy_healthy(&copy, Arc::clone(&spool)).await? {
                     Some(true) => {
                         storage.mark_spooled(id);
                         return Ok(());
@@ -114,7 +114,7 @@ impl JobExecution {
         let spool = spool.ok_or(StoreError::Unsupported("there is no spool"))?;
         // Mark the image as spooled before writing, because a write that reports failure may still leave a file.
         storage.mark_spooled(id);
-        let fetched = self.fetch_into(spool.as_ref()).await;
+        let fetched = self.copy_image_to_store(spool.as_ref()).await;
         if let Err(ReplicationError::NoSource(_) | ReplicationError::Manifest(_)) = fetched {
             storage.worker_state.spooled.lock().remove(&id);
         }

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn steps_report_bytes_minus_credit() {
+    async fn step_bytes_exclude_rate_limit_exemptions() {
         let mut job = SteppedTask::new(async |step_meter| {
             step_meter.end_step_with_bytes(5).await;
             tokio::task::yield_now().await;

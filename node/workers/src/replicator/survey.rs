@@ -24,7 +24,7 @@ const PAGE: usize = 256;
 
 /// Collects the inputs to the replication decision, for each store that has the image or should have it. Returns an
 /// empty list while the image's copies must not be changed.
-pub(super) fn gather_facts<'a>(
+pub(super) fn gather_replication_facts<'a>(
     storage: &'a StorageContext,
     roster: &'a Roster,
     image: &'a Image,
@@ -37,7 +37,8 @@ pub(super) fn gather_facts<'a>(
             && store_at(&storage.stores, &at.url).is_some_and(|new| !image.is_in(&new.name))
     };
     let locations = &image.locations;
-    let may_change = image.is_at_rest() || image.is_deleted() && storage.maintains_kept_images();
+    let may_change =
+        image.is_at_rest() || image.is_deleted() && storage.maintains_soft_deleted_images();
     if !may_change || !locations.iter().any(is_known) || locations.iter().any(is_renamed) {
         return Vec::new();
     }
@@ -217,7 +218,7 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
                     "make one of its stores or nodes available again, or delete the image",
                 ));
             }
-            for facts in gather_facts(&storage, &roster, &image) {
+            for facts in gather_replication_facts(&storage, &roster, &image) {
                 let found = describe_missing_copies(&storage.stores, &facts, &outages);
                 short.extend(found.map(|(wrong, remedy)| {
                     Finding::new(Finding::copy_subject(image.id, facts.store), wrong, remedy)
@@ -229,7 +230,7 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
         }
         tokio::task::yield_now().await;
     }
-    lost.extend(single_copies::build_finding(
+    lost.extend(single_copies::single_copy_finding(
         &storage.placement,
         &roster,
         single,

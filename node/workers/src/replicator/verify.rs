@@ -106,7 +106,7 @@ impl JobExecution {
     }
 
     /// Reads a copy and returns whether it is healthy, or `None` if the object does not exist.
-    pub(super) async fn is_healthy(
+    pub(super) async fn is_copy_healthy(
         &self,
         copy: &Location,
         store: Arc<dyn Store>,

@@ -153,7 +153,7 @@ pub(super) fn dead_uploads(registry: &Registry, shared: &Shared) -> Vec<DeadUplo
         };
         let of_this_node = row.upload.node == registry.node();
         let of_this_process = row.upload.incarnation == registry.incarnation();
-        let fate = decide::classify_upload(&decide::UploadFacts {
+        let fate = decide::classify_upload_liveness(&decide::UploadFacts {
             from_this_node: of_this_node,
             from_this_process: of_this_process,
             is_running: of_this_process && shared.live.has(row.upload.id),

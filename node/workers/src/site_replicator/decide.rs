@@ -33,7 +33,7 @@ pub(super) enum SyncAction {
 /// An image that was copied to the site is kept in sync even when no rule requires it any more. Otherwise the copy
 /// would stay public when the image is made private. The copy is not deleted either, because the site would never
 /// accept its ID again.
-pub(super) fn due_action(local: LocalState, entry: Option<&Entry>) -> Option<SyncAction> {
+pub(super) fn due_sync_action(local: LocalState, entry: Option<&Entry>) -> Option<SyncAction> {
     match (local, entry) {
         (LocalState::Unsettled, _) | (LocalState::Gone, None) => None,
         (LocalState::Gone, Some(_)) => Some(SyncAction::Delete),
@@ -101,7 +101,7 @@ mod tests {
             (settled(false), entry(false, Some(6)), None),
         ] {
             assert_eq!(
-                due_action(here, entry.as_ref()),
+                due_sync_action(here, entry.as_ref()),
                 expected,
                 "{here:?} {entry:?}"
             );

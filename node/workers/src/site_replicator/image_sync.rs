@@ -15,10 +15,10 @@ use serde_json::json;
 use tokio::sync::Mutex;
 
 use super::{
-    decide::{LocalState, SyncAction, due_action, is_our_copy},
+    decide::{LocalState, SyncAction, due_sync_action, is_our_copy},
     ledger::{Entry, SiteLedger},
-    local::{LocalSource, record},
-    survey::local_state,
+    local::{LocalSource, build_image_record},
+    survey::local_image_state,
 };
 
 /// Options that make the copier try only once, because the worker does its own retries and backoff.
@@ -63,11 +63,11 @@ impl ImageSync<'_> {
         let entry = SiteLedger(&self.site.name).entry(&view, id)?;
         let now = self.services.registry.clock();
         let (local, members) = match &image {
-            Some(image) => local_state(self.services, self.site, &view, image, now)?,
+            Some(image) => local_image_state(self.services, self.site, &view, image, now)?,
             None => (LocalState::Gone, None),
         };
         drop(view);
-        match (due_action(local, entry.as_ref()), local, image) {
+        match (due_sync_action(local, entry.as_ref()), local, image) {
             (Some(SyncAction::Delete), ..) => self.delete(id, entry.unwrap_or_default()).await,
             (Some(_), LocalState::Settled { state, .. }, Some(image)) => {
                 self.copy_or_update(&image, members, state, entry.unwrap_or_default())
@@ -86,7 +86,7 @@ impl ImageSync<'_> {
     ) -> Result<bool, SyncError> {
         let id = image.id;
         let target = &self.copier.target;
-        let wanted = record(image, members);
+        let wanted = build_image_record(image, members);
         let remote = target.show(id).await?;
         let has_its_data = remote
             .as_ref()

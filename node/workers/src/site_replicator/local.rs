@@ -36,7 +36,7 @@ pub(super) struct LocalSource<'a> {
 }
 
 /// Builds the image's JSON as the API would show it to an admin, limited to the fields needed to copy it to a site.
-pub(super) fn record(image: &Image, members: Option<Vec<Member>>) -> Record {
+pub(super) fn build_image_record(image: &Image, members: Option<Vec<Member>>) -> Record {
     let attributes = &image.attributes;
     let mut shown = json!({
         "id": image.id.to_string(),
@@ -94,7 +94,7 @@ impl<'a> LocalSource<'a> {
         slot.map_err(|_| unreadable("too many downloads are running"))
     }
 
-    async fn base_status(&self, id: ImageId, wait: Duration) -> BaseStatus {
+    async fn delta_base_status(&self, id: ImageId, wait: Duration) -> BaseStatus {
         let ready = self
             .ready_base
             .lock()
@@ -141,7 +141,7 @@ impl Source for LocalSource<'_> {
 
     async fn accepts_base(&self, _image: &Record, base: ImageId) -> bool {
         !matches!(
-            self.base_status(base, MAX_INDEX_WAIT).await,
+            self.delta_base_status(base, MAX_INDEX_WAIT).await,
             BaseStatus::Unused
         )
     }
@@ -152,7 +152,7 @@ impl Source for LocalSource<'_> {
         let chunk = reader.chunk(index, slot).await.ok()?;
         let encoder = &self.services.data.bases.encoder;
         let offer = Arc::new(BaseOffer::whole(base));
-        if let BaseStatus::Ready(blocks) = self.base_status(base, Duration::ZERO).await
+        if let BaseStatus::Ready(blocks) = self.delta_base_status(base, Duration::ZERO).await
             && let Some(frame) = encoder
                 .delta_frame(index, chunk.clone(), blocks, offer)
                 .await

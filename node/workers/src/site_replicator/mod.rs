@@ -30,7 +30,7 @@ use tokio::time::sleep;
 use self::{
     decide::SyncAction,
     image_sync::ImageSync,
-    survey::{find_pending_actions, format_subject},
+    survey::{find_pending_sync_actions, format_image_at_site},
 };
 use crate::{
     Finding, Progress, RateLimit, Report, RetryTable, StepError, Work, Worker,
@@ -56,7 +56,7 @@ pub struct SiteReplicator {
     report: Report,
 }
 
-async fn connect(site: &SiteConfig) -> anyhow::Result<Endpoint> {
+async fn connect_to_site(site: &SiteConfig) -> anyhow::Result<Endpoint> {
     let cloud = load_site_cloud(site).map_err(anyhow::Error::msg)?;
     let url = Some(site.endpoint.as_str()).filter(|url| !url.is_empty());
     let endpoint = Endpoint::connect(&cloud, url).await?;
@@ -69,12 +69,12 @@ async fn connect(site: &SiteConfig) -> anyhow::Result<Endpoint> {
 pub async fn diagnose_sites(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
     let mut found = Vec::new();
     for site in &services.config.sites {
-        if let Err(cause) = connect(site).await {
+        if let Err(cause) = connect_to_site(site).await {
             let remedy = "make the site reachable again, or fix its credentials; replication to it waits until then";
             let subject = format!("site {}", site.name);
             found.insert(0, Finding::new(subject, cause.to_string(), remedy));
         }
-        let outdated = find_pending_actions(services, site).await?;
+        let outdated = find_pending_sync_actions(services, site).await?;
         found.extend(outdated.iter().filter_map(|it| it.to_finding(&site.name)));
     }
     Ok(found)
@@ -104,7 +104,7 @@ impl SiteReplicator {
     /// Rebuilds the queue of images to synchronize from the registry. This also happens while a long queue is being
     /// processed, so that urgent work moves to the front.
     async fn rebuild_queue(&mut self, is_dry_run: bool) -> Result<(), StepError> {
-        let all = find_pending_actions(&self.services, &self.site).await?;
+        let all = find_pending_sync_actions(&self.services, &self.site).await?;
         let mut outdated = BTreeSet::new();
         let mut in_sync = BTreeSet::new();
         for pending in &all {
@@ -155,10 +155,12 @@ impl SiteReplicator {
         {
             return Ok(copier);
         }
-        let target = connect(site).await.map_err(|cause| StepError::Site {
-            name: site.name.clone(),
-            cause: cause.to_string(),
-        })?;
+        let target = connect_to_site(site)
+            .await
+            .map_err(|cause| StepError::Site {
+                name: site.name.clone(),
+                cause: cause.to_string(),
+            })?;
         let options = CopyOptions {
             owner: Some(site.owner.clone()).filter(|owner| !owner.is_empty()),
             without_data: false,
@@ -286,7 +288,7 @@ impl Worker for SiteReplicator {
             ..self.report.clone()
         };
         self.retries
-            .report_quarantined(&mut report, |id| format_subject(*id, &self.site.name));
+            .report_quarantined(&mut report, |id| format_image_at_site(*id, &self.site.name));
         report
     }
 }

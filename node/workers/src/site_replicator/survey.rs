@@ -11,7 +11,7 @@ use glimpse_registry::{
 };
 
 use super::{
-    decide::{LocalState, SyncAction, due_action},
+    decide::{LocalState, SyncAction, due_sync_action},
     ledger::SiteLedger,
 };
 use crate::Finding;
@@ -27,7 +27,7 @@ pub(super) struct PendingAction {
 }
 
 /// Returns all actions due for a site, most urgent first.
-pub(super) async fn find_pending_actions(
+pub(super) async fn find_pending_sync_actions(
     services: &Arc<Services>,
     site: &SiteConfig,
 ) -> Result<Vec<PendingAction>> {
@@ -40,14 +40,14 @@ pub(super) async fn find_pending_actions(
         let now = services.registry.clock();
         for page in view.pages(PAGE) {
             for image in page? {
-                let (local, _) = local_state(&services, &site, &view, &image, now)?;
+                let (local, _) = local_image_state(&services, &site, &view, &image, now)?;
                 let id = image.id;
-                let due = due_action(local, entries.remove(&id).as_ref());
+                let due = due_sync_action(local, entries.remove(&id).as_ref());
                 all.extend(due.map(|action| PendingAction { action, id }));
             }
         }
         for (id, entry) in entries {
-            let due = due_action(LocalState::Gone, Some(&entry));
+            let due = due_sync_action(LocalState::Gone, Some(&entry));
             all.extend(due.map(|action| PendingAction { action, id }));
         }
         all.sort_by_key(|pending| pending.action);
@@ -58,7 +58,7 @@ pub(super) async fn find_pending_actions(
 }
 
 /// Returns an image's local state, and the members to replicate with it.
-pub(super) fn local_state(
+pub(super) fn local_image_state(
     services: &Services,
     site: &SiteConfig,
     view: &View,
@@ -100,10 +100,14 @@ impl PendingAction {
             SyncAction::Copy => ("is not known to exist at the site", "it will be copied"),
             SyncAction::Recheck => return None,
         };
-        Some(Finding::new(format_subject(self.id, site), wrong, remedy))
+        Some(Finding::new(
+            format_image_at_site(self.id, site),
+            wrong,
+            remedy,
+        ))
     }
 }
 
-pub(super) fn format_subject(id: ImageId, site: &str) -> String {
+pub(super) fn format_image_at_site(id: ImageId, site: &str) -> String {
     format!("image {id} at site {site}")
 }

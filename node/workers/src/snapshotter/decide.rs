@@ -7,7 +7,7 @@ use glimpse_data::snapshots::destination::StoredSnapshot;
 /// Returns the snapshots to delete: first the damaged ones, then the oldest. `snapshots` are this cluster's, oldest
 /// first, and `verified` is the index of the newest one that was read back intact. That one and all later ones are
 /// always kept. It counts towards `keep`, and the damaged ones do not.
-pub(super) fn select_expired<'a>(
+pub(super) fn select_expired_snapshots<'a>(
     snapshots: &'a [StoredSnapshot],
     verified: usize,
     damaged: &BTreeSet<StoredSnapshot>,
@@ -49,12 +49,15 @@ mod tests {
             (3, 0, 3),
         ] {
             assert_eq!(
-                select_expired(&all, verified, &BTreeSet::new(), keep),
+                select_expired_snapshots(&all, verified, &BTreeSet::new(), keep),
                 Vec::from_iter(&all[..count])
             );
         }
         let damaged = BTreeSet::from([stored(3)]);
-        assert_eq!(select_expired(&all, 3, &damaged, 2), [&all[2], &all[0]]);
-        assert!(select_expired(&all, 1, &damaged, 2).is_empty());
+        assert_eq!(
+            select_expired_snapshots(&all, 3, &damaged, 2),
+            [&all[2], &all[0]]
+        );
+        assert!(select_expired_snapshots(&all, 1, &damaged, 2).is_empty());
     }
 }

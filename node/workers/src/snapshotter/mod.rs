@@ -69,7 +69,7 @@ impl Snapshotter {
     }
 
     /// Updates the destination if that is due and the lease is free. Returns the size of a new snapshot.
-    async fn update_if_due(&mut self) -> Result<Option<u64>, StepError> {
+    async fn snapshot_if_due(&mut self) -> Result<Option<u64>, StepError> {
         let services = Arc::clone(&self.services);
         let config = &*services.config;
         let registry = &services.registry;
@@ -114,7 +114,7 @@ impl Worker for Snapshotter {
     const CAN_BE_BROKEN_OFF: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        let updated = self.update_if_due().await;
+        let updated = self.snapshot_if_due().await;
         let newest = self.series.newest;
         let saved = self.checkpoint.save(&newest).await;
         let size = updated?;
@@ -126,7 +126,7 @@ impl Worker for Snapshotter {
 
     async fn wait(&mut self) {
         let now = self.services.registry.clock();
-        let pause = match self.series.due_at(now) {
+        let pause = match self.series.next_snapshot_time(now) {
             Some(due) if !self.needs_lease() => due.since(now).min(CLOCK_POLL_INTERVAL),
             Some(_) | None => LEASE_POLL_INTERVAL,
         };
@@ -142,7 +142,11 @@ impl Worker for Snapshotter {
         let newest = self.series.verified.as_ref();
         Report {
             last_pass: self.series.newest,
-            next_pass: Some(self.series.due_at(now).unwrap_or(self.started_at)),
+            next_pass: Some(
+                self.series
+                    .next_snapshot_time(now)
+                    .unwrap_or(self.started_at),
+            ),
             details: json!({
                 "destination": self.services.config.snapshot_destination(),
                 "newest": newest.map(|stored| stored.name.to_string()),

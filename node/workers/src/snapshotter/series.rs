@@ -70,7 +70,7 @@ impl Series {
     }
 
     /// Returns when the next snapshot is due, or `None` if there is no snapshot yet.
-    pub(super) fn due_at(&self, now: Timestamp) -> Option<Timestamp> {
+    pub(super) fn next_snapshot_time(&self, now: Timestamp) -> Option<Timestamp> {
         self.schedule.due_after(self.newest, now)
     }
 
@@ -100,7 +100,9 @@ impl Series {
         let is_verified = |stored: &StoredSnapshot| Some(stored) == self.verified.as_ref();
         let verified = listing.snapshots.iter().position(is_verified).unwrap_or(0);
         let keep = self.services.config.workers.snapshotter.keep;
-        for stored in decide::select_expired(&listing.snapshots, verified, &self.damaged, keep) {
+        for stored in
+            decide::select_expired_snapshots(&listing.snapshots, verified, &self.damaged, keep)
+        {
             let name = stored.name.to_string();
             match listing.destination.store.delete(&stored.url).await {
                 Ok(()) => tracing::info!(snapshot = name, "deleted an expired snapshot"),
@@ -119,7 +121,7 @@ impl Series {
     /// Opens and lists the destination, and verifies snapshots from the newest backwards until one is intact.
     async fn list_snapshots(&mut self) -> Result<Listing, SnapshotError> {
         let services = Arc::clone(&self.services);
-        let mut listing = spawn_blocking(move || open_destination(&services)).await??;
+        let mut listing = spawn_blocking(move || open_snapshot_destination(&services)).await??;
         let mut snapshots = listing.destination.list().await?;
         snapshots.retain(|stored| stored.name.cluster_id == listing.cluster_id);
         self.damaged.retain(|stored| snapshots.contains(stored));
@@ -182,7 +184,7 @@ impl Series {
 }
 
 /// Opens the destination and reads the node's identity. The listing has no snapshots yet. Blocks.
-fn open_destination(services: &Services) -> Result<Listing, SnapshotError> {
+fn open_snapshot_destination(services: &Services) -> Result<Listing, SnapshotError> {
     let root = &services.config.node.data_dir;
     Ok(Listing {
         destination: Destination::open(services)?,

@@ -94,7 +94,9 @@ impl<const READS: bool> Auditor<READS> {
     /// Returns true if this node replaced another of the same name and the size-only auditor has not finished a pass
     /// yet. That pass is needed to find out which of the old node's copies are missing on this one.
     fn needs_replacement_scan(&self, view: &View) -> Result<bool, Error> {
-        Ok(!READS && self.ledger.passes == 0 && replacement::has_predecessor(&self.storage, view)?)
+        Ok(!READS
+            && self.ledger.passes == 0
+            && replacement::replaces_removed_node(&self.storage, view)?)
     }
 
     /// Returns the time from which the wait for the next audit pass is counted: the start of the last pass, or else the
@@ -241,7 +243,7 @@ impl<const READS: bool> Auditor<READS> {
     fn can_mark_defects(&self, image: &Image) -> Result<bool, Error> {
         let registry = &self.storage.registry;
         let is_dry = notes::settings(registry, Self::NAME).dry_run;
-        let is_maintained = !image.is_deleted() || self.storage.maintains_kept_images();
+        let is_maintained = !image.is_deleted() || self.storage.maintains_soft_deleted_images();
         Ok(!is_dry && is_maintained && registry.has_upkeep()?)
     }
 
@@ -449,8 +451,8 @@ impl<const READS: bool> Worker for Auditor<READS> {
     const CAN_BE_BROKEN_OFF: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        self.is_joining =
-            !READS && replacement::is_joining(&self.storage, &self.storage.registry.read_local())?;
+        self.is_joining = !READS
+            && replacement::is_node_joining(&self.storage, &self.storage.registry.read_local())?;
         if self.is_joining {
             return Ok(Progress::Idle);
         }

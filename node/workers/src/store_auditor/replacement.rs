@@ -13,14 +13,14 @@ use crate::copies::{
 
 /// Returns true if this node is in a cluster and `view` does not list it yet. Such a view may lack images, because the
 /// node has not caught up with the log.
-pub(super) fn is_joining(storage: &StorageContext, view: &View) -> Result<bool, Error> {
+pub(super) fn is_node_joining(storage: &StorageContext, view: &View) -> Result<bool, Error> {
     let known = view.cluster()?;
     let own = storage.registry.node();
     Ok(storage.node.is_some() && known.nodes.iter().all(|node| node.raft_id != own))
 }
 
 /// Returns true if a removed node had this node's name.
-pub(super) fn has_predecessor(storage: &StorageContext, view: &View) -> Result<bool, Error> {
+pub(super) fn replaces_removed_node(storage: &StorageContext, view: &View) -> Result<bool, Error> {
     let known = view.cluster()?;
     let mut former = known.nodes.iter().filter(|node| node.removed);
     Ok(former.any(|node| Some(&node.name) == storage.node.as_ref()))

@@ -38,7 +38,7 @@ impl RecordUpdate {
     }
 }
 
-pub(super) fn decide_update(facts: UpdateFacts) -> Option<RecordUpdate> {
+pub(super) fn decide_record_update(facts: UpdateFacts) -> Option<RecordUpdate> {
     if !facts.is_settled {
         None
     } else if facts.has_stale_location {
@@ -72,7 +72,7 @@ mod tests {
                 is_readable: row[3],
                 is_old: row[4],
             };
-            assert_eq!(decide_update(facts), expected, "{facts:?}");
+            assert_eq!(decide_record_update(facts), expected, "{facts:?}");
         }
     }
 }

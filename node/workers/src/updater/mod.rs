@@ -93,7 +93,7 @@ impl Updater {
         let now = self.services.registry.clock();
         let lacks_hash = image.checksum.is_none() || image.os_hash_value.is_none();
         let mut image_stores = image.locations.iter().map(|at| stores.get(&at.store));
-        decide::decide_update(UpdateFacts {
+        decide::decide_record_update(UpdateFacts {
             is_settled: image.is_at_rest(),
             has_stale_location: location_repair::with_repaired_locations(stores, image)
                 .is_some_and(|healed| location_repair::may_save(&self.services, image, &healed)),
@@ -162,7 +162,7 @@ impl Updater {
     /// Does the next piece of work: corrects an image's locations, or hashes the next part of its data.
     async fn update_next_image(&mut self) -> Result<Work, Error> {
         let services = Arc::clone(&self.services);
-        let slice = cpu_throttle::slice_bytes(self.config.slice);
+        let slice = cpu_throttle::read_size_per_step(self.config.slice);
         let reading = self.backfill.take();
         let (image, update) = match &reading {
             Some(reading) => (Arc::clone(&reading.image), RecordUpdate::Backfill),

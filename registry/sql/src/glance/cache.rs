@@ -22,13 +22,13 @@ pub(crate) type CacheNotes = BTreeMap<String, String>;
 type CacheRow = (String, String, i64, i64, Option<String>);
 
 /// Whether the database has Glance's cache tables. Glance added them in 2024.1.
-pub(crate) async fn has_tables(db: &mut Connection) -> Result<bool> {
+pub(crate) async fn has_glance_cache_tables(db: &mut Connection) -> Result<bool> {
     let tables = db.schema_object_names("table").await?;
     Ok(CACHE_TABLES.iter().all(|name| tables.contains(*name)))
 }
 
-pub(crate) async fn load(db: &mut Connection) -> Result<CacheNotes> {
-    if !has_tables(db).await? {
+pub(crate) async fn load_cache_rows(db: &mut Connection) -> Result<CacheNotes> {
+    if !has_glance_cache_tables(db).await? {
         return Ok(CacheNotes::new());
     }
     let sql = "SELECT image_id, node_reference_url, CAST(last_accessed AS CHAR), CAST(last_modified AS CHAR), size, hits, checksum \
@@ -45,9 +45,9 @@ pub(crate) async fn load(db: &mut Connection) -> Result<CacheNotes> {
 
 /// Restores the cache rows from `notes` if the database has none. Existing rows were written by Glance and are at least
 /// as recent.
-pub(crate) async fn store(db: &mut Connection, notes: &CacheNotes) -> Result<()> {
+pub(crate) async fn restore_cache_rows(db: &mut Connection, notes: &CacheNotes) -> Result<()> {
     let any_row = "SELECT 1 FROM cached_images LIMIT 1";
-    if !has_tables(db).await? || db.has_row(any_row, &[]).await? {
+    if !has_glance_cache_tables(db).await? || db.has_row(any_row, &[]).await? {
         return Ok(());
     }
     const WORKER: &str =

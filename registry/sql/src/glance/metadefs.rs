@@ -18,7 +18,7 @@ use super::columns::{Inconsistencies, escape_non_ascii, parse_json_object};
 use crate::{
     connection::Connection,
     error::{Error, Result},
-    times::with_known_precision,
+    times::restore_subsecond_precision,
     value::{Cell, Row, cells, sql_placeholders},
 };
 
@@ -95,7 +95,7 @@ fn read_timestamps(row: &mut Row) -> (Timestamp, Timestamp) {
     (created_at, row.time().unwrap_or(Timestamp::NEVER))
 }
 
-pub(super) async fn load(db: &mut Connection) -> Result<MetadefRows> {
+pub(super) async fn load_metadef_rows(db: &mut Connection) -> Result<MetadefRows> {
     let mut rows = MetadefRows::default();
     let sql = format!(
         "SELECT id, {TIMES}, namespace, display_name, description, visibility, protected, owner FROM metadef_namespaces d"
@@ -172,7 +172,7 @@ async fn load_definitions(db: &mut Connection, kind: Kind, rows: &mut MetadefRow
 }
 
 /// Returns the new value of every metadata definition record. Deletions come first.
-pub(super) fn build_records(
+pub(super) fn build_metadef_records(
     rows: &MetadefRows,
     draft: &Draft,
     flaws: &mut Inconsistencies,
@@ -197,8 +197,8 @@ pub(super) fn build_records(
         let known = types.iter().find(|known| known.name == row.name);
         let record = ResourceType {
             name: row.name.clone(),
-            created_at: with_known_precision(row.created_at, known.map(|it| it.created_at)),
-            updated_at: with_known_precision(row.updated_at, known.map(|it| it.updated_at)),
+            created_at: restore_subsecond_precision(row.created_at, known.map(|it| it.created_at)),
+            updated_at: restore_subsecond_precision(row.updated_at, known.map(|it| it.updated_at)),
         };
         let key = Key::ResourceType(row.name.clone());
         records.push((key, Some(Record::ResourceType(record))));
@@ -223,8 +223,8 @@ fn build_namespace_record(
 ) -> Record {
     if let Some((known, _)) = known {
         (it.id, it.version) = (known.id, known.version);
-        it.created_at = with_known_precision(it.created_at, Some(known.created_at));
-        it.updated_at = with_known_precision(it.updated_at, Some(known.updated_at));
+        it.created_at = restore_subsecond_precision(it.created_at, Some(known.created_at));
+        it.updated_at = restore_subsecond_precision(it.updated_at, Some(known.updated_at));
         // The owner column cannot be null, so a missing owner is stored as an empty string.
         if known.attributes.owner.is_none() {
             it.attributes.owner.take_if(|owner| owner.is_empty());
@@ -237,8 +237,8 @@ fn build_namespace_record(
     for (kind, row) in &mut definitions {
         if let Some(known) = before.get(&(*kind, row.name.as_str())) {
             (row.version, row.position) = (known.version, known.position);
-            row.created_at = with_known_precision(row.created_at, Some(known.created_at));
-            row.updated_at = with_known_precision(row.updated_at, Some(known.updated_at));
+            row.created_at = restore_subsecond_precision(row.created_at, Some(known.created_at));
+            row.updated_at = restore_subsecond_precision(row.updated_at, Some(known.updated_at));
             if body_to_columns(*kind, &row.body) == body_to_columns(*kind, &known.body) {
                 row.body.clone_from(&known.body);
             }
@@ -252,7 +252,7 @@ fn build_namespace_record(
 
 /// Updates the rows of a namespace or resource type from the record `before` to `after`. These tables have no soft
 /// delete.
-pub(super) async fn store(
+pub(super) async fn write_metadef_change(
     db: &mut Connection,
     before: Option<&Record>,
     after: Option<&Record>,

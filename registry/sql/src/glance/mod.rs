@@ -43,7 +43,7 @@ const MAX_INCONSISTENCIES: usize = 8;
 pub(crate) struct LoadedRows {
     subjects: Subjects,
     dialect: Dialect,
-    /// The rows of each image, keyed by [`images::lookup_key`].
+    /// The rows of each image, keyed by [`images::normalize_image_id`].
     images: BTreeMap<String, images::ImageRows>,
     tasks: BTreeMap<String, tasks::TaskRow>,
     metadefs: Option<metadefs::MetadefRows>,
@@ -61,10 +61,10 @@ impl LoadedRows {
     ) -> Result<Self> {
         let lock = if locked { db.for_update() } else { "" };
         Ok(Self {
-            images: images::load(db, &subjects, lock).await?,
-            tasks: tasks::load(db, &subjects.tasks, lock).await?,
+            images: images::load_image_rows(db, &subjects, lock).await?,
+            tasks: tasks::load_task_rows(db, &subjects.tasks, lock).await?,
             metadefs: if subjects.metadefs {
-                Some(metadefs::load(db).await?)
+                Some(metadefs::load_metadef_rows(db).await?)
             } else {
                 None
             },
@@ -88,7 +88,7 @@ impl LoadedRows {
             changed: EncodedRecords::new(),
         };
         for id in &self.subjects.images {
-            let name = images::lookup_key(self.dialect, id);
+            let name = images::normalize_image_id(self.dialect, id);
             let rows = self.images.get(&name);
             let key = name.parse().ok().map(Key::Image);
             let key = key.filter(|_| name == id.to_ascii_lowercase());
@@ -98,7 +98,7 @@ impl LoadedRows {
                 rows.is_some(),
                 |before, flaws| {
                     let before = before.and_then(Record::image);
-                    images::record(rows, before, flaws).into_record()
+                    images::image_record_from_rows(rows, before, flaws).into_record()
                 },
             )?;
         }
@@ -110,14 +110,17 @@ impl LoadedRows {
                 key,
                 row.is_some(),
                 |before, flaws| {
-                    let task = tasks::record(row?, before.and_then(Record::task), flaws);
+                    let task =
+                        tasks::task_record_from_row(row?, before.and_then(Record::task), flaws);
                     task.map(Box::new).map(Record::Task)
                 },
             )?;
         }
         if let Some(rows) = &self.metadefs {
             let mut flaws = Inconsistencies::new();
-            for (key, mut record) in metadefs::build_records(rows, adopter.draft, &mut flaws)? {
+            for (key, mut record) in
+                metadefs::build_metadef_records(rows, adopter.draft, &mut flaws)?
+            {
                 adopter.shrink_to_limit(&key, &mut record, &mut flaws);
                 let before = adopter.draft.record(&key)?;
                 adopter.put_record(key, before, record)?;
@@ -141,7 +144,7 @@ impl LoadedRows {
     }
 
     /// Writes `changes` to Glance's tables. The previous value of each record must match these rows.
-    pub(crate) async fn store(
+    pub(crate) async fn write_changes(
         &self,
         db: &mut Connection,
         config: &Config,
@@ -153,7 +156,7 @@ impl LoadedRows {
             let stored = self.store_change(&mut writer, change, now).await;
             stored.map_err(|error| error.with_subject(&change.key))?;
         }
-        let flushed = writer.flush().await;
+        let flushed = writer.insert_buffered_rows().await;
         flushed.map_err(|error| match changes.first() {
             Some(first) => error.with_subject(&first.key),
             None => error,
@@ -178,14 +181,14 @@ impl LoadedRows {
             Key::Image(id) if change.affects_image_rows() => {
                 let rows = self.images.get(&id.to_string());
                 let [before, after] = [before, after].map(|it| it.and_then(Record::image));
-                writer.store(*id, rows, before, after).await
+                writer.write_image_change(*id, rows, before, after).await
             }
             Key::Task(id) => {
                 let row = self.tasks.get(&id.to_string());
-                tasks::store(writer.db, row, after.and_then(Record::task), now).await
+                tasks::write_task_rows(writer.db, row, after.and_then(Record::task), now).await
             }
             Key::Namespace(_) | Key::ResourceType(_) => {
-                metadefs::store(writer.db, before, after).await
+                metadefs::write_metadef_change(writer.db, before, after).await
             }
             Key::Image(_) | Key::Delete(_) | Key::Cluster | Key::Note(_) => Ok(()),
         }

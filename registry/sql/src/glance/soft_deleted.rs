@@ -233,7 +233,7 @@ impl SoftDeleteTable {
         let value = |column: &&str| {
             let text = row.text()?;
             if is_time_column(column) {
-                let time = times::parse(&text).unwrap_or_default();
+                let time = times::parse_time_column(&text).unwrap_or_default();
                 return Some(times::format_time(time, Dialect::MySql));
             }
             let cipher = self.column_cipher(column, cipher);
@@ -265,7 +265,7 @@ impl MissingRow<'_> {
             match cipher.filter(|_| is_url(text)) {
                 Some(cipher) => cipher.encrypt_url(text).into(),
                 None if is_time_column(column) => {
-                    db.time_cell(times::parse(text).unwrap_or_default())
+                    db.time_cell(times::parse_time_column(text).unwrap_or_default())
                 }
                 None => text.as_str().into(),
             }
@@ -277,7 +277,7 @@ impl MissingRow<'_> {
 }
 
 /// Loads the soft-deleted rows of the given images and tasks. Those without any are omitted.
-pub(crate) async fn load(
+pub(crate) async fn load_soft_deleted_rows(
     db: &mut Connection,
     owners: &[Key],
 ) -> Result<BTreeMap<Key, SoftDeletedRows>> {
@@ -336,7 +336,10 @@ pub(crate) async fn find_missing_rows<'r>(
 }
 
 /// Writes the missing rows, parent tables first. Stops at the first error.
-pub(crate) async fn store(db: &mut Connection, missing: &[MissingRow<'_>]) -> Result<()> {
+pub(crate) async fn write_missing_rows(
+    db: &mut Connection,
+    missing: &[MissingRow<'_>],
+) -> Result<()> {
     for table in TABLES {
         let own = missing.iter().filter(|it| it.table.name == table.name);
         let rows = Vec::from_iter(own.map(|it| it.to_cells(db)));

@@ -9,7 +9,9 @@ use glimpse_registry::{
 };
 
 use super::columns::{Inconsistencies, escape_non_ascii, parse_json_object};
-use crate::{connection::Connection, error::Result, times::with_known_precision, value::cells};
+use crate::{
+    connection::Connection, error::Result, times::restore_subsecond_precision, value::cells,
+};
 
 /// How long a finished Glance task without an expiry time is kept. This is Glance's default `task_time_to_live`.
 const DEFAULT_TASK_TTL: Duration = Duration::from_secs(48 * 3600);
@@ -37,7 +39,7 @@ pub(super) struct TaskRow {
 }
 
 /// Loads the rows of the given tasks, keyed by lower-case ID. `lock` is appended to the query.
-pub(super) async fn load(
+pub(super) async fn load_task_rows(
     db: &mut Connection,
     ids: &[String],
     lock: &str,
@@ -72,7 +74,7 @@ pub(super) async fn load(
 
 /// Builds a task's record from its row and the previous record `known`. Returns `None` if the row is soft-deleted or
 /// its ID is invalid.
-pub(super) fn record(
+pub(super) fn task_record_from_row(
     row: &TaskRow,
     known: Option<&Task>,
     flaws: &mut Inconsistencies,
@@ -104,10 +106,10 @@ pub(super) fn record(
         made: own.map_or_else(|| new_task_from_row(row, flaws), |own| own.made.clone()),
         status,
         message: row.message.clone(),
-        created_at: with_known_precision(created_at, known.map(|known| known.created_at)),
-        updated_at: with_known_precision(updated_at, known.map(|known| known.updated_at)),
+        created_at: restore_subsecond_precision(created_at, known.map(|known| known.created_at)),
+        updated_at: restore_subsecond_precision(updated_at, known.map(|known| known.updated_at)),
         expires_at: has_ended
-            .then(|| with_known_precision(expires_at, known.and_then(|it| it.expires_at))),
+            .then(|| restore_subsecond_precision(expires_at, known.and_then(|it| it.expires_at))),
         run: known.map_or_else(Run::foreign, |known| known.run.clone()),
     })
 }
@@ -148,7 +150,7 @@ fn new_task_from_row(row: &TaskRow, flaws: &mut Inconsistencies) -> NewTask {
     }
 }
 
-pub(super) async fn store(
+pub(super) async fn write_task_rows(
     db: &mut Connection,
     row: Option<&TaskRow>,
     after: Option<&Task>,

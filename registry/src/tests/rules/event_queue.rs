@@ -97,7 +97,7 @@ fn same_log_yields_same_events() {
 }
 
 #[test]
-fn repeated_report_keeps_its_id() {
+fn repeated_event_report_keeps_message_id() {
     let mut node = node_recording_events(settings(&["a"]));
     record_reports(&mut node, 1, 0);
     record_reports(&mut node, 1, 0);
@@ -206,7 +206,7 @@ fn event_lost_to_damage_is_skipped() {
     create(&mut node, 1..=5);
     let key = tables::note_key(&event_key(CHANGES, 3));
     node.store
-        .modify_state_directly(|state| state.put(META, &key, None));
+        .modify_state_directly(|state| state.put_row(META, &key, None));
     acknowledge(&mut node, "a", 1);
     assert_eq!(sequences(&node), [2, 4, 5]);
     acknowledge(&mut node, "a", 4);

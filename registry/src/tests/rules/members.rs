@@ -84,8 +84,8 @@ fn adding_member_reads_no_other_members() {
     }
     // Decoding the first of these rows would fail, and counting again would miss the second.
     node.store.modify_state_directly(|state| {
-        state.put(MEMBERS, &member_key(row, "project-0"), Some(vec![0]));
-        state.put(MEMBERS, &member_key(row, "project-1"), None);
+        state.put_row(MEMBERS, &member_key(row, "project-0"), Some(vec![0]));
+        state.put_row(MEMBERS, &member_key(row, "project-1"), None);
     });
     member(node.run(add_numbered_member(100, 101)));
     assert_eq!(counted_members(&mut node), 101);

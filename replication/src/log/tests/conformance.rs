@@ -134,7 +134,7 @@ impl Pair {
         self.commit = index;
         self.sync_hard_state();
         self.log
-            .append(vec![Log::installed_record(&snapshot)])
+            .append(vec![Log::snapshot_installed_record(&snapshot)])
             .unwrap();
     }
 

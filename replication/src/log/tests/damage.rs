@@ -153,7 +153,11 @@ fn damaged_sync_marker_is_rewritten() {
             let disk = SimDisk::from_image(image);
             assert_eq!(open(&disk).unwrap().last_index().unwrap(), 40);
             assert!(torn_writes(&disk).is_empty());
-            assert!(crate::log::marker::read(&disk).unwrap().is_some());
+            assert!(
+                crate::log::marker::read_sync_marker(&disk)
+                    .unwrap()
+                    .is_some()
+            );
         }
     }
 }

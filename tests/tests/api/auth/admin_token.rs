@@ -100,7 +100,7 @@ async fn start_proxy(
 }
 
 #[tokio::test]
-async fn new_node_requires_token_for_post() {
+async fn new_node_requires_admin_token_for_post() {
     let node = Node::start().await;
     let token = read_token(&node);
     let anonymous = Client::new(&url(&node));
@@ -152,7 +152,7 @@ async fn new_node_requires_token_for_post() {
 }
 
 #[tokio::test]
-async fn edge_with_new_data_directory_requires_token() {
+async fn new_edge_requires_admin_token() {
     let upstream = Node::start().await;
     let path = "/boot-sets/learn";
     let edge = Setup::new().set("edge.upstream", format!("http://{}", upstream.address()));
@@ -170,7 +170,7 @@ async fn edge_with_new_data_directory_requires_token() {
 }
 
 #[tokio::test]
-async fn restored_node_requires_new_token() {
+async fn restored_node_requires_new_admin_token() {
     let mut node = Node::start().await;
     let old_token = read_token(&node);
     let file = node.folder().join("backup");
@@ -210,14 +210,14 @@ async fn old_data_directory_warns_without_token_auth() {
 }
 
 #[tokio::test]
-async fn setting_turns_token_off() {
+async fn admin_token_can_be_disabled_with_warning() {
     let node = Setup::new().set("admin.auth", "none").start().await;
     assert_eq!(post_without_token(&node, PAUSE).await, 200);
     assert!(has_warning(&node).await);
 }
 
 #[tokio::test]
-async fn restart_replaces_only_missing_or_corrupt_token() {
+async fn restart_replaces_only_missing_or_corrupt_admin_token() {
     let mut node = Node::start().await;
     let first = read_token(&node);
     node.stop().await;
@@ -237,7 +237,7 @@ async fn restart_replaces_only_missing_or_corrupt_token() {
 }
 
 #[tokio::test]
-async fn commands_find_token_or_explain_failure() {
+async fn commands_find_admin_token_or_explain_failure() {
     let node = Node::start().await;
     let url = url(&node);
     let address = node.admin_address();
@@ -277,7 +277,7 @@ async fn commands_find_token_or_explain_failure() {
 }
 
 #[tokio::test]
-async fn token_is_not_sent_to_other_servers() {
+async fn admin_token_is_not_sent_to_other_servers() {
     let node = Node::start().await;
     let other = Node::start().await;
     let [file, other_file] = [&node, &other].map(|node| token_file(node).display().to_string());

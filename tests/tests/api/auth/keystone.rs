@@ -260,7 +260,7 @@ async fn token_binding_follows_configured_mode() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rejections_are_cached_but_failures_are_retried() {
+async fn keystone_rejections_are_cached_but_failures_retried() {
     let mock = MockKeystone::start().await;
     let node = mock
         .setup()

@@ -569,7 +569,7 @@ async fn each_default_rule_is_enforced() {
 }
 
 #[tokio::test]
-async fn each_rule_is_checked_by_name() {
+async fn each_policy_rule_guards_its_own_request() {
     let setup = setup();
     let path = setup.folder().join("policy.yaml");
     let rules = ROWS

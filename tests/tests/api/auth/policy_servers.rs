@@ -79,7 +79,7 @@ async fn start_with_policy(setup: Setup, policy: &str) -> Node {
 }
 
 #[tokio::test]
-async fn remote_check_allows_only_on_true() {
+async fn remote_policy_check_allows_only_on_true() {
     let (address, asked) = start_policy_server().await;
     let rules = [
         ("add_image", "yes", 201),
@@ -132,7 +132,7 @@ async fn remote_check_allows_only_on_true() {
 }
 
 #[tokio::test]
-async fn remote_check_can_send_json() {
+async fn remote_policy_check_can_send_json() {
     let (address, asked) = start_policy_server().await;
     let setup = Setup::trusted().set("auth.remote.content_type", "application/json");
     let node = start_with_policy(setup, &format!("get_images: http://{address}/yes\n")).await;
@@ -188,7 +188,7 @@ async fn unavailable_policy_server_denies_access() {
 }
 
 #[tokio::test]
-async fn invalid_remote_settings_prevent_startup() {
+async fn invalid_remote_policy_settings_prevent_startup() {
     for (key, value) in [
         ("auth.remote.ssl_ca_crt_file", "/nowhere/ca.pem"),
         ("auth.remote.ssl_client_crt_file", "/nowhere/crt.pem"),

@@ -173,7 +173,7 @@ async fn caller_without_role_sees_no_images() {
 }
 
 #[tokio::test]
-async fn admin_lists_every_project() {
+async fn admin_lists_images_of_every_project() {
     let (_node, owner, other, admin) = start_with_clients().await;
     let a = owner.create_queued(json!({"visibility": "private"})).await;
     let b = other.create_queued(json!({"visibility": "shared"})).await;

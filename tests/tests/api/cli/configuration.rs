@@ -15,7 +15,7 @@ async fn run(node: &Node, args: &[&str]) -> String {
 }
 
 #[tokio::test]
-async fn variable_is_default_for_config_flag() {
+async fn config_path_defaults_to_environment_variable() {
     // The node inherits a variable that `--config` overrides, and reads its environment again at a reload.
     let node = Setup::new()
         .env("GLIMPSE_CONFIG", "absent.toml")

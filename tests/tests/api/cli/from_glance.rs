@@ -131,7 +131,7 @@ async fn json_output_includes_conversion_report() {
 }
 
 #[tokio::test]
-async fn unreadable_input_exits_with_2() {
+async fn unreadable_glance_config_exits_with_2() {
     let folder = tempfile::tempdir().unwrap();
     let output = convert(folder.path(), &[("glance-api.conf", "hunter2\n")], &[]).await;
     assert_eq!((output.code, output.stdout.as_str()), (Some(2), ""));
@@ -387,7 +387,7 @@ async fn paste_file_settings_are_converted() {
 }
 
 #[tokio::test]
-async fn filters_outside_pipeline_have_no_effect() {
+async fn conversion_ignores_paste_filters_outside_pipeline() {
     let (table, output) = convert_pipeline("anyone").await;
     assert_eq!(output.code, Some(0), "{}", output.stderr);
     assert!(table["api"].get("gzip").is_none() && table["api"].get("cors").is_none());
@@ -471,7 +471,7 @@ async fn database_url_converts_with_any_password() {
 }
 
 #[tokio::test]
-async fn unusable_values_are_noted() {
+async fn conversion_reports_unusable_glance_values() {
     let folder = tempfile::tempdir().unwrap();
     let text = format!(
         "{SMALL}[DEFAULT]\npublic_endpoint = https://example.org/v2\n[image_format]\ndisk_formats = raw,qcow3\n"

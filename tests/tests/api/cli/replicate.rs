@@ -67,7 +67,7 @@ async fn only_missing_chunks_are_transferred() {
 }
 
 #[tokio::test]
-async fn reported_differences_are_fixed_by_next_run() {
+async fn livecopy_fixes_reported_differences() {
     let (a, b) = start_two_nodes().await;
     let source = a.client();
     let target = b.client();
@@ -118,7 +118,7 @@ async fn reported_differences_are_fixed_by_next_run() {
 }
 
 #[tokio::test]
-async fn filters_choose_images() {
+async fn filters_select_images_to_replicate() {
     let node = Node::start().await;
     let client = node.client();
     let site = url(&node);
@@ -146,7 +146,7 @@ async fn filters_choose_images() {
 }
 
 #[tokio::test]
-async fn conflicts_do_not_block_other_images() {
+async fn replication_conflicts_do_not_block_other_images() {
     let (a, b) = start_two_nodes().await;
     let source = a.client();
     let target = b.client();
@@ -269,7 +269,7 @@ async fn interrupted_upload_resumes_through_any_node() {
 }
 
 #[tokio::test]
-async fn load_completes_over_unreliable_link() {
+async fn dump_loads_over_unreliable_link() {
     let (a, b) = start_two_nodes().await;
     let data = random_bytes(3 * MIB, 1);
     let dump = a.folder().join("dump");
@@ -454,7 +454,7 @@ async fn corrupt_dump_is_kept_until_replaced() {
 }
 
 #[tokio::test]
-async fn copy_omits_key_deletion_policy() {
+async fn replicated_image_omits_key_deletion_policy() {
     let (a, b) = start_two_nodes().await;
     let key = "cinder_encryption_key_id";
     let policy = "cinder_encryption_key_deletion_policy";

@@ -89,7 +89,7 @@ async fn list_shows_store_availability_by_weight() {
 }
 
 #[tokio::test]
-async fn offline_check_leaves_no_files() {
+async fn offline_store_check_leaves_no_files() {
     let folder = folder_with("path = 'images'");
     let checks =
         parse_stdout(&run_store_command(&folder, &["check", "local", "-o", "json"], 0).await);

@@ -68,7 +68,7 @@ async fn terminal_control_characters_are_escaped() {
 }
 
 #[tokio::test]
-async fn rule_name_cannot_forge_line() {
+async fn policy_rule_name_cannot_forge_output_line() {
     let folder = tempfile::tempdir().unwrap();
     for (rule, code) in [("@", 1), ("not", 2)] {
         let text = json!({"a\nforged": rule}).to_string();

@@ -247,7 +247,7 @@ async fn doctor_lists_object_of_lost_image() {
 }
 
 #[tokio::test]
-async fn live_table_key_corruption_is_detected() {
+async fn running_node_detects_corrupt_registry_key() {
     let mut node = replicated_setup()
         .set("registry.table_cache", "1MiB")
         .start()

@@ -136,7 +136,7 @@ async fn concurrent_token_use_admits_one_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn data_directory_failure_preserves_token() {
+async fn data_directory_failure_preserves_join_token() {
     let shared = tempdir().unwrap();
     let mut first = setup_with_name(shared.path(), "one").prepare();
     let token = issue_tokens(&first, "init").await.remove(0);

@@ -183,7 +183,7 @@ async fn never_started_bootstrap_node_is_replaceable() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn removed_node_participates_while_still_needed() {
+async fn removed_node_keeps_voting_while_needed_for_quorum() {
     let (_shared, mut nodes) = start(3).await;
     wait_for_voters(&nodes[0], &["node-0", "node-1", "node-2"]).await;
     let leads = wait_for_leader(&nodes).await;

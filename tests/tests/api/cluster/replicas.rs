@@ -178,7 +178,7 @@ async fn corrupt_copy_is_repaired_from_peer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sole_copy_is_repaired_from_peer_cache() {
+async fn missing_sole_copy_is_restored_from_peer_cache() {
     // Pin the image to this node. Otherwise the other node would take the image over if this node were killed before
     // the registry knew about it.
     let rule = json!([{"store": "local", "nodes": ["node-0"]}]);

@@ -51,7 +51,7 @@ async fn shared_boot_set_prefetches_on_first_read() {
 }
 
 #[tokio::test]
-async fn recording_ignores_probes_or_full_downloads() {
+async fn boot_recording_ignores_probes_and_full_downloads() {
     let upstream = UpstreamNode::without_chunk_api().await;
     let mut edge = upstream.edge_setup().start().await;
     let (id, _) = upstream.upload_image(8 * MIB, 2).await;

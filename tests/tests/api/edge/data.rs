@@ -48,7 +48,7 @@ async fn concurrent_readers_fetch_each_chunk_once() {
 }
 
 #[tokio::test]
-async fn redundant_data_saves_link_bandwidth() {
+async fn zero_duplicate_or_compressible_chunks_save_bandwidth() {
     let upstream = UpstreamNode::start().await;
     let edge = upstream.edge_setup().start().await;
     let (first, known) = upstream.upload_image(2 * MIB, 2).await;

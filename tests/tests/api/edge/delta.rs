@@ -102,7 +102,7 @@ async fn compressed_image_is_sent_in_whole_chunks() {
 }
 
 #[tokio::test]
-async fn only_cached_part_of_base_is_used() {
+async fn delta_uses_only_cached_part_of_base() {
     let upstream = UpstreamNode::start().await;
     let edge = upstream.edge_setup().start().await;
     let (old, base) = upstream.upload_image(12 * MIB, 1).await;
@@ -136,7 +136,7 @@ async fn unavailable_deltas_fall_back_to_whole_chunks() {
 }
 
 #[tokio::test]
-async fn unusable_bases_are_declined_identically() {
+async fn unusable_delta_bases_are_declined_identically() {
     let upstream = UpstreamNode::start().await;
     let client = owner_client(&upstream.node);
     let stranger = upstream.node.client_of(&Persona::member("stranger"));

@@ -170,7 +170,7 @@ async fn seeded_image_is_complete_sparse_file() {
 }
 
 #[tokio::test]
-async fn first_matching_rule_selects_mode() {
+async fn first_matching_rule_selects_nova_cache_mode() {
     let (_upstream, client, url) = start_upstream(
         Setup::new()
             .set("limits.api_limit_max", 2)
@@ -245,7 +245,7 @@ async fn withdrawn_image_stays_while_in_use() {
 }
 
 #[tokio::test]
-async fn outage_withdraws_nothing_even_across_restart() {
+async fn seeded_image_survives_upstream_outage_and_restart() {
     let (upstream, client, url) = start_upstream(Setup::new()).await;
     let id = client.create_active(public_attributes(), "data").await;
     let nova = Instances::new();
@@ -323,7 +323,7 @@ async fn mislabeled_format_is_not_seeded() {
 }
 
 #[tokio::test]
-async fn foreign_files_are_never_modified() {
+async fn seeding_never_modifies_foreign_files() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
     let nova = Instances::new();
     let mut ids = Vec::new();
@@ -368,7 +368,7 @@ async fn seeded_file_replaces_dangling_link() {
 }
 
 #[tokio::test]
-async fn root_refuses_directory_of_another_user() {
+async fn seeding_as_root_refuses_another_users_directory() {
     if !geteuid().is_root() {
         return;
     }
@@ -536,7 +536,7 @@ async fn lazy_links_require_running_mount() {
 }
 
 #[tokio::test]
-async fn invalid_settings_are_rejected_by_name() {
+async fn invalid_nova_settings_are_rejected_by_name() {
     let setup = Instances::new().edge_setup("http://127.0.0.1:1", "{ visibility = ['everyone'] }");
     let setup = setup
         .set("edge.nova.base_directory", "../up")

@@ -187,12 +187,12 @@ async fn assert_table_holds(upstream: UpstreamNode, right_ttl: &str) {
 }
 
 #[tokio::test]
-async fn offline_access_matches_table_with_glimpse_upstream() {
+async fn offline_edge_authorizes_as_documented_with_glimpse_upstream() {
     assert_table_holds(UpstreamNode::start().await, "10m").await;
 }
 
 #[tokio::test]
-async fn offline_access_matches_table_with_plain_upstream() {
+async fn offline_edge_authorizes_as_documented_without_chunk_api() {
     assert_table_holds(UpstreamNode::without_chunk_api().await, "200ms").await;
 }
 

@@ -131,7 +131,7 @@ fn first_chunk(id: &str) -> String {
 }
 
 #[tokio::test]
-async fn continuation_token_is_narrowly_scoped() {
+async fn continuation_token_only_reads_chunks_of_its_image() {
     let node = Setup::trusted().start().await;
     let client = owner_client(&node).with_header("x-auth-token", "mine");
     let id = client.create_active(json!({}), "data").await;

@@ -85,7 +85,7 @@ async fn preflight_grants_only_configured_access() {
 }
 
 #[tokio::test]
-async fn options_is_empty_without_allowed_origins() {
+async fn preflight_grants_nothing_without_allowed_origins() {
     let node = Node::start().await;
     let asked = preflight(&node.client(), "/v2/images", "GET", "").await;
     assert!(asked.body.is_empty());

@@ -41,7 +41,7 @@ async fn empty_import_methods_disable_imports() {
 }
 
 #[tokio::test]
-async fn empty_image_task_list_requires_visibility() {
+async fn listing_image_tasks_requires_visible_image() {
     let (node, owner, other, _admin) = start_clients().await;
     let id = owner.create_queued(json!({"visibility": "private"})).await;
     let path = format!("/v2/images/{id}/tasks");

@@ -45,7 +45,7 @@ async fn only_image_with_data_can_be_deactivated() {
 }
 
 #[tokio::test]
-async fn actions_require_modify_permission() {
+async fn deactivation_requires_modify_permission() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let other = node.client_of(&Persona::member("beta"));

@@ -203,7 +203,7 @@ async fn deleted_marker_requires_prior_visibility() {
 }
 
 #[tokio::test]
-async fn restored_marker_uses_current_visibility() {
+async fn restored_image_as_marker_uses_current_visibility() {
     let setup = Setup::trusted().set("workers.reaper.keep_deleted", "1h");
     let node = setup.start().await;
     let admin = node.client_of(&Persona::admin());

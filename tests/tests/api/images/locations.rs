@@ -728,7 +728,7 @@ async fn truncated_raw_location_stays_readable() {
 }
 
 #[tokio::test]
-async fn location_with_unreadable_tables_is_accepted() {
+async fn location_is_accepted_when_truncation_check_stalls() {
     let (node, origin) = start().await;
     let client = node.client();
     origin.put("image", samples::iso());
@@ -744,7 +744,7 @@ async fn location_with_unreadable_tables_is_accepted() {
 }
 
 #[tokio::test]
-async fn length_check_reads_only_tables() {
+async fn location_truncation_check_reads_only_format_tables() {
     let (node, origin) = start().await;
     let client = node.client();
     // The L2 table is at 4 MiB, and its only cluster at 8 MiB.

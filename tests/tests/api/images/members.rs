@@ -290,7 +290,7 @@ async fn member_update_requires_get_member_rule() {
 }
 
 #[tokio::test]
-async fn members_are_isolated_under_any_policy() {
+async fn member_sees_no_other_members_under_any_policy() {
     for setup in [
         with_policy("get_member: '@'\nmodify_member: '@'\ndelete_member: '@'\n"),
         Setup::trusted().set("auth.enforce_new_defaults", false),

@@ -21,7 +21,7 @@ async fn post(client: &Client, part: &str, body: Value) -> u16 {
 }
 
 #[tokio::test]
-async fn objects_support_crud_operations() {
+async fn metadef_objects_support_crud_operations() {
     let clients = with_namespace().await;
     let admin = &clients.admin;
     let body = json!({
@@ -103,7 +103,7 @@ async fn objects_support_crud_operations() {
 }
 
 #[tokio::test]
-async fn properties_support_crud_operations() {
+async fn metadef_properties_support_crud_operations() {
     let clients = with_namespace().await;
     let admin = &clients.admin;
     let body = json!({
@@ -181,7 +181,7 @@ async fn property_lookup_strips_resource_type_prefix() {
 }
 
 #[tokio::test]
-async fn invalid_definitions_are_rejected() {
+async fn invalid_metadef_definitions_are_rejected() {
     let clients = with_namespace().await;
     let admin = &clients.admin;
     let long = "x".repeat(81);

@@ -245,7 +245,7 @@ async fn start_cli_with(folder: &Path) -> MetadefCli {
 }
 
 #[tokio::test]
-async fn invalid_file_does_not_block_others() {
+async fn invalid_metadef_file_does_not_block_others() {
     let cli = start_cli().await;
     fs::write(cli.folder.path().join("a.json"), "{").unwrap();
     cli.write("b.json", &json!({"display_name": "without a name"}));

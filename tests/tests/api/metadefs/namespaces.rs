@@ -450,7 +450,7 @@ async fn metadef_counts_are_limited() {
 }
 
 #[tokio::test]
-async fn definitions_outlive_crash() {
+async fn metadefs_survive_node_kill() {
     let mut clients = start_clients().await;
     create(&clients.admin, full_namespace("n"))
         .await

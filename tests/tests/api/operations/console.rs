@@ -97,7 +97,7 @@ async fn console_files_have_strict_security_policy() {
 }
 
 #[tokio::test]
-async fn tenant_data_always_requires_token() {
+async fn console_tenant_data_always_requires_token() {
     for auth in ["token", "none"] {
         let node = Setup::new().set("admin.auth", auth).start().await;
         let edge = start_edge(&node).await;
@@ -154,7 +154,7 @@ async fn old_data_directory_gets_token_for_console() {
 }
 
 #[tokio::test]
-async fn missing_token_locks_tenant_data() {
+async fn missing_token_file_locks_console_tenant_data() {
     let mut node = Node::start().await;
     node.stop().await;
     crate::auth::admin_token::make_data_dir_old(&node);
@@ -168,7 +168,7 @@ async fn missing_token_locks_tenant_data() {
 }
 
 #[tokio::test]
-async fn without_token_findings_are_only_counted() {
+async fn console_hides_finding_details_without_token() {
     let node = Node::start().await;
     let id = node.client().create_active(json!({}), "data").await;
     fs::write(&node.stored_files()[0], "damaged").unwrap();
@@ -186,7 +186,7 @@ async fn without_token_findings_are_only_counted() {
 }
 
 #[tokio::test]
-async fn access_by_host_name_requires_token() {
+async fn console_access_by_host_name_requires_token() {
     let node = Node::start().await;
     for (host, status) in [
         ("localhost:9295", 200),
@@ -283,7 +283,7 @@ async fn search_returns_each_image_once() {
 }
 
 #[tokio::test]
-async fn filters_combine_with_sorting() {
+async fn console_search_combines_filters_with_sorting() {
     let node = Node::start().await;
     let client = node.client();
     let public = json!({"visibility": "public"});
@@ -356,7 +356,7 @@ async fn summary_and_doctor_show_paused_backups() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dead_nodes_make_copies_unreadable_and_absence_unknown() {
+async fn console_reports_unreadable_copies_on_dead_nodes() {
     let mut nodes = start_each(3, || with_long_election_timeout(Setup::new())).await;
     let id = nodes[2].client().create_active(json!({}), "data").await;
     nodes[0].client().download(&id).await.expect(200);

@@ -26,7 +26,7 @@ async fn stale_lock_does_not_block_startup() {
 }
 
 #[tokio::test]
-async fn unknown_key_is_refused_by_name() {
+async fn unknown_config_key_is_refused_by_name() {
     for (key, value) in [
         ("limits.image_size_capp", 1),
         ("nodes.name", 1),
@@ -48,7 +48,7 @@ async fn unknown_key_is_refused_by_name() {
 }
 
 #[tokio::test]
-async fn wrong_value_is_refused_with_its_key() {
+async fn invalid_config_value_error_names_its_key() {
     for (key, value) in [
         ("auth.mode", "sometimes"),
         ("cache.size", "much"),

@@ -12,7 +12,7 @@ async fn command_json(node: &Node, command: &str) -> Value {
 }
 
 #[tokio::test]
-async fn old_key_names_still_work() {
+async fn old_config_key_names_still_work() {
     let mut node = Setup::new()
         .set("limits.turn_timeout", "7s")
         .set("cache.accounts", 77)

@@ -124,7 +124,7 @@ async fn upload_trace_includes_every_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stores_receive_unsigned_trace_context() {
+async fn store_requests_carry_trace_headers_outside_signature() {
     for kind in ["s3", "swift"] {
         let collector = Collector::start().await;
         let server = Server::object_store().await;

@@ -76,7 +76,7 @@ async fn usage_follows_uploads_deletions_and_restarts() {
 }
 
 #[tokio::test]
-async fn downloads_and_locations_count_as_use() {
+async fn downloads_and_location_reads_update_last_use() {
     let node = Setup::trusted()
         .set("api.show_image_direct_url", true)
         .start()

@@ -325,7 +325,7 @@ async fn concurrent_first_reads_share_one_fetch() {
 }
 
 #[tokio::test]
-async fn first_read_streams_until_failure() {
+async fn first_download_streams_until_origin_fails() {
     let setup = with_http_store(Setup::new())
         .set("outbound.idle_timeout", "5s")
         .set("outbound.resumes", 0);

@@ -257,7 +257,7 @@ async fn luks_is_inspected_when_enabled() {
 }
 
 #[tokio::test]
-async fn containers_skip_only_format_match_check() {
+async fn container_formats_skip_only_format_match_check() {
     let node = Node::start().await;
     let client = node.client();
     for container in ["ovf", "ova", "docker", "compressed"] {

@@ -131,7 +131,7 @@ async fn one_import_fills_several_stores_with_equal_data() {
 }
 
 #[tokio::test]
-async fn import_checks_run_in_order() {
+async fn invalid_import_requests_fail_in_validation_order() {
     let node = Setup::trusted().add_file_store("b").start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let queued = owner.create_queued(json!({})).await;

@@ -116,7 +116,7 @@ async fn prepared_show_matches_normal_response() {
 }
 
 #[tokio::test]
-async fn response_that_may_vary_is_not_prepared() {
+async fn gzip_or_cache_bypass_prevents_prepared_reads() {
     let setup = Setup::new()
         .set("api.gzip", true)
         .set_store_key("cache", "trust");
@@ -289,7 +289,7 @@ async fn prepared_range_counts_against_project_limit() {
 }
 
 #[tokio::test]
-async fn prepared_reads_count_as_use() {
+async fn prepared_reads_update_image_last_use() {
     let node = Node::start().await;
     let (id, _) = any_image(&node).await;
     let mut reader = Reader::for_download(&node, &id, "").await;

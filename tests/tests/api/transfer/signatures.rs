@@ -468,7 +468,7 @@ async fn import_verifies_signature_of_stored_data() {
 }
 
 #[tokio::test]
-async fn fetched_or_copied_data_is_verified() {
+async fn web_download_and_copy_verify_signature() {
     let manager = MockKeyManager::start().await;
     let node = manager
         .setup()
@@ -545,7 +545,7 @@ async fn encryption_key_follows_cinder_deletion_policy() {
 }
 
 #[tokio::test]
-async fn key_with_consumers_is_kept() {
+async fn encryption_key_with_consumers_is_kept() {
     // The key's deletion is attempted during the request, or later by the purger.
     for keep in ["0s", "1ms"] {
         let manager = MockKeyManager::start().await;

@@ -56,7 +56,7 @@ async fn upload(node: &Node) -> String {
 }
 
 #[tokio::test]
-async fn url_serves_data_ranges_and_head() {
+async fn temp_url_serves_data_ranges_and_head() {
     let servers = start_servers(|setup| setup).await;
     let data = random_bytes(3 << 20, 1);
     let id = servers[0]
@@ -90,7 +90,7 @@ async fn url_serves_data_ranges_and_head() {
 }
 
 #[tokio::test]
-async fn expired_or_altered_url_is_refused() {
+async fn expired_or_altered_temp_url_is_refused() {
     let servers = start_servers(|setup| setup).await;
     let id = upload(&servers[0]).await;
     let other = upload(&servers[0]).await;
@@ -125,7 +125,7 @@ async fn expired_or_altered_url_is_refused() {
 }
 
 #[tokio::test]
-async fn urls_are_off_by_default() {
+async fn temp_urls_are_off_by_default() {
     let node = Node::start().await;
     let edge = edge_setup(&url(&node)).start().await;
     let path = link(KEY, &upload(&node).await);
@@ -136,7 +136,7 @@ async fn urls_are_off_by_default() {
 }
 
 #[tokio::test]
-async fn only_active_images_are_served() {
+async fn temp_urls_serve_only_active_images() {
     // Without the chunk API, the edge learns of changes only by asking, as with Glance.
     for has_chunk_api in [true, false] {
         let servers = start_servers(|setup| {
@@ -174,7 +174,7 @@ async fn only_active_images_are_served() {
 }
 
 #[tokio::test]
-async fn reload_rotates_keys_on_open_connections() {
+async fn reload_rotates_temp_url_keys_on_open_connections() {
     let servers = start_servers(|setup| setup).await;
     let id = upload(&servers[0]).await;
     let old = link(KEY, &id);
@@ -201,7 +201,7 @@ async fn reload_rotates_keys_on_open_connections() {
 }
 
 #[tokio::test]
-async fn repeated_range_is_never_prepared() {
+async fn temp_url_range_never_uses_prepared_response() {
     let setup = with_keys(Setup::new(), &[KEY]).set("api.temp_urls.project_id", "default");
     let node = setup.start().await;
     let path = link(KEY, &upload(&node).await);
@@ -213,7 +213,7 @@ async fn repeated_range_is_never_prepared() {
 }
 
 #[tokio::test]
-async fn unusable_settings_are_reported() {
+async fn unusable_temp_url_settings_are_reported() {
     let edge = || edge_setup("http://127.0.0.1:1");
     let login = |setup: Setup| {
         setup
@@ -247,7 +247,7 @@ async fn unusable_settings_are_reported() {
 }
 
 #[tokio::test]
-async fn urls_have_rights_and_limits_of_configured_project() {
+async fn temp_urls_use_project_rights_and_limits() {
     let node =
         with_keys(Setup::trusted(), &[KEY]).set("limits.concurrent_downloads_per_project", 1);
     let mut node = node.start().await;
@@ -283,7 +283,7 @@ async fn urls_have_rights_and_limits_of_configured_project() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn edge_renews_its_login_and_serves_offline() {
+async fn edge_temp_urls_survive_login_expiry_and_outage() {
     let (keystone, valid_from) = start_mock_keystone().await;
     let node = Setup::new()
         .set("auth.mode", "keystone")
@@ -319,7 +319,7 @@ async fn edge_renews_its_login_and_serves_offline() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn signature_is_in_no_log_trace_or_metric() {
+async fn temp_url_signature_never_appears_in_telemetry() {
     let collector = Collector::start().await;
     let observed = |setup: Setup| {
         collector
@@ -354,7 +354,7 @@ async fn signature_is_in_no_log_trace_or_metric() {
 }
 
 #[tokio::test]
-async fn command_prints_only_working_urls() {
+async fn temp_url_command_prints_only_working_urls() {
     let public = "https://images.example.org/image";
     let [node, edge] = start_servers(|setup| setup.set("api.public_endpoint", public)).await;
     let client = node.client();

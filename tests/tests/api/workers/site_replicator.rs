@@ -142,7 +142,7 @@ async fn interrupted_site_upload_blocks_no_delete() {
 }
 
 #[tokio::test]
-async fn empty_registry_deletes_nothing_without_adoption() {
+async fn empty_registry_keeps_remote_replicas_until_explicit_delete() {
     let remote = Node::start().await;
     let first = to_site(Setup::new(), &url(&remote), "").start().await;
     let id = first
@@ -163,7 +163,7 @@ async fn empty_registry_deletes_nothing_without_adoption() {
 }
 
 #[tokio::test]
-async fn site_dry_run_sends_nothing() {
+async fn site_replication_dry_run_sends_nothing() {
     let remote = Node::start().await;
     let node = to_site(Setup::new(), &url(&remote), "").start().await;
     let set = async |what| {

@@ -174,7 +174,7 @@ fn reserved_names_get_403() {
 }
 
 #[test]
-fn pointers_are_checked() {
+fn invalid_json_pointers_are_rejected() {
     for path in [
         "name",
         "",

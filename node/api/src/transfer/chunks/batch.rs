@@ -39,7 +39,7 @@ use crate::{ApiResult, responses, state::ApiState};
 
 const CHUNK_LEN: u64 = CHUNK_SIZE as u64;
 
-pub(crate) async fn batch(
+pub(crate) async fn serve_chunk_batch(
     app: &Arc<ApiState>,
     edges: &Arc<EdgeApiState>,
     context: &Context,
@@ -56,7 +56,8 @@ pub(crate) async fn batch(
         && delta_base::is_inquiry(query)
     {
         let _slot = download_slot(app, context)?;
-        let status = base_status(app, context, &image, offer, delta_base::MAX_INDEX_WAIT).await;
+        let status =
+            delta_base_status(app, context, &image, offer, delta_base::MAX_INDEX_WAIT).await;
         let mut response = responses::no_content();
         if !matches!(status, BaseStatus::Unused) {
             response
@@ -104,11 +105,12 @@ pub(super) async fn send_chunks(
     let etag = known.etag.clone();
     let chunks = reader.chunks(&indexes, used, slot).await;
     let chunks = chunks.map_err(|error| unreadable(app, &error))?;
-    let renewed = continuation::renew(app, edges, image, &request.headers, &indexes).await;
+    let renewed =
+        continuation::renew_continuation_token(app, edges, image, &request.headers, &indexes).await;
     let mut base = None;
     if let Some(offer) = offer
         && let BaseStatus::Ready(index) =
-            base_status(app, context, image, &offer, Duration::ZERO).await
+            delta_base_status(app, context, image, &offer, Duration::ZERO).await
     {
         base = Some((Arc::downgrade(&index), Arc::new(offer)));
     }
@@ -132,7 +134,7 @@ pub(super) async fn send_chunks(
 
 /// Returns whether `image` can be sent as deltas against the offered base. A base that the caller may not download
 /// gives the same result as one that does not exist.
-async fn base_status(
+async fn delta_base_status(
     app: &Arc<ApiState>,
     context: &Context,
     image: &Arc<Image>,

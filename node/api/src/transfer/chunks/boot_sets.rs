@@ -22,7 +22,7 @@ struct BootReport {
     chunks: Vec<u32>,
 }
 
-pub(crate) async fn show(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
+pub(crate) async fn show_boot_set(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
     let Some(image) = find_downloadable(app, context, id).await? else {
         return Ok(boot_set_response(&StoredBoots::default(), 0));
     };
@@ -30,7 +30,7 @@ pub(crate) async fn show(app: &Arc<ApiState>, context: &Context, id: &str) -> Ap
     Ok(boot_set_response(&boots, chunk_count(&image)))
 }
 
-pub(crate) async fn add(
+pub(crate) async fn record_boot_report(
     app: &Arc<ApiState>,
     edges: &EdgeApiState,
     context: &Context,

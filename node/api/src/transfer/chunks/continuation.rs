@@ -47,7 +47,7 @@ impl Claims {
 }
 
 /// Returns whether the client requested a continuation token and this node issues them.
-pub(crate) fn is_requested(app: &ApiState, headers: &HeaderMap) -> bool {
+pub(crate) fn is_continuation_requested(app: &ApiState, headers: &HeaderMap) -> bool {
     headers.get(CONTINUATION).is_some_and(|value| value == "?1")
         && app.config.api.chunks
         && !app.config.api.continuation_ttl.is_zero()
@@ -55,7 +55,7 @@ pub(crate) fn is_requested(app: &ApiState, headers: &HeaderMap) -> bool {
 
 /// Returns the first continuation token for a download that has just been authorized. Anonymous callers get none,
 /// because they have no auth token that could expire.
-pub(crate) async fn issue(
+pub(crate) async fn issue_continuation_token(
     app: &ApiState,
     image: &Image,
     headers: &HeaderMap,
@@ -80,60 +80,64 @@ pub(crate) async fn issue(
         next_chunk: 0,
         caller: Context::clone(&caller),
     };
-    encode(app, image, headers, &claims)
+    encode_continuation_token(app, image, headers, &claims)
 }
 
 /// Returns a renewed token if the request has a valid one and `indexes` go beyond the chunks requested before.
-pub(super) async fn renew(
+pub(super) async fn renew_continuation_token(
     app: &ApiState,
     edges: &EdgeApiState,
     image: &Image,
     headers: &HeaderMap,
     indexes: &[u32],
 ) -> Option<HeaderValue> {
-    let mut claims = verify(app, image, headers)?;
+    let mut claims = verify_continuation_token(app, image, headers)?;
     let last = indexes.iter().copied().max()?;
     if last < claims.next_chunk {
         return None;
     }
-    continuation_keys::rotate(&app.registry, edges).await;
+    continuation_keys::rotate_continuation_keys(&app.registry, edges).await;
     claims.issued_at = unix_seconds();
     claims.next_chunk = last.checked_add(1)?;
-    encode(app, image, headers, &claims)
+    encode_continuation_token(app, image, headers, &claims)
 }
 
 /// Returns the caller named in the request's continuation token. Returns `None` if there is no valid token for the
 /// image `id`, and the request must then be authenticated as usual.
-pub(crate) fn authenticate(app: &ApiState, id: &str, headers: &HeaderMap) -> Option<Arc<Context>> {
+pub(crate) fn authenticate_continuation_token(
+    app: &ApiState,
+    id: &str,
+    headers: &HeaderMap,
+) -> Option<Arc<Context>> {
     if !headers.contains_key(CONTINUATION) {
         return None;
     }
     let id = id.parse::<ImageId>().ok()?;
     let image = app.registry.image_local(id).ok()??;
-    let mut caller = verify(app, &image, headers)?.caller;
+    let mut caller = verify_continuation_token(app, &image, headers)?.caller;
     // Evaluate `context_is_admin` again, because the policy may have changed.
     caller.is_admin = false;
     caller.is_admin = policy::is_admin(&app.policy, &caller);
     Some(Arc::new(caller))
 }
 
-fn encode(
+fn encode_continuation_token(
     app: &ApiState,
     image: &Image,
     headers: &HeaderMap,
     claims: &Claims,
 ) -> Option<HeaderValue> {
     let json = serde_json::to_vec(claims).ok()?;
-    let signature = sign(app, image, headers, claims.issued_at, &json)?;
+    let signature = sign_continuation_claims(app, image, headers, claims.issued_at, &json)?;
     HeaderValue::try_from(format!("{}.{signature}", hex::encode(json))).ok()
 }
 
 /// Returns the claims of the request's continuation token, if it is valid for `image` now.
-fn verify(app: &ApiState, image: &Image, headers: &HeaderMap) -> Option<Claims> {
+fn verify_continuation_token(app: &ApiState, image: &Image, headers: &HeaderMap) -> Option<Claims> {
     let (json, signature) = headers.get(CONTINUATION)?.to_str().ok()?.split_once('.')?;
     let json = hex::decode(json).ok()?;
     let claims: Claims = serde_json::from_slice(&json).ok()?;
-    let expected = sign(app, image, headers, claims.issued_at, &json)?;
+    let expected = sign_continuation_claims(app, image, headers, claims.issued_at, &json)?;
     let ttl = app.config.api.continuation_ttl.as_secs();
     // `Hash` compares in constant time.
     let is_signed = expected == Hash::from_hex(signature).ok()?;
@@ -141,14 +145,14 @@ fn verify(app: &ApiState, image: &Image, headers: &HeaderMap) -> Option<Claims> 
 }
 
 /// Signs `claims` for one image and for the auth token in `headers`, with the key for the time `issued_at`.
-fn sign(
+fn sign_continuation_claims(
     app: &ApiState,
     image: &Image,
     headers: &HeaderMap,
     issued_at: u64,
     claims: &[u8],
 ) -> Option<Hash> {
-    let key = continuation_keys::key_at(&app.registry.read_local(), issued_at)?;
+    let key = continuation_keys::continuation_key_at(&app.registry.read_local(), issued_at)?;
     let auth_token = glimpse_auth::token(headers).map(HeaderValue::as_bytes);
     let mut signature = Hasher::new_keyed(&key);
     // Include the creation time, because a later image may reuse the ID.
@@ -163,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_valid_for_minutes_within_the_ttl_and_not_before_its_issue() {
+    fn continuation_token_is_valid_only_within_lifetime() {
         let claims = Claims {
             started_at: 1000,
             issued_at: 5000,

@@ -18,26 +18,26 @@ const PERIOD_SECONDS: u64 = 10 * 60;
 type Keys = BTreeMap<u64, [u8; 32]>;
 
 /// Returns the key for tokens issued at `issued_at`, in Unix seconds.
-pub(super) fn key_at(view: &View, issued_at: u64) -> Option<[u8; 32]> {
-    load(view).remove(&(issued_at / PERIOD_SECONDS))
+pub(super) fn continuation_key_at(view: &View, issued_at: u64) -> Option<[u8; 32]> {
+    load_continuation_keys(view).remove(&(issued_at / PERIOD_SECONDS))
 }
 
 /// Creates the keys of this period and the next unless they exist, and deletes those that are no longer needed. Waits
 /// for at most `api.events.timeout`.
-pub(crate) async fn rotate(registry: &Registry, edges: &EdgeApiState) {
+pub(crate) async fn rotate_continuation_keys(registry: &Registry, edges: &EdgeApiState) {
     let period = unix_seconds() / PERIOD_SECONDS;
-    if is_complete(&load(&registry.read_local()), period) {
+    if has_current_and_next_key(&load_continuation_keys(&registry.read_local()), period) {
         return;
     }
     let update = async {
         let _guard = edges.continuation_keys_lock.lock().await;
-        let keys = load(&registry.read().await?);
-        if is_complete(&keys, period) {
+        let keys = load_continuation_keys(&registry.read().await?);
+        if has_current_and_next_key(&keys, period) {
             return Ok(());
         }
         // If two nodes write at once, the second overwrites the new keys of the first. That can invalidate a token only
         // if this period had no key yet, and the edge then requests another with the caller's auth token.
-        let note = serde_json::json!(rotated(keys, period)).to_string();
+        let note = serde_json::json!(rotate_keys_to_period(keys, period)).to_string();
         registry.put_note(KEYS_NOTE, Some(note)).await
     };
     let updated = tokio::time::timeout(edges.config.patience, update).await;
@@ -46,17 +46,17 @@ pub(crate) async fn rotate(registry: &Registry, edges: &EdgeApiState) {
     }
 }
 
-fn load(view: &View) -> Keys {
+fn load_continuation_keys(view: &View) -> Keys {
     let note = view.note(KEYS_NOTE).ok().flatten();
     let keys = note.and_then(|note| serde_json::from_slice(note.as_bytes()).ok());
     keys.unwrap_or_default()
 }
 
-fn is_complete(keys: &Keys, period: u64) -> bool {
+fn has_current_and_next_key(keys: &Keys, period: u64) -> bool {
     keys.contains_key(&period) && keys.contains_key(&(period + 1))
 }
 
-fn rotated(mut keys: Keys, period: u64) -> Keys {
+fn rotate_keys_to_period(mut keys: Keys, period: u64) -> Keys {
     keys.retain(|other, _| other.abs_diff(period) <= 1);
     for needed in [period, period + 1] {
         keys.entry(needed).or_insert_with(rand::random);
@@ -69,11 +69,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rotation_keeps_the_keys_in_use_and_replaces_older_ones() {
-        let backup = rotated(Keys::new(), 7);
-        let next = rotated(backup.clone(), 8);
+    fn rotation_replaces_only_expired_keys() {
+        let backup = rotate_keys_to_period(Keys::new(), 7);
+        let next = rotate_keys_to_period(backup.clone(), 8);
         assert!(backup.iter().all(|(period, key)| next[period] == *key));
-        let later = rotated(next, 10);
+        let later = rotate_keys_to_period(next, 10);
         assert!(later.keys().eq(&[9, 10, 11]));
         assert!(
             later

@@ -81,9 +81,10 @@ pub(crate) async fn events(
     request: Request<Body>,
 ) -> ApiResult {
     // Take the permits before reading the body, because this endpoint is unauthenticated.
-    let project_permit = subscribers::projects(&app.registry.read_local(), request.headers())
-        .into_iter()
-        .find_map(|project| edges.project_permit(project));
+    let project_permit =
+        subscribers::verified_subscriber_projects(&app.registry.read_local(), request.headers())
+            .into_iter()
+            .find_map(|project| edges.project_permit(project));
     let anonymous_permit = project_permit
         .is_none()
         .then(|| take_permit(&edges.anonymous_streams, "anonymous event streams"))
@@ -101,7 +102,7 @@ pub(crate) async fn events(
         _project_permit: project_permit,
         _permit: permit,
     };
-    let first = watch.remove_outdated(Instant::now()).await?;
+    let first = watch.remove_outdated_tickets(Instant::now()).await?;
     let rest = stream::unfold(watch, |mut watch| async move {
         let stopping = watch.edges.stopping.clone();
         let lines = stopping.run_until_cancelled(watch.next_lines()).await??;
@@ -171,7 +172,7 @@ impl EventStream {
         while !self.tickets.is_empty() {
             let since = Instant::now();
             sleep(self.edges.config.interval).await;
-            let lines = self.remove_outdated(since).await.ok()?;
+            let lines = self.remove_outdated_tickets(since).await.ok()?;
             if !lines.is_empty() || silent_since.elapsed() >= HEARTBEAT {
                 return Some(lines);
             }
@@ -181,7 +182,7 @@ impl EventStream {
 
     /// Checks this stream's tickets against a registry snapshot taken after `since`. Removes the outdated ones, and
     /// returns one line with the image ID for each of them.
-    async fn remove_outdated(&mut self, since: Instant) -> ApiResult<String> {
+    async fn remove_outdated_tickets(&mut self, since: Instant) -> ApiResult<String> {
         let limit = self.edges.config.patience;
         let late = |_| {
             ApiError::unavailable(

@@ -99,9 +99,9 @@ impl Expansion {
             return self.read_inline(entry).await.map(Some);
         }
         if self.remaining.is_empty() {
-            return match self.read(1).await? {
+            return match self.read_delta_bytes(1).await? {
                 None => Ok(None),
-                Some(_) => Err(malformed("has data after the last chunk")),
+                Some(_) => Err(malformed_delta_error("has data after the last chunk")),
             };
         }
         let entry = self.read_entry().await?;
@@ -109,13 +109,17 @@ impl Expansion {
         let max_len = self.remaining.end - self.remaining.start;
         let left = match entry {
             DeltaEntry::Raw(length) if (1..=max_len).contains(&length) => length,
-            DeltaEntry::Raw(_) => return Err(malformed("has a raw entry with an invalid length")),
+            DeltaEntry::Raw(_) => {
+                return Err(malformed_delta_error(
+                    "has a raw entry with an invalid length",
+                ));
+            }
             DeltaEntry::Zeros
             | DeltaEntry::Inline(_)
             | DeltaEntry::Reference(..)
             | DeltaEntry::Frame(..) => {
                 if !self.remaining.start.is_multiple_of(chunk) {
-                    return Err(malformed(
+                    return Err(malformed_delta_error(
                         "has a chunk that does not start at a chunk boundary",
                     ));
                 }
@@ -127,7 +131,7 @@ impl Expansion {
         let piece = match entry {
             DeltaEntry::Zeros => Cache::zeros(left as usize),
             DeltaEntry::Reference(name, holder) => {
-                self.read_referenced(holder, Some((name, left as u32)))
+                self.read_referenced_chunk(holder, Some((name, left as u32)))
                     .await?
             }
             DeltaEntry::Frame(name, base) => {
@@ -152,19 +156,19 @@ impl Expansion {
     }
 
     async fn read_entry(&mut self) -> ApiResult<DeltaEntry> {
-        let unknown = || malformed("has an entry of an unknown type");
+        let unknown = || malformed_delta_error("has an entry of an unknown type");
         let first = *self.read_required(1).await?.first().ok_or_else(unknown)?;
         let length = DeltaEntry::remaining_len(first).ok_or_else(unknown)?;
-        let rest = self.read_more(Vec::new(), length).await?;
+        let rest = self.fill_to_length(Vec::new(), length).await?;
         DeltaEntry::decode(first, &rest).ok_or_else(unknown)
     }
 
     /// Reads the frame of the chunk at `index`, which has `len` bytes.
     async fn read_frame(&mut self, index: u32, len: u32) -> ApiResult<Bytes> {
-        let header = self.read_more(Vec::new(), batch::HEADER_BYTES).await?;
-        let frame_len =
-            batch::frame_len(&header, index, len).map_err(|_| malformed("has an invalid frame"))?;
-        Ok(self.read_more(header, frame_len).await?.into())
+        let header = self.fill_to_length(Vec::new(), batch::HEADER_BYTES).await?;
+        let frame_len = batch::frame_len(&header, index, len)
+            .map_err(|_| malformed_delta_error("has an invalid frame"))?;
+        Ok(self.fill_to_length(header, frame_len).await?.into())
     }
 
     /// Decodes and verifies a frame. A block delta in it is completed from the chunks of the image `base`.
@@ -176,7 +180,7 @@ impl Expansion {
         index: u32,
         len: u32,
     ) -> ApiResult<Bytes> {
-        let invalid = || malformed("has an invalid frame");
+        let invalid = || malformed_delta_error("has an invalid frame");
         if !batch::is_delta(&frame) {
             let decode = move || {
                 batch::decode(&frame, index, len)
@@ -195,7 +199,7 @@ impl Expansion {
             let read_base = move |index: u32| async move {
                 let address = ChunkAddress { image: base, index };
                 let mut expansion = this.lock().await;
-                expansion.read_referenced(address, None).await
+                expansion.read_referenced_chunk(address, None).await
             };
             batch::rebuild(frame, index, len, name, read_base).await
         };
@@ -222,13 +226,15 @@ impl Expansion {
         } else if let Some((name, hasher)) = entry.verifier
             && hasher.finish() != name.0
         {
-            return Err(malformed("has a chunk that does not match its digest"));
+            return Err(malformed_delta_error(
+                "has a chunk that does not match its digest",
+            ));
         }
         Ok(piece)
     }
 
     /// Reads a chunk of another image. It must have the `expected` digest and length, if they are given.
-    async fn read_referenced(
+    async fn read_referenced_chunk(
         &mut self,
         at: ChunkAddress,
         expected: Option<(ChunkName, u32)>,
@@ -237,7 +243,8 @@ impl Expansion {
         // Use the same error whether the image is missing, is forbidden to the caller, or has different content.
         let not_held = || ApiError::conflict(format!("image {image} has no such chunk {index}"));
         if !matches!(&self.last_source, Some(reader) if reader.locations.image == image) {
-            self.last_source = open_source(&self.app, &self.context, &self.headers, image).await?;
+            self.last_source =
+                open_delta_source_image(&self.app, &self.context, &self.headers, image).await?;
         }
         let reader = self.last_source.clone().ok_or_else(not_held)?;
         let manifest = &reader.digests.manifest;
@@ -253,7 +260,7 @@ impl Expansion {
     }
 
     /// Appends bytes of the delta to `bytes` until it has `len`.
-    async fn read_more(&mut self, mut bytes: Vec<u8>, len: usize) -> ApiResult<Vec<u8>> {
+    async fn fill_to_length(&mut self, mut bytes: Vec<u8>, len: usize) -> ApiResult<Vec<u8>> {
         while bytes.len() < len {
             let piece = self.read_required(len - bytes.len()).await?;
             bytes.extend_from_slice(&piece);
@@ -263,17 +270,17 @@ impl Expansion {
 
     /// Reads between 1 and `max_len` bytes of the delta. Fails at the end of the body.
     async fn read_required(&mut self, max_len: usize) -> ApiResult<Bytes> {
-        let piece = self.read(max_len).await?;
-        piece.ok_or_else(|| malformed("ends before the last chunk is complete"))
+        let piece = self.read_delta_bytes(max_len).await?;
+        piece.ok_or_else(|| malformed_delta_error("ends before the last chunk is complete"))
     }
 
     /// Reads up to `max_len` bytes of the delta, or returns `None` at the end of the body.
-    async fn read(&mut self, max_len: usize) -> ApiResult<Option<Bytes>> {
+    async fn read_delta_bytes(&mut self, max_len: usize) -> ApiResult<Option<Bytes>> {
         while self.unread.is_empty() {
             let Some(frame) = self.entries.frame().await else {
                 return Ok(None);
             };
-            let frame = frame.map_err(|_| malformed("was interrupted"))?;
+            let frame = frame.map_err(|_| malformed_delta_error("was interrupted"))?;
             self.unread = frame.into_data().unwrap_or_default();
         }
         Ok(Some(self.unread.split_to(max_len.min(self.unread.len()))))
@@ -281,7 +288,7 @@ impl Expansion {
 }
 
 /// Returns a reader for an image that a delta refers to, or `None` if the caller may not use it.
-async fn open_source(
+async fn open_delta_source_image(
     app: &Arc<ApiState>,
     context: &Arc<Context>,
     headers: &HeaderMap,
@@ -316,6 +323,6 @@ fn unreadable_source_error(image: ImageId, cause: impl std::fmt::Display) -> Api
     ApiError::unavailable(format!("image {image} cannot be read now: {cause}"))
 }
 
-fn malformed(what: &str) -> ApiError {
+fn malformed_delta_error(what: &str) -> ApiError {
     ApiError::bad_request(format!("the delta {what}"))
 }

@@ -14,12 +14,12 @@ use glimpse_registry::image::{Image, Visibility};
 use http::request::Parts;
 use serde_json::json;
 
-use super::{batch, edges::EdgeApiState, find_downloadable};
+use super::{edges::EdgeApiState, find_downloadable, serve_chunk_batch};
 use crate::{ApiResult, authorize, concurrency, responses, state::ApiState};
 
 /// Returns a hold that is valid for at least half of `api.hold_ttl`. All callers of a project share it, so a boot on
 /// many hosts costs one write for each node at most.
-pub(crate) async fn grant(
+pub(crate) async fn grant_image_hold(
     app: &Arc<ApiState>,
     edges: &EdgeApiState,
     context: &Context,
@@ -58,13 +58,13 @@ pub(crate) async fn grant(
 
 /// Serves chunks like `GET .../chunks`. The token from `POST .../hold` replaces authentication and the policy check.
 /// The read counts against the project that took the hold.
-pub(crate) async fn chunks(
+pub(crate) async fn serve_held_chunks(
     app: &Arc<ApiState>,
     edges: &Arc<EdgeApiState>,
     id: &str,
     request: &Parts,
 ) -> ApiResult {
-    let held = find_held(app, id, request).await?;
+    let held = find_held_image(app, id, request).await?;
     let (hold, image) =
         held.ok_or_else(|| ApiError::forbidden("The hold is unknown or has expired."))?;
     let context = Context {
@@ -74,7 +74,7 @@ pub(crate) async fn chunks(
     batch::send_chunks(app, edges, &context, &image, request, None).await
 }
 
-async fn find_held(
+async fn find_held_image(
     app: &ApiState,
     id: &str,
     request: &Parts,

@@ -34,13 +34,13 @@ use crate::{
     transfer::image_data::{self, UploadTarget, reject_unread_body},
 };
 
-pub(crate) use self::{batch::batch, events::events, expansion::Expansion};
+pub(crate) use self::{batch::serve_chunk_batch, events::events, expansion::Expansion};
 
 const SIZE_HEADER: &str = "x-openstack-image-size";
 
 /// `GET .../manifest`: returns the encoded manifest. The `ETag` is the manifest's digest, which is also the `ETag` of
 /// the image data. Every successful response also says that the node accepts block deltas in uploads.
-pub(crate) async fn manifest(
+pub(crate) async fn serve_image_manifest(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
@@ -58,7 +58,7 @@ pub(crate) async fn manifest(
     let _slot = download_slot(app, context)?;
     let known = app.data.manifests.get_or_build(&image, app).await?;
     let mut response =
-        responses::budgeted_json(app.memory.reservation(), known.manifest.encode().1)?;
+        responses::budgeted_json_response(app.memory.reservation(), known.manifest.encode().1)?;
     let headers = response.headers_mut();
     let media = HeaderValue::from_static("application/octet-stream");
     headers.insert(header::CONTENT_TYPE, media);
@@ -68,7 +68,7 @@ pub(crate) async fn manifest(
 }
 
 /// `PUT .../delta`: expands a delta (see `glimpse_protocol::delta`) and stores the result like a regular upload.
-pub(crate) async fn delta(
+pub(crate) async fn receive_delta_upload(
     app: &Arc<ApiState>,
     context: &Arc<Context>,
     id: &str,
@@ -81,7 +81,8 @@ pub(crate) async fn delta(
         None => Err(ApiError::bad_request(format!("{SIZE_HEADER} is required"))),
         size => Ok(size),
     });
-    let accepted = image_data::accept_upload(app, context, id, &headers, size, UploadTarget::Store);
+    let accepted =
+        image_data::check_upload_before_body(app, context, id, &headers, size, UploadTarget::Store);
     let accepted = match accepted.await {
         Ok(accepted) => accepted,
         Err(error) => return reject_unread_body(app, context, error, body, expects_continue),

@@ -15,32 +15,36 @@ use super::tickets::{signing_key, unix_seconds};
 const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
 
 /// Returns today's subscriber key for `project`.
-pub(super) fn issue(view: &View, project: &str) -> Option<HeaderValue> {
-    let signature = sign(view, project, unix_seconds() / SECONDS_PER_DAY)?;
+pub(super) fn issue_subscriber_key(view: &View, project: &str) -> Option<HeaderValue> {
+    let signature = sign_subscriber_key(view, project, unix_seconds() / SECONDS_PER_DAY)?;
     HeaderValue::try_from(format!("{signature}.{project}")).ok()
 }
 
 /// Returns the projects for which the request carries a valid subscriber key.
-pub(super) fn projects<'a>(view: &View, headers: &'a HeaderMap) -> Vec<&'a str> {
+pub(super) fn verified_subscriber_projects<'a>(
+    view: &View,
+    headers: &'a HeaderMap,
+) -> Vec<&'a str> {
     // A proxy may have joined the header's values with commas.
     let values = headers.get_all(SUBSCRIBER).into_iter();
     let keys = values.flat_map(|value| value.to_str().unwrap_or_default().split(','));
     let keys = keys.take(MAX_SUBSCRIBER_KEYS);
-    keys.filter_map(|key| verify(view, key.trim())).collect()
+    keys.filter_map(|key| verify_subscriber_key(view, key.trim()))
+        .collect()
 }
 
 /// Returns the project of a valid key.
-fn verify<'a>(view: &View, key: &'a str) -> Option<&'a str> {
+fn verify_subscriber_key<'a>(view: &View, key: &'a str) -> Option<&'a str> {
     let (signature, project) = key.split_once('.')?;
     let signature = Hash::from_hex(signature).ok()?;
     let today = unix_seconds() / SECONDS_PER_DAY;
     // Accept tomorrow's key too, because the clock of the node that issued it may be ahead.
     (today.saturating_sub(1)..=today + 1)
-        .any(|day| sign(view, project, day) == Some(signature))
+        .any(|day| sign_subscriber_key(view, project, day) == Some(signature))
         .then_some(project)
 }
 
-fn sign(view: &View, project: &str, day: u64) -> Option<Hash> {
+fn sign_subscriber_key(view: &View, project: &str, day: u64) -> Option<Hash> {
     let key = signing_key(view, "glimpse 2026 event subscriber v1")?;
     let mut signature = Hasher::new_keyed(&key);
     signature.update(&day.to_le_bytes());

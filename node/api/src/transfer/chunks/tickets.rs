@@ -19,12 +19,12 @@ use crate::state::ApiState;
 const KEY_NOTE: &str = "tickets/key";
 
 /// Returns whether the client requested a ticket and the chunk API is enabled.
-pub(crate) fn is_requested(app: &ApiState, headers: &HeaderMap) -> bool {
+pub(crate) fn is_ticket_requested(app: &ApiState, headers: &HeaderMap) -> bool {
     headers.get(HEADER).is_some_and(|value| value == "?1") && app.config.api.chunks
 }
 
 /// Returns the header that tells an edge whether all callers see the same properties. It needs no chunk API.
-pub(crate) fn protection_header(
+pub(crate) fn property_protection_header(
     app: &ApiState,
     headers: &HeaderMap,
 ) -> Option<(HeaderName, HeaderValue)> {
@@ -34,7 +34,7 @@ pub(crate) fn protection_header(
 }
 
 /// Creates the cluster's secret key for computing tickets, unless it exists. Downloads carry no ticket without it.
-pub(crate) async fn ensure_key(registry: &Registry, edges: &EdgeApiState) {
+pub(crate) async fn ensure_ticket_key(registry: &Registry, edges: &EdgeApiState) {
     if registry.has_note(KEY_NOTE).unwrap_or(true) {
         return;
     }
@@ -123,7 +123,7 @@ impl TicketIssuer {
         // Without authentication all callers are in one project, to which no limit per project applies.
         let has_projects = app.config.auth.has_project_shares();
         let project = HeaderValue::from_str(context.project_id.as_deref().unwrap_or_default());
-        let subscriber = subscribers::issue(
+        let subscriber = subscribers::issue_subscriber_key(
             &self.view,
             context.project_id.as_deref().unwrap_or_default(),
         );

@@ -4,7 +4,7 @@ use super::*;
 use crate::policy::{SyntaxError, Target, check::Check, language};
 
 fn parse(text: &str) -> Result<Check, SyntaxError> {
-    language::parse(text, &mut |_| 0)
+    language::parse_rule_text(text, &mut |_| 0)
 }
 
 /// Evaluates a rule for all eight combinations of the roles a, b and c. Bit 0 of the index stands for role a.
@@ -256,7 +256,7 @@ fn role_matching_ignores_unicode_case() {
 }
 
 #[test]
-fn nesting_is_bounded() {
+fn policy_rule_nesting_is_bounded() {
     let deep = |n: usize| format!("{}role:a{}", "(".repeat(n), ")".repeat(n));
     assert!(parse(&deep(language::MAX_DEPTH - 1)).is_ok());
     assert_eq!(parse(&deep(language::MAX_DEPTH)), Err(SyntaxError::TooDeep));

@@ -26,7 +26,7 @@ fn set_all_actions(value: &str) -> String {
 }
 
 #[test]
-fn first_matching_section_decides() {
+fn first_matching_protection_section_decides() {
     let text = format!(
         "# as shipped\n[^x_.*]\ncreate = Admin, member\nread: @\nupdate = admin,\n  billing\ndelete =\n\
          [x_secret]\n{}[color|colour]\n{}[os_glance_mine]\n{}",

@@ -5,7 +5,9 @@ use crate::from_glance::{ini::DEFAULT, options::Options, substitute::Error, type
 
 fn parse_options(text: &str) -> Options {
     let mut options = Options::default();
-    options.read(&format!("[DEFAULT]\n{text}")).unwrap();
+    options
+        .merge_ini_text(&format!("[DEFAULT]\n{text}"))
+        .unwrap();
     options
 }
 
@@ -79,7 +81,7 @@ fn reference_expansion_is_bounded() {
     );
     for text in [format!("a = {}", large.repeat(7)), "a = 1\n".repeat(5001)] {
         Options::default()
-            .read(&format!("[g]\n{text}"))
+            .merge_ini_text(&format!("[g]\n{text}"))
             .unwrap_err();
     }
 }
@@ -89,7 +91,9 @@ fn repeated_keys_add_up_across_files() {
     let mut options = parse_options("[oslo_policy]\npolicy_dirs = a\npolicy_dirs = b\n");
     assert_eq!(options.values("oslo_policy", "policy_dirs"), ["a", "b"]);
     assert_eq!(options.get("oslo_policy", "policy_dirs").unwrap(), "b");
-    options.read("[oslo_policy]\npolicy_dirs = c\n").unwrap();
+    options
+        .merge_ini_text("[oslo_policy]\npolicy_dirs = c\n")
+        .unwrap();
     assert_eq!(
         options.values("oslo_policy", "policy_dirs"),
         ["a", "b", "c"]
@@ -101,7 +105,9 @@ fn deprecated_name_overrides_only_earlier_files() {
     let mut options =
         parse_options("[task]\ntask_time_to_live = 1\n[DEFAULT]\ntask_time_to_live = 2");
     assert_eq!(options.get("task", "task_time_to_live").unwrap(), "1");
-    options.read("[DEFAULT]\ntask_time_to_live = 3").unwrap();
+    options
+        .merge_ini_text("[DEFAULT]\ntask_time_to_live = 3")
+        .unwrap();
     assert_eq!(options.get("task", "task_time_to_live").unwrap(), "3");
 }
 
@@ -136,7 +142,7 @@ fn syntax_errors_show_only_line_number() {
         ("  a = 1\n", 1),
         ("[g]\n= 1\n", 2),
     ] {
-        let error = Options::default().read(text).unwrap_err();
+        let error = Options::default().merge_ini_text(text).unwrap_err();
         assert_eq!(error.line, line, "{text}");
         assert!(!error.to_string().contains("secret"));
     }

@@ -25,7 +25,7 @@ use tokio::{sync::mpsc, task::spawn_blocking};
 use super::{header::Head, name::SnapshotName};
 use crate::{
     plane::DataPlane,
-    stores::{reserved_bytes, server},
+    stores::{bytes_to_keep_free, server},
 };
 
 /// The size of the pieces in which a snapshot is written.
@@ -87,7 +87,7 @@ impl Destination {
         let files = FileStore::open(file::Config {
             // Image locations may contain credentials.
             file_mode: Some(0o600),
-            keep_free: reserved_bytes(config, path, &config.node.data_dir),
+            keep_free: bytes_to_keep_free(config, path, &config.node.data_dir),
             ..file::Config::new(path)
         })?;
         let store = Arc::new(files);

@@ -374,7 +374,7 @@ async fn size_cap_is_exact() {
 }
 
 #[tokio::test]
-async fn each_interruption_yields_its_error() {
+async fn interrupted_upload_reports_specific_cause() {
     let mut cut = PipelineRun::from_frames(ten_frames(100));
     cut.end = End::Cut;
     let error = cut.run().await.unwrap_err();

@@ -24,22 +24,26 @@ use rustix::{
 
 use crate::nova::{
     Nova,
-    base::{disk_usage, if_exists},
+    base::{disk_usage, not_found_as_none},
 };
 
 /// Creates the backing file and the map of an image, or repairs them after a crash or a reboot.
-pub(super) fn prepare(nova: &Nova, name: ImageName, size: u64) -> io::Result<ChunkMap> {
+pub(super) fn prepare_backing_and_map(
+    nova: &Nova,
+    name: ImageName,
+    size: u64,
+) -> io::Result<ChunkMap> {
     let layout = &nova.layout;
-    let has_file = exists(layout, name, size)?;
-    if has_file && let Some(map) = open_map(layout, name, size)? {
+    let has_file = backing_file_exists(layout, name, size)?;
+    if has_file && let Some(map) = open_chunk_map(layout, name, size)? {
         return Ok(map);
     }
     // A new file needs a new map. A guest may still have the old file open, and would take its holes for data.
-    if_exists(fs::remove_file(layout.chunk_map(name)))?;
+    not_found_as_none(fs::remove_file(layout.chunk_map(name)))?;
     let map = ChunkMap::create(layout, name, size)?;
     if !has_file {
         let path = layout.backing_file(name);
-        if_exists(fs::remove_file(&path))?;
+        not_found_as_none(fs::remove_file(&path))?;
         let file = layout.open(&path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
         nova.base.set_nova_file_mode(&file)?;
         file.set_len(size)?;
@@ -49,8 +53,8 @@ pub(super) fn prepare(nova: &Nova, name: ImageName, size: u64) -> io::Result<Chu
 }
 
 /// Returns an image's map, or `None` if it is missing or damaged. Empties a map from another boot.
-fn open_map(layout: &Layout, name: ImageName, size: u64) -> io::Result<Option<ChunkMap>> {
-    let map = match if_exists(ChunkMap::open(layout, name)) {
+fn open_chunk_map(layout: &Layout, name: ImageName, size: u64) -> io::Result<Option<ChunkMap>> {
+    let map = match not_found_as_none(ChunkMap::open(layout, name)) {
         Err(cause) if cause.kind() == io::ErrorKind::InvalidData => None,
         opened => opened?.filter(|map| map.size() == size),
     };
@@ -63,8 +67,8 @@ fn open_map(layout: &Layout, name: ImageName, size: u64) -> io::Result<Option<Ch
 }
 
 /// Returns true if the image has a backing file of the right size.
-pub(super) fn exists(layout: &Layout, name: ImageName, size: u64) -> io::Result<bool> {
-    let metadata = if_exists(fs::symlink_metadata(layout.backing_file(name)))?;
+pub(super) fn backing_file_exists(layout: &Layout, name: ImageName, size: u64) -> io::Result<bool> {
+    let metadata = not_found_as_none(fs::symlink_metadata(layout.backing_file(name)))?;
     Ok(metadata.is_some_and(|metadata| metadata.is_file() && metadata.len() == size))
 }
 
@@ -77,7 +81,7 @@ pub(super) struct BackingFile {
 }
 
 impl BackingFile {
-    /// Opens the files that [`prepare`] has made.
+    /// Opens the files that [`prepare_backing_and_map`] has made.
     pub(super) fn open(layout: &Layout, name: ImageName) -> io::Result<Self> {
         let file = layout.open(&layout.backing_file(name), OFlags::RDWR)?;
         let map = ChunkMap::open(layout, name)?;
@@ -140,7 +144,7 @@ impl BackingFile {
             return self.write_zeros(index..index + 1);
         }
         self.file.write_all_at(chunk, chunk_offset(index))?;
-        self.set(index, ChunkState::Data)
+        self.set_chunk_state(index, ChunkState::Data)
     }
 
     fn write_zeros(&self, run: Range<u32>) -> io::Result<()> {
@@ -153,7 +157,7 @@ impl BackingFile {
                         .write_all_at(&Cache::zeros(found.len()), chunk_offset(index))?;
                 }
             }
-            self.set(index, ChunkState::Zero)?;
+            self.set_chunk_state(index, ChunkState::Zero)?;
         }
         Ok(())
     }
@@ -171,7 +175,7 @@ impl BackingFile {
     }
 
     /// Changes a chunk's entry in the map.
-    pub(super) fn set(&self, index: u32, state: ChunkState) -> io::Result<()> {
+    pub(super) fn set_chunk_state(&self, index: u32, state: ChunkState) -> io::Result<()> {
         self.map.set(index, state)?;
         if let Some(present) = self.present.get(index as usize) {
             present.store(state != ChunkState::Missing, Ordering::Release);

@@ -46,7 +46,9 @@ const MAX_READ_AHEAD_CHUNKS: u32 = 8;
 const MAX_READ_AHEAD_FETCHES: usize = 32;
 
 /// Runs `serve` for each connection. Connections beyond `max_connections` wait in the socket's backlog.
-pub(super) async fn accept<F: Future<Output = io::Result<()>> + Send + 'static>(
+pub(super) async fn accept_mount_connections<
+    F: Future<Output = io::Result<()>> + Send + 'static,
+>(
     socket: SocketFile,
     max_connections: usize,
     serve: impl Fn(TcpStream) -> F,
@@ -70,7 +72,7 @@ pub(super) async fn accept<F: Future<Output = io::Result<()>> + Send + 'static>(
 }
 
 /// Serves one connection until the mount closes it. `find` looks up the image that the mount names.
-pub(super) async fn serve(
+pub(super) async fn serve_mount_connection(
     mut stream: TcpStream,
     find: impl FnOnce(ImageName) -> Option<Arc<LazyImage>>,
     boots: &BootHistory,
@@ -90,7 +92,7 @@ pub(super) async fn serve(
         chunk_len(image.size(), 0)
     };
     let opened = tokio::select! {
-        opened = image.open() => opened,
+        opened = image.wait_until_readable() => opened,
         never = report_progress(&image) => match never {},
         // During an outage, abandoned opens would otherwise use up the connections.
         () = wait_until_closed(&stream, &image) => return Ok(()),
@@ -103,7 +105,7 @@ pub(super) async fn serve(
     }
     boot.add_wait(began.elapsed(), bytes);
     stream.write_all(&Answer::Opened.encode()).await?;
-    answer_requests(stream, &image, filler, &boot).await
+    answer_chunk_requests(stream, &image, filler, &boot).await
 }
 
 /// Keeps the mount from failing an open while data arrives over a slow link. The mount limits the total time.
@@ -130,25 +132,25 @@ async fn wait_until_closed(stream: &TcpStream, image: &LazyImage) {
         |message: &[u8; MESSAGE_LEN]| matches!(Request::decode(*message), Ok(Request::Need(_)));
     while stream.peek(messages.as_flattened_mut()).await.is_ok()
         && !messages.iter().any(is_need)
-        && is_open(stream).await
+        && is_connection_open(stream).await
     {
         sleep(PROGRESS_INTERVAL).await;
     }
     let closed = async {
-        while is_open(stream).await {
+        while is_connection_open(stream).await {
             sleep(PROGRESS_INTERVAL).await;
         }
     };
     image.shared.waits.track(closed).await;
 }
 
-async fn is_open(stream: &TcpStream) -> bool {
+async fn is_connection_open(stream: &TcpStream) -> bool {
     let ready = stream.ready(Interest::READABLE).await;
     ready.is_ok_and(|ready| !ready.is_read_closed())
 }
 
 /// Answers requests for the chunks of an image. `filler` is `None` if the image is complete.
-async fn answer_requests(
+async fn answer_chunk_requests(
     stream: TcpStream,
     image: &LazyImage,
     filler: Option<Arc<Filler>>,

@@ -97,7 +97,7 @@ impl Filler {
             Some(image) => image,
             None => {
                 login
-                    .retry(|_| nova.open_reader(name, Priority::Boot))
+                    .retry_transient_failures(|_| nova.open_reader(name, Priority::Boot))
                     .await?
                     .image
             }
@@ -143,23 +143,27 @@ impl Filler {
 
     fn is_known_zero(&self, index: u32) -> bool {
         match &self.translation {
-            Some(translation) => translation::is_zero(&translation.disk, &self.image, index),
+            Some(translation) => {
+                translation::is_raw_chunk_zero(&translation.disk, &self.image, index)
+            }
             None => self.image.is_zero(index),
         }
     }
 
-    /// Returns the disk space that [`Self::reserve`] allocates.
+    /// Returns the disk space that [`Self::reserve_disk_space`] allocates.
     pub(super) fn needed_bytes(&self) -> u64 {
         match &self.translation {
-            Some(translation) => translation::needed_bytes(&translation.disk, &self.image),
+            Some(translation) => {
+                translation::translation_disk_bytes(&translation.disk, &self.image)
+            }
             None => self.image.needed_bytes(),
         }
     }
 
     /// Allocates all disk space that filling needs. Blocks on disk I/O.
-    pub(super) fn reserve(&self) -> io::Result<()> {
+    pub(super) fn reserve_disk_space(&self) -> io::Result<()> {
         if let Some(translation) = &self.translation {
-            translation.reserve()?;
+            translation.reserve_digest_space()?;
         }
         self.backing.reserve(|index| self.is_known_zero(index))
     }
@@ -221,7 +225,7 @@ impl Filler {
         disk_format: &str,
     ) -> Result<Bytes, LazyError> {
         let has_first = |filler: &Self| {
-            if filler.backing.has_chunk(0) || filler.can_recover(0)? {
+            if filler.backing.has_chunk(0) || filler.can_recover_chunk(0)? {
                 filler.backing.read(0).map(Some)
             } else {
                 Ok(None)
@@ -231,7 +235,7 @@ impl Filler {
             Some(chunk) => chunk,
             None => self.fetch(0, Priority::Boot).await?,
         };
-        match format::check_first_chunk(&self.nova.plane.config, disk_format, &chunk) {
+        match format::check_first_chunk_format(&self.nova.plane.config, disk_format, &chunk) {
             Ok(()) => Ok(chunk),
             Err(reason) => Err(self.record_failure(LazyError::BadData(reason.0)).await),
         }
@@ -263,15 +267,18 @@ impl Filler {
         Ok(())
     }
 
-    fn can_recover(&self, index: u32) -> io::Result<bool> {
+    fn can_recover_chunk(&self, index: u32) -> io::Result<bool> {
         Ok(self.is_resumed && self.matches_digest(index)?)
     }
 
     /// Adds a chunk to the map if an earlier run has left it in the file. Returns true if it has.
     async fn recover_chunk(self: &Arc<Self>, index: u32) -> bool {
         let recover = move |filler: &Self| {
-            if filler.can_recover(index)? {
-                filler.backing.set(index, ChunkState::Data).map(|()| true)
+            if filler.can_recover_chunk(index)? {
+                filler
+                    .backing
+                    .set_chunk_state(index, ChunkState::Data)
+                    .map(|()| true)
             } else {
                 Ok(false)
             }
@@ -304,11 +311,13 @@ impl Filler {
     ) -> Result<Bytes, LazyError> {
         let fetch = |source: u32| self.fetch_source(source, priority);
         let stored = translation.disk.fetch_clusters(index, &fetch).await?;
-        let translate =
-            move |translation: &Translation| match translation.disk.translate(index, &stored) {
-                Ok(chunk) => translation.save_digest(index, &chunk).map(|()| Ok(chunk)),
-                Err(cause) => Ok(Err(LazyError::from(cause))),
-            };
+        let translate = move |translation: &Translation| match translation
+            .disk
+            .assemble_raw_chunk(index, &stored)
+        {
+            Ok(chunk) => translation.save_digest(index, &chunk).map(|()| Ok(chunk)),
+            Err(cause) => Ok(Err(LazyError::from(cause))),
+        };
         retry_on_disk(self.name.id, Arc::clone(translation), translate).await
     }
 
@@ -319,7 +328,7 @@ impl Filler {
     }
 
     /// Returns the place that the fetches of a source chunk with a hold's token share.
-    fn held_chunk(&self, index: u32) -> SharedChunk {
+    fn shared_hold_fetch(&self, index: u32) -> SharedChunk {
         let mut chunks = self.held_chunks.lock();
         if let Some((_, chunk)) = chunks.iter().find(|(held, _)| *held == index) {
             return Arc::clone(chunk);
@@ -340,16 +349,16 @@ impl Filler {
         let reader = |caller: Arc<Caller>| self.reader(&caller, priority);
         if !self.needs_hold.load(Ordering::Relaxed) || self.is_cached(index) {
             let attempt = |caller| self.try_fetch(reader(caller), index);
-            match self.login.retry(attempt).await {
+            match self.login.retry_transient_failures(attempt).await {
                 Err(LazyError::Denied(_)) if self.hold.lock().is_some() => {}
                 fetched => return fetched,
             }
         }
         let token = self.hold.lock().as_ref().map(|hold| hold.token.clone());
         let token = token.unwrap_or_default();
-        let attempt = |caller| hold::fetch(reader(caller), &token, index);
-        let shared = self.held_chunk(index);
-        let fetch = self.login.retry(attempt);
+        let attempt = |caller| hold::fetch_held_chunk(reader(caller), &token, index);
+        let shared = self.shared_hold_fetch(index);
+        let fetch = self.login.retry_transient_failures(attempt);
         let fetched = shared.get_or_try_init(|| fetch).await.cloned();
         self.needs_hold.store(fetched.is_ok(), Ordering::Relaxed);
         fetched

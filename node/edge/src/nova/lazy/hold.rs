@@ -51,7 +51,7 @@ impl Hold {
 }
 
 /// Requests a hold. Waits for at most `edge.health_timeout`.
-pub(super) async fn request(nova: &Nova, id: ImageId) -> Result<Hold, AccountError> {
+pub(super) async fn request_image_hold(nova: &Nova, id: ImageId) -> Result<Hold, AccountError> {
     let path = &format!("/v2/images/{id}/glimpse/v1/hold");
     let send = nova.with_login(|caller: Arc<Caller>| async move {
         let make = || caller.request(Method::POST, path);
@@ -67,7 +67,11 @@ pub(super) async fn request(nova: &Nova, id: ImageId) -> Result<Hold, AccountErr
 }
 
 /// Fetches and verifies a chunk of a held image. It does not enter the chunk cache, which serves other clients.
-pub(super) async fn fetch(reader: Reader, token: &str, index: u32) -> Result<Bytes, AccountError> {
+pub(super) async fn fetch_held_chunk(
+    reader: Reader,
+    token: &str,
+    index: u32,
+) -> Result<Bytes, AccountError> {
     let (image, upstream) = (&reader.image, &reader.plane.upstream);
     let path = format!("/v2/images/{}/glimpse/v1/hold/chunks?at={index}", image.id);
     let make = || {

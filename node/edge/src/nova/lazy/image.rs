@@ -187,16 +187,18 @@ impl LazyImage {
     /// Goes on with an image that an earlier run did not complete.
     pub(super) fn resume(self: &Arc<Self>) {
         if self.is_reserved() {
-            self.start();
+            self.start_fill_task();
         }
     }
 
     /// Waits until the image's chunks can be served. Returns `None` for a complete image, which needs no filler.
-    pub(super) async fn open(self: &Arc<Self>) -> Result<Option<Arc<Filler>>, LazyError> {
+    pub(super) async fn wait_until_readable(
+        self: &Arc<Self>,
+    ) -> Result<Option<Arc<Filler>>, LazyError> {
         if self.is_withdrawn() && matches!(self.phase(), Phase::Idle) && !self.is_reserved() {
             return Err(LazyError::Withdrawn);
         }
-        self.start();
+        self.start_fill_task();
         let mut changes = self.phase.subscribe();
         loop {
             let phase = changes.borrow_and_update().clone();
@@ -212,7 +214,7 @@ impl LazyImage {
     }
 
     /// Starts the image's task, unless it is running or has nothing left to try.
-    fn start(self: &Arc<Self>) {
+    fn start_fill_task(self: &Arc<Self>) {
         let is_reserved = self.is_reserved();
         let starts = self.phase.send_if_modified(|phase| {
             let starts = matches!(phase, Phase::Idle)
@@ -268,17 +270,17 @@ impl LazyImage {
         let first_chunk = first_chunk?;
         if !is_resumed {
             let filler = Arc::clone(&filler);
-            self.retry_disk_io(move |image| image.reserve(&filler))
+            self.retry_disk_io(move |image| image.reserve_disk_space(&filler))
                 .await?;
         }
         filler.store_first_and_zero_chunks(first_chunk).await;
         self.phase.send_replace(Phase::Filling(Arc::clone(&filler)));
         tokio::select! {
-            completed = filler.complete() => completed?,
+            completed = filler.fill_and_verify() => completed?,
             cause = filler.bad_data.wait() => return Err(cause.clone()),
             never = self.renew_hold_periodically(&filler, renewal) => match never {},
         }
-        self.retry_disk_io(|image| image.save(Stage::Complete))
+        self.retry_disk_io(|image| image.save_stage(Stage::Complete))
             .await;
         self.retry_disk_io(Self::remove_translation_file).await;
         self.phase.send_replace(Phase::Complete);
@@ -303,7 +305,7 @@ impl LazyImage {
         let nova = &self.shared.nova;
         let id = self.name.id;
         let granted = match filler.image.fetch_method() {
-            FetchMethod::Chunks => hold::request(nova, id)
+            FetchMethod::Chunks => hold::request_image_hold(nova, id)
                 .await
                 .map_err(|cause| cause.to_string()),
             FetchMethod::Ranges | FetchMethod::Whole => Err("it has no chunk API".to_owned()),

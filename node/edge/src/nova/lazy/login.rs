@@ -66,7 +66,7 @@ impl ImageLogin {
     }
 
     /// Runs `work` until it succeeds, or fails for a reason that will not pass.
-    pub(super) async fn retry<T, F: Future<Output = Result<T, AccountError>>>(
+    pub(super) async fn retry_transient_failures<T, F: Future<Output = Result<T, AccountError>>>(
         &self,
         work: impl Fn(Arc<Caller>) -> F,
     ) -> Result<T, LazyError> {
@@ -90,7 +90,7 @@ impl ImageLogin {
                         Err(_) => {}
                     }
                 }
-                AccountError::Edge(cause) if is_final(cause) => {
+                AccountError::Edge(cause) if is_permanent_failure(cause) => {
                     return Err(LazyError::Denied(cause.clone()));
                 }
                 AccountError::Edge(_) | AccountError::Login => {}
@@ -136,7 +136,7 @@ impl ImageLogin {
 }
 
 /// Returns true if the edge cannot expect to get an image's data after this failure.
-pub(super) fn is_final(failure: &EdgeError) -> bool {
+pub(super) fn is_permanent_failure(failure: &EdgeError) -> bool {
     (failure.is_permanent() && *failure != EdgeError::UpstreamStatus(StatusCode::UNAUTHORIZED))
         || *failure == EdgeError::UpstreamStatus(StatusCode::NO_CONTENT)
 }

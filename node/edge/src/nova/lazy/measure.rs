@@ -14,7 +14,7 @@ use crate::{
     nova::{
         Nova, blocking,
         catalog::Offer,
-        format::{QCOW2, RAW, check_first_chunk},
+        format::{QCOW2, RAW, check_first_chunk_format},
         qcow2::Disk,
     },
     upstream::Priority,
@@ -30,7 +30,10 @@ pub(super) struct Measurement {
 }
 
 /// Authorizes the edge's login for an image, and measures the image.
-pub(super) async fn measure(nova: &Nova, offer: &Offer) -> Result<Measurement, OfferError> {
+pub(super) async fn measure_image_sizes(
+    nova: &Nova,
+    offer: &Offer,
+) -> Result<Measurement, OfferError> {
     let reader = nova.open_reader(offer.name, Priority::Prefetch).await?;
     if nova.plane.config.edge.unverified == Unverified::Hold && reader.image.verified_by().is_none()
     {
@@ -49,9 +52,9 @@ pub(super) async fn measure(nova: &Nova, offer: &Offer) -> Result<Measurement, O
 }
 
 async fn measure_raw_disk(reader: &Reader) -> Result<Measurement, OfferError> {
-    let fetch = |index: u32| fetch_source(reader, index);
+    let fetch = |index: u32| fetch_source_chunk(reader, index);
     let start = fetch(0).await?;
-    check_first_chunk(&reader.plane.config, QCOW2, &start)
+    check_first_chunk_format(&reader.plane.config, QCOW2, &start)
         .map_err(|cause| OfferError::Unsuitable(cause.0))?;
     let disk = Disk::load(reader.image.size(), &fetch).await?;
     let stored = disk.fetch_clusters(0, &fetch).await?;
@@ -59,19 +62,19 @@ async fn measure_raw_disk(reader: &Reader) -> Result<Measurement, OfferError> {
     let translate = move || {
         let measurement = Measurement {
             size: disk.size(),
-            needed: translation::needed_bytes(&disk, &image) + disk.table_chunk_bytes,
+            needed: translation::translation_disk_bytes(&disk, &image) + disk.table_chunk_bytes,
         };
-        Ok((disk.translate(0, &stored), measurement))
+        Ok((disk.assemble_raw_chunk(0, &stored), measurement))
     };
     let (first_chunk, measurement) = blocking(translate).await?;
     let first_chunk = first_chunk?;
     // The virtual disk could itself be an image with a backing file.
-    check_first_chunk(&reader.plane.config, RAW, &first_chunk)
+    check_first_chunk_format(&reader.plane.config, RAW, &first_chunk)
         .map_err(|cause| OfferError::Unsuitable(format!("after the conversion to raw: {cause}")))?;
     Ok(measurement)
 }
 
-async fn fetch_source(reader: &Reader, index: u32) -> Result<Bytes, OfferError> {
+async fn fetch_source_chunk(reader: &Reader, index: u32) -> Result<Bytes, OfferError> {
     // Every host would otherwise download all of every image, only to offer it.
     if reader.image.fetch_method() == FetchMethod::Whole {
         let reason = "a qcow2 image cannot be lazy if the upstream does not support ranges";

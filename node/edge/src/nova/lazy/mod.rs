@@ -81,7 +81,7 @@ impl From<Qcow2Error> for OfferError {
 
 impl From<EdgeError> for OfferError {
     fn from(cause: EdgeError) -> Self {
-        if login::is_final(&cause) {
+        if login::is_permanent_failure(&cause) {
             Self::Refused(cause.to_string())
         } else {
             Self::Unavailable(cause.to_string())
@@ -140,7 +140,9 @@ impl LazyImages {
 
     /// Binds the mount's socket. The returned future serves it and completes the images that have been used, until it
     /// is dropped. Only the edge's user and root can connect.
-    pub(super) fn bind(self: &Arc<Self>) -> io::Result<impl Future<Output = ()> + use<>> {
+    pub(super) fn bind_mount_socket(
+        self: &Arc<Self>,
+    ) -> io::Result<impl Future<Output = ()> + use<>> {
         let socket = SocketFile::bind(&self.shared.nova.layout.socket(), None)?;
         let lazy = Arc::clone(self);
         Ok(async move {
@@ -149,10 +151,13 @@ impl LazyImages {
             let max_connections = lazy.shared.nova.plane.config.edge.max_images;
             let serve = |stream| {
                 let lazy = Arc::clone(&lazy);
-                async move { connection::serve(stream, |name| lazy.get(name), &lazy.boots).await }
+                async move {
+                    connection::serve_mount_connection(stream, |name| lazy.get(name), &lazy.boots)
+                        .await
+                }
             };
             tokio::join!(
-                connection::accept(socket, max_connections, serve),
+                connection::accept_mount_connections(socket, max_connections, serve),
                 lazy.clean_up_loop()
             );
         })
@@ -171,7 +176,7 @@ impl LazyImages {
                 size: image.size(),
                 needed: 0,
             },
-            None => self.measure(offer).await?,
+            None => self.get_or_measure_sizes(offer).await?,
         };
         let lazy = Arc::clone(self);
         let offer = offer.clone();
@@ -195,14 +200,14 @@ impl LazyImages {
     }
 
     /// Returns the sizes of an image, and measures it if they are not known.
-    async fn measure(&self, offer: &Offer) -> Result<Measurement, OfferError> {
+    async fn get_or_measure_sizes(&self, offer: &Offer) -> Result<Measurement, OfferError> {
         let nova = &self.shared.nova;
         let name = offer.backing_name();
         let known = self.measurements.lock().get(&name).copied();
         if let Some(measurement) = known {
             return Ok(measurement);
         }
-        let measurement = measure::measure(nova, offer).boxed().await?;
+        let measurement = measure::measure_image_sizes(nova, offer).boxed().await?;
         let mut all = self.measurements.lock();
         if all.len() >= nova.plane.config.edge.max_images {
             all.clear();

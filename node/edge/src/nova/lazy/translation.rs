@@ -59,7 +59,7 @@ impl Translation {
     }
 
     /// Allocates the space for the digests, if the file system can.
-    pub(super) fn reserve(&self) -> io::Result<()> {
+    pub(super) fn reserve_digest_space(&self) -> io::Result<()> {
         let length = digest_area_bytes(self.disk.size());
         match fallocate(&*self.file, FallocateFlags::empty(), 0, length) {
             Err(Errno::OPNOTSUPP) => Ok(()),
@@ -69,8 +69,10 @@ impl Translation {
 
     /// Records the digest of a raw chunk that has just been translated.
     pub(super) fn save_digest(&self, index: u32, chunk: &[u8]) -> io::Result<()> {
-        self.file
-            .write_all_at(&self.digest(index, chunk), u64::from(index) * DIGEST_BYTES)
+        self.file.write_all_at(
+            &self.hash_chunk_with_sources(index, chunk),
+            u64::from(index) * DIGEST_BYTES,
+        )
     }
 
     /// Returns true if the backing file holds the translation of the source chunks whose digests the image has.
@@ -83,15 +85,16 @@ impl Translation {
             Err(cause) if cause.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
             read => read?,
         }
-        Ok(saved != [0; blake3::OUT_LEN] && saved == self.digest(index, &backing.read(index)?))
+        Ok(saved != [0; blake3::OUT_LEN]
+            && saved == self.hash_chunk_with_sources(index, &backing.read(index)?))
     }
 
     /// Hashes a raw chunk together with what it was made from. Without a manifest, an earlier run may have translated
     /// other bytes than those that later pass the check of the image's hash.
-    fn digest(&self, index: u32, chunk: &[u8]) -> [u8; blake3::OUT_LEN] {
+    fn hash_chunk_with_sources(&self, index: u32, chunk: &[u8]) -> [u8; blake3::OUT_LEN] {
         let mut hasher = blake3::Hasher::new();
         hasher.update(chunk);
-        for cluster in self.disk.clusters(index) {
+        for cluster in self.disk.data_clusters_in_chunk(index) {
             let entry = [
                 cluster.target.start as u64,
                 cluster.source.start,
@@ -146,16 +149,16 @@ impl ChunkCopy {
 }
 
 /// Returns true if a raw chunk is known to be zeros: it has no clusters, or only preallocated ones.
-pub(super) fn is_zero(disk: &Disk, image: &Image, index: u32) -> bool {
-    disk.clusters(index).iter().all(|cluster| {
+pub(super) fn is_raw_chunk_zero(disk: &Disk, image: &Image, index: u32) -> bool {
+    disk.data_clusters_in_chunk(index).iter().all(|cluster| {
         !cluster.is_compressed
             && overlapping_chunks(&cluster.source).all(|source| image.is_zero(source))
     })
 }
 
 /// Returns the disk space that the raw chunks and their digests need.
-pub(super) fn needed_bytes(disk: &Disk, image: &Image) -> u64 {
-    let data = (0..disk.chunk_count()).filter(|index| !is_zero(disk, image, *index));
+pub(super) fn translation_disk_bytes(disk: &Disk, image: &Image) -> u64 {
+    let data = (0..disk.chunk_count()).filter(|index| !is_raw_chunk_zero(disk, image, *index));
     let lengths = data.map(|index| u64::from(chunk_len(disk.size(), index)));
     lengths.sum::<u64>() + digest_area_bytes(disk.size())
 }

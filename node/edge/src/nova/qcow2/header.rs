@@ -74,7 +74,7 @@ impl Header {
     /// Parses the first chunk of a file of `file_size` bytes.
     pub(super) fn parse(start: &[u8], file_size: u64) -> Result<Self, Qcow2Error> {
         require(start.starts_with(MAGIC), Invalid("header"))?;
-        let version = read_field(start, field::VERSION)?;
+        let version = read_header_field(start, field::VERSION)?;
         require(
             matches!(version, 2 | 3),
             Unsupported("a version other than 2 or 3"),
@@ -84,14 +84,14 @@ impl Header {
             (field::CRYPT_METHOD, "encryption"),
             (field::SNAPSHOT_COUNT, "snapshots"),
         ] {
-            require(read_field(start, field)? == 0, Unsupported(feature))?;
+            require(read_header_field(start, field)? == 0, Unsupported(feature))?;
         }
-        let cluster_bits = read_field(start, field::CLUSTER_BITS)?;
+        let cluster_bits = read_header_field(start, field::CLUSTER_BITS)?;
         require(
             SUPPORTED_CLUSTER_BITS.contains(&cluster_bits),
             Unsupported("clusters below 4 KiB or above 1 MiB"),
         )?;
-        let size = read_field(start, field::SIZE)?;
+        let size = read_header_field(start, field::SIZE)?;
         require(
             (1..=MAX_DISK_BYTES).contains(&size),
             Unsupported("a virtual size of 0 or above 1 TiB"),
@@ -105,7 +105,7 @@ impl Header {
             .ok_or(Invalid("header"))?;
         let (length, compression) = match version {
             2 => (field::SNAPSHOTS_OFFSET.end, Compression::Deflate),
-            _ => parse_version_3(cluster)?,
+            _ => parse_v3_header_fields(cluster)?,
         };
         check_extensions(cluster, length)?;
         let mut header = Self {
@@ -122,8 +122,8 @@ impl Header {
     }
 
     fn locate_l1_table(&self, cluster: &[u8]) -> Result<Range<u64>, Qcow2Error> {
-        let offset = read_field(cluster, field::L1_TABLE_OFFSET)?;
-        let length = read_field(cluster, field::L1_SIZE)? * ENTRY_BYTES;
+        let offset = read_header_field(cluster, field::L1_TABLE_OFFSET)?;
+        let length = read_header_field(cluster, field::L1_SIZE)? * ENTRY_BYTES;
         let needed = self.cluster_count().div_ceil(self.l2_entries()) * ENTRY_BYTES;
         let is_valid = (needed..=MAX_L1_TABLE_BYTES).contains(&length)
             && self.aligned_range(offset, length).is_some();
@@ -132,12 +132,13 @@ impl Header {
     }
 
     fn check_other_tables(&self, cluster: &[u8]) -> Result<(), Qcow2Error> {
-        let offset = read_field(cluster, field::REFCOUNT_TABLE_OFFSET)?;
-        let length = read_field(cluster, field::REFCOUNT_TABLE_CLUSTERS)? * self.cluster_size();
+        let offset = read_header_field(cluster, field::REFCOUNT_TABLE_OFFSET)?;
+        let length =
+            read_header_field(cluster, field::REFCOUNT_TABLE_CLUSTERS)? * self.cluster_size();
         let is_valid = (1..=MAX_REFCOUNT_TABLE_BYTES).contains(&length)
             && self.aligned_range(offset, length).is_some();
         require(is_valid, Invalid("refcount table"))?;
-        let snapshots = self.aligned_range(read_field(cluster, field::SNAPSHOTS_OFFSET)?, 0);
+        let snapshots = self.aligned_range(read_header_field(cluster, field::SNAPSHOTS_OFFSET)?, 0);
         require(snapshots.is_some(), Invalid("snapshot table"))
     }
 
@@ -163,22 +164,23 @@ impl Header {
 }
 
 /// Checks the fields that version 3 has added. Returns the header's length and the compression.
-fn parse_version_3(cluster: &[u8]) -> Result<(usize, Compression), Qcow2Error> {
-    let features = read_field(cluster, field::INCOMPATIBLE_FEATURES)?;
+fn parse_v3_header_fields(cluster: &[u8]) -> Result<(usize, Compression), Qcow2Error> {
+    let features = read_header_field(cluster, field::INCOMPATIBLE_FEATURES)?;
     for (bit, feature) in UNSUPPORTED_FEATURES {
         require(features & bit == 0, Unsupported(feature))?;
     }
     let others = (features & !COMPRESSION_TYPE_FEATURE)
-        | (read_field(cluster, field::COMPATIBLE_FEATURES)? & !LAZY_REFCOUNTS_FEATURE)
-        | read_field(cluster, field::AUTOCLEAR_FEATURES)?;
+        | (read_header_field(cluster, field::COMPATIBLE_FEATURES)? & !LAZY_REFCOUNTS_FEATURE)
+        | read_header_field(cluster, field::AUTOCLEAR_FEATURES)?;
     require(others == 0, Unsupported("bitmaps or unknown features"))?;
-    let length = read_field(cluster, field::HEADER_LENGTH)? as usize;
+    let length = read_header_field(cluster, field::HEADER_LENGTH)? as usize;
     let is_valid = (field::HEADER_LENGTH.end..=cluster.len()).contains(&length)
         && length.is_multiple_of(8)
-        && read_field(cluster, field::REFCOUNT_ORDER)? <= MAX_REFCOUNT_ORDER;
+        && read_header_field(cluster, field::REFCOUNT_ORDER)? <= MAX_REFCOUNT_ORDER;
     require(is_valid, Invalid("header"))?;
     // The header may end before this field.
-    let compression_type = read_field(&cluster[..length], field::COMPRESSION_TYPE).unwrap_or(0);
+    let compression_type =
+        read_header_field(&cluster[..length], field::COMPRESSION_TYPE).unwrap_or(0);
     match (features, compression_type) {
         (0, 0) => Ok((length, Compression::Deflate)),
         (COMPRESSION_TYPE_FEATURE, 1) => Ok((length, Compression::Zstd)),
@@ -189,8 +191,8 @@ fn parse_version_3(cluster: &[u8]) -> Result<(usize, Compression), Qcow2Error> {
 /// Checks the header extensions, which start at offset `at` of the first cluster.
 fn check_extensions(cluster: &[u8], mut at: usize) -> Result<(), Qcow2Error> {
     loop {
-        let kind = read_field(cluster, at..at + 4)?;
-        let length = read_field(cluster, at + 4..at + 8)? as usize;
+        let kind = read_header_field(cluster, at..at + 4)?;
+        let length = read_header_field(cluster, at + 4..at + 8)? as usize;
         at += 8;
         require(length <= cluster.len() - at, Invalid("header extension"))?;
         match kind {
@@ -201,7 +203,7 @@ fn check_extensions(cluster: &[u8], mut at: usize) -> Result<(), Qcow2Error> {
     }
 }
 
-fn read_field(bytes: &[u8], field: Range<usize>) -> Result<u64, Qcow2Error> {
+fn read_header_field(bytes: &[u8], field: Range<usize>) -> Result<u64, Qcow2Error> {
     let mut bytes = bytes.get(field).ok_or(Invalid("header"))?;
     Ok(bytes.get_uint(bytes.len()))
 }

@@ -85,13 +85,13 @@ impl Disk {
                 .sum(),
         };
         for (index, table) in indexes.into_iter().zip(tables) {
-            disk.add_table(index, &table)?;
+            disk.add_l2_table(index, &table)?;
             tokio::task::yield_now().await;
         }
         Ok(disk)
     }
 
-    fn add_table(&mut self, index: u64, table: &[u8]) -> Result<(), Qcow2Error> {
+    fn add_l2_table(&mut self, index: u64, table: &[u8]) -> Result<(), Qcow2Error> {
         let table = Vec::from_iter(entries(table));
         for (number, entry) in (index * self.header.l2_entries()..).zip(&table) {
             self.decode_l2_entry(number, *entry)?;
@@ -150,7 +150,7 @@ impl Disk {
     }
 
     /// Returns the clusters of a raw chunk that have data. The rest of the chunk is zeros.
-    pub(super) fn clusters(&self, index: u32) -> Vec<Cluster> {
+    pub(super) fn data_clusters_in_chunk(&self, index: u32) -> Vec<Cluster> {
         let header = &self.header;
         let first = chunk_offset(index) >> header.cluster_bits;
         // A table maps a multiple of 2 MiB, so no chunk needs two.
@@ -164,13 +164,13 @@ impl Disk {
 
     /// Returns the indexes of the source chunks that a raw chunk needs.
     pub(super) fn source_chunks(&self, index: u32) -> BTreeSet<u32> {
-        let clusters = self.clusters(index).into_iter();
+        let clusters = self.data_clusters_in_chunk(index).into_iter();
         clusters
             .flat_map(|cluster| overlapping_chunks(&cluster.source))
             .collect()
     }
 
-    /// Fetches the stored data of a raw chunk's clusters, for [`Self::translate`].
+    /// Fetches the stored data of a raw chunk's clusters, for [`Self::assemble_raw_chunk`].
     pub(super) async fn fetch_clusters<E, F>(
         &self,
         index: u32,
@@ -181,7 +181,7 @@ impl Disk {
         F: Future<Output = Result<Bytes, E>>,
     {
         let ranges = Vec::from_iter(
-            self.clusters(index)
+            self.data_clusters_in_chunk(index)
                 .into_iter()
                 .map(|cluster| cluster.source),
         );
@@ -189,12 +189,16 @@ impl Disk {
     }
 
     /// Makes a raw chunk from what [`Self::fetch_clusters`] has returned for it. Takes milliseconds of CPU time.
-    pub(super) fn translate(&self, index: u32, stored: &[Vec<u8>]) -> Result<Bytes, Qcow2Error> {
+    pub(super) fn assemble_raw_chunk(
+        &self,
+        index: u32,
+        stored: &[Vec<u8>],
+    ) -> Result<Bytes, Qcow2Error> {
         let length = chunk_len(self.size(), index) as usize;
         let cluster_size = self.header.cluster_size() as usize;
         // A compressed cluster is whole even if the disk ends within it.
         let mut chunk = vec![0; length.next_multiple_of(cluster_size)];
-        for (cluster, data) in self.clusters(index).into_iter().zip(stored) {
+        for (cluster, data) in self.data_clusters_in_chunk(index).into_iter().zip(stored) {
             if cluster.is_compressed {
                 let output = &mut chunk[cluster.target.start..][..cluster_size];
                 self.header.compression.decompress(data, output)?;

@@ -44,7 +44,7 @@ const FILES: &[(&str, &str)] = embed![
     "widgets.js",
 ];
 
-pub(super) fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
+pub(super) fn console_asset_router<S: Clone + Send + Sync + 'static>() -> Router<S> {
     FILES
         .iter()
         .fold(Router::new(), |router, &(name, content)| {

@@ -105,7 +105,8 @@ impl SwiftStore {
         let mut reads = Vec::new();
         for segment in &layout.segments {
             if let Some(within) = segment.overlap(range) {
-                let request = range::with_range(segment.object.request(Method::GET), &within);
+                let request =
+                    range::with_range_header(segment.object.request(Method::GET), &within);
                 let request = request.query("multipart-manifest", "get");
                 reads.push((request, within, segment.etag.clone()));
             }

@@ -68,7 +68,7 @@ pub(super) async fn list_trusts(client: &Client) -> Result<Vec<TrustRecord>> {
 
 /// Returns the trust that `user` has granted to the store, creating it if there is none. Lists only that user's trusts,
 /// so it works however many trusts other users have granted.
-pub(super) async fn find_or_create(client: &Client, user: &User<'_>) -> Result<TrustRecord> {
+pub(super) async fn find_or_create_trust(client: &Client, user: &User<'_>) -> Result<TrustRecord> {
     let trustee = &client.login(None).await?.user;
     let request = Request::new(Method::GET, TRUSTS_PATH).query("trustor_user_id", user.id);
     let TrustList { trusts } = send_as_user(client, user, request).await?;

@@ -155,7 +155,7 @@ impl Trusts {
         let create = async {
             let lock = self.creation_locks.get_or_default(user.project);
             let _guard = lock.read().await;
-            self.insert(keystone::find_or_create(&self.service_client, user).await?);
+            self.insert(keystone::find_or_create_trust(&self.service_client, user).await?);
             Ok(())
         };
         let token = user.token.reveal();

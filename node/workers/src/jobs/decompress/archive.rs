@@ -11,7 +11,9 @@ use std::{
 use zip::{ZipReadOptions, read::Config, unstable::read::ZipIterable};
 
 use super::{
-    selector::{DiskHandler, DiskSelector, is_large, quote_name, reject_multiple_disks},
+    selector::{
+        DiskHandler, DiskSelector, is_large_archive_entry, quote_name, reject_multiple_disks,
+    },
     user_error,
 };
 
@@ -20,11 +22,11 @@ const MAX_ENTRIES: usize = 1000;
 const MAX_TAR_HEADER_BYTES: u64 = 1 << 20;
 const TAR_BLOCK_BYTES: u64 = 512;
 
-pub(super) fn read_zip(file: &File, handle: DiskHandler<'_>) -> io::Result<()> {
+pub(super) fn extract_disk_from_zip(file: &File, handle: DiskHandler<'_>) -> io::Result<()> {
     // Unlike `ZipArchive`, this does not allocate in proportion to the number of entries that the archive claims.
     let mut directory = ZipIterable::try_new(BufReader::new(file), Config::default())?;
     if directory.len() > MAX_ENTRIES {
-        return Err(too_many_entries());
+        return Err(too_many_entries_error());
     }
     let mut entries = Vec::new();
     let mut large = Vec::new();
@@ -36,7 +38,7 @@ pub(super) fn read_zip(file: &File, handle: DiskHandler<'_>) -> io::Result<()> {
         if entry.encrypted() {
             return Err(user_error("The zip archive is encrypted."));
         }
-        if is_large(entry.size()) {
+        if is_large_archive_entry(entry.size()) {
             large.push(quote_name(entry.name_raw()));
         }
         entries.push(entry);
@@ -49,12 +51,15 @@ pub(super) fn read_zip(file: &File, handle: DiskHandler<'_>) -> io::Result<()> {
         let size = entry.size();
         let mut reader = BufReader::new(file);
         let mut content = entry.with_reader(&mut reader, ZipReadOptions::new())?;
-        selector.add(name, size, &mut content)?;
+        selector.examine_entry(name, size, &mut content)?;
     }
     selector.finish()
 }
 
-pub(super) fn read_tar(input: &mut dyn Read, handle: DiskHandler<'_>) -> io::Result<()> {
+pub(super) fn extract_disk_from_tar(
+    input: &mut dyn Read,
+    handle: DiskHandler<'_>,
+) -> io::Result<()> {
     let budget = Cell::new(MAX_TAR_HEADER_BYTES);
     let mut archive = tar::Archive::new(Budgeted {
         inner: input,
@@ -63,7 +68,7 @@ pub(super) fn read_tar(input: &mut dyn Read, handle: DiskHandler<'_>) -> io::Res
     let mut selector = DiskSelector::new(handle);
     for (index, entry) in archive.entries()?.enumerate() {
         if index >= MAX_ENTRIES {
-            return Err(too_many_entries());
+            return Err(too_many_entries_error());
         }
         let mut entry = entry?;
         budget.set(u64::MAX);
@@ -74,9 +79,9 @@ pub(super) fn read_tar(input: &mut dyn Read, handle: DiskHandler<'_>) -> io::Res
             match pax_sparse_size(&mut entry)? {
                 Some(size) => {
                     let mut content = SparseReader::new(BufReader::new(&mut entry), size)?;
-                    selector.add(name, size, &mut content)?;
+                    selector.examine_entry(name, size, &mut content)?;
                 }
-                None => selector.add(name, entry.size(), &mut entry)?,
+                None => selector.examine_entry(name, entry.size(), &mut entry)?,
             }
         }
         // Read the rest of this entry now, so that it does not count against the size limit for the next header.
@@ -88,7 +93,7 @@ pub(super) fn read_tar(input: &mut dyn Read, handle: DiskHandler<'_>) -> io::Res
     selector.finish()
 }
 
-fn too_many_entries() -> io::Error {
+fn too_many_entries_error() -> io::Error {
     user_error(format!("The archive has more than {MAX_ENTRIES} entries."))
 }
 

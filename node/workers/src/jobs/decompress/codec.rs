@@ -26,7 +26,7 @@ pub(super) enum Memory {
 }
 
 impl Memory {
-    pub(super) fn xz_kib(self) -> u32 {
+    pub(super) fn xz_limit_kib(self) -> u32 {
         match self {
             Self::Large => 256 << 10,
             Self::Small => 66 << 10,
@@ -143,7 +143,7 @@ impl<R: Read> Member<R> {
             Codec::Xz => Self::Xz(Box::new(XzReader::new_mem_limit(
                 input,
                 false,
-                memory.xz_kib(),
+                memory.xz_limit_kib(),
             ))),
             Codec::Zstd => {
                 let mut decoder = zstd::stream::read::Decoder::with_buffer(input)?;

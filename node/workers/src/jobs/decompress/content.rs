@@ -70,20 +70,20 @@ pub(crate) enum Content {
 
 impl Content {
     /// Classifies a file. A compressed kernel or ramdisk is a [`Self::BootFile`].
-    pub(crate) async fn from_file(path: PathBuf) -> Result<Self, JobFailure> {
+    pub(crate) async fn classify_file(path: PathBuf) -> Result<Self, JobFailure> {
         let head = blocking(move || read_at_most(&mut File::open(path)?, COMPRESSED_HEAD_BYTES));
         let head = head.await.map_err(|error| to_job_failure(&error))?;
         Self::classify_head(head.into()).await
     }
 
-    /// Runs [`Self::from_head`] on a blocking thread.
+    /// Runs [`Self::classify_with_inner_magic`] on a blocking thread.
     async fn classify_head(head: Bytes) -> Result<Self, JobFailure> {
-        let content = blocking(move || Ok(Self::from_head(&head))).await;
+        let content = blocking(move || Ok(Self::classify_with_inner_magic(&head))).await;
         content.map_err(|_| job_failure("The format of the data cannot be determined."))
     }
 
     /// Classifies an HTTP body by its first bytes. Also returns the whole body, including the bytes that were read.
-    pub(crate) async fn from_body(body: Body<'_>) -> Result<(Self, Body<'_>), JobFailure> {
+    pub(crate) async fn classify_body(body: Body<'_>) -> Result<(Self, Body<'_>), JobFailure> {
         let mut body = body.fuse();
         let mut head = Vec::new();
         loop {
@@ -147,14 +147,14 @@ impl Content {
         }
     }
 
-    fn from_head(head: &[u8]) -> Self {
+    fn classify_with_inner_magic(head: &[u8]) -> Self {
         let outer = Self::from_magic(head);
         let inner = if let Self::Compressed(codec) = outer {
-            first_bytes(Decoder::new(codec, Memory::Large, head))
+            first_decoded_bytes(Decoder::new(codec, Memory::Large, head))
         } else if is_lzma(head) {
-            first_bytes(LzmaReader::new_mem_limit(
+            first_decoded_bytes(LzmaReader::new_mem_limit(
                 head,
-                Memory::Large.xz_kib(),
+                Memory::Large.xz_limit_kib(),
                 None,
             ))
         } else {
@@ -170,7 +170,7 @@ impl Content {
 
 /// Returns up to [`MAGIC_BYTES`] of a decoder's output. Errors are ignored here, because they are reported later, when
 /// the data is expanded.
-fn first_bytes<E>(decoder: Result<impl Read, E>) -> Vec<u8> {
+fn first_decoded_bytes<E>(decoder: Result<impl Read, E>) -> Vec<u8> {
     let mut bytes = Vec::new();
     if let Ok(decoder) = decoder {
         decoder.take(MAGIC_BYTES).read_to_end(&mut bytes).ok();

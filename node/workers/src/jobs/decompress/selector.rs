@@ -57,9 +57,14 @@ impl<'a> DiskSelector<'a> {
     }
 
     /// Examines the next file. A large file goes to the handler at once, because it cannot be kept in memory.
-    pub(super) fn add(&mut self, name: String, size: u64, data: &mut dyn Read) -> io::Result<()> {
+    pub(super) fn examine_entry(
+        &mut self,
+        name: String,
+        size: u64,
+        data: &mut dyn Read,
+    ) -> io::Result<()> {
         self.files.push(name.clone());
-        if is_large(size) {
+        if is_large_archive_entry(size) {
             self.has_large_file = true;
             self.disks.push(name);
             reject_multiple_disks(&self.disks)?;
@@ -96,7 +101,7 @@ impl<'a> DiskSelector<'a> {
         }
         reject_multiple_disks(&self.candidates)?;
         if self.candidates.is_empty() && self.files.len() != 1 {
-            let files = format_names(&self.files);
+            let files = format_truncated_name_list(&self.files);
             let message = format!("The archive holds no disk. Its files: {files}.");
             return Err(user_error(message));
         }
@@ -104,7 +109,7 @@ impl<'a> DiskSelector<'a> {
     }
 }
 
-pub(super) fn is_large(size: u64) -> bool {
+pub(super) fn is_large_archive_entry(size: u64) -> bool {
     size > MAX_SMALL_BYTES
 }
 
@@ -122,11 +127,11 @@ pub(super) fn reject_multiple_disks(disks: &[String]) -> io::Result<()> {
     }
     Err(user_error(format!(
         "The archive must hold exactly one disk, but several files could be one: {}.",
-        format_names(disks)
+        format_truncated_name_list(disks)
     )))
 }
 
-fn format_names(names: &[String]) -> String {
+fn format_truncated_name_list(names: &[String]) -> String {
     match names.split_at_checked(MAX_NAMES_SHOWN) {
         Some((shown, rest)) if !rest.is_empty() => {
             format!("{} and {} more", shown.join(", "), rest.len())

@@ -53,7 +53,7 @@ fn build_tar(files: &[(&str, Vec<u8>)]) -> Vec<u8> {
 async fn expand_bytes(data: &[u8]) -> Result<Vec<u8>, String> {
     let mut file = tempfile::NamedTempFile::new().unwrap();
     file.write_all(data).unwrap();
-    let mut pieces = expand(file.path().to_owned(), data.len() as u64, 1100);
+    let mut pieces = decompress_file(file.path().to_owned(), data.len() as u64, 1100);
     let mut all = Vec::new();
     while let Some(piece) = pieces.recv().await {
         all.extend_from_slice(&piece.map_err(|error| error.to_string())?);
@@ -63,7 +63,7 @@ async fn expand_bytes(data: &[u8]) -> Result<Vec<u8>, String> {
 
 async fn decode_bytes(data: &[u8], codecs: &[Codec]) -> Result<Vec<u8>, String> {
     let body = stream::iter([Ok::<_, JobFailure>(Bytes::copy_from_slice(data))]).boxed();
-    let pieces: Vec<Bytes> = decode(body, codecs, 1100)
+    let pieces: Vec<Bytes> = decode_content_encoding(body, codecs, 1100)
         .try_collect()
         .await
         .map_err(|error| error.to_string())?;
@@ -71,7 +71,7 @@ async fn decode_bytes(data: &[u8], codecs: &[Codec]) -> Result<Vec<u8>, String> 
 }
 
 #[tokio::test]
-async fn codecs_accept_only_complete_members() {
+async fn codecs_accept_padding_but_reject_truncation() {
     let disk = disk();
     for compress in [gzip, bz2, zst] {
         let (first, second) = (compress(&disk[..1000]), compress(&disk[1000..]));
@@ -170,7 +170,7 @@ async fn bad_archives_fail_with_their_reason() {
 }
 
 #[tokio::test]
-async fn side_files_are_skipped_whatever_their_names() {
+async fn non_disk_archive_entries_are_skipped() {
     for disk in [disk(), large_disk()] {
         let archive = build_tar(&[
             ("CHANGELOG", b"a line\n".repeat(1000)),
@@ -220,7 +220,7 @@ async fn legacy_compression_may_hold_ramdisk() {
         (vec![0xff; 2048], Content::Plain),
     ] {
         let body = stream::iter([Ok::<_, JobFailure>(Bytes::from(data))]).boxed();
-        assert_eq!(Content::from_body(body).await.unwrap().0, expected);
+        assert_eq!(Content::classify_body(body).await.unwrap().0, expected);
     }
 }
 
@@ -230,7 +230,7 @@ async fn large_zstd_window_is_allowed() {
 }
 
 #[tokio::test]
-async fn second_large_window_is_rejected() {
+async fn nested_large_compression_windows_are_rejected() {
     let message = "at most --long=26";
     let nested = zst(&zstd_with_window(28));
     assert!(expand_bytes(&nested).await.unwrap_err().contains(message));

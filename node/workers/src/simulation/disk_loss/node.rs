@@ -80,7 +80,7 @@ pub(crate) fn start(
     let node = CopyNode::new(shared, disks, registry, name);
     let storage = Arc::new(node.storage_context(name));
     let heartbeat = HeartbeatWorker::new(Arc::clone(&storage)).unwrap();
-    tasks.spawn(crate::spawn::simulate(heartbeat, storage));
+    tasks.spawn(crate::spawn::run_simulated_worker(heartbeat, storage));
     tasks.spawn(workers::run_reaper(registry.clone(), Arc::clone(shared)));
     tasks.spawn(node.clone().run_client());
     // All incoming copies run inside this one task, so that they stop at the moment at which the host does.

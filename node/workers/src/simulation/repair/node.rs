@@ -97,18 +97,27 @@ pub(crate) fn start(
         .worker_states
         .push(Arc::downgrade(&context.worker_state));
     let own = || Arc::clone(&context);
-    tasks.spawn(crate::spawn::simulate(
+    tasks.spawn(crate::spawn::run_simulated_worker(
         HeartbeatWorker::new(own()).unwrap(),
         own(),
     ));
-    tasks.spawn(crate::spawn::simulate(StoreAuditor::new(own()), own()));
-    tasks.spawn(crate::spawn::simulate(StoreScanner::new(own()), own()));
-    tasks.spawn(crate::spawn::simulate(Replicator::new(own()), own()));
+    tasks.spawn(crate::spawn::run_simulated_worker(
+        StoreAuditor::new(own()),
+        own(),
+    ));
+    tasks.spawn(crate::spawn::run_simulated_worker(
+        StoreScanner::new(own()),
+        own(),
+    ));
+    tasks.spawn(crate::spawn::run_simulated_worker(
+        Replicator::new(own()),
+        own(),
+    ));
     tasks.spawn(audit_registry(own()));
     tasks.spawn(sweep_staging(own()));
-    for collector in Collector::all(&context) {
+    for collector in Collector::for_all_stores(&context) {
         let reaper = SimReaper(collector, own(), Arc::clone(shared));
-        tasks.spawn(crate::spawn::simulate(reaper, own()));
+        tasks.spawn(crate::spawn::run_simulated_worker(reaper, own()));
     }
     let clients = Clients {
         shared: Arc::clone(shared),

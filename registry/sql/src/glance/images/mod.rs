@@ -11,7 +11,7 @@ use glimpse_registry::{
     status::Status,
 };
 
-pub(super) use self::{record::record, store::Writer};
+pub(super) use self::{record::image_record_from_rows, store::Writer};
 use super::subjects::Subjects;
 use crate::{
     connection::Connection,
@@ -87,7 +87,7 @@ const TIMES: &str = "CAST(created_at AS CHAR), CAST(updated_at AS CHAR)";
 ///
 /// In SQLite, a client of Glance can create an image whose ID differs from another's only in case. Glimpse looks up
 /// only the all-lower-case and all-upper-case spellings, so a mixed-case ID is its own key.
-pub(super) fn lookup_key(dialect: Dialect, id: &str) -> String {
+pub(super) fn normalize_image_id(dialect: Dialect, id: &str) -> String {
     if dialect == Dialect::MySql || id == id.to_ascii_uppercase() {
         id.to_ascii_lowercase()
     } else {
@@ -95,11 +95,11 @@ pub(super) fn lookup_key(dialect: Dialect, id: &str) -> String {
     }
 }
 
-/// Loads the rows of the images in `subjects`, keyed by [`lookup_key`].
+/// Loads the rows of the images in `subjects`, keyed by [`normalize_image_id`].
 ///
 /// The `images` row is read first, with the SQL suffix `lock`. Glance updates that row in every transaction that
 /// changes more than one of an image's tables, so no such transaction is seen half applied.
-pub(super) async fn load(
+pub(super) async fn load_image_rows(
     db: &mut Connection,
     subjects: &Subjects,
     lock: &str,
@@ -124,7 +124,7 @@ pub(super) async fn load(
     // If two IDs differ only in case, the older row counts as the image and the newer one as a collision.
     found.sort_by_key(|rows| rows.created_at);
     for rows in found {
-        match all.entry(lookup_key(dialect, &rows.id)) {
+        match all.entry(normalize_image_id(dialect, &rows.id)) {
             Entry::Vacant(slot) => drop(slot.insert(rows)),
             Entry::Occupied(older) => older.into_mut().colliding_id = Some(rows.id),
         }
@@ -147,7 +147,10 @@ pub(super) async fn load(
         let mut found = found.map(|mut row| (row.text_or_empty(), row)).peekable();
         while let Some((id, first)) = found.next() {
             let has_same_id = |rows: &&mut ImageRows| dialect == Dialect::MySql || rows.id == id;
-            if let Some(rows) = all.get_mut(&lookup_key(dialect, &id)).filter(has_same_id) {
+            if let Some(rows) = all
+                .get_mut(&normalize_image_id(dialect, &id))
+                .filter(has_same_id)
+            {
                 // The rows of an image normally arrive together, so one lookup serves them all.
                 let more = std::iter::from_fn(|| found.next_if(|(next, _)| *next == id));
                 let children = std::iter::once(first).chain(more.map(|(_, row)| row));

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     glance::columns::{Inconsistencies, parse_json_object},
-    times::with_known_precision,
+    times::restore_subsecond_precision,
 };
 
 /// MySQL's column limits: characters in a name, and bytes in a value. SQLite accepts more.
@@ -26,7 +26,7 @@ const MAX_VALUE_BYTES: usize = 65_535;
 
 /// Builds an image's record from its rows, and adds any inconsistencies to `flaws`. `before` is the previous record for
 /// that ID. `rows` is `None` if the image was purged.
-pub(in crate::glance) fn record(
+pub(in crate::glance) fn image_record_from_rows(
     rows: Option<&ImageRows>,
     before: Option<&ImageRecord>,
     flaws: &mut Inconsistencies,
@@ -123,8 +123,8 @@ fn build_image(
         checksum: rows.checksum.clone(),
         os_hash_algo: rows.os_hash_algo.clone(),
         os_hash_value: rows.os_hash_value.clone(),
-        created_at: with_known_precision(created_at, known.map(|known| known.created_at)),
-        updated_at: with_known_precision(
+        created_at: restore_subsecond_precision(created_at, known.map(|known| known.created_at)),
+        updated_at: restore_subsecond_precision(
             rows.updated_at.unwrap_or(created_at),
             known.map(|known| known.updated_at),
         ),
@@ -248,8 +248,14 @@ fn build_members(
                 ));
                 MemberStatus::Pending
             }),
-            created_at: with_known_precision(created_at, known.map(|known| known.created_at)),
-            updated_at: with_known_precision(updated_at, known.map(|known| known.updated_at)),
+            created_at: restore_subsecond_precision(
+                created_at,
+                known.map(|known| known.created_at),
+            ),
+            updated_at: restore_subsecond_precision(
+                updated_at,
+                known.map(|known| known.updated_at),
+            ),
         };
         members.entry(&row.name).or_insert(member);
     }

@@ -49,7 +49,7 @@ const COLUMNS: [&str; 15] = [
 ];
 
 /// Returns the image's values for [`COLUMNS`], in the same order.
-fn column_values(image: &Image) -> Vec<Cell> {
+fn image_column_values(image: &Image) -> Vec<Cell> {
     let attributes = &image.attributes;
     cells![
         image.status.as_str(),
@@ -112,7 +112,7 @@ impl<'c> Writer<'c> {
     }
 
     /// Updates `rows`, which currently represent the record `before`, so that they represent `after`.
-    pub(in crate::glance) async fn store(
+    pub(in crate::glance) async fn write_image_change(
         &mut self,
         id: ImageId,
         rows: Option<&ImageRows>,
@@ -137,7 +137,7 @@ impl<'c> Writer<'c> {
             // nothing else in its record changes.
             if known.locations != image.locations {
                 self.store_locations(rows, &image.locations).await?;
-                self.flush().await?;
+                self.insert_buffered_rows().await?;
                 (self.soft_delete_image(rows, Status::PendingDelete, image.updated_at)).await?;
             }
             return Ok(());
@@ -154,14 +154,14 @@ impl<'c> Writer<'c> {
             self.store_locations(rows, &image.locations).await?;
         }
         if image.is_deleted() {
-            self.flush().await?;
+            self.insert_buffered_rows().await?;
             (self.soft_delete_image(rows, Status::PendingDelete, image.updated_at)).await?;
         }
         Ok(())
     }
 
     /// Inserts the buffered new rows.
-    pub(in crate::glance) async fn flush(&mut self) -> Result<()> {
+    pub(in crate::glance) async fn insert_buffered_rows(&mut self) -> Result<()> {
         let [images, children @ ..] = std::mem::take(&mut self.new);
         let columns = COLUMNS.join(", ");
         let head = format!("INSERT INTO images (id, deleted, created_at, updated_at, {columns})");
@@ -199,7 +199,7 @@ impl<'c> Writer<'c> {
         let updated_at = self.db.time_cell(after.updated_at);
         let Some(before) = before else {
             let times = [self.db.time_cell(after.created_at), updated_at];
-            self.buffer_row("images", rows, times, column_values(after));
+            self.buffer_row("images", rows, times, image_column_values(after));
             return Ok(());
         };
         if before == after {
@@ -207,7 +207,9 @@ impl<'c> Writer<'c> {
         }
         let mut set = UNDELETE_ASSIGNMENTS.to_owned();
         let mut bound = vec![updated_at];
-        let pairs = column_values(before).into_iter().zip(column_values(after));
+        let pairs = image_column_values(before)
+            .into_iter()
+            .zip(image_column_values(after));
         for (column, (old, new)) in COLUMNS.iter().zip(pairs) {
             if old != new {
                 set += &format!(", {column} = ?");
@@ -361,7 +363,7 @@ impl<'c> Writer<'c> {
     /// both and later refuse to delete the image, because both rows would get the same `deleted_at`, which is part of
     /// the unique key.
     async fn reject_colliding_member(&mut self, rows: &ImageRows, name: &str) -> Result<()> {
-        self.flush().await?;
+        self.insert_buffered_rows().await?;
         let sql = "SELECT `member` FROM image_members WHERE image_id = ? AND `member` = ? AND deleted = 0";
         let matches = self.db.query_texts(sql, &cells![&*rows.id, name]).await?;
         match matches.into_iter().next().filter(|other| other != name) {

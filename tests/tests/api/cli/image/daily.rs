@@ -60,7 +60,7 @@ async fn set_and_unset_change_all_or_nothing() {
 }
 
 #[tokio::test]
-async fn state_commands_continue_after_failure() {
+async fn image_state_commands_continue_past_missing_image() {
     let cli = ImageCli::new().await;
     cli.node
         .client()

@@ -167,7 +167,7 @@ async fn listener_renews_token_during_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unsafe_or_unusable_listeners_are_rejected() {
+async fn unsafe_or_unusable_nbd_listeners_are_rejected() {
     let listeners = vec![
         toml! { listen = "0.0.0.0:10809" },
         toml! { listen = "127.0.0.1:10809" socket = "nbd" },

@@ -56,7 +56,7 @@ async fn structured_reads_agree_with_block_status() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn negotiation_supports_old_clients() {
+async fn nbd_negotiation_supports_old_clients() {
     let (origin, id) = start_upstream().await;
     let data = sparse_image_data();
     let edge = edge_setup(&url(&origin), &[]).start().await;

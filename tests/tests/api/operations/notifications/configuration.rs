@@ -70,7 +70,7 @@ async fn invalid_setting_is_named_without_its_secret() {
 }
 
 #[tokio::test]
-async fn missing_secret_file_is_only_error() {
+async fn missing_webhook_secret_file_reports_one_error() {
     let text = "[[notifications.webhooks]]\nname = 'a'\nurl = 'https://127.0.0.1/'\nsecret_file = 'missing'";
     let printed = run_on_file(&["check", "--config"], text).await.stdout;
     assert!(printed.contains("webhooks[0].secret_file"), "{printed}");

@@ -52,7 +52,7 @@ async fn health_checks_do_not_delay_prepared_read() {
 }
 
 #[tokio::test]
-async fn request_may_arrive_in_two_parts() {
+async fn prepared_read_accepts_request_split_across_writes() {
     let node = Node::start().await;
     let (id, data) = any_image(&node).await;
     let mut reader = Reader::for_download(&node, &id, "").await;

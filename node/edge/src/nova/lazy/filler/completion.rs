@@ -25,7 +25,7 @@ impl Filler {
     /// Fetches the boot set and then all other chunks, and returns when the file is verified and synced. A guest needs
     /// the image, so `edge.link.prefetch_window` does not apply. After a denial it keeps trying, because access may be
     /// granted again.
-    pub(in crate::nova::lazy) async fn complete(self: &Arc<Self>) -> Result<(), LazyError> {
+    pub(in crate::nova::lazy) async fn fill_and_verify(self: &Arc<Self>) -> Result<(), LazyError> {
         // After a restart of the edge, the first boot is over.
         let rest_is_due = if self.is_resumed {
             Instant::now()
@@ -190,8 +190,10 @@ impl Filler {
                 .await
             {
                 tracing::error!(image.id = %self.name.id, chunk = index, "a lazy image's file has a corrupt chunk");
-                self.retry_disk_io(move |filler| filler.backing.set(index, ChunkState::Missing))
-                    .await;
+                self.retry_disk_io(move |filler| {
+                    filler.backing.set_chunk_state(index, ChunkState::Missing)
+                })
+                .await;
                 is_intact = false;
             }
         }

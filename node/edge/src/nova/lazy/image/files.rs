@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::{LazyImage, Phase, Shared};
 use crate::{
     nova::{
-        base::{Entry, if_exists},
+        base::{Entry, not_found_as_none},
         catalog::Offer,
         inventory::{TRANSLATION, has_space_for, translation_path},
         lazy::{
@@ -77,7 +77,7 @@ impl LazyImage {
     /// Loads an image, if `file_name` is the name of a state file.
     pub(in crate::nova::lazy) fn load(shared: &Arc<Shared>, file_name: &str) -> Option<Arc<Self>> {
         let name = file_name.strip_suffix(STATE_SUFFIX)?.parse().ok()?;
-        let saved = state_file::read(&shared.nova.layout.images(), file_name)?;
+        let saved = state_file::read_checksummed_json(&shared.nova.layout.images(), file_name)?;
         let image = Self::new(shared, name, saved);
         if let Err(cause) = image.repair() {
             tracing::warn!(image.id = %image.name.id, %cause, "cannot open the files of a lazy image");
@@ -100,10 +100,10 @@ impl LazyImage {
         let nova = &self.shared.nova;
         let size = self.size();
         // The state goes back first, or the next run would take the new, empty file for a complete one.
-        if self.is_reserved() && !backing::exists(&nova.layout, self.name, size)? {
+        if self.is_reserved() && !backing::backing_file_exists(&nova.layout, self.name, size)? {
             self.write_state(Stage::Offered)?;
         }
-        backing::prepare(nova, self.name, size)
+        backing::prepare_backing_and_map(nova, self.name, size)
     }
 
     fn repair(&self) -> io::Result<()> {
@@ -124,7 +124,7 @@ impl LazyImage {
     }
 
     /// Records the image's stage, unless its files have been removed.
-    pub(super) fn save(&self, stage: Stage) -> io::Result<()> {
+    pub(super) fn save_stage(&self, stage: Stage) -> io::Result<()> {
         let is_removed = self.is_removed.lock();
         if *is_removed {
             Ok(())
@@ -151,7 +151,7 @@ impl LazyImage {
         let mut saved = self.saved.lock().clone();
         saved.stage = stage;
         let folder = self.shared.nova.layout.images();
-        state_file::write(&folder, &self.state_file_name(), &saved)?;
+        state_file::write_checksummed_json(&folder, &self.state_file_name(), &saved)?;
         *self.saved.lock() = saved;
         Ok(())
     }
@@ -165,7 +165,9 @@ impl LazyImage {
         let nova = &self.shared.nova;
         let path = translation_path(nova, self.name);
         let is_removed = self.is_removed.lock();
-        if !*is_removed && let Some(file) = if_exists(nova.layout.open(&path, OFlags::WRONLY))? {
+        if !*is_removed
+            && let Some(file) = not_found_as_none(nova.layout.open(&path, OFlags::WRONLY))?
+        {
             file.set_len(0)?;
             fs::remove_file(path)?;
         }
@@ -189,7 +191,7 @@ impl LazyImage {
         Ok(Ok((backing, Some(translation))))
     }
 
-    pub(super) fn reserve(&self, filler: &Filler) -> io::Result<Result<(), LazyError>> {
+    pub(super) fn reserve_disk_space(&self, filler: &Filler) -> io::Result<Result<(), LazyError>> {
         let _reserving = self.shared.reserving.lock();
         let needed = filler
             .needed_bytes()
@@ -197,7 +199,7 @@ impl LazyImage {
         if !has_space_for(&self.shared.nova, needed)? {
             return Ok(Err(LazyError::NoSpace));
         }
-        match filler.reserve() {
+        match filler.reserve_disk_space() {
             Err(cause)
                 if matches!(
                     cause.kind(),
@@ -206,7 +208,9 @@ impl LazyImage {
             {
                 Ok(Err(LazyError::DiskFull(cause.to_string())))
             }
-            reserved => reserved.and_then(|()| self.save(Stage::Reserved)).map(Ok),
+            reserved => reserved
+                .and_then(|()| self.save_stage(Stage::Reserved))
+                .map(Ok),
         }
     }
 
@@ -241,7 +245,7 @@ impl LazyImage {
             return Ok(true);
         }
         if has_link()? {
-            let locked = nova.base.lock(name.id)?;
+            let locked = nova.base.lock_image_entry(name.id)?;
             if locked.entry()? == Entry::Link(name) {
                 locked.remove()?;
             }
@@ -262,7 +266,7 @@ impl LazyImage {
             translation_path(nova, name),
             state,
         ] {
-            if_exists(fs::remove_file(path))?;
+            not_found_as_none(fs::remove_file(path))?;
         }
         *is_removed = true;
         Ok(true)

@@ -100,7 +100,9 @@ fn convert(folder: &Path, file: &[u8], options: &str) {
 async fn compare(folder: &Path, file: &[u8]) -> Result<(), Qcow2Error> {
     let disk = load(file).await?;
     let mut chunks = BTreeMap::new();
-    for index in (0..disk.chunk_count()).filter(|index| !disk.clusters(*index).is_empty()) {
+    for index in
+        (0..disk.chunk_count()).filter(|index| !disk.data_clusters_in_chunk(*index).is_empty())
+    {
         chunks.insert(index, read_chunk(&disk, file, index).await?);
     }
     convert(folder, file, "-O raw");

@@ -30,7 +30,7 @@ async fn read_chunk(disk: &Disk, file: &[u8], index: u32) -> Result<Bytes, Qcow2
     let stored = disk
         .fetch_clusters(index, &|source| fetch(file, source))
         .await?;
-    disk.translate(index, &stored)
+    disk.assemble_raw_chunk(index, &stored)
 }
 
 #[tokio::test]
@@ -94,7 +94,7 @@ async fn unsuitable_headers_are_refused() {
 }
 
 #[tokio::test]
-async fn invalid_entries_are_found_before_any_read() {
+async fn invalid_qcow2_entries_fail_at_load() {
     for value in [
         ZERO_FLAG,
         2,
@@ -116,7 +116,7 @@ async fn invalid_entries_are_found_before_any_read() {
 }
 
 #[tokio::test]
-async fn table_count_is_limited() {
+async fn too_many_qcow2_tables_are_refused() {
     let mut builder = Builder::new(3, Deflate, CLUSTER, 1024 * MIB);
     for table in 0..MAX_L2_TABLES {
         builder.entry(table * 512);
@@ -130,7 +130,7 @@ async fn table_count_is_limited() {
 }
 
 #[tokio::test]
-async fn wrong_length_streams_behave_like_qemu() {
+async fn wrong_length_clusters_decompress_like_qemu() {
     for (compression, length, is_valid) in [
         (Deflate, CLUSTER - 1, false),
         (Deflate, CLUSTER + 1, true),
