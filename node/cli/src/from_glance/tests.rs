@@ -255,7 +255,8 @@ fn import_options_convert_with_policy() {
          [inject_metadata_properties]\ninject = a:b, c:d\n[image_conversion]\noutput_format = qcow2\n\
          [task]\ntask_time_to_live = 2\n[oslo_policy]\nremote_timeout = 7\n",
     );
-    assert!(messages.is_empty() && !lost, "{messages:?}");
+    assert!(messages.len() == 1 && !lost, "{messages:?}");
+    assert!(messages[0].contains("import.inject.properties: has no effect"));
     for (key, expected) in [
         ("import.methods", "[\"web-download\", \"copy-image\"]"),
         ("import.plugins", "[\"no_op\", \"image_conversion\"]"),

@@ -313,7 +313,8 @@ async fn image_view_shows_properties_members_holds_and_last_use() {
     let route = format!("image?id={id}");
     assert!(read(&node.admin(), &route).await["last_used"].is_null());
     owner.share(&id, "guest").await.expect(200);
-    let token = acquire_hold(&owner, &id).await;
+    let service = node.client_of(&Persona::new("owner", &["reader", "member", "service"]));
+    let token = acquire_hold(&service, &id).await;
     owner.download(&id).await.expect(200);
     let image = eventually("the use is recorded", async || {
         let image = read(&node.admin(), &route).await;

@@ -337,7 +337,12 @@ async fn exported_metrics_match_documentation() {
     let node = away.last_store("rbd", rbd).start().await;
     // Metrics with a route label appear only after the first request.
     node.client().create_queued(json!({})).await;
+    node.admin().get("/usage").await.expect(200);
     let mut shown = shown_metrics(&node).await;
+    // Without hours of history, only a store that is already full has a forecast.
+    let full = Setup::new().set("node.keep_free", "1024TiB").start().await;
+    full.admin().get("/usage").await.expect(200);
+    shown.extend(shown_metrics(&full).await);
     // Metrics with a peer label appear only in a cluster, once the peer has answered a probe.
     let (_shared, members) = crate::cluster::start(2).await;
     let of_member = eventually("the lag of a peer is shown", async || {

@@ -249,7 +249,8 @@ async fn search_for_mislabeled_images_is_no_use() {
         .create_active(json!({"disk_format": "raw"}), vec![1_u8; 1024])
         .await;
     assert_eq!(cli.image_json("list --mislabeled").await, json!([]));
-    let images = cli.image_json("list --long").await;
+    let output = cli.image("list --long -o json").await;
+    let images: Value = serde_json::from_str(&output.stdout).unwrap();
     assert_eq!(images[0]["id"], id);
     assert_eq!(images[0].get("os_glance_last_used_at"), Some(&Value::Null));
 }
