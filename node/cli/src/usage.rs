@@ -43,7 +43,7 @@ pub fn run(options: &AdminOptions) -> CommandResult {
 
 fn format_usage_report(report: &Value) -> String {
     let mut sections = vec![format!(
-        "Images: {}, using {} with all copies\n",
+        "Images: {} (including retained deleted images), using {} with all copies\n",
         report["images"],
         format_bytes(&report["used_bytes"])
     )];

@@ -293,7 +293,7 @@ fn format_cluster_health(status: &ClusterStatus) -> String {
             return "images: unknown until the replicator has counted them; `glimpse doctor copies` counts now\n".to_owned();
         }
         format!(
-            "images: {} lost, {} short of reachable copies, {} with one copy\n",
+            "images: {} lost, {} short of reachable copies, {} with only one recorded copy\n",
             it.lost, it.short_of_reachable_copies, it.with_one_copy
         )
     });

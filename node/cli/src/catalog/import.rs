@@ -19,7 +19,7 @@ use super::{
     versions::{CHECKSUM, ENTRY, TAG, delete, image_path, list_candidates},
 };
 use crate::{
-    image::id,
+    image::{id, request_import},
     json::text,
     output::{CommandError, append_cause},
     progress::{WaitNotice, poll_until_done},
@@ -82,10 +82,7 @@ async fn fill_and_verify(
 ) -> Result<Value, CommandError> {
     if candidate["status"] == "queued" {
         let method = json!({"name": "web-download", "uri": build.url.as_str(), "checksum": build.checksum.digest});
-        let path = format!("{}/import", image_path(candidate));
-        client
-            .change(Method::POST, &path, Some(&json!({"method": method})))
-            .await?;
+        request_import(client, candidate, &json!({"method": method})).await?;
     }
     let hours = IMPORT_TIMEOUT.as_secs() / 3600;
     let image = timeout(IMPORT_TIMEOUT, wait_until_active(client, candidate))

@@ -169,12 +169,24 @@ impl CatalogRun<'_> {
 
     async fn hide_replaced(&mut self, versions: &mut Versions) -> Result<(), CommandError> {
         let current = versions.current().map(|image| id(image).to_owned());
+        let mut names: Vec<String> = versions
+            .published
+            .iter()
+            .map(|image| text(&image["name"]).to_owned())
+            .collect();
         for image in &mut versions.published {
             let is_retired = image["os_hidden"] == true && image["name"] != versions.name;
             if is_retired || current.as_deref() == Some(id(image)) {
                 continue;
             }
-            let name = format!("{} {}", versions.name, build_day(image).replace('-', ""));
+            let dated = format!("{} {}", versions.name, build_day(image).replace('-', ""));
+            let mut name = dated.clone();
+            let mut number = 1;
+            while image["name"] != name && names.contains(&name) {
+                number += 1;
+                name = format!("{dated}.{number}");
+            }
+            names.push(name.clone());
             let fields =
                 json!({"name": name, "os_hidden": true, HIDDEN_AT: Timestamp::now().to_string()});
             *image = self.set_fields(image, &fields).await?;

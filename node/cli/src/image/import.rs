@@ -58,6 +58,24 @@ pub(super) struct Import {
     wait: bool,
 }
 
+/// Requests an import. If the server's filter refuses the URL, the error names the setting.
+pub(crate) async fn request_import(
+    client: &Client,
+    image: &Value,
+    body: &Value,
+) -> Result<(), CommandError> {
+    let path = format!("/v2/images/{}/import", id(image));
+    match client.change(Method::POST, &path, Some(body)).await {
+        Ok(_) => Ok(()),
+        Err(cause) if cause.contains("does not pass filtering") => Err(format!(
+            "{cause}; the server must allow the URL's scheme, host and port in [import.uri_filter] \
+             (Glance: [import_filtering_opts])"
+        )
+        .into()),
+        Err(cause) => Err(cause.into()),
+    }
+}
+
 /// Requests an import and returns its task. There may be none: other Image API services may not show tasks, and an
 /// import with nothing to do creates none.
 pub(super) async fn start_import(
@@ -66,8 +84,7 @@ pub(super) async fn start_import(
     body: &Value,
 ) -> Result<Option<Value>, CommandError> {
     let known = task::image_tasks(client, id(image)).await?;
-    let path = format!("/v2/images/{}/import", id(image));
-    client.change(Method::POST, &path, Some(body)).await?;
+    request_import(client, image, body).await?;
     let tasks = task::image_tasks(client, id(image)).await?;
     Ok(tasks
         .into_iter()

@@ -1,14 +1,18 @@
 //! The commands that share an image with other projects, and that accept or reject a shared image.
 
 use clap::Args;
-use glimpse_client::{Client, escape};
+use glimpse_client::{Client, Login, escape};
 use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::find::{find, find_image_in_scopes, id, image_path};
 use crate::{
+    client::ServerOptions,
     json::text,
-    output::{CommandError, CommandResult, Output, columns_with_header, run_and_report_each},
+    output::{
+        CommandError, CommandResult, Output, columns_with_header, print_message,
+        run_and_report_each,
+    },
 };
 
 #[derive(Debug, Args)]
@@ -21,8 +25,11 @@ pub(super) struct ShareArgs {
 }
 
 impl ShareArgs {
-    pub(super) async fn share(&self, client: &Client, output: Output) -> CommandResult {
+    pub(super) async fn share(&self, client: &Client, server: &ServerOptions) -> CommandResult {
         let path = members_path(&find(client, &self.image).await?)?;
+        if matches!(Login::from_cloud(&server.cloud(None)?)?, Login::Keystone(_)) {
+            self.warn_about_project_names();
+        }
         let add = async |project: &str| {
             let body = json!({"member": project});
             client
@@ -30,7 +37,19 @@ impl ShareArgs {
                 .await
                 .map(drop)
         };
-        run_and_report_each(&self.projects, "shared", output, add).await
+        run_and_report_each(&self.projects, "shared", server.output(), add).await
+    }
+
+    /// Only warns, because a Keystone may have IDs that are not UUIDs.
+    fn warn_about_project_names(&self) {
+        for project in &self.projects {
+            if uuid::Uuid::try_parse(project).is_err() {
+                print_message(&format!(
+                    "warning: {project:?} does not look like a project ID, and a name grants no access; \
+                     `openstack project show NAME` prints the ID"
+                ));
+            }
+        }
     }
 
     pub(super) async fn unshare(&self, client: &Client, output: Output) -> CommandResult {

@@ -29,6 +29,7 @@ use crate::{
 };
 
 pub use find::{find, id};
+pub(crate) use import::request_import;
 
 /// The arguments of `glimpse image`.
 #[derive(Debug, Args)]
@@ -175,7 +176,7 @@ pub fn run(command: &ImageCommand) -> CommandResult {
             args.request_action_on_each(client, "reactivate", "reactivated", output)
                 .await
         }
-        ImageAction::Share(args) => args.share(client, output).await,
+        ImageAction::Share(args) => args.share(client, server).await,
         ImageAction::Unshare(args) => args.unshare(client, output).await,
         ImageAction::Members { image } => members::list_image_members(client, image, output).await,
         ImageAction::Accept(args) => args.set_status(client, "accepted", output).await,

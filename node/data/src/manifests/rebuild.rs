@@ -3,7 +3,7 @@
 //!
 //! One read of the data (`pass`) serves all clients waiting for the manifest, and continues if they disconnect. In
 //! `[cache]`, `manifest_rebuilds` limits the concurrent reads, `manifest_rebuild_queue` limits the queue, and
-//! `manifest_retry_delay` is the delay before a failed read is retried.
+//! `manifest_retry_delay` is the delay before a failed read is retried, unless a node joins meanwhile.
 
 use std::sync::Arc;
 
@@ -31,12 +31,19 @@ impl Rebuilds {
         let length = reference.map(|reference| reference.length).or(image.size);
         let length = length.ok_or(ManifestError::Lost)?;
         let key = (reference.map(|reference| reference.name), image.id);
+        let cluster = plane.cluster.as_ref();
+        let peers = cluster.map_or_else(Vec::new, |cluster| cluster.others(None));
         let mut table = self.table.lock();
         let is_in_backoff = |failed: Instant| failed.elapsed() < pause;
         // Share a computation only if the image's locations and size are unchanged, or the data may differ.
         let same = |began: &Image| (&began.locations, began.size) == (&image.locations, image.size);
+        // A failure says nothing about a node that joined later, which may have the manifest or the data.
+        let knew_all_peers =
+            |rebuild: &Rebuild| peers.iter().all(|peer| rebuild.peers.contains(peer));
         if let Some(rebuild) = table.get(&key)
-            && rebuild.failed_at.is_none_or(is_in_backoff)
+            && rebuild
+                .failed_at
+                .is_none_or(|failed| is_in_backoff(failed) && knew_all_peers(rebuild))
             && same(&rebuild.image)
         {
             return Ok(Arc::clone(&rebuild.progress));
@@ -65,6 +72,7 @@ impl Rebuilds {
         let rebuild = Rebuild {
             progress: Arc::clone(&reading),
             image: Arc::clone(image),
+            peers,
             failed_at: None,
         };
         table.insert(key, rebuild);

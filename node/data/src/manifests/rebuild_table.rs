@@ -2,6 +2,7 @@
 
 use std::{collections::HashMap, sync::Arc};
 
+use glimpse_cluster::Peer;
 use glimpse_config::CacheConfig;
 use glimpse_registry::image::{Image, ImageId};
 use glimpse_util::fair_share::ProjectSemaphores;
@@ -29,6 +30,8 @@ pub(super) struct Rebuild {
     pub(super) progress: Arc<PassProgress>,
     /// The image record when the computation began.
     pub(super) image: Arc<Image>,
+    /// The other members of the cluster when the computation began.
+    pub(super) peers: Vec<Peer>,
     /// When the computation failed, if it did.
     pub(super) failed_at: Option<Instant>,
 }

@@ -117,3 +117,38 @@ fn read_usage_file(path: &Path) -> io::Result<SavedUsage> {
 fn crc32_hex(json: &str) -> String {
     format!("{:08x}", crc32fast::hash(json.as_bytes()))
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// A node of a cluster of three wrote the fixture. Never edit or regenerate it.
+    #[test]
+    fn usage_file_of_version_1_is_read() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(
+            dir.path().join(NAME),
+            include_str!("../../fixtures/usage-1/USAGE"),
+        )
+        .unwrap();
+        fs::write(
+            dir.path().join(SOCKET),
+            "glimpse/a5bc437594b38951a95c991c6c151add",
+        )
+        .unwrap();
+        let (saved, is_complete) = UsageFile::new(dir.path()).load();
+        assert!(is_complete);
+        let saved = serde_json::to_value(saved.unwrap()).unwrap();
+        assert_eq!(saved["uses"]["began"], 1_798_710_805);
+        assert_eq!(
+            saved["uses"]["images"],
+            json!([["6fad97fd-b242-4641-a46a-ed69d25cfe5a", 1_798_710_827]])
+        );
+        assert_eq!(
+            saved["history"]["local/node-2"],
+            json!([[1_798_710_839, 9_437_184]])
+        );
+    }
+}

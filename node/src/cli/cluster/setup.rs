@@ -9,6 +9,7 @@ use clap::{ArgGroup, Args};
 use glimpse_cli::{
     arguments::{ConfigAndOutput, ConfigFile},
     output::{CommandError, CommandResult, print_message},
+    packaged::NODE_FILE,
     progress::WaitNotice,
 };
 use glimpse_cluster::{JoinTokens, TOKEN_PREFIX, create_ca, create_tokens, join, join_with_token};
@@ -93,13 +94,20 @@ fn create_and_print_join_tokens(
 ) -> CommandResult {
     let JoinTokens { tokens, expires } = create_tokens(config, count)?;
     let expires_at = timestamp::text(Timestamp(expires.saturating_mul(1_000_000)));
-    let file = common.config.path();
-    let option = file.map_or_else(String::new, |file| format!(" --config {}", file.display()));
+    // Only the packaged path is known to be the same on the other nodes.
+    let (option, note) = match common.config.path() {
+        None => (String::new(), ""),
+        Some(file) if file == Path::new(NODE_FILE) => (format!(" --config {NODE_FILE}"), ""),
+        Some(_) => (
+            " --config FILE".to_owned(),
+            "FILE is the new node's configuration file.\n",
+        ),
+    };
     let command = |token: &String| format!("  glimpse cluster join --token {token}{option}\n");
     let commands: String = tokens.iter().map(command).collect();
     let text = format!(
         "{heading}To add a node, run one of these commands on it while this node is running, and then start it:\n\n\
-         {commands}\nEach token works once, until {expires_at}. Keep it secret.\n"
+         {commands}\n{note}Each token works once, until {expires_at}. Keep it secret.\n"
     );
     let report = json!({"node": config.node.name, "tokens": tokens, "expires_at": expires_at});
     Ok(common.output().print(&report, 0, || text))

@@ -6,7 +6,7 @@ mod with_tools;
 use std::io::Write as _;
 
 use flate2::{Compression, write::GzEncoder};
-use glimpse_tests::sha512_hex;
+use glimpse_tests::{glimpse, sha512_hex};
 use serde_json::{Value, json};
 
 use self::fixture::{CatalogFixture, NAME, checksums, disk, id, sha256_hex};
@@ -41,12 +41,14 @@ fn assert_scs_0102(images: &[Value]) {
             source.starts_with("http://127.0.0.1:") && source.ends_with("/disk.img"),
             "{source}"
         );
-        let name = if image["os_hidden"] == true {
-            "Debian 13 20231114"
+        let name = text("name");
+        if image["os_hidden"] == true {
+            let (dated, number) = name.split_once('.').unwrap_or((name, "1"));
+            assert_eq!(dated, "Debian 13 20231114");
+            assert!(number.parse::<u32>().is_ok(), "{name}");
         } else {
-            NAME
-        };
-        assert_eq!(text("name"), name);
+            assert_eq!(name, NAME);
+        }
     }
     let visible = images.iter().filter(|image| image["os_hidden"] == false);
     assert_eq!(visible.count(), 1, "one generic image for each system");
@@ -271,4 +273,32 @@ async fn init_prints_the_chosen_examples() {
     let file: toml::Table = output.stdout.parse().unwrap();
     assert_eq!(file["images"].as_table().unwrap().len(), 2);
     fixture.run(&["init", "plan-9"], 2, "debian-13").await;
+}
+
+#[tokio::test]
+async fn builds_of_one_day_get_different_names() {
+    let fixture = CatalogFixture::start("").await;
+    for version in 1..=3 {
+        fixture.publish(version).await;
+    }
+    let images = fixture.all_images().await;
+    let mut names = Vec::from_iter(images.iter().map(|image| image["name"].as_str().unwrap()));
+    names.sort_unstable();
+    assert_eq!(names, [NAME, "Debian 13 20231114", "Debian 13 20231114.2"]);
+}
+
+#[tokio::test]
+async fn sharing_with_a_project_name_warns_only_with_keystone() {
+    let fixture = CatalogFixture::start("").await;
+    let image = fixture.node.client().create_queued(json!({})).await;
+    for (cloud, project, warns) in [
+        ("mock", "research", true),
+        ("mock", "8a1f0c5e2b7d4e39a6c4d2f1b0e9c873", false),
+        ("anonymous", "teaching", false),
+    ] {
+        let args = ["image", "share", &image, project, "--os-cloud", cloud];
+        let output = glimpse(fixture.node.folder(), &args, &fixture.environment()).await;
+        assert_eq!(output.code, Some(0), "{output:?}");
+        assert_eq!(output.stderr.contains("project ID"), warns, "{output:?}");
+    }
 }

@@ -99,7 +99,9 @@ async fn every_node_reports_dead_voter() {
             "{table}"
         );
         assert!(
-            table.contains("images: 0 lost, ") && !table.contains(", 0 short"),
+            table.contains("images: 0 lost, ")
+                && !table.contains(", 0 short")
+                && table.contains("with only one recorded copy"),
             "{table}"
         );
 

@@ -416,3 +416,11 @@ async fn join_accepts_saved_token_output() {
         );
     }
 }
+
+#[tokio::test]
+async fn join_commands_omit_the_first_nodes_config_path() {
+    let shared = tempfile::tempdir().unwrap();
+    let node = setup_with_name(shared.path(), "one").prepare();
+    let printed = node.command_ok(&["cluster", "init"]).await;
+    assert_eq!(printed.matches(" --config FILE\n").count(), 2, "{printed}");
+}

@@ -509,3 +509,30 @@ async fn wrong_peer_port_gets_clear_error() {
         refused.stderr
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_manifest_rebuild_is_retried_after_a_join() {
+    let shared = tempfile::tempdir().unwrap();
+    let (first, member) = named_setup(setup(shared.path()), "one");
+    let mut first = first.set("cache.manifest_retry_delay", "1h").start().await;
+    let id = first.client().create_active(json!({}), "data").await;
+    first.stop().await;
+    std::fs::remove_dir_all(first.data_dir().join("manifests")).unwrap();
+    let object = shared.path().join("images").join(&id);
+    let aside = shared.path().join("aside");
+    std::fs::rename(&object, &aside).unwrap();
+    first.restart().await;
+    first.client().download(&id).await.expect(503);
+    std::fs::rename(&aside, &object).unwrap();
+    // The delay applies while the members are the same.
+    first.client().download(&id).await.expect(503);
+
+    let (second, _) = named_setup(setup(shared.path()), "two");
+    let _second = join(second, &member, &[]).await;
+    let download = eventually("a download after the join", async || {
+        let response = first.client().download(&id).await;
+        (response.status == 200).then_some(response)
+    })
+    .await;
+    assert_eq!(download.text(), "data");
+}

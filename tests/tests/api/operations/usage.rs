@@ -60,6 +60,7 @@ async fn usage_follows_uploads_deletions_and_restarts() {
     ]);
     assert_eq!(report["projects"], projects);
     let table = node.command_ok(&["usage"]).await;
+    assert!(table.contains("including retained deleted"), "{table}");
     assert!(
         table.contains("2.00 KiB") && table.contains("unknown"),
         "{table}"

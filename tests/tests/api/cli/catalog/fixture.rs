@@ -265,7 +265,7 @@ impl CatalogFixture {
         self.assert_current(version).await
     }
 
-    fn environment(&self) -> [(&str, &str); 3] {
+    pub fn environment(&self) -> [(&str, &str); 3] {
         [
             ("OS_CLOUD", "mock"),
             ("NO_PROXY", "127.0.0.1"),

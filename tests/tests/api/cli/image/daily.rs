@@ -254,3 +254,12 @@ async fn search_for_mislabeled_images_is_no_use() {
     assert_eq!(images[0]["id"], id);
     assert_eq!(images[0].get("os_glance_last_used_at"), Some(&Value::Null));
 }
+
+#[tokio::test]
+async fn filtered_import_names_the_setting() {
+    let cli = ImageCli::new().await;
+    let record = json!({"name": "one", "disk_format": "raw", "container_format": "bare"});
+    cli.node.client().create_queued(record).await;
+    let line = format!("import one --uri http://{}/versions", cli.node.address());
+    assert_fails(&cli.image(&line).await, 1, "[import.uri_filter]");
+}
