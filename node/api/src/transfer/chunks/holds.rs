@@ -14,7 +14,7 @@ use glimpse_registry::image::{Image, Visibility};
 use http::request::Parts;
 use serde_json::json;
 
-use super::{edges::EdgeApiState, find_downloadable, batch};
+use super::{batch, edges::EdgeApiState, find_downloadable};
 use crate::{ApiResult, authorize, concurrency, responses, state::ApiState};
 
 /// Returns a hold that is valid for at least half of `api.hold_ttl`. All callers of a project share it, so a boot on
