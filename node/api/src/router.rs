@@ -129,7 +129,7 @@ mod tests {
                 let caller = Arc::new(user_context("p", &["admin", "member", "reader"], true));
                 let answer = call_handler(&api, &caller, &resource, request, &mut None).await;
                 // Deleting a task is listed as allowed but always returns 405, with an explanation from
-                // `tasks::delete`.
+                // `tasks::reject_task_deletion`.
                 let task = *template == "tasks/{id}" && method == Method::DELETE;
                 let none = answer.is_err_and(|error| error.status == 405);
                 assert_eq!(none, !listed || task, "{method} {template}");

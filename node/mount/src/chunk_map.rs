@@ -68,7 +68,7 @@ pub struct ChunkMap {
     chunk_count: u32,
     /// The boot ID of the running kernel.
     boot_id: [u8; BOOT_ID_LEN],
-    /// Whether `lists_all` has found the map current, after which no entry of another boot is left in it.
+    /// Whether `has_all_chunks` has found the map current, after which no entry of another boot is left in it.
     was_current: AtomicBool,
 }
 

@@ -80,7 +80,7 @@ impl Prefetcher {
     /// Creates the prefetcher. Its first step pins the images that match `workers.prefetcher.pinned_sets`.
     pub fn from_services(services: Arc<Services>) -> Self {
         if services.data.cached.pins().is_empty() {
-            // The cache restores the pinned chunks from its last clean shutdown. `Self::pin` does nothing when no image
+            // The cache restores the pinned chunks from its last clean shutdown. `Self::pin_chunks` does nothing when no image
             // is pinned and would never release them, so release them here.
             services.cache.pin([]);
         }

@@ -42,7 +42,7 @@ pub(crate) fn authorize_property_change(
         Change::Remove { .. } | Change::Replace { .. } if exists && !may(Action::Read) => {
             return Err(AttributeError::Absent(name.to_owned()));
         }
-        // Allow the change here, because `patch::apply` reports the missing property later.
+        // Allow the change here, because `patch::apply_change` reports the missing property later.
         Change::Remove { .. } | Change::Replace { .. } if !exists => true,
         Change::Remove { .. } => may(Action::Delete),
         Change::Replace { .. } => may(Action::Update),

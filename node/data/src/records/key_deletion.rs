@@ -5,7 +5,7 @@
 //! is kept in memory only.
 //!
 //! Any user can name any key in their own image, so a key is deleted only if it belongs to the image's project. The key
-//! manager reveals only whether a key belongs to the caller's project (see `delete_as`), so the caller must be in the
+//! manager reveals only whether a key belongs to the caller's project (see `delete_key_with_token`), so the caller must be in the
 //! image's project. The service account is used only on behalf of a caller who could have deleted the key.
 
 use std::{collections::BTreeMap, sync::Arc};

@@ -281,7 +281,7 @@ impl ResumableUploads {
         }
         let dir = self.dir.clone();
         let needed = self.keep_free.saturating_add(bytes.saturating_sub(written));
-        // The cache keeps its space until the data arrives: see `reclaim_ahead`.
+        // The cache keeps its space until the data arrives: see `reclaim_cache_space`.
         let (disk, reclaimable) = run_blocking_io(move || {
             let reclaimable = glimpse_store::file::reclaim_space(&dir, 0);
             Ok((DiskSpace::of(&dir)?, reclaimable))

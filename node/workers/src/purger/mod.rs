@@ -125,7 +125,7 @@ impl Purger {
             match ImageState::load(&view, *image, deletion) {
                 Ok(ImageState::SoftDeleted) => return false,
                 Ok(ImageState::Alive(since) | ImageState::Gone(since)) => deletion.since = since,
-                // Keep the deletion in the list. `process_key` reads the state again and reports the error.
+                // Keep the deletion in the list. `process_key_deletion` reads the state again and reports the error.
                 Err(_) => {}
             }
             true

@@ -189,7 +189,7 @@ impl Collector {
             return Ok(false);
         }
         // The image still exists, so it may receive data at any moment, and another node may be removing the same
-        // orphan. `remove_leftover` prevents both races by starting an upload of its own, since an image can have only
+        // orphan. `remove_reported_orphan` prevents both races by starting an upload of its own, since an image can have only
         // one.
         if view.image(id)?.is_some() {
             drop(view);
