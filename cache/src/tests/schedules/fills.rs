@@ -16,7 +16,7 @@ use crate::{
 
 /// Simulates a reader's timeout: randomly completes after a few yields, or never.
 async fn random_timeout() {
-    match any(8) {
+    match random_below(8) {
         0..4 => std::future::pending().await,
         turns => {
             for _ in 4..turns {
@@ -28,7 +28,7 @@ async fn random_timeout() {
 
 /// Randomly chooses between an urgent read and a prefetch.
 fn random_urgency() -> Turn {
-    match any(2) {
+    match random_below(2) {
         0 => Turn::Ahead,
         _ => Turn::Due,
     }
@@ -44,10 +44,10 @@ struct Work {
 
 impl Work {
     async fn read(self: Arc<Self>) {
-        let turn = any_turn();
+        let turn = random_urgency();
         let waiting = match self
             .fills
-            .join(short(0).0, turn, || self.held.lock().clone())
+            .join_or_start(short_chunk(0).0, turn, || self.held.lock().clone())
         {
             Joined::Cached(_) => return,
             Joined::Shared(waiting) => waiting,
@@ -58,35 +58,35 @@ impl Work {
         };
         tokio::select! {
             biased;
-            outcome = waiting.outcome() => match outcome.map_err(crate::FillError::into_untyped) {
+            outcome = waiting.wait_for_outcome() => match outcome.map_err(crate::FillError::into_untyped) {
                 Ok(_) => {}
                 Err(Error::NoRoom) if turn == Turn::Ahead => {}
                 Err(error) => panic!("{turn:?}: {error}"),
             },
-            () = patience() => {}
+            () = random_timeout() => {}
         }
     }
 
     /// Runs a fill the way the cache does: it first waits in a queue, and may then find no room.
     async fn fill(self: Arc<Self>, fill: Fill) {
         let queue = async {
-            for _ in 0..any(4) {
+            for _ in 0..random_below(4) {
                 yield_now().await;
             }
         };
         tokio::select! {
             biased;
             () = queue => {}
-            () = fill.abandoned() => return,
+            () = fill.wait_until_abandoned() => return,
         }
         let busy = self.busy.swap(true, Ordering::SeqCst);
         assert!(!busy, "two fills of one chunk at once");
         yield_now().await;
         self.busy.store(false, Ordering::SeqCst);
-        if any(2) == 0 && fill.close_if_prefetch_only() {
+        if random_below(2) == 0 && fill.close_if_prefetch_only() {
             return fill.finish(Err(Error::NoRoom.into()));
         }
-        let bytes = short(0).1;
+        let bytes = short_chunk(0).1;
         *self.held.lock() = Some(bytes.clone());
         fill.finish(Ok(Found {
             bytes,
@@ -98,7 +98,7 @@ impl Work {
 
 #[test]
 fn fill_waiters_get_outcome_despite_cancellations() {
-    explore(|| {
+    explore_schedules(|| {
         let work = Arc::new(Work::default());
         let readers: Vec<_> = (0..4).map(|_| spawn(Arc::clone(&work).read())).collect();
         for reader in readers {
@@ -115,7 +115,7 @@ fn fill_waiters_get_outcome_despite_cancellations() {
 fn cache(memory: u64) -> (tempfile::TempDir, Arc<Cache>) {
     // Use tmpfs, since each schedule creates a new index.
     let dir = tempfile::tempdir_in("/dev/shm").unwrap();
-    let cache = Cache::without_indexer(Config {
+    let cache = Cache::open_without_indexer(Config {
         memory: memory * MIB as u64,
         max_fills: 1,
         ..config(dir.path(), 4)
@@ -140,7 +140,7 @@ struct Alone {
 
 impl Source for Alone {
     fn is_large(&self) -> bool {
-        any(2) == 0
+        random_below(2) == 0
     }
 
     async fn read(&self, _len: u32) -> Result<Vec<Bytes>, String> {
@@ -158,26 +158,26 @@ impl Source for Alone {
 
 #[test]
 fn every_miss_yields_chunk_or_error() {
-    explore(|| {
-        let (_dir, cache) = cache(any(2).into());
+    explore_schedules(|| {
+        let (_dir, cache) = cache(random_below(2).into());
         // In some schedules, other readers hold every slot.
-        let others = if any(2) == 0 { 10..15 } else { 10..10 };
+        let others = if random_below(2) == 0 { 10..15 } else { 10..10 };
         let others = others.map(|number| {
-            let (name, data) = short(number);
+            let (name, data) = short_chunk(number);
             block_on(cache.read(name, data.len() as u32, CountingSource::new(data))).unwrap()
         });
         let others: Vec<_> = others.collect();
         let busy = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
         let readers = (0..4).map(|_| {
             let cache = Arc::clone(&cache);
-            let number = any(2);
-            let (name, data) = short(number);
+            let number = random_below(2);
+            let (name, data) = short_chunk(number);
             let source = Arc::new(Alone {
                 data: data.clone(),
                 busy: Arc::clone(&busy[usize::from(number)]),
-                fails: any(4) == 0,
+                fails: random_below(4) == 0,
             });
-            let turn = any_turn();
+            let turn = random_urgency();
             spawn(async move {
                 tokio::select! {
                     biased;
@@ -190,7 +190,7 @@ fn every_miss_yields_chunk_or_error() {
                         Err(Error::NoRoom) if turn == Turn::Ahead => {}
                         Err(error) => panic!("{error}"),
                     },
-                    () = patience() => {}
+                    () = random_timeout() => {}
                 }
             })
         });
@@ -198,7 +198,7 @@ fn every_miss_yields_chunk_or_error() {
         for reader in readers {
             block_on(reader).unwrap();
         }
-        end_of_work(&cache);
+        wait_for_background_work(&cache);
         assert!(!cache.is_waited_for(), "a fill was left");
         drop(others);
     });
@@ -206,20 +206,20 @@ fn every_miss_yields_chunk_or_error() {
 
 #[test]
 fn write_behind_never_restores_dropped_chunk() {
-    explore(|| {
+    explore_schedules(|| {
         let (_dir, cache) = cache(1);
-        let source = |number| CountingSource::new(short(number).1);
-        let (name, data) = short(0);
+        let source = |number| CountingSource::new(short_chunk(number).1);
+        let (name, data) = short_chunk(0);
         // The chunk may still be waiting to be written to disk.
         drop(block_on(cache.read(name, 10, source(0))).unwrap());
         let other = spawn({
             let cache = Arc::clone(&cache);
-            async move { cache.read(short(1).0, 10, source(1)).await.map(drop) }
+            async move { cache.read(short_chunk(1).0, 10, source(1)).await.map(drop) }
         });
         assert_eq!(cache.forget([name]), data.len() as u64);
         block_on(other).unwrap().unwrap();
-        end_of_work(&cache);
+        wait_for_background_work(&cache);
         assert_eq!(cache.count_held(&[name]), 0, "it came back");
-        assert_eq!(cache.count_held(&[short(1).0]), 1);
+        assert_eq!(cache.count_held(&[short_chunk(1).0]), 1);
     });
 }
