@@ -124,7 +124,7 @@ async fn round_trip_migration_preserves_all_records(database: Database) {
     let (mut old, database) = migrate_and_start(database).await;
     let [kept, gone] = populate_registry(&old.client(), "A").await;
     database.sql(&format!(
-        "INSERT INTO node_reference (node_reference_url) VALUES ('http://worker'); \
+        "INSERT INTO node_reference (node_reference_id, node_reference_url) VALUES (1, 'http://worker'); \
          INSERT INTO cached_images (image_id, last_accessed, last_modified, size, hits, node_reference_id) \
          VALUES ('{kept}', '2020-01-01 00:00:00', '2020-01-01 00:00:00', 4, 7, 1);"
     ));
