@@ -112,7 +112,6 @@ def install(debian: Debian) -> None:
     expect(debian.run(f"ps -o user= {debian.show('glimpse', 'MainPID')}") == "glimpse", "the node runs as its user")
     debian.expect_image("first", "disk.qcow2")
     debian.run("systemctl reload glimpse; systemd-analyze verify --man=no /lib/systemd/system/glimpse*.service")
-    debian.run("systemd-analyze verify --man=no /lib/systemd/system/glimpse-catalog.timer")
 
 
 def convert(debian: Debian) -> None:
@@ -137,7 +136,9 @@ def start_edge_and_mount(debian: Debian) -> None:
     drop_in = debian.root / "etc/systemd/system/glimpse-edge.service.d/override.conf"
     drop_in.parent.mkdir()
     drop_in.write_text(DROP_IN)
+    # nspawn covers the kernel's boot ID, except in the edge's private /proc. The edge and the mount must see the same.
     debian.run("""
+        while mountpoint -q /proc/sys/kernel/random/boot_id; do umount /proc/sys/kernel/random/boot_id; done
         useradd --system --user-group nova
         install -d -o nova -g nova /var/lib/nova/instances
         chgrp nova /etc/glimpse/edge.toml
@@ -161,6 +162,7 @@ def upgrade(debian: Debian, deb: Path) -> None:
     for config in (CONFIG, "/etc/glimpse/edge.toml"):
         status = json.loads(debian.run(f"glimpse status --config {config} -o json"))
         expect(version.startswith(f"{status['version']}-"), f"the process of {config} runs the new version")
+    debian.run("systemd-analyze verify --man=no /lib/systemd/system/glimpse-catalog.timer")
     # These commands find the packaged files, although the edge and the data are not where the defaults expect them.
     debian.run("glimpse edge status; runuser -u glimpse -- glimpse backup /var/lib/glimpse/found.snapshot")
     for unit, process in before.items():
@@ -176,10 +178,8 @@ def upgrade(debian: Debian, deb: Path) -> None:
 
 
 def configure_from_nova(debian: Debian) -> None:
-    # nspawn covers the kernel's boot ID, except in the edge's private /proc. The edge and the mount must see the same.
     debian.run("""
         systemctl disable --now glimpse-edge glimpse-mount
-        while mountpoint -q /proc/sys/kernel/random/boot_id; do umount /proc/sys/kernel/random/boot_id; done
         chgrp glimpse /etc/glimpse/edge.toml
         sed -i /^instances_path/d /etc/glimpse/edge.toml
         install -d -o nova -g nova /srv/nova/instances
