@@ -21,7 +21,7 @@ const HIDDEN_PROPERTIES: [&str; 2] = [glimpse_registry::task::STAGE_HOST, "os_gl
 /// Initial buffer capacity for a typical image record.
 pub(crate) const TYPICAL_JSON_BYTES: usize = 1024;
 
-/// Returns an upper bound on the bytes that [`write_image`] appends for an image with these attributes, assuming locations
+/// Returns an upper bound on the bytes that [`write_image_json`] appends for an image with these attributes, assuming locations
 /// of typical size.
 pub(crate) fn max_image_json_bytes(attributes: &Attributes) -> usize {
     /// Allowance for the fields that have their own limits (names, tags, hashes, locations) and for JSON punctuation.

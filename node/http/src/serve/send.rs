@@ -24,8 +24,8 @@ use super::splice;
 /// call.
 const MIN_FILE_SEND_BYTES: usize = 32 << 10;
 
-/// Returns true if [`send_file_range`] would send any of the slices from a file. `send` looks up each slice's file again, which is
-/// cheaper than passing it a list of the results.
+/// Returns true if [`send_slices`] would send any of the slices from a file. It looks up each slice's file again, which
+/// is cheaper than passing it a list of the results.
 pub(super) fn has_file_backed_slices(mappings: &Mappings, slices: &[IoSlice<'_>]) -> bool {
     slices
         .iter()
