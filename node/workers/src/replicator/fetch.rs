@@ -35,9 +35,13 @@ struct ChunkSources<'a> {
 impl JobExecution {
     /// Returns the image's reachable copies, with healthy before defective and then local before remote.
     pub(super) fn reachable_copies(&self) -> Vec<CopySource> {
+        self.reachable_among(self.image.copies().chain(self.unrecorded_object.clone()))
+    }
+
+    fn reachable_among(&self, copies: impl IntoIterator<Item = Location>) -> Vec<CopySource> {
         let roster = &self.roster;
         let mut sources = Vec::new();
-        for copy in self.image.copies().chain(self.unrecorded_object.clone()) {
+        for copy in copies {
             let copy = self.pin_to_holder(copy);
             let is_away = copy.is_exact() && !copy.holder().is_some_and(|node| roster.is_up(node));
             if let Some(named) = self.storage.stores.get(&copy.store)
@@ -83,6 +87,12 @@ impl JobExecution {
             let copies = copies.into_iter().map(|copy| (copy, Arc::clone(&spool)));
             sources.copies.extend(copies);
         }
+        // The reaper keeps a removed copy while no other is whole, because it may have the last intact chunks.
+        let registry = &self.storage.registry;
+        let removed = registry
+            .read_local()
+            .copies_pending_deletion(self.image.id)?;
+        sources.copies.extend(self.reachable_among(removed));
         let key = self.image.id.to_string();
         let size = sources.manifest.length();
         let mut writer = store.put(&key, Some(size)).await?;

@@ -158,6 +158,22 @@ async fn repair_keeps_last_intact_chunk_from_unrecorded_object() {
 }
 
 #[tokio::test]
+async fn repair_reads_intact_chunks_from_removed_copy() {
+    let node = two_stores().start().await;
+    let data = random_bytes(MIB + 1, 6);
+    let (id, files) = image_in_two_stores(&node, &data).await;
+    corrupt_file(&files[0], 0);
+    corrupt_file(&files[1], MIB);
+    let path = format!("/v2/stores/second/{id}");
+    node.client().delete(&path).await.expect(204);
+    node.wait_for_log("kept a removed copy").await;
+    run_command(&node, "worker run store-auditor").await;
+    for file in &files {
+        wait_for_content(file, &data).await;
+    }
+}
+
+#[tokio::test]
 async fn restorable_deleted_image_is_repaired() {
     let node = two_stores()
         .set("workers.reaper.keep_deleted", "1h")

@@ -171,8 +171,7 @@ fn same_seed_gives_same_repairs() {
     assert_eq!(simulate(seed), simulate(seed));
 }
 
-/// Bugs that are injected into the workers to check that the simulation detects them. CONTRIBUTING.md says how quickly
-/// each one is found.
+/// Bugs that are injected into the workers to check that the simulation detects them.
 const BUGS: &[&str] = &[
     "a removal outlasts its lease",
     "a copy is made where one is still to be removed",
