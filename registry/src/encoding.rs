@@ -20,6 +20,9 @@ pub const RECORD_FORMAT: u8 = 1;
 /// then decode as zero, `None` or empty.
 const APPENDED_FIELD_PADDING: [u8; 2] = [0; 2];
 
+/// Initial capacity of the buffer for a table value. Growing it from one byte would take seven reallocations per image.
+const TABLE_VALUE_CAPACITY: usize = 512;
+
 /// Returns a closure that converts an error into a fault: `.map_err(fault("what was being done"))`.
 pub(crate) fn fault<E: Display>(what: &'static str) -> impl Fn(E) -> Fault {
     move |error| Fault::new(what, error)
@@ -27,7 +30,12 @@ pub(crate) fn fault<E: Display>(what: &'static str) -> impl Fn(E) -> Fault {
 
 /// Encodes a table value, with a version byte and a checksum.
 pub(crate) fn encode_table_value<T: Serialize>(value: &T) -> Result<Vec<u8>, Fault> {
-    encode_versioned(RECORD_FORMAT, value).map(append_checksum)
+    encode_versioned(
+        RECORD_FORMAT,
+        value,
+        Vec::with_capacity(TABLE_VALUE_CAPACITY),
+    )
+    .map(append_checksum)
 }
 
 /// Verifies and decodes a table value.
@@ -58,7 +66,7 @@ pub(crate) fn verify_checksum<'a>(what: &'static str, bytes: &'a [u8]) -> Result
 
 /// Encodes a command as a log entry.
 pub fn encode_command(envelope: &Envelope) -> Result<Vec<u8>, Fault> {
-    encode_versioned(COMMAND_FORMAT, envelope)
+    encode_versioned(COMMAND_FORMAT, envelope, Vec::new())
 }
 
 /// Decodes a command from the log.
@@ -66,8 +74,13 @@ pub(crate) fn decode_envelope(bytes: &[u8]) -> Result<Envelope, Fault> {
     decode_versioned(COMMAND_FORMAT, "decoding a command from the log", bytes)
 }
 
-fn encode_versioned<T: Serialize>(version: u8, value: &T) -> Result<Vec<u8>, Fault> {
-    postcard::to_extend(value, vec![version]).map_err(fault("encoding"))
+fn encode_versioned<T: Serialize>(
+    version: u8,
+    value: &T,
+    mut buffer: Vec<u8>,
+) -> Result<Vec<u8>, Fault> {
+    buffer.push(version);
+    postcard::to_extend(value, buffer).map_err(fault("encoding"))
 }
 
 fn decode_versioned<T: DeserializeOwned>(

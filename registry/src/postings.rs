@@ -167,7 +167,8 @@ impl Posting {
 
     /// Returns the full key of this posting's bitmap for one chunk.
     pub(crate) fn chunk_key(&self, chunk: u16) -> Key {
-        let mut key = self.0.clone();
+        // `clone` would copy the key byte by byte.
+        let mut key = Key::from_slice(&self.0);
         key.extend_from_slice(&chunk.to_be_bytes());
         key
     }
