@@ -143,9 +143,10 @@ impl CheckSnapshot {
                 stale.push(Finding::new(change.subject(), wrong));
             }
         };
-        scan.scan_range(range, &mut self.db, &self.view, on_change)
+        let verified = scan
+            .scan_range(range, &mut self.db, &self.view, on_change)
             .await?;
-        let flaws = find_orphaned_rows(&mut self.db, range).await?;
+        let flaws = find_orphaned_rows(&mut self.db, range, verified).await?;
         self.db.close().await;
         Ok(CheckReport {
             stale_records: stale,

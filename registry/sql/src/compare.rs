@@ -37,6 +37,8 @@ use crate::{
     },
     schema::{GLANCE_TABLES, IMAGE, METADEFS, TASK},
     soft_deleted::{self, ScanPosition, SoftDeletedTracker},
+    target::Dialect,
+    value::cells,
 };
 
 /// Maximum number of findings of one kind that are reported.
@@ -83,19 +85,26 @@ impl<'c> RowScan<'c> {
 
     /// Calls `on_change` for each record of `view` in `range` that differs from Glance's rows. `db` must
     /// already be in a snapshot transaction.
+    ///
+    /// Returns the first and the last image ID if the scan has shown that no orphaned row lies between them.
     pub(crate) async fn scan_range(
         &self,
         range: &IdRange,
         db: &mut Connection,
         view: &View,
         mut on_change: impl FnMut(RecordChange),
-    ) -> Result<()> {
+    ) -> Result<Option<(String, String)>> {
         let config = self.config;
         let now = self.now;
         let seen = &self.seen;
         let mut dry_run = BackgroundWork::spawn(|| Ok(Vec::new()));
+        // Only range scans come across orphaned rows, and SQLite uses none.
+        let mut may_have_orphans = db.dialect() == Dialect::Sqlite;
+        let mut first_image: Option<String> = None;
+        let mut last_image: Option<String> = None;
         let mut compare_rows = async |db: &mut Connection, subjects: Subjects| -> Result<()> {
             let rows = LoadedRows::load(db, subjects, false).await?;
+            may_have_orphans |= rows.may_have_orphans;
             let view = view.clone();
             let next = BackgroundWork::spawn(move || dry_run_changes(&rows, &view, now));
             let changes = std::mem::replace(&mut dry_run, next).join().await?;
@@ -113,7 +122,12 @@ impl<'c> RowScan<'c> {
             let mut compared = BTreeSet::new();
             is_last = page.is_none();
             if let Some((kind, ids)) = page {
-                compare_rows(db, Subjects::from_consecutive_ids(kind, &ids)).await?;
+                let subjects = Subjects::from_consecutive_ids(kind, last_image.as_ref(), &ids);
+                compare_rows(db, subjects).await?;
+                if kind == IMAGE {
+                    first_image = first_image.or_else(|| ids.first().cloned());
+                    last_image = ids.last().cloned();
+                }
                 compared.extend(
                     ids.iter()
                         .filter_map(|id| key_from_lowercase_uuid(kind, id)),
@@ -158,7 +172,7 @@ impl<'c> RowScan<'c> {
             }
         }
         dry_run.join().await?.into_iter().for_each(on_change);
-        Ok(())
+        Ok(first_image.zip(last_image).filter(|_| !may_have_orphans))
     }
 }
 
@@ -245,18 +259,23 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
     while let Some(at) = next {
         next = tracker.scan_page(&mut db, mirror, &at, config.page).await?;
     }
-    let mut findings = find_orphaned_rows(&mut db, &IdRange::ALL).await?;
+    let mut findings = find_orphaned_rows(&mut db, &IdRange::ALL, None).await?;
     findings.extend(recorded_inconsistencies(&mirror.view())?);
     db.close().await;
     Ok(findings)
 }
 
 /// Finds property, tag, member and location rows whose image has no row, as can happen if foreign keys are not
-/// enforced.
+/// enforced. Skips the image IDs from the first to the second of `verified`, the result of [`RowScan::scan_range`].
 pub(crate) async fn find_orphaned_rows(
     db: &mut Connection,
     range: &IdRange,
+    verified: Option<(String, String)>,
 ) -> Result<Vec<Finding>> {
+    let (unverified, values) = match verified {
+        Some((first, last)) => (" AND (image_id < ? OR image_id > ?)", cells![first, last]),
+        None => ("", Vec::new()),
+    };
     let mut findings = Vec::new();
     let children = GLANCE_TABLES
         .iter()
@@ -264,11 +283,12 @@ pub(crate) async fn find_orphaned_rows(
     for table in children.map(|table| table.name) {
         for part in range.split() {
             let sql = format!(
-                "SELECT c.id, image_id FROM {table} c LEFT JOIN images i ON i.id = image_id WHERE i.id IS NULL AND {} LIMIT {}",
+                "SELECT c.id, image_id FROM {table} c LEFT JOIN images i ON i.id = image_id \
+                 WHERE i.id IS NULL AND {}{unverified} LIMIT {}",
                 part.sql_condition("image_id"),
                 MAX_FINDINGS - findings.len(),
             );
-            let rows = db.query(&sql, &[]).await?.into_iter();
+            let rows = db.query(&sql, &values).await?.into_iter();
             findings.extend(rows.map(|mut row| Finding {
                 subject: format!("{table}, id {}", row.text_or_empty()),
                 wrong: format!("its image {:?} has no row", row.text_or_empty()),

@@ -121,6 +121,11 @@ impl Connection {
         self.max_packet
     }
 
+    /// Returns true if the server is a Galera node that may not have applied the other nodes' commits yet.
+    pub(crate) const fn may_read_stale_rows(&self) -> bool {
+        self.is_galera && !self.causal_reads
+    }
+
     /// Formats a timestamp for a time column of this database.
     pub(crate) fn time_cell(&self, time: Timestamp) -> Cell {
         times::format_time(time, self.dialect()).into()

@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `glimpse_head` | One row that describes the last commit. Only the node that holds its lock may write. |
 //! | `glimpse_history` | Version and stamp of each commit since `forgotten`. Shows whether the database has a given commit. |
-//! | `glimpse_records` | Each record with the version that last changed it. A null record has been removed. |
+//! | `glimpse_records` | Each record with a version from the commit that last changed it. A null record has been removed. |
 //! | `glimpse_inbox` | External changes that no node has applied yet. The IDs do not reflect commit order. |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -215,14 +215,38 @@ pub(crate) async fn read_records_into_draft(
     cursor: &mut RecordCursor,
     limit: usize,
 ) -> Result<bool> {
+    let records = read_records(db, cursor, limit).await?;
+    let is_full = records.len() == limit;
+    put_records_into_draft(draft, records)?;
+    Ok(is_full)
+}
+
+/// A row of `glimpse_records`: the key, the version and the record, which is `None` if it has been removed.
+pub(crate) type RecordRow = (Key, u64, Option<Record>);
+
+/// Returns up to `limit` records after `cursor`. Advances the cursor unless it fails.
+pub(crate) async fn read_records(
+    db: &mut Connection,
+    cursor: &mut RecordCursor,
+    limit: usize,
+) -> Result<Vec<RecordRow>> {
     let rows = query_records_after(db, "name, version, record", cursor, limit).await?;
-    let is_full = rows.len() == limit;
-    for row in rows {
-        let (key, version, record) = parse_record_row(row, db.cipher())?;
-        *cursor = (version, key.to_string());
+    db.check_not_rolled_back().await?;
+    let records = rows
+        .into_iter()
+        .map(|row| parse_record_row(row, db.cipher()))
+        .collect::<Result<Vec<_>>>()?;
+    if let Some((key, version, _)) = records.last() {
+        *cursor = (*version, key.to_string());
+    }
+    Ok(records)
+}
+
+pub(crate) fn put_records_into_draft(draft: &mut Draft, records: Vec<RecordRow>) -> Result<()> {
+    for (key, version, record) in records {
         draft.put(&key, record, version)?;
     }
-    Ok(is_full)
+    Ok(())
 }
 
 /// Returns the keys of up to `limit` records after `cursor`, and advances the cursor.
@@ -265,7 +289,7 @@ pub(crate) async fn read_note(db: &mut Connection, key: &str) -> Result<Option<S
 }
 
 /// Returns the key, version and record in a row of `glimpse_records`.
-fn parse_record_row(mut row: Row, cipher: Option<&Cipher>) -> Result<(Key, u64, Option<Record>)> {
+fn parse_record_row(mut row: Row, cipher: Option<&Cipher>) -> Result<RecordRow> {
     let (name, version) = (row.text_or_empty(), row.number());
     let damaged = |cause| Error::Schema(format!("glimpse_records, name {name:?}: {cause}"));
     let record = row.bytes().map(|bytes| match cipher {
@@ -279,19 +303,29 @@ fn parse_record_row(mut row: Row, cipher: Option<&Cipher>) -> Result<(Key, u64, 
 /// Changed records by key, each encoded by [`Record::encode`]. `None` stands for a removed record.
 pub(crate) type EncodedRecords = BTreeMap<Key, Option<Vec<u8>>>;
 
-/// Writes the changed records, the head and the history entry of the commit `mark`. If a key is configured, records are
-/// encrypted, because they contain locations.
+/// Writes the changed records, the head and the history entry of the commit `mark`.
 pub(crate) async fn write_commit(
     db: &mut Connection,
     records: EncodedRecords,
     mark: Mark,
+) -> Result<()> {
+    write_records(db, records, mark.version).await?;
+    write_head(db, mark).await
+}
+
+/// Writes changed records. `version` must be after the previous commit, and no later than the commit that they belong
+/// to. If a key is configured, records are encrypted, because they contain locations.
+pub(crate) async fn write_records(
+    db: &mut Connection,
+    records: EncodedRecords,
+    version: u64,
 ) -> Result<()> {
     let cipher = db.cipher();
     let mut rows = Vec::new();
     for (key, bytes) in records {
         let bytes = bytes.map(|it| cipher.map(|cipher| cipher.encrypt_bytes(&it)).unwrap_or(it));
         let bytes = bytes.map(Cell::Bytes);
-        rows.push(cells![key.to_string(), mark.version, bytes]);
+        rows.push(cells![key.to_string(), version, bytes]);
     }
     let or_replace = match db.dialect() {
         Dialect::Sqlite => {
@@ -302,7 +336,11 @@ pub(crate) async fn write_commit(
         }
     };
     let records = "INSERT INTO glimpse_records (name, version, record)";
-    db.insert(records, rows, or_replace).await?;
+    db.insert(records, rows, or_replace).await
+}
+
+/// Writes the head and the history entry of the commit `mark`.
+pub(crate) async fn write_head(db: &mut Connection, mark: Mark) -> Result<()> {
     let head = "UPDATE glimpse_head SET version = ?, stamp = ?, clock = ?, newest = ?, next_row = ?, last_sequence = ? \
                 WHERE id = 1";
     let Mark { version, stamp, .. } = mark;

@@ -33,6 +33,7 @@ mod glance;
 mod id_range;
 mod id_scan;
 mod import;
+mod inbox;
 mod ledger;
 mod migrate;
 mod put;

@@ -6,7 +6,7 @@ use glimpse_registry::{image::ImageId, moving::CLOSED};
 
 use crate::{
     Config,
-    connection::Connection,
+    connection::{Connection, Isolation},
     error::{Error, Result},
     fence,
     id_scan::{IdScan, ScanOrder},
@@ -16,7 +16,7 @@ use crate::{
         REVISION,
     },
     target::{Address, Dialect},
-    value::cells,
+    value::{Cell, cells},
 };
 
 /// Builds the error for a `problem` that a migration fixes.
@@ -27,6 +27,10 @@ fn migration_needed_error(problem: &str) -> Error {
 /// The base of the inbox IDs for rows that existed before the triggers. These IDs are negative, so they sort before all
 /// entries that triggers add.
 const INITIAL_INBOX_ID: i64 = -(1 << 62);
+
+/// Number of pages of inbox entries that a migration queues per transaction, because a commit takes longer than
+/// inserting a page. A transaction that applies the entries changes as many rows.
+const QUEUED_PAGES_PER_TRANSACTION: usize = 12;
 
 /// The changes that a migration made to prepare the SQL database for Glimpse.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -324,23 +328,41 @@ pub(crate) async fn check_encryption_key(db: &mut Connection) -> Result<()> {
 /// Queues every image and task in the inbox, oldest first, including those that have a record but no row any more. Also
 /// queues the metadata definitions. Blocks no other session, and returns the number of images and tasks.
 async fn enqueue_all_rows(db: &mut Connection, config: &Config) -> Result<u64> {
-    const HEAD: &str = "INSERT INTO glimpse_inbox (id, kind, subject)";
     let sql = "SELECT MAX(id) FROM glimpse_inbox WHERE id < 0";
     let last = db.query_row(sql, &[]).await?.and_then(|mut row| row.int());
     let mut id = last.unwrap_or(INITIAL_INBOX_ID) + 1;
-    db.insert(HEAD, [cells![id, METADEFS, ""]], "").await?;
+    let mut entries = vec![cells![id, METADEFS, ""]];
+    let limit = config.page * QUEUED_PAGES_PER_TRANSACTION;
     let mut scan = IdScan::new(ScanOrder::WithRecords, config.page);
     let mut count = 0;
     while let Some((kind, subjects)) = scan.next_page(db).await? {
         count += subjects.len() as u64;
-        let entry = |subject: String| {
+        if entries.len() + subjects.len() > limit {
+            commit_inbox_entries(db, std::mem::take(&mut entries)).await?;
+        }
+        for subject in subjects {
             id += 1;
-            cells![id, kind, subject]
-        };
-        db.insert(HEAD, subjects.into_iter().map(entry), "").await?;
+            entries.push(cells![id, kind, subject]);
+        }
         (config.progress)("images and tasks found", count);
     }
+    commit_inbox_entries(db, entries).await?;
     Ok(count)
+}
+
+/// Inserts inbox entries in one transaction.
+async fn commit_inbox_entries(db: &mut Connection, entries: Vec<Vec<Cell>>) -> Result<()> {
+    let transaction = async {
+        db.begin(Isolation::ReadCommitted).await?;
+        let insert = "INSERT INTO glimpse_inbox (id, kind, subject)";
+        db.insert(insert, entries, "").await?;
+        db.commit().await
+    };
+    let result: Result<()> = transaction.await;
+    if result.is_err() {
+        db.roll_back().await;
+    }
+    result
 }
 
 /// Drops Glimpse's triggers and tables, which loses all data that only nodes use. Glance's tables are not changed.

@@ -23,7 +23,8 @@ use crate::{
     connection::{Connection, Isolation},
     error::{Error, Result},
     glance::{LoadedRows, RecordChange, Subjects},
-    ledger::{self, EncodedRecords, Head, InboxEntry, RecordCursor},
+    inbox::{self, BacklogReader},
+    ledger::{self, EncodedRecords, Head, RecordCursor},
     migrate::check_revision_and_key,
 };
 
@@ -31,9 +32,9 @@ use crate::{
 /// turn out to differ from the mirror, and each round locks more rows.
 const MAX_EVALUATION_ROUNDS: usize = 8;
 
-/// Number of pages of inbox entries applied per transaction. A page's rows are fetched while the previous page is
-/// applied.
-const PAGES_PER_TRANSACTION: usize = 6;
+/// Number of pages of inbox entries or of a new mirror's records that go into one draft. A page is fetched while the
+/// previous page is applied.
+const PAGES_PER_DRAFT: usize = 6;
 
 /// A node's local copy of the database's records (the mirror), and the connection that keeps it up to date.
 pub(crate) struct Session {
@@ -124,6 +125,7 @@ impl Session {
     /// This locks none of Glance's rows, because a deadlock usually makes Glance respond with status 500.
     async fn apply_inbox(&mut self, until: Option<Instant>) -> Result<()> {
         let mut last_applied = None;
+        let mut backlog_reader = BacklogReader::default();
         loop {
             self.db.begin(Isolation::RepeatableRead).await?;
             // The snapshot starts at the first read after this lock is taken.
@@ -131,44 +133,33 @@ impl Session {
             self.sync_mirror(&head).await?;
             // Keep one commit within `registry.history` changes, or the other nodes would have to rebuild their
             // mirrors.
-            let limit = (self.page_size * PAGES_PER_TRANSACTION)
+            let limit = (self.page_size * PAGES_PER_DRAFT)
                 .min(self.page_size.max(self.config.history as usize));
             let entries = ledger::next_inbox_entries(&mut self.db, last_applied, limit).await?;
             last_applied = entries.last().map(|entry| entry.id);
             let is_last = entries.len() < limit;
-            let (draft, changed) = self.load_inbox_entries(&entries).await?;
-            let mark = self.write_commit(&head, &draft, changed).await?;
+            let reader = if is_last {
+                None
+            } else {
+                backlog_reader
+                    .begin_snapshot(&self.config, &mut self.db, &entries)
+                    .await?
+            };
+            let draft = self.mirror.draft()?;
+            let now = self.now();
+            let applying =
+                inbox::apply_entries(&mut self.db, reader, &entries, self.page_size, draft, now);
+            // Boxed, because this large future would be part of every read and write.
+            let (draft, has_changes) = Box::pin(applying).await?;
+            let mark = self.write_head(&head, &draft, has_changes).await?;
             self.db.commit().await?;
             self.publish_draft(draft, mark)?;
-            if is_last {
-                return Ok(());
-            }
-            if until.is_some_and(|until| until < Instant::now()) {
-                return Err(Error::Busy);
+            if is_last || until.is_some_and(|until| until < Instant::now()) {
+                backlog_reader.close().await;
+                return if is_last { Ok(()) } else { Err(Error::Busy) };
             }
             (self.config.progress)("images loaded", self.mirror.view().image_count());
         }
-    }
-
-    /// Loads the rows that `entries` name into a new draft, and deletes those entries from the inbox. Returns the draft
-    /// and the changed records.
-    async fn load_inbox_entries(
-        &mut self,
-        entries: &[InboxEntry],
-    ) -> Result<(Draft, EncodedRecords)> {
-        let draft = self.mirror.draft()?;
-        let mut adopting = BackgroundWork::spawn(|| Ok((draft, EncodedRecords::new())));
-        for page in entries.chunks(self.page_size) {
-            let rows = LoadedRows::load(&mut self.db, Subjects::from_inbox(page), false).await?;
-            let now = self.now();
-            let (mut draft, mut changed) = adopting.join().await?;
-            adopting = BackgroundWork::spawn(move || {
-                changed.extend(rows.apply_to_draft(&mut draft, now)?);
-                Ok((draft, changed))
-            });
-            ledger::delete_inbox_entries(&mut self.db, page).await?;
-        }
-        adopting.join().await
     }
 
     /// Applies the batch after everything committed before this call, and returns the commands' outcomes.
@@ -210,7 +201,10 @@ impl Session {
                 .transpose()?;
             records.insert(key, encoded);
         }
-        let mark = self.write_commit(&head, &draft, records).await?;
+        let has_changes = !records.is_empty();
+        let version = draft.view().mark().version;
+        ledger::write_records(&mut self.db, records, version).await?;
+        let mark = self.write_head(&head, &draft, has_changes).await?;
         if let Err(error) = self.db.commit().await {
             if matches!(error, Error::Lost(_) | Error::Refused(_)) && mark != head.mark {
                 batch.uncertain_commits.push((mark, outcomes));
@@ -230,19 +224,14 @@ impl Session {
         Ok(head)
     }
 
-    /// Stores the draft's changed records as a new commit, and returns the database's new version and counters. If
+    /// Completes a commit whose records have been written, and returns the database's new version and counters. If
     /// nothing changed, returns those of `head`.
-    async fn write_commit(
-        &mut self,
-        head: &Head,
-        draft: &Draft,
-        changed: EncodedRecords,
-    ) -> Result<Mark> {
-        if changed.is_empty() {
+    async fn write_head(&mut self, head: &Head, draft: &Draft, has_changes: bool) -> Result<Mark> {
+        if !has_changes {
             return Ok(head.mark);
         }
         let mark = draft.mark(rand::random());
-        ledger::write_commit(&mut self.db, changed, mark).await?;
+        ledger::write_head(&mut self.db, mark).await?;
         ledger::prune_history(&mut self.db, head, self.config.history).await?;
         Ok(mark)
     }
@@ -331,8 +320,31 @@ impl Session {
             None => (head.mark.version, (0, String::new())),
         };
         loop {
+            // Read the first page separately, so that a failure without progress saves nothing.
+            let mut page = ledger::read_records(&mut self.db, &mut place, self.page_size).await?;
             let mut draft = self.mirror.draft()?;
-            if !self.read_page(&mut draft, &mut place).await? {
+            let mut has_more = true;
+            let mut failure = None;
+            for number in 1..=PAGES_PER_DRAFT {
+                has_more = page.len() == self.page_size;
+                self.grow_page_size();
+                let records = std::mem::take(&mut page);
+                let applying = BackgroundWork::spawn(move || {
+                    ledger::put_records_into_draft(&mut draft, records)?;
+                    Ok(draft)
+                });
+                if has_more && number < PAGES_PER_DRAFT {
+                    match ledger::read_records(&mut self.db, &mut place, self.page_size).await {
+                        Ok(next) => page = next,
+                        Err(error) => failure = Some(error),
+                    }
+                }
+                draft = applying.join().await?;
+                if !has_more || failure.is_some() {
+                    break;
+                }
+            }
+            if !has_more {
                 return self.publish_draft(draft, head.mark);
             }
             draft.pause(&Halfway {
@@ -341,6 +353,10 @@ impl Session {
                 place: place.clone(),
             })?;
             self.mirror.publish(draft)?;
+            // Fail only now, so that the next attempt resumes after the pages that did arrive.
+            if let Some(error) = failure {
+                return Err(error);
+            }
             (self.config.progress)("images read", self.mirror.view().image_count());
         }
     }
@@ -364,7 +380,6 @@ impl Session {
     async fn read_page(&mut self, draft: &mut Draft, cursor: &mut RecordCursor) -> Result<bool> {
         let is_full =
             ledger::read_records_into_draft(&mut self.db, draft, cursor, self.page_size).await?;
-        self.db.check_not_rolled_back().await?;
         self.grow_page_size();
         Ok(is_full)
     }

@@ -4,6 +4,7 @@
 //! tests in `nodes` and `galera`.
 
 mod alongside_glance;
+mod bulk_load;
 mod faults;
 mod galera;
 mod holds;

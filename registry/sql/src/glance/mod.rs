@@ -45,6 +45,8 @@ pub(crate) struct LoadedRows {
     dialect: Dialect,
     /// The rows of each image, keyed by [`images::normalize_image_id`].
     images: BTreeMap<String, images::ImageRows>,
+    /// Whether a property, tag, member or location was found without an image of exactly its ID.
+    pub(crate) may_have_orphans: bool,
     tasks: BTreeMap<String, tasks::TaskRow>,
     metadefs: Option<metadefs::MetadefRows>,
     /// Maximum size of an encoded record in bytes.
@@ -60,8 +62,10 @@ impl LoadedRows {
         locked: bool,
     ) -> Result<Self> {
         let lock = if locked { db.for_update() } else { "" };
+        let (images, may_have_orphans) = images::load_image_rows(db, &subjects, lock).await?;
         Ok(Self {
-            images: images::load_image_rows(db, &subjects, lock).await?,
+            images,
+            may_have_orphans,
             tasks: tasks::load_task_rows(db, &subjects.tasks, lock).await?,
             metadefs: if subjects.metadefs {
                 Some(metadefs::load_metadef_rows(db).await?)

@@ -13,15 +13,31 @@ pub(crate) struct Subjects {
     pub(super) images: Vec<String>,
     pub(super) tasks: Vec<String>,
     pub(super) metadefs: bool,
-    /// Whether the image IDs are consecutive in the table. One range scan then finds them, which is much cheaper than
-    /// one lookup each.
-    pub(super) are_consecutive: bool,
+    pub(super) lookup: ImageLookup,
+}
+
+/// How a MySQL server finds the rows of the images. SQLite always gets a list, which has each spelling of an ID.
+#[derive(Default)]
+pub(super) enum ImageLookup {
+    /// By a list of the IDs.
+    #[default]
+    List,
+    /// By one range scan from this ID to the last image, which is much cheaper than one lookup each.
+    RangeFrom(String),
+    /// By a join with the inbox entries from the first ID to the second. Planning a long list takes several times as long
+    /// as searching a table that has few of the images.
+    InboxJoin(i64, i64),
 }
 
 impl Subjects {
-    /// Returns the images, tasks and metadata definitions whose changes these inbox entries report.
-    pub(crate) fn from_inbox(entries: &[InboxEntry]) -> Self {
-        Self::from_names(entries.iter().map(|it| (&*it.kind, &*it.subject)))
+    /// Returns the images, tasks and metadata definitions whose changes these inbox entries report. With `joins_inbox`,
+    /// the entries must be consecutive, and visible to the transaction that loads the rows.
+    pub(crate) fn from_inbox(entries: &[InboxEntry], joins_inbox: bool) -> Self {
+        let mut subjects = Self::from_names(entries.iter().map(|it| (&*it.kind, &*it.subject)));
+        if joins_inbox && let [first, .., last] = entries {
+            subjects.lookup = ImageLookup::InboxJoin(first.id, last.id);
+        }
+        subjects
     }
 
     /// Builds the set to load from pairs of kind (image, task or metadata definitions) and ID, skipping duplicates.
@@ -44,9 +60,15 @@ impl Subjects {
     }
 
     /// Builds the set to load from one page of consecutive IDs, as produced by [`crate::id_scan::ScanOrder::ById`].
-    pub(crate) fn from_consecutive_ids(kind: &str, ids: &[String]) -> Self {
+    /// The range starts at `previous`, the last ID of the previous page, so that no orphaned row lies between two pages.
+    pub(crate) fn from_consecutive_ids(
+        kind: &str,
+        previous: Option<&String>,
+        ids: &[String],
+    ) -> Self {
+        let start = previous.or(ids.first()).cloned();
         Self {
-            are_consecutive: true,
+            lookup: start.map_or(ImageLookup::List, ImageLookup::RangeFrom),
             ..Self::from_ids(kind, ids)
         }
     }

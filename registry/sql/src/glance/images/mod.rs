@@ -12,10 +12,11 @@ use glimpse_registry::{
 };
 
 pub(super) use self::{record::image_record_from_rows, store::Writer};
-use super::subjects::Subjects;
+use super::subjects::{ImageLookup, Subjects};
 use crate::{
     connection::Connection,
     error::Result,
+    schema::IMAGE,
     target::Dialect,
     value::{Row, cells},
 };
@@ -95,7 +96,8 @@ pub(super) fn normalize_image_id(dialect: Dialect, id: &str) -> String {
     }
 }
 
-/// Loads the rows of the images in `subjects`, keyed by [`normalize_image_id`].
+/// Loads the rows of the images in `subjects`, keyed by [`normalize_image_id`]. Also returns whether a child row was
+/// found without an image of exactly its ID.
 ///
 /// The `images` row is read first, with the SQL suffix `lock`. Glance updates that row in every transaction that
 /// changes more than one of an image's tables, so no such transaction is seen half applied.
@@ -103,22 +105,32 @@ pub(super) async fn load_image_rows(
     db: &mut Connection,
     subjects: &Subjects,
     lock: &str,
-) -> Result<BTreeMap<String, ImageRows>> {
+) -> Result<(BTreeMap<String, ImageRows>, bool)> {
     let mut all = BTreeMap::<_, ImageRows>::new();
-    let (list, values) = match &*subjects.images {
-        [] => return Ok(all),
-        // Select by ID range only on MySQL. In SQLite the range would miss the upper-case spellings of these IDs.
-        [first, .., last] if subjects.are_consecutive && db.dialect() == Dialect::MySql => {
-            ("BETWEEN ? AND ?".to_owned(), cells![&**first, &**last])
+    let Some(last_image) = subjects.images.last() else {
+        return Ok((all, false));
+    };
+    let dialect = db.dialect();
+    let mut join = String::new();
+    let (condition, values) = match (dialect, &subjects.lookup) {
+        (Dialect::Sqlite, _) | (_, ImageLookup::List) => db.id_in_clause(&subjects.images),
+        (Dialect::MySql, ImageLookup::RangeFrom(start)) => (
+            "BETWEEN ? AND ?".to_owned(),
+            cells![start.as_str(), last_image.as_str()],
+        ),
+        (Dialect::MySql, ImageLookup::InboxJoin(first, last)) => {
+            join = format!(
+                "(SELECT subject FROM glimpse_inbox WHERE id BETWEEN ? AND ? AND kind = '{IMAGE}') queued STRAIGHT_JOIN "
+            );
+            ("= subject".to_owned(), cells![*first, *last])
         }
-        ids => db.id_in_clause(ids),
     };
     let sql = format!(
         "SELECT id, status, {DELETED}, {TIMES}, name, visibility, protected, os_hidden, owner, disk_format, container_format, \
-         min_disk, min_ram, size, virtual_size, checksum, os_hash_algo, os_hash_value FROM images{} WHERE id {list}{lock}",
+         min_disk, min_ram, size, virtual_size, checksum, os_hash_algo, os_hash_value \
+         FROM {join}images{} WHERE id {condition}{lock}",
         db.primary_key_hint()
     );
-    let dialect = db.dialect();
     let found = db.query(&sql, &values).await?;
     let mut found: Vec<_> = found.into_iter().map(parse_image_row).collect();
     // If two IDs differ only in case, the older row counts as the image and the newer one as a collision.
@@ -126,6 +138,8 @@ pub(super) async fn load_image_rows(
     for rows in found {
         match all.entry(normalize_image_id(dialect, &rows.id)) {
             Entry::Vacant(slot) => drop(slot.insert(rows)),
+            // A join repeats the rows of an image that is in the inbox twice.
+            Entry::Occupied(same) if same.get().id == rows.id => {}
             Entry::Occupied(older) => older.into_mut().colliding_id = Some(rows.id),
         }
     }
@@ -140,9 +154,11 @@ pub(super) async fn load_image_rows(
             &mut it.locations
         }),
     ];
+    let mut may_have_orphans = false;
     for (table, columns, children_mut) in children {
-        let sql =
-            format!("SELECT image_id, id, {DELETED}, {columns} FROM {table} WHERE image_id {list}");
+        let sql = format!(
+            "SELECT image_id, id, {DELETED}, {columns} FROM {join}{table} WHERE image_id {condition}"
+        );
         let found = db.query(&sql, &values).await?.into_iter();
         let mut found = found.map(|mut row| (row.text_or_empty(), row)).peekable();
         while let Some((id, first)) = found.next() {
@@ -151,21 +167,28 @@ pub(super) async fn load_image_rows(
                 .get_mut(&normalize_image_id(dialect, &id))
                 .filter(has_same_id)
             {
+                may_have_orphans |= rows.id != id;
                 // The rows of an image normally arrive together, so one lookup serves them all.
                 let more = std::iter::from_fn(|| found.next_if(|(next, _)| *next == id));
                 let children = std::iter::once(first).chain(more.map(|(_, row)| row));
                 children_mut(rows).extend(children.map(parse_child_row));
+            } else {
+                may_have_orphans = true;
             }
         }
         // Sort in Rust, because with ORDER BY the server might scan the whole table.
-        (all.values_mut()).for_each(|rows| children_mut(rows).sort_by_key(|child| child.id));
+        for rows in all.values_mut() {
+            let children = children_mut(rows);
+            children.sort_by_key(|child| child.id);
+            children.dedup_by_key(|child| child.id);
+        }
     }
     for location in all.values_mut().flat_map(|rows| &mut rows.locations) {
         if let Some(url) = db.cipher().and_then(|it| it.decrypt_url(&location.name)) {
             location.name = url;
         }
     }
-    Ok(all)
+    Ok((all, may_have_orphans))
 }
 
 fn parse_image_row(mut row: Row) -> ImageRows {
