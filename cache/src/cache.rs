@@ -7,6 +7,7 @@
 mod audit;
 mod fill_task;
 mod hot;
+mod in_place;
 mod large;
 mod pending;
 mod source;

@@ -52,6 +52,8 @@ pub use errors::Error;
 pub use errors::FillError;
 pub use manifest::{MANIFEST_FORMAT, Manifest, ManifestName};
 pub use manifests::Manifests;
+#[doc(hidden)]
+pub use pool::LocalFile;
 pub use pool::{Mappings, POOL_FORMAT, Reach, SEGMENT_SIZE, check_pool};
 pub use read::{Cause, Found, Turn};
 pub use replay::Replay;

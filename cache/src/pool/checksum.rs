@@ -18,11 +18,28 @@ pub(super) const DEFERRED: u64 = 1;
 
 /// Computes the checksum of `pieces`. Never returns [`DEFERRED`], or 0, which means "no checksum".
 pub(super) fn compute_checksum<T: AsRef<[u8]>>(pieces: &[T]) -> u64 {
-    let mut sum = XxHash3_64::with_seed(*SEED);
+    let mut sum = Checksum::new();
     for piece in pieces {
-        sum.write(piece.as_ref());
+        sum.update(piece.as_ref());
     }
-    sum.finish().max(DEFERRED + 1)
+    sum.finish()
+}
+
+/// Computes the checksum of bytes that arrive in pieces.
+pub(super) struct Checksum(XxHash3_64);
+
+impl Checksum {
+    pub(super) fn new() -> Self {
+        Self(XxHash3_64::with_seed(*SEED))
+    }
+
+    pub(super) fn update(&mut self, piece: &[u8]) {
+        self.0.write(piece);
+    }
+
+    pub(super) fn finish(self) -> u64 {
+        self.0.finish().max(DEFERRED + 1)
+    }
 }
 
 #[cfg(test)]

@@ -7,6 +7,8 @@
 //! A [`SlotHandle`] is the exclusive handle to one slot. It is created once, cannot be cloned, reads through `&self` and
 //! writes through `&mut self`. The borrow checker therefore guarantees that no slot is written while a slice of it
 //! exists, as if the handle owned the bytes.
+//!
+//! A [`FileMap`] maps a store's file, which other processes can change. Only the kernel may read its slices.
 #![expect(
     unsafe_code,
     reason = "slices of a mapping that others must not change; the ownership above is the proof"
@@ -16,6 +18,7 @@ use std::{
     fs::{self, File, OpenOptions},
     io::{self, IoSlice, Write as _},
     num::NonZeroU64,
+    ops::Range,
     os::{
         fd::AsRawFd,
         unix::fs::{FileExt, OpenOptionsExt as _},
@@ -250,6 +253,86 @@ impl Drop for Segment {
     }
 }
 
+/// Counts the resident pages in at most a slot's worth of a mapping. Returns `None` if the query fails.
+fn count_resident_pages(map: &MmapRaw, offset: usize, len: usize) -> Option<usize> {
+    let mut pages = [0_u8; SLOT_BYTES / MIN_PAGE_BYTES];
+    let address = map.as_mut_ptr().wrapping_add(offset);
+    // This call is listed in ops/glimpse.service, whose system call filter would otherwise deny it.
+    // SAFETY: the kernel checks the range. It writes one byte per page into `pages`, which is large enough even for the
+    // smallest page size, and touches nothing else.
+    let result = unsafe { libc::mincore(address.cast(), len.min(SLOT_BYTES), pages.as_mut_ptr()) };
+    // Only the lowest bit of each byte from `mincore` is defined. It is set if the page is resident.
+    (result == 0).then(|| pages.iter().filter(|page| **page & 1 == 1).count())
+}
+
+/// A read-only mapping of a file outside the cache. Its methods take the byte range of one chunk.
+pub(super) struct FileMap {
+    map: MmapRaw,
+    mappings: Mappings,
+}
+
+impl FileMap {
+    /// Maps the first `len` bytes of `file`, and keeps them registered in `mappings`.
+    pub(super) fn new(
+        file: &Arc<File>,
+        len: usize,
+        mappings: &Mappings,
+        sendfile: bool,
+    ) -> io::Result<Self> {
+        let map = MmapOptions::new().len(len).map_raw_read_only(&**file)?;
+        // With this advice, a fault reads one folio of 2 MiB. Concurrent preads would give small folios, which cost
+        // several times as much to read and to send. With larger pages, a huge page would span too many chunks.
+        let _ = map.advise(Advice::Random);
+        if page_size() == MIN_PAGE_BYTES {
+            let _ = map.advise(Advice::HugePage);
+        }
+        let memory = ptr::slice_from_raw_parts(map.as_ptr(), map.len());
+        mappings.insert(memory, Arc::clone(file), sendfile);
+        Ok(Self {
+            map,
+            mappings: mappings.clone(),
+        })
+    }
+
+    /// Returns a slice for the kernel to read. It is empty if the range is outside the mapping.
+    pub(super) fn bytes(&self, range: Range<usize>) -> &[u8] {
+        // SAFETY: the slice is exactly this live mapping. Glimpse never writes a stored file. Another process could, so
+        // the slice serves only as an address for system calls, which report a truncated file as an error.
+        let all = unsafe { slice::from_raw_parts(self.map.as_ptr(), self.map.len()) };
+        all.get(range).unwrap_or_default()
+    }
+
+    /// Asks the kernel to read a chunk into the page cache. A later read of the file reports any failure.
+    pub(super) fn load_pages(&self, range: Range<usize>) {
+        self.map_pages(range.start..range.start + 1);
+        // Without huge pages, that fault has read only one page.
+        let _ = self
+            .map
+            .advise_range(Advice::WillNeed, range.start, range.len());
+    }
+
+    /// Faults in pages if possible, which makes residency checks and small sends cheaper.
+    pub(super) fn map_pages(&self, range: Range<usize>) {
+        let _ = self
+            .map
+            .advise_range(Advice::PopulateRead, range.start, range.len());
+    }
+
+    /// Returns whether all of a chunk is resident in memory.
+    pub(super) fn is_resident(&self, range: Range<usize>) -> bool {
+        let pages = range.len().div_ceil(page_size());
+        count_resident_pages(&self.map, range.start, range.len()) == Some(pages)
+    }
+}
+
+impl Drop for FileMap {
+    fn drop(&mut self) {
+        // Unregister the mapping before dropping the fields unmaps it.
+        let memory = ptr::slice_from_raw_parts(self.map.as_ptr(), self.map.len());
+        self.mappings.remove(memory);
+    }
+}
+
 fn preallocate_file(file: &File, len: u64) -> io::Result<()> {
     match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len) {
         // The file system cannot reserve space, so a full disk is detected only when writing.
@@ -305,17 +388,7 @@ impl SlotHandle {
 
     /// Counts the resident pages in the slot's first `len` bytes. Returns `None` if the query fails.
     fn resident_pages(&self, len: usize) -> Option<usize> {
-        let mut pages = [0_u8; SLOT_BYTES / MIN_PAGE_BYTES];
-        // SAFETY: as in `bytes`, the range is inside one live mapping, and it starts on a page boundary. The kernel
-        // writes one byte per page into `pages`, which is large enough even for the smallest page size, and touches
-        // nothing else.
-        let result = unsafe {
-            let address = self.segment.map.as_mut_ptr().add(self.offset());
-            // This call is listed in ops/glimpse.service, whose system call filter would otherwise deny it.
-            libc::mincore(address.cast(), len, pages.as_mut_ptr())
-        };
-        // Only the lowest bit of each byte from `mincore` is defined. It is set if the page is resident.
-        (result == 0).then(|| pages.iter().filter(|page| **page & 1 == 1).count())
+        count_resident_pages(&self.segment.map, self.offset(), len)
     }
 
     /// Drops the slot's pages from memory, except those in use.

@@ -7,6 +7,7 @@
 mod checksum;
 mod index;
 mod layout;
+mod local_file;
 mod map;
 mod mappings;
 mod memory;
@@ -41,6 +42,7 @@ use self::{
 };
 pub use self::{
     layout::{POOL_FORMAT, SEGMENT_SIZE, check_pool},
+    local_file::LocalFile,
     mappings::Mappings,
     slot_table::Reach,
 };

@@ -107,10 +107,11 @@ pub(super) type PoolMillis = u64;
 
 /// How often a tier verifies a slot (`audit`) and checks that its pages are in memory (`residency`), and the clock for
 /// both.
+#[derive(Clone)]
 pub(crate) struct VerifyIntervals {
     opened: Instant,
-    audit: PoolMillis,
-    residency: PoolMillis,
+    pub(super) audit: PoolMillis,
+    pub(super) residency: PoolMillis,
 }
 
 /// A slot that holds a chunk. Any owner of a reference may read it.

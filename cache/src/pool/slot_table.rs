@@ -173,6 +173,11 @@ impl SlotTable {
         Some(good)
     }
 
+    /// Returns how often this tier verifies its chunks.
+    pub(super) fn intervals(&self) -> &VerifyIntervals {
+        &self.intervals
+    }
+
     /// Returns the current time on this tier's clock.
     pub(super) fn now(&self) -> PoolMillis {
         self.intervals.now()

@@ -6,6 +6,7 @@
 
 mod accounting;
 pub mod cached_ranges;
+pub(crate) mod local_files;
 pub mod locations;
 pub mod open;
 pub(crate) mod outages;
@@ -32,7 +33,8 @@ use std::{
 
 use bytes::Bytes;
 use glimpse_cache::{
-    Cache, Cause, ChunkRef, Error, Found, Turn, chunk_index, chunk_offset, overlapping_chunks,
+    Cache, Cause, ChunkRef, Error, Found, LocalFile, Turn, chunk_index, chunk_offset,
+    overlapping_chunks,
 };
 use glimpse_http::slots::Slot;
 use glimpse_protocol::chunk_use::ChunkUse;
@@ -63,6 +65,8 @@ enum QueuedChunk {
 /// A response body for a byte range of an image. It counts against the limit on concurrent downloads until dropped.
 pub struct ChunkBody {
     reader: ImageReader<ChunkDigests>,
+    /// The image's file, if it is served in place.
+    file: Option<Arc<LocalFile>>,
     chunks: Arc<ChunkUse>,
     /// The bytes still to be sent.
     range: Range<u64>,
@@ -109,6 +113,7 @@ impl ChunkBody {
                 digests,
                 locations,
             },
+            file: None,
             chunks,
             range,
             next,
@@ -240,14 +245,20 @@ impl ChunkBody {
         let len = self.reader.digests.chunk_len(index);
         // Fast path: a cache hit needs neither a `ChunkSource` nor a future.
         if let ChunkDigests::Known(known) = &self.reader.digests
-            && let Some(bytes) =
-                accounting::read_cached_chunk(&self.reader.plane, known, index, &self.chunks)
+            && let Some(bytes) = accounting::read_cached_chunk(
+                &self.reader.plane,
+                known,
+                self.file.as_ref(),
+                index,
+                &self.chunks,
+            )
         {
             return QueuedChunk::Ready(bytes);
         }
         self.chunks.record_miss();
         let offset = chunk_offset(index);
         let reader = self.reader.clone();
+        let file = self.file.clone().filter(|file| !file.is_stale());
         let chunks = Arc::clone(&self.chunks);
         let stream = Arc::clone(self.sequential_stream());
         let began = Instant::now();
@@ -264,14 +275,20 @@ impl ChunkBody {
                     (found, None)
                 }
                 ChunkRef::Data(name) => {
-                    let source = Arc::new(
-                        reader
-                            .chunk_source(name, index)
-                            .with_multi_chunk_end(run_end),
-                    );
-                    let cache = &reader.plane.cache;
-                    let fill = cache.chunk(name, len, Arc::clone(&source), turn);
-                    (fill.await?, source.supplier_name())
+                    if let Some(file) = &file
+                        && let Some(verified) = reader.verify_in_place(file, name, index).await
+                    {
+                        verified
+                    } else {
+                        let source = Arc::new(
+                            reader
+                                .chunk_source(name, index)
+                                .with_multi_chunk_end(run_end),
+                        );
+                        let cache = &reader.plane.cache;
+                        let fill = cache.chunk(name, len, Arc::clone(&source), turn);
+                        (fill.await?, source.supplier_name())
+                    }
                 }
             };
             if found.cause > Cause::Shared {
@@ -281,8 +298,9 @@ impl ChunkBody {
             Ok(found)
         };
         let fetch: ChunkFuture = match turn {
-            Turn::Due => Box::pin(fetch),
-            Turn::Ahead => Box::pin(spawn_prefetch(fetch)),
+            Turn::Due if self.file.is_none() => Box::pin(fetch),
+            // Other clients may wait for a verification in place, so it must continue if this client stalls.
+            Turn::Due | Turn::Ahead => Box::pin(spawn_prefetch(fetch)),
         };
         QueuedChunk::Fetching(fetch, turn)
     }
@@ -322,6 +340,15 @@ impl ChunkBody {
         let Some(QueuedChunk::Ready(chunk)) = self.queue.pop_front() else {
             return Err(Error::BadManifest);
         };
+        // A write also changes verified chunks that are still in the queue or the socket, so the transfer must fail.
+        if let Some(file) = &self.file
+            && (self.next == self.end || !file.was_recently_unchanged())
+            && file.was_written()
+        {
+            return Err(Error::Source(
+                "the image's file changed during the download".into(),
+            ));
+        }
         let index = chunk_index(self.range.start);
         let is_first_after_miss = self.may_split_chunk && self.waited_for.is_some();
         let whole = is_first_after_miss.then(|| chunk.clone());
@@ -453,5 +480,11 @@ impl Drop for ChunkBody {
         let reader = &self.reader;
         let manifest = reader.digests.manifest();
         accounting::record_download_end(reader, manifest, &self.chunks, self.response_started);
+        if let Some(file) = &self.file
+            && let ChunkDigests::Known(known) = &reader.digests
+            && self.range.start == file.length()
+        {
+            reader.record_verified_file(file, known);
+        }
     }
 }

@@ -19,7 +19,7 @@ use crate::{
     copies::locks::CopyLocks,
     counters::Counters,
     download::{
-        outages::Outages, recents::RecentDownloads, runs::MultiChunkReads,
+        local_files::LocalFiles, outages::Outages, recents::RecentDownloads, runs::MultiChunkReads,
         sequential::SequentialReadDetector,
     },
     imports::ImportJobs,
@@ -52,6 +52,8 @@ pub struct DataState {
     pub checks: Arc<ReadLimiter>,
     /// The most recent downloads.
     pub recents: RecentDownloads,
+    /// The store files that are served in place.
+    pub(crate) local_files: LocalFiles,
     /// Recent failures of external servers, for backoff.
     pub(crate) outages: Outages,
     /// Open store requests that span several chunks.
@@ -96,6 +98,7 @@ impl DataState {
             copy_test: OnceLock::new(),
             checks: ReadLimiter::new(config.max_fills),
             recents: RecentDownloads::new(config.explained_downloads),
+            local_files: LocalFiles::default(),
             outages: Outages::new(config.outage_pause),
             runs: MultiChunkReads::default(),
             trails: SequentialReadDetector::default(),

@@ -22,7 +22,7 @@ pub mod swift;
 pub mod testing;
 mod upload;
 
-use std::ops::Range;
+use std::{ops::Range, path::PathBuf};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -169,6 +169,11 @@ pub trait Store: Send + Sync + 'static {
     /// file system cannot do that.
     async fn link(&self, _url: &str, _key: &str) -> Result<()> {
         Err(StoreError::Unsupported("linking objects"))
+    }
+    /// Returns the path that the object has if it exists, or `None` if the store does not keep it in a file.
+    #[doc(hidden)]
+    async fn file_path(&self, _url: &str) -> Option<PathBuf> {
+        None
     }
     /// Removes the object. Fails with `NotFound` if it does not exist.
     async fn delete(&self, url: &str) -> Result<()>;

@@ -5,6 +5,7 @@ mod full_store;
 pub(crate) mod http_store;
 pub(crate) mod integrity;
 mod large_images;
+mod local_files;
 mod lost_disk_cache;
 pub(crate) mod moved_directories;
 mod multiple_stores;

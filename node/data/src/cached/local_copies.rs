@@ -1,7 +1,7 @@
 //! Finds images that are stored complete on a local disk and therefore count as cached.
 //!
-//! A local location in the image's record is not enough: a prefetch must have verified the whole file, and the file
-//! must still exist.
+//! A local location in the image's record is not enough: a prefetch or downloads must have verified the whole file, and
+//! the file must still exist.
 
 use std::{collections::HashSet, future::ready, sync::Arc};
 

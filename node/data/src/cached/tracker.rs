@@ -187,6 +187,15 @@ impl CachedImageTracker {
         state.changed = true;
     }
 
+    /// Records that downloads have verified the whole image at the local URL `near`.
+    pub(crate) fn note_verified(&self, image: ImageId, near: &str) {
+        let mut state = self.state.lock();
+        if let Some(stats) = state.stats.get_mut(&image) {
+            stats.near = Some(near.to_owned());
+            state.changed = true;
+        }
+    }
+
     /// Records that a location of the image returned corrupt data, so its local copy no longer counts as verified.
     pub fn note_damaged(&self, image: ImageId) {
         let mut state = self.state.lock();

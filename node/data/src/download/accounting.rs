@@ -5,23 +5,27 @@
 use std::{ops::Range, sync::Arc};
 
 use bytes::{Buf as _, Bytes};
-use glimpse_cache::{Cache, ChunkRef, Error, ManifestName, range_in_chunk};
+use glimpse_cache::{Cache, ChunkRef, Error, LocalFile, ManifestName, Whereabouts, range_in_chunk};
 use glimpse_protocol::chunk_use::ChunkUse;
 
 use super::{reader::ImageReader, recents::RecentDownload, sequential::SequentialStream};
 use crate::{manifests::LoadedManifest, plane::DataPlane};
 
-/// Returns the chunk at `index` and records the hit, if the chunk is all zeros or ready in the cache.
+/// Returns the chunk at `index` and records the hit, if the chunk is all zeros or ready in `file` or the cache.
 pub(super) fn read_cached_chunk(
     plane: &DataPlane,
     known: &LoadedManifest,
+    file: Option<&Arc<LocalFile>>,
     index: u32,
     chunks: &ChunkUse,
 ) -> Option<Bytes> {
     let (bytes, tier) = match known.manifest.chunk(index) {
         ChunkRef::Zero => (Cache::zeros(known.manifest.chunk_len(index) as usize), None),
         ChunkRef::Data(name) => {
-            let (bytes, tier) = plane.cache.get_from(name)?;
+            let (bytes, tier) = match file.and_then(|file| plane.cache.get_in_place(file, index)) {
+                Some(bytes) => (bytes, Whereabouts::Disk),
+                None => plane.cache.get_from(name)?,
+            };
             (bytes, Some(tier))
         }
     };

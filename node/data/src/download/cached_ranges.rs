@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use glimpse_cache::{CHUNK_SIZE, ChunkRef, overlapping_chunks};
+use glimpse_cache::{CHUNK_SIZE, ChunkRef, LocalFile, overlapping_chunks};
 use glimpse_protocol::chunk_use::ChunkUse;
 use glimpse_registry::{events::IMAGE_SEND, image::Image};
 use http::HeaderValue;
@@ -27,6 +27,8 @@ pub const MAX_RANGE_BYTES: u64 = CHUNK_SIZE as u64;
 pub struct CachedRanges {
     /// The reference is weak, so that an idle client does not keep the manifest beyond `cache.manifest_memory`.
     reader: ImageReader<Weak<LoadedManifest>>,
+    /// The image's file, if it is served in place. An idle client does not keep it open.
+    file: Option<Weak<LocalFile>>,
     length: u64,
 }
 
@@ -57,8 +59,10 @@ impl CachedRanges {
             project: project.map(Arc::from),
             client: Some(client),
         };
+        let reader = ImageReader::new(plane, image, Arc::downgrade(&known), reader);
         Some(Self {
-            reader: ImageReader::new(plane, image, Arc::downgrade(&known), reader),
+            file: reader.find_local_file(&known).as_ref().map(Arc::downgrade),
+            reader,
             length: known.manifest.length(),
         })
     }
@@ -113,8 +117,15 @@ impl CachedRanges {
         chunks: &ChunkUse,
     ) -> Option<[Bytes; 2]> {
         let manifest = &known.manifest;
+        let file = self.file.as_ref().and_then(Weak::upgrade);
         let read = |index: u32| {
-            let chunk = accounting::read_cached_chunk(&self.reader.plane, known, index, chunks)?;
+            let chunk = accounting::read_cached_chunk(
+                &self.reader.plane,
+                known,
+                file.as_ref(),
+                index,
+                chunks,
+            )?;
             accounting::trim_to_range(chunk, index, manifest.chunk_len(index), range).ok()
         };
         let (first, last) = (indexes.start, indexes.end.checked_sub(1)?);
@@ -124,6 +135,7 @@ impl CachedRanges {
         // A successful lookup counts as a cache hit, so make none if the second chunk is missing. If that chunk only
         // needs verification, the usual handler counts the first chunk's hit again.
         if let ChunkRef::Data(name) = manifest.chunk(last)
+            && !file.as_ref().is_some_and(|file| file.was_intact(last))
             && self.reader.plane.cache.count_held(&[name]) == 0
         {
             return None;

@@ -181,8 +181,12 @@ impl DownloadRange<'_> {
             digests: self.names,
             locations: self.locations,
         };
+        let file = match &reader.digests {
+            ChunkDigests::Known(known) => reader.open_local_file(known).await,
+            ChunkDigests::Coming(_) => None,
+        };
         let body = reader
-            .start_body(self.bytes, self.is_part, chunks, self.slot)
+            .start_body(self.bytes, self.is_part, file, chunks, self.slot)
             .await
             .map_err(|error| unreadable(services, &error))?;
         Ok(box_download_body(body, event))

@@ -4,7 +4,7 @@
 use std::{collections::VecDeque, ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use glimpse_cache::{Error, chunk_index, chunk_offset};
+use glimpse_cache::{Error, LocalFile, chunk_index, chunk_offset};
 use glimpse_http::slots::Slot;
 use glimpse_protocol::chunk_use::ChunkUse;
 use http_body_util::BodyExt as _;
@@ -29,7 +29,9 @@ impl ImageReader {
             digests: ChunkDigests::Known(self.digests),
             locations: self.locations,
         };
-        reader.start_body(range, is_for_client, usage, slot).await
+        reader
+            .start_body(range, is_for_client, None, usage, slot)
+            .await
     }
 
     /// Streams the chunks at `indexes`, which must be within the image. Read-ahead applies to consecutive ones.
@@ -56,16 +58,18 @@ impl ImageReader {
 
 impl ImageReader<ChunkDigests> {
     /// Streams `range`, which must be within the image. If `is_part`, read-ahead carries over from the client's
-    /// previous range.
+    /// previous range. With a `file`, the body must go straight to a socket.
     pub(super) async fn start_body(
         self,
         range: Range<u64>,
         is_part: bool,
+        file: Option<Arc<LocalFile>>,
         usage: Arc<ChunkUse>,
         slot: Slot,
     ) -> Result<ChunkBody, Error> {
         let mut body =
             ChunkBody::from_plane(self.plane, self.digests, self.locations, usage, range, slot);
+        body.file = file;
         if is_part {
             body = body.of_part();
         }

@@ -12,7 +12,7 @@ use glimpse_registry::{image::ImageId, task::STAGING};
 use glimpse_store::{StoreError, Stored, Write};
 
 use super::UploadJob;
-use crate::plane::DataPlane;
+use crate::{download::local_files::is_served_in_place, plane::DataPlane};
 
 const CHUNK_BYTES: usize = CHUNK_SIZE as usize;
 
@@ -24,7 +24,10 @@ impl WarmUpload {
     pub(super) fn start(plane: &DataPlane, job: &UploadJob) -> Option<Self> {
         let config = &plane.config;
         let store = &job.store;
-        let is_cached = store.name != STAGING && store.keep != Keep::Memory && !store.trusted;
+        let is_cached = store.name != STAGING
+            && store.keep != Keep::Memory
+            && !store.trusted
+            && !is_served_in_place(plane, &store.name);
         let may_be_large = job
             .declared
             .is_none_or(|size| size > config.cache.large_image_size);

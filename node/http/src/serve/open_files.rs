@@ -7,8 +7,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use super::splice;
 
 /// File descriptors reserved for the Raft log, the tables, the disk cache, the listeners and rejected connections that
-/// are still closing, plus a margin.
-const RESERVED_FILES: usize = 160;
+/// are still closing, the 64 store files that can be served in place, and a margin.
+const RESERVED_FILES: usize = 224;
 
 /// Raises the soft limit on open files to the hard limit, and lowers the connection limits if that is still not enough.
 pub fn fit_connection_limits(config: &mut Config) {

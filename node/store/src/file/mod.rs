@@ -248,6 +248,11 @@ impl Store for FileStore {
         })
     }
 
+    async fn file_path(&self, url: &str) -> Option<PathBuf> {
+        let [_, real] = &self.roots;
+        Some(real.join(self.locations.key_from_url(url).ok()?))
+    }
+
     async fn link(&self, url: &str, key: &str) -> Result<()> {
         let from = self.locations.key_from_url(url)?;
         let to = validate_key(key)?.to_owned();

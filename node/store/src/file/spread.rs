@@ -4,7 +4,7 @@
 //! Each directory rejects a key that it already has, but the other directories are checked only when an upload starts.
 //! Two uploads of the same key must therefore not start at the same time. Callers ensure this with the upload lease.
 
-use std::{cmp::Reverse, ops::Range};
+use std::{cmp::Reverse, ops::Range, path::PathBuf};
 
 use async_trait::async_trait;
 use futures_util::{
@@ -114,6 +114,10 @@ impl Store for SpreadStore {
 
     async fn stat(&self, url: &str) -> Result<Stat> {
         self.directory_for(url).await?.stat(url).await
+    }
+
+    async fn file_path(&self, url: &str) -> Option<PathBuf> {
+        self.directory_for(url).await.ok()?.file_path(url).await
     }
 
     async fn link(&self, url: &str, key: &str) -> Result<()> {

@@ -9,7 +9,7 @@ mod retry;
 mod tests;
 mod trace;
 
-use std::{ops::Range, sync::Arc};
+use std::{ops::Range, path::PathBuf, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -203,6 +203,10 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
     async fn clones_prevent_deletion(&self, url: &str) -> Result<bool> {
         let call = || self.inner.clones_prevent_deletion(url);
         self.layer.call(Operation::Stat, &call).await
+    }
+
+    async fn file_path(&self, url: &str) -> Option<PathBuf> {
+        self.inner.file_path(url).await
     }
 
     async fn link(&self, url: &str, key: &str) -> Result<()> {

@@ -12,7 +12,7 @@ const CHUNKS: f64 = 5.0;
 
 fn setup() -> Setup {
     Setup::on_disk()
-        .set_store_key("cache", "auto")
+        .set_store_key("cache", "pool")
         .set("cache.large_image_size", "2MiB")
         .set("cache.warm_uploads", true)
         // With this window, all chunks can be written at once, so none is skipped.
@@ -66,7 +66,12 @@ async fn refused_upload_leaves_nothing_in_cache() {
 
 #[tokio::test]
 async fn small_or_uncacheable_uploads_stay_uncached() {
-    for (cache, size) in [("auto", 2 * MIB), ("none", LARGE), ("trust", LARGE)] {
+    for (cache, size) in [
+        ("auto", 2 * MIB),
+        ("pool", 2 * MIB),
+        ("none", LARGE),
+        ("trust", LARGE),
+    ] {
         let node = setup().set_store_key("cache", cache).start().await;
         let client = node.client();
         client.create_active(json!({}), random_bytes(size, 4)).await;

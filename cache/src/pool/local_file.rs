@@ -1,0 +1,237 @@
+//! An image file outside the cache, whose chunks are verified in the page cache and sent from there.
+//!
+//! A chunk is verified as often as a slot of the disk tier (`slot`). In addition, reads check that the file has
+//! not been written, truncated, replaced or deleted since it was opened.
+//!
+//! Another process can truncate the file at any time, and reading its mapping would then raise SIGBUS. Verification
+//! therefore uses pread, and the slices of the mapping are only for the kernel to read.
+
+use std::{
+    fs::File,
+    io,
+    ops::Range,
+    os::unix::fs::FileExt as _,
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use bytes::Bytes;
+use rustix::{
+    fs::{FileType, Mode, OFlags, Stat, fstat},
+    process::geteuid,
+};
+use tokio::sync::{Mutex, MutexGuard};
+
+use super::{Pool, VerifyIntervals, checksum, map::FileMap};
+use crate::{
+    chunk::{CHUNK_SIZE, ChunkName, chunk_len, chunk_offset},
+    chunk_hasher::ChunkHasher,
+};
+
+/// Bytes that are read and hashed at a time. They fit into a core's own cache.
+const READ_BYTES: usize = 128 << 10;
+
+/// Number of following chunks that the kernel's read-ahead is assumed to load at most.
+const MAX_KERNEL_READ_AHEAD: u32 = 64;
+
+/// An open image file, and when each of its chunks was verified.
+#[doc(hidden)]
+pub struct LocalFile {
+    file: Arc<File>,
+    map: FileMap,
+    length: u64,
+    /// The file's metadata when it was opened.
+    opened: Stat,
+    /// When the file was last found unchanged, or 0.
+    unchanged_at: AtomicU64,
+    chunks: Box<[ChunkState]>,
+    intervals: VerifyIntervals,
+}
+
+#[derive(Default)]
+struct ChunkState {
+    /// When the chunk was last verified, or 0 if it needs verification.
+    verified_at: AtomicU64,
+    /// When its pages were last known to be in memory.
+    resident_at: AtomicU64,
+    /// The checksum of the verified bytes or `checksum::DEFERRED`. 0 unless the last verification succeeded.
+    checksum: AtomicU64,
+    verifying: Mutex<()>,
+}
+
+impl LocalFile {
+    /// Opens a file of `length` bytes and adds it to the pool's mappings. Blocks.
+    pub(crate) fn open(path: &Path, length: u64, pool: &Pool) -> io::Result<Self> {
+        // `NONBLOCK` keeps a FIFO from hanging the call.
+        let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+        let file = Arc::new(File::from(rustix::fs::open(path, flags, Mode::empty())?));
+        let opened = fstat(&*file)?;
+        if FileType::from_raw_mode(opened.st_mode) != FileType::RegularFile
+            || u64::try_from(opened.st_size) != Ok(length)
+        {
+            return Err(io::Error::other("not a regular file of the image's size"));
+        }
+        // For another user's file, mincore(2) may report every page as resident.
+        if opened.st_uid != geteuid().as_raw() {
+            return Err(io::Error::other("the file belongs to another user"));
+        }
+        let len = usize::try_from(length).map_err(io::Error::other)?;
+        let count = length.div_ceil(CHUNK_SIZE.into());
+        Ok(Self {
+            map: FileMap::new(&file, len, pool.mappings(), pool.supports_sendfile())?,
+            file,
+            length,
+            opened,
+            unchanged_at: AtomicU64::new(0),
+            chunks: (0..count).map(|_| ChunkState::default()).collect(),
+            intervals: pool.slot_table.intervals().clone(),
+        })
+    }
+
+    /// Returns the size of the file in bytes.
+    pub fn length(&self) -> u64 {
+        self.length
+    }
+
+    /// Returns whether the file's data, metadata or links have changed since it was opened. It then serves no chunk.
+    pub fn is_stale(&self) -> bool {
+        let version = |stat: &Stat| {
+            (
+                stat.st_ctime,
+                stat.st_ctime_nsec,
+                stat.st_size,
+                stat.st_nlink,
+            )
+        };
+        !fstat(&*self.file).is_ok_and(|now| version(&now) == version(&self.opened))
+    }
+
+    /// Returns whether the file was unchanged within the last millisecond. A system call for every read would slow down
+    /// small ranges. With a residency interval of zero, every call checks the file.
+    pub fn was_recently_unchanged(&self) -> bool {
+        let now = self.intervals.now();
+        if self.intervals.residency > 0 && self.unchanged_at.load(Ordering::Relaxed) == now {
+            return true;
+        }
+        if self.is_stale() {
+            return false;
+        }
+        self.unchanged_at.store(now, Ordering::Relaxed);
+        true
+    }
+
+    /// Returns whether the file has been written since it was opened, which also changes chunks that it has served.
+    pub fn was_written(&self) -> bool {
+        let version = |stat: &Stat| (stat.st_mtime, stat.st_mtime_nsec, stat.st_size);
+        !fstat(&*self.file).is_ok_and(|now| version(&now) == version(&self.opened))
+    }
+
+    /// Returns whether the chunk at `index` passed its last verification, however long ago that was.
+    pub fn was_intact(&self, index: u32) -> bool {
+        let chunk = self.chunks.get(index as usize);
+        chunk.is_some_and(|chunk| chunk.checksum.load(Ordering::Relaxed) != 0)
+    }
+
+    /// Takes the lock that lets concurrent readers of the chunk at `index` share one verification.
+    pub(crate) async fn lock_chunk(&self, index: u32) -> Option<MutexGuard<'_, ()>> {
+        Some(self.chunks.get(index as usize)?.verifying.lock().await)
+    }
+
+    /// Returns the chunk at `index` if it needs no verification now.
+    pub(crate) fn get(self: &Arc<Self>, index: u32) -> Option<Bytes> {
+        (self.check_verification(index) && self.was_recently_unchanged()).then(|| self.slice(index))
+    }
+
+    /// Loads the chunk at `index` into the page cache, and returns it if it matches `name`. Blocks.
+    pub(crate) fn verify(self: &Arc<Self>, index: u32, name: ChunkName) -> Option<Bytes> {
+        let chunk = self.chunks.get(index as usize)?;
+        chunk.verified_at.store(0, Ordering::SeqCst);
+        // The kernel also loads nearby chunks, which would hide that their pages have left memory.
+        for nearby in index.saturating_sub(1)..=index.saturating_add(MAX_KERNEL_READ_AHEAD) {
+            self.check_verification(nearby);
+        }
+        self.map.load_pages(self.byte_range(index));
+        let sum = self.read_and_compare(index, name, chunk.checksum.load(Ordering::Relaxed));
+        chunk.checksum.store(sum.unwrap_or(0), Ordering::Relaxed);
+        if sum.is_none() || self.is_stale() {
+            return None;
+        }
+        self.map.map_pages(self.byte_range(index));
+        let now = self.intervals.now();
+        chunk.resident_at.store(now, Ordering::Relaxed);
+        chunk.verified_at.store(now, Ordering::Release);
+        Some(self.slice(index))
+    }
+
+    /// Returns whether a chunk's last verification is still valid. Invalidates it if pages have left memory.
+    fn check_verification(&self, index: u32) -> bool {
+        let Some(chunk) = self.chunks.get(index as usize) else {
+            return false;
+        };
+        let verified = chunk.verified_at.load(Ordering::Acquire);
+        let now = self.intervals.now();
+        if verified == 0 || now.saturating_sub(verified) >= self.intervals.audit {
+            return false;
+        }
+        let resident = chunk.resident_at.load(Ordering::Relaxed);
+        if now.saturating_sub(resident) < self.intervals.residency {
+            return true;
+        }
+        if self.map.is_resident(self.byte_range(index)) {
+            chunk.resident_at.store(now, Ordering::Relaxed);
+        } else {
+            chunk.verified_at.store(0, Ordering::SeqCst);
+        }
+        // The pages may be resident only because another reader has just loaded them. It clears `verified_at` first.
+        chunk.verified_at.load(Ordering::Acquire) == verified
+    }
+
+    /// Compares a chunk with its `known` checksum, or else with its digest. Returns the checksum to remember, or `None`
+    /// if the chunk is corrupt or unreadable. The first verification takes no checksum, because it is often the last.
+    fn read_and_compare(&self, index: u32, name: ChunkName, known: u64) -> Option<u64> {
+        let mut digest = (known <= checksum::DEFERRED).then(ChunkHasher::default);
+        let mut sum = (known != 0).then(checksum::Checksum::new);
+        let mut buffer = [0; READ_BYTES];
+        let range = self.byte_range(index);
+        for offset in range.clone().step_by(READ_BYTES) {
+            let piece = &mut buffer[..READ_BYTES.min(range.end - offset)];
+            self.file.read_exact_at(piece, offset as u64).ok()?;
+            if let Some(digest) = &mut digest {
+                digest.update(piece);
+            }
+            if let Some(sum) = &mut sum {
+                sum.update(piece);
+            }
+        }
+        let sum = sum.map_or(checksum::DEFERRED, checksum::Checksum::finish);
+        let is_intact = digest.map_or(sum == known, |digest| digest.finish() == name.0);
+        is_intact.then_some(sum)
+    }
+
+    fn byte_range(&self, index: u32) -> Range<usize> {
+        let start = chunk_offset(index) as usize;
+        start..start + chunk_len(self.length, index) as usize
+    }
+
+    fn slice(self: &Arc<Self>, index: u32) -> Bytes {
+        Bytes::from_owner(MappedChunk {
+            file: Arc::clone(self),
+            index,
+        })
+    }
+}
+
+/// Keeps a file mapped while a slice of one of its chunks exists.
+struct MappedChunk {
+    file: Arc<LocalFile>,
+    index: u32,
+}
+
+impl AsRef<[u8]> for MappedChunk {
+    fn as_ref(&self) -> &[u8] {
+        self.file.map.bytes(self.file.byte_range(self.index))
+    }
+}

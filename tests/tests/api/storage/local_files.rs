@@ -1,0 +1,206 @@
+//! Tests for large images that are verified in their store's own file and sent from there.
+
+use std::{
+    fs::{self, File},
+    os::unix::fs::FileExt as _,
+};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use glimpse_tests::{Node, Origin, Setup, eventually, random_bytes};
+use serde_json::json;
+
+const MIB: usize = 1 << 20;
+/// The size of most images in these tests. The last chunk is short.
+const SIZE: usize = 4 * MIB + 100;
+
+fn setup() -> Setup {
+    Setup::on_disk()
+        .set_store_key("cache", "auto")
+        .set("cache.large_image_size", "1KiB")
+}
+
+async fn upload(node: &Node, size: usize) -> (String, Bytes) {
+    let data = random_bytes(size, 1);
+    let id = node.client().create_active(json!({}), data.clone()).await;
+    (id, data)
+}
+
+fn stored_file(node: &Node, id: &str) -> File {
+    let path = node.store_dir().join(id);
+    File::options().read(true).write(true).open(path).unwrap()
+}
+
+fn flip_byte(file: &File) {
+    let offset = MIB as u64 + 5;
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, offset).unwrap();
+    file.write_all_at(&[!byte[0]], offset).unwrap();
+}
+
+fn truncate(file: &File) {
+    file.set_len(MIB as u64 + 5).unwrap();
+}
+
+/// Counts the node's descriptors of files in its store, including deleted files.
+fn count_open_files(node: &Node) -> usize {
+    let store = node.store_dir().canonicalize().unwrap();
+    let descriptors = fs::read_dir(format!("/proc/{}/fd", node.pid())).unwrap();
+    descriptors
+        .filter_map(|entry| fs::read_link(entry.ok()?.path()).ok())
+        .filter(|target| target.parent() == Some(store.as_path()))
+        .count()
+}
+
+async fn assert_cache_is_empty(node: &Node) {
+    assert_eq!(node.metric("cache_used_slots").await, 0.0);
+    assert_eq!(node.metric("cache_used_memory_slots").await, 0.0);
+}
+
+#[tokio::test]
+async fn local_image_is_served_without_writing_to_cache() {
+    for sendfile in [true, false] {
+        let setup = setup().set("cache.warm_uploads", true);
+        let node = setup.set("cache.sendfile", sendfile).start().await;
+        let client = node.client();
+        let (id, data) = upload(&node, SIZE).await;
+        for response in join_all((0..4).map(|_| client.download(&id))).await {
+            assert!(response.expect(200).body == data);
+        }
+        let range = format!("bytes={}-{}", MIB - 10, MIB + 9);
+        eventually("a range uses a prepared read", async || {
+            for _ in 0..10 {
+                let response = client.range(&id, &range).await.expect(206);
+                assert!(response.body == data.slice(MIB - 10..MIB + 10));
+            }
+            (node.metric("http_prepared_responses_total").await > 0.0).then_some(())
+        })
+        .await;
+        assert_cache_is_empty(&node).await;
+        assert_eq!(node.metric("cache_fill_bytes_total").await, SIZE as f64);
+        let listed = client.get("/v2/cache").await.expect(200).json();
+        assert_eq!(listed["cached_images"][0]["image_id"], json!(id));
+    }
+}
+
+#[tokio::test]
+async fn store_on_another_file_system_uses_the_cache() {
+    let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+    let path = dir.path().join("images");
+    let node = setup()
+        .set_store_key("path", path.to_str().unwrap())
+        .start()
+        .await;
+    let (id, data) = upload(&node, SIZE).await;
+    assert!(node.client().download(&id).await.expect(200).body == data);
+    eventually("the chunks are in the disk cache", async || {
+        (node.metric("cache_used_slots").await == 5.0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn expired_verifications_are_repeated_in_place() {
+    let node = setup().set("cache.audit_interval", "0s").start().await;
+    let (id, data) = upload(&node, SIZE).await;
+    for checks in [0.0, 5.0, 10.0] {
+        assert!(node.client().download(&id).await.expect(200).body == data);
+        assert_eq!(node.metric("cache_checks_total").await, checks);
+    }
+    assert_cache_is_empty(&node).await;
+}
+
+#[tokio::test]
+async fn damage_before_or_after_first_read_is_reported() {
+    for (damage, metric) in [
+        (flip_byte as fn(&File), "cache_corrupt_sources_total"),
+        (truncate as fn(&File), "cache_failed_sources_total"),
+    ] {
+        // After several ranges, the connection uses a prepared read.
+        for earlier_reads in [0, 10] {
+            let node = setup().set("cache.residency_interval", "0s").start().await;
+            let client = node.client();
+            let (id, data) = upload(&node, SIZE).await;
+            let range = format!("bytes={MIB}-{}", MIB + 9);
+            for _ in 0..earlier_reads {
+                client.range(&id, &range).await.expect(206);
+            }
+            damage(&stored_file(&node, &id));
+            client.range(&id, &range).await.expect(503);
+            assert!(node.metric(metric).await > 0.0, "{metric}");
+            let whole = client.call("GET", &format!("/v2/images/{id}/file"));
+            assert!(whole.try_send().await.is_err());
+            assert!(client.range(&id, "bytes=0-9").await.expect(206).body == data.slice(..10));
+        }
+    }
+}
+
+#[tokio::test]
+async fn damaged_chunk_comes_from_another_copy() {
+    let setup = setup().http_store("web");
+    let node = setup.set("api.show_multiple_locations", true).start().await;
+    let client = node.client();
+    let (id, data) = upload(&node, SIZE).await;
+    let origin = Origin::start().await;
+    origin.put(&id, data.clone());
+    let value = json!({"url": origin.url(&id), "metadata": {}});
+    let operation = json!([{"op": "add", "path": "/locations/-", "value": value}]);
+    client.patch(&id, operation).await.expect(200);
+    client.delete("/v2/cache").await.expect(204);
+    assert!(client.download(&id).await.expect(200).body == data);
+    flip_byte(&stored_file(&node, &id));
+    assert!(client.download(&id).await.expect(200).body == data);
+    node.wait_for_log("a store returned damaged data").await;
+}
+
+#[tokio::test]
+async fn changing_the_file_aborts_a_running_download() {
+    let node = setup().start().await;
+    for damage in [flip_byte, truncate] {
+        let (id, data) = upload(&node, 48 * MIB).await;
+        let mut download = node.stalled_download(&id).await;
+        damage(&stored_file(&node, &id));
+        assert!(download.read_to_end().await.len() < data.len());
+        node.client().show(&id).await.expect(200);
+    }
+}
+
+#[tokio::test]
+async fn replaced_and_deleted_files_are_closed() {
+    let node = setup().start().await;
+    let client = node.client();
+    let (id, data) = upload(&node, SIZE).await;
+    assert!(client.download(&id).await.expect(200).body == data);
+    let copy = node.folder().join("copy");
+    fs::write(&copy, &data).unwrap();
+    fs::rename(&copy, node.store_dir().join(&id)).unwrap();
+    // The connection stays open with a prepared read, which must not keep the file open.
+    for _ in 0..10 {
+        assert!(client.range(&id, "bytes=0-9").await.expect(206).body == data.slice(..10));
+    }
+    assert_cache_is_empty(&node).await;
+    wait_for_open_files(&node, 1).await;
+    node.client().remove(&id).await.expect(204);
+    node.wait_for_file_count(0).await;
+    wait_for_open_files(&node, 0).await;
+}
+
+#[tokio::test]
+async fn open_files_are_limited() {
+    let node = setup().start().await;
+    let client = node.client();
+    let data = random_bytes(2000, 2);
+    for _ in 0..70 {
+        let id = client.create_active(json!({}), data.clone()).await;
+        assert!(client.download(&id).await.expect(200).body == data);
+    }
+    wait_for_open_files(&node, 64).await;
+    assert_cache_is_empty(&node).await;
+}
+
+async fn wait_for_open_files(node: &Node, count: usize) {
+    eventually("the node has closed the other files", async || {
+        (count_open_files(node) == count).then_some(())
+    })
+    .await;
+}
