@@ -38,7 +38,7 @@ pub(crate) fn wait_for_turn() {
 pub(crate) fn compare(suite: &str, options: &Options, baseline: &Path) -> Result<bool> {
     ensure!(
         ["node", "api", "cache"].contains(&suite),
-        "--baseline works only with the suites node, api and cache"
+        "--baseline works only with the suites headline, node, api and cache"
     );
     let baseline = baseline
         .canonicalize()
@@ -156,7 +156,7 @@ struct Comparison {
 }
 
 /// Returns true for rates. Every other unit is a time, a cost or a size.
-fn is_higher_better(unit: &str) -> bool {
+pub(crate) fn is_higher_better(unit: &str) -> bool {
     unit.ends_with("/s")
 }
 

@@ -47,6 +47,9 @@ struct Arguments {
 enum Table {
     #[command(flatten)]
     Harness(harness::Command),
+    /// Measure the rows of docs/performance.md, and write that page from the results
+    #[command(after_help = "Example:\n  glimpse-bench headline --profile dist --row upload")]
+    Headline(rows::HeadlineOptions),
     /// Benchmark one node: metadata, upload, download, ranges, TLS, restart and memory
     #[command(after_help = "Example:\n  glimpse-bench node --quick")]
     Node(Options),
@@ -112,9 +115,9 @@ pub(crate) struct Options {
     #[arg(long, default_value = "target/bench")]
     dir: PathBuf,
     /// The Glimpse binary to measure.
-    #[arg(long, default_value = "target/dist/glimpse")]
+    #[arg(long, alias = "binary", default_value = "target/dist/glimpse")]
     glimpse: PathBuf,
-    /// Compare with this other build of Glimpse instead of with other systems (node, api and cache only).
+    /// Compare with this other build of Glimpse (headline, node, api and cache only).
     #[arg(long, value_name = "BINARY")]
     baseline: Option<PathBuf>,
     /// Set for the child processes of `--baseline`: start no peers, and wait for a turn before each round.
@@ -212,6 +215,7 @@ fn main() -> ExitCode {
             Ok(code) => return code,
             Err(error) => Err(error),
         },
+        Table::Headline(options) => rows::headline(options),
         Table::Node(options) => run("node", rows::node, options),
         Table::Api(options) => run("api", rows::api, options),
         Table::Cluster(options) => run("cluster", rows::cluster, options),

@@ -25,8 +25,8 @@ impl MariaDb {
     pub(crate) fn start(dir: &Path, pool: &str) -> Result<Self> {
         Self::install()?;
         let data = dir.join("database");
-        let socket =
-            std::env::temp_dir().join(format!("glimpse-bench-{}.sock", std::process::id()));
+        let port = process::free_port()?;
+        let socket = std::env::temp_dir().join(format!("glimpse-bench-{port}.sock"));
         process::run(
             Command::new("mariadb-install-db")
                 .args([
@@ -37,7 +37,6 @@ impl MariaDb {
                 ])
                 .arg(format!("--datadir={}", data.display())),
         )?;
-        let port = process::free_port()?;
         let mut command = Command::new("mariadbd");
         command
             .args([

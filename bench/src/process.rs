@@ -113,7 +113,7 @@ impl Drop for Process {
 }
 
 /// Returns the PIDs of a process and all its descendants.
-fn process_tree(root: u32) -> Vec<u32> {
+pub(crate) fn process_tree(root: u32) -> Vec<u32> {
     let mut parents = HashMap::new();
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
         if let Ok(pid) = entry.file_name().to_string_lossy().parse::<u32>()
@@ -153,6 +153,22 @@ pub(crate) fn own_cpu_seconds(pid: u32) -> f64 {
     ticks as f64 / rustix::param::clock_ticks_per_second() as f64
 }
 
+/// Returns the user and system CPU seconds of the children that this process has waited for.
+pub(crate) fn ended_children_cpu_seconds() -> f64 {
+    let pid = std::process::id();
+    let ticks = stat_field(pid, 13).unwrap_or(0) + stat_field(pid, 14).unwrap_or(0);
+    ticks as f64 / rustix::param::clock_ticks_per_second() as f64
+}
+
+/// Returns the bytes that a process has written to disks, including those that are still in the page cache.
+pub(crate) fn written_bytes(pid: u32) -> Result<u64> {
+    let text = fs::read_to_string(format!("/proc/{pid}/io"))?;
+    let bytes = text
+        .lines()
+        .find_map(|line| line.strip_prefix("write_bytes: "));
+    Ok(bytes.context("the kernel does not count writes")?.parse()?)
+}
+
 /// Returns the anonymous resident memory of a process and its descendants, in bytes.
 pub(crate) fn rss_anon(root: u32) -> u64 {
     resident_bytes(root, "RssAnon:")
@@ -183,7 +199,7 @@ pub(crate) fn pin_to_cpu(root: u32, cpu: Option<usize>) -> Result<()> {
     let mut set = rustix::thread::CpuSet::new();
     match cpu {
         Some(cpu) => set.set(cpu),
-        None => (0..std::thread::available_parallelism()?.get().max(2)).for_each(|c| set.set(c)),
+        None => (0..rustix::thread::CpuSet::MAX_CPU).for_each(|c| set.set(c)),
     }
     for pid in process_tree(root) {
         for task in fs::read_dir(format!("/proc/{pid}/task"))

@@ -1,11 +1,14 @@
 """Measures the time from `server create` until Debian's init starts on a cold host, with an edge and with Glance."""
 
 import argparse
+import json
 import os
+import re
 import shutil
 import statistics
 import sys
 import time
+from pathlib import Path
 from typing import NamedTuple
 
 import controller
@@ -19,6 +22,9 @@ INIT_STARTED = "Welcome to"
 # The edge's time as a share of Glance's, by the link's Mbit/s.
 MAX_TIME_RATIOS = {100: 0.33, 1000: 0.75}
 MAX_SHARE_OF_FILE = 0.25
+
+# In the format of bench/src/rows/headline/figure.rs.
+Figure = dict[str, object]
 
 
 class Boot(NamedTuple):
@@ -81,15 +87,33 @@ def report(what: str, ratio: float, limit: float) -> bool:
     return ratio <= limit
 
 
-def compare(admin: Client, glance_image: str, mbit: int, rounds: int) -> bool:
-    """Alternates between Glance and the edge, and returns whether the medians meet the targets."""
+def to_figure(what: str, unit: str, limit: float, edge: list[float], glance: list[float]) -> Figure:
+    """`edge` has two values for each round."""
+    samples = {"first": edge[::2], "second": edge[1::2], "peer": glance, "baseline": []}
+    return {"what": what, "unit": unit, "peer": "Glance", "goal": {"at_most": limit}, "samples": samples}
+
+
+def save(figures: list[Figure]) -> None:
+    info = Path("/proc/cpuinfo").read_text()
+    models = re.findall(r"^model name\t: (.*)", info, re.MULTILINE)
+    row = {"processor": f"{len(models)} cores of {models[0]}", "figures": figures}
+    (STATE / "log/boots.json").write_text(json.dumps(row, indent=2))
+
+
+def compare(admin: Client, glance_image: str, mbit: int, rounds: int, figures: list[Figure]) -> bool:
+    """Alternates between the edge and Glance, adds to `figures`, and returns whether the medians meet the targets."""
     print(f"{mbit} Mbit/s")
     glance: list[Boot] = []
     edge: list[Boot] = []
     for _ in range(rounds):
         glance.append(boot_with_glance(admin, glance_image, mbit))
-        edge.append(boot_with_edge(admin, mbit))
-        print(f"          Glance {glance[-1]}   edge {edge[-1]}")
+        edge += [boot_with_edge(admin, mbit), boot_with_edge(admin, mbit)]
+        print(f"          Glance {glance[-1]}   edge {edge[-2]}   edge {edge[-1]}")
+    seconds = [[boot.seconds for boot in side] for side in (edge, glance)]
+    mib = [[boot.link_bytes / 2**20 for boot in side] for side in (edge, glance)]
+    figures.append(to_figure(f"Boot through an edge, {mbit} Mbit/s", "s", MAX_TIME_RATIOS[mbit], *seconds))
+    figures.append(to_figure("Data on that link", "MiB", MAX_SHARE_OF_FILE, *mib))
+    save(figures)
     print(f"  median: Glance {median(glance)}   edge {median(edge)}")
     is_fast = report("time, edge / Glance", median(edge).seconds / median(glance).seconds, MAX_TIME_RATIOS[mbit])
     is_small = report("bytes, edge / file", median(edge).link_bytes / DEBIAN.stat().st_size, MAX_SHARE_OF_FILE)
@@ -118,7 +142,8 @@ def main() -> int:
     Client().create_server(admin.upload_guest("qcow2", visibility="community")).wait_for_boot(HOST)
 
     print(f"Debian as compressed qcow2: {DEBIAN.stat().st_size / 2**20:.0f} MiB")
-    results = [compare(admin, glance_image, mbit, options.rounds) for mbit in options.mbit]
+    figures: list[Figure] = []
+    results = [compare(admin, glance_image, mbit, options.rounds, figures) for mbit in options.mbit]
     reset_host(admin)
     return 0 if all(results) else 1
 

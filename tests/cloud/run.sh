@@ -10,6 +10,7 @@
 #
 #   CLOUD_TOOLS   the installed programs, which every user must be able to reach (default /var/cache/glimpse-cloud)
 #   CLOUD_STATE   the data and the logs (default /var/tmp/glimpse-cloud)
+#   BENCH_DIR     where `bench` saves its results for `cargo xtask bench headline` (default target/bench)
 set -euo pipefail
 umask 022
 
@@ -59,6 +60,17 @@ inside() {
         PATH="/srv/bin:$tools/venv/bin:/usr/sbin:/usr/bin:$tools/unpacked/usr/bin" PYTHONUNBUFFERED=1 "$@" 9>&-
 }
 
+# Saves the results under the hash of the binary, also if they miss a target.
+bench() {
+    local status=0 results=$state/srv/log/boots.json hash
+    hash=$(sha256sum <"$state/srv/bin/glimpse")
+    rm -f "$results"
+    inside python bench.py "$@" || status=$?
+    [[ ! -f $results ]] ||
+        install -vD -m 644 "$results" "${BENCH_DIR:-$here/../../target/bench}/headline/${hash:0:16}/boots.json"
+    return "$status"
+}
+
 keep=false
 [[ ${1-} != --keep ]] || { keep=true && shift; }
 case ${1-} in
@@ -73,7 +85,7 @@ test | bench)
     echo "logs: $state/srv/log"
     up
     install "$2" "$state/srv/bin/glimpse"
-    if [[ $1 == test ]]; then inside pytest "${@:3}"; else inside python bench.py "${@:3}"; fi
+    if [[ $1 == test ]]; then inside pytest "${@:3}"; else bench "${@:3}"; fi
     ;;
 exec)
     (($# > 2)) || usage

@@ -39,7 +39,7 @@ pub(crate) enum RequestPattern {
 }
 
 /// The measurements from one run of the load generator.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct LoadStats {
     /// CPU seconds that the servers used.
     pub(crate) server_cpu: f64,

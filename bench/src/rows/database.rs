@@ -16,7 +16,7 @@ use crate::{
     row::{PassCriterion, Row},
 };
 
-const CONNECTIONS: usize = 8;
+pub(super) const CONNECTIONS: usize = 8;
 /// Minimum number of responses per client for a round of measurement to count. A round with fewer is repeated with a
 /// longer duration, up to `MAX_ROUND_SECONDS`.
 const MIN_RESPONSES: u64 = 3;
@@ -66,7 +66,7 @@ pub(crate) fn database(options: &Options) -> Result<Vec<Row>> {
 }
 
 /// Migrates the database at `url` and starts a node on it.
-fn start_node(options: &Options, kind: &str, url: &str) -> Result<(Process, Api)> {
+pub(super) fn start_node(options: &Options, kind: &str, url: &str) -> Result<(Process, Api)> {
     let data = fresh_data_dir(options, &format!("glimpse-{kind}"))?;
     let settings = format!("[registry]\ntype = {kind:?}\nurl = {url:?}\n");
     let ports = process::free_ports()?;

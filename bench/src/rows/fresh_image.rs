@@ -96,7 +96,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
 }
 
 /// Runs `openssl md5` and `openssl sha512` on `file` in parallel, and returns the seconds until both have ended.
-fn hash_seconds(file: &Path) -> Result<f64> {
+pub(super) fn hash_seconds(file: &Path) -> Result<f64> {
     let hash = |name: &str| process::run(Command::new("openssl").arg(name).arg(file));
     let begun = Instant::now();
     std::thread::scope(|threads| {

@@ -49,6 +49,14 @@ impl<'o> NodeSetup<'o> {
         Self::new(options, "move-sql", &settings)
     }
 
+    fn from_cluster_port(options: &'o Options, name: &str, port: u16) -> Result<Self> {
+        Self::new(
+            options,
+            name,
+            &format!("[cluster]\nlisten = \"127.0.0.1:{port}\"\n"),
+        )
+    }
+
     fn command(&self, words: &[&str]) -> Command {
         glimpse::command(self.options, words, &self.config)
     }
@@ -85,7 +93,7 @@ impl<'o> NodeSetup<'o> {
 
 /// Starts a MariaDB with a Glance database that no node has used. It holds `count` images with properties, pseudorandom
 /// IDs and creation times one minute apart.
-fn filled_database(options: &Options, count: usize) -> Result<MariaDb> {
+pub(super) fn filled_database(options: &Options, count: usize) -> Result<MariaDb> {
     let dir = fresh_data_dir(options, "move-database")?;
     std::fs::create_dir(&dir)?;
     let database = MariaDb::start(&dir, "4G")?;
@@ -123,6 +131,46 @@ fn with_background_loop<T>(mut beside: impl FnMut() + Send, work: impl FnOnce() 
     })
 }
 
+/// Imports `database` into a new node and lets two more join. Returns the seconds until all have `count` images.
+pub(super) fn time_import(options: &Options, database: &MariaDb, count: usize) -> Result<f64> {
+    let port = process::free_port()?;
+    let nodes = [
+        NodeSetup::from_cluster_port(options, "move-0", port)?,
+        NodeSetup::from_cluster_port(options, "move-1", process::free_port()?)?,
+        NodeSetup::from_cluster_port(options, "move-2", process::free_port()?)?,
+    ];
+    let [first, others @ ..] = &nodes;
+    let begun = Instant::now();
+    let steps =
+        first.time_registry_command(&["import", "--from", &database.url(), "--cut-over"])?;
+    println!("import: the command took {:.1?}: {steps}", begun.elapsed());
+    let mut running = vec![first.serve()?];
+    first.wait_for_images(count)?;
+    let address = format!("move-0@127.0.0.1:{port}");
+    for other in others {
+        process::run(&mut other.command(&["cluster", "join", &address]))?;
+        running.push(other.serve()?);
+    }
+    for other in others {
+        other.wait_for_images(count)?;
+    }
+    let seconds = begun.elapsed().as_secs_f64();
+    println!("import: three nodes were ready after {seconds:.1} s");
+    running.iter_mut().for_each(Process::kill);
+    for node in &nodes {
+        std::fs::remove_dir_all(node.config.with_extension(""))?;
+    }
+    Ok(seconds)
+}
+
+/// Removes all that an import has added to `database`.
+pub(super) fn undo_import(options: &Options, database: &MariaDb) -> Result<()> {
+    let site = NodeSetup::from_database(options, database)?;
+    site.time_registry_command(&["reopen", "--yes"])?;
+    site.time_registry_command(&["unmigrate", "--yes"])?;
+    Ok(())
+}
+
 pub(super) fn measure_import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     let count = options.large_image_count();
     let database = filled_database(options, count)?;
@@ -143,13 +191,7 @@ pub(super) fn measure_import(options: &Options, rows: &mut Vec<Row>) -> Result<(
         ("that has its records", "move-3"),
     ] {
         let port = process::free_port()?;
-        let member = |name, port| {
-            NodeSetup::new(
-                options,
-                name,
-                &format!("[cluster]\nlisten = \"127.0.0.1:{port}\"\n"),
-            )
-        };
+        let member = |name, port| NodeSetup::from_cluster_port(options, name, port);
         let first = member(name, port)?;
         let others = [
             member("move-1", process::free_port()?)?,

@@ -36,7 +36,11 @@ mod tools;
 mod upgrade;
 mod workspace;
 
-use std::{path::PathBuf, process::ExitCode, time::Duration};
+use std::{
+    path::PathBuf,
+    process::{Command, ExitCode},
+    time::Duration,
+};
 
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Parser, Subcommand};
@@ -100,7 +104,7 @@ enum Task {
 
 #[derive(Args)]
 struct Bench {
-    /// The table: node, api, cluster, cache, stores, workers, edge, boot or database
+    /// The table: headline (which writes docs/performance.md), node, api, cluster, cache, stores, workers, edge, boot or database
     name: String,
     /// A shorter run, whose figures only tell that the bench works
     #[arg(long)]
@@ -108,13 +112,19 @@ struct Bench {
     /// Only this row (can be repeated)
     #[arg(long, value_name = "ID")]
     row: Vec<String>,
-    /// Rounds of each measurement
-    #[arg(long, value_name = "N", default_value_t = 5)]
-    rounds: usize,
+    /// Rounds of each measurement [default: 5, and 3 for headline]
+    #[arg(long, value_name = "N")]
+    rounds: Option<usize>,
+    /// The profile that --binary was built with (headline only, which writes the page only for `dist`)
+    #[arg(long, value_name = "NAME", requires = "binary")]
+    profile: Option<String>,
+    /// Skip the rows that have a saved result (headline only)
+    #[arg(long)]
+    resume: bool,
     /// Measure this binary instead of building one with profile `dist`
     #[arg(long, value_name = "PATH")]
     binary: Option<PathBuf>,
-    /// Compare with this other build of Glimpse instead of with peers (node, api and cache only)
+    /// Compare with this other build of Glimpse (headline, node, api and cache only)
     #[arg(long, value_name = "BINARY")]
     baseline: Option<PathBuf>,
 }
@@ -230,7 +240,7 @@ fn selected_stages(options: &Test) -> Result<Vec<&'static Stage>> {
     Ok(STAGES.iter().filter(is_selected).collect())
 }
 
-/// Runs one table of benchmarks. It builds the bench crate with profile `dist`, and the node too unless one is given.
+/// Runs one table of benchmarks. It builds the bench crate, and the node with profile `dist` unless one is given.
 fn bench(options: &Bench) -> Result<bool> {
     // Check the paths before the long build, and make them independent of cargo's working directory.
     let resolve = |path: &PathBuf| {
@@ -244,17 +254,25 @@ fn bench(options: &Bench) -> Result<bool> {
         workspace.build_dist()?;
     }
     let binary = binary.unwrap_or_else(|| workspace.dist_binary());
-    let mut command = workspace.cargo();
-    command.args([
-        "run",
-        "--profile=dist",
-        "--package",
-        "glimpse-bench",
-        "--",
-        &options.name,
-    ]);
+    let is_headline = options.name == "headline";
+    // The bench crate enables other features than the node, so `dist` compiles their shared dependencies again. Only
+    // the other tables need that, because they time library code in their own process.
+    let mut command = if is_headline {
+        workspace.build_optimized_harness()?;
+        Command::new(workspace.harness_binary())
+    } else {
+        let mut cargo = workspace.cargo();
+        cargo.args(["run", "--profile=dist", "--package", "glimpse-bench", "--"]);
+        cargo
+    };
+    command.current_dir(&workspace.root).arg(&options.name);
     command.arg("--glimpse").arg(binary);
-    command.arg("--rounds").arg(options.rounds.to_string());
+    command.args(options.rounds.map(|rounds| format!("--rounds={rounds}")));
+    command.args(options.resume.then_some("--resume"));
+    let built_profile = (is_headline && options.binary.is_none()).then_some("dist");
+    if let Some(profile) = options.profile.as_deref().or(built_profile) {
+        command.args(["--profile", profile]);
+    }
     if let Some(baseline) = baseline {
         command.arg("--baseline").arg(baseline);
     }
@@ -262,7 +280,7 @@ fn bench(options: &Bench) -> Result<bool> {
         command.arg("--quick");
     }
     command.args(options.row.iter().flat_map(|row| ["--row", row]));
-    let status = command.status().context("cannot start cargo")?;
+    let status = command.status().context("cannot start the benchmark")?;
     Ok(status.success())
 }
 

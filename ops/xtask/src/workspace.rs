@@ -87,6 +87,15 @@ impl Workspace {
         self.build_debug("glimpse-bench")
     }
 
+    /// Builds [`Workspace::harness_binary`] with its own code optimized. Its dependencies are those of the tests.
+    pub(crate) fn build_optimized_harness(&self) -> Result<()> {
+        let mut cargo = self.cargo();
+        cargo
+            .args(["build", "--bin", "glimpse-bench"])
+            .args(TEST_FEATURES);
+        command::run(cargo.arg("--config=profile.dev.package.glimpse-bench.opt-level=2"))
+    }
+
     fn build_debug(&self, binary: &str) -> Result<()> {
         let mut cargo = self.cargo();
         command::run(cargo.args(["build", "--bin", binary]).args(TEST_FEATURES))

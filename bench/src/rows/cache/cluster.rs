@@ -18,9 +18,12 @@ use crate::{
     web::HttpServer,
 };
 
-const CLIENTS: usize = 30;
-const DEADLINE: Duration = Duration::from_secs(300);
+pub(in crate::rows) const CLIENTS: usize = 30;
+pub(in crate::rows) const DEADLINE: Duration = Duration::from_secs(300);
 const MIB: u64 = 1 << 20;
+
+/// Settings that cache in memory only, because these nodes share one disk and real nodes do not.
+pub(in crate::rows) const MEMORY_ONLY: &str = "cache = \"none\"\n[cache]\nmemory = \"1200MiB\"\n";
 
 pub(super) fn run(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -> Result<()> {
     if options.is_row_selected("cluster-storm") {
@@ -39,7 +42,7 @@ pub(super) fn run(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -
 }
 
 /// Starts a cluster of `count` nodes. `more` is appended to the settings, starting inside the remote store's section.
-fn start(options: &Options, count: usize, more: &str) -> Result<Nodes> {
+pub(in crate::rows) fn start(options: &Options, count: usize, more: &str) -> Result<Nodes> {
     let images = options.dir.join("cluster").join("images");
     let settings = settings(&images) + more;
     Nodes::start(options, count, None, &settings)
@@ -53,12 +56,7 @@ fn measure_cold_burst(options: &Options, origin: &HttpServer, rows: &mut Vec<Row
         if count == 1 && !options.has_peers() {
             continue;
         }
-        // Cache in memory only, because these nodes share one disk and real nodes do not.
-        let nodes = start(
-            options,
-            count,
-            "cache = \"none\"\n[cache]\nmemory = \"1200MiB\"\n",
-        )?;
+        let nodes = start(options, count, MEMORY_ONLY)?;
         let mut last = Vec::new();
         let mut read = Vec::new();
         for _ in options.each_round() {

@@ -3,13 +3,13 @@
 //! the peak and then the overload, with the same kind of client.
 
 mod clients;
-mod cpu_quota;
 
 use std::{fs::File, io::Read as _, sync::Arc, time::Duration};
 
 use anyhow::{Result, ensure};
 use rustix::process::{Resource, getrlimit, setrlimit};
 
+use super::cgroup::Cgroup;
 use crate::{
     Options,
     glimpse::Glimpse,
@@ -17,7 +17,6 @@ use crate::{
     row::{PassCriterion, Row},
 };
 use clients::{Load, Outcome, TIMEOUT, Target};
-use cpu_quota::CpuQuota;
 
 const IMAGE_BYTES: usize = 16 << 20;
 const CPU_PERCENT: u32 = 5;
@@ -45,7 +44,7 @@ fn measure_row(options: &Options, id: &'static str, keeps_alive: bool) -> Result
     files.current = files.maximum;
     setrlimit(Resource::Nofile, files)?;
     // The cgroup is declared first, so that it is dropped after the node has ended.
-    let quota = CpuQuota::create(CPU_PERCENT)?;
+    let quota = Cgroup::with_cpu_quota(CPU_PERCENT)?;
     let (node, target) = start_node(options)?;
     quota.add(node.process.pid())?;
     let duration = Duration::from_secs(if options.quick { 3 } else { 10 });

@@ -85,9 +85,17 @@ class Store:
             assert got == int(size), f"{client} read {got} bytes"
         return costs
 
+    def hashed_download(self, name: str) -> float:
+        """Pipes an object into `b3sum`, and returns the seconds taken."""
+        pipeline = ["bash", "-o", "pipefail", "-c", '"$@" | b3sum', "bash", *self.export_command(name)]
+        return timed(run, *pipeline)[1]["seconds"]
+
 
 class Http(Store):
     headers = ()
+
+    def export_command(self, name: str) -> list[str]:
+        return ["curl", "-fsS", "--noproxy", "*", *(f"-H{header}" for header in self.headers), self.url(name)]
 
     def url(self, name):
         return f"{self.place}/{name}"
@@ -220,6 +228,9 @@ class Rbd(Store):
         login = ["-c", env["RBD_STORE_CEPH_CONF"], "--id", env["RBD_STORE_USER"]]
         return ["rbd", *login, "--rbd-cache=false", f"--rbd-concurrent-management-ops={AT_ONCE}", *words]
 
+    def export_command(self, name: str) -> list[str]:
+        return self.command("export", f"{self.place}/{name}@snap", "-")
+
     def ask(self, *words):
         return json.loads(run(*self.command(*words, "--pool", self.place, "--format=json")))
 
@@ -261,7 +272,7 @@ class Rbd(Store):
 
         def by_command():
             # To count what it writes would slow it down; it fails unless it wrote all.
-            subprocess.run(self.command("export", f"{self.place}/{name}@snap", "-"), check=True, stdout=subprocess.DEVNULL)
+            subprocess.run(self.export_command(name), check=True, stdout=subprocess.DEVNULL)
             return image.size()
 
         def by_library():

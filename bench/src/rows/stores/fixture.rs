@@ -6,6 +6,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
     process::Command,
+    rc::Rc,
     time::{Duration, Instant},
 };
 
@@ -32,7 +33,7 @@ pub(super) struct StoreContainers {
 }
 
 impl StoreContainers {
-    fn create(options: &Options, stores: BTreeSet<Store>) -> Result<Self> {
+    pub(super) fn create(options: &Options, stores: BTreeSet<Store>) -> Result<Self> {
         let dir = &options.dir;
         let has = |driver| stores.iter().any(|store| store.driver() == driver);
         let mut servers = Servers::new(dir);
@@ -115,7 +116,7 @@ pub(super) struct StoreFixture<'a> {
     pub(super) options: &'a Options,
     pub(super) node: Glimpse,
     pub(super) glance: Option<Glance>,
-    pub(super) containers: StoreContainers,
+    pub(super) containers: Rc<StoreContainers>,
     /// The images created so far, keyed by the service's port and the store.
     images: RefCell<BTreeMap<(u16, Store), StoredImage>>,
 }
@@ -123,10 +124,9 @@ pub(super) struct StoreFixture<'a> {
 impl<'a> StoreFixture<'a> {
     pub(super) fn start(
         options: &'a Options,
-        stores: BTreeSet<Store>,
+        containers: Rc<StoreContainers>,
         with_reference: bool,
     ) -> Result<Self> {
-        let containers = StoreContainers::create(options, stores)?;
         let each = containers
             .stores
             .iter()
@@ -234,12 +234,17 @@ impl<'a> StoreFixture<'a> {
         for &store in &self.containers.stores {
             wait_until("reads end", || Ok(self.reads_in_flight(store)? == 0.0))?;
         }
-        let behind = || self.node.admin.metric("cache_behind_chunks");
-        wait_until("the pool is written", || Ok(behind()? == 0.0))
+        wait_for_cache_writes(&self.node)
     }
 }
 
-pub(super) fn wait_until(what: &str, holds: impl Fn() -> Result<bool>) -> Result<()> {
+/// Waits until `node` has no chunks left to write to its disk cache.
+pub(in crate::rows) fn wait_for_cache_writes(node: &Glimpse) -> Result<()> {
+    let behind = || node.admin.metric("cache_behind_chunks");
+    wait_until("the pool is written", || Ok(behind()? == 0.0))
+}
+
+pub(in crate::rows) fn wait_until(what: &str, holds: impl Fn() -> Result<bool>) -> Result<()> {
     let end = Instant::now() + Duration::from_secs(60);
     while !holds()? {
         ensure!(Instant::now() < end, "waited in vain until {what}");

@@ -6,17 +6,24 @@
 
 mod download;
 mod fixture;
+mod headline;
 mod ranges;
 mod rounds;
 mod servers;
 mod store;
 mod upload;
 
+use std::rc::Rc;
+
 use anyhow::Result;
 
 use self::{
-    fixture::StoreFixture,
+    fixture::{StoreContainers, StoreFixture},
     store::Store::{self, Http, Rbd, S3, Swift, Thin},
+};
+pub(super) use self::{
+    fixture::{wait_for_cache_writes, wait_until},
+    headline::measure_cold_downloads,
 };
 use crate::{Options, row::Row};
 
@@ -91,7 +98,12 @@ pub(crate) fn stores(options: &Options) -> Result<Vec<Row>> {
         .flat_map(|(_, _, stores, _)| stores)
         .copied()
         .collect();
-    let stage = StoreFixture::start(options, stores, wanted().any(|(.., reference)| reference))?;
+    let containers = Rc::new(StoreContainers::create(options, stores)?);
+    let stage = StoreFixture::start(
+        options,
+        containers,
+        wanted().any(|(.., reference)| reference),
+    )?;
     let mut rows = Vec::new();
     let mut failed = Vec::new();
     for (id, measure, stores, _) in wanted() {
