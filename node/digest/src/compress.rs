@@ -1,4 +1,4 @@
-//! The combined MD5 and SHA-512 compression function, which interleaves the two over whole blocks.
+//! The combined MD5 and SHA-512 compression function for AVX-512, which interleaves the two over whole blocks.
 //!
 //! Each MD5 step depends on the previous one, and SHA-512 rounds are nearly as serial, so either alone leaves most of a
 //! core idle. Here the MD5 steps run on the scalar units while the SHA-512 rounds run on the vector units, and both

@@ -1,6 +1,6 @@
 //! Computes MD5 and SHA-512 of the same bytes in one pass on one core.
 //!
-//! These hashes are most of the cost of an upload. [`OnePass`] requires x86-64 with AVX-512 (VL), and [`Timings`] tells
+//! These hashes are most of the cost of an upload. [`OnePass`] requires x86-64 with AVX2, and [`Timings`] tells
 //! whether it is faster than the libraries on this machine. The libraries also process the final blocks here, and the
 //! tests compare all results with them.
 //!
@@ -14,6 +14,7 @@
     reason = "one call of code that needs detected CPU features, and empty assembly statements"
 )]
 
+mod avx2;
 mod compress;
 mod md5_steps;
 mod sha512_rounds;
@@ -21,11 +22,24 @@ mod timing;
 
 use bytemuck::cast;
 
-use compress::{BLOCK, compress_md5_and_sha512, is_cpu_supported};
+use compress::BLOCK;
 pub use timing::{SAMPLE_BYTES, Timings};
+
+/// The instruction sets that have a compression function.
+#[derive(Debug, Clone, Copy)]
+enum InstructionSet {
+    Avx512,
+    Avx2,
+}
+
+impl InstructionSet {
+    /// All instruction sets, fastest first.
+    const ALL: [Self; 2] = [Self::Avx512, Self::Avx2];
+}
 
 /// An incremental hasher that computes both MD5 and SHA-512.
 pub struct OnePass {
+    instructions: InstructionSet,
     md5: [u32; 4],
     sha512: [u64; 8],
     /// Buffered bytes that do not yet fill a block.
@@ -37,7 +51,18 @@ pub struct OnePass {
 impl OnePass {
     /// Creates a hasher, or returns `None` if the CPU lacks the required instructions.
     pub fn new() -> Option<Self> {
-        is_cpu_supported().then(|| Self {
+        InstructionSet::ALL
+            .into_iter()
+            .find_map(Self::from_instructions)
+    }
+
+    fn from_instructions(instructions: InstructionSet) -> Option<Self> {
+        let is_supported = match instructions {
+            InstructionSet::Avx512 => compress::is_cpu_supported(),
+            InstructionSet::Avx2 => avx2::is_cpu_supported(),
+        };
+        is_supported.then(|| Self {
+            instructions,
             md5: [0x6745_2301, 0xefcd_ab89, 0x98ba_dcfe, 0x1032_5476],
             sha512: [
                 0x6a09_e667_f3bc_c908,
@@ -82,6 +107,7 @@ impl OnePass {
             mut sha512,
             buffered: rest,
             length,
+            ..
         } = self;
         let padded = |block: usize, bits: &[u8]| {
             let mut last = rest.clone();
@@ -101,8 +127,12 @@ impl OnePass {
     }
 
     fn hash_blocks(&mut self, blocks: &[[u8; BLOCK]]) {
-        // SAFETY: `Self` can only be created by `new`, which checks that the CPU has all required features.
-        unsafe { compress_md5_and_sha512(&mut self.md5, &mut self.sha512, blocks) }
+        let compress = match self.instructions {
+            InstructionSet::Avx512 => compress::compress_md5_and_sha512,
+            InstructionSet::Avx2 => avx2::compress_md5_and_sha512,
+        };
+        // SAFETY: Only `from_instructions` creates `Self`, and it checks that the CPU has all required features.
+        unsafe { compress(&mut self.md5, &mut self.sha512, blocks) }
     }
 }
 

@@ -96,7 +96,7 @@ impl Sha512 {
 /// Returns `value`, and makes the compiler compute it at this point of the program. The compiler would otherwise undo
 /// the interleaving of the two hashes, and reorder additions into longer dependency chains.
 #[inline(always)]
-fn optimization_barrier(mut value: __m128i) -> __m128i {
+pub(crate) fn optimization_barrier(mut value: __m128i) -> __m128i {
     // SAFETY: The assembly is only a comment, so it executes nothing.
     unsafe {
         asm!("/* {0} */", inout(xmm_reg) value, options(nomem, nostack, preserves_flags));
@@ -125,18 +125,10 @@ impl Schedule {
     #[inline]
     #[target_feature(enable = "avx512f,avx512vl,avx2")]
     pub(crate) fn expand_sha512_blocks(&mut self, blocks: &[[u8; 128]]) -> &[u64] {
-        // Shuffle mask that reverses the bytes of each 64-bit word.
-        let swap = cast(0x0706_0504_0302_0100_0f0e_0d0c_0b0a_0908_u128.to_be_bytes());
-        let swap = _mm256_set_m128i(swap, swap);
-        let load = |lane: usize, pair: usize| -> __m128i {
-            let block = blocks.get(lane).unwrap_or(&blocks[0]);
-            cast(block.as_chunks::<16>().0[pair])
-        };
         for pair in 0..8 {
-            let even = _mm256_shuffle_epi8(_mm256_set_m128i(load(2, pair), load(0, pair)), swap);
-            let odd = _mm256_shuffle_epi8(_mm256_set_m128i(load(3, pair), load(1, pair)), swap);
-            self.set_round_words(2 * pair, _mm256_unpacklo_epi64(even, odd));
-            self.set_round_words(2 * pair + 1, _mm256_unpackhi_epi64(even, odd));
+            let [even, odd] = load_word_pair(blocks, pair);
+            self.set_round_words(2 * pair, even);
+            self.set_round_words(2 * pair + 1, odd);
         }
         // Schedule word `t` depends on word `t - 2`, so the two most recent words are kept in registers.
         let mut last = [self.words[14], self.words[15]];
@@ -170,8 +162,28 @@ impl Schedule {
     }
 }
 
+/// Returns the words `2 * pair` and `2 * pair + 1` of the first blocks, with one block in each lane. `blocks` must not
+/// be empty.
+#[inline]
+#[target_feature(enable = "avx2")]
+pub(crate) fn load_word_pair(blocks: &[[u8; 128]], pair: usize) -> [__m256i; 2] {
+    // Shuffle mask that reverses the bytes of each 64-bit word.
+    let swap = cast(0x0706_0504_0302_0100_0f0e_0d0c_0b0a_0908_u128.to_be_bytes());
+    let swap = _mm256_set_m128i(swap, swap);
+    let load = |lane: usize| -> __m128i {
+        let block = blocks.get(lane).unwrap_or(&blocks[0]);
+        cast(block.as_chunks::<16>().0[pair])
+    };
+    let even = _mm256_shuffle_epi8(_mm256_set_m128i(load(2), load(0)), swap);
+    let odd = _mm256_shuffle_epi8(_mm256_set_m128i(load(3), load(1)), swap);
+    [
+        _mm256_unpacklo_epi64(even, odd),
+        _mm256_unpackhi_epi64(even, odd),
+    ]
+}
+
 #[rustfmt::skip]
-const CONSTANTS: [[u64; 4]; 20] = [
+pub(crate) const CONSTANTS: [[u64; 4]; 20] = [
     [0x428a_2f98_d728_ae22, 0x7137_4491_23ef_65cd, 0xb5c0_fbcf_ec4d_3b2f, 0xe9b5_dba5_8189_dbbc],
     [0x3956_c25b_f348_b538, 0x59f1_11f1_b605_d019, 0x923f_82a4_af19_4f9b, 0xab1c_5ed5_da6d_8118],
     [0xd807_aa98_a303_0242, 0x1283_5b01_4570_6fbe, 0x2431_85be_4ee4_b28c, 0x550c_7dc3_d5ff_b4e2],

@@ -7,14 +7,20 @@ use md5::Md5;
 use proptest::{collection::vec, prelude::*};
 use sha2::{Digest, Sha512};
 
-use super::{OnePass, Timings};
+use super::{InstructionSet, OnePass, Timings};
 
-fn hash_in_one_pass(pieces: &[&[u8]]) -> Option<([u8; 16], [u8; 64])> {
-    let mut both = OnePass::new()?;
-    for piece in pieces {
-        both.update(piece);
-    }
-    Some(both.finish())
+/// Returns the hashes from each instruction set that the CPU supports.
+fn hash_in_one_pass(pieces: &[&[u8]]) -> Vec<([u8; 16], [u8; 64])> {
+    InstructionSet::ALL
+        .into_iter()
+        .filter_map(OnePass::from_instructions)
+        .map(|mut both| {
+            for piece in pieces {
+                both.update(piece);
+            }
+            both.finish()
+        })
+        .collect()
 }
 
 fn hash_with_libraries(data: &[u8]) -> ([u8; 16], [u8; 64]) {
@@ -26,7 +32,7 @@ fn hashes_match_libraries_at_every_length() {
     let data: Vec<u8> = (0..1000u32).map(|i| ((i * i) >> 3) as u8).collect();
     for length in 0..data.len() {
         let data = &data[..length];
-        if let Some(hashes) = hash_in_one_pass(&[data]) {
+        for hashes in hash_in_one_pass(&[data]) {
             assert_eq!(hashes, hash_with_libraries(data), "{length} bytes");
         }
     }
@@ -41,9 +47,15 @@ fn hashes_match_libraries_over_many_blocks() {
     })
     .take(5_000_003)
     .collect();
-    if let Some(hashes) = hash_in_one_pass(&[&data]) {
+    for hashes in hash_in_one_pass(&[&data]) {
         assert_eq!(hashes, hash_with_libraries(&data));
     }
+}
+
+#[test]
+fn avx2_is_enough_for_one_pass() {
+    let has_avx2 = is_x86_feature_detected!("avx2") && is_x86_feature_detected!("bmi1");
+    assert_eq!(OnePass::new().is_some(), has_avx2);
 }
 
 #[test]
@@ -80,7 +92,7 @@ proptest! {
         cuts.extend([0, data.len()]);
         cuts.sort_unstable();
         let pieces: Vec<&[u8]> = cuts.windows(2).map(|pair| &data[pair[0]..pair[1]]).collect();
-        if let Some(hashes) = hash_in_one_pass(&pieces) {
+        for hashes in hash_in_one_pass(&pieces) {
             prop_assert_eq!(hashes, hash_with_libraries(&data));
         }
     }
