@@ -5,6 +5,7 @@
 //! a page fault for every 4 KiB.
 
 use bytes::{Buf, Bytes};
+use memmap2::{Advice, MmapMut};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
@@ -14,16 +15,62 @@ pub const DIRECT_ALIGNMENT: usize = 4096;
 /// Bytes per write. At this size, direct writes cost a third as much as buffered writes.
 pub const BLOCK: usize = 1 << 20;
 
+/// Size of a transparent huge page. Buffers of a multiple of this size ask for such pages. A direct write from one is a
+/// single segment for the device instead of 512, which virtual disks process much faster.
+#[doc(hidden)]
+pub const HUGE_PAGE_BYTES: usize = 2 << 20;
+
 /// Maximum number of idle blocks for direct reads. It equals the default limit on a store's concurrent reads.
 const MAX_IDLE_READ_BLOCKS: usize = 16;
 
 /// The idle blocks for direct reads, all of size [`BLOCK`].
 static IDLE_READ_BLOCKS: Mutex<Vec<Block>> = Mutex::new(Vec::new());
 
+/// The allocation of a [`Block`].
+enum BlockMemory {
+    Heap(Vec<u8>),
+    HugePages(MmapMut),
+}
+
+impl BlockMemory {
+    /// Allocates `size` bytes plus padding, and returns them with the offset of the first aligned byte.
+    fn allocate(size: usize) -> (Self, usize) {
+        if size.is_multiple_of(HUGE_PAGE_BYTES)
+            && let Ok(map) = MmapMut::map_anon(size + HUGE_PAGE_BYTES)
+        {
+            // The padding is never touched, so it takes no memory.
+            let start = map
+                .as_ptr()
+                .align_offset(HUGE_PAGE_BYTES)
+                .min(HUGE_PAGE_BYTES);
+            // Ignore a failure: a kernel without huge pages uses ordinary ones.
+            let _ = map.advise_range(Advice::HugePage, start, size);
+            return (Self::HugePages(map), start);
+        }
+        let heap = vec![0_u8; size + DIRECT_ALIGNMENT];
+        let start = heap.as_ptr().align_offset(DIRECT_ALIGNMENT);
+        (Self::Heap(heap), start.min(DIRECT_ALIGNMENT))
+    }
+
+    fn as_slice(&self) -> &[u8] {
+        match self {
+            Self::Heap(heap) => heap,
+            Self::HugePages(map) => map,
+        }
+    }
+
+    fn as_mut_slice(&mut self) -> &mut [u8] {
+        match self {
+            Self::Heap(heap) => heap,
+            Self::HugePages(map) => map,
+        }
+    }
+}
+
 /// A fixed-size buffer at an aligned address, filled from the front.
 pub(crate) struct Block {
     /// The allocation, with one extra alignment unit of padding. It is never reallocated, so `start` stays aligned.
-    memory: Vec<u8>,
+    memory: BlockMemory,
     start: usize,
     len: usize,
     size: usize,
@@ -33,7 +80,7 @@ impl Block {
     /// Creates a block of `size` bytes. Memory is allocated on the first fill.
     pub(crate) fn with_size(size: usize) -> Self {
         Self {
-            memory: Vec::new(),
+            memory: BlockMemory::Heap(Vec::new()),
             start: 0,
             len: 0,
             size,
@@ -69,19 +116,23 @@ impl Block {
 
     pub(crate) fn as_slice(&self) -> &[u8] {
         let end = self.start + self.len;
-        self.memory.get(self.start..end).unwrap_or_default()
+        self.memory
+            .as_slice()
+            .get(self.start..end)
+            .unwrap_or_default()
     }
 
     /// Returns the part of the block that is not filled yet. It may hold the data of an earlier use.
     pub(crate) fn unfilled_mut(&mut self) -> &mut [u8] {
-        if self.memory.is_empty() {
-            self.memory = vec![0; self.size + DIRECT_ALIGNMENT];
-            let start = self.memory.as_ptr().align_offset(DIRECT_ALIGNMENT);
-            self.start = start.min(DIRECT_ALIGNMENT);
+        if self.memory.as_slice().is_empty() {
+            (self.memory, self.start) = BlockMemory::allocate(self.size);
         }
         let from = self.start + self.len;
         let to = self.start + self.size;
-        self.memory.get_mut(from..to).unwrap_or_default()
+        self.memory
+            .as_mut_slice()
+            .get_mut(from..to)
+            .unwrap_or_default()
     }
 
     /// Moves as many bytes as fit from the front of `data` into the block.
@@ -94,10 +145,10 @@ impl Block {
     }
 }
 
-/// A pool with a fixed number of buffers, each lent to one user at a time.
+/// A pool of buffers with a fixed total size. Each is lent to one user at a time.
 pub struct Buffers {
     size: usize,
-    /// Number of buffers that have not been created yet.
+    /// Number of bytes that are left for new buffers.
     unallocated: usize,
     free: mpsc::UnboundedReceiver<Block>,
     pool: mpsc::UnboundedSender<Block>,
@@ -110,23 +161,36 @@ impl Buffers {
         let (pool, free) = mpsc::unbounded_channel();
         Self {
             size: size.max(1),
-            unallocated: count.max(1),
+            unallocated: count.max(1).saturating_mul(size.max(1)),
             free,
             pool,
         }
     }
 
+    /// Changes the size of the buffers that are taken from now on. It must not exceed the pool's total size, which
+    /// stays the same.
+    #[doc(hidden)]
+    pub fn set_buffer_size(&mut self, size: usize) {
+        self.size = size.max(1);
+    }
+
     /// Returns an empty buffer, waiting until one is free.
     pub async fn take(&mut self) -> Buffer {
-        let block = match self.free.try_recv() {
-            Ok(block) => Some(block),
-            Err(_) if self.unallocated > 0 => {
-                self.unallocated -= 1;
-                None
+        let block = loop {
+            let returned = match self.free.try_recv() {
+                Ok(block) => Some(block),
+                Err(_) if self.unallocated >= self.size => {
+                    self.unallocated -= self.size;
+                    None
+                }
+                Err(_) => self.free.recv().await,
+            };
+            match returned {
+                Some(block) if block.size == self.size => break block,
+                Some(outdated) => self.unallocated += outdated.size,
+                None => break Block::with_size(self.size),
             }
-            Err(_) => self.free.recv().await,
         };
-        let block = block.unwrap_or_else(|| Block::with_size(self.size));
         let pool = self.pool.clone();
         Buffer { block, pool }
     }
@@ -217,6 +281,36 @@ mod tests {
             room[..filled].fill(byte);
             assert!(block.finish_read(filled) == vec![byte; filled]);
         }
+    }
+
+    #[test]
+    fn large_buffer_starts_on_huge_page() {
+        let mut buffer = Buffers::new(1, HUGE_PAGE_BYTES)
+            .take()
+            .now_or_never()
+            .unwrap();
+        buffer.fill(&mut Bytes::from(vec![7; HUGE_PAGE_BYTES + 5]));
+        let data = buffer.freeze();
+        assert_eq!(data.as_ptr().addr() % HUGE_PAGE_BYTES, 0);
+        assert!(data == vec![7; HUGE_PAGE_BYTES]);
+    }
+
+    #[test]
+    fn larger_buffers_keep_total_size() {
+        let fill = |buffers: &mut Buffers| {
+            let mut buffer = buffers.take().now_or_never()?;
+            buffer.fill(&mut Bytes::from(vec![1; 100]));
+            Some(buffer.freeze())
+        };
+        let mut buffers = Buffers::new(4, 8);
+        let small = fill(&mut buffers).unwrap();
+        buffers.set_buffer_size(16);
+        let first = fill(&mut buffers).unwrap();
+        assert!(fill(&mut buffers).is_none());
+        drop(small);
+        let second = fill(&mut buffers).unwrap();
+        assert_eq!([first.len(), second.len()], [16, 16]);
+        assert!(fill(&mut buffers).is_none());
     }
 
     #[test]

@@ -129,8 +129,9 @@ glimpse_text::section! {
     }
 }
 
-/// Default for `limits.upload_window`, the maximum number of bytes in flight per upload.
-pub const DEFAULT_UPLOAD_WINDOW: usize = 4 << 20;
+/// Default for `limits.upload_window`, the maximum number of bytes in flight per upload. It keeps the hashers busy
+/// while a write stalls for 30 ms.
+pub const DEFAULT_UPLOAD_WINDOW: usize = 16 << 20;
 
 impl From<&Limits> for attribute::Quotas {
     fn from(limits: &Limits) -> Self {

@@ -13,7 +13,7 @@ use glimpse_format::{FormatError, Inspection, Inspector};
 use glimpse_protocol::hashes::{Algorithm, Digests, Hashers};
 use glimpse_store::{
     StoreError, Write,
-    buffer::{BLOCK, Buffer, Buffers, DIRECT_ALIGNMENT},
+    buffer::{BLOCK, Buffer, Buffers, DIRECT_ALIGNMENT, HUGE_PAGE_BYTES},
 };
 use glimpse_util::min_rate::MinRateMeter;
 use http_body::Body;
@@ -21,12 +21,15 @@ use http_body_util::BodyExt;
 use tokio::{sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-/// Size of the buffers passed to the hashers and the store, unless four of them would exceed `limits.upload_window`. It
-/// is the store's best write size.
+/// Size of the first buffers passed to the hashers and the store, unless four of them would exceed
+/// `limits.upload_window`.
 pub const PIECE_BYTES: usize = BLOCK;
 
 /// Minimum number of buffers per upload: one being filled, one being hashed, one being stored and one queued.
 const MIN_PIECES: usize = 4;
+
+/// Number of buffers after which an upload uses its largest ones. Small uploads thus take no huge pages.
+const SMALL_PIECES: u64 = 4;
 
 /// The limits and checks that apply to one upload.
 #[derive(Debug, Clone, Copy)]
@@ -204,10 +207,12 @@ where
     B::Error: std::fmt::Display,
 {
     let signed = limits.signature.map(|signature| signature.method());
-    let hashers = Hashers::start(limits.algorithm, signed)
+    // Each queue can hold the whole window, so that the hashers keep working while the store stalls, and vice versa.
+    let capacity = (limits.window / PIECE_BYTES).max(MIN_PIECES);
+    let hashers = Hashers::start_with_capacity(limits.algorithm, signed, capacity)
         .map_err(|error| TransferError::Fault(format!("cannot start hash threads: {error}")))?;
     let buffers = create_upload_buffers(&limits);
-    let (pieces, mut queue) = mpsc::channel::<Bytes>(MIN_PIECES);
+    let (pieces, mut queue) = mpsc::channel::<Bytes>(capacity);
     // Returning closes the queue, which stops the reading of the request body.
     let writing = async move {
         while let Some(piece) = queue.recv().await
@@ -222,6 +227,8 @@ where
         let mut out = PipelineSink {
             buffers,
             filling: None,
+            largest_piece: largest_piece_bytes(limits.window),
+            sent_pieces: 0,
             hashers,
             pieces,
         };
@@ -328,9 +335,21 @@ where
     }
 }
 
+/// Returns the size of a long upload's buffers: a huge page if enough of them fit in `window`.
+pub(super) fn largest_piece_bytes(window: usize) -> usize {
+    let share = window / MIN_PIECES;
+    if share >= HUGE_PAGE_BYTES {
+        HUGE_PAGE_BYTES
+    } else {
+        share
+            .clamp(1, PIECE_BYTES)
+            .next_multiple_of(DIRECT_ALIGNMENT)
+    }
+}
+
 /// Creates as many buffers as fit in `limits.upload_window`. They are smaller if that or the declared size is small.
 fn create_upload_buffers(limits: &UploadLimits<'_>) -> Buffers {
-    let longest = (limits.window / MIN_PIECES).min(PIECE_BYTES);
+    let longest = largest_piece_bytes(limits.window).min(PIECE_BYTES);
     let size = match limits.declared.map(usize::try_from) {
         Some(Ok(declared)) => longest.min(declared),
         _ => longest,
@@ -344,6 +363,9 @@ fn create_upload_buffers(limits: &UploadLimits<'_>) -> Buffers {
 struct PipelineSink {
     buffers: Buffers,
     filling: Option<Buffer>,
+    /// The size of the buffers after the first [`SMALL_PIECES`].
+    largest_piece: usize,
+    sent_pieces: u64,
     hashers: Hashers,
     pieces: mpsc::Sender<Bytes>,
 }
@@ -373,7 +395,11 @@ impl PipelineSink {
         }
     }
 
-    async fn send(&self, buffer: Buffer) -> Result<(), TransferError> {
+    async fn send(&mut self, buffer: Buffer) -> Result<(), TransferError> {
+        self.sent_pieces += 1;
+        if self.sent_pieces == SMALL_PIECES {
+            self.buffers.set_buffer_size(self.largest_piece);
+        }
         let piece = buffer.freeze();
         let hashed = self.hashers.update(&piece).await;
         hashed.map_err(|error| TransferError::Fault(error.to_string()))?;

@@ -29,7 +29,8 @@ impl WarmUpload {
             .declared
             .is_none_or(|size| size > config.cache.large_image_size);
         // A stalled cache disk may hold only half of the upload's buffers, so that the upload continues with the rest.
-        let max_writes = config.limits.upload_window / CHUNK_BYTES / 2;
+        let window = config.limits.upload_window;
+        let max_writes = window / super::pipeline::largest_piece_bytes(window).max(CHUNK_BYTES) / 2;
         (config.cache.warm_uploads && is_cached && may_be_large)
             .then(|| Self(PendingChunks::new(Arc::clone(&plane.cache), max_writes)))
     }

@@ -86,6 +86,9 @@ pub struct Digests {
     pub manifest: Manifest,
 }
 
+/// Default for the maximum number of data buffers that may wait for a hash thread.
+const QUEUE_CAPACITY: usize = 4;
+
 /// A thread that hashes the buffers sent to it over a channel, and returns its result when the channel closes.
 pub struct HashThread<T> {
     pieces: mpsc::Sender<Bytes>,
@@ -93,14 +96,12 @@ pub struct HashThread<T> {
 }
 
 impl<T: Send + 'static> HashThread<T> {
-    /// Maximum number of data buffers that may wait for the hash thread.
-    const QUEUE_CAPACITY: usize = 4;
-
     fn start(
         name: &str,
+        capacity: usize,
         work: impl FnOnce(&mut dyn Iterator<Item = Bytes>) -> T + Send + 'static,
     ) -> io::Result<Self> {
-        let (pieces, mut receiver) = mpsc::channel(Self::QUEUE_CAPACITY);
+        let (pieces, mut receiver) = mpsc::channel(capacity.max(1));
         let (sender, result) = oneshot::channel();
         thread::Builder::new()
             .name(name.to_owned())
@@ -138,7 +139,11 @@ pub struct ImageHashers(HashThread<Option<pair::Pair>>);
 impl ImageHashers {
     /// Starts the first thread, which starts a second one if that is faster.
     pub fn start(algorithm: Algorithm) -> io::Result<Self> {
-        HashThread::start("upload-hashes", move |pieces| {
+        Self::start_with_capacity(algorithm, QUEUE_CAPACITY)
+    }
+
+    fn start_with_capacity(algorithm: Algorithm, capacity: usize) -> io::Result<Self> {
+        HashThread::start("upload-hashes", capacity, move |pieces| {
             pair::compute_md5_and_hash(algorithm, pieces)
         })
         .map(Self)
@@ -182,13 +187,25 @@ impl Hashers {
     /// hash and MD5. `signed` is the hash algorithm of the image's signature, and gets its own thread if it differs
     /// from `algorithm`.
     pub fn start(algorithm: Option<Algorithm>, signed: Option<Algorithm>) -> io::Result<Self> {
+        Self::start_with_capacity(algorithm, signed, QUEUE_CAPACITY)
+    }
+
+    /// Starts the threads of [`Hashers::start`], and lets up to `capacity` buffers wait for each.
+    #[doc(hidden)]
+    pub fn start_with_capacity(
+        algorithm: Option<Algorithm>,
+        signed: Option<Algorithm>,
+        capacity: usize,
+    ) -> io::Result<Self> {
         let other = signed.filter(|_| signed != algorithm);
         Ok(Self {
-            pair: algorithm.map(ImageHashers::start).transpose()?,
-            signed: other
-                .map(|other| HashThread::start("upload-signed", digest_worker(other)))
+            pair: algorithm
+                .map(|algorithm| ImageHashers::start_with_capacity(algorithm, capacity))
                 .transpose()?,
-            manifest: HashThread::start("upload-chunks", |pieces| {
+            signed: other
+                .map(|other| HashThread::start("upload-signed", capacity, digest_worker(other)))
+                .transpose()?,
+            manifest: HashThread::start("upload-chunks", capacity, |pieces| {
                 let mut builder = ManifestBuilder::new();
                 for bytes in pieces {
                     builder.update(&bytes);

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::{Algorithm, HashThread, digest_worker};
+use super::{Algorithm, HashThread, QUEUE_CAPACITY, digest_worker};
 
 /// The MD5 digest and the digest of the configured algorithm.
 pub(super) type Pair = (Vec<u8>, Vec<u8>);
@@ -31,7 +31,7 @@ pub(super) fn hash_on_two_threads(
     algorithm: Algorithm,
     pieces: &mut dyn Iterator<Item = Bytes>,
 ) -> Option<Pair> {
-    let md5 = HashThread::start("upload-md5", digest_worker(Algorithm::Md5));
+    let md5 = HashThread::start("upload-md5", QUEUE_CAPACITY, digest_worker(Algorithm::Md5));
     let md5 = md5.inspect_err(|cause| tracing::error!(%cause, "cannot start a thread for MD5"));
     let HashThread {
         pieces: sender,

@@ -150,7 +150,7 @@ pub(super) struct FileWrite {
     block: Block,
     offset: u64,
     /// The previous write to the file, which may still be running in the background.
-    writing: Option<JoinHandle<Result<WriteData>>>,
+    writing: Option<JoinHandle<Result<Option<Block>>>>,
     /// Set when data was lost to a failed write or a cancelled call. The upload cannot continue.
     broken: bool,
 }
@@ -217,10 +217,8 @@ impl FileWrite {
     /// Waits for the previous write, then starts writing `aligned`, or the filled block if that is `None`.
     async fn start_write(&mut self, aligned: Option<Bytes>) -> Result<()> {
         self.broken = true;
-        let mut free = match self.await_previous_write().await? {
-            Some(WriteData::Copied(block)) => block,
-            Some(WriteData::ZeroCopy(_)) | None => Block::with_size(BLOCK),
-        };
+        let free = self.await_previous_write().await?;
+        let mut free = free.unwrap_or_else(|| Block::with_size(BLOCK));
         free.clear();
         let buffer = match aligned {
             Some(data) => WriteData::ZeroCopy(data),
@@ -233,7 +231,11 @@ impl FileWrite {
         self.writing = Some(tokio::spawn(async move {
             let call = limiter.run(move || {
                 space.warn_if_full(plan.write(&*file, &space, buffer.as_slice()))?;
-                Ok(buffer)
+                // The caller's buffer is released at once, so that it can be filled again.
+                Ok(match buffer {
+                    WriteData::Copied(block) => Some(block),
+                    WriteData::ZeroCopy(_) => None,
+                })
             });
             call.await.map_err(not_found_as_unavailable)
         }));
@@ -264,13 +266,13 @@ impl FileWrite {
         }
     }
 
-    /// Waits for the write that is running in the background, if any, and returns its data.
-    async fn await_previous_write(&mut self) -> Result<Option<WriteData>> {
+    /// Waits for the write that is running in the background, if any, and returns its block if it had one.
+    async fn await_previous_write(&mut self) -> Result<Option<Block>> {
         let Some(writing) = self.writing.take() else {
             return Ok(None);
         };
         let join_error = |_| StoreError::unavailable("a write panicked or was cancelled");
-        writing.await.map_err(join_error)?.map(Some)
+        writing.await.map_err(join_error)?
     }
 
     fn check_usable(&self) -> Result<()> {

@@ -16,7 +16,7 @@ fn setup() -> Setup {
         .set("cache.large_image_size", "2MiB")
         .set("cache.warm_uploads", true)
         // With this window, all chunks can be written at once, so none is skipped.
-        .set("limits.upload_window", "16MiB")
+        .set("limits.upload_window", "32MiB")
 }
 
 async fn wait_for_cached_chunks(node: &Node, count: f64) {

@@ -29,6 +29,9 @@ use super::{
     PIECE_BYTES, QuotaReservation, Received, TooSlow, TransferError, UploadLimits, receive,
 };
 
+/// A window in which all buffers have the size [`PIECE_BYTES`].
+const SMALL_WINDOW: usize = 4 * PIECE_BYTES;
+
 /// A body that yields the given frames and then behaves as `end` specifies.
 struct Frames {
     frames: VecDeque<Bytes>,
@@ -142,6 +145,7 @@ struct PipelineRun {
     idle: Duration,
     min_rate: u64,
     room: u64,
+    window: usize,
     algorithm: Algorithm,
     store: MemoryStore,
     lost: CancellationToken,
@@ -158,6 +162,7 @@ impl PipelineRun {
             idle: Duration::from_secs(60),
             min_rate: 1024,
             room: u64::MAX,
+            window: SMALL_WINDOW,
             algorithm: Algorithm::Sha512,
             store: MemoryStore::new(),
             lost: CancellationToken::new(),
@@ -178,7 +183,7 @@ impl PipelineRun {
             cap: self.cap,
             idle: self.idle,
             min_rate: self.min_rate,
-            window: DEFAULT_UPLOAD_WINDOW,
+            window: self.window,
             algorithm: Some(self.algorithm),
             signature: None,
         };
@@ -475,8 +480,7 @@ async fn cancellation_interrupts_stalled_upload() {
     let waiting = Arc::clone(&run.store.waiting);
     let task = tokio::spawn(run.run());
     let deadline = Instant::now() + Duration::from_secs(30);
-    while given.load(Ordering::SeqCst) < DEFAULT_UPLOAD_WINDOW as u64
-        || waiting.load(Ordering::SeqCst) == 0
+    while given.load(Ordering::SeqCst) < SMALL_WINDOW as u64 || waiting.load(Ordering::SeqCst) == 0
     {
         assert!(Instant::now() < deadline, "the body is not read");
         tokio::task::yield_now().await;
@@ -501,7 +505,7 @@ async fn store_failure_stops_reading_body() {
     );
     let given = given.load(Ordering::SeqCst);
     assert!(
-        given <= (DEFAULT_UPLOAD_WINDOW + 4 * PIECE_BYTES) as u64,
+        given <= (SMALL_WINDOW + 4 * PIECE_BYTES) as u64,
         "{given} bytes read"
     );
 }
@@ -516,25 +520,66 @@ async fn slow_store_applies_backpressure_within_window() {
     let waiting = Arc::clone(&run.store.waiting);
     let task = tokio::spawn(run.run());
     let deadline = Instant::now() + Duration::from_secs(30);
-    // While the store is blocked, the pipeline reads the body until it has buffered `DEFAULT_UPLOAD_WINDOW` bytes.
-    while given.load(Ordering::SeqCst) < DEFAULT_UPLOAD_WINDOW as u64
-        || waiting.load(Ordering::SeqCst) == 0
+    // While the store is blocked, the pipeline reads the body until it has buffered `SMALL_WINDOW` bytes.
+    while given.load(Ordering::SeqCst) < SMALL_WINDOW as u64 || waiting.load(Ordering::SeqCst) == 0
     {
         assert!(Instant::now() < deadline, "the body is not read");
         tokio::task::yield_now().await;
     }
-    // The pipeline is never ahead of the store by more than `DEFAULT_UPLOAD_WINDOW` plus the current body frame.
+    // The pipeline is never ahead of the store by more than `SMALL_WINDOW` plus the current body frame.
     for written in 1..=40u64 {
         gate.add_permits(1);
         while waiting.load(Ordering::SeqCst) as u64 <= written && written < 40 {
             assert!(Instant::now() < deadline, "the store gets nothing");
             let ahead = given.load(Ordering::SeqCst) - (written - 1) * FRAME as u64;
             assert!(
-                ahead <= (DEFAULT_UPLOAD_WINDOW + 2 * FRAME) as u64,
+                ahead <= (SMALL_WINDOW + 2 * FRAME) as u64,
                 "{ahead} bytes ahead"
             );
             tokio::task::yield_now().await;
         }
     }
     assert_eq!(task.await.unwrap().unwrap().size, 40 * FRAME as u64);
+}
+
+#[tokio::test]
+async fn long_upload_uses_largest_pieces_that_fit_window() {
+    let mut data = vec![0u8; (21 << 20) + 5];
+    StdRng::seed_from_u64(1).fill(data.as_mut_slice());
+    let data = Bytes::from(data);
+    let hash = digest(Algorithm::Sha512, &data);
+    for (window, largest) in [
+        (256 << 10, 64 << 10),
+        ((8 << 20) - 1, 1 << 20),
+        (9 << 20, 2 << 20),
+        (DEFAULT_UPLOAD_WINDOW, 2 << 20),
+    ] {
+        let mut run = PipelineRun::from_frames(vec![data.clone()]);
+        run.window = window;
+        let store = run.store.clone();
+        assert_eq!(run.run().await.unwrap().digests.hash, hash);
+        assert!(store.content() == data, "the store has other bytes");
+        let longest = store.written.lock().iter().map(Bytes::len).max();
+        assert_eq!(longest, Some(largest), "window of {window} bytes");
+    }
+}
+
+#[tokio::test]
+async fn stalled_store_lets_whole_window_fill() {
+    let mut run = PipelineRun::from_frames(vec![Bytes::from(vec![1; PIECE_BYTES]); 40]);
+    run.window = DEFAULT_UPLOAD_WINDOW;
+    run.store.gate = Arc::new(Semaphore::new(0));
+    let gate = Arc::clone(&run.store.gate);
+    let given = Arc::clone(&run.given);
+    let task = tokio::spawn(run.run());
+    // One more frame waits for a free buffer.
+    let expected = (DEFAULT_UPLOAD_WINDOW + PIECE_BYTES) as u64;
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while given.load(Ordering::SeqCst) < expected {
+        assert!(Instant::now() < deadline, "the window does not fill");
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(given.load(Ordering::SeqCst), expected);
+    gate.add_permits(40);
+    assert_eq!(task.await.unwrap().unwrap().size, 40 * PIECE_BYTES as u64);
 }
