@@ -22,7 +22,10 @@ use glimpse_auth::{
     Context,
     policy::{self, image::check_project},
 };
-use glimpse_data::{key_deletion, usage};
+use glimpse_data::{
+    key_deletion,
+    usage::{self, listing::UsePage},
+};
 use glimpse_http::error::ApiError;
 use glimpse_protocol::{
     attribute,
@@ -186,7 +189,12 @@ fn render_image_page(
 ) -> ApiResult {
     let page = match uses {
         Some(uses) => uses.query.list(app, view, &listing.query, &uses.coverage),
-        None => view.list_allowing_deleted_marker(&listing.query),
+        None => view
+            .list_allowing_deleted_marker(&listing.query)
+            .map(|images| UsePage {
+                images,
+                resume_after: None,
+            }),
     };
     let page = match page {
         Err(Rejected(Rejection::ImageNotFound)) => {
@@ -195,11 +203,11 @@ fn render_image_page(
         }
         result => result?,
     };
-    let mut full = listing.query.is_full(&page);
+    let mut full = listing.query.is_full(&page.images);
     let mut last = None;
-    let mut out = Vec::with_capacity(256 + page.len() * image_view::TYPICAL_JSON_BYTES);
+    let mut out = Vec::with_capacity(256 + page.images.len() * image_view::TYPICAL_JSON_BYTES);
     out.extend_from_slice(b"{\"images\":[");
-    for image in &page {
+    for image in &page.images {
         if !authorize::policy_allows(&app.policy, "get_image", context, image) {
             continue;
         }
@@ -221,8 +229,8 @@ fn render_image_page(
     listing.write_first(&mut out);
     out.extend_from_slice(b"\",\"schema\":\"/v2/schemas/images\"");
     // If the policy hides a whole page, the list ends there, as in Glance. A `next` link would reveal the ID of an
-    // image that the caller may not see.
-    if let Some(last) = last.filter(|_| full) {
+    // image that the caller may not see. Only administrators can start a search that sets `resume_after`.
+    if let Some(last) = last.filter(|_| full).or(page.resume_after) {
         out.extend_from_slice(b",\"next\":\"");
         listing.write_next(&mut out, last);
         out.push(b'"');

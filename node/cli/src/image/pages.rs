@@ -40,8 +40,12 @@ impl Page {
                     return Ok(());
                 }
             }
-            // Stop at a page with no new images, because the server might keep sending such pages forever.
-            let Some(next) = self.next.filter(|_| seen.len() > before) else {
+            // Stop at a page with no new images, because the server might keep sending such pages forever. A search for
+            // missing copies has empty pages, so there a new link is enough.
+            let has_advanced = |link: &String| {
+                seen.len() > before || (self.last_use.is_some() && seen.insert(link.clone()))
+            };
+            let Some(next) = self.next.filter(has_advanced) else {
                 return Ok(());
             };
             self = Self::fetch(client, &next).await?;

@@ -4,11 +4,15 @@
 //! the start of tracking moves forward. An image is therefore never called unused for longer than is known.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
+    ops::Bound,
     path::Path,
 };
 
-use glimpse_registry::image::{Image, ImageId, Timestamp};
+use glimpse_registry::{
+    image::{Image, ImageId, Timestamp},
+    query::Direction,
+};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -29,6 +33,9 @@ const MAX_IMAGES: usize = 200_000;
 /// A use after a pause of this many seconds is saved ahead of schedule, so that a crash hardly changes the result.
 const LONG_PAUSE_SECONDS: u64 = 3600;
 
+/// The time of an image's last use in Unix seconds, and the image.
+pub(super) type LastUse = (u64, ImageId);
+
 /// Uses in the form in which they are saved and sent to peers. Times are Unix seconds.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct UseList {
@@ -45,6 +52,8 @@ struct UseTable {
     missed_until: u64,
     /// The time of each image's last use, and the table's `version` when that time was entered.
     images: HashMap<ImageId, (u64, u64)>,
+    /// The entries of `images`, ordered by time.
+    by_time: BTreeSet<LastUse>,
     /// The number of changes in this process.
     version: u64,
 }
@@ -59,10 +68,14 @@ impl UseTable {
             return;
         }
         self.version += 1;
-        self.images.insert(id, (time, self.version));
-        if self.images.len() > MAX_IMAGES {
-            let mut times = Vec::from_iter(self.images.values().map(|(time, _)| *time));
-            let cutoff = *times.select_nth_unstable(MAX_IMAGES / 10).1;
+        if let Some((before, _)) = self.images.insert(id, (time, self.version)) {
+            self.by_time.remove(&(before, id));
+        }
+        self.by_time.insert((time, id));
+        if self.images.len() > MAX_IMAGES
+            && let Some(&(cutoff, _)) = self.by_time.iter().nth(MAX_IMAGES / 10)
+        {
+            self.by_time.retain(|(time, _)| *time > cutoff);
             self.images.retain(|_, (time, _)| *time > cutoff);
             self.missed_until = self.missed_until.max(cutoff);
         }
@@ -117,13 +130,29 @@ impl UseTracker {
         self.table.read().get(image.id).map(from_unix_seconds)
     }
 
-    /// Returns a copy of all times of last use.
-    pub(super) fn all(&self) -> Vec<(Timestamp, ImageId)> {
+    pub(super) fn find(&self, id: ImageId) -> Option<LastUse> {
+        self.table.read().get(id).map(|time| (time, id))
+    }
+
+    /// Returns up to `limit` uses in the order of their times, starting behind `after`.
+    pub(super) fn list_after(
+        &self,
+        after: Option<LastUse>,
+        direction: Direction,
+        limit: usize,
+    ) -> Vec<LastUse> {
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
         let table = self.table.read();
-        let images = table.images.iter();
-        images
-            .map(|(id, (time, _))| (from_unix_seconds(*time), *id))
-            .collect()
+        match direction {
+            Direction::Ascending => {
+                let later = table.by_time.range((start, Bound::Unbounded));
+                later.take(limit).copied().collect()
+            }
+            Direction::Descending => {
+                let earlier = table.by_time.range((Bound::Unbounded, start));
+                earlier.rev().take(limit).copied().collect()
+            }
+        }
     }
 
     fn record(&self, id: ImageId, now: u64) {
@@ -277,7 +306,21 @@ mod tests {
         old.merge(&new.changes_after(0));
         new.merge(&old.changes_after(0));
         assert_eq!([old.tracked_since(), new.tracked_since()], [100, 100]);
-        assert_eq!(new.all(), [(from_unix_seconds(150), IMAGE)]);
+        assert_eq!(new.find(IMAGE), Some((150, IMAGE)));
+    }
+
+    #[test]
+    fn repeated_use_moves_an_image_to_the_end() {
+        let dir = tempfile::tempdir().unwrap();
+        let tracker = start(dir.path(), 100);
+        let other = ImageId([2; 16]);
+        for (id, time) in [(IMAGE, 110), (other, 120), (IMAGE, 130)] {
+            tracker.record(id, time);
+        }
+        let all = tracker.list_after(None, Direction::Ascending, 9);
+        assert_eq!(all, [(120, other), (130, IMAGE)]);
+        let earlier = tracker.list_after(tracker.find(IMAGE), Direction::Descending, 9);
+        assert_eq!(earlier, [(120, other)]);
     }
 
     #[test]
@@ -287,6 +330,7 @@ mod tests {
             table.insert(ImageId(u128::from(time).to_be_bytes()), time);
         }
         assert_eq!(table.images.len(), MAX_IMAGES / 10 * 9);
+        assert_eq!(table.by_time.len(), table.images.len());
         assert_eq!(table.missed_until, MAX_IMAGES as u64 / 10);
     }
 }

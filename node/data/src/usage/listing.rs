@@ -1,9 +1,12 @@
 //! Lists images by what the registry has no index for: their last use, and whether they are short of copies.
 //!
 //! It filters the registry's own pages. For the last use, it skips only images that have been used, whose number is
-//! bounded. The filter for missing copies may read every record.
+//! bounded. The filter for missing copies may reject every record, so its pages end after a bounded search.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use glimpse_registry::{
     Result, View,
@@ -12,11 +15,20 @@ use glimpse_registry::{
 };
 use glimpse_replication::Fault;
 
-use super::last_use::Coverage;
+use super::{
+    from_unix_seconds,
+    last_use::{Coverage, LastUse, UseTracker},
+};
 use crate::services::Services;
 
 /// The fewest images that are requested from the registry at once.
 const BATCH: usize = 128;
+
+/// A search for missing copies ends its page after it has examined this many images for each requested one.
+const MAX_EXAMINED_PER_RESULT: usize = 100;
+
+/// A search for missing copies ends its page after this time.
+const MAX_SEARCH_TIME: Duration = Duration::from_secs(1);
 
 /// Tells whether an image is short of copies.
 pub type CopyTest = Box<dyn Fn(&Image) -> bool>;
@@ -35,6 +47,15 @@ pub struct UseQuery {
     pub short_of_copies: bool,
 }
 
+/// One page of a listing.
+#[derive(Default)]
+pub struct UsePage {
+    /// The matching images.
+    pub images: Vec<Arc<Image>>,
+    /// The marker of the next page, if a search for missing copies ended before this page was full.
+    pub resume_after: Option<ImageId>,
+}
+
 impl UseQuery {
     /// Returns one page. Blocks.
     pub fn list(
@@ -43,7 +64,7 @@ impl UseQuery {
         view: &View,
         query: &ListQuery,
         coverage: &Coverage,
-    ) -> Result<Vec<Arc<Image>>> {
+    ) -> Result<UsePage> {
         let tracker = &services.data.last_use;
         let mut query = query.clone();
         let cutoff = self
@@ -51,7 +72,7 @@ impl UseQuery {
             .map(|period| services.registry.clock().minus(period));
         if let Some(cutoff) = cutoff {
             if coverage.tracked_since.is_none_or(|since| since > cutoff) {
-                return Ok(Vec::new());
+                return Ok(UsePage::default());
             }
             query
                 .filters
@@ -74,56 +95,74 @@ impl UseQuery {
         let mut page = FilteredPage {
             view,
             query: &query,
-            images: Vec::new(),
+            tracker,
+            cutoff,
+            is_sorted_by_use: self.order.is_some(),
+            deadline: self
+                .short_of_copies
+                .then(|| Instant::now() + MAX_SEARCH_TIME),
+            found: UsePage::default(),
             weight: 0,
+            examined: 0,
         };
         let Some(direction) = self.order else {
             page.add_in_query_order(query.marker, &is_wanted)?;
-            return Ok(page.images);
+            return Ok(page.found);
         };
 
-        let is_never_used = |image: &Image| tracker.get(image).is_none() && is_wanted(image);
-        let mut used = tracker.all();
-        used.sort_unstable();
-        if direction == Direction::Descending {
-            used.reverse();
-        }
-        let position = used.iter().position(|(_, id)| Some(*id) == query.marker);
-        let used = &used[position.map_or(0, |at| at + 1)..];
+        let position = query.marker.and_then(|id| tracker.find(id));
         let never_used_marker = query.marker.filter(|_| position.is_none());
         if direction == Direction::Ascending {
             if position.is_none() {
-                page.add_in_query_order(never_used_marker, &is_never_used)?;
+                page.add_in_query_order(never_used_marker, &is_wanted)?;
             }
-            page.add_in_given_order(used, &is_wanted)?;
+            page.add_in_order_of_use(position, direction, &is_wanted)?;
         } else {
             if never_used_marker.is_none() {
-                page.add_in_given_order(used, &is_wanted)?;
+                page.add_in_order_of_use(position, direction, &is_wanted)?;
             }
-            page.add_in_query_order(never_used_marker, &is_never_used)?;
+            page.add_in_query_order(never_used_marker, &is_wanted)?;
         }
-        Ok(page.images)
+        Ok(page.found)
     }
 }
 
 struct FilteredPage<'a> {
     view: &'a View,
     query: &'a ListQuery,
-    images: Vec<Arc<Image>>,
+    tracker: &'a UseTracker,
+    /// Images that were used after this time do not match.
+    cutoff: Option<Timestamp>,
+    is_sorted_by_use: bool,
+    /// Set if the page may end before it is full.
+    deadline: Option<Instant>,
+    found: UsePage,
     weight: usize,
+    examined: usize,
 }
 
 impl FilteredPage<'_> {
-    fn is_full(&self) -> bool {
-        self.images.len() >= self.query.limit || self.weight >= self.query.weight.max(1)
+    fn has_ended(&self) -> bool {
+        self.found.images.len() >= self.query.limit
+            || self.weight >= self.query.weight.max(1)
+            || self.found.resume_after.is_some()
     }
 
     fn add(&mut self, batch: Vec<Arc<Image>>, is_wanted: &dyn Fn(&Image) -> bool) {
+        let last = batch.last().map(|image| image.id);
+        self.examined += batch.len();
         for image in batch {
-            if !self.is_full() && is_wanted(&image) {
+            if !self.has_ended() && is_wanted(&image) {
                 self.weight += image.weight();
-                self.images.push(image);
+                self.found.images.push(image);
             }
+        }
+        if let Some(deadline) = self.deadline
+            && !self.has_ended()
+            && (self.examined / MAX_EXAMINED_PER_RESULT >= self.query.limit
+                || Instant::now() >= deadline)
+        {
+            self.found.resume_after = last;
         }
     }
 
@@ -137,23 +176,34 @@ impl FilteredPage<'_> {
             limit: self.query.limit.max(BATCH),
             ..self.query.clone()
         };
-        while !self.is_full() {
-            let batch = self.view.list_allowing_deleted_marker(&query)?;
+        while !self.has_ended() {
+            let mut batch = self.view.list_allowing_deleted_marker(&query)?;
             let Some(last) = batch.last() else { break };
             query.marker = Some(last.id);
+            if self.is_sorted_by_use {
+                // Used images have another place in that order, so they cannot be the next marker either.
+                batch.retain(|image| self.tracker.get(image).is_none());
+            }
             self.add(batch, is_wanted);
         }
         Ok(())
     }
 
-    fn add_in_given_order(
+    fn add_in_order_of_use(
         &mut self,
-        uses: &[(Timestamp, ImageId)],
+        mut after: Option<LastUse>,
+        direction: Direction,
         is_wanted: &dyn Fn(&Image) -> bool,
     ) -> Result<()> {
-        for uses in uses.chunks(BATCH) {
-            if self.is_full() {
-                break;
+        while !self.has_ended() {
+            let mut uses = self.tracker.list_after(after, direction, BATCH);
+            let Some(&last) = uses.last() else { break };
+            after = Some(last);
+            if let Some(cutoff) = self.cutoff {
+                uses.retain(|(time, _)| from_unix_seconds(*time) <= cutoff);
+            }
+            if uses.is_empty() {
+                continue;
             }
             let mut query = ListQuery {
                 marker: None,
@@ -165,6 +215,8 @@ impl FilteredPage<'_> {
                 .filters
                 .insert(0, Filter::Id(uses.iter().map(|(_, id)| *id).collect()));
             let mut batch = self.view.list(&query)?;
+            // An image that is used during the listing comes up a second time.
+            batch.retain(|image| self.found.images.iter().all(|seen| seen.id != image.id));
             batch.sort_by_cached_key(|image| uses.iter().position(|(_, id)| *id == image.id));
             self.add(batch, is_wanted);
         }

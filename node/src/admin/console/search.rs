@@ -128,7 +128,7 @@ impl Search {
             usage: UseQuery {
                 unused_for: parse_parameter(uri, "unused_for", |text| parse_duration(text).ok())?,
                 order: (column == "use").then_some(direction),
-                // `find_page` applies this filter, because `UseQuery` has no time limit.
+                // `find_page` applies this filter, so that one time limit covers both listings.
                 short_of_copies: false,
             },
             name_part,
@@ -189,7 +189,7 @@ impl Search {
                 continue;
             }
             self.query.hidden = hidden;
-            let images = self.usage.list(app, view, &self.query, coverage)?;
+            let images = self.usage.list(app, view, &self.query, coverage)?.images;
             if self.query.is_full(&images) {
                 ends.extend(images.last().map(|last| last.id));
             }

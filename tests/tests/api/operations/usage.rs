@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use glimpse_tests::{Client, Node, Persona, Setup, eventually};
+use glimpse_tests::{Client, Node, Persona, Setup, eventually, glimpse};
 use serde_json::{Value, json};
 
 use crate::{cluster, edge};
@@ -249,4 +249,49 @@ async fn stopping_edge_reports_its_uses() {
         last_use(&node, &id).await.is_string().then_some(())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn search_for_missing_copies_continues_after_an_empty_page() {
+    let setup = || {
+        cluster::with_long_election_timeout(Setup::new())
+            .set("cluster.copies", 3)
+            .set("limits.api_limit_max", 1)
+            .set("limits.limit_param_default", 1)
+    };
+    let mut nodes = cluster::start_each(3, setup).await;
+    let kept = cluster::wait_for_leader(&nodes).await;
+    let client = nodes[kept].client();
+    let id = client.create_active(json!({}), "data").await;
+    for _ in 0..130 {
+        client.create_queued(json!({})).await;
+    }
+    eventually("three copies", async || {
+        (usage(&nodes[kept]).await["used_bytes"] == 12).then_some(())
+    })
+    .await;
+    nodes[(kept + 1) % 3].kill();
+    let page = client
+        .list("os_glance_short_of_copies=true")
+        .await
+        .expect(200)
+        .json();
+    assert_eq!(page["images"], json!([]));
+    assert!(page["next"].is_string(), "{page}");
+
+    let url = format!("http://{}", nodes[kept].address());
+    let folder = nodes[kept].folder();
+    let environment = [
+        ("OS_AUTH_TYPE", "none"),
+        ("OS_ENDPOINT", url.as_str()),
+        ("HOME", folder.to_str().unwrap()),
+    ];
+    for order in ["created_at", "last_use"] {
+        let args = ["image", "list", "--short-of-copies", "--sort", order];
+        eventually("the image is listed", async || {
+            let output = glimpse(folder, &args, &environment).await;
+            output.stdout.contains(&id).then_some(())
+        })
+        .await;
+    }
 }

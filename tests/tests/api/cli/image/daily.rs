@@ -3,6 +3,7 @@
 
 use std::fs;
 
+use futures_util::future::join_all;
 use glimpse_tests::{Output, Setup, eventually, random_bytes};
 use serde_json::{Value, json};
 
@@ -262,4 +263,26 @@ async fn filtered_import_names_the_setting() {
     cli.node.client().create_queued(record).await;
     let line = format!("import one --uri http://{}/versions", cli.node.address());
     assert_fails(&cli.image(&line).await, 1, "[import.uri_filter]");
+}
+
+#[tokio::test]
+async fn long_list_of_unused_images_says_that_it_is_incomplete() {
+    let cli = ImageCli::new().await;
+    let client = cli.node.client();
+    for _ in 0..143 {
+        join_all((0..7).map(|_| client.create_queued(json!({})))).await;
+    }
+    let all = eventually("all images are unused", async || {
+        let output = cli.image("list --unused-for 1s --limit 2000").await;
+        output
+            .stderr
+            .contains("listed 1001 images")
+            .then_some(output)
+    })
+    .await;
+    assert!(!all.stderr.contains("raise --limit"), "{}", all.stderr);
+    let notes = cli.image("list --unused-for 1s").await.stderr;
+    for note in ["listed 1000 images", "raise --limit"] {
+        assert!(notes.contains(note), "{notes}");
+    }
 }
