@@ -1,7 +1,13 @@
 //! Replaces the current version of an entry with a new build, or with the previous version.
 //!
-//! The API cannot change two images at once. The new version is published before the old one is hidden, so the name
-//! never disappears, and each run first completes a rotation that was interrupted between the two requests.
+//! The API cannot change two images at once. But openstacksdk and `glimpse image` look for a name among the hidden
+//! images if no visible one has it, so they find exactly one image after each of these steps:
+//!
+//! 1. The new version becomes public and gets the name, but stays hidden. The name finds the old version.
+//! 2. The old version is renamed and hidden. The name finds the new version.
+//! 3. The new version becomes visible.
+//!
+//! Each run first completes a rotation that was interrupted.
 
 use glimpse_client::escape;
 use jiff::Timestamp;
@@ -13,7 +19,7 @@ use super::{
     import::import_verified,
     nova::Clouds,
     upstream::Build,
-    versions::{CHECKSUM, HIDDEN_AT, SIGNED_AT, Versions, update},
+    versions::{CHECKSUM, HIDDEN_AT, PENDING, SIGNED_AT, Versions, update},
 };
 use crate::{
     image::id,
@@ -45,13 +51,15 @@ impl CatalogRun<'_> {
 
     pub(super) async fn roll_back(&mut self, name: &str) -> Result<(), CommandError> {
         let mut versions = Versions::load(self.client, name).await?;
-        // Repeating an interrupted rollback must not go back a second version.
-        let is_interrupted = versions
-            .published
-            .iter()
-            .any(|image| versions.is_skipped(image) && image["name"] == name);
-        if is_interrupted {
-            return self.repair(&mut versions).await;
+        if let Some(image) = versions.current().cloned()
+            && image[PENDING].is_string()
+        {
+            self.finish_rotation(&mut versions).await?;
+            // Repeating an interrupted rollback must not go back a second version.
+            if image[PENDING] == "restore" {
+                self.report(&image, "restore", &format!("build {}", build_day(&image)));
+                return Ok(());
+            }
         }
         let current = versions
             .current()
@@ -78,7 +86,7 @@ impl CatalogRun<'_> {
             {
                 self.restore(&image, versions).await
             }
-            Some(_) | None => self.hide_replaced(versions).await,
+            Some(_) | None => self.finish_rotation(versions).await,
         }
     }
 
@@ -88,12 +96,12 @@ impl CatalogRun<'_> {
         versions: &mut Versions,
     ) -> Result<(), CommandError> {
         let image = self
-            .set_fields(image, &versions.fields_to_publish())
+            .set_fields(image, &versions.fields_to_publish("restore"))
             .await?;
         self.report(&image, "restore", &format!("build {}", build_day(&image)));
         versions.published.retain(|other| id(other) != id(&image));
         versions.published.insert(0, image);
-        self.hide_replaced(versions).await
+        self.finish_rotation(versions).await
     }
 
     /// Imports and publishes the build, unless it is already known.
@@ -124,7 +132,7 @@ impl CatalogRun<'_> {
                 return Err("another run has changed the current version during the import".into());
             }
         }
-        let mut fields = versions.fields_to_publish();
+        let mut fields = versions.fields_to_publish("import");
         let bytes = u64_or_zero(&candidate["virtual_size"]).max(u64_or_zero(&candidate["size"]));
         fields["min_disk"] = bytes
             .div_ceil(1 << 30)
@@ -142,7 +150,7 @@ impl CatalogRun<'_> {
         let image = self.set_fields(&candidate, &fields).await?;
         self.report(&image, "import", &build.describe());
         versions.published.insert(0, image);
-        self.hide_replaced(versions).await
+        self.finish_rotation(versions).await
     }
 
     /// Fails if users could confuse the entry's image with a public one that the entry does not manage.
@@ -162,6 +170,18 @@ impl CatalogRun<'_> {
                         id(&image)
                     )));
                 }
+            }
+        }
+        Ok(())
+    }
+
+    async fn finish_rotation(&mut self, versions: &mut Versions) -> Result<(), CommandError> {
+        self.hide_replaced(versions).await?;
+        let current = versions.current().map(|image| id(image).to_owned());
+        for image in &mut versions.published {
+            if image[PENDING].is_string() && current.as_deref() == Some(id(image)) {
+                let fields = json!({"os_hidden": false, PENDING: null});
+                *image = self.set_fields(image, &fields).await?;
             }
         }
         Ok(())

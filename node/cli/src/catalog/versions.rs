@@ -24,6 +24,8 @@ pub(super) const CHECKSUM: &str = "upstream_checksum";
 pub(super) const SIGNED_AT: &str = "glimpse_catalog_signed_at";
 /// The property with the time at which the version was last hidden.
 pub(super) const HIDDEN_AT: &str = "glimpse_catalog_hidden_at";
+/// The property of a version whose rotation is unfinished. Its value is the action that began the rotation.
+pub(super) const PENDING: &str = "glimpse_catalog_pending";
 const SERIAL: &str = "glimpse_catalog_serial";
 /// The property with the digests of the builds that were rolled back. Each new version inherits it.
 const SKIPPED: &str = "glimpse_catalog_skipped";
@@ -64,10 +66,11 @@ impl Versions {
         self.published.iter().find(|image| !self.is_skipped(image))
     }
 
-    /// Returns the fields that make an image the current version.
-    pub(super) fn fields_to_publish(&self) -> Value {
+    /// Returns the fields that make an image the current version. It stays hidden until the rotation ends.
+    pub(super) fn fields_to_publish(&self, action: &str) -> Value {
         let highest = self.published.first().and_then(serial).unwrap_or(0);
-        let mut fields = json!({"name": self.name, "visibility": "public", "os_hidden": false});
+        let mut fields =
+            json!({"name": self.name, "visibility": "public", "os_hidden": true, PENDING: action});
         fields[SERIAL] = highest.saturating_add(1).to_string().into();
         if !self.skipped.is_empty() {
             fields[SKIPPED] = Vec::from_iter(self.skipped.iter().map(String::as_str))
@@ -105,7 +108,7 @@ pub(super) fn image_path(image: &Value) -> String {
     format!("/v2/images/{}", id(image))
 }
 
-/// Sets the fields of an image in one request, and returns the new record.
+/// Sets the fields of an image in one request, and returns the new record. Null removes a property.
 pub(super) async fn update(
     client: &Client,
     image: &Value,
@@ -113,7 +116,14 @@ pub(super) async fn update(
 ) -> Result<Value, CommandError> {
     let fields = fields.as_object().into_iter().flatten();
     let patch: Value = fields
-        .map(|(key, value)| json!({"op": "add", "path": format!("/{key}"), "value": value}))
+        .map(|(key, value)| {
+            let path = format!("/{key}");
+            if value.is_null() {
+                json!({"op": "remove", "path": path})
+            } else {
+                json!({"op": "add", "path": path, "value": value})
+            }
+        })
         .collect();
     let condition = require_unchanged(client, image).await?;
     let with = |request: RequestBuilder| {

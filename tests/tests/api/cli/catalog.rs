@@ -147,7 +147,7 @@ async fn interrupted_rotation_is_repaired_without_the_mirror() {
     let fixture = CatalogFixture::start("").await;
     fixture.publish(1).await;
     fixture.release(2);
-    // The writes create, import, publish and hide.
+    // The writes create, import, publish, hide and unhide.
     fixture.run_and_kill(&["sync", "catalog.toml"], 5).await;
     fixture.mock.state.lock().files.remove("/SUMS");
     fixture.sync(&[], 1, "hide").await;
@@ -155,6 +155,43 @@ async fn interrupted_rotation_is_repaired_without_the_mirror() {
     fixture.node.client().remove(id(&current)).await.expect(204);
     fixture.sync(&[], 1, "restore").await;
     fixture.assert_current(1).await;
+}
+
+#[tokio::test]
+async fn name_finds_one_image_after_every_step_of_a_rotation() {
+    let fixture = CatalogFixture::start("").await;
+    fixture.publish(1).await;
+    let sync = ["sync", "catalog.toml"];
+    let rollback = ["rollback", NAME];
+    for (args, offered, steps, after_kill, after_repair) in [
+        (sync, 2, 5, 1, 2),
+        (sync, 3, 7, 3, 3),
+        (sync, 4, 9, 4, 4),
+        (rollback, 4, 1, 4, 3),
+        (rollback, 4, 3, 2, 2),
+    ] {
+        fixture.release(offered);
+        fixture.run_and_kill(&args, steps).await;
+        let found = fixture.find_by_name().await;
+        assert_eq!(found.len(), 1, "{found:?}");
+        assert_eq!(found[0]["visibility"], "public");
+        assert_eq!(found[0]["os_hash_value"], sha512_hex(&disk(after_kill)));
+        fixture.run(&args, 0, NAME).await;
+        fixture.assert_current(after_repair).await;
+    }
+}
+
+#[tokio::test]
+async fn version_that_an_operator_hid_stays_hidden() {
+    let fixture = CatalogFixture::start("").await;
+    let image = fixture.publish(1).await;
+    let client = fixture.node.client();
+    client
+        .replace(id(&image), "os_hidden", json!(true))
+        .await
+        .expect(200);
+    fixture.sync(&[], 1, "deactivated or hidden").await;
+    assert!(fixture.list("visibility=public").await.is_empty());
 }
 
 #[tokio::test]

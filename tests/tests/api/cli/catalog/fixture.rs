@@ -324,6 +324,16 @@ impl CatalogFixture {
         .concat()
     }
 
+    /// Looks the name up as openstacksdk does: among the hidden images only if no visible one has it.
+    pub async fn find_by_name(&self) -> Vec<Value> {
+        let mut images = self.all_images().await;
+        images.retain(|image| image["name"] == NAME);
+        if images.iter().any(|image| image["os_hidden"] == false) {
+            images.retain(|image| image["os_hidden"] == false);
+        }
+        images
+    }
+
     /// Checks that users see exactly one image, which has the data of this version, and returns it.
     pub async fn assert_current(&self, version: u64) -> Value {
         let mut visible = self.list("visibility=public").await;

@@ -82,7 +82,7 @@ async fn twelve_versions_survive_kills_and_bad_releases() {
         };
         for _ in 0..3 {
             fixture
-                .run_and_kill(&["sync", "catalog.toml", "--prune"], random.below(10))
+                .run_and_kill(&["sync", "catalog.toml", "--prune"], random.below(12))
                 .await;
             // The next run must not race with the import, or a seed would not replay.
             eventually("no import is running", async || {
@@ -97,12 +97,10 @@ async fn twelve_versions_survive_kills_and_bad_releases() {
                 let is_verified = verified.iter().any(|hash| image["os_hash_value"] == *hash);
                 assert!(is_verified || image["visibility"] == "private", "{image}");
             }
-            // A kill between publishing and hiding leaves the previous version visible until the next run.
-            let serial = "glimpse_catalog_serial";
-            match fixture.list("visibility=public").await.as_slice() {
+            assert!(fixture.list("visibility=public").await.len() <= 1);
+            match fixture.find_by_name().await.as_slice() {
                 [] => assert_eq!(version, 1),
                 [_] => {}
-                [first, second] => assert_ne!(first[serial], second[serial]),
                 more => panic!("{more:?}"),
             }
         }
