@@ -79,7 +79,8 @@ enum Command {
     /// Show used and free space by store, node and project
     ///
     /// The date on which a store is full follows from its growth over the last two weeks, and is unknown for the first
-    /// six hours. Free space is known only for file stores. Run it on the machine of a node.
+    /// six hours. Free space is known for file and RBD stores, and for Swift accounts with a quota. Run it on the
+    /// machine of a node.
     #[command(after_help = "Example:\n  glimpse usage -c glimpse.toml")]
     Usage(AdminOptions),
     /// Reload the configuration of a running node or edge

@@ -58,6 +58,26 @@ impl Capabilities {
     }
 }
 
+/// How much a store can hold.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Capacity {
+    /// The bytes that uploads can still use.
+    pub free: u64,
+    /// The store's size in bytes.
+    pub total: u64,
+}
+
+impl Capacity {
+    /// Returns the sum of two capacities.
+    pub fn plus(self, other: Self) -> Self {
+        Self {
+            free: self.free.saturating_add(other.free),
+            total: self.total.saturating_add(other.total),
+        }
+    }
+}
+
 /// Metadata of a stored object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stat {
@@ -155,6 +175,11 @@ pub trait Store: Send + Sync + 'static {
     /// would not create it. `stat` cannot tell a missing bucket from a missing object.
     async fn find_place(&self) -> Result<()> {
         Ok(())
+    }
+    /// Asks the store's server for its capacity. Returns `None` if it states none or fails. The caller sets the timeout.
+    #[doc(hidden)]
+    async fn capacity(&self) -> Option<Capacity> {
+        None
     }
     /// Returns true if clones depend on the object.
     async fn has_clones(&self, _url: &str) -> Result<bool> {

@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use glimpse_cluster::{Cluster, Peer};
 use glimpse_config::StoreConfig;
 use glimpse_host::disk_space::DiskSpace;
+use glimpse_store::Capacity;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Semaphore, task::spawn_blocking, time::timeout};
 
@@ -14,33 +15,17 @@ use super::{last_use::UseList, unix_seconds};
 use crate::{
     peers::reports::{EARLIER_VERSION, fetch_report_with_timeout},
     plane::DataPlane,
-    stores::{bytes_to_keep_free, same_file_system},
+    stores::{bytes_to_keep_free, named::NamedStore, same_file_system},
 };
 
-/// How long the disks may take to tell their free space.
-const DISK_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the disks and the stores' servers may take to tell their free space.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Allows one measurement at a time, so that a hung disk blocks only one thread.
 static MEASURING: Semaphore = Semaphore::const_new(1);
 
 /// A process's incarnation, and a version of its table of uses.
 pub(super) type Cursor = (u128, u64);
-
-/// The size of a store's file systems, and the bytes that uploads can still use.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub(super) struct Capacity {
-    pub(super) free: u64,
-    pub(super) total: u64,
-}
-
-impl Capacity {
-    pub(super) fn plus(self, other: Self) -> Self {
-        Self {
-            free: self.free.saturating_add(other.free),
-            total: self.total.saturating_add(other.total),
-        }
-    }
-}
 
 /// The capacities of the stores that one node could measure, by name.
 pub(super) type Capacities = BTreeMap<String, Capacity>;
@@ -106,6 +91,20 @@ async fn fetch_peer_usage(
     (name, report.ok().map(|report| report.stores))
 }
 
+/// Asks the stores' servers for their capacities, which are the same for all nodes.
+pub(super) async fn fetch_server_capacities(plane: &DataPlane) -> Capacities {
+    let requests = Vec::from_iter(plane.stores.by_name.values().map(fetch_server_capacity));
+    join_all(requests).await.into_iter().flatten().collect()
+}
+
+async fn fetch_server_capacity(named: &NamedStore) -> Option<(String, Capacity)> {
+    named.health.check().ok()?;
+    let capacity = timeout(MEASURE_TIMEOUT, named.store.capacity())
+        .await
+        .ok()??;
+    Some((named.name.clone(), capacity))
+}
+
 /// Measures this node's file stores. Returns nothing if a disk hangs.
 pub(super) async fn measure_store_capacities(plane: &Arc<DataPlane>) -> Capacities {
     let plane = Arc::clone(plane);
@@ -120,7 +119,7 @@ pub(super) async fn measure_store_capacities(plane: &Arc<DataPlane>) -> Capaciti
         });
         task.await.unwrap_or_default()
     };
-    timeout(DISK_TIMEOUT, measure).await.unwrap_or_default()
+    timeout(MEASURE_TIMEOUT, measure).await.unwrap_or_default()
 }
 
 fn measure_store_capacity(plane: &DataPlane, store: &StoreConfig) -> Option<Capacity> {

@@ -10,10 +10,11 @@ use std::{
 use glimpse_host::metrics::Metrics;
 use glimpse_registry::{Result, View, totals::CopyTotals};
 use glimpse_replication::Fault;
+use glimpse_store::Capacity;
 use serde::Serialize;
 
 use super::{
-    exchange::{self, Capacities, Capacity},
+    exchange::{self, Capacities},
     forecast, unix_seconds,
 };
 use crate::{copies::roster::Roster, services::Services};
@@ -67,18 +68,21 @@ pub fn observe(services: &Services, may_name_projects: bool) {
 /// Builds the report, keeps it for the metrics, and updates the history of used space from it.
 pub async fn report(services: &Arc<Services>) -> Result<UsageReport> {
     let plane = &services.plane;
-    let (own, mut nodes) = tokio::join!(
+    let (own, servers, mut nodes) = tokio::join!(
         exchange::measure_store_capacities(plane),
+        exchange::fetch_server_capacities(plane),
         exchange::collect_peer_usage(plane)
     );
     nodes.insert(services.config.node.name.clone(), Some(own));
     let services = Arc::clone(services);
-    let built = tokio::task::spawn_blocking(move || build_usage_report(&services, &nodes)).await;
+    let built =
+        tokio::task::spawn_blocking(move || build_usage_report(&services, &servers, &nodes)).await;
     built.map_err(|error| Fault::new("measuring the used space", error))?
 }
 
 fn build_usage_report(
     services: &Services,
+    servers: &Capacities,
     nodes: &BTreeMap<String, Option<Capacities>>,
 ) -> Result<UsageReport> {
     let view = services.registry.read_local();
@@ -112,6 +116,8 @@ fn build_usage_report(
             nodes.keys().try_fold(Capacity::default(), |sum, node| {
                 Some(sum.plus(capacity_on(node)?))
             })
+        } else if let Some(capacity) = servers.get(store) {
+            Some(*capacity)
         } else {
             // Until the nodes have announced their disks, it is unknown whether they share this one.
             capacity_on(own_name).filter(|_| nodes.len() == 1 || roster.is_shared(store))

@@ -27,7 +27,7 @@ pub use self::{
     trace::traced,
 };
 use crate::{
-    Attempt, Capabilities, Listed, Located, Pieces, Result, Stat, Store, Stored, Write,
+    Attempt, Capabilities, Capacity, Listed, Located, Pieces, Result, Stat, Store, Stored, Write,
     projects::Projects,
 };
 
@@ -193,6 +193,10 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
     async fn find_place(&self) -> Result<()> {
         let call = || self.inner.find_place();
         self.layer.call(Operation::Stat, &call).await
+    }
+
+    async fn capacity(&self) -> Option<Capacity> {
+        self.inner.capacity().await
     }
 
     async fn has_clones(&self, url: &str) -> Result<bool> {

@@ -12,7 +12,7 @@ use std::{
 
 use parking_lot::Mutex;
 use rustix::io::Errno;
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, Semaphore};
 
 use super::{
     Config,
@@ -35,6 +35,8 @@ type ConnectAttempt = OnceCell<(Result<Arc<Session>>, Instant)>;
 pub(super) struct Client {
     pub(super) config: Config,
     pub(super) settings: Settings,
+    /// Allows one request for the capacity at a time, so that hanging monitors block only one thread.
+    pub(super) measuring: Arc<Semaphore>,
     limiter: BlockingLimiter,
     connected: Mutex<Arc<ConnectAttempt>>,
     /// The cluster's ID, set by the first connection.
@@ -58,6 +60,7 @@ impl Client {
             limiter: BlockingLimiter::new(settings.threads, None),
             config,
             settings,
+            measuring: Arc::new(Semaphore::new(1)),
             connected: Mutex::default(),
             fsid: OnceLock::new(),
         }

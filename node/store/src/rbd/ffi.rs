@@ -17,7 +17,7 @@
 
 use std::{
     ffi::{CStr, CString, c_char, c_int, c_void},
-    io, ptr,
+    io, ptr, slice,
     sync::{Arc, OnceLock},
     thread,
 };
@@ -67,6 +67,10 @@ functions! {
     fn rados_conf_get(Handle, CStrPtr, *mut u8, usize) -> c_int;
     fn rados_connect(Handle) -> c_int;
     fn rados_cluster_fsid(Handle, *mut u8, usize) -> c_int;
+    fn rados_mon_command(
+        Handle, *const CStrPtr, usize, CStrPtr, usize, *mut *mut u8, *mut usize, *mut *mut u8, *mut usize
+    ) -> c_int;
+    fn rados_buffer_free(*mut u8);
     fn rados_shutdown(Handle);
     fn rados_ioctx_create(Handle, CStrPtr, *mut Handle) -> c_int;
     fn rados_set_pool_full_try(Handle);
@@ -242,6 +246,35 @@ impl Pool {
         read_c_string(|buffer| unsafe {
             (self.ceph.rados_cluster_fsid)(self.cluster, buffer, STRING_BUFFER_BYTES)
         })
+    }
+
+    /// Returns the output of `ceph df detail`, as JSON.
+    pub(super) fn disk_usage_json(&self) -> io::Result<Vec<u8>> {
+        let command = cr#"{"prefix": "df", "detail": "detail", "format": "json"}"#.as_ptr();
+        let mut buffer: *mut u8 = ptr::null_mut();
+        let mut len = 0;
+        let mut output = Vec::new();
+        // SAFETY: the handle is live, the strings are static, and the pointers for the status text may be null. librados
+        // leaves `buffer` null or points it to `len` bytes, which are copied and then freed once.
+        unsafe {
+            let result = (self.ceph.rados_mon_command)(
+                self.cluster,
+                &raw const command,
+                1,
+                c"".as_ptr(),
+                0,
+                &raw mut buffer,
+                &raw mut len,
+                ptr::null_mut(),
+                ptr::null_mut(),
+            );
+            if !buffer.is_null() {
+                output.extend_from_slice(slice::from_raw_parts(buffer, len));
+                (self.ceph.rados_buffer_free)(buffer);
+            }
+            check_errno(result)?;
+        }
+        Ok(output)
     }
 
     /// Creates an empty image that supports cloning, with objects of 2^`order` bytes. The objects are stored in

@@ -1,6 +1,7 @@
 //! The `rbd` driver, which stores each object as a block image in one Ceph pool. The image is named after its key and
 //! has a protected snapshot that Nova and Cinder clone from.
 
+mod capacity;
 mod client;
 mod config;
 mod ffi;
@@ -32,7 +33,8 @@ use self::{
     write::RbdWrite,
 };
 use crate::{
-    Attempt, Capabilities, Listed, Located, Pieces, Result, Stat, Store, StoreError, Write,
+    Attempt, Capabilities, Capacity, Listed, Located, Pieces, Result, Stat, Store, StoreError,
+    Write,
     errors::NotFoundExt as _,
     key::{self, is_valid_key},
     remote::{Settings, mark},
@@ -171,6 +173,10 @@ impl Store for RbdStore {
             })
         });
         stat.await
+    }
+
+    async fn capacity(&self) -> Option<Capacity> {
+        capacity::measure_pool(&self.0).await
     }
 
     async fn has_clones(&self, url: &str) -> Result<bool> {

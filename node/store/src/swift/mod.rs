@@ -24,10 +24,10 @@ use reqwest::Response;
 use self::{account::Account, client::Client, location::Object};
 pub use self::{config::Config, tenants::TenantStore};
 use crate::{
-    Attempt, Capabilities, Listed, Located, Pieces, Result, Stat, Store, Write, key,
+    Attempt, Capabilities, Capacity, Listed, Located, Pieces, Result, Stat, Store, Write, key,
     remote::{
         Settings,
-        http_client::Request,
+        http_client::{self, Request},
         parts::{ObjectHead, Uploads},
         ttl_cache::TtlCache,
     },
@@ -127,6 +127,17 @@ impl Store for SwiftStore {
             self.account.send(&request).await?;
         }
         Ok(())
+    }
+
+    async fn capacity(&self) -> Option<Capacity> {
+        let request = Request::new(Method::HEAD, []);
+        let response = self.account.send(&request).await.ok()?;
+        let number = |name: &str| http_client::header(&response, name)?.parse::<u64>().ok();
+        // Older versions of Swift have only the second header.
+        let total =
+            number("x-account-quota-bytes").or_else(|| number("x-account-meta-quota-bytes"))?;
+        let free = total.saturating_sub(number("x-account-bytes-used")?);
+        Some(Capacity { free, total })
     }
 
     async fn delete(&self, url: &str) -> Result<()> {

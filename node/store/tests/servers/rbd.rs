@@ -7,6 +7,7 @@ use glimpse_store::{
     StoreError,
     testing::{list, sample},
 };
+use glimpse_tests::eventually;
 
 use crate::{MIB, assert_object_contains, pool::Pool, unique_name, upload};
 
@@ -161,3 +162,20 @@ const ERASURE_CODED: &str = r#"
     ceph osd pool create $POOL-data 1 1 erasure small one-osd
     ceph osd pool set $POOL-data allow_ec_overwrites true
 "#;
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn capacity_follows_the_pool_and_its_quota() {
+    let pool = Pool::new().await;
+    let store = pool.store();
+    let unlimited = eventually("Ceph has statistics", async || store.capacity().await).await;
+    assert!(unlimited.free > 16 << 20, "{unlimited:?}");
+    pool.run("ceph osd pool set-quota $POOL max_bytes 16777216")
+        .await;
+    upload(&*store, "image", &sample(2 * MIB, 0)).await.unwrap();
+    eventually("the quota and the image count", async || {
+        let capacity = store.capacity().await?;
+        (capacity.total == 16 << 20 && capacity.free < 15 << 20).then_some(())
+    })
+    .await;
+}

@@ -4,7 +4,7 @@ use std::{fs, mem, time::Duration};
 
 use bytes::Bytes;
 use glimpse_store::{
-    StoreError,
+    Capacity, StoreError,
     testing::{collect, list, sample},
 };
 use glimpse_tests::eventually;
@@ -320,4 +320,29 @@ async fn dynamic_object_at_listing_limit_is_rejected() {
         "{error}"
     );
     container.assert_empty_and_remove().await;
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn capacity_follows_the_account_quota() {
+    let mut container = TestContainer::new(SWIFT, Driver::Swift).await;
+    assert_eq!(container.store().capacity().await, None);
+    // Only a reseller can set a quota, and it would apply to the other tests too.
+    for (name, total, free) in [
+        ("x-account-quota-bytes", 100_u64, 70),
+        ("x-account-meta-quota-bytes", 10, 0),
+    ] {
+        let account = move |_: Request| async move {
+            let mut response = http_server::response(204, "");
+            let headers = response.headers_mut();
+            headers.insert(name, total.into());
+            headers.insert("x-account-bytes-used", 30_u64.into());
+            Reply::Close(Some(response))
+        };
+        container.swift.endpoint = http_server::serve(None, account).await + "/v1/AUTH_image";
+        assert_eq!(
+            container.store().capacity().await,
+            Some(Capacity { free, total })
+        );
+    }
 }
