@@ -44,7 +44,7 @@ pub struct Client {
     token: Mutex<Option<HeaderValue>>,
     keystone: Option<Box<Keystone>>,
     on_slow_response: Option<fn()>,
-    /// Whether the requests count as uses of their images. Those of replication do not.
+    /// Whether downloads count as uses of their images. Those of replication do not.
     pub(crate) counts_as_use: bool,
 }
 
@@ -138,14 +138,21 @@ impl Client {
         }
     }
 
-    /// Sends a request that expects a small response, and reads the whole response within a timeout.
+    /// Sends a request that expects a small response, and reads the whole response within a timeout. It does not count
+    /// as a use of an image, even if the response shows a location.
     pub async fn call(
         &self,
         method: Method,
         path: &str,
         with: impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> Result<BufferedResponse, String> {
-        let with = |request: RequestBuilder| with(request.timeout(RESPONSE_TIMEOUT));
+        let with = |mut request: RequestBuilder| {
+            // Otherwise `Self::request` has already set the header.
+            if self.counts_as_use {
+                request = request.header(glimpse_protocol::image_use::HEADER, "?0");
+            }
+            with(request.timeout(RESPONSE_TIMEOUT))
+        };
         let mut opening = pin!(self.open(method, path, with));
         if let Some(notify) = self.on_slow_response {
             match tokio::time::timeout(SLOW_RESPONSE, opening.as_mut()).await {

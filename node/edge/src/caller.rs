@@ -11,6 +11,7 @@ use std::{
 
 use axum::body::Body;
 use glimpse_protocol::{image_use, tickets::boolean_value};
+use glimpse_registry::image::ImageId;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -120,6 +121,15 @@ impl Caller {
     pub(crate) fn request(&self, method: Method, path: &str) -> Request<Body> {
         let mut request = anonymous_request(method, path);
         request.headers_mut().extend(self.headers.iter().cloned());
+        request
+    }
+
+    /// Builds the request that tells the upstream that the client has used an image.
+    pub(crate) fn use_report(&self, id: ImageId) -> Request<Body> {
+        let mut request = self.request(Method::HEAD, &format!("/v2/images/{id}/file"));
+        request
+            .headers_mut()
+            .insert(image_use::HEADER, boolean_value(true));
         request
     }
 

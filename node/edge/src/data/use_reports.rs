@@ -3,9 +3,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use glimpse_protocol::{image_use, tickets::boolean_value};
-use http::Method;
-
 use super::{EdgePlane, FetchMethod, Reader};
 
 /// How long the reports may delay a shutdown.
@@ -41,15 +38,7 @@ async fn report_uses(plane: &EdgePlane) {
         let Some(caller) = caller.filter(|_| image.fetch_method() == FetchMethod::Chunks) else {
             continue;
         };
-        let path = format!("/v2/images/{}/file", image.id);
-        let make = || {
-            let mut request = caller.request(Method::HEAD, &path);
-            request
-                .headers_mut()
-                .insert(image_use::HEADER, boolean_value(true));
-            request
-        };
-        let response = plane.upstream.request(make).await;
+        let response = plane.upstream.request(|| caller.use_report(image.id)).await;
         if response
             .ok()
             .is_none_or(|response| response.status().is_server_error())

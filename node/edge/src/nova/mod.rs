@@ -13,6 +13,7 @@
 //! | `report` | Status, metrics and the checks of `glimpse doctor`. |
 //! | `settings` | The modes that are safe with Nova's settings. |
 //! | `renewal` | Fresh authorizations, with which cached images boot during an outage. |
+//! | `uses` | Reports of the images that instances' disks use. |
 //! | `seed`, `lazy` | The two ways in which an image's data gets into a file. |
 //! | `catalog` | The upstream's images, and the rules that select them. |
 //! | `base`, `inventory`, `disks` | Nova's entries and locks, the edge's own files, and the instances' disks. |
@@ -35,6 +36,7 @@ mod seed;
 mod settings;
 mod update;
 mod update_loop;
+mod uses;
 
 use std::{
     net::Ipv4Addr,

@@ -2,6 +2,7 @@
 //! the updates, so that a slow upstream cannot delay the removal of a dead link.
 
 use std::{
+    collections::BTreeSet,
     fs::File,
     io,
     sync::{Arc, OnceLock},
@@ -30,6 +31,7 @@ use super::{
     report::{self, Report},
     seed::{self, SeedError},
     update::{Outcome, Updater},
+    uses,
 };
 use crate::{authorization::Authorizer, data::EdgePlane};
 
@@ -100,6 +102,16 @@ impl NovaCache {
                 listing_receiver.clone(),
             ));
         }
+        let cache = Arc::clone(&self);
+        let known_images = move || {
+            let mut ids = BTreeSet::from_iter(cache.report.lock().images.keys().copied());
+            ids.extend(cache.nova.plane.images.all().iter().map(|image| image.id));
+            ids
+        };
+        tasks.spawn(uses::report_disk_uses_loop(
+            Arc::clone(&self.nova),
+            known_images,
+        ));
         self.update_loop(&lazy, listing_receiver, is_on_network, &stopping)
             .await;
     }

@@ -29,6 +29,7 @@ use super::{
     mock_upstream::{MockUpstream, build_response, correct_response, image_record},
     status,
 };
+use crate::operations::usage::last_use;
 
 const SEED_ALL: &str = "{ mode = 'seed' }";
 
@@ -208,6 +209,28 @@ async fn first_matching_rule_selects_nova_cache_mode() {
         assert_eq!(image_status(&edge, id).await.is_some(), *is_seeded);
         assert_eq!(nova.entry(id).exists(), *is_seeded);
     }
+}
+
+#[tokio::test]
+async fn disk_on_a_seeded_image_counts_as_use() {
+    let (upstream, client, url) = start_upstream(Setup::new()).await;
+    let booted = client.create_active(public_attributes(), "data").await;
+    let idle = client.create_active(public_attributes(), "data").await;
+    let nova = Instances::new();
+    let setup = nova.edge_setup(&url, SEED_ALL);
+    let edge = setup.set("cache.stats_save_interval", "50ms").start().await;
+    for id in [&booted, &idle] {
+        wait_for_state(&edge, id, "seeded", "").await;
+    }
+    nova.add_disk(&booted, "raw");
+    eventually("the edge's report", async || {
+        last_use(&upstream.node, &booted)
+            .await
+            .is_string()
+            .then_some(())
+    })
+    .await;
+    assert!(last_use(&upstream.node, &idle).await.is_null());
 }
 
 #[tokio::test]

@@ -8,6 +8,7 @@ use glimpse_tests::{Output, Setup, eventually, random_bytes};
 use serde_json::{Value, json};
 
 use super::{ImageCli, assert_fails, image_names, json_output};
+use crate::operations::usage::last_use;
 
 impl ImageCli {
     /// Runs `glimpse image` with the words of `line`.
@@ -285,4 +286,31 @@ async fn long_list_of_unused_images_says_that_it_is_incomplete() {
     for note in ["listed 1000 images", "raise --limit"] {
         assert!(notes.contains(note), "{notes}");
     }
+}
+
+#[tokio::test]
+async fn managing_an_image_is_no_use_but_downloading_is() {
+    let setup = Setup::new()
+        .add_file_store("b")
+        .set("api.show_image_direct_url", true);
+    let cli = ImageCli::from_setup(setup).await;
+    let client = cli.node.client().with_header("glimpse-use", "?0");
+    let id = client.create_active(json!({}), "data").await;
+    for verb in [
+        "show",
+        "set --min-ram 1",
+        "members",
+        "hide",
+        "unhide",
+        "deactivate",
+        "reactivate",
+        "publish",
+        "move --to b",
+    ] {
+        let output = cli.image(&format!("{verb} {id}")).await;
+        assert_eq!(output.code, Some(0), "{output:?}");
+    }
+    assert!(last_use(&cli.node, &id).await.is_null());
+    assert_eq!(cli.image(&format!("download {id} -")).await.stdout, "data");
+    assert!(last_use(&cli.node, &id).await.is_string());
 }
