@@ -6,8 +6,9 @@
 set -euo pipefail
 
 SUITE=bookworm
-# qemu-utils converts images, and librbd1 is for RBD stores. kolla_start needs python3 and sudo.
-PACKAGES=ca-certificates,libgcc-s1,qemu-utils,librbd1,python3,sudo,passwd
+# qemu-utils converts images, librbd1 is for RBD stores, and gpgv verifies catalogs.
+# kolla_start needs python3 and sudo.
+PACKAGES=ca-certificates,libgcc-s1,qemu-utils,librbd1,gpgv,python3,sudo,passwd
 # The ID of the user "glance" in the images of kolla, so that this image can take over its volumes.
 USER_ID=42415
 

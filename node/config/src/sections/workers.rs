@@ -105,8 +105,8 @@ glimpse_text::section! {
 glimpse_text::section! {
     /// The `[workers.reaper]` section of the configuration.
     pub struct ReaperConfig {
-        /// How long an admin can restore a deleted image (`POST /v2/images/{id}/actions/restore`). Its data counts
-        /// against no quota. `api.hold_ttl` can keep data longer.
+        /// How long an admin can restore a deleted active image (`POST /v2/images/{id}/actions/restore`). Its data
+        /// counts against no quota. `api.hold_ttl` can keep data longer.
         pub keep_deleted: Duration = Duration::ZERO, with "values::duration_or_zero" => common;
         /// How often the deletion queue is polled. Local deletions wake the reaper immediately.
         pub interval: Duration = Duration::from_secs(1), with "values::duration";
