@@ -6,7 +6,12 @@ use glimpse_cache::{ChunkRef, Manifest};
 use glimpse_registry::image::ImageId;
 use http::{Method, StatusCode, header};
 
-use crate::{header_text, replicate::endpoint::Endpoint, transfer::TransferError};
+use crate::{
+    header_text,
+    replicate::endpoint::Endpoint,
+    transfer::TransferError,
+    transport::{RESPONSE_TIMEOUT, read_response},
+};
 
 /// One image on a remote Image API.
 pub struct RangedImage {
@@ -52,10 +57,14 @@ impl RangedImage {
     /// Makes one request for a non-empty range that is within the image.
     pub async fn read(&self, range: &Range<u64>) -> Result<RangeResponse, TransferError> {
         let span = format!("{}-{}", range.start, range.end - 1);
-        let call = self.endpoint.0.call(Method::GET, &self.path, |request| {
-            request.header(header::RANGE, format!("bytes={span}"))
+        // `Client::call` would not count as a use of the image.
+        let call = self.endpoint.0.open(Method::GET, &self.path, |request| {
+            request
+                .header(header::RANGE, format!("bytes={span}"))
+                .timeout(RESPONSE_TIMEOUT)
         });
         let response = call.await.map_err(TransferError::Cut)?;
+        let response = read_response(response).await.map_err(TransferError::Cut)?;
         response.require_success()?;
         let expected = format!("bytes {span}/{}", self.size);
         let is_expected = response.status == StatusCode::PARTIAL_CONTENT
