@@ -176,7 +176,7 @@ pub trait Store: Send + Sync + 'static {
     async fn find_place(&self) -> Result<()> {
         Ok(())
     }
-    /// Asks the store's server for its capacity. Returns `None` if it states none or fails. The caller sets the timeout.
+    /// Asks the store's server for its capacity. Returns `None` if it states none or fails. Has no timeout.
     #[doc(hidden)]
     async fn capacity(&self) -> Option<Capacity> {
         None

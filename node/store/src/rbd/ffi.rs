@@ -254,7 +254,7 @@ impl Pool {
         let mut buffer: *mut u8 = ptr::null_mut();
         let mut len = 0;
         let mut output = Vec::new();
-        // SAFETY: the handle is live, the strings are static, and the pointers for the status text may be null. librados
+        // SAFETY: the handle is live, the strings are static, and the status pointers may be null. librados
         // leaves `buffer` null or points it to `len` bytes, which are copied and then freed once.
         unsafe {
             let result = (self.ceph.rados_mon_command)(
