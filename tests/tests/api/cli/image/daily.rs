@@ -3,10 +3,12 @@
 
 use std::fs;
 
+use futures_util::future::join_all;
 use glimpse_tests::{Output, Setup, eventually, random_bytes};
 use serde_json::{Value, json};
 
 use super::{ImageCli, assert_fails, image_names, json_output};
+use crate::operations::usage::last_use;
 
 impl ImageCli {
     /// Runs `glimpse image` with the words of `line`.
@@ -262,4 +264,53 @@ async fn filtered_import_names_the_setting() {
     cli.node.client().create_queued(record).await;
     let line = format!("import one --uri http://{}/versions", cli.node.address());
     assert_fails(&cli.image(&line).await, 1, "[import.uri_filter]");
+}
+
+#[tokio::test]
+async fn long_list_of_unused_images_says_that_it_is_incomplete() {
+    let cli = ImageCli::new().await;
+    let client = cli.node.client();
+    for _ in 0..143 {
+        join_all((0..7).map(|_| client.create_queued(json!({})))).await;
+    }
+    let all = eventually("all images are unused", async || {
+        let output = cli.image("list --unused-for 1s --limit 2000").await;
+        output
+            .stderr
+            .contains("listed 1001 images")
+            .then_some(output)
+    })
+    .await;
+    assert!(!all.stderr.contains("raise --limit"), "{}", all.stderr);
+    let notes = cli.image("list --unused-for 1s").await.stderr;
+    for note in ["listed 1000 images", "raise --limit"] {
+        assert!(notes.contains(note), "{notes}");
+    }
+}
+
+#[tokio::test]
+async fn managing_an_image_is_no_use_but_downloading_is() {
+    let setup = Setup::new()
+        .add_file_store("b")
+        .set("api.show_image_direct_url", true);
+    let cli = ImageCli::from_setup(setup).await;
+    let client = cli.node.client().with_header("glimpse-use", "?0");
+    let id = client.create_active(json!({}), "data").await;
+    for verb in [
+        "show",
+        "set --min-ram 1",
+        "members",
+        "hide",
+        "unhide",
+        "deactivate",
+        "reactivate",
+        "publish",
+        "move --to b",
+    ] {
+        let output = cli.image(&format!("{verb} {id}")).await;
+        assert_eq!(output.code, Some(0), "{output:?}");
+    }
+    assert!(last_use(&cli.node, &id).await.is_null());
+    assert_eq!(cli.image(&format!("download {id} -")).await.stdout, "data");
+    assert!(last_use(&cli.node, &id).await.is_string());
 }
