@@ -104,11 +104,11 @@ impl UsageFixture {
         Ok(seconds)
     }
 
-    /// Times `image list --unused-for`, followed by `arguments`.
+    /// Times `image list --unused-for` for the first 1,000 matches, followed by `arguments`.
     pub(super) fn time_unused_list(&self, arguments: &str) -> Result<f64> {
         // The period includes the uses, so the listing has to skip those images.
         let period = self.uses_began.elapsed().as_secs() + 2;
-        let line = format!("image list --unused-for {period}s {arguments}");
+        let line = format!("image list --unused-for {period}s --limit 1000 {arguments}");
         let (seconds, table) = self.time_command(&line)?;
         let listed = table.lines().skip(1).count();
         println!("{line}: {listed} images in {seconds:.2} s");

@@ -53,7 +53,11 @@ pub(super) fn measure_usage(run: &Run) -> Result<()> {
         let sorted = rounds.repeat(&nodes, |node| node.time_unused_list("--sort last_use:asc"))?;
         let figures = [
             Figure::new("`glimpse usage`", "s", report),
-            Figure::new("`glimpse image list --unused-for`", "s", plain),
+            Figure::new(
+                "`glimpse image list --unused-for`, first 1,000 matches",
+                "s",
+                plain,
+            ),
             Figure::new("That list, sorted by last use", "s", sorted),
         ];
         Ok(Vec::from(figures.map(|figure| {

@@ -19,9 +19,6 @@ use crate::{
     progress::WaitNotice,
 };
 
-/// The default of `--limit` with `--unused-for`, which most images of a large cloud can match.
-const DEFAULT_UNUSED_LIMIT: usize = 1000;
-
 /// The filters and the sort order of an image list.
 #[derive(Debug, Args)]
 pub(super) struct ListFilter {
@@ -66,7 +63,7 @@ pub(super) struct ListFilter {
     /// also sort by `last_use` alone
     #[arg(long, value_name = "KEY:DIRECTION,...")]
     sort: Option<String>,
-    /// Maximum number of images to list. The default is all, or 1000 with --unused-for
+    /// Maximum number of images to list
     #[arg(long, value_name = "COUNT")]
     limit: Option<usize>,
 }
@@ -202,18 +199,7 @@ pub(super) async fn list_images(
             code
         });
     }
-    let has_default_limit = filter.limit.is_none() && filter.unused_for.is_some();
-    // One more image tells whether the list is complete.
-    let limit = if has_default_limit {
-        DEFAULT_UNUSED_LIMIT + 1
-    } else {
-        limit
-    };
-    let (mut images, coverage) = filter.fetch_matching_images(client, limit).await?;
-    let is_truncated = has_default_limit && images.len() == limit;
-    if is_truncated {
-        images.pop();
-    }
+    let (images, coverage) = filter.fetch_matching_images(client, limit).await?;
     let mut keys = vec!["id", "name", "status", "visibility", "size"];
     if filter.long {
         keys.extend(["owner", "disk_format", "stores", "tags", "created_at"]);
@@ -228,11 +214,6 @@ pub(super) async fn list_images(
     }
     if shows_last_use && let Some(coverage) = coverage {
         last_use::print_last_use_caveats(&coverage, filter.unused_for);
-    }
-    if is_truncated {
-        print_message(&format!(
-            "more than these {DEFAULT_UNUSED_LIMIT} images match; raise --limit, or see the largest with --sort size"
-        ));
     }
     Ok(code)
 }

@@ -267,25 +267,17 @@ async fn filtered_import_names_the_setting() {
 }
 
 #[tokio::test]
-async fn long_list_of_unused_images_says_that_it_is_incomplete() {
+async fn list_of_unused_images_covers_all_pages() {
     let cli = ImageCli::new().await;
     let client = cli.node.client();
     for _ in 0..143 {
         join_all((0..7).map(|_| client.create_queued(json!({})))).await;
     }
-    let all = eventually("all images are unused", async || {
-        let output = cli.image("list --unused-for 1s --limit 2000").await;
-        output
-            .stderr
-            .contains("listed 1001 images")
-            .then_some(output)
+    eventually("all images are unused", async || {
+        let notes = cli.image("list --unused-for 1s").await.stderr;
+        notes.contains("listed 1001 images").then_some(())
     })
     .await;
-    assert!(!all.stderr.contains("raise --limit"), "{}", all.stderr);
-    let notes = cli.image("list --unused-for 1s").await.stderr;
-    for note in ["listed 1000 images", "raise --limit"] {
-        assert!(notes.contains(note), "{notes}");
-    }
 }
 
 #[tokio::test]
