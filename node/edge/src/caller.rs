@@ -11,6 +11,7 @@ use std::{
 
 use axum::body::Body;
 use glimpse_protocol::{image_use, tickets::boolean_value};
+use glimpse_registry::image::ImageId;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -120,6 +121,13 @@ impl Caller {
     pub(crate) fn request(&self, method: Method, path: &str) -> Request<Body> {
         let mut request = anonymous_request(method, path);
         request.headers_mut().extend(self.headers.iter().cloned());
+        request
+    }
+
+    /// Builds a `HEAD` request for an image's data, with the client's credentials and the boolean header `flag` set.
+    pub(crate) fn head_request_with_flag(&self, id: ImageId, flag: HeaderName) -> Request<Body> {
+        let mut request = self.request(Method::HEAD, &format!("/v2/images/{id}/file"));
+        request.headers_mut().insert(flag, boolean_value(true));
         request
     }
 

@@ -88,10 +88,8 @@ fn check_cache(edge: &Edge) -> Vec<Finding> {
         let remedy = "repair that disk, and restart the edge";
         found.push(Finding::new("node.data_dir", problem, remedy));
     }
-    if edge
-        .audit
-        .as_ref()
-        .is_some_and(|audit| audit.lock().progress().is_too_slow)
+    if let Some(audit) = &edge.audit
+        && audit.lock().progress().is_too_slow
     {
         let problem = "the cache cannot be verified within cache.audit_interval";
         let remedy = "raise the rate, and restart the edge";

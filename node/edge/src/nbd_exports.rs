@@ -117,16 +117,12 @@ impl CachedDisk {
         reader.record_boot_read(range.clone());
         let retry_timeout = reader.plane.config.edge.link.patience;
         let piece = |(index, within): (u32, Range<usize>)| async move {
-            let (chunk, was_cached) = match reader.chunk_if_ready(index) {
-                Some(chunk) => (chunk, true),
-                None => {
-                    // This can still count as a cache hit: the chunk may be on disk and only need verifying.
-                    let was_cached = reader.is_cached(index);
-                    (
-                        Box::pin(reader.chunk(index, retry_timeout)).await?,
-                        was_cached,
-                    )
-                }
+            let ready = reader.chunk_if_ready(index);
+            // A chunk that is not ready can still count as a cache hit: it may be on disk and only need verifying.
+            let was_cached = ready.is_some() || reader.is_cached(index);
+            let chunk = match ready {
+                Some(chunk) => chunk,
+                None => Box::pin(reader.chunk(index, retry_timeout)).await?,
             };
             reader.count_served(within.len(), was_cached);
             Ok::<_, EdgeError>(chunk.slice(within))

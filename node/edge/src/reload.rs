@@ -31,8 +31,5 @@ pub(crate) fn config_and_policy_warnings(edge: &Edge) -> Vec<Problem> {
 }
 
 fn offline_policy(edge: &Edge) -> Option<&Policy> {
-    edge.authorizer
-        .offline
-        .as_ref()
-        .map(|offline| &offline.policy)
+    Some(&edge.authorizer.offline.as_ref()?.policy)
 }

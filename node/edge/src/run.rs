@@ -8,7 +8,7 @@ use glimpse_auth::{
     policy::{self, Policy},
 };
 use glimpse_cache::Cache;
-use glimpse_config::{AuthMode, Config, LiveConfig};
+use glimpse_config::{AuthMode, Config, LiveConfig, peer_tls::site::SiteTls};
 use glimpse_host::{
     build,
     cache_audit::CacheAudit,
@@ -47,7 +47,7 @@ use crate::{
     persistence::{self, StateSaver},
     reload,
     service::Api,
-    state_file,
+    state_file::read_checksummed_json,
     upstream::{self, Endpoint, Upstream},
 };
 
@@ -80,12 +80,10 @@ impl RunningEdge {
         let mut api = bind_api(&config, &metrics)?;
         let site = &config.edge.site;
         let keys = (!site.listen.is_empty())
-            .then(|| glimpse_config::peer_tls::site::SiteTls::open(site, data_dir.root()))
+            .then(|| SiteTls::open(site, data_dir.root()))
             .transpose();
         let keys = keys.map_err(|cause| StartError::Settings(format!("edge.site.tls: {cause}")))?;
-        let site = keys
-            .as_ref()
-            .map(|keys| Site::new(data_dir.identity().raft_id, keys.clone()));
+        let site = keys.map(|keys| Site::new(data_dir.identity().raft_id, keys));
         let built = tokio::task::spawn_blocking(move || {
             build_edge(config, metrics, site, &data_dir).map(|built| (built, data_dir))
         });
@@ -95,11 +93,11 @@ impl RunningEdge {
         let tls = &config.api.tls;
         let mut tasks = JoinSet::new();
         let mut site_server = None;
-        if let Some(keys) = keys {
+        if let Some(site) = &edge.site {
             let listen = &config.edge.site.listen;
             let settings = Settings::api(&config.limits);
             let server = bind("edge.site.listen", listen, settings, Counters::default())?;
-            let certificate = Arc::new(Certificate::fixed(keys.server));
+            let certificate = Arc::new(Certificate::fixed(site.tls.server.clone()));
             site_server = Some(server.with_tls(certificate, tls.handshake_timeout));
         }
         if let Some(certificate) = edge.certificate.clone() {
@@ -135,14 +133,13 @@ impl RunningEdge {
         for endpoint in &edge.upstream.endpoints {
             tasks.spawn(monitor_upstream(Arc::clone(&edge), Arc::clone(endpoint)));
         }
-        tasks.spawn(site::monitor_peers(Arc::clone(&edge.plane)));
+        let plane = || Arc::clone(&edge.plane);
+        tasks.spawn(site::monitor_peers(plane()));
         tasks.spawn(authorization::revalidate_loop(Arc::clone(&edge.authorizer)));
-        tasks.spawn(authorization::listen_for_changes(Arc::clone(&edge.plane)));
-        tasks.spawn(boots::learn_boot_sets_periodically(Arc::clone(&edge.plane)));
-        tasks.spawn(Arc::clone(&state_saver).run(Arc::clone(&edge.plane)));
-        tasks.spawn(use_reports::report_image_uses_periodically(Arc::clone(
-            &edge.plane,
-        )));
+        tasks.spawn(authorization::listen_for_changes(plane()));
+        tasks.spawn(boots::learn_boot_sets_periodically(plane()));
+        tasks.spawn(Arc::clone(&state_saver).run(plane()));
+        tasks.spawn(use_reports::report_image_uses_periodically(plane()));
         tasks.spawn(audit::audit_cache_loop(Arc::clone(&edge)));
         if let Some(nova) = &edge.nova {
             tasks.spawn(Arc::clone(nova).run(stopping.clone()));
@@ -202,11 +199,9 @@ impl RunningEdge {
         }
         use_reports::report_before_stop(&self.edge.plane).await;
         self.tasks.shutdown().await;
-        let edge = self.edge;
-        let state_saver = self.state_saver;
         let saved = tokio::task::spawn_blocking(move || {
-            state_saver.save(&edge);
-            edge.cache.checkpoint().map_err(|cause| cause.to_string())
+            self.state_saver.save(&self.edge);
+            self.edge.cache.checkpoint().map_err(|it| it.to_string())
         });
         let saved = saved.await.unwrap_or_else(|cause| Err(cause.to_string()));
         tracing::info!("stopped");
@@ -245,13 +240,10 @@ fn build_edge(
         cache: Cache::open(glimpse_config::cache_config(&config, data_dir))?,
         authorizations: AuthorizationCache::new(
             &config,
-            state_file::read_checksummed_json(&folder, persistence::AUTHORIZATIONS_FILE),
+            read_checksummed_json(&folder, persistence::AUTHORIZATIONS_FILE),
         ),
         images: ImageTable::open(&config, folder.join(persistence::IMAGES)),
-        documents: Documents::new(state_file::read_checksummed_json(
-            &folder,
-            persistence::DOCUMENTS,
-        )),
+        documents: Documents::new(read_checksummed_json(&folder, persistence::DOCUMENTS)),
         boots: boots::BootRecorder::default(),
         downloads: Slots::for_edge(&config),
         encoder: Encoder::default(),

@@ -22,3 +22,9 @@ pub(crate) fn write_checksummed_json(
     let text = format!("{}\n{json}", blake3::hash(json.as_bytes()).to_hex());
     data_dir::replace(folder, name, &text).map_err(io::Error::other)
 }
+
+/// Returns the names in `folder`, without those that cannot be read.
+pub(crate) fn list_file_names(folder: &Path) -> impl Iterator<Item = String> + use<> {
+    let files = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    files.filter_map(|file| file.file_name().into_string().ok())
+}

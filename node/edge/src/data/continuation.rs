@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use glimpse_protocol::tickets::CONTINUATION;
-use http::{HeaderMap, HeaderValue, Method};
+use http::{HeaderMap, HeaderValue};
 use tokio::time::{Instant, timeout};
 
 use super::{FetchMethod, Reader};
@@ -75,13 +75,8 @@ async fn store_continuation(reader: Reader) -> Result<(), EdgeError> {
 }
 
 async fn fetch_continuation(reader: Reader) -> Result<Option<HeaderValue>, EdgeError> {
-    let path = format!("/v2/images/{}/file", reader.image.id);
-    let make = || {
-        let mut request = reader.caller.request(Method::HEAD, &path);
-        let requested = HeaderValue::from_static("?1");
-        request.headers_mut().insert(CONTINUATION, requested);
-        request
-    };
+    let id = reader.image.id;
+    let make = || reader.caller.head_request_with_flag(id, CONTINUATION);
     let response = reader.plane.upstream.request_ok(make).await?;
     Ok(extract_continuation_token(response.headers()))
 }

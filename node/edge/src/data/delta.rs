@@ -119,11 +119,8 @@ impl Reader {
     /// Returns the known images that may be this image's predecessor, best first.
     fn base_candidates(&self) -> Vec<Arc<Image>> {
         let images = &self.plane.images;
-        let others = images
-            .all()
-            .into_iter()
-            .filter(|other| other.id != self.image.id);
-        let others = Vec::from_iter(others.map(|other| (other.id, other.lineage())));
+        let mut others = Vec::from_iter(images.all().iter().map(|it| (it.id, it.lineage())));
+        others.retain(|(id, _)| *id != self.image.id);
         let ranked = self
             .image
             .lineage()

@@ -3,7 +3,7 @@
 
 use std::{
     collections::{HashMap, HashSet},
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -61,7 +61,7 @@ pub(crate) struct ImageTable {
 impl ImageTable {
     /// Loads the images that are saved in `folder`. Blocks on disk I/O.
     pub(crate) fn open(config: &Config, folder: PathBuf) -> Self {
-        let saved = file_names(&folder)
+        let saved = state_file::list_file_names(&folder)
             .filter_map(|name| Image::restore(state_file::read_checksummed_json(&folder, &name)?));
         Self {
             all: RwLock::new(saved.map(|image| (image.id, Arc::new(image))).collect()),
@@ -88,7 +88,7 @@ impl ImageTable {
                 .is_ok_and(|id| self.all.read().contains_key(&id))
         };
         if self.has_leftovers.swap(false, Ordering::Relaxed) {
-            for gone in file_names(&self.folder).filter(|name| !is_known(name)) {
+            for gone in state_file::list_file_names(&self.folder).filter(|name| !is_known(name)) {
                 drop(std::fs::remove_file(self.folder.join(gone)));
             }
         }
@@ -107,7 +107,7 @@ impl ImageTable {
     }
 
     /// Returns the image with this id, whatever its data.
-    pub(super) fn get_by_id(&self, id: ImageId) -> Option<Arc<Image>> {
+    pub(crate) fn get_by_id(&self, id: ImageId) -> Option<Arc<Image>> {
         self.all.read().get(&id).cloned()
     }
 
@@ -144,25 +144,17 @@ impl ImageTable {
 
 fn image_to_evict(images: &HashMap<ImageId, Arc<Image>>) -> Option<ImageId> {
     let mut counts = HashMap::<_, usize>::new();
-    for image in images.values() {
-        *counts.entry(image.project.get()).or_default() += 1;
+    for project in images.values().filter_map(|image| image.project.get()) {
+        *counts.entry(project).or_default() += 1;
     }
     let is_within_share = |image: &Image| {
-        let project = image.project.get();
-        project.is_none()
-            || counts
-                .get(&project)
-                .is_none_or(|count| *count <= images.len() / 2)
+        let count = image.project.get().and_then(|project| counts.get(project));
+        count.is_none_or(|count| *count <= images.len() / 2)
     };
     let evicted = images
         .values()
         .min_by_key(|image| (is_within_share(image), image.last_used()));
     evicted.map(|image| image.id)
-}
-
-fn file_names(folder: &Path) -> impl Iterator<Item = String> + use<> {
-    let files = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    files.filter_map(|file| file.file_name().into_string().ok())
 }
 
 /// Returns the edge's `Image` for the JSON image record `record`, adding it to the image table if necessary. `download`
@@ -282,8 +274,8 @@ impl EdgePlane {
              check the image at the upstream"
         );
         let mut replacement = Image::new(image.id, image.attributes.clone(), image.fetch_method());
-        (replacement.mismatches, replacement.backoff_until) =
-            (image.mismatches + 1, Some(Instant::now() + pause));
+        replacement.mismatches = image.mismatches + 1;
+        replacement.backoff_until = Some(Instant::now() + pause);
         if let Some(known) = self.images.all.write().get_mut(&image.id)
             && known.tag == image.tag
         {

@@ -31,5 +31,5 @@ pub(crate) use self::{
     read_ahead::ChunkStream,
     reader::{Reader, WRONG_CHUNK},
     tee::Tee,
-    verification::DownloadVerifier,
+    verification::{DownloadVerifier, ImageHasher},
 };

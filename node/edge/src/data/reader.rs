@@ -14,7 +14,7 @@ use axum::body::Body;
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use bytes::Bytes;
 use glimpse_cache::{
-    Cache, ChunkName, ChunkRef, Damage, FillError, Keep, Permit, Source, Turn, Work,
+    Cache, ChunkName, ChunkRef, Damage, Error::Damaged, FillError, Keep, Permit, Source, Turn, Work,
 };
 use glimpse_config::Unverified;
 use glimpse_protocol::{image_use, tickets::CONTINUATION};
@@ -314,12 +314,8 @@ impl Reader {
         let len = self.image.chunk_len(index);
         match cache.chunk_typed(name, len, fill, Turn::Due).await {
             Ok(found) => Ok(found.bytes),
-            Err(FillError::Cache(glimpse_cache::Error::Damaged)) => {
-                Err(match self.image.verified_by() {
-                    None if !self.for_peer => self.plane.discard_corrupt_image(&self.image),
-                    None | Some(_) => WRONG_CHUNK,
-                })
-            }
+            Err(FillError::Cache(Damaged)) if self.for_peer => Err(WRONG_CHUNK),
+            Err(FillError::Cache(Damaged)) => Err(self.handle_digest_mismatch()),
             Err(FillError::Cache(_)) => Err(EdgeError::Busy),
             Err(FillError::Source(error)) => Err(error
                 .downcast_ref::<EdgeError>()
@@ -352,10 +348,15 @@ impl Reader {
         if self.image.known_chunk_entry(index) == Some(chunk) {
             return Ok(());
         }
-        Err(match self.image.verified_by() {
+        Err(self.handle_digest_mismatch())
+    }
+
+    /// Returns the error for a chunk that contradicts its digest, and discards the image unless it is verified.
+    fn handle_digest_mismatch(&self) -> EdgeError {
+        match self.image.verified_by() {
             None => self.plane.discard_corrupt_image(&self.image),
             Some(_) => WRONG_CHUNK,
-        })
+        }
     }
 
     /// Fetches a chunk that is not cached, and records that as a span.

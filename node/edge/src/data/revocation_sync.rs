@@ -37,13 +37,10 @@ impl RevocationSync {
         let (peers, own) = (site.peers.load_full(), site.tls.revocations().to_list());
         let mut exchanges = Vec::new();
         for at in membership::neighbour_peer_indexes(site.id, &peers) {
-            exchanges.push(timeout(
-                limit,
-                exchange_revocations(&peers[at], own.clone()),
-            ));
+            exchanges.push(exchange_revocations(peers[at].clone(), own.clone(), limit));
         }
         let lists = join_all(exchanges).await;
-        let lists: Vec<String> = lists.into_iter().flatten().flatten().collect();
+        let lists: Vec<String> = lists.into_iter().flatten().collect();
         let tls = site.tls.clone();
         let data_dir = plane.config.node.data_dir.clone();
         let saved = self.saved;
@@ -82,9 +79,7 @@ impl RevocationSync {
         }
         let metrics = &plane.metrics;
         let expires = site.tls.expires().unwrap_or(0);
-        metrics
-            .edge_site_revoked
-            .set((revoked as u64).cast_signed());
+        metrics.edge_site_revoked.set(revoked as i64);
         metrics
             .edge_site_certificate_expiry
             .set(expires.cast_signed());
@@ -96,9 +91,7 @@ fn broadcast_revocations(site: &Site, peers: &[Peer], limit: Duration) {
     let list = site.tls.revocations().to_list();
     for peer in peers {
         if peer.is_up() && peer.id != Some(site.id) {
-            let peer = peer.clone();
-            let list = list.clone();
-            tokio::spawn(async move { timeout(limit, exchange_revocations(&peer, list)).await });
+            tokio::spawn(exchange_revocations(peer.clone(), list.clone(), limit));
         }
     }
 }
@@ -117,9 +110,10 @@ pub(crate) async fn merge_peer_revocations(plane: &EdgePlane, site: &Site, body:
 }
 
 /// Sends `peer` the revocations in `own`, and returns those that `peer` knows. An edge of an older version has none.
-async fn exchange_revocations(peer: &Peer, own: String) -> Option<String> {
+async fn exchange_revocations(peer: Peer, own: String, limit: Duration) -> Option<String> {
     let request =
         caller::anonymous_request(Method::POST, REVOCATIONS_PATH).map(|_| Body::from(own));
-    let list = peer.endpoint.fetch_body(request, MAX_LIST_BYTES).await?;
+    let exchange = peer.endpoint.fetch_body(request, MAX_LIST_BYTES);
+    let list = timeout(limit, exchange).await.ok()??;
     Some(String::from_utf8_lossy(&list).into_owned())
 }

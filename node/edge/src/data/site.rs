@@ -87,36 +87,21 @@ impl Site {
         index: u32,
     ) -> Option<Bytes> {
         let (peers, above) = self.rank_peers(&reader.image, index);
-        let is_offline = reader.plane.upstream.is_offline();
-        let mut fetched = None;
+        let may_delegate = !(reader.for_peer || reader.plane.upstream.is_offline());
         // Fetches are only ever delegated to higher-ranked edges, so two edges never wait for each other.
-        for owner in peers[..above]
-            .iter()
-            .filter(|_| !(reader.for_peer || is_offline))
-        {
+        for owner in &peers[..above] {
             // It may have been found to be down while this fetch waited for another edge.
-            if !owner.is_up() {
-                continue;
-            }
-            fetched = fetch_from_peer(&owner.endpoint, reader, index, false).await;
-            if fetched.is_some() {
-                break;
+            if may_delegate
+                && owner.is_up()
+                && let Some(bytes) = fetch_from_peer(&owner.endpoint, reader, index, false).await
+            {
+                return Some(bytes);
             }
         }
         // Any other edge may still have the chunk, if the image was uploaded through it or it fetched the chunk as a
         // former owner.
-        if fetched.is_none()
-            && let Some(holder) = find_peer_with_chunk(&peers, reader, index).await
-        {
-            fetched = fetch_from_peer(&holder, reader, index, true).await;
-        }
-        let bytes = fetched?;
-        reader
-            .plane
-            .metrics
-            .edge_from_site
-            .inc_by(bytes.len() as u64);
-        Some(bytes)
+        let holder = find_peer_with_chunk(&peers, reader, index).await?;
+        fetch_from_peer(&holder, reader, index, true).await
     }
 }
 
@@ -203,7 +188,9 @@ async fn fetch_from_peer(
     if fetched.is_err() {
         peer.check_health(None).await;
     }
-    fetched.ok().filter(|bytes| bytes.len() == len)
+    let bytes = fetched.ok().filter(|bytes| bytes.len() == len)?;
+    reader.plane.metrics.edge_from_site.inc_by(len as u64);
+    Some(bytes)
 }
 
 /// Periodically resolves the site's addresses and checks the health of peers, for as long as the edge runs.

@@ -18,7 +18,8 @@ const QUEUE_CAPACITY: usize = 16;
 
 /// A background task that hashes and caches a copy of one upload.
 pub(crate) struct Tee {
-    input: mpsc::Sender<Bytes>,
+    /// The channel into which the upload's bytes are copied.
+    pub(crate) input: mpsc::Sender<Bytes>,
     task: AbortOnDropHandle<Option<CapturedUpload>>,
 }
 
@@ -41,11 +42,6 @@ impl Tee {
             input,
             task: AbortOnDropHandle::new(task),
         })
-    }
-
-    /// Returns the channel into which the upload's bytes are copied.
-    pub(crate) fn input(&self) -> mpsc::Sender<Bytes> {
-        self.input.clone()
     }
 
     /// After the upstream has accepted the upload, makes the cached chunks the data of `image` if their hash matches

@@ -3,8 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use glimpse_protocol::{image_use, tickets::boolean_value};
-use http::Method;
+use glimpse_protocol::image_use;
 
 use super::{EdgePlane, FetchMethod, Reader};
 
@@ -41,19 +40,9 @@ async fn report_uses(plane: &EdgePlane) {
         let Some(caller) = caller.filter(|_| image.fetch_method() == FetchMethod::Chunks) else {
             continue;
         };
-        let path = format!("/v2/images/{}/file", image.id);
-        let make = || {
-            let mut request = caller.request(Method::HEAD, &path);
-            request
-                .headers_mut()
-                .insert(image_use::HEADER, boolean_value(true));
-            request
-        };
+        let make = || caller.head_request_with_flag(image.id, image_use::HEADER);
         let response = plane.upstream.request(make).await;
-        if response
-            .ok()
-            .is_none_or(|response| response.status().is_server_error())
-        {
+        if !response.is_ok_and(|response| !response.status().is_server_error()) {
             image.unreported_user.lock().get_or_insert(caller);
         }
     }

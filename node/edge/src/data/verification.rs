@@ -84,18 +84,18 @@ async fn verify_image(reader: Reader) -> Result<(), EdgeError> {
 pub(crate) struct ImageHasher(Hashers);
 
 impl ImageHasher {
-    fn start(reader: &Reader) -> Result<Self, EdgeError> {
+    pub(crate) fn start(reader: &Reader) -> Result<Self, EdgeError> {
         let hash = reader.image.attributes.hash();
         let (algorithm, _) = hash.ok_or(EdgeError::Uncacheable("it has no hash"))?;
         let hashers = Hashers::start(None, Some(algorithm));
         hashers.map(Self).or(Err(EdgeError::Busy))
     }
 
-    async fn update(&self, chunk: &Bytes) -> Result<(), EdgeError> {
+    pub(crate) async fn update(&self, chunk: &Bytes) -> Result<(), EdgeError> {
         self.0.update(chunk).await.or(Err(EdgeError::Busy))
     }
 
-    async fn finish(self, reader: &Reader) -> Result<(), EdgeError> {
+    pub(crate) async fn finish(self, reader: &Reader) -> Result<(), EdgeError> {
         let image = &reader.image;
         let digests = self.0.finish().await.or(Err(EdgeError::Busy))?;
         if let Some((algorithm, expected)) = image.attributes.hash()
@@ -127,13 +127,8 @@ impl DownloadVerifier {
                 _running: reader.verify(),
             })
         } else {
-            Self::inline(reader)
+            ImageHasher::start(reader).map(Self::Inline)
         }
-    }
-
-    /// Returns a verifier that hashes exactly the bytes that it is fed, whatever the image's size.
-    pub(crate) fn inline(reader: &Reader) -> Result<Self, EdgeError> {
-        ImageHasher::start(reader).map(Self::Inline)
     }
 
     /// Feeds the next chunk to the verification.

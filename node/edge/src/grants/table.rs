@@ -395,12 +395,11 @@ impl GrantTable {
                     records.push(String::from_utf8_lossy(&grant.record).into_owned());
                     records.len() - 1
                 });
-                let (age, tag) = (grant.requested_at.elapsed(), grant.tag);
                 grants.push(SavedGrant {
                     image: *image,
                     caller: *caller,
-                    age,
-                    tag,
+                    age: grant.requested_at.elapsed(),
+                    tag: grant.tag,
                     record,
                     project: grant.project.clone(),
                     roles: grant.roles.clone(),
@@ -408,12 +407,11 @@ impl GrantTable {
                 });
             }
         }
-        let tickets = self.tickets(usize::MAX);
         Some(SavedGrants {
             salt,
             at: clock::now(),
             records,
-            tickets,
+            tickets: self.tickets(usize::MAX),
             grants,
         })
     }

@@ -7,7 +7,7 @@
 
 use std::{
     fs::{self, File, Metadata, OpenOptions, Permissions},
-    io,
+    io::{self, Read as _},
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, symlink},
     path::{Path, PathBuf},
     time::{Duration, Instant},
@@ -118,11 +118,6 @@ impl BaseDirectory {
         Ok(())
     }
 
-    /// Gives a file that the edge has created the mode that Nova would have given it, whatever the umask.
-    pub(super) fn set_nova_file_mode(&self, file: &File) -> io::Result<()> {
-        file.set_permissions(Permissions::from_mode(FILE_MODE))
-    }
-
     /// Removes the links into the view whose backing file is lost. They would keep their images from being offered.
     pub(super) fn remove_dangling_links(&self) -> io::Result<()> {
         for found in fs::read_dir(&self.path)? {
@@ -162,7 +157,7 @@ impl BaseDirectory {
         let began = Instant::now();
         loop {
             let guard = self.locking.lock();
-            if let Some(file) = self.try_lock(&path)? {
+            if let Some(file) = Self::try_lock(&path)? {
                 return Ok(LockedEntry {
                     base: self,
                     id,
@@ -182,14 +177,14 @@ impl BaseDirectory {
         }
     }
 
-    fn try_lock(&self, path: &Path) -> io::Result<Option<File>> {
+    fn try_lock(path: &Path) -> io::Result<Option<File>> {
         let mut options = OpenOptions::new();
         options
             .write(true)
             .custom_flags((OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32);
         let file = match options.clone().create_new(true).open(path) {
             Err(cause) if cause.kind() == io::ErrorKind::AlreadyExists => options.open(path)?,
-            created => created.and_then(|file| self.set_nova_file_mode(&file).map(|()| file))?,
+            created => created.and_then(|file| set_nova_file_mode(&file).map(|()| file))?,
         };
         match fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::AGAIN | Errno::ACCESS) => return Ok(None),
@@ -268,4 +263,16 @@ pub(super) fn not_found_as_none<T>(result: io::Result<T>) -> io::Result<Option<T
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
     }
+}
+
+/// Gives a file that the edge has created the mode that Nova would have given it, whatever the umask.
+pub(super) fn set_nova_file_mode(file: &File) -> io::Result<()> {
+    file.set_permissions(Permissions::from_mode(FILE_MODE))
+}
+
+/// Reads the start of a file, up to `max_bytes`.
+pub(super) fn read_file_start(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
+    let mut start = Vec::new();
+    File::open(path)?.take(max_bytes).read_to_end(&mut start)?;
+    Ok(start)
 }

@@ -4,7 +4,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    net::Ipv4Addr,
     sync::Arc,
 };
 
@@ -22,7 +21,7 @@ use tokio::{
 };
 
 use super::{
-    Nova, blocking,
+    LOCALHOST, Nova, blocking,
     format::{self, QCOW2, RAW},
     settings::link_fallback_mode,
 };
@@ -112,10 +111,8 @@ pub(super) async fn poll_upstream(nova: Arc<Nova>, listings: watch::Sender<Listi
 }
 
 async fn list_with_new_token(nova: &Nova, settings: &NovaSettings) -> anyhow::Result<Catalog> {
-    let account = &nova.account;
-    let client = Ipv4Addr::LOCALHOST.into();
-    let old = account.session(client, None).await?;
-    account.session(client, Some(&old)).await?;
+    let old = nova.account.session(LOCALHOST, None).await?;
+    nova.account.session(LOCALHOST, Some(&old)).await?;
     list_images(nova, settings).await
 }
 
@@ -214,10 +211,7 @@ fn text_field<'a>(record: &'a Value, key: &str) -> &'a str {
 }
 
 fn matches_rule(rule: &NovaRule, record: &Value) -> bool {
-    let tags = record["tags"]
-        .as_array()
-        .map(Vec::as_slice)
-        .unwrap_or_default();
+    let tags = || record["tags"].as_array().into_iter().flatten();
     let allows_signed = rule.signed || rule.mode == NovaMode::Skip;
     rule.visibility
         .iter()
@@ -226,7 +220,7 @@ fn matches_rule(rule: &NovaRule, record: &Value) -> bool {
         && rule
             .tags
             .iter()
-            .all(|wanted| tags.iter().any(|tag| tag == wanted))
+            .all(|wanted| tags().any(|tag| tag == wanted))
         && rule
             .properties
             .iter()

@@ -2,17 +2,12 @@
 //! rebooting has no open file, so only its disk shows that it needs the entry. Nova copies kernels, ramdisks and flat
 //! disks with `cp -r`, so an instance may also have its own copy of a link.
 
-use std::{
-    collections::HashMap,
-    fs::{self, File},
-    io::{self, Read as _},
-    path::Path,
-};
+use std::{collections::HashMap, fs, io, path::Path};
 
 use bytes::Buf as _;
 use glimpse_mount::layout::linked_image;
 
-use super::base::{not_found_as_none, nova_cache_file_name};
+use super::base::{not_found_as_none, nova_cache_file_name, read_file_start};
 
 /// How much of a disk is read. QEMU puts the backing file's name right after the header and its few extensions.
 const MAX_HEADER_BYTES: u64 = 8 << 10;
@@ -49,10 +44,9 @@ pub(super) fn scan_instance_disks(instances: &Path) -> io::Result<BackingFiles> 
             if !file.file_name().as_encoded_bytes().starts_with(b"disk") || !path.is_file() {
                 continue;
             }
-            let mut header = Vec::new();
-            let read = File::open(&path)
-                .and_then(|disk| disk.take(MAX_HEADER_BYTES).read_to_end(&mut header));
-            not_found_as_none(read).map_err(|cause| read_error(&path, &cause))?;
+            let header = not_found_as_none(read_file_start(&path, MAX_HEADER_BYTES))
+                .map_err(|cause| read_error(&path, &cause))?
+                .unwrap_or_default();
             if let Some(name) = backing_name(&header) {
                 found
                     .entry(name)

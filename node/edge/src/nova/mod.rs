@@ -37,7 +37,7 @@ mod update;
 mod update_loop;
 
 use std::{
-    net::Ipv4Addr,
+    net::{IpAddr, Ipv4Addr},
     sync::{Arc, atomic::AtomicU64},
 };
 
@@ -56,6 +56,9 @@ use crate::{
     error::EdgeError,
     upstream::Priority,
 };
+
+/// The client address of the requests that the edge makes for Nova.
+const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// What seeded and lazy images share: the login, the settings and Nova's directories.
 struct Nova {
@@ -92,11 +95,7 @@ impl Nova {
         &self,
         work: impl Fn(Arc<Caller>) -> F,
     ) -> Result<T, AccountError> {
-        let session = Mutex::new(
-            self.account
-                .session(Ipv4Addr::LOCALHOST.into(), None)
-                .await?,
-        );
+        let session = Mutex::new(self.account.session(LOCALHOST, None).await?);
         self.account.with_session(&session, work).await
     }
 

@@ -152,12 +152,9 @@ impl Report {
                 "use Linux 6.9 or later, which can resend FUSE requests, and restart glimpse-mount",
             )
         });
-        self.problems
-            .iter()
-            .cloned()
-            .chain(failed)
-            .chain(standby)
-            .collect()
+        let mut found = self.problems.clone();
+        found.extend(failed.chain(standby));
+        found
     }
 }
 

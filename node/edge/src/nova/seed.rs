@@ -6,9 +6,9 @@
 
 use std::{
     fs::{self, File},
-    io::{self, Read as _},
+    io,
     os::unix::fs::FileExt as _,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::Arc,
     time::Duration,
 };
@@ -19,7 +19,9 @@ use glimpse_protocol::hashes::Hashers;
 use http::StatusCode;
 
 use super::{
-    Nova, blocking,
+    Nova,
+    base::{read_file_start, set_nova_file_mode},
+    blocking,
     catalog::Offer,
     format::{self, FormatCheck, RAW},
     inventory,
@@ -67,7 +69,7 @@ pub(super) async fn seed_image(
     }
     let seeds = nova.base.seeds_directory();
     let mut path = inventory::partial_path(&nova);
-    let mut file = create_file(&nova, &path).await?;
+    let mut file = create_file(path.clone()).await?;
     download_and_verify(&nova, &offer, reader, &file).await?;
     if offer.needs_conversion() {
         let source = std::mem::replace(&mut path, inventory::partial_path(&nova));
@@ -86,7 +88,7 @@ pub(super) async fn seed_image(
         if needed > free_space {
             return Err(SeedError::NoSpace(needed));
         }
-        file = create_file(&nova, &path).await?;
+        file = create_file(path.clone()).await?;
         qemu_img
             .convert(&image, offer.format, &path)
             .await
@@ -112,12 +114,10 @@ fn conversion_failed(cause: String) -> SeedError {
     ))
 }
 
-async fn create_file(nova: &Arc<Nova>, path: &Path) -> io::Result<Arc<File>> {
-    let nova = Arc::clone(nova);
-    let path = path.to_owned();
+async fn create_file(path: PathBuf) -> io::Result<Arc<File>> {
     blocking(move || {
         let file = File::create_new(path)?;
-        nova.base.set_nova_file_mode(&file)?;
+        set_nova_file_mode(&file)?;
         Ok(Arc::new(file))
     })
     .await
@@ -203,14 +203,7 @@ fn write_chunk(nova: &Nova, file: &File, offset: u64, bytes: &[u8]) -> io::Resul
 
 /// Checks that a converted file is raw to Nova too. The virtual disk could itself be an image with a backing file.
 async fn check_converted_is_raw(nova: &Nova, path: PathBuf) -> Result<(), SeedError> {
-    let start = blocking(move || {
-        let mut start = Vec::new();
-        File::open(path)?
-            .take(CHUNK_SIZE.into())
-            .read_to_end(&mut start)?;
-        Ok(start)
-    });
-    let start = start.await?;
+    let start = blocking(move || read_file_start(&path, CHUNK_SIZE.into())).await?;
     let checked = format::check_first_chunk_format(&nova.plane.config, RAW, &start);
     checked.map_err(|cause| SeedError::Refused(format!("after the conversion to raw: {cause}")))
 }

@@ -22,33 +22,20 @@ pub(super) struct Fallback {
 /// Returns what the edge does instead of making links, or `None` if links are safe or no rule asks for them.
 pub(super) fn link_fallback_mode(settings: &NovaSettings, config: &NovaConfig) -> Option<Fallback> {
     let instead = |mode, reason| Some(Fallback { mode, reason });
+    let skip = |reason| instead(NovaMode::Skip, reason);
+    let seed = |reason| instead(NovaMode::Seed, reason);
     if !config.has_mode(NovaMode::Lazy) {
         None
     } else if settings.verifies_signatures && config.images.is_empty() {
-        instead(
-            NovaMode::Skip,
-            "with verify_glance_signatures = true, Nova must verify each image itself",
-        )
+        skip("with verify_glance_signatures = true, Nova must verify each image itself")
     } else if settings.images_type == "rbd" {
-        instead(
-            NovaMode::Skip,
-            "with images_type = rbd, Nova would import a cached image instead of cloning it",
-        )
+        skip("with images_type = rbd, Nova would import a cached image instead of cloning it")
     } else if settings.images_type != "qcow2" {
-        instead(
-            NovaMode::Seed,
-            "with this images_type or use_cow_images, Nova copies each image before the boot",
-        )
+        seed("with this images_type or use_cow_images, Nova copies each image before the boot")
     } else if settings.preallocates {
-        instead(
-            NovaMode::Seed,
-            "with preallocate_images = space, a read that waits for data would stall QEMU",
-        )
+        seed("with preallocate_images = space, a read that waits for data would stall QEMU")
     } else if settings.uses_rsync {
-        instead(
-            NovaMode::Seed,
-            "with remote_filesystem_transport = rsync, a migration cannot copy a link",
-        )
+        seed("with remote_filesystem_transport = rsync, a migration cannot copy a link")
     } else {
         None
     }
@@ -102,11 +89,8 @@ fn report_setting_conflicts(
     let path = &settings.instances_path;
     // A path that does not exist here is one inside Nova's container, which cannot be compared.
     if let Ok(novas) = Path::new(path).canonicalize()
-        && nova
-            .base
-            .instances
-            .canonicalize()
-            .is_ok_and(|ours| ours != novas)
+        && let Ok(ours) = nova.base.instances.canonicalize()
+        && ours != novas
     {
         add(format!("has instances_path = {path}"), SAME_VALUE);
     }

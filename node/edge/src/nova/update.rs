@@ -32,6 +32,9 @@ use super::{
 /// The longest wait before the upstream is asked again for an image that has failed.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
 
+/// The result for each image in a round of offers.
+pub(super) type OfferResults = Vec<(ImageName, Result<(), OfferError>)>;
+
 /// What an update remembers for the next one.
 pub(super) struct Updater {
     nova: Arc<Nova>,
@@ -97,10 +100,7 @@ impl Updater {
     }
 
     /// Records the results of a round of offers.
-    pub(super) fn record_offer_results(
-        &mut self,
-        results: Vec<(ImageName, Result<(), OfferError>)>,
-    ) {
+    pub(super) fn record_offer_results(&mut self, results: OfferResults) {
         for (name, result) in results {
             self.failed_offers.record(name, result);
         }
@@ -220,9 +220,8 @@ impl Updater {
             outcome.offers.push(offer.clone());
         }
         if needs_check
-            && let Some(
-                reason @ (OfferError::Refused(_) | OfferError::Unsuitable(_) | OfferError::NoSpace),
-            ) = self.failed_offers.cause(&offer.name)
+            && let Some(reason) = self.failed_offers.cause(&offer.name)
+            && !matches!(reason, OfferError::Unavailable(_))
         {
             found.reject(reason);
         }

@@ -10,7 +10,6 @@ use std::{
 
 use glimpse_config::NovaMode;
 use glimpse_http::admin::doctor::Finding;
-use glimpse_mount::layout::ImageName;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::{
@@ -29,7 +28,7 @@ use super::{
     renewal,
     report::{self, Report},
     seed::{self, SeedError},
-    update::{Outcome, Updater},
+    update::{OfferResults, Outcome, Updater},
 };
 use crate::{authorization::Authorizer, data::EdgePlane};
 
@@ -142,7 +141,7 @@ impl NovaCache {
         let updater = Arc::new(Mutex::new(Updater::new(nova, lazy)));
         let mut serving = JoinSet::<()>::new();
         let mut seeding = JoinSet::<Result<(), SeedError>>::new();
-        let mut offering = JoinSet::<Vec<(ImageName, Result<(), OfferError>)>>::new();
+        let mut offering = JoinSet::<OfferResults>::new();
         // There is one round of offers for each poll, or the space checks would be repeated without a pause.
         let mut may_offer = true;
         let mut mount_check = None;
@@ -273,10 +272,7 @@ impl NovaCache {
 /// Returns the outcome of an update that could not use Nova's directories.
 fn failed_outcome(cause: &io::Error) -> Outcome {
     let mut outcome = Outcome::default();
-    outcome
-        .report
-        .problems
-        .push(report::unusable_directory_finding(cause));
+    outcome.report.problems = vec![report::unusable_directory_finding(cause)];
     outcome
 }
 
@@ -314,10 +310,7 @@ async fn check_mount(
 ///
 /// An image's first offer fetches its manifest, and a node that lacks the manifest reads the whole image to compute it.
 /// Images are therefore offered one at a time, and the round ends when the upstream is too slow or fails.
-async fn create_backing_files(
-    lazy: Arc<LazyImages>,
-    offers: Vec<Offer>,
-) -> Vec<(ImageName, Result<(), OfferError>)> {
+async fn create_backing_files(lazy: Arc<LazyImages>, offers: Vec<Offer>) -> OfferResults {
     let mut results = Vec::new();
     for offer in offers {
         let result = lazy.offer(&offer).await;

@@ -91,11 +91,10 @@ async fn relay_response(
     }
     head.version = http::Version::HTTP_11;
     fields::remove_hop_by_hop(&mut head.headers);
-    head.headers
-        .append(header::VIA, plane.upstream.via_header_entry());
+    head.headers.append(header::VIA, plane.upstream.via.clone());
     let links = Links::new(plane, &request.headers);
     if head.status.is_redirection() && head.status != StatusCode::MULTIPLE_CHOICES {
-        links.rewrite_redirect(&mut head.headers, body.endpoint())?;
+        links.rewrite_redirect(&mut head.headers, &body.endpoint)?;
     } else {
         links.rewrite_locations(&mut head.headers);
     }

@@ -63,7 +63,7 @@ impl OutgoingBody {
             body,
             gate: gate.subscribe(),
             opener: Arc::downgrade(&gate),
-            tee: tee.map(Tee::input),
+            tee: tee.map(|tee| tee.input.clone()),
             progress,
             drain: DrainLimits::from_limits(limits),
         };

@@ -27,7 +27,8 @@ const MIN_CONCURRENCY: f64 = 2.0;
 /// Extra permits, above the concurrency limit, that only reads of booting machines may use.
 const BOOT_RESERVED_PERMITS: usize = 2;
 
-/// While reads of a higher priority queue up, one in this many permits goes to a waiting copy, so that it does not starve.
+/// While reads of a higher priority queue up, one in this many permits goes to a waiting copy, so that it does not
+/// starve.
 const BULK_PERIOD: usize = 8;
 
 /// A batch has at most one in this many of the link's permits, so that other requests keep the link busy between two

@@ -35,7 +35,8 @@ pub(crate) struct Reachability {
 pub(crate) struct Upstream {
     pub(crate) endpoints: Vec<Arc<Endpoint>>,
     pub(crate) link: Arc<Link>,
-    via: HeaderValue,
+    /// The entry that this edge adds to `Via`.
+    pub(crate) via: HeaderValue,
     reachability: watch::Sender<Reachability>,
 }
 
@@ -56,11 +57,6 @@ impl Upstream {
             via: HeaderValue::try_from(format!("1.1 {pseudonym}"))?,
             reachability: watch::Sender::default(),
         })
-    }
-
-    /// Returns the entry that this edge adds to `Via`.
-    pub(crate) fn via_header_entry(&self) -> HeaderValue {
-        self.via.clone()
     }
 
     /// Returns the last known reachability of the upstream.
@@ -134,15 +130,12 @@ impl Upstream {
     ) -> Result<Response<UpstreamBody>, EdgeError> {
         let mut tries = 0..self.endpoints.len();
         loop {
-            let mut up = self.endpoints.iter().filter(|endpoint| endpoint.is_up());
-            let Some(endpoint) = up.next() else {
+            let Some(endpoint) = self.endpoints.iter().find(|endpoint| endpoint.is_up()) else {
                 self.update_reachability();
                 return Err(EdgeError::Offline);
             };
             let mut request = make();
-            request
-                .headers_mut()
-                .append(header::VIA, self.via_header_entry());
+            request.headers_mut().append(header::VIA, self.via.clone());
             let is_harmless =
                 request.method().is_safe() && http_body::Body::is_end_stream(request.body());
             let failed = match endpoint.send(request, pool).await {
@@ -160,7 +153,7 @@ impl Upstream {
     /// Checks the health of one address and updates the edge's offline state. Returns the probe's response if this call
     /// sent a probe and it succeeded.
     pub(crate) async fn check_health(&self, endpoint: &Arc<Endpoint>) -> Option<Response<Bytes>> {
-        let response = endpoint.check_health(Some(self.via_header_entry())).await;
+        let response = endpoint.check_health(Some(self.via.clone())).await;
         self.update_reachability();
         response
     }

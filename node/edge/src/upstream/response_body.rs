@@ -27,7 +27,7 @@ pub(super) fn aborted_error() -> EdgeError {
 /// A response body from the upstream or from another edge. Trailers are dropped.
 pub(crate) struct UpstreamBody {
     body: Incoming,
-    endpoint: Arc<Endpoint>,
+    pub(crate) endpoint: Arc<Endpoint>,
     /// The link whose byte counter and rate limit apply to this body.
     link: Option<Arc<Link>>,
     aborted: CancellationToken,
@@ -63,11 +63,6 @@ impl UpstreamBody {
             _guard: None,
             span,
         }
-    }
-
-    /// Returns the endpoint that sends this response.
-    pub(crate) fn endpoint(&self) -> &Arc<Endpoint> {
-        &self.endpoint
     }
 
     /// Attaches a value that stays alive for as long as this body does.

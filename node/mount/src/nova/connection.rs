@@ -118,12 +118,9 @@ impl ConnectionTask {
         let stream = UnixStream::from_std(connect_to_edge(&self.layout)?.into())?;
         let (mut reader, mut writer) = stream.into_split();
         let mut output = wire::encode_open(self.name).to_vec();
-        output.extend(
-            self.waiting
-                .keys()
-                .filter_map(|subject| encode_chunk_request(*subject))
-                .flatten(),
-        );
+        for subject in self.waiting.keys() {
+            append_chunk_request(&mut output, *subject);
+        }
         let mut input = [0; MESSAGE_LEN];
         let mut filled = 0;
         let mut is_open = false;
@@ -139,10 +136,12 @@ impl ConnectionTask {
                 Some(index) = self.reports.recv(), if output.is_empty() => {
                     output.extend(Request::WasRead(index).encode());
                 }
-                question = self.questions.recv() => match question {
-                    Some(question) => output.extend(self.add_waiter(question).and_then(encode_chunk_request).into_iter().flatten()),
-                    None => return Ok(()),
-                },
+                question = self.questions.recv() => {
+                    let Some(question) = question else { return Ok(()) };
+                    if let Some(subject) = self.add_waiter(question) {
+                        append_chunk_request(&mut output, subject);
+                    }
+                }
             }
             if filled == MESSAGE_LEN {
                 filled = 0;
@@ -199,9 +198,8 @@ fn connect_to_edge(layout: &Layout) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-fn encode_chunk_request(subject: Subject) -> Option<[u8; MESSAGE_LEN]> {
-    match subject {
-        Subject::Open => None,
-        Subject::Chunk(index) => Some(Request::Need(index).encode()),
+fn append_chunk_request(output: &mut Vec<u8>, subject: Subject) {
+    if let Subject::Chunk(index) = subject {
+        output.extend(Request::Need(index).encode());
     }
 }

@@ -227,10 +227,8 @@ impl Source for NovaView {
     /// Nova touches an image that an instance uses, or that `openstack aggregate cache image` names. Both should be
     /// complete, and an open makes the edge fetch them.
     fn prefetch(&self, node: &Self::Node) {
-        if self
-            .node_metadata(*node)
-            .as_ref()
-            .is_some_and(is_backing_file_unused)
+        if let Some(metadata) = self.node_metadata(*node)
+            && is_backing_file_unused(&metadata)
             && let Ok(image) = self.open(node)
         {
             self.runtime.spawn(image.confirm());

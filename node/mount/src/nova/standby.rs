@@ -2,8 +2,8 @@
 //!
 //! The kernel fails all open files when the last descriptor of a FUSE connection is closed. The mount therefore sends
 //! that descriptor, and those of every open image, to a child over a socket. The socket ends when the mount dies, and
-//! the child then takes over. If the child dies, the mount starts another. Both run the same executable, so the messages
-//! need no version.
+//! the child then takes over. If the child dies, the mount starts another. Both run the same executable, so the
+//! messages need no version.
 
 use std::{
     collections::HashMap,

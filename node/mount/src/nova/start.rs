@@ -112,15 +112,11 @@ fn prepare_view(instances_path: &Path) -> io::Result<NovaView> {
     let instances = File::open(instances_path)?;
     let owner = instances.metadata()?;
     let layout = Layout::new(instances_path);
-    let view = layout.view();
-    if let Some(link) = [layout.root(), view.as_path()]
-        .into_iter()
-        .find(|path| path.is_symlink())
-    {
-        return Err(io::Error::other(format!(
-            "{} is a symbolic link",
-            link.display()
-        )));
+    for path in [layout.root(), layout.view().as_path()] {
+        if path.is_symlink() {
+            let problem = format!("{} is a symbolic link", path.display());
+            return Err(io::Error::other(problem));
+        }
     }
     create_directory(&instances, layout::ROOT, &owner)?;
     create_directory(

@@ -22,18 +22,14 @@ use rustix::{
     io::Errno,
 };
 
-use crate::nova::{
-    Nova,
-    base::{disk_usage, not_found_as_none},
-};
+use crate::nova::base::{disk_usage, not_found_as_none, set_nova_file_mode};
 
 /// Creates the backing file and the map of an image, or repairs them after a crash or a reboot.
 pub(super) fn prepare_backing_and_map(
-    nova: &Nova,
+    layout: &Layout,
     name: ImageName,
     size: u64,
 ) -> io::Result<ChunkMap> {
-    let layout = &nova.layout;
     let has_file = backing_file_exists(layout, name, size)?;
     if has_file && let Some(map) = open_chunk_map(layout, name, size)? {
         return Ok(map);
@@ -45,7 +41,7 @@ pub(super) fn prepare_backing_and_map(
         let path = layout.backing_file(name);
         not_found_as_none(fs::remove_file(&path))?;
         let file = layout.open(&path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
-        nova.base.set_nova_file_mode(&file)?;
+        set_nova_file_mode(&file)?;
         file.set_len(size)?;
         file.sync_all()?;
     }

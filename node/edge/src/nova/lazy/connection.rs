@@ -203,13 +203,12 @@ async fn answer_chunk_requests(
 }
 
 async fn fetch_needed_chunk(filler: Option<Arc<Filler>>, index: u32) -> Answer {
-    let Some(filler) = filler else {
-        return Answer::Ready(index);
-    };
-    match filler.fill_chunk(index, Priority::Boot).await {
-        Ok(()) => Answer::Ready(index),
-        Err(_) => Answer::Failed(index),
+    if let Some(filler) = filler
+        && filler.fill_chunk(index, Priority::Boot).await.is_err()
+    {
+        return Answer::Failed(index);
     }
+    Answer::Ready(index)
 }
 
 fn invalid_data_error(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {

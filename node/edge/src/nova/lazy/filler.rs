@@ -34,7 +34,7 @@ use super::{
     hold::{self, Hold},
     login::ImageLogin,
     pacing::Pacer,
-    translation::{self, Translation},
+    translation::{Translation, is_raw_chunk_zero, translation_disk_bytes},
 };
 use crate::{
     account::AccountError,
@@ -68,7 +68,7 @@ pub(super) struct Filler {
     /// True if an earlier run has written to the file, which may then hold chunks that the map does not list.
     is_resumed: bool,
     /// Why the latest attempt to fetch the rest of the image was denied.
-    denial: Mutex<Option<String>>,
+    pub(super) denial: Mutex<Option<String>>,
     /// The latest hold that the upstream has granted.
     pub(super) hold: Mutex<Option<Hold>>,
     /// True while the upstream serves the image only with that hold's token.
@@ -91,9 +91,8 @@ impl Filler {
         hold: Option<Hold>,
     ) -> Result<Arc<Self>, LazyError> {
         let login = ImageLogin::new(nova, name.id).await;
-        let mut known = nova.plane.images.all();
-        known.retain(|image| is_resumed && ImageName::new(image.id, &image.tag) == name);
-        let image = match known.pop() {
+        let known = nova.plane.images.get_by_id(name.id);
+        let image = match known.filter(|it| is_resumed && ImageName::new(it.id, &it.tag) == name) {
             Some(image) => image,
             None => {
                 login
@@ -143,9 +142,7 @@ impl Filler {
 
     fn is_known_zero(&self, index: u32) -> bool {
         match &self.translation {
-            Some(translation) => {
-                translation::is_raw_chunk_zero(&translation.disk, &self.image, index)
-            }
+            Some(translation) => is_raw_chunk_zero(&translation.disk, &self.image, index),
             None => self.image.is_zero(index),
         }
     }
@@ -153,9 +150,7 @@ impl Filler {
     /// Returns the disk space that [`Self::reserve_disk_space`] allocates.
     pub(super) fn needed_bytes(&self) -> u64 {
         match &self.translation {
-            Some(translation) => {
-                translation::translation_disk_bytes(&translation.disk, &self.image)
-            }
+            Some(translation) => translation_disk_bytes(&translation.disk, &self.image),
             None => self.image.needed_bytes(),
         }
     }
@@ -182,10 +177,6 @@ impl Filler {
         })
     }
 
-    pub(super) fn denial(&self) -> Option<String> {
-        self.denial.lock().clone()
-    }
-
     /// Returns how long the upstream still holds the image, which is zero if it does not.
     pub(super) fn remaining_hold_time(&self) -> Duration {
         self.hold
@@ -194,19 +185,22 @@ impl Filler {
             .map_or(Duration::ZERO, Hold::remaining)
     }
 
-    fn reader(&self, caller: &Arc<Caller>, priority: Priority) -> Reader {
+    fn reader(&self, priority: Priority) -> Reader {
+        self.reader_for_caller(&self.login.caller(), priority)
+    }
+
+    fn reader_for_caller(&self, caller: &Arc<Caller>, priority: Priority) -> Reader {
         Reader::new(&self.nova.plane, caller, Arc::clone(&self.image), priority)
     }
 
     /// Notes that a guest has opened the image.
     pub(super) fn record_use(&self) {
-        self.reader(&self.login.caller(), Priority::Boot)
-            .record_use();
+        self.reader(Priority::Boot).record_use();
     }
 
     /// Adds a guest's read of a chunk to the recording from which boot sets are learned.
     pub(super) fn record_read(&self, index: u32) {
-        let reader = self.reader(&self.login.caller(), Priority::Boot);
+        let reader = self.reader(Priority::Boot);
         self.image.touch();
         // A read of the first byte starts a recording. Only a read of the disk's first chunk must do that.
         if index == 0 {
@@ -225,7 +219,7 @@ impl Filler {
         disk_format: &str,
     ) -> Result<Bytes, LazyError> {
         let has_first = |filler: &Self| {
-            if filler.backing.has_chunk(0) || filler.can_recover_chunk(0)? {
+            if filler.backing.has_chunk(0) || (filler.is_resumed && filler.matches_digest(0)?) {
                 filler.backing.read(0).map(Some)
             } else {
                 Ok(None)
@@ -267,21 +261,14 @@ impl Filler {
         Ok(())
     }
 
-    fn can_recover_chunk(&self, index: u32) -> io::Result<bool> {
-        Ok(self.is_resumed && self.matches_digest(index)?)
-    }
-
     /// Adds a chunk to the map if an earlier run has left it in the file. Returns true if it has.
     async fn recover_chunk(self: &Arc<Self>, index: u32) -> bool {
         let recover = move |filler: &Self| {
-            if filler.can_recover_chunk(index)? {
-                filler
-                    .backing
-                    .set_chunk_state(index, ChunkState::Data)
-                    .map(|()| true)
-            } else {
-                Ok(false)
+            let is_intact = filler.matches_digest(index)?;
+            if is_intact {
+                filler.backing.set_chunk_state(index, ChunkState::Data)?;
             }
+            Ok(is_intact)
         };
         self.is_resumed && self.retry_disk_io(recover).await
     }
@@ -346,7 +333,7 @@ impl Filler {
         index: u32,
         priority: Priority,
     ) -> Result<Bytes, LazyError> {
-        let reader = |caller: Arc<Caller>| self.reader(&caller, priority);
+        let reader = |caller: Arc<Caller>| self.reader_for_caller(&caller, priority);
         if !self.needs_hold.load(Ordering::Relaxed) || self.is_cached(index) {
             let attempt = |caller| self.try_fetch(reader(caller), index);
             match self.login.retry_transient_failures(attempt).await {

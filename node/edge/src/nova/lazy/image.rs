@@ -154,7 +154,7 @@ impl LazyImage {
         match self.phase() {
             Phase::Refused(LazyError::NoSpace) => Some(OfferError::NoSpace),
             Phase::Refused(cause) => Some(OfferError::Refused(cause.to_string())),
-            Phase::Filling(filler) => filler.denial().map(OfferError::Refused),
+            Phase::Filling(filler) => filler.denial.lock().clone().map(OfferError::Refused),
             Phase::Idle | Phase::Starting | Phase::Complete => None,
         }
     }

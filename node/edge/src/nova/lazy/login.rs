@@ -3,7 +3,6 @@
 //! and then responds as if the image did not exist.
 
 use std::{
-    net::{IpAddr, Ipv4Addr},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -17,9 +16,13 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::error::LazyError;
-use crate::{account::AccountError, caller::Caller, error::EdgeError, nova::Nova};
+use crate::{
+    account::AccountError,
+    caller::Caller,
+    error::EdgeError,
+    nova::{LOCALHOST, Nova},
+};
 
-const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long after a login its token is taken to be valid.
@@ -119,16 +122,12 @@ impl ImageLogin {
             return Ok(false);
         }
         let account = &self.nova.account;
-        let latest = account.session(LOCALHOST, None).await?;
-        let (session, at) = if latest.caller.key == refused.key {
-            (
-                account.session(LOCALHOST, Some(&latest)).await?,
-                Some(Instant::now()),
-            )
-        } else {
-            (latest, None)
-        };
-        *issued_at = at;
+        let mut session = account.session(LOCALHOST, None).await?;
+        let needs_login = session.caller.key == refused.key;
+        if needs_login {
+            session = account.session(LOCALHOST, Some(&session)).await?;
+        }
+        *issued_at = needs_login.then(Instant::now);
         *self.caller.lock() = session.caller;
         self.needs_continuation.store(true, Ordering::Relaxed);
         Ok(true)

@@ -7,7 +7,7 @@
 //! | `image` | One image from its offer to its removal, and what is saved about it. |
 //! | `filler` | Fetching chunks into the backing file, and verifying the complete file. |
 //! | `backing`, `login`, `pacing` | The file and its map; retries and tokens; the rate of the background fetch. |
-//! | `measure`, `translation` | The sizes and checks before an offer; the digests and tables of a qcow2 image shown as raw. |
+//! | `measure`, `translation` | Sizes and checks before an offer; digests and tables of a qcow2 image shown as raw. |
 //! | `hold` | The upstream's promise to keep serving an image that is deleted or deactivated. |
 //! | `boots`, `waits`, `error` | Statistics of recent boots; the reads that wait now; the failures that are final. |
 
@@ -24,7 +24,7 @@ mod pacing;
 mod translation;
 mod waits;
 
-use std::{collections::HashMap, fs, io, sync::Arc, time::Duration};
+use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
 use futures_util::FutureExt as _;
 use glimpse_http::serve::SocketFile;
@@ -45,7 +45,7 @@ pub(crate) use self::{
 use super::{
     Nova, blocking, catalog::Offer, inventory::has_space_for, plan::NO_SPACE, qcow2::Qcow2Error,
 };
-use crate::{account::AccountError, error::EdgeError};
+use crate::{account::AccountError, error::EdgeError, state_file::list_file_names};
 
 /// How often the links of complete images are replaced, and the files of withdrawn images are removed.
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(500);
@@ -120,12 +120,7 @@ impl LazyImages {
             waits: waits::Waits::default(),
             stopping: CancellationToken::new(),
         });
-        let files = fs::read_dir(nova.layout.images())
-            .into_iter()
-            .flatten()
-            .flatten();
-        let images = files.filter_map(|file| {
-            let file_name = file.file_name().into_string().ok()?;
+        let images = list_file_names(&nova.layout.images()).filter_map(|file_name| {
             LazyImage::remove_if_orphaned(&shared, &file_name);
             LazyImage::load(&shared, &file_name)
         });

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{DISK_RETRY_INTERVAL, Filler};
 use crate::{
-    data::DownloadVerifier,
+    data::ImageHasher,
     error::EdgeError,
     nova::{blocking, lazy::error::LazyError},
     upstream::Priority,
@@ -27,11 +27,10 @@ impl Filler {
     /// granted again.
     pub(in crate::nova::lazy) async fn fill_and_verify(self: &Arc<Self>) -> Result<(), LazyError> {
         // After a restart of the edge, the first boot is over.
-        let rest_is_due = if self.is_resumed {
-            Instant::now()
-        } else {
-            Instant::now() + self.nova.config.completion_delay
-        };
+        let mut rest_is_due = Instant::now();
+        if !self.is_resumed {
+            rest_is_due += self.nova.config.completion_delay;
+        }
         // The attempt below runs into the same failure, and handles it.
         drop(self.fill_boot_set().await);
         loop {
@@ -54,7 +53,7 @@ impl Filler {
     }
 
     async fn fill_boot_set(self: &Arc<Self>) -> Result<(), LazyError> {
-        let reader = self.reader(&self.login.caller(), Priority::Interactive);
+        let reader = self.reader(Priority::Interactive);
         let indexes = stream::iter(reader.boot_set().await).map(Ok);
         let max_parallel = self.nova.plane.config.edge.link.max_parallel;
         indexes
@@ -118,8 +117,8 @@ impl Filler {
     /// filled when its last source chunk arrives, so that an image larger than the cache need not cross the link twice.
     /// If the edge is too busy to hash, the image stays unverified and `verify` asks for another attempt.
     async fn fill_and_hash_source(self: &Arc<Self>) -> Result<(), LazyError> {
-        let reader = self.reader(&self.login.caller(), Priority::Prefetch);
-        let Ok(verifier) = DownloadVerifier::inline(&reader) else {
+        let reader = self.reader(Priority::Prefetch);
+        let Ok(verifier) = ImageHasher::start(&reader) else {
             return Ok(());
         };
         let mut waiting = self
@@ -202,8 +201,8 @@ impl Filler {
 
     /// Hashes the file, and not the cache, which may be too small to hold the image.
     async fn verify_hash(self: &Arc<Self>) -> Result<(), EdgeError> {
-        let reader = self.reader(&self.login.caller(), Priority::Prefetch);
-        let verifier = DownloadVerifier::inline(&reader)?;
+        let reader = self.reader(Priority::Prefetch);
+        let verifier = ImageHasher::start(&reader)?;
         for index in 0..self.image.chunk_count() {
             let chunk = self
                 .retry_disk_io(move |filler| filler.backing.read(index))

@@ -103,7 +103,7 @@ impl LazyImage {
         if self.is_reserved() && !backing::backing_file_exists(&nova.layout, self.name, size)? {
             self.write_state(Stage::Offered)?;
         }
-        backing::prepare_backing_and_map(nova, self.name, size)
+        backing::prepare_backing_and_map(&nova.layout, self.name, size)
     }
 
     fn repair(&self) -> io::Result<()> {
@@ -192,6 +192,7 @@ impl LazyImage {
     }
 
     pub(super) fn reserve_disk_space(&self, filler: &Filler) -> io::Result<Result<(), LazyError>> {
+        use io::ErrorKind::{QuotaExceeded, StorageFull};
         let _reserving = self.shared.reserving.lock();
         let needed = filler
             .needed_bytes()
@@ -200,12 +201,7 @@ impl LazyImage {
             return Ok(Err(LazyError::NoSpace));
         }
         match filler.reserve_disk_space() {
-            Err(cause)
-                if matches!(
-                    cause.kind(),
-                    io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
-                ) =>
-            {
+            Err(cause) if matches!(cause.kind(), StorageFull | QuotaExceeded) => {
                 Ok(Err(LazyError::DiskFull(cause.to_string())))
             }
             reserved => reserved
@@ -229,13 +225,9 @@ impl LazyImage {
     fn try_clean_up(&self) -> io::Result<bool> {
         let nova = &self.shared.nova;
         let name = self.name;
-        let has_link = || {
-            nova.base
-                .entry(name.id)
-                .map(|entry| entry == Entry::Link(name))
-        };
+        let link = Entry::Link(name);
         if !self.is_withdrawn() {
-            if matches!(self.phase(), Phase::Complete) && has_link()? {
+            if matches!(self.phase(), Phase::Complete) && nova.base.entry(name.id)? == link {
                 nova.base.replace_link(name)?;
             }
             return Ok(false);
@@ -244,9 +236,9 @@ impl LazyImage {
         if *is_removed {
             return Ok(true);
         }
-        if has_link()? {
+        if nova.base.entry(name.id)? == link {
             let locked = nova.base.lock_image_entry(name.id)?;
-            if locked.entry()? == Entry::Link(name) {
+            if locked.entry()? == link {
                 locked.remove()?;
             }
         }
