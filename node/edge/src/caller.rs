@@ -124,12 +124,10 @@ impl Caller {
         request
     }
 
-    /// Builds the request that tells the upstream that the client has used an image.
-    pub(crate) fn use_report(&self, id: ImageId) -> Request<Body> {
+    /// Builds a `HEAD` request for an image's data, with the client's credentials and the boolean header `flag` set.
+    pub(crate) fn head_request_with_flag(&self, id: ImageId, flag: HeaderName) -> Request<Body> {
         let mut request = self.request(Method::HEAD, &format!("/v2/images/{id}/file"));
-        request
-            .headers_mut()
-            .insert(image_use::HEADER, boolean_value(true));
+        request.headers_mut().insert(flag, boolean_value(true));
         request
     }
 

@@ -3,6 +3,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use glimpse_protocol::image_use;
+
 use super::{EdgePlane, FetchMethod, Reader};
 
 /// How long the reports may delay a shutdown.
@@ -38,11 +40,9 @@ async fn report_uses(plane: &EdgePlane) {
         let Some(caller) = caller.filter(|_| image.fetch_method() == FetchMethod::Chunks) else {
             continue;
         };
-        let response = plane.upstream.request(|| caller.use_report(image.id)).await;
-        if response
-            .ok()
-            .is_none_or(|response| response.status().is_server_error())
-        {
+        let make = || caller.head_request_with_flag(image.id, image_use::HEADER);
+        let response = plane.upstream.request(make).await;
+        if !response.is_ok_and(|response| !response.status().is_server_error()) {
             image.unreported_user.lock().get_or_insert(caller);
         }
     }

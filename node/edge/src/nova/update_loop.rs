@@ -11,7 +11,6 @@ use std::{
 
 use glimpse_config::NovaMode;
 use glimpse_http::admin::doctor::Finding;
-use glimpse_mount::layout::ImageName;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::{
@@ -30,7 +29,7 @@ use super::{
     renewal,
     report::{self, Report},
     seed::{self, SeedError},
-    update::{Outcome, Updater},
+    update::{OfferResults, Outcome, Updater},
     uses,
 };
 use crate::{authorization::Authorizer, data::EdgePlane};
@@ -154,7 +153,7 @@ impl NovaCache {
         let updater = Arc::new(Mutex::new(Updater::new(nova, lazy)));
         let mut serving = JoinSet::<()>::new();
         let mut seeding = JoinSet::<Result<(), SeedError>>::new();
-        let mut offering = JoinSet::<Vec<(ImageName, Result<(), OfferError>)>>::new();
+        let mut offering = JoinSet::<OfferResults>::new();
         // There is one round of offers for each poll, or the space checks would be repeated without a pause.
         let mut may_offer = true;
         let mut mount_check = None;
@@ -285,10 +284,7 @@ impl NovaCache {
 /// Returns the outcome of an update that could not use Nova's directories.
 fn failed_outcome(cause: &io::Error) -> Outcome {
     let mut outcome = Outcome::default();
-    outcome
-        .report
-        .problems
-        .push(report::unusable_directory_finding(cause));
+    outcome.report.problems = vec![report::unusable_directory_finding(cause)];
     outcome
 }
 
@@ -326,10 +322,7 @@ async fn check_mount(
 ///
 /// An image's first offer fetches its manifest, and a node that lacks the manifest reads the whole image to compute it.
 /// Images are therefore offered one at a time, and the round ends when the upstream is too slow or fails.
-async fn create_backing_files(
-    lazy: Arc<LazyImages>,
-    offers: Vec<Offer>,
-) -> Vec<(ImageName, Result<(), OfferError>)> {
+async fn create_backing_files(lazy: Arc<LazyImages>, offers: Vec<Offer>) -> OfferResults {
     let mut results = Vec::new();
     for offer in offers {
         let result = lazy.offer(&offer).await;

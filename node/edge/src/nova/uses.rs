@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use glimpse_protocol::image_use;
 use glimpse_registry::image::ImageId;
 use http::StatusCode;
 use tokio::time::{Instant, sleep};
@@ -49,7 +50,8 @@ pub(super) async fn report_disk_uses_loop(
 /// Fails only if another attempt may succeed, which is not so for a deleted image or an upstream that tracks no uses.
 async fn report_use(nova: &Nova, caller: Arc<Caller>, id: ImageId) -> Result<(), EdgeError> {
     let upstream = &nova.plane.upstream;
-    let status = upstream.request(|| caller.use_report(id)).await?.status();
+    let report = || caller.head_request_with_flag(id, image_use::HEADER);
+    let status = upstream.request(report).await?.status();
     if status == StatusCode::UNAUTHORIZED || status.is_server_error() {
         return Err(EdgeError::UpstreamStatus(status));
     }
