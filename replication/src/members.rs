@@ -12,16 +12,16 @@ pub(crate) fn membership_change_entry(change: &MemberChange) -> Entry {
         (ConfChangeType::AddLearnerNode, &change.learners),
         (ConfChangeType::RemoveNode, &change.removed),
     ];
-    let parts = parts.into_iter().flat_map(|(kind, ids)| {
-        ids.iter().map(move |id| {
-            let mut single = ConfChangeSingle::default();
-            single.set_change_type(kind);
-            single.node_id = *id;
-            single
-        })
-    });
     let mut all = ConfChangeV2::default();
-    all.set_changes(parts.collect::<Vec<_>>().into());
+    for (change_type, ids) in parts {
+        for &node_id in ids {
+            all.changes.push(ConfChangeSingle {
+                change_type,
+                node_id,
+                ..ConfChangeSingle::default()
+            });
+        }
+    }
     Entry {
         entry_type: EntryType::EntryConfChangeV2,
         // Encoding to memory fails only if a required field is missing, and none is.

@@ -12,9 +12,8 @@ const BATCH: usize = 1000;
 /// members it is impossible to know whether those were acknowledged. Does not write to the log.
 pub fn salvage<M: StateMachine>(disk: &dyn Disk, machine: &mut M) -> Result<(), StartError> {
     let scanned = scan::scan_log_segments(disk, machine.applied_index())?;
-    let state = scanned
-        .ok_or_else(|| StartError::Damaged("there is no log".to_owned()))?
-        .state;
+    let scan::Scanned { state, .. } =
+        scanned.ok_or_else(|| scan::damage_error("there is no log"))?;
     let applied = machine.applied_index();
     if applied < state.base.index {
         return Err(StartError::Damaged(format!(

@@ -130,13 +130,6 @@ impl<O> Proposals<O> {
         entries
     }
 
-    /// Fails the proposals that Raft has dropped, given by their tickets (`contexts`). They will never be applied.
-    pub(crate) fn fail_dropped(&mut self, contexts: impl IntoIterator<Item = Bytes>) {
-        for context in contexts {
-            self.respond(&context, Err(Unavailable::NoLeader));
-        }
-    }
-
     /// Records the log index of a proposal, if the entry's ticket (`context`) shows that this node proposed it.
     pub(crate) fn record_index(&mut self, index: u64, context: &[u8]) {
         if let Some(ticket) = self.origin.parse_ticket(context) {

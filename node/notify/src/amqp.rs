@@ -62,10 +62,8 @@ async fn with_timeout<T, E>(
 where
     Error: From<E>,
 {
-    match tokio::time::timeout(limit, operation).await {
-        Ok(result) => Ok(result?),
-        Err(_) => Err(Error::Timeout),
-    }
+    let result = tokio::time::timeout(limit, operation).await;
+    Ok(result.map_err(|_| Error::Timeout)??)
 }
 
 /// The configured brokers, and the connection to one of them.

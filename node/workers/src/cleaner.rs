@@ -65,10 +65,9 @@ async fn select_evictions(services: &Services) -> Result<BTreeMap<ImageId, Strin
     let known = cached.known();
     let view = services.registry.read().await?;
     let gone = run_blocking(move || cached::unreadable_images(&view, known)).await?;
-    evictions.extend(
-        gone.into_iter()
-            .map(|id| (id, "no longer exists".to_owned())),
-    );
+    for id in gone {
+        evictions.insert(id, "no longer exists".to_owned());
+    }
     Ok(evictions)
 }
 

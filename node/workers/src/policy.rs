@@ -3,7 +3,7 @@
 //! It polls, because inotify does not report changes on network file systems, where policies shared by many nodes are
 //! stored.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use glimpse_auth::policy::ReloadOutcome;
 use glimpse_data::services::Services;
@@ -13,14 +13,12 @@ use crate::{Progress, StepError, Worker};
 /// The worker that reloads the policy.
 pub struct PolicyReader {
     services: Arc<Services>,
-    interval: Duration,
 }
 
 impl PolicyReader {
     /// Creates the policy reader for this node.
     pub fn from_services(services: Arc<Services>) -> Self {
-        let interval = services.config.auth.reread_interval;
-        Self { services, interval }
+        Self { services }
     }
 }
 
@@ -57,6 +55,6 @@ impl Worker for PolicyReader {
     }
 
     async fn wait(&mut self) {
-        tokio::time::sleep(self.interval).await;
+        tokio::time::sleep(self.services.config.auth.reread_interval).await;
     }
 }

@@ -80,8 +80,8 @@ impl Prefetcher {
     /// Creates the prefetcher. Its first step pins the images that match `workers.prefetcher.pinned_sets`.
     pub fn from_services(services: Arc<Services>) -> Self {
         if services.data.cached.pins().is_empty() {
-            // The cache restores the pinned chunks from its last clean shutdown. `Self::pin_chunks` does nothing when no image
-            // is pinned and would never release them, so release them here.
+            // The cache restores the pinned chunks from its last clean shutdown. `Self::pin_chunks` does nothing when
+            // no image is pinned and would never release them, so release them here.
             services.cache.pin([]);
         }
         let config = &services.config.workers.prefetcher;
@@ -139,11 +139,8 @@ impl Prefetcher {
         };
         let queued = self.services.data.cached.queue().into_iter();
         let queued = queued.map(|id| {
-            Finding::for_image(
-                id,
-                "is queued for prefetching",
-                "the prefetcher would fetch it",
-            )
+            let remedy = "the prefetcher would fetch it";
+            Finding::for_image(id, "is queued for prefetching", remedy)
         });
         let of_sets = unpinned.iter().map(|id| {
             let remedy = "the prefetcher would pin and fetch it, if it fits";

@@ -92,7 +92,10 @@ impl<M: StateMachine> Core<M> {
         message.set_entries(entries.into());
         if let Err(error) = self.raw.raft.step(message) {
             tracing::debug!(%error, "commands were not proposed");
-            self.proposals.fail_dropped(contexts);
+            // Raft has dropped these proposals, so they will never be applied.
+            for context in contexts {
+                self.proposals.respond(&context, Err(Unavailable::NoLeader));
+            }
         }
     }
 }

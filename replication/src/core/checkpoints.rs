@@ -69,10 +69,8 @@ impl<M: StateMachine> Core<M> {
         // Keep the entries after a snapshot that is being sent, because the follower needs them next. If the disk is
         // almost full, discard them anyway; the follower then gets another snapshot.
         let needed = self.snapshots_sent.values().map(|sent| sent.index).min();
-        let target = match needed.filter(|_| !self.is_disk_low()) {
-            Some(needed) => target.min(needed),
-            None => target,
-        };
+        let needed = needed.filter(|_| !self.is_disk_low());
+        let target = needed.map_or(target, |needed| target.min(needed));
         self.raw.mut_store().compact(target)
     }
 }

@@ -21,7 +21,8 @@ const CHECKPOINT_RETRY_TICKS: u64 = 50;
 pub(super) enum Space {
     #[default]
     Enough = 0,
-    /// The member can still follow the log. The whole group accepts only commands that free space, so that it can go on.
+    /// The member can still follow the log. The whole group accepts only commands that free space, so that it can go
+    /// on.
     Low = 1,
     /// The member may soon stop following the log. The group carries on without it if it can.
     Full = 2,
@@ -63,20 +64,11 @@ impl<M: StateMachine> Core<M> {
         if self.is_disk_low() || !self.is_leader() {
             return self.is_disk_low() || self.disk.peers.contains_key(&self.leader());
         }
-        let timeout_ticks = 2 * self.config.election_ticks as u64;
-        let was_heard_recently = |id: &u64| {
-            self.last_heard
-                .get(id)
-                .is_some_and(|at| self.now - at <= timeout_ticks)
-        };
         let mut voters = 0;
         let mut full_voters = 0;
         for member in self.members.iter() {
-            let space = self
-                .disk
-                .peers
-                .get(&member.raft_id)
-                .filter(|_| was_heard_recently(&member.raft_id));
+            let reported = self.disk.peers.get(&member.raft_id);
+            let space = reported.filter(|_| self.has_heard_from(member.raft_id, 2));
             if space == Some(&Space::Low) {
                 return true;
             }
@@ -120,11 +112,8 @@ impl<M: StateMachine> Core<M> {
 
     /// Returns how many bytes of commands the log can still take, or `None` if it has another segment.
     pub(super) fn remaining_command_bytes(&self) -> Option<u64> {
-        let remaining = self
-            .raw
-            .store()
-            .remaining_bytes()
-            .filter(|_| self.is_disk_low())?;
+        let remaining = self.raw.store().remaining_bytes();
+        let remaining = remaining.filter(|_| self.is_disk_low())?;
         // Reserve an eighth of a segment for Raft's own writes.
         Some(remaining.saturating_sub(self.config.segment_bytes / 8))
     }

@@ -1,5 +1,5 @@
-//! Tracks which members of the group vote and are reachable, transfers leadership, and starts an early election when the
-//! leader's process has exited.
+//! Tracks which members of the group vote and are reachable, transfers leadership, and starts an early election when
+//! the leader's process has exited.
 
 use super::Core;
 use crate::{Peer, StateMachine};
@@ -22,7 +22,8 @@ impl<M: StateMachine> Core<M> {
         let own = self.config.raft_id;
         let next = to.or_else(|| {
             let others = self.raw.raft.prs().iter().filter(|(id, _)| **id != own);
-            let eligible = others.filter(|(id, _)| self.is_voter(**id) && self.is_reachable(**id));
+            let eligible =
+                others.filter(|(id, _)| self.is_voter(**id) && self.has_heard_from(**id, 1));
             eligible
                 .max_by_key(|(_, progress)| progress.matched)
                 .map(|(id, _)| *id)
@@ -57,8 +58,9 @@ impl<M: StateMachine> Core<M> {
         self.raw.raft.prs().conf().voters().contains(raft_id)
     }
 
-    fn is_reachable(&self, raft_id: u64) -> bool {
-        let timeout_ticks = self.config.election_ticks as u64;
+    /// Returns true if a message from the peer arrived within the last `elections` election timeouts.
+    pub(super) fn has_heard_from(&self, raft_id: u64, elections: u64) -> bool {
+        let timeout_ticks = elections * self.config.election_ticks as u64;
         let heard = self.last_heard.get(&raft_id);
         heard.is_some_and(|heard| self.now.saturating_sub(*heard) <= timeout_ticks)
     }

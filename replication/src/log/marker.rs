@@ -1,8 +1,9 @@
 //! The sync marker: a file beside the segments that holds the sequence number of the last durable frame.
 //!
 //! The segments alone cannot show whether a bad last frame was acknowledged, or whether frames are missing at the end.
-//! The log overwrites the marker after each fdatasync and before it acknowledges the frame. The marker itself is not synced,
-//! so a power cut may leave an older number, but never a newer one. A missing or unreadable marker proves nothing.
+//! The log overwrites the marker after each fdatasync and before it acknowledges the frame. The marker itself is not
+//! synced, so a power cut may leave an older number, but never a newer one. A missing or unreadable marker proves
+//! nothing.
 //!
 //! The file holds the id of the log (8 bytes), the sequence number (8) and a CRC-32 of both (4), all little-endian.
 

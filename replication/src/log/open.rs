@@ -39,9 +39,8 @@ impl Log {
                 Beginning::Group(founders) => founders.as_slice(),
                 Beginning::Joining => &[],
                 Beginning::Over => {
-                    return Err(StartError::Damaged(
-                        "log/*.log are missing or empty, but this node has written a log before"
-                            .to_owned(),
+                    return Err(scan::damage_error(
+                        "log/*.log are missing or empty, but this node has written a log before",
                     ));
                 }
             };
@@ -53,10 +52,8 @@ impl Log {
             return Self::create(disk, options, founders);
         };
         let unfinished = scanned.state.unfinished_install(applied);
-        let (base, last) = (
-            scanned.state.base.index,
-            scanned.state.last_position().index,
-        );
+        let base = scanned.state.base.index;
+        let last = scanned.state.last_position().index;
         if unfinished.is_none() && !(base..=last).contains(&applied) {
             return Err(StartError::Damaged(format!(
                 "the log covers entries {base} to {last}, but the tables have applied entries up to {applied}"
@@ -87,7 +84,7 @@ impl Log {
         scanned: Scanned,
     ) -> Result<Self, StartError> {
         let Some(current) = scanned.segments.last() else {
-            return Err(StartError::Damaged("the log has no segment".to_owned()));
+            return Err(scan::damage_error("the log has no segment"));
         };
         // Remove the preallocated next segment. It may hold part of a frame, and replaying the log may need its space.
         remove_if_present(disk.as_ref(), format::SPARE_SEGMENT)?;

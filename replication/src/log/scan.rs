@@ -56,7 +56,7 @@ pub(crate) fn segment_numbers(disk: &dyn Disk) -> io::Result<Vec<u64>> {
     Ok(numbers)
 }
 
-fn damage_error(what: impl ToString) -> StartError {
+pub(crate) fn damage_error(what: impl ToString) -> StartError {
     StartError::Damaged(what.to_string())
 }
 

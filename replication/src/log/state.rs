@@ -106,14 +106,11 @@ impl State {
     }
 
     fn append_entry(&mut self, entry: Entry) -> Result<()> {
-        let next = self
-            .last_position()
-            .index
-            .checked_add(1)
-            .context("the log is full")?;
+        let last = self.last_position().index;
+        let next = last.checked_add(1).context("the log is full")?;
         // The first entry of the oldest segment may have any index, because earlier entries were in removed segments.
-        // So may an entry that replaces one in a removed segment. `check` verifies that a later record has compacted
-        // the missing entries.
+        // So may an entry that replaces one in a removed segment. `check_after_replay` verifies that a later record has
+        // compacted the missing entries.
         let after_missing = entry.index > next && self.entries.is_empty();
         let replaces_missing = entry.index <= self.missing_up_to && entry.index > self.compacted;
         if after_missing || replaces_missing {
@@ -124,7 +121,7 @@ impl State {
             };
             self.missing_up_to = self.base.index;
         } else if entry.index > next {
-            bail!("entry {} follows {}", entry.index, next - 1);
+            bail!("entry {} follows {last}", entry.index);
         } else if entry.index < next {
             let first = self.base.index.checked_add(1);
             let keep = first

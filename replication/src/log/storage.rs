@@ -33,13 +33,11 @@ impl SnapshotSlot {
     /// snapshot that does not list it.
     fn get(&self, at_least: u64, to: u64) -> Option<Snapshot> {
         let prepared = self.prepared.borrow();
-        let metadata = prepared.as_ref()?.get_metadata();
+        let snapshot = prepared.as_ref()?;
+        let metadata = snapshot.get_metadata();
         let members = metadata.get_conf_state();
         let is_member = members.voters.contains(&to) || members.learners.contains(&to);
-        prepared
-            .as_ref()
-            .filter(|_| is_member && metadata.index >= at_least)
-            .cloned()
+        (is_member && metadata.index >= at_least).then(|| snapshot.clone())
     }
 }
 

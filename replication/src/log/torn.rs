@@ -1,8 +1,8 @@
 //! Saved copies of torn writes.
 //!
-//! Bytes after the last valid frame are usually a write that a power cut interrupted. They can also be an acknowledged frame
-//! that was damaged while the sync marker was behind. The log copies them to a file before it erases them, and the node
-//! reports that file until an operator removes it.
+//! Bytes after the last valid frame are usually a write that a power cut interrupted. They can also be an acknowledged
+//! frame that was damaged while the sync marker was behind. The log copies them to a file before it erases them, and
+//! the node reports that file until an operator removes it.
 
 use std::{
     fs, io,
@@ -14,8 +14,8 @@ use crate::disk::Disk;
 
 const PREFIX: &str = "torn-";
 
-/// Copies the non-zero bytes of a segment from `offset` on into a durable file, and returns its name. `sequence` is the number
-/// of the frame that belongs at `offset`. On a full disk the file may stay incomplete.
+/// Copies the non-zero bytes of a segment from `offset` on into a durable file, and returns its name. `sequence` is the
+/// number of the frame that belongs at `offset`. On a full disk the file may stay incomplete.
 pub(super) fn save_torn_write(
     disk: &dyn Disk,
     segment: u64,

@@ -42,10 +42,8 @@ fn worker_pause_key(worker: &str) -> String {
 /// Returns true if an operator has paused the workers with this name, according to this node's local state. A read
 /// error counts as paused.
 pub fn is_paused(registry: &Registry, worker: &str) -> bool {
-    !matches!(
-        registry.read_local().note(&worker_pause_key(worker)),
-        Ok(None)
-    )
+    let note = registry.read_local().note(&worker_pause_key(worker));
+    !matches!(note, Ok(None))
 }
 
 /// Pauses or resumes the workers with this name on all nodes.

@@ -11,7 +11,7 @@ use crate::framework::notes::Settings;
 
 /// How far a worker may fall behind its rate limit and still make up for it by running faster. This is needed because
 /// timers are coarse and steps are uneven.
-const MAX_CATCH_UP: Duration = Duration::from_millis(250);
+pub(super) const MAX_CATCH_UP: Duration = Duration::from_millis(250);
 
 /// Maximum delay that the rate limit imposes after a single worker step, however much work the step reports.
 const MAX_STEP_DELAY: Duration = Duration::from_secs(86_400);
@@ -68,12 +68,6 @@ impl RateLimit {
         let seconds = time(work.bytes, self.rate).max(by_items);
         Duration::from_secs_f64(seconds.min(MAX_STEP_DELAY.as_secs_f64()))
     }
-}
-
-/// Returns the earliest time for a worker's next step, after a step that started at `begun` and must take at least
-/// `time`. `before` is what this function returned for the previous step.
-pub(crate) fn next_step_at(before: Instant, begun: Instant, time: Duration) -> Instant {
-    glimpse_util::rate_limit::next_allowed(before, begun, time, MAX_CATCH_UP)
 }
 
 /// Measures a worker's total work and its recent rate.

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use glimpse_config::WorkersConfig;
 use glimpse_registry::image::Timestamp;
-use glimpse_util::retries::backoff;
+use glimpse_util::{rate_limit::next_allowed, retries::backoff};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     Activity, Progress, Settings, Status, StepError, Work, Worker, WorkerControl,
     framework::{
-        cpu_throttle::CpuThrottle, rate_limit, retries::add_jitter,
+        cpu_throttle::CpuThrottle, rate_limit::MAX_CATCH_UP, retries::add_jitter,
         status::report_with_capped_findings,
     },
 };
@@ -89,7 +89,7 @@ pub(crate) async fn run_worker<W: Worker>(
             Ok(Progress::Busy | Progress::Idle) | Err(_) => Work::default(),
         };
         control.meter.lock().add(work);
-        next_step = rate_limit::next_step_at(next_step, begun, pace.time_for(work));
+        next_step = next_allowed(next_step, begun, pace.time_for(work), MAX_CATCH_UP);
         ignores_window &= matches!(result, Ok(Progress::Busy | Progress::Did(_)));
         // A worker that an operator cannot pause is not slowed down for clients either, so treat the load as zero.
         let load = if W::CAN_PAUSE { current.load } else { 0.0 };

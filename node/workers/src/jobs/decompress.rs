@@ -260,19 +260,15 @@ fn read_at_most(input: &mut dyn Read, bytes: u64) -> io::Result<Vec<u8>> {
     Ok(data)
 }
 
-/// An error whose text is a complete message for the user.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct UserError(String);
-
+/// Creates an error whose text is a complete message for the user.
 fn user_error(text: impl Into<String>) -> io::Error {
-    io::Error::other(UserError(text.into()))
+    io::Error::other(JobFailure::Failed(text.into()))
 }
 
 /// Converts an error to a message for the user. The message contains no local paths.
 fn to_job_failure(error: &io::Error) -> JobFailure {
     let inner = error.get_ref();
-    let message = if inner.is_some_and(|inner| inner.is::<UserError>()) {
+    let message = if inner.is_some_and(|inner| inner.is::<JobFailure>()) {
         error.to_string()
     } else if error.raw_os_error().is_some() {
         format!("The staged data cannot be read: {}.", error.kind())

@@ -18,6 +18,7 @@ use glimpse_protocol::{
     hashes::Algorithm,
 };
 use glimpse_registry::{
+    Registry,
     command::UploadedData,
     image::Image,
     outcome::{CountedThing, Rejection},
@@ -64,7 +65,7 @@ impl ExpectedData {
 /// Checks that incoming data, counted once per target store, fits in the owner's remaining quota. Nothing is reserved
 /// during the transfer; the reservation is made once the size is known.
 pub(super) struct QuotaCheck<'a> {
-    job: &'a ImportJob,
+    registry: &'a Registry,
     owner: Option<String>,
     /// Bytes of quota that the task has already reserved for the staged data that the incoming data replaces.
     reserved: u64,
@@ -75,7 +76,7 @@ pub(super) struct QuotaCheck<'a> {
 impl<'a> QuotaCheck<'a> {
     pub(super) fn new(job: &'a ImportJob, task: &Task, allowed: OwnerQuota) -> Self {
         Self {
-            job,
+            registry: &job.services.registry,
             owner: task.run.owner.clone(),
             reserved: task.run.reserved,
             limits: allowed,
@@ -89,12 +90,7 @@ impl QuotaReservation for QuotaCheck<'_> {
         let Some(owner) = &self.owner else {
             return Ok(());
         };
-        let has = self
-            .job
-            .services
-            .registry
-            .read_local()
-            .usage_counters(owner)?;
+        let has = self.registry.read_local().usage_counters(owner)?;
         let used = has.used().saturating_sub(self.reserved);
         let requested = total.saturating_mul(self.stores);
         let staged = has.staged.saturating_add(total);
@@ -241,10 +237,8 @@ impl ImportJob {
             change: expected.change,
             quota: allowed.bytes,
         };
-        Ok((
-            self.record_step_within_quota(allowed.bounds, step).await?,
-            staged,
-        ))
+        let task = self.record_step_within_quota(allowed.bounds, step).await?;
+        Ok((task, staged))
     }
 
     async fn put_in_staging(

@@ -29,9 +29,6 @@ pub(super) enum DataOrigin {
     Image(Arc<Image>),
 }
 
-/// A store and the URL of an object to read from it.
-type SourceObject = (Arc<dyn Store>, String);
-
 impl ImportJob {
     /// Writes the data durably to `store` and describes the new object, without adding it to the image yet.
     ///
@@ -65,7 +62,7 @@ impl ImportJob {
         let mut failure = job_failure("no store configured on this node has the data");
         let to = self.require_store(store)?;
         let config = &self.services.config;
-        for source in &sources {
+        for (source, url) in &sources {
             let spec = WriteSpec {
                 to,
                 key: &self.image.to_string(),
@@ -80,7 +77,7 @@ impl ImportJob {
                 algorithm,
                 signature,
             };
-            match self.copy_object(source, size, expected, spec).await {
+            match self.copy_object(&**source, url, size, expected, spec).await {
                 Ok(data) => return Ok(data),
                 Err(error) => failure = error.into(),
             }
@@ -94,7 +91,8 @@ impl ImportJob {
     /// Copies an object of `size` bytes and verifies it against the `expected` manifest, if there is one.
     async fn copy_object(
         &self,
-        (source, url): &SourceObject,
+        source: &dyn Store,
+        url: &str,
         size: u64,
         expected: Option<ManifestRef>,
         spec: WriteSpec<'_>,

@@ -49,11 +49,7 @@ impl ImportJob {
         status: Status,
     ) -> Result<(), JobFailure> {
         let invalid = || job_failure("Invalid location");
-        let store = self
-            .services
-            .stores
-            .get(&location.store)
-            .ok_or_else(invalid)?;
+        let store = self.require_store(&location.store).map_err(|_| invalid())?;
         let size = external::size_at(&self.services, store, &location.url)
             .await
             .ok_or_else(invalid)?;
@@ -64,7 +60,7 @@ impl ImportJob {
         {
             external::check_length(store, &location.url, size)
                 .await
-                .map_err(|refused| JobFailure::Failed(refused.to_string()))?;
+                .map_err(job_failure)?;
         }
         let (algorithm, os_hash_value) = hash.cloned().unzip();
         // An algorithm without a value tells clients that the hash is still being computed.
@@ -98,7 +94,7 @@ impl ImportJob {
                 return Ok("");
             };
             if let ManifestError::Refused(refused) = &error {
-                return Err(JobFailure::Failed(refused.to_string()));
+                return Err(job_failure(refused));
             }
             let differs = matches!(error, ManifestError::Differs);
             if differs || tries == 0 {

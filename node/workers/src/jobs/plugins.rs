@@ -26,14 +26,6 @@ use super::{
     work::staged_key,
 };
 
-#[derive(Default)]
-struct PluginOutput {
-    /// The new data, if the plugin replaced it.
-    data: Option<UploadedData>,
-    /// Changes to apply to the image.
-    change: ImageChange,
-}
-
 /// Returns false for images whose formats say that the data is not a disk, or is meant to stay in its archive.
 pub(super) fn is_disk_image(image: &Image) -> bool {
     let container = image.attributes.container_format.as_deref();
@@ -58,28 +50,33 @@ impl ImportJob {
     ) -> Result<(Task, Staged), JobFailure> {
         let plugins = &self.services.config.import.plugins;
         let done = usize::try_from(task.run.plugins).unwrap_or(usize::MAX);
-        for (number, plugin) in plugins.iter().enumerate().skip(done) {
+        for (number, plugin) in (1_usize..).zip(plugins).skip(done) {
             let image = self.image()?;
             let allowed = self.quota_limits(&task).await?;
             let quota = QuotaCheck::new(self, &task, allowed);
-            let output = match plugin.as_str() {
-                "inject_image_metadata" => self.inject_metadata(&task),
-                "image_decompression" => {
-                    self.decompress(&image, &staged, number + 1, &quota).await?
+            let mut change = ImageChange::default();
+            let new_data = match plugin.as_str() {
+                "inject_image_metadata" if task.made.plan.inject => {
+                    change.properties = self.services.config.import.inject.pairs().collect();
+                    None
                 }
-                "image_conversion" => self.convert(&image, &staged, number + 1, &quota).await?,
-                // This is `no_op`; unknown names were rejected when the configuration was validated.
-                _ => PluginOutput::default(),
+                "image_decompression" => self.decompress(&image, &staged, number, &quota).await?,
+                "image_conversion" => {
+                    self.convert(&image, &staged, number, &quota, &mut change)
+                        .await?
+                }
+                // The plugin has nothing to do; unknown names were rejected when the configuration was validated.
+                _ => None,
             };
-            let next = output.data.map(|data| Staged {
+            let next = new_data.map(|data| Staged {
                 node: self.services.registry.node(),
                 location: data.location,
                 manifest: data.manifest,
             });
             let step = Step::Staged {
                 staged: next.clone(),
-                plugins: u32::try_from(number + 1).unwrap_or(u32::MAX),
-                change: output.change,
+                plugins: u32::try_from(number).unwrap_or(u32::MAX),
+                change,
                 quota: allowed.bytes,
             };
             task = self.record_step_within_quota(allowed.bounds, step).await?;
@@ -106,30 +103,20 @@ impl ImportJob {
         })
     }
 
-    /// Runs `inject_image_metadata`: adds the properties in `import.inject` to the image, if the task asks for them.
-    fn inject_metadata(&self, task: &Task) -> PluginOutput {
-        let mut change = ImageChange::default();
-        if task.made.plan.inject {
-            change.properties = self.services.config.import.inject.pairs().collect();
-        }
-        PluginOutput { data: None, change }
-    }
-
+    /// Returns the expanded data, or `None` if there is nothing to expand.
     async fn decompress(
         &self,
         image: &Image,
         staged: &Staged,
         number: usize,
         quota: &QuotaCheck<'_>,
-    ) -> Result<PluginOutput, JobFailure> {
+    ) -> Result<Option<UploadedData>, JobFailure> {
         if !is_disk_image(image) {
-            return Ok(PluginOutput::default());
+            return Ok(None);
         }
         match self.classify_staged_data(staged).await? {
             Content::Compressed(_) | Content::Zip | Content::Tar => {}
-            Content::Plain | Content::BootFile | Content::Unsupported(_) => {
-                return Ok(PluginOutput::default());
-            }
+            Content::Plain | Content::BootFile | Content::Unsupported(_) => return Ok(None),
         }
         let config = &self.services.config.import.decompression;
         let pieces = decompress::decompress_file(
@@ -142,33 +129,29 @@ impl ImportJob {
             let message = "The decompression took too long (import.decompression.timeout).";
             return Err(job_failure(message));
         };
-        Ok(PluginOutput {
-            data: Some(data?),
-            change: ImageChange::default(),
-        })
+        data.map(Some)
     }
 
+    /// Returns the converted data and sets its formats in `change`. Returns `None` if the data stays as it is.
     async fn convert(
         &self,
         image: &Image,
         staged: &Staged,
         number: usize,
         quota: &QuotaCheck<'_>,
-    ) -> Result<PluginOutput, JobFailure> {
+        change: &mut ImageChange,
+    ) -> Result<Option<UploadedData>, JobFailure> {
         let config = &self.services.config.import.conversion;
         let target = config.output_format.as_str();
         let source = self.source_format(image, staged).await?;
         let Some(source) = source.filter(|source| source != target) else {
-            return Ok(PluginOutput::default());
+            return Ok(None);
         };
         let file = self.staged_path(staged);
         let converted = convert::convert_staged_file(&self.services, &file, &source);
         let converted = self.unless_cancelled(converted).await??;
-        let change = ImageChange {
-            disk_format: Some(target.to_owned()),
-            container_format: Some("bare".to_owned()),
-            ..ImageChange::default()
-        };
+        change.disk_format = Some(target.to_owned());
+        change.container_format = Some("bare".to_owned());
         // Inspect the output against the formats that the image will have after conversion.
         let mut changed = Image::clone(image);
         changed.attributes.disk_format = change.disk_format.clone();
@@ -177,8 +160,7 @@ impl ImportJob {
         let pieces = decompress::stream_file(converted.file.clone());
         let write =
             self.stage_plugin_output(number, Some(converted.size), pieces, inspector, quota);
-        let data = Some(write.await?);
-        Ok(PluginOutput { data, change })
+        write.await.map(Some)
     }
 
     /// Returns the disk format to convert from, and fails if the data is not in the format that the image declares.

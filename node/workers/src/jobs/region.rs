@@ -22,12 +22,9 @@ impl ImportJob {
         interface: &str,
     ) -> Result<(Task, Staged), JobFailure> {
         let callers = &self.services.data.jobs.callers;
-        let caller = callers
-            .lock()
-            .get(&self.id)
-            .map(|(_, caller)| caller.clone());
-        let (Some(Caller { token, context }), Some(tokens)) = (caller, self.services.auth.tokens())
-        else {
+        let caller = callers.lock().get(&self.id).cloned();
+        let tokens = self.services.auth.tokens();
+        let (Some((_, Caller { token, context })), Some(tokens)) = (caller, tokens) else {
             return Err(job_failure(
                 "The node that received the request stopped or became unreachable before the data was fetched, and \
                  tokens are not kept across restarts. Request the import again.",

@@ -136,11 +136,8 @@ impl ImportJob {
         if image.manifest.is_some() {
             return Ok(image);
         }
-        let read = self
-            .services
-            .data
-            .manifests
-            .get_or_build(&image, &self.services);
+        let manifests = &self.services.data.manifests;
+        let read = manifests.get_or_build(&image, &self.services);
         self.unless_cancelled(read).await?.map_err(job_failure)?;
         self.image()
     }

@@ -54,9 +54,7 @@ pub fn observe_backlog(services: &Services) {
 
 /// Returns a warning for each webhook that the filter rejects, and for each destination whose events are late.
 pub fn backlog_warnings(services: &Services) -> Vec<Problem> {
-    let mut found = filter_warnings(&services.config.notifications);
-    found.extend(overdue_delivery_findings(services).iter().map(to_warning));
-    found
+    delivery_findings(services).iter().map(to_warning).collect()
 }
 
 /// Returns a warning for each webhook that the filter rejects. It needs no running node.
@@ -76,27 +74,20 @@ fn to_warning(found: &Finding) -> Problem {
 
 /// The check `notifications` of `glimpse doctor`. It sends nothing.
 pub fn diagnose_notifications(services: &Services, workers: &[Arc<WorkerControl>]) -> Vec<Finding> {
-    let mut found = disallowed_webhook_findings(&services.config.notifications);
-    found.extend(overdue_delivery_findings(services));
+    let mut found = delivery_findings(services);
     for (name, status) in read_destination_states(services) {
         if status.is_none() {
             let remedy = "upgrade every node, give all of them the same [notifications], and restart this one";
-            found.push(destination_finding(
-                &name,
-                "gets no events, because the registry records none for it".to_owned(),
-                remedy,
-            ));
+            let wrong = "gets no events, because the registry records none for it".to_owned();
+            found.push(destination_finding(&name, wrong, remedy));
         }
     }
     for worker in workers.iter().filter(|worker| worker.name == NAME) {
         let status = worker.status();
         if let (times @ 1.., Some(error)) = (status.failures_in_a_row, status.last_error) {
             let name = worker.store.as_deref().unwrap_or_default();
-            found.push(destination_finding(
-                name,
-                format!("has failed {times} times in a row: {error}"),
-                RETRIED,
-            ));
+            let wrong = format!("has failed {times} times in a row: {error}");
+            found.push(destination_finding(name, wrong, RETRIED));
         }
     }
     found
@@ -114,19 +105,17 @@ fn disallowed_webhook_findings(config: &NotificationsConfig) -> Vec<Finding> {
         if let Err(UrlRejected(rule)) = UrlFilter::new(&config.uri_filter).url(webhook.url.reveal())
         {
             let wrong = format!("has a URL that [notifications.uri_filter] rejects: {rule}");
-            found.push(destination_finding(
-                &webhook.name,
-                wrong,
-                "allow its host and port there, and restart the node",
-            ));
+            let remedy = "allow its host and port there, and restart the node";
+            found.push(destination_finding(&webhook.name, wrong, remedy));
         }
     }
     found
 }
 
-/// Reports the destinations whose oldest event has waited for longer than `notifications.timeout`.
-fn overdue_delivery_findings(services: &Services) -> Vec<Finding> {
-    let mut found = Vec::new();
+/// Reports the webhooks that the filter rejects, and the destinations whose oldest event has waited for longer than
+/// `notifications.timeout`.
+fn delivery_findings(services: &Services) -> Vec<Finding> {
+    let mut found = disallowed_webhook_findings(&services.config.notifications);
     for (name, status) in read_destination_states(services) {
         if let Some(status) = status
             && let Some(oldest) = status.oldest

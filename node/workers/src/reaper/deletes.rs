@@ -30,10 +30,8 @@ enum DeleteAction<'a> {
     Remove(&'a NamedStore),
     /// Drop the entry from the queue and leave the data in place.
     Forget,
-    /// Keep the entry, because its store is not configured but may be again.
-    Wait,
-    /// Keep the entry queued: its defective object is due for replacement, but another image also uses it.
-    Shared,
+    /// Keep the entry queued, and count the removal as failed with this error.
+    Fail(StoreError),
 }
 
 impl<'a> DeleteAction<'a> {
@@ -59,7 +57,9 @@ impl<'a> DeleteAction<'a> {
         let renamed =
             || location_repair::store_at(&storage.stores, url).filter(|_| image.is_none());
         let named = storage.store_or_staging(store).or_else(renamed);
-        Ok(named.map_or(Self::Wait, Self::Remove))
+        // A store that is not configured may be again, so its entries stay queued.
+        let missing = || StoreError::Unavailable(format!("store {store:?} is not configured"));
+        Ok(named.map_or_else(|| Self::Fail(missing()), Self::Remove))
     }
 
     /// Cancels the removal of an object if another image also refers to it; the object is deleted with the last such
@@ -72,7 +72,7 @@ impl<'a> DeleteAction<'a> {
     ) -> Result<Self, Error> {
         let named = match self {
             Self::Remove(named) if named.store.capabilities().writable => named,
-            Self::Remove(_) | Self::Forget | Self::Wait | Self::Shared => return Ok(self),
+            Self::Remove(_) | Self::Forget | Self::Fail(_) => return Ok(self),
         };
         let view = storage.registry.read_local();
         let (_, references) = match scans.entry(named.name.clone()) {
@@ -94,7 +94,8 @@ impl<'a> DeleteAction<'a> {
         let image = view.image(id)?;
         let is_replaced = image.is_some_and(|image| image.copies().any(|copy| copy.url == *url));
         Ok(if is_replaced {
-            Self::Shared
+            // The defective object is due for replacement, but the other image also uses it.
+            Self::Fail(StoreError::InUse)
         } else {
             Self::Forget
         })
@@ -150,9 +151,7 @@ impl Collector {
                 let action = DeleteAction::decide(&storage, pending)?;
                 let store = match action {
                     DeleteAction::Remove(named) => &named.name,
-                    DeleteAction::Forget | DeleteAction::Wait | DeleteAction::Shared => {
-                        &location.store
-                    }
+                    DeleteAction::Forget | DeleteAction::Fail(_) => &location.store,
                 };
                 if !self.handles_store(store) {
                     continue;
@@ -232,11 +231,7 @@ impl Collector {
                 );
                 return Ok(());
             }
-            DeleteAction::Shared => return Err(StoreError::InUse),
-            DeleteAction::Wait => {
-                let why = format!("store {:?} is not configured", location.store);
-                return Err(StoreError::Unavailable(why));
-            }
+            DeleteAction::Fail(error) => return Err(error),
         };
         named.health.check()?;
         if !last_copy::prove_redundant_or_restore(storage, named, pending).await? {

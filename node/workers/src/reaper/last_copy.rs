@@ -57,15 +57,16 @@ pub(super) async fn prove_redundant_or_restore(
                 .holder()
                 .is_some_and(|node| copy.holder() != Some(node))
     };
-    if matches!(unproven, Unproven::Unknown(_)) || !image.copies().all(is_in_another_place) {
-        return Err(postponed_deletion_error(&image, &unproven));
-    }
     // A damaged object stays queued too, because some of its chunks may be the last intact ones.
-    if check(queued.clone(), named.driver_for(queued))
-        .await
-        .is_err()
+    if matches!(unproven, Unproven::Unknown(_))
+        || !image.copies().all(is_in_another_place)
+        || check(queued.clone(), named.driver_for(queued))
+            .await
+            .is_err()
     {
-        return Err(postponed_deletion_error(&image, &unproven));
+        tracing::warn!(image.id = %image.id, cause = %unproven, "kept a removed copy, because it may be the last one");
+        // This error keeps the object queued, without counting as an outage of its store.
+        return Err(StoreError::InUse);
     }
     let locations = image.locations_with(None, Some(queued.clone()));
     let restored = storage.registry.set_copies(&image, locations, None).await;
@@ -76,12 +77,6 @@ pub(super) async fn prove_redundant_or_restore(
         "restored a removed copy, because no other copy of the image is whole"
     );
     Ok(false)
-}
-
-/// Returns the error that keeps an object queued, without counting as an outage of its store.
-fn postponed_deletion_error(image: &Image, cause: &Unproven) -> StoreError {
-    tracing::warn!(image.id = %image.id, %cause, "kept a removed copy, because it may be the last one");
-    StoreError::InUse
 }
 
 async fn check_copy(

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use super::{
     decide::{self, ObjectClass, OrphanAction},
-    quarantined,
+    quarantined::describe_quarantined_object,
 };
 use crate::{Finding, Report, StepError, copies::storage_context::StorageContext};
 
@@ -360,12 +360,9 @@ impl StoreScan {
             let subject = format!("{what} {} in store {store}", item.key());
             Finding::new(subject, "is an orphan: no image refers to it", remedy)
         };
-        let quarantined = self.quarantined.iter().take(Report::MOST_FINDINGS);
-        findings.extend(
-            quarantined.filter_map(|object| {
-                quarantined::describe_quarantined_object(store, object, config)
-            }),
-        );
+        for object in self.quarantined.iter().take(Report::MOST_FINDINGS) {
+            findings.extend(describe_quarantined_object(store, object, config));
+        }
         findings.extend(self.suspects.iter().take(Report::MOST_FINDINGS).map(orphan));
         findings
     }

@@ -1,5 +1,5 @@
-//! The part of the reaper that finds and removes orphans. It first scans the whole store (`store_scan`), then removes the
-//! orphans that an earlier scan also found.
+//! The part of the reaper that finds and removes orphans. It first scans the whole store (`store_scan`), then removes
+//! the orphans that an earlier scan also found.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use glimpse_store::Listed;
 use super::{
     Collector,
     decide::{self, ObjectClass, OrphanAction},
-    quarantined,
+    quarantined::{describe_quarantined_object, list_quarantined_in_staging},
     store_scan::{StoreItem, StoreScan, SuspectedOrphan},
 };
 use crate::{
@@ -189,8 +189,8 @@ impl Collector {
             return Ok(false);
         }
         // The image still exists, so it may receive data at any moment, and another node may be removing the same
-        // orphan. `remove_reported_orphan` prevents both races by starting an upload of its own, since an image can have only
-        // one.
+        // orphan. `remove_reported_orphan` prevents both races by starting an upload of its own, since an image can
+        // have only one.
         if view.image(id)?.is_some() {
             drop(view);
             // In a store with per-project accounts, any user can put an object with this key into their own account.
@@ -243,23 +243,16 @@ pub async fn diagnose_stores(services: &Arc<Services>) -> Result<Vec<Finding>, S
         findings.extend(collector.describe_pending_deletes(&collector.next_pending_deletes()?));
     }
     let named = &storage.staging;
-    let objects = quarantined::list_quarantined_in_staging(named)
-        .await
-        .unwrap_or_else(|error| {
-            let problem = format!("was not checked: {error}");
-            findings.push(Finding::new(
-                "import.staging_dir",
-                problem,
-                "make the directory readable",
-            ));
-            Vec::new()
-        });
-    for object in objects {
-        findings.extend(quarantined::describe_quarantined_object(
-            &named.name,
-            &object,
-            config,
-        ));
+    match list_quarantined_in_staging(named).await {
+        Ok(objects) => {
+            let describe = |object| describe_quarantined_object(&named.name, object, config);
+            findings.extend(objects.iter().filter_map(describe));
+        }
+        Err(error) => findings.push(Finding::new(
+            "import.staging_dir",
+            format!("was not checked: {error}"),
+            "make the directory readable",
+        )),
     }
     let staged = staging::unneeded_files(named.store.as_ref(), || services.registry.read_local());
     for Listed { key, .. } in staged.await? {

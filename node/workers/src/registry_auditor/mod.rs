@@ -12,6 +12,7 @@ use glimpse_registry::{
     Error, View,
     audit::{Audit, Bookmark, Flaw},
 };
+use glimpse_replication::Fault;
 use tokio::{
     sync::oneshot,
     task::JoinHandle,
@@ -143,11 +144,8 @@ async fn audit_next_batch(
         };
         Ok(audit.advance(rows)?.ok_or(audit))
     });
-    advanced.await.unwrap_or_else(|died| {
-        let what = "auditing the registry";
-        let cause = died.to_string();
-        Err(glimpse_replication::Fault { what, cause }.into())
-    })
+    let advanced = advanced.await;
+    advanced.unwrap_or_else(|died| Err(Fault::new("auditing the registry", died).into()))
 }
 
 /// Runs a complete audit without throttling and returns its findings. Changes nothing.

@@ -123,13 +123,11 @@ impl CopyCounter {
         let lost = image.is_lost() && !image.is_deleted();
         let facts = survey::gather_replication_facts(&self.storage, &self.roster, image);
         let readable = image.copies().filter(|copy| self.problem(copy).is_none());
+        let stores = &self.storage.stores;
         CopyCount {
             recorded: image.copies().count(),
             readable: readable.count(),
-            short: !lost
-                && self
-                    .outages
-                    .is_short_of_copies(&self.storage.stores, &facts),
+            short: !lost && self.outages.is_short_of_copies(stores, &facts),
             lost,
         }
     }
@@ -142,8 +140,7 @@ impl CopyCounter {
 }
 
 /// Returns true if the replicator may run, and has examined every image since the last outage began or ended.
-#[doc(hidden)]
-pub fn are_counts_current(services: &Services) -> bool {
+fn are_counts_current(services: &Services) -> bool {
     let registry = &services.registry;
     let settings = notes::settings(registry, Replicator::NAME);
     let configured = &services.config.workers.replicator.window;

@@ -8,8 +8,8 @@ use glimpse_registry::image::{Image, ImageId};
 use super::{copy_count::Outages, decide::ReplicationFacts, single_copies};
 use crate::copies::storage_context::StorageContext;
 
-/// The images that have no healthy copy, no readable one, too few copies or only one. Each maps to the number of the replicator's latest
-/// pass over all images at the time when the image was last examined.
+/// The images that have no healthy copy, no readable one, too few copies or only one. Each maps to the number of the
+/// replicator's latest pass over all images at the time when the image was last examined.
 #[derive(Default)]
 pub(super) struct ReplicaDeficits {
     lost: BTreeMap<ImageId, u64>,
@@ -54,12 +54,9 @@ impl ReplicaDeficits {
         } else {
             !is_lost && self.outages.is_short_of_copies(stores, facts)
         };
-        let is_unavailable = self
-            .outages
-            .explain_unavailability(stores, roster, image)
-            .is_some();
+        let unavailability = self.outages.explain_unavailability(stores, roster, image);
         for (affected, applies) in [
-            (&mut self.unavailable, is_unavailable),
+            (&mut self.unavailable, unavailability.is_some()),
             (&mut self.lost, is_lost),
             (&mut self.under_replicated, is_short),
             (&mut self.short_of_reachable, is_short_now),
@@ -97,19 +94,17 @@ impl ReplicaDeficits {
 
     pub(super) fn update_metrics(&self, storage: &StorageContext) {
         let metrics = &storage.metrics;
-        metrics.images_lost.set(self.lost.len() as i64);
-        metrics.images_short.set(self.under_replicated.len() as i64);
-        metrics
-            .images_short_reachable
-            .set(self.short_of_reachable.len() as i64);
-        metrics
-            .images_unavailable
-            .set(self.unavailable.len() as i64);
-        metrics.images_with_one_copy.set(self.single.len() as i64);
+        for (gauge, images) in [
+            (&metrics.images_lost, &self.lost),
+            (&metrics.images_short, &self.under_replicated),
+            (&metrics.images_short_reachable, &self.short_of_reachable),
+            (&metrics.images_unavailable, &self.unavailable),
+            (&metrics.images_with_one_copy, &self.single),
+        ] {
+            gauge.set(images.len() as i64);
+        }
         let has_counted = &storage.worker_state.has_counted_copies;
-        has_counted.store(
-            self.forgotten_before > self.outdated_pass,
-            Ordering::Release,
-        );
+        let is_current = self.forgotten_before > self.outdated_pass;
+        has_counted.store(is_current, Ordering::Release);
     }
 }

@@ -110,7 +110,7 @@ impl JobExecution {
             ReplicationJob::Drop { own, kept } => {
                 for copy in kept {
                     if !is_planted("other copies are trusted unread") {
-                        self.verify_other_copy(vec![copy], &own).await?;
+                        self.verify_other_copy(copy, &own).await?;
                     }
                 }
                 self.update_locations(Some(&own), None, Some(own.clone()))
@@ -153,14 +153,11 @@ impl JobExecution {
     async fn make_copy(mut self, defective: Option<&Location>) -> JobResult {
         if let Some(copy) = defective {
             let pinned = self.pin_to_holder(copy.clone());
-            match self
-                .is_copy_healthy(&pinned, self.store.driver_for(&pinned))
-                .await?
-            {
+            let store = self.store.driver_for(&pinned);
+            match self.is_copy_healthy(&pinned, store).await? {
                 Some(true) => {
-                    return self
-                        .update_locations(defective, Some(copy.clone()), None)
-                        .await;
+                    let healthy = Some(copy.clone());
+                    return self.update_locations(defective, healthy, None).await;
                 }
                 Some(false) => return self.discard_defective(pinned).await,
                 None => {}

@@ -48,7 +48,7 @@ use crate::{
 };
 
 #[doc(hidden)]
-pub use self::copy_count::{CopyCount, CopyCounter, are_counts_current, copy_totals};
+pub use self::copy_count::{CopyCount, CopyCounter, copy_totals};
 pub use self::{single_copies::single_copy_warning, survey::diagnose_placement};
 
 /// The ID of an image and the name of a store in which its copies may need work.
@@ -309,8 +309,8 @@ impl Replicator {
         bytes
     }
 
-    /// Runs [`SteppedTask::run_step`] with a timeout, under the job's lease if it needs one. Returns `None` if the lease
-    /// cannot be acquired or kept.
+    /// Runs [`SteppedTask::run_step`] with a timeout, under the job's lease if it needs one. Returns `None` if the
+    /// lease cannot be acquired or kept.
     async fn step_under_lease(
         &mut self,
         running: &mut RunningJob,

@@ -25,30 +25,25 @@ pub(super) fn has_one_copy(roster: &Roster, image: &Image) -> bool {
 }
 
 /// Describes the problem, unless no image has it or the operator has chosen the number of copies.
-fn describe_single_copy_risk(policy: &CopyPolicy, roster: &Roster, count: usize) -> Option<String> {
+pub(super) fn single_copy_finding(
+    policy: &CopyPolicy,
+    roster: &Roster,
+    count: usize,
+) -> Option<Finding> {
     let images = match count {
         0 => return None,
         1 => "1 image has".to_owned(),
         _ => format!("{count} images have"),
     };
     let message = format!("{images} only one copy, which is lost with its node's disk");
-    policy.keeps_old_default(roster).then_some(message)
-}
-
-/// Returns the finding of `glimpse doctor` for `count` images with one copy.
-pub(super) fn single_copy_finding(
-    policy: &CopyPolicy,
-    roster: &Roster,
-    count: usize,
-) -> Option<Finding> {
-    describe_single_copy_risk(policy, roster, count)
-        .map(|problem| Finding::new(KEY, problem, REMEDY))
+    let finding = Finding::new(KEY, message, REMEDY);
+    policy.keeps_old_default(roster).then_some(finding)
 }
 
 /// Logs the warning for `count` images with one copy.
 pub(super) fn warn_about_single_copies(policy: &CopyPolicy, roster: &Roster, count: usize) {
-    if let Some(problem) = describe_single_copy_risk(policy, roster, count) {
-        tracing::warn!(images = count, "{problem}: {REMEDY}");
+    if let Some(Finding { wrong, .. }) = single_copy_finding(policy, roster, count) {
+        tracing::warn!(images = count, "{wrong}: {REMEDY}");
     }
 }
 
@@ -56,7 +51,7 @@ pub(super) fn warn_about_single_copies(policy: &CopyPolicy, roster: &Roster, cou
 pub fn single_copy_warning(services: &Services) -> Option<Problem> {
     let count = usize::try_from(services.metrics.images_with_one_copy.get()).ok()?;
     let roster = Roster::read(&services.registry.read_local(), None, &[].into()).ok()?;
-    let problem =
-        describe_single_copy_risk(&CopyPolicy::from_config(&services.config), &roster, count)?;
-    Some(Problem::new(KEY, format!("{problem}: {REMEDY}")))
+    let policy = CopyPolicy::from_config(&services.config);
+    let Finding { wrong, .. } = single_copy_finding(&policy, &roster, count)?;
+    Some(Problem::new(KEY, format!("{wrong}: {REMEDY}")))
 }

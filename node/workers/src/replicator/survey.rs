@@ -15,7 +15,7 @@ use glimpse_registry::image::{Image, Location};
 use super::{
     copy_count::Outages,
     decide::{self, ReplicationFacts, ReplicationJob},
-    single_copies,
+    single_copies::{has_one_copy, single_copy_finding},
 };
 use crate::{Finding, Report, StepError, copies::storage_context::StorageContext};
 
@@ -201,7 +201,7 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
     let mut single = 0;
     for page in view.pages(PAGE) {
         for image in page? {
-            single += usize::from(single_copies::has_one_copy(&roster, &image));
+            single += usize::from(has_one_copy(&roster, &image));
             if image.is_lost() && !image.is_deleted() {
                 let remedy = "unless a cache still has the data, restore an object from a backup (docs/reference/copies.md)";
                 lost.push(Finding::for_image(
@@ -230,11 +230,7 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
         }
         tokio::task::yield_now().await;
     }
-    lost.extend(single_copies::single_copy_finding(
-        &storage.placement,
-        &roster,
-        single,
-    ));
+    lost.extend(single_copy_finding(&storage.placement, &roster, single));
     lost.append(&mut short);
     Ok(lost)
 }

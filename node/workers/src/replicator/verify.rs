@@ -60,10 +60,10 @@ impl JobExecution {
         outcome
     }
 
-    /// Reads `copies` until one of them is whole, before the image gives up `lost`.
+    /// Reads `kept` to prove that it is whole, before the image gives up `lost`.
     pub(super) async fn verify_other_copy(
         &self,
-        copies: Vec<Location>,
+        kept: Location,
         lost: &Location,
     ) -> Result<(), ReplicationError> {
         let read = |copy: Location, store| async move {
@@ -71,7 +71,7 @@ impl JobExecution {
             self.report_defect(&copy, &outcome);
             outcome.into_result()
         };
-        Ok(prove_whole_copy(&self.storage.stores, copies, Loss::Copy(lost), read).await?)
+        Ok(prove_whole_copy(&self.storage.stores, vec![kept], Loss::Copy(lost), read).await?)
     }
 
     /// Asks the store auditor to look at a copy that has turned out to be defective.

@@ -95,22 +95,17 @@ impl<'a> LocalSource<'a> {
     }
 
     async fn delta_base_status(&self, id: ImageId, wait: Duration) -> BaseStatus {
-        let ready = self
-            .ready_base
-            .lock()
-            .clone()
-            .filter(|(base, _)| *base == id);
-        if let Some(blocks) = ready.and_then(|(_, blocks)| blocks.upgrade()) {
+        let ready = self.ready_base.lock().clone();
+        if let Some((base, blocks)) = ready
+            && base == id
+            && let Some(blocks) = blocks.upgrade()
+        {
             return BaseStatus::Ready(blocks);
         }
         let base = self.services.registry.image_local(id).ok().flatten();
+        let plane = &self.services.plane;
         let status = match base.filter(|base| !base.is_deleted()) {
-            Some(base) => {
-                self.services
-                    .plane
-                    .base_status(self.image, &base, wait)
-                    .await
-            }
+            Some(base) => plane.base_status(self.image, &base, wait).await,
             None => BaseStatus::Unused,
         };
         if let BaseStatus::Ready(blocks) = &status {

@@ -155,12 +155,11 @@ impl SiteReplicator {
         {
             return Ok(copier);
         }
-        let target = connect_to_site(site)
-            .await
-            .map_err(|cause| StepError::Site {
-                name: site.name.clone(),
-                cause: cause.to_string(),
-            })?;
+        let failed = |cause: anyhow::Error| StepError::Site {
+            name: site.name.clone(),
+            cause: cause.to_string(),
+        };
+        let target = connect_to_site(site).await.map_err(failed)?;
         let options = CopyOptions {
             owner: Some(site.owner.clone()).filter(|owner| !owner.is_empty()),
             without_data: false,

@@ -100,11 +100,8 @@ impl PendingAction {
             SyncAction::Copy => ("is not known to exist at the site", "it will be copied"),
             SyncAction::Recheck => return None,
         };
-        Some(Finding::new(
-            format_image_at_site(self.id, site),
-            wrong,
-            remedy,
-        ))
+        let subject = format_image_at_site(self.id, site);
+        Some(Finding::new(subject, wrong, remedy))
     }
 }
 

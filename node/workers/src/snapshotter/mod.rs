@@ -140,13 +140,10 @@ impl Worker for Snapshotter {
     fn report(&self) -> Report {
         let now = self.services.registry.clock();
         let newest = self.series.verified.as_ref();
+        let due = self.series.next_snapshot_time(now);
         Report {
             last_pass: self.series.newest,
-            next_pass: Some(
-                self.series
-                    .next_snapshot_time(now)
-                    .unwrap_or(self.started_at),
-            ),
+            next_pass: due.or(Some(self.started_at)),
             details: json!({
                 "destination": self.services.config.snapshot_destination(),
                 "newest": newest.map(|stored| stored.name.to_string()),
@@ -167,29 +164,21 @@ pub fn diagnose_snapshots(services: &Services, workers: &[Arc<WorkerControl>]) -
     if let (1.., Some(error)) = (status.failures_in_a_row, &status.last_error) {
         let remedy =
             format!("fix the cause; the worker retries, at once after `glimpse worker run {NAME}`");
-        findings.push(Finding::new(
-            subject,
-            format!("is failing: {error}"),
-            remedy,
-        ));
+        let problem = format!("is failing: {error}");
+        findings.push(Finding::new(subject, problem, remedy));
     }
     let now = services.registry.clock();
     let allowed = services.config.workers.snapshotter.timeout;
-    if let Some(due) = status
-        .report
-        .next_pass
-        .filter(|due| now.since(*due) > allowed)
+    if let Some(due) = status.report.next_pass
+        && now.since(due) > allowed
     {
         let last = match status.report.last_pass {
             Some(time) => format!("the last one is from {}", timestamp::text(time)),
             None => "there is none yet".to_owned(),
         };
         let problem = format!("is overdue since {}; {last}", timestamp::text(due));
-        findings.push(Finding::new(
-            subject,
-            problem,
-            format!("glimpse worker show {NAME}"),
-        ));
+        let remedy = format!("glimpse worker show {NAME}");
+        findings.push(Finding::new(subject, problem, remedy));
     }
     findings
 }

@@ -259,12 +259,8 @@ impl<const READS: bool> Auditor<READS> {
 
     /// Advances the pass over all images to the next image that has copies for this node to audit, or ends the pass.
     fn advance_pass(&mut self, view: &View, now: Timestamp) -> Result<(), Error> {
-        let Some(mut pass) = self
-            .ledger
-            .pass
-            .clone()
-            .filter(|_| !self.is_recheck_queue_full())
-        else {
+        let pass = self.ledger.pass.clone();
+        let Some(mut pass) = pass.filter(|_| !self.is_recheck_queue_full()) else {
             return Ok(());
         };
         let images = view.images_from(pass.cursor, PAGE)?;

@@ -104,8 +104,8 @@ impl Updater {
         })
     }
 
-    /// Returns the time from which the wait for the next pass is counted: the end of the last pass, or else the creation
-    /// of the oldest image.
+    /// Returns the time from which the wait for the next pass is counted: the end of the last pass, or else the
+    /// creation of the oldest image.
     fn interval_start(&self) -> Result<Option<Timestamp>, Error> {
         if self.state.last_pass.is_some() {
             return Ok(self.state.last_pass);

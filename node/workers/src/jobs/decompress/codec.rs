@@ -190,9 +190,7 @@ fn has_zlib_header(head: &[u8]) -> bool {
 /// Replaces zstd's "window too large" error with advice for the user, who would otherwise be told that the data is
 /// damaged. Other errors are returned unchanged.
 fn explain_zstd_error(error: io::Error, memory: Memory) -> io::Error {
-    let cause = error
-        .get_ref()
-        .and_then(|cause| cause.downcast_ref::<zstd::Error>());
+    let cause: Option<&zstd::Error> = error.get_ref().and_then(|cause| cause.downcast_ref());
     if !cause.is_some_and(|cause| cause.is(ZSTD_error_frameParameter_windowTooLarge)) {
         return error;
     }
