@@ -79,6 +79,10 @@ impl Documents {
             .then(|| self.by_path.lock().clone())
     }
 
+    pub(crate) fn mark_unsaved(&self) {
+        self.unsaved.store(true, Ordering::Relaxed);
+    }
+
     pub(crate) fn get(&self, path: &str) -> Result<Bytes, EdgeError> {
         let document = self.by_path.lock().get(path).cloned();
         document.map(Bytes::from).ok_or(EdgeError::Offline)

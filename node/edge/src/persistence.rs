@@ -95,8 +95,12 @@ impl StateSaver {
             // The save failed, for example on a full disk. Delete the old file, or a restart would restore
             // authorizations that have since been revoked.
             drop(std::fs::remove_file(self.folder.join(AUTHORIZATIONS_FILE)));
+            plane.authorizations.mark_unsaved();
         }
         let documents = self.write_if_changed(DOCUMENTS, plane.documents.take_unsaved_state());
+        if documents.is_err() {
+            plane.documents.mark_unsaved();
+        }
         let saved = authorizations.and(documents).and(plane.images.save());
         if let (Err(cause), false) = (&saved, std::mem::replace(&mut *failing, saved.is_err())) {
             tracing::error!(

@@ -60,6 +60,10 @@ impl AuthorizationCache {
         self.table.lock().take_unsaved_grants(self.salt, grace)
     }
 
+    pub(crate) fn mark_unsaved(&self) {
+        self.table.lock().unsaved = true;
+    }
+
     /// Invalidates all authorizations for an image that has changed. Each client must be checked with the upstream
     /// again.
     pub(crate) fn invalidate_image(&self, id: ImageId) {

@@ -90,7 +90,7 @@ pub(crate) struct GrantTable {
     /// being asked for an authorization, the answer may be outdated and is not cached.
     changes: [u64; CHANGE_COUNTERS],
     hasher: RandomState,
-    unsaved: bool,
+    pub(super) unsaved: bool,
 }
 
 /// The persisted form of the table. It contains no credentials and no invalidated authorizations.

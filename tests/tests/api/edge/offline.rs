@@ -330,3 +330,24 @@ async fn offline_restart_preserves_authorization_state() {
         .await
         .expect(503);
 }
+
+#[tokio::test]
+async fn failed_save_of_authorizations_is_retried() {
+    let upstream = UpstreamNode::start().await;
+    let edge = upstream.edge_setup().start().await;
+    let (id, _) = upstream.upload_image(9, 6).await;
+    let file = edge.data_dir().join("edge/RIGHTS");
+    eventually("a directory blocks the file", async || {
+        std::fs::remove_file(&file).ok()?;
+        std::fs::create_dir(&file).ok()
+    })
+    .await;
+    owner_client(&edge).download(&id).await.expect(200);
+    edge.wait_for_log("cannot save the edge's state").await;
+    std::fs::remove_dir(&file).unwrap();
+    eventually("the authorization is saved", async || {
+        let saved = std::fs::read_to_string(&file).ok()?;
+        saved.contains(&id).then_some(())
+    })
+    .await;
+}
