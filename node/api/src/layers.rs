@@ -67,14 +67,15 @@ impl Service for Api {
 
 /// Handles one request, from assigning its ID to logging its response.
 async fn serve_request(api: &Api, mut request: Request<Body>) -> Response {
+    let app = &api.app;
     let client = request.extensions().get::<Client>().cloned();
     // This comes first, because a candidate must note the configuration's version before anything reads a setting.
     let mut candidate = client
         .as_ref()
-        .and_then(|client| Candidate::from_repeated_request(api, client, &request));
+        .and_then(|client| Candidate::from_repeated_request(app, client, &request));
     let method = request.method().clone();
     let accept = request.headers().get(header::ACCEPT).cloned();
-    let limit = api.app.config.limits.max_request_id_length;
+    let limit = app.config.limits.max_request_id_length;
     let (id, refused) = match adopt_or_generate(request.headers().get(&REQUEST_ID), limit) {
         Ok(id) => (id, None),
         Err(error) => (generate_id(), Some(error)),
@@ -85,8 +86,8 @@ async fn serve_request(api: &Api, mut request: Request<Body>) -> Response {
     }
     let mut entry = AccessLogEntry::new(api.log, method.clone(), id.clone());
     entry.client = client;
-    let cors_headers = cors::cors_headers(&api.app.config.api.cors, &method, request.headers());
-    let uses_gzip = api.app.config.api.gzip;
+    let cors_headers = cors::cors_headers(&app.config.api.cors, &method, request.headers());
+    let uses_gzip = app.config.api.gzip;
     let accepts_gzip = uses_gzip && gzip::client_accepts_gzip(request.headers());
     let trace = entry.start_span(&request);
     let result = match refused {
@@ -99,10 +100,8 @@ async fn serve_request(api: &Api, mut request: Request<Body>) -> Response {
                 candidate.as_deref_mut()
             ));
             let answer = AssertUnwindSafe(trace.scope(answer));
-            match answer.catch_unwind().await {
-                Ok(result) => result,
-                Err(panic) => Err(panic_error(&api.app.metrics, panic.as_ref())),
-            }
+            let caught = answer.catch_unwind().await;
+            caught.unwrap_or_else(|panic| Err(panic_error(&app.metrics, panic.as_ref())))
         }
         Some(error) => Err(error),
     };
@@ -116,7 +115,7 @@ async fn serve_request(api: &Api, mut request: Request<Body>) -> Response {
                 project_id: project.map(str::to_owned),
                 ..Context::default()
             });
-            let encoded = gzip::compress_response(&api.app.memory, response, accepts_gzip);
+            let encoded = gzip::compress_response(&app.memory, response, accepts_gzip);
             memory::charge_to_caller(caller, encoded).await
         }
         other => other,
@@ -127,18 +126,15 @@ async fn serve_request(api: &Api, mut request: Request<Body>) -> Response {
         }
         error.render(accept.as_ref())
     });
-    let route = api
-        .app
-        .metrics
-        .route(entry.route, &method, response.status());
-    recording::record_request(&api.app, &route, entry.elapsed());
+    let route = app.metrics.route(entry.route, &method, response.status());
+    recording::record_request(app, &route, entry.elapsed());
     // Add the request ID only if there is none, so that a response relayed from another node keeps that node's ID.
     response.headers_mut().entry(REQUEST_ID).or_insert(id);
     if let Some(cors_headers) = cors_headers {
         cors_headers.apply(response.headers_mut());
     }
     if let Some(candidate) = candidate {
-        response = candidate.offer_prepared_read(api, &entry, response);
+        response = candidate.offer_prepared_read(app, &entry, response);
     }
     entry.record_response(response)
 }
@@ -174,9 +170,10 @@ async fn handle_request(
     entry: &mut AccessLogEntry,
     candidate: Option<&mut Candidate>,
 ) -> ApiResult {
+    let app = &api.app;
     framing::check(&request)?;
-    cors::check_origin(&api.app.config.api, request.method(), request.headers())?;
-    let temp_url_config = &api.app.config.api.temp_urls;
+    cors::check_origin(&app.config.api, request.method(), request.headers())?;
+    let temp_url_config = &app.config.api.temp_urls;
     let temp_url = temp_urls::requested_image(temp_url_config, request.method(), request.uri());
     if let Some(id) = temp_url {
         entry.route = temp_urls::ROUTE;
@@ -204,8 +201,8 @@ async fn handle_request(
         }
         let client = entry.client.as_ref().map(Client::address);
         let (method, headers) = (request.method(), request.headers());
-        let config = &api.app.config.api;
-        let failure = healthcheck::unhealthy_reason(&api.app);
+        let config = &app.config.api;
+        let failure = healthcheck::unhealthy_reason(app);
         return healthcheck::handle_healthcheck(method, headers, client, config, failure).await;
     }
     if path == openapi::PATH {
@@ -216,7 +213,7 @@ async fn handle_request(
             _ => Err(ApiError::method_not_allowed("GET")),
         };
     }
-    let cache_api = api.app.config.cache.api;
+    let cache_api = app.config.cache.api;
     let offer = OfferedVersions { cache_api };
     let negotiated = versions::negotiate_version(&path, request.headers(), offer);
     let resource = match &negotiated {
@@ -235,12 +232,12 @@ async fn handle_request(
     if options {
         let mut response = Response::new(Body::empty());
         if has_flag(Flag::ImageFile) {
-            let limits = resumable::new_upload_limits(&api.app.config);
+            let limits = resumable::new_upload_limits(&app.config);
             response.headers_mut().insert(resumable::LIMIT, limits);
         }
         return Ok(response);
     }
-    let cluster = api.app.cluster.as_ref();
+    let cluster = app.cluster.as_ref();
     if resource.is_some() && cluster.is_some_and(|cluster| cluster.has_lost_data_dir()) {
         let error = "This node appears to have lost its data directory: it started empty, but \
                      its former cluster still contacts it. Use another node until this one has \
@@ -249,7 +246,7 @@ async fn handle_request(
     }
     match negotiated {
         Negotiated::Versions(status) => {
-            let base = api.app.base_url(request.headers());
+            let base = app.base_url(request.headers());
             return Ok(versions::versions_response(status, &base, offer));
         }
         Negotiated::Root => {
@@ -259,11 +256,11 @@ async fn handle_request(
     }
     if has_flag(Flag::Download) && request.method() == Method::GET {
         // Shed load before doing any expensive work.
-        let max_delay = api.app.config.limits.max_lateness;
-        if api.app.overload.should_reject(max_delay)
+        let max_delay = app.config.limits.max_lateness;
+        if app.overload.should_reject(max_delay)
             && !(has_flag(Flag::ImageFile) && range::is_small(request.headers()))
         {
-            api.app.metrics.refuse_download("overload");
+            app.metrics.refuse_download("overload");
             return Err(ApiError::busy("requests"));
         }
         let chunks = Arc::new(ChunkUse::new(entry.id.clone()));
@@ -278,18 +275,15 @@ async fn handle_request(
     let is_upload = matches!(*call.method, Method::PUT | Method::PATCH)
         && resource.is_some_and(Resource::accepts_image_data);
     let authenticated = match temp_url {
-        Some(_) => Ok(Arc::new(temp_urls::context(
-            temp_url_config,
-            &api.app.policy,
-        ))),
-        None => caller::authenticate_caller(&api.app, resource, &call).await,
+        Some(_) => Ok(Arc::new(temp_urls::context(temp_url_config, &app.policy))),
+        None => caller::authenticate_caller(app, resource, &call).await,
     };
     let context = match authenticated {
         Err(error) if is_upload => {
             let expects_continue = request.headers().contains_key(header::EXPECT);
             let body = request.into_body();
             let anonymous = Context::default();
-            return reject_unread_body(&api.app, &anonymous, error, body, expects_continue);
+            return reject_unread_body(app, &anonymous, error, body, expects_continue);
         }
         other => other?,
     };

@@ -47,6 +47,32 @@ pub struct AccessLogEntry {
     span: Span,
 }
 
+/// The fields of an [`AccessLogEntry`] that a prepared read takes over from the request that it repeats.
+#[doc(hidden)]
+pub struct AccessLogTemplate {
+    log: &'static AccessLog,
+    route: &'static str,
+    caller: Option<Arc<dyn Principal>>,
+    image: Option<ImageId>,
+}
+
+impl AccessLogTemplate {
+    /// Starts the entry of a repetition, like [`AccessLogEntry::begin_if_recorded`].
+    #[inline]
+    pub fn begin_entry(
+        &self,
+        started: Instant,
+        request: &Request<()>,
+        id: &HeaderValue,
+    ) -> Option<AccessLogEntry> {
+        let mut entry = AccessLogEntry::begin_if_recorded(started, self.log, request, id)?;
+        entry.route = self.route;
+        entry.caller = self.caller.clone();
+        entry.image = self.image;
+        Some(entry)
+    }
+}
+
 impl AccessLogEntry {
     /// Starts the log line for a request that has just arrived.
     pub fn new(log: &'static AccessLog, method: Method, id: HeaderValue) -> Self {
@@ -84,6 +110,17 @@ impl AccessLogEntry {
         let mut entry = Self::new(log, request.method().clone(), id.clone());
         (entry.started, entry.span) = (started, span);
         Some(entry)
+    }
+
+    /// Returns the fields that repetitions of this request share.
+    #[doc(hidden)]
+    pub fn template(&self) -> AccessLogTemplate {
+        AccessLogTemplate {
+            log: self.log,
+            route: self.route,
+            caller: self.caller.clone(),
+            image: self.image,
+        }
     }
 
     /// Records a response whose whole body is handed to the connection at once.

@@ -28,7 +28,7 @@ use self::{
 use crate::{
     authorize::ReadGrant,
     images::{image_view, last_use},
-    service::Api,
+    state::ApiState,
     transfer::cache_status,
 };
 
@@ -63,14 +63,13 @@ pub(crate) struct Candidate {
 impl Candidate {
     /// Returns `None` unless the connection is repeating a show or a range request that could be prepared.
     pub(crate) fn from_repeated_request(
-        api: &Api,
+        app: &ApiState,
         client: &Client,
         request: &Request<Body>,
     ) -> Option<Box<Self>> {
         if !client.count_repetition(request) {
             return None;
         }
-        let app = &api.app;
         let headers = request.headers();
         let rest = request.uri().path().strip_prefix("/v2/images/")?;
         let file = rest.strip_suffix("/file");
@@ -98,12 +97,12 @@ impl Candidate {
     /// Offers the connection a prepared read, if the finished response can be repeated.
     pub(crate) fn offer_prepared_read(
         self,
-        api: &Api,
+        app: &Arc<ApiState>,
         entry: &AccessLogEntry,
         response: Response,
     ) -> Response {
         let request = self.request.clone();
-        match (&entry.client, self.prepare_read(api, entry, &response)) {
+        match (&entry.client, self.prepare_read(app, entry, &response)) {
             (Some(client), Some(reads)) => client.offer(Box::new(reads), &request, response),
             _ => response,
         }
@@ -111,11 +110,10 @@ impl Candidate {
 
     fn prepare_read(
         self,
-        api: &Api,
+        app: &Arc<ApiState>,
         entry: &AccessLogEntry,
         response: &Response,
     ) -> Option<PreparedImageRead> {
-        let app = &api.app;
         let headers = response.headers();
         let (context, grant) = self.granted?;
         let image = &grant.image;
@@ -179,8 +177,7 @@ impl Candidate {
                 .metrics
                 .route(entry.route, self.request.method(), status),
             app: Arc::clone(app),
-            log: api.log,
-            route: entry.route,
+            log: entry.template(),
             status,
             request: self.request,
             decision,

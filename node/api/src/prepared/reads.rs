@@ -5,9 +5,9 @@ use std::{io, panic::AssertUnwindSafe, pin::pin, sync::Arc, time::Instant};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use glimpse_data::{download::cached_ranges::CachedRanges, usage::last_use};
-use glimpse_host::{metrics::RouteMetrics, telemetry::AccessLog};
+use glimpse_host::metrics::RouteMetrics;
 use glimpse_http::{
-    access::AccessLogEntry,
+    access::AccessLogTemplate,
     range,
     request_id::adopt_or_generate,
     serve::prepared::{PreparedConnection, PreparedRead, ResponseParts},
@@ -21,9 +21,8 @@ use crate::{recording, state::ApiState};
 /// Everything that is the same for all repetitions of a request.
 pub(super) struct PreparedImageRead {
     pub(super) app: Arc<ApiState>,
-    pub(super) log: &'static AccessLog,
+    pub(super) log: AccessLogTemplate,
     pub(super) request: Request<()>,
-    pub(super) route: &'static str,
     pub(super) status: StatusCode,
     pub(super) metrics: RouteMetrics,
     pub(super) decision: Decision,
@@ -96,11 +95,8 @@ impl PreparedImageRead {
                         break;
                     };
                     pieces = read;
-                    (
-                        pieces.each_ref(),
-                        Some((part, ranges.length())),
-                        Some(chunks),
-                    )
+                    let content_range = (part, ranges.length());
+                    (pieces.each_ref(), Some(content_range), Some(chunks))
                 }
             };
             if self.is_use {
@@ -111,13 +107,9 @@ impl PreparedImageRead {
             if let Some(token) = &self.decision.token {
                 token.count_hit();
             }
-            let mut entry =
-                AccessLogEntry::begin_if_recorded(started, self.log, &self.request, &id);
+            let mut entry = self.log.begin_entry(started, &self.request, &id);
             if let Some(entry) = &mut entry {
-                entry.route = self.route;
                 entry.client = Some(connection.client().clone());
-                entry.caller = Some(self.decision.context.clone());
-                entry.image = Some(self.decision.grant.image.id);
                 entry.chunks = chunks;
                 let bytes = body.iter().map(|piece| piece.len() as u64).sum();
                 entry.record_whole_response(self.status, bytes);
