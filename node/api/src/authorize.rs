@@ -87,7 +87,7 @@ pub(crate) async fn find_allowed_image(
     rule: &str,
 ) -> ApiResult<Arc<Image>> {
     let image = find_current_image(app, context, id).await?;
-    check_policy(&app.policy, rule, context, &image)?;
+    check_policy(app, rule, context, &image)?;
     Ok(image)
 }
 
@@ -104,14 +104,15 @@ pub(crate) fn policy_allows(policy: &Policy, rule: &str, context: &Context, imag
     image::allows(policy, rule, context, image, is_member(context, image))
 }
 
-/// Checks that the policy allows `rule` on an image that the caller can see, and returns the denial otherwise.
+/// Checks that the policy allows `rule` on an image that the caller can see.
 pub(crate) fn check_policy(
-    policy: &Policy,
+    app: &ApiState,
     rule: &str,
     context: &Context,
     image: &Image,
-) -> Result<(), Denied> {
-    image::check(policy, rule, context, image, is_member(context, image))
+) -> ApiResult<()> {
+    let is_member = is_member(context, image);
+    Ok(image::check(&app.policy, rule, context, image, is_member)?)
 }
 
 /// Returns whether the caller may see the `direct_url` and `locations` fields of an image that is visible to it.

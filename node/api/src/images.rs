@@ -38,7 +38,7 @@ use glimpse_registry::{
     image::{Attributes, Image, ImageId, Visibility},
     outcome::Rejection,
 };
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode};
 use serde_json::{Map, Value};
 
 use crate::{
@@ -49,7 +49,6 @@ use crate::{
     discovery::info,
     images::{
         last_use::UseListing,
-        location_access::LocationAuthorizer,
         location_patch::{LocationChange, LocationPatcher},
         patch::Change,
     },
@@ -276,12 +275,7 @@ pub(crate) async fn show_image(
 
 /// Applies all access rules for showing an image that is visible to the caller. Prepared reads run it too.
 fn check_show_access(app: &ApiState, context: &Context, image: &Image) -> ApiResult<()> {
-    Ok(authorize::check_policy(
-        &app.policy,
-        "get_image",
-        context,
-        image,
-    )?)
+    authorize::check_policy(app, "get_image", context, image)
 }
 
 /// `PATCH /v2/images/{id}`. Applies the patch to the record as read, and retries on a version conflict so that no
@@ -302,16 +296,14 @@ pub(crate) async fn update_image(
         return image_response_with_etag(app, context, &image, app.memory.reservation());
     }
     let mut queued = None;
-    let mut patcher = LocationPatcher::new(context);
+    let mut patcher = LocationPatcher::new(app, context);
     for _ in 0..MAX_ATTEMPTS {
         // Try this node's copy of the record first, since it is almost always current. If it is stale, the write fails
         // with a version conflict, by which time this node has the newer record. A client error may also be caused by
         // stale data, so in that case repeat the checks after an up-to-date read.
         let mut prepared = None;
         if let Some(image) = authorize::find_local_image(app, context, id) {
-            match authorize_and_apply_patch(app, context, &headers, &image, &changes, &mut patcher)
-                .await
-            {
+            match authorize_and_apply_patch(&headers, &image, &changes, &mut patcher).await {
                 Ok(changed) => prepared = Some((image, changed)),
                 Err(error) if error.status.is_server_error() => return Err(error),
                 Err(_) => {}
@@ -321,15 +313,8 @@ pub(crate) async fn update_image(
             Some(prepared) => prepared,
             None => {
                 let image = authorize::find_current_image(app, context, id).await?;
-                let changed = authorize_and_apply_patch(
-                    app,
-                    context,
-                    &headers,
-                    &image,
-                    &changes,
-                    &mut patcher,
-                )
-                .await?;
+                let changed =
+                    authorize_and_apply_patch(&headers, &image, &changes, &mut patcher).await?;
                 (image, changed)
             }
         };
@@ -372,7 +357,6 @@ fn authorize_change(
     image: &Image,
     change: &Change,
 ) -> ApiResult<()> {
-    let policy = &app.policy;
     match change.name() {
         "locations" => {
             let is_removal = matches!(change, Change::Locations(LocationChange::Remove(_)));
@@ -381,7 +365,7 @@ fn authorize_change(
             } else {
                 "set_image_location"
             };
-            return Ok(authorize::check_policy(policy, rule, context, image)?);
+            return authorize::check_policy(app, rule, context, image);
         }
         "owner" if !context.is_admin && !matches!(change, Change::Remove { .. }) => {
             return Err(ApiError::forbidden("Owner can't be updated by non admin."));
@@ -389,17 +373,12 @@ fn authorize_change(
         "visibility" => {
             let wanted = change.value().and_then(Value::as_str);
             if let Some(wanted) = wanted.and_then(Visibility::parse) {
-                authorize::authorize_visibility_change(policy, context, image, wanted)?;
+                authorize::authorize_visibility_change(&app.policy, context, image, wanted)?;
             }
         }
         _ => {}
     }
-    Ok(authorize::check_policy(
-        policy,
-        "modify_image",
-        context,
-        image,
-    )?)
+    authorize::check_policy(app, "modify_image", context, image)
 }
 
 /// `DELETE /v2/images/{id}`
@@ -418,9 +397,7 @@ pub(crate) async fn delete_image(
             glimpse_data::stores::objects::refuse_cloned(app, &image.locations).await?;
         }
         if !conditional && let Some(host) = stage_host::find_stage_host(app, &image, headers) {
-            let request = (Method::DELETE, "");
-            let forwarded =
-                stage_host::forward_to_stage_host(app, (host, &image), request, headers, None);
+            let forwarded = stage_host::forward_to_stage_host(app, host, &image, headers, None);
             match Box::pin(forwarded).await {
                 Ok(done) => return Ok(done),
                 Err(error) => tracing::warn!(
@@ -472,13 +449,12 @@ pub(crate) async fn delete_image(
 /// Authorizes `changes` and applies them to a copy of the image's attributes and its `ImageData` (locations, size and
 /// hashes). Also reserves memory for the response.
 async fn authorize_and_apply_patch(
-    app: &ApiState,
-    context: &Context,
     headers: &HeaderMap,
     image: &Image,
     changes: &[Change],
     patcher: &mut LocationPatcher<'_>,
 ) -> ApiResult<(Attributes, ImageData, MemoryReservation)> {
+    let LocationPatcher { app, context, .. } = *patcher;
     if let Some(first) = changes.first() {
         // Authorize before evaluating preconditions, so that an unauthorized caller cannot learn whether the image has
         // changed (RFC 9110 13.2.1).
@@ -498,10 +474,7 @@ async fn authorize_and_apply_patch(
             // Check the location quota first, because applying the change asks a store for each new location's size.
             let now = data.locations.len();
             attribute::check_locations(now, change.count_after(now), &app.config.limits)?;
-            let authorizer = LocationAuthorizer::new(context, image);
-            patcher
-                .apply_change(app, authorizer, change, &mut data)
-                .await?;
+            patcher.apply_change(image, change, &mut data).await?;
             continue;
         }
         protection::authorize_property_change(&app.policy, context, &attributes, change)?;
@@ -513,7 +486,7 @@ async fn authorize_and_apply_patch(
     attribute::check_locations(image.locations.len(), data.locations.len(), limits)?;
     if data.status != image.status {
         let disk_format = attributes.disk_format.as_deref();
-        patcher.reject_truncated(app, disk_format, &data).await?;
+        patcher.reject_truncated(disk_format, &data).await?;
     }
     let reserved = reserve_response_memory(app, &attributes)?;
     Ok((attributes, data, reserved))

@@ -18,7 +18,7 @@ use crate::{
     routes::call_handler,
     service::Api,
     shares,
-    transfer::chunks::{continuation, continuation_keys, tickets},
+    transfer::chunks::{continuation, continuation_keys::rotate_continuation_keys, tickets},
 };
 
 /// Checks an authenticated request's resource, method and body, and passes the request to its handler. A handler whose
@@ -54,11 +54,7 @@ pub(crate) async fn route_request(
         Box::pin(tickets::ensure_ticket_key(&app.registry, &api.edges)).await;
     }
     if resource.has_flag(Flag::ImageFile) && continuation::is_continuation_requested(app, headers) {
-        Box::pin(continuation_keys::rotate_continuation_keys(
-            &app.registry,
-            &api.edges,
-        ))
-        .await;
+        Box::pin(rotate_continuation_keys(&app.registry, &api.edges)).await;
     }
     if app.stores.has_multi_tenant()
         && (method != Method::GET || resource.has_flag(Flag::NeedsTrust))

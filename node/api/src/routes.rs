@@ -27,7 +27,11 @@ use crate::{
     resource::{Authentication, BodyRule, Effect, Flag, MethodRules, Resource, Route},
     service::Api,
     tasks,
-    transfer::{chunks, image_data, resumable},
+    transfer::{
+        chunks,
+        image_data::{self, UploadTarget},
+        resumable,
+    },
 };
 
 /// Expands a path segment to its `text` in a template, or to a pattern that `matches` it or also `binds` its parameter.
@@ -128,7 +132,7 @@ routes! {
         DELETE: Refused => resumable::handle_resumable_request(app, caller, id, upload, request),
     }
     images/{id}/glimpse/v1/manifest: Token [ChunkApi, NeedsTrust] {
-        GET: Refused => chunks::serve_image_manifest(app, caller, id, Some(query)),
+        GET: Refused => chunks::serve_image_manifest(app, caller, id, query),
     }
     images/{id}/glimpse/v1/delta: Token [ChunkApi] {
         PUT: ImageData [Transfer] => chunks::receive_delta_upload(app, caller, id, request),
@@ -147,7 +151,9 @@ routes! {
         GET: Refused => chunks::holds::serve_held_chunks(app, &api.edges, id, &into_head(request)),
     }
     glimpse/v1/events: ByHandler [ChunkApi] { POST: Allowed => chunks::events(app, &api.edges, request) }
-    images/{id}/stage: Token { PUT: ImageData [Transfer] => image_data::stage_image_data(app, caller, id, request) }
+    images/{id}/stage: Token {
+        PUT: ImageData [Transfer] => image_data::receive_upload(app, caller, id, request, UploadTarget::Staging),
+    }
     images/{id}/import: Token { POST: Allowed [Transfer] => import::start_import(app, caller, id, request) }
     images/{id}/tasks: Token { GET: Refused => tasks::list_image_tasks(app, caller, id) }
     images/{id}/locations: Token {

@@ -251,11 +251,10 @@ fn task_field_schemas() -> Value {
         "input": nullable_field_schema("object", "The parameters required by task, JSON blob"),
         "result": nullable_field_schema("object", "The result of current task, JSON blob"),
         "owner": typed_field_schema("string", "An identifier for the owner of this task"),
-        "message": {
-            "description": "Human-readable informative message only included when appropriate \
-                            (usually on failure)",
-            "type": "string",
-        },
+        "message": typed_field_schema(
+            "string",
+            "Human-readable informative message only included when appropriate (usually on failure)",
+        ),
         "image_id": typed_field_schema("string", "Image associated with the task"),
         "request_id": typed_field_schema("string", "Human-readable informative request-id"),
         "user_id": typed_field_schema("string", "User associated with the task"),

@@ -71,11 +71,11 @@ pub(crate) async fn list_tasks(app: &ApiState, context: &Context, query: &str) -
             && (query.owner.is_none() || task.made.owner == query.owner)
     })?;
     let mut page = json!({
-        "tasks": tasks.iter().map(|task| Value::Object(task_view::render_task_summary(task))).collect::<Vec<_>>(),
+        "tasks": tasks.iter().map(task_view::render_task_summary).collect::<Vec<_>>(),
         "first": page_link("/v2/tasks", &query.rest, None),
         "schema": "/v2/schemas/tasks",
     });
-    if let (Some(last), true) = (tasks.last(), tasks.len() == limit) {
+    if let Some(last) = tasks.last().filter(|_| tasks.len() == limit) {
         page["next"] = page_link("/v2/tasks", &query.rest, Some(last.id.to_string())).into();
     }
     responses::budgeted_value(app, &page)

@@ -6,10 +6,7 @@ use crate::{policy::image::Denied, signatures};
 
 impl From<crate::keystone::Error> for ApiError {
     fn from(error: crate::keystone::Error) -> Self {
-        Self {
-            cause: error.to_string(),
-            ..Self::unavailable("The identity service is unavailable. Retry later.")
-        }
+        Self::unavailable("The identity service is unavailable. Retry later.").with_cause(error)
     }
 }
 
@@ -17,10 +14,9 @@ impl From<signatures::Error> for ApiError {
     fn from(error: signatures::Error) -> Self {
         match error {
             signatures::Error::Unusable(_) => Self::bad_request(error.to_string()),
-            signatures::Error::KeyManager(cause) => Self {
-                cause: cause.to_string(),
-                ..Self::unavailable("The key manager is unavailable. Retry later.")
-            },
+            signatures::Error::KeyManager(cause) => {
+                Self::unavailable("The key manager is unavailable. Retry later.").with_cause(cause)
+            }
         }
     }
 }
@@ -29,10 +25,7 @@ impl From<Denied> for ApiError {
     fn from(denied: Denied) -> Self {
         match denied {
             Denied::NotFound => Self::not_found(""),
-            Denied::Forbidden(cause) => Self {
-                cause,
-                ..Self::forbidden("")
-            },
+            Denied::Forbidden(cause) => Self::forbidden("").with_cause(cause),
         }
     }
 }

@@ -33,10 +33,8 @@ const KEPT_HEADERS: [&str; 4] = ["range", "if-range", "if-match", "if-none-match
 pub fn sign(key: &Secret, id: &str, expires: u64) -> String {
     let path = format!("/v1/AUTH_glimpse/images/{id}");
     let key = hmac::Key::new(hmac::HMAC_SHA256, key.reveal().as_bytes());
-    let signature = hex::encode(hmac::sign(
-        &key,
-        &temp_url_string_to_sign("GET", expires, &path),
-    ));
+    let text = temp_url_string_to_sign("GET", expires, &path);
+    let signature = hex::encode(hmac::sign(&key, &text));
     format!("{path}?temp_url_sig={signature}&temp_url_expires={expires}")
 }
 

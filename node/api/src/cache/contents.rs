@@ -151,20 +151,17 @@ fn merge_entries_by_image(merged: &mut Vec<Entry>, incoming: Vec<Entry>) {
     let ids = merged.iter().map(|entry| entry.image_id.clone());
     let indexes: HashMap<String, usize> = ids.zip(0..).collect();
     for entry in incoming {
-        match indexes
-            .get(&entry.image_id)
-            .and_then(|at| merged.get_mut(*at))
-        {
-            None => merged.push(entry),
-            Some(known) => {
-                known.hits = known.hits.saturating_add(entry.hits);
-                known.last_accessed = known.last_accessed.max(entry.last_accessed);
-                known.last_modified = known.last_modified.max(entry.last_modified);
-                known.chunks_cached = known.chunks_cached.max(entry.chunks_cached);
-                known.pinned |= entry.pinned;
-                known.nodes.extend(entry.nodes);
-            }
-        }
+        let Some(&index) = indexes.get(&entry.image_id) else {
+            merged.push(entry);
+            continue;
+        };
+        let known = &mut merged[index];
+        known.hits = known.hits.saturating_add(entry.hits);
+        known.last_accessed = known.last_accessed.max(entry.last_accessed);
+        known.last_modified = known.last_modified.max(entry.last_modified);
+        known.chunks_cached = known.chunks_cached.max(entry.chunks_cached);
+        known.pinned |= entry.pinned;
+        known.nodes.extend(entry.nodes);
     }
 }
 

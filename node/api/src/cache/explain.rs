@@ -7,7 +7,6 @@ use glimpse_auth::Context;
 use glimpse_cluster::wire::Relayed;
 use glimpse_data::cached::{ChunkStateRun, chunk_runs};
 use glimpse_http::error::ApiError;
-use glimpse_protocol::chunk_use::ChunkRun;
 use glimpse_registry::image::ImageId;
 use http::{Method, request::Parts};
 use serde::{Deserialize, Serialize};
@@ -38,15 +37,6 @@ struct Explanation {
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
     chunks: Vec<ChunkStateRun>,
-}
-
-fn to_chunk_state_run(run: ChunkRun) -> ChunkStateRun {
-    ChunkStateRun {
-        first: run.first,
-        count: run.count,
-        state: run.way.to_owned(),
-        from: run.from,
-    }
 }
 
 pub(crate) async fn explain_chunks(
@@ -97,12 +87,12 @@ async fn explain_downloads(
         held: Some(recent.chunks.hit_count()),
         missed: recent.chunks.worst_outcome().map(|(_, missed)| missed),
         error: recent.chunks.failure(),
-        chunks: recent
-            .chunks
-            .runs()
-            .into_iter()
-            .map(to_chunk_state_run)
-            .collect(),
+        chunks: Vec::from_iter(recent.chunks.runs().into_iter().map(|run| ChunkStateRun {
+            first: run.first,
+            count: run.count,
+            state: run.way.to_owned(),
+            from: run.from,
+        })),
     });
     Ok(explanations.collect())
 }

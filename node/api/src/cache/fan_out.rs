@@ -107,23 +107,18 @@ impl PeerResponses {
     /// Returns a sentence for an error message that names the nodes that did not carry out the request, if any.
     pub(super) fn missed_nodes_message(&self) -> String {
         if self.missed.is_empty() {
-            String::new()
-        } else {
-            format!(
-                " These nodes could not be queried: {}.",
-                self.missed.join("; ")
-            )
+            return String::new();
         }
+        let nodes = self.missed.join("; ");
+        format!(" These nodes could not be queried: {nodes}.")
     }
 
     /// Builds a 200 response with `found` as JSON. A header names any nodes that did not carry out the request.
     pub(super) fn json_response(&self, app: &ApiState, found: &impl Serialize) -> ApiResult {
         let text = serde_json::to_vec(found);
         let text = text.map_err(|error| ApiError::unavailable(error.to_string()))?;
-        Ok(self.with_missed_header(responses::budgeted_json_response(
-            app.memory.reservation(),
-            text,
-        )?))
+        let response = responses::budgeted_json_response(app.memory.reservation(), text)?;
+        Ok(self.with_missed_header(response))
     }
 
     /// Adds `x-glimpse-missed-nodes` to a response if any node did not carry out the request.

@@ -267,7 +267,7 @@ async fn resolve_evictable_image_id(
     let view = app.registry.read().await?;
     let found = authorize::find_visible_image(&view, context, id);
     match &found {
-        Ok(image) => authorize::check_policy(&app.policy, "cache_delete", context, image)?,
+        Ok(image) => authorize::check_policy(app, "cache_delete", context, image)?,
         // The cache may still track a deleted image. Reveal that only to callers who may manage the cache.
         Err(_) => check_project(&app.policy, "cache_delete", context)?,
     }

@@ -55,9 +55,9 @@ pub(crate) fn list_store_details(app: &ApiState, context: &Context) -> ApiResult
     check_project(&app.policy, "stores_info_detail", context)?;
     Ok(stores_response(configured_stores(app).map(|store| {
         let mut rendered = store_summary(app, store);
-        rendered.insert("type".into(), store.store.kind().into());
-        rendered.insert("weight".into(), store.weight.into());
-        rendered.insert("properties".into(), store_properties(app, store));
+        rendered["type"] = store.store.kind().into();
+        rendered["weight"] = store.weight.into();
+        rendered["properties"] = store_properties(app, store);
         rendered
     })))
 }
@@ -70,22 +70,20 @@ pub(crate) fn configured_stores(app: &ApiState) -> impl Iterator<Item = &NamedSt
     stores.into_iter()
 }
 
-fn stores_response(stores: impl Iterator<Item = Map<String, Value>>) -> Response {
-    let stores: Vec<Value> = stores.map(Value::Object).collect();
-    responses::json(json!({ "stores": stores }).to_string())
+fn stores_response(stores: impl Iterator<Item = Value>) -> Response {
+    responses::json(json!({ "stores": Value::from_iter(stores) }).to_string())
 }
 
-fn store_summary(app: &ApiState, store: &NamedStore) -> Map<String, Value> {
-    let mut rendered = Map::new();
-    rendered.insert("id".into(), store.name.as_str().into());
+fn store_summary(app: &ApiState, store: &NamedStore) -> Value {
+    let mut rendered = json!({"id": store.name});
     if !store.description.is_empty() {
-        rendered.insert("description".into(), store.description.as_str().into());
+        rendered["description"] = store.description.as_str().into();
     }
     if store.name == app.stores.default {
-        rendered.insert("default".into(), "true".into());
+        rendered["default"] = "true".into();
     }
     if !store.store.capabilities().writable {
-        rendered.insert("read-only".into(), "true".into());
+        rendered["read-only"] = "true".into();
     }
     rendered
 }

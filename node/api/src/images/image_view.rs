@@ -21,8 +21,8 @@ const HIDDEN_PROPERTIES: [&str; 2] = [glimpse_registry::task::STAGE_HOST, "os_gl
 /// Initial buffer capacity for a typical image record.
 pub(crate) const TYPICAL_JSON_BYTES: usize = 1024;
 
-/// Returns an upper bound on the bytes that [`write_image_json`] appends for an image with these attributes, assuming locations
-/// of typical size.
+/// Returns an upper bound on the bytes that [`write_image_json`] appends for an image with these attributes, assuming
+/// locations of typical size.
 pub(crate) fn max_image_json_bytes(attributes: &Attributes) -> usize {
     /// Allowance for the fields that have their own limits (names, tags, hashes, locations) and for JSON punctuation.
     const REST: usize = 16 << 10;
@@ -103,10 +103,7 @@ pub(crate) fn write_image_json(
         {
             continue;
         }
-        out.push(b',');
-        write_json_string(out, name);
-        out.push(b':');
-        write_optional_string(out, value.as_deref());
+        write_json_property(out, name, value.as_deref());
     }
     if let Some(import) = &image.import {
         write_import_properties(out, context, image, import);
@@ -152,16 +149,12 @@ fn write_import_properties(out: &mut Vec<u8>, context: &Context, image: &Image, 
         }
     }
     if let Some(task) = import.task {
-        out.extend_from_slice(b",\"os_glance_import_task\":");
-        write_json_string(out, &task.to_string());
+        write_json_property(out, "os_glance_import_task", Some(&task.to_string()));
     }
     if let Some(failure) = &import.failure
         && is_owner_or_admin(context, image)
     {
-        out.extend_from_slice(b",\"");
-        out.extend_from_slice(LAST_IMPORT_ERROR.as_bytes());
-        out.extend_from_slice(b"\":");
-        write_json_string(out, failure);
+        write_json_property(out, LAST_IMPORT_ERROR, Some(failure.as_str()));
     }
 }
 
@@ -225,15 +218,10 @@ pub(crate) fn write_location(out: &mut Vec<u8>, location: &Location) {
     write_json_string(out, &without_credentials(&location.url));
     out.extend_from_slice(b",\"metadata\":{\"store\":");
     write_json_string(out, &location.store);
-    for (name, value) in location
-        .metadata
-        .iter()
-        .filter(|(name, _)| *name != "store" && !is_internal(name))
-    {
-        out.push(b',');
-        write_json_string(out, name);
-        out.push(b':');
-        write_json_string(out, value);
+    for (name, value) in &location.metadata {
+        if name != "store" && !is_internal(name) {
+            write_json_property(out, name, Some(value.as_str()));
+        }
     }
     out.extend_from_slice(b"}}");
 }
@@ -285,6 +273,14 @@ fn write_escaped(out: &mut Vec<u8>, text: &str) {
             other => out.push(other),
         }
     }
+}
+
+/// Appends `,"name":value` to an open JSON object.
+fn write_json_property(out: &mut Vec<u8>, name: &str, value: Option<&str>) {
+    out.push(b',');
+    write_json_string(out, name);
+    out.push(b':');
+    write_optional_string(out, value);
 }
 
 fn write_optional_string(out: &mut Vec<u8>, text: Option<&str>) {

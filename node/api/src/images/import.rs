@@ -15,7 +15,7 @@ use glimpse_registry::{
     status::Status,
     task::{NewTask, Plan, Source, Task, TaskId, TaskKind},
 };
-use http::{HeaderMap, Method, Request, StatusCode};
+use http::{HeaderMap, Request, StatusCode};
 use serde_json::{Map, Value, json};
 
 use crate::{
@@ -61,22 +61,14 @@ pub(crate) async fn start_import(
     } else {
         "modify_image"
     };
-    authorize::check_policy(&app.policy, rule, context, &image)?;
+    authorize::check_policy(app, rule, context, &image)?;
     check_import_lock(app, &image)?;
     let Some(stores) = target_stores(app, &image, &import, &headers)? else {
         return Ok(StatusCode::ACCEPTED.into_response());
     };
     if let Some(host) = stage_host::find_stage_host(app, &image, &headers) {
         precondition::check_write_preconditions(&headers, image.version)?;
-        let request = (Method::POST, "/import");
-        return stage_host::forward_to_stage_host(
-            app,
-            (host, &image),
-            request,
-            &headers,
-            Some(&body),
-        )
-        .await;
+        return stage_host::forward_to_stage_host(app, host, &image, &headers, Some(&body)).await;
     }
     if let Source::Web { uri } = &import.source {
         check_web_download_uri(app, context, uri).await?;
@@ -106,7 +98,7 @@ pub(crate) async fn start_import(
 /// before the other checks on the image.
 async fn check_storage_limit(app: &ApiState, image: &Image) -> ApiResult<()> {
     let owner = image.attributes.owner.as_deref();
-    let (Some(owner), true) = (owner, app.config.limits.unified) else {
+    let Some(owner) = owner.filter(|_| app.config.limits.unified) else {
         return Ok(());
     };
     let Some(limit) = app.allowed(Some(owner)).await?.bytes else {
@@ -335,7 +327,9 @@ fn parse_region_source(method: &Value) -> ApiResult<Source> {
 fn parse_store_names(value: &Value) -> ApiResult<Vec<String>> {
     let bad = || ApiError::bad_request("'stores' must be a list of store names");
     let mut names: Vec<String> = Vec::new();
-    let listed = value.as_array().filter(|names| names.len() <= MAX_STORES);
+    let listed = value
+        .as_array()
+        .filter(|names| (1..=MAX_STORES).contains(&names.len()));
     for name in listed.ok_or_else(bad)? {
         let name = name
             .as_str()
@@ -345,11 +339,7 @@ fn parse_store_names(value: &Value) -> ApiResult<Vec<String>> {
             names.push(name.to_owned());
         }
     }
-    if names.is_empty() {
-        Err(bad())
-    } else {
-        Ok(names)
-    }
+    Ok(names)
 }
 
 /// Returns the recognized keys of the `method` object, checking that each is a string within the size limit.
@@ -422,18 +412,13 @@ fn check_image_importable(image: &Image, source: &Source) -> ApiResult<()> {
 /// Fails with 409 if another task holds an unexpired import lock on the image. The registry makes the final decision
 /// when the task is created.
 fn check_import_lock(app: &ApiState, image: &Image) -> ApiResult<()> {
-    let Some(holder) = image.import.as_ref().and_then(|import| import.task) else {
-        return Ok(());
-    };
-    let Some(task) = app.registry.read_local().task(holder)? else {
-        return Ok(());
-    };
-    let age = app.registry.clock().0.saturating_sub(task.updated_at.0);
-    if u128::from(age) < app.config.import.lock_timeout.as_micros() {
-        Err(Rejection::ImportLocked.into())
-    } else {
-        Ok(())
+    if let Some(holder) = image.import.as_ref().and_then(|import| import.task)
+        && let Some(task) = app.registry.read_local().task(holder)?
+        && app.registry.clock().since(task.updated_at) < app.config.import.lock_timeout
+    {
+        return Err(Rejection::ImportLocked.into());
     }
+    Ok(())
 }
 
 /// Returns the stores to import into, or `None` if there is nothing to do.

@@ -6,10 +6,7 @@ use std::cmp::Reverse;
 
 use glimpse_auth::Context;
 use glimpse_data::{snapshots, stores::named::NamedStore};
-use glimpse_registry::{
-    Error, View,
-    image::{Image, ImageId},
-};
+use glimpse_registry::{Error, View, image::Image};
 use glimpse_store::Located;
 
 use crate::state::ApiState;
@@ -27,10 +24,6 @@ pub(crate) struct LocationAuthorizer<'a> {
 impl<'a> LocationAuthorizer<'a> {
     pub(crate) fn new(context: &'a Context, image: &'a Image) -> Self {
         Self { context, image }
-    }
-
-    pub(crate) fn image_id(self) -> ImageId {
-        self.image.id
     }
 
     /// Returns whether the caller is a service, acting for itself or on behalf of a user.

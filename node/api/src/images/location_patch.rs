@@ -18,7 +18,12 @@ use glimpse_data::{
 };
 use glimpse_http::{error::ApiError, outbound::without_credentials};
 use glimpse_protocol::{attribute, hashes::Algorithm};
-use glimpse_registry::{command::ImageData, copies::is_internal, image::Location, status::Status};
+use glimpse_registry::{
+    command::ImageData,
+    copies::is_internal,
+    image::{Image, Location},
+    status::Status,
+};
 use http::StatusCode;
 use serde_json::{Map, Value};
 
@@ -131,9 +136,7 @@ impl LocationChange {
 
     /// Parses a `remove` at `position`.
     pub(crate) fn parse_remove(position: Option<&str>) -> Result<Self, BadLocation> {
-        Ok(Self::Remove(parse_location_index(
-            position.unwrap_or_default(),
-        )?))
+        parse_location_index(position.unwrap_or_default()).map(Self::Remove)
     }
 
     /// Returns the number of locations after this change, given that there are `now` before it.
@@ -206,9 +209,8 @@ impl RequestedLocation {
 fn parse_string_map(members: &Map<String, Value>) -> Option<BTreeMap<String, String>> {
     let text = |(key, value): (&String, &Value)| {
         attribute::reject_4_byte_chars(key).ok()?;
-        let value = value
-            .as_str()
-            .filter(|text| attribute::reject_4_byte_chars(text).is_ok())?;
+        let value = value.as_str()?;
+        attribute::reject_4_byte_chars(value).ok()?;
         Some((key.clone(), value.to_owned()))
     };
     members.iter().map(text).collect()
@@ -217,14 +219,16 @@ fn parse_string_map(members: &Map<String, Value>) -> Option<BTreeMap<String, Str
 /// Applies the location changes of one PATCH request. It remembers the size of the data at each new URL, so that a
 /// retry after a version conflict does not ask the store again.
 pub(crate) struct LocationPatcher<'a> {
-    caller: &'a Context,
+    pub(super) app: &'a ApiState,
+    pub(super) context: &'a Context,
     sizes: BTreeMap<String, u64>,
 }
 
 impl<'a> LocationPatcher<'a> {
-    pub(crate) fn new(caller: &'a Context) -> Self {
+    pub(crate) fn new(app: &'a ApiState, context: &'a Context) -> Self {
         Self {
-            caller,
+            app,
+            context,
             sizes: BTreeMap::new(),
         }
     }
@@ -233,12 +237,11 @@ impl<'a> LocationPatcher<'a> {
     /// size, hashes and status.
     pub(crate) async fn apply_change(
         &mut self,
-        app: &ApiState,
-        authorizer: LocationAuthorizer<'_>,
+        image: &Image,
         change: &LocationChange,
         data: &mut ImageData,
     ) -> ApiResult<()> {
-        if !app.config.api.show_multiple_locations {
+        if !self.app.config.api.show_multiple_locations {
             return Err(BadLocation::Hidden.into());
         }
         let status = data.status;
@@ -251,7 +254,7 @@ impl<'a> LocationPatcher<'a> {
         if !allowed {
             return Err(BadLocation::Status { what, status }.into());
         }
-        let algorithm = app.config.api.hashing_algorithm;
+        let algorithm = self.app.config.api.hashing_algorithm;
         match change {
             LocationChange::Remove(at) => {
                 let last = match data.locations.len() {
@@ -264,18 +267,17 @@ impl<'a> LocationPatcher<'a> {
                     return Err(BadLocation::Position.into());
                 }
                 let removed = [data.locations.remove(at)];
-                objects::refuse_cloned(app, &removed)
+                objects::refuse_cloned(self.app, &removed)
                     .await
                     .map_err(|_| BadLocation::InUse)?;
-                proof::prove_before_removal(&app.stores, data.size, &data.locations, &removed[0])
+                let stores = &self.app.stores;
+                proof::prove_before_removal(stores, data.size, &data.locations, &removed[0])
                     .await
                     .map_err(BadLocation::from)?;
             }
             LocationChange::Add(at, wanted) => {
                 apply_validation_data(data, std::slice::from_ref(wanted), algorithm)?;
-                let location = self
-                    .validate_new_location(app, authorizer, wanted, data)
-                    .await?;
+                let location = self.validate_new_location(image, wanted, data).await?;
                 let end = data.locations.len();
                 data.locations
                     .insert(at.map_or(end, |at| at.min(end)), location);
@@ -284,9 +286,7 @@ impl<'a> LocationPatcher<'a> {
                 apply_validation_data(data, wanted, algorithm)?;
                 if data.locations.is_empty() {
                     for wanted in wanted {
-                        let location = self
-                            .validate_new_location(app, authorizer, wanted, data)
-                            .await?;
+                        let location = self.validate_new_location(image, wanted, data).await?;
                         data.locations.push(location);
                     }
                 } else {
@@ -302,35 +302,34 @@ impl<'a> LocationPatcher<'a> {
     /// first one stands for the others. The reads count as a name lookup, as in [`Self::query_size`].
     pub(crate) async fn reject_truncated(
         &self,
-        app: &ApiState,
         disk_format: Option<&str>,
         data: &ImageData,
     ) -> ApiResult<()> {
         if external::needs_length_check(disk_format)
             && let Some(size) = data.size
             && let Some(location) = data.locations.first()
-            && let Some(store) = app.stores.get(&location.store).cloned()
+            && let Some(store) = self.app.stores.get(&location.store).cloned()
         {
             let url = location.url.clone();
             let check = async move { external::check_length(&store, &url, size).await };
-            shares::run_url_check_with_permit(app, self.caller, check)
+            shares::run_url_check_with_permit(self.app, self.context, check)
                 .await?
-                .map_err(|refused| ApiError::new(StatusCode::BAD_REQUEST, refused.to_string()))?;
+                .map_err(|refused| ApiError::bad_request(refused.to_string()))?;
         }
         Ok(())
     }
 
     /// Asks a store for the size of the data at `url`. If the caller chooses the host, the whole query counts as one of
     /// the project's name lookups, because each redirect needs another.
-    async fn query_size(&self, app: &ApiState, store: &NamedStore, url: &str) -> ApiResult<u64> {
+    async fn query_size(&self, store: &NamedStore, url: &str) -> ApiResult<u64> {
         let size = if store.store.capabilities().one_server {
-            external::size_at(app, store, url).await
+            external::size_at(self.app, store, url).await
         } else {
-            let plane = Arc::clone(&app.plane);
+            let plane = Arc::clone(&self.app.plane);
             let store = store.clone();
             let url = url.to_owned();
             let query = async move { external::size_at(&plane, &store, &url).await };
-            shares::run_url_check_with_permit(app, self.caller, query).await?
+            shares::run_url_check_with_permit(self.app, self.context, query).await?
         };
         Ok(size.ok_or(BadLocation::Invalid)?)
     }
@@ -338,12 +337,12 @@ impl<'a> LocationPatcher<'a> {
     /// Validates a new location. It must not be a duplicate or in use, and its data must match the image's size.
     async fn validate_new_location(
         &mut self,
-        app: &ApiState,
-        authorizer: LocationAuthorizer<'_>,
+        image: &Image,
         wanted: &RequestedLocation,
         data: &mut ImageData,
     ) -> ApiResult<Location> {
-        let found = authorizer.find_store(app, &wanted.url, wanted.metadata.get("store"));
+        let authorizer = LocationAuthorizer::new(self.context, image);
+        let found = authorizer.find_store(self.app, &wanted.url, wanted.metadata.get("store"));
         let url = found.as_ref().map_or(&wanted.url, |(_, url)| url);
         if data.locations.iter().any(|location| location.url == *url) {
             return Err(BadLocation::Duplicate.into());
@@ -355,15 +354,15 @@ impl<'a> LocationPatcher<'a> {
         if is_in_store && store.store.capabilities().writable {
             return Err(BadLocation::Duplicate.into());
         }
-        let view = app.registry.read_local();
-        let is_taken = references::is_taken(&view, store, url, authorizer.image_id()).await;
+        let view = self.app.registry.read_local();
+        let is_taken = references::is_taken(&view, store, url, image.id).await;
         drop(view);
         if is_taken.map_err(|_| BadLocation::Invalid)? {
             return Err(BadLocation::InUse.into());
         }
         let size = match self.sizes.get(url) {
             Some(size) => *size,
-            None => self.query_size(app, store, url).await?,
+            None => self.query_size(store, url).await?,
         };
         self.sizes.insert(url.clone(), size);
         if data.size.is_some_and(|known| known != size) {

@@ -69,7 +69,7 @@ pub(crate) async fn add_location(
             image.status.as_str()
         )));
     }
-    authorize::check_policy(&app.policy, "add_image_location", context, &image)?;
+    authorize::check_policy(app, "add_image_location", context, &image)?;
     let authorizer = LocationAuthorizer::new(context, &image);
     let found = authorizer.find_store(app, url, None);
     if !authorizer.is_service() && found.is_none() {
@@ -174,7 +174,7 @@ pub(crate) async fn remove_from_store(
     }
     for _ in 0..images::MAX_ATTEMPTS {
         let image = authorize::find_allowed_image(app, context, id, "get_image_location").await?;
-        authorize::check_policy(&app.policy, "delete_image_location", context, &image)?;
+        authorize::check_policy(app, "delete_image_location", context, &image)?;
         precondition::registry_with_if_match(&app.registry, headers, &image)?;
         if image.status != Status::Active {
             return Err(ApiError::conflict(

@@ -32,7 +32,7 @@ pub(crate) async fn list_members(app: &ApiState, context: &Context, id: &str) ->
     let view = app.registry.read().await?;
     let image = authorize::find_visible_image(&view, context, id)?;
     require_shared_image(app, context, &image)?;
-    authorize::check_policy(&app.policy, "get_members", context, &image)?;
+    authorize::check_policy(app, "get_members", context, &image)?;
     let members = view.members(image.id)?;
     let mut out = Vec::with_capacity(64 + members.len() * 256);
     out.extend_from_slice(b"{\"members\":[");
@@ -65,7 +65,7 @@ pub(crate) async fn add_member(
     attribute::reject_4_byte_chars(&member)?;
     let image = authorize::find_current_image(app, context, id).await?;
     require_shared_image(app, context, &image)?;
-    authorize::check_policy(&app.policy, "add_member", context, &image)?;
+    authorize::check_policy(app, "add_member", context, &image)?;
     let quota = app.config.limits.image_member_quota;
     let added = precondition::registry_with_if_match(&app.registry, &headers, &image)?
         .add_member(image.id, member.clone(), quota)
@@ -152,7 +152,7 @@ async fn find_image_with_member(
     let image = authorize::find_visible_image(&view, context, id)?;
     require_shared_image(app, context, &image)?;
     // Like Glance, return 403 before looking up the member, so that the response does not reveal whether it exists.
-    authorize::check_policy(&app.policy, "get_member", context, &image)?;
+    authorize::check_policy(app, "get_member", context, &image)?;
     find_visible_member(app, context, &view, &image, member)?;
     Ok(image)
 }
@@ -164,17 +164,15 @@ fn find_visible_member(
     image: &Image,
     member: &str,
 ) -> ApiResult<Member> {
-    let found = if may_see_member(app, context, image, member) {
-        view.member(image.id, member)?
-    } else {
-        None
-    };
-    found.ok_or_else(|| {
-        ApiError::not_found(format!(
-            "{member} not found in the member list of the image {}.",
-            image.id
-        ))
-    })
+    if may_see_member(app, context, image, member)
+        && let Some(found) = view.member(image.id, member)?
+    {
+        return Ok(found);
+    }
+    Err(ApiError::not_found(format!(
+        "{member} not found in the member list of the image {}.",
+        image.id
+    )))
 }
 
 /// Returns whether the caller may see this member of the image. The owner and admins see all members, and any other
@@ -186,7 +184,7 @@ fn may_see_member(app: &ApiState, context: &Context, image: &Image, member: &str
 /// Fails with 403 unless the image is shared. `get_image` is checked first, so that the error reveals nothing about an
 /// image that the caller may not see.
 fn require_shared_image(app: &ApiState, context: &Context, image: &Image) -> ApiResult<()> {
-    authorize::check_policy(&app.policy, "get_image", context, image)?;
+    authorize::check_policy(app, "get_image", context, image)?;
     if image.attributes.visibility == Visibility::Shared {
         Ok(())
     } else {

@@ -35,17 +35,18 @@ pub(crate) fn find_stage_host<'i>(
     host.filter(|host| !is_loop && !host.is_empty())
 }
 
-/// Forwards a request for `/v2/images/{id}{rest}` to the Glance worker at `host`, and returns its response status.
+/// Forwards the import request `import`, or else the image's deletion, to the Glance worker at `host`, and returns its
+/// response status.
 ///
 /// # Errors
 /// 504 if the worker does not respond within the `outbound` timeouts, or the worker's own status if it rejects the
 /// request.
 pub(crate) async fn forward_to_stage_host(
     app: &ApiState,
-    (host, image): (&str, &Image),
-    (method, rest): (Method, &str),
+    host: &str,
+    image: &Image,
     headers: &HeaderMap,
-    body: Option<&Value>,
+    import: Option<&Value>,
 ) -> ApiResult {
     let unavailable = |cause: String| {
         ApiError::new(StatusCode::GATEWAY_TIMEOUT, "Stage host is unavailable").with_cause(cause)
@@ -72,25 +73,24 @@ pub(crate) async fn forward_to_stage_host(
     let forwarded: HeaderMap = forwarded
         .map(|(name, value)| (name.clone(), value.clone()))
         .collect();
+    let path = format!("/v2/images/{}", image.id);
     let make = || {
-        let request = transport.request(method.clone(), &format!("/v2/images/{}{rest}", image.id));
-        let request = request.headers(forwarded.clone()).header(header::VIA, VIA);
-        let request = request.timeout(limits.connect_timeout + limits.idle_timeout);
-        match body {
-            Some(body) => request
+        let request = match import {
+            Some(body) => transport
+                .request(Method::POST, &format!("{path}/import"))
                 .header(header::CONTENT_TYPE, "application/json")
                 .body(body.to_string()),
-            None => request,
-        }
+            None => transport.request(Method::DELETE, &path),
+        };
+        let request = request.headers(forwarded.clone()).header(header::VIA, VIA);
+        request.timeout(limits.connect_timeout + limits.idle_timeout)
     };
     let reply = transport.call(make).await;
     let reply = reply.map_err(|cause| unavailable(cause.to_string()))?;
     let status = reply.status;
-    match status.is_success() {
-        true => Ok((status, Body::empty()).into_response()),
-        false if status.as_u16() >= 400 => {
-            Err(ApiError::new(status, "The stage host rejected the request"))
-        }
-        false => Err(unavailable(format!("the stage host returned {status}"))),
+    match status.as_u16() {
+        200..300 => Ok((status, Body::empty()).into_response()),
+        400.. => Err(ApiError::new(status, "The stage host rejected the request")),
+        _ => Err(unavailable(format!("the stage host returned {status}"))),
     }
 }

@@ -79,6 +79,7 @@ pub(crate) struct Definitions<'a> {
     context: &'a Context,
     namespace: &'a str,
     kind: Kind,
+    rules: KindRules,
 }
 
 impl<'a> Definitions<'a> {
@@ -93,13 +94,14 @@ impl<'a> Definitions<'a> {
             context,
             namespace,
             kind,
+            rules: policy_rules_for_kind(kind),
         }
     }
 
     /// `GET .../{part}`
     pub(crate) async fn list_definitions(&self, query: &str) -> ApiResult {
         let kind = self.kind;
-        let rules = policy_rules_for_kind(self.kind);
+        let rules = &self.rules;
         let listing = match kind {
             Kind::Tag => Some(Listing::for_tags(query)?),
             // The query is validated but otherwise ignored: all objects are returned.
@@ -127,9 +129,7 @@ impl<'a> Definitions<'a> {
     /// `POST .../{part}` for every kind except tags.
     pub(crate) async fn add_definition(&self, request: Request<Body>) -> ApiResult {
         let definition = bodies::parse_definition(self.app, request, self.kind).await?;
-        let (_, namespace) = self
-            .find_allowed_namespace(policy_rules_for_kind(self.kind).add)
-            .await?;
+        let (_, namespace) = self.find_allowed_namespace(self.rules.add).await?;
         self.create_definition(&namespace, "", definition).await
     }
 
@@ -171,9 +171,7 @@ impl<'a> Definitions<'a> {
         let resource_type = query.iter().rev().find(|(name, value)| {
             kind == Kind::Property && name == "resource_type" && !value.is_empty()
         });
-        let (view, namespace) = self
-            .find_allowed_namespace(policy_rules_for_kind(kind).get)
-            .await?;
+        let (view, namespace) = self.find_allowed_namespace(self.rules.get).await?;
         let mut wanted = item;
         if let Some((_, name)) = resource_type {
             check_namespace_policy(app, "get_metadef_resource_type", self.context, &namespace)?;
@@ -199,9 +197,7 @@ impl<'a> Definitions<'a> {
     pub(crate) async fn update(&self, item: &str, request: Request<Body>) -> ApiResult {
         let headers = request.headers().clone();
         let definition = bodies::parse_definition(self.app, request, self.kind).await?;
-        let (view, namespace) = self
-            .find_allowed_namespace(policy_rules_for_kind(self.kind).modify)
-            .await?;
+        let (view, namespace) = self.find_allowed_namespace(self.rules.modify).await?;
         let found = find_definition(&view, &namespace, self.kind, item)?;
         let command = MetadefCommand::UpdateDefinition {
             id: namespace.id,
@@ -215,9 +211,7 @@ impl<'a> Definitions<'a> {
 
     /// `DELETE .../{part}/{name}`
     pub(crate) async fn remove(&self, item: &str, headers: &HeaderMap) -> ApiResult {
-        let (view, namespace) = self
-            .find_allowed_namespace(policy_rules_for_kind(self.kind).remove)
-            .await?;
+        let (view, namespace) = self.find_allowed_namespace(self.rules.remove).await?;
         let found = find_definition(&view, &namespace, self.kind, item)?;
         let command = MetadefCommand::RemoveDefinition {
             id: namespace.id,
@@ -294,7 +288,7 @@ impl<'a> Definitions<'a> {
         if let Rejected(Rejection::DefinitionExists { name }) = error {
             return ApiError::conflict(format!(
                 "A {} with name={name} already exists in namespace={namespace}.",
-                policy_rules_for_kind(self.kind).label
+                self.rules.label
             ));
         }
         map_registry_error(error, namespace)
@@ -347,8 +341,6 @@ fn render_definition(namespace: &Namespace, kind: Kind, definition: &Definition)
 }
 
 fn definition_not_found(kind: Kind, name: &str) -> ApiError {
-    ApiError::not_found(format!(
-        "Could not find {} {name}",
-        policy_rules_for_kind(kind).label
-    ))
+    let label = policy_rules_for_kind(kind).label;
+    ApiError::not_found(format!("Could not find {label} {name}"))
 }

@@ -66,13 +66,12 @@ pub(super) fn object_json(parent: &Namespace, definition: &Definition, prefix: &
 fn add_object_metadata(
     parent: &Namespace,
     definition: &Definition,
-    mut rendered: Map<String, Value>,
+    body: Map<String, Value>,
 ) -> Value {
-    insert_name_and_times(&mut rendered, definition);
-    let link = format!("{}/objects/{}", namespace_path(parent), definition.name);
-    rendered.insert("self".to_owned(), link.into());
-    rendered.insert("schema".to_owned(), "/v2/schemas/metadefs/object".into());
-    Value::Object(rendered)
+    let mut rendered = with_name_and_times(body, definition);
+    rendered["self"] = format!("{}/objects/{}", namespace_path(parent), definition.name).into();
+    rendered["schema"] = "/v2/schemas/metadefs/object".into();
+    rendered
 }
 
 pub(super) fn property_json(definition: &Definition) -> Value {
@@ -83,19 +82,12 @@ pub(super) fn property_json(definition: &Definition) -> Value {
 
 /// Renders properties as a map keyed by name, prepending `prefix` to each name.
 pub(super) fn properties_json(definitions: &[Definition], prefix: &str) -> Value {
-    let entry = |item: &Definition| {
-        (
-            format!("{prefix}{}", item.name),
-            Value::Object(parse_stored_body(item)),
-        )
-    };
+    let entry = |item: &Definition| (format!("{prefix}{}", item.name), parse_stored_body(item));
     definitions.iter().map(entry).collect()
 }
 
 pub(super) fn tag_json(definition: &Definition) -> Value {
-    let mut rendered = Map::new();
-    insert_name_and_times(&mut rendered, definition);
-    Value::Object(rendered)
+    with_name_and_times(Map::new(), definition)
 }
 
 /// Renders a list of tags, with names only.
@@ -105,9 +97,7 @@ pub(super) fn tags_json<'n>(names: impl Iterator<Item = &'n str>) -> Value {
 
 /// Renders a resource type association.
 pub(super) fn association_json(definition: &Definition) -> Value {
-    let mut rendered = parse_stored_body(definition);
-    insert_name_and_times(&mut rendered, definition);
-    Value::Object(rendered)
+    with_name_and_times(parse_stored_body(definition), definition)
 }
 
 /// Returns the property name prefix of a resource type association.
@@ -119,13 +109,10 @@ pub(super) fn association_prefix(association: &Definition) -> Option<String> {
 }
 
 pub(super) fn resource_type_json(resource_type: &ResourceType) -> Value {
-    let mut rendered = Map::from_iter(updated_at_field(resource_type.updated_at));
-    rendered.insert("name".to_owned(), resource_type.name.as_str().into());
-    rendered.insert(
-        "created_at".to_owned(),
-        timestamp_json(resource_type.created_at),
-    );
-    Value::Object(rendered)
+    let mut rendered = Value::Object(Map::from_iter(updated_at_field(resource_type.updated_at)));
+    rendered["name"] = resource_type.name.as_str().into();
+    rendered["created_at"] = timestamp_json(resource_type.created_at);
+    rendered
 }
 
 /// Returns the `updated_at` field, or `None` for a record that `glance-manage` loaded and that has never been updated.
@@ -133,13 +120,11 @@ fn updated_at_field(at: Timestamp) -> Option<(String, Value)> {
     (at != Timestamp::NEVER).then(|| ("updated_at".to_owned(), timestamp_json(at)))
 }
 
-fn insert_name_and_times(rendered: &mut Map<String, Value>, definition: &Definition) {
-    rendered.insert("name".to_owned(), definition.name.as_str().into());
-    rendered.insert(
-        "created_at".to_owned(),
-        timestamp_json(definition.created_at),
-    );
-    rendered.extend(updated_at_field(definition.updated_at));
+fn with_name_and_times(mut body: Map<String, Value>, definition: &Definition) -> Value {
+    body.insert("name".into(), definition.name.as_str().into());
+    body.insert("created_at".into(), timestamp_json(definition.created_at));
+    body.extend(updated_at_field(definition.updated_at));
+    Value::Object(body)
 }
 
 /// Parses the JSON stored with a definition. Only JSON objects are ever stored, so the empty fallback is never used.

@@ -29,6 +29,8 @@ const MAX_STALE: Parameter = Header(
 /// The query parameter that applies a cache request to all nodes.
 const EVERYWHERE: Parameter = Query("everywhere", "true: apply to the caches of all nodes");
 
+const ONE_OR_SEVERAL: &str = "Exact value, or in:a,b for any of several";
+
 /// Describes a write to an image that honours `If-Match` and has no request or response body.
 const fn describe_image_write(
     method: &'static str,
@@ -58,14 +60,11 @@ const OPERATIONS: &[Operation] = &[
             ),
             Query("sort_key", "A key to sort by; may be repeated"),
             Query("sort_dir", "asc or desc"),
-            Query("name", "Exact value, or in:a,b for any of several"),
-            Query("id", "Exact value, or in:a,b for any of several"),
-            Query("status", "Exact value, or in:a,b for any of several"),
-            Query("disk_format", "Exact value, or in:a,b for any of several"),
-            Query(
-                "container_format",
-                "Exact value, or in:a,b for any of several",
-            ),
+            Query("name", ONE_OR_SEVERAL),
+            Query("id", ONE_OR_SEVERAL),
+            Query("status", ONE_OR_SEVERAL),
+            Query("disk_format", ONE_OR_SEVERAL),
+            Query("container_format", ONE_OR_SEVERAL),
             Query("owner", "Exact value"),
             Query("visibility", "public, private, shared, community or all"),
             Query("member_status", "accepted, pending, rejected or all"),
@@ -310,10 +309,8 @@ const OPERATIONS: &[Operation] = &[
         ])
         .with_response(200, Json("deleted_images"))
         .with_errors(&[400, 403]),
-    new_operation(PUT, "images/{id}/tags/{tag}", "modify_image")
+    describe_image_write(PUT, "images/{id}/tags/{tag}", "modify_image")
         .with_summary("Tag an image")
-        .with_parameters(&[IF_MATCH])
-        .with_response(204, Nothing)
         .with_errors(&[400, 403, 404, 409, 412, 413]),
     describe_image_write(DELETE, "images/{id}/tags/{tag}", "modify_image")
         .with_summary("Remove a tag from an image"),
@@ -337,10 +334,8 @@ const OPERATIONS: &[Operation] = &[
         .with_body(Json("member_status"))
         .with_response(200, Json("member"))
         .with_errors(&[400, 403, 404, 408, 412, 413]),
-    new_operation(DELETE, "images/{id}/members/{member}", "delete_member")
+    describe_image_write(DELETE, "images/{id}/members/{member}", "delete_member")
         .with_summary("Stop sharing an image with a project")
-        .with_parameters(&[IF_MATCH])
-        .with_response(204, Nothing)
         .with_errors(&[400, 403, 404, 412]),
     describe_image_write(DELETE, "stores/{store}/{id}", "delete_image_location")
         .with_summary("Delete an image's data from one store"),

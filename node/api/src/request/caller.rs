@@ -11,7 +11,7 @@ use crate::{
     ApiResult,
     resource::{Authentication, Resource},
     state::ApiState,
-    transfer::chunks::continuation,
+    transfer::chunks::continuation::authenticate_continuation_token,
 };
 
 /// Authenticates the caller, or fails with a 401 that names the identity service. Anonymous callers may only use GET
@@ -23,31 +23,26 @@ pub(crate) async fn authenticate_caller(
 ) -> ApiResult<Arc<Context>> {
     let without_token = resource.and_then(|resource| match resource.route.authentication {
         Authentication::Token => None,
-        Authentication::TokenOrContinuation => continuation::authenticate_continuation_token(
-            app,
-            resource.id_parameter(),
-            call.headers,
-        ),
+        Authentication::TokenOrContinuation => {
+            authenticate_continuation_token(app, resource.id_parameter(), call.headers)
+        }
         Authentication::ByHandler => Some(Arc::default()),
     });
     if let Some(context) = without_token {
         return Ok(context);
     }
     let context = app.auth.caller(call, &app.policy).await;
-    let context = context.map_err(|cause| auth_error(app, &cause))?;
+    let context = context.map_err(|cause| auth_error(app, cause))?;
     if context.read_only && !matches!(*call.method, Method::GET | Method::HEAD) {
         return Err(ApiError::forbidden("Anonymous callers may only read."));
     }
     Ok(context)
 }
 
-fn auth_error(app: &ApiState, cause: &AuthError) -> ApiError {
+fn auth_error(app: &ApiState, cause: AuthError) -> ApiError {
     let error = match cause {
         AuthError::Unauthorized(_) => ApiError::new(StatusCode::UNAUTHORIZED, "").with_cause(cause),
-        AuthError::Unavailable(_) => {
-            let message = "The identity service is unavailable. Retry later.";
-            return ApiError::unavailable(message).with_cause(cause);
-        }
+        AuthError::Unavailable(cause) => return cause.into(),
     };
     // Tell the client where to get a token. The URI comes from the configuration, never from the request.
     let uri = app.config.auth.keystone.www_authenticate_uri();

@@ -13,17 +13,9 @@ pub(super) fn schema_documents() -> [(&'static str, Value); 10] {
         &["type", "title", "name"],
         property_field_schemas(),
     );
-    let unnamed = closed_schema(
-        "property",
-        &["type", "title"],
-        self::property_field_schemas(),
-    );
+    let unnamed = closed_schema("property", &["type", "title"], property_field_schemas());
     let tag = closed_schema("tag", &["name"], tag_field_schemas());
-    let resource_type = closed_schema(
-        "resource_type_association",
-        &["name"],
-        resource_type_field_schemas(),
-    );
+    let resource_type = association_schema();
     let mut properties = paged_list_schema("properties", Value::Null);
     properties["properties"]["properties"] =
         json!({"type": "object", "additionalProperties": unnamed});
@@ -106,12 +98,13 @@ pub(crate) fn request_body_schemas() -> MetadefBodies {
             &["tags"],
             json!({"tags": {"type": "array", "items": tags}}),
         ),
-        resource_type: closed_schema(
-            "resource_type_association",
-            &["name"],
-            resource_type_field_schemas(),
-        ),
+        resource_type: association_schema(),
     }
+}
+
+fn association_schema() -> Value {
+    let fields = resource_type_field_schemas();
+    closed_schema("resource_type_association", &["name"], fields)
 }
 
 /// Builds a schema that allows no additional properties.

@@ -80,12 +80,9 @@ impl RootSchema<'_> {
         let Some(item) = schema.get("items") else {
             return Ok(());
         };
+        let path = strip_trailing_colon(at);
         for (index, value) in items.iter().enumerate() {
-            self.check_value(
-                item,
-                value,
-                &format!("{}[{index}]: ", strip_trailing_colon(at)),
-            )?;
+            self.check_value(item, value, &format!("{path}[{index}]: "))?;
         }
         Ok(())
     }
@@ -96,14 +93,12 @@ impl RootSchema<'_> {
         members: &Map<String, Value>,
         at: &str,
     ) -> ApiResult<()> {
-        for name in array_field(schema, "required")
-            .iter()
-            .filter_map(Value::as_str)
-        {
-            if !members.contains_key(name) {
-                return self.reject_body(format!("{at}'{name}' is a required property"));
-            }
+        let required = array_field(schema, "required");
+        let mut names = required.iter().filter_map(Value::as_str);
+        if let Some(name) = names.find(|name| !members.contains_key(*name)) {
+            return self.reject_body(format!("{at}'{name}' is a required property"));
         }
+        let path = strip_trailing_colon(at);
         for (name, value) in members {
             let known = schema.get("properties").and_then(|all| all.get(name));
             let schema = match (known, schema.get("additionalProperties")) {
@@ -116,11 +111,7 @@ impl RootSchema<'_> {
                 (None, Some(additional)) => additional,
                 (None, None) => continue,
             };
-            self.check_value(
-                schema,
-                value,
-                &format!("{}.{name}: ", strip_trailing_colon(at)),
-            )?;
+            self.check_value(schema, value, &format!("{path}.{name}: "))?;
         }
         Ok(())
     }

@@ -74,16 +74,6 @@ pub async fn upload(
     receive_upload(app, context, id, request, UploadTarget::Store).await
 }
 
-/// `PUT /v2/images/{id}/stage`: uploads data to the staging area for a later import.
-pub(crate) async fn stage_image_data(
-    app: &Arc<ApiState>,
-    context: &Context,
-    id: &str,
-    request: Request<Body>,
-) -> ApiResult {
-    receive_upload(app, context, id, request, UploadTarget::Staging).await
-}
-
 /// The destination of an upload.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum UploadTarget {
@@ -91,7 +81,8 @@ pub(crate) enum UploadTarget {
     Staging,
 }
 
-async fn receive_upload(
+/// Receives an upload that is not resumable. `PUT /v2/images/{id}/stage` sends it to the staging area.
+pub(crate) async fn receive_upload(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
@@ -349,23 +340,18 @@ pub(super) fn check_download_access(
     image: &Image,
     prefer: &[String],
 ) -> ApiResult<()> {
-    authorize::check_policy(&app.policy, "download_image", context, image)?;
+    authorize::check_policy(app, "download_image", context, image)?;
     if !prefer.is_empty() {
-        authorize::check_policy(&app.policy, "download_from_store", context, image)?;
+        authorize::check_policy(app, "download_from_store", context, image)?;
     }
-    check_not_deactivated(context, image)?;
-    let unknown = prefer.iter().find(|name| app.stores.get(name).is_none());
-    unknown.map_or(Ok(()), |name| Err(unknown_store_error(name)))
-}
-
-/// Fails with 403 if the image is deactivated, and the caller is not an admin or uses a temporary URL.
-pub(crate) fn check_not_deactivated(context: &Context, image: &Image) -> ApiResult<()> {
+    // Not even an admin's temporary URL, which is read-only, serves a deactivated image.
     if image.status == Status::Deactivated && (!context.is_admin || context.read_only) {
         return Err(ApiError::forbidden(
             "the image has been deactivated; its data cannot be downloaded",
         ));
     }
-    Ok(())
+    let unknown = prefer.iter().find(|name| app.stores.get(name).is_none());
+    unknown.map_or(Ok(()), |name| Err(unknown_store_error(name)))
 }
 
 /// Returns whether the caller's project is a member that has rejected the image.

@@ -20,7 +20,7 @@ use glimpse_data::upload::{
     resumable::{self, AppendOutcome, AppendRequest, FoundUpload},
 };
 use glimpse_http::{error::ApiError, fields, serve::Client, slots::Slot};
-use glimpse_protocol::{delta, expected::ExpectedHashes};
+use glimpse_protocol::{delta, expected::ExpectedHashes, tickets::boolean_value};
 use glimpse_registry::image::{Image, ImageId, UploadId};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Version, header,
@@ -35,8 +35,8 @@ use crate::{
     shares::staging_error,
     state::ApiState,
     transfer::{
-        chunks::Expansion,
-        image_data::{self, UploadTarget, reject_unread_body},
+        chunks::expand_delta,
+        image_data::{self, UploadTarget, check_upload_before_body, reject_unread_body},
     },
 };
 
@@ -124,15 +124,9 @@ async fn begin_upload(
         )));
     }
     let length = part.length.clone();
-    let accepted = image_data::check_upload_before_body(
-        app,
-        context,
-        id,
-        &head.headers,
-        length,
-        UploadTarget::Store,
-    )
-    .await?;
+    let accepted =
+        check_upload_before_body(app, context, id, &head.headers, length, UploadTarget::Store)
+            .await?;
     part.validate_part(&app.config)?;
     // Resumable uploads stay open for a long time, so one owner may use only about three quarters of the node's limit.
     let (parts, limit) = (&app.staging.parts, app.config.limits.resumable_uploads);
@@ -240,10 +234,7 @@ async fn append_part(
     let outcome = match found {
         FoundUpload::Open(part) if append.is_delta => {
             let rest = offset..append.length.unwrap_or_default();
-            let app = Arc::clone(app);
-            let context = Arc::clone(context);
-            let expansion = Expansion::new(Arc::clone(&app), context, head.headers, body, rest);
-            let (data, mut refusal) = expansion.into_body();
+            let (data, mut refusal) = expand_delta(app, context, head.headers, body, rest);
             let outcome = resumable::append(Arc::clone(&app.plane), part, append, data, slot).await;
             match (outcome, refusal.try_recv()) {
                 // If expanding the delta failed, the upload saw only a broken body, so report the expansion's error.
@@ -279,7 +270,7 @@ async fn upload_status(app: &ApiState, context: &Context, id: &str, name: &str) 
     let mut response = responses::no_content();
     let headers = response.headers_mut();
     headers.insert(OFFSET, state.offset.into());
-    headers.insert(COMPLETE, upload_complete_header(state.ended.is_some()));
+    headers.insert(COMPLETE, boolean_value(state.ended.is_some()));
     if let Some(length) = state.length {
         headers.insert(LENGTH, length.into());
     }
@@ -309,7 +300,7 @@ async fn cancel_upload(
         Ok(responses::no_content())
     } else {
         Err(ApiError::conflict("The upload has already ended.")
-            .with_header(COMPLETE, upload_complete_header(true)))
+            .with_header(COMPLETE, boolean_value(true)))
     }
 }
 
@@ -465,7 +456,7 @@ fn build_append_response(
                 *response.status_mut() = StatusCode::CREATED;
             }
             let headers = response.headers_mut();
-            headers.insert(COMPLETE, upload_complete_header(false));
+            headers.insert(COMPLETE, boolean_value(false));
             headers.insert(OFFSET, offset.into());
             headers.insert(LIMIT, new_upload_limits(config));
             let media_types = HeaderValue::try_from(format!("{MEDIA_TYPE}, {}", delta::MEDIA_TYPE));
@@ -475,7 +466,7 @@ fn build_append_response(
         }
         AppendOutcome::Ended(response) if response == FinalResponse::done() => {
             let response = responses::no_content();
-            let complete = upload_complete_header(true);
+            let complete = boolean_value(true);
             return Ok(responses::with_header(response, COMPLETE, complete));
         }
         AppendOutcome::Ended(response) => (failure_to_error(response), true),
@@ -498,8 +489,7 @@ fn build_append_response(
         AppendOutcome::Over => (ApiError::conflict("The upload is complete."), false),
         AppendOutcome::Gone => (upload_not_found(), true),
     };
-    let mut error =
-        with_connection_close(error).with_header(COMPLETE, upload_complete_header(complete));
+    let mut error = with_connection_close(error).with_header(COMPLETE, boolean_value(complete));
     if let Some(url) = location.filter(|_| !complete) {
         error = error.with_header(header::LOCATION, url);
     }
@@ -535,18 +525,13 @@ fn offset_mismatch_error(expected: u64, provided: u64) -> ApiError {
 /// Builds the 400 with the draft's `inconsistent-upload-length` problem type.
 fn inconsistent_length_error() -> ApiError {
     let title = "inconsistent length values for upload";
-    let mut error =
-        ApiError::bad_request(title).with_header(COMPLETE, upload_complete_header(false));
+    let mut error = ApiError::bad_request(title).with_header(COMPLETE, boolean_value(false));
     error.problem = Some(json!({
         "type": "https://iana.org/assignments/http-problem-types#inconsistent-upload-length",
         "title": title,
         "status": 400,
     }));
     error
-}
-
-fn upload_complete_header(complete: bool) -> HeaderValue {
-    HeaderValue::from_static(if complete { "?1" } else { "?0" })
 }
 
 /// Builds the `Upload-Limit` header value for an upload that expires after `age`.

@@ -41,10 +41,7 @@ impl Keystone {
     ) -> Result<Option<String>, Error> {
         let response = timeout(self.timeout, self.send_get(token, "/auth/catalog", &[])).await;
         let response = self.track_health(response.unwrap_or(Err(Error::Late)))?;
-        if matches!(
-            response.status,
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
-        ) {
+        if let StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN = response.status {
             return Ok(None);
         }
         // Parse the catalog strictly first, so that a malformed one is an error and not a missing service.

@@ -204,11 +204,8 @@ impl Keystone {
 
     /// Returns the node's own token, for calling another service.
     pub async fn own_token(&self) -> Result<HeaderValue, Error> {
-        let token = timeout(
-            self.timeout,
-            self.project_token.get_or_renew(&self.transport, None),
-        )
-        .await;
+        let renewal = self.project_token.get_or_renew(&self.transport, None);
+        let token = timeout(self.timeout, renewal).await;
         Ok(token.map_err(|_| Error::Late)??.value.clone())
     }
 

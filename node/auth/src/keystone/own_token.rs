@@ -34,9 +34,7 @@ impl IssuedToken {
     }
 
     fn lifetime(&self) -> Duration {
-        self.expires
-            .duration_since(self.issued_at)
-            .unwrap_or_default()
+        self.remaining_lifetime(self.issued_at)
     }
 
     fn is_usable(&self, now: SystemTime) -> bool {

@@ -94,7 +94,7 @@ impl CallerAttribute {
 
     /// Returns true if this attribute of the caller equals the expanded template.
     fn matches(self, context: &Context, template: &Template, target: &Target<'_>) -> bool {
-        let equals = |value: &str| template.expands_to(value, target, eq_exact);
+        let equals = |value: &str| template.expands_to(value, target, str::eq);
         // Unlike in oslo.policy, two nulls do not match: a caller without a project does not own the images without an
         // owner.
         let id_equals = |id: Option<&str>| id.map_or_else(|| template.is_none_literal(), equals);
@@ -198,27 +198,25 @@ impl Attribute {
 
 /// Returns the value of one of [`Attribute::IMAGE_ATTRIBUTES`] or of a custom property, as Python would print it.
 pub(super) fn image_attribute_text<'a>(image: &'a Image, name: &str) -> Option<Cow<'a, str>> {
-    fn borrow_optional_text(text: Option<&String>) -> Option<Cow<'_, str>> {
-        text.map(|text| Cow::Borrowed(text.as_str()))
-    }
+    let text = |text: &'a Option<String>| text.as_deref().map(Cow::Borrowed);
     let number = |number: u64| Some(Cow::from(number.to_string()));
     let boolean = |value: bool| Some(Cow::Borrowed(python_bool(value)));
     let attributes = &image.attributes;
     match name {
-        "name" => borrow_optional_text(attributes.name.as_ref()),
+        "name" => text(&attributes.name),
         "status" => Some(image.status.as_str().into()),
-        "disk_format" => borrow_optional_text(attributes.disk_format.as_ref()),
-        "container_format" => borrow_optional_text(attributes.container_format.as_ref()),
+        "disk_format" => text(&attributes.disk_format),
+        "container_format" => text(&attributes.container_format),
         "min_disk" => number(attributes.min_disk.into()),
         "min_ram" => number(attributes.min_ram.into()),
         "size" => image.size.and_then(number),
         "virtual_size" => image.virtual_size.and_then(number),
-        "checksum" => borrow_optional_text(image.checksum.as_ref()),
-        "os_hash_algo" => borrow_optional_text(image.os_hash_algo.as_ref()),
-        "os_hash_value" => borrow_optional_text(image.os_hash_value.as_ref()),
+        "checksum" => text(&image.checksum),
+        "os_hash_algo" => text(&image.os_hash_algo),
+        "os_hash_value" => text(&image.os_hash_value),
         "protected" => boolean(attributes.protected),
         "os_hidden" => boolean(attributes.os_hidden),
-        property => borrow_optional_text(attributes.properties.get(property)?.as_ref()),
+        property => text(attributes.properties.get(property)?),
     }
 }
 
@@ -308,10 +306,6 @@ fn any_evaluates_to(checks: &[Check], eval: &EvalContext<'_>, outcome: bool) -> 
     found
 }
 
-fn eq_exact(a: &str, b: &str) -> bool {
-    a == b
-}
-
 fn eq_ignore_case(a: &str, b: &str) -> bool {
     a.eq_ignore_ascii_case(b) || (!a.is_ascii() && a.to_lowercase() == b.to_lowercase())
 }
@@ -351,7 +345,7 @@ impl Check {
                 false
             }
             Self::Equal(Subject::Literal(text), matched) => {
-                matched.expands_to(text, target, eq_exact)
+                matched.expands_to(text, target, str::eq)
                     || (&**text == "None" && matched.is_null(target))
             }
             Self::Equal(Subject::Caller(attribute), matched) => {

@@ -106,6 +106,34 @@ const fn base_rule(
     }
 }
 
+/// Builds a rule that allows admins and the members of the image's project.
+const fn owner_rule(
+    name: &'static str,
+    description: &'static str,
+    operations: &'static [&'static str],
+) -> DefaultRule {
+    project_scoped_rule(name, ADMIN_OR_MEMBER, description, operations).with_legacy(DEFAULT)
+}
+
+/// Builds a rule that allows admins and the readers who can see the namespace.
+const fn metadef_read_rule(
+    name: &'static str,
+    description: &'static str,
+    operations: &'static [&'static str],
+) -> DefaultRule {
+    project_scoped_rule(name, ADMIN_OR_READER_SEES_METADEF, description, operations)
+        .with_legacy(METADEF_DEFAULT)
+}
+
+/// Builds a rule that allows those who manage metadata definitions.
+const fn metadef_write_rule(
+    name: &'static str,
+    description: &'static str,
+    operations: &'static [&'static str],
+) -> DefaultRule {
+    project_scoped_rule(name, METADEF_ADMIN, description, operations)
+}
+
 pub(super) fn find_default_rule(name: &str) -> Option<&'static DefaultRule> {
     RULES.iter().find(|rule| rule.name == name)
 }
@@ -131,13 +159,11 @@ pub const RULES: [DefaultRule; 67] = [
         &["POST /v2/images"],
     )
     .with_legacy(DEFAULT),
-    project_scoped_rule(
+    owner_rule(
         "delete_image",
-        ADMIN_OR_MEMBER,
         "Delete an image",
         &["DELETE /v2/images/{image_id}"],
-    )
-    .with_legacy(DEFAULT),
+    ),
     project_scoped_rule(
         "get_image",
         ADMIN_OR_READER_SEES,
@@ -152,26 +178,22 @@ pub const RULES: [DefaultRule; 67] = [
         &["GET /v2/images"],
     )
     .with_legacy(DEFAULT),
-    project_scoped_rule(
+    owner_rule(
         "modify_image",
-        ADMIN_OR_MEMBER,
         "Update an image",
         &["PATCH /v2/images/{image_id}"],
-    )
-    .with_legacy(DEFAULT),
+    ),
     project_scoped_rule(
         "publicize_image",
         ADMIN,
         "Make an image public",
         &["POST /v2/images", "PATCH /v2/images/{image_id}"],
     ),
-    project_scoped_rule(
+    owner_rule(
         "communitize_image",
-        ADMIN_OR_MEMBER,
         "Set the visibility of an image to community",
         &["POST /v2/images", "PATCH /v2/images/{image_id}"],
-    )
-    .with_legacy(DEFAULT),
+    ),
     project_scoped_rule(
         "download_image",
         ADMIN_OR_MEMBER_SEES,
@@ -185,13 +207,11 @@ pub const RULES: [DefaultRule; 67] = [
         "Choose the store to download from",
         &["GET /v2/images/{image_id}/file"],
     ),
-    project_scoped_rule(
+    owner_rule(
         "upload_image",
-        ADMIN_OR_MEMBER,
         "Upload the data of an image",
         &["PUT /v2/images/{image_id}/file"],
-    )
-    .with_legacy(DEFAULT),
+    ),
     project_scoped_rule(
         "delete_image_location",
         ADMIN,
@@ -209,13 +229,11 @@ pub const RULES: [DefaultRule; 67] = [
         &["GET /v2/images/{image_id}"],
     )
     .with_legacy(DEFAULT),
-    project_scoped_rule(
+    owner_rule(
         "set_image_location",
-        ADMIN_OR_MEMBER,
         "Set a location of an image",
         &["PATCH /v2/images/{image_id}"],
-    )
-    .with_legacy(DEFAULT),
+    ),
     project_scoped_rule(
         "add_image_location",
         SERVICE_OR_MEMBER,
@@ -228,20 +246,16 @@ pub const RULES: [DefaultRule; 67] = [
         "List the locations of an image",
         &["GET /v2/images/{image_id}/locations"],
     ),
-    project_scoped_rule(
+    owner_rule(
         "add_member",
-        ADMIN_OR_MEMBER,
         "Share an image",
         &["POST /v2/images/{image_id}/members"],
-    )
-    .with_legacy(DEFAULT),
-    project_scoped_rule(
+    ),
+    owner_rule(
         "delete_member",
-        ADMIN_OR_MEMBER,
         "Unshare an image",
         &["DELETE /v2/images/{image_id}/members/{member_id}"],
-    )
-    .with_legacy(DEFAULT),
+    ),
     project_scoped_rule(
         "get_member",
         ADMIN_OR_READER_OR_SHARED,
@@ -264,20 +278,16 @@ pub const RULES: [DefaultRule; 67] = [
     )
     .with_legacy(DEFAULT),
     project_scoped_rule("manage_image_cache", ADMIN, "Manage the image cache", &[]),
-    project_scoped_rule(
+    owner_rule(
         "deactivate",
-        ADMIN_OR_MEMBER,
         "Deactivate an image",
         &["POST /v2/images/{image_id}/actions/deactivate"],
-    )
-    .with_legacy(DEFAULT),
-    project_scoped_rule(
+    ),
+    owner_rule(
         "reactivate",
-        ADMIN_OR_MEMBER,
         "Reactivate an image",
         &["POST /v2/images/{image_id}/actions/reactivate"],
-    )
-    .with_legacy(DEFAULT),
+    ),
     project_scoped_rule(
         "copy_image",
         ADMIN,
@@ -338,13 +348,11 @@ pub const RULES: [DefaultRule; 67] = [
         ADMIN,
         "Defines who may manage metadata definitions",
     ),
-    project_scoped_rule(
+    metadef_read_rule(
         "get_metadef_namespace",
-        ADMIN_OR_READER_SEES_METADEF,
         "Show a namespace",
         &["GET /v2/metadefs/namespaces/{namespace_name}"],
-    )
-    .with_legacy(METADEF_DEFAULT),
+    ),
     project_scoped_rule(
         "get_metadef_namespaces",
         ADMIN_OR_READER,
@@ -352,155 +360,123 @@ pub const RULES: [DefaultRule; 67] = [
         &["GET /v2/metadefs/namespaces"],
     )
     .with_legacy(METADEF_DEFAULT),
-    project_scoped_rule(
+    metadef_write_rule(
         "modify_metadef_namespace",
-        METADEF_ADMIN,
         "Update a namespace",
         &["PUT /v2/metadefs/namespaces/{namespace_name}"],
     ),
-    project_scoped_rule(
+    metadef_write_rule(
         "add_metadef_namespace",
-        METADEF_ADMIN,
         "Create a namespace",
         &["POST /v2/metadefs/namespaces"],
     ),
-    project_scoped_rule(
+    metadef_write_rule(
         "delete_metadef_namespace",
-        METADEF_ADMIN,
         "Delete a namespace",
         &["DELETE /v2/metadefs/namespaces/{namespace_name}"],
     ),
-    project_scoped_rule(
+    metadef_read_rule(
         "get_metadef_object",
-        ADMIN_OR_READER_SEES_METADEF,
         "Show an object of a namespace",
         &["GET /v2/metadefs/namespaces/{namespace_name}/objects/{object_name}"],
-    )
-    .with_legacy(METADEF_DEFAULT),
-    project_scoped_rule(
+    ),
+    metadef_read_rule(
         "get_metadef_objects",
-        ADMIN_OR_READER_SEES_METADEF,
         "List the objects of a namespace",
         &["GET /v2/metadefs/namespaces/{namespace_name}/objects"],
-    )
-    .with_legacy(METADEF_DEFAULT),
-    project_scoped_rule(
+    ),
+    metadef_write_rule(
         "modify_metadef_object",
-        METADEF_ADMIN,
         "Update an object of a namespace",
         &["PUT /v2/metadefs/namespaces/{namespace_name}/objects/{object_name}"],
     ),
-    project_scoped_rule(
+    metadef_write_rule(
         "add_metadef_object",
-        METADEF_ADMIN,
         "Create an object of a namespace",
         &["POST /v2/metadefs/namespaces/{namespace_name}/objects"],
     ),
-    project_scoped_rule(
+    metadef_write_rule(
         "delete_metadef_object",
-        METADEF_ADMIN,
         "Delete an object of a namespace",
         &["DELETE /v2/metadefs/namespaces/{namespace_name}/objects/{object_name}"],
     ),
-    project_scoped_rule(
+    metadef_read_rule(
         "list_metadef_resource_types",
-        ADMIN_OR_READER_SEES_METADEF,
         "List resource types",
         &["GET /v2/metadefs/resource_types"],
-    )
-    .with_legacy(METADEF_DEFAULT),
-    project_scoped_rule(
+    ),
+    metadef_read_rule(
         "get_metadef_resource_type",
-        ADMIN_OR_READER_SEES_METADEF,
         "Show resource types of a namespace",
         &["GET /v2/metadefs/namespaces/{namespace_name}/resource_types"],
-    )
-    .with_legacy(METADEF_DEFAULT),
-    project_scoped_rule(
+    ),
+    metadef_write_rule(
         "add_metadef_resource_type_association",
-        METADEF_ADMIN,
         "Create a resource type association",
         &["POST /v2/metadefs/namespaces/{namespace_name}/resource_types"],
     ),
-    project_scoped_rule(
+    metadef_write_rule(
         "remove_metadef_resource_type_association",
-        METADEF_ADMIN,
         "Remove a resource type association",
         &["DELETE /v2/metadefs/namespaces/{namespace_name}/resource_types/{name}"],
     ),
-    project_scoped_rule(
+    metadef_read_rule(
         "get_metadef_property",
-        ADMIN_OR_READER_SEES_METADEF,
         "Show a property definition",
         &["GET /v2/metadefs/namespaces/{namespace_name}/properties/{property_name}"],
-    )
-    .with_legacy(METADEF_DEFAULT),
-    project_scoped_rule(
+    ),
+    metadef_read_rule(
         "get_metadef_properties",
-        ADMIN_OR_READER_SEES_METADEF,
         "List property definitions",
         &["GET /v2/metadefs/namespaces/{namespace_name}/properties"],
-    )
-    .with_legacy(METADEF_DEFAULT),
-    project_scoped_rule(
+    ),
+    metadef_write_rule(
         "modify_metadef_property",
-        METADEF_ADMIN,
         "Update a property definition",
         &["PUT /v2/metadefs/namespaces/{namespace_name}/properties/{property_name}"],
     ),
-    project_scoped_rule(
+    metadef_write_rule(
         "add_metadef_property",
-        METADEF_ADMIN,
         "Create a property definition",
         &["POST /v2/metadefs/namespaces/{namespace_name}/properties"],
     ),
-    project_scoped_rule(
+    metadef_write_rule(
         "remove_metadef_property",
-        METADEF_ADMIN,
         "Remove a property definition",
         &["DELETE /v2/metadefs/namespaces/{namespace_name}/properties/{property_name}"],
     ),
-    project_scoped_rule(
+    metadef_read_rule(
         "get_metadef_tag",
-        ADMIN_OR_READER_SEES_METADEF,
         "Show a tag definition",
         &["GET /v2/metadefs/namespaces/{namespace_name}/tags/{tag_name}"],
-    )
-    .with_legacy(METADEF_DEFAULT),
-    project_scoped_rule(
+    ),
+    metadef_read_rule(
         "get_metadef_tags",
-        ADMIN_OR_READER_SEES_METADEF,
         "List tag definitions",
         &["GET /v2/metadefs/namespaces/{namespace_name}/tags"],
-    )
-    .with_legacy(METADEF_DEFAULT),
-    project_scoped_rule(
+    ),
+    metadef_write_rule(
         "modify_metadef_tag",
-        METADEF_ADMIN,
         "Update a tag definition",
         &["PUT /v2/metadefs/namespaces/{namespace_name}/tags/{tag_name}"],
     ),
-    project_scoped_rule(
+    metadef_write_rule(
         "add_metadef_tag",
-        METADEF_ADMIN,
         "Create a tag definition",
         &["POST /v2/metadefs/namespaces/{namespace_name}/tags/{tag_name}"],
     ),
-    project_scoped_rule(
+    metadef_write_rule(
         "add_metadef_tags",
-        METADEF_ADMIN,
         "Create tag definitions",
         &["POST /v2/metadefs/namespaces/{namespace_name}/tags"],
     ),
-    project_scoped_rule(
+    metadef_write_rule(
         "delete_metadef_tag",
-        METADEF_ADMIN,
         "Delete a tag definition",
         &["DELETE /v2/metadefs/namespaces/{namespace_name}/tags/{tag_name}"],
     ),
-    project_scoped_rule(
+    metadef_write_rule(
         "delete_metadef_tags",
-        METADEF_ADMIN,
         "Delete tag definitions",
         &["DELETE /v2/metadefs/namespaces/{namespace_name}/tags"],
     ),

@@ -66,22 +66,17 @@ impl Rules {
 }
 
 fn explain_policy_check(check: &Check, eval: &EvalContext<'_>) -> Explanation {
-    let mut below: Vec<Explanation> = Vec::new();
+    let mut children = check.children();
     if let Check::Rule(index) = check
         && let Some(rule) = eval.rules.rule(*index)
     {
-        below.push(explain_policy_check(&rule.check, eval));
+        children = std::slice::from_ref(&rule.check);
     }
-    below.extend(
-        check
-            .children()
-            .iter()
-            .map(|child| explain_policy_check(child, eval)),
-    );
+    let explain = |child: &Check| explain_policy_check(child, eval);
     Explanation {
         check: check.label(eval.rules),
         holds: check.evaluate(eval),
-        below,
+        below: children.iter().map(explain).collect(),
     }
 }
 

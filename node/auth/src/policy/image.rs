@@ -78,11 +78,7 @@ pub fn is_visible(context: &Context, image: &Image, is_member: bool) -> bool {
 /// allocate.
 pub fn is_listed(policy: &Policy, context: &Context, image: &Image, is_member: bool) -> bool {
     is_visible(context, image, is_member)
-        && policy.allows(
-            VISIBILITY_RULE,
-            context,
-            &image_policy_target(context, image, is_member),
-        )
+        && allows(policy, VISIBILITY_RULE, context, image, is_member)
 }
 
 /// Evaluates a rule on an image that is already known to be visible to the caller.
@@ -93,11 +89,8 @@ pub fn allows(
     image: &Image,
     is_member: bool,
 ) -> bool {
-    policy.allows(
-        rule,
-        context,
-        &image_policy_target(context, image, is_member),
-    )
+    let target = image_policy_target(context, image, is_member);
+    policy.allows(rule, context, &target)
 }
 
 /// Enforces a rule on an image, such as `get_image`, `modify_image`, `download_image` or `add_member`. Rules about a

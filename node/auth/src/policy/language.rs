@@ -11,7 +11,11 @@
 //! Glance logs an unparsable rule and then always denies it. Glimpse refuses to load such a rule. The one exception is
 //! a check with quotes on both sides of the colon ([`find_quoted_check`]), which loads and makes its rule always deny.
 
-use std::{fmt, iter::repeat_n};
+use std::{
+    fmt,
+    iter::{Peekable, repeat_n},
+    vec::IntoIter,
+};
 
 use super::check::{Attribute, CallerAttribute, Check, Part, Subject, Template};
 
@@ -72,12 +76,11 @@ pub(super) fn parse_rule_text(text: &str, intern: &mut Intern<'_>) -> Result<Che
         return Err(SyntaxError::Blank);
     }
     let mut parser = Parser {
-        tokens: &tokens,
-        next: 0,
+        tokens: tokens.into_iter().peekable(),
         intern,
     };
     let check = parser.parse_or(0)?;
-    match parser.peek() {
+    match parser.tokens.next() {
         None => Ok(check),
         Some(RuleToken::Close) => Err(SyntaxError::Parentheses),
         Some(token) => Err(SyntaxError::MissingOperator(token.to_string())),
@@ -171,20 +174,13 @@ fn tokenize_rule(text: &str) -> Result<Vec<RuleToken<'_>>, SyntaxError> {
 }
 
 struct Parser<'t, 'i, 'n> {
-    tokens: &'t [RuleToken<'t>],
-    next: usize,
+    tokens: Peekable<IntoIter<RuleToken<'t>>>,
     intern: &'i mut Intern<'n>,
 }
 
-impl Parser<'_, '_, '_> {
-    fn peek(&self) -> Option<RuleToken<'_>> {
-        self.tokens.get(self.next).copied()
-    }
-
-    fn consume_token(&mut self, token: RuleToken<'_>) -> bool {
-        let found = self.peek() == Some(token);
-        self.next += usize::from(found);
-        found
+impl<'t> Parser<'t, '_, '_> {
+    fn consume_token(&mut self, token: RuleToken<'t>) -> bool {
+        self.tokens.next_if_eq(&token).is_some()
     }
 
     fn parse_or(&mut self, depth: usize) -> Result<Check, SyntaxError> {
@@ -215,16 +211,13 @@ impl Parser<'_, '_, '_> {
             if self.consume_token(RuleToken::Close) {
                 return Ok(check);
             }
-            return Err(match self.peek() {
+            return Err(match self.tokens.next() {
                 None => SyntaxError::Parentheses,
                 Some(token) => SyntaxError::MissingOperator(token.to_string()),
             });
         }
-        match self.tokens.get(self.next).copied() {
-            Some(RuleToken::Check(text)) => {
-                self.next += 1;
-                parse_check(text, self.intern)
-            }
+        match self.tokens.next() {
+            Some(RuleToken::Check(text)) => parse_check(text, self.intern),
             Some(token) => Err(SyntaxError::MissingCheck(format!("before `{token}`"))),
             None => Err(SyntaxError::MissingCheck("at the end".into())),
         }

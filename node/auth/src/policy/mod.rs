@@ -121,13 +121,12 @@ impl Policy {
             return true;
         }
         let may = |action| self.may(action, name, context);
-        match exists {
-            false => may(Action::Create),
-            true if may(Action::Read) => may(Action::Update),
-            // The property exists but is hidden from the caller. To the caller this write looks like a creation, while
-            // it really is an update, so it needs both permissions.
-            true => may(Action::Create) && may(Action::Update),
+        if !exists {
+            return may(Action::Create);
         }
+        // If the property is hidden from the caller, this write looks to it like a creation, while it really is an
+        // update, so it needs both permissions.
+        (may(Action::Read) || may(Action::Create)) && may(Action::Update)
     }
 
     /// Returns a policy with only the default rules.

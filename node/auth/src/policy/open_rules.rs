@@ -14,13 +14,8 @@ impl Rules {
     /// file has caused that. The warning begins with the place of the first of them.
     #[doc(hidden)]
     pub fn open_rules_warning(&self) -> Option<(&str, String)> {
-        let open: Vec<_> = self
-            .iter()
-            .filter(|rule| self.allows_everyone(rule))
-            .collect();
-        let sources = open
-            .iter()
-            .filter_map(|&rule| Some((rule, self.find_overridden_rule(rule)?)));
+        let open = self.iter().filter(|rule| self.allows_everyone(rule));
+        let sources = open.filter_map(|rule| Some((rule, self.find_overridden_rule(rule)?)));
         let (open, sources): (Vec<_>, Vec<_>) = sources.unzip();
         let place = &sources.first()?.place;
         let names: Vec<_> = open.iter().map(|rule| format!("`{}`", rule.name)).collect();

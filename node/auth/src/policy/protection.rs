@@ -55,7 +55,7 @@ struct ProtectionSection {
     permissions: [Permission; 4],
 }
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 enum Permission {
     Nobody,
     Everybody,
@@ -116,11 +116,8 @@ impl Protections {
                     _ if names.contains(&"@") => Permission::Everybody,
                     [rule] if *format == RuleFormat::Policies => {
                         let text = RuleText::Text(format!("rule:{rule}"));
-                        let index = builder.define_rule(
-                            &format!("{name}:{action}"),
-                            &text,
-                            &place(line),
-                        )?;
+                        let name = format!("{name}:{action}");
+                        let index = builder.define_rule(&name, &text, &place(line))?;
                         builder.mark_used(index);
                         Permission::Rule(index)
                     }
@@ -248,10 +245,7 @@ impl Rules {
         !sections
             .iter()
             .take_while(|section| {
-                matches!(
-                    section.permissions[Action::Read as usize],
-                    Permission::Everybody
-                )
+                section.permissions[Action::Read as usize] == Permission::Everybody
             })
             .any(|section| matches!(section.pattern.as_str(), ".*" | "^.*"))
     }

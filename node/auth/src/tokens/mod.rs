@@ -18,6 +18,7 @@ use glimpse_config::KeystoneConfig;
 use glimpse_host::metrics::Metrics;
 use glimpse_util::single_flight::SingleFlight;
 use http::{HeaderMap, HeaderValue};
+use rules::access_rules_allow;
 
 use crate::{
     AuthError, AuthRequest, Context, Unauthorized,
@@ -111,12 +112,7 @@ impl TokenValidator {
         // user's own calls, not those that the service needs to make.
         if let Some(rules) = &validated.access_rules
             && !is_service
-            && !rules::access_rules_allow(
-                rules,
-                &self.0.config.service_type,
-                call.method,
-                call.path,
-            )
+            && !access_rules_allow(rules, &self.0.config.service_type, call.method, call.path)
         {
             return Err(Unauthorized::AccessRules.into());
         }

@@ -68,14 +68,9 @@ pub(super) const OPERATIONS: &[Operation] = &[
         .with_body(Json("metadefs.namespace"))
         .with_response(201, Json("metadefs.namespace"))
         .with_errors(&[400, 403, 408, 409, 413]),
-    new_operation(
-        GET,
-        "metadefs/resource_types",
-        "list_metadef_resource_types",
-    )
-    .with_summary("List resource types")
-    .with_response(200, Json("any"))
-    .with_errors(&[400, 403]),
+    describe_metadef_read("metadefs/resource_types", "list_metadef_resource_types")
+        .with_summary("List resource types")
+        .with_errors(&[400, 403]),
     new_operation(GET, NAMESPACE, "get_metadef_namespace")
         .with_summary("Show a namespace and its contents")
         .with_parameters(RESOURCE_TYPE)
@@ -86,9 +81,8 @@ pub(super) const OPERATIONS: &[Operation] = &[
         .with_body(Json("metadefs.namespace"))
         .with_response(200, Json("metadefs.namespace"))
         .with_errors(&[400, 403, 404, 408, 409, 413]),
-    new_operation(DELETE, NAMESPACE, "delete_metadef_namespace")
+    describe_metadef_delete(NAMESPACE, "delete_metadef_namespace")
         .with_summary("Delete a namespace and its contents")
-        .with_response(204, Nothing)
         .with_errors(&[400, 403, 404, 409]),
     describe_metadef_read(ASSOCIATIONS, "get_metadef_resource_type")
         .with_summary("List the resource type associations of a namespace"),

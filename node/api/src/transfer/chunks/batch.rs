@@ -34,7 +34,7 @@ use glimpse_protocol::{
 use glimpse_registry::image::Image;
 use http::{header, request::Parts};
 
-use super::{continuation, edges::EdgeApiState, find_downloadable};
+use super::{continuation, deltas_accepted_response, edges::EdgeApiState, find_downloadable};
 use crate::{ApiResult, responses, state::ApiState};
 
 const CHUNK_LEN: u64 = CHUNK_SIZE as u64;
@@ -58,13 +58,10 @@ pub(crate) async fn serve_chunk_batch(
         let _slot = download_slot(app, context)?;
         let status =
             delta_base_status(app, context, &image, offer, delta_base::MAX_INDEX_WAIT).await;
-        let mut response = responses::no_content();
-        if !matches!(status, BaseStatus::Unused) {
-            response
-                .headers_mut()
-                .insert(delta_base::HEADER, delta_base::ACCEPTED);
+        if matches!(status, BaseStatus::Unused) {
+            return Ok(responses::no_content());
         }
-        return Ok(response);
+        return Ok(deltas_accepted_response());
     }
     send_chunks(app, edges, context, &image, request, offer).await
 }

@@ -32,7 +32,7 @@ use tokio::{
 use super::find_downloadable;
 use crate::{ApiResult, state::ApiState};
 
-pub(crate) struct Expansion {
+struct Expansion {
     app: Arc<ApiState>,
     context: Arc<Context>,
     headers: HeaderMap,
@@ -54,46 +54,43 @@ struct InlineEntry {
     left: u64,
 }
 
-impl Expansion {
-    /// Prepares to expand the delta in `entries` into the byte range `rest`, which extends to the end of the image.
-    pub(crate) fn new(
-        app: Arc<ApiState>,
-        context: Arc<Context>,
-        headers: HeaderMap,
-        entries: Body,
-        rest: Range<u64>,
-    ) -> Self {
-        Self {
-            app,
-            context,
-            headers,
-            entries,
-            unread: Bytes::new(),
-            remaining: rest,
-            inline: None,
-            last_source: None,
-        }
-    }
-
-    /// Returns the expanded data as a body, and a channel that receives the error if expansion fails.
-    pub(crate) fn into_body(self) -> (Body, oneshot::Receiver<ApiError>) {
-        let (sender, receiver) = oneshot::channel();
-        let pieces = stream::try_unfold((self, sender), |(mut this, sender)| async move {
-            match this.next_piece().await {
-                Ok(piece) => Ok(piece.map(|piece| (piece, (this, sender)))),
-                Err(error) => {
-                    let cause = std::io::Error::other(error.message.clone());
-                    drop(sender.send(error));
-                    // Drain the body, or a client that is still sending might never see the error that says which
-                    // source image to avoid.
-                    drain(&this.app, this.entries);
-                    Err(cause)
-                }
+/// Expands the delta in `entries` into the byte range `remaining`, which extends to the end of the image. Returns the
+/// expanded data as a body, and a channel that receives the error if expansion fails.
+pub(crate) fn expand_delta(
+    app: &Arc<ApiState>,
+    context: &Arc<Context>,
+    headers: HeaderMap,
+    entries: Body,
+    remaining: Range<u64>,
+) -> (Body, oneshot::Receiver<ApiError>) {
+    let expansion = Expansion {
+        app: Arc::clone(app),
+        context: Arc::clone(context),
+        headers,
+        entries,
+        unread: Bytes::new(),
+        remaining,
+        inline: None,
+        last_source: None,
+    };
+    let (sender, receiver) = oneshot::channel();
+    let pieces = stream::try_unfold((expansion, sender), |(mut this, sender)| async move {
+        match this.next_piece().await {
+            Ok(piece) => Ok(piece.map(|piece| (piece, (this, sender)))),
+            Err(error) => {
+                let cause = std::io::Error::other(error.message.clone());
+                drop(sender.send(error));
+                // Drain the body, or a client that is still sending might never see the error that says which
+                // source image to avoid.
+                drain(&this.app, this.entries);
+                Err(cause)
             }
-        });
-        (Body::from_stream(pieces), receiver)
-    }
+        }
+    });
+    (Body::from_stream(pieces), receiver)
+}
 
+impl Expansion {
     async fn next_piece(&mut self) -> ApiResult<Option<Bytes>> {
         if let Some(entry) = self.inline.take() {
             return self.read_inline(entry).await.map(Some);

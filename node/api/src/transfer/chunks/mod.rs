@@ -19,7 +19,7 @@ pub(crate) mod tickets;
 
 use std::sync::Arc;
 
-use axum::body::Body;
+use axum::{body::Body, response::Response};
 use glimpse_auth::Context;
 use glimpse_data::{download::open::download_slot, stores::location_repair};
 use glimpse_http::error::ApiError;
@@ -34,7 +34,7 @@ use crate::{
     transfer::image_data::{self, UploadTarget, reject_unread_body},
 };
 
-pub(crate) use self::{batch::serve_chunk_batch, events::events, expansion::Expansion};
+pub(crate) use self::{batch::serve_chunk_batch, events::events, expansion::expand_delta};
 
 const SIZE_HEADER: &str = "x-openstack-image-size";
 
@@ -44,16 +44,12 @@ pub(crate) async fn serve_image_manifest(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
-    query: Option<&str>,
+    query: &str,
 ) -> ApiResult {
-    let waits = !query.is_some_and(|query| query.split('&').any(|pair| pair == "wait=false"));
+    let waits = !query.split('&').any(|pair| pair == "wait=false");
     let image = find_downloadable(app, context, id).await?;
     let Some(image) = image.filter(|image| waits || image.manifest.is_some()) else {
-        return Ok(responses::with_header(
-            responses::no_content(),
-            delta_base::HEADER,
-            delta_base::ACCEPTED,
-        ));
+        return Ok(deltas_accepted_response());
     };
     let _slot = download_slot(app, context)?;
     let known = app.data.manifests.get_or_build(&image, app).await?;
@@ -65,6 +61,12 @@ pub(crate) async fn serve_image_manifest(
     headers.insert(header::ETAG, known.etag.clone());
     headers.insert(delta_base::HEADER, delta_base::ACCEPTED);
     Ok(response)
+}
+
+/// Builds a 204 that says that block deltas can be used.
+fn deltas_accepted_response() -> Response {
+    let response = responses::no_content();
+    responses::with_header(response, delta_base::HEADER, delta_base::ACCEPTED)
 }
 
 /// `PUT .../delta`: expands a delta (see `glimpse_protocol::delta`) and stores the result like a regular upload.
@@ -88,8 +90,7 @@ pub(crate) async fn receive_delta_upload(
         Err(error) => return reject_unread_body(app, context, error, body, expects_continue),
     };
     let size = accepted.declared.unwrap_or_default();
-    let expansion = Expansion::new(Arc::clone(app), Arc::clone(context), headers, body, 0..size);
-    let (data, mut refusal) = expansion.into_body();
+    let (data, mut refusal) = expand_delta(app, context, headers, body, 0..size);
     let stored = image_data::store_upload(app, id, accepted, data, expects_continue).await;
     // If expanding the delta failed, the upload saw only a broken body, so return the expansion's error instead.
     stored.map_err(|error| refusal.try_recv().map_or(error, with_connection_close))

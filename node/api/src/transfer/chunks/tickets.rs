@@ -5,7 +5,7 @@
 //! (see `events`). The key is stored in the registry, so any node can check a ticket and no node has to track the
 //! tickets it issued.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use blake3::{Hash, Hasher};
 use glimpse_auth::Context;
@@ -64,8 +64,7 @@ pub(super) fn signing_key(view: &View, purpose: &'static str) -> Option<[u8; 32]
 
 /// Returns the wall-clock time in Unix seconds.
 pub(super) fn unix_seconds() -> u64 {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
-    since_epoch.unwrap_or_default().as_secs()
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
 /// Computes tickets from one snapshot of the registry and the policy.
@@ -122,11 +121,9 @@ impl TicketIssuer {
         let ticket = ticket.and_then(|ticket| HeaderValue::from_str(&ticket.to_hex()).ok());
         // Without authentication all callers are in one project, to which no limit per project applies.
         let has_projects = app.config.auth.has_project_shares();
-        let project = HeaderValue::from_str(context.project_id.as_deref().unwrap_or_default());
-        let subscriber = subscribers::issue_subscriber_key(
-            &self.view,
-            context.project_id.as_deref().unwrap_or_default(),
-        );
+        let project = context.project_id.as_deref().unwrap_or_default();
+        let subscriber = subscribers::issue_subscriber_key(&self.view, project);
+        let project = HeaderValue::from_str(project);
         let fields = [
             (HEADER, ticket),
             (PROJECT, project.ok().filter(|_| has_projects)),
