@@ -244,7 +244,10 @@ pub async fn migrate(config: &Config, all: bool) -> Result<Migrated> {
 }
 
 async fn run_migration(db: &mut Connection, config: &Config, all: bool) -> Result<Migrated> {
-    let (tables, dialect) = (db.schema_object_names("table").await?, db.dialect());
+    // An earlier attempt may have dropped the connection: SQLite fails the rollback of a transaction that never began.
+    db.connect().await?;
+    let tables = db.schema_object_names("table").await?;
+    let dialect = db.dialect();
     let head = ledger::read_head_if_present(db, &tables).await?;
     // A migration creates Glimpse's tables before Glance's. If Glance's schema is incomplete, the head row therefore
     // shows that this function began it and may complete it. One that another tool left behind is rejected.

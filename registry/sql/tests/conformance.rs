@@ -648,3 +648,31 @@ async fn pending_delete_rows_follow_moved_copy() {
     let rows: Vec<String> = rows.fetch_all(&mut database).await.unwrap();
     assert_eq!(rows, ["deleted 1", "pending_delete 1"]);
 }
+
+#[tokio::test]
+async fn migration_retries_while_sqlite_is_locked() {
+    use sqlx::Connection as _;
+    let storage = TestStorage::sqlite().await;
+    let url = format!("sqlite://{}/glance.db", storage.folder.path().display());
+    let mut rival = sqlx::SqliteConnection::connect(&url).await.unwrap();
+    let lock = "INSERT INTO images (id, status, created_at, deleted, min_disk, min_ram) \
+                VALUES ('a', 'queued', '2020-01-01 00:00:00', 0, 0, 0); BEGIN IMMEDIATE";
+    sqlx::raw_sql(lock).execute(&mut rival).await.unwrap();
+    // Each attempt reports its progress once, before it needs the lock.
+    let (sender, mut attempts) = tokio::sync::mpsc::unbounded_channel();
+    let config = glimpse_sql::Config {
+        timeout: Duration::from_secs(10),
+        progress: Arc::new(move |_, count| sender.send(count).unwrap()),
+        ..storage.database.clone().unwrap()
+    };
+    let migrate = async { glimpse_sql::migrate(&config, true).await.unwrap() };
+    let unlock = async {
+        attempts.recv().await;
+        attempts.recv().await;
+        sqlx::raw_sql("ROLLBACK").execute(&mut rival).await.unwrap();
+    };
+
+    let (migrated, ()) = tokio::join!(migrate, unlock);
+
+    assert_eq!(migrated.to_adopt, Some(1));
+}
