@@ -32,10 +32,8 @@ pub(crate) fn write_changes_durably(database: &Database, changes: &Changes) -> R
     let mut stored = open_table_for_write(&transaction, POSTINGS, OPENING)?;
     for (key, delta) in changes.with_bit_slices().deltas(ALL) {
         let before = stored.get(&**key).map_err(fault(WRITING))?;
-        let before = before
-            .map(|rows| decode_row_bitmap(rows.value()))
-            .transpose()?;
-        let before = before.unwrap_or_default();
+        let before = before.map(|rows| decode_row_bitmap(rows.value()));
+        let before = before.transpose()?.unwrap_or_default();
         let mut rows = before.clone();
         delta.apply(&mut rows);
         if rows != before {

@@ -38,11 +38,14 @@ fn equivalent_chars(character: char) -> impl Iterator<Item = char> {
     group.unwrap_or_default().chars().chain(alone)
 }
 
+fn lowest_equivalent_char(character: char) -> char {
+    equivalent_chars(character).next().unwrap_or(character)
+}
+
 /// Whether two names are equal under the collation.
 pub fn names_equal(a: &str, b: &str) -> bool {
-    let weight = |character: char| equivalent_chars(character).next();
-    let a = a.trim_end_matches(' ').chars().map(weight);
-    a.eq(b.trim_end_matches(' ').chars().map(weight))
+    let a = a.trim_end_matches(' ').chars().map(lowest_equivalent_char);
+    a.eq(b.trim_end_matches(' ').chars().map(lowest_equivalent_char))
 }
 
 /// Returns the lowest spelling of `text`. Texts that differ only in case and accents have the same one.
@@ -51,8 +54,7 @@ pub fn fold_text(text: &str) -> String {
     if text.is_ascii() {
         return text.to_ascii_uppercase();
     }
-    let lowest = |character: char| equivalent_chars(character).next().unwrap_or(character);
-    text.chars().map(lowest).collect()
+    text.chars().map(lowest_equivalent_char).collect()
 }
 
 /// Returns one spelling for each group of equal names.
@@ -97,7 +99,6 @@ impl View {
     /// Returns up to `limit` image names that begin with `prefix` under the collation. The names are in byte order, and
     /// none sorts before `from`.
     pub fn names_with_prefix(&self, prefix: &str, from: &str, limit: usize) -> Result<Vec<String>> {
-        let weight = |character: char| equivalent_chars(character).next();
         let length = prefix.chars().count();
         let mut found = Vec::new();
         let mut next = Some(from.to_owned());
@@ -105,8 +106,8 @@ impl View {
             let Some(name) = first_name_from(self, &from)? else {
                 break;
             };
-            let start = name.chars().take(length).map(weight);
-            if start.eq(prefix.chars().map(weight)) {
+            let start = name.chars().take(length).map(lowest_equivalent_char);
+            if start.eq(prefix.chars().map(lowest_equivalent_char)) {
                 next = Some(format!("{name}\0"));
                 found.push(name);
             } else {

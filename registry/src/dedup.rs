@@ -99,10 +99,8 @@ impl DedupIndex {
             return Ok(None);
         };
         let in_group = |group: &DedupGroup| {
-            let mut group = group.iter();
-            group
-                .find(|entry| entry.0 == id)
-                .map(|(_, outcome)| outcome.clone())
+            let (_, outcome) = group.iter().find(|entry| entry.0 == id)?;
+            Some(outcome.clone())
         };
         if *number == state.open_dedup_group.group_number {
             return Ok(in_group(&state.open_dedup_group.commands));
@@ -119,9 +117,8 @@ impl DedupIndex {
         (id, remembered): (CommandId, Remembered),
     ) -> Result<(), Fault> {
         let number = index / ENTRIES_PER_GROUP;
-        if number != state.open_dedup_group.group_number
-            && !state.open_dedup_group.commands.is_empty()
-        {
+        let open = &state.open_dedup_group;
+        if number != open.group_number && !open.commands.is_empty() {
             self.close_group(state)?;
         }
         self.groups.insert(id, number);

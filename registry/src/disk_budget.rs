@@ -27,7 +27,8 @@ pub(crate) struct DiskBudget {
     path: PathBuf,
     /// The size of a log segment, which is the unit of the margin.
     segment_bytes: u64,
-    /// A lower bound on the bytes that deletions have freed inside the file. redb reuses them, but keeps the file's size.
+    /// A lower bound on the bytes that deletions have freed inside the file. redb reuses them, but keeps the file's
+    /// size.
     reusable: AtomicU64,
     /// The size of the file after the last checkpoint.
     file_bytes: AtomicU64,

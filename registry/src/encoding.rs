@@ -30,12 +30,8 @@ pub(crate) fn fault<E: Display>(what: &'static str) -> impl Fn(E) -> Fault {
 
 /// Encodes a table value, with a version byte and a checksum.
 pub(crate) fn encode_table_value<T: Serialize>(value: &T) -> Result<Vec<u8>, Fault> {
-    encode_versioned(
-        RECORD_FORMAT,
-        value,
-        Vec::with_capacity(TABLE_VALUE_CAPACITY),
-    )
-    .map(append_checksum)
+    let buffer = Vec::with_capacity(TABLE_VALUE_CAPACITY);
+    encode_versioned(RECORD_FORMAT, value, buffer).map(append_checksum)
 }
 
 /// Verifies and decodes a table value.

@@ -331,19 +331,12 @@ impl Image {
         const FIXED_BYTES: usize = 512;
         let attributes = &self.attributes;
         let length = |text: &Option<String>| text.as_ref().map_or(0, String::len);
+        let locations = self.locations.iter().map(Location::size_in_bytes);
+        let tags = attributes.tags.iter().map(String::len);
         let properties = attributes.properties.iter();
-        let tags = attributes.tags.iter();
-        FIXED_BYTES
-            + length(&attributes.name)
-            + self
-                .locations
-                .iter()
-                .map(Location::size_in_bytes)
-                .sum::<usize>()
-            + tags.map(String::len).sum::<usize>()
-            + properties
-                .map(|(key, value)| key.len() + length(value))
-                .sum::<usize>()
+        let properties = properties.map(|(key, value)| key.len() + length(value));
+        let lists: usize = locations.chain(tags).chain(properties).sum();
+        FIXED_BYTES + length(&attributes.name) + lists
     }
 }
 

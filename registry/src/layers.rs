@@ -125,12 +125,8 @@ impl LayeredBitmap<'_> {
 
     /// Returns the bitmap's current rows, which may be empty.
     pub(crate) fn rows(&self) -> Result<RoaringBitmap, Fault> {
-        let written = self
-            .checkpointed
-            .as_deref()
-            .map(decode_row_bitmap)
-            .transpose()?;
-        let mut rows = written.unwrap_or_default();
+        let written = self.checkpointed.as_deref().map(decode_row_bitmap);
+        let mut rows = written.transpose()?.unwrap_or_default();
         for delta in self.deltas.iter().flatten() {
             delta.apply(&mut rows);
         }

@@ -140,17 +140,14 @@ impl Page<'_> {
         marker: Option<&Image>,
     ) -> Result<()> {
         // The rows still to visit are `from..=to`.
-        let mut from = 0;
-        let mut to = u32::MAX;
-        if let Some(marker) = marker {
-            let bound = match direction {
-                Direction::Ascending => marker.row.checked_add(1).map(|row| from = row),
-                Direction::Descending => marker.row.checked_sub(1).map(|row| to = row),
-            };
-            if bound.is_none() {
-                return Ok(());
-            }
-        }
+        let bounds = match (marker, direction) {
+            (None, _) => Some((0, u32::MAX)),
+            (Some(at), Direction::Ascending) => at.row.checked_add(1).map(|row| (row, u32::MAX)),
+            (Some(at), Direction::Descending) => at.row.checked_sub(1).map(|row| (0, row)),
+        };
+        let Some((from, to)) = bounds else {
+            return Ok(());
+        };
         let chunks = chunk_number(from)..=chunk_number(to);
         let is_unfiltered = *driver == Posting::from_kind(Kind::All);
         for chunk in self.view.state().bitmap_chunks(driver, chunks, direction)? {

@@ -206,10 +206,8 @@ pub fn decide(
         }
     }
     changes.push(Change::PutCounters(context.counters));
-    changes.push(Change::Remember(
-        envelope.id,
-        Remembered::from_outcome(&outcome),
-    ));
+    let remembered = Remembered::from_outcome(&outcome);
+    changes.push(Change::Remember(envelope.id, remembered));
     Ok((changes, outcome))
 }
 

@@ -3,7 +3,7 @@
 use glimpse_replication::Fault;
 
 use crate::{
-    encoding::{append_checksum, encode_table_value, fault, verify_checksum},
+    encoding::{append_checksum, fault, verify_checksum},
     machine::{MetadefChange, MetadefView},
     metadef::{Definition, Kind, Namespace, NamespaceId, ResourceType},
     state::State,
@@ -61,7 +61,7 @@ impl State {
                 let id = after.id.0.to_be_bytes();
                 let name = after.attributes.name.as_bytes();
                 self.put_row(NAMES, name, Some(append_checksum(id.to_vec())));
-                self.put_row(NAMESPACES, &id, Some(encode_table_value(&*after)?));
+                self.put_encoded_row(NAMESPACES, &id, &*after)?;
             }
             MetadefChange::RemoveNamespace(namespace) => {
                 // A mirror receives database records in any order, so the name may already belong to another namespace.
@@ -78,18 +78,14 @@ impl State {
             }
             MetadefChange::PutDefinition(id, kind, definition) => {
                 let key = definition_key(id, kind, &definition.name);
-                self.put_row(DEFINITIONS, &key, Some(encode_table_value(&definition)?));
+                self.put_encoded_row(DEFINITIONS, &key, &definition)?;
             }
             MetadefChange::RemoveDefinition(id, kind, name) => {
                 self.put_row(DEFINITIONS, &definition_key(id, kind, &name), None);
             }
             MetadefChange::PutResourceType(resource_type) => {
                 let key = resource_type.name.as_bytes();
-                self.put_row(
-                    RESOURCE_TYPES,
-                    key,
-                    Some(encode_table_value(&resource_type)?),
-                );
+                self.put_encoded_row(RESOURCE_TYPES, key, &resource_type)?;
             }
         }
         Ok(())

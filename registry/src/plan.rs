@@ -30,6 +30,7 @@ pub(crate) fn plan_query(view: &View, query: &ListQuery) -> Result<Expr> {
 /// Returns the rows that the scope and the visibility filters select, or `None` if they select every row.
 fn scope_expr(scope: &Scope, wanted: VisibilityFilter, member: MemberFilter) -> Option<Expr> {
     let visibility = |v| Expr::Posting(Posting::visibility(v));
+    let owner = |project: &str| Expr::Posting(Posting::owner(Some(project)));
     let community = || visibility(Visibility::Community);
     let (own, shared) = match scope {
         Scope::Admin { project } => {
@@ -37,13 +38,13 @@ fn scope_expr(scope: &Scope, wanted: VisibilityFilter, member: MemberFilter) -> 
                 VisibilityFilter::All => None,
                 VisibilityFilter::Only(v) => Some(visibility(v)),
                 VisibilityFilter::Default => Some(match project {
-                    Some(project) => Expr::Or(vec![community().not(), owner_expr(Some(project))]),
+                    Some(project) => Expr::Or(vec![community().not(), owner(project)]),
                     None => community().not(),
                 }),
             };
         }
         Scope::Project(project) => (
-            Some(owner_expr(Some(project))),
+            Some(owner(project)),
             Some(Expr::And(vec![
                 membership_expr(project, member),
                 visibility(Visibility::Shared),
@@ -71,10 +72,6 @@ fn scope_expr(scope: &Scope, wanted: VisibilityFilter, member: MemberFilter) -> 
             Expr::And(vec![visibility(v), Expr::Or(visible)])
         }
     })
-}
-
-fn owner_expr(project: Option<&str>) -> Expr {
-    Expr::Posting(Posting::owner(project))
 }
 
 fn membership_expr(project: &str, filter: MemberFilter) -> Expr {
@@ -184,8 +181,7 @@ fn first_row_created_since(view: &View, second: u64, unordered: &RoaringBitmap) 
     while low < high {
         let middle = low.midpoint(high);
         let from = u32::try_from(middle).map_err(fault(WHAT))?;
-        let found = first_in_order_image(view, from, unordered)?;
-        match found {
+        match first_in_order_image(view, from, unordered)? {
             Some(image) if whole_seconds(image.created_at) < second => {
                 low = u64::from(image.row) + 1
             }

@@ -99,12 +99,8 @@ pub(crate) fn reindex(state: &mut State, row: u32, stale: Option<&[u8]>) -> Resu
         let belongs = wanted.contains(posting);
         // Record only real changes. Opposite changes to a bitmap cancel out in memory, so a redundant addition would
         // make the next removal have no effect.
-        if state
-            .bitmap(posting, chunk_number(row))?
-            .rows()?
-            .contains(row)
-            != belongs
-        {
+        let rows = state.bitmap(posting, chunk_number(row))?.rows()?;
+        if rows.contains(row) != belongs {
             state.changes_mut().update_posting(posting, row, belongs);
         }
     }

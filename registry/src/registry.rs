@@ -234,7 +234,7 @@ impl Registry {
 
 impl Proposer {
     fn now(&self) -> Timestamp {
-        Timestamp(saturating_micros(self.clock.wall()))
+        Timestamp(0).plus(self.clock.wall())
     }
 }
 
@@ -252,8 +252,4 @@ fn start_write_span(command: &Command) -> Span {
         span.set_text("registry.command", name.unwrap_or_default());
     }
     span
-}
-
-fn saturating_micros(duration: Duration) -> u64 {
-    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }

@@ -45,11 +45,10 @@ pub(crate) fn missing_index_entries(
 ) -> Result<Vec<IndexEntry>, Fault> {
     let what = table.read_context;
     let wanted = match table {
-        RECORDS => Vec::from_iter(missing_id_entry(
-            state,
-            key,
-            &decode_table_value(what, value)?,
-        )?),
+        RECORDS => {
+            let image: Image = decode_table_value(what, value)?;
+            Vec::from_iter(missing_id_entry(state, key, &image)?)
+        }
         TASKS => {
             let task: Task = decode_table_value(what, value)?;
             let sequence = encode_table_value(&task.sequence)?;

@@ -49,8 +49,8 @@ pub struct RescueLosses {
 /// Fills the empty `store` from the tables at `damaged`. Opening that file may change it, so it must be a copy. Blocks,
 /// and holds one table at a time in memory.
 ///
-/// The ids of lost images stay reserved until [`release_lost_image_ids`]. Otherwise, replaying the log could accept a command for
-/// such an id, such as a create, that was originally rejected.
+/// The ids of lost images stay reserved until [`release_lost_image_ids`]. Otherwise, replaying the log could accept a
+/// command for such an id, such as a create, that was originally rejected.
 pub(crate) fn copy_intact_rows(damaged: &Path, store: &mut Store) -> Result<RescueLosses, Fault> {
     let open = || {
         Database::builder()
@@ -214,12 +214,14 @@ fn rebuild_derived_tables(copied: &State, state: &mut State) -> Result<(), Fault
                     let row = tables::row_from_member_key(&key)?;
                     state.changes_mut().update_posting(&set, row, true);
                 }
-                UPLOADS => drop(
-                    owners.insert(decode_table_value::<UploadState>(FAULT_CONTEXT, &value)?.owner),
-                ),
-                TASKS => drop(
-                    owners.insert(decode_table_value::<Task>(FAULT_CONTEXT, &value)?.run.owner),
-                ),
+                UPLOADS => {
+                    let upload: UploadState = decode_table_value(FAULT_CONTEXT, &value)?;
+                    owners.insert(upload.owner);
+                }
+                TASKS => {
+                    let task: Task = decode_table_value(FAULT_CONTEXT, &value)?;
+                    owners.insert(task.run.owner);
+                }
                 _ => {}
             }
         }

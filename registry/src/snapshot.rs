@@ -454,10 +454,6 @@ fn replay_log(dir: &Path, store: &mut Store) -> Result<(), OpenError> {
     let path = dir.join("log");
     let log = RealDisk::new(&path).map_err(|error| OpenError::Io { path, error })?;
     glimpse_replication::salvage(&log, store)?;
-    checkpoint(store)
-}
-
-fn checkpoint(store: &mut Store) -> Result<(), OpenError> {
     store.checkpoint().map_err(StartError::from)?;
     Ok(())
 }
@@ -471,7 +467,7 @@ pub struct Salvaged {
 
 impl Salvaged {
     fn new(mut store: Store) -> Result<Self, OpenError> {
-        checkpoint(&mut store)?;
+        store.checkpoint().map_err(StartError::from)?;
         Ok(Self {
             view: store.reader().view(),
             _store: store,

@@ -7,7 +7,7 @@
 use std::{ops::Bound, ops::RangeInclusive, sync::Arc};
 
 use glimpse_replication::Fault;
-use serde::de::DeserializeOwned;
+use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     base::Base,
@@ -113,6 +113,17 @@ impl State {
         self.changes_mut().put(table, key, value);
     }
 
+    /// Encodes a value and records it as a row.
+    pub(crate) fn put_encoded_row(
+        &mut self,
+        table: TableSpec,
+        key: &[u8],
+        value: &impl Serialize,
+    ) -> Result<(), Fault> {
+        self.put_row(table, key, Some(encode_table_value(value)?));
+        Ok(())
+    }
+
     /// Records the counters and the newest deduplication group as rows. They are normally kept outside the tables,
     /// because every command changes them.
     fn put_meta(&mut self) -> Result<(), Fault> {
@@ -121,11 +132,7 @@ impl State {
         let newest = Arc::clone(&self.open_dedup_group);
         if !newest.commands.is_empty() {
             let key = newest.group_number.to_be_bytes();
-            self.put_row(
-                DEDUP_HISTORY,
-                &key,
-                Some(encode_table_value(&newest.commands)?),
-            );
+            self.put_encoded_row(DEDUP_HISTORY, &key, &newest.commands)?;
         }
         Ok(())
     }
@@ -195,8 +202,7 @@ impl State {
             Box::new(written.map(|entry| entry.map(|(key, value)| (key, Some(value)))));
         let changed = [&self.frozen, &self.changes].map(|changes| {
             changes_to_layer(changes.rows(table, span), direction, |value| {
-                let value = value.as_ref();
-                value.map(|value| Value::Changed(Arc::clone(value)))
+                value.clone().map(Value::Changed)
             })
         });
         let layers = std::iter::once(written).chain(changed);

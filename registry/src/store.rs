@@ -116,10 +116,8 @@ impl Shared {
         key: &[u8],
     ) -> (Option<Option<Value>>, Arc<Base>) {
         let current = self.current.read();
-        (
-            current.changed_row(table, key),
-            Arc::clone(current.checkpointed_tables()),
-        )
+        let row = current.changed_row(table, key);
+        (row, Arc::clone(current.checkpointed_tables()))
     }
 }
 
@@ -189,10 +187,7 @@ impl Reader {
             return Ok(None);
         };
         let image = match self.0.changed_row_and_base(RECORDS, &tables::row_key(row)) {
-            (Some(record), _) => {
-                let image = record.map(|record| tables::decode_record(&record));
-                image.transpose()?
-            }
+            (Some(record), _) => record.as_deref().map(tables::decode_record).transpose()?,
             // The record is missing if the image was deleted after its row number was read.
             (None, base) => base.image_at_row(row)?,
         };
@@ -521,10 +516,8 @@ impl StateMachine for Store {
     }
 
     fn margin(&self) -> u64 {
-        self.shared
-            .disk_budget
-            .get()
-            .map_or(0, DiskBudget::required_free_bytes)
+        let budget = self.shared.disk_budget.get();
+        budget.map_or(0, DiskBudget::required_free_bytes)
     }
 
     fn applied_index(&self) -> LogIndex {
@@ -532,11 +525,8 @@ impl StateMachine for Store {
     }
 
     fn durable_index(&self) -> LogIndex {
-        self.shared
-            .current
-            .read()
-            .checkpointed_tables()
-            .last_applied_index()
+        let current = self.shared.current.read();
+        current.checkpointed_tables().last_applied_index()
     }
 
     fn begin_checkpoint(&mut self) -> Result<(), Fault> {

@@ -281,6 +281,11 @@ pub(crate) fn read_cluster(state: &State) -> Result<Cluster, Fault> {
     Ok(state.decoded_row(META, CLUSTER_KEY)?.unwrap_or_default())
 }
 
+pub(crate) fn read_owner_usage(state: &State, owner: Option<&str>) -> Result<Usage, Fault> {
+    let usage = state.decoded_row(USAGE, &owner_key(owner))?;
+    Ok(usage.unwrap_or_default())
+}
+
 /// Returns true if the id is still reserved for a deleted image.
 pub(crate) fn has_tombstone(state: &State, id: ImageId) -> Result<bool, Fault> {
     Ok(state.row(TOMBSTONES, &id.0)?.is_some())
@@ -314,16 +319,17 @@ pub(crate) fn decode_record(record: &[u8]) -> Result<Arc<Image>, Fault> {
 
 /// Returns the image in a row, without its upload. The row must exist.
 pub(crate) fn record(state: &State, row: u32) -> Result<Arc<Image>, Fault> {
+    let base = state.checkpointed_tables();
     let found = match state.changed_row(RECORDS, &row_key(row)) {
-        Some(record) => record.map(|record| {
-            state
-                .checkpointed_tables()
-                .decode_changed_record(row, &record)
-        }),
-        None => state.checkpointed_tables().image_at_row(row).transpose(),
+        Some(record) => record.map(|record| base.decode_changed_record(row, &record)),
+        None => base.image_at_row(row).transpose(),
     };
     // If an index points to a row that has no record, the tables are damaged.
     found.ok_or_else(|| fault(RECORDS.read_context)(format!("row {row} has no record")))?
+}
+
+pub(crate) fn find_member(state: &State, row: u32, member: &str) -> Result<Option<Member>, Fault> {
+    state.decoded_row(MEMBERS, &member_key(row, member))
 }
 
 /// Returns all members of the image in a row, ordered by member id.

@@ -60,7 +60,7 @@ impl View {
         }
         match scope {
             Scope::Project(project) if image.attributes.visibility == Visibility::Shared => {
-                Ok(self.member_of_row(image.row, project)?.is_some())
+                Ok(tables::find_member(&self.0, image.row, project)?.is_some())
             }
             Scope::Project(_) | Scope::Admin { .. } | Scope::Anonymous => Ok(false),
         }
@@ -99,7 +99,7 @@ impl View {
     /// Returns one member of an image.
     pub fn member(&self, id: ImageId, member: &str) -> Result<Option<Member>> {
         match tables::find_row_number(&self.0, id)? {
-            Some(row) => self.member_of_row(row, member),
+            Some(row) => Ok(tables::find_member(&self.0, row, member)?),
             None => Ok(None),
         }
     }
@@ -120,8 +120,7 @@ impl View {
 
     /// Returns all of an owner's usage counters.
     pub fn usage_counters(&self, owner: &str) -> Result<Usage> {
-        let key = tables::owner_key(Some(owner));
-        Ok(self.0.decoded_row(tables::USAGE, &key)?.unwrap_or_default())
+        Ok(tables::read_owner_usage(&self.0, Some(owner))?)
     }
 
     /// The released name of [`Self::usage_counters`].
@@ -162,11 +161,8 @@ impl View {
     /// Returns images of any status that changed after `time`, oldest change first. The result may slightly exceed
     /// `limit`.
     pub fn changed_after(&self, time: Timestamp, limit: usize) -> Result<Vec<Arc<Image>>> {
-        let first = Posting::value(
-            postings::Kind::UpdatedAt,
-            &time.0.saturating_add(1).to_be_bytes(),
-        );
-        let first = first.chunk_key(0);
+        let since = time.0.saturating_add(1).to_be_bytes();
+        let first = Posting::value(postings::Kind::UpdatedAt, &since).chunk_key(0);
         let end = [postings::Kind::UpdatedAt as u8 + 1];
         let span = (Bound::Included(&*first), Bound::Excluded(end.as_slice()));
         let mut images = Vec::new();
@@ -373,10 +369,8 @@ impl View {
     /// Returns up to `limit` internal key-value records whose keys start with `prefix`. The prefix is stripped from the
     /// keys.
     pub fn notes_under(&self, prefix: &str, limit: usize) -> Result<Vec<(String, String)>> {
-        Ok(self
-            .notes(prefix, "")?
-            .take(limit)
-            .collect::<Result<_, _>>()?)
+        let notes = self.notes(prefix, "")?.take(limit);
+        Ok(notes.collect::<Result<_, _>>()?)
     }
 
     /// Iterates over the internal key-value records whose keys start with `prefix`, beginning at the key `prefix` +
@@ -396,10 +390,8 @@ impl View {
         Ok(rows.map(move |entry| {
             let (key, note) = entry?;
             let rest = String::from_utf8_lossy(key.strip_prefix(&*prefix).unwrap_or(&key));
-            Ok((
-                rest.into_owned(),
-                decode_table_value(table.read_context, &note)?,
-            ))
+            let value = decode_table_value(table.read_context, &note)?;
+            Ok((rest.into_owned(), value))
         }))
     }
 
@@ -426,11 +418,6 @@ impl View {
     /// Returns the image in a row that an index points to, including its upload.
     pub(crate) fn image_at_row(&self, row: u32) -> Result<Arc<Image>> {
         self.with_upload(tables::record(&self.0, row)?)
-    }
-
-    fn member_of_row(&self, row: u32, member: &str) -> Result<Option<Member>> {
-        let key = tables::member_key(row, member);
-        Ok(self.0.decoded_row(tables::MEMBERS, &key)?)
     }
 
     /// Attaches the image's upload, which is stored separately from its record.

@@ -27,7 +27,7 @@ pub(crate) fn apply_change(state: &mut State, change: Change) -> Result<(), Faul
     match change {
         Change::PutImage { before, after } => {
             let key = tables::row_key(after.row);
-            state.put_row(tables::RECORDS, &key, Some(encode_table_value(&*after)?));
+            state.put_encoded_row(tables::RECORDS, &key, &*after)?;
             RunningTotals::update(&mut state.totals, before.as_deref(), Some(&after));
             if before.is_none() {
                 let entry = append_checksum(key.to_vec());
@@ -58,12 +58,10 @@ pub(crate) fn apply_change(state: &mut State, change: Change) -> Result<(), Faul
             let posting = Posting::member(&after.member_id, after.status);
             state.changes_mut().update_posting(&posting, row, true);
             let key = tables::member_key(row, &after.member_id);
-            state.put_row(tables::MEMBERS, &key, Some(encode_table_value(&after)?));
+            state.put_encoded_row(tables::MEMBERS, &key, &after)?;
         }
         Change::RemoveMember { row, member } => remove_member(state, row, &member),
-        Change::PutUpload(id, upload) => {
-            state.put_row(tables::UPLOADS, &id.0, Some(encode_table_value(&upload)?));
-        }
+        Change::PutUpload(id, upload) => state.put_encoded_row(tables::UPLOADS, &id.0, &upload)?,
         Change::RemoveUpload(id) => state.put_row(tables::UPLOADS, &id.0, None),
         Change::PutTask { before, after } => {
             if let Some(before) = before {
@@ -74,7 +72,7 @@ pub(crate) fn apply_change(state: &mut State, change: Change) -> Result<(), Faul
                 state.put_row(tables::TASK_INDEX, &key, Some(sequence.clone()));
             }
             let key = after.sequence.to_be_bytes();
-            state.put_row(tables::TASKS, &key, Some(encode_table_value(&after)?));
+            state.put_encoded_row(tables::TASKS, &key, &after)?;
         }
         Change::RemoveTask(task) => remove_task(state, &task),
         Change::PutUsage(owner, usage) => {
@@ -86,11 +84,7 @@ pub(crate) fn apply_change(state: &mut State, change: Change) -> Result<(), Faul
             let key = tables::pending_delete_key(pending.image_id, pending.sequence);
             state.put_row(tables::DELETES_BY_IMAGE, &key, Some(Vec::new()));
             let key = pending.sequence.to_be_bytes();
-            state.put_row(
-                tables::PENDING_DELETES,
-                &key,
-                Some(encode_table_value(&pending)?),
-            );
+            state.put_encoded_row(tables::PENDING_DELETES, &key, &pending)?;
         }
         Change::RemovePendingDelete(sequence) => {
             if let Some(pending) = tables::pending_delete(state, sequence)? {
@@ -101,11 +95,7 @@ pub(crate) fn apply_change(state: &mut State, change: Change) -> Result<(), Faul
         }
         Change::Metadef(change) => state.apply_metadef_change(change)?,
         Change::PutCluster(cluster) => {
-            state.put_row(
-                tables::META,
-                tables::CLUSTER_KEY,
-                Some(encode_table_value(&cluster)?),
-            );
+            state.put_encoded_row(tables::META, tables::CLUSTER_KEY, &cluster)?;
         }
         Change::PutNote(key, note) => {
             if key == CLOSED {
@@ -171,8 +161,7 @@ impl StateView for MachineState<'_> {
     }
 
     fn member(&self, row: u32, member: &str) -> Result<Option<Member>, Fault> {
-        let key = tables::member_key(row, member);
-        self.state.decoded_row(tables::MEMBERS, &key)
+        tables::find_member(self.state, row, member)
     }
 
     fn members(&self, row: u32) -> Result<Vec<Member>, Fault> {
@@ -196,10 +185,7 @@ impl StateView for MachineState<'_> {
     }
 
     fn usage(&self, owner: Option<&str>) -> Result<Usage, Fault> {
-        let usage = self
-            .state
-            .decoded_row(tables::USAGE, &tables::owner_key(owner))?;
-        Ok(usage.unwrap_or_default())
+        tables::read_owner_usage(self.state, owner)
     }
 
     fn metadefs(&self) -> &dyn MetadefView {

@@ -336,11 +336,9 @@ impl glimpse_registry::home::Home for SqlBackend {
             durable: shared.durable.load(Ordering::Relaxed),
             waiting: waiting(shared.requests.capacity()) + waiting(shared.reads.capacity()),
             away: shared.unavailable_reason.lock().clone(),
-            stopped: ended.map(|result| {
-                result.map_or_else(
-                    |fault| fault.to_string(),
-                    |()| "a shutdown was requested".to_owned(),
-                )
+            stopped: ended.map(|result| match result {
+                Ok(()) => "a shutdown was requested".to_owned(),
+                Err(fault) => fault.to_string(),
             }),
             ..Status::default()
         }

@@ -27,7 +27,6 @@ use crate::{
 };
 
 /// The problems that a consistency check has found.
-#[derive(Default)]
 pub(crate) struct CheckReport {
     /// Registry records that differ from Glance's rows, although no change to those rows is waiting in `glimpse_inbox`.
     pub(crate) stale_records: Vec<Finding>,
@@ -90,18 +89,16 @@ impl Session {
         let flaws = Mutex::new(BTreeMap::from_iter(recorded));
         let [lower, upper] = IdRange::HALVES;
         let scan = RowScan::new(&self.config, self.page_size, self.now());
-        let (mut checked, second_report) = tokio::try_join!(
+        let (mut report, rest) = tokio::try_join!(
             first.compare_with_rows(&scan, &lower, &flaws),
             second.compare_with_rows(&scan, &upper, &flaws),
         )?;
-        checked.stale_records.extend(second_report.stale_records);
-        checked
-            .inconsistencies
-            .extend(second_report.inconsistencies);
-        let flaws = flaws.into_inner().into_iter();
-        (checked.inconsistencies)
-            .extend(flaws.map(|(subject, wrong)| Finding::new(subject, wrong)));
-        Ok(checked)
+        report.stale_records.extend(rest.stale_records);
+        report.inconsistencies.extend(rest.inconsistencies);
+        for (subject, wrong) in flaws.into_inner() {
+            report.inconsistencies.push(Finding::new(subject, wrong));
+        }
+        Ok(report)
     }
 
     /// Starts a snapshot transaction and updates the mirror to the state that it sees. The returned value takes over

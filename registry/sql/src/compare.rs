@@ -94,9 +94,7 @@ impl<'c> RowScan<'c> {
         view: &View,
         mut on_change: impl FnMut(RecordChange),
     ) -> Result<Option<(String, String)>> {
-        let config = self.config;
         let now = self.now;
-        let seen = &self.seen;
         let mut dry_run = BackgroundWork::spawn(|| Ok(Vec::new()));
         // Only range scans come across orphaned rows, and SQLite uses none.
         let mut may_have_orphans = db.dialect() == Dialect::Sqlite;
@@ -128,13 +126,12 @@ impl<'c> RowScan<'c> {
                     first_image = first_image.or_else(|| ids.first().cloned());
                     last_image = ids.last().cloned();
                 }
-                compared.extend(
-                    ids.iter()
-                        .filter_map(|id| key_from_lowercase_uuid(kind, id)),
-                );
+                for id in &ids {
+                    compared.extend(key_from_lowercase_uuid(kind, id));
+                }
                 let more = ids.len() as u64;
-                let total = seen.fetch_add(more, Relaxed) + more;
-                (config.progress)("images and tasks compared", total);
+                let total = self.seen.fetch_add(more, Relaxed) + more;
+                (self.config.progress)("images and tasks compared", total);
             }
             // Find the records that have no row. Records and rows come in nearly the same order, so the page has the
             // rows of most records up to its end. The server is asked about all others, so any order is correct.
@@ -356,12 +353,9 @@ pub async fn compare(
     while let Some((last, _)) = page.last() {
         let remaining = MAX_FINDINGS.saturating_sub(findings.len());
         let missing = find_missing_rows(&mut db, &page).await?;
-        findings.extend(
-            missing
-                .iter()
-                .take(remaining)
-                .map(|it| it.to_finding(names[1])),
-        );
+        for row in missing.iter().take(remaining) {
+            findings.push(row.to_finding(names[1]));
+        }
         page = soft_deleted::read_saved_page(view, Some(last), config.page)?;
     }
     db.close().await;

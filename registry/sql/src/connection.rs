@@ -263,8 +263,8 @@ impl Connection {
         .await
     }
 
-    /// Fails if Galera has silently rolled the transaction back (see [`ROLLBACK_GUARD_SAVEPOINT`]). Its locks are then gone, so rows
-    /// read after taking them may be from a later state.
+    /// Fails if Galera has silently rolled the transaction back (see [`ROLLBACK_GUARD_SAVEPOINT`]). Its locks are then
+    /// gone, so rows read after taking them may be from a later state.
     pub(crate) async fn check_not_rolled_back(&mut self) -> Result<()> {
         if !self.has_rollback_guard {
             return Ok(());

@@ -81,12 +81,7 @@ impl From<sqlx::Error> for Error {
         };
         let kind = match reported.try_downcast_ref::<MySqlDatabaseError>() {
             Some(reported) => classify_mysql(reported.number(), reported.message()),
-            None => classify_sqlite(
-                reported
-                    .code()
-                    .and_then(|code| code.parse().ok())
-                    .unwrap_or(0),
-            ),
+            None => classify_sqlite(reported.code().map_or(0, |code| code.parse().unwrap_or(0))),
         };
         kind(append_error_advice(reported.message().to_owned()))
     }

@@ -318,10 +318,8 @@ impl Export {
         let mut batches = vec![records];
         while let Some(batch) = batches.pop().filter(|batch| !batch.is_empty()) {
             let guard = require_close_reason(&self.close_reason);
-            match (
-                self.session.put_records(batch, self.source, &guard).await,
-                batch,
-            ) {
+            let result = self.session.put_records(batch, self.source, &guard).await;
+            match (result, batch) {
                 (Ok(written), _) => self.written += written as u64,
                 (Err(error), _) if !error.is_caused_by_values() => return Err(error),
                 (Err(error), [(key, _)]) => {

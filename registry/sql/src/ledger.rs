@@ -165,24 +165,21 @@ async fn read_inbox_after(
 }
 
 /// Deletes these entries from the inbox by their exact IDs. Deleting a range could remove an unprocessed entry with a
-/// lower ID that was committed after these were read.
+/// lower ID that was committed after these were read. `entries` must not be empty.
 pub(crate) async fn delete_inbox_entries(
     db: &mut Connection,
     entries: &[InboxEntry],
 ) -> Result<()> {
-    if !entries.is_empty() {
-        let ids: Vec<Cell> = entries.iter().map(|entry| entry.id.into()).collect();
-        let hint = db.primary_key_hint();
-        let placeholders = sql_placeholders(ids.len());
-        // MySQL accepts an index hint only in the multi-table form of DELETE.
-        let table = match hint {
-            "" => "",
-            _ => "glimpse_inbox",
-        };
-        let sql = format!("DELETE {table} FROM glimpse_inbox{hint} WHERE id IN ({placeholders})");
-        db.execute(&sql, &ids).await?;
-    }
-    Ok(())
+    let ids: Vec<Cell> = entries.iter().map(|entry| entry.id.into()).collect();
+    let hint = db.primary_key_hint();
+    let placeholders = sql_placeholders(ids.len());
+    // MySQL accepts an index hint only in the multi-table form of DELETE.
+    let table = match hint {
+        "" => "",
+        _ => "glimpse_inbox",
+    };
+    let sql = format!("DELETE {table} FROM glimpse_inbox{hint} WHERE id IN ({placeholders})");
+    db.execute(&sql, &ids).await.map(drop)
 }
 
 /// Returns the highest ID in the inbox, or `None` if it is empty.
@@ -302,16 +299,6 @@ fn parse_record_row(mut row: Row, cipher: Option<&Cipher>) -> Result<RecordRow> 
 
 /// Changed records by key, each encoded by [`Record::encode`]. `None` stands for a removed record.
 pub(crate) type EncodedRecords = BTreeMap<Key, Option<Vec<u8>>>;
-
-/// Writes the changed records, the head and the history entry of the commit `mark`.
-pub(crate) async fn write_commit(
-    db: &mut Connection,
-    records: EncodedRecords,
-    mark: Mark,
-) -> Result<()> {
-    write_records(db, records, mark.version).await?;
-    write_head(db, mark).await
-}
 
 /// Writes changed records. `version` must be after the previous commit, and no later than the commit that they belong
 /// to. If a key is configured, records are encrypted, because they contain locations.

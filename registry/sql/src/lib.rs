@@ -12,7 +12,8 @@
 //!
 //! An up-to-date mirror is a complete registry. An import therefore follows the database as a node does, closes the
 //! database and keeps the mirror (`import`). An export stores another registry's records in a database that is closed
-//! in the meantime (`export`, `put`). Soft-deleted rows have no records and are transferred separately (`soft_deleted`).
+//! in the meantime (`export`, `put`). Soft-deleted rows have no records and are transferred separately
+//! (`soft_deleted`).
 //!
 //! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
 //! in any release.

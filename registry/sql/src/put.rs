@@ -93,7 +93,8 @@ impl Session {
         }
         // Do not prune the history here. The version can jump by a large step, so pruning would make a node that is
         // following the database appear too far behind.
-        ledger::write_commit(&mut self.db, records, mark).await?;
+        ledger::write_records(&mut self.db, records, mark.version).await?;
+        ledger::write_head(&mut self.db, mark).await?;
         self.restore_fence(last_inbox_id, &draft.view()).await?;
         self.db.commit().await?;
         self.publish_draft(draft, mark)?;

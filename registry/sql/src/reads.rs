@@ -56,11 +56,7 @@ pub(crate) async fn serve_queued_reads(
             let is_behind = config.replica.is_some() && at.0 < now.version;
             is_behind || [before, now].iter().any(|it| (it.version, it.stamp) == *at)
         };
-        if !shared.is_database_invalid()
-            && found
-                .as_ref()
-                .is_ok_and(|at| at.as_ref().is_some_and(is_mirrored))
-        {
+        if !shared.is_database_invalid() && matches!(&found, Ok(Some(at)) if is_mirrored(at)) {
             shared.mark_healthy();
             respond_to_all(waiting, &Ok(now.version));
             continue;

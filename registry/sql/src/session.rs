@@ -194,12 +194,8 @@ impl Session {
         }
         let mut records = EncodedRecords::new();
         for key in changed {
-            let encoded = draft
-                .record(&key)?
-                .as_ref()
-                .map(Record::encode)
-                .transpose()?;
-            records.insert(key, encoded);
+            let record = draft.record(&key)?;
+            records.insert(key, record.as_ref().map(Record::encode).transpose()?);
         }
         let has_changes = !records.is_empty();
         let version = draft.view().mark().version;

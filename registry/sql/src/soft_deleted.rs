@@ -192,11 +192,8 @@ impl SoftDeletedTracker {
         for owner in owners {
             let key = remains_of(owner);
             let after = found.get(owner);
-            let before = view
-                .note(&key)?
-                .as_deref()
-                .map(decode_saved_rows)
-                .transpose()?;
+            let saved = view.note(&key)?;
+            let before = saved.as_deref().map(decode_saved_rows).transpose()?;
             if before.as_ref() != after {
                 self.rows += after.map_or(0, count_rows);
                 self.rows -= before.as_ref().map_or(0, count_rows);

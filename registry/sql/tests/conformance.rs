@@ -1,5 +1,5 @@
-//! Conformance tests that every metadata backend ([`SqlBackend`](glimpse_registry::home::Home)) must pass, run through the
-//! registry API. The expected results come from the state machine running alone on its own tables.
+//! Conformance tests that every metadata backend ([`SqlBackend`](glimpse_registry::home::Home)) must pass, run through
+//! the registry API. The expected results come from the state machine running alone on its own tables.
 //!
 //! The MySQL tests need `MARIADB_PORTS` and the `mariadb` client, which the `database` stages provide.
 
@@ -265,7 +265,8 @@ fn seeded_rng() -> StdRng {
     StdRng::seed_from_u64(seed)
 }
 
-/// Generates a random command that is often valid for `view` after it has been passed through [`with_current_versions`].
+/// Generates a random command that is often valid for `view` after it has been passed through
+/// [`with_current_versions`].
 fn next_command(random: &mut StdRng, view: &View, now: u64) -> Command {
     let known = |id| {
         let upload = view.image(id).unwrap()?.upload.as_ref().map(|it| it.id);

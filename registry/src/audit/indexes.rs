@@ -47,10 +47,8 @@ impl Indexes {
     }
 
     fn expect_row_in_bitmap(&mut self, posting: Posting, row: u32) {
-        let rows = self
-            .expected
-            .entry((posting, chunk_number(row)))
-            .or_default();
+        let key = (posting, chunk_number(row));
+        let rows = self.expected.entry(key).or_default();
         // Two long values of one image may be truncated to the same index key, so avoid adding the row twice.
         if rows.last() != Some(&row) {
             rows.push(row);
@@ -152,16 +150,11 @@ impl Audit {
                 continue;
             }
             let has_key = |posting: &Posting| *posting.chunk_key(chunk_number(row)) == *key;
-            if !recount::expected_postings(&self.state, row)?
-                .iter()
-                .any(has_key)
-            {
+            let expected = recount::expected_postings(&self.state, row)?;
+            if !expected.iter().any(has_key) {
                 self.indexes.adjust_surplus(row, -1);
-                self.report_misindexed(
-                    row,
-                    "an index has a stale entry for it",
-                    Some(key.to_vec()),
-                );
+                let stale = Some(key.to_vec());
+                self.report_misindexed(row, "an index has a stale entry for it", stale);
             }
         }
         Ok(())

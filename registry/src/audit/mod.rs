@@ -272,12 +272,8 @@ impl Audit {
             wrong: wrong.into(),
             remedy,
         };
-        if *count < self.terms.max_flaws
-            && !self
-                .findings
-                .iter()
-                .any(|known| known.is_same_problem(&flaw))
-        {
+        let is_same = |known: &Flaw| known.is_same_problem(&flaw);
+        if *count < self.terms.max_flaws && !self.findings.iter().any(is_same) {
             *count += 1;
             self.findings.push(flaw);
         }

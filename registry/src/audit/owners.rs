@@ -88,11 +88,8 @@ impl Audit {
                     "raise workers.registry_auditor.max_recount above the owner's number of images",
                 )
             };
-            self.add_finding(
-                &subject,
-                format!("found {counted:?}, expected {actual:?}"),
-                remedy,
-            );
+            let wrong = format!("found {counted:?}, expected {actual:?}");
+            self.add_finding(&subject, wrong, remedy);
         }
         until.map(|next| self.owners.from = next).is_some()
     }

@@ -55,10 +55,9 @@ impl EventBatch<'_> {
         let payload = TransferPayload::new(image, None);
         self.add("image.upload", Some(image.id), payload)?;
         if activates {
-            self.add_image("image.activate", image)
-        } else {
-            Ok(())
+            self.add_image("image.activate", image)?;
         }
+        Ok(())
     }
 
     /// Adds the error that follows a failed write to a store.

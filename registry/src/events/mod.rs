@@ -193,12 +193,7 @@ impl Report {
 
     /// Describes a failed upload. The message must not contain locations or secrets.
     pub fn failed_upload(image: ImageId, message: &str) -> Self {
-        Self::new(
-            "image.upload",
-            Priority::Error,
-            image,
-            &Value::from(message),
-        )
+        Self::new("image.upload", Priority::Error, image, &json!(message))
     }
 
     fn new(event_type: &str, priority: Priority, image: ImageId, payload: &Value) -> Self {

@@ -19,7 +19,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 node.ok_or(Rejection::NodeNotFound)?.removed = true;
             }
             ClusterCommand::TakeDuty { duty, stood_still } => {
-                acquire_lease(&mut cluster, duty, *stood_still)?;
+                acquire_lease(&mut cluster.duties, duty, *stood_still)?;
             }
             ClusterCommand::LeaveDuty { name, incarnation } => cluster
                 .duties
@@ -61,34 +61,27 @@ fn put_node(cluster: &mut Cluster, node: &Node, replaces: bool) -> Result<(), Re
         removed: false,
         ..node.clone()
     };
-    match cluster
-        .nodes
-        .iter_mut()
-        .find(|other| other.raft_id == node.raft_id)
-    {
+    let nodes = &mut cluster.nodes;
+    match nodes.iter_mut().find(|other| other.raft_id == node.raft_id) {
         Some(known) => *known = node,
-        None => cluster.nodes.push(node),
+        None => nodes.push(node),
     }
     Ok(())
 }
 
 fn acquire_lease(
-    cluster: &mut Cluster,
+    duties: &mut Vec<Duty>,
     duty: &Duty,
     stood_still: Option<Timestamp>,
 ) -> Result<(), Rejection> {
-    match cluster
-        .duties
-        .iter_mut()
-        .find(|other| other.name == duty.name)
-    {
+    match duties.iter_mut().find(|other| other.name == duty.name) {
         Some(held)
             if held.incarnation != duty.incarnation && stood_still != Some(held.lease_until) =>
         {
             return Err(Rejection::DutyHeld);
         }
         Some(held) => *held = duty.clone(),
-        None => cluster.duties.push(duty.clone()),
+        None => duties.push(duty.clone()),
     }
     Ok(())
 }

@@ -86,11 +86,8 @@ fn add_command_events(
                 Some(_) => "image.member.update",
                 None => "image.member.create",
             };
-            events.add(
-                event_type,
-                Some(after.image_id),
-                payloads::member_payload(after),
-            )?;
+            let payload = payloads::member_payload(after);
+            events.add(event_type, Some(after.image_id), payload)?;
         } else if let Change::RemoveMember { member, .. } = change {
             let payload = payloads::member_payload(member);
             events.add("image.member.delete", Some(member.image_id), payload)?;

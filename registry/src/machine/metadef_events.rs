@@ -55,11 +55,8 @@ pub(super) fn add_metadef_events(
         {
             *required = Value::Array(Vec::new());
         }
-        events.add(
-            &format!("{}.{action}", event_type_prefix(kind)),
-            None,
-            payload,
-        )
+        let event_type = format!("{}.{action}", event_type_prefix(kind));
+        events.add(&event_type, None, payload)
     };
     if let MetadefCommand::RemoveDefinition { id, kind, name, .. } = command
         && let Some(removed) = view.definition(*id, *kind, name)?

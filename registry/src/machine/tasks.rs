@@ -445,11 +445,8 @@ impl<V: StateView> CommandContext<'_, V> {
     fn put_task(&mut self, before: Option<Task>, after: Task) -> Outcome {
         let open = |task: &Task| u64::from(task.is_ours_to_do());
         let was = before.as_ref().map_or(0, open);
-        let counters = &mut self.counters;
-        counters.open_tasks = counters
-            .open_tasks
-            .saturating_add(open(&after))
-            .saturating_sub(was);
+        let count = &mut self.counters.open_tasks;
+        *count = count.saturating_add(open(&after)).saturating_sub(was);
         self.changes.push(Change::PutTask {
             before: before.map(Box::new),
             after: Box::new(after.clone()),
@@ -508,14 +505,10 @@ fn save_original_attributes(
         }
     }
     for name in change.properties.keys() {
-        let saved = |kind: &&str| metadata.contains_key(&format!("{kind}{name}"));
-        if [
-            SAVED_PROPERTY_PREFIX,
-            SAVED_NULL_PREFIX,
-            SAVED_ABSENT_PREFIX,
-        ]
-        .iter()
-        .any(saved)
+        let is_saved = |kind: &str| metadata.contains_key(&format!("{kind}{name}"));
+        if is_saved(SAVED_PROPERTY_PREFIX)
+            || is_saved(SAVED_NULL_PREFIX)
+            || is_saved(SAVED_ABSENT_PREFIX)
         {
             continue;
         }
@@ -531,10 +524,10 @@ fn save_original_attributes(
 fn restore_original_attributes(staged: &Staged, attributes: &mut Attributes) {
     let saved = &staged.location.metadata;
     // An image under import always has both formats, so if they are missing, nothing was saved.
-    let (Some(disk), Some(container)) = (
-        saved.get(SAVED_DISK_FORMAT),
-        saved.get(SAVED_CONTAINER_FORMAT),
-    ) else {
+    let Some(disk) = saved.get(SAVED_DISK_FORMAT) else {
+        return;
+    };
+    let Some(container) = saved.get(SAVED_CONTAINER_FORMAT) else {
         return;
     };
     attributes.disk_format = Some(disk.clone());
@@ -562,14 +555,9 @@ fn progress_mut(image: &mut Image) -> &mut Progress {
 /// Returns the bytes that an image's staged data reserves in its owner's storage quota. This is zero once a task has
 /// locked the image, because the task's own reservation covers the data.
 pub(super) fn staged_quota_bytes(image: &Image) -> u64 {
-    match image.import.as_deref() {
-        Some(Import {
-            task: None,
-            staged: Some(staged),
-            ..
-        }) => staged.manifest.length,
-        Some(_) | None => 0,
-    }
+    let unlocked = image.import.as_deref().filter(|it| it.task.is_none());
+    let staged = unlocked.and_then(|import| import.staged.as_ref());
+    staged.map_or(0, |staged| staged.manifest.length)
 }
 
 /// Returns true if the URL points to an RBD, S3 or Swift object, which a client may have supplied and a node is able to

@@ -8,7 +8,7 @@ use super::{Halfway, Mark};
 use crate::{
     View,
     command::{Command, Envelope},
-    encoding::{encode_table_value, fault},
+    encoding::fault,
     image::Timestamp,
     machine::{Change, decide},
     member_counts::MemberCounts,
@@ -189,9 +189,7 @@ impl Draft {
 
     /// Saves the progress of a new mirror's initial load.
     pub fn pause(&mut self, halfway: &Halfway) -> Result<(), Fault> {
-        self.state
-            .put_row(META, HALFWAY_KEY, Some(encode_table_value(halfway)?));
-        Ok(())
+        self.state.put_encoded_row(META, HALFWAY_KEY, halfway)
     }
 
     /// Records that the draft has all records of the database state `mark`.
@@ -208,9 +206,7 @@ impl Draft {
         if self.state.row(META, MARK_KEY)?.is_none() {
             self.state.put_row(META, HALFWAY_KEY, None);
         }
-        self.state
-            .put_row(META, MARK_KEY, Some(encode_table_value(&mark)?));
-        Ok(())
+        self.state.put_encoded_row(META, MARK_KEY, &mark)
     }
 
     /// The released name of [`Self::advance_to`].

@@ -169,11 +169,7 @@ impl Draft {
     ) -> Result<(), Fault> {
         let mut delta = Usage::default();
         add(&mut delta);
-        let key = tables::owner_key(owner);
-        let current: Usage = self
-            .state
-            .decoded_row(tables::USAGE, &key)?
-            .unwrap_or_default();
+        let current = tables::read_owner_usage(&self.state, owner)?;
         let usage = Usage {
             live: op(current.live, delta.live),
             reserved: op(current.reserved, delta.reserved),

@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{Registry, saturating_micros};
+use super::Registry;
 use crate::{
     Error, Result,
     cluster::{
@@ -251,7 +251,7 @@ impl Registry {
             image,
             task: Box::new(task),
             quota,
-            steal_after: saturating_micros(steal_after),
+            steal_after: u64::try_from(steal_after.as_micros()).unwrap_or(u64::MAX),
             most,
         };
         self.propose_task(id, begin).await

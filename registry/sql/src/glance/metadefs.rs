@@ -289,11 +289,8 @@ pub(super) async fn write_metadef_change(
     let sql = "SELECT id FROM metadef_namespaces WHERE namespace = ?";
     let name = cells![&*namespace.attributes.name];
     let removed = || Error::Conflict("a namespace was deleted concurrently".to_owned());
-    let id: i64 = db
-        .query_row(sql, &name)
-        .await?
-        .ok_or_else(removed)?
-        .number();
+    let row = db.query_row(sql, &name).await?;
+    let id: i64 = row.ok_or_else(removed)?.number();
     let [old, new] = [before, after].map(|it| it.map_or(&[][..], |(_, definitions)| definitions));
     store_definitions(db, id, old, new).await?;
     if after.is_none() {

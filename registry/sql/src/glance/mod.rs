@@ -134,8 +134,8 @@ impl LoadedRows {
         Ok(adopter.changed)
     }
 
-    /// Returns the Glimpse tasks whose row has a different status than their record. [`LoadedRows::apply_to_draft`] does not
-    /// report these, because it keeps the record's status for a task that a node runs.
+    /// Returns the Glimpse tasks whose row has a different status than their record. [`LoadedRows::apply_to_draft`]
+    /// does not report these, because it keeps the record's status for a task that a node runs.
     pub(crate) fn tasks_with_mismatched_status(&self, view: &View) -> Result<Vec<Key>> {
         let mut mismatched = Vec::new();
         for (id, row) in &self.tasks {
@@ -174,10 +174,8 @@ impl LoadedRows {
         now: Timestamp,
     ) -> Result<()> {
         let (before, after) = (change.before.as_ref(), change.after.as_ref());
-        if let Some(size) = after
-            .map(encoded_size)
-            .filter(|size| *size > self.max_record_bytes)
-        {
+        let size = after.map_or(0, encoded_size);
+        if size > self.max_record_bytes {
             let cause = format!("{size} bytes are more than half of max_allowed_packet");
             return Err(Error::Unstorable(cause));
         }

@@ -24,8 +24,8 @@ pub(super) enum ImageLookup {
     List,
     /// By one range scan from this ID to the last image, which is much cheaper than one lookup each.
     RangeFrom(String),
-    /// By a join with the inbox entries from the first ID to the second. Planning a long list takes several times as long
-    /// as searching a table that has few of the images.
+    /// By a join with the inbox entries from the first ID to the second. Planning a long list takes several times as
+    /// long as searching a table that has few of the images.
     InboxJoin(i64, i64),
 }
 
@@ -60,7 +60,8 @@ impl Subjects {
     }
 
     /// Builds the set to load from one page of consecutive IDs, as produced by [`crate::id_scan::ScanOrder::ById`].
-    /// The range starts at `previous`, the last ID of the previous page, so that no orphaned row lies between two pages.
+    /// The range starts at `previous`, the last ID of the previous page, so that no orphaned row lies between two
+    /// pages.
     pub(crate) fn from_consecutive_ids(
         kind: &str,
         previous: Option<&String>,

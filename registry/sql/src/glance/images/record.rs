@@ -248,14 +248,8 @@ fn build_members(
                 ));
                 MemberStatus::Pending
             }),
-            created_at: restore_subsecond_precision(
-                created_at,
-                known.map(|known| known.created_at),
-            ),
-            updated_at: restore_subsecond_precision(
-                updated_at,
-                known.map(|known| known.updated_at),
-            ),
+            created_at: restore_subsecond_precision(created_at, known.map(|it| it.created_at)),
+            updated_at: restore_subsecond_precision(updated_at, known.map(|it| it.updated_at)),
         };
         members.entry(&row.name).or_insert(member);
     }
