@@ -1,5 +1,5 @@
-//! Conformance tests that every metadata backend ([`SqlBackend`](glimpse_registry::home::Home)) must pass, run through the
-//! registry API. The expected results come from the state machine running alone on its own tables.
+//! Conformance tests that every metadata backend ([`SqlBackend`](glimpse_registry::home::Home)) must pass, run through
+//! the registry API. The expected results come from the state machine running alone on its own tables.
 //!
 //! The MySQL tests need `MARIADB_PORTS` and the `mariadb` client, which the `database` stages provide.
 
@@ -265,7 +265,8 @@ fn seeded_rng() -> StdRng {
     StdRng::seed_from_u64(seed)
 }
 
-/// Generates a random command that is often valid for `view` after it has been passed through [`with_current_versions`].
+/// Generates a random command that is often valid for `view` after it has been passed through
+/// [`with_current_versions`].
 fn next_command(random: &mut StdRng, view: &View, now: u64) -> Command {
     let known = |id| {
         let upload = view.image(id).unwrap()?.upload.as_ref().map(|it| it.id);
@@ -647,4 +648,32 @@ async fn pending_delete_rows_follow_moved_copy() {
         sqlx::query_scalar("SELECT status || ' ' || deleted FROM image_locations ORDER BY id");
     let rows: Vec<String> = rows.fetch_all(&mut database).await.unwrap();
     assert_eq!(rows, ["deleted 1", "pending_delete 1"]);
+}
+
+#[tokio::test]
+async fn migration_retries_while_sqlite_is_locked() {
+    use sqlx::Connection as _;
+    let storage = TestStorage::sqlite().await;
+    let url = format!("sqlite://{}/glance.db", storage.folder.path().display());
+    let mut rival = sqlx::SqliteConnection::connect(&url).await.unwrap();
+    let lock = "INSERT INTO images (id, status, created_at, deleted, min_disk, min_ram) \
+                VALUES ('a', 'queued', '2020-01-01 00:00:00', 0, 0, 0); BEGIN IMMEDIATE";
+    sqlx::raw_sql(lock).execute(&mut rival).await.unwrap();
+    // Each attempt reports its progress once, before it needs the lock.
+    let (sender, mut attempts) = tokio::sync::mpsc::unbounded_channel();
+    let config = glimpse_sql::Config {
+        timeout: Duration::from_secs(10),
+        progress: Arc::new(move |_, count| sender.send(count).unwrap()),
+        ..storage.database.clone().unwrap()
+    };
+    let migrate = async { glimpse_sql::migrate(&config, true).await.unwrap() };
+    let unlock = async {
+        attempts.recv().await;
+        attempts.recv().await;
+        sqlx::raw_sql("ROLLBACK").execute(&mut rival).await.unwrap();
+    };
+
+    let (migrated, ()) = tokio::join!(migrate, unlock);
+
+    assert_eq!(migrated.to_adopt, Some(1));
 }
