@@ -16,7 +16,7 @@ use crate::{
         REVISION,
     },
     target::{Address, Dialect},
-    value::{Cell, cells},
+    value::cells,
 };
 
 /// Builds the error for a `problem` that a migration fixes.
@@ -331,34 +331,42 @@ pub(crate) async fn check_encryption_key(db: &mut Connection) -> Result<()> {
 /// Queues every image and task in the inbox, oldest first, including those that have a record but no row any more. Also
 /// queues the metadata definitions. Blocks no other session, and returns the number of images and tasks.
 async fn enqueue_all_rows(db: &mut Connection, config: &Config) -> Result<u64> {
-    let sql = "SELECT MAX(id) FROM glimpse_inbox WHERE id < 0";
-    let last = db.query_row(sql, &[]).await?.and_then(|mut row| row.int());
-    let mut id = last.unwrap_or(INITIAL_INBOX_ID) + 1;
-    let mut entries = vec![cells![id, METADEFS, ""]];
+    let mut last_id = INITIAL_INBOX_ID;
+    let mut entries = vec![(METADEFS, String::new())];
     let limit = config.page * QUEUED_PAGES_PER_TRANSACTION;
     let mut scan = IdScan::new(ScanOrder::WithRecords, config.page);
     let mut count = 0;
     while let Some((kind, subjects)) = scan.next_page(db).await? {
         count += subjects.len() as u64;
         if entries.len() + subjects.len() > limit {
-            commit_inbox_entries(db, std::mem::take(&mut entries)).await?;
+            commit_inbox_entries(db, &mut last_id, std::mem::take(&mut entries)).await?;
         }
-        for subject in subjects {
-            id += 1;
-            entries.push(cells![id, kind, subject]);
-        }
+        entries.extend(subjects.into_iter().map(|subject| (kind, subject)));
         (config.progress)("images and tasks found", count);
     }
-    commit_inbox_entries(db, entries).await?;
+    commit_inbox_entries(db, &mut last_id, entries).await?;
     Ok(count)
 }
 
-/// Inserts inbox entries in one transaction.
-async fn commit_inbox_entries(db: &mut Connection, entries: Vec<Vec<Cell>>) -> Result<()> {
+/// Inserts inbox entries in one transaction, with IDs after `last_id`.
+async fn commit_inbox_entries(
+    db: &mut Connection,
+    last_id: &mut i64,
+    entries: Vec<(&str, String)>,
+) -> Result<()> {
     let transaction = async {
         db.begin(Isolation::ReadCommitted).await?;
+        // SQLite gives a trigger's entry the ID after the highest one, even if that is negative.
+        let sql = "SELECT MAX(id) FROM glimpse_inbox WHERE id < 0";
+        let highest = db.query_row(sql, &[]).await?.and_then(|mut row| row.int());
+        *last_id = highest.unwrap_or(INITIAL_INBOX_ID).max(*last_id);
+        let mut rows = Vec::new();
+        for (kind, subject) in entries {
+            *last_id += 1;
+            rows.push(cells![*last_id, kind, subject]);
+        }
         let insert = "INSERT INTO glimpse_inbox (id, kind, subject)";
-        db.insert(insert, entries, "").await?;
+        db.insert(insert, rows, "").await?;
         db.commit().await
     };
     let result: Result<()> = transaction.await;

@@ -677,3 +677,36 @@ async fn migration_retries_while_sqlite_is_locked() {
 
     assert_eq!(migrated.to_adopt, Some(1));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sqlite_migration_tolerates_concurrent_writes() {
+    use sqlx::Connection as _;
+    let storage = TestStorage::sqlite().await;
+    let url = format!("sqlite://{}/glance.db", storage.folder.path().display());
+    let execute = move |sql: &'static str| {
+        let write = async {
+            let mut glance = sqlx::SqliteConnection::connect(&url).await.unwrap();
+            sqlx::raw_sql(sql).execute(&mut glance).await.unwrap();
+        };
+        tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(write));
+    };
+    execute(
+        "WITH n(i) AS (SELECT 1 UNION SELECT i + 1 FROM n WHERE i < 60) \
+         INSERT INTO images (id, status, created_at, deleted, min_disk, min_ram) \
+         SELECT i, 'queued', '2020-01-01 00:00:00', 0, 0, 0 FROM n; DELETE FROM glimpse_inbox",
+    );
+    let config = glimpse_sql::Config {
+        page: 2,
+        // At this count, the migration has committed its first entries.
+        progress: Arc::new(move |_, count| {
+            if count >= 30 {
+                execute("UPDATE images SET min_ram = min_ram + 1 WHERE id = '1'");
+            }
+        }),
+        ..storage.database.clone().unwrap()
+    };
+
+    let migrated = glimpse_sql::migrate(&config, true).await.unwrap();
+
+    assert_eq!(migrated.to_adopt, Some(60));
+}
