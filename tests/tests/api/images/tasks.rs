@@ -9,6 +9,15 @@ fn glance_direct_request() -> Value {
     json!({"method": {"name": "glance-direct"}})
 }
 
+fn with_loopback_imports() -> Setup {
+    Setup::trusted()
+        .set(
+            "import.uri_filter.allowed_hosts",
+            vec!["127.0.0.1".to_owned()],
+        )
+        .set("import.uri_filter.allowed_ports", Vec::<i64>::new())
+}
+
 #[tokio::test]
 async fn import_task_appears_in_every_task_view() {
     let node = Setup::trusted().start().await;
@@ -237,13 +246,7 @@ async fn ended_tasks_expire() {
 
 #[tokio::test]
 async fn import_task_creates_image_from_allowed_source() {
-    let open = Setup::trusted()
-        .set(
-            "import.uri_filter.allowed_hosts",
-            vec!["127.0.0.1".to_owned()],
-        )
-        .set("import.uri_filter.allowed_ports", Vec::<i64>::new());
-    let node = open.start().await;
+    let node = with_loopback_imports().start().await;
     let admin = node.client_of(&Persona::admin());
     let data = random_bytes(MIB, 1);
     let web = WebServer::serve(WebPage::new(data.clone())).await;
@@ -311,12 +314,13 @@ async fn import_task_creates_image_from_allowed_source() {
 
 #[tokio::test]
 async fn task_input_is_hidden_from_other_projects() {
-    let node = Setup::trusted().start().await;
+    let node = with_loopback_imports().start().await;
     let owner = node.client_of(&Persona::member("alpha"));
     let id = owner
         .create_queued(json!({"visibility": "community"}))
         .await;
-    let secret = "http://user:secret@192.0.2.1/image?signature=secret";
+    let web = WebServer::serve(WebPage::new("data")).await;
+    let secret = web.url().replace("//", "//user:secret@") + "?signature=secret";
     let body = json!({"method": {"name": "web-download", "uri": secret}});
     owner.import(&id, body).await.expect(202);
     let seen = async |persona: &Persona| node.client_of(persona).tasks_of(&id).await.len();
