@@ -224,7 +224,9 @@ impl Admin {
     }
 
     /// Builds the response of `/status`.
-    fn status(&self, not_ready: Vec<String>, more_warnings: Vec<Problem>) -> StatusWithCommit {
+    fn status(&self, disks: Found) -> StatusWithCommit {
+        let not_ready = self.not_ready_reasons(disks.reasons);
+        let more_warnings = self.disk_cache_problems(disks.warnings);
         let config = &self.app.config;
         let registry = self.app.registry.status();
         let cache = self.app.cache.stats();
@@ -340,10 +342,8 @@ async fn ready(State(admin): State<Arc<Admin>>) -> Response {
 }
 
 async fn status(State(admin): State<Arc<Admin>>) -> Response {
-    let Found { reasons, warnings } = admin.disks.check_directories().await;
-    let not_ready = admin.not_ready_reasons(reasons);
-    let warnings = admin.disk_cache_problems(warnings);
-    blocking(move || json(StatusCode::OK, &admin.status(not_ready, warnings))).await
+    let disks = admin.disks.check_directories().await;
+    blocking(move || json(StatusCode::OK, &admin.status(disks))).await
 }
 
 async fn reload(State(admin): State<Arc<Admin>>) -> Response {

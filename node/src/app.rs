@@ -83,11 +83,8 @@ impl App {
             );
             Problem::new("node.data_dir", message)
         };
-        self.torn_writes()
-            .into_iter()
-            .flatten()
-            .map(warning)
-            .collect()
+        let paths = self.torn_writes().unwrap_or_default();
+        paths.into_iter().map(warning).collect()
     }
 
     /// Returns warnings about the configuration and the policy.

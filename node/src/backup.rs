@@ -193,13 +193,12 @@ pub async fn restore(
     // Verify the backup before creating anything.
     inspect(path)?;
     let (head, mut from) = open_backup(path)?;
-    let stores = config.stores.iter();
-    let directories = stores.flat_map(|store| {
-        store
-            .weighted_directories()
-            .map(|(directory, _)| (store.name.clone(), directory))
-    });
-    let mut directories: Vec<(String, &Path)> = directories.collect();
+    let mut directories = Vec::new();
+    for store in &config.stores {
+        for (directory, _) in store.weighted_directories() {
+            directories.push((&store.name, directory));
+        }
+    }
     let owner = |cluster: &str, store: &str| Owner {
         cluster: cluster.to_owned(),
         store: store.to_owned(),

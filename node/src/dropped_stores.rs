@@ -18,12 +18,9 @@ use crate::migration::{self, ScratchDir, socket::Client};
 /// Number of image records that are read at a time.
 const PAGE: usize = 1000;
 
-fn is_store_configured(config: &Config, name: &str) -> bool {
-    config.stores.iter().any(|store| store.name == name)
-}
-
 fn has_dropped_store(config: &Config, known: &StoreRoots) -> bool {
-    known.keys().any(|name| !is_store_configured(config, name))
+    let is_configured = |name: &String| config.stores.iter().any(|store| store.name == *name);
+    !known.keys().all(is_configured)
 }
 
 /// Returns true if `store` is the location's store under a new name.
@@ -92,7 +89,8 @@ pub(crate) fn find_dropped_stores(
     Ok(counts.into_iter().map(problem).collect())
 }
 
-/// Returns [`find_dropped_stores`] for a node that may be running or stopped. It reads a temporary copy of the registry. Blocks.
+/// Returns [`find_dropped_stores`] for a node that may be running or stopped. It reads a temporary copy of the
+/// registry. Blocks.
 pub(crate) fn check_dropped_stores(config: &Config) -> migration::Result<Vec<Problem>> {
     let root = &config.node.data_dir;
     // `glimpse check` reports an unreadable data directory by itself.

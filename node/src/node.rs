@@ -259,7 +259,7 @@ async fn watch_load(app: Arc<App>, stopping: CancellationToken) {
 }
 
 /// Formats a path as an absolute path, for display.
-fn format_absolute_path(path: &std::path::Path) -> String {
+pub(crate) fn format_absolute_path(path: &std::path::Path) -> String {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     path.display().to_string()
 }

@@ -98,12 +98,8 @@ impl Disks {
 
     /// Copies the free space of the required directories into the metrics.
     pub(crate) async fn observe_space(&self, metrics: Arc<Metrics>, keep_free: u64) {
-        let paths: Vec<_> = self
-            .watched
-            .iter()
-            .filter(|dir| dir.is_required)
-            .map(|dir| dir.path.clone())
-            .collect();
+        let required = self.watched.iter().filter(|dir| dir.is_required);
+        let paths = required.map(|dir| dir.path.clone()).collect();
         metrics.observe_disks(paths, keep_free).await;
     }
 

@@ -118,11 +118,7 @@ async fn export_spans_periodically(
         is_stopping = timeout(interval, stop.cancelled()).await.is_ok();
         let mut count = MAX_BATCH_SPANS;
         while count == MAX_BATCH_SPANS {
-            let batch: Vec<_> = queue
-                .try_iter()
-                .take(MAX_BATCH_SPANS)
-                .map(|span| *span)
-                .collect();
+            let batch = Vec::from_iter(queue.try_iter().take(MAX_BATCH_SPANS).map(|span| *span));
             count = batch.len();
             if count > 0 {
                 let counter = match exporter.export(batch).await {
@@ -192,10 +188,8 @@ impl HttpClient for CollectorClient {
             // Start at the source, because the error's own text has the URL, which may contain a secret.
             Err(error) => Some(format_causes(error.source().unwrap_or(error))),
         };
-        match (
-            self.is_failing.swap(failure.is_some(), Ordering::Relaxed),
-            failure,
-        ) {
+        let was_failing = self.is_failing.swap(failure.is_some(), Ordering::Relaxed);
+        match (was_failing, failure) {
             (false, Some(cause)) => {
                 tracing::warn!(cause, "cannot export spans; check tracing.endpoint")
             }

@@ -100,11 +100,8 @@ pub fn find(
     if nonempty_variable(environment, "OS_PROFILE").is_some() {
         warnings.push("OS_PROFILE is not supported and has no effect".to_owned());
     }
-    let from_variables = settings::resolve_cloud_settings(
-        &cloud_entry_from_environment(environment),
-        &Value::Null,
-        region,
-    );
+    let entry = cloud_entry_from_environment(environment);
+    let from_variables = settings::resolve_cloud_settings(&entry, &Value::Null, region);
     let from_variables = from_variables.map_err(|cause| format!("OS_* variables: {cause}"))?;
     let variables_name = nonempty_variable(environment, "OS_CLOUD_NAME").unwrap_or("envvars");
     let is_defined_by_variables = from_variables

@@ -21,18 +21,15 @@ const PREFIX: &str = "GLIMPSE_";
 /// The one variable with the prefix that sets no key. Commands read the path of the configuration file from it.
 const FILE_VARIABLE: &str = "GLIMPSE_CONFIG";
 
-/// Applies the variables to `table`. Returns the keys that they set, and the errors for unknown names, values of the
-/// wrong type and keys that are set under both their old and their new name.
-pub(crate) fn apply_environment_overrides<E>(
+/// Applies the variables to `table`. Returns the keys that they set. Adds to `problems` the unknown names, values of
+/// the wrong type and keys that are set under both their old and their new name.
+pub(crate) fn apply_environment_overrides(
     known: &Table,
     table: &mut Table,
-    environment: E,
-) -> (Vec<Override>, Vec<Problem>)
-where
-    E: IntoIterator<Item = (OsString, OsString)>,
-{
+    environment: Vec<(OsString, OsString)>,
+    problems: &mut Vec<Problem>,
+) -> Vec<Override> {
     let mut overrides = Vec::new();
-    let mut problems = Vec::new();
     let mut variables: Vec<(String, OsString)> = environment
         .into_iter()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value)))
@@ -57,7 +54,7 @@ where
             Err(cause) => problems.push(Problem::new(variable, cause.to_string())),
         }
     }
-    (overrides, problems)
+    overrides
 }
 
 /// Returns an error if `variable` sets a renamed key that an earlier variable has already set under its other name.
@@ -102,7 +99,7 @@ fn unknown_variable_message(known: &Table, path: &str) -> String {
 /// the value, whether the old or the new name was used.
 fn apply_environment_override(
     all: &Table,
-    table: &mut Table,
+    mut table: &mut Table,
     name: &str,
     text: &str,
 ) -> anyhow::Result<(String, Vec<Spelling>)> {
@@ -111,7 +108,6 @@ fn apply_environment_override(
         .unwrap_or(name)
         .to_ascii_lowercase();
     let mut known = all;
-    let mut table = table;
     let mut section = String::new();
     let mut parts = path.split("__").peekable();
     while let Some(part) = parts.next() {
@@ -154,24 +150,20 @@ fn apply_environment_override(
 
 /// Parses `text` as a value of the same type as `default`.
 fn parse_as_type_of_default(default: &Value, text: &str) -> anyhow::Result<Value> {
+    let trimmed = text.trim();
+    let parsed =
+        |value: Option<Value>, cause: &str| value.with_context(|| format!("{text:?} is {cause}"));
     match default {
         Value::String(_) => Ok(Value::String(text.to_owned())),
-        Value::Integer(_) => text
-            .trim()
-            .parse()
-            .map(Value::Integer)
-            .map_err(|_| anyhow!("{text:?} is not an integer")),
-        Value::Boolean(_) => text
-            .trim()
-            .parse()
-            .map(Value::Boolean)
-            .map_err(|_| anyhow!("{text:?} is neither true nor false")),
-        Value::Array(_) if text.trim().is_empty() => Ok(Value::Array(Vec::new())),
-        Value::Array(items) if !text.trim_start().starts_with('[') => {
-            let item_default = items
-                .first()
-                .cloned()
-                .unwrap_or(Value::String(String::new()));
+        Value::Integer(_) => parsed(trimmed.parse().ok().map(Value::Integer), "not an integer"),
+        Value::Float(_) => parsed(trimmed.parse().ok().map(Value::Float), "not a number"),
+        Value::Boolean(_) => parsed(
+            trimmed.parse().ok().map(Value::Boolean),
+            "neither true nor false",
+        ),
+        Value::Array(_) if trimmed.is_empty() => Ok(Value::Array(Vec::new())),
+        Value::Array(items) if !trimmed.starts_with('[') => {
+            let item_default = items.first().cloned().unwrap_or_else(|| "".into());
             text.split(',')
                 .map(|item| parse_as_type_of_default(&item_default, item.trim()))
                 .collect::<Result<_, _>>()
@@ -182,11 +174,6 @@ fn parse_as_type_of_default(default: &Value, text: &str) -> anyhow::Result<Value
             .ok()
             .and_then(|mut table| table.remove("value"))
             .context("the value is not valid TOML"),
-        Value::Float(_) => text
-            .trim()
-            .parse()
-            .map(Value::Float)
-            .map_err(|_| anyhow!("{text:?} is not a number")),
         Value::Datetime(_) => Err(anyhow!("this key cannot be set by a variable")),
     }
 }

@@ -1,6 +1,9 @@
 //! Builds a [`Config`] from its file, the environment and the files that it names, and then validates it.
 
-use std::path::{Path, PathBuf};
+use std::{
+    ffi::OsString,
+    path::{Path, PathBuf},
+};
 
 use glimpse_host::values::Secret;
 use glimpse_protocol::properties::Properties;
@@ -9,7 +12,7 @@ use glimpse_text::messages::reword;
 use crate::{
     Config, Override, Problem, Problems,
     database::read_secret,
-    environment,
+    environment::apply_environment_overrides,
     renamed::{self, Spelling},
     schema,
 };
@@ -48,9 +51,9 @@ impl Config {
     /// `environment`, reads the secret files and validates the result, reporting as many problems as possible at once.
     pub fn load<E>(file: Option<&Path>, environment: E) -> Result<Self, ConfigError>
     where
-        E: IntoIterator<Item = (std::ffi::OsString, std::ffi::OsString)>,
+        E: IntoIterator<Item = (OsString, OsString)>,
     {
-        Self::load_ignoring_problems(file, environment, |_| false)
+        Self::load_ignoring_problems(file, Vec::from_iter(environment), |_| false)
     }
 
     /// Loads the configuration as [`Config::load`] does, but accepts cluster addresses that need certificates although
@@ -60,19 +63,17 @@ impl Config {
         environment: E,
     ) -> Result<Self, ConfigError>
     where
-        E: IntoIterator<Item = (std::ffi::OsString, std::ffi::OsString)>,
+        E: IntoIterator<Item = (OsString, OsString)>,
     {
+        let environment = Vec::from_iter(environment);
         Self::load_ignoring_problems(file, environment, Problem::is_missing_cluster_ca)
     }
 
-    fn load_ignoring_problems<E>(
+    fn load_ignoring_problems(
         file: Option<&Path>,
-        environment: E,
+        environment: Vec<(OsString, OsString)>,
         is_ignored: fn(&Problem) -> bool,
-    ) -> Result<Self, ConfigError>
-    where
-        E: IntoIterator<Item = (std::ffi::OsString, std::ffi::OsString)>,
-    {
+    ) -> Result<Self, ConfigError> {
         let mut table = match file {
             Some(path) => read_toml_file(path)?,
             None => toml::Table::new(),
@@ -81,9 +82,7 @@ impl Config {
         let mut problems = Vec::new();
         let in_file = renamed::replace_old_names(&mut table, "", &mut problems);
         problems.extend(schema::unknown_keys(&known, &table));
-        let (overrides, invalid) =
-            environment::apply_environment_overrides(&known, &mut table, environment);
-        problems.extend(invalid);
+        let overrides = apply_environment_overrides(&known, &mut table, environment, &mut problems);
         if !problems.is_empty() {
             return Err(ConfigError::Invalid(problems));
         }
@@ -109,10 +108,8 @@ impl Config {
     ) -> Result<Self, Vec<Problem>> {
         let mut misnamed = Vec::new();
         renamed::replace_old_names(&mut table, "", &mut misnamed);
-        misnamed.extend(schema::unknown_keys(
-            &schema::default_config_table(),
-            &table,
-        ));
+        let known = schema::default_config_table();
+        misnamed.extend(schema::unknown_keys(&known, &table));
         if !misnamed.is_empty() {
             return Err(misnamed);
         }
@@ -235,10 +232,8 @@ fn read_toml_file(path: &Path) -> Result<toml::Table, ConfigError> {
     })?;
     text.parse::<toml::Table>().map_err(|cause| {
         // Report the error's position but do not quote the offending line, which may contain a password.
-        let before = cause
-            .span()
-            .and_then(|span| text.get(..span.start))
-            .unwrap_or_default();
+        let start = cause.span().map_or(0, |span| span.start);
+        let before = text.get(..start).unwrap_or_default();
         let line = before.matches('\n').count() + 1;
         let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
         ConfigError::Syntax {

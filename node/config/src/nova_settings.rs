@@ -135,27 +135,21 @@ impl Options {
 
     /// Expands `$name`, `${name}` and `${group.name}` in a value of `group`, and counts them in `references`.
     fn expand_option_references(&self, group: &str, value: &str, references: &mut usize) -> String {
-        let resolve =
-            |key: &str| Ok::<_, Infallible>(self.resolve_option_reference(group, key, references));
+        let resolve = |key: &str| {
+            *references += 1;
+            let (group, name) = match key.split_once('.') {
+                Some(qualified) => qualified,
+                None if self.raw(group, key).is_some() => (group, key),
+                None => (DEFAULT, key),
+            };
+            let value = self
+                .raw(group, name)
+                .filter(|_| *references <= MAX_REFERENCES);
+            let value = value.map(|value| self.expand_option_references(group, value, references));
+            Ok::<_, Infallible>(value)
+        };
         let Ok(text) = ini::expand_references(value, resolve);
         text
-    }
-
-    fn resolve_option_reference(
-        &self,
-        group: &str,
-        key: &str,
-        references: &mut usize,
-    ) -> Option<String> {
-        *references += 1;
-        let (group, name) = match key.split_once('.') {
-            Some(qualified) => qualified,
-            None if self.raw(group, key).is_some() => (group, key),
-            None => (DEFAULT, key),
-        };
-        let value = self.raw(group, name)?;
-        (*references <= MAX_REFERENCES)
-            .then(|| self.expand_option_references(group, value, references))
     }
 
     fn to_nova_settings(&self) -> NovaSettings {

@@ -35,10 +35,8 @@ fn renamed_keys_in_section(section: &str) -> Vec<(&'static str, &'static str)> {
 /// Returns the new name if `name` is an old name in `section`, and `name` otherwise.
 pub(crate) fn resolve_renamed_key<'a>(section: &str, name: &'a str) -> &'a str {
     let mut renames = renamed_keys_in_section(section).into_iter();
-    match renames.find(|(old, _)| *old == name) {
-        Some((_, new)) => new,
-        None => name,
-    }
+    let found = renames.find(|(old, _)| *old == name);
+    found.map_or(name, |(_, new)| new)
 }
 
 /// Replaces the old names in `table`, which holds the keys of `section`, and in the tables below it. Returns the
@@ -68,11 +66,8 @@ pub(crate) fn replace_old_names(
         } else if let Value::Array(items) = value {
             for (index, item) in items.iter_mut().enumerate() {
                 if let Value::Table(inner) = item {
-                    spellings.extend(replace_old_names(
-                        inner,
-                        &format!("{below}[{index}]"),
-                        problems,
-                    ));
+                    let entry = format!("{below}[{index}]");
+                    spellings.extend(replace_old_names(inner, &entry, problems));
                 }
             }
         }

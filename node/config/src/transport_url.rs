@@ -96,10 +96,8 @@ fn parse_broker(text: &str, vhost: &str) -> Result<Broker, &'static str> {
 }
 
 fn percent_decode_part(text: &str) -> Result<String, &'static str> {
-    match percent_decode_str(text).decode_utf8() {
-        Ok(decoded) => Ok(decoded.into_owned()),
-        Err(_) => Err("has percent-encoded text that is not UTF-8"),
-    }
+    let decoded = percent_decode_str(text).decode_utf8().map(String::from);
+    decoded.map_err(|_| "has percent-encoded text that is not UTF-8")
 }
 
 #[cfg(test)]

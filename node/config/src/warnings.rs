@@ -69,10 +69,8 @@ impl Config {
             ),
         }
         if !is_loopback(&self.api.listen) && self.api.tls.files().is_none() {
-            found.add(
-                "api.listen",
-                "other hosts connect over plain HTTP; set api.tls or use a TLS proxy",
-            );
+            let message = "other hosts connect over plain HTTP; set api.tls or use a TLS proxy";
+            found.add("api.listen", message);
         }
         if !self.admin.listen.is_empty() && !is_loopback(&self.admin.listen) {
             let message = "other hosts can read metrics and status without a password";

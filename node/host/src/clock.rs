@@ -45,7 +45,7 @@ pub fn clock_lag(registry: &Registry) -> Duration {
 }
 
 fn clock_lag_behind_log(log: Timestamp, clock: Timestamp) -> Duration {
-    Duration::from_micros(log.0.saturating_sub(clock.0))
+    log.since(clock)
 }
 
 /// Periodically logs a warning while the clock is more than a minute behind the registry.

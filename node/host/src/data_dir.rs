@@ -156,10 +156,7 @@ impl DataDir {
                 created
             }
         };
-        let has_registry = has_registry(root)?;
-        if has_registry {
-            check_registry_present(root)?;
-        }
+        let has_registry = check_existing_registry(root)?;
         // Recreate missing subdirectories, with access for the owner only.
         for folder in ["registry", "manifests"] {
             create_private_directory(&root.join(folder))?;
@@ -182,9 +179,7 @@ impl DataDir {
             check_no_foreign_files(root)?;
             return Ok(None);
         };
-        if has_registry(root)? {
-            check_registry_present(root)?;
-        }
+        check_existing_registry(root)?;
         Ok(Some((identity, read_store_roots(root)?)))
     }
 
@@ -200,7 +195,8 @@ impl DataDir {
     }
     /// Durably records the ID that the first members of a new cluster have agreed on.
     pub fn save_cluster_id(&mut self, cluster_id: String) -> Result<(), DataDirError> {
-        (self.identity.cluster_id, self.identity.is_founding) = (cluster_id, false);
+        self.identity.cluster_id = cluster_id;
+        self.identity.is_founding = false;
         write_toml(&self.root, "FORMAT", &self.identity)
     }
     /// Returns the path of the data directory.
@@ -371,11 +367,8 @@ impl DataDir {
             // The likely cause is a path that is not valid Unicode.
             cause: format!("cannot record the store directories: {cause}"),
         })?;
-        replace(
-            &self.root,
-            "STORES",
-            &checksum::prepend_checksum_line(&text),
-        )
+        let text = checksum::prepend_checksum_line(&text);
+        replace(&self.root, "STORES", &text)
     }
 
     /// The released name of [`Self::save_store_roots`].
@@ -414,13 +407,15 @@ fn has_registry(root: &Path) -> Result<bool, DataDirError> {
     Ok(entries.is_some_and(|mut entries| entries.next().is_some()))
 }
 
-fn check_registry_present(root: &Path) -> Result<(), DataDirError> {
+/// Returns true if a replicated registry was created here. Fails if a part of it is missing.
+fn check_existing_registry(root: &Path) -> Result<bool, DataDirError> {
+    let has_registry = has_registry(root)?;
     for path in REGISTRY_PARTS.map(|part| root.join(part)) {
-        if !fs::exists(&path).map_err(path_error(&path))? {
+        if has_registry && !fs::exists(&path).map_err(path_error(&path))? {
             return Err(DataDirError::RegistryGone { path });
         }
     }
-    Ok(())
+    Ok(has_registry)
 }
 
 /// Rejects a directory whose `FORMAT` belongs to another user.
@@ -450,10 +445,8 @@ fn creates_files_as(root: &Path, owner: u32) -> bool {
 /// Rejects a non-empty directory without `FORMAT`, which holds unrelated files or is a data directory that lost its
 /// identity. The standard subdirectories are allowed if empty, because an interrupted first start leaves them.
 fn check_no_foreign_files(root: &Path) -> Result<(), DataDirError> {
-    for entry in none_if_missing(root, fs::read_dir(root))?
-        .into_iter()
-        .flatten()
-    {
+    let entries = none_if_missing(root, fs::read_dir(root))?;
+    for entry in entries.into_iter().flatten() {
         let entry = entry.map_err(path_error(root))?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let is_empty_folder = FOLDERS.contains(&name.as_str())

@@ -12,6 +12,8 @@ use std::{
 use glimpse_util::log_throttle::LogThrottle;
 use tokio_util::sync::CancellationToken;
 
+use crate::metrics::millis;
+
 /// The interval between probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -128,7 +130,6 @@ impl OverloadDetector {
 
     /// Records a probe that runs at `now`, and returns when the next one is due.
     fn record_probe(&self, now: Duration, limit: Duration) -> Duration {
-        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let next = now + PROBE_INTERVAL;
         let due = self.due.swap(millis(next), Ordering::Relaxed);
         let late = millis(now).saturating_sub(due);
@@ -199,7 +200,7 @@ mod tests {
 
     const MAX_DELAY: Duration = Duration::from_secs(1);
 
-    fn detector_after_probes(millis: u64) -> Duration {
+    fn ms(millis: u64) -> Duration {
         Duration::from_millis(millis)
     }
 
@@ -216,32 +217,29 @@ mod tests {
     #[test]
     fn overload_rejects_until_probe_is_timely() {
         let overload = OverloadDetector::default();
-        let refuses = |now: u64| overload.should_reject_at(detector_after_probes(now), MAX_DELAY);
+        let refuses = |now: u64| overload.should_reject_at(ms(now), MAX_DELAY);
         assert!(!refuses(5000), "nobody looks yet");
-        assert_eq!(
-            overload.record_probe(detector_after_probes(0), MAX_DELAY),
-            detector_after_probes(100)
-        );
-        overload.record_probe(detector_after_probes(300), MAX_DELAY);
-        assert_eq!(overload.scheduling_delay(), detector_after_probes(200));
+        assert_eq!(overload.record_probe(ms(0), MAX_DELAY), ms(100));
+        overload.record_probe(ms(300), MAX_DELAY);
+        assert_eq!(overload.scheduling_delay(), ms(200));
         // The next probe is due at 400 ms.
         assert!(!refuses(1399));
         assert!(refuses(1400));
-        overload.record_probe(detector_after_probes(1500), MAX_DELAY);
+        overload.record_probe(ms(1500), MAX_DELAY);
         assert!(refuses(1501), "what came meanwhile has waited as long");
-        overload.record_probe(detector_after_probes(1900), MAX_DELAY);
+        overload.record_probe(ms(1900), MAX_DELAY);
         assert!(!refuses(1901));
-        overload.record_probe(detector_after_probes(9000), MAX_DELAY);
+        overload.record_probe(ms(9000), MAX_DELAY);
         assert!(refuses(9001));
         overload.reset();
         assert!(!refuses(20_000));
-        assert!(!overload.should_reject_at(detector_after_probes(9000), Duration::ZERO));
+        assert!(!overload.should_reject_at(ms(9000), Duration::ZERO));
     }
 
     #[test]
     fn client_load_decays_over_time() {
         let overload = OverloadDetector::default();
-        (0..50).for_each(|_| overload.record_request(detector_after_probes(2)));
+        (0..50).for_each(|_| overload.record_request(ms(2)));
         overload.update_clients(0);
         assert_eq!(overload.load(), 0.5);
         overload.update_clients(3);
@@ -253,10 +251,10 @@ mod tests {
     #[test]
     fn machine_pause_is_not_overload() {
         let overload = OverloadDetector::default();
-        overload.record_probe(detector_after_probes(0), MAX_DELAY);
-        overload.record_probe(detector_after_probes(101), MAX_DELAY);
-        assert!(!overload.should_reject_at(detector_after_probes(3000), MAX_DELAY));
-        overload.record_probe(detector_after_probes(3000), MAX_DELAY);
-        assert!(!overload.should_reject_at(detector_after_probes(3001), MAX_DELAY));
+        overload.record_probe(ms(0), MAX_DELAY);
+        overload.record_probe(ms(101), MAX_DELAY);
+        assert!(!overload.should_reject_at(ms(3000), MAX_DELAY));
+        overload.record_probe(ms(3000), MAX_DELAY);
+        assert!(!overload.should_reject_at(ms(3001), MAX_DELAY));
     }
 }

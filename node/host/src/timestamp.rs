@@ -7,9 +7,7 @@ const UNIX_EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
 /// Formats a timestamp as a string, in the same format as [`write()`].
 pub fn text(time: Timestamp) -> String {
-    let mut out = Vec::new();
-    write(&mut out, time);
-    String::from_utf8_lossy(&out).into_owned()
+    String::from_utf8_lossy(&time.iso_8601()).into_owned()
 }
 
 /// Appends a timestamp in UTC, truncated to whole seconds: `2026-01-31T23:59:59Z`.

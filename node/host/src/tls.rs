@@ -66,10 +66,8 @@ fn load_server_config(
     let mut digest = blake3::Hasher::new();
     digest.update(blake3::hash(&chain).as_bytes());
     digest.update(blake3::hash(&secret).as_bytes());
-    (
-        digest.finalize(),
-        build_server_config(cert, &chain, key, &secret),
-    )
+    let config = build_server_config(cert, &chain, key, &secret);
+    (digest.finalize(), config)
 }
 
 /// Reads a PEM file, which may have a byte-order mark or CRLF line ends.

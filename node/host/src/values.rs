@@ -4,7 +4,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use anyhow::anyhow;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
 pub use glimpse_store::Secret;
 
@@ -168,8 +168,7 @@ fn deserialize_duration_text<'de, D: Deserializer<'de>>(
 
 /// Sizes, for `#[serde(with)]`.
 pub mod size {
-    use super::{Deserialize, Deserializer, RawSize, Serializer, format_size, parse_size};
-    use serde::de::Error as _;
+    use super::*;
 
     /// Serializes a byte count as a size with a unit.
     pub fn serialize<S: Serializer, T: Copy + TryInto<u64>>(
@@ -194,7 +193,7 @@ pub mod size {
 
 /// Sizes where 0 means off, for `#[serde(with)]`.
 pub mod size_or_off {
-    use super::{Deserializer, Serializer, size};
+    use super::*;
 
     /// Serializes an optional size, writing `None` as zero.
     pub fn serialize<S: Serializer>(bytes: &Option<u64>, serializer: S) -> Result<S::Ok, S::Error> {
@@ -212,11 +211,7 @@ pub mod size_or_off {
 
 /// Durations, for `#[serde(with)]`.
 pub mod duration {
-    use super::{
-        Deserializer, Duration, Serializer, deserialize_duration_text, format_duration,
-        parse_duration,
-    };
-    use serde::de::Error as _;
+    use super::*;
 
     /// Serializes a duration as a string with a unit.
     pub fn serialize<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
@@ -232,8 +227,7 @@ pub mod duration {
 
 /// Durations that may be 0, for `#[serde(with)]`.
 pub mod duration_or_zero {
-    use super::{Deserializer, Duration, deserialize_duration_text, parse_duration_or_zero};
-    use serde::de::Error as _;
+    use super::*;
 
     pub use super::duration::serialize;
 
@@ -247,8 +241,7 @@ pub mod duration_or_zero {
 /// Counts where -1 means unlimited, for `#[serde(with)]`. Glance treats every negative number as unlimited; here,
 /// negative numbers other than -1 are rejected as likely typos.
 pub mod quota {
-    use super::{Deserialize, Deserializer, Serializer};
-    use serde::de::Error as _;
+    use super::*;
 
     /// Serializes a quota, writing `None` as -1.
     pub fn serialize<S: Serializer>(count: &Option<u64>, serializer: S) -> Result<S::Ok, S::Error> {
@@ -271,7 +264,7 @@ pub mod quota {
 
 /// Paths where "" means none, for `#[serde(with)]`.
 pub mod optional_path {
-    use super::{Deserialize, Deserializer, PathBuf, Serialize, Serializer};
+    use super::*;
 
     /// Serializes an optional path, writing `None` as an empty string.
     pub fn serialize<S: Serializer>(
@@ -292,11 +285,7 @@ pub mod optional_path {
 
 /// Durations where "" means none, for `#[serde(with)]`.
 pub mod optional_duration {
-    use super::{
-        Deserializer, Duration, Serializer, deserialize_duration_text, format_duration,
-        parse_duration,
-    };
-    use serde::de::Error as _;
+    use super::*;
 
     /// Serializes an optional duration, writing `None` as an empty string.
     pub fn serialize<S: Serializer>(
@@ -319,8 +308,7 @@ pub mod optional_duration {
 
 /// Octal file modes ("0640") where "" means none, for `#[serde(with)]`.
 pub mod file_mode {
-    use super::{Deserialize, Deserializer, Serializer};
-    use serde::de::Error as _;
+    use super::*;
 
     /// Serializes a file mode as four octal digits, writing `None` as an empty string.
     pub fn serialize<S: Serializer>(mode: &Option<u32>, serializer: S) -> Result<S::Ok, S::Error> {

@@ -65,15 +65,12 @@ pub(super) fn update_cluster_metrics(services: &Services) {
         let is_draining = draining.contains(&name);
         let label = PeerLabel { peer: name };
         for (family, value) in [
-            (&metrics.cluster_peer_reachable, i64::from(peer.reachable)),
-            (&metrics.cluster_peer_far_behind, i64::from(peer.far_behind)),
-            (&metrics.cluster_peer_draining, i64::from(is_draining)),
-            (
-                &metrics.cluster_peer_feature_level,
-                i64::from(peer.feature_level),
-            ),
+            (&metrics.cluster_peer_reachable, u32::from(peer.reachable)),
+            (&metrics.cluster_peer_far_behind, u32::from(peer.far_behind)),
+            (&metrics.cluster_peer_draining, u32::from(is_draining)),
+            (&metrics.cluster_peer_feature_level, peer.feature_level),
         ] {
-            family.get_or_create(&label).set(value);
+            family.get_or_create(&label).set(i64::from(value));
         }
         if let Some(entries) = peer.behind {
             let entries = i64::try_from(entries).unwrap_or(i64::MAX);

@@ -26,7 +26,7 @@ use http::StatusCode;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
-use super::{Admin, NO_LEADER, unavailable_response, workers::is_local_request};
+use super::{Admin, NO_LEADER, holds, unavailable_response, workers::is_local_request};
 use crate::readiness::Found;
 
 type CheckResult = Result<Vec<Finding>, StepError>;
@@ -55,7 +55,7 @@ const CHECKS: &[(&str, CheckFn)] = &[
         Box::pin(async { Ok(worker_findings(admin, &[StoreAuditor::NAME])) })
     }),
     ("upkeep", |admin| {
-        Box::pin(async { Ok(check_maintenance(admin)) })
+        Box::pin(async { Ok(worker_findings(admin, &[Updater::NAME, Purger::NAME])) })
     }),
     ("snapshots", |admin| {
         let found = glimpse_workers::snapshotter::diagnose_snapshots(&admin.app, &admin.workers);
@@ -162,28 +162,27 @@ fn add_image_names(view: &View, text: &str) -> String {
     Vec::from_iter(words).join(" ")
 }
 
-fn problems_to_findings(problems: Vec<Problem>, remedy: &str) -> Vec<Finding> {
-    let finding = |problem: Problem| Finding::new(problem.key, problem.message, remedy);
-    problems.into_iter().map(finding).collect()
+fn add_findings(
+    found: &mut Vec<Finding>,
+    problems: impl IntoIterator<Item = Problem>,
+    remedy: &str,
+) {
+    for problem in problems {
+        found.push(Finding::new(problem.key, problem.message, remedy));
+    }
 }
 
 fn check_configuration(admin: &Admin) -> Vec<Finding> {
-    let mut found = problems_to_findings(
-        admin.app.advice(),
-        "change the setting, unless it is intentional",
-    );
-    found.extend(problems_to_findings(
-        Vec::from_iter(super::holds::held_images_warning(&admin.app)),
-        "wait until the holds expire, or run `glimpse hold end IMAGE`",
-    ));
+    let mut found = Vec::new();
+    let remedy = "change the setting, unless it is intentional";
+    add_findings(&mut found, admin.app.advice(), remedy);
+    let remedy = "wait until the holds expire, or run `glimpse hold end IMAGE`";
+    add_findings(&mut found, holds::held_images_warning(&admin.app), remedy);
     let metrics = &admin.app.metrics;
     if metrics.config_stale.get() > 0 || metrics.config_pending_restart.get() > 0 {
         let problem = "has not applied all of its last reload";
-        found.push(Finding::new(
-            "this node",
-            problem,
-            "run `glimpse reload` to see why",
-        ));
+        let remedy = "run `glimpse reload` to see why";
+        found.push(Finding::new("this node", problem, remedy));
     }
     found
 }
@@ -201,22 +200,14 @@ async fn check_node(admin: &Admin) -> CheckResult {
         Finding::new("this node", why, remedy)
     };
     let mut found = Vec::from_iter(admin.not_ready_reasons(reasons).into_iter().map(not_ready));
-    found.extend(problems_to_findings(
-        admin.disk_cache_problems(warnings),
-        "repair that disk, and restart the node",
-    ));
-    found.extend(problems_to_findings(
-        admin.app.torn_write_warnings(),
-        "check the latest changes, and run `glimpse doctor orphans` once no image is `saving`; then remove that file",
-    ));
-    found.extend(problems_to_findings(
-        Vec::from_iter(admin.app.full_registry_warning()),
-        "see \"A full disk\" in docs/reference/sizing.md",
-    ));
-    found.extend(problems_to_findings(
-        admin.app.outages(),
-        "make it available again; work that needs it waits until then",
-    ));
+    let remedy = "repair that disk, and restart the node";
+    add_findings(&mut found, admin.disk_cache_problems(warnings), remedy);
+    let remedy = "check the latest changes, and run `glimpse doctor orphans` once no image is `saving`; then remove that file";
+    add_findings(&mut found, admin.app.torn_write_warnings(), remedy);
+    let remedy = "see \"A full disk\" in docs/reference/sizing.md";
+    add_findings(&mut found, admin.app.full_registry_warning(), remedy);
+    let remedy = "make it available again; work that needs it waits until then";
+    add_findings(&mut found, admin.app.outages(), remedy);
     Ok(found)
 }
 
@@ -235,11 +226,8 @@ async fn check_registry(admin: &Admin) -> CheckResult {
             }
             Ok(Err(error)) => {
                 let problem = format!("its schema was not checked: {error}");
-                found.push(Finding::new(
-                    "the database",
-                    problem,
-                    "make it accept new connections",
-                ));
+                let remedy = "make it accept new connections";
+                found.push(Finding::new("the database", problem, remedy));
             }
             Ok(Ok(_)) | Err(_) => {}
         }
@@ -247,11 +235,7 @@ async fn check_registry(admin: &Admin) -> CheckResult {
     Ok(found)
 }
 
-/// Reports the image records and encryption keys that the updater and purger workers have so far failed to process.
-fn check_maintenance(admin: &Admin) -> Vec<Finding> {
-    worker_findings(admin, &[Updater::NAME, Purger::NAME])
-}
-
+/// Reports what the named workers have found, or have so far failed to process.
 fn worker_findings(admin: &Admin, names: &[&str]) -> Vec<Finding> {
     let workers = admin
         .workers

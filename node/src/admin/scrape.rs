@@ -108,9 +108,8 @@ impl MetricsSource for App {
         update_store_metrics(metrics, &self.stores);
         super::cluster::update_cluster_metrics(self);
         glimpse_workers::notifier::observe_backlog(self);
-        let version = env!("CARGO_PKG_VERSION");
         let label = BuildLabel {
-            version,
+            version: glimpse_host::build::VERSION,
             name: self.config.node.name.clone(),
             raft_id: own,
         };

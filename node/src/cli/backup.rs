@@ -22,7 +22,7 @@ use glimpse_replication::Clock as _;
 use glimpse_text::terminal::escape_inline;
 use serde_json::{Value, json};
 
-use super::scheduled_snapshots;
+use super::scheduled_snapshots::{fetch_scheduled_snapshot, list_scheduled_snapshots};
 use crate::backup::{self, BackupError};
 
 /// How long to wait for the node to write a backup.
@@ -95,17 +95,12 @@ pub(super) fn run_snapshot_command(command: &SnapshotCommand) -> CommandResult {
     let now = SystemClock::default().wall();
     match command {
         SnapshotCommand::Inspect { file, output } => inspect_backup(file, output.output),
-        SnapshotCommand::List { common } => scheduled_snapshots::list_scheduled_snapshots(
-            &common.config.or_packaged().load_node()?,
-            common.output(),
-        ),
+        SnapshotCommand::List { common } => {
+            list_scheduled_snapshots(&common.config.or_packaged().load_node()?, common.output())
+        }
         SnapshotCommand::Fetch { name, file, common } => {
-            scheduled_snapshots::fetch_scheduled_snapshot(
-                &common.config.or_packaged().load_node()?,
-                name,
-                file,
-                common.output(),
-            )
+            let config = common.config.or_packaged().load_node()?;
+            fetch_scheduled_snapshot(&config, name, file, common.output())
         }
         SnapshotCommand::Save {
             file,
@@ -121,21 +116,21 @@ pub(super) fn run_snapshot_command(command: &SnapshotCommand) -> CommandResult {
             if *skip_damaged {
                 return salvage_damaged(&config, file, now, common.output());
             }
-            if *salvage {
+            let text = if *salvage {
                 backup::salvage(&config, file, now).map_err(|error| error.to_string())?;
-                let text = || format!("saved the salvaged snapshot to {}\n", file.display());
-                return Ok(common.output().print(&describe_saved_file(file), 0, text));
-            }
-            save_snapshot(&config, file)?;
-            Ok(common
-                .output()
-                .print(&describe_saved_file(file), 0, String::new))
+                format!("saved the salvaged snapshot to {}\n", file.display())
+            } else {
+                save_snapshot(&config, file)?;
+                String::new()
+            };
+            let report = describe_saved_file(file);
+            Ok(common.output().print(&report, 0, || text))
         }
         SnapshotCommand::Restore { file, common } => {
             let config = common.config.load_node()?;
             if config.registry.is_database() {
                 let message = "registry.type is a database; use `glimpse registry restore` instead";
-                return Err(message.to_owned().into());
+                return Err(message.into());
             }
             let runtime = runtime().map_err(|cause| cause.to_string())?;
             let (report, text) = runtime.block_on(restore_backup(&config, None, file))?;
@@ -190,10 +185,10 @@ fn save_snapshot(config: &Config, file: &Path) -> Result<(), CommandError> {
     if file.exists() {
         return Err(format!("{} already exists", file.display()).into());
     }
-    let folder = file
-        .parent()
-        .filter(|folder| !folder.as_os_str().is_empty());
-    if let Some(folder) = folder.filter(|folder| !folder.is_dir()) {
+    if let Some(folder) = file.parent()
+        && !folder.as_os_str().is_empty()
+        && !folder.is_dir()
+    {
         return Err(format!("{} is not a directory", folder.display()).into());
     }
     let admin = AdminListener::from_config(config);
@@ -203,20 +198,14 @@ fn save_snapshot(config: &Config, file: &Path) -> Result<(), CommandError> {
     let (code, response) = admin.call("POST /snapshot", SNAPSHOT_TIMEOUT)?;
     if code != 200 {
         let cause = response["error"].as_str();
-        return Err(cause
-            .unwrap_or("the node did not write a snapshot")
-            .to_owned()
-            .into());
+        return Err(cause.unwrap_or("the node did not write a snapshot").into());
     }
     let path = response["path"].as_str();
-    let snapshot_path =
-        Path::new(path.ok_or_else(|| "the node did not return the snapshot's path".to_owned())?);
+    let snapshot_path = Path::new(path.ok_or("the node did not return the snapshot's path")?);
     // Check the path in the response. Otherwise any process on the admin address could make this command move an
     // arbitrary file.
-    let is_snapshot = snapshot_path
-        .file_name()
-        .is_some_and(|name| name == backup::MADE)
-        && snapshot_path.with_file_name("FORMAT").is_file();
+    let is_snapshot =
+        snapshot_path.ends_with(backup::MADE) && snapshot_path.with_file_name("FORMAT").is_file();
     if !is_snapshot {
         return Err(format!(
             "{} is not a snapshot in a data directory. Check that the node at {admin} runs on this machine and that \
@@ -248,10 +237,8 @@ pub(super) async fn restore_backup(
     database: Option<&glimpse_sql::Config>,
     file: &Path,
 ) -> Result<(Value, String), CommandError> {
-    let root = &config.node.data_dir;
-    let root = std::path::absolute(root).unwrap_or_else(|_| root.clone());
+    let root = crate::node::format_absolute_path(&config.node.data_dir);
     let restored = backup::restore(config, database, file, SystemClock::default().wall()).await;
-    let root = root.display();
     let restored = restored.map_err(|error| {
         if matches!(error, BackupError::Registry(_) | BackupError::Store(_)) {
 format!(
@@ -281,7 +268,7 @@ error.to_string()
     }
     text += &format!("restored a new cluster in {root}: now start the node\n");
     let report = json!({
-        "data_dir": root.to_string(),
+        "data_dir": root,
         "unfenced_stores": restored.unfenced,
         "left_out": left_out,
         "skipped_deletions": skipped_deletions,

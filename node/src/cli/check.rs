@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use glimpse_auth::policy::{Policy, Sources};
-use glimpse_cli::{arguments::EXIT_USAGE, output::Output};
+use glimpse_cli::arguments::{ConfigAndOutput, EXIT_USAGE};
 use glimpse_config::{Config, ConfigError, Override, Problem};
 use glimpse_text::{messages::reword, terminal::escape_inline};
 use glimpse_workers::notifier;
@@ -25,8 +25,9 @@ struct CheckReport<'a> {
     config: Option<&'a Config>,
 }
 
-pub(super) fn run_config_check(loaded: Result<Config, ConfigError>, output: Output) -> ExitCode {
-    let (mut problems, config) = match loaded {
+pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
+    common.config.mention_packaged();
+    let (mut problems, config) = match common.config.load() {
         Ok(config) => (Vec::new(), Some(config)),
         Err(ConfigError::Invalid(problems)) => (problems, None),
         Err(error @ (ConfigError::Unreadable { .. } | ConfigError::Syntax { .. })) => {
@@ -61,7 +62,8 @@ pub(super) fn run_config_check(loaded: Result<Config, ConfigError>, output: Outp
         problems,
     };
     let code = if report.ok { 0 } else { EXIT_USAGE };
-    output.print(&report, code, || format_report(&report))
+    let text = || format_report(&report);
+    common.output().print(&report, code, text)
 }
 
 fn format_report(report: &CheckReport<'_>) -> String {

@@ -143,12 +143,7 @@ pub(super) fn run_cluster_command(command: &ClusterCommand) -> CommandResult {
         } => block_on(remove_node(common, node, *lose_data)),
         ClusterCommand::Promote { node, common } => {
             let request = AdminRequest::Promote(node.clone());
-            block_on(change_membership(
-                common,
-                request,
-                Some(node.as_str()),
-                "promoted",
-            ))
+            block_on(change_membership(common, request, Some(node), "promoted"))
         }
         ClusterCommand::Transfer { node, common } => {
             let request = AdminRequest::Transfer(node.clone());
@@ -167,7 +162,7 @@ async fn show_status(common: &ConfigAndOutput) -> CommandResult {
     let notice = WaitNotice::start("this node and the leader to report the status");
     let status = request_local_status(&config, AdminRequest::Status).await?;
     drop(notice);
-    let status = status.ok_or_else(|| "the node returned no cluster status".to_owned())?;
+    let status = status.ok_or("the node returned no cluster status")?;
     let code = u8::from(status.leader.is_none());
     let advice = if status.leader.is_none() {
         "The cluster has no leader that this node can reach, and needs a quorum to elect one. Start the stopped voters \
@@ -301,20 +296,17 @@ fn format_cluster_health(status: &ClusterStatus) -> String {
 }
 
 fn format_status_table(status: &ClusterStatus) -> String {
+    let or_unknown = |text: Option<String>| text.unwrap_or_else(|| "?".to_owned());
+    let ago = |ms: u64| format!("{}.{:03} s ago", ms / 1000, ms % 1000);
     let rows = status.nodes.iter().map(|node| {
+        let behind = node.behind.filter(|_| !node.unreachable);
         vec![
             node.name.clone(),
             node.role.as_str().to_owned(),
             node.address.clone(),
-            node.behind
-                .filter(|_| !node.unreachable)
-                .map_or("?".to_owned(), |entries| entries.to_string()),
-            match node.silent_ms {
-                None => "?".to_owned(),
-                Some(ms) => format!("{}.{:03} s ago", ms / 1000, ms % 1000),
-            },
-            node.sync_ms
-                .map_or("?".to_owned(), |took| format!("{took} ms")),
+            or_unknown(behind.map(|entries| entries.to_string())),
+            or_unknown(node.silent_ms.map(ago)),
+            or_unknown(node.sync_ms.map(|took| format!("{took} ms"))),
             match node.slow.as_slice() {
                 [] if node.sync_ms.is_none() => "no response".to_owned(),
                 [] => "no".to_owned(),
@@ -324,8 +316,7 @@ fn format_status_table(status: &ClusterStatus) -> String {
                 "" => "?".to_owned(),
                 version => build::join_version(version, node.commit.as_deref()),
             },
-            node.feature_level
-                .map_or("?".to_owned(), |level| level.to_string()),
+            or_unknown(node.feature_level.map(|level| level.to_string())),
             format_node_conditions(&[
                 (node.unreachable, "unreachable"),
                 (node.not_serving, "not serving"),

@@ -19,18 +19,19 @@ use socket2::{Domain, Socket, Type};
 /// size.
 pub(super) fn host_warnings(config: &Config) -> Vec<Problem> {
     let mut found = Vec::new();
+    let mut warn = |key: &str, problem: Option<String>| {
+        found.extend(problem.map(|message| Problem::new(key, message)));
+    };
     let data_dir = &config.node.data_dir;
     let data = DataDir::inspect(data_dir);
-    if let Some(message) = check_directory(data_dir, false) {
-        found.push(Problem::new("node.data_dir", message));
-    } else if let Err(problem) = &data {
-        found.push(Problem::new("node.data_dir", problem.to_string()));
-    }
+    let invalid = data.as_ref().err().map(ToString::to_string);
+    warn(
+        "node.data_dir",
+        check_directory(data_dir, false).or(invalid),
+    );
     for (index, store) in config.stores.iter().enumerate() {
-        if let Some(message) = stores::metadata_problem(store) {
-            let key = format!("stores[{index}].metadata_file");
-            found.push(Problem::new(key, message));
-        }
+        let key = |name: &str| format!("stores[{index}].{name}");
+        warn(&key("metadata_file"), stores::metadata_problem(store));
         for (path, _) in store.weighted_directories() {
             let problem = check_directory(path, true);
             let message = problem.or_else(|| {
@@ -40,21 +41,15 @@ pub(super) fn host_warnings(config: &Config) -> Vec<Problem> {
                 let known = data.is_some_and(|(_, roots)| roots.contains_key(&store.name));
                 stores::directory_problem(config, store, path, known, cluster)
             });
-            if let Some(message) = message {
-                found.push(Problem::new(format!("stores[{index}].path"), message));
-            }
+            warn(&key("path"), message);
         }
     }
-    found.extend(check_configured_paths(config));
-    if let Some(message) = config.log.file.as_deref().and_then(check_log_file) {
-        found.push(Problem::new("log.file", message));
-    }
-    if let Some(message) = check_cache_fits_disk(data_dir, config.cache.size) {
-        found.push(Problem::new("cache.size", message));
-    }
-    if let Some(message) = check_cache_fits_memory(config.cache.memory) {
-        found.push(Problem::new("cache.memory", message));
-    }
+    check_configured_paths(config, &mut warn);
+    let log_file = config.log.file.as_deref();
+    warn("log.file", log_file.and_then(check_log_file));
+    let cache = &config.cache;
+    warn("cache.size", check_cache_fits_disk(data_dir, cache.size));
+    warn("cache.memory", check_cache_fits_memory(cache.memory));
     for (key, listen) in [
         ("api.listen", &config.api.listen),
         ("admin.listen", &config.admin.listen),
@@ -65,40 +60,28 @@ pub(super) fn host_warnings(config: &Config) -> Vec<Problem> {
         if let Ok(address) = listen.parse()
             && let Err(cause) = try_bind(address)
         {
-            found.push(Problem::new(key, format!("{address}: {cause}")));
+            warn(key, Some(format!("{address}: {cause}")));
         }
     }
     found
 }
 
-/// Returns a warning for each further file, directory or program that the configuration names and that is unusable.
-fn check_configured_paths(config: &Config) -> Vec<Problem> {
-    let mut found = Vec::new();
-    let mut warn = |key: &str, problem: Option<String>| {
-        found.extend(problem.map(|message| Problem::new(key, message)));
-    };
+/// Passes `warn` the key and the problem, if any, of each further file, directory or program in the configuration.
+fn check_configured_paths(config: &Config, warn: &mut dyn FnMut(&str, Option<String>)) {
     let missing = |path: &Path| Some(format!("{}: {}", path.display(), path.metadata().err()?));
-    for (key, paths) in [
-        ("auth.policy_dirs", config.auth.policy_dirs.as_slice()),
-        (
-            "api.healthcheck_enable_files",
-            config.api.healthcheck_enable_files.as_slice(),
-        ),
-        (
-            "edge.nova.instances_path",
-            config.edge.nova.instances_path.as_slice(),
-        ),
-    ] {
-        for path in paths {
-            warn(key, missing(path));
-        }
+    for path in &config.auth.policy_dirs {
+        warn("auth.policy_dirs", missing(path));
+    }
+    for path in &config.api.healthcheck_enable_files {
+        warn("api.healthcheck_enable_files", missing(path));
+    }
+    if let Some(path) = &config.edge.nova.instances_path {
+        warn("edge.nova.instances_path", missing(path));
     }
     for (index, store) in config.stores.iter().enumerate() {
         if store.kind == "rbd" && !store.rbd.ceph_conf.is_empty() {
-            warn(
-                &format!("stores[{index}].rbd.ceph_conf"),
-                missing(Path::new(&store.rbd.ceph_conf)),
-            );
+            let problem = missing(Path::new(&store.rbd.ceph_conf));
+            warn(&format!("stores[{index}].rbd.ceph_conf"), problem);
         }
     }
     if let Some(path) = &config.edge.socket {
@@ -106,32 +89,23 @@ fn check_configured_paths(config: &Config) -> Vec<Problem> {
     }
     for (index, nbd) in config.edge.nbd.iter().enumerate() {
         if let Some(path) = &nbd.socket {
-            warn(
-                &format!("edge.nbd[{index}].socket"),
-                missing(parent_dir(path)),
-            );
+            let problem = missing(parent_dir(path));
+            warn(&format!("edge.nbd[{index}].socket"), problem);
         }
     }
     if let Some(path) = &config.workers.snapshotter.directory {
-        warn(
-            "workers.snapshotter.directory",
-            missing(path).or_else(|| check_directory(path, false)),
-        );
+        let problem = missing(path).or_else(|| check_directory(path, false));
+        warn("workers.snapshotter.directory", problem);
     }
     let import = &config.import;
     if !import.staging_dir.starts_with(&config.node.data_dir) {
-        warn(
-            "import.staging_dir",
-            check_directory(&import.staging_dir, true),
-        );
+        let problem = check_directory(&import.staging_dir, true);
+        warn("import.staging_dir", problem);
     }
     if import.plugins.iter().any(|name| name == "image_conversion") {
-        warn(
-            "import.conversion.program",
-            check_program(&import.conversion.program),
-        );
+        let problem = check_program(&import.conversion.program);
+        warn("import.conversion.program", problem);
     }
-    found
 }
 
 /// Returns a warning unless `program` is the path of an executable file, or the name of one in `PATH`.
@@ -191,7 +165,7 @@ fn check_writable(path: &Path) -> Option<String> {
 }
 
 /// Returns the parent directory, which is `.` for a single relative component.
-fn parent_dir(path: &Path) -> &Path {
+pub(super) fn parent_dir(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
         Some(parent) => parent,

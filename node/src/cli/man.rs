@@ -209,14 +209,9 @@ fn format_synopsis(command: &Command) -> String {
 /// Returns an argument's value placeholder with a leading space, such as ` FILE`, or an empty string if it takes no
 /// value.
 pub(super) fn value_placeholder(argument: &Arg) -> String {
-    if argument.get_action().takes_values() {
-        argument
-            .get_value_names()
-            .unwrap_or_default()
-            .iter()
-            .map(|name| format!(" {name}"))
-            .collect()
-    } else {
-        String::new()
+    if !argument.get_action().takes_values() {
+        return String::new();
     }
+    let names = argument.get_value_names().unwrap_or_default();
+    names.iter().map(|name| format!(" {name}")).collect()
 }

@@ -226,13 +226,7 @@ pub fn run(cli: &Cli) -> ExitCode {
 fn dispatch_subcommand(command: &Command) -> CommandResult {
     match command {
         Command::Serve(file) => Ok(serve_until_stopped(file.load()?)),
-        Command::Check(common) => {
-            common.config.mention_packaged();
-            Ok(check::run_config_check(
-                common.config.load(),
-                common.output(),
-            ))
-        }
+        Command::Check(common) => Ok(check::run_config_check(common)),
         Command::Status(common) => status::run(common),
         Command::Reload(common) => Ok(reload::run(common)),
         Command::Cluster(command) => cluster::run_cluster_command(command),

@@ -100,7 +100,7 @@ impl MountCommand {
                 // systemd may send SIGTERM twice, so only SIGINT gives up the open files.
                 _ = terminate.recv() => {}
                 _ = interrupt.recv() => if is_detached {
-                    return Err("stopped while files were still open".to_owned().into());
+                    return Err("stopped while files were still open".into());
                 },
             }
             systemd::notify_systemd_stopping("Serving open files until the last one is closed")
@@ -149,7 +149,8 @@ fn is_standby() -> bool {
     std::env::var_os(STANDBY_VARIABLE).is_some()
 }
 
-/// Returns the command that starts a standby. It runs this very executable, also after an upgrade has replaced the file.
+/// Returns the command that starts a standby. It runs this very executable, also after an upgrade has replaced the
+/// file.
 fn standby_command() -> Command {
     let mut command = Command::new("/proc/self/exe");
     command

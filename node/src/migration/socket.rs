@@ -245,12 +245,12 @@ impl Client {
         Ok((cluster_id, copy))
     }
 
-    /// Asks the node to start recording registry changes, which `changes` then fetches.
+    /// Asks the node to start recording registry changes, which `fetch_changes` then fetches.
     pub(super) fn start_recording_changes(&mut self) -> Result<()> {
         self.send_request(&SocketRequest::Follow).map(drop)
     }
 
-    /// Fetches the next batch of the registry changes that the node has recorded since `follow`.
+    /// Fetches the next batch of the registry changes that the node has recorded for this connection.
     pub(super) fn fetch_changes(&mut self) -> Result<Records> {
         let bytes = self.send_request(&SocketRequest::Changes)?;
         Ok(Records::decode(&bytes)?)

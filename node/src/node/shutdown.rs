@@ -1,6 +1,6 @@
 //! Runs a node until it is told to stop, and then stops its components in the reverse order of their start.
 
-use std::sync::Arc;
+use std::{fmt::Display, sync::Arc};
 
 use glimpse_cluster::membership_controller::FRESHNESS_INTERVAL;
 use glimpse_replication::Peer;
@@ -58,9 +58,14 @@ impl Node {
         self.socket.abort();
         self.transfer_leadership().await;
         let leaderless = AbortOnDropHandle::new(tokio::spawn(stop_if_leaderless(self.app.clone())));
-        let mut result = Ok(());
+        let mut first_error = None;
+        let mut record = |part: &'static str, cause: &dyn Display| {
+            tracing::error!(part, %cause, "a component did not stop cleanly");
+            let cause = cause.to_string();
+            first_error.get_or_insert(RunError::Stop { part, cause });
+        };
         if let Err(cause) = self.api.drain().await {
-            record_shutdown_error(&mut result, "the API listener", cause);
+            record("the API listener", &cause);
         }
         let deadline = Instant::now() + max_wait;
         let half = max_wait / 2;
@@ -72,7 +77,7 @@ impl Node {
             tracing::warn!("some uploads are still being aborted; the reaper will clean them up");
         }
         if let Err(late) = workers {
-            record_shutdown_error(&mut result, "the workers", late);
+            record("the workers", &late);
         }
         let registry = self.app.registry.status();
         // Release the workers' leases only if another node could take them and the registry can be written.
@@ -86,8 +91,8 @@ impl Node {
         drop(leaderless);
         match timeout_at(deadline, self.app.registry.stop()).await {
             Ok(Ok(())) => {}
-            Ok(Err(cause)) => record_shutdown_error(&mut result, "the registry", cause),
-            Err(late) => record_shutdown_error(&mut result, "the registry", late),
+            Ok(Err(cause)) => record("the registry", &cause),
+            Err(late) => record("the registry", &late),
         }
         let app = Arc::clone(&self.app);
         let checkpoint = tokio::task::spawn_blocking(move || {
@@ -102,18 +107,18 @@ impl Node {
         });
         match timeout_at(deadline, checkpoint).await {
             Ok(Ok(Ok(()))) => {}
-            Ok(Ok(Err(cause))) => record_shutdown_error(&mut result, "the cache", cause),
-            Ok(Err(cause)) => record_shutdown_error(&mut result, "the cache", cause),
-            Err(late) => record_shutdown_error(&mut result, "the cache", late),
+            Ok(Ok(Err(cause))) => record("the cache", &cause),
+            Ok(Err(cause)) => record("the cache", &cause),
+            Err(late) => record("the cache", &late),
         }
         if let Some(admin) = self.admin
             && let Err(cause) = admin.stop().await
         {
-            record_shutdown_error(&mut result, "the admin listener", cause);
+            record("the admin listener", &cause);
         }
         drop(self.socket.await);
         tracing::info!("stopped");
-        result
+        first_error.map_or(Ok(()), Err)
     }
 }
 
@@ -141,19 +146,4 @@ async fn stop_if_leaderless(app: Arc<App>) {
     tracing::info!("no leader is reachable; aborting requests that wait for the registry");
     // Ignore the result: `Node::stop` stops the registry again and reports any failure.
     drop(app.registry.stop().await);
-}
-
-/// Logs a shutdown error, and stores it in `result` if it is the first.
-fn record_shutdown_error(
-    result: &mut Result<(), RunError>,
-    part: &'static str,
-    cause: impl std::fmt::Display,
-) {
-    tracing::error!(part, %cause, "a component did not stop cleanly");
-    if result.is_ok() {
-        *result = Err(RunError::Stop {
-            part,
-            cause: cause.to_string(),
-        });
-    }
 }

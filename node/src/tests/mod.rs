@@ -1,6 +1,6 @@
 //! Tests of the data path that need a whole node: uploads, downloads, store faults, power cuts, and the workers that
-//! audit, repair and delete image data. They are in this crate because only it can assemble all components. `harness` has
-//! the shared fixture.
+//! audit, repair and delete image data. They are in this crate because only it can assemble all components. `harness`
+//! has the shared fixture.
 
 mod audit;
 mod faults;

@@ -18,15 +18,14 @@ pub(crate) fn token_header(token: &str) -> anyhow::Result<HeaderValue> {
     Ok(token)
 }
 
-fn user_reference<'c>(cloud: &'c Cloud, kind: &str) -> Option<Reference<'c>> {
+fn user_reference<'c>(cloud: &'c Cloud, kind: &str) -> anyhow::Result<Reference<'c>> {
     if let Some(id) = cloud.text(&["user_id"]) {
-        return Some(Reference::Id(id));
+        return Ok(Reference::Id(id));
     }
-    let name = cloud.text(&["username", "user_name"])?;
-    Some(Reference::Name(
-        name,
-        user_or_project_domain("user", cloud, kind),
-    ))
+    let name = cloud.text(&["username", "user_name"]);
+    let name = name.context("neither username nor user_id is set")?;
+    let domain = user_or_project_domain("user", cloud, kind);
+    Ok(Reference::Name(name, domain))
 }
 
 /// Returns the scope of the token to ask for: a project, a domain, a trust or the system.
@@ -146,8 +145,7 @@ impl Credentials {
                 login_scope(cloud, kind)?.map(|_| Identity::Token(token))
             }
             "password" | "v3password" => {
-                let user =
-                    user_reference(cloud, kind).context("neither username nor user_id is set")?;
+                let user = user_reference(cloud, kind)?;
                 Some(Identity::Password(user, need("password")?))
             }
             "v3applicationcredential" => {
@@ -156,8 +154,7 @@ impl Credentials {
                     Some(Identity::Credential(id, secret))
                 } else {
                     let name = need("application_credential_name")?;
-                    let user = user_reference(cloud, kind)
-                        .context("neither username nor user_id is set")?;
+                    let user = user_reference(cloud, kind)?;
                     Some(Identity::NamedCredential(user, name, secret))
                 }
             }
@@ -177,11 +174,7 @@ impl Credentials {
             _ => login_scope(cloud, kind)?,
         };
         Ok(Self::Keystone {
-            url: if url.ends_with("/v3") {
-                url.to_owned()
-            } else {
-                format!("{url}/v3")
-            },
+            url: format!("{}/v3", url.strip_suffix("/v3").unwrap_or(url)),
             request: identity.map(|identity| identity.request(scope)),
             given,
         })

@@ -222,10 +222,7 @@ fn choose_region(
         Some(Value::Object(_)) => bail!("regions must be a list"),
         Some(_) | None => Vec::new(),
     };
-    let regions = regions
-        .iter()
-        .map(split_region)
-        .collect::<Result<Vec<_>, _>>()?;
+    let regions: Vec<_> = regions.iter().map(split_region).collect::<Result<_, _>>()?;
     let Some(wanted) = wanted else {
         return Ok(regions.into_iter().next().unwrap_or_default());
     };

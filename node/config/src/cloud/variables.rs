@@ -67,14 +67,10 @@ pub(super) fn fill_missing_settings(cloud: &mut Cloud, variables: &Cloud) {
     let mut names = Vec::new();
     for (group, others) in GROUPS {
         if cloud.text(group).or(cloud.text(others)).is_none() {
-            names.extend(
-                group
-                    .iter()
-                    .copied()
-                    .filter(|name| keeps_login_method(cloud, name)),
-            );
+            names.extend_from_slice(group);
         }
     }
+    names.retain(|name| keeps_login_method(cloud, name));
     for name in names {
         if let Some(value) = variables.text(&[name]) {
             cloud.set(name, value);

@@ -38,11 +38,8 @@ impl RenewingCertificate {
     pub fn new(authority: Authority, name: &str, lifetime: Duration) -> Result<Self, String> {
         let lifetime_seconds = lifetime.as_secs();
         let expires = UnixTime::now().as_secs().saturating_add(lifetime_seconds);
-        let key = Arc::new(
-            authority
-                .issue_certificate(name, expires)
-                .map_err(|cause| cause.to_string())?,
-        );
+        let key = authority.issue_certificate(name, expires);
+        let key = Arc::new(key.map_err(|cause| cause.to_string())?);
         Ok(Self {
             authority,
             name: name.to_owned(),
@@ -65,12 +62,9 @@ impl RenewingCertificate {
     pub(super) fn renew_if_due(&self) -> (Arc<CertifiedKey>, u64) {
         let mut current = self.current.lock();
         let now = UnixTime::now().as_secs();
-        let expires = if current.expires.saturating_sub(now) <= self.lifetime_seconds / 2 {
-            now.saturating_add(self.lifetime_seconds)
-        } else {
-            current.expires
-        };
-        if expires != current.expires {
+        let is_due = current.expires.saturating_sub(now) <= self.lifetime_seconds / 2;
+        let expires = now.saturating_add(self.lifetime_seconds);
+        if is_due && expires != current.expires {
             match self.authority.issue_certificate(&self.name, expires) {
                 Ok(key) => {
                     let key = Arc::new(key);

@@ -91,16 +91,13 @@ impl SiteTls {
                 .map_err(anyhow::Error::msg)?;
             renewing = Some(Arc::new(issued));
         }
-        let configured = CertifiedKey::from_der(chain, key, &provider);
-        let configured = Arc::new(configured?);
+        let configured = Arc::new(CertifiedKey::from_der(chain, key, &provider)?);
 
         let authorities = load_ca_certificates(files)?;
         let roots = Arc::new(load_ca_roots(files)?);
-        let clients = client_verifier(&roots)?;
-        let servers = WebPkiServerVerifier::builder_with_provider(roots, provider).build()?;
         let verifier = Arc::new(SiteVerifier {
-            clients,
-            servers,
+            clients: client_verifier(&roots)?,
+            servers: WebPkiServerVerifier::builder_with_provider(roots, provider).build()?,
             revocations: Revocations::new(&authorities),
         });
         let clients: Arc<dyn ClientCertVerifier> = Arc::<SiteVerifier>::clone(&verifier);

@@ -1,4 +1,5 @@
-//! `[limits.keystone]`: the account that reads unified limits, like Glance's `[oslo_limit]`. It works in every `auth.mode`.
+//! `[limits.keystone]`: the account that reads unified limits, like Glance's `[oslo_limit]`. It works in every
+//! `auth.mode`.
 
 use std::path::PathBuf;
 

@@ -38,10 +38,8 @@ impl Config {
             }
         }
         if (1..cluster.min_copies).contains(&cluster.copies) {
-            found.add(
-                "cluster.min_copies",
-                "must not be greater than cluster.copies",
-            );
+            let message = "must not be greater than cluster.copies";
+            found.add("cluster.min_copies", message);
         }
         if cluster.listen.is_empty() {
             return;

@@ -59,10 +59,8 @@ impl Config {
             let plain =
                 |word: &String| !word.is_empty() && word.bytes().all(|b| b.is_ascii_graphic());
             if !words.iter().all(plain) {
-                found.add(
-                    key,
-                    "each entry must be printable ASCII without spaces, and not empty",
-                );
+                let message = "each entry must be printable ASCII without spaces, and not empty";
+                found.add(key, message);
             }
         }
         for (key, networks) in [

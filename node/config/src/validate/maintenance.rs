@@ -10,29 +10,21 @@ impl Config {
         let mut add =
             |key: &str, message: &str| found.add(format!("workers.snapshotter.{key}"), message);
         let has_store = !snapshotter.store.is_empty();
-        match (
-            snapshotter.is_enabled(),
-            snapshotter.directory.is_some(),
-            has_store,
-        ) {
-            (_, true, true) => add("store", "cannot be set together with directory"),
-            (true, false, false) => add("schedule", "needs a destination: set directory or store"),
-            (false, true, false) | (false, false, true) => {
-                add(
-                    "schedule",
-                    "must be set if directory or store is, for example to \"@daily\"",
-                );
-            }
-            (true, true, false) | (true, false, true) | (false, false, false) => {}
+        let has_destination = has_store || snapshotter.directory.is_some();
+        if has_store && snapshotter.directory.is_some() {
+            add("store", "cannot be set together with directory");
+        } else if snapshotter.is_enabled() && !has_destination {
+            add("schedule", "needs a destination: set directory or store");
+        } else if !snapshotter.is_enabled() && has_destination {
+            let message = "must be set if directory or store is, for example to \"@daily\"";
+            add("schedule", message);
         }
         match self.snapshot_store() {
             None if has_store => add("store", "must be the name of a configured store"),
             Some(store) if store.kind == "http" => add("store", "names a read-only store"),
             Some(store) if store.kind == "swift" && store.swift.multi_tenant => {
-                add(
-                    "store",
-                    "names a multi-tenant store, which holds only the images of projects",
-                );
+                let message = "names a multi-tenant store, which holds only the images of projects";
+                add("store", message);
             }
             Some(_) | None => {}
         }
@@ -64,10 +56,7 @@ impl Config {
     /// are in a subdirectory, which no location can refer to and which the reaper does not scan.
     pub fn snapshot_directory(&self) -> Option<PathBuf> {
         match self.snapshot_store() {
-            Some(store) => store
-                .weighted_directories()
-                .next()
-                .map(|(path, _)| path.join("snapshots")),
+            Some(store) => Some(store.weighted_directories().next()?.0.join("snapshots")),
             None => self.workers.snapshotter.directory.clone(),
         }
     }

@@ -139,10 +139,8 @@ fn check_webhook(section: &str, webhook: &WebhookConfig, found: &mut Problems) {
     let key = |name: &str| format!("{section}.{name}");
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if !(1..=64).contains(&webhook.name.len()) || !webhook.name.chars().all(is_plain) {
-        found.add(
-            key("name"),
-            "must be 1 to 64 letters, digits, '-', '_' or '.'",
-        );
+        let message = "must be 1 to 64 letters, digits, '-', '_' or '.'";
+        found.add(key("name"), message);
     }
     let url = webhook.url.reveal();
     if !is_url(url) || reqwest::Url::parse(url).is_err() {

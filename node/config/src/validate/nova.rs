@@ -31,16 +31,12 @@ impl Config {
         if !self.edge.is_on() {
             refuse("instances_path", "needs edge.upstream");
         } else if !instances.is_absolute() {
-            refuse(
-                "instances_path",
-                "must be an absolute path, such as \"/var/lib/nova/instances\"",
-            );
+            let message = "must be an absolute path, such as \"/var/lib/nova/instances\"";
+            refuse("instances_path", message);
         }
         if !is_directory_name(&nova.base_directory) {
-            refuse(
-                "base_directory",
-                "must be the name of a directory in instances_path, such as \"_base\"",
-            );
+            let message = "must be the name of a directory in instances_path, such as \"_base\"";
+            refuse("base_directory", message);
         }
         if nova.poll_interval > MAX_POLL_INTERVAL {
             refuse("poll_interval", "must be at most 1h");
@@ -63,10 +59,8 @@ impl Config {
                 refuse(&format!("images[{index}].visibility"), message);
             }
             if rule.name.is_empty() {
-                refuse(
-                    &format!("images[{index}].name"),
-                    "must not be empty; \"*\" matches every name",
-                );
+                let message = "must not be empty; \"*\" matches every name";
+                refuse(&format!("images[{index}].name"), message);
             }
         }
     }

@@ -19,10 +19,8 @@ impl Config {
             }
             let may_be_empty = site.credentials.is_some() && site.endpoint.is_empty();
             if !may_be_empty && !is_url(&site.endpoint) {
-                refuse(
-                    "endpoint",
-                    "must be a URL such as \"https://images.example.org\"",
-                );
+                let message = "must be a URL such as \"https://images.example.org\"";
+                refuse("endpoint", message);
             }
             if let Err(cause) = check_login_settings(site.credentials.as_deref(), &site.name) {
                 refuse("credentials", &cause.to_string());

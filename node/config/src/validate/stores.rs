@@ -38,17 +38,13 @@ impl Config {
             if let Some(identity) = remote_storage_identity(store)
                 && !on_servers.insert(identity)
             {
-                found.add(
-                    key(&store.kind),
-                    "points to the same storage as another store",
-                );
+                let message = "points to the same storage as another store";
+                found.add(key(&store.kind), message);
             }
             let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
             if store.name.is_empty() || !store.name.chars().all(plain) {
-                found.add(
-                    key("name"),
-                    "must consist of letters, digits, '-', '_' or '.'",
-                );
+                let message = "must consist of letters, digits, '-', '_' or '.'";
+                found.add(key("name"), message);
             }
             // Glance reserves this prefix for its internal stores.
             if store.name.starts_with("os_glance_") {
@@ -58,10 +54,8 @@ impl Config {
                 found.add(key("name"), format!("{:?} is used twice", store.name));
             }
             if store.kind != "file" && store.cache == StoreCache::Trust {
-                found.add(
-                    key("cache"),
-                    "\"trust\" is supported only for stores of type file",
-                );
+                let message = "\"trust\" is supported only for stores of type file";
+                found.add(key("cache"), message);
             }
             check_store_directories(store, &key, &mut paths, found);
         }
@@ -129,10 +123,8 @@ fn check_store_driver_settings(
         if !matches!(kind, "s3" | "swift") {
             refuse("proxy", "is supported only for stores of type s3 and swift");
         } else if !is_url(proxy) || reqwest::Url::parse(proxy).is_err() {
-            refuse(
-                "proxy",
-                "must be a URL such as \"http://proxy.example.org:3128\"",
-            );
+            let message = "must be a URL such as \"http://proxy.example.org:3128\"";
+            refuse("proxy", message);
         }
     }
     let ca_file = store.https_ca_certificates_file.as_deref();

@@ -33,12 +33,9 @@ impl Config {
 
     pub(crate) fn warn_pinned_sets(&self, found: &mut Problems) {
         for set in &self.workers.prefetcher.pinned_sets {
-            let filters = list_query::image_set_query(set, &self.limits).map(|query| query.filters);
-            for warning in filters
-                .iter()
-                .flatten()
-                .filter_map(|it| self.filter_warning(it))
-            {
+            let query = list_query::image_set_query(set, &self.limits);
+            let filters = query.iter().flat_map(|query| &query.filters);
+            for warning in filters.filter_map(|it| self.filter_warning(it)) {
                 found.add(KEY, format!("{set:?}: {warning}"));
             }
         }

@@ -27,48 +27,33 @@ impl Config {
     fn warn_urls(&self, found: &mut Problems) {
         let public = &self.api.public_endpoint;
         let keystone = &self.auth.keystone;
-        for (key, url) in [
-            ("api.public_endpoint", public),
-            ("auth.keystone.auth_url", &keystone.auth_url),
-            (
-                "auth.keystone.www_authenticate_uri",
-                &keystone.www_authenticate_uri,
-            ),
-            ("limits.keystone.auth_url", &self.limits.keystone.auth_url),
-            ("key_manager.endpoint", &self.key_manager.endpoint),
-            (
-                "registry.worker_self_reference_url",
-                &self.registry.worker_self_reference_url,
-            ),
-            ("edge.upstream", &self.edge.upstream),
-        ] {
-            warn_base_url(key, url, found);
-        }
+        let mut warn = |key: &str, url: &str| warn_base_url(key, url, found);
+        warn("api.public_endpoint", public);
+        warn("auth.keystone.auth_url", &keystone.auth_url);
+        warn(
+            "auth.keystone.www_authenticate_uri",
+            &keystone.www_authenticate_uri,
+        );
+        warn("limits.keystone.auth_url", &self.limits.keystone.auth_url);
+        warn("key_manager.endpoint", &self.key_manager.endpoint);
+        warn(
+            "registry.worker_self_reference_url",
+            &self.registry.worker_self_reference_url,
+        );
+        warn("edge.upstream", &self.edge.upstream);
         for url in &self.edge.fallbacks {
-            warn_base_url("edge.fallbacks", url, found);
+            warn("edge.fallbacks", url);
         }
         for (index, site) in self.sites.iter().enumerate() {
-            warn_base_url(&format!("sites[{index}].endpoint"), &site.endpoint, found);
+            warn(&format!("sites[{index}].endpoint"), &site.endpoint);
         }
-        warn_base_url(
-            "outbound.http_proxy",
-            self.outbound.http_proxy.reveal(),
-            found,
-        );
-        warn_base_url(
-            "outbound.https_proxy",
-            self.outbound.https_proxy.reveal(),
-            found,
-        );
+        warn("outbound.http_proxy", self.outbound.http_proxy.reveal());
+        warn("outbound.https_proxy", self.outbound.https_proxy.reveal());
         let Ok(url) = Url::parse(public) else {
             return;
         };
-        if url
-            .path()
-            .trim_end_matches('/')
-            .trim_end_matches("/images")
-            .ends_with("/v2")
-        {
+        let path = url.path().trim_end_matches('/');
+        if path.trim_end_matches("/images").ends_with("/v2") {
             let message = "includes the API's version, so links have \"/v2\" twice: leave it out";
             found.add("api.public_endpoint", message);
         }
@@ -110,10 +95,8 @@ impl Config {
                 .disk_formats
                 .contains(&import.conversion.output_format)
         {
-            found.add(
-                "import.conversion.output_format",
-                "is not in image_format.disk_formats",
-            );
+            let message = "is not in image_format.disk_formats";
+            found.add("import.conversion.output_format", message);
         }
         let injected = &import.inject.properties;
         if !injected.is_empty() && !has_plugin("inject_image_metadata") {
@@ -190,20 +173,10 @@ fn warn_ineffective_url_filter(section: &str, filter: &UriFilter, found: &mut Pr
             warn(key, format!("{host:?} matches no host: {advice}"));
         }
     }
-    for (kind, is_overridden) in [
-        (
-            "schemes",
-            have_common_item(&filter.allowed_schemes, &filter.disallowed_schemes),
-        ),
-        (
-            "hosts",
-            have_common_item(&filter.allowed_hosts, &filter.disallowed_hosts),
-        ),
-        (
-            "ports",
-            have_common_item(&filter.allowed_ports, &filter.disallowed_ports),
-        ),
-    ] {
+    let schemes = have_common_item(&filter.allowed_schemes, &filter.disallowed_schemes);
+    let hosts = have_common_item(&filter.allowed_hosts, &filter.disallowed_hosts);
+    let ports = have_common_item(&filter.allowed_ports, &filter.disallowed_ports);
+    for (kind, is_overridden) in [("schemes", schemes), ("hosts", hosts), ("ports", ports)] {
         if is_overridden {
             let message =
                 format!("has an entry that stays allowed, because allowed_{kind} has it too");

@@ -70,12 +70,8 @@ impl AdminToken {
         }
         // The flags matter if the file is replaced after the check.
         let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32;
-        Self::read(
-            OpenOptions::new()
-                .read(true)
-                .custom_flags(flags)
-                .open(path)?,
-        )
+        let file = OpenOptions::new().read(true).custom_flags(flags).open(path);
+        Self::read(file?)
     }
 
     /// Reads a token from an open file. Fails with `InvalidData` if the file holds anything else.

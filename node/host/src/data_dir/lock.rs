@@ -2,7 +2,7 @@
 
 use std::{
     fs::File,
-    io::{self, Read as _, Seek as _, Write as _},
+    io::{self, Seek as _, Write as _},
     path::Path,
 };
 
@@ -24,14 +24,10 @@ pub(super) fn lock(root: &Path) -> Result<File, DataDirError> {
     match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {}
         Err(rustix::io::Errno::WOULDBLOCK) => {
-            let mut text = String::new();
-            let pid = file
-                .read_to_string(&mut text)
-                .ok()
-                .and_then(|_| text.trim().parse().ok());
+            let text = io::read_to_string(&file).unwrap_or_default();
             return Err(DataDirError::Locked {
                 dir: root.to_owned(),
-                pid,
+                pid: text.trim().parse().ok(),
             });
         }
         Err(cause) => return Err(path_error(&path)(cause.into())),

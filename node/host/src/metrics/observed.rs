@@ -62,12 +62,10 @@ impl Metrics {
         ] {
             gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
         }
+        let spans = &glimpse_trace::COUNTERS;
         for (counter, value) in [
-            (
-                &self.trace_exported_spans,
-                &glimpse_trace::COUNTERS.exported,
-            ),
-            (&self.trace_dropped_spans, &glimpse_trace::COUNTERS.dropped),
+            (&self.trace_exported_spans, &spans.exported),
+            (&self.trace_dropped_spans, &spans.dropped),
         ] {
             let value = value.load(Ordering::Relaxed);
             counter.inner().store(value, Ordering::Relaxed);

@@ -21,7 +21,6 @@ use super::unix_seconds;
 use crate::{
     admin::{Admin, workers::describe_workers},
     app::App,
-    readiness::Found,
 };
 
 /// The fields of a worker that are shown without the token. Others, such as errors and cursors, may name images.
@@ -38,18 +37,14 @@ pub(super) async fn show_node_summary(
     request: Request,
 ) -> Response {
     let authorized = has_token(&request);
-    let Found { reasons, warnings } = admin.disks.check_directories().await;
+    let disks = admin.disks.check_directories().await;
     blocking(move || {
         let app = &admin.app;
-        let status = admin.status(
-            admin.not_ready_reasons(reasons),
-            admin.disk_cache_problems(warnings),
-        );
         let body = json!({
             "kind": "node",
             "authorized": authorized,
             "now": unix_seconds(app.registry.clock()),
-            "status": status,
+            "status": admin.status(disks),
             "cache": cache_summary(&app.cache),
             "members": describe_cluster_members(app),
             "backup": describe_newest_backup(&admin),

@@ -46,17 +46,8 @@ fn describe_tasks(view: &View, progress: &ImportReport) -> Result<Value> {
             "progress": progress.get(&id),
         }))
     };
-    let rows = |tasks: &[Task]| {
-        tasks
-            .iter()
-            .take(MAX_ROWS)
-            .map(row)
-            .collect::<Result<Vec<_>>>()
-    };
-    let total = open.len();
-    let open = rows(&open)?;
-    let ended = rows(&ended)?;
-    Ok(json!({"open": open, "total_open": total, "ended": ended}))
+    let rows = |tasks: &[Task]| -> Result<Value> { tasks.iter().take(MAX_ROWS).map(row).collect() };
+    Ok(json!({"open": rows(&open)?, "total_open": open.len(), "ended": rows(&ended)?}))
 }
 
 fn import_method_name(source: &Source) -> &'static str {

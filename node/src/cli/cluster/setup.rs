@@ -57,14 +57,13 @@ fn load_config_without_ca(common: &ConfigAndOutput) -> Result<Config, ConfigErro
 pub(super) fn init_cluster(common: &ConfigAndOutput, replace_ca: bool) -> CommandResult {
     let config = load_config_without_ca(common)?;
     create_ca(&config, replace_ca)?;
-    let root = &config.node.data_dir;
-    let root = std::path::absolute(root).unwrap_or_else(|_| root.clone());
+    let root = crate::node::format_absolute_path(&config.node.data_dir);
     let next = if replace_ca {
         "Copy the file CLUSTER_CA from there to the data directory of every other member, and restart all nodes."
     } else {
         "Start this node, or restart it if it is running."
     };
-    let heading = format!("Created the cluster CA in {}.\n{next}\n", root.display());
+    let heading = format!("Created the cluster CA in {root}.\n{next}\n");
     create_and_print_join_tokens(common, &config, INITIAL_TOKENS, &heading)
 }
 

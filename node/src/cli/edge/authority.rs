@@ -20,6 +20,8 @@ use glimpse_config::{
 };
 use tempfile::NamedTempFile;
 
+use crate::cli::host_checks::parent_dir;
+
 const CERT: &str = "ca.pem";
 const KEY: &str = "ca.key";
 /// The file that lists each issued certificate's ID with the host name of its edge.
@@ -65,10 +67,8 @@ pub(super) fn ensure_certificate(dir: &Path, site: &EdgeSiteConfig) -> Result<()
 
 /// Loads the site CA from `dir`.
 pub(super) fn load_site_ca(dir: &Path) -> Result<Authority, CommandError> {
-    let (cert, key) = (
-        read_pem_file(&dir.join(CERT))?,
-        read_pem_file(&dir.join(KEY))?,
-    );
+    let cert = read_pem_file(&dir.join(CERT))?;
+    let key = read_pem_file(&dir.join(KEY))?;
     Authority::from_pem(&cert, &key).map_err(|cause| invalid_ca(dir, &cause))
 }
 
@@ -139,8 +139,7 @@ pub(super) fn replace_file_atomically(
 }
 
 fn sync_parent(path: &Path) -> Result<(), CommandError> {
-    let parent = path.parent().filter(|dir| !dir.as_os_str().is_empty());
-    let synced = File::open(parent.unwrap_or(Path::new("."))).and_then(|dir| dir.sync_all());
+    let synced = File::open(parent_dir(path)).and_then(|dir| dir.sync_all());
     synced.map_err(|cause| path_error(path, cause))
 }
 

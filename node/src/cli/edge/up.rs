@@ -89,10 +89,8 @@ pub(super) fn configure_and_start_edge(up: &Up) -> CommandResult {
     if up.no_start {
         return Ok(code);
     }
-    Ok(serve_until_stopped(Config::load(
-        Some(&up.config),
-        std::env::vars_os(),
-    )?))
+    let config = Config::load(Some(&up.config), std::env::vars_os())?;
+    Ok(serve_until_stopped(config))
 }
 
 impl Up {

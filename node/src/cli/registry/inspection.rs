@@ -8,7 +8,7 @@ use glimpse_replication::Clock as _;
 use glimpse_sql::{Config as Database, Finding};
 use glimpse_text::terminal::escape_inline;
 
-use super::{CommandContext, CommandOutput, Secrets, json_object};
+use super::{CommandContext, CommandOutput, Secrets};
 use crate::{
     backup,
     migration::{Error, Result, ScratchDir},
@@ -39,9 +39,8 @@ pub(super) async fn check_registry_integrity(context: &CommandContext) -> Result
     if let Some(database) = context.configured_database()? {
         let clock = Arc::new(SystemClock::default());
         let mut findings = glimpse_sql::check(&database, scratch.create_mirror()?, clock).await?;
-        findings.extend(closed_registry_finding(
-            glimpse_sql::closed(&database).await?,
-        ));
+        let closed = glimpse_sql::closed(&database).await?;
+        findings.extend(closed_registry_finding(closed));
         return Ok(CommandOutput::Findings(findings, "findings"));
     }
     let (_, copy) = context.connect_node()?.snapshot(&scratch)?;
@@ -63,13 +62,13 @@ pub(super) async fn check_registry_integrity(context: &CommandContext) -> Result
 pub(super) async fn show_registry_stats(context: &CommandContext) -> Result<CommandOutput> {
     if let Some(database) = context.configured_database()? {
         let stats = glimpse_sql::stats(&database).await?;
-        return Ok(CommandOutput::Record(json_object(stats)));
+        return Ok(CommandOutput::Record(stats.into_iter().collect()));
     }
     let scratch = ScratchDir::new(&context.config)?;
     let (_, copy) = context.connect_node()?.snapshot(&scratch)?;
     let changes = [("changes", copy.applied())].into_iter();
     let stats = changes.chain(glimpse_sql::counts(&copy.view())?);
-    Ok(CommandOutput::Record(json_object(stats)))
+    Ok(CommandOutput::Record(stats.collect()))
 }
 
 pub(super) async fn back_up_registry(
@@ -101,7 +100,7 @@ pub(super) async fn back_up_registry(
     let bytes = written.map_err(|error| Error::Refused(error.to_string()))?;
     let bytes = [("bytes", bytes)].into_iter();
     let stats = bytes.chain(glimpse_sql::counts(&view)?);
-    Ok(CommandOutput::Record(json_object(stats)))
+    Ok(CommandOutput::Record(stats.collect()))
 }
 
 /// One of the two registries that `glimpse registry compare` compares.

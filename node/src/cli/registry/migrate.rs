@@ -7,7 +7,7 @@ use glimpse_host::clock::SystemClock;
 use glimpse_sql::Finding;
 use serde_json::{Value, json};
 
-use super::{CommandContext, CommandOutput, Secrets, format_finding, inspection, json_object};
+use super::{CommandContext, CommandOutput, Secrets, format_finding, inspection};
 use crate::migration::{
     Error, Result, ScratchDir,
     export::{self, ExportStage},
@@ -49,7 +49,7 @@ pub(super) struct ExportArgs {
 
 fn step_seconds_json(times: Vec<(&'static str, Duration)>) -> Value {
     let seconds = |took: Duration| took.as_millis() as f64 / 1000.0;
-    json_object(times.into_iter().map(|(step, took)| (step, seconds(took))))
+    Value::from_iter(times.into_iter().map(|(step, took)| (step, seconds(took))))
 }
 
 fn format_findings(flaws: &[Finding]) -> Vec<String> {
@@ -73,7 +73,7 @@ pub(super) async fn run_registry_import(
         )?);
         let next = "nothing was changed; run this without --dry-run";
         return Ok(CommandOutput::Record(
-            json!({"carried": json_object(glimpse_sql::counts(&copy.view())?), "flaws": format_findings(&flaws), "next": next}),
+            json!({"carried": Value::from_iter(glimpse_sql::counts(&copy.view())?), "flaws": format_findings(&flaws), "next": next}),
         ));
     }
     if !context.config.cluster.bootstrap.is_empty() {
@@ -93,7 +93,7 @@ pub(super) async fn run_registry_import(
              keep the nodes running. Then run this command with --cut-over"
     };
     Ok(CommandOutput::Record(json!({
-        "carried": json_object(done.counts), "flaws": format_findings(&done.flaws), "seconds": step_seconds_json(done.times), "cut_over": done.is_cut_over, "next": next,
+        "carried": Value::from_iter(done.counts), "flaws": format_findings(&done.flaws), "seconds": step_seconds_json(done.times), "cut_over": done.is_cut_over, "next": next,
     })))
 }
 
@@ -122,7 +122,7 @@ pub(super) async fn run_registry_export(
         }
     };
     Ok(CommandOutput::Record(json!({
-        "carried": json_object(done.counts), "records_written": done.written, "left_out": format_findings(&done.left_out),
+        "carried": Value::from_iter(done.counts), "records_written": done.written, "left_out": format_findings(&done.left_out),
         "seconds": step_seconds_json(done.times), "cut_over": done.is_cut_over, "next": next,
     })))
 }

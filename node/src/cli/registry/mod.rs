@@ -15,7 +15,7 @@ use clap::{Args, Subcommand};
 use glimpse_cli::{
     arguments::{ConfigAndOutput, ConfigFile},
     client::runtime,
-    output::{CommandError, CommandResult, Output, print, print_json, print_message, show},
+    output::{CommandError, CommandResult, Output, print_message, show},
     progress,
 };
 use glimpse_config::{Config, database::throttled_progress};
@@ -235,12 +235,10 @@ fn load_config_and_run_action(
     if !mismatch.is_empty() {
         return Err(CommandError::Usage(format!("registry.type is {mismatch}")));
     }
-    let timeout = options.timeout;
-    let bar = progress::spinner("the registry");
     let context = CommandContext {
         config,
-        timeout,
-        bar,
+        timeout: options.timeout,
+        bar: progress::spinner("the registry"),
     };
     let result = runtime()
         .map_err(Error::from)
@@ -307,23 +305,14 @@ async fn run_registry_action(action: &Action, context: &CommandContext) -> Resul
     }
 }
 
-fn json_object<T: Into<Value>>(members: impl IntoIterator<Item = (&'static str, T)>) -> Value {
-    Value::from_iter(members)
-}
-
 fn print_findings(findings: &[Finding], noun: &str, output: Output) -> ExitCode {
     let code = u8::from(!findings.is_empty());
-    if output == Output::Json {
-        let each = findings
-            .iter()
-            .map(|it| json!({"subject": it.subject, "wrong": it.wrong}));
-        return print_json(&json!({noun: Vec::from_iter(each)}), code);
-    }
-    let lines: String = findings
-        .iter()
-        .map(|it| format_finding(it) + "\n")
-        .collect();
-    print(&format!("{lines}{} {noun}\n", findings.len()), code)
+    let describe = |it: &Finding| json!({"subject": it.subject, "wrong": it.wrong});
+    let report = json!({noun: Vec::from_iter(findings.iter().map(describe))});
+    output.print(&report, code, || {
+        let lines = String::from_iter(findings.iter().map(|it| format_finding(it) + "\n"));
+        format!("{lines}{} {noun}\n", findings.len())
+    })
 }
 
 fn format_finding(finding: &Finding) -> String {

@@ -40,34 +40,29 @@ impl OpenedStore {
             description,
             store: opened,
         };
-        let on_server = |description| vec![describe(description, server::open(store, OWNER))];
         let StoreConfig { rbd, s3, swift, .. } = store;
-        match store.kind.as_str() {
-            "rbd" if rbd.ceph_conf.is_empty() => on_server(format!("pool {}", rbd.pool)),
-            "rbd" => on_server(format!("pool {} of {}", rbd.pool, rbd.ceph_conf)),
-            "s3" => on_server(format!("bucket {} at {}", s3.bucket, s3.endpoint)),
-            "swift" if swift.multi_tenant => on_server(format!(
+        let description = match store.kind.as_str() {
+            "rbd" if rbd.ceph_conf.is_empty() => format!("pool {}", rbd.pool),
+            "rbd" => format!("pool {} of {}", rbd.pool, rbd.ceph_conf),
+            "s3" => format!("bucket {} at {}", s3.bucket, s3.endpoint),
+            "swift" if swift.multi_tenant => format!(
                 "containers {}_* of each project via {}",
                 swift.container, swift.auth_url
-            )),
-            "swift" => on_server(format!(
-                "container {} via {}",
-                swift.container, swift.auth_url
-            )),
-            "http" => vec![describe(
-                "any server".to_owned(),
-                Ok(stores::http::open(config, store)),
-            )],
-            _ => store
-                .weighted_directories()
-                .map(|(path, _)| {
-                    describe(
-                        path.display().to_string(),
-                        open_store_directory(config, store, path),
-                    )
-                })
-                .collect(),
-        }
+            ),
+            "swift" => format!("container {} via {}", swift.container, swift.auth_url),
+            "http" => {
+                let opened = Ok(stores::http::open(config, store));
+                return vec![describe("any server".to_owned(), opened)];
+            }
+            _ => {
+                let directories = store.weighted_directories().map(|(path, _)| {
+                    let opened = open_store_directory(config, store, path);
+                    describe(path.display().to_string(), opened)
+                });
+                return directories.collect();
+            }
+        };
+        vec![describe(description, server::open(store, OWNER))]
     }
 
     /// Opens the staging directory for reading.
