@@ -199,6 +199,9 @@ pub(super) fn run_registry_subcommand(command: &RegistryCommand) -> CommandResul
         Action::Import(_) | Action::Restore { .. } | Action::Compare { .. }
     ) {
         config.mention_packaged();
+        if matches!(action, Action::Restore { .. }) {
+            ensure_ca_for_restore(config)?;
+        }
         return load_config_and_run_action(action, config, options);
     }
     load_config_and_run_action(action, &config.or_packaged(), options)
